@@ -1,13 +1,13 @@
-//! One HTTP answer, read to its end.
+//! A fully read HTTP response, with helpers for assertions.
 
 use bytes::Bytes;
 use reqwest::header::HeaderMap;
 use serde_json::Value;
 
-/// Status, headers and body of an answer.
+/// The status, headers and body of an HTTP response.
 #[derive(Debug, Clone)]
 pub struct Answer {
-    /// What was asked, for the text of failures.
+    /// The request's method and path, shown in failure messages.
     pub asked: String,
     /// The status code.
     pub status: u16,
@@ -18,7 +18,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// Itself when the status is this one; fails the test with the body otherwise.
+    /// Returns the response if it has the given status. Otherwise fails the test and prints the body.
     #[track_caller]
     pub fn expect(self, status: u16) -> Self {
         assert_eq!(
@@ -46,12 +46,12 @@ impl Answer {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// A header's value; of several the first.
+    /// Returns the first value of the named header.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).and_then(|value| value.to_str().ok())
     }
 
-    /// The string under `key` of a JSON object.
+    /// Returns the string stored under `key` in the JSON body.
     #[track_caller]
     pub fn field(&self, key: &str) -> String {
         match self.json().get(key).and_then(Value::as_str) {
@@ -60,7 +60,7 @@ impl Answer {
         }
     }
 
-    /// `id` of the objects in the array under `key`.
+    /// Returns the `id` of each object in the array stored under `key` in the JSON body.
     #[track_caller]
     pub fn ids(&self, key: &str) -> Vec<String> {
         let json = self.json();

@@ -1,4 +1,4 @@
-//! What stands before several nodes: each new connection goes to the next one that takes it.
+//! A round-robin load balancer for several nodes. It skips nodes that refuse the connection.
 
 use std::sync::{
     Arc,
@@ -11,14 +11,14 @@ use tokio::{
     task::JoinHandle,
 };
 
-/// A plain TCP balancer on loopback, without health checks; it ends when dropped.
+/// A plain TCP load balancer on loopback, without health checks. It stops when dropped.
 pub struct Balancer {
     port: u16,
     task: JoinHandle<()>,
 }
 
 impl Balancer {
-    /// Before the servers at these addresses.
+    /// Starts a load balancer in front of the servers at the given addresses.
     pub async fn start(servers: Vec<String>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("an address").port();
@@ -43,7 +43,7 @@ impl Balancer {
         Self { port, task }
     }
 
-    /// `http://host:port`
+    /// Returns the load balancer's URL, as `http://host:port`.
     pub fn url(&self) -> String {
         format!("http://127.0.0.1:{}", self.port)
     }

@@ -1,5 +1,6 @@
-//! A real Barbican in a process of its own, beside a [`Keystone`] in whose catalog it is. Stage `keystone`
-//! installs it; the script is `tests/keystone/serve_barbican.py`.
+//! Runs a real Barbican in a separate process and registers it in the catalog of a [`Keystone`].
+//!
+//! The `keystone` test stage installs Barbican, and `tests/keystone/serve_barbican.py` runs it.
 
 use std::{
     fs::File,
@@ -12,7 +13,7 @@ use tempfile::TempDir;
 
 use crate::{Answer, Client, Keystone, eventually, free_port, keystone::variable};
 
-/// A Barbican. Killed when dropped; it ends by itself when this process does.
+/// A running Barbican. It is killed when dropped, and exits on its own if the test process dies.
 pub struct Barbican {
     dir: TempDir,
     process: Child,
@@ -20,12 +21,12 @@ pub struct Barbican {
 }
 
 impl Barbican {
-    /// Starts it and waits until it answers.
+    /// Starts Barbican and waits until it responds.
     pub async fn start(keystone: &Keystone) -> Self {
         let dir = tempfile::tempdir().expect("a folder");
         let url = format!("http://127.0.0.1:{}", free_port());
         keystone.offer("key-manager", &url).await;
-        // Who validates tokens for it looks there.
+        // Barbican's token validation looks up the identity endpoint in the catalog.
         keystone.offer("identity", &keystone.url()).await;
         let log = File::create(dir.path().join("output")).expect("a log");
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("keystone/serve_barbican.py");
@@ -52,7 +53,7 @@ impl Barbican {
         barbican
     }
 
-    /// Keeps a secret of this type and gives its id.
+    /// Stores a secret of the given type and returns its ID.
     pub async fn keep(&self, token: &str, kind: &str, payload: &str) -> String {
         let body = json!({
             "secret_type": kind,
@@ -66,7 +67,7 @@ impl Barbican {
         id.to_owned()
     }
 
-    /// What it says of a secret.
+    /// Requests a secret's metadata and returns Barbican's response.
     pub async fn secret(&self, token: &str, id: &str) -> Answer {
         let client = self.client.with("x-auth-token", token);
         client.get(&format!("/v1/secrets/{id}")).await

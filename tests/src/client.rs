@@ -1,5 +1,6 @@
-//! A client of the Image API that hides nothing: any method, path, header and body, and one line
-//! for what every test does.
+//! A low-level Image API client for tests.
+//!
+//! It can send any method, path, header and body, and has one-line helpers for the common calls.
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
@@ -13,10 +14,10 @@ use crate::{Answer, Persona, TestCertificate, TlsVersion, eventually, tls::use_r
 
 /// Media type of JSON-patch documents with `op`, `path`, `value`.
 pub const PATCH_V21: &str = "application/openstack-images-v2.1-json-patch";
-/// Media type of the older documents with the operation as key.
+/// Media type of the older JSON-patch format, in which the operation is the key.
 pub const PATCH_V20: &str = "application/openstack-images-v2.0-json-patch";
 
-/// A client with an identity. Cheap to clone; clones share connections.
+/// An Image API client with a fixed identity. It is cheap to clone, and clones share connections.
 #[derive(Debug, Clone)]
 pub struct Client {
     http: reqwest::Client,
@@ -25,13 +26,13 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client of the server at `base` (`http://host:port`), without an identity.
+    /// Creates an anonymous client for the server at `base` (`http://host:port`).
     pub fn new(base: &str) -> Self {
         // By default reqwest would parse the system's CA certificates for each client.
         Self::built(base, |builder| builder.tls_certs_only([]))
     }
 
-    /// A client of the server at `base` (`https://host:port`) that trusts this certificate only.
+    /// Creates a client for the server at `base` (`https://host:port`) that trusts only the given certificate.
     pub fn secure(base: &str, trusted: &TestCertificate, version: Option<TlsVersion>) -> Self {
         Self::built(base, |builder| {
             let builder = trusted.trust(builder);
@@ -55,7 +56,7 @@ impl Client {
         .with("accept", "application/json")
     }
 
-    /// The same client as someone else.
+    /// Returns a copy of this client that identifies itself as `persona`.
     pub fn as_persona(&self, persona: &Persona) -> Self {
         persona
             .headers()
@@ -65,7 +66,7 @@ impl Client {
             })
     }
 
-    /// The same client with one more header on every request.
+    /// Returns a copy of this client that sends the given header with every request.
     pub fn with(&self, name: &str, value: &str) -> Self {
         let mut client = self.clone();
         let name = HeaderName::from_bytes(name.as_bytes()).expect("a header name");
@@ -75,7 +76,7 @@ impl Client {
         client
     }
 
-    /// Begins a request; `path` may carry a query.
+    /// Starts building a request. `path` may include a query string.
     pub fn call(&self, method: &str, path: &str) -> Call {
         let method = Method::from_bytes(method.as_bytes()).expect("a method");
         let asked = format!("{method} {path}");
@@ -86,22 +87,22 @@ impl Client {
         Call { asked, request }
     }
 
-    /// `GET`
+    /// Sends a `GET` request.
     pub async fn get(&self, path: &str) -> Answer {
         self.call("GET", path).send().await
     }
 
-    /// `DELETE`
+    /// Sends a `DELETE` request.
     pub async fn delete(&self, path: &str) -> Answer {
         self.call("DELETE", path).send().await
     }
 
-    /// `POST` of JSON
+    /// Sends a `POST` request with a JSON body.
     pub async fn post(&self, path: &str, body: Value) -> Answer {
         self.call("POST", path).json(&body).send().await
     }
 
-    /// `PUT` of JSON
+    /// Sends a `PUT` request with a JSON body.
     pub async fn put(&self, path: &str, body: Value) -> Answer {
         self.call("PUT", path).json(&body).send().await
     }
@@ -111,7 +112,7 @@ impl Client {
         self.post("/v2/images", body).await
     }
 
-    /// Creates a raw, bare image with these attributes besides and returns its id.
+    /// Creates an image (`raw` and `bare` by default) with the given extra attributes and returns its ID.
     pub async fn created(&self, attributes: Value) -> String {
         let mut body = json!({"name": "image", "disk_format": "raw", "container_format": "bare"});
         merge(&mut body, attributes);
@@ -130,7 +131,7 @@ impl Client {
         self.get(&format!("/v2/images/{id}")).await
     }
 
-    /// Waits until the image is in this status.
+    /// Waits until the image has the given status.
     pub async fn reaches(&self, id: &str, status: &str) {
         eventually(status, async || {
             (self.show(id).await.expect(200).field("status") == status).then_some(())
@@ -143,7 +144,7 @@ impl Client {
         self.get(&format!("/v2/images?{query}")).await
     }
 
-    /// Every id of a listing, page by page along `next`.
+    /// Returns the IDs of all images that match the query, following the `next` links.
     pub async fn list_all(&self, query: &str) -> Vec<String> {
         let mut path = format!("/v2/images?{query}");
         let mut ids = Vec::new();
@@ -191,7 +192,7 @@ impl Client {
         self.file(id).body(data.into()).send().await
     }
 
-    /// The same in chunked encoding, from pieces.
+    /// `PUT /v2/images/{id}/file` with chunked transfer encoding
     pub async fn upload_chunked(
         &self,
         id: &str,
@@ -214,14 +215,14 @@ impl Client {
         self.post(&format!("/v2/images/{id}/import"), body).await
     }
 
-    /// The tasks of an image, the newest last.
+    /// Returns the tasks of an image, oldest first.
     pub async fn tasks_of(&self, id: &str) -> Vec<Value> {
         let path = format!("/v2/images/{id}/tasks");
         let answer = self.get(&path).await.expect(200).json();
         answer["tasks"].as_array().cloned().unwrap_or_default()
     }
 
-    /// Waits until the newest task of the image has ended, and gives it back.
+    /// Waits until the image's newest task has succeeded or failed, and returns that task.
     pub async fn task_ends(&self, id: &str) -> Value {
         eventually("the end of a task", async || {
             let task = self.tasks_of(id).await.pop()?;
@@ -231,7 +232,7 @@ impl Client {
         .await
     }
 
-    /// Begins a `PUT /v2/images/{id}/file`.
+    /// Starts building a `PUT /v2/images/{id}/file` request.
     pub fn file(&self, id: &str) -> Call {
         self.call("PUT", &format!("/v2/images/{id}/file"))
             .header("content-type", "application/octet-stream")
@@ -283,20 +284,20 @@ impl Client {
     }
 }
 
-/// A request in the making.
+/// A builder for a request.
 pub struct Call {
     asked: String,
     request: reqwest::RequestBuilder,
 }
 
 impl Call {
-    /// One more header.
+    /// Adds a header.
     pub fn header(mut self, name: &str, value: &str) -> Self {
         self.request = self.request.header(name, value);
         self
     }
 
-    /// A JSON body.
+    /// Sets a JSON body.
     pub fn json(mut self, body: &Value) -> Self {
         self.request = self
             .request
@@ -305,20 +306,20 @@ impl Call {
         self
     }
 
-    /// A body with a Content-Length.
+    /// Sets a body that is sent with a `Content-Length`.
     pub fn body(mut self, body: impl Into<Bytes>) -> Self {
         self.request = self.request.body(Body::from(body.into()));
         self
     }
 
-    /// A body in chunked encoding.
+    /// Sets a body that is sent with chunked transfer encoding.
     pub fn stream(mut self, pieces: impl Stream<Item = Bytes> + Send + 'static) -> Self {
         let pieces = pieces.map(Ok::<_, std::io::Error>);
         self.request = self.request.body(Body::wrap_stream(pieces));
         self
     }
 
-    /// Sends it and reads the answer to its end; a transfer that breaks fails the test.
+    /// Sends the request and reads the whole response. A transport error fails the test.
     pub async fn send(self) -> Answer {
         let asked = self.asked.clone();
         match self.attempt().await {
@@ -327,7 +328,7 @@ impl Call {
         }
     }
 
-    /// Sends it and reads the answer to its end, or tells how the transfer broke.
+    /// Sends the request and reads the whole response, or returns the transport error.
     pub async fn attempt(self) -> Result<Answer, reqwest::Error> {
         let response = self.request.send().await?;
         let (status, headers) = (response.status().as_u16(), response.headers().clone());
@@ -340,7 +341,7 @@ impl Call {
         })
     }
 
-    /// Sends it and hands back the answer with its body unread.
+    /// Sends the request and returns the response without reading its body.
     pub async fn open(self) -> reqwest::Response {
         match self.request.send().await {
             Ok(response) => response,

@@ -1,4 +1,4 @@
-//! The program's other commands, run to their end.
+//! Runs `glimpse` commands to completion and captures their output.
 
 use std::{path::Path, process::Stdio};
 
@@ -6,10 +6,10 @@ use tokio::process::Command;
 
 use crate::node::{binary, clean};
 
-/// What a command printed and how it ended.
+/// The output and exit status of a command.
 #[derive(Debug)]
 pub struct Output {
-    /// Exit code; `None`: by a signal.
+    /// The exit code, or `None` if a signal killed the process.
     pub code: Option<i32>,
     /// Standard output.
     pub stdout: String,
@@ -17,12 +17,12 @@ pub struct Output {
     pub stderr: String,
 }
 
-/// Runs `glimpse` with these words in a folder, with these variables, until it ends by itself.
+/// Runs `glimpse` in `folder` with the given arguments and environment variables, and waits for it to exit.
 pub async fn glimpse(folder: &Path, words: &[&str], environment: &[(&str, &str)]) -> Output {
     glimpse_into(Stdio::piped(), folder, words, environment).await
 }
 
-/// As [`glimpse`], with standard output into what is given.
+/// Like [`glimpse`], but redirects standard output to `stdout`.
 pub async fn glimpse_into(
     stdout: impl Into<Stdio>,
     folder: &Path,
@@ -42,7 +42,7 @@ pub async fn glimpse_into(
     }
 }
 
-/// The same, to be started; killed when dropped.
+/// Builds a `glimpse` command without starting it. Once spawned, the process is killed when its handle is dropped.
 pub fn command(folder: &Path, words: &[&str], environment: &[(&str, &str)]) -> Command {
     let mut command = Command::from(clean(std::process::Command::new(binary())));
     command

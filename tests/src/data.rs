@@ -1,20 +1,20 @@
-//! Bytes to upload and their digests; randomness with a printed seed.
+//! Test data for uploads, digest helpers, and a random number generator that prints its seed.
 
 use bytes::Bytes;
 use md5::{Digest, Md5};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use sha2::Sha512;
 
-/// A random source whose seed can be given again through an environment variable.
+/// A random number generator whose seed can be set through an environment variable to reproduce a run.
 pub struct Random {
     /// The seed in use.
     pub seed: u64,
-    /// The source.
+    /// The underlying generator.
     pub source: StdRng,
 }
 
 impl Random {
-    /// Takes the seed from `variable`, or a fresh one, and prints it.
+    /// Reads the seed from the environment variable, or picks a random seed if it is unset. Prints the seed.
     pub fn from_env(variable: &str) -> Self {
         let seed = match std::env::var(variable) {
             Ok(text) => text.parse().expect("the seed is a number"),
@@ -24,7 +24,7 @@ impl Random {
         Self::new(seed)
     }
 
-    /// Of a seed.
+    /// Creates a generator with the given seed.
     pub fn new(seed: u64) -> Self {
         Self {
             seed,
@@ -32,28 +32,28 @@ impl Random {
         }
     }
 
-    /// A number below `bound`.
+    /// Returns a random number less than `bound`.
     pub fn below(&mut self, bound: usize) -> usize {
         self.source.random_range(0..bound)
     }
 
-    /// True once in `n` times.
+    /// Returns true with a probability of 1 in `n`.
     pub fn one_in(&mut self, n: usize) -> bool {
         self.below(n) == 0
     }
 
-    /// One of these.
+    /// Returns a random element of the slice.
     pub fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
         &from[self.below(from.len())]
     }
 
-    /// Bytes without a pattern.
+    /// Returns `length` random bytes.
     pub fn bytes(&mut self, length: usize) -> Bytes {
         let mut bytes = vec![0; length];
-        // BLAKE3's output stream is compiled with optimization; the generic `fill` of rand would not be.
+        // Use BLAKE3's output stream because it is compiled with optimizations; rand's generic `fill` would not be.
         let key: [u8; 32] = self.source.random();
         (blake3::Hasher::new_keyed(&key).finalize_xof()).fill(&mut bytes);
-        // By these two they would be a partition table, which is refused as unsafe.
+        // Avoid the MBR signature, which would make the node reject the data as an unsafe partition table.
         if let Some([first @ 0x55, 0xaa]) = bytes.get_mut(510..512) {
             *first = 0;
         }
@@ -61,17 +61,17 @@ impl Random {
     }
 }
 
-/// Bytes without a pattern; the same for the same arguments.
+/// Returns pseudo-random bytes that depend only on the length and the seed.
 pub fn random_bytes(length: usize, seed: u64) -> Bytes {
     Random::new(seed).bytes(length)
 }
 
-/// MD5 as `checksum` shows it.
+/// Returns the MD5 digest in hex, as in an image's `checksum`.
 pub fn md5_hex(bytes: &[u8]) -> String {
     hex(&Md5::digest(bytes))
 }
 
-/// SHA-512 as `os_hash_value` shows it.
+/// Returns the SHA-512 digest in hex, as in an image's `os_hash_value`.
 pub fn sha512_hex(bytes: &[u8]) -> String {
     hex(&Sha512::digest(bytes))
 }

@@ -1,4 +1,6 @@
-//! Databases for nodes: files of SQLite, and a real MariaDB. What a test says to them goes through their own clients.
+//! Test databases for nodes: SQLite files and real MariaDB servers.
+//!
+//! Tests run their own SQL through the `sqlite3` and `mariadb` command-line clients.
 
 use std::{
     io::Write as _,
@@ -14,27 +16,27 @@ use crate::{
     ports::free_ports,
 };
 
-/// An empty database; gone when dropped.
+/// An initially empty database that is deleted when dropped.
 pub struct Database(Place);
 
 enum Place {
     Sqlite(TempDir),
-    /// Its name, on the servers at these ports.
+    /// The database name and the ports of the servers that host it.
     MySql(String, Vec<u16>),
 }
 
 impl Database {
-    /// A file that is not there yet.
+    /// Returns a SQLite database in a temporary directory. The file does not exist yet.
     pub fn sqlite() -> Self {
         Self::sqlite_in(&std::env::temp_dir())
     }
 
-    /// The same below that folder.
+    /// Returns a SQLite database in a temporary directory under `folder`. The file does not exist yet.
     pub fn sqlite_in(folder: &Path) -> Self {
         Self(Place::Sqlite(TempDir::new_in(folder).expect("a folder")))
     }
 
-    /// One on the servers of the stage, which `MARIADB_PORTS` names.
+    /// Creates a database on the test stage's MariaDB servers, whose ports are listed in `MARIADB_PORTS`.
     pub fn mysql() -> Self {
         let ports = std::env::var("MARIADB_PORTS").expect("MARIADB_PORTS is set");
         Self::at(
@@ -54,7 +56,7 @@ impl Database {
             &mut client("mariadb", ports[0]),
             &format!("CREATE DATABASE {name}"),
         );
-        // The other servers of a Galera have it a moment later.
+        // Wait until the other Galera nodes have replicated the new database.
         for port in &ports[1..] {
             run(
                 &mut client("mariadb", *port),
@@ -64,7 +66,7 @@ impl Database {
         Self(Place::MySql(name, ports))
     }
 
-    /// `registry.type`
+    /// Returns the value of `registry.type` for this database.
     pub fn kind(&self) -> &'static str {
         match self.0 {
             Place::Sqlite(_) => "sqlite",
@@ -72,7 +74,7 @@ impl Database {
         }
     }
 
-    /// As Glance and a node take it; of any of its servers.
+    /// Returns a connection URL that both Glance and a node accept. If there are several servers, picks one at random.
     pub fn url(&self) -> String {
         match &self.0 {
             Place::Sqlite(_) => format!("sqlite:///{}", self.file().display()),
@@ -80,7 +82,7 @@ impl Database {
         }
     }
 
-    /// The same of what listens at that port.
+    /// Returns the URL for connecting to this MySQL database through the given port.
     pub fn url_at(&self, port: u16) -> String {
         format!(
             "mysql+pymysql://image:imagepass@127.0.0.1:{port}/{}",
@@ -88,7 +90,7 @@ impl Database {
         )
     }
 
-    /// Of its servers.
+    /// Returns the ports of the servers that host this database.
     pub fn ports(&self) -> &[u16] {
         self.server().1
     }
@@ -107,7 +109,7 @@ impl Database {
         }
     }
 
-    /// After `glimpse registry migrate`.
+    /// Runs `glimpse registry migrate` on the database and returns it.
     pub fn migrated(self) -> Self {
         let mut migrate = clean(Command::new(binary()));
         migrate
@@ -118,19 +120,20 @@ impl Database {
         self
     }
 
-    /// Runs statements as somebody else, with all rights. Gives rows as lines, with `|` between their values.
+    /// Runs SQL statements as an external client with full privileges. Returns one line per row, with `|` between
+    /// values.
     pub fn sql(&self, statements: &str) -> String {
         let said = run(&mut self.shell(), statements);
         said.trim_end().replace('\t', "|")
     }
 
-    /// The same of statements that have to fail; why they have.
+    /// Runs SQL statements that are expected to fail and returns the error message.
     pub fn refusal(&self, statements: &str) -> String {
         let refusal = self.refusal_if_any(statements);
         refusal.unwrap_or_else(|| panic!("not refused: {statements}"))
     }
 
-    /// The same of statements that may fail.
+    /// Runs SQL statements and returns the error message if they fail.
     pub fn refusal_if_any(&self, statements: &str) -> Option<String> {
         let output = output(&mut self.shell(), statements);
         (!output.status.success()).then(|| String::from_utf8_lossy(&output.stderr).into_owned())
@@ -158,7 +161,7 @@ impl Database {
         }
     }
 
-    /// kill -9 of the server at a port, for good.
+    /// Kills the server on the given port with `SIGKILL`. The server is not restarted.
     pub fn kill_server(port: u16) {
         let file = run(client("mariadb", port).arg("-N"), "SELECT @@pid_file");
         let pid = std::fs::read_to_string(file.trim())
@@ -167,7 +170,7 @@ impl Database {
         kill_process(pid.expect("its pid"), Signal::KILL).expect("kill");
     }
 
-    /// Statements that make a database on a server what this one is now.
+    /// Returns an SQL dump of this MySQL database.
     pub fn dump(&self) -> String {
         let (name, ports) = self.server();
         let mut dump = client("mariadb-dump", ports[0]);
@@ -180,7 +183,7 @@ impl Drop for Database {
         if let Place::MySql(name, ports) = &self.0 {
             let mut drop = client("mariadb", ports[0]);
             drop.args(["-e", &format!("DROP DATABASE {name}")]);
-            // Its server may be gone.
+            // Ignore errors, because the server may have been killed.
             drop.output().ok();
         }
     }
@@ -198,7 +201,7 @@ fn client(program: &str, port: u16) -> Command {
     command
 }
 
-/// What it prints, given that input.
+/// Runs a command with the given input and returns its standard output. Panics if the command fails.
 fn run(command: &mut Command, input: &str) -> String {
     let output = output(command, input);
     let said = String::from_utf8_lossy(&output.stderr);
@@ -210,7 +213,7 @@ fn output(command: &mut Command, input: &str) -> std::process::Output {
     let pipe = Stdio::piped;
     let started = command.stdin(pipe()).stdout(pipe()).stderr(pipe()).spawn();
     let mut child = started.unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    // One that has failed says why.
+    // Ignore write errors. If the command has already failed, its output says why.
     (child
         .stdin
         .take()
@@ -220,7 +223,8 @@ fn output(command: &mut Command, input: &str) -> std::process::Output {
     child.wait_with_output().expect("its end")
 }
 
-/// A MariaDB of one test's own, by `tests/servers/mariadb.sh`; gone when dropped, and with the test's process.
+/// A MariaDB server private to one test, run by `tests/servers/mariadb.sh`. It stops when dropped or when the test
+/// process exits.
 pub struct MariaDb {
     script: Child,
     folder: TempDir,
@@ -229,12 +233,12 @@ pub struct MariaDb {
 }
 
 impl MariaDb {
-    /// With these further lines of `[mysqld]`.
+    /// Starts a server with the given extra lines in its `[mysqld]` section.
     pub fn start(more: &str) -> Self {
         Self::start_in(&std::env::temp_dir(), more)
     }
 
-    /// The same with its data below that folder.
+    /// Starts a server with its data under `folder` and the given extra lines in its `[mysqld]` section.
     pub fn start_in(folder: &Path, more: &str) -> Self {
         let (folder, port) = (TempDir::new_in(folder).expect("a folder"), free_ports(1));
         let mut serve = script("serve", folder.path(), port, more);
@@ -256,17 +260,17 @@ impl MariaDb {
         }
     }
 
-    /// An empty one there.
+    /// Creates an empty database on this server.
     pub fn database(&self) -> Database {
         Database::at(vec![self.port])
     }
 
-    /// The same with the name of one on another server.
+    /// Creates an empty database on this server with the same name as `other`, which is on another server.
     pub fn namesake_of(&self, other: &Database) -> Database {
         Database::named(other.server().0.to_owned(), vec![self.port])
     }
 
-    /// kill -9, and waits until it listens no more.
+    /// Kills the server with `SIGKILL` and waits until its port is closed.
     pub async fn kill(&self) {
         let told = std::fs::read_to_string(self.folder.path().join("mariadb/run/node0.pid"));
         let pid = told
@@ -277,7 +281,7 @@ impl MariaDb {
         crate::eventually("the end of MariaDB", async || is_gone().then_some(())).await;
     }
 
-    /// Starts it again on its data, and waits until it answers.
+    /// Restarts the server on its existing data and waits until it responds.
     pub async fn restart(&self) {
         let up = script("up", self.folder.path(), self.port, &self.more);
         let status = tokio::process::Command::from(up).status().await;
@@ -298,7 +302,7 @@ fn script(action: &str, folder: &Path, port: u16, more: &str) -> Command {
 
 impl Drop for MariaDb {
     fn drop(&mut self) {
-        // Waiting ends its input.
+        // `wait` closes the script's standard input, which tells the script to stop.
         self.script.wait().ok();
     }
 }

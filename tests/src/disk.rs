@@ -1,4 +1,4 @@
-//! A disk that fills up.
+//! A small file system for testing full-disk conditions.
 
 use std::{
     io::ErrorKind,
@@ -6,11 +6,11 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// A small file system of its own, unmounted when dropped. Needs root.
+/// A small tmpfs that is unmounted when dropped. Requires root.
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Mounts one of that size (`16m`) there.
+    /// Mounts a tmpfs of the given size (such as `16m`) at `path`.
     pub fn mount(path: PathBuf, size: &str) -> Self {
         std::fs::create_dir_all(&path).expect("a folder");
         let options = format!("size={size}");
@@ -26,18 +26,18 @@ impl SmallDisk {
         self.0.join("filler")
     }
 
-    /// Somebody else takes all that is left.
+    /// Uses up all free space, as another process might.
     pub fn fill(&self) {
         let mut command = Command::new("dd");
         command
             .args(["if=/dev/zero", "bs=64k", "status=none"])
             .arg(format!("of={}", self.filler().display()))
             .stderr(Stdio::null());
-        // It ends with an error, since the disk is full.
+        // Ignore the exit status: `dd` fails once the disk is full.
         command.status().expect("dd");
     }
 
-    /// Takes back what [`SmallDisk::fill`] took, if it did.
+    /// Frees the space that [`SmallDisk::fill`] used, if any.
     pub fn free(&self) {
         match std::fs::remove_file(self.filler()) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}

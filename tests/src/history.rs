@@ -1,66 +1,66 @@
-//! What clients asked of images and were told, and whether it can have happened one after another, each at some
-//! moment between question and answer (linearizability).
+//! Records client operations on images and checks that the history is linearizable: each operation must appear to take
+//! effect at a single moment between its request and its response.
 //!
-//! In general that takes a search that may not end. Here it does not: each write of a name says which one it replaced,
-//! and no name comes twice, so the writes that happened are a chain, and what is left to find is when.
+//! In general this check needs an impractically long search. Here each update states which image name it replaces, and
+//! names are never reused. The writes that took effect therefore form a chain, and only their timing has to be found.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The name of an image: each write gives it another one.
+/// An image name, used as a version: every write sets a new, unique name.
 pub type Name = u64;
 
-/// A call and what is known of its end.
+/// An operation on an image and its outcome, as far as that is known.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
-    /// Makes it.
+    /// Creates the image.
     Create {
-        /// Its first name.
+        /// The image's initial name.
         name: Name,
-        /// Whether it was done; `None` where the answer does not say, or none came.
+        /// Whether the image was created. `None` if the response was inconclusive or never arrived.
         done: Option<bool>,
     },
-    /// Gives it another name, if it is as it was seen.
+    /// Renames the image, provided it has not changed since the client read it.
     Update {
-        /// Its name then.
+        /// The name that the client read.
         seen: Name,
-        /// The new one.
+        /// The new name.
         name: Name,
-        /// As above.
+        /// Whether the image was renamed. `None` if the response was inconclusive or never arrived.
         done: Option<bool>,
     },
-    /// Removes it.
+    /// Deletes the image.
     Delete {
-        /// As above.
+        /// Whether the image was deleted. `None` if the response was inconclusive or never arrived.
         done: Option<bool>,
     },
-    /// `None`: there is no such image.
+    /// Reads the image's name. `None` means that the image does not exist.
     Read(Option<Name>),
 }
 
-/// A call with its place in the order of all questions and answers.
+/// An operation with the logical times of its request and its response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Asked {
     operation: Operation,
     from: usize,
-    /// `usize::MAX`: no answer came.
+    /// The logical time of the response, or `usize::MAX` if none arrived.
     until: usize,
 }
 
-/// All images'.
+/// The recorded operations on all images.
 #[derive(Default)]
 pub struct History {
     images: BTreeMap<u128, Vec<Asked>>,
     moments: usize,
-    /// Calls that were answered.
+    /// The number of operations that received a response.
     pub answers: u64,
 }
 
-/// A call without an answer.
+/// A handle to a recorded operation that is still waiting for its response.
 #[derive(Clone, Copy)]
 pub struct Call(u128, usize);
 
 impl History {
-    /// Something is asked. `operation`: as it stands if no answer ever comes.
+    /// Records a request. `operation` is what stays in the history if no response ever arrives.
     pub fn ask(&mut self, image: u128, operation: Operation) -> Call {
         self.moments += 1;
         let calls = self.images.entry(image).or_default();
@@ -72,7 +72,7 @@ impl History {
         Call(image, calls.len() - 1)
     }
 
-    /// It is answered.
+    /// Records the response to a request, together with the operation's outcome.
     pub fn answer(&mut self, Call(image, call): Call, operation: Operation) {
         self.moments += 1;
         self.answers += 1;
@@ -81,8 +81,10 @@ impl History {
         calls[call].until = self.moments;
     }
 
-    /// Judges it. `names`: all that images ever had, if that is known: then nothing is uncertain about a write without
-    /// an answer.
+    /// Panics unless the history of every image is linearizable.
+    ///
+    /// `names`, if given, holds every name that any image ever had. It settles whether writes without a response took
+    /// effect.
     pub fn check(self, names: Option<&BTreeSet<Name>>) {
         for (image, calls) in self.images {
             let told = || -> String { calls.iter().map(|call| format!("\n{call:?}")).collect() };
@@ -116,17 +118,17 @@ fn is_linearizable(calls: &[Asked], names: Option<&BTreeSet<Name>>) -> bool {
     chains.iter().any(|chain| fits(calls, chain))
 }
 
-/// Looks for all chains of writes that may have happened.
+/// A search for every chain of writes that may have taken effect.
 struct Search<'h> {
     calls: &'h [Asked],
-    /// Names that the image has surely had.
+    /// Names that the image is known to have had.
     seen: BTreeSet<Name>,
-    /// Whether it had no others.
+    /// Whether `seen` contains every name that the image had.
     all_known: bool,
 }
 
 impl Search<'_> {
-    /// Whether a write happened; `None`: nobody knows.
+    /// Returns whether a write took effect, or `None` if that is unknown.
     fn happened(&self, operation: &Operation) -> Option<bool> {
         let (name, done) = match operation {
             Operation::Read(_) => return Some(false),
@@ -142,8 +144,8 @@ impl Search<'_> {
         done.or(by_name)
     }
 
-    /// Adds every chain that goes on from this one. What surely happened leaves no choice, so there is one only where
-    /// the chain may end.
+    /// Adds every possible continuation of `chain` to `chains`. An update that is known to have taken effect must come
+    /// next, so the search branches only where the chain could end.
     fn extend(&self, chain: &mut Vec<usize>, chains: &mut Vec<Vec<usize>>) {
         let follows = |operation: &Operation| match (chain.last(), operation) {
             (None, Operation::Create { .. }) => true,
@@ -161,7 +163,7 @@ impl Search<'_> {
         let next: Vec<_> = next
             .filter(|(_, happened)| *happened != Some(false))
             .collect();
-        // A sure update comes before any deletion; two of them cannot both be.
+        // A confirmed update must precede any deletion. Two updates of the same name cannot both have succeeded.
         let is_update = |number: &usize| name_after(&self.calls[*number].operation).is_some();
         let sure = next.iter().filter(|(_, happened)| *happened == Some(true));
         let sure: Vec<usize> = sure.map(|(number, _)| *number).collect();
@@ -185,7 +187,7 @@ impl Search<'_> {
         }
     }
 
-    /// Whether everything is in the chain that surely happened.
+    /// Returns whether the chain contains every write that is known to have taken effect.
     fn is_whole(&self, chain: &[usize]) -> bool {
         let mut calls = self.calls.iter().enumerate();
         calls.all(|(number, call)| {
@@ -194,7 +196,7 @@ impl Search<'_> {
     }
 }
 
-/// The image's name after a write; `None`: it is gone.
+/// Returns the image's name after a write, or `None` if the write deletes the image.
 fn name_after(operation: &Operation) -> Option<Name> {
     match operation {
         Operation::Create { name, .. } | Operation::Update { name, .. } => Some(*name),
@@ -202,10 +204,11 @@ fn name_after(operation: &Operation) -> Option<Name> {
     }
 }
 
-/// Whether there are moments for these writes, in this order, at which everybody was told the truth.
+/// Returns whether the writes in `chain` can be assigned times, in that order, that agree with every response.
 ///
-/// State `n` begins with the `n`th write; 0 is before there was an image. Each beginning is put as early as possible,
-/// and moved only as far as somebody's answer forces it to: if a moment is too late then, there is none.
+/// State `n` begins with the `n`th write, and state 0 is the time before the image existed. Each state starts as early
+/// as possible and is delayed only as far as some response requires. If that pushes a write past its own response, no
+/// valid assignment exists.
 fn fits(calls: &[Asked], chain: &[usize]) -> bool {
     let last = chain.len();
     let names = chain
@@ -214,7 +217,7 @@ fn fits(calls: &[Asked], chain: &[usize]) -> bool {
     let names: Vec<Option<Name>> = std::iter::once(None).chain(names).collect();
     let state_of = |name: Name| names.iter().position(|one| *one == Some(name));
     let is_gone = last > 0 && names[last].is_none();
-    // States in which the answer was true, from and to, in their order; `None`: any.
+    // The inclusive ranges of states in which a response was correct, in ascending order. `None` means any state.
     let true_in = |operation: &Operation| -> Option<Vec<(usize, usize)>> {
         let no_image = || {
             let gone = is_gone.then_some((last, last));
@@ -237,7 +240,7 @@ fn fits(calls: &[Asked], chain: &[usize]) -> bool {
                     .collect(),
                 None => return None,
             },
-            // What may have happened and has not.
+            // A write with an unknown outcome that is not in the chain constrains nothing.
             _ => return None,
         })
     };
@@ -256,7 +259,7 @@ fn fits(calls: &[Asked], chain: &[usize]) -> bool {
             }
         }
         for (call, states) in &others {
-            // The later the states, the less has to wait for the question.
+            // Choose the latest possible range, because it forces the fewest writes to come after this request.
             let possible = states
                 .iter()
                 .rev()
@@ -303,7 +306,7 @@ mod tests {
         let written = asked(update(1, 2, Some(true)), 3, 4);
         assert!(judge(&[made.clone(), written.clone(), read(2, 5)]));
         assert!(!judge(&[made.clone(), written, read(1, 5)]));
-        // Without an answer, it may have happened before the read, after it, or not at all.
+        // A write without a response may have taken effect before the read, after it, or not at all.
         let open = asked(update(1, 2, None), 3, usize::MAX);
         for name in [1, 2] {
             assert!(judge(&[made.clone(), open.clone(), read(name, 5)]));
@@ -311,8 +314,8 @@ mod tests {
         assert!(!judge(&[made, open, read(2, 5), read(1, 7)]));
     }
 
-    /// What an operation leaves of a state, and whether it can have been answered as it was. States: before there is an
-    /// image, its name, gone.
+    /// Returns the states that can follow an operation, or none if its outcome is impossible in `state`. A state is a
+    /// pair: whether the image was ever created, and its name if it exists.
     fn apply(operation: &Operation, state: (bool, Option<Name>)) -> Vec<(bool, Option<Name>)> {
         let (can, after, done) = match operation {
             Operation::Read(found) => {
@@ -332,7 +335,7 @@ mod tests {
         states
     }
 
-    /// Tries every order.
+    /// Checks linearizability by brute force, trying every order of the remaining operations.
     fn can_end(left: &[Asked], state: (bool, Option<Name>)) -> bool {
         let first_answer = left.iter().map(|call| call.until).min().unwrap_or(0);
         left.iter().all(|call| call.until == usize::MAX)

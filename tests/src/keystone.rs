@@ -1,6 +1,7 @@
-//! A real Keystone in a process of its own. Stage `keystone` installs it, makes a folder that each
-//! one begins as a copy of, and sets `GLIMPSE_KEYSTONE` (a Python that has it) and
-//! `GLIMPSE_KEYSTONE_FOLDER`; the script is `tests/keystone/serve_keystone.py`.
+//! Runs a real Keystone in a separate process, using `tests/keystone/serve_keystone.py`.
+//!
+//! The `keystone` test stage installs Keystone and sets two variables. `GLIMPSE_KEYSTONE` is a Python interpreter with
+//! Keystone installed. `GLIMPSE_KEYSTONE_FOLDER` is a template directory that each instance copies at startup.
 
 use std::{
     fs::File,
@@ -17,16 +18,16 @@ use tempfile::TempDir;
 
 use crate::{Client, Setup, eventually, free_port};
 
-/// The password of everybody but the administrator.
+/// The password of every user except the administrator.
 pub const PASSWORD: &str = "a password";
 
-/// A Keystone. Killed when dropped; it ends by itself when this process does.
+/// A running Keystone. It is killed when dropped, and exits on its own if the test process dies.
 pub struct Keystone {
     dir: TempDir,
     port: u16,
     token_seconds: u32,
     process: Option<Child>,
-    /// The administrator's token, and when it was made.
+    /// The administrator's cached token and the time it was issued.
     admin: Mutex<Option<(Instant, String)>>,
     http: reqwest::Client,
 }
@@ -39,18 +40,19 @@ pub(crate) fn variable(name: &str) -> PathBuf {
 }
 
 impl Keystone {
-    /// Starts one whose tokens last an hour, with the service user `glance` of project `service`.
+    /// Starts a Keystone whose tokens last an hour. It has the service user `glance` in the project `service`.
     pub async fn start() -> Self {
         Self::with_tokens_of(3600).await
     }
 
-    /// Starts one whose tokens last so many seconds.
+    /// Starts a Keystone whose tokens expire after `token_seconds`.
     pub async fn with_tokens_of(token_seconds: u32) -> Self {
         let dir = tempfile::tempdir().expect("a folder");
         copy(&variable("GLIMPSE_KEYSTONE_FOLDER"), dir.path());
-        // The tests' client brings TLS along.
+        // Creating a test client installs the TLS crypto provider that reqwest needs.
         drop(Client::new(""));
-        // No connection outlives the test, and runtime, that made it: tests may share a Keystone.
+        // Disable connection pooling. Tests may share a Keystone, and a connection must not outlive the runtime of the
+        // test that opened it.
         let http = reqwest::Client::builder()
             .no_proxy()
             .pool_max_idle_per_host(0)
@@ -67,7 +69,7 @@ impl Keystone {
         keystone
     }
 
-    /// Starts it again on the same data and waits until it answers.
+    /// Restarts Keystone on its existing data and waits until it responds.
     pub async fn restart(&mut self) {
         assert!(self.process.is_none(), "Keystone is still running");
         let log = File::options()
@@ -94,14 +96,14 @@ impl Keystone {
         .await;
     }
 
-    /// Restarts it with tokens of so many seconds. Those that were given out keep their time.
+    /// Restarts Keystone with a new token lifetime. Tokens that were already issued keep their expiry time.
     pub async fn shorten_tokens(&mut self, token_seconds: u32) {
         self.kill();
         self.token_seconds = token_seconds;
         self.restart().await;
     }
 
-    /// kill -9, and waits for the process to be gone.
+    /// Kills Keystone with `SIGKILL` and waits for the process to exit.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.process.take() {
             child.kill().ok();
@@ -109,32 +111,32 @@ impl Keystone {
         }
     }
 
-    /// Sends a signal.
+    /// Sends a signal to the Keystone process.
     pub fn signal(&self, signal: Signal) {
         let id = self.process.as_ref().expect("a running Keystone").id();
         let pid = i32::try_from(id).ok().and_then(Pid::from_raw);
         kill_process(pid.expect("a pid"), signal).expect("kill");
     }
 
-    /// Makes every token that was given out invalid, while it is stopped: its keys are others then.
+    /// Invalidates all issued tokens by changing the Fernet keys. Call this while Keystone is stopped.
     pub fn forget_tokens(&self) {
         *self.admin.lock().expect("a lock") = None;
         for key in std::fs::read_dir(self.dir.path().join("fernet")).expect("keys") {
             let path = key.expect("a key").path();
             let text = std::fs::read_to_string(&path).expect("a key");
-            // Base64, so that letters in reverse are a key, too.
+            // Keys are Base64, so reversing the characters gives another valid key.
             let (body, padding) = text.split_at(text.trim_end_matches('=').len());
             let turned: String = body[..42].chars().rev().collect();
             std::fs::write(path, turned + &body[42..] + padding).expect("a key");
         }
     }
 
-    /// Base URL.
+    /// Returns the base URL of Keystone's v3 API.
     pub fn url(&self) -> String {
         format!("http://127.0.0.1:{}/v3", self.port)
     }
 
-    /// A node that asks this Keystone.
+    /// Returns the configuration for a node that authenticates against this Keystone.
     pub fn setup(&self) -> Setup {
         Setup::new()
             .set("auth.mode", "keystone")
@@ -142,7 +144,8 @@ impl Keystone {
             .set("auth.keystone.password", PASSWORD)
     }
 
-    /// A call with this token; fails the test unless it succeeds. Returns the headers and the JSON.
+    /// Sends a request with the given token and returns the response's headers and JSON body. Fails the test on an
+    /// error status.
     pub async fn call(
         &self,
         token: &str,
@@ -177,7 +180,7 @@ impl Keystone {
         token.expect("a token").to_owned()
     }
 
-    /// A token of the administrator, scoped to its project.
+    /// Returns a token for the administrator, scoped to the `admin` project.
     pub async fn admin(&self) -> String {
         let age = Duration::from_secs(self.token_seconds.into()) / 3;
         if let Some((made, token)) = &*self.admin.lock().expect("a lock")
@@ -197,7 +200,7 @@ impl Keystone {
         token
     }
 
-    /// A token of a user for this scope; `null`: for none.
+    /// Returns a token for the user with the given scope, or an unscoped token if `scope` is `null`.
     pub async fn token_for(&self, user: &str, scope: Value) -> String {
         let user = json!({"name": user, "domain": {"id": "default"}, "password": PASSWORD});
         let identity = json!({"methods": ["password"], "password": {"user": user}});
@@ -210,13 +213,13 @@ impl Keystone {
             .await
     }
 
-    /// A token of a user for a project.
+    /// Returns a token for the user, scoped to the given project.
     pub async fn token(&self, user: &str, project: &str) -> String {
         let project = json!({"name": project, "domain": {"id": "default"}});
         self.token_for(user, json!({"project": project})).await
     }
 
-    /// A token made with an application credential.
+    /// Returns a token obtained with an application credential.
     pub async fn token_of_credential(&self, id: &str, secret: &str) -> String {
         self.made(json!({"identity": {
             "methods": ["application_credential"],
@@ -232,7 +235,8 @@ impl Keystone {
             .await;
     }
 
-    /// The id of the one thing of this kind (`projects`) and name; made where there is none.
+    /// Returns the ID of the named resource in a collection such as `projects`, creating the resource if it does not
+    /// exist.
     pub async fn thing(&self, admin: &str, kind: &str, name: &str, more: Value) -> String {
         let path = format!("/{kind}?name={name}");
         let (_, found) = self.call(admin, Method::GET, &path, &[], Value::Null).await;
@@ -248,7 +252,7 @@ impl Keystone {
         answer[one]["id"].as_str().expect("an id").to_owned()
     }
 
-    /// Makes a user with roles in a project, and the project; returns their ids.
+    /// Creates a user and a project, grants the user the roles in that project, and returns both IDs.
     pub async fn user(&self, name: &str, project: &str, roles: &[&str]) -> (String, String) {
         let admin = self.admin().await;
         let domain = json!({"domain_id": "default"});
@@ -263,12 +267,12 @@ impl Keystone {
         (user, project)
     }
 
-    /// Registers the service `image` with these limits for every project, and those of one project
-    /// beside them.
+    /// Registers the `image` service with default limits for all projects (`registered`) and overrides for one project
+    /// (`own`).
     pub async fn limit(&self, registered: &[(&str, i64)], project: &str, own: &[(&str, i64)]) {
         let admin = self.system().await;
         let service = self.image_service(&admin).await;
-        // The catalog has services with endpoints only.
+        // The catalog lists only services that have an endpoint.
         self.publish("public", "RegionOne", "http://127.0.0.1:1")
             .await;
         let list: Vec<Value> = registered
@@ -290,18 +294,18 @@ impl Keystone {
         self.call(&admin, Method::POST, "/limits", &[], body).await;
     }
 
-    /// The id of the service `image`; made where there is none.
+    /// Returns the ID of the `image` service, creating the service if it does not exist.
     async fn image_service(&self, admin: &str) -> String {
         let image = json!({"type": "image"});
         self.thing(admin, "services", "glance", image).await
     }
 
-    /// Puts a service of this type into the catalog.
+    /// Adds a service of the given type to the catalog, with a public endpoint in `RegionOne`.
     pub async fn offer(&self, kind: &str, url: &str) {
         self.offer_as(kind, "public", "RegionOne", url).await;
     }
 
-    /// The same for one interface in one region.
+    /// Adds a service of the given type to the catalog, with an endpoint for the given interface and region.
     pub async fn offer_as(&self, kind: &str, interface: &str, region: &str, url: &str) {
         let admin = self.admin().await;
         let typed = json!({"type": kind});
@@ -309,7 +313,7 @@ impl Keystone {
         self.endpoint(&service, interface, region, url).await;
     }
 
-    /// Puts a URL of the Image API into the catalog.
+    /// Adds an Image API endpoint to the catalog.
     pub async fn publish(&self, interface: &str, region: &str, url: &str) {
         let admin = self.admin().await;
         let service = self.image_service(&admin).await;
@@ -325,7 +329,7 @@ impl Keystone {
             .await;
     }
 
-    /// A token of the administrator for the whole system.
+    /// Returns a system-scoped token for the administrator.
     async fn system(&self) -> String {
         let user = json!({"name": "admin", "domain": {"id": "default"}, "password": "adminpw"});
         self.made(json!({
@@ -335,7 +339,7 @@ impl Keystone {
         .await
     }
 
-    /// Gives a user roles on a target: `/projects/{id}`, `/domains/default`, `/system`.
+    /// Grants a user roles on a target such as `/projects/{id}`, `/domains/default` or `/system`.
     pub async fn grant(&self, target: &str, user: &str, roles: &[&str]) {
         let admin = self.admin().await;
         for role in roles {
@@ -346,7 +350,7 @@ impl Keystone {
         }
     }
 
-    /// What it printed.
+    /// Returns everything that Keystone has printed.
     fn output(&self) -> String {
         let bytes = std::fs::read(self.dir.path().join("output")).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()

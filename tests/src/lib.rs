@@ -1,8 +1,9 @@
-//! Vocabulary of the black-box tests: a real node in a process of its own, clients with an
-//! identity, and what they say in one line. The tests beside it (`tests/tests`) know the Image API
-//! and nothing of the node's insides.
+//! The harness for the black-box tests.
 //!
-//! `GLIMPSE_BIN` names the binary under test; `cargo xtask test` builds it and sets it.
+//! It runs real nodes in separate processes and provides clients that have an identity and one-line helpers for common
+//! calls. The tests in `tests/tests` use the Image API and know nothing of the node's internals.
+//!
+//! `GLIMPSE_BIN` is the path of the binary under test. `cargo xtask test` builds the binary and sets the variable.
 
 mod answer;
 mod balancer;

@@ -1,4 +1,4 @@
-//! A line between a client and a server that fails on purpose.
+//! A TCP proxy that injects network faults between a client and a server.
 
 use std::{
     io::{Error, ErrorKind},
@@ -15,20 +15,21 @@ use tokio::{
     task::JoinHandle,
 };
 
-/// How it fails.
+/// A fault that the proxy can inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// The connection is cut.
+    /// The connection is closed abruptly.
     Cut,
-    /// Nothing more comes through in that direction, and nobody says so.
+    /// The connection stays open but silently stops forwarding in one direction.
     Stand,
-    /// A bit is turned.
+    /// One bit of the data is flipped.
     Flip,
-    /// The server does not know the method OPTIONS, whatever came before.
+    /// The server appears not to support the `OPTIONS` method. This fault ignores the byte threshold and the fault
+    /// count.
     NoOptions,
 }
 
-/// The line, on loopback; it ends when dropped.
+/// A fault-injecting TCP proxy on loopback. It stops when dropped.
 pub struct Line {
     port: u16,
     state: Arc<State>,
@@ -40,13 +41,13 @@ struct State {
     after: u64,
     left: AtomicUsize,
     moved: AtomicU64,
-    /// How all connections fail once so many bytes have been moved.
+    /// A fault for all connections, and the total number of forwarded bytes at which it starts.
     outage: Mutex<Option<(Fault, u64)>>,
 }
 
 impl Line {
-    /// To the server at `address`. It fails so many `times`, each time on a connection over which more
-    /// than `after` bytes have come in one direction.
+    /// Starts a proxy to the server at `address`. It injects the fault `times` times, each time on a connection that
+    /// has carried more than `after` bytes in one direction.
     pub async fn start(address: String, fault: Fault, after: u64, times: usize) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("an address").port();
@@ -67,7 +68,7 @@ impl Line {
                     };
                     let (mut from_client, mut to_client) = client.into_split();
                     let (mut from_server, mut to_server) = server.into_split();
-                    // The first error drops both connections.
+                    // The first error in either direction closes both connections.
                     let both = tokio::try_join!(
                         state.pass(&mut from_client, &mut to_server),
                         state.pass(&mut from_server, &mut to_client),
@@ -79,27 +80,27 @@ impl Line {
         Self { port, state, task }
     }
 
-    /// `http://host:port` of its near end.
+    /// Returns the proxy's URL, as `http://host:port`.
     pub fn url(&self) -> String {
         format!("http://127.0.0.1:{}", self.port)
     }
 
-    /// Bytes that came through, in both directions.
+    /// Returns the total number of bytes forwarded in both directions.
     pub fn moved(&self) -> u64 {
         self.state.moved.load(Ordering::SeqCst)
     }
 
-    /// Lets so many more bytes through; then every connection fails, until [`Line::mend`].
+    /// Forwards `bytes` more bytes, then injects the fault on every connection until [`Line::mend`] is called.
     pub fn fail_after(&self, fault: Fault, bytes: u64) {
         *self.state.outage.lock() = Some((fault, self.moved() + bytes));
     }
 
-    /// Ends that, for the connections that have not failed.
+    /// Ends the outage. Connections that have already failed do not recover.
     pub fn mend(&self) {
         *self.state.outage.lock() = None;
     }
 
-    /// Faults that are still to come.
+    /// Returns the number of faults that have yet to be injected.
     pub fn left(&self) -> usize {
         self.state.left.load(Ordering::SeqCst)
     }

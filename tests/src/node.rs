@@ -1,4 +1,4 @@
-//! A node in a process of its own: configured, started, killed, restarted.
+//! Runs a node in a separate process and lets a test configure, start, kill and restart it.
 
 use std::{
     fs::{File, OpenOptions},
@@ -18,20 +18,20 @@ use crate::{
     free_port,
 };
 
-/// How long anything may take that a test waits for. Long, since it is met only by failures.
+/// The timeout for anything that a test waits for. It is generous because only failing tests reach it.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What a node puts into a store's folder beside objects.
+/// The name of the marker file that a node writes into a store's directory alongside the objects.
 pub const MARKER: &str = ".glimpse-store";
 
-/// What a node is to be started with.
+/// A builder for a node's configuration and environment.
 pub struct Setup {
     dir: TempDir,
     config: Table,
     environment: Vec<(String, String)>,
     program: Vec<String>,
     binary: Option<PathBuf>,
-    /// One that is this node's alone, and goes with it.
+    /// A database private to this node, deleted when the node is dropped.
     _database: Option<Database>,
 }
 
@@ -42,13 +42,13 @@ impl Default for Setup {
 }
 
 impl Setup {
-    /// A node as by default, but with its data in a folder of its own and a small pool.
+    /// Returns the default configuration, with a temporary data directory and a small disk cache.
     pub fn new() -> Self {
         Self::below_folder(&std::env::temp_dir())
     }
 
-    /// The same beside the tests' program: the temporary directory may be memory, from where the pool
-    /// sends nothing.
+    /// Like `new`, but keeps the node's files next to the test binary. The temporary directory may be a tmpfs, where
+    /// the disk cache does not use `sendfile`.
     pub fn on_disk() -> Self {
         let program = std::env::current_exe().expect("a program");
         Self::below_folder(program.parent().expect("its folder"))
@@ -64,7 +64,7 @@ impl Setup {
         store.insert("type".into(), "file".into());
         store.insert("path".into(), path_value(&dir.path().join("images")));
         store.insert("default".into(), true.into());
-        // As if it were far away: a near one leaves the pool nothing to show.
+        // Cache this store as if it were remote. Local stores bypass the disk cache, which would leave it untested.
         store.insert("cache".into(), "pool".into());
         let mut config = Table::new();
         config.insert("stores".into(), Value::Array(vec![Value::Table(store)]));
@@ -80,11 +80,11 @@ impl Setup {
         setup
             .set("node.data_dir", data)
             .set("cache.size", "64MiB")
-            // Clients here are told when a node stops.
+            // Tests know when they stop a node, so idle connections need no grace period.
             .set("limits.idle_grace", "1ms")
     }
 
-    /// A node with the configuration of that text, but for where it listens and keeps its data.
+    /// Uses the given TOML configuration, but overrides the listen address and the data directory.
     pub fn of_file(dir: TempDir, text: &str) -> Self {
         let mut config: Table = text.parse().expect("TOML");
         if let Some(Value::Table(api)) = config.get_mut("api") {
@@ -102,7 +102,7 @@ impl Setup {
         setup.set("node.data_dir", data)
     }
 
-    /// A node that believes identity headers.
+    /// Returns the configuration for a node that trusts identity headers.
     pub fn trusted() -> Self {
         Self::new().set("auth.mode", "trusted-headers")
     }
@@ -133,7 +133,7 @@ impl Setup {
         self
     }
 
-    /// Leaves a key of the first store at its default.
+    /// Removes a key from the first store, so that its default applies.
     pub fn without_store(mut self, key: &str) -> Self {
         self.first_store().remove(key);
         self
@@ -151,7 +151,7 @@ impl Setup {
         first.expect("a store")
     }
 
-    /// Adds a file store of that name.
+    /// Adds a file store with the given name.
     pub fn more_stores(self, name: &str) -> Self {
         let mut store = Table::new();
         store.insert("name".into(), name.into());
@@ -168,7 +168,7 @@ impl Setup {
         self
     }
 
-    /// Adds an http store of that name, and lets URLs of loopback pass the filter.
+    /// Adds an HTTP store with the given name and allows loopback URLs in the URI filter.
     pub fn http_store(self, name: &str) -> Self {
         let setup = self
             .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
@@ -189,13 +189,13 @@ impl Setup {
         self
     }
 
-    /// Sets a variable of the node's environment.
+    /// Sets an environment variable for the node.
     pub fn env(mut self, name: &str, value: &str) -> Self {
         self.environment.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// One of the first members of a cluster whose nodes listen for each other at these ports.
+    /// Makes the node bootstrap member `number` of a cluster whose nodes listen for peers on `ports`.
     pub fn member(self, ports: &[u16], number: usize) -> Self {
         let name = |number: usize| format!("node-{number}");
         let address = |number: usize| format!("127.0.0.1:{}", ports[number]);
@@ -208,13 +208,14 @@ impl Setup {
             .set("cluster.bootstrap", members)
     }
 
-    /// Keeps the registry in that database.
+    /// Stores the registry in the given database.
     pub fn on(self, database: &Database) -> Self {
         self.set("registry.type", database.kind())
             .set("registry.url", database.url())
     }
 
-    /// Where a stage says so, on a database of its own: unless the test has chosen, or it is an edge or a member of a group.
+    /// Gives the node its own database if the test stage requests that through `GLIMPSE_TEST_REGISTRY`. Does nothing if
+    /// the test chose a registry type, or if the node is an edge or a cluster member.
     fn at_home_of_the_stage(self) -> Self {
         let has = |section: &str, key: &str| {
             self.config
@@ -236,31 +237,31 @@ impl Setup {
         }
     }
 
-    /// Runs the node below another program (`prlimit --nofile=64`).
+    /// Runs the node under a wrapper command, such as `prlimit --nofile=64`.
     pub fn below(mut self, program: &[&str]) -> Self {
         self.program = program.iter().map(|word| (*word).to_owned()).collect();
         self
     }
 
-    /// Runs another `glimpse` than the one under test.
+    /// Runs the given `glimpse` binary instead of the binary under test.
     pub fn binary(mut self, path: &Path) -> Self {
         self.binary = Some(path.to_owned());
         self
     }
 
-    /// The folder that holds everything of this node.
+    /// Returns the directory that holds all of this node's files.
     pub fn folder(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Starts it and waits until it is ready.
+    /// Starts the node and waits until it is ready.
     pub async fn start(self) -> Node {
         let mut node = self.prepare();
         node.restart().await;
         node
     }
 
-    /// Writes its configuration, and does not start it.
+    /// Writes the node's configuration file without starting the node.
     pub fn prepare(self) -> Node {
         let node = Node {
             api: free_port(),
@@ -272,7 +273,7 @@ impl Setup {
         node
     }
 
-    /// Starts it and expects it to end by itself.
+    /// Starts a node that is expected to refuse to run, and waits for it to exit.
     pub async fn refused(self) -> Refusal {
         let mut node = self.prepare();
         node.spawn();
@@ -285,18 +286,18 @@ impl Setup {
     }
 }
 
-/// A start that was refused.
+/// The outcome of a node that refused to start.
 pub struct Refusal {
     /// The exit code.
     pub code: Option<i32>,
-    /// What it printed.
+    /// Everything that the node printed.
     pub output: String,
     /// The node, which can be configured and started again.
     pub node: Node,
 }
 
-/// A running node, or one that was stopped and can be started again. Killed when dropped; its log
-/// is printed when the test fails.
+/// A node process that can be stopped and restarted. It is killed when dropped, and its log is printed if the test
+/// fails.
 pub struct Node {
     api: u16,
     admin: u16,
@@ -305,7 +306,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// A node as by default: no auth, every caller an admin of project "default".
+    /// Starts a node with the default configuration: there is no authentication, and every caller is an admin of the
+    /// project `default`.
     pub async fn start() -> Self {
         Setup::new().start().await
     }
@@ -315,17 +317,17 @@ impl Node {
         format!("127.0.0.1:{}", self.api)
     }
 
-    /// A client of the Image API without an identity.
+    /// Returns an anonymous Image API client.
     pub fn client(&self) -> Client {
         Client::new(&format!("http://{}", self.address()))
     }
 
-    /// A client of the Image API as this persona.
+    /// Returns an Image API client that identifies itself as `persona`.
     pub fn client_of(&self, persona: &Persona) -> Client {
         self.client().as_persona(persona)
     }
 
-    /// An upload of `length` bytes to the image that has begun and stands still after three.
+    /// Starts an upload of `length` bytes that stalls after the first three, and waits until the image is `saving`.
     pub async fn standing_upload(&self, id: &str, length: usize) -> Raw {
         let mut connection = Raw::connect(&self.address()).await;
         connection
@@ -338,8 +340,8 @@ impl Node {
         connection
     }
 
-    /// A download of which only the head is taken. It stands if the data is larger than what sockets
-    /// hold.
+    /// Starts a download and reads only the response headers. The download stalls if the image is larger than the
+    /// socket buffers.
     pub async fn standing_download(&self, id: &str) -> Raw {
         let mut connection = Raw::connect(&self.address()).await;
         connection
@@ -357,12 +359,12 @@ impl Node {
         Client::new(&format!("http://127.0.0.1:{}", self.admin))
     }
 
-    /// The sum of a metric over its labels; 0 when it is not there.
+    /// Returns the sum of a metric over all its series, or 0 if the metric is absent.
     pub async fn metric(&self, name: &str) -> f64 {
         self.metric_of(name, &[]).await
     }
 
-    /// The same over the series that have all these values among those of their labels.
+    /// Returns the sum of a metric over the series that have all the given label values.
     pub async fn metric_of(&self, name: &str, labels: &[&str]) -> f64 {
         let text = self.admin().get("/metrics").await.expect(200).text();
         let mut sum = 0.0;
@@ -378,12 +380,12 @@ impl Node {
         sum
     }
 
-    /// The folder of everything of this node: `data`, `images`, `node.log`, `glimpse.toml`.
+    /// Returns the directory that holds all of this node's files: `data`, `images`, `node.log` and `glimpse.toml`.
     pub fn folder(&self) -> &Path {
         self.setup.dir.path()
     }
 
-    /// The default store's folder.
+    /// Returns the default store's directory.
     pub fn images(&self) -> PathBuf {
         self.folder().join("images")
     }
@@ -393,7 +395,7 @@ impl Node {
         self.folder().join("data")
     }
 
-    /// Files in the default store, whatever their names and depth, except quarantined objects.
+    /// Lists the files in the default store recursively, excluding quarantined objects.
     pub fn stored_files(&self) -> Vec<PathBuf> {
         files_below(&self.images(), false)
     }
@@ -405,19 +407,19 @@ impl Node {
             .concat()
     }
 
-    /// Files in the folder of a store that [`Setup::more_stores`] has added.
+    /// Lists the files of a store that was added with [`Setup::more_stores`].
     pub fn files_of(&self, store: &str) -> Vec<PathBuf> {
         files_below(&self.folder().join(store), false)
     }
 
-    /// Files in staging, without those that say what uploads in parts have come to.
+    /// Lists the files in staging, excluding the progress records of resumable uploads.
     pub fn staged_files(&self) -> Vec<PathBuf> {
         let mut files = files_below(&self.data().join("staging"), false);
         files.retain(|file| file.extension().is_none_or(|kind| kind != "json"));
         files
     }
 
-    /// Waits until the default store holds so many files, leftovers included.
+    /// Waits until the default store holds exactly `files` files, including leftovers.
     pub async fn keeps(&self, files: usize) {
         eventually(&format!("{files} files in the store"), async || {
             (self.stored_files().len() == files).then_some(())
@@ -425,7 +427,7 @@ impl Node {
         .await;
     }
 
-    /// Process id.
+    /// Returns the node's process ID.
     pub fn pid(&self) -> u32 {
         self.process.as_ref().expect("a running node").id()
     }
@@ -441,23 +443,23 @@ impl Node {
         kib.expect("RssAnon") * 1024
     }
 
-    /// Changes a key for the next start.
+    /// Changes a configuration key for the next start.
     pub fn configure(&mut self, key: &str, value: impl Into<Value>) {
         self.setup.put(key, value.into());
     }
 
-    /// From the next start on, runs this `glimpse`; `None`: the one under test.
+    /// Selects the `glimpse` binary for later starts. `None` selects the binary under test.
     pub fn runs(&mut self, binary: Option<&Path>) {
         self.setup.binary = binary.map(Path::to_owned);
     }
 
-    /// Writes the configuration as it was configured meanwhile, for a reload.
+    /// Writes the current configuration to the node's configuration file, so that a reload picks it up.
     pub fn rewrite(&self) {
         let path = self.folder().join("glimpse.toml");
         write_config(&path, &self.setup, self.api, self.admin);
     }
 
-    /// Runs `glimpse` with these words and this node's configuration.
+    /// Runs `glimpse` with the given arguments and this node's configuration.
     pub async fn command(&self, words: &[&str]) -> Output {
         self.rewrite();
         let config = ["--config", "glimpse.toml"];
@@ -469,12 +471,12 @@ impl Node {
         self.setup.put_store(key, value.into());
     }
 
-    /// Starts it again on the same data and waits until it is ready.
+    /// Restarts the node on its existing data and waits until it is ready.
     pub async fn restart(&mut self) {
         self.restart_until(200).await;
     }
 
-    /// Starts it again on the same data and waits until `/ready` has that status.
+    /// Restarts the node on its existing data and waits until `/ready` returns the given status.
     pub async fn restart_until(&mut self, status: u16) {
         let deadline = Instant::now() + PATIENCE;
         self.spawn();
@@ -498,14 +500,14 @@ impl Node {
         }
     }
 
-    /// Starts it and kills it after that time, wherever its start has got to.
+    /// Starts the node and kills it after the given time, however far its startup has progressed.
     pub async fn restart_cut_short(&mut self, after: Duration) {
         self.spawn();
         sleep(after).await;
         self.kill();
     }
 
-    /// kill -9, and waits for the process to be gone.
+    /// Kills the node with `SIGKILL` and waits for the process to exit.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.process.take() {
             child.kill().expect("kill");
@@ -518,7 +520,7 @@ impl Node {
         self.signal(Signal::TERM);
     }
 
-    /// Sends a signal.
+    /// Sends a signal to the node's process.
     pub fn signal(&self, signal: Signal) {
         let pid = i32::try_from(self.pid())
             .ok()
@@ -527,13 +529,13 @@ impl Node {
         kill_process(pid, signal).expect("kill");
     }
 
-    /// SIGTERM, and waits for the end; returns how it ended.
+    /// Sends `SIGTERM`, waits for the node to exit and returns its exit status.
     pub async fn stop(&mut self) -> ExitStatus {
         self.terminate();
         self.wait_for_exit().await
     }
 
-    /// Waits for the process to end by itself.
+    /// Waits for the process to exit on its own.
     pub async fn wait_for_exit(&mut self) -> ExitStatus {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -552,25 +554,25 @@ impl Node {
         }
     }
 
-    /// Whether the process has not ended.
+    /// Returns whether the process is still running.
     pub fn is_running(&mut self) -> bool {
         self.process
             .as_mut()
             .is_some_and(|child| matches!(child.try_wait(), Ok(None)))
     }
 
-    /// What all starts of this node printed.
+    /// Returns the node's output, accumulated across restarts.
     pub fn log(&self) -> String {
         let bytes = std::fs::read(self.log_path()).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    /// Waits until the log has this text: lines are written a moment after what they tell of.
+    /// Waits until the log contains `text`. Log lines are written slightly after the events they describe.
     pub async fn logs(&self, text: &str) {
         crate::eventually(text, async || self.log().contains(text).then_some(())).await;
     }
 
-    /// Runs a second node on the same data directory, with ports of its own, until it ends.
+    /// Runs a second node on the same data directory with different ports, and returns its exit code and output.
     pub async fn start_second(&self) -> (Option<i32>, String) {
         let path = self.folder().join("second.toml");
         let log = self.folder().join("second.log");
@@ -595,7 +597,7 @@ impl Node {
         }
     }
 
-    /// Starts it again and does not wait.
+    /// Starts the node without waiting for it to become ready.
     pub fn spawn(&mut self) {
         assert!(self.process.is_none(), "the node is still running");
         let path = self.folder().join("glimpse.toml");
@@ -638,7 +640,7 @@ impl Drop for ChildGuard {
     }
 }
 
-/// Polls until `check` gives something; fails the test with `what` when it never does.
+/// Polls `check` until it returns `Some`. On timeout, fails the test with `what` in the message.
 pub async fn eventually<T, F, C>(what: &str, mut check: C) -> T
 where
     C: FnMut() -> F,
@@ -673,7 +675,8 @@ pub(crate) fn binary() -> PathBuf {
     path
 }
 
-/// The node stays in the test's process group, so that Ctrl-C or a timeout that ends the test ends the node too.
+/// Builds the command that runs a node. The node stays in the test's process group, so that a Ctrl-C or timeout that
+/// kills the test also kills the node.
 fn command(setup: &Setup, config: &Path, log: &Path) -> Command {
     let output: File = OpenOptions::new()
         .create(true)
@@ -701,8 +704,8 @@ fn command(setup: &Setup, config: &Path, log: &Path) -> Command {
     command
 }
 
-/// The harness's own variables would be refused as unknown overrides of keys, and those of a cloud
-/// would be logged in to.
+/// Removes `GLIMPSE_*` and `OS_*` variables from a command's environment. `glimpse` would reject the harness's
+/// variables as unknown configuration overrides, and would use OpenStack credentials to log in to a real cloud.
 pub(crate) fn clean(mut command: Command) -> Command {
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
@@ -718,10 +721,11 @@ fn write_config(path: &Path, setup: &Setup, api: u16, admin: u16) {
     let mut defaults = vec![
         ("api", "listen", format!("127.0.0.1:{api}")),
         ("admin", "listen", format!("127.0.0.1:{admin}")),
-        // No idle connection is closed just as a client takes it for its next request.
+        // A long timeout keeps the node from closing an idle connection just as a client reuses it.
         ("limits", "header_timeout", "5m".to_owned()),
     ];
-    // No download is refused because other tests keep the machine busy. An earlier program lacks the key.
+    // Disable load shedding, so that downloads are not rejected when other tests keep the machine busy. Older versions
+    // lack this key.
     if setup.binary.is_none() {
         defaults.push(("limits", "max_lateness", "0s".to_owned()));
     }

@@ -1,4 +1,4 @@
-//! Who calls, for nodes with `auth.mode = "trusted-headers"`.
+//! Caller identities for nodes with `auth.mode = "trusted-headers"`.
 
 /// A caller as an authenticating proxy would describe it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,27 +21,27 @@ impl Persona {
         }
     }
 
-    /// An operator; the admin role implies the others, as the identity service has it.
+    /// An operator. As in Keystone, the `admin` role implies the other roles.
     pub fn admin() -> Self {
         Self::new("operators", &["admin", "member", "reader"])
     }
 
-    /// Someone who works in `project`.
+    /// A user with the `member` and `reader` roles in `project`.
     pub fn member(project: &str) -> Self {
         Self::new(project, &["member", "reader"])
     }
 
-    /// Someone who may only look at `project`.
+    /// A user with read-only access to `project`.
     pub fn reader(project: &str) -> Self {
         Self::new(project, &["reader"])
     }
 
-    /// Someone with a token for `project` and no role that counts.
+    /// A user with a token for `project` but no role that grants access.
     pub fn nobody(project: &str) -> Self {
         Self::new(project, &["guest"])
     }
 
-    /// The headers that say so.
+    /// Returns the identity headers for this persona.
     pub fn headers(&self) -> Vec<(&'static str, String)> {
         vec![
             ("x-identity-status", "Confirmed".to_owned()),

@@ -14,7 +14,8 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{Domain, Socket, Type};
 
-/// Above the ports that xtask gives to `tests/servers`; below those of `tests/released` and Linux's range for outgoing connections.
+/// The ports to choose from. They lie above the ports that xtask assigns to `tests/servers`, and below both the ports
+/// of `tests/released` and Linux's ephemeral range.
 const PORTS: Range<u16> = 11_000..28_000;
 
 /// Reserves a port that nothing listens on.
@@ -28,7 +29,7 @@ pub(crate) fn free_ports(count: u16) -> u16 {
     static RESERVED: Mutex<Vec<Socket>> = Mutex::new(Vec::new());
     raise_open_file_limit();
     let candidates = u32::from(PORTS.end - PORTS.start - count);
-    // Processes start at different ports, so that they seldom have to skip each other's.
+    // Each process starts at a different port to make collisions rare.
     let start = std::process::id() * 61;
     for _ in 0..candidates {
         let offset = (start + NEXT.fetch_add(count.into(), Ordering::Relaxed)) % candidates;

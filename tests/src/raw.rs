@@ -1,5 +1,5 @@
-//! HTTP by hand, for what a proper client refuses to send: no headers at all, half a request, a
-//! body slower than anyone should wait for.
+//! Hand-written HTTP over a TCP socket, for requests that a proper client would not send: no headers at all, half a
+//! request, or an extremely slow body.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use tokio::{
     time::timeout,
 };
 
-/// How long a server may take for anything that these tests ask by hand.
+/// How long to wait for the server to send data or close the connection.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A connection.
+/// A raw TCP connection to an HTTP server.
 pub struct Raw {
     stream: TcpStream,
     received: Vec<u8>,
@@ -28,18 +28,18 @@ impl Raw {
         }
     }
 
-    /// Sends these bytes; false when the other side has closed.
+    /// Sends the bytes. Returns false if the server has closed the connection.
     pub async fn send(&mut self, bytes: impl AsRef<[u8]>) -> bool {
         self.stream.write_all(bytes.as_ref()).await.is_ok() && self.stream.flush().await.is_ok()
     }
 
-    /// Says that no more will be sent.
+    /// Shuts down the sending half of the connection.
     pub async fn end(&mut self) {
-        // The other side may have closed before.
+        // The server may already have closed the connection.
         self.stream.shutdown().await.ok();
     }
 
-    /// Reads until the head of an answer is complete; `None` when the connection ends before.
+    /// Reads a response's status line and headers. Returns `None` if the connection closes first.
     pub async fn head(&mut self) -> Option<String> {
         loop {
             if let Some(end) = self
@@ -57,7 +57,7 @@ impl Raw {
         }
     }
 
-    /// Reads so many bytes of a body.
+    /// Reads exactly `length` bytes of the body.
     pub async fn body(&mut self, length: usize) -> Vec<u8> {
         while self.received.len() < length {
             assert!(self.read_some().await, "the body ended early");
@@ -66,20 +66,20 @@ impl Raw {
         std::mem::replace(&mut self.received, rest)
     }
 
-    /// Reads until the other side closes, and returns what came and was not returned before.
+    /// Reads until the server closes the connection and returns all bytes not yet consumed.
     pub async fn rest(&mut self) -> Vec<u8> {
         while self.read_some().await {}
         std::mem::take(&mut self.received)
     }
 
-    /// Whether the other side has closed or closes within the harness's patience.
+    /// Waits for the server to close the connection and returns true. Panics if a read times out.
     pub async fn closes(&mut self) -> bool {
         while self.read_some().await {}
         true
     }
 
-    /// Takes a little, after a while: a client that is slow and honest. False once the other side has
-    /// closed.
+    /// Pauses briefly and then reads a little, like a slow but well-behaved client. Returns false once the server has
+    /// closed the connection.
     pub async fn some(&mut self) -> bool {
         tokio::time::sleep(Duration::from_millis(50)).await;
         self.read_some().await
@@ -98,8 +98,8 @@ impl Raw {
     }
 }
 
-/// One exchange: sends `request` as it is and reads until the server closes. Returns the status,
-/// the head in lower case and the body.
+/// Sends `request` verbatim and reads until the server closes the connection. Returns the status code, the lower-cased
+/// status line and headers, and the body.
 pub async fn exchange(address: &str, request: &str) -> (u16, String, Vec<u8>) {
     let mut connection = Raw::connect(address).await;
     connection.send(request).await;

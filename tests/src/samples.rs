@@ -1,7 +1,7 @@
-//! Small disk images of each format, whole and crafted, made byte by byte from their
+//! Small disk images in each format, both valid and deliberately unsafe, built byte by byte from the format
 //! specifications.
 
-/// A qcow2 header of version 3 (QEMU, interop/qcow2): 64 KiB clusters, `virtual_size` bytes.
+/// A qcow2 version 3 image (QEMU, `interop/qcow2`) with 64 KiB clusters and the given virtual size in bytes.
 pub fn qcow2(virtual_size: u64) -> Vec<u8> {
     let mut image = vec![0; 4 * 65_536];
     image[0..4].copy_from_slice(b"QFI\xfb");
@@ -32,8 +32,8 @@ pub fn qcow2_with_backing_file() -> Vec<u8> {
     image
 }
 
-/// A qcow2 with the incompatible feature "external data file"; the header extension that names
-/// the file is optional for those who craft one.
+/// A qcow2 with the incompatible feature "external data file". `named` adds the header extension that names the file,
+/// which an attacker could omit.
 pub fn qcow2_with_data_file(named: bool) -> Vec<u8> {
     let mut image = qcow2(1 << 20);
     image[72..80].copy_from_slice(&4_u64.to_be_bytes());
@@ -52,7 +52,7 @@ pub fn qcow2_with_feature(bit: u32) -> Vec<u8> {
     image
 }
 
-/// A qcow2 of a version that does not exist.
+/// A qcow2 with the given version number, for testing unknown versions.
 pub fn qcow2_of_version(version: u32) -> Vec<u8> {
     let mut image = qcow2(1 << 20);
     image[4..8].copy_from_slice(&version.to_be_bytes());
@@ -86,7 +86,7 @@ pub fn vmdk(descriptor: &str) -> Vec<u8> {
     image
 }
 
-/// A VMDK descriptor of that createType with that extent line.
+/// A VMDK descriptor with the given `createType` and extent line.
 pub fn vmdk_descriptor(create_type: &str, extent: &str) -> String {
     format!(
         "# Disk DescriptorFile\nversion=1\nCID=12345678\nparentCID=ffffffff\n\
@@ -97,7 +97,7 @@ pub fn vmdk_descriptor(create_type: &str, extent: &str) -> String {
     )
 }
 
-/// A VMDK that may pass.
+/// A VMDK that passes the safety checks.
 pub fn good_vmdk() -> Vec<u8> {
     vmdk(&vmdk_descriptor(
         "monolithicSparse",
@@ -105,18 +105,18 @@ pub fn good_vmdk() -> Vec<u8> {
     ))
 }
 
-/// A dynamic VHD: its footer's copy in front. Made as 512 KiB, grown to 1 MiB.
+/// A dynamic VHD, which starts with a copy of its footer. Its original size is 512 KiB and its current size is 1 MiB.
 pub fn vhd() -> Vec<u8> {
     let mut image = vec![0; 4096];
     image[0..8].copy_from_slice(b"conectix");
     image[40..48].copy_from_slice(&524_288_u64.to_be_bytes());
     image[48..56].copy_from_slice(&1_048_576_u64.to_be_bytes());
-    // Dynamic.
+    // Disk type 3 is "dynamic".
     image[60..64].copy_from_slice(&3_u32.to_be_bytes());
     image
 }
 
-/// A VDI header of 1 MiB virtual size.
+/// A VDI header with a virtual size of 1 MiB.
 pub fn vdi() -> Vec<u8> {
     let mut image = vec![0; 4096];
     image[0..40].copy_from_slice(b"<<< Oracle VM VirtualBox Disk Image >>>\n");
@@ -138,7 +138,7 @@ pub fn iso() -> Vec<u8> {
     image
 }
 
-/// A LUKS header of that version.
+/// A LUKS header with the given version.
 pub fn luks(version: u16) -> Vec<u8> {
     let mut image = vec![0; 8192];
     image[0..6].copy_from_slice(b"LUKS\xba\xbe");
@@ -147,7 +147,7 @@ pub fn luks(version: u16) -> Vec<u8> {
     image
 }
 
-/// A protective MBR: one 0xEE partition; `boot_flag` 0 and `start_lba` 1 are what passes.
+/// A protective MBR with one 0xEE partition. It passes the safety checks if `boot_flag` is 0 and `start_lba` is 1.
 pub fn gpt(boot_flag: u8, start_lba: u32) -> Vec<u8> {
     let mut image = vec![0; 65_536];
     image[446] = boot_flag;

@@ -1,15 +1,16 @@
-//! A server that a script keeps for as long as its input is open, so that none outlives the tests, however they end.
+//! Runs a server through a script that stops the server when its standard input closes. This way no server outlives the
+//! tests, however they end.
 
 use std::{
     io::{BufRead as _, BufReader},
     process::{Child, Command, Stdio},
 };
 
-/// The script; dropping it waits until the server is gone.
+/// A running server script. Dropping it stops the server and waits for it to exit.
 pub struct Script(Child);
 
 impl Script {
-    /// Starts one and waits for its first line, by which it says that its server is ready.
+    /// Starts the script and returns its first line of output, which signals that the server is ready.
     pub async fn start(command: &mut Command) -> (Self, String) {
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut script = Self(child.expect("the script starts"));
@@ -23,7 +24,7 @@ impl Script {
 
 impl Drop for Script {
     fn drop(&mut self) {
-        // Waiting ends its input.
+        // `wait` closes the script's standard input, which tells the script to stop.
         self.0.wait().ok();
     }
 }

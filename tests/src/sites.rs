@@ -1,4 +1,5 @@
-//! Images of all kinds at one site, and `glimpse replicate` or the worker to bring them to another.
+//! Helpers for cross-site replication tests. They create a varied set of images at one site, copy them to another with
+//! `glimpse replicate` or the site replicator worker, and compare the results.
 
 use std::path::Path;
 
@@ -11,10 +12,10 @@ use crate::{
 
 const MIB: usize = 1 << 20;
 
-/// The worker that keeps images at other sites.
+/// The name of the worker that replicates images to other sites.
 pub const WORKER: &str = "site-replicator";
 
-/// What may differ between an image and its copy.
+/// Site-specific attributes, which may differ between an image and its copy.
 const OF_THE_SITE: [&str; 5] = [
     "created_at",
     "updated_at",
@@ -23,11 +24,12 @@ const OF_THE_SITE: [&str; 5] = [
     "direct_url",
 ];
 
-/// Images by their ids, with their data.
+/// A varied set of images, as pairs of ID and data.
 pub struct Mixed(pub Vec<(String, Option<Bytes>)>);
 
 impl Mixed {
-    /// Makes so many, as an admin; twenty have every trait among them. The signed ones have no certificate.
+    /// Creates `count` images through an admin client. Twenty images cover every variation. The certificate that the
+    /// signed images refer to does not exist.
     pub async fn make(site: &Client, count: usize) -> Self {
         let mut images = Vec::new();
         for number in 0..count {
@@ -80,13 +82,13 @@ impl Mixed {
         Self(images)
     }
 
-    /// Of all their data.
+    /// Returns the total size of the images' data.
     pub fn bytes(&self) -> u64 {
         let data = self.0.iter().filter_map(|(_, data)| data.as_ref());
         data.map(|data| data.len() as u64).sum()
     }
 
-    /// Fails unless both sites have them, with the same metadata, members and data.
+    /// Asserts that both sites have all the images, with the same metadata, members and data.
     pub async fn are_equal(&self, source: &Client, target: &Client) {
         for (id, data) in &self.0 {
             assert_eq!(seen(target, id).await, seen(source, id).await);
@@ -96,8 +98,8 @@ impl Mixed {
         }
     }
 
-    /// Kills a `livecopy` of them so many times, each time at another byte and before its end, then lets one end; and
-    /// one more has nothing to do. `target` is `host:port`.
+    /// Runs `livecopy` and kills it mid-transfer `times` times, each time at a different byte. Then lets one run finish
+    /// and checks that a further run has nothing to do. `target` is `host:port`.
     pub async fn copy_interrupted(&self, source: &str, target: String, times: u64) {
         let line = Line::start(target, Fault::Cut, 0, 0).await;
         let url = line.url();
@@ -108,7 +110,7 @@ impl Mixed {
             "--members",
             "--unchecked-signatures",
         ];
-        // Between two nodes the chunks that the large ones share cross once.
+        // Between two Glimpse nodes, the chunks that the large images share are transferred only once.
         let at_least = self.bytes() - (self.0.len().div_ceil(10) * MIB) as u64;
         let step = at_least / (times + 1);
         for _ in 0..times {
@@ -146,13 +148,13 @@ fn signature() -> Value {
     properties.map(add).into_iter().collect()
 }
 
-/// Begins an upload in parts with these bytes, and does not say how long it is.
+/// Starts a resumable upload with the given bytes, without declaring the total length.
 pub async fn begin_parts(site: &Client, id: &str, first: &[u8]) {
     let begin = site.file(id).header("upload-complete", "?0");
     begin.body(first.to_vec()).send().await.expect(201);
 }
 
-/// An image and its members, without what is of the site.
+/// Returns an image and its members as JSON, without the site-specific attributes.
 pub async fn seen(site: &Client, id: &str) -> Value {
     let mut image = site.show(id).await.expect(200).json();
     let attributes = image.as_object_mut().expect("an image");
@@ -169,7 +171,7 @@ pub async fn seen(site: &Client, id: &str) -> Value {
     image
 }
 
-/// The report of `glimpse replicate`, which must end with this code.
+/// Runs `glimpse replicate`, asserts its exit code and returns its JSON report.
 pub async fn replicate(words: &[&str], code: i32) -> Value {
     let words = [&["replicate"], words, &["-o", "json"]].concat();
     let output = glimpse(Path::new("."), &words, &[]).await;
@@ -183,7 +185,8 @@ pub async fn replicate(words: &[&str], code: i32) -> Value {
     serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
 }
 
-/// Images with `os_distro = debian` go to the site at this URL, which has these keys besides.
+/// Configures the node to replicate images with `os_distro = debian` to the site at `url`. `more` holds extra keys for
+/// the site's table.
 pub fn to_site(setup: Setup, url: &str, more: &str) -> Setup {
     let text = format!(
         "sites = [{{name = 'far', endpoint = '{url}', members = true{more}}}]
@@ -197,7 +200,8 @@ pub fn to_site(setup: Setup, url: &str, more: &str) -> Setup {
         .set("workers.quarantine", "1s")
 }
 
-/// Waits for a pass that has begun after now and left so many images owed.
+/// Waits for a replicator pass that starts after this call and leaves a backlog of `owed` images. Returns the worker's
+/// report.
 pub async fn settles(node: &Node, owed: u64) -> Value {
     let passes = |status: &Value| status["report"]["passes"].as_u64().unwrap();
     let before = passes(&node.worker(WORKER, |_| true).await);

@@ -1,24 +1,25 @@
-//! A real Swift behind a real Keystone, in which each project has its account. The script is `tests/servers/swift.sh`.
+//! Runs a real Swift that authenticates against a real Keystone, using `tests/servers/swift.sh`. Each project has its
+//! own account.
 
 use std::{path::Path, process::Command};
 
 use crate::{Client, Keystone, PASSWORD, Script, ports::free_ports};
 
-/// Both of them. They end when dropped, or with this process.
+/// A running Swift and its Keystone. Both stop when dropped or when the test process exits.
 pub struct Swift {
-    /// Its catalog has this Swift as the public `object-store` of `RegionOne`.
+    /// The Keystone whose catalog lists this Swift as the public `object-store` in `RegionOne`.
     pub keystone: Keystone,
     port: u16,
     _script: Script,
 }
 
 impl Swift {
-    /// Starts one that asks this Keystone about each token, again after two seconds.
+    /// Starts a Swift that validates tokens with the given Keystone and caches each result for two seconds.
     pub async fn behind(keystone: Keystone) -> Self {
-        // Swift looks there for whom to ask.
+        // Swift looks up the identity endpoint in the catalog.
         keystone.offer("identity", &keystone.url()).await;
         let port = free_ports(5);
-        // The temporary directory may be memory, which has no extended attributes.
+        // The temporary directory may be a tmpfs, which lacks the extended attributes that Swift needs.
         let program = std::env::current_exe().expect("a program");
         let folder = program.with_file_name(format!("swift-{port}"));
         let mut script =
@@ -40,12 +41,12 @@ impl Swift {
         swift
     }
 
-    /// The URL of the account of the project with this id. Its members may do everything there.
+    /// Returns the account URL for the given project ID. The project's members have full access to the account.
     pub fn url(&self, project: &str) -> String {
         format!("http://127.0.0.1:{}/v1/KEY_{project}", self.port)
     }
 
-    /// A client of that account.
+    /// Returns a client for the project's account.
     pub fn account(&self, project: &str, token: &str) -> Client {
         Client::new(&self.url(project)).with("x-auth-token", token)
     }

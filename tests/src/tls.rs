@@ -1,4 +1,4 @@
-//! Certificates made on the spot, and clients that speak TLS.
+//! Generated test certificates and TLS settings for clients.
 
 use std::path::{Path, PathBuf};
 
@@ -6,23 +6,23 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use reqwest::tls::Version;
 use toml::Table;
 
-/// Clients of `reqwest` need a provider of cryptography, also those that speak plain HTTP.
+/// Installs the crypto provider that every `reqwest` client needs, even for plain HTTP.
 pub(crate) fn use_ring() {
-    // An error says that there is one already.
+    // An error only means that a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
 }
 
-/// A self-signed certificate of 127.0.0.1 with its key.
+/// A self-signed certificate for 127.0.0.1 and its private key.
 #[derive(Debug, Clone)]
 pub struct TestCertificate {
-    /// PEM.
+    /// The certificate, in PEM format.
     pub cert: String,
-    /// PEM.
+    /// The private key, in PEM format.
     pub key: String,
 }
 
 impl TestCertificate {
-    /// A fresh one.
+    /// Generates a new certificate and key.
     pub fn generate() -> Self {
         let made = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]);
         let made = made.expect("a certificate");
@@ -32,7 +32,7 @@ impl TestCertificate {
         }
     }
 
-    /// Writes both into a folder and says where.
+    /// Writes the certificate and the key into `folder` and returns their paths.
     pub fn write(&self, folder: &Path) -> (PathBuf, PathBuf) {
         let (cert, key) = (folder.join("cert.pem"), folder.join("key.pem"));
         std::fs::write(&cert, &self.cert).expect("a certificate");
@@ -40,21 +40,21 @@ impl TestCertificate {
         (cert, key)
     }
 
-    /// What a client does that trusts this certificate only.
+    /// Configures a client to trust only this certificate.
     pub(crate) fn trust(&self, builder: reqwest::ClientBuilder) -> reqwest::ClientBuilder {
         let cert = reqwest::Certificate::from_pem(self.cert.as_bytes());
         builder.tls_certs_only([cert.expect("a certificate")])
     }
 }
 
-/// Who signs the certificates of a cluster's nodes.
+/// A CA that signs certificates for cluster nodes.
 pub struct TestAuthority {
     cert: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl TestAuthority {
-    /// A fresh one.
+    /// Generates a new CA.
     pub fn generate() -> Self {
         let mut params = CertificateParams::new(Vec::new()).expect("parameters");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -66,8 +66,8 @@ impl TestAuthority {
         }
     }
 
-    /// Writes a certificate for that name, its key and this authority's own into a folder, as `cluster.tls`
-    /// has them.
+    /// Issues a certificate for `name` and writes it, its key and the CA certificate into `folder`. Returns the
+    /// matching `cluster.tls` table.
     pub fn write(&self, folder: &Path, name: &str) -> Table {
         let params = CertificateParams::new(vec![name.to_owned()]).expect("parameters");
         let key = KeyPair::generate().expect("a key");
@@ -86,12 +86,12 @@ impl TestAuthority {
     }
 }
 
-/// The versions of TLS that clients may be held to.
+/// A TLS version to which a client can be restricted.
 #[derive(Debug, Clone, Copy)]
 pub enum TlsVersion {
-    /// 1.2
+    /// TLS 1.2.
     V12,
-    /// 1.3
+    /// TLS 1.3.
     V13,
 }
 

@@ -1,4 +1,4 @@
-//! A web server that tests fetch from, and that fails as it is told.
+//! A minimal web server for tests to download from, with configurable failures.
 
 use std::sync::{
     Arc,
@@ -12,23 +12,23 @@ use tokio::{
     task::JoinHandle,
 };
 
-/// What the server does.
+/// Describes how the server responds.
 #[derive(Clone)]
 pub struct Page {
-    /// The data at every path.
+    /// The data served at every path.
     pub data: Bytes,
-    /// Whether it says its length; else it sends chunks.
+    /// Whether to send a `Content-Length`. If false, the response is chunked.
     pub length: bool,
-    /// The first so many answers break off half way.
+    /// How many of the first responses are cut off halfway.
     pub cuts: usize,
-    /// Another status than success.
+    /// An error status to return instead of the data.
     pub status: Option<u16>,
-    /// Where it sends everybody.
+    /// A URL to which every request is redirected.
     pub redirect: Option<String>,
 }
 
 impl Page {
-    /// Data with its length, without a fault.
+    /// Returns a page that serves `data` with a `Content-Length` and no faults.
     pub fn new(data: impl Into<Bytes>) -> Self {
         Self {
             data: data.into(),
@@ -40,16 +40,16 @@ impl Page {
     }
 }
 
-/// The server, on loopback; it ends when dropped.
+/// A running web server on loopback. It stops when dropped.
 pub struct Web {
-    /// Its port.
+    /// The port that the server listens on.
     pub port: u16,
     asked: Arc<AtomicUsize>,
     task: JoinHandle<()>,
 }
 
 impl Web {
-    /// Starts it.
+    /// Starts a server for the given page.
     pub async fn serve(page: Page) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("an address").port();
@@ -59,19 +59,19 @@ impl Web {
             while let Ok((connection, _)) = listener.accept().await {
                 let number = counter.fetch_add(1, Ordering::SeqCst);
                 let page = page.clone();
-                // A client that leaves is its own business.
+                // Ignore errors, which only mean that the client disconnected.
                 tokio::spawn(async move { drop(answer(connection, page, number).await) });
             }
         });
         Self { port, asked, task }
     }
 
-    /// A URL of it.
+    /// Returns a URL on this server.
     pub fn url(&self) -> String {
         format!("http://127.0.0.1:{}/image", self.port)
     }
 
-    /// Connections that came.
+    /// Returns the number of connections accepted so far.
     pub fn asked(&self) -> usize {
         self.asked.load(Ordering::SeqCst)
     }

@@ -1,11 +1,11 @@
-//! The workers of a node, through its admin listener.
+//! Helpers that inspect and run a node's background workers through its admin listener.
 
 use serde_json::Value;
 
 use crate::{Node, eventually};
 
 impl Node {
-    /// The status of the first worker of that name, once it is as wanted.
+    /// Waits until the status of the first worker with the given name satisfies `wanted`, and returns that status.
     pub async fn worker(&self, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         let (admin, path) = (self.admin(), format!("/workers/{name}"));
         eventually(&format!("a status of {name}"), async || {
@@ -14,7 +14,7 @@ impl Node {
         .await
     }
 
-    /// Has the stores audited, second looks included: the defects by image id.
+    /// Runs a store audit and waits until its findings have been rechecked. Returns the defects, keyed by image ID.
     pub async fn audit(&self) -> Value {
         let run = self.admin().call("POST", "/workers/store-auditor/run");
         let passes = |status: &Value| status["report"]["passes"].as_u64();

@@ -1,5 +1,7 @@
-//! A real machine beside an edge: QEMU boots Linux from it, and the tools of QEMU and libnbd read its exports. Stage `boot`
-//! has `tests/boot/prepare.sh` make the folder that `GLIMPSE_BOOT` names.
+//! Tests with a real virtual machine: QEMU boots Linux from an edge, and the QEMU and libnbd tools read the edge's
+//! exports.
+//!
+//! The `boot` stage runs `tests/boot/prepare.sh` to create the directory that `GLIMPSE_BOOT` points to.
 
 use std::{
     path::{Path, PathBuf},
@@ -16,7 +18,7 @@ use tokio::{
 
 const MIB: u64 = 1 << 20;
 
-/// Only failures meet it.
+/// The timeout for external programs. It is generous because only failing tests reach it.
 const PATIENCE: Duration = Duration::from_secs(180);
 
 fn prepared(name: &str) -> String {
@@ -25,7 +27,8 @@ fn prepared(name: &str) -> String {
     format!("{folder}/{name}")
 }
 
-/// What a program prints; it must succeed. Its words have no spaces, but for those in `more`.
+/// Runs a program that must succeed and returns its output. `words` is split at whitespace, while the arguments in
+/// `more` are passed unchanged.
 async fn run(words: &str, more: &[&str]) -> String {
     let mut program = Command::new(prepared("run"));
     program.args(words.split_whitespace()).args(more);
@@ -51,7 +54,7 @@ async fn upload(origin: &Node, path: &str, format: &str) -> String {
         .await
 }
 
-/// An edge with an empty cache.
+/// Starts an edge with an empty cache.
 async fn edge_of(upstream: String) -> Node {
     let setup = Setup::on_disk().set("edge.upstream", upstream);
     let socket = std::env::temp_dir().join(setup.folder().file_name().unwrap());
@@ -65,7 +68,8 @@ async fn edge_of(upstream: String) -> Node {
         .await
 }
 
-/// Not in its folder, whose path may be too long for a socket.
+/// Returns the path of the edge's NBD socket. It is outside the edge's directory, whose path may be too long for a
+/// socket.
 fn socket(edge: &Node) -> PathBuf {
     std::env::temp_dir().join(edge.folder().file_name().unwrap())
 }
@@ -78,7 +82,7 @@ fn by_http(edge: &Node, id: &str) -> String {
     format!("http://{}/v2/images/{id}/file", edge.address())
 }
 
-/// Boots from this disk, under an overlay that goes with the machine.
+/// Boots a virtual machine from the disk, with a temporary overlay for writes.
 async fn boot(how: &str, disk: &str, format: &str) {
     let began = Instant::now();
     let machine = "qemu-system-x86_64 -accel tcg -m 192 -nodefaults -display none -serial stdio -no-reboot \
@@ -99,13 +103,13 @@ async fn status(edge: &Node) -> Value {
     edge.admin().get("/status").await.expect(200).json()["edge"].take()
 }
 
-/// Bytes that it has served and did not hold when they were asked for.
+/// Returns the number of bytes that the edge has served as cache misses.
 async fn missed(edge: &Node) -> u64 {
     let status = status(edge).await;
     status["served_bytes"].as_u64().unwrap() - status["hit_bytes"].as_u64().unwrap()
 }
 
-/// The chunks of the only boot set that an edge knows, once it holds them all.
+/// Waits until the edge has cached every chunk of its only boot set, and returns those chunks.
 async fn held_set(edge: &Node) -> Vec<Value> {
     eventually("a boot set is held", async || {
         let sets = edge.admin().get("/boot-sets").await.expect(200).json();
@@ -130,7 +134,7 @@ async fn boots_cold_warm_by_its_set_and_cut_off(disk: fn(&Node, &str) -> String)
         "{cold} bytes crossed the link; the set has {} chunks",
         set.len()
     );
-    // The kernel alone has 13 MiB; what lies from 112 MiB on is never read.
+    // The kernel alone is 13 MiB, and nothing past 112 MiB is ever read.
     assert!(cold > 10 * MIB && set.len() > 13, "{cold} {set:?}");
     assert!(!set.contains(&json!(115)), "{set:?}");
     let before = missed(&first).await;
@@ -138,7 +142,7 @@ async fn boots_cold_warm_by_its_set_and_cut_off(disk: fn(&Node, &str) -> String)
     boot("warm", &disk(&first, &id), "raw").await;
     assert_eq!(missed(&first).await, before);
 
-    // Another host fetches the set when the image is first touched, and has all that a boot needs by that.
+    // A second edge fetches the boot set when the image is first accessed, and then has everything that a boot needs.
     let path = format!("/v2/images/{id}/glimpse/v1/bootset");
     eventually("the upstream has the set", async || {
         origin.client().get(&path).await.json()["boots"]
@@ -176,7 +180,7 @@ async fn linux_boots_by_nbd_cold_warm_by_its_set_and_cut_off() {
     boots_cold_warm_by_its_set_and_cut_off(by_nbd).await;
 }
 
-/// Which MiB of a disk a map of `qemu-img` or `nbdinfo` says are zeros.
+/// Returns the indexes of the 1 MiB chunks that a `qemu-img` or `nbdinfo` map reports as zeros.
 fn zeros_in(map: &str, start: &str, is_zero: fn(&Value) -> bool) -> Vec<u64> {
     let extents: Vec<Value> = serde_json::from_str(map).unwrap();
     let chunks = |extent: &Value| {

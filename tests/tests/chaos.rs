@@ -1,9 +1,10 @@
-//! Five real nodes, a client at each, and what happens to machines: kill -9, processes that stand still, cut and
-//! narrow connections, a disk that is full. What the clients were told must be linearizable, every upload that was
-//! acknowledged must be there, and in the end all nodes must say the same.
+//! A chaos test with five real nodes and one client per node.
 //!
-//! Cutting and mounting needs root: `cargo xtask test --stage chaos`. `GLIMPSE_CHAOS_SECONDS` says how long,
-//! `GLIMPSE_CHAOS_SEED` repeats the choices (not the timing).
+//! It injects `kill -9`, paused processes, cut and throttled connections, and a full disk. The responses must be
+//! linearizable, every acknowledged upload must survive, and all nodes must agree at the end.
+//!
+//! Packet filtering and mounting require root, so run it with `cargo xtask test --stage chaos`. `GLIMPSE_CHAOS_SECONDS`
+//! sets the duration. `GLIMPSE_CHAOS_SEED` reproduces the random choices, but not the timing.
 
 #[path = "chaos/callers.rs"]
 mod callers;
@@ -27,7 +28,7 @@ use faults::{Faults, group};
 
 const NODES: usize = 5;
 
-/// What the callers share.
+/// State shared by all clients.
 #[derive(Default)]
 pub struct Shared {
     ended: AtomicBool,
@@ -41,7 +42,7 @@ async fn nothing_is_lost_and_no_answer_wrong_whatever_happens_to_five_nodes() {
     let seconds = std::env::var("GLIMPSE_CHAOS_SECONDS").map_or(30, |text| text.parse().unwrap());
     let ports: Vec<u16> = (0..NODES).map(|_| free_port()).collect();
     let setups: Vec<Setup> = (0..NODES).map(|number| setup(&ports, number)).collect();
-    // The last one's data directory is on a small disk.
+    // The last node's data directory is on a small disk.
     let disk = SmallDisk::mount(setups[NODES - 1].folder().join("data"), "96m");
     let mut nodes: Vec<Node> = join_all(setups.into_iter().map(Setup::start)).await;
     let shared = Arc::new(Shared::default());

@@ -1,6 +1,8 @@
-//! The clients people use against the real node: the Python ones and a browser by the scripts in
-//! `tests/clients`, QEMU's tools here, Terraform's calls in `clients/terraform.rs`. Stage `clients`
-//! installs them and sets `GLIMPSE_CLIENTS` (the programs' folder) and `GLIMPSE_CLIENT_SCRIPTS`.
+//! Tests real clients against a real node.
+//!
+//! The Python clients and a browser are driven by the scripts in `tests/clients`. This file runs QEMU's tools, and
+//! `clients/terraform.rs` replays Terraform's requests. The `clients` stage installs the clients and sets
+//! `GLIMPSE_CLIENTS` (the directory of the programs) and `GLIMPSE_CLIENT_SCRIPTS`.
 
 #[path = "clients/browser.rs"]
 mod browser;
@@ -23,14 +25,15 @@ fn folder(variable: &str) -> PathBuf {
     PathBuf::from(path)
 }
 
-/// A program that is killed when it hangs: `run` must end. Long, since only failures meet it.
+/// Builds a command that is killed if it hangs, so that `run` always returns. The timeout is generous because only
+/// failing tests reach it.
 fn program(path: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("timeout");
     command.arg("900").arg(path);
     command
 }
 
-/// Runs a program to its end and returns what it printed.
+/// Runs a program to completion and returns its standard output.
 #[track_caller]
 fn run(command: &mut Command) -> String {
     let output = command
@@ -46,8 +49,8 @@ fn run(command: &mut Command) -> String {
     out
 }
 
-/// Runs a script on a node with two stores for files and one for what lies elsewhere, and tells it of
-/// something that lies there.
+/// Runs a script against a node with two file stores and an HTTP store. The script gets the URL of a file at an HTTP
+/// origin.
 async fn walk(name: &str, setup: Setup) {
     let node = setup
         .set("cache.size", "1GiB")
@@ -61,7 +64,8 @@ async fn walk(name: &str, setup: Setup) {
     script(&node, name, &[&origin.url("image")], &data).await;
 }
 
-/// Runs a script with the node's URL, a folder with this data in the file `source`, and these words.
+/// Runs a client script. Its arguments are the node's URL, a directory that holds the data in a file named `source`,
+/// and `words`.
 async fn script(node: &Node, name: &str, words: &[&str], source: &[u8]) {
     let files = node.folder().join("files");
     std::fs::create_dir(&files).unwrap();
@@ -107,7 +111,7 @@ async fn two_projects_share_an_image_each_by_its_own_client() {
     walk("sharing.py", Setup::trusted()).await;
 }
 
-/// A qcow2 of 64 MiB with patterns at known places, made by QEMU.
+/// Uses QEMU to create a 64 MiB qcow2 with byte patterns at known offsets.
 fn make_qcow2(path: &Path) {
     let path = path.to_string_lossy().into_owned();
     run(program("qemu-img").args(["create", "-q", "-f", "qcow2", &path, "64M"]));
@@ -155,7 +159,7 @@ async fn qemu_reads_an_image_straight_from_the_url() {
 
     for (url, format) in [(&raw_url, "raw"), (&qcow2_url, "qcow2")] {
         let out = node.folder().join("out.raw");
-        // One request at a time: with several, QEMU 7.2 loses answers of any server and hangs.
+        // Send one request at a time. With several, QEMU 7.2 loses responses from any server and hangs.
         run(program("qemu-img")
             .args(["convert", "-m", "1", "-f", format, "-O", "raw", url])
             .arg(&out));

@@ -1,12 +1,16 @@
-//! kill -9 at random points of a mixed load.
+//! Kills a node with `kill -9` at random points during a mixed workload.
 //!
-//! Several tasks create, rename, tag, share, fill, (de)activate, read and delete images of their own
-//! until the node dies under them; each knows what was acknowledged and which one call was under way. After the restart
-//! every acknowledged write is there, the call under way happened as a whole or not at all, an image
-//! whose upload was cut takes its data again, the store holds nothing that no image owns, and the
-//! owner's quota counts the bytes that are there, to the byte.
+//! Several tasks create, rename, tag, share, upload, deactivate, reactivate, read and delete their own images until the
+//! node dies. Each task tracks what was acknowledged and which single request was in flight. After the restart:
 //!
-//! `GLIMPSE_KILL_ROUNDS` says how often, `GLIMPSE_CRASH_SEED` repeats the choices (not the timing).
+//! - Every acknowledged write is present.
+//! - The in-flight request took effect completely or not at all.
+//! - An image whose upload was interrupted accepts its data again.
+//! - The store holds no orphaned files.
+//! - The owner's quota usage matches the stored bytes exactly.
+//!
+//! `GLIMPSE_KILL_ROUNDS` sets the number of kills. `GLIMPSE_CRASH_SEED` reproduces the random choices, but not the
+//! timing.
 
 #[path = "crash/imports.rs"]
 mod imports;
@@ -24,32 +28,32 @@ use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
 const TASKS: usize = 4;
-/// Images that one task keeps at most.
+/// The maximum number of images per task.
 const KEPT: usize = 12;
-/// Bytes that the owner of all images may have; more than the tasks ever do.
+/// The storage quota of the project that owns all the images, in bytes. The tasks never reach it.
 const QUOTA: usize = 512 << 20;
 const TAGS: [&str; 3] = ["red", "green", "blue"];
 const PROJECTS: [&str; 3] = ["alpha", "beta", "gamma"];
 
-/// What was acknowledged of one image.
+/// The acknowledged state of one image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Known {
     name: String,
     tags: BTreeSet<String>,
-    /// Projects and how they decided.
+    /// The member projects and their membership statuses.
     members: BTreeMap<String, String>,
     deactivated: bool,
     data: Option<Bytes>,
 }
 
-/// The call under way when the node died.
+/// The request that was in flight when the node died.
 #[derive(Debug, Clone)]
 enum UnderWay {
     Create {
         id: String,
         name: String,
     },
-    /// Of anything but its data.
+    /// A change to anything but the image's data.
     Change {
         id: String,
         after: Known,
@@ -63,7 +67,7 @@ enum UnderWay {
     },
 }
 
-/// One task's images.
+/// The state of one task and its images.
 struct Owner {
     random: Random,
     images: BTreeMap<String, Known>,
@@ -72,7 +76,7 @@ struct Owner {
     acknowledged: usize,
 }
 
-/// The node went away.
+/// An error indicating that the node has died.
 struct Died;
 
 impl Owner {
@@ -86,7 +90,7 @@ impl Owner {
         }
     }
 
-    /// Works until the node dies.
+    /// Sends requests until the node dies.
     async fn work(mut self, client: Client) -> Self {
         while self.step(&client).await.is_ok() {
             self.acknowledged += 1;
@@ -109,7 +113,7 @@ impl Owner {
         }
     }
 
-    /// One of the images for which this holds.
+    /// Returns the ID of a random image that satisfies the predicate.
     fn any(&mut self, holds: impl Fn(&Known) -> bool) -> Option<String> {
         let all: Vec<&String> = self
             .images
@@ -141,7 +145,7 @@ impl Owner {
         Ok(())
     }
 
-    /// One change to the record or its members; the one call that makes it.
+    /// Makes one random change to an image's metadata or members, with a single request.
     async fn change(&mut self, client: &Client, id: String) -> Result<(), Died> {
         let path = format!("/v2/images/{id}");
         let mut after = self.images[&id].clone();
@@ -244,7 +248,7 @@ impl Owner {
         Ok(())
     }
 
-    /// The whole, or a range of it.
+    /// Downloads the whole image or a random range, and checks the bytes.
     async fn read(&mut self, client: &Client, id: String) -> Result<(), Died> {
         let mut call = client.call("GET", &format!("/v2/images/{id}/file"));
         let Some(data) = &self.images[&id].data else {
@@ -263,7 +267,7 @@ impl Owner {
         Ok(())
     }
 
-    /// After the restart: settles the call under way, then checks every image.
+    /// After a restart, determines the outcome of the in-flight request and then checks every image.
     async fn check(&mut self, client: &Client) {
         if let Some(call) = self.under_way.take() {
             self.settle(client, call).await;
@@ -352,7 +356,7 @@ async fn create(client: &Client, id: &str, name: &str) -> Result<Answer, Died> {
         .map_err(|_| Died)
 }
 
-/// The image as it is shown now. Its data must be that of `known`.
+/// Returns the image's current state from the API. Asserts that its size and checksum match the data in `known`.
 async fn observed(client: &Client, id: &str, known: &Known) -> Known {
     let image = client.show(id).await.expect(200).json();
     let (status, size, checksum) = match &known.data {
@@ -388,12 +392,12 @@ async fn observed(client: &Client, id: &str, known: &Known) -> Known {
     }
 }
 
-/// The image shows exactly what was acknowledged.
+/// Asserts that the image shows exactly the acknowledged state.
 async fn same(client: &Client, id: &str, known: &Known) {
     assert_eq!(observed(client, id, known).await, *known, "{id}");
 }
 
-/// The owner's quota has as much room as the images leave of it, to the byte.
+/// Asserts that the remaining quota is exactly the quota minus the size of the images.
 async fn check_quota(node: &Node, owners: &[Owner]) {
     let client = node.client();
     let all = owners.iter().flat_map(|owner| owner.images.values());
@@ -406,8 +410,8 @@ async fn check_quota(node: &Node, owners: &[Owner]) {
     assert_eq!(status, "saving", "{head}: {used} in use");
 }
 
-/// Begins an upload of so many bytes to an image that is then deleted; says what status the image
-/// got, or how the upload was refused.
+/// Starts an upload of `length` bytes to a temporary image. Returns the status that the image reached and the node's
+/// first response.
 async fn declared_upload(node: &Node, client: &Client, length: usize) -> (String, String) {
     let id = client.created(json!({})).await;
     let mut upload = Raw::connect(&node.address()).await;
@@ -417,7 +421,7 @@ async fn declared_upload(node: &Node, client: &Client, length: usize) -> (String
              content-type: application/octet-stream\r\ncontent-length: {length}\r\n\r\n"
         ))
         .await;
-    // 100 when bytes are wanted, which is after they were reserved.
+    // The node sends 100 Continue when it wants the body, which is after it has reserved the quota.
     let head = upload.head().await.expect("an answer");
     let status = client.show(&id).await.expect(200).field("status");
     drop(upload);
@@ -430,7 +434,7 @@ fn rand_bytes(random: &mut Random) -> [u8; 16] {
     random.bytes(16)[..].try_into().expect("16 bytes")
 }
 
-/// The listing and the store know of exactly these images.
+/// Asserts that the listing and the store contain exactly the expected images.
 async fn check_whole(node: &Node, owners: &[Owner]) {
     let all = || owners.iter().flat_map(|owner| &owner.images);
     let mut ids: Vec<String> = all().map(|(id, _)| id.clone()).collect();

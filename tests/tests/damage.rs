@@ -1,8 +1,10 @@
-//! Flips a bit in, cuts or removes one file of a stopped or killed node, alone and in a cluster.
+//! Damages one file of a stopped or killed node by flipping a bit, truncating it or removing it. Covers both a single
+//! node and a cluster.
 //!
-//! After each round the service has every acknowledged record and byte, or the node reports the damage by the name of the file
-//! or image. It never gives a wrong answer, and never deletes a sound object. `GLIMPSE_DAMAGE_ROUNDS` sets the number of
-//! rounds, and `GLIMPSE_DAMAGE_SEED` repeats the choices of a run.
+//! After each round, either the service has every acknowledged record and byte, or the node reports the damage and
+//! names the file or image. It must never return wrong data or delete an intact object.
+//!
+//! `GLIMPSE_DAMAGE_ROUNDS` sets the number of rounds, and `GLIMPSE_DAMAGE_SEED` reproduces the random choices of a run.
 
 #[path = "damage/files.rs"]
 mod files;
@@ -21,10 +23,11 @@ use crate::{
 
 const DEFAULT_ROUNDS: usize = 300;
 
-/// From this number of rounds on, a run must flip a bit in every byte of the last log frame.
+/// A run with at least this many rounds must flip a bit in every byte of the last log frame.
 const FULL_ROUNDS: usize = 10_000;
 
-/// A cluster gets at least this many rounds, enough for each action on each kind of file. Its rounds wait for elections.
+/// The minimum number of rounds for a cluster, enough for every action on every kind of file. Cluster rounds are slow
+/// because they wait for elections.
 const MIN_CLUSTER_ROUNDS: usize = 70;
 
 /// Runs the rounds of one scenario, and counts their outcomes.
@@ -104,7 +107,8 @@ async fn damage_to_any_file_is_repaired_or_reported() {
             ))
         });
     for outcomes in join_all(runs).await {
-        // A node that refused everything, or noticed nothing, would pass each single round.
+        // Require both outcomes. A node that always refused to start, or never noticed any damage, would pass every
+        // individual round.
         let outcomes = outcomes.unwrap();
         assert!(
             outcomes.contains_key(&Outcome::Complete) && outcomes.contains_key(&Outcome::Refused),

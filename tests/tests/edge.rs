@@ -1,7 +1,11 @@
-//! An edge before upstreams that are the real thing: the reference service and a node, both behind a real Keystone, and
-//! nginx. Upstreams that lie are in `api/edge`. Stage `edge` installs what these need, and names the Python environment of
-//! the reference in `GLIMPSE_REFERENCE`, the folder of the clients' programs in `GLIMPSE_CLIENTS`, and libfaketime in
-//! `GLIMPSE_FAKETIME`.
+//! Tests an edge against real upstreams: Glance and a Glimpse node, both using a real Keystone, and nginx. `api/edge`
+//! covers misbehaving upstreams.
+//!
+//! The `edge` stage installs the dependencies and sets these variables:
+//!
+//! - `GLIMPSE_REFERENCE`: Glance's Python environment.
+//! - `GLIMPSE_CLIENTS`: the directory of the client programs.
+//! - `GLIMPSE_FAKETIME`: the path of libfaketime.
 
 #[path = "edge/clients.rs"]
 mod clients;
@@ -20,7 +24,7 @@ use bytes::Bytes;
 use glimpse_tests::{Answer, Client, Node, Setup, eventually, random_bytes};
 use serde_json::Value;
 
-/// Bytes of each image: some chunks and a piece.
+/// The size of each test image in bytes: several full chunks and a partial one.
 const SIZE: usize = (5 << 20) + 17;
 
 fn variable(name: &str) -> PathBuf {
@@ -30,12 +34,13 @@ fn variable(name: &str) -> PathBuf {
     }
 }
 
-/// Data that has no chunk in common with any other of this run.
+/// Returns image data that shares no chunk with any other image in this run.
 fn fresh_data() -> Bytes {
     random_bytes(SIZE, rand::random())
 }
 
-/// An edge of the service at that URL. It is cut off when its connections break, not when the machine is busy.
+/// Configures an edge for the upstream at `url`. The long health timeout makes it go offline only when connections
+/// break, not when the machine is busy.
 fn edge_of(setup: Setup, url: &str) -> Setup {
     setup
         .set("edge.upstream", url)
@@ -43,12 +48,12 @@ fn edge_of(setup: Setup, url: &str) -> Setup {
         .set("edge.health_timeout", "1m")
 }
 
-/// What the edge says of itself.
+/// Returns the `edge` section of the node's status.
 async fn status(edge: &Node) -> Value {
     edge.admin().get("/status").await.expect(200).json()["edge"].take()
 }
 
-/// A whole download that must give this data.
+/// Downloads the whole image and asserts that it equals `data`.
 async fn gets(client: &Client, id: &str, data: &Bytes) -> Answer {
     let answer = client.download(id).await.expect(200);
     assert!(answer.body == data, "other bytes than those of {id}");
@@ -60,7 +65,7 @@ fn is_hit(answer: &Answer) -> bool {
     caches.is_some_and(|caches| caches.ends_with("edge; hit"))
 }
 
-/// Downloads until the edge has all of the image and has proved it; returns by what.
+/// Downloads the image until the edge has cached and verified all of it. Returns the verification method.
 async fn warms(client: &Client, id: &str, data: &Bytes) -> String {
     eventually("the edge holds the image", async || {
         let answer = gets(client, id, data).await;

@@ -1,5 +1,6 @@
-//! Disks that fill up: the store and the data directory on small file systems of their own.
-//! Mounting needs root; `cargo xtask test --servers --stage full-disk`.
+//! Tests for full disks, with the store and the data directory on small file systems of their own.
+//!
+//! Mounting requires root, so run them with `cargo xtask test --servers --stage full-disk`.
 
 use glimpse_tests::{Setup, SmallDisk, random_bytes};
 use serde_json::json;
@@ -64,7 +65,7 @@ async fn what_was_acknowledged_before_the_data_directory_was_full_is_there_after
                 refused = true;
                 break;
             }
-            // The log could not be written: the node has ended.
+            // The node could not write its log and has exited.
             Err(_) => {
                 assert_ne!(node.wait_for_exit().await.code(), Some(0));
                 refused = true;
@@ -105,21 +106,21 @@ async fn downloads_are_right_whatever_a_full_disk_does_to_the_pool() {
             assert!(client.download(&id).await.expect(200).body == data);
         }
     };
-    // No pool could be made.
+    // The disk cache could not be created.
     right().await;
     assert_eq!(node.metric("cache_pool_lost").await, 1.0);
     node.stop().await;
     disk.free();
     node.restart().await;
     assert_eq!(node.metric("cache_pool_lost").await, 0.0);
-    // It is there, and cannot grow.
+    // The disk cache exists but cannot grow.
     disk.fill();
     right().await;
     assert_eq!(node.metric("cache_used_slots").await, 0.0);
     assert!(node.metric("cache_refused_growth_total").await > 0.0);
     disk.free();
     node.stop().await;
-    // It has grown, and no write to it succeeds: its file is nothing but holes.
+    // The disk cache has grown, but its file is entirely sparse, so every write to it fails.
     let segments = folder.join("segments");
     std::fs::create_dir_all(&segments).unwrap();
     let segment = std::fs::File::create(segments.join("00000000")).unwrap();

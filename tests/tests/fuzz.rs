@@ -1,13 +1,14 @@
-//! Hostile requests to the real node: it answers each with a status of its own choosing, never
-//! with a 500, never dies, and does not grow. `GLIMPSE_FUZZ_SECONDS` is the budget of each test,
-//! `GLIMPSE_FUZZ_SEED` repeats a run.
+//! Fuzzes a real node with hostile requests. The node must respond to each with a deliberate status and never a 500,
+//! must not crash, and must not keep growing in memory.
+//!
+//! `GLIMPSE_FUZZ_SECONDS` sets the duration of each test, and `GLIMPSE_FUZZ_SEED` reproduces a run.
 
 use std::time::{Duration, Instant};
 
 use glimpse_tests::{Client, Node, PATCH_V20, PATCH_V21, Random, Raw, random_bytes, samples};
 use serde_json::{Value, json};
 
-/// What anonymous memory may grow by under a flood of nonsense.
+/// The maximum growth of anonymous memory during a fuzz run, in bytes.
 const GROWTH: u64 = 128 << 20;
 
 struct Budget {
@@ -30,7 +31,7 @@ impl Budget {
     }
 }
 
-/// A text made of pieces that mean something, bent a little.
+/// Builds a string from meaningful fragments, mixed with random numbers and characters.
 fn bent(random: &mut Random, pieces: &[&str]) -> String {
     let mut text = String::new();
     for _ in 0..=random.below(6) {
@@ -46,7 +47,7 @@ fn bent(random: &mut Random, pieces: &[&str]) -> String {
     text
 }
 
-/// The text as it may stand in a query or path.
+/// Percent-encodes text for use in a query or path.
 fn escaped(text: &str) -> String {
     percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
@@ -411,7 +412,7 @@ async fn fuzz_of_disk_images() {
     assert!(grown < GROWTH, "{grown} bytes more than before");
 }
 
-/// Bytes, fields and ends of an image changed, mostly in its first sectors.
+/// Randomly corrupts bytes or fields of a disk image or truncates it, mostly within its first sectors.
 fn mutated(random: &mut Random, mut data: Vec<u8>) -> Vec<u8> {
     for _ in 0..=random.below(8) {
         if data.is_empty() {
@@ -487,7 +488,7 @@ async fn fuzz_of_the_wire() {
             request.push_str(pieces[budget.random.below(pieces.len())]);
         }
         connection.send(&request).await;
-        // Some leave at once; the others hear what the node makes of it.
+        // Some clients disconnect immediately, and the rest read the node's response.
         if budget.random.one_in(4) {
             continue;
         }
@@ -498,7 +499,7 @@ async fn fuzz_of_the_wire() {
             answers.is_empty() || text.starts_with("HTTP/1."),
             "{request:?}: {text:?}"
         );
-        // Answers follow each other without a line's end between a body and the next head.
+        // Search the whole text, because no line break separates one response's body from the next status line.
         let failed = text.contains("HTTP/1.1 5") || text.contains("HTTP/1.0 5");
         assert!(!failed, "{request:?}: {text:?}");
         heard += usize::from(!answers.is_empty());

@@ -1,5 +1,6 @@
-//! `auth.mode = "keystone"` against a real Keystone (image-api 4.1). What a Keystone answers that lies
-//! is in `api/keystone.rs`. Stage `keystone` installs what these need.
+//! Tests `auth.mode = "keystone"` against a real Keystone. `api/keystone.rs` covers a misbehaving Keystone.
+//!
+//! The `keystone` stage installs the dependencies.
 
 #[path = "keystone/commands.rs"]
 mod commands;
@@ -14,7 +15,8 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
-/// The Keystone of tests that leave it as it is: starting one takes seconds. It ends with this process.
+/// Returns the Keystone shared by tests that do not disrupt it, because starting one takes seconds. It stops when this
+/// process exits.
 async fn shared() -> &'static Keystone {
     static SHARED: OnceCell<Keystone> = OnceCell::const_new();
     SHARED.get_or_init(Keystone::start).await
@@ -54,7 +56,7 @@ async fn a_token_is_what_keystone_says_and_a_made_up_one_is_401() {
     looker.show(&id).await.expect(200);
     looker.download(&id).await.expect(403);
     looker.create(json!({"name": "x"})).await.expect(403);
-    // The identity is the token's, whatever else the client sends.
+    // The identity comes from the token. Identity headers sent by the client are ignored.
     let forged = looker
         .with("x-roles", "admin")
         .with("x-identity-status", "Confirmed")
@@ -78,7 +80,7 @@ async fn a_token_is_what_keystone_says_and_a_made_up_one_is_401() {
         assert_eq!(answer.header("www-authenticate"), Some(wanted));
     }
 
-    // A revoked one is known for the cache's time at most.
+    // A revoked token is accepted for no longer than the token cache's TTL.
     let other = keystone.token("demo", "demo").await;
     with_token(&node, &other).show(&id).await.expect(200);
     keystone.revoke(&other).await;
@@ -87,7 +89,7 @@ async fn a_token_is_what_keystone_says_and_a_made_up_one_is_401() {
         (with_token(&node, &other).show(&id).await.status == 401).then_some(())
     })
     .await;
-    // Keystone itself is slow on a busy machine; the node's part is a second.
+    // The node's cache accounts for one second. The rest allows for Keystone being slow on a busy machine.
     assert!(revoked.elapsed() < Duration::from_secs(20));
 }
 
@@ -123,7 +125,7 @@ async fn an_expired_token_counts_with_the_token_of_a_service_only() {
     let keystone = Keystone::with_tokens_of(15).await;
     keystone.user("demo", "demo", &["member"]).await;
     keystone.user("nova", "service", &["service"]).await;
-    // Cached for longer than it lasts.
+    // The token cache's TTL is longer than the token's lifetime.
     let node = keystone
         .setup()
         .set("auth.keystone.token_cache_time", "5m")
@@ -136,7 +138,7 @@ async fn an_expired_token_counts_with_the_token_of_a_service_only() {
     })
     .await;
 
-    // Others have expired by then, too: each its own.
+    // Any earlier token has expired too, so get a new service token for each request.
     let served = async |user: &str| {
         demo.with(
             "x-service-token",
@@ -147,7 +149,7 @@ async fn an_expired_token_counts_with_the_token_of_a_service_only() {
     served("demo").await.show(&id).await.expect(401);
     let made_up = demo.with("x-service-token", "made-up");
     made_up.show(&id).await.expect(401);
-    // A service token that is none takes nothing from a user token that holds.
+    // An invalid service token does not invalidate a valid user token.
     let fresh = with_token(&node, &keystone.token("demo", "demo").await);
     let with_junk = fresh.with("x-service-token", "made-up");
     assert_eq!(with_junk.download(&id).await.expect(200).text(), "late");
@@ -200,7 +202,7 @@ async fn an_upload_whose_token_expires_goes_on_and_one_that_is_deleted_meanwhile
     let fresh = with_token(&node, &keystone.token("demo", "demo").await);
     fresh.remove(&doomed).await.expect(204);
     for more in [first, second] {
-        // The second one may be gone.
+        // The second upload may already have been aborted.
         more.send(piece()).await.ok();
     }
     kept_done.await.unwrap().expect(204);
@@ -212,7 +214,7 @@ async fn an_upload_whose_token_expires_goes_on_and_one_that_is_deleted_meanwhile
     );
     fresh.show(&doomed).await.expect(404);
     node.keeps(1).await;
-    // The quota is as it was: 62 of 64 MiB are free.
+    // The deleted upload uses no quota: 62 of the 64 MiB are free.
     let rest = fresh.created(json!({})).await;
     fresh.upload(&rest, vec![0; 62 << 20]).await.expect(204);
 }
@@ -237,7 +239,7 @@ async fn an_application_credential_may_be_used_for_what_its_rules_say() {
         let text = |key: &str| made[key].as_str().unwrap().to_owned();
         (text("id"), text("secret"))
     };
-    // The node's own account is one, too.
+    // The node's own service account uses an application credential too.
     let (id, secret) = credential("glance", &service, "service", Value::Null).await;
     let node = keystone
         .setup()
@@ -264,10 +266,10 @@ async fn an_application_credential_may_be_used_for_what_its_rules_say() {
     bound.download(&image).await.expect(401);
     bound.create(json!({"name": "x"})).await.expect(401);
     bound.remove(&image).await.expect(401);
-    // An escaped slash separates, for the rules as for the routes.
+    // An escaped slash counts as a path separator, in access rules as well as in routing.
     let path = format!("/v2/images/{image}%2Ffile");
     bound.get(&path).await.expect(401);
-    // A service acts for the user where the user itself could not; who is none does not.
+    // A valid service token bypasses the access rules. An invalid token or an ordinary user's token does not.
     let nova = keystone.token("glance", "service").await;
     let served = bound.with("x-service-token", &nova);
     assert_eq!(served.download(&image).await.expect(200).text(), "data");
@@ -342,7 +344,7 @@ async fn tokens_of_the_system_or_a_domain_are_403_and_unscoped_ones_have_no_role
             client.create(json!({"name": "x"})).await,
             client.remove(&id).await,
         ] {
-            // Without a role an image is not seen, where there is a scope that could see.
+            // An unscoped token has no role, so the image may be hidden (404) instead of forbidden.
             let unseen = scope.is_null() && answer.status == 404;
             assert!(unseen || answer.status == 403, "{scope} {}", answer.asked);
         }
@@ -364,7 +366,7 @@ async fn while_keystone_is_slow_or_down_known_tokens_go_on_and_others_are_503() 
         .set("auth.allow_anonymous", true)
         .set("auth.keystone.timeout", "2s");
     keystone.kill();
-    // The node starts all the same.
+    // The node starts even though Keystone is down.
     let node = setup.start().await;
     let [known, other] = tokens.each_ref().map(|token| with_token(&node, token));
     let refused = known.list("").await.expect(503);
@@ -384,7 +386,7 @@ async fn while_keystone_is_slow_or_down_known_tokens_go_on_and_others_are_503() 
         answer.expect(503);
     }
     known.list("").await.expect(200);
-    // Never an open door, not even the anonymous one, which is open to who shows no token.
+    // An unverifiable token is not treated as anonymous. Anonymous access is only for requests without a token.
     with_token(&node, "made-up").list("").await.expect(503);
     node.client().get("/v2/schemas/image").await.expect(200);
     keystone.signal(Signal::CONT);
@@ -393,7 +395,7 @@ async fn while_keystone_is_slow_or_down_known_tokens_go_on_and_others_are_503() 
     })
     .await;
 
-    // A Keystone with other keys: nothing that was given out counts, the node's own token included.
+    // With new Fernet keys, every issued token is invalid, including the node's own.
     keystone.kill();
     keystone.forget_tokens();
     keystone.restart().await;
@@ -442,7 +444,7 @@ async fn unified_limits_hold_to_the_last_image_and_byte_whoever_comes_together()
     let setup = keystone
         .setup()
         .set("limits.unified", true)
-        // It would refuse everything.
+        // This quota would reject everything if unified limits did not replace it.
         .set("limits.user_storage_quota", "1B");
     keystone.grant("/system", &service, &["reader"]).await;
     let registered = [
@@ -456,7 +458,7 @@ async fn unified_limits_hold_to_the_last_image_and_byte_whoever_comes_together()
     let demo = with_token(&node, &keystone.token("demo", "demo").await);
     let other = with_token(&node, &keystone.token("other", "other").await);
 
-    // A project of its own limits, and one that has only those of everybody.
+    // `demo` has its own limits, while `other` has only the registered defaults.
     let made = join_all(
         (0..12).map(|_| demo.create(json!({"disk_format": "raw", "container_format": "bare"}))),
     )
@@ -467,7 +469,7 @@ async fn unified_limits_hold_to_the_last_image_and_byte_whoever_comes_together()
     let usage = |size: u64, images: u64, uploading: u64| {
         json!({"usage": {
             "image_size_total": {"usage": size, "limit": 2},
-            // Not registered.
+            // This limit is not registered in Keystone.
             "image_stage_total": {"usage": 0, "limit": 0},
             "image_count_total": {"usage": images, "limit": 4},
             "image_count_uploading": {"usage": uploading, "limit": 1},
@@ -481,7 +483,7 @@ async fn unified_limits_hold_to_the_last_image_and_byte_whoever_comes_together()
         .filter(|answer| answer.status == 201)
         .map(|answer| answer.field("id"))
         .collect();
-    // One upload at a time, of two that come while it stands.
+    // Only one upload may run at a time, so a second is rejected while the first is stalled.
     let (more, taken) = tokio::sync::mpsc::channel::<bytes::Bytes>(1);
     let pieces = futures_util::stream::unfold(taken, |mut taken| async {
         taken.recv().await.map(|piece| (piece, taken))
@@ -495,7 +497,7 @@ async fn unified_limits_hold_to_the_last_image_and_byte_whoever_comes_together()
     assert_eq!(shown["usage"]["image_count_uploading"]["usage"], 1);
     drop(more);
     first.await.unwrap().expect(204);
-    // Bytes, to the last one.
+    // The size limit is enforced to the byte.
     demo.upload(&ids[1], vec![0; (1 << 20) + 1])
         .await
         .expect(413);
@@ -503,7 +505,7 @@ async fn unified_limits_hold_to_the_last_image_and_byte_whoever_comes_together()
     demo.upload(&ids[2], "x").await.expect(413);
     let shown = demo.get("/v2/info/usage").await.expect(200).json();
     assert_eq!(shown, usage(2, 4, 0));
-    // What is deleted is free again.
+    // Deleting an image frees its quota.
     demo.remove(&ids[1]).await.expect(204);
     demo.upload(&ids[2], vec![0; 1 << 20]).await.expect(204);
     demo.created(json!({})).await;
@@ -549,10 +551,10 @@ async fn signed_images_and_encryption_keys_with_a_real_key_manager() {
         .await;
     demo.remove(&volume).await.expect(204);
     barbican.secret(&token, &key).await.expect(404);
-    // Nothing else went.
+    // No other secret was deleted.
     barbican.secret(&token, &certificate).await.expect(200);
 
-    // Barbican would let each of these admins delete each of these keys.
+    // Barbican itself would allow either admin to delete any of these keys.
     let mut tokens = Vec::new();
     for (admin, project) in [("operator", "operators"), ("helper", "demo")] {
         keystone.user(admin, project, &["admin", "member"]).await;
@@ -577,7 +579,8 @@ async fn signed_images_and_encryption_keys_with_a_real_key_manager() {
     the_service_stands_in_only_for_who_could_have_deleted_a_key(&keystone, &barbican).await;
 }
 
-/// Images are deleted while the key manager is there and while it is away, and each time a kill takes the tokens.
+/// Checks that the service account deletes a key only on behalf of a user who could have deleted it. Images are deleted
+/// both while the key manager is up and while it is down, and each time a kill makes the node lose the users' tokens.
 async fn the_service_stands_in_only_for_who_could_have_deleted_a_key(
     keystone: &Keystone,
     barbican: &Barbican,
@@ -650,7 +653,7 @@ async fn a_location_that_is_added_counts_against_unified_limits() {
         .http_store("web")
         .set("api.show_multiple_locations", true)
         .set("limits.unified", true)
-        // It would refuse everything.
+        // This quota would reject everything if unified limits did not replace it.
         .set("limits.user_storage_quota", "1B")
         .start()
         .await;
@@ -711,7 +714,7 @@ async fn an_image_is_fetched_from_the_region_that_the_catalog_names_as_who_asks(
     assert_eq!(demo.task_ends(&id).await["status"], "success");
     assert_eq!(demo.show(&id).await.field("os_distro"), "debian");
     assert_eq!(demo.download(&id).await.expect(200).text(), "data");
-    // To another project the image there does not exist.
+    // The remote image is not visible to another project.
     let other = with_token(&node, &keystone.token("other", "other").await);
     let id = other.created(json!({})).await;
     other.import(&id, import).await.expect(202);

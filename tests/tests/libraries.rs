@@ -1,5 +1,7 @@
-//! Compares how Glimpse reads operators' files with how the OpenStack libraries do. The scripts in `tests/libraries`
-//! generate the files from a seed and run with the Python of `GLIMPSE_REFERENCE`, an environment that has Glance.
+//! Checks that Glimpse parses operators' files the same way as the OpenStack libraries.
+//!
+//! The scripts in `tests/libraries` generate the files from a seed. They run in `GLIMPSE_REFERENCE`, a Python
+//! environment with Glance installed.
 
 use std::{env, path::Path, process::Command};
 

@@ -1,8 +1,10 @@
-//! Random sequences of calls against a small model of the rules, answer by answer.
+//! A model-based test: sends random sequences of requests to a node and checks each response against a small model of
+//! the API.
 //!
-//! `GLIMPSE_MODEL_SEED` repeats a run; `GLIMPSE_MODEL_ROUNDS` and `GLIMPSE_MODEL_STEPS` bound it.
-//! The model (`model/rules.rs`) is the rules of image-api in the shortest form that still says
-//! who may do what in which state; it shares no code with the node.
+//! The model (`model/rules.rs`) is a minimal statement of which caller may do what in which state. It shares no code
+//! with the node.
+//!
+//! `GLIMPSE_MODEL_SEED` reproduces a run. `GLIMPSE_MODEL_ROUNDS` and `GLIMPSE_MODEL_STEPS` set its length.
 
 #[path = "model/rules.rs"]
 mod rules;
@@ -13,7 +15,7 @@ use glimpse_tests::{Client, Node, Persona, Random, Setup, eventually};
 use rules::Rules;
 use step::Step;
 
-/// Few, so that steps meet each other.
+/// The projects in the test. There are few, so that steps often interact.
 const PROJECTS: [&str; 3] = ["alpha", "beta", "gamma"];
 const STORAGE_QUOTA: usize = 64 << 10;
 
@@ -34,7 +36,7 @@ async fn random_calls_answer_as_the_model_says() {
     let rounds = number("GLIMPSE_MODEL_ROUNDS", 3);
     let steps = number("GLIMPSE_MODEL_STEPS", 400);
     let personas = personas();
-    // Changes that named the record that they were made for: done, and refused.
+    // Count the conditional (`If-Match`) changes that succeeded and that were rejected.
     let (mut done, mut prevented) = (0, 0);
     for round in 0..rounds {
         let setup = Rules::limit(Setup::trusted(), STORAGE_QUOTA);

@@ -1,14 +1,15 @@
-//! The description of the API before real tools: a validator, and a fuzzer that makes requests of it.
-//! Stage `openapi` installs them and sets `GLIMPSE_OPENAPI_TOOLS` (the programs' folder),
-//! `GLIMPSE_FUZZ_SECONDS` and, but for `--full`, `GLIMPSE_FUZZ_SEED`.
+//! Tests the OpenAPI document with real tools: a validator, and a fuzzer that generates requests from it.
+//!
+//! The `openapi` stage installs the tools and sets `GLIMPSE_OPENAPI_TOOLS` (their directory) and
+//! `GLIMPSE_FUZZ_SECONDS`. It also sets `GLIMPSE_FUZZ_SEED`, except with `--full`.
 
 use std::{path::PathBuf, process::Command};
 
 use glimpse_tests::Setup;
 use serde_json::json;
 
-/// Methods that no resource has are 501, as the reference answers them: the fuzzer would call it a
-/// failure.
+/// The fuzzer's configuration. It avoids methods that no resource supports: like Glance, the node answers them with
+/// 501, which the fuzzer would report as a failure.
 const CONFIG: &str = r#"
 hooks = "hooks.py"
 
@@ -25,7 +26,7 @@ schemathesis.serializer.alias(
 schemathesis.serializer.alias("application/partial-upload", "application/octet-stream")
 "#;
 
-/// Runs a program of the tools to its end; fails the test with what it printed.
+/// Runs one of the tools to completion. If the tool fails, fails the test with its output.
 async fn run(name: &str, arguments: &[&str], folder: PathBuf) {
     let Some(tools) = std::env::var_os("GLIMPSE_OPENAPI_TOOLS") else {
         panic!("GLIMPSE_OPENAPI_TOOLS is not set: run `cargo xtask test --stage openapi`");
@@ -42,7 +43,7 @@ async fn run(name: &str, arguments: &[&str], folder: PathBuf) {
         String::from_utf8_lossy(&output.stdout).into_owned(),
         String::from_utf8_lossy(&output.stderr).into_owned(),
     );
-    // What the fuzzer did before is long.
+    // Skip the fuzzer's long progress output and start at the errors.
     let headings = ["== ERRORS ==", "== FAILURES =="];
     let found = headings.iter().filter_map(|heading| out.find(heading));
     let told = out.get(found.min().unwrap_or_default()..).unwrap_or(&out);
@@ -73,7 +74,7 @@ async fn no_request_that_is_made_of_the_description_is_a_failure_of_the_node() {
         .start()
         .await;
     let client = node.client();
-    // Something to find, and to do harm to.
+    // Give the fuzzer an image to find and modify.
     let id = client.active(json!({}), "data").await;
     client.share(&id, "someone").await.expect(200);
     let folder = node.folder().to_owned();
@@ -91,7 +92,8 @@ async fn no_request_that_is_made_of_the_description_is_a_failure_of_the_node() {
         &seconds,
         "--generation-database",
         "none",
-        // They judge how well requests can be made up, which hangs on the time left, not the node.
+        // Health checks and warnings rate how well requests can be generated, which depends on the time left and not
+        // on the node.
         "--suppress-health-check",
         "all",
         "--warnings",

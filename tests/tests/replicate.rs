@@ -1,5 +1,7 @@
-//! `glimpse replicate` and the worker `site-replicator` with the reference service. Stage `differential` installs that and
-//! names its Python environment in `GLIMPSE_REFERENCE`; `GLIMPSE_IMAGES` says how many images there are.
+//! Tests `glimpse replicate` and the `site-replicator` worker against Glance.
+//!
+//! The `differential` stage installs Glance and sets `GLIMPSE_REFERENCE` to its Python environment. `GLIMPSE_IMAGES`
+//! sets the number of images.
 
 use std::{path::Path, process::Command};
 
@@ -39,7 +41,7 @@ async fn mixed_images_come_from_the_reference_and_go_back_to_one_though_each_way
     images.are_equal(&origin, &Client::new(&second)).await;
     replicate(&["compare", &ours, &first, "--members"], 0).await;
 
-    // A read of it that is cut goes on at its byte.
+    // An interrupted download from Glance resumes at the exact byte.
     let cuts = Line::start(first.replace("http://", ""), Fault::Cut, 1 << 20, 1).await;
     let (dump, (large, data)) = (node.folder().join("dump"), &images.0[10]);
     let report = replicate(
@@ -56,7 +58,7 @@ async fn mixed_images_come_from_the_reference_and_go_back_to_one_though_each_way
     assert_eq!(cuts.left(), 0);
     assert_eq!(report["bytes_moved"], data.as_ref().unwrap().len());
 
-    // What changes later follows, also to the reference.
+    // Later changes are replicated too, including to Glance.
     let changes = serde_json::json!([
         {"op": "remove", "path": "/a~1b~0c d"},
         {"op": "replace", "path": "/name", "value": null},
@@ -86,10 +88,11 @@ async fn mixed_images_come_from_the_reference_and_go_back_to_one_though_each_way
     the_worker_keeps_images_at(&second).await;
 }
 
-/// A part of the test above, since a reference takes long to start.
+/// Checks the worker against a running Glance. This is part of the test above because Glance is slow to start.
 async fn the_worker_keeps_images_at(reference: &str) {
     let setup = to_site(Setup::new(), reference, ", unchecked_signatures = true");
-    // The reference would take the empty beginning of an upload in parts for all of it.
+    // The worker must not use a resumable upload even at this threshold, because Glance would mistake the empty first
+    // request for the whole image.
     let setup = setup.set("workers.site_replicator.resumable_size", "1B");
     let node = setup.start().await;
     let (here, there) = (node.client(), Client::new(reference));

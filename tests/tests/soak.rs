@@ -1,10 +1,13 @@
-//! Everything at once, for minutes: projects with short-lived tokens of a real Keystone call at random and
-//! are answered as the model says (`model/rules.rs`), others move larger data, a doorman tries tokens that
-//! no longer count, while the policy is rewritten and broken and Keystone is killed. No answer may be
-//! wrong, at the end each image is as the model has it, and the node's memory has not grown.
+//! A soak test that runs a mixed load against one node for minutes.
 //!
-//! Stage `soak` installs Keystone and sets `GLIMPSE_SOAK_SECONDS`; `GLIMPSE_SOAK_SEED` takes a printed
-//! seed, whose calls are the same, though not their order among the projects.
+//! Several projects use short-lived tokens from a real Keystone to send random requests, which are checked against the
+//! model (`model/rules.rs`). Other projects transfer larger data, and one task keeps trying tokens that are no longer
+//! valid. Meanwhile the policy is rewritten and corrupted, and Keystone is killed.
+//!
+//! No response may be wrong. At the end, every image must match the model and the node's memory must not have grown.
+//!
+//! The `soak` stage installs Keystone and sets `GLIMPSE_SOAK_SECONDS`. Setting `GLIMPSE_SOAK_SEED` to a printed seed
+//! reproduces the requests, but not their interleaving between projects.
 
 #[path = "soak/caller.rs"]
 mod caller;
@@ -26,13 +29,13 @@ use tokio::time::sleep;
 use caller::{CACHED_SECONDS, TOKEN_SECONDS, World};
 use rules::Rules;
 
-/// Projects whose calls the model follows, each with a friend.
+/// The number of projects whose requests the model checks. Each has a partner project to share images with.
 const MODELLED: u64 = 3;
-/// Projects that move larger data.
+/// The number of projects that transfer larger data.
 const CARRIERS: u64 = 2;
-/// Bytes that a project may store: more than any does.
+/// The storage quota of each project, in bytes. No project reaches it.
 const STORAGE_QUOTA: usize = 1 << 30;
-/// What the node's own memory may grow by between the first third and the end.
+/// How many bytes the node's anonymous memory may grow between the end of the first third of the run and the end.
 const GROWTH: u64 = 16 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -47,7 +50,7 @@ async fn mixed_calls_are_answered_right_while_tokens_policy_and_keystone_come_an
             "auth.keystone.token_cache_time",
             format!("{CACHED_SECONDS}s"),
         )
-        // On a busy machine it is slow: only one that is gone may be the reason of a 503.
+        // Keystone is slow on a busy machine. Use a long timeout, so that only a real outage causes a 503.
         .set("auth.keystone.timeout", "60s")
         .set("auth.policy_file", "policy.yaml")
         .set("log.level", "warn");
@@ -106,7 +109,7 @@ async fn mixed_calls_are_answered_right_while_tokens_policy_and_keystone_come_an
     );
 }
 
-/// The node's anonymous memory, as long as the load lasts.
+/// Samples the node's anonymous memory until the load ends.
 async fn memory(world: &World) -> Vec<u64> {
     let mut samples = Vec::new();
     while world.goes_on() {
@@ -116,7 +119,7 @@ async fn memory(world: &World) -> Vec<u64> {
     samples
 }
 
-/// The medians of its last part before the end of the first third, and before the end.
+/// Returns the median memory use just before the end of the first third of the run, and just before the end.
 fn grown(samples: &[u64]) -> (u64, u64) {
     let median = |to: usize| {
         let mut part = samples[to - samples.len() / 8..to].to_vec();

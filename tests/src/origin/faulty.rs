@@ -51,7 +51,7 @@ use std::{
 use parking_lot::{Mutex, MutexGuard};
 use socket2::SockRef;
 
-/// Size of a chunk in chunked transfer coding.
+/// The size of a chunk in chunked transfer coding.
 const CHUNK_BYTES: usize = 64 * 1024;
 
 /// The running server. It stops when it is dropped.
@@ -66,7 +66,7 @@ pub(super) struct FaultyServer {
 pub(super) struct Counters {
     /// The target of each request, in order.
     pub(super) targets: Vec<String>,
-    /// Bytes of all bodies that were not chunked.
+    /// The total bytes sent in response bodies, excluding chunked responses.
     pub(super) sent_bytes: usize,
     /// The highest number of `GET`s that were in a `delay` at once.
     pub(super) max_delayed: usize,
@@ -95,7 +95,7 @@ struct Content {
     etag: u64,
 }
 
-/// Whether the connection takes another request.
+/// Whether the connection stays open for another request.
 type KeepAlive = bool;
 
 impl FaultyServer {
@@ -112,7 +112,7 @@ impl FaultyServer {
             let is_running = |_: &_| !shared.stopped.load(Ordering::Relaxed);
             for stream in accepting.incoming().take_while(is_running).flatten() {
                 let state = shared.clone();
-                // An error means that the client has gone.
+                // An error only means that the client disconnected.
                 thread::spawn(move || state.serve(&stream).ok());
             }
         });
@@ -308,7 +308,8 @@ impl State {
         Ok(keep_alive)
     }
 
-    /// Counts the bytes before the last of them are sent, so that a client which has them all finds them counted.
+    /// Sends body bytes and counts them. The counter is updated before the final write, so it is current by the time
+    /// the client has received everything.
     fn send(&self, mut out: &TcpStream, bytes: &[u8]) -> io::Result<()> {
         let (most, end) = bytes.split_at(bytes.len().saturating_sub(CHUNK_BYTES));
         out.write_all(most)?;
@@ -326,7 +327,7 @@ impl State {
         self.counters.lock().delayed -= usize::from(is_counted);
     }
 
-    /// Also returns when the server is dropped.
+    /// Blocks until `condition` holds or the server is dropped.
     fn wait_until(&self, condition: impl Fn() -> bool) {
         while !condition() && !self.stopped.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(10));
@@ -334,7 +335,7 @@ impl State {
     }
 }
 
-/// Returns `None` at the end of the connection.
+/// Reads the next request, or returns `None` if the connection has ended.
 fn read_request(
     lines: &mut impl Iterator<Item = io::Result<String>>,
 ) -> io::Result<Option<Request>> {
@@ -356,7 +357,8 @@ fn read_request(
     }))
 }
 
-/// Returns `None` for a header that is to be ignored, and an empty range for one that cannot be satisfied.
+/// Parses a `Range` header. Returns `None` if the header should be ignored, and an empty range if it cannot be
+/// satisfied.
 fn parse_range(header: &str, size: usize) -> Option<Range<usize>> {
     Some(match header.strip_prefix("bytes=")?.split_once('-')? {
         ("", suffix) => size.saturating_sub(suffix.parse().ok()?)..size,

@@ -1,4 +1,4 @@
-//! HTTP origins that serve a folder: nginx where it is installed, and a server that fails on purpose.
+//! HTTP origin servers that serve a temporary directory: nginx, if it is installed, and a server that fails on purpose.
 
 mod faulty;
 
@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use self::faulty::FaultyServer;
 use crate::free_port;
 
-/// Origins that serve one folder; ended when dropped.
+/// The origin servers for one directory. They stop when this value is dropped.
 pub struct Origin {
     folder: TempDir,
     faulty: FaultyServer,
@@ -21,7 +21,7 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// Starts them.
+    /// Starts the servers.
     pub async fn start() -> Self {
         let folder = tempfile::Builder::new().prefix("glimpse-origin-").tempdir();
         let folder = folder.expect("a folder");
@@ -36,22 +36,22 @@ impl Origin {
         }
     }
 
-    /// Puts a file there.
+    /// Writes a file into the served directory.
     pub fn put(&self, name: &str, data: impl AsRef<[u8]>) {
         std::fs::write(self.path(name), data).expect("a file");
     }
 
-    /// Takes it away.
+    /// Removes a file from the served directory.
     pub fn remove(&self, name: &str) {
         std::fs::remove_file(self.path(name)).expect("a file");
     }
 
-    /// Where it lies.
+    /// Returns the local path of a served file.
     pub fn path(&self, name: &str) -> PathBuf {
         self.folder.path().join("www").join(name)
     }
 
-    /// Its URL at a server that behaves.
+    /// Returns a URL that serves the file without faults.
     pub fn url(&self, name: &str) -> String {
         match &self.nginx {
             Some((_, port)) => format!("http://127.0.0.1:{port}/{name}"),
@@ -64,7 +64,7 @@ impl Origin {
         format!("http://127.0.0.1:{}/{fault}/{name}", self.faulty.port)
     }
 
-    /// Bytes of bodies that the faulty server has sent.
+    /// Returns the number of body bytes that the faulty server has sent.
     pub fn sent(&self) -> usize {
         self.faulty.counters().sent_bytes
     }
@@ -89,14 +89,14 @@ impl Drop for Origin {
     }
 }
 
-/// None where there is no nginx.
+/// Starts nginx and returns its process and port, or `None` if nginx is not installed.
 async fn start_nginx(folder: &Path) -> Option<(Child, u16)> {
     let port = free_port();
     let root = folder.display();
     let temporary: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|name| format!("{name}_temp_path {root}/tmp;"))
         .concat();
-    // One process, so that killing it ends all of it.
+    // Run nginx as a single process, so that killing it leaves no workers behind.
     let config = format!(
         "daemon off; master_process off; pid {root}/nginx.pid; error_log {root}/error.log;
          events {{ worker_connections 256; }}

@@ -1,4 +1,4 @@
-//! Deactivation (image-api 1.4, 2.4).
+//! Tests for image actions: deactivating, reactivating and restoring images.
 
 use glimpse_tests::{Node, Persona, Setup};
 use serde_json::json;
@@ -82,7 +82,7 @@ async fn an_admin_restores_a_deleted_image_while_its_data_is_kept() {
     admin.act(&id, "restore").await.expect(404);
     owner.remove(&id).await.expect(204);
 
-    // Gone for everyone, and out of the quota.
+    // The deleted image is invisible to everyone and does not count against the quota.
     for client in [&owner, &admin] {
         client.show(&id).await.expect(404);
         client.remove(&id).await.expect(404);
@@ -98,7 +98,7 @@ async fn an_admin_restores_a_deleted_image_while_its_data_is_kept() {
     let listed = admin.get("/v2/deleted_images").await.expect(200).json();
     assert_eq!(listed["images"][1]["id"], second);
 
-    // Searches for orphans and a restart leave its data alone.
+    // Its data survives both a restart and the orphan scan.
     node.stop().await;
     node.restart().await;
     let orphan = node.client_of(&Persona::admin()).created(json!({})).await;

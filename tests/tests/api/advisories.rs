@@ -1,4 +1,5 @@
-//! Negative tests named by the advisories and notes that they come from (image-api 11).
+//! Negative security tests, each named after the advisory or security note (OSSA, OSSN, CVE) that describes the
+//! vulnerability.
 
 use std::time::{Duration, Instant};
 
@@ -161,7 +162,7 @@ async fn ossa_2014_028_a_chunked_upload_over_the_cap_is_cut_and_gone() {
     let id = client.created(json!({})).await;
     let pieces: Vec<Bytes> = (0..64).map(|seed| random_bytes(MIB, seed)).collect();
     let call = client.file(&id).stream(stream::iter(pieces));
-    // The refusal comes while the client still sends, which it may meet as a broken connection.
+    // The node rejects the upload while the client is still sending, so the client may see only a broken connection.
     if let Ok(answer) = call.attempt().await {
         assert_eq!(answer.status, 413);
     }
@@ -306,7 +307,7 @@ async fn ossa_2016_006_the_last_location_stays_and_active_data_never_changes() {
     assert_eq!(client.download(&id).await.expect(200).text(), "bytes");
 }
 
-/// Disk images that make a careless reader read, loop or allocate without end.
+/// Returns disk images crafted to make a naive parser read, loop or allocate without limit.
 fn costly_images() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     const LENGTH: usize = 2 * MIB;
     let patched = |mut image: Vec<u8>, patches: &[(usize, &[u8])]| {
@@ -319,13 +320,13 @@ fn costly_images() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let qcow2 = |patches: &[(usize, &[u8])]| patched(samples::qcow2(1 << 40), patches);
     let vmdk = |patches: &[(usize, &[u8])]| patched(samples::good_vmdk(), patches);
     let (most32, most64) = ([0xff; 4], [0xff; 8]);
-    // Extensions of no length, one behind the other, to the end of the file.
+    // Zero-length header extensions, back to back, up to the end of the file.
     let mut extensions = samples::qcow2(1 << 30);
     extensions.resize(LENGTH, 0);
     for at in (104..LENGTH - 8).step_by(8) {
         extensions[at..at + 8].copy_from_slice(&[0xe2, 0x79, 0x2a, 0xca, 0, 0, 0, 0]);
     }
-    // A descriptor that is all extents, and one that is all one line.
+    // One descriptor that consists only of extents, and one that is a single huge line.
     let extents = "RW 2048 SPARSE \"disk.vmdk\"\n".repeat(LENGTH / 28);
     let mut many_extents = vmdk(&[(36, &4000_u64.to_le_bytes())]);
     many_extents[512..512 + extents.len().min(LENGTH - 512)]
@@ -335,7 +336,7 @@ fn costly_images() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let mut vhdx = vec![0; LENGTH];
     vhdx[..8].copy_from_slice(b"vhdxfile");
     vhdx[196_608..196_612].copy_from_slice(b"regi");
-    // As many regions as the field can say, each the metadata region at its own table.
+    // The maximum region count, where every entry is a metadata region that points back at the region table.
     let metadata_region = [
         0x06, 0xa2, 0x7c, 0x8b, 0x90, 0x47, 0x9a, 0x4b, 0xb8, 0xfe, 0x57, 0x5f, 0x05, 0x0f, 0x88,
         0x6e,
@@ -347,7 +348,7 @@ fn costly_images() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         many_regions[at + 16..at + 24].copy_from_slice(&196_608_u64.to_le_bytes());
         many_regions[at + 24..at + 28].copy_from_slice(&most32);
     }
-    // One metadata region with as many items as the field can say, all beyond the end.
+    // One metadata region with the maximum item count, where every item lies past the end of the file.
     let mut many_items = vhdx.clone();
     many_items[196_616..196_620].copy_from_slice(&1_u32.to_le_bytes());
     many_items[196_624..196_640].copy_from_slice(&metadata_region);
@@ -356,7 +357,7 @@ fn costly_images() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     many_items[1_048_576..1_048_584].copy_from_slice(b"metadata");
     many_items[1_048_586..1_048_588].copy_from_slice(&[0xff; 2]);
     many_items[1_048_608..].fill(0xff);
-    // The region lies behind everything that will ever come.
+    // A region whose offset is far beyond the end of any upload.
     let mut far_region = many_items.clone();
     far_region[196_640..196_648].copy_from_slice(&(u64::MAX / 2).to_le_bytes());
     vec![
@@ -400,7 +401,7 @@ fn costly_images() -> Vec<(&'static str, &'static str, Vec<u8>)> {
 async fn ossa_2016_012_crafted_images_cost_bounded_time_and_memory() {
     let node = Node::start().await;
     let client = node.client();
-    // What plain data of the same size takes is not the images' doing.
+    // Warm up with plain data of the same size, so that normal upload memory is not attributed to the crafted images.
     for seed in 0..8 {
         let id = client.active(json!({}), random_bytes(2 * MIB, seed)).await;
         client.remove(&id).await.expect(204);
@@ -421,8 +422,8 @@ async fn ossa_2016_012_crafted_images_cost_bounded_time_and_memory() {
             }
             for upload in uploads {
                 let mut upload = upload;
-                // Far more than the slowest machine needs, far less than a loop over all that the
-                // fields say.
+                // This is far longer than the slowest machine needs, but far shorter than looping over the counts that
+                // the headers claim.
                 let deadline = Instant::now() + Duration::from_secs(30);
                 let status = loop {
                     peak = peak.max(node.anonymous_memory());
@@ -499,7 +500,7 @@ async fn ossa_2023_002_vmdk_descriptors_that_name_host_files_are_refused() {
     assert_eq!(upload_as(&client, "vmdk", samples::good_vmdk()).await, 204);
 }
 
-/// What is no text, and what QEMU reads as a descriptor all the same.
+/// QEMU accepts some VMDK descriptors that are not well-formed text, so these must be rejected too.
 #[tokio::test]
 async fn cve_2022_47951_a_descriptor_that_is_not_quite_text_is_refused() {
     let node = Node::start().await;

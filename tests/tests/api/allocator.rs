@@ -1,4 +1,4 @@
-//! The allocator's options are part of the binary, however it was built.
+//! Tests that the jemalloc options are compiled into the binary, however it was built.
 
 use glimpse_tests::glimpse;
 

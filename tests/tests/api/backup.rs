@@ -1,4 +1,4 @@
-//! Backups of the metadata: saved while the node works, proved, and the beginning of a new cluster.
+//! Tests for metadata backups: saving one from a running node, verifying it, and restoring it as a new cluster.
 
 use std::{fs, path::Path};
 
@@ -48,7 +48,7 @@ async fn a_new_cluster_begins_with_what_a_backup_has_and_takes_the_stores() {
     };
     let shown: Value = serde_json::from_str(&inspect(&file).await.stdout).unwrap();
     assert_eq!(shown["images"], 1, "{shown}");
-    // One bit is enough.
+    // A single flipped bit is detected.
     let bad = node.folder().join("bad");
     let mut bytes = fs::read(&file).unwrap();
     let middle = bytes.len() / 2;
@@ -79,7 +79,7 @@ async fn a_new_cluster_begins_with_what_a_backup_has_and_takes_the_stores() {
         "{}",
         refused.stderr
     );
-    // The stores may lie elsewhere now.
+    // A store may have a different path after the restore.
     let moved = node.folder().join("moved");
     fs::rename(node.images(), &moved).unwrap();
     node.configure_store("path", text(&moved));
@@ -95,7 +95,7 @@ async fn a_new_cluster_begins_with_what_a_backup_has_and_takes_the_stores() {
     let taken = client.create(json!({"id": gone})).await;
     assert_eq!(taken.status, 409);
     client.active(json!({}), "new").await;
-    // The old cluster is shut out of the store.
+    // The old cluster is locked out of the store.
     node.stop().await;
     fs::rename(node.data(), node.folder().join("new")).unwrap();
     fs::rename(&old, node.data()).unwrap();
@@ -115,7 +115,7 @@ async fn what_one_of_three_has_left_is_enough_to_begin_anew() {
     }
     let lost = leader(&nodes).await;
     let left = (lost + 1) % 3;
-    // It has all that was acknowledged.
+    // Make sure that the surviving node has every acknowledged write.
     for id in &known {
         nodes[left].client().show(id).await.expect(200);
     }
@@ -152,7 +152,7 @@ async fn a_new_cluster_removes_nothing_that_was_written_after_its_backup() {
     let copy = json!({"method": {"name": "copy-image"}, "stores": ["b"]});
     client.import(&moved, copy).await.expect(202);
     assert_eq!(client.task_ends(&moved).await["status"], "success");
-    // A directory in its place keeps the delete in the queue.
+    // Replace the object with a directory, so that its deletion fails and stays queued.
     let object = node.images().join(&moved);
     fs::remove_file(&object).unwrap();
     fs::create_dir(&object).unwrap();
@@ -165,7 +165,7 @@ async fn a_new_cluster_removes_nothing_that_was_written_after_its_backup() {
 
     client.upload(&late, "late").await.expect(204);
     node.stop().await;
-    // As if it had been moved back.
+    // Simulate the image having been moved back to this store after the snapshot.
     fs::remove_dir(&object).unwrap();
     fs::rename(node.folder().join("b").join(&moved), &object).unwrap();
 

@@ -1,5 +1,5 @@
-//! The cache API (image-api 1.8), and the deficiencies of the reference's cache, row by row
-//! (image-api 5.2).
+//! Tests for the cache API. Each `row_N` test checks that one known deficiency of Glance's image cache does not apply
+//! here.
 
 use bytes::Bytes;
 use glimpse_tests::{Client, Node, Persona, Setup, eventually, md5_hex, random_bytes};
@@ -13,13 +13,13 @@ use crate::{
 const MIB: usize = 1 << 20;
 const UNKNOWN: &str = "11111111-2222-3333-4444-555555555555";
 
-/// What `GET /v2/cache` says, with what only this service tells.
+/// Returns the body of `GET /v2/cache`, including the Glimpse-specific details.
 async fn state(client: &Client) -> Value {
     let answer = client.get("/v2/cache?detail=true").await;
     answer.expect(200).json()
 }
 
-/// The ids of one of its lists.
+/// Returns the image IDs in one list of the cache state.
 fn ids(state: &Value, list: &str) -> Vec<String> {
     let rows = state[list].as_array().unwrap().iter();
     rows.map(|row| row["image_id"].as_str().unwrap().to_owned())
@@ -31,7 +31,7 @@ fn row(state: &Value, list: &str, id: &str) -> Option<Value> {
     rows.iter().find(|row| row["image_id"] == id).cloned()
 }
 
-/// Waits until the image is in that list.
+/// Waits until the image appears in the named list, and returns its entry.
 async fn listed(client: &Client, list: &str, id: &str) -> Value {
     eventually(list, async || row(&state(client).await, list, id)).await
 }
@@ -47,7 +47,7 @@ async fn clear(client: &Client, target: &str) -> glimpse_tests::Answer {
         .await
 }
 
-/// An image of so many whole chunks, uploaded and never read.
+/// Uploads an image of `chunks` full chunks without reading it, and returns its ID and data.
 async fn image(client: &Client, chunks: usize, seed: u64) -> (String, Bytes) {
     let data = random_bytes(chunks * MIB, seed);
     (client.active(json!({}), data.clone()).await, data)
@@ -93,7 +93,7 @@ async fn a_queued_image_is_fetched_and_one_that_cannot_be_says_so() {
     put(&client, &id).await.expect(202);
     listed(&client, "cached_images", &id).await;
     assert_eq!(state(&client).await["queued_images"], json!([]));
-    // From now on the store is not needed.
+    // The cached image can be served without the store.
     for file in node.stored_files() {
         std::fs::remove_file(file).unwrap();
     }
@@ -122,7 +122,7 @@ async fn a_fetch_that_always_fails_is_given_up_and_told() {
     listed(&client, "failed_images", &large).await;
     assert!(node.metric("cache_prefetch_failures_total").await >= 2.0);
     assert_eq!(state(&client).await["queued_images"], json!([]));
-    // Clean forgets those of images that are gone.
+    // `clean` removes the failure records of deleted images.
     client.remove(&id).await.expect(204);
     client
         .call("POST", "/v2/cache/clean")
@@ -192,7 +192,7 @@ async fn delete_clears_cache_or_queue_or_both() {
     client.download(&id).await.expect(200);
     listed(&client, "cached_images", &id).await;
     slots(&node, 2).await;
-    // It can never be fetched, so it waits.
+    // Remove this image's data, so that it can never be fetched and stays queued.
     let lost = node.stored_files();
     let lost = lost.iter().find(|file| file.ends_with(&waits)).unwrap();
     std::fs::remove_file(lost).unwrap();
@@ -245,13 +245,13 @@ async fn dropping_an_image_leaves_the_chunks_that_another_cached_image_has() {
     );
     drop_image(&two).await.expect(204);
     assert_eq!(node.metric("cache_used_slots").await, 0.0);
-    // What is not cached need not be dropped, but it has to be something.
+    // Dropping an uncached image succeeds, but the image must exist.
     drop_image(&one).await.expect(204);
     drop_image(UNKNOWN).await.expect(404);
     drop_image("no-uuid").await.expect(404);
 }
 
-/// Two images of four chunks, of which they share the first two.
+/// Creates two images of four chunks each that share their first two chunks.
 async fn halves(client: &Client) -> [(String, Bytes); 2] {
     let shared = random_bytes(2 * MIB, 30);
     let image = async |seed| {
@@ -261,7 +261,7 @@ async fn halves(client: &Client) -> [(String, Bytes); 2] {
     [image(31).await, image(32).await]
 }
 
-/// Waits until the pool holds so many chunks.
+/// Waits until the disk cache holds exactly `count` chunks.
 async fn slots(node: &Node, count: u32) {
     eventually(&format!("{count} chunks"), async || {
         let used = node.metric("cache_used_slots").await;
@@ -297,7 +297,7 @@ async fn a_deleted_image_leaves_the_cache_but_for_what_another_one_names() {
         listed(&client, "cached_images", id).await;
     }
     slots(&node, 6).await;
-    // What is known of it survives.
+    // The record of which chunks belong to which image survives a restart.
     node.stop().await;
     node.restart().await;
     let client = node.client();
@@ -347,7 +347,7 @@ async fn the_nodes_that_have_an_image_are_this_one_or_none() {
         .expect(404);
 }
 
-/// OSSN-0048 and image-api 4.2.
+/// Covers OSSN-0048.
 #[tokio::test]
 async fn nobody_but_an_admin_manages_the_cache_by_any_method() {
     let node = Setup::trusted().set("cache.legacy_api", true).start().await;
@@ -369,7 +369,7 @@ async fn nobody_but_an_admin_manages_the_cache_by_any_method() {
         for method in ["GET", "HEAD", "PUT", "POST", "PATCH", "DELETE", "OPTIONS"] {
             for (client, allowed) in [(&owner, [403, 405]), (&other, [403, 405])] {
                 let status = client.call(method, path).send().await.status;
-                // Another project's private image does not exist for it.
+                // Another project's private image appears not to exist.
                 let hidden = status == 404 && std::ptr::eq(client, &other);
                 let options = status == 200 && method == "OPTIONS";
                 assert!(
@@ -559,7 +559,7 @@ async fn row_7_a_fetch_tries_every_location_in_turn() {
     assert_eq!(client.task_ends(&id).await["status"], "success");
     assert_eq!(client.show(&id).await.field("stores"), "local,b,c");
     assert_eq!(node.metric("cache_used_slots").await, 0.0);
-    // Lost in the first store, damaged in the second.
+    // Remove the data from the first store and corrupt it in the second.
     for file in node.stored_files() {
         std::fs::remove_file(file).unwrap();
     }
@@ -704,7 +704,7 @@ async fn row_13_equal_chunks_are_kept_and_fetched_once() {
     }
 }
 
-/// As far as one node goes: there is no database beside it, and its store may be away.
+/// This covers a single node, which has no external database to lose, but whose store may be unavailable.
 #[tokio::test]
 async fn row_14_what_is_cached_is_served_without_its_store() {
     let node = Node::start().await;
@@ -726,7 +726,7 @@ async fn row_15_the_checksum_is_listed() {
     assert_eq!(shown["checksum"], md5_hex(&data));
 }
 
-/// One process serves and fetches, so that no worker is left asleep.
+/// A single process both serves and prefetches, so there is no separate worker that could miss its wake-up.
 #[tokio::test]
 async fn row_16_every_queued_image_is_fetched_at_once() {
     let node = Node::start().await;
@@ -747,7 +747,8 @@ async fn what_lies_on_a_disk_of_the_node_is_copied_to_the_pool_only_when_it_is_r
     let mut node = Setup::new()
         .store("cache", "auto")
         .set("cache.memory", "4MiB")
-        // With more in one hand memory may have no slot, and then the pool gets a chunk at once.
+        // With read-ahead, the memory cache may run out of slots, and a chunk would then go straight to the disk
+        // cache.
         .set("cache.read_ahead", 0)
         .start()
         .await;
@@ -755,7 +756,7 @@ async fn what_lies_on_a_disk_of_the_node_is_copied_to_the_pool_only_when_it_is_r
     let (id, data) = image(&client, 12, 71).await;
     assert!(client.download(&id).await.expect(200).body == data);
     assert_eq!(node.metric("cache_used_memory_slots").await, 4.0);
-    // Once verified it is as good as cached, also after a start, which finds nothing in the pool.
+    // A verified image in a local store counts as cached, even after a restart with an empty disk cache.
     listed(&client, "partial_images", &id).await;
     put(&client, &id).await.expect(202);
     listed(&client, "cached_images", &id).await;
@@ -786,7 +787,7 @@ async fn what_lies_on_a_disk_of_the_node_is_cached_once_it_was_verified_and_whil
     let (lost, _) = image(&client, 3, 91).await;
     let (damaged, data) = image(&client, 3, 92).await;
     let (spoilt, later) = image(&client, 3, 93).await;
-    // That the cache has all of it says nothing about the file.
+    // Having the whole image in the cache does not prove that its file is intact.
     client.download(&damaged).await.expect(200);
     let remove = |id: &str| {
         let files = node.stored_files();
@@ -810,13 +811,13 @@ async fn what_lies_on_a_disk_of_the_node_is_cached_once_it_was_verified_and_whil
     wanted.sort();
     assert_eq!(cached().await, wanted);
     assert_eq!(node.metric("cache_used_slots").await, 0.0);
-    // A read finds what has happened to it since.
+    // A read detects corruption that happened after the verification.
     assert_eq!(flip(&node.images(), &later[5..69]), 1);
     client.download(&spoilt).await.expect(503);
     assert_eq!(cached().await, std::slice::from_ref(&good));
     remove(&good);
     assert!(cached().await.is_empty());
-    // What was only in memory is gone.
+    // Chunks that were only in memory are lost in a restart.
     node.stop().await;
     node.restart().await;
     assert!(ids(&state(&node.client()).await, "cached_images").is_empty());
@@ -860,7 +861,7 @@ async fn nothing_of_a_store_without_cache_comes_to_the_pool() {
 #[tokio::test]
 async fn answers_say_whether_the_cache_had_what_was_asked_for() {
     let setup = Setup::trusted().set("auth.allow_anonymous", true);
-    // Also those who have no role may download.
+    // Allow callers without any role to download.
     let policy = setup.folder().join("policy.yaml");
     std::fs::write(&policy, "download_image: \"\"\n").unwrap();
     let policy = policy.to_string_lossy().into_owned();
@@ -944,7 +945,7 @@ async fn a_pinned_image_is_fetched_and_stays_whatever_else_is_read() {
     }
     let all = row(&state(&client).await, "cached_images", &id).expect("it is still there");
     assert_eq!(all["chunks_cached"], 4);
-    // Also after a restart, for which it comes back if it was lost.
+    // The pin survives a restart, and the image is fetched again if its chunks were lost.
     let mut node = node;
     node.stop().await;
     std::fs::remove_dir_all(node.data().join("cache/segments")).unwrap();
@@ -960,7 +961,7 @@ async fn a_pinned_image_is_fetched_and_stays_whatever_else_is_read() {
     }
     assert!(row(&state(&client).await, "cached_images", &id).is_some());
     assert!(client.download(&id).await.expect(200).body == data);
-    // What would leave no room for others is refused.
+    // A pin that would leave no room for other images is rejected.
     let (large, _) = image(&client, 9, 20).await;
     let refused = client.call("PUT", &format!("/v2/cache/pins/{large}"));
     assert!(
@@ -1003,7 +1004,7 @@ async fn explain_says_where_chunks_are_and_why_a_download_had_to_wait() {
     );
     let now = explain(&id).await;
     assert!(now.contains("2-4     memory"), "{now}");
-    // What was at hand is told as well, and by each of its parts.
+    // A download that was served entirely from the cache is explained too, chunk by chunk.
     let path = format!("/v2/images/{id}/file");
     let warm = client
         .call("GET", &path)
@@ -1036,7 +1037,7 @@ async fn a_request_without_a_download_is_told_to_be_refused_or_not_known() {
     let file = format!("/v2/images/{id}/file");
     let nowhere = "/v2/images/00000000-0000-4000-8000-000000000000/file";
     ask(nowhere, "req-refused").await.expect(404);
-    // The first had to wait for its chunk; the others had not, and only the last of them is remembered.
+    // The first download is a cache miss. The other two are hits, and only the latest hit is remembered.
     for name in ["req-cold", "req-first", "req-last"] {
         ask(&file, name).await.expect(200);
         eventually("the download has ended", async || {
@@ -1071,7 +1072,7 @@ async fn what_is_asked_of_all_nodes_is_done_and_told_by_all_of_them() {
     let mut nodes = start_each(3, setup).await;
     let clients: Vec<Client> = nodes.iter().map(Node::client).collect();
     let (id, data) = image(&clients[0], 3, 1).await;
-    // Whichever version is named.
+    // This works with any API version in the path.
     let versioned = clients[1].call("PUT", &format!("/v2.16/cache/{id}?everywhere=true"));
     versioned.send().await.expect(202);
     let everywhere = eventually("all nodes have it", async || {
@@ -1090,7 +1091,7 @@ async fn what_is_asked_of_all_nodes_is_done_and_told_by_all_of_them() {
         .collect();
     own.sort_unstable();
     assert_eq!(urls, own);
-    // The node that served a download is not the one that is asked about it.
+    // Ask for the explanation on a different node from the one that served the download.
     let answer = clients[1].download(&id).await.expect(200);
     assert!(answer.body == data);
     let request = answer.header("x-openstack-request-id").unwrap();
@@ -1114,7 +1115,7 @@ async fn what_is_asked_of_all_nodes_is_done_and_told_by_all_of_them() {
             .len(),
         3
     );
-    // One by itself is asked as clients of the reference do.
+    // Without `everywhere`, which is how Glance's clients call it, a request affects only one node.
     clients[0].delete("/v2/cache").await.expect(204);
     for (client, count) in clients.iter().zip([0, 1, 1]) {
         assert_eq!(ids(&state(client).await, "cached_images").len(), count);
@@ -1125,7 +1126,7 @@ async fn what_is_asked_of_all_nodes_is_done_and_told_by_all_of_them() {
     for client in &clients {
         assert!(ids(&state(client).await, "cached_images").is_empty());
     }
-    // Who is away is named, and keeps nobody waiting.
+    // An unreachable node is named in the response and does not hold it up.
     nodes[2].kill();
     let missed = eventually("a node is missed", async || {
         let answer = clients[0].get("/v2/cached_images?everywhere=true").await;

@@ -1,4 +1,4 @@
-//! `/v2/images/{id}/glimpse/v1/`: manifests, and uploads that name chunks of other images.
+//! Tests for `/v2/images/{id}/glimpse/v1/`: manifests, and delta uploads that refer to chunks of other images.
 
 use glimpse_tests::{
     Answer, Client, Persona, Setup, md5_hex, random_bytes, sha512_hex, sites::begin_parts,
@@ -14,7 +14,7 @@ async fn manifest(client: &Client, id: &str) -> Answer {
         .await
 }
 
-/// The name of the only chunk of an image, with which its manifest ends.
+/// Returns the digest of a single-chunk image's chunk, which is the last 32 bytes of its manifest.
 async fn name(client: &Client, id: &str) -> Vec<u8> {
     let body = manifest(client, id).await.expect(200).body;
     body[body.len() - 32..].to_vec()
@@ -43,7 +43,7 @@ fn bare(data: &[u8]) -> Vec<u8> {
     [&[3], &(data.len() as u64).to_le_bytes()[..], data].concat()
 }
 
-/// The last part of an upload of so many bytes, as a delta.
+/// Sends the final part of a resumable upload as a delta. `from` is the part's offset and `size` is the total length.
 async fn rest(
     client: &Client,
     id: &str,
@@ -96,7 +96,7 @@ async fn a_delta_of_held_sent_and_zero_chunks_is_an_upload_like_any_other() {
     );
     delta(&client, &id, 1, vec![0]).await.expect(409);
 
-    // The inspector sees what is named as what is sent.
+    // Format inspection covers referenced chunks as well as uploaded chunks.
     let id = client.created(json!({"disk_format": "qcow2"})).await;
     let entry = held(&name(&client, &other).await, &other, 0);
     delta(&client, &id, last.len(), entry).await.expect(415);
@@ -266,7 +266,7 @@ async fn zeros_that_cost_their_sender_nothing_count_against_the_size_cap_and_the
             .await
             .expect(status);
         client.reaches(&id, "queued").await;
-        // Its length is not told at its beginning, so nothing is reserved.
+        // This upload does not declare its length up front, so no quota is reserved.
         begin_parts(&client, &id, b"").await;
         let hashes = format!("md5={}", md5_hex(&vec![0; said * MIB]));
         rest(&client, &id, (0, said * MIB), &hashes, vec![0; sent])
@@ -276,7 +276,8 @@ async fn zeros_that_cost_their_sender_nothing_count_against_the_size_cap_and_the
         client.delete(&upload).await;
         client.reaches(&id, "queued").await;
     };
-    // Over the cap and within the quota; more than it says; within the cap and over the quota.
+    // Three cases: over the size cap but within the quota, more data than declared, and within the cap but over the
+    // quota.
     is_refused(4, 4, 413).await;
     is_refused(1, 1000, 400).await;
     delta(&client, &first, 3 * MIB, vec![0; 3])

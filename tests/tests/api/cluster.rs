@@ -1,4 +1,4 @@
-//! Three nodes as one: what one of them acknowledges is what all of them show.
+//! Tests for a three-node cluster. A write that one node acknowledges must be visible on every node.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 const MIB: usize = 1 << 20;
 
-/// Nodes that share a store.
+/// Starts a cluster of `count` nodes that share one file store.
 pub(crate) async fn start(count: usize) -> (TempDir, Vec<Node>) {
     let shared = tempfile::tempdir().unwrap();
     let nodes = start_each(count, || setup(shared.path())).await;
@@ -18,8 +18,8 @@ pub(crate) async fn start(count: usize) -> (TempDir, Vec<Node>) {
 
 /// Starts a new cluster and waits until every node has announced its disks.
 ///
-/// A node is ready before that. Until then it does not know which copies are its own, and the choice of nodes for a copy can
-/// still change, which leaves an extra file until the next audit.
+/// A node reports ready before it has announced them. Until then it does not know which copies are its own, and the
+/// placement of a copy can still change, which leaves an extra file until the next audit.
 pub(crate) async fn start_each(count: usize, setup: impl Fn() -> Setup) -> Vec<Node> {
     let ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
     let nodes = join_all((0..count).map(|number| setup().member(&ports, number).start())).await;
@@ -35,12 +35,12 @@ pub(crate) fn setup(shared: &Path) -> Setup {
     patient(Setup::new().store("path", images))
 }
 
-/// A busy machine must not look like a lost leader.
+/// Lengthens the election timeout, so that a busy machine is not mistaken for a lost leader.
 pub(crate) fn patient(setup: Setup) -> Setup {
     setup.set("registry.election_ticks", 30)
 }
 
-/// Which node leads.
+/// Waits for a leader and returns its index in `nodes`.
 pub(crate) async fn leader(nodes: &[Node]) -> usize {
     eventually("a leader", async || {
         for (number, node) in nodes.iter().enumerate() {
@@ -69,7 +69,7 @@ async fn what_one_node_acknowledges_all_show_also_when_the_leader_was_killed() {
         }
         known.push(id);
     }
-    // Staged at one, imported through another.
+    // Stage the data on one node and import it through another.
     let id = nodes[0].client().created(json!({})).await;
     nodes[0].client().stage(&id, "staged").await.expect(204);
     let direct = json!({"method": {"name": "glance-direct"}});
@@ -143,7 +143,7 @@ async fn who_takes_an_old_answer_gets_one_where_no_majority_is_left() {
         .expect(204);
     let taking = |age: &str| nodes[2].client().with("cache-control", age);
     let old = taking("max-stale=3600");
-    // What that node has known for a moment is enough.
+    // A slightly stale view on that node is acceptable to this client.
     eventually("an answer that tells its age", async || {
         let answer = old.show(&id).await;
         let is_active = answer.status == 200 && answer.field("status") == "active";
@@ -179,7 +179,7 @@ async fn a_node_that_lost_its_disk_is_not_let_in_and_two_go_on() {
     .await;
     kept.client().show(&id).await.expect(200);
     kept.client().created(json!({})).await;
-    // It hears nothing, and says so for as long as it runs.
+    // The rejected node gets no messages from its peers and keeps reporting that it has no leader.
     nodes[lost].client().show(&id).await.expect(503);
     let reason = nodes[lost].admin().get("/ready").await.expect(503).text();
     assert!(reason.contains("no leader"), "{reason}");

@@ -1,9 +1,10 @@
-//! What is not `serve`: check, status, completions, man, help; their output and exit codes.
+//! Tests for the output and exit codes of commands other than `serve`: `check`, `status`, `completions`, `man` and
+//! `help`.
 
 use glimpse_tests::{Node, Output, Setup, eventually, glimpse, glimpse_into};
 use serde_json::Value;
 
-/// Runs a command in an empty folder that holds `glimpse.toml`.
+/// Runs a command in a directory that contains only `glimpse.toml`, and asserts that it creates no files there.
 async fn with_config(text: &str, words: &[&str], environment: &[(&str, &str)]) -> Output {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("glimpse.toml"), text).unwrap();
@@ -65,7 +66,8 @@ async fn check_names_every_wrong_key_and_ends_with_2() {
     }
 }
 
-/// Of those that this machine gives nothing to: a disk may be small, an address taken.
+/// Returns the keys that have warnings, except those that depend on this machine, such as a small disk or an address in
+/// use.
 fn warned(report: &Value) -> Vec<&str> {
     let mut found = keys(&report["warnings"]);
     found.retain(|key| !matches!(*key, "cache.size" | "api.listen" | "admin.listen"));
@@ -150,7 +152,7 @@ async fn what_the_environment_overrides_is_named() {
         .env("GLIMPSE_LIMITS__LIMIT_PARAM_DEFAULT", "2")
         .start()
         .await;
-    // Lines are written beside what they tell of.
+    // Log lines are written asynchronously.
     eventually("a line that names the variable", async || {
         let told = node.log().contains("GLIMPSE_LIMITS__LIMIT_PARAM_DEFAULT");
         told.then_some(())
@@ -167,7 +169,7 @@ async fn a_standard_output_that_takes_nothing_is_no_panic() {
         (&["completions", "bash"], 0),
         (&["status", "-o", "json"], 1),
     ] {
-        // Nobody is there to answer on that port.
+        // Nothing listens on this port.
         let nobody = [("GLIMPSE_ADMIN__LISTEN", "127.0.0.1:1")];
         let (reader, closed) = std::io::pipe().unwrap();
         drop(reader);
@@ -353,7 +355,7 @@ async fn help_and_version_are_told_and_wrong_usage_ends_with_2() {
     }
 }
 
-/// What `check` lets pass starts, and what it refuses does not, with the same words.
+/// `serve` rejects a configuration that `check` rejects, with the same message.
 #[tokio::test]
 async fn serve_refuses_what_check_refuses() {
     let text = "[limits]\nreserve_step = \"1KiB\"";

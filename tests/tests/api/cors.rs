@@ -1,5 +1,4 @@
-//! Browsers that call from pages of other origins (image-api 8.3), and the health check's options
-//! (1.2).
+//! Tests for cross-origin requests from browsers (CORS) and for the options of the health check.
 
 use glimpse_tests::{Answer, Client, Node, Setup};
 use serde_json::json;
@@ -26,7 +25,7 @@ async fn preflight(client: &Client, path: &str, method: &str, headers: &str) -> 
         .expect(200)
 }
 
-/// As Horizon's page does it: what the browser asks first, then the PUT of the file.
+/// Uploads the way Horizon does: the browser sends a preflight request and then the `PUT` with the file.
 #[tokio::test]
 async fn a_page_of_an_allowed_origin_uploads_from_the_browser() {
     let node = allows(&[PAGE]).start().await;
@@ -56,7 +55,7 @@ async fn a_page_of_an_allowed_origin_uploads_from_the_browser() {
         "{sent:?}"
     );
     assert_eq!(client.download(&id).await.expect(200).body, "data");
-    // Errors are read by pages, too.
+    // Error responses carry CORS headers too, so that pages can read them.
     let absent = client.call("GET", "/v2/images/absent");
     let absent = absent.header("origin", PAGE).send().await.expect(404);
     assert_eq!(header(&absent, "access-control-allow-origin"), PAGE);
@@ -153,7 +152,7 @@ async fn the_health_check_answers_only_those_it_is_meant_for() {
     proxied.send().await.expect(404);
 }
 
-/// Sends what a page can make a browser send without a preflight.
+/// Sends a cross-origin `POST` that a browser would send without a preflight, and returns the status.
 async fn post_from(client: &Client, origin: &str, path: &str) -> u16 {
     let call = client.call("POST", path).header("origin", origin);
     let call = call.header("content-type", "text/plain").body("{}");
@@ -186,7 +185,7 @@ async fn a_page_of_another_origin_changes_nothing_on_any_listener() {
         }
     }
     assert_eq!(node.client().list_all("").await, [id]);
-    // Glance would carry these requests out, so the edge must not pass them on.
+    // Glance would execute these requests, so the edge must not forward them.
     assert_eq!(
         node.metric_of("http_requests_total", &["POST", "4xx"])
             .await,

@@ -1,4 +1,4 @@
-//! `POST /v2/images` (image-api 1.4, 2.1).
+//! Tests for creating images with `POST /v2/images`.
 
 use glimpse_tests::{Node, Persona, Setup};
 use serde_json::{Value, json};
@@ -72,7 +72,7 @@ async fn the_location_is_below_the_host_that_was_asked_or_the_public_endpoint() 
     let path = format!("/v2/images/{}", answer.field("id"));
     let location = format!("http://images.example.org:99{path}");
     assert_eq!(answer.header("location"), Some(location.as_str()));
-    // Links within a body name no host.
+    // Links in the body are relative and contain no host.
     assert_eq!(answer.field("self"), path);
     let node = Setup::new()
         .set("api.public_endpoint", "https://images.example.org/base/")
@@ -86,7 +86,7 @@ async fn the_location_is_below_the_host_that_was_asked_or_the_public_endpoint() 
     assert_eq!(answer.field("file"), format!("{path}/file"));
 }
 
-/// Of the properties in the operator's schema some may be null and some are ids; others are text.
+/// Some properties in the operator's schema are nullable and some must be IDs. The rest are strings.
 #[tokio::test]
 async fn properties_of_the_schema_follow_it() {
     let node = Node::start().await;

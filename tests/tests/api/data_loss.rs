@@ -1,4 +1,5 @@
-//! A registry that has lost acknowledged writes: the node says so, and keeps the data for the operator.
+//! Tests for a registry that has lost acknowledged writes. The node must report the loss and keep the image data for
+//! the operator.
 
 use std::{fs, path::PathBuf};
 
@@ -11,7 +12,7 @@ use crate::{
     moves::{eager, swept},
 };
 
-/// A node that keeps its own registry, also in the stages that use a database.
+/// Returns the configuration for a node that uses the embedded registry, even in test stages that use a database.
 fn replicated() -> Setup {
     eager().set("registry.type", "replicated")
 }
@@ -130,7 +131,8 @@ async fn while_a_torn_write_is_saved_neither_a_quarantine_nor_a_kept_image_expir
     .await;
 }
 
-/// Returns a node whose registry is older than the data that `write` gave to an image, and that image.
+/// Creates an image, lets `write` give it data, and then rolls the registry back to before that write. Returns the node
+/// and the image ID.
 async fn with_older_registry(setup: Setup, write: impl AsyncFnOnce(&Node, &str)) -> (Node, String) {
     let mut node = setup.start().await;
     let id = node.client().created(json!({})).await;
@@ -239,7 +241,7 @@ async fn a_key_of_the_tables_that_changes_below_a_running_node_is_an_error() {
         .start()
         .await;
     let mut ids = Vec::new();
-    // More than the node keeps in memory.
+    // Write more metadata than fits in the node's table cache.
     for number in 0..60 {
         let attributes =
             json!({"name": format!("needle-{number:02}"), "filler": "x".repeat(30_000)});

@@ -1,4 +1,4 @@
-//! `DELETE /v2/images/{id}` and what becomes of the data.
+//! Tests for `DELETE /v2/images/{id}` and the removal of the image's data.
 
 use glimpse_tests::{Node, Persona, Raw, Setup, eventually, random_bytes};
 use serde_json::json;
@@ -102,7 +102,7 @@ async fn only_the_owner_or_an_admin_deletes() {
 
 #[tokio::test]
 async fn a_delete_ends_the_upload_that_runs_and_frees_what_it_took() {
-    // Nothing but the delete ends it within the patience of this test.
+    // The timeouts are so long that only the delete can end the upload during this test.
     let node = Setup::new()
         .set("limits.upload_idle_timeout", "1h")
         .set("limits.upload_lease", "1h")
@@ -129,7 +129,8 @@ async fn a_delete_ends_the_upload_that_runs_and_frees_what_it_took() {
             upload.send("100000\r\n").await;
         }
         upload.send(random_bytes(1 << 20, 1)).await;
-        // With all of it taken nothing unread resets the connection when the node closes it.
+        // Wait until the node has read everything. Unread data would cause a TCP reset when the node closes the
+        // connection.
         eventually("the megabyte in the store", async || {
             let files = node.stored_files();
             let length = std::fs::metadata(files.first()?).ok()?.len();
@@ -139,7 +140,7 @@ async fn a_delete_ends_the_upload_that_runs_and_frees_what_it_took() {
         client.remove(&id).await.expect(204);
         client.show(&id).await.expect(404);
         node.keeps(0).await;
-        // Its place and all of the quota.
+        // The upload permit and the whole quota are free again.
         let next = client.created(json!({})).await;
         eventually("room for as much as the quota has", async || {
             let answer = client.upload(&next, random_bytes(4 << 20, 2)).await;
@@ -151,7 +152,7 @@ async fn a_delete_ends_the_upload_that_runs_and_frees_what_it_took() {
             (answer.status == 204).then_some(())
         })
         .await;
-        // The client is told, although it sends nothing more.
+        // The client gets a response even though it sends nothing more.
         let head = upload.head().await.unwrap();
         assert!(head.starts_with("HTTP/1.1 410 "), "{head}");
         assert!(upload.closes().await);

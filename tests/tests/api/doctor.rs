@@ -1,4 +1,4 @@
-//! `glimpse doctor`.
+//! Tests for `glimpse doctor`.
 
 use glimpse_tests::{Node, Setup, eventually};
 use serde_json::{Value, json};
@@ -63,7 +63,7 @@ async fn a_copy_that_the_audit_has_found_rotten_is_wrong_until_it_is_found_sound
         .start()
         .await;
     let id = node.client().active(json!({}), "data").await;
-    // It could heal the copy from the cache.
+    // Pause the replicator, which could otherwise repair the copy from the cache.
     node.command(&["worker", "pause", "replicator"]).await;
     let file = &node.stored_files()[0];
     for (data, code) in [("date", 1), ("data", 0)] {

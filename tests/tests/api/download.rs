@@ -1,4 +1,5 @@
-//! `GET` and `HEAD /v2/images/{id}/file` (image-api 1.4, RFC 9110 13 and 14).
+//! Tests for `GET` and `HEAD /v2/images/{id}/file`, including conditional and range requests (RFC 9110, sections 13 and
+//! 14).
 
 use bytes::Bytes;
 use glimpse_tests::{Client, Node, Persona, Random, Setup, exchange, md5_hex, random_bytes};
@@ -221,7 +222,7 @@ async fn a_copy_that_is_still_right_is_not_sent_again() {
         .send()
         .await
         .expect(412);
-    // The data's tag does not move with the record.
+    // A metadata update does not change the data's `ETag`.
     client
         .replace(&id, "name", json!("renamed"))
         .await
@@ -367,7 +368,7 @@ async fn images_beyond_the_pool_are_served_and_the_pool_keeps_its_bound() {
             }
         }
     }
-    // The bound is on chunk data; the index beside it is small.
+    // The size limit applies to chunk data only. The index adds a little.
     assert!(total <= 12 * MIB as u64, "the pool takes {total} bytes");
 }
 

@@ -1,4 +1,5 @@
-//! An edge before a node, and before a server that lies. Real servers of others are in the stage `edge`.
+//! Tests for an edge in front of a Glimpse node or a misbehaving upstream. The `edge` stage covers real third-party
+//! servers.
 
 mod boots;
 mod cut_off;
@@ -16,12 +17,12 @@ use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
 
-/// An edge of that endpoint which passes identities on, and notices a cut soon.
+/// Returns the configuration for an edge that forwards identity headers to `upstream` and quickly notices a lost link.
 fn edge_of(upstream: &str) -> Setup {
     Setup::trusted()
         .set("edge.upstream", upstream)
         .set("edge.health_interval", "50ms")
-        // A link shares its thread with the test, which may make data for seconds.
+        // The link proxy runs on the test's thread, which can be busy generating data for seconds.
         .set("edge.health_timeout", "1m")
         .set("edge.right_ttl", "10m")
         .set("cache.size", "128MiB")
@@ -32,7 +33,7 @@ fn url(node: &Node) -> String {
     format!("http://{}", node.address())
 }
 
-/// A node, and a link to it that can be cut.
+/// An upstream node and a link to it that the test can cut.
 struct Centre {
     node: Node,
     link: Line,
@@ -43,7 +44,7 @@ impl Centre {
         Self::of(Setup::trusted()).await
     }
 
-    /// One that gives an edge no more than any Image API does.
+    /// Starts an upstream that offers only the standard Image API, without Glimpse's chunk extensions.
     async fn stranger() -> Self {
         Self::of(Setup::trusted().set("api.chunks", false)).await
     }
@@ -62,7 +63,7 @@ impl Centre {
         self.node.client_of(&Persona::admin())
     }
 
-    /// An image of the project `owner` with so many random bytes.
+    /// Uploads an image of `length` random bytes in the project `owner`.
     async fn image(&self, length: usize, seed: u64) -> (String, Bytes) {
         let data = random_bytes(length, seed);
         (
@@ -97,12 +98,12 @@ async fn is_offline(edge: &Node, wanted: bool) {
     .await;
 }
 
-/// Whole chunks that have come over the link.
+/// Returns the number of whole chunks that the edge has fetched over the link.
 async fn chunks_fetched(edge: &Node) -> usize {
     edge.metric("edge_link_bytes_total").await as usize / MIB
 }
 
-/// Waits until a download is answered so.
+/// Waits until downloading the image returns the given status.
 async fn comes_to(client: &Client, id: &str, status: u16) {
     eventually("the download's status", || async {
         (client.download(id).await.status == status).then_some(())
@@ -110,7 +111,7 @@ async fn comes_to(client: &Client, id: &str, status: u16) {
     .await;
 }
 
-/// The first bytes of a chunk.
+/// Returns a `Range` header value for the first 100 bytes of a chunk.
 fn start_of(chunk: usize) -> String {
     format!("bytes={}-{}", chunk * MIB, chunk * MIB + 99)
 }

@@ -1,4 +1,4 @@
-//! `glimpse edge`: up, status, prefetch and bootset.
+//! Tests for the `glimpse edge` commands `up`, `status`, `prefetch` and `bootset`.
 
 use std::{os::unix::fs::PermissionsExt as _, path::Path, process::Stdio};
 
@@ -46,7 +46,7 @@ async fn status(edge: &Node) -> Value {
     json_of(edge.command(&["edge", "status", "-o", "json"]).await, 0)["edge"].take()
 }
 
-/// A machine on which an edge is set up by the command.
+/// A simulated machine on which `glimpse edge up` sets up an edge.
 struct Host {
     folder: TempDir,
     listen: String,
@@ -212,7 +212,7 @@ async fn edges_that_came_up_with_one_authority_are_a_site() {
         0
     );
 
-    // The authority may be taken away: no other is made in its place.
+    // The CA may be removed afterwards, and the command does not create a replacement.
     let cert = hosts[0].file("glimpse-edge.cert.pem");
     std::fs::remove_dir_all(&authority).unwrap();
     ends(hosts[0].write(&first).await, 0, "");

@@ -1,5 +1,5 @@
-//! Nodes that each have a directory of their own for a store: what lies on one of them is served, copied, resumed
-//! and removed through all.
+//! Tests for clusters in which each node has its own local directory for a store. Data stored on one node can be
+//! served, copied, resumed and deleted through any node.
 
 use futures_util::future::join_all;
 use glimpse_tests::{Node, Setup, eventually, free_port, random_bytes};
@@ -24,7 +24,7 @@ async fn start() -> Vec<Node> {
     start_each(3, setup).await
 }
 
-/// Has a node copy an image into its part of the second store.
+/// Asks `node` to copy an image into its own directory of the second store, and waits for the copy.
 async fn copy_to_second(node: &Node, id: &str) {
     let copy = json!({"method": {"name": "copy-image"}, "stores": ["second"]});
     node.client().import(id, copy).await.expect(202);
@@ -49,10 +49,11 @@ async fn data_on_one_node_is_served_and_copied_by_others_and_goes_when_any_delet
     for node in &nodes[1..] {
         assert!(node.client().download(&id).await.expect(200).body == data);
         assert_eq!(node.stored_files().len(), 0);
-        // Its manifest came along: nothing was computed from the data.
+        // The manifest was fetched from the peer, not computed from the data.
         assert!(!node.log().contains("computing it from the data"));
     }
-    // Who holds it is nobody's business, and survives a client that writes back what it has read.
+    // The location does not reveal which node holds the data, and that record survives when a client writes back the
+    // locations it has read.
     let seen = nodes[1].client().show(&id).await.expect(200).json();
     let locations = seen["locations"].clone();
     assert!(!locations.to_string().contains("node-0"), "{locations}");
@@ -68,7 +69,7 @@ async fn data_on_one_node_is_served_and_copied_by_others_and_goes_when_any_delet
         (nodes.iter().map(files).sum::<usize>() == 0).then_some(())
     })
     .await;
-    // What is on a node that is away is not there, and what was read of it before is.
+    // While the node that holds the data is down, only images that another node has cached can be downloaded.
     let ids = join_all(
         ["cached", "not read"].map(async |text| nodes[0].client().active(json!({}), text).await),
     )
@@ -89,7 +90,7 @@ async fn data_on_one_node_is_served_and_copied_by_others_and_goes_when_any_delet
         refused.text()
     );
     nodes[0].restart().await;
-    // At once: that it was away is not held against the image.
+    // The image is available immediately: the node's outage causes no backoff for the image.
     let back = nodes[1].client().download(&ids[1]).await.expect(200);
     assert_eq!(back.text(), "not read");
 }
@@ -98,10 +99,10 @@ async fn data_on_one_node_is_served_and_copied_by_others_and_goes_when_any_delet
 async fn a_node_is_not_removed_while_only_it_has_the_data_of_images() {
     let mut nodes = start().await;
     let id = nodes[2].client().active(json!({}), "data").await;
-    // Also where that node itself is asked.
+    // The removal is also refused when the command runs on the node to be removed.
     for asked in [&nodes[0], &nodes[2]] {
         let told = format!("the data of image {id}");
-        // At first it may not reach the others.
+        // Retry, because the node may not be able to reach its peers at first.
         eventually("a refusal that says why", async || {
             let refused = asked.command(&["cluster", "remove", "node-2"]).await;
             assert_eq!(refused.code, Some(1));
@@ -121,7 +122,7 @@ async fn a_node_is_not_removed_while_only_it_has_the_data_of_images() {
         (told.code == Some(0) && !told.stdout.contains("node-2")).then_some(())
     })
     .await;
-    // For a moment others may still reach it.
+    // Kill the removed node, because its peers could still reach it for a moment.
     nodes[2].kill();
     client.download(&lost).await.expect(503);
 }
@@ -154,7 +155,7 @@ async fn what_a_node_has_from_the_time_when_it_was_alone_counts_as_its_own() {
     assert_eq!(refused.code, Some(1));
     let told = format!("only one has the data of image {id}");
     assert!(refused.stderr.contains(&told), "{}", refused.stderr);
-    // The other one has nothing of it.
+    // Node `two` holds none of the data, so it can be removed.
     let removed = first.command(&["cluster", "remove", "two"]).await;
     assert_eq!(removed.code, Some(0), "{}", removed.stderr);
 }
@@ -168,7 +169,7 @@ async fn what_a_replaced_node_had_does_not_count_as_a_copy() {
     nodes[2].kill();
     let (another, _) = named(patient(Setup::new().more_stores("second")), "node-2");
     let _another = join(another, &member, &["--replace"]).await;
-    // At first the one that is gone may be asked, and whether that has it is not known.
+    // Retry: at first the check may query the dead node and be unable to tell whether it has a copy.
     eventually("a refusal that says why", async || {
         let refused = nodes[1].command(&["cluster", "remove", "node-0"]).await;
         assert_eq!(refused.code, Some(1));
@@ -209,7 +210,7 @@ async fn an_upload_in_parts_goes_on_through_any_node() {
         .send()
         .await
         .expect(204);
-    // The answer was lost, and is given again by another one.
+    // If the response was lost, a retry through another node gets the same response.
     last(&second, 2 * MIB).send().await.expect(204);
     assert!(second.download(&id).await.expect(200).body == data);
     let state = first.show(&id).await.expect(200).json();

@@ -1,4 +1,4 @@
-//! The record's version as its strong ETag, and preconditions on it.
+//! Tests for the strong `ETag` that represents an image record's version, and for preconditions that use it.
 
 use futures_util::future::join_all;
 use glimpse_tests::{Client, Node, Origin, PATCH_V21, Setup, eventually};
@@ -110,7 +110,7 @@ async fn patch_and_delete_refuse_a_stale_tag() {
         412
     );
     assert_eq!(client.show(&id).await.expect(200).field("name"), "three");
-    // A weak tag never matches where a strong one is asked for (RFC 9110 13.1.1).
+    // `If-Match` uses strong comparison, so a weak tag never matches (RFC 9110 13.1.1).
     assert_eq!(
         patch_if(&client, &id, "if-match", &format!("W/{now}"), "five").await,
         412

@@ -1,4 +1,5 @@
-//! What a node offers to edges: chunks, boot sets, and word of changes by tickets.
+//! Tests for the endpoints that a node offers to edges: chunks, boot sets, and change notifications based on
+//! invalidation tokens (`Glimpse-Ticket`).
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ fn path(id: &str, rest: &str) -> String {
     format!("/v2/images/{id}/glimpse/v1/{rest}")
 }
 
-/// Index, coding and bytes of each frame.
+/// Parses a response body into the chunk index, encoding and payload of each frame.
 fn frames(mut body: &[u8]) -> Vec<(u32, u8, &[u8])> {
     let number = |bytes: &[u8]| u32::from_le_bytes(bytes.try_into().unwrap());
     let mut all = Vec::new();
@@ -42,11 +43,11 @@ async fn ticket(client: &Client, id: &str) -> String {
     answer.header("glimpse-ticket").unwrap().to_owned()
 }
 
-/// A stream of events, of a caller without an identity.
+/// An event stream opened by an anonymous caller.
 struct Events(reqwest::Response);
 
 impl Events {
-    /// Of tickets that must be current.
+    /// Opens a stream for the given invalidation tokens and asserts that none of them is stale.
     async fn of(node: &Node, tickets: Value) -> Self {
         let call = node.client().call("POST", EVENTS);
         let mut stream = call.json(&json!({"tickets": tickets})).open().await;
@@ -55,7 +56,7 @@ impl Events {
         Self(stream)
     }
 
-    /// The next lines but for empty ones; `None`: the end.
+    /// Returns the next non-empty lines, or `None` when the stream ends.
     async fn next(&mut self) -> Option<String> {
         let lines = async {
             loop {

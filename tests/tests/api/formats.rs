@@ -1,4 +1,4 @@
-//! Format inspection on upload (image-api 10.4).
+//! Tests for disk format inspection during uploads.
 
 use glimpse_tests::{Client, Node, Setup, samples};
 use serde_json::{Value, json};
@@ -303,8 +303,8 @@ async fn a_header_that_announces_huge_regions_costs_no_memory() {
     assert!(grown < 64 << 20, "{grown} bytes more than before");
 }
 
-/// Containers are not looked into, so a container that turns into a bare image while its upload
-/// begins must not have got past the inspection.
+/// Container formats are not inspected. Changing `container_format` to `bare` just as the upload starts must not let
+/// the data bypass inspection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_container_that_becomes_bare_while_its_upload_begins_is_inspected() {
     let node = Node::start().await;
@@ -320,7 +320,7 @@ async fn a_container_that_becomes_bare_while_its_upload_begins_is_inspected() {
             let (client, id, data) = (client.clone(), id.clone(), data.clone());
             async move { client.upload(&id, data).await }
         });
-        // The moment differs from round to round, over the whole of an upload.
+        // Vary the timing from round to round, so that the change lands at every stage of the upload.
         for _ in 0..round % 60 {
             tokio::task::yield_now().await;
         }

@@ -1,4 +1,4 @@
-//! `glimpse config from-glance` (image-api 8): files as deployments have them, to a node that serves.
+//! Tests for `glimpse config from-glance`, from realistic Glance configuration files through to a running node.
 
 use std::{os::unix::fs::PermissionsExt as _, path::Path};
 
@@ -6,7 +6,7 @@ use glimpse_tests::{Output, Setup, glimpse};
 use serde_json::json;
 use toml::Table;
 
-/// Writes the files into a folder and converts them; the result is `glimpse.toml` there.
+/// Writes the files into `folder`, converts them, and saves the result there as `glimpse.toml`.
 async fn convert(folder: &Path, files: &[(&str, &str)], environment: &[(&str, &str)]) -> Output {
     let mut words = vec!["config", "from-glance"];
     for (name, text) in files {
@@ -18,7 +18,7 @@ async fn convert(folder: &Path, files: &[(&str, &str)], environment: &[(&str, &s
     output
 }
 
-/// What `glimpse check` says of it.
+/// Runs `glimpse check` on the converted configuration.
 async fn check(folder: &Path) -> Output {
     glimpse(folder, &["check", "-c", "glimpse.toml"], &[]).await
 }
@@ -143,7 +143,8 @@ async fn stores_on_servers_make_a_node_that_offers_them() {
     assert_eq!(made.header("openstack-image-store-ids"), Some("a,b,c,d"));
 }
 
-/// A file as a whole deployment has it: several stores, Keystone, cache, import, policy.
+/// Converts the configuration of a complete deployment, with several stores, Keystone, caching, import and a policy
+/// file.
 #[tokio::test]
 async fn the_file_of_a_deployment_makes_a_node_that_starts() {
     let folder = tempfile::tempdir().unwrap();
@@ -179,7 +180,7 @@ async fn the_file_of_a_deployment_makes_a_node_that_starts() {
          service_type = image\n[oslo_concurrency]\nlock_path = {root}/lock\n"
     );
     let output = convert(folder.path(), &[("glance-api.conf", &text)], &[]).await;
-    // The images of its database are not taken over.
+    // The exit code is 3 because the images in Glance's database are not carried over.
     assert_eq!(output.code, Some(3), "{}", output.stderr);
     let checked = check(folder.path()).await;
     assert_eq!(checked.code, Some(0), "{}{}", checked.stdout, output.stderr);

@@ -1,4 +1,4 @@
-//! A store without room: what its users and its operator are told.
+//! Tests what users and the operator see when a store is full.
 
 use glimpse_tests::{Setup, eventually};
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ async fn a_store_that_has_only_room_that_is_kept_free_says_so_to_user_and_operat
             .filter_map(|line| serde_json::from_str(line).ok())
             .collect()
     };
-    // Told at the start, not only with the first upload.
+    // The warning is logged at startup, before any upload.
     let full = eventually("a word about the full store", async || {
         let mut full = warnings().into_iter();
         full.find(|line| {

@@ -1,4 +1,5 @@
-//! What the auditors find is healed, and what cannot be is said; orphans go, unless there are too many.
+//! Tests for automatic repair. Defects that the auditors find are repaired, or reported if they cannot be. Orphans are
+//! removed unless there are too many.
 
 use std::{
     fs,
@@ -14,7 +15,7 @@ use crate::http_store::{located, patient};
 
 const MIB: usize = 1 << 20;
 
-/// Workers that take no time between their looks.
+/// Shortens the workers' intervals and backoffs, so that they react quickly.
 pub(crate) fn brisk(setup: Setup) -> Setup {
     setup
         .set("workers.first_backoff", "50ms")
@@ -28,18 +29,18 @@ pub(crate) fn brisk(setup: Setup) -> Setup {
         .set("workers.replicator.keep_spooled", "0s")
 }
 
-/// With `[[placement]]` rules.
+/// Adds `[[placement]]` rules to the configuration.
 pub(crate) fn placing(setup: Setup, rules: Value) -> Setup {
     setup.set("placement", toml::Value::try_from(rules).unwrap())
 }
 
-/// Each image is in both of two stores.
+/// Returns a configuration that places every image in both of two stores.
 fn two_stores() -> Setup {
     let rules = json!([{"store": "local"}, {"store": "second"}]);
     placing(brisk(Setup::new().more_stores("second")), rules)
 }
 
-/// A new image, and its two files once they are recorded.
+/// Creates an image and waits until both copies are recorded. Returns its ID and the paths of the two files.
 async fn twice(node: &Node, data: &Bytes) -> (String, [PathBuf; 2]) {
     let id = node.client().active(json!({}), data.clone()).await;
     shows(node, &id, "stores", json!("local,second")).await;
@@ -506,7 +507,7 @@ async fn the_reaper_keeps_to_its_pace_and_tells_of_what_it_cannot_remove() {
     for _ in 0..40 {
         ids.push(node.client().active(json!({}), "data").await);
     }
-    // No number of attempts removes a directory.
+    // Replace one object with a non-empty directory, so that deleting it always fails.
     let stuck = node.images().join(&ids[0]);
     fs::remove_file(&stuck).unwrap();
     fs::create_dir_all(stuck.join("full")).unwrap();
@@ -517,7 +518,7 @@ async fn the_reaper_keeps_to_its_pace_and_tells_of_what_it_cannot_remove() {
     order(&node, "worker resume reaper").await;
     let has_second_batch = |it: &Value| it["report"]["healed"].as_u64() > Some(2);
     let status = node.worker("reaper", has_second_batch).await;
-    // No load makes that shorter.
+    // Check only a lower bound, which holds however busy the machine is.
     assert!(resumed.elapsed() > Duration::from_secs(1), "{status}");
 
     order(&node, "worker set reaper items_per_second=0").await;

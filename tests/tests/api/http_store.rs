@@ -1,4 +1,4 @@
-//! The read-only `http` store: data that lies at other servers (image-api 7.2, 7.3).
+//! Tests for the read-only `http` store, whose data is hosted on other servers.
 
 use glimpse_tests::{
     Client, Fault, Line, Node, Origin, Setup, eventually, random_bytes, samples, sha512_hex,
@@ -21,7 +21,8 @@ async fn start(setup: Setup) -> Node {
         .await
 }
 
-/// One that gives origins time: what comes late on a busy machine would be read twice.
+/// Starts a node with a long idle timeout for origins. On a busy machine, a short timeout would make the node read data
+/// twice.
 pub(crate) async fn patient(setup: Setup) -> Node {
     web(setup).set("outbound.idle_timeout", "1m").start().await
 }
@@ -30,7 +31,7 @@ fn add(url: &str) -> Value {
     json!([{"op": "add", "path": "/locations/-", "value": {"url": url, "metadata": {}}}])
 }
 
-/// An image whose only location is the URL.
+/// Creates an image whose only location is `url`.
 pub(crate) async fn located(client: &Client, url: &str) -> String {
     let id = client.created(json!({})).await;
     client.patch(&id, add(url)).await.expect(200);
@@ -54,13 +55,12 @@ async fn an_image_at_an_http_location_is_downloaded_whole_and_by_ranges() {
         json!([{"url": url, "metadata": {"store": "web"}}])
     );
     assert_eq!(image["checksum"], Value::Null);
-    // A range first: the whole is read once before.
+    // Request a range first. The node reads the whole image once before it responds.
     let part = client.range(&id, "bytes=1048570-1048590").await.expect(206);
     assert_eq!(part.body, data[1_048_570..=1_048_590]);
     assert_eq!(client.download(&id).await.expect(200).body, data);
-    // Without manifest in memory and chunks in the pool, it comes from there again.
     client.remove(&id).await.expect(204);
-    // What is not ours is not removed.
+    // The file at the origin does not belong to the node and is not deleted.
     assert_eq!(
         Client::new(url.strip_suffix("/image").unwrap())
             .get("/image")
@@ -76,7 +76,7 @@ async fn data_that_changed_at_its_origin_is_never_served() {
     let (node, origin) = (start(Setup::new()).await, Origin::start().await);
     let client = node.client();
     let (old, new) = (random_bytes(MIB + 5, 1), random_bytes(MIB + 5, 2));
-    // With a hash, before the first read.
+    // An image with a hash, whose data changes before the first read.
     origin.put("hashed", &old);
     let id = client.created(json!({})).await;
     let hash = json!({"os_hash_algo": "sha512", "os_hash_value": sha512_hex(&old)});
@@ -93,13 +93,13 @@ async fn data_that_changed_at_its_origin_is_never_served() {
         (answer.status == 200).then_some(answer.body)
     });
     assert_eq!(served.await, old);
-    // Without one, after it.
+    // An image without a hash, whose data changes after the first read.
     origin.put("plain", &old);
     let id = located(&client, &origin.faulty("ok", "plain")).await;
     let body = client.range(&id, "bytes=0-9").await.expect(206).body;
     assert_eq!(body, old[..10]);
     origin.put("plain", &new);
-    // The second chunk was not read into the pool yet, or was: either way the old bytes or none.
+    // Whether or not the second chunk was already cached, the client gets the old bytes or an error.
     if let Ok(answer) = client
         .call("GET", &format!("/v2/images/{id}/file"))
         .attempt()
@@ -149,7 +149,7 @@ async fn faults_of_an_origin_cost_an_answer_and_never_wrong_bytes() {
             );
         }
     }
-    // No length is told, or the redirect is of a kind that is not followed.
+    // These origins report no length, or use a kind of redirect that the node does not follow.
     for fault in [
         "nolength",
         "chunked",
@@ -201,7 +201,7 @@ async fn an_origin_that_knows_no_ranges_is_not_read_from_the_start_for_each_part
     let client = node.client();
     let data = random_bytes(24 * MIB, 4);
     origin.put("image", &data);
-    // The origin itself does not count answers that are broken off.
+    // Count bytes in a proxy, because the origin does not count aborted responses.
     let address = origin.faulty("", "").split('/').nth(2).unwrap().to_owned();
     let line = Line::start(address, Fault::Cut, 0, 0).await;
     let id = located(&client, &format!("{}/ignorerange/image", line.url())).await;
@@ -209,7 +209,7 @@ async fn an_origin_that_knows_no_ranges_is_not_read_from_the_start_for_each_part
     assert!(answer.body == data);
     let moved = line.moved();
     assert!(moved < (data.len() + MIB) as u64, "{moved} bytes");
-    // Its size, once whole, and one reading for each chunk that is fetched at once.
+    // Allow one request for the size, one full read, and one read for each concurrent chunk fetch.
     let asked = origin.seen().len();
     assert!(asked <= 10, "{asked} requests for 24 chunks");
 }
@@ -316,9 +316,9 @@ async fn data_that_nobody_has_read_yet_is_passed_on_as_it_comes_and_never_whole_
         }
     };
     assert!(broken && read.len() == 3 * MIB && data.starts_with(&read));
-    // A part stands by itself: it waits until all is known, and here it never is.
+    // A range request waits until the whole image has been read once, which never happens here.
     client.range(&id, "bytes=0-9").await.expect(503);
-    // With a hash there is something to wait for.
+    // If the image has a hash, even a full download waits for verification.
     let hash = json!({"os_hash_algo": "sha512", "os_hash_value": sha512_hex(&data)});
     let value = json!({"url": origin.faulty("close:3000000", "image"), "metadata": {}, "validation_data": hash});
     let id = client.created(json!({})).await;
@@ -391,7 +391,7 @@ async fn who_waits_for_a_part_is_served_before_a_download_of_the_whole_goes_on()
     }
     origin.put("open", "");
     readers.join_all().await;
-    // One had the place already, and one place in eight goes to those behind.
+    // One read already held the permit, and one permit in eight goes to lower-priority reads.
     let first = &origin.seen()[before..][..3];
     assert!(first.iter().any(|path| path.ends_with("part")), "{first:?}");
 }

@@ -1,5 +1,5 @@
-//! `glimpse image` and `glimpse task`, against a node without authentication. Logins are in
-//! `tests/keystone/commands.rs`.
+//! Tests for `glimpse image` and `glimpse task` against a node without authentication. `tests/keystone/commands.rs`
+//! covers logging in.
 
 use std::fs;
 
@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 const MIB: usize = 1 << 20;
 
-/// A node, and a folder in which its operator sits.
+/// A node, together with the working and home directories in which an operator runs commands.
 struct Desk {
     node: Node,
     folder: TempDir,
@@ -41,13 +41,13 @@ impl Desk {
         self.run_at(&url, words).await
     }
 
-    /// The same with the API at this URL.
+    /// Runs a command against the API at `url`.
     async fn run_at(&self, url: &str, words: &[&str]) -> Output {
         glimpse(self.folder.path(), words, &self.environment(url)).await
     }
 
     fn environment<'a>(&'a self, url: &'a str) -> [(&'a str, &'a str); 3] {
-        // Nobody's own clouds and uploads.
+        // Use a private home directory to hide the developer's own clouds and saved uploads.
         let home = self.home.path().to_str().unwrap();
         [
             ("OS_AUTH_TYPE", "none"),
@@ -56,7 +56,7 @@ impl Desk {
         ]
     }
 
-    /// What a command that succeeds answers.
+    /// Runs a command that must succeed and returns its JSON output.
     async fn told(&self, words: &[&str]) -> Value {
         told(&self.run(&[words, &["-o", "json"]].concat()).await)
     }
@@ -142,7 +142,7 @@ async fn a_file_becomes_an_image_and_a_file_again() {
     let mut piping = command(desk.folder.path(), &words, &[]);
     assert!(piping.stdout(piped).status().await.unwrap().success());
     assert!(fs::read(desk.path("piped")).unwrap() == data);
-    // Nothing is left of the parts.
+    // No partial files are left behind.
     assert_eq!(fs::read_dir(desk.folder.path()).unwrap().count(), 3);
 }
 
@@ -179,7 +179,7 @@ async fn standard_input_fills_an_image_that_is_there() {
     let image: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!((&image["id"], &image["stores"]), (&made["id"], &json!("b")));
     assert_eq!(image["os_hash_value"], sha512_hex(&data));
-    // It is not filled twice, and not deleted by the attempt.
+    // A second upload is refused, and the failed attempt does not delete the image.
     let again = run().await;
     assert_eq!(again.status.code(), Some(1));
     assert!(
@@ -222,7 +222,7 @@ async fn a_refused_upload_says_what_the_server_says_and_leaves_no_image() {
         "nowhere",
     ];
     fails(&desk.run(&words).await, 1, "nowhere");
-    // More than a connection holds, so that the refusal comes while data is being sent.
+    // The file is larger than the socket buffers, so the rejection arrives while data is still being sent.
     let mut large = samples::qcow2_with_backing_file();
     large.resize(64 * MIB, 0);
     fs::write(desk.path("large.qcow2"), large).unwrap();
@@ -312,7 +312,7 @@ async fn names_stand_for_ids_unless_several_images_have_them() {
     client
         .created(json!({"name": "hidden", "os_hidden": true}))
         .await;
-    // A name of others must not steer the operator's terminal.
+    // An image name chosen by another user must not send escape sequences to the operator's terminal.
     client.created(json!({"name": "\u{1b}[31mred"})).await;
     let listed = desk.run(&["image", "list"]).await;
     assert!(!listed.stdout.contains('\u{1b}'), "{listed:?}");
@@ -357,10 +357,10 @@ async fn a_download_that_is_cut_goes_on_from_there() {
     assert_eq!(output.code, Some(0), "{}", output.stderr);
     assert!(fs::read(desk.path("copy")).unwrap() == data);
     assert_eq!(line.left(), 0);
-    // Begun anew, it would have been 39 MiB.
+    // Restarting from the beginning after each cut would have transferred 39 MiB.
     assert!(line.moved() < 30 * MIB as u64, "{}", line.moved());
 
-    // The command that gets no further is killed; the next one goes on.
+    // Kill a stalled download. The next run resumes it.
     let line = Line::start(desk.node.address(), Fault::Stand, 16 * MIB as u64, 1).await;
     let url = line.url();
     let words = ["image", "download", &id, "second", "--endpoint", &url];
@@ -394,11 +394,11 @@ async fn an_upload_that_is_cut_goes_on_from_there() {
     let image = told(&desk.run_at(&line.url(), &words).await);
     assert_eq!(image["os_hash_value"], sha512_hex(&data));
     assert_eq!(line.left(), 0);
-    // Begun anew, it would have been 39 MiB.
+    // Restarting from the beginning after each cut would have transferred 39 MiB.
     assert!(line.moved() < 30 * MIB as u64, "{}", line.moved());
     desk.told(&["image", "delete", "disk"]).await;
 
-    // The command that gets no further is killed; the next one goes on with the same image.
+    // Kill a stalled upload. The next run resumes it with the same image.
     let line = Line::start(desk.node.address(), Fault::Stand, 16 * MIB as u64, 1).await;
     let url = line.url();
     let mut first = command(desk.folder.path(), &words, &desk.environment(&url));
@@ -413,11 +413,11 @@ async fn an_upload_that_is_cut_goes_on_from_there() {
     assert_eq!(image["os_hash_value"], sha512_hex(&data));
     assert!(line.moved() - before < 16 * MIB as u64);
     assert_eq!(desk.node.client().list_all("").await.len(), 1);
-    // What is done is done: the same again is another image.
+    // Once the upload has finished, the same command creates a new image.
     let again = told(&desk.run_at(&url, &words).await);
     assert_ne!(again["id"], image["id"]);
 
-    // A node that is killed meanwhile takes the rest when it is back.
+    // If the node is killed during the upload, it accepts the rest after restarting.
     let line = Line::start(desk.node.address(), Fault::Stand, 16 * MIB as u64, 1).await;
     let url = line.url();
     let mut third = command(desk.folder.path(), &words, &desk.environment(&url));

@@ -1,4 +1,4 @@
-//! `POST /v2/images/{id}/import` (image-api 3): checks, flow, several stores, copies.
+//! Tests for `POST /v2/images/{id}/import`: validation, the import flow, multiple stores and copies.
 
 use glimpse_tests::{
     Client, Node, Persona, Setup, eventually, md5_hex, random_bytes, samples, sha512_hex,
@@ -24,7 +24,7 @@ async fn staged(client: &Client, data: impl Into<bytes::Bytes>) -> String {
     id
 }
 
-/// Nothing lies in staging.
+/// Waits until staging is empty.
 async fn unstaged(node: &Node) {
     eventually("an empty staging", async || {
         node.staged_files().is_empty().then_some(())
@@ -137,7 +137,7 @@ async fn the_first_check_that_fails_is_the_answer() {
         (&ready, with(direct(), json!({"stores": "b"})), 400),
         (&ready, with(direct(), json!({"stores": []})), 400),
         (&ready, with(direct(), json!({"stores": [7]})), 400),
-        // State before stores.
+        // The image's status is checked before the stores.
         (&queued, with(direct(), all.clone()), 409),
         (&active, with(direct(), all.clone()), 409),
         (&formless, direct(), 409),
@@ -148,7 +148,7 @@ async fn the_first_check_that_fails_is_the_answer() {
             with(direct(), json!({"stores": ["b", "nowhere"]})),
             409,
         ),
-        // Policy before stores: copies are for admins.
+        // Policy is checked before the stores, and only admins may copy.
         (
             &active,
             json!({"method": {"name": "copy-image"}, "stores": ["nowhere"]}),
@@ -208,7 +208,7 @@ async fn data_that_is_not_what_it_was_declared_is_refused_and_undone() {
         assert_eq!(image["os_glance_importing_to_stores"], "");
         assert_eq!(image["os_glance_last_import_error"], task["message"]);
         assert!(image.get("stores").is_none());
-        // It is the owner's business only.
+        // Other projects cannot see the import error.
         let other = node.client_of(&Persona::member("beta"));
         let seen = other.show(&id).await.expect(200).json();
         assert!(seen.get("os_glance_last_import_error").is_none());
@@ -216,7 +216,7 @@ async fn data_that_is_not_what_it_was_declared_is_refused_and_undone() {
         node.keeps(0).await;
         assert_eq!(node.files_of("b").len(), 0);
     }
-    // It is the service's.
+    // Only the service may set this property.
     let set = owner
         .replace(&id, "os_glance_last_import_error", json!("x"))
         .await;
@@ -235,7 +235,7 @@ async fn where_not_all_must_succeed_a_store_that_fails_is_named_and_the_rest_cou
         let node = Setup::new().more_stores("b").start().await;
         let client = node.client();
         let id = staged(&client, "data").await;
-        // The store's folder is gone.
+        // Make the store unavailable by moving its directory away.
         std::fs::rename(node.folder().join("b"), node.folder().join("away")).unwrap();
         let stores = json!({"stores": ["local", "b"], "all_stores_must_succeed": must_succeed});
         client.import(&id, with(direct(), stores)).await.expect(202);
@@ -244,7 +244,7 @@ async fn where_not_all_must_succeed_a_store_that_fails_is_named_and_the_rest_cou
             (image["os_glance_failed_import"] == "b").then_some(())
         })
         .await;
-        // What is undone waits for the store, which may hold something of it.
+        // Bring the store back. The rollback waits for it, because it may hold part of the data.
         std::fs::rename(node.folder().join("away"), node.folder().join("b")).unwrap();
         client.task_ends(&id).await;
         let image = client.show(&id).await.expect(200).json();
@@ -273,7 +273,7 @@ async fn a_copy_adds_stores_to_an_active_image() {
         .import(&id, to(json!({"stores": ["b"]})))
         .await
         .expect(403);
-    // The default store has it already.
+    // The default store already has the image.
     admin.import(&id, copy.clone()).await.expect(400);
     admin
         .import(&id, to(json!({"stores": ["b", "local"]})))
@@ -305,7 +305,7 @@ async fn a_copy_adds_stores_to_an_active_image() {
         .expect(202);
     assert_eq!(admin.task_ends(&id).await["status"], "success");
     assert_eq!(owner.show(&id).await.field("stores"), "local,b,c");
-    // Nothing is left to do: no task.
+    // Every store already has the image, so no task is created.
     admin
         .import(&id, to(json!({"all_stores": true})))
         .await
@@ -411,7 +411,7 @@ async fn an_import_that_is_being_undone_keeps_nobody_waiting_and_is_undone_by_th
     let other = staged(&client, "other").await;
     client.import(&other, direct()).await.expect(202);
     client.reaches(&other, "active").await;
-    // It waits for the store, and holds the image.
+    // The import is waiting for the store and keeps the image locked.
     assert_eq!(client.show(&id).await.field("status"), "importing");
     client.import(&id, direct()).await.expect(409);
     node.kill();

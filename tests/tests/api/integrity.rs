@@ -1,4 +1,4 @@
-//! Damage below the service: a byte that changed on disk is never served.
+//! Tests for corruption on disk. The node must never serve a byte that has changed there.
 
 use std::{
     fs::OpenOptions,
@@ -12,7 +12,7 @@ use serde_json::json;
 
 const MIB: usize = 1 << 20;
 
-/// Flips one bit of every copy of `needle` in the files below `folder`; returns how many.
+/// Flips one bit in every occurrence of `needle` in the files under `folder`, and returns the number of occurrences.
 pub(crate) fn flip(folder: &Path, needle: &[u8]) -> usize {
     let mut flipped = 0;
     for path in files(folder) {
@@ -73,8 +73,8 @@ async fn image(node: &Node) -> (Client, String, Bytes) {
     (client, id, data)
 }
 
-/// Asks for the image until `attempts` transfers ended, each of which must be whole and right, or
-/// broken, or an error that says so. Returns how many were whole.
+/// Makes `attempts` downloads, alternating between the whole image and a range. Each must return the correct bytes, be
+/// aborted, or fail with a 5xx status. Returns the number that succeeded.
 async fn never_wrong(client: &Client, id: &str, data: &Bytes, attempts: usize) -> usize {
     let mut whole = 0;
     for attempt in 0..attempts {
@@ -89,7 +89,7 @@ async fn never_wrong(client: &Client, id: &str, data: &Bytes, attempts: usize) -
                 data.slice(from..=to),
             )
         };
-        // A broken transfer is an error of the client library.
+        // An aborted transfer shows up as an `Err` from the HTTP client, and is acceptable.
         if let Ok(answer) = call.attempt().await {
             if matches!(answer.status, 200 | 206) {
                 assert!(answer.body == wanted, "wrong bytes were served as good");
@@ -144,7 +144,8 @@ async fn a_byte_flipped_in_the_tables_is_never_served_as_a_record() {
     let protect = json!([{"op": "replace", "path": "/protected", "value": true}]);
     client.patch(&id, protect).await.expect(200);
     node.stop().await;
-    // The stop has made a checkpoint: the log does not write the record anew. It gets only commands that are refused.
+    // Stopping wrote a checkpoint, so replaying the log will not rewrite the record. From here on, the log receives
+    // only rejected commands.
     node.restart().await;
     client.create(json!({"id": id})).await.expect(409);
     client.remove(&id).await.expect(403);
@@ -186,7 +187,7 @@ async fn a_byte_flipped_in_the_tables_is_never_served_as_a_record() {
 
 #[tokio::test]
 async fn a_byte_flipped_below_a_running_node_is_not_served_once_the_audit_is_due() {
-    // Nothing but the audit is to find it.
+    // Disable everything except the audit that could detect the corruption.
     let node = Setup::new()
         .set("cache.audit_interval", "1s")
         .set("cache.residency_interval", "1h")
@@ -197,7 +198,7 @@ async fn a_byte_flipped_below_a_running_node_is_not_served_once_the_audit_is_due
     let needle = &data[MIB + MIB / 2..MIB + MIB / 2 + 64];
     for round in 1..=3 {
         assert!(flip(&node.data().join("cache"), needle) > 0);
-        // Until the last check is older than the interval the bytes may go out as they are.
+        // The corrupt bytes may be served until the last check is older than the audit interval.
         eventually("the damage found by the audit", async || {
             client.download(&id).await.expect(200);
             let found = node.metric("cache_corrupt_slots_total").await;
@@ -210,7 +211,7 @@ async fn a_byte_flipped_below_a_running_node_is_not_served_once_the_audit_is_due
 
 #[tokio::test]
 async fn a_byte_flipped_below_a_running_node_is_found_though_nobody_reads_it() {
-    // Memory would serve what is damaged below.
+    // Disable the memory cache, which would mask the corruption on disk.
     let node = Setup::new()
         .set("cache.audit_interval", "2s")
         .set("cache.memory", 0)
@@ -265,7 +266,7 @@ async fn with_both_copies_damaged_the_transfer_breaks_and_the_rest_is_served() {
         .await
         .expect(206);
     assert!(good.body == data.slice(..MIB));
-    // The operator mends the file: it is served again.
+    // Once the operator repairs the file, the image is served again.
     let file = node.stored_files().remove(0);
     std::fs::write(file, &data).unwrap();
     assert_eq!(never_wrong(&client, &id, &data, 2).await, 2);
@@ -291,7 +292,7 @@ async fn a_store_file_cut_short_breaks_the_transfer() {
             assert!(answer.status >= 500, "{left} bytes left: {}", answer.status);
         }
         assert!(node.is_running());
-        // Every second one asks for bytes of the second MiB, which may still be there.
+        // Every other attempt requests a range in the second MiB, which may have survived the truncation.
         let whole = never_wrong(&client, &id, &data, 4).await;
         assert_eq!(
             whole,
@@ -314,7 +315,7 @@ async fn a_lost_store_file_is_an_error_and_not_an_empty_image() {
         if let Some(range) = range {
             call = call.header("range", range);
         }
-        // A broken transfer is an error of the client library.
+        // An aborted transfer shows up as an `Err` from the HTTP client, and is acceptable.
         if let Ok(answer) = call.attempt().await {
             assert!(answer.status >= 500, "{range:?}: {}", answer.status);
         }
@@ -360,7 +361,7 @@ async fn a_lost_or_damaged_manifest_is_made_again_from_the_store() {
         }
         node.restart().await;
         assert_eq!(never_wrong(&client, &id, &data, 4).await, 4, "{damage}");
-        // It is on disk again: the next start needs no data for it.
+        // The manifest is back on disk, so the next start does not need the image data to rebuild it.
         node.stop().await;
         assert!(
             !files(&node.data().join("manifests")).is_empty(),
@@ -405,7 +406,7 @@ async fn bytes_on_their_way_to_a_client_stay_as_they_are_whatever_the_cache_need
 
 async fn slots_are_needed_while_bytes_are_on_their_way(memory: &str) {
     const RANGE: usize = 64 << 10;
-    // Four slots, which the second image needs as soon as they are free.
+    // The cache has four slots, and the second image needs each of them as soon as it is free.
     let node = Setup::on_disk()
         .set("cache.size", "4MiB")
         .set("cache.memory", memory)
@@ -429,7 +430,7 @@ async fn slots_are_needed_while_bytes_are_on_their_way(memory: &str) {
         assert!(connection.send(request).await);
         standing.push((from, connection));
     }
-    // All of it is the kernel's now, and none of it the clients'.
+    // Wait until all the data is in the kernel's socket buffers. The clients have not read any of it.
     eventually("the ranges in the sockets", async || {
         let sent = node.metric("http_sent_bytes_total").await - before;
         (sent >= (standing.len() * RANGE) as f64).then_some(())
@@ -442,11 +443,11 @@ async fn slots_are_needed_while_bytes_are_on_their_way(memory: &str) {
         assert!(connection.rest().await == data[from..from + RANGE]);
     }
     if memory != "0B" {
-        // From there they were copied.
+        // Data from the memory cache was copied into the sockets, so no slots are busy.
         return;
     }
     assert!(node.metric("cache_busy_slots_total").await >= 4.0);
-    // A slot can be used again once the kernel has let go of its pages, which may be a moment later.
+    // A slot becomes reusable once the kernel releases its pages, which can take a moment.
     eventually("all slots in use", async || {
         assert!(client.download(&other).await.expect(200).body == others);
         (node.metric("cache_used_slots").await == 4.0).then_some(())

@@ -1,6 +1,8 @@
-//! What the node makes of a Keystone that lies, breaks off or fails (image-api 4.1): never an open
-//! door. The liar here is a few lines over TCP that answer what a test wants; a real Keystone is asked in
-//! `tests/keystone.rs`.
+//! Tests how a node handles a Keystone that sends bad responses, disconnects or fails. None of these may ever grant
+//! access.
+//!
+//! The mock Keystone here is a small TCP server that sends whatever a test chooses. `tests/keystone.rs` uses a real
+//! Keystone.
 
 use std::sync::{
     Arc, Mutex,
@@ -15,7 +17,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-/// Answers every validation with the same bytes, and gives out tokens for the node's own account.
+/// A mock Keystone that sends the same bytes for every validation and issues tokens for the node's service account.
 pub(super) struct Liar {
     address: String,
     answer: Arc<Mutex<Vec<u8>>>,
@@ -54,7 +56,7 @@ impl Liar {
                     validations.fetch_add(1, Ordering::SeqCst);
                     answer.lock().unwrap().clone()
                 };
-                // The node may have seen enough before the end.
+                // The node may disconnect before it has read the whole response.
                 stream.write_all(&bytes).await.ok();
             }
         });
@@ -86,7 +88,7 @@ impl Liar {
     }
 }
 
-/// Reads a request: its head, and the body that a login has.
+/// Reads a request's headers, and also its body if it is a login.
 pub(super) async fn head(stream: &mut TcpStream) -> String {
     let mut text = Vec::new();
     let mut buffer = [0; 4096];
@@ -101,7 +103,7 @@ pub(super) async fn head(stream: &mut TcpStream) -> String {
     }
 }
 
-/// A token of an admin of project `p` that lasts long, with other fields in place of these.
+/// Returns a long-lived token body for an admin of project `p`, with `fields` overriding the defaults.
 pub(super) fn token(fields: Value) -> Value {
     let mut token = json!({
         "expires_at": "2999-01-01T00:00:00.000000Z",
@@ -115,7 +117,7 @@ pub(super) fn token(fields: Value) -> Value {
     json!({"token": token})
 }
 
-/// A client with a token that nobody has used yet.
+/// Returns a client with a new token, which the node cannot have cached.
 pub(super) fn stranger(node: &Node) -> Client {
     let token = format!("token-{}", uuid::Uuid::new_v4());
     node.client().with("x-auth-token", &token)
@@ -183,7 +185,7 @@ async fn answers_that_are_no_token_are_503_and_open_nothing() {
         liar.sends(bytes);
         assert_eq!(stranger(&node).list("").await.status, 503, "{bytes}");
     }
-    // The identity service is well again: so is the node.
+    // The node recovers as soon as Keystone does.
     liar.says("200 OK", &token(json!({})).to_string());
     stranger(&node).list("").await.expect(200);
 }
@@ -195,7 +197,7 @@ async fn answers_that_are_tokens_give_what_they_say_and_no_more() {
     liar.says("404 Not Found", "{}");
     stranger(&node).list("").await.expect(401);
     for (fields, status) in [
-        // Expired, whatever the identity service thinks of that.
+        // An expired token is rejected even if Keystone accepts it.
         (json!({"expires_at": "2020-01-01T00:00:00.000000Z"}), 401),
         (json!({"bind": {"kerberos": "u@REALM"}}), 401),
         (json!({"application_credential": {"access_rules": []}}), 401),
@@ -203,7 +205,7 @@ async fn answers_that_are_tokens_give_what_they_say_and_no_more() {
             json!({"application_credential": {"access_rules": null}}),
             200,
         ),
-        // An admin of nothing.
+        // The `admin` role grants nothing without a project scope.
         (json!({"project": null}), 403),
         (json!({"project": null, "system": {"all": true}}), 403),
         (json!({"project": null, "domain": {"id": "d"}}), 403),
@@ -253,7 +255,7 @@ async fn what_failed_is_asked_again_and_what_was_refused_after_a_while() {
     client.list("").await.expect(503);
     client.list("").await.expect(503);
     assert_eq!(liar.validations(), 2);
-    // Tried again within the request.
+    // A 502 is retried within the same client request.
     liar.says("502 Bad Gateway", "");
     client.list("").await.expect(503);
     assert_eq!(liar.validations(), 4);
@@ -267,13 +269,13 @@ async fn what_failed_is_asked_again_and_what_was_refused_after_a_while() {
         (client.list("").await.status == 200).then_some(())
     })
     .await;
-    // One account, one login.
+    // The node logged in with its service account only once.
     assert_eq!(liar.logins.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn more_unknown_tokens_than_may_wait_are_503_at_once() {
-    // Accepts and says nothing.
+    // This server accepts connections but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = silent.local_addr().unwrap();
     let node = Setup::new()
@@ -352,7 +354,8 @@ async fn unified_limits_with_their_own_account_work_without_keystone_mode() {
     }
 }
 
-/// A token of a member of project `p`, and in the same answer all that is read of its limits.
+/// Returns one response body that serves both as the token of a member of project `p` and as the answer to every limits
+/// lookup.
 fn limited(limits: &[(&str, i64)]) -> String {
     let mut answer = token(json!({"roles": [{"name": "member"}, {"name": "reader"}]}));
     answer["catalog"] = json!([{"id": "s", "type": "image"}]);
@@ -408,7 +411,7 @@ async fn staged_bytes_have_a_limit_of_their_own_that_nobody_slips_through() {
     call.stream(stream::iter(pieces)).send().await.expect(413);
     client.stage(&first, vec![1; MIB]).await.expect(204);
     assert_eq!(staged().await["usage"], 1);
-    // There is room for one more of four that come together.
+    // Of four concurrent requests, only one fits in the remaining quota.
     let mut ids = Vec::new();
     for _ in 0..4 {
         ids.push(client.created(json!({})).await);
@@ -417,7 +420,7 @@ async fn staged_bytes_have_a_limit_of_their_own_that_nobody_slips_through() {
     let mut statuses: Vec<u16> = answers.iter().map(|answer| answer.status).collect();
     statuses.sort_unstable();
     assert_eq!(statuses, [204, 413, 413, 413]);
-    // What is fetched passes through staging, too.
+    // `web-download` also counts against the staging quota.
     let web = Web::serve(Page::new(vec![1; MIB])).await;
     let fetched = client.created(json!({})).await;
     let download = json!({"method": {"name": "web-download", "uri": web.url()}});
@@ -427,7 +430,7 @@ async fn staged_bytes_have_a_limit_of_their_own_that_nobody_slips_through() {
         message.as_str().unwrap().contains("image_stage_total"),
         "{message}"
     );
-    // An upload does not, and what is in its stores is staged no more.
+    // A direct upload does not count, and imported data stops counting once it is in its stores.
     client.upload(&fetched, vec![1; 3 * MIB]).await.expect(204);
     let direct = json!({"method": {"name": "glance-direct"}});
     client.import(&first, direct).await.expect(202);
@@ -452,6 +455,6 @@ async fn requests_that_come_together_ask_for_the_limits_of_their_project_once() 
     assert_eq!(liar.validations(), 1);
     let made = join_all((0..20).map(|_| client.create(json!({})))).await;
     assert!(made.iter().all(|answer| answer.status == 201));
-    // The catalog, what is registered, what is the project's own.
+    // Three more requests: the catalog, the registered limits and the project's own limits.
     assert_eq!(liar.validations(), 4);
 }

@@ -1,4 +1,5 @@
-//! Overload and slow clients: every bound answers, and metadata stays answerable.
+//! Tests for overload and slow clients. Exceeding a limit must produce a response, and metadata requests must keep
+//! working.
 
 use std::time::Duration;
 
@@ -190,7 +191,7 @@ async fn beyond_the_download_bound_the_answer_is_503_and_metadata_goes_on() {
         .await;
     let client = node.client();
     let id = client.active(json!({}), random_bytes(32 * MIB, 1)).await;
-    // Larger than what socket buffers take, so the transfer stands while it is not read.
+    // The image is larger than the socket buffers, so the transfer stalls while the client does not read.
     let held = node.standing_download(&id).await;
     let refused = client.download(&id).await.expect(503);
     assert!(refused.header("retry-after").is_some());
@@ -308,7 +309,7 @@ async fn metadata_is_answered_while_every_place_for_transfers_is_taken() {
 
 #[tokio::test]
 async fn pages_that_nobody_reads_take_no_more_memory_than_they_may() {
-    // Larger than what socket buffers take, so that the node has to hold it.
+    // Allow pages larger than the socket buffers, so that the node has to keep them in memory.
     let node = Setup::new()
         .set("limits.page_size", "24MiB")
         .set("limits.json_memory", "40MiB")
@@ -355,7 +356,7 @@ async fn json_bodies_that_do_not_end_take_no_more_memory_than_they_may() {
     held.send("POST /v2/images HTTP/1.1\r\nhost: a\r\ncontent-length: 1000000\r\n\r\n")
         .await;
     held.send(" ".repeat(900_000)).await;
-    // White space around the same small object.
+    // Pad a small object with whitespace.
     let padded = format!("{}{}", " ".repeat(600_000), json!({"name": "padded"}));
     let create = async || {
         let call = client.call("POST", "/v2/images").body(padded.clone());
@@ -427,7 +428,7 @@ async fn ossn_0057_a_project_that_makes_images_too_fast_is_told_when_to_come_bac
     for _ in 0..3 {
         alpha.created(json!({})).await;
     }
-    // What is wrong is told first, and costs nothing.
+    // An invalid request gets its 400 first and does not count against the rate limit.
     alpha.create(json!({"min_ram": -1})).await.expect(400);
     let task = json!({"type": "import", "input": {
         "import_from": "http://192.0.2.1/image",
@@ -443,7 +444,7 @@ async fn ossn_0057_a_project_that_makes_images_too_fast_is_told_when_to_come_bac
     }
     assert_eq!(alpha.list_all("").await.len(), 3);
     assert_eq!(node.metric("http_refused_creates_total").await, 2.0);
-    // Others are not held up by it, and those who work for all projects not at all.
+    // Other projects are unaffected, and admins and services are exempt from the limit.
     node.client_of(&Persona::member("beta"))
         .created(json!({}))
         .await;

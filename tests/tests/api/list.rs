@@ -1,4 +1,4 @@
-//! `GET /v2/images` (image-api 1.11).
+//! Tests for listing images with `GET /v2/images`.
 
 use glimpse_tests::{Client, Node, Persona, Setup};
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ async fn some(client: &Client, count: usize) -> Vec<String> {
     ids
 }
 
-/// Names along the whole listing.
+/// Returns the names of the images in the listing, in order.
 async fn names(client: &Client, query: &str) -> Vec<String> {
     let answer = client.list(query).await.expect(200);
     let images = answer.json();
@@ -663,7 +663,7 @@ async fn a_list_ends_where_the_policy_hides_a_whole_page() {
     let member = node.client_of(&Persona::member("alpha"));
     let shown = member.created(json!({})).await;
     let admin = node.client_of(&Persona::admin());
-    // Without an owner: found by everybody, seen by admins.
+    // Images without an owner match everyone's query, but the policy shows them only to admins.
     let hidden = [(); 2].map(|()| json!({"owner": null, "visibility": "private"}));
     for body in hidden {
         admin.create(body).await.expect(201);

@@ -1,5 +1,5 @@
-//! Locations by both APIs (image-api 1.6, 1.10): who may add what, when its data is hashed, and what
-//! becomes of data that is not what it was said to be.
+//! Tests for image locations, set through `PATCH` or the locations API: which callers may add which locations, when the
+//! data is hashed, and what happens when it does not match the declared hash.
 
 use glimpse_tests::{
     Client, Node, Origin, Persona, Setup, eventually, md5_hex, random_bytes, samples, sha512_hex,
@@ -47,7 +47,7 @@ async fn post(
 const SUCCESS: &str = "success";
 const FAILED: &str = "failure";
 
-/// Adds a location by a task, and says how that ended.
+/// Adds a location with `POST`, waits for the resulting task and returns its final status.
 async fn posted(client: &Client, id: &str, url: &str, hash: Option<(&str, &str)>) -> String {
     post(client, id, url, hash).await.expect(202);
     let task = client.task_ends(id).await;
@@ -72,7 +72,7 @@ async fn patch_follows_its_rules() {
     let url = |name: &str| origin.url(name);
     let patch = async |id: &str, operation: Value| client.patch(id, json!([operation])).await;
     let id = client.created(json!({})).await;
-    // Queued: nothing to remove.
+    // A queued image has no location to remove.
     patch(&id, json!({"op": "remove", "path": "/locations/0"}))
         .await
         .expect(409);
@@ -91,7 +91,7 @@ async fn patch_follows_its_rules() {
     let image = patch(&id, first).await.expect(200).json();
     assert_eq!(image["locations"][0]["url"], url("b"));
     assert_eq!(image["stores"], "web,web");
-    // The same URLs in another order, with metadata; others are refused.
+    // The list may be replaced by the same URLs in a different order and with new metadata, but not by other URLs.
     let replace = |value: Value| json!({"op": "replace", "path": "/locations", "value": value});
     let noted = json!({"url": url("a"), "metadata": {"rack": "7"}});
     let image = patch(&id, replace(json!([noted, at(&url("b"))])))
@@ -109,7 +109,7 @@ async fn patch_follows_its_rules() {
         .await
         .expect(400);
     patch(&id, replace(json!([]))).await.expect(403);
-    // Nothing of a document is kept whose last operation fails.
+    // If the last operation of a patch fails, none of the patch is applied.
     let document = json!([
         {"op": "replace", "path": "/name", "value": "other"},
         {"op": "remove", "path": "/locations/0"},
@@ -129,7 +129,7 @@ async fn patch_follows_its_rules() {
     assert_eq!(image["locations"].as_array().unwrap().len(), 1);
     patch(&id, removed).await.expect(403);
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
-    // A queued image takes a whole list; one without formats takes none.
+    // A queued image accepts a whole list of locations. An image without formats accepts no location.
     let id = client.created(json!({})).await;
     let image = patch(&id, replace(json!([at(&url("a")), at(&url("b"))])))
         .await
@@ -194,7 +194,7 @@ async fn there_are_as_many_locations_as_the_quota_says() {
     add(&client, &id, at(&origin.url("a"))).await.expect(200);
     add(&client, &id, at(&origin.url("b"))).await.expect(200);
     add(&client, &id, at(&origin.url("c"))).await.expect(413);
-    // Nobody is asked for the size of what is too many.
+    // With too many locations, the request is rejected before any origin is asked for a size.
     let before = origin.seen().len();
     let many: Vec<Value> = (0..50)
         .map(|number| at(&origin.faulty("ok", &format!("c?{number}"))))
@@ -208,7 +208,7 @@ async fn there_are_as_many_locations_as_the_quota_says() {
     add(&client, &id, at(&origin.url("a"))).await.expect(200);
     add(&client, &id, at(&origin.url("b"))).await.expect(413);
     let id = client.created(json!({})).await;
-    // Its size is known once the task has asked.
+    // The quota check fails inside the task, because only the task learns the size.
     assert_eq!(posted(&client, &id, &origin.url("c"), None).await, FAILED);
     let why = client.task_ends(&id).await["message"].to_string();
     assert!(why.contains("quota"), "{why}");
@@ -263,7 +263,7 @@ async fn a_posted_location_with_a_hash_is_active_once_the_data_agrees() {
     post(&client, &id, &origin.url("image"), None)
         .await
         .expect(409);
-    // Another algorithm than the configured one is as good.
+    // The hash may use an algorithm other than the configured one.
     let id = client.created(json!({})).await;
     let md5 = md5_hex(&data);
     assert_eq!(
@@ -292,7 +292,7 @@ async fn a_posted_location_whose_data_is_other_data_gives_the_image_nothing() {
         assert_eq!(image[field], Value::Null, "{field}");
     }
     client.download(&id).await.expect(204);
-    // What comes next takes its place, whichever way it comes.
+    // New data replaces the rejected location, however it arrives.
     assert_eq!(posted(&client, &id, &url, None).await, SUCCESS);
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
     for way in 0..3 {
@@ -331,7 +331,7 @@ async fn a_task_that_adds_a_location_is_cancelled_and_only_its_project_sees_from
     post(&owner, &id, &url, Some(("sha512", &hash)))
         .await
         .expect(202);
-    // Nothing else comes in meanwhile.
+    // The image accepts no other data while the task runs.
     owner.upload(&id, "mine").await.expect(409);
     post(&owner, &id, &url, None).await.expect(409);
     eventually("the data is read", async || {
@@ -362,7 +362,7 @@ async fn a_posted_location_without_a_hash_is_active_at_once_and_hashed_after() {
     let image = client.show(&id).await;
     assert_eq!(image.field("os_hash_value"), sha512_hex(b"data"));
     assert_eq!(image.field("checksum"), md5_hex(b"data"));
-    // Data that cannot be read leaves it active, without.
+    // If the data cannot be read, the image stays active without a hash.
     origin.put("cut", "some more data".repeat(9));
     let id = client.created(json!({})).await;
     let cut = origin.faulty("stall:3", "cut");
@@ -402,7 +402,7 @@ async fn hashing_can_be_off() {
         (&image["status"], &image["os_hash_value"]),
         (&json!("active"), &json!(hash))
     );
-    // It was believed; what is served is compared all the same.
+    // The hash was accepted unchecked, but downloads are still verified against it.
     client.download(&id).await.expect(503);
 }
 
@@ -414,7 +414,7 @@ async fn hashing_goes_on_after_a_kill_and_ends_with_a_delete() {
     let hash = sha512_hex(&data);
     let client = node.client();
     let waits = client.created(json!({})).await;
-    // It drips, and stays importing for as long as the node lives.
+    // The origin sends data so slowly that the image stays `importing` until the node is killed.
     post(
         &client,
         &waits,
@@ -477,7 +477,8 @@ async fn who_may_post_depends_on_role_and_scheme() {
     let path = format!("/v2/images/{id}/locations");
     owner.get(&path).await.expect(403);
     service.get(&path).await.expect(200);
-    // Who has the role `service` alone reads no image, but where those are that it could see.
+    // A caller with only the `service` role cannot read images, but can read the locations of images that are visible
+    // to it.
     let only_service = node.client_of(&Persona::new("services", &["service"]));
     only_service.get(&path).await.expect(404);
     let visible = json!([{"op": "replace", "path": "/visibility", "value": "community"}]);
@@ -528,7 +529,7 @@ async fn ossa_2014_041_2015_002_host_files_are_no_locations_beside_an_http_store
 async fn ossa_2026_004_lp_2161330_a_location_never_leads_inside() {
     let origin = Origin::start().await;
     origin.put("image", "data");
-    // Loopback is allowed to nobody here.
+    // This node does not allow loopback addresses.
     let node = setup()
         .set("import.uri_filter.allowed_hosts", Vec::<toml::Value>::new())
         .start()
@@ -557,7 +558,7 @@ async fn ossa_2026_004_lp_2161330_a_location_never_leads_inside() {
         add(&client, &id, at(&url)).await.expect(400);
         post(&client, &id, &url, None).await.expect(400);
     }
-    // And no redirect leads there either.
+    // A redirect cannot reach a forbidden address either.
     let node = setup().start().await;
     let client = node.client();
     let id = client.created(json!({})).await;

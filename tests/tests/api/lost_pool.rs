@@ -1,4 +1,4 @@
-//! A cache whose pool is lost: downloads go on, and the operator is told.
+//! Tests for a node that has lost its disk cache. Downloads must keep working, and the operator must be warned.
 
 use std::{
     fs::{self, File},
@@ -11,7 +11,7 @@ use serde_json::json;
 
 const MIB: usize = 1 << 20;
 
-/// Images whose data comes out right, more than once.
+/// A set of test images, for checking repeatedly that they download correctly.
 struct Images {
     client: Client,
     images: Vec<(String, Bytes)>,
@@ -38,7 +38,8 @@ impl Images {
     }
 }
 
-/// Whether status and metrics tell of the pool; the node is ready, whatever they say.
+/// Returns whether the status and the metrics report a lost disk cache. Asserts that they agree and that the node is
+/// ready either way.
 async fn is_told(node: &Node) -> bool {
     node.admin().get("/ready").await.expect(200);
     let status = node.admin().get("/status").await.expect(200).json();
@@ -84,7 +85,7 @@ async fn a_node_whose_pool_is_on_a_lost_disk_starts_and_serves_from_memory() {
     let setup = Setup::new().set("cache.memory", "2MiB");
     let mut node = setup.start().await;
     node.stop().await;
-    // What a disk leaves that had the pool and is gone.
+    // A dangling symlink simulates a cache disk that has disappeared.
     let (pool, disk) = (node.data().join("cache"), node.folder().join("disk"));
     fs::remove_dir_all(&pool).unwrap();
     symlink(disk.join("pool"), &pool).unwrap();
@@ -113,7 +114,7 @@ async fn a_node_whose_pool_is_on_a_lost_disk_starts_and_serves_from_memory() {
     node.restart().await;
     assert!(!is_told(&node).await);
     images.are_right().await;
-    // That another process has the pool is no fault of the disk.
+    // A cache locked by another process is not a disk failure, so the node refuses to start.
     assert_eq!(node.stop().await.code(), Some(0));
     let lock = File::open(disk.join("pool/LOCK")).unwrap();
     lock.lock().unwrap();

@@ -1,5 +1,6 @@
-//! The Image API, black box: one module per area of image-api, tests named by what they hold the
-//! node to. One binary, so that it is linked once and the tests share the cores.
+//! Black-box tests of the Image API, with one module per area. Each test is named after the behavior that it requires.
+//!
+//! The modules form a single binary, so that it is linked only once and the tests share the CPU cores.
 
 mod actions;
 mod advisories;

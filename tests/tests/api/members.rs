@@ -1,4 +1,4 @@
-//! Members (image-api 1.5).
+//! Tests for image members, through which an image is shared with other projects.
 
 use glimpse_tests::{Client, Node, Persona, Setup};
 use serde_json::{Value, json};

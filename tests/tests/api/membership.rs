@@ -1,4 +1,4 @@
-//! Nodes that join a cluster, leave it and take each other's place, and who is not let in.
+//! Tests for nodes that join a cluster, leave it or replace each other, and for nodes that must be rejected.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::{leader, patient, setup, start};
 
-/// Where a node of that name listens for others.
+/// Gives the node a name and a cluster address. Returns the configuration and the node's `name@address`.
 pub(crate) fn named(setup: Setup, name: &str) -> (Setup, String) {
     let address = format!("127.0.0.1:{}", free_port());
     let setup = setup
@@ -17,7 +17,7 @@ pub(crate) fn named(setup: Setup, name: &str) -> (Setup, String) {
     (setup, format!("{name}@{address}"))
 }
 
-/// The member of that name as who joins names it, told by a node that knows of a leader.
+/// Returns the `name@address` of the named member, as `cluster join` expects it. Waits until `node` knows a leader.
 pub(crate) async fn member(node: &Node, name: &str) -> String {
     eventually("where a member listens", async || {
         let told = node.command(&["cluster", "status", "-o", "json"]).await;
@@ -29,7 +29,7 @@ pub(crate) async fn member(node: &Node, name: &str) -> String {
     .await
 }
 
-/// What `glimpse cluster status` says, by the name of each node.
+/// Returns each node's role from `glimpse cluster status`, keyed by node name.
 async fn roles(node: &Node) -> Value {
     let told = node.command(&["cluster", "status", "-o", "json"]).await;
     if told.code != Some(0) {
@@ -59,7 +59,7 @@ async fn voters(node: &Node, names: &[&str]) {
     .await;
 }
 
-/// Has a new node join through a member, and starts it.
+/// Joins a new node to the cluster through `member`, and starts it.
 pub(crate) async fn join(setup: Setup, member: &str, more: &[&str]) -> Node {
     let mut node = setup.prepare();
     let joined = node
@@ -70,7 +70,7 @@ pub(crate) async fn join(setup: Setup, member: &str, more: &[&str]) -> Node {
     node
 }
 
-/// A new node that does not say that it replaces the one of its name is not let in.
+/// Asserts that a new node cannot join under an existing member's name without `--replace`.
 async fn is_refused_its_name(another: &Node, member: &str) {
     let refused = another.command(&["cluster", "join", member]).await;
     assert_eq!(refused.code, Some(1));
@@ -93,7 +93,7 @@ async fn a_node_that_began_alone_grows_to_three_and_they_go_on_without_it() {
     let member = format!("one@{address}");
     let (second, _) = named(setup(shared.path()), "two");
     let second = join(second, &member, &[]).await;
-    // An even number of voters would bear no more failures.
+    // The second node stays a learner, because an even number of voters would tolerate no extra failure.
     eventually("the second node learns", async || {
         (roles(&first).await["two"] == "learner").then_some(())
     })
@@ -113,7 +113,7 @@ async fn a_node_that_began_alone_grows_to_three_and_they_go_on_without_it() {
     .await;
     third.client().show(&made).await.expect(200);
     third.client().show(&id).await.expect(200);
-    // It goes for good, and comes back as another.
+    // Remove the first node permanently. It is rejected when it comes back.
     let removed = second.command(&["cluster", "remove", "one"]).await;
     assert_eq!(removed.code, Some(0), "{}", removed.stderr);
     voters(&second, &["two", "three"]).await;
@@ -169,7 +169,7 @@ async fn a_first_node_that_never_came_is_seen_and_replaced() {
     let (another, _) = named(setup(shared.path()), "node-2");
     let another = join(another, &member, &["--replace"]).await;
     voters(&there[1], &["node-0", "node-1", "node-2"]).await;
-    // Two of three are a majority, of which the one that never came is none any more.
+    // The two remaining nodes form a quorum only if the replacement has taken the vote of the node that never started.
     there[0].kill();
     eventually("a write without the first node", async || {
         let made = another.client().create(json!({})).await;
@@ -200,7 +200,7 @@ async fn who_is_removed_works_on_while_the_others_cannot_do_without_it() {
     let name = format!("node-{leaves}");
     let removed = nodes[leads].command(&["cluster", "remove", &name]).await;
     assert_eq!(removed.code, Some(0), "{}", removed.stderr);
-    // Longer than nodes take to part, and a leader to give up.
+    // Keep writing for longer than it takes nodes to disconnect and a leader to step down.
     let begun = std::time::Instant::now();
     while begun.elapsed() < std::time::Duration::from_secs(5) {
         client.created(json!({})).await;
@@ -244,7 +244,7 @@ async fn a_node_that_was_restarted_leads_without_a_pause() {
     nodes[next].stop().await;
     nodes[next].restart().await;
     let name = format!("node-{next}");
-    // It may have to catch up first.
+    // Retry, because the target may have to catch up first.
     eventually("that it leads", async || {
         let moved = nodes[before].command(&["cluster", "transfer", &name]).await;
         (moved.code == Some(0)).then_some(())
@@ -252,7 +252,7 @@ async fn a_node_that_was_restarted_leads_without_a_pause() {
     .await;
     let begun = std::time::Instant::now();
     nodes[third].client().created(json!({})).await;
-    // Not until `registry.timeout` is over: nothing was sent to who was there before.
+    // The write must not wait for `registry.timeout`, as it would if it had been sent to the node's previous process.
     assert!(begun.elapsed() < std::time::Duration::from_secs(5));
 }
 
@@ -265,7 +265,7 @@ async fn a_node_moves_to_another_address() {
     nodes[moves].stop().await;
     let address = format!("127.0.0.1:{}", free_port());
     nodes[moves].configure("cluster.listen", address.as_str());
-    // It is for the first start.
+    // `cluster.bootstrap` applies only to the first start.
     nodes[moves].configure("cluster.bootstrap", Vec::<String>::new());
     nodes[moves].restart().await;
     nodes[moves].client().created(json!({})).await;
@@ -351,14 +351,14 @@ async fn who_was_removed_or_has_lost_its_disk_says_so_and_takes_no_clients() {
     let removed = first.command(&["cluster", "remove", "two"]).await;
     assert_eq!(removed.code, Some(0), "{}", removed.stderr);
     not_ready(&second, "was removed").await;
-    // It begins anew, since nothing tells it that it was another's.
+    // After its data is wiped, the node starts afresh, because nothing tells it that it belonged to a cluster.
     third.stop().await;
     for lost in [third.data(), third.images()] {
         std::fs::remove_dir_all(lost).unwrap();
     }
     third.spawn();
     not_ready(&third, "look for this one").await;
-    // What it took now would be lost once it joins again.
+    // It refuses requests, because any write it accepted would be lost when it rejoins.
     third.client().get("/v2/images").await.expect(503);
 }
 
@@ -392,7 +392,7 @@ async fn nodes_know_each_other_by_certificates_for_their_names() {
         assert!(refused.stderr.contains(told), "{}", refused.stderr);
         assert!(!stranger.data().exists());
     }
-    // Who shows none.
+    // A node without a certificate is rejected too.
     let (plain, _) = named(setup(shared.path()), "two");
     let refused = plain.prepare().command(&["cluster", "join", &member]).await;
     assert_eq!(refused.code, Some(1));
@@ -406,7 +406,7 @@ async fn nodes_know_each_other_by_certificates_for_their_names() {
     let moved = second.command(&["cluster", "transfer", "two"]).await;
     assert_eq!(moved.code, Some(0), "{}", moved.stderr);
     assert_eq!(roles(&first).await["two"], "leader");
-    // New files hold for new connections, without a restart.
+    // New certificate files take effect for new connections without a restart.
     let next = TestAuthority::generate();
     for (node, name) in [(&first, "one"), (&second, "two"), (&third, "three")] {
         next.write(node.folder(), name);
@@ -424,7 +424,7 @@ async fn who_connects_from_many_addresses_and_says_nothing_keeps_no_node_out() {
     let node = setup.set("cluster.requests", 1).start().await;
     let (_, address) = member.split_once('@').unwrap();
     let mut silent = Vec::new();
-    // The last ones from where the operator asks.
+    // The last connections come from 127.0.0.1, the address that the operator's command uses.
     for last in (1..=9).rev() {
         for _ in 0..8 {
             let socket = tokio::net::TcpSocket::new_v4().unwrap();

@@ -1,4 +1,4 @@
-//! Metadata definitions (image-api 1.9): every route to the status, filter and link.
+//! Tests for the metadata definitions API, covering the status codes, filters and links of every route.
 
 mod access;
 mod conditions;
@@ -12,18 +12,18 @@ use serde_json::{Value, json};
 
 const NAMESPACES: &str = "/v2/metadefs/namespaces";
 
-/// Who asks.
+/// A node and a client for each kind of caller.
 struct Cast {
     node: Node,
-    /// Of project `operators`.
+    /// An admin in project `operators`.
     admin: Client,
-    /// Of project `alpha`.
+    /// A member of project `alpha`.
     member: Client,
-    /// Of project `alpha`.
+    /// A reader in project `alpha`.
     reader: Client,
-    /// Of project `beta`.
+    /// A member of project `beta`.
     other: Client,
-    /// Of project `alpha`, without a role that counts.
+    /// A user in project `alpha` with no role that grants access.
     nobody: Client,
 }
 
@@ -43,7 +43,7 @@ async fn cast_of(setup: Setup) -> Cast {
     }
 }
 
-/// The path of something in a namespace.
+/// Returns the path of a resource within a namespace.
 fn of(namespace: &str, rest: &str) -> String {
     format!("{NAMESPACES}/{namespace}{rest}")
 }
@@ -52,7 +52,7 @@ async fn create(client: &Client, body: Value) -> Answer {
     client.post(NAMESPACES, body).await
 }
 
-/// One of everything.
+/// Returns a namespace document that contains every kind of definition.
 fn whole(name: &str) -> Value {
     json!({
         "namespace": name,
@@ -82,7 +82,7 @@ fn whole(name: &str) -> Value {
     })
 }
 
-/// The same without times, which differ.
+/// Removes all timestamps from a JSON value, so that it can be compared.
 fn timeless(mut value: Value) -> Value {
     fn strip(value: &mut Value) {
         match value {
@@ -99,7 +99,7 @@ fn timeless(mut value: Value) -> Value {
     value
 }
 
-/// The names under `key` of each item of a list.
+/// Returns the string under `key` for each item of the named list.
 fn names(answer: &Answer, list: &str, key: &str) -> Vec<String> {
     let json = answer.json();
     let items = json[list].as_array().expect("a list").iter();

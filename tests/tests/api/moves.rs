@@ -1,4 +1,4 @@
-//! What happens to directories between two starts: moved, renamed, lost.
+//! Tests for data and store directories that are moved, renamed or lost while the node is stopped.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use glimpse_tests::{Client, MARKER, Node, Setup, eventually, random_bytes};
 use serde_json::json;
 
-/// A node that looks for orphans all the time and removes them at once.
+/// Returns the configuration for a node that scans for orphans constantly and removes them almost immediately.
 pub(crate) fn eager() -> Setup {
     Setup::new()
         .set("workers.reaper.sweep_interval", "50ms")
@@ -17,7 +17,7 @@ fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-/// Images to be found again once the node, which is stopped, starts anew.
+/// Uploads images for the test to check after a restart, and stops the node.
 async fn images(node: &mut Node) -> Vec<(String, Bytes)> {
     let mut all = Vec::new();
     for seed in 0..3 {
@@ -26,13 +26,13 @@ async fn images(node: &mut Node) -> Vec<(String, Bytes)> {
         all.push((id, data));
     }
     node.stop().await;
-    // All that is read comes from the store.
+    // Delete the cache, so that every read goes to the store.
     std::fs::remove_dir_all(node.data().join("cache")).unwrap();
     all
 }
 
-/// Waits until the reaper has looked through the store in `folder`: it finds what is left of an
-/// image that is deleted.
+/// Waits until the reaper has scanned the store in `folder`, by planting a file for a deleted image and waiting for its
+/// removal.
 pub(crate) async fn swept(client: &Client, folder: &Path) {
     let id = client.created(json!({})).await;
     client.remove(&id).await.expect(204);
@@ -56,7 +56,7 @@ async fn all_there(client: &Client, images: &[(String, Bytes)]) {
 
 #[tokio::test]
 async fn a_moved_data_directory_keeps_the_data_in_it() {
-    // The store's directory is the default one, below the data directory.
+    // Use the default store path, which is inside the data directory.
     let mut node = eager().store("path", "").start().await;
     let kept = images(&mut node).await;
     let moved = node.folder().join("moved");
@@ -65,7 +65,7 @@ async fn a_moved_data_directory_keeps_the_data_in_it() {
     node.restart().await;
     swept(&node.client(), &moved.join("images")).await;
     all_there(&node.client(), &kept).await;
-    // It is deleted where it lies now.
+    // Deletion removes the files from their new location.
     for (id, _) in &kept {
         node.client().remove(id).await.expect(204);
     }
@@ -132,11 +132,11 @@ async fn a_store_under_another_name_is_told_and_loses_nothing() {
     node.configure_store("name", "renamed");
     node.restart().await;
     swept(&node.client(), &node.images()).await;
-    // Whoever took this for a new copy would replace the only one.
+    // Treating the renamed store as a new copy target would overwrite the only copy.
     let copy = json!({"method": {"name": "copy-image"}, "stores": ["renamed"]});
     node.client().import(&kept[0].0, copy).await.expect(400);
     all_there(&node.client(), &kept).await;
-    // A list shows what is saved.
+    // A listing shows the persisted records, which have the new store name.
     let listed = node.client().list("").await.json();
     for number in 0..kept.len() {
         assert_eq!(listed["images"][number]["stores"], "renamed");
@@ -162,7 +162,7 @@ async fn a_store_whose_disk_is_not_mounted_costs_nothing_but_the_wait_for_it() {
     let kept = images(&mut node).await;
     let aside = node.folder().join("aside");
     std::fs::rename(node.images(), &aside).unwrap();
-    // An empty mount point.
+    // Simulate an empty mount point.
     std::fs::create_dir(node.images()).unwrap();
     node.restart_until(503).await;
     let (client, admin) = (node.client(), node.admin());
@@ -175,7 +175,7 @@ async fn a_store_whose_disk_is_not_mounted_costs_nothing_but_the_wait_for_it() {
     assert!(reason.contains(&text(&node.images())), "{reason}");
     let queued = client.created(json!({})).await;
     client.upload(&queued, "data").await.expect(503);
-    // What is deleted meanwhile is not taken for removed.
+    // Data deleted while the disk is missing must not be considered removed yet.
     let (deleted, rest) = kept.split_first().unwrap();
     client.remove(&deleted.0).await.expect(204);
     client.remove(&queued).await.expect(204);
@@ -191,7 +191,7 @@ async fn a_store_whose_disk_is_not_mounted_costs_nothing_but_the_wait_for_it() {
     all_there(&client, rest).await;
 }
 
-/// Copies a folder, but for the files of the log.
+/// Copies a directory except for its `.log` files, and returns the number of files skipped.
 fn copy_without_log(from: &Path, to: &Path) -> usize {
     let mut left_out = 0;
     std::fs::create_dir_all(to).unwrap();
@@ -227,7 +227,7 @@ async fn a_lost_registry_is_refused_and_costs_no_data() {
             assert!(output.contains("registry"), "{damage}: {output}");
         }
         assert_eq!(node.stored_files().len(), kept.len(), "{damage}");
-        // Whoever puts it back has everything.
+        // Putting the registry back restores everything.
         if registry.exists() {
             std::fs::remove_dir_all(&registry).unwrap();
         }

@@ -1,4 +1,4 @@
-//! Readers beside an edge: NBD, and the API on a Unix socket. The real clients are in `tests/boot.rs`.
+//! Tests for an edge's local interfaces: NBD, and the API on a Unix socket. `tests/boot.rs` covers real clients.
 
 mod access;
 mod client;
@@ -16,13 +16,13 @@ use self::client::Nbd;
 
 const MIB: usize = 1 << 20;
 
-/// A chunk of data, two of zeros, one of data, and a short one.
+/// Returns image data with one random chunk, two chunks of zeros, another random chunk and a short final chunk.
 fn data() -> Bytes {
     let (first, last) = (random_bytes(MIB, 1), random_bytes(MIB + 777, 2));
     [&first[..], &vec![0; 2 * MIB], &last[..]].concat().into()
 }
 
-/// A node with that image, and its id.
+/// Starts a node with one test image and returns the node and the image ID.
 async fn upstream() -> (Node, String) {
     let node = Node::start().await;
     let id = node.client().active(json!({}), data()).await;
@@ -33,7 +33,8 @@ fn url(node: &Node) -> String {
     format!("http://{}", node.address())
 }
 
-/// An edge with one NBD listener at [`socket`], which has these keys besides.
+/// Returns the configuration for an edge with one NBD listener at [`socket`]. `keys` are extra settings for the
+/// listener.
 fn edge_of(upstream: &str, keys: &[(&str, &str)]) -> Setup {
     let setup = Setup::new()
         .set("edge.upstream", upstream)

@@ -1,4 +1,4 @@
-//! What a cluster reads from a remote store: each chunk once, whichever nodes are asked for it.
+//! Tests that a cluster reads each chunk from a remote store only once, whichever nodes the clients ask.
 
 use std::ops::Range;
 
@@ -12,7 +12,8 @@ use crate::cluster::{patient, start_each};
 
 const MIB: usize = 1 << 20;
 
-/// Nodes that give each other time: what is asked for again elsewhere is read twice.
+/// Starts a cluster with long timeouts. A chunk whose request timed out would be fetched again elsewhere, and so be
+/// read twice.
 pub(crate) async fn start(count: usize, set: impl Fn(Setup) -> Setup) -> Vec<Node> {
     let setup = || {
         let setup = patient(Setup::new()).http_store("web");
@@ -24,7 +25,7 @@ pub(crate) async fn start(count: usize, set: impl Fn(Setup) -> Setup) -> Vec<Nod
     start_each(count, setup).await
 }
 
-/// An image whose only location is the URL.
+/// Creates an image whose only location is `url`.
 async fn located(client: &Client, url: &str) -> String {
     let id = client.created(json!({})).await;
     let value = json!({"url": url, "metadata": {}});
@@ -33,7 +34,7 @@ async fn located(client: &Client, url: &str) -> String {
     id
 }
 
-/// Downloads of these parts at once, each from the next node.
+/// Downloads the given ranges concurrently, spread round-robin over the nodes, and checks the bytes.
 async fn download(nodes: &[Node], id: &str, data: &Bytes, parts: Vec<Range<usize>>) {
     let clients = nodes.iter().map(Node::client).cycle();
     let all = clients.zip(parts).map(|(client, part)| {
@@ -54,7 +55,7 @@ async fn download(nodes: &[Node], id: &str, data: &Bytes, parts: Vec<Range<usize
     }
 }
 
-/// So many downloads of the whole at once.
+/// Runs `clients` concurrent downloads of the whole image.
 async fn download_whole(nodes: &[Node], id: &str, data: &Bytes, clients: usize) {
     let parts = std::iter::repeat_n(0..data.len(), clients).collect();
     download(nodes, id, data, parts).await;
@@ -66,7 +67,7 @@ async fn forget_all(nodes: &[Node]) {
     }
 }
 
-/// Waits until the log of one of them has this text.
+/// Waits until any node's log contains `text`.
 async fn one_logs(nodes: &[Node], text: &str) {
     let has_it = |node: &Node| node.log().contains(text);
     eventually(text, async || nodes.iter().any(has_it).then_some(())).await;
@@ -80,11 +81,11 @@ async fn clients_of_all_nodes_cost_one_reading_of_the_origin() {
     data[3 * MIB..5 * MIB].fill(0);
     let data = Bytes::from(data);
     origin.put("image", &data);
-    // Each answer ends after so many bytes, and nobody knows the chunks yet.
+    // The origin cuts off every response after 2.5 MB, and no node has the manifest yet.
     let id = located(&nodes[0].client(), &origin.faulty("close:2500000", "image")).await;
     download_whole(&nodes, &id, &data, CLIENTS).await;
     assert_eq!(origin.sent(), data.len());
-    // They are known, and nobody has them.
+    // This time the manifest is known, but no node has any chunk cached.
     forget_all(&nodes).await;
     let parts = (0..CLIENTS).map(|number| number * 1013..data.len() - number * 777);
     download(&nodes, &id, &data, parts.collect()).await;
@@ -105,7 +106,7 @@ async fn what_any_node_holds_is_not_read_from_the_store_again() {
     origin.put("image", &data);
     let id = located(&nodes[0].client(), &origin.faulty("ok", "image")).await;
     download_whole(&nodes[..1], &id, &data, 1).await;
-    // Only one has it, and the others do not know what they have known.
+    // Leave the chunks on only one node, and restart the others so that they forget what their peers have cached.
     forget_all(&nodes[1..]).await;
     for node in &mut nodes[1..] {
         node.stop().await;
@@ -149,7 +150,7 @@ async fn a_node_that_is_stopped_or_dead_is_passed_over() {
     download_whole(&nodes[..2], &id, &data, 2).await;
     let another = located(&nodes[0].client(), &origin.url("image")).await;
     forget_all(&nodes).await;
-    // It takes connections, and says nothing.
+    // A stopped process still accepts connections but never responds.
     nodes[2].signal(Signal::STOP);
     eventually("a leader among the others", async || {
         let shown = nodes[0].client().show(&id).await;
@@ -173,7 +174,7 @@ async fn a_node_that_works_and_gets_nowhere_is_passed_over() {
     origin.put("image", &data);
     let id = located(&nodes[0].client(), &origin.faulty("ok", "image")).await;
     download_whole(&nodes, &id, &data, 3).await;
-    // Its way to the store takes connections, and nothing comes of them.
+    // Give one node an HTTP proxy that accepts connections but never responds, so that its reads of the store hang.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let nowhere = format!("http://{}", listener.local_addr().unwrap());
     nodes[2].stop().await;
@@ -182,7 +183,7 @@ async fn a_node_that_works_and_gets_nowhere_is_passed_over() {
     forget_all(&nodes).await;
     let before = origin.sent();
     download_whole(&nodes[..2], &id, &data, 8).await;
-    // It was waited for, and has not given up yet.
+    // The other nodes waited for the slow node, whose own read has not failed yet.
     one_logs(&nodes[..2], "a node is slow").await;
     assert!(!nodes[2].log().contains("reading a chunk failed"));
     let sent = origin.sent() - before;
@@ -193,7 +194,7 @@ async fn a_node_that_works_and_gets_nowhere_is_passed_over() {
 async fn what_cannot_be_read_is_held_against_no_node() {
     let (nodes, origin) = (start(3, |setup| setup).await, Origin::start().await);
     origin.put("image", random_bytes(2 * MIB, 6));
-    // Whoever owns them.
+    // Repeat with several images, so that different nodes own the chunks.
     for _ in 0..4 {
         let id = located(&nodes[0].client(), &origin.url("image")).await;
         origin.remove("image");
@@ -209,7 +210,7 @@ async fn what_cannot_be_read_is_held_against_no_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_bytes_of_another_node_are_refused_and_read_from_the_store() {
-    // Nothing but the pool, whose pages others can write to.
+    // Use only the disk cache, whose pages the test can overwrite from outside.
     let set = |setup: Setup| setup.set("cache.memory", "0B");
     let (nodes, origin) = (start(3, set).await, Origin::start().await);
     let data = random_bytes(12 * MIB, 3);

@@ -1,4 +1,4 @@
-//! The description of the API: there for everyone, and of what the node was configured to offer.
+//! Tests that the OpenAPI document needs no authentication and describes only what the node is configured to offer.
 
 use glimpse_tests::Setup;
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! What an operator meets: start, refusals, the admin listener, logs, stopping.
+//! Tests for what an operator sees: startup, startup failures, the admin listener, logs and shutdown.
 
 use std::collections::BTreeSet;
 
@@ -140,7 +140,7 @@ async fn a_data_directory_of_an_unknown_format_is_refused_untouched() {
     assert_eq!(node.client().list_all("").await.len(), 1);
 }
 
-/// Every file below a folder with its length and time of change.
+/// Lists every file under `folder` with its size and modification time.
 fn snapshot(folder: &std::path::Path) -> Vec<(String, u64, std::time::SystemTime)> {
     let mut files = Vec::new();
     let mut folders = vec![folder.to_owned()];
@@ -250,13 +250,13 @@ async fn the_admin_listener_tells_life_readiness_and_metrics() {
     let text = answer.text();
     assert!(text.ends_with("# EOF\n"), "{text}");
     admin.get("/nothing").await.expect(404);
-    // The admin listener is no way into the API, nor the API one to it.
+    // The admin listener does not serve the API, and the API listener does not serve admin routes.
     admin.get("/v2/images").await.expect(404);
     let api = node.client().get("/metrics").await;
     assert!(!api.text().contains("# HELP"), "metrics on the API's port");
 }
 
-/// The names that `ops/METRICS.md` documents.
+/// Returns the metric names that `ops/METRICS.md` documents.
 fn documented() -> BTreeSet<String> {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/METRICS.md");
     let text = std::fs::read_to_string(path).unwrap();
@@ -267,11 +267,11 @@ fn documented() -> BTreeSet<String> {
 
 #[tokio::test]
 async fn every_metric_that_is_shown_is_documented_and_the_other_way_round() {
-    // Some are told only of a store on a server, which need not be there.
+    // Some metrics exist only for remote stores. The store does not have to be reachable.
     let away = Setup::new().more_stores("away").last_store("type", "rbd");
     let rbd = toml::toml! { ceph_conf = "/nonexistent" };
     let node = away.last_store("rbd", rbd).start().await;
-    // What has a route as label is shown once it was asked for.
+    // Metrics with a route label appear only after the first request.
     node.client().created(json!({})).await;
     let text = node.admin().get("/metrics").await.expect(200).text();
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
@@ -302,7 +302,7 @@ async fn metrics_move_with_what_happens() {
     .await;
 }
 
-/// The one line of the log that says this of a request with this id.
+/// Returns the log line for the request with the given ID, and asserts that there is exactly one.
 async fn line_of(node: &Node, id: &str) -> serde_json::Value {
     let of_id = || -> Vec<serde_json::Value> {
         let log = node.log();
@@ -408,13 +408,13 @@ async fn the_log_says_why_a_transfer_did_not_come_to_its_end() {
     };
     drop(begin("gone").await);
     told("gone", "left").await;
-    // It is there and takes nothing.
+    // This client stays connected but reads nothing.
     let stalled = begin("stalled").await;
     told("stalled", "slow").await;
     drop(stalled);
     let mut dripping = begin("dripping").await;
     node.terminate();
-    // A little now and then, so that only the end of the drain ends it.
+    // This client keeps reading slowly, so only the drain timeout can end its download.
     let drip = tokio::spawn(async move { while dripping.some().await {} });
     told("dripping", "drained").await;
     drip.await.unwrap();
@@ -481,7 +481,7 @@ async fn what_keeps_a_node_from_starting_is_also_a_line_of_its_log() {
 #[tokio::test]
 async fn start_up_says_where_it_listens_where_data_lives_and_what_is_insecure() {
     let node = Node::start().await;
-    // The log is written by a thread of its own, which may be behind.
+    // A separate thread writes the log and may lag behind.
     let line = async |words: &[&str]| {
         eventually(&words.join(", "), async || {
             let log = node.log();
@@ -532,20 +532,21 @@ async fn bytes_of_the_pool_are_sent_by_the_kernel_from_where_they_lie_unless_tha
         let data = random_bytes(4 * MIB, 3);
         let id = client.active(json!({}), data.clone()).await;
         assert!(client.download(&id).await.expect(200).body == data);
-        // What the process wrote: bytes of its memory count, those that go through a pipe do not.
+        // `wchar` counts bytes written from the process's memory, but not bytes spliced through a pipe.
         let written = || {
             let io = std::fs::read_to_string(format!("/proc/{}/io", node.pid())).unwrap();
             let count = io.lines().find_map(|line| line.strip_prefix("wchar: "));
             count.unwrap().parse::<u64>().unwrap()
         };
-        // The least of a few: beside one of them the node may write chunks to its pool.
+        // Take the minimum of several downloads, because the node may be writing chunks to its disk cache during one
+        // of them.
         let mut least = u64::MAX;
         for _ in 0..4 {
             let before = written();
             assert!(client.download(&id).await.expect(200).body == data);
             least = least.min(written() - before);
         }
-        // Not none: where the socket takes a piece in part, a short rest of it is copied.
+        // The count is not zero even then: if the socket accepts only part of a piece, a short remainder is copied.
         let by_the_kernel = least <= data.len() as u64 / 2;
         assert_eq!(
             by_the_kernel,

@@ -1,4 +1,5 @@
-//! Locations that fail: who asks hears at once why, the store is spared, and another copy serves.
+//! Tests for failing locations. Clients immediately get an error with the cause, the store is not flooded with retries,
+//! and another copy is used if there is one.
 
 use bytes::Bytes;
 use glimpse_tests::{Client, Origin, Setup, eventually, random_bytes};
@@ -8,7 +9,7 @@ use crate::http_store::{located, patient};
 
 const MIB: usize = 1 << 20;
 
-/// Asks for a part of the second chunk again and again, and wants this told each time.
+/// Requests 100 ranges in the second chunk and asserts that each fails with a 503 that mentions `cause`.
 async fn refused(client: &Client, id: &str, cause: &str) {
     for number in 0..100 {
         let from = MIB + 1000 * number;
@@ -39,7 +40,7 @@ async fn a_hundred_requests_for_what_is_gone_short_or_damaged_cost_its_origin_fe
         let before = origin.seen().len();
         refused(&client, &id, cause).await;
         let asked = origin.seen().len() - before;
-        // Wrong bytes are read three times at each attempt.
+        // Corrupt data is read three times per attempt.
         let most = if name == "other" { 60 } else { 30 };
         assert!((1..=most).contains(&asked), "{name}: {asked} requests");
         origin.put(name, &data);

@@ -1,10 +1,10 @@
-//! Fetches over TLS: whoever answers must prove to be the host that the URL names, whichever way its data
-//! comes in.
+//! Tests for outbound TLS. However the data is fetched, the server must present a valid certificate for the host in the
+//! URL.
 
 use glimpse_tests::{Client, Node, Setup, TestCertificate};
 use serde_json::json;
 
-/// A node whose image others fetch over TLS, with a certificate for 127.0.0.1 and no other name.
+/// A node that serves an image over TLS, with a certificate that is valid only for 127.0.0.1.
 pub(crate) struct Source {
     node: Node,
     image: String,
@@ -44,7 +44,8 @@ fn setup() -> Setup {
         )
 }
 
-/// Whether data at that URL is taken by `web-download`, by PATCH of the locations and by POST of one.
+/// Returns whether the URL is accepted by each of `web-download`, a `PATCH` of the locations, and a `POST` of a
+/// location.
 async fn taken(client: &Client, url: &str) -> [bool; 3] {
     let fetched = client.created(json!({})).await;
     let download = json!({"method": {"name": "web-download", "uri": url}});
@@ -52,7 +53,7 @@ async fn taken(client: &Client, url: &str) -> [bool; 3] {
     let task = client.task_ends(&fetched).await;
     let is_fetched = task["status"] == "success";
     if !is_fetched {
-        // As of a port that is closed (OSSN-0078).
+        // The message is the same as for a closed port, so it cannot be used for port scanning (OSSN-0078).
         assert_eq!(task["message"], "The source cannot be reached.");
     }
     let patched = client.created(json!({})).await;
@@ -81,12 +82,12 @@ async fn ossa_2013_018_a_source_must_prove_to_be_its_host_unless_the_operator_sa
     let file = source.node.folder().join("cert.pem");
     let file = file.to_str().unwrap();
 
-    // A system that trusts it.
+    // The system trust store contains the certificate.
     let node = setup().env("SSL_CERT_FILE", file).start().await;
     assert_eq!(taken(&node.client(), &right).await, [true; 3]);
     assert_eq!(taken(&node.client(), &wrong).await, [false; 3]);
 
-    // One that does not; then a store that does.
+    // The system does not trust the certificate. Then only the store is configured to trust it.
     let node = setup().start().await;
     assert_eq!(taken(&node.client(), &right).await, [false; 3]);
     assert!(!node.log().contains("https_insecure"), "{}", node.log());
@@ -95,7 +96,7 @@ async fn ossa_2013_018_a_source_must_prove_to_be_its_host_unless_the_operator_sa
     assert_eq!(taken(&node.client(), &right).await, [false, true, true]);
     assert_eq!(taken(&node.client(), &wrong).await, [false; 3]);
 
-    // A store that asks for no proof: that is said at start, and is its own affair.
+    // A store that skips verification is logged at startup, and the setting affects only that store.
     let node = setup().last_store("https_insecure", true).start().await;
     node.logs("https_insecure").await;
     assert_eq!(taken(&node.client(), &wrong).await, [false, true, true]);

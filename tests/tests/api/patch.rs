@@ -1,4 +1,4 @@
-//! `PATCH /v2/images/{id}` (image-api 1.10).
+//! Tests for updating images with `PATCH /v2/images/{id}`.
 
 use glimpse_tests::{Node, PATCH_V20, PATCH_V21, Persona, Setup};
 use serde_json::{Value, json};
@@ -67,7 +67,7 @@ async fn both_forms_add_replace_and_remove() {
     assert_eq!(image["name"], "newer");
     assert_eq!(image["weight"], "heavy");
     assert_eq!(image.get("shape"), None);
-    // The older form does not overwrite.
+    // In the v2.0 patch format, `add` does not overwrite an existing property.
     let again = json!([{"add": "/weight", "value": "light"}]);
     client.patch_as(PATCH_V20, &id, again).await.expect(409);
 }
@@ -429,7 +429,7 @@ async fn locations_are_shown_where_configured_and_none_are_taken_without_a_store
     let shown = client.show(&id).await.expect(200).json()["locations"].clone();
     assert_eq!(shown.as_array().map(Vec::len), Some(1));
     for (document, status) in [
-        // The same again is no change.
+        // Replacing the locations with the same list changes nothing.
         (
             json!([{"op": "replace", "path": "/locations", "value": shown}]),
             200,

@@ -1,4 +1,4 @@
-//! Plugins of imports (image-api 3.4): injected properties, decompression, conversion.
+//! Tests for the import plugins: property injection, decompression and conversion.
 
 mod with_tools;
 
@@ -16,7 +16,7 @@ fn with(plugins: &[&str]) -> Setup {
     Setup::trusted().set("import.plugins", plugins)
 }
 
-/// Imports data and gives the ended task and the image.
+/// Stages and imports `data`, then returns the finished task and the image.
 async fn imported(client: &Client, attributes: Value, data: impl Into<Bytes>) -> (Value, Value) {
     let id = client.created(attributes).await;
     client.stage(&id, data).await.expect(204);
@@ -100,7 +100,7 @@ async fn without_the_plugin_a_compressed_disk_fails_to_import_but_can_be_uploade
         ["no_op", "no_op"],
         ["image_conversion", "image_decompression"],
     ] {
-        // The data is refused before the program would run.
+        // The data is rejected before the conversion program would run, so a dummy program is enough.
         let node = with(&plugins)
             .set("import.conversion.program", "/bin/true")
             .start()

@@ -1,9 +1,9 @@
-//! Policy files of a running node.
+//! Tests for the policy files of a running node.
 
 use glimpse_tests::{Node, Persona, Setup, eventually, glimpse};
 use serde_json::{Value, json};
 
-/// A node whose policy file and directory have these texts.
+/// Starts a node with the given policy file and a policy directory that does not exist yet.
 async fn node_with(file: &str) -> Node {
     let setup = Setup::trusted();
     let path = setup.folder().join("policy.yaml");
@@ -34,7 +34,7 @@ async fn a_changed_policy_holds_without_a_restart_and_a_broken_one_changes_nothi
     lists(200).await;
     let reloads = node.metric("policy_reloads_total").await;
     assert!(reloads >= 1.0, "{reloads}");
-    // A directory that was not there when the node began.
+    // A policy directory that is created after startup is picked up.
     std::fs::create_dir(node.folder().join("policy.d")).unwrap();
     write("policy.d/10.yaml", "get_images: '!'\n");
     lists(403).await;
@@ -51,7 +51,7 @@ async fn a_changed_policy_holds_without_a_restart_and_a_broken_one_changes_nothi
     assert_eq!(node.metric("policy_reload_failures_total").await, 1.0);
     let status = node.admin().get("/status").await.expect(200).text();
     assert!(status.contains("20.yaml:1"), "{status}");
-    // Nodes that all read one wrong file go on serving.
+    // The node stays ready, so that one bad file cannot take down every node that reads it.
     node.admin().get("/ready").await.expect(200);
     member.list("").await.expect(403);
     write("policy.d/20.yaml", "get_images: role:member\n");
@@ -73,7 +73,7 @@ async fn old_defaults_ask_for_no_role_where_they_are_to_hold() {
         nobody.list("").await.expect(status);
         let created = nobody.create(json!({})).await;
         assert_eq!(created.status, if enforced { 403 } else { 201 });
-        // Rules without an old default ask as before.
+        // Rules that have no deprecated default are enforced either way.
         let public = nobody.create(json!({"visibility": "public"})).await;
         public.expect(403);
     }
@@ -91,7 +91,7 @@ async fn with_the_old_defaults_nobody_changes_what_is_anothers() {
     for visibility in ["public", "community", "shared"] {
         let id = owner.active(json!({"visibility": "shared"}), "data").await;
         owner.share(&id, "beta").await.expect(200);
-        // The owner does not answer for it.
+        // The owner cannot accept the image on the member's behalf.
         owner.decide(&id, "beta", "accepted").await.expect(403);
         let queued = owner.created(json!({})).await;
         for id in [&id, &queued] {
@@ -144,7 +144,8 @@ async fn rules_may_look_at_any_attribute_and_property_of_an_image() {
     owner.remove(&other).await.expect(204);
 }
 
-/// Runs `glimpse policy ...` in a folder with this policy file; exit code and standard output.
+/// Runs `glimpse policy ...` with the given policy file. Returns the exit code, and standard output followed by
+/// standard error.
 async fn command(file: &str, words: &[&str]) -> (Option<i32>, String) {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("policy.yaml"), file).unwrap();

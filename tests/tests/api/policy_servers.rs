@@ -1,4 +1,4 @@
-//! `http:` checks of the policy, with a server that is asked.
+//! Tests for `http:` policy checks, which delegate a decision to a remote server.
 
 use std::{sync::Arc, time::Instant};
 
@@ -10,10 +10,10 @@ use tokio::{
     sync::Mutex,
 };
 
-/// Path, content type and body of every question.
+/// The path, content type and body of every request that the policy server received.
 type Asked = Arc<Mutex<Vec<(String, String, String)>>>;
 
-/// A server whose answer its path names; what it was asked.
+/// Starts a policy server whose response depends on the request path. Returns its address and its request log.
 async fn server() -> (String, Asked) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -57,7 +57,7 @@ async fn answer(stream: TcpStream, asked: Asked) -> Option<()> {
         "long" => (200, "True".repeat(100_000)),
         "broken" => (500, "True".to_owned()),
         "away" => (302, "True".to_owned()),
-        // Says nothing, and holds on.
+        // Keep the connection open and never respond.
         _ => std::future::pending().await,
     };
     let head = format!(
@@ -105,7 +105,7 @@ async fn a_server_allows_by_true_alone_and_is_asked_only_where_it_decides() {
     let paths: Vec<_> = questions.iter().map(|(path, ..)| path.clone()).collect();
     let wanted = rules.map(|(_, path, _)| format!("/{path}/alpha"));
     assert_eq!(paths, wanted);
-    // As a form with the three parts in JSON.
+    // The request is a form with three JSON-encoded fields.
     let (_, kind, body) = &questions[2];
     assert_eq!(kind, "application/x-www-form-urlencoded");
     let field = |name: &str| -> Value {
@@ -120,9 +120,9 @@ async fn a_server_allows_by_true_alone_and_is_asked_only_where_it_decides() {
     assert_eq!(field("target")["kind"], "a&b");
     assert_eq!(field("credentials")["roles"], json!(["member", "reader"]));
     assert_eq!(field("credentials")["project_id"], "alpha");
-    // Two of those were no answers.
+    // Two of those responses count as failures rather than denials.
     assert_eq!(node.metric("policy_remote_failures_total").await, 2.0);
-    // What is decided here needs nobody.
+    // A decision that can be made locally sends no request.
     node.client_of(&Persona::admin())
         .remove(&id)
         .await
@@ -161,14 +161,14 @@ async fn a_server_that_is_late_or_gone_refuses_below_a_not_as_well_and_holds_nob
         ids.push(member.created(json!({})).await);
     }
     let before = Instant::now();
-    // The images are hidden, each for want of an answer, but they are not waited for one by one.
+    // Every image is hidden because its check times out, but the node does not wait for one timeout per image.
     let list = member.list("").await.expect(200);
     assert_eq!(list.ids("images").len(), 0);
     let took = before.elapsed();
     assert!(took.as_millis() >= 500 && took.as_secs() < 8, "{took:?}");
     assert!(asked.lock().await.len() < 10);
     member.show(&ids[0]).await.expect(404);
-    // The node answers others meanwhile, more of them than it has threads.
+    // The node still serves other requests while more checks are waiting than it has threads.
     let waiting: Vec<_> = (0..16)
         .map(|_| {
             let (member, id) = (member.clone(), ids[0].clone());

@@ -1,4 +1,4 @@
-//! Property protections (image-api 4.4; OSSN-0013).
+//! Tests for property protections (OSSN-0013).
 
 use glimpse_tests::{Client, Node, Persona, Setup, eventually};
 use serde_json::{Value, json};
@@ -50,7 +50,7 @@ async fn node(text: &str, format: &str, policy: &str) -> Node {
         .await
 }
 
-/// Two callers of one project.
+/// Returns two clients in the same project: a plain member, and a member with the `billing` role.
 fn people(node: &Node) -> (Client, Client) {
     let billing = Persona::new("alpha", &["member", "reader", "billing"]);
     (
@@ -70,10 +70,10 @@ async fn a_property_is_created_only_by_those_who_may_on_create_as_by_patch() {
     for (name, by_member, by_billing) in [
         ("x_owner_a", 201, 201),
         ("x_billing_code", 403, 201),
-        // The first section decides: "secret" would let everybody.
+        // The first matching section wins. The later section for "secret" would allow everyone.
         ("x_billing_secret", 403, 201),
         ("x_open", 201, 201),
-        // No section is found in it.
+        // No section matches this name.
         ("plain", 403, 403),
     ] {
         for (client, status) in [(&member, by_member), (&billing, by_billing)] {
@@ -88,7 +88,7 @@ async fn a_property_is_created_only_by_those_who_may_on_create_as_by_patch() {
             }
         }
     }
-    // All or nothing.
+    // A patch with one forbidden operation changes nothing.
     let id = member.created(json!({})).await;
     let both = json!([
         {"op": "add", "path": "/x_open", "value": "v"},
@@ -120,14 +120,14 @@ async fn what_a_caller_may_not_read_is_neither_shown_nor_found_nor_touched() {
     };
     assert_eq!(seen(&billing).await, [true, true, false]);
     assert_eq!(seen(&member).await, [false, true, false]);
-    // No probing of the value by filters.
+    // List filters cannot be used to probe a hidden value.
     for value in ["4711", "1"] {
         let query = format!("x_billing_code={value}");
         assert_eq!(member.list_all(&query).await.len(), 0, "{query}");
     }
     assert_eq!(billing.list_all("x_billing_code=4711").await.len(), 1);
     assert_eq!(member.list_all("x_owner_a=o").await.len(), 1);
-    // To who may not read it, it is not there.
+    // To a caller that may not read it, the property does not exist.
     member
         .replace(&id, "x_billing_code", json!("1"))
         .await
@@ -138,7 +138,7 @@ async fn what_a_caller_may_not_read_is_neither_shown_nor_found_nor_touched() {
         .patch(&id, operation("add", "x_billing_code", "1"))
         .await
         .expect(403);
-    // What a PATCH of something else leaves alone stays.
+    // Patching another attribute preserves the hidden property.
     member.replace(&id, "name", json!("n")).await.expect(200);
     let image = billing.show(&id).await.expect(200).json();
     assert_eq!(image["x_billing_code"], "4711");
@@ -172,7 +172,7 @@ async fn rules_of_the_policy_decide_in_the_other_format_and_changes_hold_at_once
         (answer.status == 200).then_some(())
     })
     .await;
-    // A file that names a rule which is gone changes nothing.
+    // A reload is rejected if the protections file refers to a policy rule that has been removed.
     std::fs::write(node.folder().join("policy.yaml"), "").unwrap();
     eventually("the gauge says so", async || {
         (node.metric("policy_stale").await == 1.0).then_some(())

@@ -1,4 +1,4 @@
-//! Rules for every request (image-api 1.1): methods, bodies, errors, request ids.
+//! Tests for behavior that applies to every request: methods, bodies, errors and request IDs.
 
 use std::collections::BTreeSet;
 
@@ -65,12 +65,12 @@ async fn options_is_answered_empty_and_an_unroutable_method_is_501() {
     let brew = async |path: &str| node.client().call("BREW", path).send().await;
     brew("/v2/nothing").await.expect(501);
     brew("/v2/images/").await.expect(501);
-    // What has a resource has its list of methods.
+    // On a path that exists, an unknown method gets a 405 with the allowed methods.
     let refused = brew("/v2/images").await.expect(405);
     assert_eq!(refused.header("allow"), Some("GET, POST"));
 }
 
-/// Many more than usual, since a table of routes is long and a panic is found by asking.
+/// Tries a large number of requests, because the route table is long and only a request can reveal a panic.
 #[tokio::test]
 async fn no_method_on_any_path_is_a_failure_of_the_node() {
     let node = Node::start().await;
@@ -177,7 +177,7 @@ async fn a_body_where_none_belongs_is_refused() {
     );
 }
 
-/// The list takes one and does not look at it, as the reference's route table has it.
+/// As in Glance's route table, the list route accepts a body and ignores it.
 #[tokio::test]
 async fn a_body_where_it_does_no_harm_is_ignored() {
     let node = Node::start().await;
@@ -403,7 +403,7 @@ async fn without_auth_every_caller_is_an_admin_of_project_default() {
         .await
         .expect(201);
     assert_eq!(image.field("owner"), "default");
-    // Identity headers mean nothing here.
+    // Identity headers are ignored when authentication is off.
     let client = node
         .client()
         .with("x-project-id", "other")

@@ -1,4 +1,5 @@
-//! Fetches through proxies (image-api 7.2, `http_proxy_information`): from hosts that only the proxy knows.
+//! Tests for fetching through HTTP proxies (Glance's `http_proxy_information`), using host names that only the proxy
+//! can resolve.
 
 use glimpse_tests::{Client, Page, Setup, TestCertificate, Web};
 use serde_json::json;
@@ -9,8 +10,8 @@ use tokio::{
 
 use crate::outbound_tls::Source;
 
-/// A proxy to which every host is the one at `address`: it passes requests on as they are, and opens
-/// tunnels. Returns its URL.
+/// Starts a proxy that routes every host name to `address`, and returns its URL. It forwards plain requests unchanged
+/// and supports `CONNECT` tunnels.
 async fn proxy_to(address: String) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -41,7 +42,7 @@ fn setup() -> Setup {
         .last_store("https_insecure", true)
 }
 
-/// The status of a new location, and of a download from it.
+/// Adds `url` as the location of a new image. Returns the response status and, on success, the downloaded data.
 async fn located(client: &Client, url: &str) -> (u16, Option<String>) {
     let id = client.created(json!({})).await;
     let location = json!({"url": url, "metadata": {}});
@@ -78,7 +79,7 @@ async fn what_lies_elsewhere_is_fetched_through_the_proxy_of_its_scheme() {
     let node = node.start().await;
     let client = node.client();
     assert_eq!(located(&client, &secure).await, (200, Some("data".into())));
-    // What the filter refuses is not asked of the proxy either.
+    // A URL that the filter rejects is not sent to the proxy either.
     let other = secure.replace("images.invalid", "other.invalid");
     assert_eq!(located(&client, &other).await, (400, None));
 }

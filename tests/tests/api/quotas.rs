@@ -1,4 +1,4 @@
-//! Size cap and storage quota (image-api 2.3), also under concurrent uploads.
+//! Tests for the image size cap and the storage quota, including concurrent uploads.
 
 use bytes::Bytes;
 use futures_util::{future::join_all, stream};
@@ -167,7 +167,7 @@ async fn concurrent_uploads_never_overshoot_the_quota() {
         node.keeps(0).await;
     }
     assert!(accepted_once);
-    // What refused and deleted uploads had reserved is free again.
+    // The quota that rejected and deleted uploads had reserved has been released.
     for seed in 0..4 {
         client.active(json!({}), random_bytes(2 * MIB, seed)).await;
     }

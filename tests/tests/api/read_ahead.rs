@@ -1,4 +1,4 @@
-//! What is fetched before a client asks for it: the next chunks of who goes through an image, and none for who jumps.
+//! Tests for read-ahead. Sequential reads prefetch the next chunks, and random reads prefetch nothing.
 
 use bytes::Bytes;
 use glimpse_tests::{Client, Node, Origin, Setup, eventually, random_bytes};
@@ -8,7 +8,7 @@ use crate::http_store::{located, patient};
 const MIB: usize = 1 << 20;
 const CHUNKS: usize = 24;
 
-/// An image at an origin that takes its time; its chunks are known, and none is cached.
+/// Creates an image at a slow origin. The node has its manifest, but none of its chunks is cached.
 async fn cold(setup: Setup) -> (Node, Origin, Client, String, Bytes) {
     let (node, origin) = (patient(setup).await, Origin::start().await);
     let client = node.client();
@@ -20,7 +20,7 @@ async fn cold(setup: Setup) -> (Node, Origin, Client, String, Bytes) {
     (node, origin, client, id, data)
 }
 
-/// Reads a part, and says whether it was at hand.
+/// Reads a range, checks the bytes, and returns whether it was a cache hit.
 async fn read(client: &Client, id: &str, data: &Bytes, from: usize, bytes: usize) -> bool {
     let to = from + bytes - 1;
     let answer = client.range(id, &format!("bytes={from}-{to}")).await;
@@ -35,7 +35,7 @@ async fn who_reads_range_by_range_finds_the_next_chunks_there_and_each_was_read_
     let before = origin.seen().len();
     let filled = async || node.metric("cache_fill_bytes_total").await;
     let filled_before = filled().await;
-    // As QEMU reads: parts of chunks, by one connection and another.
+    // Read the way QEMU does: in pieces smaller than a chunk, alternating between connections.
     let clients = [client, node.client()];
     let part = MIB / 4;
     for number in 0..CHUNKS * MIB / part {
@@ -68,7 +68,7 @@ async fn who_jumps_costs_no_reads_beyond_the_chunks_that_he_wants() {
     }
 }
 
-/// Somebody comes for a chunk that was fetched ahead for who reads range by range, and still waits behind many others.
+/// Checks that a read-ahead chunk that is queued behind many other reads is promoted once a client requests it.
 async fn who_comes_for_it_waits_no_longer(from: usize, bytes: usize) {
     let setup = Setup::new().set("cache.max_fills", 1);
     let (node, origin, client, id, data) = cold(setup.set("cache.read_ahead", 1)).await;
@@ -126,7 +126,7 @@ async fn who_comes_for_it_waits_no_longer(from: usize, bytes: usize) {
     }
     let seen = origin.seen().split_off(seen);
     let at = seen.iter().position(|target| target.ends_with("/image"));
-    // One had the place, and now and then one goes before its turn.
+    // One read already held the permit, and a lower-priority read is occasionally let through first.
     assert!(at.is_some_and(|at| at <= 2), "{seen:?}");
 }
 

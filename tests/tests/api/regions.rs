@@ -1,6 +1,7 @@
-//! Import method `glance-download` (image-api 3.1, 3.3): an image of another region, fetched with the
-//! caller's own token. The identity service is the stand-in of `keystone.rs`; `tests/keystone.rs` has a
-//! real one.
+//! Tests for the `glance-download` import method, which fetches an image from another region with the caller's own
+//! token.
+//!
+//! These tests use the mock Keystone from `keystone.rs`. `tests/keystone.rs` uses a real one.
 
 use std::path::Path;
 
@@ -10,7 +11,7 @@ use tokio::net::TcpListener;
 
 use super::keystone::{Liar, stranger, token};
 
-/// A node that may fetch from loopback.
+/// Returns the configuration for the importing node, which may fetch from loopback.
 fn here(liar: &Liar) -> Setup {
     liar.setup()
         .set("import.methods", vec!["glance-download"])
@@ -18,7 +19,7 @@ fn here(liar: &Liar) -> Setup {
         .set("import.uri_filter.allowed_ports", Vec::<toml::Value>::new())
 }
 
-/// From now on every token is good, and its catalog has an image service there.
+/// Makes the mock Keystone accept every token and list an image service at `address` in its catalog.
 fn region(liar: &Liar, address: &str) {
     let endpoint = |interface: &str| {
         let url = format!("http://{address}");
@@ -26,7 +27,7 @@ fn region(liar: &Liar, address: &str) {
     };
     let endpoints = [endpoint("internal"), endpoint("public")];
     let catalog = json!([{"id": "1", "type": "image", "name": "glance", "endpoints": endpoints}]);
-    // The one answer to both questions: what the token is, and what its catalog has.
+    // One response serves both the token validation and the catalog lookup.
     let mut answer = token(json!({}));
     answer["catalog"] = catalog;
     liar.says("200 OK", &answer.to_string());
@@ -39,13 +40,13 @@ fn import(region: &str, image: &str) -> Value {
     json!({"method": method})
 }
 
-/// An image that is described otherwise than that of the other region.
+/// Creates an image whose formats and properties differ from those of the remote image.
 async fn described(client: &Client) -> String {
     let image = json!({"disk_format": "iso", "container_format": "ovf", "hw_cpu_cores": "1"});
     client.created(image).await
 }
 
-/// A failure has changed nothing.
+/// Waits for the import to fail, asserts that the image is unchanged, and returns the task's message.
 async fn fails(client: &Client, id: &str) -> String {
     let task = client.task_ends(id).await;
     assert_eq!(task["status"], "failure");
@@ -101,7 +102,8 @@ async fn an_image_of_another_region_is_taken_over_with_what_it_says_of_itself() 
     assert_eq!(image.get("speed"), None);
     assert_eq!(client.download(&id).await.expect(200).body, data);
 
-    // Taken over with its data, which is then refused here: the description is as it was.
+    // The remote metadata is copied along with the data. When the data is then rejected, the original metadata is
+    // restored.
     let untrue = json!({"disk_format": "qcow2", "os_distro": "rhel"});
     let source = there.active(untrue, "text").await;
     let id = described(&client).await;
@@ -145,7 +147,7 @@ async fn what_the_other_region_does_not_give_leaves_the_image_as_it_was() {
         let told = client.import(&id, asked).await.expect(400).text();
         assert!(told.contains("UUID") || told.contains(key), "{told}");
     }
-    // Data that is not what its record says, and a redirect, which would take the token along.
+    // Reject data that does not match its metadata, and reject a redirect, which would leak the token.
     let elsewhere = Web::serve(Page::new("x")).await;
     for (size, redirect, why) in [
         (0, None, "hash"),
@@ -159,7 +161,7 @@ async fn what_the_other_region_does_not_give_leaves_the_image_as_it_was() {
             })
             .to_string()
         };
-        // The record is the data, too.
+        // The server returns the same body for the metadata and for the data.
         let length = record(100).len();
         let mut page = Page::new(record(length + size));
         page.redirect = redirect;
@@ -178,7 +180,7 @@ async fn what_the_other_region_does_not_give_leaves_the_image_as_it_was() {
 #[tokio::test]
 async fn a_token_is_in_no_file_and_a_killed_node_ends_what_needs_it() {
     let liar = Liar::start().await;
-    // Accepts and says nothing.
+    // This server accepts connections but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     region(&liar, &silent.local_addr().expect("an address").to_string());
     let mut node = here(&liar).start().await;
@@ -201,7 +203,7 @@ async fn a_token_is_in_no_file_and_a_killed_node_ends_what_needs_it() {
     assert!(told.contains("keeps no token"), "{told}");
 }
 
-/// Whether a file below has these bytes; the cache's pool has nothing but image data.
+/// Returns whether any file under `folder` contains `bytes`. Skips the disk cache, which holds only image data.
 fn holds(folder: &Path, bytes: &[u8]) -> bool {
     std::fs::read_dir(folder).expect("a folder").any(|entry| {
         let path = entry.expect("an entry").path();

@@ -1,4 +1,4 @@
-//! `SIGHUP` and `glimpse reload`.
+//! Tests for reloading the configuration with `SIGHUP` and `glimpse reload`.
 
 use glimpse_tests::{Node, Output, Persona, Setup, Signal, eventually, glimpse};
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ async fn reload(node: &Node) -> Output {
     glimpse(node.folder(), &words, &[]).await
 }
 
-/// The keys that an answer lists.
+/// Returns the configuration keys in the named list of a reload report.
 fn keys(answer: &Value, list: &str) -> Vec<String> {
     let list = answer[list]
         .as_array()
@@ -56,7 +56,7 @@ async fn what_can_change_does_and_what_cannot_is_named_by_the_command_and_the_lo
             .then_some(())
     })
     .await;
-    // Named again, for they still wait; and nothing else has changed.
+    // Keys that still need a restart are listed again, and nothing new is applied.
     let output = glimpse(node.folder(), &["reload", "-c", "glimpse.toml"], &[]).await;
     assert_eq!(output.code, Some(0), "{output:?}");
     assert!(output.stdout.contains("restart  cache.size"), "{output:?}");
@@ -77,7 +77,7 @@ async fn a_broken_configuration_changes_nothing_and_says_why() {
     for _ in 0..2 {
         member.created(json!({})).await;
     }
-    // The rules are wrong: the limit, which is not, waits with them.
+    // The policy is invalid, so the valid change to the limit is not applied either.
     let output = reload(&node).await;
     assert_eq!(node.metric("config_stale").await, 1.0);
     assert_eq!(output.code, Some(2), "{output:?}");
@@ -88,7 +88,7 @@ async fn a_broken_configuration_changes_nothing_and_says_why() {
     for text in ["[limits]\nlimit_param_defualt = 1\n", "[limits\n"] {
         let good = std::fs::read_to_string(&path).unwrap();
         std::fs::write(&path, text).unwrap();
-        // By both ways: the command reads the file itself, the signal has the node read it.
+        // Test both paths: the command reads the file itself, while the signal makes the node read it.
         let output = glimpse(node.folder(), &["reload", "-c", "glimpse.toml"], &[]).await;
         assert_eq!(output.code, Some(2), "{output:?}");
         let answer = node

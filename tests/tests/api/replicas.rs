@@ -1,4 +1,4 @@
-//! A cluster with nothing but local disks keeps two copies of each image, while nodes are lost, come and leave.
+//! Tests that a cluster with only local disks keeps two copies of each image while nodes fail, join and leave.
 
 use std::{collections::BTreeSet, fs};
 
@@ -21,7 +21,7 @@ fn twice(setup: Setup) -> Setup {
     placing(setup, json!([{"store": "local", "copies": 2}]))
 }
 
-/// So many, through each node in turn.
+/// Uploads `count` images, round-robin through the nodes.
 async fn upload(nodes: &[Node], count: usize) -> Images {
     let mut images = Vec::new();
     for (number, node) in nodes.iter().cycle().take(count).enumerate() {
@@ -43,7 +43,8 @@ fn held_by(node: &Node) -> BTreeSet<String> {
     node.stored_files().into_iter().map(name).collect()
 }
 
-/// Waits until those nodes have so many sound copies of each image and nothing else, and none has anything left to do.
+/// Waits until the nodes hold exactly `copies` intact copies of each image and no other files, and no replicator has a
+/// backlog.
 async fn settled(nodes: &[Node], images: &Images, copies: usize) {
     eventually(&format!("{copies} copies of each image"), async || {
         for node in nodes {
@@ -63,7 +64,7 @@ async fn settled(nodes: &[Node], images: &Images, copies: usize) {
     .await;
 }
 
-/// Has the second node drained, until it is told that this is in the way.
+/// Requests a drain of `node-1` until the command reports `why` as the obstacle.
 async fn drain_waits(asked: &Node, why: &str) {
     eventually(why, async || {
         let drain = ["cluster", "drain", "node-1", "--no-wait"];
@@ -77,7 +78,7 @@ async fn drain_waits(asked: &Node, why: &str) {
     .await;
 }
 
-/// Each node gives each image, as soon as the cluster has a leader.
+/// Asserts that every node serves every image, once the cluster has a leader.
 async fn are_served(nodes: &[Node], images: &Images) {
     for node in nodes {
         for (id, data) in images {
@@ -98,7 +99,7 @@ async fn a_node_is_destroyed_with_its_disk_and_replaced_and_no_image_is_ever_mis
     let images = upload(&nodes, 18).await;
     settled(&nodes, &images, 2).await;
 
-    // Without a leader no node answers, whatever the disks have.
+    // Move leadership to a node that survives. Without a leader no node responds, whatever is on its disk.
     eventually("the first node leads", async || {
         nodes[0].command(&["cluster", "transfer", "node-0"]).await;
         (cluster::leader(&nodes).await == 0).then_some(())
@@ -157,7 +158,8 @@ async fn a_copy_that_rots_on_one_node_is_made_anew_from_another() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sole_copy_is_made_anew_from_the_cache_of_another_node() {
-    // Without it the other node takes the image over if this one is killed before the registry has heard of it.
+    // Pin the image to this node. Otherwise the other node would take the image over if this node were killed before
+    // the registry knew about it.
     let rule = json!([{"store": "local", "nodes": ["node-0"]}]);
     let mut nodes = start_each(2, || placing(brisk(patient(Setup::new())), rule.clone())).await;
     let (id, data) = &upload(&nodes, 1).await[0];
@@ -239,7 +241,7 @@ async fn a_drain_believes_no_record_of_a_deleted_image_and_waits_for_the_spool()
     nodes[0].client().remove(id).await.expect(204);
     drain_waits(&nodes[0], "needs 2 nodes").await;
 
-    // With one copy wanted the drain can go on, but the record's other copy is gone.
+    // With only one copy required, the drain can proceed. But the other copy that the image record lists is gone.
     let other = nodes[0].images().join(id);
     nodes.iter_mut().for_each(Node::kill);
     fs::remove_file(&other).unwrap();

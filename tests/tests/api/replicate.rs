@@ -1,4 +1,4 @@
-//! `glimpse replicate` between two nodes. With the reference service: `tests/replicate.rs`.
+//! Tests for `glimpse replicate` between two nodes. `tests/replicate.rs` covers replication to and from Glance.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
 
@@ -20,7 +20,7 @@ async fn two() -> (Node, Node) {
     tokio::join!(Node::start(), Node::start())
 }
 
-/// The result and detail of an image in a report.
+/// Returns an image's entry in a report, formatted as `result: detail`.
 fn about(report: &Value, id: &str) -> String {
     let mut lines = report["images"].as_array().unwrap().iter();
     let line = lines
@@ -50,7 +50,8 @@ async fn only_chunks_that_the_target_lacks_cross_either_line() {
     let data = |seed| [&base[..], &vec![0; MIB], &random_bytes(1000, seed)].concat();
     let from = Line::start(a.address(), Fault::Cut, 0, 0).await;
     let to = Line::start(b.address(), Fault::Cut, 0, 0).await;
-    // Those of one run wait for each other; the next run learns what is there.
+    // Within one run, images that share chunks wait for each other. A later run finds the chunks already at the
+    // target.
     for seeds in [1..5, 5..6] {
         let mut images = Mixed(Vec::new());
         for data in seeds.map(data) {
@@ -200,13 +201,13 @@ async fn a_cut_is_tried_again_and_a_turned_bit_makes_no_image() {
     assert!(b.client().download(&id).await.body == data);
 }
 
-/// Has what a command sends end after so many bytes, and the command with it.
+/// Runs `glimpse replicate` over a connection that is cut after `after` bytes, so that the command fails.
 async fn cut_short(words: &[&str], target: &Node, after: usize) {
     let line = Line::start(target.address(), Fault::Cut, after as u64, 1).await;
     replicate(&[words, &[&line.url(), "--retry-for", "0"]].concat(), 1).await;
 }
 
-/// The bytes that a node has of an upload in parts, once they are more than so many.
+/// Waits until the node has more than `least` bytes of a resumable upload, and returns the upload's offset.
 async fn has_more_than(node: &Node, id: &str, least: usize) -> usize {
     let staged = || {
         Vec::from_iter(
@@ -318,7 +319,7 @@ async fn what_is_no_site_or_no_dump_is_refused_at_once() {
         (&["load", "empty", &site], 1, "empty: it is no dump"),
         (&["load", ".", &site], 1, "it is no dump"),
     ] {
-        // With patience it would not end.
+        // With such a long retry period, the command ends only if it treats the error as permanent.
         let words = [&["replicate"], words, &["--retry-for", "86400"]].concat();
         let told = timeout(Duration::from_secs(60), glimpse(node.folder(), &words, &[]));
         let told = told.await.expect("an end");

@@ -1,5 +1,5 @@
-//! Uploads that can be resumed: `Upload-Complete` on `PUT .../file`, and `/v2/images/{id}/uploads/{upload}`
-//! (draft-ietf-httpbis-resumable-upload).
+//! Tests for resumable uploads (draft-ietf-httpbis-resumable-upload): `Upload-Complete` on `PUT .../file`, and
+//! `/v2/images/{id}/uploads/{upload}`.
 
 use bytes::Bytes;
 use futures_util::{future::join_all, stream};
@@ -10,19 +10,19 @@ use serde_json::json;
 
 const MIB: usize = 1 << 20;
 
-/// `PUT .../file` that begins an upload in parts.
+/// Builds the `PUT .../file` request that starts a resumable upload.
 fn begin(client: &Client, id: &str, complete: &str) -> Call {
     client.file(id).header("upload-complete", complete)
 }
 
-/// The path in `Location`.
+/// Returns the path from the response's `Location` header.
 fn place(answer: &Answer) -> String {
     let location = answer.header("location").expect("a Location");
     let path = location.find("/v2/").expect("a path of the API");
     location[path..].to_owned()
 }
 
-/// Begins without data, and gives the path of the upload.
+/// Starts a resumable upload without any data and returns its path.
 async fn begun(client: &Client, id: &str) -> String {
     place(&begin(client, id, "?0").send().await.expect(201))
 }
@@ -52,7 +52,7 @@ async fn assert_active(client: &Client, id: &str, data: &Bytes) {
     assert!(client.download(id).await.expect(200).body == *data);
 }
 
-/// The image takes data anew, and nothing is left of what came.
+/// Asserts that the image is `queued` again and that none of the uploaded data remains.
 async fn assert_nothing_left(node: &Node, client: &Client, id: &str) {
     client.reaches(id, "queued").await;
     assert_eq!(client.show(id).await.json()["size"], json!(null));
@@ -107,8 +107,8 @@ async fn all_in_one_request_or_none_of_it_is_an_upload_too() {
     let path = begun(&client, &empty).await;
     part(&client, &path, 0, "?1").send().await.expect(204);
     assert_active(&client, &empty, &Bytes::new()).await;
-    // Without the header, or with one that is none, it is a plain upload, and so is all of the data in
-    // another version of the draft.
+    // A request is a plain upload if `Upload-Complete` is missing or invalid, or if it sends all the data under a
+    // different version of the draft.
     for (name, value) in [
         ("upload-complete", "yes"),
         ("upload-draft-interop-version", "3"),
@@ -152,7 +152,7 @@ async fn what_can_be_asked_is_found_before_an_upload_begins() {
             .is_some()
     );
     let path = begun(&client, &id).await;
-    // What came of a part that is too large is kept, up to where it was.
+    // When a part is too large, the bytes received before the limit was hit are kept.
     let pieces = (0..48).map(|at| random_bytes(MIB / 16, at));
     let large = part(&client, &path, 0, "?0").stream(stream::iter(pieces.collect::<Vec<_>>()));
     assert_eq!(
@@ -186,7 +186,7 @@ async fn a_client_that_was_cut_goes_on_where_it_was() {
     connection.send(&data[..MIB + 3]).await;
     connection.end().await;
     assert!(connection.closes().await);
-    // The answer with the upload's URL was lost.
+    // The client never received the upload's URL, so it uses `current`.
     let path = format!("/v2/images/{id}/uploads/current");
     assert_eq!(look(&client, &path).await, (MIB + 3, false));
     let rest = part(&client, &path, MIB + 3, "?1").body(data.slice(MIB + 3..));
@@ -205,7 +205,8 @@ async fn who_speaks_the_draft_is_told_the_place_before_the_data_has_come() {
             "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nupload-complete: ?1\r\n\
              content-type: application/octet-stream\r\ncontent-length: 4\r\n"
         );
-        // After another answer on the connection, and one that was asked for at once.
+        // Pipeline the upload right behind another request, so that the interim response has to follow that request's
+        // response.
         connection
             .send("GET /v2/schemas/image HTTP/1.1\r\nhost: a\r\n\r\n")
             .await;
@@ -262,7 +263,7 @@ async fn asking_for_the_offset_ends_a_request_that_stands() {
         ))
         .await;
     let data = Bytes::from_static(b"abcdefghij");
-    // As a client does that was cut: it cannot know whether its last request has arrived yet.
+    // Retry like a client whose connection was cut, which cannot know whether its last request has arrived yet.
     eventually("the upload to be gone on with", async || {
         let (offset, _) = look(&client, &path).await;
         let rest = part(&client, &path, offset, "?1").body(data.slice(offset..));
@@ -411,7 +412,7 @@ async fn a_final_answer_that_was_lost_is_given_again() {
     assert_eq!(look(&client, &path).await, (4, true));
     let again = part(&client, &path, 4, "?1").send().await.expect(204);
     assert_eq!(again.header("upload-complete"), Some("?1"));
-    // It is whole.
+    // The upload is complete, so further changes conflict.
     part(&client, &path, 4, "?1")
         .body("more")
         .send()
@@ -437,14 +438,14 @@ async fn a_final_answer_that_was_lost_is_given_again() {
     assert_eq!(again.header("upload-complete"), Some("?1"));
     client.reaches(&bad, "queued").await;
     client.download(&bad).await.expect(204);
-    // Who names none begins anew.
+    // There is no `current` upload, so a client without the upload's URL starts over.
     let current = format!("/v2/images/{bad}/uploads/current");
     client.call("HEAD", &current).send().await.expect(404);
     assert_eq!(
         (node.staged_files().len(), node.stored_files().len()),
         (0, 1)
     );
-    // Another attempt is another upload.
+    // A new attempt creates a new upload with a different URL.
     let next = begun(&client, &bad).await;
     client.call("HEAD", &path).send().await.expect(404);
     assert_eq!(look(&client, &next).await, (0, false));
@@ -466,7 +467,7 @@ async fn what_is_given_up_leaves_nothing() {
             .send()
             .await
             .expect(201);
-        // What was told is reserved.
+        // The declared length is reserved against the quota.
         let other = client.created(json!({})).await;
         begin(&client, &other, "?1")
             .body("x")
@@ -485,7 +486,7 @@ async fn what_is_given_up_leaves_nothing() {
     }
 }
 
-/// OSSA-2015-003, by this way in.
+/// Covers OSSA-2015-003 for resumable uploads.
 #[tokio::test]
 async fn deleting_the_image_ends_its_upload_and_hoards_nothing() {
     let node = Setup::trusted()
@@ -517,7 +518,7 @@ async fn deleting_the_image_ends_its_upload_and_hoards_nothing() {
             node.staged_files().is_empty().then_some(())
         })
         .await;
-        // All of it, and from now on.
+        // The whole quota becomes available again.
         let next = client.created(json!({})).await;
         eventually("the quota to be free", async || {
             let whole = client.upload(&next, random_bytes(3 * MIB, 9)).await;
@@ -578,7 +579,7 @@ async fn only_who_may_upload_sees_an_upload_or_goes_on_with_it() {
             .await
             .expect(status);
     }
-    // Another one of those who may.
+    // Another authorized caller may continue the upload.
     let colleague = node.client_of(&Persona::member("alpha"));
     part(&colleague, &path, 0, "?1")
         .body("data")
@@ -613,7 +614,7 @@ async fn the_bounds_of_an_upload_hold_over_all_of_its_parts() {
         Some("?1")
     );
     assert_nothing_left(&node, &client, &id).await;
-    // Staging.
+    // The limit on staging space.
     let first = begin(&client, &id, "?0").header("upload-length", "3145728");
     let first = place(&first.send().await.expect(201));
     let second = client.created(json!({})).await;
@@ -621,7 +622,7 @@ async fn the_bounds_of_an_upload_hold_over_all_of_its_parts() {
     full.send().await.expect(413);
     client.reaches(&second, "queued").await;
     begun(&client, &second).await;
-    // Their number.
+    // The limit on the number of resumable uploads.
     let third = client.created(json!({})).await;
     begin(&client, &third, "?0").send().await.expect(503);
     client.delete(&first).await.expect(204);
@@ -639,7 +640,7 @@ async fn what_was_told_survives_a_kill_and_is_gone_on_with() {
     let id = client.created(json!({})).await;
     let first = begin(&client, &id, "?0").body(data.slice(..MIB));
     let path = place(&first.send().await.expect(201));
-    // Between two parts, and within one.
+    // Kill the node between two parts, and then in the middle of a part.
     node.kill();
     node.restart().await;
     let client = node.client();
@@ -662,7 +663,7 @@ async fn what_was_told_survives_a_kill_and_is_gone_on_with() {
     let rest = part(&client, &path, offset, "?1").body(data.slice(offset..));
     rest.send().await.expect(204);
     assert_active(&client, &id, &data).await;
-    // And the answer.
+    // The final result survives a kill too.
     node.kill();
     node.restart().await;
     let client = node.client();

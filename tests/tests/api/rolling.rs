@@ -1,4 +1,4 @@
-//! Nodes are restarted one after the other while clients call through a balancer that knows nothing of it.
+//! Tests a rolling restart while clients send requests through a load balancer that has no health checks.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -13,7 +13,8 @@ use tokio::time::interval;
 use crate::cluster::{setup, start_each};
 
 const MIB: usize = 1 << 20;
-/// Clients, each of which calls so often: 500 calls a second, if the machine can. Who is late makes up for it.
+/// The number of clients. Each sends one request per interval and catches up if it falls behind, for 500 requests per
+/// second in total if the machine can sustain that.
 const CLIENTS: usize = 20;
 const EVERY: Duration = Duration::from_millis(40);
 

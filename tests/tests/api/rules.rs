@@ -1,12 +1,14 @@
-//! Every rule of the policy is enforced by a route: for each a call that it refuses and, by a caller
-//! with one thing more, lets pass; once by what the rules say by default, once by their names alone.
+//! Tests that every policy rule is enforced by some route.
+//!
+//! For each rule, one request is denied to a caller and allowed for a caller with one more privilege. This is checked
+//! once with the default rules, and once with a policy in which each rule requires a role of the same name.
 
 use std::collections::BTreeSet;
 
 use glimpse_tests::{Client, PATCH_V21, Persona, Setup, glimpse};
 use serde_json::{Value, json};
 
-/// Rule, image that is needed, call, body, who is refused and who is not (by default).
+/// The rule, the fixture it needs, the request, its body, and the callers that the default policy denies and allows.
 type Row = (
     &'static str,
     &'static str,
@@ -439,8 +441,9 @@ const ROWS: &[Row] = &[
     ),
 ];
 
-/// Rules that no route asks for: others refer to them, or the reference asks for them nowhere either;
-/// and `set_image_location`, since a PATCH of `/locations` is refused to all.
+/// Rules that have no row. No route checks them directly: either other rules refer to them, or Glance does not check
+/// them either. The exception is `set_image_location`, which is unreachable because this node's configuration refuses
+/// every `PATCH` of `/locations`.
 const UNASKED: [&str; 11] = [
     "default",
     "context_is_admin",
@@ -470,12 +473,12 @@ async fn every_rule_of_the_code_has_a_row_here_or_a_reason_to_have_none() {
     assert_eq!(ROWS.len() + UNASKED.len(), 67, "a rule has two rows");
 }
 
-/// A node with two stores.
+/// Returns the configuration for a node with two stores.
 fn setup() -> Setup {
     Setup::trusted().more_stores("other")
 }
 
-/// Makes what the row needs, as who may do everything, and gives the image and the namespace.
+/// Creates the fixture that a row needs, using a fully privileged client. Returns the image ID and the namespace name.
 async fn prepare(root: &Client, needed: &str, number: usize) -> (String, String) {
     let namespace = format!("ns{number}");
     if needed == "ns" {
@@ -501,7 +504,8 @@ async fn prepare(root: &Client, needed: &str, number: usize) -> (String, String)
     (id, namespace)
 }
 
-/// The status of a row's call. What a rule hides one by one leaves an empty list, which counts as 404.
+/// Sends a row's request and returns the status. An empty list counts as 404, because some rules hide items instead of
+/// denying the request.
 async fn call(client: &Client, row: &Row, image: &str, namespace: &str) -> u16 {
     let fill = |text: &str| {
         text.replace("{i}", &format!("/v2/images/{image}"))
@@ -570,7 +574,7 @@ async fn each_rule_is_asked_for_by_its_own_name() {
     std::fs::write(&path, rules.collect::<String>()).unwrap();
     let setup = setup.set("auth.policy_file", path.to_string_lossy().into_owned());
     let node = setup.start().await;
-    // An admin, so that all is visible, with every right but one.
+    // Build a caller that satisfies every rule but one. It is an admin, so that everything is visible.
     let without = |rule: &str| {
         let roles = ROWS.iter().map(|row| row.0).filter(|name| *name != rule);
         let roles: Vec<&str> = roles.chain(["admin", "service"]).collect();

@@ -1,4 +1,4 @@
-//! What the cache does by schedule: pinned sets, cleaning and pruning.
+//! Tests for scheduled cache maintenance: pinned sets, cleaning and pruning.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 const EACH_SECOND: &str = "* * * * * *";
 
-/// Waits until exactly these images are cached, pinned or not.
+/// Waits until exactly the given images are cached, each with the given pinned flag.
 async fn holds(node: &Node, wanted: &[(&str, bool)]) {
     let wanted = BTreeMap::from_iter(wanted.iter().copied());
     eventually(&format!("the cache holds {wanted:?}"), async || {

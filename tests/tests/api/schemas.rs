@@ -1,4 +1,4 @@
-//! Schemas and discovery (image-api 1.7, 1.9).
+//! Tests for the schema and discovery endpoints.
 
 use glimpse_tests::{Node, Persona, Setup};
 use serde_json::{Value, json};
@@ -65,7 +65,8 @@ async fn the_image_schema_has_what_clients_read_from_it() {
     ] {
         assert!(formats.contains(&json!(format)), "{format}");
     }
-    // glanceclient makes options of what is not read-only, and `file` and `size` are taken.
+    // glanceclient turns writable properties into command-line options, and `file` and `size` would clash with its
+    // own.
     for key in [
         "file",
         "size",
@@ -81,7 +82,7 @@ async fn the_image_schema_has_what_clients_read_from_it() {
     ] {
         assert_eq!(properties[key]["readOnly"], true, "{key}");
     }
-    // glanceclient does not start when an array has no items.
+    // glanceclient fails at startup if an array has no `items`.
     assert_eq!(properties["tags"]["items"]["type"], "string");
     assert_eq!(schema["additionalProperties"]["type"], "string");
 }
@@ -194,7 +195,7 @@ async fn store_details_are_for_operators_and_services() {
         assert_eq!(properties["thin_provisioning"], true);
         let second = rows.iter().find(|row| row["id"] == "second").unwrap();
         assert_eq!(second["properties"]["thin_provisioning"], false);
-        // These two can be written; of a store that can the flag is left out.
+        // Both stores are writable, and writable stores omit the `read-only` flag.
         assert!(rows.iter().all(|row| row.get("read-only").is_none()));
     }
     for caller in [Persona::member("p"), Persona::nobody("p")] {
@@ -289,7 +290,7 @@ async fn the_properties_of_the_operator_are_shown_and_enforced() {
         .field("id");
     client.replace(&id, "team", json!("A1")).await.expect(400);
     client.replace(&id, "team", json!("b")).await.expect(200);
-    // Mandatory when an image is created, and then only.
+    // A required property is enforced only when the image is created.
     client.replace(&id, "name", json!("n")).await.expect(200);
     client.replace(&id, "team", json!(null)).await.expect(200);
     let shown = client.show(&id).await.expect(200).json();

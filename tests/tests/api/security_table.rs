@@ -1,8 +1,8 @@
-//! SECURITY.md names a test for every advisory, and the tests that it names exist.
+//! Checks that `SECURITY.md` names a test for every advisory, and that those tests exist.
 
 use std::path::{Path, PathBuf};
 
-/// Section 11 of the inventory of the API.
+/// The Glance security advisories and notes that `SECURITY.md` must cover.
 const ADVISORIES: &[&str] = &[
     "OSSA-2012-017",
     "OSSA-2013-002",

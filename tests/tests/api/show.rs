@@ -1,4 +1,4 @@
-//! `GET /v2/images/{id}` and what an image shows of itself (image-api 2.1).
+//! Tests for `GET /v2/images/{id}` and the fields of an image.
 
 use std::io::Read as _;
 
@@ -136,7 +136,7 @@ async fn json_is_compressed_where_configured_and_accepted() {
     let node = Setup::new().set("api.gzip", true).start().await;
     let client = node.client();
     let id = client.active(json!({}), "data").await;
-    // A page above 64 KiB is compressed on another thread.
+    // Make the page larger than 64 KiB, so that it is compressed on another thread.
     for _ in 0..3 {
         client.created(json!({"text": "x".repeat(30_000)})).await;
     }

@@ -1,5 +1,7 @@
-//! Signed images (image-api 10.2) and encryption keys that go with their image (2.2). The key manager here is a
-//! stand-in, a few lines over TCP that answer what a test wants; a real one is asked in `tests/keystone.rs`.
+//! Tests for signed images, and for encryption keys that are deleted with their image.
+//!
+//! The mock key manager here is a small TCP server that sends whatever a test chooses. `tests/keystone.rs` uses a real
+//! one.
 
 use std::{
     collections::HashMap,
@@ -16,13 +18,13 @@ use tokio::{
 };
 use uuid::Uuid;
 
-/// What callers of these tests are known by to the key manager.
+/// The token that the mock key manager accepts.
 const TOKEN: &str = "a-token-of-somebody";
 
-/// Status and body of an answer; `None`: never one.
+/// The status and body of a mock response, or `None` to never respond.
 type Said = Option<(u16, Vec<u8>)>;
 
-/// A stand-in for the key manager: secrets by their ids, and what was asked.
+/// A mock key manager that serves secrets by ID and records the requests it receives.
 struct StandIn {
     port: u16,
     secrets: Arc<Mutex<HashMap<String, Said>>>,
@@ -40,7 +42,7 @@ impl StandIn {
         let task = tokio::spawn(async move {
             while let Ok((connection, _)) = listener.accept().await {
                 let (known, log) = (Arc::clone(&known), Arc::clone(&log));
-                // A client that leaves is its own business.
+                // Ignore errors, which only mean that the client disconnected.
                 tokio::spawn(async move { drop(answer(connection, &known, &log).await) });
             }
         });
@@ -62,7 +64,7 @@ impl StandIn {
             .set("key_manager.http_request_max_retries", 0)
     }
 
-    /// Keeps a secret and gives its id.
+    /// Registers the response for a new secret and returns the secret's ID.
     fn keep(&self, said: Said) -> String {
         let id = Uuid::new_v4().to_string();
         self.secrets.lock().unwrap().insert(id.clone(), said);
@@ -74,12 +76,12 @@ impl StandIn {
         self.keep(Some((200, pem.as_bytes().to_vec())))
     }
 
-    /// Method and path of every call with the token.
+    /// Returns the method and path of every request received.
     fn asked(&self) -> Vec<String> {
         self.asked.lock().unwrap().clone()
     }
 
-    /// The secrets whose deletion was asked for.
+    /// Returns the IDs of the secrets for which a `DELETE` was received.
     fn deleted(&self) -> Vec<String> {
         let id = |call: &String| Some(call.strip_prefix("DELETE /v1/secrets/")?.to_owned());
         self.asked().iter().filter_map(id).collect()
@@ -105,7 +107,7 @@ async fn answer(
     let call = head.lines().next().unwrap_or_default();
     let call = call.trim_end_matches(" HTTP/1.1").to_owned();
     let known = {
-        // What is below a secret is answered as the secret is, unless it has an answer of its own.
+        // A sub-resource gets the same response as its secret, unless it has its own entry.
         let path = call.splitn(4, '/').nth(3).unwrap_or_default();
         let (secrets, id) = (secrets.lock().unwrap(), path.split('/').next().unwrap());
         secrets.get(path).or(secrets.get(id)).cloned()
@@ -137,7 +139,7 @@ fn caller(node: &Node) -> Client {
     node.client().with("x-auth-token", TOKEN)
 }
 
-/// The properties of an image that takes this key along.
+/// Returns the properties that make `key` be deleted along with the image.
 fn encrypted(key: &str) -> Value {
     json!({
         "cinder_encryption_key_id": key,
@@ -145,7 +147,7 @@ fn encrypted(key: &str) -> Value {
     })
 }
 
-/// The properties of an image with this signature.
+/// Returns the image properties for a signature from the test vectors.
 fn properties(vector: &Value, method: &str, certificate: &str) -> Value {
     json!({
         "img_signature": vector["signatures"][method],
@@ -155,7 +157,7 @@ fn properties(vector: &Value, method: &str, certificate: &str) -> Value {
     })
 }
 
-/// Those of an elliptic curve, with other values in place of some.
+/// Returns the properties for an elliptic-curve signature, with some values overridden.
 fn changed(certificate: &str, changes: &[(&str, &str)]) -> Value {
     let vectors = vectors();
     let mut properties = properties(&vectors["good"][4], "SHA-256", certificate);
@@ -310,7 +312,7 @@ async fn a_certificate_that_cannot_be_used_is_400_and_says_why() {
         assert!(refused.contains(why), "{why}: {refused}");
         assert!(!refused.contains("secret words") && !refused.contains("127.0.0.1"));
     }
-    // The token is the caller's own.
+    // The node forwards the caller's own token, so a caller without one is rejected.
     let certificate = manager.certificate(&vectors["good"][4]);
     let refused = refusal(node.client(), changed(&certificate, &[])).await;
     assert!(refused.contains("refuses the caller"), "{refused}");
@@ -349,7 +351,7 @@ async fn a_key_manager_that_fails_is_503_before_a_byte_is_read() {
     }
 }
 
-/// Imports staged data and gives the ended task and the image.
+/// Stages and imports `data`, then returns the finished task and the image.
 async fn imported(client: &Client, properties: Value, data: &[u8], more: Value) -> (Value, Value) {
     let id = client.created(properties).await;
     client.stage(&id, data.to_vec()).await.expect(204);
@@ -379,9 +381,9 @@ async fn an_import_verifies_what_goes_to_stores_and_keeps_nothing_else() {
         (&task["status"], &image["status"]),
         (&json!("success"), &json!("active"))
     );
-    // Asked once, when the request came.
+    // The certificate was fetched only once, when the import was requested.
     assert_eq!(manager.asked().len(), 1);
-    // Plugins come first.
+    // Plugins run before the signature is verified.
     let packed = crate::plugins::gzip(data().as_bytes());
     let (task, _) = imported(&client, signed(), &packed, json!({"all_stores": true})).await;
     assert_eq!(task["status"], "success", "{task}");
@@ -407,14 +409,14 @@ async fn an_import_verifies_what_goes_to_stores_and_keeps_nothing_else() {
             (here, there)
         );
         assert!(node.staged_files().is_empty());
-        // It can be tried again.
+        // The image can still receive the correct data afterwards.
         let id = image["id"].as_str().unwrap();
         client.upload(id, data()).await.expect(204);
         client.remove(id).await.expect(204);
         node.keeps(here).await;
     }
 
-    // What could not be verified is not begun.
+    // An import whose signature cannot be checked is rejected before it starts.
     let id = client
         .created(changed(&certificate, &[("_hash_method", "MD5")]))
         .await;
@@ -478,7 +480,7 @@ async fn an_encryption_key_goes_with_its_image_where_cinder_says_so() {
         (&key, Some("do_not_delete"), None),
         (&key, None, None),
         ("x/..", Some("on_image_deletion"), None),
-        // The image goes all the same.
+        // The image is deleted even if deleting its key fails.
         (&broken, Some("on_image_deletion"), None),
     ] {
         let mut properties = json!({"cinder_encryption_key_id": id});
@@ -496,7 +498,7 @@ async fn an_encryption_key_goes_with_its_image_where_cinder_says_so() {
 
 #[tokio::test]
 async fn an_admin_deletes_no_key_that_is_not_known_to_be_of_the_images_project() {
-    // With the request, and by the purger.
+    // Cover both cases: the key is deleted during the request, or later by the purger.
     for keep in ["0s", "1ms"] {
         let manager = StandIn::start().await;
         let node = manager
@@ -629,7 +631,7 @@ async fn a_killed_import_of_a_signed_image_is_verified_without_its_caller_or_the
         .start()
         .await;
     let client = caller(&node);
-    // A source that never answers keeps the others waiting.
+    // A source that never responds keeps the later imports queued.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let uri = format!("http://{}/image", silent.local_addr().unwrap());
     let first = client.created(json!({})).await;

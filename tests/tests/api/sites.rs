@@ -1,4 +1,4 @@
-//! The worker `site-replicator`: `[[sites]]`, and rules of `[[placement]]` that name them.
+//! Tests for the `site-replicator` worker: `[[sites]]`, and the `[[placement]]` rules that refer to them.
 
 use glimpse_tests::{
     Client, Fault, Line, Node, Setup, eventually, free_port, random_bytes,

@@ -1,11 +1,11 @@
-//! `PUT /v2/images/{id}/stage` (image-api 1.4, 2.4, 3.5).
+//! Tests for staging data with `PUT /v2/images/{id}/stage`.
 
 use glimpse_tests::{Node, Persona, Setup, eventually, random_bytes};
 use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
 
-/// Waits until staging holds so many files.
+/// Waits until staging holds exactly `files` files.
 async fn stages(node: &Node, files: usize) {
     eventually(&format!("{files} staged files"), async || {
         (node.staged_files().len() == files).then_some(())
@@ -17,7 +17,7 @@ async fn stages(node: &Node, files: usize) {
 async fn staged_data_makes_the_image_uploading_with_its_size_and_nothing_else() {
     let node = Node::start().await;
     let client = node.client();
-    // Formats may come later.
+    // Data can be staged before the formats are set.
     let id = client
         .create(json!({"name": "x"}))
         .await
@@ -37,7 +37,7 @@ async fn staged_data_makes_the_image_uploading_with_its_size_and_nothing_else() 
     client.download(&id).await.expect(204);
     client.stage(&id, "again").await.expect(409);
     client.upload(&id, "again").await.expect(409);
-    // What was never said can be now, once.
+    // A format that was never set can still be set after staging, but only once.
     let direct = json!({"method": {"name": "glance-direct"}});
     client.import(&id, direct.clone()).await.expect(409);
     for (name, value) in [("disk_format", "raw"), ("container_format", "bare")] {
@@ -62,7 +62,7 @@ async fn a_deleted_image_leaves_nothing_in_staging_and_no_usage() {
             .stage(&id, random_bytes(2 * MIB, round))
             .await
             .expect(204);
-        // What is staged counts.
+        // Staged data counts against the quota.
         let other = client.created(json!({})).await;
         client
             .stage(&other, random_bytes(2 * MIB, 9))

@@ -1,4 +1,4 @@
-//! `glimpse store`, on stores of files and on servers that are not there.
+//! Tests for `glimpse store`, using file stores and remote stores whose servers are unreachable.
 
 use std::{fs, path::Path};
 
@@ -6,7 +6,7 @@ use glimpse_tests::{Node, Origin, Output, Setup, glimpse};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// Nothing listens at port 1.
+/// Configuration for remote stores that are unreachable, because nothing listens on port 1.
 const AWAY: &str = r#"
 [[stores]]
 name = "bucket"
@@ -29,7 +29,8 @@ name = "web"
 type = "http"
 "#;
 
-/// The folder of a node that never ran, with an empty directory `images`. `local`: keys of its default store.
+/// Creates the directory of a node that has never run, with an empty `images` directory. `local` holds extra keys for
+/// the default store.
 fn folder_with(local: &str) -> TempDir {
     let folder = tempfile::tempdir().unwrap();
     fs::create_dir(folder.path().join("images")).unwrap();
@@ -38,7 +39,7 @@ fn folder_with(local: &str) -> TempDir {
     folder
 }
 
-/// Runs it there, and holds it to the exit code and to telling no secret.
+/// Runs `glimpse store` in `folder`. Asserts the exit code and that no secret appears in the output.
 async fn store(folder: &TempDir, words: &[&str], code: i32) -> Output {
     let words = [&["store"], words, &["--config", "glimpse.toml"]].concat();
     let output = glimpse(folder.path(), &words, &[]).await;
@@ -52,7 +53,7 @@ fn parsed(output: &Output) -> Value {
     serde_json::from_str(&output.stdout).expect(&output.stderr)
 }
 
-/// One field of each of a list.
+/// Returns the given field of every item in a JSON array.
 fn each(list: &Value, field: &str) -> Value {
     list.as_array()
         .unwrap()

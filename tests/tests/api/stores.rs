@@ -1,10 +1,9 @@
-//! Several stores: where uploads go, from where data is read, and copies that are removed
-//! (image-api 1.4, 7.1).
+//! Tests for nodes with several stores: where uploads go, where data is read from, and how copies are removed.
 
 use glimpse_tests::{Client, Node, Origin, Persona, Setup, eventually};
 use serde_json::{Value, json};
 
-/// Uploads to a named store.
+/// Creates an image, uploads `data` to the named store and returns the image ID.
 async fn upload_to(client: &Client, store: &str, data: &'static str) -> String {
     let id = client.created(json!({})).await;
     let call = client.file(&id).header("x-image-meta-store", store);
@@ -26,7 +25,7 @@ fn files(node: &Node, folder: &str) -> usize {
         .count()
 }
 
-/// An image in `local` of which an http store has a copy.
+/// Creates an image with one copy in `local` and one in the HTTP store `web`.
 async fn twice(client: &Client, origin: &Origin, data: &'static str) -> String {
     twice_as(client, origin, data, "local,web").await
 }
@@ -96,7 +95,7 @@ async fn a_download_falls_back_to_the_next_store() {
         let mut node = with_web().last_store("weight", weight).start().await;
         let client = node.client();
         let id = twice_as(&client, &origin, "data", stores).await;
-        // A new process has nothing in memory, a new pool nothing on disk.
+        // Restart with an empty disk cache, so that the data has to come from a store.
         node.stop().await;
         std::fs::remove_dir_all(node.data().join("cache")).unwrap();
         if weight < 0 {
@@ -122,7 +121,7 @@ async fn prefer_names_stores_that_there_are_cached_or_not() {
     for _ in 0..2 {
         client.get(&with("nowhere")).await.expect(400);
         client.get(&with("second,nowhere")).await.expect(400);
-        // The data is where it is, and is in the pool now.
+        // Preferring a store that lacks the image still works. The second round is served from the cache.
         assert_eq!(
             client.get(&with("second,local")).await.expect(200).text(),
             "data"
@@ -160,7 +159,7 @@ async fn one_copy_of_two_is_removed_and_the_last_one_stays() {
     client.delete(&path("local")).await.expect(204);
     node.keeps(0).await;
     assert_eq!(client.show(&id).await.field("stores"), "web");
-    // Ossa 2016-006: by every way.
+    // OSSA-2016-006: the last location cannot be removed by any route.
     client.delete(&path("web")).await.expect(403);
     client.delete(&path("local")).await.expect(403);
     let remove = json!([{"op": "remove", "path": "/locations/0"}]);
@@ -266,7 +265,7 @@ async fn a_store_of_several_directories_is_one_store() {
             .ends_with(&format!("/high/{first}"))
     );
     assert_eq!(location["metadata"]["id"], "b");
-    // The higher one is gone: the others are written to, and it comes back as it was.
+    // While the higher-priority directory is missing, uploads go to the other one. Its data is intact when it returns.
     node.stop().await;
     let away = root.join("away");
     std::fs::rename(root.join("high"), &away).unwrap();

@@ -1,4 +1,5 @@
-//! Storms: very many clients at once on an image whose origin fails. Each gets the right bytes, and the origin is read once.
+//! Tests a very large number of concurrent clients on an image whose origin fails. Every client must get the correct
+//! bytes, and the origin must be read only once.
 
 use std::ops::Range;
 
@@ -15,16 +16,19 @@ use crate::{
 const MIB: usize = 1 << 20;
 const CLIENTS: usize = 1000;
 
-/// Held for so many clients. The sockets of twice as many take all memory that the kernel has for TCP, from all tests.
+/// Serializes the tests that use this many clients. Two of them at once would exhaust the kernel's TCP memory, which
+/// all tests share.
 static CROWD: Mutex<()> = Mutex::const_new(());
 
-/// A part of so many bytes: they overlap, and none begins or ends where a chunk does.
+/// Returns the byte range for client `number` in an image of `length` bytes. The ranges overlap and are not aligned to
+/// chunks.
 fn part(number: usize, length: usize) -> Range<usize> {
     let from_end = (number * 777 + 1) % (length / 3);
     (number * 1013 + 1) % (length / 3)..length - from_end
 }
 
-/// What a client gets; the range is told if it is a part. `None`: no data, or not all of it. A wrong byte fails the test.
+/// Downloads `range`, with a `Range` header unless it covers the whole image. Returns `None` if the download fails or
+/// is incomplete. A wrong byte fails the test.
 async fn read(client: &Client, id: &str, data: &[u8], range: &Range<usize>) -> Option<()> {
     let mut call = client.call("GET", &format!("/v2/images/{id}/file"));
     if *range != (0..data.len()) {
@@ -43,8 +47,8 @@ async fn read(client: &Client, id: &str, data: &[u8], range: &Range<usize>) -> O
     (at == range.end).then_some(())
 }
 
-/// Clients of this node who try until they have what they want: every other one a part, the others all of it. One in five
-/// leaves after his first bytes.
+/// Spawns clients that retry until their download succeeds. Half request a range and half the whole image. One client
+/// in five disconnects after the first bytes.
 fn storm(node: &Node, id: &str, data: &Bytes, clients: Range<usize>) -> Vec<JoinHandle<()>> {
     let client = node.client();
     let clients = clients.map(|number| {
@@ -79,11 +83,11 @@ async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
     let client = node.client();
     let data = random_bytes(3 * MIB + 77, 10);
     origin.put("image", &data);
-    // Each answer ends after so many bytes.
+    // The origin cuts off every response after the given number of bytes.
     for (fault, parts) in [("close:900000", false), ("close:700000", true)] {
         let id = located(&client, &origin.faulty(fault, "image")).await;
         if parts {
-            // Its manifest is known, and nothing of it is cached.
+            // Let the node build the manifest, then drop the cached chunks.
             assert!(client.download(&id).await.expect(200).body == data);
             client.delete(&format!("/v2/cache/{id}")).await.expect(204);
         }
@@ -94,7 +98,7 @@ async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
                 true => part(number, data.len()),
                 false => 0..data.len(),
             };
-            // At the first attempt.
+            // Every download must succeed on the first attempt.
             tokio::spawn(async move { read(&client, &id, &data, &range).await.unwrap() })
         });
         ended(all.collect()).await;
@@ -127,7 +131,7 @@ async fn an_origin_that_errs_cuts_and_stalls_is_read_once_though_those_leave_who
     }
 }
 
-/// Which node has read most from the store by itself.
+/// Returns the index of the node that has read the most directly from the store.
 async fn reader(nodes: &[Node]) -> usize {
     let read = nodes.iter().map(async |node| {
         let filled = node.metric("cache_fill_bytes_total").await;
@@ -146,7 +150,8 @@ async fn a_node_that_is_killed_while_it_reads_for_all_costs_what_it_had_read() {
             .set("outbound.idle_timeout", "4s")
     };
     let data = random_bytes(12 * MIB + 77, 14);
-    // Whole images are read in one go, with a pause after so many bytes; chunks that are known one by one.
+    // Without a manifest, the image is read as one stream, which stalls partway. With a manifest, it is read chunk by
+    // chunk.
     for (fault, is_known) in [("stall:4000000", false), ("mixed:600000", true)] {
         let (mut nodes, origin) = (once::start(3, set).await, Origin::start().await);
         origin.put("image", &data);
@@ -170,11 +175,12 @@ async fn a_node_that_is_killed_while_it_reads_for_all_costs_what_it_had_read() {
         let lost = reader(&nodes).await;
         clients.remove(lost).iter().for_each(JoinHandle::abort);
         nodes[lost].kill();
-        // Not before: it has read on while it was looked for.
+        // Measure only after the kill, because the node kept reading while the test was identifying it.
         let had_read = origin.sent() - before;
         ended(clients.into_iter().flatten().collect()).await;
         let sent = origin.sent() - before;
-        // Chunks that it had named and not handed on are read for their clients, beside the new reading of all.
+        // Chunks that the killed node had hashed but not passed on are read again for their clients, in addition to
+        // the new full read.
         let named = if is_known { 0 } else { had_read / MIB * MIB };
         assert!(
             sent <= had_read + named + data.len() + MIB,

@@ -1,4 +1,4 @@
-//! Tags (image-api 1.5).
+//! Tests for image tags.
 
 use glimpse_tests::{Node, Persona, Setup};
 use serde_json::json;

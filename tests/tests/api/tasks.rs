@@ -1,4 +1,4 @@
-//! Tasks: listed, shown, cancelled, expired (image-api 1.7).
+//! Tests for listing, showing, cancelling and expiring tasks.
 
 use glimpse_tests::{Page, Persona, Setup, Web, eventually, random_bytes};
 use serde_json::{Value, json};
@@ -104,7 +104,7 @@ async fn a_task_is_listed_shown_and_found_at_its_image() {
 
 #[tokio::test]
 async fn a_task_that_waits_or_runs_is_cancelled_and_undone() {
-    // One at a time, so that the last one waits.
+    // Run one import at a time, so that the last task stays queued.
     let node = Setup::trusted()
         .more_stores("b")
         .set("import.concurrent_jobs", 1)
@@ -134,7 +134,7 @@ async fn a_task_that_waits_or_runs_is_cancelled_and_undone() {
     reader.call("POST", &cancel).send().await.expect(403);
     owner.call("POST", &cancel).send().await.expect(204);
     for (_, cancel) in &tasks {
-        // Those that are done already are conflicts.
+        // Cancelling a task that has already finished returns 409.
         let answer = owner.call("POST", cancel).send().await;
         assert!(matches!(answer.status, 204 | 409), "{}", answer.status);
     }
@@ -178,7 +178,7 @@ async fn a_task_whose_source_never_answers_ends_when_it_is_cancelled_and_metrics
         value.unwrap().parse::<u32>().unwrap()
     };
     assert_eq!((ended("success").await, ended("cancelled").await), (0, 0));
-    // It accepts in the backlog and says nothing.
+    // The kernel accepts connections into the listen backlog, but nothing ever responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let uri = format!("http://{}/", silent.local_addr().unwrap());
     let id = client.created(json!({})).await;

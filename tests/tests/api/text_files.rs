@@ -1,11 +1,12 @@
-//! Files as editors save them are read, and users' text is escaped before it reaches a terminal.
+//! Tests that text files are accepted as editors save them, and that user-supplied text is escaped before it reaches a
+//! terminal.
 
 use std::fs;
 
 use glimpse_tests::{Node, Setup, glimpse};
 use serde_json::json;
 
-/// Returns the text with a byte-order mark and CRLF line ends.
+/// Returns the text with a byte-order mark and CRLF line endings.
 fn as_windows_saves_it(text: &str) -> String {
     format!("\u{feff}{}", text.replace('\n', "\r\n"))
 }

@@ -1,4 +1,4 @@
-//! TLS on the API listener, and its certificate's renewal.
+//! Tests for TLS on the API listener, including certificate renewal.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use serde_json::json;
 
 const MIB: usize = 1 << 20;
 
-/// A setup with that certificate in its folder.
+/// Writes the certificate into the node's directory and enables TLS with it.
 fn secured(setup: Setup, certificate: &TestCertificate) -> Setup {
     let (cert, key) = certificate.write(setup.folder());
     setup
@@ -60,7 +60,8 @@ async fn who_does_not_speak_tls_or_does_not_trust_the_node_gets_nothing() {
         .expect(200);
 }
 
-/// Cold from the store, and warm from the pool, which plain connections are sent by the kernel.
+/// Covers cold reads from the store and warm reads from the disk cache, which on plain connections would use
+/// `sendfile`.
 #[tokio::test]
 async fn data_comes_back_as_it_was_sent_over_tls() {
     let certificate = TestCertificate::generate();
@@ -118,7 +119,7 @@ async fn a_renewed_certificate_is_taken_and_running_connections_go_on() {
     })
     .await;
     assert!(running.bytes().await.unwrap() == data);
-    // A connection that was there before is used on.
+    // An existing connection keeps working.
     before.get("/versions").await.expect(200);
     let stranger = client(&node, &old).call("GET", "/versions").attempt().await;
     assert!(stranger.is_err());

@@ -1,5 +1,5 @@
-//! What later features bring: answered as the reference does where they are not configured
-//! (image-api 1.4 to 1.9). Nothing is made, and who may not ask is told so first.
+//! Tests for optional features that are not configured. The node responds as Glance does, creates nothing, and checks
+//! authorization first.
 
 use glimpse_tests::{Client, Node, Persona, Setup};
 use serde_json::{Value, json};

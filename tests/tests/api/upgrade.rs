@@ -1,6 +1,6 @@
-//! Rolling upgrades: nodes of an earlier version and of this build form one cluster.
+//! Tests for rolling upgrades, in which nodes of an earlier version and of this build form one cluster.
 //!
-//! `GLIMPSE_BEFORE` names the earlier binary, which `cargo xtask test --stage upgrade` builds.
+//! `GLIMPSE_BEFORE` is the path of the earlier binary, which `cargo xtask test --stage upgrade` builds.
 
 use std::path::PathBuf;
 
@@ -12,10 +12,10 @@ use crate::{
     membership::{join, named},
 };
 
-/// Images with a property that is also their data.
+/// Pairs of an image ID and a text that is both the image's data and its `text` property.
 type Known = Vec<(String, String)>;
 
-/// Each node makes, changes and removes images, and all show what it did.
+/// Creates, updates and deletes images through each node, and checks that every node sees the changes.
 async fn work(nodes: &[Node], known: &mut Known) {
     for node in nodes {
         let (client, text) = (node.client(), format!("data {}", known.len()));
@@ -46,7 +46,7 @@ async fn lead(node: &Node, name: &str) {
     .await;
 }
 
-/// All work while each of them leads.
+/// Makes each node the leader in turn and runs the workload under each.
 async fn lead_in_turn(nodes: &[Node], known: &mut Known) {
     for (number, node) in nodes.iter().enumerate() {
         lead(node, &format!("node-{number}")).await;
@@ -71,19 +71,21 @@ async fn from_a_lower_feature_level_newer_commands_wait_for_the_last_node() {
     upgrade_and_roll_back(false).await;
 }
 
-/// The release knows the command that pauses a worker; the version with the lower feature level does not.
+/// Upgrades a cluster node by node, with one rollback. The last release supports the command that pauses a worker, but
+/// the version with the lower feature level does not.
 async fn upgrade_and_roll_back(is_release: bool) {
     let before = std::env::var_os("GLIMPSE_BEFORE").expect("GLIMPSE_BEFORE");
     let before = PathBuf::from(before);
     let shared = tempfile::tempdir().unwrap();
-    // Who joins gets a snapshot: the log does not go back to its beginning.
+    // Keep the log short, so that a joining node has to receive a snapshot.
     let setup = || {
         let setup = setup(shared.path())
             // Not every earlier version has this key.
             .without_store("cache")
             .set("registry.checkpoint_interval", "1s")
             .set("registry.keep_entries", 1);
-        // Without this a busy machine makes a node refuse downloads. Only the release has the key.
+        // Disable load shedding, so that a busy machine does not make a node refuse downloads. Only the release has
+        // this key.
         match is_release {
             true => setup.set("limits.max_lateness", "0s"),
             false => setup,
@@ -101,7 +103,7 @@ async fn upgrade_and_roll_back(is_release: bool) {
         nodes[number].restart().await;
         lead_in_turn(&nodes, &mut known).await;
     }
-    // Node 2 is the old one, and leads.
+    // Node 2 still runs the old version and is the leader.
     let new = join(named(setup(), "new").0, &member(2), &[]).await;
     lead(&nodes[0], "node-0").await;
     let old = join(named(setup().binary(&before), "old").0, &member(0), &[]).await;
@@ -119,7 +121,7 @@ async fn upgrade_and_roll_back(is_release: bool) {
         let resumed = nodes[2].command(&["worker", "resume", "reaper"]).await;
         assert_eq!(resumed.code, Some(0), "{}", resumed.stderr);
     } else {
-        // The log must not get a command that the old nodes cannot read.
+        // The pause is refused, because the old nodes could not read that command in the log.
         assert!(paused.stderr.contains("updated"), "{}", paused.stderr);
     }
     assert_eq!(nodes[0].audit().await, json!({}));

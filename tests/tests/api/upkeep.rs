@@ -1,4 +1,4 @@
-//! The updater and the auditor of the registry in a cluster.
+//! Tests for the updater and the registry auditor in a cluster.
 
 use glimpse_tests::{Origin, Setup, eventually, md5_hex, sha512_hex};
 use serde_json::json;

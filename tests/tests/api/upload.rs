@@ -1,4 +1,4 @@
-//! `PUT /v2/images/{id}/file` (image-api 1.4).
+//! Tests for uploading data with `PUT /v2/images/{id}/file`.
 
 use bytes::Bytes;
 use futures_util::stream;
@@ -247,7 +247,8 @@ async fn a_cut_at_any_byte_leaves_the_image_queued_and_a_second_put_works() {
             connection.send(format!("{:x}\r\n", data.len())).await;
         }
         connection.send(&data[..sent]).await;
-        // The head alone begins the upload: else the cut could be over before it began.
+        // The headers alone start the upload. Wait for that, or the `queued` check below could pass before the upload
+        // began.
         client.reaches(&id, "saving").await;
         drop(connection);
         client.reaches(&id, "queued").await;
@@ -275,7 +276,8 @@ async fn deleting_during_an_upload_leaves_nothing() {
         }
     });
     sender.send(random_bytes(2 * MIB, 1)).await.unwrap();
-    // With all of it taken nothing unread resets the connection when the node closes it.
+    // Wait until the node has read everything. Unread data would cause a TCP reset when the node closes the
+    // connection.
     eventually("both megabytes in the store", async || {
         let files = node.stored_files();
         let length = std::fs::metadata(files.first()?).ok()?.len();
@@ -283,7 +285,7 @@ async fn deleting_during_an_upload_leaves_nothing() {
     })
     .await;
     client.remove(&id).await.expect(204);
-    // Told without another byte from the client.
+    // The client gets a response without sending another byte.
     upload.await.unwrap().unwrap().expect(410);
     drop(sender);
     client.show(&id).await.expect(404);

@@ -1,14 +1,14 @@
-//! Version documents and negotiation (image-api 1.1 to 1.3), health.
+//! Tests for version documents, version negotiation and the health check.
 
 use glimpse_tests::{Node, Setup, exchange};
 
-/// What a node advertises, newest first.
+/// The API versions that a node advertises, newest first.
 const ADVERTISED: [&str; 19] = [
     "v2.18", "v2.17", "v2.16", "v2.15", "v2.14", "v2.13", "v2.12", "v2.11", "v2.10", "v2.9",
     "v2.8", "v2.7", "v2.6", "v2.5", "v2.4", "v2.3", "v2.2", "v2.1", "v2.0",
 ];
 
-/// Those that say that the cache has an API.
+/// The versions that signal support for the cache API.
 const CACHE: [&str; 3] = ["v2.18", "v2.16", "v2.14"];
 
 #[tokio::test]

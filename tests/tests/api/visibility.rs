@@ -1,9 +1,10 @@
-//! Who sees what (image-api 4.3), every cell of the table.
+//! Tests which callers can see which images, for every combination of visibility and caller.
 
 use glimpse_tests::{Client, Node, Persona, Setup, eventually};
 use serde_json::json;
 
-/// Statuses of show and download for a caller, and whether the default list has the image.
+/// Returns the statuses that a caller gets for show and download, and whether the image is in the caller's default
+/// listing.
 async fn seen(client: &Client, id: &str) -> (u16, u16, bool) {
     let list = client.list_all("").await.contains(&id.to_owned());
     (
@@ -82,7 +83,7 @@ async fn shared_is_for_its_members_whatever_they_decided() {
         );
     }
     other.list("member_status=maybe").await.expect(400);
-    // That is noted.
+    // Access to a rejected image is logged.
     eventually("a line in the log", async || {
         let log = node.log();
         log.contains("an image that it has rejected").then_some(())
@@ -90,8 +91,8 @@ async fn shared_is_for_its_members_whatever_they_decided() {
     .await;
 }
 
-/// It passes the look-up whatever its visibility (image-api 4.3); then the rule `get_image` asks for
-/// a visibility that is for others, since nobody is its owner (4.2).
+/// An image without an owner passes the lookup whatever its visibility. No caller is its owner, so the `get_image` rule
+/// then requires a visibility that admits other projects.
 #[tokio::test]
 async fn an_image_without_owner_is_for_all_but_where_it_is_private() {
     let (node, _owner, other, admin) = trusted().await;

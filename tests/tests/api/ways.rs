@@ -1,4 +1,4 @@
-//! What holds for the data of an image holds on every way that it can come in by (image-api 11).
+//! Tests that the security checks on image data apply to every way in which data can enter an image.
 
 use bytes::Bytes;
 use glimpse_tests::{Client, Node, Page, Setup, Web, eventually, random_bytes, samples};
@@ -6,25 +6,25 @@ use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
 
-/// How data comes into an image.
+/// A way in which data can enter an image.
 #[derive(Debug, Clone, Copy)]
 enum Way {
     /// `PUT /file`
     Upload,
-    /// The same in parts.
+    /// `PUT /file` as a resumable upload.
     Parts,
     /// `PUT /stage`, then `glance-direct`.
     Staged,
     /// `web-download`
     Web,
-    /// `POST /v2/tasks`, which makes the image itself.
+    /// `POST /v2/tasks`, which also creates the image.
     Task,
 }
 
 const WAYS: [Way; 5] = [Way::Upload, Way::Parts, Way::Staged, Way::Web, Way::Task];
 
 impl Way {
-    /// Sends data of a format this way. What became of the image, once that is certain, and what was said of it.
+    /// Sends data with the given disk format. Returns the image's ID, its final status and any error message.
     async fn send(self, client: &Client, format: &str, data: Bytes) -> (String, String, String) {
         let mut said = String::new();
         let attributes = json!({"disk_format": format, "container_format": "bare"});
@@ -92,7 +92,8 @@ async fn start(more: impl FnOnce(Setup) -> Setup) -> Node {
     more(setup).start().await
 }
 
-/// Neither stores nor staging nor a quota have anything of it, and it cannot be read.
+/// Asserts that no data of the image remains in the stores or in staging, and that it has no size, hash or downloadable
+/// data.
 async fn nothing_is_left(node: &Node, id: &str, what: &str) {
     let client = node.client();
     let image = client.show(id).await.expect(200).json();
@@ -130,7 +131,7 @@ async fn unsafe_data_is_refused_on_every_way_as_itself_and_as_raw() {
                 assert!(said.contains("failed safety checks"), "{what}: {said}");
                 assert_eq!(status, "queued", "{what}");
                 nothing_is_left(&node, &id, &what).await;
-                // It takes good data after.
+                // The image still accepts valid data afterwards.
                 if matches!(way, Way::Upload) {
                     client.replace(&id, "disk_format", json!("raw")).await;
                     client.upload(&id, "good").await.expect(204);
@@ -188,7 +189,7 @@ async fn ossa_2024_003_checksums_are_the_datas_on_every_way() {
     for way in WAYS {
         let (id, status, said) = way.send(&client, "raw", data.clone()).await;
         assert_eq!(status, "active", "{way:?}: {said}");
-        // A copy changes nothing of that.
+        // Copying the image to a second store does not change its hashes.
         let copy = json!({"method": {"name": "copy-image"}, "stores": ["second"]});
         client.import(&id, copy).await.expect(202);
         eventually("a second store", async || {

@@ -1,4 +1,4 @@
-//! `web-download` (image-api 3.1, 3.6): what is fetched, resumed, bounded and refused.
+//! Tests for the `web-download` import method: fetching, resuming, limits and rejected sources.
 
 mod servers;
 
@@ -11,7 +11,7 @@ fn download(uri: &str) -> Value {
     json!({"method": {"name": "web-download", "uri": uri}})
 }
 
-/// A node that may fetch from this machine.
+/// Returns the configuration for a node that may fetch from loopback.
 fn open() -> Setup {
     Setup::trusted()
         .set(
@@ -21,7 +21,7 @@ fn open() -> Setup {
         .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
 }
 
-/// Nothing is left of what failed.
+/// Waits until staging and the store are empty.
 async fn nothing(node: &Node) {
     eventually("nothing left", async || {
         (node.staged_files().is_empty() && node.stored_files().is_empty()).then_some(())
@@ -191,6 +191,6 @@ async fn what_is_fetched_is_judged_and_counted_as_an_upload_is() {
     let id = client.created(json!({})).await;
     client.import(&id, download(&web.url())).await.expect(202);
     client.reaches(&id, "active").await;
-    // Only what is queued.
+    // Only a `queued` image can be imported into.
     client.import(&id, download(&web.url())).await.expect(409);
 }

@@ -1,4 +1,4 @@
-//! `glimpse worker`, and what the auditor finds in stores.
+//! Tests for `glimpse worker` and for the defects that the store auditor finds.
 
 use std::{fs, path::PathBuf};
 
@@ -54,7 +54,7 @@ async fn what_is_lost_cut_or_rotten_is_found_though_the_cache_has_it_and_after_a
     assert_eq!(node.audit().await, expected);
     assert_eq!(node.stored_files().len(), 4);
 
-    // Two steps later it is in the registry.
+    // After two more steps, the findings have been saved in the registry.
     let steps = node.worker(AUDITOR, |_| true).await["steps"]
         .as_u64()
         .unwrap();
@@ -96,7 +96,7 @@ async fn passes_come_by_themselves_and_confirm_nothing_too_soon_nor_remember_too
     assert_eq!(node.metric("audit_suspected_copies").await, 2.0);
     assert_eq!(node.metric("audit_defective_copies").await, 0.0);
 
-    // With that many the pass waits for their second looks, so that none is forgotten.
+    // With this many suspected copies, the pass pauses until they have been rechecked, so that none is dropped.
     for _ in 0..2 {
         let id = node.client().active(json!({}), "data").await;
         fs::remove_file(file(&node, &id)).unwrap();
@@ -243,7 +243,7 @@ async fn what_is_set_holds_at_once_and_after_a_kill_until_it_is_taken_back() {
         assert!(code == Some(2) && cause.contains(why), "{words:?}: {cause}");
     }
 
-    // A minute that comes once in 28 years.
+    // This window opens for one minute every 28 years.
     let seldom = "window=0 0 29 2 +MON";
     assert_eq!(set(&node, &[AUDITOR, "rate=1", seldom]).await.0, Some(0));
     node.kill();

@@ -1,5 +1,5 @@
-//! A client of one node: it asks for images that others ask for too and writes down what it is told, and uploads some
-//! of its own.
+//! The chaos test's client for one node. It operates on images that the other clients also use and records the
+//! responses, and it uploads images of its own.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -17,9 +17,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::Shared;
 
-/// A client that waits for longer has given up.
+/// How long a client waits for a response before giving up.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Bytes of an upload.
+/// The size of each upload, in bytes.
 const UPLOAD: usize = 200_000;
 
 pub struct Caller {
@@ -31,13 +31,13 @@ pub struct Caller {
     kept: Vec<(String, Bytes)>,
 }
 
-/// The answer, if there was one that says anything.
+/// Sends a request. Returns `None` if the outcome is unknown: a timeout, a transport error or a 5xx status.
 async fn ask(call: Call) -> Option<Answer> {
     let answer = timeout(PATIENCE, call.attempt()).await.ok()?.ok()?;
     (answer.status < 500).then_some(answer)
 }
 
-/// The image as it was seen: its tag and its name.
+/// The `ETag` and name of an image, as a client read them.
 type Seen = (String, Name);
 
 fn seen(answer: &Answer) -> Option<Seen> {
@@ -56,7 +56,7 @@ impl Caller {
         }
     }
 
-    /// Calls until all is over; gives what must be there then.
+    /// Sends requests until the test ends, and returns the acknowledged uploads.
     pub async fn run(mut self) -> Vec<(String, Bytes)> {
         while !self.shared.ended.load(Relaxed) {
             match self.random.below(12) {
@@ -85,7 +85,7 @@ impl Caller {
         }
     }
 
-    /// One call for one of two images that all ask for at this time.
+    /// Performs and records one operation on one of the two images that all clients are using during this second.
     async fn watched(&mut self) {
         let window = self.began.elapsed().as_secs();
         let number = u128::from(2 * window) + self.random.below(2) as u128;
@@ -104,7 +104,7 @@ impl Caller {
                 (call, done.map(|done| Operation::Create { name, done }))
             }
             4..11 => {
-                // As it was a moment ago.
+                // Read the image first, then update it on the condition that it has not changed.
                 let shown = ask(self.client.call("GET", &path)).await;
                 let shown = shown.filter(|answer| answer.status == 200);
                 let Some((tag, seen)) = shown.as_ref().and_then(seen) else {
@@ -146,7 +146,8 @@ impl Caller {
     }
 }
 
-/// Whether it was done. A 404 to a change says only that the image is gone now (SEMANTICS.md, "Several nodes").
+/// Returns whether a write took effect, or `None` if that is unknown. A 404 shows only that the image no longer exists
+/// (`SEMANTICS.md`, "Several nodes").
 fn done(answer: &Answer, yes: u16, no: u16) -> Option<bool> {
     match answer.status {
         status if status == yes => Some(true),

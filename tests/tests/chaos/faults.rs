@@ -1,4 +1,4 @@
-//! What happens to the nodes, one thing after the other.
+//! The faults that the chaos test injects into the nodes, one at a time.
 
 use std::{
     collections::BTreeMap,
@@ -9,7 +9,7 @@ use std::{
 use glimpse_tests::{Node, Random, Signal, SmallDisk};
 use tokio::time::sleep;
 
-/// The group by which the packets of a node are known.
+/// Returns the Unix group ID by which firewall rules identify a node's packets.
 pub fn group(number: usize) -> usize {
     61_000 + number
 }
@@ -20,7 +20,7 @@ fn run(program: &str, words: &str) {
     assert!(command.status().unwrap().success(), "{command:?}");
 }
 
-/// Rules for what the nodes send each other; gone when dropped.
+/// Firewall rules for the traffic between nodes. They are removed when this value is dropped.
 struct Network {
     ports: Vec<u16>,
 }
@@ -35,7 +35,7 @@ impl Network {
         Self { ports }
     }
 
-    /// What one node sends to another one is lost, or what is more than so much.
+    /// Drops packets from one node to another: all of them, or only those above the rate limit in `over`.
     fn rule(&self, from: usize, to: usize, over: &str) {
         let (group, port) = (group(from), self.ports[to]);
         let rule = format!("meta skgid {group} tcp dport {port} {over}drop");
@@ -70,12 +70,12 @@ impl Faults {
         }
     }
 
-    /// What there was.
+    /// Returns how often each fault was injected.
     pub fn told(&self) -> String {
         format!("{:?}", self.counts)
     }
 
-    /// For so long; afterwards all nodes run and hear each other.
+    /// Injects faults for the given time. Afterwards all nodes are running and can reach each other.
     pub async fn run(&mut self, nodes: &mut [Node], time: Duration) {
         let began = Instant::now();
         while began.elapsed() < time {
@@ -133,7 +133,7 @@ impl Faults {
             nodes[node].signal(Signal::CONT);
         }
         for node in nodes {
-            // One that met a full disk may have ended by itself.
+            // A node whose disk was full may have exited.
             if !node.is_running() {
                 node.kill();
                 node.restart().await;

@@ -1,4 +1,4 @@
-//! An upload from a real browser, by a page that another origin served (`tests/clients/upload.html`).
+//! Tests an upload from a real browser, using a page served from a different origin (`tests/clients/upload.html`).
 
 use glimpse_tests::{Page, Setup, Web, random_bytes, sha512_hex};
 

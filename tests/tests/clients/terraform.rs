@@ -1,28 +1,31 @@
-//! What terraform-provider-openstack asks of an image service, replayed: the requests of its resources
-//! for images, their sharing and its acceptance, and of its data source, in their order
-//! (`openstack/*images_image*_v2.go` of terraform-provider-openstack/terraform-provider-openstack).
-//! Headers and bodies are those of gophercloud, and so are the statuses and types that are taken, for it
-//! refuses all others (`openstack/image/v2` and `provider_client.go` of gophercloud/gophercloud).
+//! Replays the requests that terraform-provider-openstack sends to an image service.
+//!
+//! The requests come, in order, from the provider's resources for images, sharing and accepting a share, and from its
+//! data source (`openstack/*images_image*_v2.go` in terraform-provider-openstack/terraform-provider-openstack).
+//!
+//! Headers and bodies follow gophercloud. So do the accepted statuses and JSON types, because gophercloud rejects all
+//! others (`openstack/image/v2` and `provider_client.go` in gophercloud/gophercloud).
 
 use bytes::Bytes;
 use futures_util::stream;
 use glimpse_tests::{Answer, Client, Node, PATCH_V21, Page, Persona, Setup, Web, md5_hex};
 use serde_json::{Value, json};
 
-/// What a request carries.
+/// The body of a request.
 enum Sends {
     Nothing,
     Json(Value),
     Patch(Value),
-    /// A file: Go does not tell its length, but sends chunks.
+    /// A file, which Go sends with chunked encoding and no length.
     File(Bytes),
 }
 use Sends::{File, Json, Nothing, Patch};
 
-/// Who asks, method, path, body, the one status that is taken, and what the answer must show.
+/// The client, method, path and body of a request, the only accepted status, and the fields that the response must
+/// contain.
 type Row<'a> = (&'a Client, &'static str, String, Sends, u16, Value);
 
-/// A client as gophercloud is one.
+/// Returns a client that sends the same headers as gophercloud.
 fn provider(node: &Node, project: &str) -> Client {
     let agent = "HashiCorp Terraform/1.9.8 (+https://www.terraform.io) gophercloud/v2.8.0";
     node.client_of(&Persona::member(project))
@@ -53,7 +56,7 @@ async fn replay(table: Vec<Row<'_>>) {
     }
 }
 
-/// Fails where Go's decoder does: a field takes null and values of its own type.
+/// Fails wherever Go's JSON decoder would: each field must be null or have the expected type.
 fn decodes(image: &Value) {
     let time = |value: &Value| {
         let text = value.as_str().unwrap_or_default().as_bytes();
@@ -70,14 +73,14 @@ fn decodes(image: &Value) {
             "min_disk" | "min_ram" | "size" | "virtual_size" => value.is_u64(),
             "protected" | "os_hidden" => value.is_boolean(),
             "created_at" | "updated_at" => time(value),
-            // The provider keeps strings of what it does not know, and forgets others.
+            // The provider keeps unknown properties only if they are strings.
             _ => value.is_string(),
         };
         assert!(right || value.is_null(), "{name}: {value}");
     }
 }
 
-/// As the provider waits: any status but these is an error.
+/// Waits for the image to become active the way the provider does, treating any unexpected status as an error.
 async fn active(client: &Client, id: &str) -> Answer {
     loop {
         let image = client.show(id).await.expect(200);
@@ -94,7 +97,7 @@ async fn node() -> Node {
     Setup::trusted()
         .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
         .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
-        // What the data source finds comes in pages, which it follows.
+        // Use one image per page, so that the data source has to follow the pagination links.
         .set("limits.limit_param_default", 1)
         .start()
         .await
@@ -107,7 +110,7 @@ async fn terraform_creates_reads_updates_shares_and_deletes_an_image() {
     let id = "5a9f1c1e-0b3f-4e4b-9d0a-3d1b8f7a2c11";
     let image = format!("/v2/images/{id}");
     let data = glimpse_tests::random_bytes(100_000, 7);
-    // The resource as it is configured first.
+    // The resource's initial configuration.
     let first = json!({
         "id": id, "name": "web", "container_format": "bare", "disk_format": "raw", "min_ram": 512,
         "protected": false, "visibility": "private", "tags": ["blue", "web"],
@@ -131,7 +134,7 @@ async fn terraform_creates_reads_updates_shares_and_deletes_an_image() {
         assert_eq!(shown[key], *value, "{key}");
     }
 
-    // Everything that a configuration may change, one operation each, in the provider's order.
+    // Every attribute that a Terraform configuration can change, one operation each, in the provider's order.
     let replace = |path: &str, value: Value| json!({"op": "replace", "path": path, "value": value});
     let changes = json!([
         replace("/visibility", json!("shared")),
@@ -161,23 +164,23 @@ async fn terraform_creates_reads_updates_shares_and_deletes_an_image() {
     let rest: Vec<Row<'_>> = vec![
         (&owner, "PATCH", image.clone(), Patch(changes), 200, changed.clone()),
         (&owner, "GET", image.clone(), Nothing, 200, changed),
-        // Of what is the provider's own business alone nothing is left to say.
+        // A change to provider-only settings results in an empty patch.
         (&owner, "PATCH", image.clone(), Patch(json!([])), 200, json!({"id": id, "name": "web 2"})),
         (&owner, "PATCH", image.clone(), Patch(back), 200, json!({"id": id, "protected": false})),
-        // openstack_images_image_access_v2 of the owner, _access_accept_v2 of the other project.
+        // The owner's `openstack_images_image_access_v2` resource, then the other project's `_access_accept_v2`.
         (&owner, "POST", members.clone(), Json(json!({"member": "beta"})), 200, is("pending")),
         (&owner, "GET", member.clone(), Nothing, 200, is("pending")),
         (&friend, "GET", members, Nothing, 200, json!({"schema": "/v2/schemas/members"})),
         (&friend, "PUT", member.clone(), Json(json!({"status": "accepted"})), 200, is("accepted")),
         (&friend, "GET", member.clone(), Nothing, 200, is("accepted")),
         (&friend, "GET", image.clone(), Nothing, 200, json!({"id": id})),
-        // It rejects what it no longer wants; the owner takes the member away.
+        // The other project rejects the image when it no longer wants it, and the owner removes the member.
         (&friend, "PUT", member.clone(), Json(json!({"status": "rejected"})), 200, is("rejected")),
         (&owner, "DELETE", member.clone(), Nothing, 204, Value::Null),
         (&owner, "GET", member, Nothing, 404, Value::Null),
         (&friend, "GET", image.clone(), Nothing, 404, Value::Null),
         (&owner, "DELETE", image.clone(), Nothing, 204, Value::Null),
-        // That is how it learns that a resource is gone.
+        // A 404 is how the provider learns that a resource is gone.
         (&owner, "GET", image.clone(), Nothing, 404, Value::Null),
         (&owner, "DELETE", image, Nothing, 404, Value::Null),
     ];

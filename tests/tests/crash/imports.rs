@@ -1,7 +1,10 @@
-//! kill -9 at random points of imports: staged data and data of the web goes to two stores, or straight from the
-//! web to one, images are copied, some are deleted or cancelled meanwhile. After the restart every task ends by itself; each
-//! image is active with its bytes in each of its stores, or waits for another attempt; and nothing lies
-//! in staging or stores that no image owns.
+//! Kills a node with `kill -9` at random points during imports.
+//!
+//! The workload imports staged and web data into two stores, imports web data straight into one store, and copies
+//! images. Some images are deleted and some tasks are cancelled along the way.
+//!
+//! After the restart, every task must finish on its own. Each image must either be active with correct data in all its
+//! stores, or be ready for another attempt. Neither staging nor the stores may hold orphaned files.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,17 +12,17 @@ use bytes::Bytes;
 use glimpse_tests::{Client, Node, Page, Random, Setup, Web, eventually};
 use serde_json::{Value, json};
 
-/// Images of each round.
+/// The number of images per round.
 const IMAGES: usize = 8;
-/// Bytes of one at most.
+/// The maximum size of an image, in bytes.
 const LARGEST: usize = 6 << 20;
 
-/// What is asked of one image.
+/// The kind of import to run for an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Way {
     Direct,
     Web,
-    /// To one store: without staging.
+    /// A `web-download` into a single store, which bypasses staging.
     Straight,
     Copy,
 }
@@ -27,7 +30,7 @@ enum Way {
 #[tokio::test(flavor = "multi_thread")]
 async fn imports_that_are_killed_go_on_or_are_undone() {
     let mut random = Random::from_env("GLIMPSE_CRASH_SEED");
-    // One for twenty kills of the other test: a round here is that much longer.
+    // Run one round per twenty kills of the main crash test, because a round here takes about twenty times as long.
     let kills = std::env::var("GLIMPSE_KILL_ROUNDS").ok();
     let kills = kills.and_then(|kills| kills.parse().ok()).unwrap_or(200);
     let rounds = (kills / 20).max(1);
@@ -84,7 +87,7 @@ async fn imports_that_are_killed_go_on_or_are_undone() {
     assert!(resumed > 0, "no task was ever under way");
 }
 
-/// An image that is ready to be imported.
+/// Creates an image that is ready for the given kind of import.
 async fn prepared(client: &Client, way: Way, data: &Bytes) -> String {
     let attributes = json!({"disk_format": "ami"});
     let id = client.created(attributes).await;
@@ -113,7 +116,7 @@ async fn start(client: &Client, id: &str, way: Way, url: &str) {
 async fn cancel(client: &Client, id: &str) {
     let path = format!("/v2/images/{id}/tasks");
     let tasks = client.get(&path).await;
-    // It may have been deleted.
+    // The image may have been deleted.
     if tasks.status != 200 {
         return;
     }

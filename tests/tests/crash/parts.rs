@@ -1,6 +1,7 @@
-//! kill -9 at random points of uploads that are resumed: each client goes on where the node says that it is,
-//! as often as it takes. What was told is never taken back, every image ends with its bytes, and nothing
-//! is left in staging or of the owner's quota.
+//! Kills a node with `kill -9` at random points during resumable uploads.
+//!
+//! Each client resumes from the offset that the node reports, as often as needed. A reported offset must never
+//! decrease, every image must end up with the correct data, and no staged file or quota reservation may be left behind.
 
 use std::time::Duration;
 
@@ -8,17 +9,17 @@ use bytes::Bytes;
 use glimpse_tests::{Client, Node, Random, Setup, eventually};
 use serde_json::json;
 
-/// Uploads at once.
+/// The number of concurrent uploads.
 const UPLOADS: usize = 4;
-/// Bytes of one at most.
+/// The maximum size of an upload, in bytes.
 const LARGEST: usize = 8 << 20;
 
-/// One upload and what its client knows.
+/// One upload and its client's state.
 struct Sender {
     id: String,
     data: Bytes,
     random: Random,
-    /// Told by the node: it must have so many for ever.
+    /// The number of bytes that the node has acknowledged. It must never report fewer.
     told: usize,
 }
 
@@ -27,7 +28,7 @@ impl Sender {
         format!("/v2/images/{}/uploads/current", self.id)
     }
 
-    /// Sends until all is there; `false`: the node went away.
+    /// Sends parts until the upload is complete. Returns false if the node died first.
     async fn work(&mut self, client: &Client) -> bool {
         self.attempt(client).await.is_some()
     }
@@ -39,7 +40,8 @@ impl Sender {
                 assert_eq!(self.told, 0, "{}: what was told is gone", self.id);
                 let first = client.file(&self.id).header("upload-complete", "?0");
                 let first = first.header("upload-length", &self.data.len().to_string());
-                // 409: a creation whose answer was lost is not settled yet.
+                // A 409 means that an earlier request to create the upload, whose response was lost, is still being
+                // resolved.
                 let answer = first.attempt().await.ok()?;
                 assert!(matches!(answer.status, 201 | 409), "{}", answer.text());
                 continue;
@@ -53,7 +55,7 @@ impl Sender {
             );
             self.told = offset;
             let left = self.data.len() - offset;
-            // Parts of any length, and the end by itself at times.
+            // Send parts of random length. Sometimes the final part is empty.
             let length = self.random.below(left + 1);
             let complete = match length == left {
                 true => "?1",
@@ -97,7 +99,7 @@ async fn uploads_in_parts_are_gone_on_with_after_every_kill() {
                 told: 0,
             });
         }
-        // The last time to the end.
+        // Kill the node in the first two rounds, and let the third run to completion.
         for last in [false, false, true] {
             let client = node.client();
             let work = senders.into_iter().map(|mut sender| {

@@ -1,4 +1,4 @@
-//! The files of a node that does not run, and the ways to damage them.
+//! Copies the files of a stopped node and damages them in various ways.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,7 +9,7 @@ use std::{
 
 use glimpse_tests::{Node, Random};
 
-/// The directories below a node's folder that hold its state.
+/// The subdirectories of a node's directory that hold its state.
 const ROOTS: [&str; 2] = ["data", "images"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +25,7 @@ impl Action {
 
 #[derive(Debug)]
 pub struct Damage {
-    /// Relative to the node's folder.
+    /// The file to damage, relative to the node's directory.
     pub file: PathBuf,
     action: Action,
     offset: usize,
@@ -46,7 +46,8 @@ impl Damage {
         self.file.file_name().unwrap().to_str().unwrap()
     }
 
-    /// A node whose only log segment is gone cannot know its number.
+    /// Returns whether `message` names the damaged file. A wildcard is accepted for a log segment, because a node that
+    /// has lost its only segment cannot know its number.
     pub fn is_named_in(&self, message: &str) -> bool {
         message.contains(self.file_name())
             || self.file_name().ends_with(".log") && message.contains("log/*.log are missing")
@@ -106,7 +107,7 @@ impl Files {
         files
     }
 
-    /// Replaces the node's state with this copy, and empties its log.
+    /// Replaces the node's state with this copy, and empties `node.log`.
     pub fn put_back(&self, node: &Node) {
         let folder = node.folder();
         for root in ROOTS {
@@ -127,7 +128,8 @@ impl Files {
         ))
     }
 
-    /// Picks a file of that kind and a place in it. Three times in four the place holds data, not a preallocated zero.
+    /// Picks a file of the given kind and an offset in it. Three times out of four, it looks for an offset that holds
+    /// data rather than preallocated zeros.
     pub fn choose(&self, kind: &Path, action: Action, random: &mut Random) -> Damage {
         let of_kind = Vec::from_iter(
             self.contents
@@ -149,7 +151,7 @@ impl Files {
         }
     }
 
-    /// Returns the last segment of the log, and the bytes of its last frame.
+    /// Returns the path of the last log segment and the byte range of its last frame.
     pub fn last_frame(&self) -> (PathBuf, Range<usize>) {
         const HEADER_BYTES: usize = 40;
         let mut files = self.contents.iter();

@@ -1,4 +1,5 @@
-//! One or three nodes with acknowledged writes, and what they must show after the first of them was damaged.
+//! Sets up one or three nodes with acknowledged writes, and checks what they serve after the first node has been
+//! damaged.
 
 use std::{
     fs,
@@ -23,10 +24,10 @@ const FIELDS: [&str; 7] = [
     "note",
 ];
 
-/// A refusal must say one of these.
+/// A node that refuses to start must suggest one of these recovery steps.
 const WAYS_OUT: [&str; 3] = ["a backup", "start the node again", "join --replace"];
 
-/// The resumable upload has this many of its bytes.
+/// The number of bytes that the unfinished resumable upload has received.
 const FIRST_PART: usize = 3000;
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -35,9 +36,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub enum Outcome {
     /// The damaged node serves all records and data.
     Complete,
-    /// It serves all records, and has logged the image whose data it cannot give.
+    /// The damaged node serves all records and has logged the image whose data it cannot serve.
     Reported,
-    /// It exited or is not ready, and has named the file and a way out.
+    /// The damaged node exited or is not ready, and has named the file and a way to recover.
     Refused,
 }
 
@@ -128,7 +129,8 @@ impl Service {
         for number in 2..4 {
             ids.push(upload(&client, number).await);
         }
-        // The damaged node must have an object, and in a cluster no image may depend on it.
+        // The node to be damaged must hold at least one object. In a cluster, it must not hold the only copy of any
+        // image.
         let mut number = 4;
         loop {
             let has_copies = async || {
@@ -219,7 +221,8 @@ impl Service {
         outcome
     }
 
-    /// Waits until the damaged node is ready, and otherwise returns why it exited or is not ready.
+    /// Waits for the damaged node to start. Returns `None` if it becomes ready, or else the reason why it exited or is
+    /// not ready.
     async fn refusal(&mut self, damage: &Damage, context: &str) -> Option<String> {
         let (node, deadline) = (&mut self.nodes[0], Instant::now() + PATIENCE);
         let admin = node.admin();
@@ -311,7 +314,7 @@ impl Service {
                 outcome = Outcome::Reported;
             }
         }
-        // The second search is the one that would remove an object.
+        // Wait for the second orphan scan, which is the one that would remove an object.
         node.worker("reaper", |status| {
             status["report"]["passes"].as_u64() > Some(2)
         })
@@ -320,7 +323,7 @@ impl Service {
     }
 }
 
-/// Returns the image's data, or `None` if the download is refused, empty or broken off.
+/// Returns the image's data, or `None` if the download is refused, empty or aborted.
 async fn download(client: &Client, id: &str) -> Option<Bytes> {
     let answer = client
         .call("GET", &format!("/v2/images/{id}/file"))

@@ -1,5 +1,6 @@
-//! The reference and a node on one database and one store, both serving. `GLIMPSE_REFERENCE` is its Python environment,
-//! `GLIMPSE_BESIDE_SECONDS` says for how long changes are made.
+//! Tests Glance and a node serving side by side from one database and one store.
+//!
+//! `GLIMPSE_REFERENCE` is Glance's Python environment. `GLIMPSE_BESIDE_SECONDS` sets how long the random changes run.
 
 use std::{
     path::{Path, PathBuf},
@@ -47,7 +48,7 @@ impl Reference {
         }
     }
 
-    /// `glance-manage db ...`; what it prints.
+    /// Runs `glance-manage db ...` and returns its output.
     pub(crate) async fn manage(&self, words: &[&str]) -> String {
         let mut manage = tokio::process::Command::new(venv().join("bin/glance-manage"));
         manage
@@ -58,7 +59,7 @@ impl Reference {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Of a node with its first store and its key.
+    /// Returns the configuration for a node that shares Glance's first store and its encryption key.
     pub(crate) fn setup(&self) -> Setup {
         Setup::trusted()
             .store("name", "store1")
@@ -72,7 +73,7 @@ impl Reference {
             )
     }
 
-    /// A node on its database and its first store.
+    /// Starts a node that shares Glance's database and first store.
     pub(crate) async fn neighbour(&self, database: &Database) -> Node {
         let key = self.folder.join("key");
         let mut node = self.setup().on(database).prepare();
@@ -92,7 +93,8 @@ impl Reference {
     }
 }
 
-/// One change of an image through one of them. Both answer alike, so what may be refused is known.
+/// Makes one random change to an image through Glance or the node. Both respond alike, so the possible rejections are
+/// known.
 async fn change(client: &Client, id: &str, random: &mut StdRng) -> Answer {
     let (word, path) = (
         ["a", "b", "\u{e4}"][random.random_range(0..3)],
@@ -133,8 +135,8 @@ async fn change(client: &Client, id: &str, random: &mut StdRng) -> Answer {
     }
 }
 
-/// Changes images of its own through either, and reads each change through the other. Gives their ids, and how many changes
-/// were made.
+/// Creates and changes images through either service at random, and checks after each change that both agree. Returns
+/// the image IDs and the number of successful changes.
 async fn mix(both: &[Client; 2], seed: u64, until: Instant) -> (Vec<String>, usize) {
     let (mut random, mut ids, mut changes) = (StdRng::seed_from_u64(seed), Vec::new(), 0);
     while Instant::now() < until || ids.len() < 4 {
@@ -162,7 +164,7 @@ async fn mix(both: &[Client; 2], seed: u64, until: Instant) -> (Vec<String>, usi
     (ids, changes)
 }
 
-/// Lists whose order says nothing are sorted, and defaults of properties left out.
+/// Normalizes a JSON value for comparison by sorting its arrays and removing property defaults.
 fn sorted(mut value: Value) -> Value {
     match &mut value {
         Value::Array(items) => {
@@ -172,7 +174,7 @@ fn sorted(mut value: Value) -> Value {
             items.sort_by_key(Value::to_string);
         }
         Value::Object(members) => {
-            // The reference makes text of it, whatever the file had.
+            // Glance converts defaults to strings, whatever their type in the file.
             members.remove("default");
             members.values_mut().for_each(|it| *it = sorted(it.take()));
         }
@@ -233,7 +235,7 @@ async fn whatever_is_changed_through_either_is_the_same_through_both() {
         database.sql("SELECT COUNT(*) FROM image_locations WHERE value LIKE '%://%'"),
         "0"
     );
-    // `file://`
+    // The hex string is `file://`.
     assert_eq!(
         database.sql("SELECT COUNT(*) FROM glimpse_records WHERE INSTR(record, X'66696c653a2f2f')"),
         "0"
@@ -275,7 +277,8 @@ async fn whatever_is_changed_through_either_is_the_same_through_both() {
     assert_sound(&node).await;
 }
 
-/// Not at once: the reference gives a transaction up when anybody else has written to the file since it began.
+/// On SQLite the two services must take turns, because Glance aborts a transaction if another process has written to
+/// the file since the transaction began.
 #[tokio::test]
 #[ignore = "needs the reference: cargo xtask test --servers --stage database"]
 async fn on_sqlite_they_take_turns() {
@@ -299,7 +302,7 @@ async fn on_sqlite_they_take_turns() {
     assert_sound(&node).await;
 }
 
-/// Each shows the task of the other.
+/// Imports an image through each service and checks that both show the same task.
 async fn imports(both: &[Client; 2]) {
     for client in both {
         let id = client.created(json!({})).await;
@@ -324,8 +327,8 @@ async fn imports(both: &[Client; 2]) {
     }
 }
 
-/// A node passes on what concerns data that the reference has staged, and says where its own is. That the reference passes that
-/// on takes a token, and so is left to Tempest.
+/// Checks that a node forwards requests about data that Glance has staged, and records itself as the host of its own
+/// staged data. Forwarding by Glance needs a token, so Tempest covers that direction.
 async fn staging(reference: &Reference, [theirs, ours]: &[Client; 2], database: &Database) {
     let staged = async |client: &Client| {
         let id = client.created(json!({})).await;
@@ -403,7 +406,7 @@ async fn definitions(reference: &Reference, both: &[Client; 2]) {
     }
 }
 
-/// Columns, keys and indexes, as the database tells them.
+/// Returns the columns, keys and indexes of Glance's tables, as the database reports them.
 fn shape(database: &Database) -> String {
     database.sql(match database.kind() {
         "mysql" => {

@@ -1,4 +1,5 @@
-//! A line to a database server that is cut at a chosen message of its clients, or ends their transaction there.
+//! A TCP proxy in front of a MySQL server. At a chosen client message, it cuts the connection or rolls back the
+//! client's transaction.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use tokio::{
     task::JoinHandle,
 };
 
-/// The line; it ends when dropped.
+/// The running proxy. It stops when dropped.
 pub struct Cutter {
     pub port: u16,
     state: Arc<Mutex<State>>,
@@ -18,21 +19,21 @@ pub struct Cutter {
 
 #[derive(Default)]
 struct State {
-    /// Where new connections go instead.
+    /// The port of a different server for new connections.
     other_server: Option<u16>,
-    /// Messages that still pass, and whether the server gets the next one too.
+    /// The number of messages to forward before the cut, and whether the server still receives the message at the cut.
     plan: Option<(usize, bool)>,
     at_commit: Option<bool>,
     was_cut: bool,
-    /// The plan after each cut.
+    /// The plan to reinstate after each cut.
     again: Option<(usize, bool)>,
     is_down: bool,
     messages: usize,
-    /// Commands that still pass before a [`ROLLBACK`] is slipped in.
+    /// The number of commands to forward before injecting a [`ROLLBACK`].
     rollback: Option<usize>,
 }
 
-/// As a packet: its length, its number, and `COM_QUERY`.
+/// A `ROLLBACK` statement as a MySQL packet: length, sequence number, `COM_QUERY` and the text.
 const ROLLBACK: &[u8] = b"\x09\0\0\0\x03ROLLBACK";
 
 impl Cutter {
@@ -48,44 +49,45 @@ impl Cutter {
         Self { port, state, task }
     }
 
-    /// Cuts one connection, after so many messages. `arrives`: the server does what the next one says, and its answer is lost.
+    /// Cuts one connection after `messages` more messages. If `arrives` is true, the server executes the next message
+    /// but its response is lost.
     pub fn cut_after(&self, messages: usize, arrives: bool) {
         self.state.lock().plan = Some((messages, arrives));
     }
 
-    /// The same again and again.
+    /// Cuts a connection after every `messages` messages.
     pub fn cut_every(&self, messages: usize) {
         let mut state = self.state.lock();
         state.again = Some((messages, false));
         state.plan = state.again;
     }
 
-    /// The same at the next commit.
+    /// Cuts the connection at the next `COMMIT`. If `arrives` is true, the server commits but its response is lost.
     pub fn cut_at_commit(&self, arrives: bool) {
         self.state.lock().at_commit = Some(arrives);
     }
 
-    /// Rolls a transaction back behind its client's back, after so many commands. That counts as a cut.
+    /// Rolls back a transaction without the client's knowledge after `commands` more commands. This counts as a cut.
     pub fn roll_back_after(&self, commands: usize) {
         self.state.lock().rollback = Some(commands);
     }
 
-    /// Whether it was, since this was last asked.
+    /// Returns whether a cut has happened since the last call.
     pub fn was_cut(&self) -> bool {
         std::mem::take(&mut self.state.lock().was_cut)
     }
 
-    /// Cuts every connection at its next message, or no longer.
+    /// Starts or ends an outage, during which every connection is cut at its next message.
     pub fn set_down(&self, is_down: bool) {
         self.state.lock().is_down = is_down;
     }
 
-    /// New connections go to that server from now on.
+    /// Sends new connections to the server on the given port.
     pub fn lead_to(&self, server: u16) {
         self.state.lock().other_server = Some(server);
     }
 
-    /// How many have come.
+    /// Returns the number of client messages received so far.
     pub fn messages(&self) -> usize {
         self.state.lock().messages
     }
@@ -93,7 +95,7 @@ impl Cutter {
 
 impl State {
     fn rolls_back(&mut self, message: &[u8]) -> bool {
-        // Those of a login have other numbers.
+        // Commands have sequence number 0. Login packets do not.
         let is_command = message.get(3) == Some(&0);
         let Some(left) = self.rollback.take_if(|_| is_command) else {
             return false;
@@ -103,7 +105,8 @@ impl State {
         left == 0
     }
 
-    /// `Some`: it is cut here; whether the message arrives.
+    /// Returns `Some` if the connection must be cut at this message. The value says whether the server still receives
+    /// the message.
     fn cuts(&mut self, message: &[u8]) -> Option<bool> {
         self.messages += 1;
         if let Some(arrives) = self.at_commit.take_if(|_| message.ends_with(b"COMMIT")) {

@@ -1,4 +1,4 @@
-//! Servers that go, go back, fill up, or are set up otherwise than usual.
+//! Tests for database servers that fail, lose committed data, run out of space or are configured unusually.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::{assert_sound, cutter::Cutter, id, new_image, readiness, started};
 
-/// One that does not wait long for its database.
+/// Returns the configuration for a node with a short database timeout.
 fn impatient(database: &Database) -> Setup {
     Setup::new().set("registry.timeout", "4s").on(database)
 }
@@ -25,7 +25,7 @@ async fn wherever_the_connection_is_cut_each_call_is_done_once_and_answered() {
     let client = node.client();
 
     for arrives in [false, true] {
-        // A second time each of these would be refused.
+        // Both operations would be rejected if they were applied twice.
         let create = async || client.created(json!({"os": "a", "tags": ["t"]})).await;
         for messages in 0..60 {
             line.cut_after(messages, arrives);
@@ -33,7 +33,7 @@ async fn wherever_the_connection_is_cut_each_call_is_done_once_and_answered() {
                 client.remove(&create().await).await.expect(204);
             }
         }
-        // More than once: a worker's commit may be hit instead.
+        // Repeat, because the cut may hit a worker's commit instead.
         for _ in 0..3 {
             line.cut_at_commit(arrives);
             let id = create().await;
@@ -63,7 +63,8 @@ async fn a_write_that_loses_a_deadlock_is_done_again_and_only_so_often() {
     let node = setup.set("registry.timeout", "60s").start().await;
     let (client, rival) = (node.client(), Arc::clone(&database));
     let id = client.created(json!({})).await;
-    // It has the image, and wants the head once the node has that and waits. Who has written less loses.
+    // Provoke a deadlock. The rival locks the image, waits until the node holds `glimpse_head` and is blocked, and
+    // then locks `glimpse_head` too. The server aborts the node's transaction, because it has written less.
     let rival = tokio::task::spawn_blocking(move || {
         rival.sql(
             "CREATE TABLE weight (n INT); BEGIN; INSERT INTO weight SELECT seq FROM seq_1_to_1000; \
@@ -79,7 +80,7 @@ async fn a_write_that_loses_a_deadlock_is_done_again_and_only_so_often() {
     client.tag(&id, "once").await.expect(204);
     rival.await.unwrap();
 
-    // As if it lost each time. MyISAM keeps what is rolled back.
+    // Simulate a deadlock on every attempt. The attempts are counted in a MyISAM table, which is not rolled back.
     database.sql(
         "CREATE TABLE tries (n INT) ENGINE = MyISAM;\nDELIMITER //\n\
          CREATE TRIGGER loses BEFORE INSERT ON image_tags FOR EACH ROW BEGIN \
@@ -96,7 +97,7 @@ async fn a_write_that_loses_a_deadlock_is_done_again_and_only_so_often() {
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn a_trigger_that_the_server_has_misread_is_read_again_for_everybody() {
     let (node, database) = started(Database::mysql()).await;
-    // So long that the time of a statement is over while the server reads it.
+    // The trigger is so long that the statement timeout fires while the server is parsing it.
     database.sql(&format!(
         "DELIMITER //\nCREATE TRIGGER lengthy BEFORE DELETE ON images FOR EACH ROW BEGIN {} END//",
         "DO 1;".repeat(5000)
@@ -134,7 +135,7 @@ async fn a_show_and_a_page_take_one_statement_each_and_a_node_two_connections() 
     join_all((0..25).map(|_| client.created(json!({"os": "a", "tags": ["t"]})))).await;
     join_all((0..25).map(|_| client.list(""))).await;
     let connections = "SELECT COUNT(*) FROM information_schema.processlist WHERE db = DATABASE() AND user = 'image'";
-    // That of the node's first look may not have gone yet.
+    // The connection from the node's initial check may not have closed yet.
     eventually("two connections", async || {
         (database.sql(connections) == "2").then_some(())
     })
@@ -148,7 +149,7 @@ async fn a_show_and_a_page_take_one_statement_each_and_a_node_two_connections() 
             client.get(path).await.expect(200);
             counts.push(line.messages() - before);
         }
-        // Workers ask too, now and then.
+        // Take the median, because workers also send queries occasionally.
         counts.sort_unstable();
         assert_eq!(counts[10], 1, "{path}: {counts:?}");
     }
@@ -197,7 +198,7 @@ async fn a_database_that_lacks_commits_is_not_used_until_it_has_them_even_if_it_
         .await;
     let (client, lagging) = (node.client(), database.dump());
     let id = client.active(json!({}), "data").await;
-    // As an address that leads to another server from now on.
+    // Simulate a failover: the same address leads to a server with different contents.
     let fail_over = async |to: &str| {
         line.set_down(true);
         readiness(&node, 503).await;
@@ -283,7 +284,7 @@ async fn reads_ask_the_replica_and_never_lack_what_their_node_has_written() {
     let setup = impatient(&database).set("registry.url", database.url_at(line.port));
     let mut node = setup.start().await;
     node.stop().await;
-    // One that has stopped following.
+    // A replica that has stopped replicating.
     replica.sql(&database.dump());
     node.configure("registry.read_url", replica.url());
     node.restart().await;
@@ -347,7 +348,7 @@ async fn a_server_that_is_read_only_has_small_packets_or_a_wrong_clock_serves_wh
     client.create(json!({})).await.expect(201);
 }
 
-/// Writes until that is refused. MariaDB may end itself then, and is started again.
+/// Writes until the full disk makes a write fail. MariaDB may shut down at that point, and is then restarted.
 async fn fills_up(database: Database, disk: &SmallDisk, server: Option<&MariaDb>) {
     let (node, _database) = started(database).await;
     let (client, mut made) = (node.client(), Vec::new());

@@ -1,4 +1,4 @@
-//! What only a Galera of three has. One test kills a server, so these run last, one at a time.
+//! Tests that need a three-node Galera cluster. One of them kills a server, so they run last and one at a time.
 
 use std::cell::{Cell, RefCell};
 
@@ -22,7 +22,7 @@ async fn a_node_without_causal_reads_may_read_late_and_loses_no_update() {
             .set("registry.causal_reads", false)
             .start()
     };
-    // Each server has the tables by then.
+    // Start a node on each server first, so that every server is known to have the tables.
     let first = at(&database, database.ports()[0]).start().await;
     let id = first.client().created(json!({})).await;
     for port in database.ports() {

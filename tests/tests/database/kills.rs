@@ -1,4 +1,4 @@
-//! kill -9 of a node and of its database server, at random, under load.
+//! Kills a node and its database server with `kill -9` at random points under load.
 
 use std::{cell::Cell, collections::BTreeSet, time::Duration};
 
@@ -9,17 +9,18 @@ use serde_json::json;
 
 use crate::assert_sound;
 
-/// What a writer was told of one image.
+/// The acknowledged state of one image.
 #[derive(Debug)]
 struct Told {
     id: String,
-    /// Its three marks are at least that.
+    /// The last acknowledged step. The image's column, property and tag must all be at least this value.
     step: u64,
-    /// `None`: it was not answered.
+    /// Whether the image was deleted, or `None` if the delete got no response.
     is_deleted: Option<bool>,
 }
 
-/// Each change sets a column, a property and a tag to one number, so half of one shows.
+/// Creates and changes images until told to stop. Each change sets a column, a property and a tag to the same number,
+/// so that a partial write is detectable.
 async fn write(client: Client, goes_on: &Cell<bool>, answers: &Cell<u64>) -> Vec<Told> {
     let mut all = Vec::new();
     while goes_on.get() {

@@ -1,5 +1,7 @@
-//! Nodes whose registry is in a database. Stage `database` starts a MariaDB, and a Galera of three for the tests of `nodes` and `galera`,
-//! and installs the reference.
+//! Tests for nodes that keep their registry in an SQL database.
+//!
+//! The `database` stage installs Glance and starts a MariaDB server. It also starts a three-node Galera cluster for the
+//! tests in `nodes` and `galera`.
 
 mod beside;
 mod cutter;
@@ -15,7 +17,7 @@ mod under_fire;
 
 use glimpse_tests::{Database, Node, Setup, eventually};
 
-/// Makes tests of functions of a database: one on SQLite, one on MariaDB.
+/// Generates two tests from each function that takes a database: one on SQLite and one on MariaDB.
 macro_rules! on_both {
     ($($name:ident),* $(,)?) => {$(
         mod $name {
@@ -35,13 +37,13 @@ macro_rules! on_both {
 }
 use on_both;
 
-/// A node on a database that is made ready for it.
+/// Migrates the database and starts a node on it.
 async fn started(database: Database) -> (Node, Database) {
     let database = database.migrated();
     (Setup::new().on(&database).start().await, database)
 }
 
-/// What `/ready` says once it has that status.
+/// Waits until `/ready` returns the given status, and returns the response body.
 async fn readiness(node: &Node, status: u16) -> String {
     eventually("another answer of /ready", async || {
         let answer = node.admin().call("GET", "/ready").attempt().await.ok()?;
@@ -50,7 +52,7 @@ async fn readiness(node: &Node, status: u16) -> String {
     .await
 }
 
-/// What `glimpse registry check` finds, as lines.
+/// Runs `glimpse registry check` and returns its output.
 async fn findings(node: &Node) -> String {
     let output = node.command(&["registry", "check"]).await;
     let is_well = output.stdout == "0 findings\n";
@@ -59,17 +61,17 @@ async fn findings(node: &Node) -> String {
     output.stdout
 }
 
-/// Records are as their rows, and those keep the rules.
+/// Asserts that the node's records match the table rows and that the rows satisfy all invariants.
 async fn assert_sound(node: &Node) {
     assert_eq!(findings(node).await, "0 findings\n");
 }
 
-/// An image id that is easily told from others.
+/// Returns an easily recognizable image ID.
 fn id(number: u32) -> String {
     format!("aaaaaaaa-0000-4000-8000-{number:012}")
 }
 
-/// What makes the row of a public image, as another service would.
+/// Returns the SQL that inserts a public image the way another service would.
 fn new_image(id: &str, status: &str, created_at: &str) -> String {
     format!(
         "INSERT INTO images (id, name, status, created_at, deleted, min_disk, min_ram, visibility) \

@@ -1,4 +1,5 @@
-//! From a database to the replicated registry and back, and what else is done to a registry as a whole.
+//! Tests for migrating from a database to the replicated registry and back, and for other operations on a whole
+//! registry.
 
 use glimpse_tests::{Client, Database, Node, Output, Setup, command, eventually, free_port};
 use serde_json::{Value, json};
@@ -19,7 +20,7 @@ on_both!(
 
 const NAMESPACES: &str = "/v2/metadefs/namespaces";
 
-/// `glimpse registry ...`, which has to go well; what it says.
+/// Runs a `glimpse registry` command that must succeed, and returns its JSON output.
 pub(crate) async fn registry(node: &Node, words: &[&str]) -> Value {
     let output = node
         .command(&[&["registry", "-o", "json"], words].concat())
@@ -28,7 +29,7 @@ pub(crate) async fn registry(node: &Node, words: &[&str]) -> Value {
     serde_json::from_str(&output.stdout).unwrap_or_default()
 }
 
-/// The same, which has to fail with these words.
+/// Runs a `glimpse registry` command that must fail with `said` in its error message.
 async fn refused(node: &Node, words: &[&str], said: &str) -> Output {
     let output = node.command(&[&["registry"], words].concat()).await;
     assert!(
@@ -45,7 +46,7 @@ pub(crate) async fn assert_equal(node: &Node, a: &str, b: &str) {
     );
 }
 
-/// One that has the store of another.
+/// Returns the configuration for a node that shares the store of `node`.
 fn beside(node: &Node) -> Setup {
     Setup::new().store("path", node.images().to_str().unwrap())
 }
@@ -57,7 +58,7 @@ async fn assert_closed(node: &Node, said: &str) {
     assert!(ready.contains(said), "{ready}");
 }
 
-/// One of each kind of thing; gives the image that has data, and one that is deleted.
+/// Creates one record of every kind. Returns the IDs of an image with data and of a deleted image.
 async fn furnish(client: &Client, name: &str) -> [String; 2] {
     let kept = client
         .active(json!({"os": "\u{e4}", "tags": ["a", "b"]}), "data")
@@ -80,7 +81,7 @@ async fn furnish(client: &Client, name: &str) -> [String; 2] {
     [kept, gone]
 }
 
-/// All that a client can read, with the tags of images.
+/// Returns everything that a client can read, including the images' `ETag`s.
 async fn all(client: &Client) -> Vec<Value> {
     let mut paths =
         Vec::from(["/v2/images", "/v2/tasks", "/v2/metadefs/resource_types"].map(str::to_owned));
@@ -109,7 +110,7 @@ async fn all(client: &Client) -> Vec<Value> {
 
 const CACHED: &str = "SELECT image_id, hits, size, node_reference_url FROM cached_images JOIN node_reference USING (node_reference_id)";
 
-/// Glance's next write fails.
+/// Asserts that the database is fenced, so that Glance's next write would fail.
 fn assert_fenced(database: &Database) {
     let said = database.refusal(&new_image(&id(9), "queued", "2020-01-01 00:00:00"));
     assert!(said.contains("registry has moved"), "{said}");
@@ -161,7 +162,7 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
     )
     .await;
 
-    // A name passes from one namespace to another.
+    // Rename a namespace and give its old name to a new one.
     (client
         .put(&format!("{NAMESPACES}/A"), json!({"namespace": "B"}))
         .await)
@@ -207,7 +208,7 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
     new.restart_until(503).await;
     assert_closed(&new, "has moved").await;
 
-    // As if that had been a mistake.
+    // Act as if the move back had been a mistake.
     old.stop().await;
     database.sql(&new_image(&id(9), "queued", "2020-01-01 00:00:00"));
     registry(&new, &["reopen", "--yes"]).await;
@@ -257,7 +258,7 @@ async fn a_database_that_was_closed_can_be_opened_again_as_it_was(database: Data
         "replicated registry already",
     )
     .await;
-    // Its log must not be given up for a database that is closed.
+    // The node must not abandon its replicated log for a database that is closed.
     new.configure("registry.type", database.kind());
     new.configure("registry.url", database.url());
     new.spawn();
@@ -318,7 +319,7 @@ async fn a_backup_of_either_home_begins_either(database: Database) {
         "data"
     );
     second.stop().await;
-    // No node has seen that.
+    // Make a change that no node has seen.
     database.sql(&format!(
         "UPDATE images SET name = 'theirs' WHERE id = '{kept}'"
     ));
@@ -392,11 +393,11 @@ async fn compare_passes_over_no_row_wherever_its_pages_end(database: Database) {
 
     database.sql("UPDATE image_properties SET value = 'b'; UPDATE image_tags SET value = 'u'");
     database.sql(&new_image("", "queued", "2020-01-01 00:00:00"));
-    // To SQLite these are no text, and behind all text.
+    // SQLite treats these IDs as blobs, which sort after all text.
     for bytes in ["X'2d'", "X'2e'", "X'2f'", "X'7a'"] {
         database.sql(&new_image("odd", "queued", "2020-01-01 00:00:00").replace("'odd'", bytes));
     }
-    // To MySQL that is before the empty one.
+    // MySQL sorts this ID before the empty string.
     database.sql(&new_image("\t", "queued", "2020-01-01 00:00:00"));
     expected.push(r#"images, id "\t""#.to_owned());
 
@@ -625,7 +626,7 @@ async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
         .prepare();
     registry(&new, &import).await;
     new.restart().await;
-    // Before they have joined.
+    // The data is reachable even before the other nodes have joined.
     for id in &ids {
         eventually("the data", async || {
             (new.client().download(id).await.text() == "data").then_some(())
@@ -662,7 +663,7 @@ async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
     all_serve_all(&nodes, &mut ids).await;
     assert_sound(&nodes[0]).await;
 
-    // Once more, with one of them as the first.
+    // Repeat the migration, with one of the existing nodes as the first member.
     rehome(&mut nodes[0], "replicated", "").await;
     registry(&nodes[0], &import).await;
     nodes[0].restart().await;

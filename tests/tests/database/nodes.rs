@@ -1,4 +1,4 @@
-//! Several nodes on one database: on Galera each at a server of its own.
+//! Tests for several nodes that share one database. With Galera, each node connects to a different server.
 
 use futures_util::future::join_all;
 use glimpse_tests::{Database, Node, Setup, free_port};

@@ -1,4 +1,5 @@
-//! Rows that are deleted and not purged: no client sees them, and they move with the registry all the same.
+//! Tests for soft-deleted rows that have not been purged. Clients never see them, but they are migrated with the
+//! registry.
 
 use glimpse_tests::{Database, Node, Setup};
 use serde_json::json;
@@ -18,10 +19,11 @@ on_both!(
 const TIMES: &str = "created_at, updated_at, deleted_at, deleted";
 const GONE: &str = "'2020-01-01 01:02:03', '2020-02-02 00:00:00', '2020-03-03 00:00:00', 1";
 
-/// So many deleted rows [`with_a_past`] makes.
+/// The number of soft-deleted rows that [`with_a_past`] creates.
 const ROWS: usize = 18;
 
-/// Image 1 is deleted, 2 lives, 3 waits for its delete; each has lost rows of all tables before. Task 4 is deleted.
+/// Fills the database with soft-deleted rows. Image 1 is deleted, image 2 is live and image 3 is pending deletion. Each
+/// has soft-deleted rows in every child table. Task 4 is deleted.
 fn with_a_past(database: Database) -> Database {
     let (database, [gone, living, pending, task]) = (database.migrated(), [1, 2, 3, 4].map(id));
     database.sql(&format!(
@@ -48,7 +50,8 @@ fn with_a_past(database: Database) -> Database {
     database
 }
 
-/// All columns of those rows but their serial ids, as either dialect says them.
+/// Returns all columns of the soft-deleted rows except their serial IDs, in a form that is the same for both SQL
+/// dialects.
 fn past(database: &Database) -> Vec<String> {
     let old = "WHERE deleted_at < '2021-01-01'";
     let own = format!("SELECT * FROM images {old}; SELECT * FROM tasks; SELECT * FROM task_info");
@@ -62,13 +65,14 @@ fn past(database: &Database) -> Vec<String> {
     rows
 }
 
-/// One with short pages that leaves image 3 waiting.
+/// Prepares a node with a replicated registry and a small page size. Its retention period keeps image 3 pending
+/// deletion.
 fn replicated() -> Node {
     let setup = Setup::new().set("workers.reaper.keep_deleted", "36500d");
     setup.set("registry.page", 2).prepare()
 }
 
-/// Cuts over and starts the node; how many deleted rows it has.
+/// Imports the database with a cut-over, starts the node, and returns the number of soft-deleted rows imported.
 async fn import(node: &mut Node, from: &Database) -> usize {
     let said = registry(node, &["import", "--from", &from.url(), "--cut-over"]).await;
     node.restart().await;
@@ -229,7 +233,7 @@ async fn deleted_locations_are_encrypted_where_the_database_has_a_key() {
         !stored.contains("secret") && stored.contains(earlier),
         "{stored}"
     );
-    // Read with the key, they are the plain ones.
+    // With the key, the encrypted locations compare equal to the plain ones.
     let words = ["compare", "this", &url, "--encryption-key-file", "key"];
     assert_eq!(registry(&node, &words).await, json!({"differences": []}));
 }

@@ -1,4 +1,4 @@
-//! What a node leaves in Glance's tables (image-api 9), and what it makes of what others leave there.
+//! Tests what a node writes to Glance's tables, and how it handles rows that other services write there.
 
 use glimpse_tests::{Database, Setup, eventually};
 use serde_json::json;
@@ -132,7 +132,7 @@ async fn a_change_by_somebody_else_is_seen_at_once_and_moves_the_etag(database: 
     let id = client.created(json!({"os": "a"})).await;
     let etag = async || client.show(&id).await.header("etag").unwrap().to_owned();
 
-    // None of these moves `updated_at`.
+    // None of these statements changes `updated_at`.
     for (change, field, value) in [
         (
             "UPDATE images SET name = 'new'".to_owned(),
@@ -279,7 +279,7 @@ async fn placeholders_are_not_shown_and_stay(database: Database) {
         "{row} ('{id}', 'pending://a', '{{}}', 'pending', '{LONG_AGO}', 0), ('{id}', 'pending://b', '{{}}', 'uploading', '{LONG_AGO}', 0)"
     ));
     client.upload(&id, "data").await.expect(204);
-    // Nor does a client of Glance tell nodes what they know of copies.
+    // A Glance client must not be able to mark a copy as defective through location metadata.
     database.sql(r#"UPDATE image_locations SET meta_data = '{"store": "local", "os_glance_defect": "missing"}' WHERE status = 'active'"#);
 
     let locations = client.show(&id).await.json()["locations"].take();
@@ -398,7 +398,7 @@ async fn what_the_collation_or_a_column_does_not_take_is_refused_and_nothing_els
     assert!(refused.expect(400).text().contains("too long for column"));
     assert_eq!(client.show(&id).await.field("Colour"), "red");
 
-    // The row of the one that goes is that of the one that comes.
+    // The added property reuses the row of the removed property.
     client
         .patch(&id, json!([{"op": "remove", "path": "/Colour"}, add]))
         .await
@@ -422,7 +422,7 @@ async fn a_delete_that_glance_has_delayed_keeps_its_data_and_can_be_taken_back(d
         client.active(json!({}), "other").await,
     );
 
-    // Its three transactions, each of which is seen.
+    // Replay Glance's three transactions for a delayed delete, and let the node see each one.
     let deleted = format!("deleted = 1, deleted_at = '{LONG_AGO}', updated_at = '{LONG_AGO}'");
     for step in [
         format!(
@@ -434,7 +434,7 @@ async fn a_delete_that_glance_has_delayed_keeps_its_data_and_can_be_taken_back(d
         database.sql(&step);
         client.list("").await.expect(200);
     }
-    // A reaper looks for such at its start.
+    // The reaper scans for pending deletions at startup.
     node.stop().await;
     node.restart().await;
     client.remove(&other).await.expect(204);

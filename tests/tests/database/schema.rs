@@ -1,4 +1,4 @@
-//! Which databases and data directories a node takes, and `glimpse registry`.
+//! Tests which databases and data directories a node accepts, and the `glimpse registry` commands.
 
 use glimpse_tests::{Database, MariaDb, Node, Setup};
 use serde_json::json;
@@ -61,7 +61,7 @@ async fn a_database_that_is_not_as_it_must_be_is_refused_by_what_is_wrong(databa
         );
         database.sql(mend);
     }
-    // What a migration that was broken off leaves, the next one mends.
+    // Running the migration again repairs whatever an interrupted migration left behind.
     for (damage, words) in [
         (
             "DROP TRIGGER glimpse_image_tags_delete",
@@ -293,7 +293,8 @@ async fn a_missing_privilege_for_triggers_is_found_before_anything_is_changed() 
 #[ignore = "needs MariaDB and openssl: cargo xtask test --servers --stage database"]
 async fn a_version_1_certificate_is_refused_with_a_way_out_that_works() {
     let folder = tempfile::tempdir().unwrap();
-    // `openssl x509 -req` makes version 3 since OpenSSL 3.2, which has this option instead.
+    // Since OpenSSL 3.2, `openssl x509 -req` creates version 3 certificates, and `req -x509v1` is needed for
+    // version 1.
     let script = "openssl req -newkey rsa:2048 -nodes -subj /CN=db -keyout key.pem -out request.pem && \
                   { openssl req -x509v1 -in request.pem -key key.pem -out cert.pem || \
                     openssl x509 -req -in request.pem -signkey key.pem -out cert.pem; }";

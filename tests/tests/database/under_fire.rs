@@ -1,5 +1,8 @@
-//! The way there and back while the reference and nodes write, broken off again and again. `GLIMPSE_FIRE_IMAGES` says how many
-//! images there are before, `GLIMPSE_FIRE_SEED` when the commands are killed.
+//! Migrates to the replicated registry and back while Glance and nodes keep writing, and kills the migration commands
+//! repeatedly.
+//!
+//! `GLIMPSE_FIRE_IMAGES` sets the initial number of images. `GLIMPSE_FIRE_SEED` determines when the commands are
+//! killed.
 
 use std::{cell::RefCell, time::Duration};
 
@@ -13,10 +16,10 @@ use crate::{
     moves::{assert_equal, registry},
 };
 
-/// What was acknowledged: an image, and the least `min_ram` that it has.
+/// The acknowledged writes, as pairs of an image ID and the lowest `min_ram` that the image may have.
 type Acknowledged = RefCell<Vec<(String, u64)>>;
 
-/// Makes and changes images through whichever answers, until it is dropped.
+/// Creates and changes images through whichever service responds, until the future is dropped.
 async fn write(sides: &[&Client], acknowledged: &Acknowledged) {
     let ask = async |method: &str, path: &str, kind: &str, body: serde_json::Value| loop {
         for side in sides {
@@ -55,7 +58,7 @@ async fn write(sides: &[&Client], acknowledged: &Acknowledged) {
     }
 }
 
-/// Does something while `writing`.
+/// Runs `work` to completion while `writing` runs concurrently.
 async fn during<T>(writing: impl Future<Output = ()>, work: impl Future<Output = T>) -> T {
     tokio::select! {
         () = writing => unreachable!("it never ends"),
@@ -63,7 +66,8 @@ async fn during<T>(writing: impl Future<Output = ()>, work: impl Future<Output =
     }
 }
 
-/// Runs `glimpse registry ...`, and kills it later each time, until `is_done` or it has ended well. Says how often it was killed.
+/// Runs a `glimpse registry` command repeatedly, killing it a little later each time, until it succeeds or `is_done`
+/// returns true. Returns the number of kills.
 async fn insist(
     node: &Node,
     words: &[&str],
@@ -77,7 +81,7 @@ async fn insist(
         let mut child = command(node.folder(), &words, &[]).spawn().unwrap();
         if tokio::time::timeout(patience, child.wait()).await.is_ok() {
             let output = child.wait_with_output().await.unwrap();
-            // The node may still be at a question of the one that was killed.
+            // The node may still be handling a request from the command that was killed.
             if String::from_utf8_lossy(&output.stderr).contains("another export is under way") {
                 continue;
             }
@@ -154,7 +158,7 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
     let (theirs, nodes) = ([&reference.client], [&ours[0], &ours[1]]);
 
     let import = ["import", "--from", &url];
-    // Not to the new node yet, so that both can be compared afterwards.
+    // Do not write to the new node yet, so that the two registries can be compared afterwards.
     during(write(&nodes[..1], &acknowledged), async {
         let kills = during(
             write(&theirs, &acknowledged),
@@ -220,7 +224,7 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
     };
     let late = serves_all(7).await;
 
-    // Once more into an empty database, whose tables then take the place of the reference's.
+    // Export again into an empty database, and then replace Glance's tables with the result.
     old.stop().await;
     registry(&new, &["reopen", "--yes"]).await;
     let empty = Database::mysql();

@@ -1,4 +1,5 @@
-//! The clients people use, unchanged: each run logs in by password, and finds the edge in the catalog.
+//! Tests unmodified OpenStack clients against an edge. Each run logs in with a password and finds the edge in the
+//! catalog.
 
 use std::path::Path;
 
@@ -13,7 +14,7 @@ use crate::{
     fresh_data, gets, variable, warms,
 };
 
-/// The words of a client's command line, in which `ID` and `FILE` stand for these.
+/// A client's upload and download command lines, with `ID` and `FILE` as placeholders for the image ID and the file.
 struct Program {
     upload: &'static str,
     download: &'static str,
@@ -32,13 +33,13 @@ const SDK: Program = Program {
     download: "python SDK download ID FILE",
 };
 
-/// Each edge is a region of its own.
+/// Returns a region name that is unique to this edge.
 fn region(cloud: &Cloud) -> String {
     cloud.edge.address().replace([':', '.'], "-")
 }
 
 async fn publish(cloud: &Cloud) {
-    // The first to publish makes the service.
+    // Serialize the calls, because the first one creates the service in the catalog.
     static CATALOG: Mutex<()> = Mutex::const_new(());
     let _turn = CATALOG.lock().await;
     let url = format!("http://{}", cloud.edge.address());
@@ -75,7 +76,7 @@ async fn run(cloud: &Cloud, line: &str, id: &str) {
 }
 
 impl Program {
-    /// Returns the bytes that crossed the link for it.
+    /// Downloads the image with this client, checks the data, and returns the number of bytes that crossed the link.
     async fn downloads(&self, cloud: &Cloud, id: &str, data: &Bytes) -> usize {
         let (file, before) = (cloud.edge.folder().join("FILE"), cloud.line.moved());
         std::fs::remove_file(&file).ok();
@@ -97,7 +98,7 @@ impl Program {
         let warm = self.downloads(&cloud, &id, &data).await;
         assert!(warm < SIZE / 10, "{warm} bytes");
 
-        // What went up through the edge is there, though nobody has read it from there.
+        // An image uploaded through the edge is cached there, even though it has never been downloaded from the edge.
         cloud.cut().await;
         self.downloads(&cloud, &uploaded, &own).await;
     }

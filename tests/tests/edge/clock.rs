@@ -1,4 +1,4 @@
-//! An edge whose time of day jumps while it runs, by libfaketime.
+//! Tests an edge whose wall clock jumps while it runs, using libfaketime.
 
 use std::{
     fs,
@@ -10,14 +10,14 @@ use serde_json::json;
 
 use crate::{edge_of, fresh_data, gets, status, variable};
 
-/// In one step: the file is read at each look at the clock.
+/// Sets the clock offset. The file is replaced atomically, because libfaketime reads it on every clock access.
 fn set(clock: &Path, offset: &str) {
     let next = clock.with_extension("next");
     fs::write(&next, offset).unwrap();
     fs::rename(next, clock).unwrap();
 }
 
-/// An edge, and the file that says by how much its clock is wrong.
+/// Starts an edge under libfaketime, and returns it with the path of the file that holds its clock offset.
 async fn edge_with_clock(setup: Setup, url: &str) -> (Node, PathBuf) {
     let clock = setup.folder().join("clock");
     set(&clock, "+0");
@@ -29,7 +29,7 @@ async fn edge_with_clock(setup: Setup, url: &str) -> (Node, PathBuf) {
     (edge.start().await, clock)
 }
 
-/// The years of the first and the last line of its log.
+/// Returns the years of the first and last timestamps in the edge's log.
 fn years(edge: &Node) -> [i32; 2] {
     let log = edge.log();
     let stamps = log

@@ -1,4 +1,4 @@
-//! A Keystone, an image service that asks it, and an edge at the far end of a line that can be cut.
+//! A test cloud: a Keystone, an image service that uses it, and an edge behind a link that can be cut.
 
 use std::{path::Path, process::Command};
 
@@ -9,7 +9,7 @@ use tokio::sync::OnceCell;
 
 use crate::{edge_of, fresh_data, status, variable};
 
-/// A user of the Keystone, and the project in which it has its one role.
+/// A Keystone user that has a single role in one project.
 #[derive(Clone, Copy)]
 pub struct User {
     pub name: &'static str,
@@ -30,10 +30,10 @@ pub const COLLEAGUE: User = user("colleague", "owners", "member");
 pub const READER: User = user("looker", "owners", "reader");
 pub const STRANGER: User = user("stranger", "strangers", "member");
 
-/// What both services call themselves, as behind a balancer. No client gets anywhere by it.
+/// The public endpoint that both upstreams advertise, as if they were behind a load balancer. Nothing listens there.
 const PUBLIC_ENDPOINT: &str = "http://127.0.0.1:1";
 
-/// One for all tests, since it takes seconds to start. It ends with this process.
+/// Returns the Keystone that all tests share, because it takes seconds to start. It stops when this process exits.
 pub async fn keystone() -> &'static Keystone {
     static SHARED: OnceCell<Keystone> = OnceCell::const_new();
     SHARED
@@ -42,7 +42,7 @@ pub async fn keystone() -> &'static Keystone {
             for user in [OWNER, COLLEAGUE, READER, STRANGER] {
                 keystone.user(user.name, user.project, &[user.role]).await;
             }
-            // The reference looks for it in the catalog.
+            // Glance looks up the identity endpoint in the catalog.
             let url = keystone.url();
             (keystone.offer_as("identity", "internal", "RegionOne", &url)).await;
             keystone
@@ -50,12 +50,12 @@ pub async fn keystone() -> &'static Keystone {
         .await
 }
 
-/// A token that nobody has seen yet.
+/// Returns a newly issued token for the user.
 pub async fn token(user: User) -> String {
     keystone().await.token(user.name, user.project).await
 }
 
-/// `host:port` of the reference service, likewise one for all.
+/// Returns the `host:port` of the Glance service that all tests share.
 async fn reference() -> String {
     static SHARED: OnceCell<(Script, String)> = OnceCell::const_new();
     let start = async || {
@@ -73,7 +73,7 @@ async fn reference() -> String {
     SHARED.get_or_init(start).await.1.replace("http://", "")
 }
 
-/// The service behind the edge. Neither remembers tokens, so that a revocation is late by the edge alone.
+/// The kind of upstream. Neither caches tokens, so any delay in a revocation is caused by the edge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Upstream {
     Reference,
@@ -89,7 +89,7 @@ pub struct Cloud {
 }
 
 impl Cloud {
-    /// Runs a test before each kind of upstream, each time with a fresh edge that begins as `setup` gives it.
+    /// Runs a test once for each kind of upstream, each time with a new edge configured by `setup`.
     pub async fn each(setup: impl Fn(&Keystone) -> Setup, test: impl AsyncFn(Self)) {
         for upstream in [Upstream::Glimpse, Upstream::Reference] {
             println!("upstream: {upstream:?}");
@@ -118,22 +118,22 @@ impl Cloud {
         }
     }
 
-    /// A client of the edge.
+    /// Returns a client of the edge that uses the given token.
     pub fn with_token(&self, token: &str) -> Client {
         self.edge.client().with("x-auth-token", token)
     }
 
-    /// A client of the edge with a token that nobody has seen yet.
+    /// Returns a client of the edge with a newly issued token.
     pub async fn login(&self, user: User) -> Client {
         self.with_token(&token(user).await)
     }
 
-    /// A client of the upstream itself.
+    /// Returns a client that talks directly to the upstream.
     pub fn directly(&self, token: &str) -> Client {
         Client::new(&format!("http://{}", self.address)).with("x-auth-token", token)
     }
 
-    /// Id and data of a new image of [`OWNER`], of which the edge has seen nothing.
+    /// Creates an image owned by [`OWNER`] directly at the upstream, and returns its ID and data.
     pub async fn image(&self, visibility: &str) -> (String, Bytes) {
         let (owner, data) = (self.directly(&token(OWNER).await), fresh_data());
         let id = owner.active(json!({}), data.clone()).await;
@@ -143,13 +143,13 @@ impl Cloud {
         (id, data)
     }
 
-    /// Cuts the line, and waits until the edge knows.
+    /// Cuts the link and waits until the edge is offline.
     pub async fn cut(&self) {
         self.line.fail_after(Fault::Cut, 0);
         self.becomes_offline(true).await;
     }
 
-    /// The other way round.
+    /// Restores the link and waits until the edge is back online.
     pub async fn mend(&self) {
         self.line.mend();
         self.becomes_offline(false).await;

@@ -1,4 +1,4 @@
-//! An upstream that knows HTTP and nothing of images: nginx with a record and a file at the URLs of one.
+//! Tests an edge against a plain HTTP upstream: nginx, serving static metadata and data at the URLs of one image.
 
 use std::{
     fs,
@@ -18,23 +18,23 @@ use crate::{SIZE, edge_of, fresh_data, gets, is_hit, status, warms};
 
 const ID: &str = "0b0e8f6c-5a43-4c0e-9a55-3f1d1c7a9e21";
 
-/// Killed when dropped.
+/// A running nginx. It is killed when dropped.
 struct Nginx {
     process: Child,
     dir: TempDir,
     port: u16,
     data: Bytes,
-    /// The file of the authority that signed its certificate.
+    /// The path of the CA certificate that signed the server's certificate.
     authority: String,
 }
 
-/// What it is besides, as its configuration says it.
+/// Extra settings for the nginx configuration.
 #[derive(Default)]
 struct Options {
     listen: &'static str,
     server: &'static str,
     prefix: &'static str,
-    /// Whom its certificate is for; without: 127.0.0.1.
+    /// The name in the server's certificate. The default is 127.0.0.1.
     name: Option<&'static str>,
 }
 
@@ -92,7 +92,7 @@ impl Nginx {
         edge_of(Setup::new(), &url)
     }
 
-    /// The protocol and the bytes of the body of each answer so far.
+    /// Returns the protocol and body size of each response that nginx has sent.
     fn answers(&self) -> Vec<(String, usize)> {
         let log = fs::read_to_string(self.dir.path().join("answers")).unwrap();
         let lines = log.lines().filter_map(|line| line.split_once(' '));
@@ -101,7 +101,8 @@ impl Nginx {
             .collect()
     }
 
-    /// A range of a cold image, then all of it until that is a hit, proved by its hash.
+    /// Reads a range of the uncached image through the edge, then downloads the whole image until it is a cache hit
+    /// verified by its hash.
     async fn is_read_through(&self, edge: &Node) {
         let client = caller(edge);
         let part = client.range(ID, "bytes=3145000-3146999").await.expect(206);
@@ -112,7 +113,7 @@ impl Nginx {
         client.download(&unknown).await.expect(404);
     }
 
-    /// The same, for which it has sent the data once, by that protocol.
+    /// Reads the image through the edge, and asserts that nginx sent the data only once and over the given protocol.
     async fn is_read_once_through(&self, edge: &Node, protocol: &str) {
         self.is_read_through(edge).await;
         let answers = self.answers();
@@ -184,7 +185,7 @@ async fn with_http2_clients_that_take_nothing_hold_up_no_other() {
     let nginx = Nginx::start(options).await;
     let edge = nginx.edge("http", "").set("edge.http2_only", true);
     let edge = edge.set("limits.slow_client_timeout", "10m").start().await;
-    // With a query it is passed on.
+    // A request with a query string is proxied instead of being served from the cache.
     let (path, mut standing) = (format!("/v2/images/{ID}/file?passed"), Vec::new());
     for _ in 0..32 {
         let download = caller(&edge).call("GET", &path).open().await;

@@ -1,4 +1,4 @@
-//! Who may read what at an edge, by real tokens and the real policies of each upstream.
+//! Tests authorization at an edge, with real tokens and each upstream's real policy.
 
 use std::{process::Command, time::Duration};
 
@@ -12,17 +12,17 @@ use crate::{
 
 const RIGHT_TTL: Duration = Duration::from_secs(1);
 
-/// An edge with `auth.mode = "none"`.
+/// Returns the configuration for an edge with `auth.mode = "none"`.
 fn plain(_: &Keystone) -> Setup {
     Setup::new().set("edge.right_ttl", format!("{}s", RIGHT_TTL.as_secs()))
 }
 
-/// One that can ask Keystone itself, and does so for each request that needs it.
+/// Returns the configuration for an edge that validates tokens with Keystone itself and does not cache the results.
 fn verifying(keystone: &Keystone) -> Setup {
     keystone.setup().set("auth.keystone.token_cache_time", "0s")
 }
 
-/// Neither all of the data nor a part of it.
+/// Asserts that both a full download and a range request fail with the given status.
 async fn is_refused(client: &Client, id: &str, status: u16) {
     client.download(id).await.expect(status);
     client.range(id, "bytes=1-9").await.expect(status);
@@ -104,7 +104,7 @@ async fn a_revoked_token_stops_within_right_ttl_and_does_not_come_back_with_a_cu
         let (revoked, other) = (cloud.with_token(&token), cloud.login(OWNER).await);
         warms(&revoked, &id, &data).await;
         keystone().await.revoke(&token).await;
-        // The bound itself: the very first request after it is refused.
+        // Test the exact limit: the very first request after the TTL must be refused.
         tokio::time::sleep(RIGHT_TTL).await;
         is_refused(&revoked, &id, 401).await;
         assert!(is_hit(&gets(&other, &id, &data).await));
@@ -119,7 +119,7 @@ async fn a_revoked_token_stops_within_right_ttl_and_does_not_come_back_with_a_cu
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
 async fn a_token_that_is_revoked_during_a_cut_stops_with_the_return_of_the_link() {
-    // Its right would hold for long.
+    // Use a long TTL, so that the cached authorization cannot simply expire.
     let patient = |_: &Keystone| Setup::new().set("edge.right_ttl", "30m");
     Cloud::each(patient, async |cloud| {
         let (id, data) = cloud.image("private").await;
@@ -243,7 +243,7 @@ async fn no_token_is_in_the_log_or_the_data_directory_of_an_edge() {
             "{found}"
         );
         for token in &tokens {
-            // Nor a part of one. They all begin alike.
+            // Not even part of a token may be stored. Use the middle, because all tokens start with the same prefix.
             assert_eq!(files_with(&token[40..64]), "");
         }
     })

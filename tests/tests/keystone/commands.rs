@@ -1,4 +1,4 @@
-//! `glimpse image`, `glimpse task` and `glimpse edge` with logins of a real Keystone.
+//! Tests for `glimpse image`, `glimpse task` and `glimpse edge` logging in to a real Keystone.
 
 use std::fs;
 
@@ -14,7 +14,7 @@ use super::{shared, with_token};
 
 const MIB: usize = 1 << 20;
 
-/// An operator's folder, with a `clouds.yaml` that has these clouds.
+/// Creates an operator's working directory with a `clouds.yaml` that contains the given clouds.
 fn folder(clouds: &Value) -> TempDir {
     let folder = tempfile::tempdir().unwrap();
     let text = json!({"clouds": clouds}).to_string();
@@ -22,7 +22,7 @@ fn folder(clouds: &Value) -> TempDir {
     folder
 }
 
-/// Runs a command; whatever comes of it, it shows no secret.
+/// Runs a command and asserts that its output contains no password or token, whether or not it succeeds.
 async fn run(folder: &TempDir, words: &[&str], environment: &[(&str, &str)]) -> Output {
     let output = glimpse(folder.path(), words, environment).await;
     let all = format!("{}{}", output.stdout, output.stderr);
@@ -40,7 +40,7 @@ fn fails(output: &Output, words: &str) {
     assert!(output.stderr.contains(words), "{}", output.stderr);
 }
 
-/// Puts the node into the catalog of a region, and where it is not into that of another.
+/// Registers the node as the public endpoint of a region, along with an unreachable internal endpoint.
 async fn publish(keystone: &Keystone, node: &Node, region: &str) {
     let url = format!("http://{}", node.address());
     keystone.publish("public", region, &url).await;
@@ -129,7 +129,7 @@ async fn commands_log_in_by_every_way_and_find_the_node_in_the_catalog() {
         "refuses the login: 401 Unauthorized: The request you have made",
     );
 
-    // One client for all commands.
+    // Other commands log in through the same client.
     let words = [
         "metadefs",
         "export",
@@ -176,7 +176,7 @@ async fn a_member_follows_an_import_past_its_token_and_cancels_it() {
             tasks[0]["id"].as_str().map(str::to_owned)
         })
         .await;
-        // When this one has expired, the command's first token has, too.
+        // Once this newer token has expired, so has the command's first token.
         let later = with_token(&node, &keystone.token("operator", "office").await);
         eventually("the token expires", async || {
             (later.list("").await.status == 401).then_some(())

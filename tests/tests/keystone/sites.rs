@@ -1,4 +1,4 @@
-//! `glimpse replicate` and the worker `site-replicator` with logins of a real Keystone, over HTTPS.
+//! Tests for `glimpse replicate` and the `site-replicator` worker over HTTPS, logging in to a real Keystone.
 
 use std::fs;
 
@@ -62,7 +62,8 @@ async fn command_and_worker_log_in_to_each_site_by_itself_and_again_when_their_t
     settles(&near, 0).await;
     assert_eq!(seen(&there, &kept).await, seen(&here, &kept).await);
 
-    // The command is cut in the midst of an upload, and while it waits all tokens of both logins end.
+    // Cut the link in the middle of an upload. While the command waits to retry, invalidate all tokens of both of its
+    // users.
     let data = random_bytes(2 * MIB, 1);
     let id = here.active(json!({}), data.clone()).await;
     line.fail_after(Fault::Cut, MIB as u64);
@@ -85,7 +86,7 @@ async fn command_and_worker_log_in_to_each_site_by_itself_and_again_when_their_t
         (reader, "fetcher", near.client()),
         (writer, "bringer", anybody),
     ] {
-        // The node has heard of this one later than of the command's.
+        // The node caches this token later than the command's, so once this one is rejected, the command's is too.
         let later = site.with("x-auth-token", &keystone.token(name, "sites").await);
         later.list("").await.expect(200);
         let (path, change) = (
@@ -99,7 +100,7 @@ async fn command_and_worker_log_in_to_each_site_by_itself_and_again_when_their_t
             (later.list("").await.status == 401).then_some(())
         })
         .await;
-        // Keystone counts in seconds, and ends those of the same one too.
+        // Keystone's timestamps have one-second resolution, so it also revokes tokens issued in the same second.
         eventually("a new token to hold", async || {
             let new = site.with("x-auth-token", &keystone.token(name, "sites").await);
             (new.list("").await.status == 200).then_some(())

@@ -1,4 +1,4 @@
-//! Whether an answer is the one that the rules want.
+//! Compares the node's responses with the model's expectations.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{Body, Image, Rules, Wanted};
 
 impl Wanted {
-    /// Tells the first difference between the answer and what it had to be.
+    /// Returns an error that describes the first difference between the response and the expectation.
     pub(crate) fn compare(&self, answer: &Answer, rules: &Rules) -> Result<(), String> {
         if !self.statuses.contains(&answer.status) {
             return Err(format!("the model wants {:?}", self.statuses));
@@ -63,7 +63,7 @@ impl Wanted {
 }
 
 impl Image {
-    /// Tells the first field in which an image as shown differs.
+    /// Returns an error that names the first field in which the image returned by the node differs from the model.
     pub(crate) fn compare(&self, shown: &Value) -> Result<(), String> {
         let data = self.data.as_deref();
         let mut wanted = json!({

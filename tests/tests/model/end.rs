@@ -1,4 +1,4 @@
-//! The whole state at the end, as one caller finds it.
+//! The final check of a run, which compares the whole state as one caller sees it.
 
 use glimpse_tests::{Client, Persona};
 use serde_json::Value;
@@ -7,7 +7,7 @@ use super::Rules;
 use crate::step::Listing;
 
 impl Rules {
-    /// Fails unless every image is listed and shown to this caller as the model has it.
+    /// Asserts that listing and showing every image as this caller matches the model.
     pub(crate) async fn compare_all(&self, client: &Client, who: &Persona) {
         for (sort, limit, query) in [
             (None, 3, "limit=3"),

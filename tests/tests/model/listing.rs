@@ -1,4 +1,4 @@
-//! What a list shows, to whom, in which order.
+//! Models image listings: which images a caller gets, and in which order.
 
 use std::cmp::Ordering;
 
@@ -15,22 +15,22 @@ impl Rules {
             let Some(marker) = marker.filter(|image| finds(who, image)) else {
                 return refused(&[400]);
             };
-            // The filter may leave it out: it marks its place all the same.
+            // The marker defines the position even if the filters exclude the marker image.
             rows.retain(|image| self.order_of(listing, image, marker).is_gt());
         }
         let limit = listing.limit.min(PAGE);
         let full = limit > 0 && rows.len() >= limit;
         rows.truncate(limit);
-        // What the policy hides is taken out of the page, not made up for.
+        // Images that the policy hides are removed from the page and not replaced.
         rows.retain(|image| sees(who, image));
         let ids: Vec<String> = rows.into_iter().map(|image| image.id.clone()).collect();
-        // A page that is full has a next one, even if that one is empty. Where the policy hides a
-        // whole page the list ends, whatever follows (1.11).
+        // A full page has a `next` link, even if the next page is empty. If the policy hides a whole page, the listing
+        // ends there even though more images may follow.
         let next = full && !ids.is_empty();
         answered(200, Body::Ids { ids, next })
     }
 
-    /// Ids of a whole listing, page by page.
+    /// Returns the IDs that a client gets by following all pages of a listing.
     pub(crate) fn walked(&self, who: &Persona, listing: &Listing) -> Vec<String> {
         let rows = self.rows(who, listing);
         let (mut ids, mut at) = (Vec::new(), 0);
@@ -45,7 +45,7 @@ impl Rules {
         }
     }
 
-    /// What the look-up of a list finds, in its order.
+    /// Returns the images that the listing's query finds, in sort order, before the policy is applied.
     fn rows(&self, who: &Persona, listing: &Listing) -> Vec<&Image> {
         let member_status = listing.asked("member_status").unwrap_or("accepted");
         let visibility = listing.asked("visibility").unwrap_or_default();
@@ -75,8 +75,7 @@ impl Rules {
         images
     }
 
-    /// How two images stand to each other. Among equals creation decides, in the direction that one
-    /// key was asked for.
+    /// Compares two images by the listing's sort key. Ties are broken by creation order, in the same direction.
     fn order_of(&self, listing: &Listing, one: &Image, other: &Image) -> Ordering {
         let row = |image: &Image| self.order.iter().position(|id| *id == image.id);
         let (key, ascending) = listing.sort.unwrap_or(("created_at", false));
@@ -96,7 +95,7 @@ impl Rules {
     }
 }
 
-/// `a`, `eq:a` or `in:a,b`.
+/// Returns whether `value` matches a filter of the form `a`, `eq:a` or `in:a,b`.
 fn any_of(filter: &str, value: &str) -> bool {
     match filter.split_once(':') {
         Some(("in", list)) => list.split(',').any(|one| one == value),
@@ -114,7 +113,7 @@ fn matches(image: &Image, key: &str, value: &str) -> bool {
                 Some((operator, time)) if !operator.contains('-') => (operator, time),
                 _ => ("eq", value),
             };
-            // Times of one form are in the order of their text.
+            // Timestamps in the same format sort correctly as strings.
             let order = image.created_at.as_str().cmp(time);
             match operator {
                 "eq" => order.is_eq(),

@@ -1,8 +1,7 @@
-//! The rules of image-api in memory: who may do what in which state, and what comes of it.
+//! An in-memory model of the Image API: which caller may do what in which state, and with what result.
 //!
-//! Where several rules are broken at once the inventory does not always say which one answers, so
-//! an expectation is a set of statuses. A change is prepared by [`Rules::apply`] and taken over by
-//! [`Rules::learn`] when the node said that it happened.
+//! When a request breaks several rules at once, it is not always specified which error wins, so an expectation is a set
+//! of statuses. [`Rules::apply`] prepares a change, and [`Rules::learn`] commits it once the node reports success.
 
 mod answers;
 mod end;
@@ -20,11 +19,11 @@ const PROPERTY_QUOTA: usize = 3;
 const MEMBER_QUOTA: usize = 2;
 const PAGE: usize = 7;
 
-/// One image as the model holds it.
+/// The model's view of one image.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Image {
     id: String,
-    /// As shown, in whole seconds.
+    /// The creation time as the API shows it, in whole seconds.
     created_at: String,
     name: Value,
     status: &'static str,
@@ -40,18 +39,18 @@ pub(crate) struct Image {
     data: Option<Vec<u8>>,
 }
 
-/// What an answer has to be.
+/// The expected response to a request.
 pub(crate) struct Wanted {
     statuses: Vec<u16>,
     body: Body,
 }
 
-/// What a success has to carry.
+/// The expected body of a successful response.
 enum Body {
     Any,
     Image(String),
     Bytes(Vec<u8>),
-    /// `next`: whether there is a further page.
+    /// A page of image IDs. `next` says whether it links to another page.
     Ids {
         ids: Vec<String>,
         next: bool,
@@ -59,39 +58,39 @@ enum Body {
     Members(Vec<(String, String)>),
 }
 
-/// The state of the service.
+/// The model's state of the whole service.
 #[derive(Default)]
 pub(crate) struct Rules {
-    /// Whose images there are.
+    /// The projects that can own images.
     projects: Vec<String>,
-    /// Bytes that a project may store.
+    /// The storage quota of each project, in bytes.
     storage_quota: usize,
     images: BTreeMap<String, Image>,
-    /// In the order of creation.
+    /// Image IDs in order of creation.
     order: Vec<String>,
     taken: BTreeSet<String>,
-    /// Strong tags of each image as they were seen, in that order.
+    /// The strong `ETag`s seen for each image, oldest first.
     tags: BTreeMap<String, Vec<String>>,
-    /// Whether the last one seen is that of the present record.
+    /// For each image, whether the last `ETag` seen is still current.
     currency: BTreeMap<String, Currency>,
-    /// What the step in progress changes if it succeeds.
+    /// The change that the current step makes if it succeeds.
     pending: Option<Pending>,
 }
 
-/// What is known of the last tag that was seen of an image.
+/// What the model knows about the last `ETag` seen for an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Currency {
-    /// It was shown with the record as it is.
+    /// The `ETag` belongs to the current version of the record.
     Current,
-    /// A change that changed nothing came after; whether that counts is not said.
+    /// A no-op update followed, and it is unspecified whether that changes the `ETag`.
     Unknown,
-    /// The record has changed since.
+    /// The record has changed since the `ETag` was seen.
     Past,
 }
 
 enum Pending {
     Put(Box<Image>),
-    /// A create whose id the service chooses.
+    /// A new image whose ID the service chooses.
     PutNew(Box<Image>),
     Remove(String),
 }
@@ -112,7 +111,7 @@ fn may_modify(who: &Persona, image: &Image) -> bool {
     is_admin(who) || (is_member(who) && owns(who, image))
 }
 
-/// Whether the look-up finds it; then [`sees`] is asked.
+/// Returns whether the lookup finds the image for this caller. The policy check in [`sees`] comes afterwards.
 fn finds(who: &Persona, image: &Image) -> bool {
     image.owner.is_none() || sees(who, image)
 }
@@ -140,7 +139,7 @@ fn answered(status: u16, body: Body) -> Wanted {
 }
 
 impl Rules {
-    /// Of a service without images, for these projects.
+    /// Creates the model of a service that has no images yet.
     pub(crate) fn new(projects: Vec<String>, storage_quota: usize) -> Self {
         Self {
             projects,
@@ -149,7 +148,7 @@ impl Rules {
         }
     }
 
-    /// A node with the limits that these rules know.
+    /// Configures a node with the limits that the model assumes.
     pub(crate) fn limit(setup: Setup, storage_quota: usize) -> Setup {
         let number = |value: usize| i64::try_from(value).expect("a small number");
         setup
@@ -161,12 +160,12 @@ impl Rules {
             .set("limits.limit_param_default", number(PAGE))
     }
 
-    /// Whose images there are.
+    /// Returns the projects that can own images.
     pub(crate) fn projects(&self) -> &[String] {
         &self.projects
     }
 
-    /// Ids of the live images in the order of creation.
+    /// Returns the IDs of the existing images in order of creation.
     pub(crate) fn ids(&self) -> Vec<String> {
         self.order
             .iter()
@@ -175,28 +174,28 @@ impl Rules {
             .collect()
     }
 
-    /// File names that the store must hold: the ids of images with data.
+    /// Returns the file names that the store must hold, which are the IDs of the images with data.
     pub(crate) fn files(&self) -> Vec<String> {
         let with_data = self.images.values().filter(|image| image.data.is_some());
         with_data.map(|image| image.id.clone()).collect()
     }
 
-    /// The image if the caller may know of it.
+    /// Returns the image if it is visible to the caller.
     pub(crate) fn visible(&self, who: &Persona, id: &str) -> Option<&Image> {
         self.images.get(id).filter(|image| sees(who, image))
     }
 
-    /// Tags that were seen of an image, the latest last.
+    /// Returns the `ETag`s seen for an image, oldest first.
     pub(crate) fn tags_seen(&self, id: &str) -> &[String] {
         self.tags.get(id).map_or(&[], Vec::as_slice)
     }
 
-    /// When a live image was created.
+    /// Returns the creation time of an existing image.
     pub(crate) fn created_at(&self, id: &str) -> Option<&str> {
         self.images.get(id).map(|image| &*image.created_at)
     }
 
-    /// Takes over what the step changed, now that its answer is known.
+    /// Commits the step's pending change if the response reports success.
     pub(crate) fn learn(&mut self, step: &Step, answer: &Answer) {
         let pending = self.pending.take();
         if !(200..300).contains(&answer.status) {
@@ -224,7 +223,7 @@ impl Rules {
                     self.order.push(image.id.clone());
                     self.taken.insert(image.id.clone());
                 }
-                // Members are no part of the record.
+                // Members are not part of the image record, so changing them does not affect its `ETag`.
                 let of_members = matches!(
                     step,
                     Step::Share { .. } | Step::Unshare { .. } | Step::Decide { .. }
@@ -250,7 +249,7 @@ impl Rules {
         }
     }
 
-    /// Notes what a change to `image` makes of the last tag that was seen.
+    /// Records how a change to `image` affects the last `ETag` seen.
     fn outdate(&mut self, image: &Image) {
         let same = self.images.get(&image.id) == Some(image);
         let currency = self.currency.entry(image.id.clone());
@@ -262,7 +261,7 @@ impl Rules {
         });
     }
 
-    /// What the step must answer, for this caller, now.
+    /// Returns the expected response to a step for this caller, and prepares the step's change.
     pub(crate) fn apply(&mut self, who: &Persona, step: &Step) -> Wanted {
         let mut wanted = self.unconditional(who, step);
         let (Step::Patch { id, tag, .. } | Step::Delete { id, tag }) = step else {
@@ -274,13 +273,13 @@ impl Rules {
         let last = self.tags_seen(id).last() == Some(tag);
         match self.currency.get(id) {
             Some(Currency::Current) if last => {}
-            // Nothing is changed on the strength of what was read before another's change.
+            // A change based on a stale `ETag` must be rejected.
             Some(Currency::Current | Currency::Past) => {
                 wanted.statuses.retain(|status| *status >= 400);
                 wanted.statuses.push(412);
                 self.pending = None;
             }
-            // An earlier tag than the last one seen never comes back.
+            // An `ETag` older than the last one seen can never be current again.
             Some(Currency::Unknown) if !last => {
                 wanted.statuses.retain(|status| *status >= 400);
                 wanted.statuses.push(412);
@@ -312,8 +311,8 @@ impl Rules {
                 Some(image) => self.on_image(who, step, image),
                 None => match step {
                     Step::Patch { id, operations, .. } => {
-                        // What belongs to the service is refused before anyone looks, and a new owner before it shows
-                        // that one without an owner is not seen.
+                        // A change to a read-only attribute is rejected before the lookup. A change of owner is
+                        // rejected before the policy hides an image that has no owner.
                         let is_found = self.images.get(id).is_some_and(|image| finds(who, image));
                         let is_first = |one: &Operation| {
                             one.key == "status" || (one.key == "owner" && is_found)
@@ -440,11 +439,11 @@ impl Rules {
         wanted
     }
 
-    /// What a caller without the right to modify may be told, who sees the image.
+    /// Returns the acceptable statuses for a caller that can see the image but may not modify it.
     fn refusals(&self, step: &Step, image: &Image) -> Vec<u16> {
         match step {
             Step::Unshare { project, .. } if !image.members.contains_key(project) => vec![403, 404],
-            // Members of others are nothing that a member may know of.
+            // A member may not learn about other members.
             Step::Unshare { .. } => vec![403, 404],
             _ => vec![403],
         }
@@ -540,7 +539,7 @@ fn decide(who: &Persona, image: &mut Image, project: &str, status: &str) -> Want
     };
     let may_decide = admin || (is_member(who) && own_row);
     if !may_decide {
-        // The owner sees the row and may not decide; others do not even see it.
+        // The owner can see the membership but may not set its status. Other callers cannot even see it.
         return if owns(who, image) {
             refused(&[403])
         } else {
@@ -612,7 +611,7 @@ fn patch(who: &Persona, image: &mut Image, operations: &[Operation]) -> Wanted {
     if !errors.is_empty() {
         return refused(&errors);
     }
-    // Over only in between: whether that counts is not said.
+    // It is unspecified whether a quota that is exceeded only partway through the patch causes a rejection.
     let statuses = if was_over { vec![200, 413] } else { vec![200] };
     Wanted {
         statuses,

@@ -1,18 +1,18 @@
-//! One call: chosen at random, said over HTTP.
+//! Generates the model test's random requests and sends them over HTTP.
 
 use glimpse_tests::{Answer, Client, Random};
 use serde_json::{Value, json};
 
 use crate::rules::Rules;
 
-/// Tags, property keys and values, few so that steps meet each other.
+/// Words for names, tags and property values. There are few, so that steps often interact.
 const WORDS: [&str; 5] = ["red", "green", "blue", "black", "white"];
 /// Property keys.
 const KEYS: [&str; 4] = ["color", "shape", "hw_disk_bus", "weight"];
-/// What `visibility` may be.
+/// The valid values of `visibility`.
 const VISIBILITIES: [&str; 4] = ["public", "private", "shared", "community"];
 
-/// One call of the Image API. Images are named by id, known or not.
+/// One Image API request. The image IDs in it may or may not exist.
 #[derive(Debug, Clone)]
 pub(crate) enum Step {
     Create {
@@ -24,12 +24,12 @@ pub(crate) enum Step {
     Patch {
         id: String,
         operations: Vec<Operation>,
-        /// `If-Match`
+        /// The value of the `If-Match` header.
         tag: Option<String>,
     },
     Delete {
         id: String,
-        /// `If-Match`
+        /// The value of the `If-Match` header.
         tag: Option<String>,
     },
     Upload {
@@ -73,19 +73,19 @@ pub(crate) enum Step {
     List(Listing),
 }
 
-/// What a list asks for.
+/// The parameters of a list request.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Listing {
-    /// All of them must match.
+    /// Filters that must all match.
     pub(crate) filters: Vec<(String, String)>,
-    /// A key and whether it ascends; `None`: as the service has it.
+    /// The sort key and whether the order is ascending. `None` selects the default order.
     pub(crate) sort: Option<(&'static str, bool)>,
     pub(crate) marker: Option<String>,
     pub(crate) limit: usize,
 }
 
 impl Listing {
-    /// What stands under a key; of several the first.
+    /// Returns the value of the first filter with the given key.
     pub(crate) fn asked(&self, key: &str) -> Option<&str> {
         let mut pairs = self.filters.iter();
         let (_, value) = pairs.find(|(name, _)| name == key)?;
@@ -102,13 +102,13 @@ pub(crate) struct Operation {
 }
 
 impl Step {
-    /// Any call, more often one that can succeed.
+    /// Generates a random request, biased toward requests that can succeed.
     pub(crate) fn random(random: &mut Random, rules: &Rules) -> Self {
         let known = rules.ids();
         let id = if known.is_empty() || random.one_in(30) {
             any_id(random)
         } else {
-            // The latest images, so that sequences on one image come about.
+            // Prefer the newest images, so that sequences of steps act on the same image.
             let from = known.len().saturating_sub(8);
             known[from + random.below(known.len() - from)].clone()
         };
@@ -120,7 +120,7 @@ impl Step {
             },
             4..=6 => Self::Show { id },
             7..=10 => {
-                // What was read before may be changed on the strength of it, seldom a stranger.
+                // Often pick an image whose `ETag` has been seen, so that the update can be conditional.
                 let read: Vec<&String> = known
                     .iter()
                     .rev()
@@ -133,7 +133,7 @@ impl Step {
                     (*random.pick(&read)).clone()
                 };
                 let tag = tag(random, rules, &id);
-                // What can hardly be refused, so that the tag decides.
+                // A rename is rarely rejected for other reasons, so the `ETag` decides the outcome.
                 let name = |random: &mut Random| Operation {
                     op: "replace",
                     key: "name".to_owned(),
@@ -158,7 +158,7 @@ impl Step {
             13..=15 => {
                 let length = random.below(30_000);
                 let mut data = random.bytes(length).to_vec();
-                // Or else one in 65,536 would be taken for a partition table and refused.
+                // Avoid the MBR signature, or one upload in 65,536 would be rejected as a partition table.
                 if let Some(byte) = data.get_mut(510) {
                     *byte = 0;
                 }
@@ -188,7 +188,7 @@ impl Step {
         }
     }
 
-    /// Says it.
+    /// Sends the request.
     pub(crate) async fn call(&self, client: &Client) -> Answer {
         match self {
             Self::Create { body } => client.create(body.clone()).await,
@@ -260,7 +260,7 @@ fn if_match(client: &Client, tag: Option<&String>) -> Client {
     }
 }
 
-/// None, or a tag that was seen of this image: the last one mostly, or an earlier one.
+/// Picks an `If-Match` value: none, or an `ETag` seen for this image, usually the latest.
 fn tag(random: &mut Random, rules: &Rules, id: &str) -> Option<String> {
     let seen = rules.tags_seen(id);
     if seen.is_empty() || random.one_in(4) {
@@ -273,7 +273,7 @@ fn tag(random: &mut Random, rules: &Rules, id: &str) -> Option<String> {
     }
 }
 
-/// An id that nobody else comes upon.
+/// Returns a random, unused image ID.
 fn any_id(random: &mut Random) -> String {
     let bytes = random.bytes(16);
     uuid::Uuid::from_slice(&bytes)
@@ -320,7 +320,7 @@ fn new_image(random: &mut Random, rules: &Rules, known: &[String]) -> Value {
     body
 }
 
-/// A project, or nobody.
+/// Returns a random project, or null for no owner.
 fn owner(random: &mut Random, rules: &Rules) -> Value {
     if random.one_in(3) {
         Value::Null
@@ -357,7 +357,7 @@ fn listing(random: &mut Random, rules: &Rules, id: String) -> Listing {
     let mut filters: Vec<(String, String)> = Vec::new();
     for _ in 0..random.below(4) {
         let (key, value) = filter(random, rules, &id);
-        // A key counts once, but for tags.
+        // Use each filter key only once, except `tag`.
         if key == "tag" || filters.iter().all(|(known, _)| *known != key) {
             filters.push((key, value));
         }

@@ -1,4 +1,4 @@
-//! Who calls: users whose tokens soon expire, at a Keystone that is not always there.
+//! The soak test's callers: users with short-lived tokens from a Keystone that is sometimes down.
 
 use std::{
     fmt,
@@ -12,27 +12,27 @@ use std::{
 use glimpse_tests::{Answer, Client, Keystone, Node};
 use tokio::{sync::RwLock, time::sleep};
 
-/// How long a token lasts: longer than Keystone is ever away.
+/// The lifetime of a token, which is longer than any Keystone outage.
 pub(crate) const TOKEN_SECONDS: u32 = 40;
-/// How long the node may believe one that was revoked.
+/// How long the node may keep accepting a revoked token.
 pub(crate) const CACHED_SECONDS: u32 = 8;
-/// Given to what is counted in whole seconds, and to answers on their way.
+/// A margin for timestamps that are rounded to seconds and for responses in flight.
 const SLACK: Duration = Duration::from_secs(2);
 
-/// What everybody here shares.
+/// State shared by all tasks of the soak test.
 pub(crate) struct World {
     pub(crate) node: Node,
-    /// Written to by who kills it: nobody else asks it then.
+    /// The task that kills Keystone holds the write lock, so that no other task calls Keystone during the outage.
     pub(crate) keystone: RwLock<Keystone>,
-    /// Odd while Keystone is away.
+    /// Incremented at the start and end of each outage, so it is odd while Keystone is down.
     pub(crate) outages: AtomicU64,
-    /// Tokens that were given back or left to expire, and from when on they must not count.
+    /// Tokens that were revoked or left to expire, each with the time from which it must be rejected.
     pub(crate) dead: Mutex<Vec<(String, Instant)>>,
     pub(crate) counts: Counts,
     end: OnceLock<Instant>,
 }
 
-/// What has come about.
+/// Counters of what happened during the run.
 #[derive(Default)]
 pub(crate) struct Counts {
     pub(crate) calls: AtomicU64,
@@ -81,18 +81,18 @@ impl World {
         }
     }
 
-    /// Starts the clock.
+    /// Starts the timer for the run.
     pub(crate) fn begin(&self, lasts: Duration) {
         self.end.set(Instant::now() + lasts).expect("begun once");
     }
 
-    /// Whether the load is to last on.
+    /// Returns whether the load should continue.
     pub(crate) fn goes_on(&self) -> bool {
         self.end.get().is_none_or(|end| Instant::now() < *end)
     }
 
-    /// Whether the answer to what was asked in that state of `outages` is the one of a node that cannot
-    /// ask Keystone. Elsewhere it is a fault.
+    /// Returns whether the response is a 503 that a Keystone outage explains. `outages` is the counter's value when the
+    /// request was sent. Any other 503 is a failure.
     pub(crate) fn is_away(&self, answer: &Answer, outages: u64) -> bool {
         let away = outages % 2 == 1 || self.outages.load(Relaxed) != outages;
         if answer.status != 503 || !away {
@@ -107,9 +107,9 @@ impl World {
 /// A user of one project.
 pub(crate) struct Caller<'w> {
     pub(crate) world: &'w World,
-    /// The project's id.
+    /// The project's ID.
     pub(crate) project: String,
-    /// Names of user and project.
+    /// The user name and the project name.
     names: (String, String),
     token: String,
     made: Instant,
@@ -128,13 +128,13 @@ impl<'w> Caller<'w> {
         }
     }
 
-    /// A client with a token that lasts for a while.
+    /// Returns a client with a token that is not about to expire, renewing the token if necessary.
     pub(crate) async fn client(&mut self) -> Client {
         let age = self.made.elapsed().as_secs();
         if age >= u64::from(TOKEN_SECONDS) / 3 {
             let keystone = match self.world.keystone.try_read() {
                 Ok(keystone) => Some(keystone),
-                // The old one does, while there is none to ask.
+                // While Keystone is down, keep using the old token as long as it has time left.
                 Err(_) if age < u64::from(TOKEN_SECONDS) * 3 / 4 => None,
                 Err(_) => Some(self.world.keystone.read().await),
             };
@@ -152,7 +152,7 @@ impl<'w> Caller<'w> {
         let number = self.world.counts.tokens.fetch_add(1, Relaxed);
         let expires = self.made + Duration::from_secs(TOKEN_SECONDS.into());
         self.made = Instant::now();
-        // One that has expired can give nothing back, not even itself.
+        // Revoke every other token, unless it is about to expire: an expired token cannot revoke itself.
         let until = if number.is_multiple_of(2) && Instant::now() + 2 * SLACK < expires {
             keystone.revoke(&old).await;
             self.world.counts.revoked.fetch_add(1, Relaxed);
@@ -164,7 +164,7 @@ impl<'w> Caller<'w> {
         dead.push((old, until + SLACK));
     }
 
-    /// Asks until the answer is about what was asked: Keystone may be away.
+    /// Sends a request, retrying as long as it fails because of a Keystone outage.
     pub(crate) async fn ask(&mut self, say: impl AsyncFn(Client) -> Answer) -> Answer {
         loop {
             let client = self.client().await;

@@ -1,4 +1,4 @@
-//! The load: calls that the model follows, and data on its way.
+//! The soak test's load: requests that are checked against the model, and bulk data transfers.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -13,11 +13,11 @@ use crate::{
     step::{Operation, Step},
 };
 
-/// Images that a lane has before it takes some away.
+/// The number of images at which a lane starts deleting some.
 const MANY: usize = 40;
 
-/// Two projects with images of their own, and the rules for them. What others have they do not see: the
-/// lists that would show it are left out.
+/// An independent stream of requests from two projects, with its own images and model. A lane never sees other lanes'
+/// images, because it skips the listings that would include them.
 pub(crate) struct Lane<'w> {
     callers: Vec<(Persona, Caller<'w>)>,
     rules: Rules,
@@ -33,7 +33,7 @@ impl<'w> Lane<'w> {
             ("friend", &["member", "reader"]),
             ("looker", &["reader"]),
         ] {
-            // The looker is of the owner's project.
+            // `looker` is a reader in the owner's project.
             let project = if name == "looker" { "owner" } else { name };
             let (user, project) = (format!("{name}-{number}"), format!("{project}-{number}"));
             let caller = Caller::new(world, &user, &project, roles).await;
@@ -84,7 +84,7 @@ impl<'w> Lane<'w> {
         }
     }
 
-    /// Has everybody try to take an image away: its owner can.
+    /// Makes every caller try to unprotect and delete an image. Its owner succeeds.
     async fn remove(&mut self, id: &str) {
         for who in 0..self.callers.len() {
             let open = Operation {
@@ -104,7 +104,7 @@ impl<'w> Lane<'w> {
         }
     }
 
-    /// Everything as each of them finds it; the number of images with data.
+    /// Compares every caller's view with the model, and returns the number of images with data.
     pub(crate) async fn compare_all(&mut self) -> usize {
         for (persona, caller) in &mut self.callers {
             let client = caller.client().await;
@@ -114,10 +114,10 @@ impl<'w> Lane<'w> {
     }
 }
 
-/// A project that uploads, reads and deletes larger data.
+/// A project that uploads, downloads and deletes larger images.
 pub(crate) struct Carrier<'w> {
     caller: Caller<'w>,
-    /// Where data is cut out of.
+    /// The buffer from which upload data is sliced.
     bytes: Bytes,
     random: Random,
     kept: Option<(String, Bytes)>,
@@ -125,7 +125,7 @@ pub(crate) struct Carrier<'w> {
 
 impl<'w> Carrier<'w> {
     pub(crate) async fn new(world: &'w World, number: u64, mut random: Random) -> Self {
-        // Without the upper bit there is no signature of a partition table in it.
+        // Clear the top bit of each byte, so that the data cannot contain a partition table signature.
         let bytes = random
             .bytes(12 << 20)
             .iter()
@@ -194,7 +194,7 @@ impl<'w> Carrier<'w> {
         }
     }
 
-    /// The number of images that it has.
+    /// Returns the number of images that this project currently has.
     pub(crate) fn kept(&self) -> usize {
         usize::from(self.kept.is_some())
     }

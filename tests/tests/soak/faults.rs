@@ -1,5 +1,4 @@
-//! What happens to the node meanwhile: policies, good and broken, a Keystone that is killed, and tokens
-//! that are dead.
+//! The faults that the soak test injects: valid and broken policy files, Keystone outages, and invalid tokens.
 
 use std::{
     sync::atomic::Ordering::Relaxed,
@@ -11,10 +10,10 @@ use tokio::time::sleep;
 
 use crate::caller::{CACHED_SECONDS, Caller, World};
 
-/// What only [`Faults`] asks for, so that its rule can change under the others' calls.
+/// A route that only [`Faults`] requests, so that its policy rule can change without affecting the other callers.
 const PROBE: &str = "/v2/metadefs/namespaces";
 
-/// Who does it.
+/// The task that injects the faults.
 pub(crate) struct Faults<'w> {
     world: &'w World,
     caller: Caller<'w>,
@@ -38,7 +37,8 @@ impl<'w> Faults<'w> {
         }
     }
 
-    /// A policy that closes a door, a broken one that must not open it, and one that does.
+    /// Installs a policy that denies the probe, then a broken policy that must not allow it, and then a policy that
+    /// allows it.
     async fn policy(&mut self) {
         let client = self.caller.client().await;
         let rules: String = (0..100)
@@ -47,7 +47,8 @@ impl<'w> Faults<'w> {
         let closed = format!("get_metadef_namespaces: '!'\n{rules}of_100: '!'\n");
         self.write(&closed);
         self.answers(&client, 403).await;
-        // Half of it, as an editor leaves it; a rule that is none; a reference to nothing.
+        // Three kinds of broken policy: a half-written file, a syntax error in a rule, and a reference to an undefined
+        // rule.
         let broken: &[&str] = &[
             "get_metadef_namespaces: '",
             "get_images: (role:member",
@@ -72,7 +73,7 @@ impl<'w> Faults<'w> {
 
     fn write(&self, text: &str) {
         let folder = self.world.node.folder();
-        // At once: an empty file, as it is there for a moment, is a good one.
+        // Replace the file atomically. An in-place write would briefly leave it empty, and an empty policy is valid.
         std::fs::write(folder.join("new.yaml"), text).expect("a file");
         std::fs::rename(folder.join("new.yaml"), folder.join("policy.yaml")).expect("a file");
         self.world.node.signal(Signal::HUP);
@@ -87,7 +88,7 @@ impl<'w> Faults<'w> {
         .await;
     }
 
-    /// Kills Keystone: who is known goes on, all others wait outside until it is back.
+    /// Kills and restarts Keystone. Cached tokens keep working during the outage, and all others get a 503.
     async fn keystone(&mut self) {
         let mut keystone = self.world.keystone.write().await;
         let node = &self.world.node;
@@ -118,7 +119,7 @@ impl<'w> Faults<'w> {
     }
 }
 
-/// Shows tokens that were revoked or have expired, and some that never were: none opens the door.
+/// Keeps sending revoked, expired and made-up tokens, and asserts that none is accepted.
 pub(crate) async fn try_dead_tokens(world: &World, mut random: Random) {
     while world.goes_on() {
         let token = {

@@ -1,4 +1,4 @@
-//! What others do to objects on the servers, the auditors of a cluster find.
+//! Tests that a cluster's auditors detect objects that third parties have changed or removed on the storage servers.
 
 use futures_util::future::join_all;
 use glimpse_tests::{Fault, free_port, random_bytes};
@@ -19,7 +19,7 @@ async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found(
             .set("workers.store_auditor.slice", "2MiB")
             .set("workers.store_auditor.second_look", "50ms")
             .set("workers.store_auditor.checkpoint_interval", "100ms")
-            // Never: what it finds is to stay.
+            // Effectively disable the replicator, so that the defects are not repaired.
             .set("workers.replicator.poll", "1d")
             .member(&ports, number)
             .start()
@@ -49,7 +49,7 @@ async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found(
 
     let (mut found, mut sound) = (Vec::new(), 0);
     for node in &nodes {
-        // It has heard of all images.
+        // A read makes sure that the node has caught up on all images.
         node.client().get("/v2/images").await.expect(200);
         found.extend(node.audit().await.as_object().unwrap().clone());
         let status = node.worker("store-auditor", |_| true).await;

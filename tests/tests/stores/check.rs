@@ -1,4 +1,4 @@
-//! `glimpse store check`, with all rights and with too few.
+//! Tests for `glimpse store check`, with full and with insufficient permissions.
 
 use glimpse_tests::Output;
 use tempfile::NamedTempFile;
@@ -13,7 +13,7 @@ async fn check(place: &Place) -> Output {
     node.command(&["store", "check", place.kind]).await
 }
 
-/// Has the store log in as somebody who may only read, by that file where one is needed.
+/// Switches the store to read-only credentials. `file` is used where the credentials need a file.
 async fn restrict(place: &mut Place, file: &str) {
     let name = place.name.clone();
     match &place.server {

@@ -1,4 +1,4 @@
-//! An image in several stores: how copies come and go, and which one is read.
+//! Tests for an image in several stores: how copies are added and removed, and which copy is read.
 
 use glimpse_tests::{Client, Fault};
 use serde_json::json;

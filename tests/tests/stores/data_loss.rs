@@ -1,4 +1,5 @@
-//! On servers: an object has one owner, a restore fences the old cluster, and unknown objects are quarantined.
+//! Tests for protection against data loss on storage servers: each object has one owner, a restore fences the old
+//! cluster, and unknown objects are quarantined.
 
 use glimpse_tests::eventually;
 use serde_json::json;
@@ -46,7 +47,8 @@ async fn an_object_that_two_images_have_stays_until_the_last_of_them_is_deleted(
     let mut node = setup(&places).start().await;
     for place in &places {
         for first_deleted in 0..2 {
-            // An image may always name the object that has its id, and here another image has taken it before.
+            // An image may always refer to the object named after its ID, even if, as here, another image already
+            // refers to that object.
             let (client, data, id) = (node.client(), small(), uuid::Uuid::new_v4().to_string());
             place.put(&id, &data).await;
             let (url, other) = (place.url(&id).await, client.created(json!({})).await);
@@ -79,7 +81,7 @@ async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
                 .await,
         );
     }
-    // The file outlives the first node and its directory.
+    // Keep the backup outside the first node's directory, so that it outlives that node.
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("backup").display().to_string();
     assert_eq!(
@@ -88,7 +90,7 @@ async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
             .code,
         Some(0)
     );
-    // The second restore also fences the cluster that the first has made.
+    // The second restore also fences the cluster that the first restore created.
     for _ in 0..2 {
         let mut new = setup(&places).prepare();
         std::fs::create_dir(new.images()).unwrap();

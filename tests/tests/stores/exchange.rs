@@ -1,5 +1,7 @@
-//! The node and the reference service on the same pool, bucket and container: each serves and deletes what the other
-//! has written. Stage `exchange` installs the reference, and names its Python environment in `GLIMPSE_REFERENCE`.
+//! Tests a node and Glance on the same RBD pool, S3 bucket and Swift container. Each must serve and delete what the
+//! other has written.
+//!
+//! The `exchange` stage installs Glance and sets `GLIMPSE_REFERENCE` to its Python environment.
 
 use std::{path::Path, process::Command};
 
@@ -15,7 +17,8 @@ use crate::{
     tenants::{User, segmented},
 };
 
-/// The reference with stores of the same names, in which what is [`large`] has several parts too.
+/// Starts Glance with stores of the same names as the node's, configured so that [`large`] data spans several parts
+/// there too.
 async fn reference(folder: &Path, [rbd, s3, swift]: &[Place; 3]) -> (Script, Client) {
     let [url, user, key, container] =
         ["auth_url", "user", "key", "container"].map(|key| swift.key(key));
@@ -52,7 +55,7 @@ swift_store_large_object_chunk_size = 5
     serve(folder, &stores).await
 }
 
-/// The reference with this end of its configuration.
+/// Starts Glance with `stores` appended to its configuration.
 async fn serve(folder: &Path, stores: &str) -> (Script, Client) {
     let mut serve = Command::new("python3");
     serve
@@ -64,13 +67,14 @@ async fn serve(folder: &Path, stores: &str) -> (Script, Client) {
     (script, Client::new(&url))
 }
 
-/// The server of the reference takes no large ones.
+/// Splits data into small pieces, because Glance's HTTP server does not accept large chunks.
 fn pieces(data: &Bytes) -> Vec<Bytes> {
     data.chunks(64 << 10).map(Bytes::copy_from_slice).collect()
 }
 
 async fn upload(writer: &Client, id: &str, kind: &str, data: &Bytes) {
-    // Where it knows the size, the reference announces a last segment to Swift as a whole one, however short it is.
+    // Use a chunked upload here. When Glance knows the size, it declares the last Swift segment as full-sized, however
+    // short that segment is.
     let answer = match kind == "swift" && data.len() > MIB {
         true => writer.upload_chunked(id, stream::iter(pieces(data))).await,
         false => writer.upload(id, data.clone()).await,
@@ -78,13 +82,13 @@ async fn upload(writer: &Client, id: &str, kind: &str, data: &Bytes) {
     answer.expect(204);
 }
 
-/// An image that one has written and the other knows by its location, under the same id.
+/// Uploads an image through `writer`, then registers it with `reader` by location, under the same ID.
 async fn hand_over(writer: &Client, reader: &Client, place: &Place, data: &Bytes) -> String {
     let (writer, id) = (to(writer, place.kind), writer.created(json!({})).await);
     upload(&writer, &id, place.kind, data).await;
     place.has(&id, true).await;
     let url = match place.kind {
-        // Neither takes `swift+config` from a client.
+        // Neither service accepts a `swift+config` URL from a client.
         "swift" => place.url(&id).await,
         _ => location(&writer, &id).await,
     };
@@ -97,7 +101,7 @@ async fn hand_over(writer: &Client, reader: &Client, place: &Place, data: &Bytes
 #[tokio::test]
 #[ignore = "needs Ceph, Swift and the reference: cargo xtask test --stage exchange"]
 async fn each_serves_and_deletes_what_the_other_has_written() {
-    // The reference logs in to Swift by Keystone only.
+    // Glance can log in to Swift only through Keystone.
     let swift = async { Tenant::new(shared().await, "exchange").await.place().await };
     let places: [Place; 3] = tokio::join!(Place::rbd(), Place::s3(), swift).into();
     let node = setup(&places).start().await;
@@ -115,7 +119,7 @@ async fn each_serves_and_deletes_what_the_other_has_written() {
 
             let next = hand_over(&ours, &theirs, place, &data).await;
             assert_eq!(location(&ours, &next).await, spelling.replace(&id, &next));
-            // It has no ranges in these stores.
+            // Glance does not support range requests for these stores.
             assert!(theirs.download(&next).await.expect(200).body == data);
             theirs.remove(&next).await.expect(204);
             place.empties().await;

@@ -1,4 +1,4 @@
-//! Copies on real servers are made, audited and healed by a cluster whose nodes are killed meanwhile.
+//! Tests that a cluster creates, audits and repairs copies on real storage servers while its nodes are being killed.
 
 use std::{fs, time::Duration};
 
@@ -12,7 +12,7 @@ use crate::{
     rig::{A_PART, MIB, begin, everywhere, large, setup, small, to},
 };
 
-/// Whether a whole audit, begun now, finds each of so many copies sound.
+/// Runs a full audit on every node and returns whether it finds exactly `copies` copies, all intact.
 async fn are_sound(nodes: &[Node], copies: u64) -> bool {
     let mut sound = 0;
     for node in nodes {
@@ -36,7 +36,7 @@ async fn are_sound(nodes: &[Node], copies: u64) -> bool {
     sound == copies
 }
 
-/// Kills nodes at moments that chance chooses, and starts them again.
+/// Kills and restarts random nodes at random moments, `times` times.
 async fn kill_at_random(nodes: &mut [Node], times: usize) {
     for _ in 0..times {
         let (node, after) = (
@@ -51,7 +51,7 @@ async fn kill_at_random(nodes: &mut [Node], times: usize) {
 }
 
 async fn becomes_sound(nodes: &[Node], copies: u64) {
-    // The servers share the machine: each of these has the patience of one wait.
+    // Wait for each step separately, so that each gets a full timeout. The storage servers share this machine.
     for node in nodes {
         node.worker("replicator", |status| status["report"]["backlog"] == 0)
             .await;
@@ -62,8 +62,8 @@ async fn becomes_sound(nodes: &[Node], copies: u64) {
     .await;
 }
 
-/// Deletes an image and pauses the reaper. On each server its object comes back as an orphan, and a kill leaves half an
-/// upload. Gives the ids of those uploads.
+/// Deletes an image and pauses the reaper. On each server, it then restores the image's object as an orphan and leaves
+/// a partial upload by killing the node. Returns the image IDs of those uploads.
 async fn leave_behind(node: &mut Node, places: &[Place], id: &str) -> Vec<String> {
     join_all(places.iter().map(|place| place.copy(id, "aside"))).await;
     node.client().remove(id).await.expect(204);
@@ -93,11 +93,11 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
         setup(&places)
             .set("placement", toml::Value::try_from(&rules).unwrap())
             .set("registry.election_ticks", 30)
-            // What a killed node was receiving waits for it.
+            // An upload that a killed node was receiving stays locked until this lease expires.
             .set("limits.upload_lease", "15s")
             .set("workers.duty_lease", "4s")
             .set("workers.quarantine", "1s")
-            // A node that is killed in a delete leaves that delete without an answer.
+            // A node that is killed during a delete never learns the outcome of that delete.
             .set("workers.reaper.late_delete_window", "5s")
             .set("workers.reaper.sweep_interval", "2s")
             .set("workers.reaper.orphan_grace", "1s")
@@ -128,7 +128,8 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
     let mut leftovers = leave_behind(&mut nodes[0], &places, &deleted).await;
     leftovers.push(deleted.clone());
 
-    // Each of four images keeps one copy, each in another store, and has a lost, a cut and a rotten one.
+    // Each of four images keeps one intact copy, in a different store for each image. Its other copies are lost,
+    // truncated and corrupted.
     let spoiled = |number: usize, store: usize| {
         let data = &images[number].1;
         match (number + store) % 4 {
@@ -184,7 +185,7 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
         assert!(nodes[2].client().download(id).await.expect(200).body == *data);
         nodes[2].client().remove(id).await.expect(204);
     }
-    // Nothing is left of what the kills broke off.
+    // Nothing remains of the operations that the kills interrupted.
     join_all(places.iter().map(Place::empties)).await;
 }
 
@@ -230,7 +231,7 @@ async fn a_defective_image_in_ceph_is_not_given_up_while_it_has_clones() {
     node.command(&["worker", "resume", "replicator"]).await;
     let is_held_up = |status: &Value| status["report"].to_string().contains("the data is in use");
     node.worker("replicator", is_held_up).await;
-    // The driver would refuse the reaper too, but the copy would be on its way out for good.
+    // No deletion may be queued. The driver would refuse it, but the copy would stay marked for deletion permanently.
     assert_eq!(node.metric("reaper_pending_deletes").await, 0.0);
 
     tool(&format!("rbd rm {pool}/disk")).await;

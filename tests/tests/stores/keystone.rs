@@ -1,4 +1,4 @@
-//! A Swift store that logs in to a real Keystone.
+//! Tests for a Swift store that logs in to a real Keystone.
 
 use glimpse_tests::{Client, Keystone, PASSWORD, Swift, eventually};
 use reqwest::Method;
@@ -10,7 +10,8 @@ use crate::{
     rig::{MIB, begin, chill, finish, is_up, large, serves, setup, small, to},
 };
 
-/// That of tests which leave it as it is: starting one takes seconds. It ends with this process.
+/// Returns the Swift shared by tests that do not disrupt it, because starting one takes seconds. It stops when this
+/// process exits.
 pub async fn shared() -> &'static Swift {
     static SHARED: OnceCell<Swift> = OnceCell::const_new();
     SHARED
@@ -18,7 +19,7 @@ pub async fn shared() -> &'static Swift {
         .await
 }
 
-/// A member of a project of his own name.
+/// A Keystone user who is a member of a project with the same name.
 pub struct Tenant<'a> {
     swift: &'a Swift,
     name: &'a str,
@@ -37,14 +38,14 @@ impl<'a> Tenant<'a> {
         }
     }
 
-    /// A new container of his, which the node reaches by his password.
+    /// Creates a container in the tenant's account, with a store configuration that uses the tenant's password.
     pub async fn place(&self) -> Place {
         let (url, user) = (self.swift.keystone.url(), format!("{0}:{0}", self.name));
         let keys = json!({"auth_url": url, "user": user, "key": PASSWORD});
         Place::container(self.login().await, keys).await
     }
 
-    /// A client of his account with a new token.
+    /// Returns a client for the tenant's account with a new token.
     async fn login(&self) -> Client {
         let token = self.swift.keystone.token(self.name, self.name).await;
         self.swift.account(&self.project, &token)
@@ -66,7 +67,7 @@ async fn keeps_an_image(place: &Place) {
     place.empties().await;
 }
 
-/// What a node says of a store that it cannot use.
+/// Starts a node with a store that it cannot use, and returns the body of `/ready`.
 async fn complaint(place: &Place) -> String {
     let node = setup([place]).start().await;
     is_up(&node, "swift", false).await;
@@ -117,17 +118,17 @@ async fn the_account_is_that_of_one_service_region_and_interface_of_the_catalog(
     keeps_an_image(&place).await;
 }
 
-/// An upload of which one segment is stored before `meanwhile`, and two after it.
+/// Runs an upload that stores one segment before `meanwhile` and two segments after it.
 async fn upload_across(tenant: &Tenant<'_>, place: &Place, meanwhile: impl AsyncFnOnce()) {
     let (mut node, data) = (setup([place]).start().await, large());
     let (id, upload) = begin(&node, "swift", &data, 8 * MIB).await;
     place.has(&id, true).await;
-    // Younger than that of the node, so it does not end sooner.
+    // This token is newer than the node's, so once it is rejected, the node's is too.
     let witness = tenant.login().await;
-    // Nor does Swift forget sooner that it was good.
+    // Use the token now, so that Swift's cache entry for it is also newer than the node's.
     witness.get("").await;
     meanwhile().await;
-    // What is given out in the second of a revocation is revoked too.
+    // A token issued in the same second as a revocation is revoked too.
     eventually("old tokens are refused and new ones are not", async || {
         (is_refused(&witness).await && !is_refused(&tenant.login().await).await).then_some(())
     })
@@ -140,7 +141,7 @@ async fn upload_across(tenant: &Tenant<'_>, place: &Place, meanwhile: impl Async
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_upload_outlasts_the_revocation_of_its_token() {
     let tenant = Tenant::new(shared().await, "revoked").await;
-    // Setting a password revokes all tokens of its user.
+    // Setting a password revokes all of the user's tokens.
     upload_across(&tenant, &tenant.place().await, async || {
         let (keystone, path) = (&tenant.swift.keystone, format!("/users/{}", tenant.user));
         let (admin, body) = (
@@ -159,7 +160,7 @@ async fn an_upload_outlasts_the_time_of_its_token() {
     let tenant = Tenant::new(&swift, "expired").await;
     let place = tenant.place().await;
     let (name, user, project) = ("expired", tenant.user, tenant.project);
-    // Only now: servers that have just started may take longer than that.
+    // Shorten the tokens only after the setup, which can take longer than that on freshly started servers.
     swift.keystone.shorten_tokens(10).await;
     let tenant = Tenant {
         swift: &swift,

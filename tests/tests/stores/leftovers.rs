@@ -1,4 +1,5 @@
-//! Of an upload that did not end well nothing stays on the server, and nothing of others goes with it.
+//! Tests that a failed upload leaves nothing on the storage server, and that the cleanup never removes another
+//! service's objects.
 
 use futures_util::future::{join_all, select_all};
 use glimpse_tests::{Fault, Node, eventually};
@@ -9,7 +10,7 @@ use crate::{
     rig::{A_PART, begin, chill, finish, large, serves, setup, small, to},
 };
 
-/// A node that searches its stores all the time, and spares no orphan.
+/// Starts a node that scans its stores constantly and removes orphans immediately.
 async fn sweeping(places: &[Place]) -> Node {
     let setup = setup(places).set("workers.reaper.sweep_interval", "1s");
     setup
@@ -50,7 +51,7 @@ async fn an_upload_whose_server_goes_away_leaves_nothing_once_that_is_back() {
     }
 }
 
-/// Kills a node with uploads that have just begun, have stored a part, and are being finished.
+/// Kills a node during uploads at three stages: just started, after the first stored part, and while finishing.
 async fn kill_within_uploads(place: &Place) {
     let (mut node, data) = (sweeping(std::slice::from_ref(place)).await, large());
     let last = data.len() - 1;
@@ -60,7 +61,7 @@ async fn kill_within_uploads(place: &Place) {
     for (_, upload) in &mut uploads[2..] {
         upload.send(&data[last..]).await;
     }
-    // When the first of them is through, the others are anywhere in their last steps.
+    // When the first upload completes, the others are at arbitrary points in their final steps.
     let answers = uploads
         .iter_mut()
         .map(|(_, upload)| Box::pin(upload.head()));
@@ -86,7 +87,7 @@ async fn kill_within_uploads(place: &Place) {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_node_that_is_killed_within_uploads_leaves_whole_images_or_nothing() {
-    // Servers may refuse some of so many uploads at once for a moment.
+    // Allow more retries, because the servers may briefly reject some of these concurrent uploads.
     let places = Place::all().await.map(|place| place.with("retries", 8));
     join_all(places.iter().map(kill_within_uploads)).await;
 }
@@ -110,9 +111,9 @@ async fn what_another_service_has_put_under_the_id_of_an_image_is_never_removed(
     join_all(places.iter().map(stays)).await;
 }
 
-/// Waits for the search that suspects an object and the one that would remove it.
+/// Waits for two orphan scans: the first would flag an object, and the second would remove it.
 async fn searched(node: &Node, store: &str) {
-    /// More calls than two searches of a store with one object make.
+    /// More list calls than two scans of a store with one object need.
     const CALLS: f64 = 12.0;
     let lists = async || node.metric_of("store_calls_total", &[store, "list"]).await;
     let enough = lists().await + CALLS;

@@ -1,4 +1,4 @@
-//! An image in one store, from its upload to its end.
+//! Tests the life cycle of an image in one store, from upload to deletion.
 
 use futures_util::stream;
 use glimpse_tests::{Origin, md5_hex, random_bytes};
@@ -93,7 +93,7 @@ async fn the_details_of_the_stores_say_where_they_are() {
     let places = Place::all().await;
     let [rbd, _, swift] = &places;
     let node = setup(&places).start().await;
-    // The id of the cluster is known once it has been reached.
+    // The node learns the Ceph cluster's ID only after it has connected.
     to(&node.client(), "rbd").active(json!({}), small()).await;
     let all = node.client().get("/v2/info/stores/detail").await.json();
     let of = |kind: &str| {

@@ -1,4 +1,5 @@
-//! What Nova and Cinder do past the node: they clone its images, and name objects of theirs as locations.
+//! Tests what Nova and Cinder do directly in the stores: cloning the node's images, and registering their own objects
+//! as locations.
 
 use futures_util::future::join_all;
 use glimpse_tests::{Persona, free_port, random_bytes, sha512_hex};
@@ -93,7 +94,7 @@ async fn not_even_an_admin_names_the_object_of_another_image_or_the_login_of_the
     let by_reference = format!("swift+config://ref1/{}/{id}", swift.name);
     add(&client, &id, "swift", &by_reference).await.expect(400);
     post(&client, &id, &by_reference).await.expect(403);
-    // It was the spelling, not the object.
+    // The object is accepted under its plain URL, which shows that only the form of the URL was rejected.
     add(&client, &id, "swift", &swift.url(&id).await)
         .await
         .expect(200);
@@ -105,7 +106,7 @@ async fn not_even_an_admin_names_the_object_of_another_image_or_the_login_of_the
 async fn a_cluster_reads_an_object_that_was_named_once() {
     let (s3, ports) = (Place::s3().await, [free_port(), free_port(), free_port()]);
     let nodes = join_all((0..ports.len()).map(|number| {
-        // What is late on a busy machine would be read twice.
+        // Use long timeouts, because a chunk request that timed out on a busy machine would cause a second read.
         let patient = setup([&s3])
             .set("registry.election_ticks", 30)
             .set("cache.peer_timeout", "20s");

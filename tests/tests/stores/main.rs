@@ -1,7 +1,8 @@
-//! A real node whose stores are RBD, S3, Swift and a directory at once, on real servers (image-api 7). What each driver
-//! does by itself is in `node/store/tests`.
+//! Tests a real node that has RBD, S3, Swift and file stores at the same time, against real servers. `node/store/tests`
+//! covers each driver on its own.
 //!
-//! Stages `stores` and `exchange` start the servers. By hand: `up` and `env` of the scripts in `tests/servers`.
+//! The `stores` and `exchange` stages start the servers. To start them manually, use the `up` and `env` commands of the
+//! scripts in `tests/servers`.
 
 mod audit;
 mod check;

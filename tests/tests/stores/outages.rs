@@ -1,4 +1,4 @@
-//! Servers that go away, hang, and come back.
+//! Tests for storage servers that go down, hang and recover.
 
 use glimpse_tests::{Fault, eventually};
 use serde_json::{Value, json};
@@ -9,10 +9,11 @@ use crate::{
     rig::{MIB, chill, everywhere, is_up, large, read_from, serves, setup, small, to},
 };
 
-/// The line to the first of them fails in the middle of a download; how many calls to it the node saw fail.
+/// Injects a fault into the connection to the first store during a download, which must continue from the second.
+/// Returns the number of failed calls to the first store.
 async fn fail_over(first: Place, second: Place, fault: Fault) -> f64 {
     let (first, second) = (first.with("weight", 2), second.with("weight", 1));
-    // One chunk at a time, so that some are whole before it fails.
+    // Fetch one chunk at a time, so that some chunks are complete before the fault.
     let setup = setup([&first, &second]).set("cache.max_fills", 1);
     let (mut node, data) = (setup.start().await, large());
     let id = everywhere(&node.client(), &data).await;
@@ -50,7 +51,7 @@ async fn a_pool_that_hangs_holds_up_neither_downloads_nor_the_end_of_the_node() 
     let (mut node, data) = (setup([&rbd]).start().await, large());
     let id = everywhere(&node.client(), &data).await;
     let client = chill(&mut node).await;
-    // It waits for a second copy that the one OSD cannot make.
+    // Make the pool hang: it requires a second replica, which the single OSD cannot provide.
     for key in ["size", "min_size"] {
         tool(&format!("ceph osd pool set {} {key} 2", rbd.name)).await;
     }
@@ -102,7 +103,8 @@ async fn a_node_starts_without_its_servers_and_takes_each_up_when_it_is_back() {
         }
         is_up(&node, place.kind, true).await;
         client.reaches(&id, "queued").await;
-        // So short a timeout may also pass on a busy machine, and leave an image `saving` for a while.
+        // Retry, because such a short timeout can also expire on a busy machine and leave an image in `saving` for a
+        // while.
         eventually("an upload is taken", async || {
             let id = client.created(json!({})).await;
             (client.upload(&id, "data").await.status == 204).then_some(())
@@ -115,7 +117,7 @@ async fn a_node_starts_without_its_servers_and_takes_each_up_when_it_is_back() {
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_node_starts_without_cephs_library_and_says_so() {
     let (rbd, folder) = (Place::rbd().await, tempfile::tempdir().unwrap());
-    // The loader looks no further.
+    // The loader finds this empty library first and does not search further.
     std::fs::write(folder.path().join("librbd.so.1"), "").unwrap();
     let setup = setup([&rbd]).env("LD_LIBRARY_PATH", folder.path().to_str().unwrap());
     let node = setup.start().await;

@@ -1,4 +1,5 @@
-//! A pool, bucket or container of one test, and what other clients than the node see and do there.
+//! An RBD pool, S3 bucket or Swift container private to one test, with helpers that inspect and change it without going
+//! through the node.
 
 use std::{io::Write as _, process::Stdio};
 
@@ -9,14 +10,14 @@ use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tokio::process::Command;
 
-/// One that the scripts of `tests/servers` print.
+/// Returns one of the environment variables that the scripts in `tests/servers` print.
 pub fn variable(name: &str) -> String {
     let missing =
         |_| panic!("{name} is not set: run `cargo xtask test --stage stores --stage exchange`");
     std::env::var(name).unwrap_or_else(missing)
 }
 
-/// What a program prints; it must succeed.
+/// Runs a program that must succeed and returns its output.
 pub async fn run(program: &str, words: &[&str]) -> String {
     let mut command = Command::new(program);
     command
@@ -28,13 +29,13 @@ pub async fn run(program: &str, words: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-/// The same for a line without spaces in its words.
+/// Runs a command line that must succeed and returns its output. The line is split at spaces.
 pub async fn tool(line: &str) -> String {
     let words: Vec<_> = line.split(' ').collect();
     run(words[0], &words[1..]).await
 }
 
-/// A request to S3 that curl signs.
+/// Sends an S3 request signed by curl.
 async fn ask_s3(words: &str, path: &str) -> String {
     let [url, user, key] =
         ["ENDPOINT", "ACCESS_KEY", "SECRET_KEY"].map(|name| variable(&format!("RGW_S3_{name}")));
@@ -49,7 +50,7 @@ fn new_name() -> String {
     format!("node-{:016x}", rand::random::<u64>())
 }
 
-/// A sound line to the server of a URL.
+/// Starts a fault-injecting proxy to the server of `url`, with no faults scheduled.
 async fn line_to(url: &str) -> Line {
     let address = url.split('/').nth(2).unwrap();
     Line::start(address.to_owned(), Fault::Cut, 0, 0).await
@@ -58,19 +59,20 @@ async fn line_to(url: &str) -> Line {
 pub enum Server {
     Rbd,
     S3,
-    /// With a client of the account.
+    /// Holds a client for the Swift account.
     Swift(Client),
 }
 
 pub struct Place {
     pub server: Server,
-    /// The type of its store, which is that one's name too.
+    /// The store's type, which is also used as the store's name.
     pub kind: &'static str,
-    /// On the server.
+    /// The name of the pool, bucket or container on the server.
     pub name: String,
-    /// The keys of its store.
+    /// The store's configuration.
     pub store: Value,
-    /// Ceph's clients go where its monitors send them, so they have none.
+    /// The proxy between the node and the server. RBD has none, because Ceph clients connect wherever the monitors
+    /// direct them.
     line: Option<Line>,
 }
 
@@ -81,7 +83,7 @@ impl Place {
             Server::S3 => ("s3", "5MiB"),
             Server::Swift(_) => ("swift", "5MiB"),
         };
-        // Which copy is read must not depend on how busy the machine is.
+        // Disable hedged reads and probes, so that machine load does not affect which copy is read.
         let store = json!({
             "name": kind, "type": kind, kind: keys,
             "part_size": part_size, "retry_pause": "10ms", "hedge_after": "", "probe_interval": "1h",
@@ -95,7 +97,7 @@ impl Place {
         }
     }
 
-    /// One of each kind.
+    /// Creates an RBD pool, an S3 bucket and a Swift container.
     pub async fn all() -> [Self; 3] {
         tokio::join!(Self::rbd(), Self::s3(), Self::swift()).into()
     }
@@ -133,7 +135,7 @@ impl Place {
         place
     }
 
-    /// In any account of a Swift, to which the node logs in by these keys.
+    /// Creates a container in the given Swift account. `keys` holds the login settings for the node.
     pub async fn container(account: Client, mut keys: Value) -> Self {
         let name = new_name();
         let make = account.call("PUT", &format!("/{name}"));
@@ -142,28 +144,29 @@ impl Place {
         Self::new(Server::Swift(account), name, keys, None)
     }
 
-    /// Sets a key of its store.
+    /// Sets a key in the store's configuration.
     pub fn with(mut self, key: &str, value: impl Into<Value>) -> Self {
         self.store[key] = value.into();
         self
     }
 
-    /// A key of its driver.
+    /// Returns a key from the driver's section of the store configuration.
     pub fn key(&self, name: &str) -> &str {
         self.store[self.kind][name].as_str().unwrap()
     }
 
-    /// Sets one.
+    /// Sets a key in the driver's section of the store configuration.
     pub fn set_key(&mut self, name: &str, value: &str) {
         self.store[self.kind][name] = json!(value);
     }
 
-    /// Between the node and the server.
+    /// Returns the proxy between the node and the server.
     pub fn line(&self) -> &Line {
         self.line.as_ref().unwrap()
     }
 
-    /// The location of an object as clients may spell it: with credentials, where its kind ever had them.
+    /// Returns an object's location URL as a client may supply it, with embedded credentials for the store types whose
+    /// legacy URLs have them.
     pub async fn url(&self, object: &str) -> String {
         let bare = |key| self.key(key).trim_start_matches("http://");
         let quoted = |key| utf8_percent_encode(self.key(key), NON_ALPHANUMERIC);
@@ -181,7 +184,7 @@ impl Place {
         )
     }
 
-    /// Puts an object as another service would.
+    /// Writes an object the way another service would.
     pub async fn put(&self, object: &str, data: &Bytes) {
         let mut file = NamedTempFile::new().unwrap();
         file.write_all(data).unwrap();
@@ -199,7 +202,7 @@ impl Place {
         }
     }
 
-    /// Copies an object of one part with its metadata, and so with the mark of who has put it.
+    /// Copies a single-part object with its metadata, which includes the mark that identifies its writer.
     pub async fn copy(&self, from: &str, to: &str) {
         let [source, path] = [from, to].map(|object| format!("{}/{object}", self.name));
         match &self.server {
@@ -218,7 +221,7 @@ impl Place {
         }
     }
 
-    /// Removes an object of one part as an operator would.
+    /// Removes a single-part object the way an operator would.
     pub async fn remove(&self, object: &str) {
         let path = format!("{}/{object}", self.name);
         match &self.server {
@@ -233,20 +236,21 @@ impl Place {
         }
     }
 
-    /// Gives an RBD image the snapshot that its location names.
+    /// Creates and protects the snapshot that an RBD image's location refers to.
     pub async fn seal(&self, image: &str) {
         for step in ["create", "protect"] {
             tool(&format!("rbd snap {step} {}/{image}@snap", self.name)).await;
         }
     }
 
-    /// The names of all that takes room: objects, segments, unfinished multipart uploads, the objects of RBD images.
+    /// Lists everything that takes up space: objects, segments, unfinished multipart uploads and the objects of RBD
+    /// images.
     pub async fn held(&self) -> Vec<String> {
         let name = &self.name;
         let mut names: Vec<String> = match &self.server {
             Server::Rbd => {
                 let all = tool(&format!("rados -p {name} ls")).await;
-                // The others are the pool's own tables.
+                // Objects without a dot in their name are the pool's own metadata.
                 let of_images = all.lines().filter(|object| object.contains('.'));
                 of_images.map(str::to_owned).collect()
             }
@@ -266,7 +270,7 @@ impl Place {
         names
     }
 
-    /// Waits until there is something of an image, or nothing.
+    /// Waits until the server holds some data of the image, or none if `something` is false.
     pub async fn has(&self, id: &str, something: bool) {
         let what = format!("{} has something of {id}: {something}", self.kind);
         eventually(&what, async || {
@@ -276,14 +280,15 @@ impl Place {
         .await;
     }
 
-    /// Waits until nothing at all is left.
+    /// Waits until the pool, bucket or container is empty.
     pub async fn empties(&self) {
         let what = format!("nothing is left in {} {}", self.kind, self.name);
         eventually(&what, async || self.held().await.is_empty().then_some(())).await;
     }
 }
 
-/// Each pool burdens the cluster; buckets and containers go with their servers.
+/// Removes an RBD pool, because every pool adds load to the Ceph cluster. Buckets and containers disappear with their
+/// servers.
 impl Drop for Place {
     fn drop(&mut self) {
         if matches!(self.server, Server::Rbd) {

@@ -1,4 +1,4 @@
-//! A node before some places, and what most tests do with it.
+//! Sets up a node in front of the test stores, and provides the helpers that most tests use.
 
 use bytes::Bytes;
 use glimpse_tests::{Answer, Client, Node, Raw, Setup, eventually, random_bytes};
@@ -8,24 +8,25 @@ use crate::place::Place;
 
 pub const MIB: usize = 1 << 20;
 
-/// Bytes after which each store has been sent a part.
+/// The number of uploaded bytes after which every kind of store has received at least one part.
 pub const A_PART: usize = 8 * MIB;
 
-/// Data that is one object everywhere, and that no cache has seen.
+/// Returns new random data that is small enough to be a single object in every store.
 pub fn small() -> Bytes {
     random_bytes(70_001, rand::random())
 }
 
-/// The same of three parts.
+/// Returns new random data that spans three parts.
 pub fn large() -> Bytes {
     random_bytes(11 * MIB + 7, rand::random())
 }
 
-/// A node with a store for each of them beside `local`.
+/// Returns the configuration for a node with `local` and one store for each of `places`.
 pub fn setup<'a>(places: impl IntoIterator<Item = &'a Place>) -> Setup {
     let setup = Setup::new()
         .set("api.show_multiple_locations", true)
-        // The servers keep the same disk busy, and uploads stand while a test waits for other things.
+        // Use long timeouts. The servers keep the same disk busy, and uploads stall while a test waits for other
+        // things.
         .set("registry.timeout", "1m")
         .set("limits.upload_idle_timeout", "10m")
         // Most tests expect the servers to be empty in the end; `data_loss` covers the quarantine.
@@ -36,7 +37,7 @@ pub fn setup<'a>(places: impl IntoIterator<Item = &'a Place>) -> Setup {
     places.into_iter().map(keys).fold(setup, Setup::with_store)
 }
 
-/// Starts it again without anything in its cache. Ceph's threads must not keep it from ending well.
+/// Restarts the node with an empty cache. Also asserts that it exits cleanly, which Ceph's threads must not prevent.
 pub async fn chill(node: &mut Node) -> Client {
     assert_eq!(node.stop().await.code(), Some(0));
     std::fs::remove_dir_all(node.data().join("cache")).unwrap();
@@ -44,12 +45,12 @@ pub async fn chill(node: &mut Node) -> Client {
     node.client()
 }
 
-/// The same client, whose uploads go to that store.
+/// Returns a copy of the client whose uploads go to the given store.
 pub fn to(client: &Client, store: &str) -> Client {
     client.with("x-image-meta-store", store)
 }
 
-/// A new image whose upload stands after so many bytes of the data.
+/// Creates an image and starts an upload that stalls after `sent` bytes of `data`.
 pub async fn begin(node: &Node, store: &str, data: &[u8], sent: usize) -> (String, Raw) {
     let client = node.client();
     let id = client.created(json!({})).await;
@@ -67,14 +68,14 @@ pub async fn begin(node: &Node, store: &str, data: &[u8], sent: usize) -> (Strin
     (id, upload)
 }
 
-/// Sends the rest of it, which is to be answered with that status.
+/// Sends the rest of a stalled upload and asserts the response status.
 pub async fn finish(mut upload: Raw, rest: &[u8], status: u16) {
     upload.send(rest).await;
     let head = upload.head().await.unwrap();
     assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{head}");
 }
 
-/// Imports a new image into all stores; its id and its ended task.
+/// Imports a new image into all stores and returns its ID and the finished task.
 pub async fn import(client: &Client, data: &Bytes, all_must_succeed: bool) -> (String, Value) {
     let id = client.created(json!({})).await;
     client.stage(&id, data.clone()).await.expect(204);
@@ -86,33 +87,33 @@ pub async fn import(client: &Client, data: &Bytes, all_must_succeed: bool) -> (S
     (id, task)
 }
 
-/// A new image with a copy in each store.
+/// Creates an image with a copy in every store.
 pub async fn everywhere(client: &Client, data: &Bytes) -> String {
     let (id, task) = import(client, data, true).await;
     assert_eq!(task["status"], "success", "{task}");
     id
 }
 
-/// Adds a location by PATCH.
+/// Adds a location with `PATCH`.
 pub async fn add(client: &Client, id: &str, store: &str, url: &str) -> Answer {
     let value = json!({"url": url, "metadata": {"store": store}});
     let operation = json!([{"op": "add", "path": "/locations/-", "value": value}]);
     client.patch(id, operation).await
 }
 
-/// Asks for a task that adds one.
+/// Adds a location with `POST`, which starts a task.
 pub async fn post(client: &Client, id: &str, url: &str) -> Answer {
     let path = format!("/v2/images/{id}/locations");
     client.post(&path, json!({"url": url})).await
 }
 
-/// The first location of an image.
+/// Returns the URL of an image's first location.
 pub async fn location(client: &Client, id: &str) -> String {
     let image = client.show(id).await.expect(200).json();
     image["locations"][0]["url"].as_str().unwrap().to_owned()
 }
 
-/// The image is this data: in a range, which crosses the end of a part of [`large`], and whole.
+/// Asserts that the image serves `data`, both in full and for a range that crosses a part boundary of [`large`].
 pub async fn serves(client: &Client, id: &str, data: &Bytes) {
     let (first, last) = (data.len() / 3, data.len() / 2);
     let range = client.range(id, &format!("bytes={first}-{last}")).await;
@@ -120,12 +121,13 @@ pub async fn serves(client: &Client, id: &str, data: &Bytes) {
     assert!(client.download(id).await.expect(200).body == data);
 }
 
-/// Bytes that the node has read from a store since it started.
+/// Returns the number of bytes that the node has read from a store since it started.
 pub async fn read_from(node: &Node, store: &str) -> usize {
     node.metric_of("store_bytes_total", &[store, "read"]).await as usize
 }
 
-/// Holds that to so many bytes. A request for several chunks of Swift may take in one that has just been read alone.
+/// Asserts that the node has read exactly `bytes` from the store. Swift gets some slack, because a multi-chunk request
+/// may include a chunk that was just read on its own.
 pub async fn was_read_once(node: &Node, store: &str, bytes: usize) {
     let twice = if store == "swift" { bytes / 3 } else { 0 };
     let read = read_from(node, store).await;
@@ -135,7 +137,8 @@ pub async fn was_read_once(node: &Node, store: &str, bytes: usize) {
     );
 }
 
-/// Waits until `/ready` and the metrics say that a store is up, or that it is not. The node is ready either way.
+/// Waits until `/ready` and the metrics report the store as up or down, according to `up`. The node must be ready
+/// either way.
 pub async fn is_up(node: &Node, store: &str, up: bool) {
     eventually(&format!("{store} is up: {up}"), async || {
         let ready = node.admin().get("/ready").await.expect(200).json();

@@ -1,4 +1,4 @@
-//! No key and no token of a store leaves the node, whether things go well or not.
+//! Tests that a store's keys and tokens never leave the node, whether operations succeed or fail.
 
 use glimpse_tests::Fault;
 use serde_json::json;
@@ -26,7 +26,8 @@ async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
     everywhere(&client, &small()).await;
     let in_rbd = to(&client, "rbd").active(json!({}), small()).await;
 
-    // URLs of old have credentials. By both ways, of objects that are there and that are not.
+    // Legacy location URLs contain credentials. Add them with both `PATCH` and `POST`, for existing and missing
+    // objects.
     let mut located = vec![in_rbd];
     for (place, is_there) in [(s3, true), (s3, false), (swift, true), (swift, false)] {
         let (patched, posted) = (
@@ -77,7 +78,7 @@ async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
     told.push(node.log());
 
     let cephx = tool(&format!("ceph auth get-key client.{}", rbd.key("user"))).await;
-    // Swift's tokens begin so.
+    // `AUTH_tk` is the prefix of Swift's tokens.
     for secret in [
         cephx.as_str(),
         wrong_cephx.as_str(),

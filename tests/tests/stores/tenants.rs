@@ -1,4 +1,4 @@
-//! Multi-tenant Swift behind a real Keystone: each image in the account of its owner.
+//! Tests for multi-tenant Swift with a real Keystone, where each image is stored in its owner's account.
 
 use bytes::Bytes;
 use glimpse_tests::{
@@ -18,13 +18,13 @@ pub struct User {
     pub project: String,
     pub token: String,
     name: String,
-    /// The URL of the project's account, and his client of it.
+    /// The URL of the project's Swift account.
     pub url: String,
     account: Client,
 }
 
 impl User {
-    /// In a project of his own name.
+    /// Creates a user in a project with the same name.
     pub async fn new(name: &str, roles: &[&str]) -> Self {
         Self::of(name, name, roles).await
     }
@@ -43,7 +43,8 @@ impl User {
         }
     }
 
-    /// A node whose store `swift` logs in as he, with more keys.
+    /// Returns the configuration for a node whose `swift` store logs in as this user. `keys` holds extra driver
+    /// settings.
     pub async fn setup(&self, mut keys: Value) -> Setup {
         let keystone = &shared().await.keystone;
         keys["auth_url"] = json!(keystone.url());
@@ -60,17 +61,17 @@ impl User {
             .with_store(toml::Table::try_from(store).unwrap())
     }
 
-    /// His client of a node.
+    /// Returns this user's client for `node`, with uploads going to the `swift` store.
     pub fn at(&self, node: &Node) -> Client {
         to(&node.client(), "swift").with("x-auth-token", &self.token)
     }
 
-    /// Of an image of his.
+    /// Returns the location URL of an image in this user's project.
     pub fn location(&self, id: &str) -> String {
         format!("swift+{}/glance_{id}/{id}", self.url)
     }
 
-    /// Waits until the container of an image is gone.
+    /// Waits until the image's container has been deleted.
     pub async fn loses(&self, id: &str) {
         eventually("the container is gone", async || {
             (self.account.get(&format!("/glance_{id}")).await.status == 404).then_some(())
@@ -78,7 +79,7 @@ impl User {
         .await;
     }
 
-    /// Waits until it has this ACL, to `read` or to `write`.
+    /// Waits until the image's container has the given ACL for `right`, which is `read` or `write`.
     pub async fn grants(&self, id: &str, right: &str, acl: &str) {
         eventually(&format!("{acl:?} may {right}"), async || {
             let answer = self.account.get(&format!("/glance_{id}")).await.expect(200);
@@ -102,7 +103,7 @@ impl User {
         keystone.call(&self.token, method, path, &[], body).await.1
     }
 
-    /// The path of the one trust that he has given.
+    /// Returns the Keystone path of the only trust that this user has created.
     async fn trust(&self) -> String {
         let path = format!("/OS-TRUST/trusts?trustor_user_id={}", self.id);
         let all = &self.ask_keystone(Method::GET, &path, Value::Null).await["trusts"];
@@ -111,7 +112,7 @@ impl User {
     }
 }
 
-/// Two segments, whose border lies within the range of [`serves`].
+/// Returns data that spans two segments, whose boundary lies within the range that [`serves`] requests.
 pub fn segmented() -> Bytes {
     random_bytes(2 * MIB, rand::random())
 }
@@ -125,7 +126,7 @@ async fn images_lie_with_their_owner_and_are_reached_by_any_trust_that_is_left()
     let setup = service.setup(json!({})).await.set("log.level", "trace");
     let (mut node, data) = (setup.start().await, segmented());
 
-    // An application credential can give no trust, and has to do with those of others.
+    // An application credential cannot create a trust, so it depends on trusts that other users have created.
     let path = format!("/users/{}/application_credentials", second.id);
     let body = json!({"application_credential": {"name": "robot", "secret": "s"}});
     let made = second.ask_keystone(Method::POST, &path, body).await;
@@ -143,7 +144,7 @@ async fn images_lie_with_their_owner_and_are_reached_by_any_trust_that_is_left()
     let object = first.account.get(&format!("/glance_{id}/{id}")).await;
     assert!(object.expect(200).body == data);
 
-    // Keystone has kept it, and it hands on no more than is needed.
+    // The trust is stored in Keystone, so it survives a restart. It delegates no more roles than necessary.
     chill(&mut node).await;
     serves(&robot(&node), &id, &data).await;
     first.at(&node).tag(&id, "again").await.expect(204);
@@ -167,7 +168,7 @@ async fn images_lie_with_their_owner_and_are_reached_by_any_trust_that_is_left()
         second.at(&node).remove(&id).await.expect(204);
         second.loses(&id).await;
     }
-    // As all tokens begin.
+    // All tokens start with this prefix, so this checks for any token.
     assert!(!node.log().contains(&token[..6]) && !node.log().contains(PASSWORD));
 }
 
@@ -213,12 +214,12 @@ async fn ossn_0025_acls_follow_the_image_across_outages_and_the_public_one_can_b
     owner.grants(&id, "read", "").await;
 
     let keys = json!({"public_acl": false, "admin_tenants": ["a"]});
-    // In a cluster it is a duty.
+    // In a cluster, the ACLs are updated by a singleton task.
     let setup = service.setup(keys).await.member(&[free_port()], 0);
     let node = setup.start().await;
     let public = json!({"visibility": "public"});
     let id = owner.at(&node).active(public, small()).await;
-    // Both are set by one request.
+    // One request sets both ACLs, so once the write ACL is there, the read ACL is final.
     owner.grants(&id, "write", "a:*").await;
     owner.grants(&id, "read", "").await;
 }
@@ -251,7 +252,8 @@ async fn a_killed_upload_leaves_no_container_even_where_its_image_is_deleted() {
         (id, upload)
     };
     let ((queued, _one), (deleted, _other)) = tokio::join!(begin(), begin());
-    // As of one that was killed before its first segment, and of one that was killed before it was recorded.
+    // Simulate two more killed uploads: one before its first segment was stored, and one before its location was
+    // recorded.
     let (empty, orphan) = (
         client.created(json!({})).await,
         client.created(json!({})).await,
@@ -262,7 +264,7 @@ async fn a_killed_upload_leaves_no_container_even_where_its_image_is_deleted() {
     let note = "x-object-meta-glimpse-put";
     let mark = head.header(note).unwrap().replace(&kept, &orphan);
     client.remove(&orphan).await.expect(204);
-    // The node may clear away after `deleted` before it is killed. This is as if it had not.
+    // The node may clean up after `deleted` before it is killed. `missed` simulates the case in which it did not.
     let missed = client.created(json!({})).await;
     let listing = owner
         .account
@@ -317,7 +319,7 @@ async fn no_link_or_manifest_of_a_user_leads_the_rights_of_a_reseller_out_of_the
     let own = admin.active(json!({"owner": thief.project}), small()).await;
     assert_eq!(location(&admin, &own).await, thief.location(&own));
 
-    // Images that are taken over have no hashes that other data would fail.
+    // Images registered by location have no hash, so substituted data would not fail verification.
     let taken_over = async || {
         let id = client.created(json!({})).await;
         let object = format!("/glance_{id}/{id}");

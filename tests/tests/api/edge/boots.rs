@@ -1,4 +1,4 @@
-//! Boot sets: learned, shared, fetched first, pinned.
+//! Tests for boot sets: how they are learned, shared, prefetched and pinned.
 
 use glimpse_tests::{Node, eventually};
 use serde_json::{Value, json};
@@ -170,7 +170,7 @@ async fn what_a_running_machine_reads_is_no_boot_and_hides_none() {
 async fn a_copy_by_small_ranges_is_no_boot_whether_it_skips_holes_or_is_not_done() {
     let centre = Centre::start().await;
     let edge = centre.edge().start().await;
-    // One chunk for all that are no holes.
+    // All chunks that are not holes have the same content.
     let (chunk, hole) = (glimpse_tests::random_bytes(MIB, 13), vec![0; MIB]);
     let data = Vec::from_iter((0..100).map(|at| if at < 80 { &chunk[..] } else { &hole[..] }));
     let id = owner(&centre.node).active(json!({}), data.concat()).await;

@@ -1,11 +1,11 @@
-//! The table "Who may read what at an edge" of SEMANTICS.md, cell by cell.
+//! Checks every cell of the table in `SEMANTICS.md` that says which callers may read what at an edge.
 
 use glimpse_tests::{Client, Fault, Persona, eventually};
 use serde_json::json;
 
 use super::{Centre, MIB, comes_to, is_offline, owner, start_of};
 
-/// What is done to the image, or whether the caller asks at all.
+/// When a caller's access is revoked, relative to the outage.
 #[derive(Clone, Copy, PartialEq)]
 enum When {
     Never,
@@ -13,8 +13,10 @@ enum When {
     During,
 }
 
-/// A row: who asks, what is revoked when, and the statuses before, during and after a cut, and during a second one that
-/// follows without the caller having asked in between.
+/// One row of the table: the caller, what is revoked and when, and the expected statuses.
+///
+/// `before` is the status before any outage, or `None` if the caller makes no request then. `statuses` holds the status
+/// during an outage, during a second outage with no request from the caller in between, and after the link is restored.
 struct Row {
     name: &'static str,
     who: Persona,
@@ -162,7 +164,8 @@ async fn the_table_holds(centre: Centre, right_ttl: &str) {
     }
     column(0).await;
     centre.mend(&edge).await;
-    // The one who is confirmed, and the owners of images that are neither deleted nor deactivated.
+    // Seven authorizations remain: the caller whose access was confirmed, and the owners of images that are neither
+    // deleted nor deactivated.
     eventually("the edge has asked again", || async {
         (edge.metric("edge_rights").await == 7.0).then_some(())
     })
@@ -238,7 +241,7 @@ async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused
         .await
         .expect(200);
     let schema = client.get("/v2/schemas/image").await.expect(200).body;
-    // Nobody says that it is cut: the request that is under way finds out.
+    // The link stalls silently, so the edge finds out only during the request.
     centre.link.fail_after(Fault::Stand, 0);
     let part = client.range(&id, &start_of(1)).await.expect(206);
     assert_eq!(part.body, data[MIB..][..100]);

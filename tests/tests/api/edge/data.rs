@@ -1,4 +1,4 @@
-//! Data through an edge: once over the link, and right.
+//! Tests that an edge serves correct data and fetches each chunk over the link only once.
 
 use bytes::Bytes;
 use futures_util::{future::join_all, stream};
@@ -97,7 +97,7 @@ async fn a_download_goes_on_when_a_link_that_was_cut_or_silent_returns() {
             .start()
             .await;
         let client = owner(&edge);
-        // So that the answer has begun, whichever chunks come first.
+        // Cache the first chunk, so that the response starts no matter which chunks arrive first.
         client.range(&id, &start_of(0)).await.expect(206);
         centre.link.fail_after(fault, 6 * MIB as u64);
         let (answer, ()) = tokio::join!(client.download(&id), async {
@@ -131,7 +131,7 @@ async fn an_image_larger_than_the_cache_passes_through_it() {
             .await;
         let (id, data) = centre.image(30 * MIB, 7).await;
         assert!(owner(&edge).download(&id).await.body == data);
-        // One that was fetched ahead may have to leave before its time.
+        // A prefetched chunk may be evicted before it is used, and then be fetched again.
         assert!(chunks_fetched(&edge).await < 45);
         let part = owner(&edge).range(&id, &start_of(0)).await;
         assert_ne!(part.header("glimpse-verified"), Some("no"));
@@ -172,7 +172,7 @@ async fn the_links_rate_holds_a_prefetch_back_and_it_tells_how_far_it_is() {
         .await
         .expect(200)
         .text();
-    // A slow machine can only make it longer.
+    // Check only a lower bound, because a slow machine can take longer.
     assert!(begun.elapsed().as_secs() >= 1);
     assert!(lines.lines().count() > 1, "{lines}");
     let last = lines

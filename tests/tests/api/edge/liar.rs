@@ -1,4 +1,4 @@
-//! An upstream that answers whatever a test wants, byte for byte, and keeps what it was sent.
+//! A mock upstream that sends exactly the bytes a test chooses and records the requests it receives.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use tokio::{
     task::JoinHandle,
 };
 
-/// It answers one request on each connection.
+/// A mock upstream that handles one request per connection.
 pub(super) struct Liar {
     pub(super) url: String,
     seen: Arc<Mutex<Vec<String>>>,
@@ -29,7 +29,8 @@ async fn head_of(stream: &mut TcpStream) -> Option<String> {
 }
 
 impl Liar {
-    /// One that gives each connection with its request's head to `take`; but for an edge's looks at its health and schemas.
+    /// Starts a mock that passes each connection and its request headers to `take`. The mock answers an edge's health
+    /// checks and schema requests itself.
     async fn taking(take: impl Fn(String, TcpStream) + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -55,7 +56,7 @@ impl Liar {
         Self { url, seen, task }
     }
 
-    /// One that answers each head so.
+    /// Starts a mock that responds with whatever `answer` returns for the request headers.
     pub(super) async fn start(answer: impl Fn(&str) -> Vec<u8> + Send + Sync + 'static) -> Self {
         Self::taking(move |head, mut stream| {
             let answer = answer(&head);
@@ -68,7 +69,7 @@ impl Liar {
         .await
     }
 
-    /// One whose connections the test speaks on itself.
+    /// Starts a mock that hands its connections to the test through a channel.
     pub(super) async fn by_hand() -> (Self, mpsc::UnboundedReceiver<(String, TcpStream)>) {
         let (give, take) = mpsc::unbounded_channel();
         (
@@ -77,7 +78,7 @@ impl Liar {
         )
     }
 
-    /// The heads of all requests.
+    /// Returns the request line and headers of every request received.
     pub(super) fn seen(&self) -> Vec<String> {
         self.seen.lock().clone()
     }
@@ -89,7 +90,7 @@ impl Drop for Liar {
     }
 }
 
-/// An answer that is well formed; each of `fields` ends with its line.
+/// Builds a well-formed response. Each header in `fields` must end with CRLF.
 pub(super) fn answer(status: u16, fields: &str, body: &[u8]) -> Vec<u8> {
     let length = body.len();
     let head = format!(
@@ -98,7 +99,7 @@ pub(super) fn answer(status: u16, fields: &str, body: &[u8]) -> Vec<u8> {
     [head.as_bytes(), body].concat()
 }
 
-/// The record of an image with this data.
+/// Returns the metadata of an active image with the given data.
 pub(super) fn record(data: &[u8]) -> Value {
     json!({
         "status": "active",
@@ -109,7 +110,7 @@ pub(super) fn record(data: &[u8]) -> Value {
     })
 }
 
-/// The first and the last byte that a head asks for.
+/// Parses the first and last byte positions from a request's `Range` header.
 pub(super) fn range(head: &str) -> Option<(usize, usize)> {
     let (first, last) = head
         .split_once("range: bytes=")?
@@ -120,7 +121,7 @@ pub(super) fn range(head: &str) -> Option<(usize, usize)> {
     Some((first.parse().ok()?, last.parse().ok()?))
 }
 
-/// What an honest Image API says of any id.
+/// Builds the response that a correct Image API would give, whatever image ID is requested.
 pub(super) fn honest(head: &str, record: &Value, data: &Bytes) -> Vec<u8> {
     match range(head) {
         _ if !head.contains("/file ") => answer(200, "", record.to_string().as_bytes()),

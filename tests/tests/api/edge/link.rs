@@ -1,4 +1,4 @@
-//! Who gets the link, seen at an upstream that lets requests wait.
+//! Tests how an edge schedules transfers on its upstream link, using a mock upstream that holds requests back.
 
 use std::sync::Arc;
 
@@ -15,13 +15,13 @@ use super::{
     start_of, status,
 };
 
-/// The number of the one image that comes only whole.
+/// The number of the one image for which the upstream ignores range requests.
 const WITHOUT_RANGES: usize = 99;
 
-/// Requests, by their heads.
+/// A predicate that selects requests by their request line and headers.
 type Picks = fn(&str) -> bool;
 
-/// An honest upstream with the same data for every id. The requests that `waits` picks get no answer.
+/// A correct upstream that serves the same data for every image ID. Requests that match `waits` get no response.
 struct Upstream {
     liar: Liar,
     waits: Arc<Mutex<Picks>>,
@@ -54,14 +54,14 @@ impl Upstream {
         }
     }
 
-    /// The ranges of those that wait.
+    /// Returns the byte ranges of the requests that are being held back.
     fn ranges(&self) -> Vec<(usize, usize)> {
         let waiting = self.waiting.lock();
         waiting.iter().filter_map(|(head, _)| range(head)).collect()
     }
 }
 
-/// One that gives up nothing for its taking long.
+/// Returns the configuration for an edge whose timeouts are too long to fire during a test.
 fn patient(upstream: &str) -> Setup {
     let keys = [
         "edge.health_timeout",
@@ -76,7 +76,7 @@ fn id(number: usize) -> String {
     format!("11111111-1111-1111-1111-{number:012}")
 }
 
-/// Chunks that have a turn, and those that wait for one.
+/// Returns the number of chunks in flight on the link and the number queued.
 async fn turns(edge: &Node) -> [usize; 2] {
     let link = status(edge).await["link"].take();
     ["in_flight", "waiting"].map(|key| link[key].as_u64().unwrap() as usize)
@@ -99,7 +99,7 @@ async fn a_boot_overtakes_a_prefetch_of_its_own_chunk_also_where_another_edge_ow
         Some(upstream.ranges()).filter(|asked| is_all && asked.len() == ours + theirs)
     })
     .await;
-    // As more get onto the link, they are answered.
+    // From here on, the upstream responds to new requests.
     *upstream.waits.lock() = |_| false;
     for chunk in (0..17).filter(|chunk| on_the_link.iter().all(|(first, _)| first / MIB != *chunk))
     {
@@ -124,7 +124,7 @@ async fn a_link_that_returns_meets_no_herd_of_transfers_or_questions() {
     for number in 0..10 {
         client.range(&id(number), &start_of(0)).await.expect(206);
         let path = format!("/v2/images/{}/file", id(number));
-        // Not all of it, which would have its proof fetch too.
+        // Request less than the whole image, because a full download would also start fetches to verify it.
         let download = client.call("GET", &path).header("range", "bytes=1-");
         downloads.push(download.header("priority", "u=5").open().await.bytes());
     }

@@ -1,4 +1,5 @@
-//! What is passed on, and what never is: smuggling, fields of one hop, paths, `Host`, redirects, loops.
+//! Tests what an edge forwards and what it never forwards: request smuggling, hop-by-hop headers, paths, `Host`,
+//! redirects and loops.
 
 use glimpse_tests::{Node, Raw, Setup, eventually, exchange, free_port};
 use serde_json::json;
@@ -266,7 +267,7 @@ async fn who_leaves_in_the_middle_ends_it_for_the_other_side() {
     let (liar, mut connections) = Liar::by_hand().await;
     let edge = edge_of(&liar.url).start().await;
     let begun = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nab\r\n";
-    // A client, in its upload: the upstream must not see a body that ends well.
+    // If a client disconnects during an upload, the upstream must not see a properly terminated body.
     let mut client = Raw::connect(&edge.address()).await;
     client
         .send("PUT /v2/x HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n")

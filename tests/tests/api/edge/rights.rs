@@ -1,4 +1,4 @@
-//! Who may download is the upstream's to say, whatever the edge holds.
+//! Tests that the upstream decides which callers may download an image, even if the edge has it cached.
 
 use futures_util::future::join_all;
 use glimpse_tests::{Persona, eventually, random_bytes};
@@ -49,7 +49,7 @@ async fn a_held_image_is_refused_as_the_upstream_refuses_it() {
                 );
             }
         }
-        // A refusal that is remembered keeps nobody out.
+        // A cached denial does not block a caller who has since been granted access.
         owner(&centre.node).share(&id, "other").await.expect(200);
         edge.client_of(&Persona::member("other"))
             .download(&id)
@@ -101,7 +101,8 @@ async fn one_question_serves_all_requests_of_a_token_and_no_token_is_written_dow
     );
 }
 
-/// Each way to lose an image, done where the edge does not see it.
+/// Revokes access in every possible way, directly at the upstream, and checks that each revocation takes effect at the
+/// edge.
 async fn revocations_reach(centre: &Centre, edge: &glimpse_tests::Node) {
     let (member, admin) = (edge.client_of(&Persona::member("member")), centre.admin());
     for (how, status) in [
@@ -169,7 +170,7 @@ async fn an_id_that_is_used_again_never_gives_the_bytes_of_before() {
     let (old, new) = (random_bytes(1000, 5), random_bytes(1000, 6));
     let (first, second) = (old.clone(), new.clone());
     let liar = Liar::start(move |head| {
-        // The second owner has even set the hash of the first.
+        // The second owner's image even claims the first image's hash.
         let mut record = record(&first);
         let is_second = head.contains("x-auth-token: second");
         record["created_at"] = if is_second { "2026" } else { "2020" }.into();

@@ -1,11 +1,11 @@
-//! Several edges as one cache.
+//! Tests for several edges that act as one shared cache.
 
 use futures_util::future::join_all;
 use glimpse_tests::{Node, Persona, Setup, TestAuthority, eventually, free_port};
 
 use super::{Centre, MIB, chunks_fetched, is_offline, owner, status};
 
-/// An edge for each authority, which all name each other.
+/// Starts one edge for each CA in `authorities`. All the edges list each other as peers.
 async fn site(centre: &Centre, authorities: &[&TestAuthority]) -> Vec<Node> {
     site_of(|| centre.edge(), authorities).await
 }
@@ -106,7 +106,7 @@ async fn to_be_named_as_a_peer_is_not_to_be_one() {
         [fetched_by(&edges[..2]).await, fetched_by(&edges[2..]).await],
         [8, 8]
     );
-    // Nor does one get in who believes the site, and shows no certificate.
+    // A client that accepts the site's certificate but presents none of its own is rejected too.
     let peers = status(&edges[0]).await["site"]["peers"].take();
     let peer = &peers
         .as_array()

@@ -1,4 +1,4 @@
-//! Upstreams without manifests, and what they can get wrong.
+//! Tests an edge against upstreams that have no manifests, including upstreams that send bad responses.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use super::{
 
 const ID: &str = "11111111-1111-1111-1111-111111111111";
 
-/// All of the data; none: the edge said no, or broke off.
+/// Downloads the whole image. Returns `None` if the edge refused the request or aborted the transfer.
 async fn whole(client: &Client, id: &str) -> Option<Bytes> {
     let answer = client
         .call("GET", &format!("/v2/images/{id}/file"))
@@ -26,7 +26,7 @@ async fn whole(client: &Client, id: &str) -> Option<Bytes> {
     (answer.status == 200).then_some(answer.body)
 }
 
-/// A server whose record is of `data`, and what it sends for that.
+/// Starts a mock upstream that serves `record` and `data`. Also returns a handle for replacing the data that it sends.
 async fn serving(record: Value, data: &Bytes) -> (Liar, Arc<Mutex<Bytes>>) {
     let sent = Arc::new(Mutex::new(data.clone()));
     let now = Arc::clone(&sent);
@@ -59,7 +59,7 @@ async fn parts_are_marked_until_all_have_come_and_a_checksum_counts_as_weaker() 
             [verified(&edge, 2).await, verified(&edge, 0).await],
             ["no", "no"]
         );
-        // What has come outlives the process.
+        // The chunks fetched so far survive a restart.
         edge.stop().await;
         edge.restart().await;
         verified(&edge, 1).await;
@@ -247,7 +247,7 @@ async fn one_stray_answer_to_a_range_does_not_count_for_ever() {
     .await;
 }
 
-/// One way of many in which an answer is wrong.
+/// Corrupts a response in a randomly chosen way.
 fn garble(mut answer: Vec<u8>, random: &mut Random) -> Vec<u8> {
     let head = answer
         .windows(4)
@@ -310,7 +310,7 @@ async fn whatever_an_upstream_answers_no_wrong_byte_is_called_right_and_nothing_
     let (lies, record, sent) = (Arc::clone(&random), record(&data), data.clone());
     let liar = Liar::start(move |head| {
         let answer = honest(head, &record, &sent);
-        // What is passed through is the upstream's own word.
+        // Corrupt only responses to the edge's own requests. Proxied responses are passed through unchecked.
         match lies
             .lock()
             .as_mut()
@@ -399,7 +399,7 @@ async fn whatever_becomes_of_manifests_frames_and_events_no_wrong_byte_is_served
     let (address, mut random) = (node.address(), Random::from_env("GLIMPSE_EDGE_SEED"));
     let mut images = Vec::new();
     for seed in 0..40 {
-        // Plain, and compressed.
+        // Alternate between incompressible and compressible data.
         let data = random_bytes(5000, seed).repeat(1 + seed as usize % 2 * 50);
         images.push((
             node.client()

@@ -1,12 +1,12 @@
-//! Who may do what (image-api 4.2): admins write; readers of the owner's project read, and everyone
-//! what is public.
+//! Tests for metadef access control. Admins can write, readers in the owning project can read, and everyone can read
+//! public namespaces.
 
 use glimpse_tests::{Client, Setup};
 use serde_json::{Value, json};
 
 use super::{NAMESPACES, cast, cast_of, create, names, of, whole};
 
-/// Every read within a namespace.
+/// The path suffixes of all read routes within a namespace.
 const READS: [&str; 8] = [
     "",
     "/objects",
@@ -18,7 +18,7 @@ const READS: [&str; 8] = [
     "/resource_types",
 ];
 
-/// Every write within a namespace, with a body that is taken, in an order in which all succeed.
+/// Returns every write request within a namespace, with valid bodies, in an order in which all of them succeed.
 fn writes(namespace: &str) -> Vec<(&'static str, String, Value)> {
     let property = json!({"name": "new", "type": "string", "title": "t"});
     [
@@ -120,7 +120,7 @@ async fn only_admins_write_and_what_is_not_seen_is_not_found() {
             }
         }
     }
-    // Nothing of it was done, and all of it can be.
+    // None of the rejected writes took effect, and an admin can perform them all.
     let shown = cast.admin.get(&of("open", "")).await.expect(200).json();
     assert_eq!(shown["tags"].as_array().unwrap().len(), 2);
     for (method, path, body) in writes("open") {
@@ -160,7 +160,7 @@ async fn a_policy_file_decides_rule_by_rule() {
     let cast = cast_of(setup).await;
     let body = json!({"namespace": "n", "visibility": "public", "tags": [{"name": "t"}]});
     create(&cast.member, body).await.expect(201);
-    // What is in it has rules of its own.
+    // The definitions inside a namespace have their own policy rules.
     let body = json!({"namespace": "m", "objects": [{"name": "o"}]});
     create(&cast.member, body).await.expect(403);
     cast.member.get(&of("m", "")).await.expect(404);
@@ -180,7 +180,7 @@ async fn a_policy_file_decides_rule_by_rule() {
         .post(&types, json!({"name": "X"}))
         .await
         .expect(201);
-    // Lists leave out what may not be looked at one by one.
+    // Lists omit items that the caller may not read individually.
     let list = cast
         .member
         .get(&of("n", "/objects"))
@@ -191,7 +191,7 @@ async fn a_policy_file_decides_rule_by_rule() {
     let list = cast.member.get(&types).await.expect(200).json();
     assert_eq!(list["resource_type_associations"], json!([]));
     cast.member.get(&of("n", "/objects/o")).await.expect(403);
-    // Removing all tags asks for both rules.
+    // Deleting all tags requires both `delete_metadef_namespace` and `delete_metadef_tags`.
     cast.member.delete(&of("n", "/tags")).await.expect(403);
     cast.member.delete(&of("n", "/objects")).await.expect(204);
     cast.member.delete(&of("n", "")).await.expect(204);

@@ -1,4 +1,4 @@
-//! The version of a namespace and of a definition as its ETag, and conditions on it.
+//! Tests for the `ETag` that represents the version of a namespace or definition, and for preconditions that use it.
 
 use glimpse_tests::{Answer, Client};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! Objects, properties, tags and associations with types of resources, one by one.
+//! Tests for individual objects, properties, tags and resource type associations.
 
 use glimpse_tests::Client;
 use serde_json::{Value, json};
@@ -238,7 +238,7 @@ async fn tags_are_made_shown_renamed_and_removed_one_by_one() {
     assert_eq!(made["created_at"], made["updated_at"]);
     assert_eq!(admin.get(&path).await.expect(200).json(), made);
     admin.call("POST", &path).send().await.expect(409);
-    // Case counts.
+    // Tag names are case-sensitive.
     admin
         .call("POST", &of("n", "/tags/T"))
         .send()

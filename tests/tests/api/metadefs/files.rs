@@ -1,4 +1,4 @@
-//! `glimpse metadefs load` and `export`.
+//! Tests for `glimpse metadefs load` and `glimpse metadefs export`.
 
 use std::{fs, path::Path};
 
@@ -34,7 +34,7 @@ impl Desk {
         glimpse(self.folder.path(), &words, &[]).await
     }
 
-    /// Loads `words` and gives what became of each namespace.
+    /// Runs `metadefs load` with the given arguments and returns the result for each namespace.
     async fn load(&self, words: &[&str]) -> Vec<(String, String)> {
         let output = self
             .run(&[&["load", "-o", "json"][..], words].concat())
@@ -60,7 +60,7 @@ fn of_namespace(name: &str, result: &str) -> Vec<(String, String)> {
     vec![(name.to_owned(), result.to_owned())]
 }
 
-/// A file as the reference ships them.
+/// Returns a metadef file in the format that Glance ships.
 fn file() -> Value {
     json!({
         "namespace": "OS::Test::Quota",
@@ -211,7 +211,7 @@ async fn what_was_exported_is_loaded_again_as_it_was() {
     let exported: Value =
         serde_json::from_slice(&fs::read(folder.join("OS__Test__Quota.json")).unwrap()).unwrap();
     for (key, value) in file().as_object().unwrap() {
-        // Lists that an object did not have are written as empty ones.
+        // Skip `objects`, because the export adds empty lists that the original objects lacked.
         if key != "objects" {
             assert_eq!(exported[key], *value, "{key}");
         }
@@ -226,7 +226,7 @@ async fn what_was_exported_is_loaded_again_as_it_was() {
     assert_eq!(after, before);
 }
 
-/// Another node, with a copy of a folder.
+/// Starts another node and copies `folder` into its working directory as `out`.
 async fn desk_with(folder: &Path) -> Desk {
     let desk = desk().await;
     let copy = desk.folder.path().join("out");
@@ -280,7 +280,7 @@ async fn what_cannot_be_loaded_is_said_and_keeps_no_other_waiting() {
     assert!(output.stdout.contains("failed"), "{}", output.stdout);
 }
 
-/// The files of an installation of the reference, in the directory that `GLIMPSE_METADEFS` names.
+/// Loads the metadef files of a Glance installation from the directory in `GLIMPSE_METADEFS`.
 #[tokio::test]
 #[ignore = "needs the files of the reference: GLIMPSE_METADEFS=.../etc/glance/metadefs"]
 async fn the_files_of_the_reference_are_loaded() {

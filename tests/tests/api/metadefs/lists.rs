@@ -1,4 +1,4 @@
-//! Lists: filters, order, pages and links.
+//! Tests for metadef listings: filters, sort order, pagination and links.
 
 use serde_json::json;
 
@@ -213,7 +213,7 @@ async fn queries_that_make_no_sense_are_refused() {
         .get(&of("n", "/tags?marker=none"))
         .await
         .expect(404);
-    // One that the caller may not see says nothing of itself.
+    // A marker that the caller may not see is treated like one that does not exist.
     cast.other
         .get(&format!("{NAMESPACES}?marker=n"))
         .await

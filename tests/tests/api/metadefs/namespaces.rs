@@ -1,4 +1,4 @@
-//! Namespaces with what is in them.
+//! Tests for namespaces and their contents.
 
 use glimpse_tests::Setup;
 use serde_json::json;
@@ -39,7 +39,7 @@ async fn a_new_namespace_is_private_unprotected_and_its_makers() {
 async fn a_namespace_is_made_and_shown_with_everything_in_it() {
     let cast = cast().await;
     let made = create(&cast.admin, whole("n")).await.expect(201).json();
-    // As it was sent.
+    // The response echoes the definitions as they were sent.
     for part in [
         "objects",
         "properties",
@@ -283,7 +283,7 @@ async fn a_protected_namespace_keeps_everything_until_it_is_not() {
     for part in ["", "/objects", "/properties", "/tags", "/resource_types"] {
         cast.admin.get(&of("n", part)).await.expect(404);
     }
-    // The types stay.
+    // Resource types outlive the namespace.
     let types = cast
         .other
         .get("/v2/metadefs/resource_types")

@@ -1,4 +1,4 @@
-//! Who reads what by NBD, and until when.
+//! Tests which images an NBD client may read, and when its access ends.
 
 use std::{
     os::unix::fs::PermissionsExt as _,
@@ -20,7 +20,7 @@ use toml::toml;
 use super::{MIB, client::*, connect, data, edge_of, upstream, url};
 use crate::keystone::{head, token};
 
-/// Waits until a read of the first bytes fails for want of a right.
+/// Waits until reading the first bytes fails with `EPERM`.
 async fn is_denied(nbd: Nbd) -> Nbd {
     let nbd = Mutex::new(nbd);
     eventually("reads are denied", async || {
@@ -59,8 +59,8 @@ async fn a_listener_of_one_image_offers_no_other_and_its_deletion_ends_the_reads
     assert_eq!(asking.verdict(GO, &export(&id)).await, UNKNOWN);
 }
 
-/// A Keystone whose tokens are numbers; those below the one that is given back are no longer valid. Each is one of
-/// a member of project `p`, but for `stranger`.
+/// Starts a mock Keystone whose tokens are numbers. Tokens below the returned counter are invalid. Every token belongs
+/// to a member of project `p`, except the token `stranger`.
 async fn keystone() -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -130,7 +130,7 @@ async fn a_listener_reads_as_its_login_and_renews_the_token_under_a_connection()
     valid_from.store(1, Ordering::SeqCst);
     assert!(nbd.read(0, 9).await.unwrap() == data[..9]);
 
-    // The next login is another's.
+    // The next login uses another project's token.
     login("token: stranger").unwrap();
     valid_from.store(2, Ordering::SeqCst);
     is_denied(nbd).await;
@@ -217,7 +217,7 @@ async fn a_read_waits_for_the_right_while_the_link_fails_also_of_an_upstream_wit
         .set("edge.offline_grace", "0s");
     let edge = edge.start().await;
     let mut nbd = connect(&edge).await.opened(&id).await;
-    // What has not come is not known to be zeros.
+    // A chunk that has not been fetched yet is not reported as zeros.
     assert_eq!(
         nbd.ask(STATUS, 0, MIB, MIB).await,
         [Part::Extents(vec![(1 << 20, 0)])]
@@ -234,7 +234,7 @@ async fn a_read_waits_for_the_right_while_the_link_fails_also_of_an_upstream_wit
     })
     .await;
     nbd.send(&request(READ, 0, 5, 9)).await;
-    // This one needs no right, and is answered first.
+    // This invalid command needs no authorization, so it is answered before the pending read.
     assert_eq!(nbd.ask(99, 0, 0, 0).await, [Part::End(EINVAL)]);
     line.mend();
     assert_eq!(

@@ -1,4 +1,4 @@
-//! A client of NBD that sends whatever it is told to, and believes no reply that breaks the protocol.
+//! A minimal NBD client for tests. It can send arbitrary bytes, and panics on any reply that violates the protocol.
 
 use std::{path::Path, time::Duration};
 
@@ -48,23 +48,23 @@ pub struct Nbd(Box<dyn Stream>);
 pub enum Part {
     Data(u64, Vec<u8>),
     Hole(u64, u32),
-    /// Lengths with their flags.
+    /// Block status extents, as pairs of length and flags.
     Extents(Vec<(u32, u32)>),
-    /// A simple reply or an error: its number.
+    /// The error code of a simple reply or an error chunk.
     End(u32),
 }
 
-/// Behind its length.
+/// Encodes a string with a length prefix.
 pub fn string(text: &str) -> Vec<u8> {
     [&(text.len() as u32).to_be_bytes(), text.as_bytes()].concat()
 }
 
-/// The data of `INFO` and `GO`.
+/// Encodes the payload of the `INFO` and `GO` options.
 pub fn export(name: &str) -> Vec<u8> {
     [string(name), vec![0, 1, 0, 3]].concat()
 }
 
-/// The data of the options about contexts.
+/// Encodes the payload of the options that list and set metadata contexts.
 pub fn contexts(name: &str, queries: &[&str]) -> Vec<u8> {
     let mut data = string(name);
     data.put_u32(queries.len() as u32);
@@ -72,7 +72,7 @@ pub fn contexts(name: &str, queries: &[&str]) -> Vec<u8> {
     data
 }
 
-/// A request, whose cookie is its offset.
+/// Encodes a request, using its offset as the cookie.
 pub fn request(command: u16, flags: u16, offset: usize, length: usize) -> Vec<u8> {
     let mut bytes = vec![0x25, 0x60, 0x95, 0x13];
     bytes.put_u16(flags);
@@ -92,14 +92,14 @@ impl Nbd {
         Self(Box::new(TcpStream::connect(address).await.unwrap()))
     }
 
-    /// Takes the greeting and answers with these flags.
+    /// Reads the server's greeting and replies with the given client flags.
     pub async fn greeted(mut self, flags: u32) -> Self {
         assert_eq!(self.take(18).await, b"NBDMAGICIHAVEOPT\0\x03");
         self.send(&flags.to_be_bytes()).await;
         self
     }
 
-    /// Goes through a handshake as QEMU does.
+    /// Performs the handshake the way QEMU does.
     pub async fn opened(self, name: &str) -> Self {
         let mut nbd = self.greeted(3).await;
         assert_eq!(nbd.verdict(STRUCTURED, &[]).await, ACK);
@@ -111,7 +111,7 @@ impl Nbd {
         nbd
     }
 
-    /// The server may have closed.
+    /// Sends bytes and ignores errors, because the server may have closed the connection.
     pub async fn send(&mut self, bytes: &[u8]) {
         self.0.write_all(bytes).await.ok();
     }
@@ -123,7 +123,7 @@ impl Nbd {
         bytes
     }
 
-    /// Waits until the server closes, and says how many bytes came before.
+    /// Waits until the server closes the connection and returns the number of bytes received before that.
     pub async fn closes(mut self) -> usize {
         let mut rest = Vec::new();
         let read = timeout(PATIENCE, self.0.read_to_end(&mut rest)).await;
@@ -139,7 +139,7 @@ impl Nbd {
         self.send(&bytes).await;
     }
 
-    /// All replies to an option: kind and data.
+    /// Sends an option and returns the type and data of each reply.
     pub async fn option(&mut self, option: u32, data: &[u8]) -> Vec<(u32, Vec<u8>)> {
         self.send_option(option, data).await;
         let mut replies = Vec::new();
@@ -158,12 +158,12 @@ impl Nbd {
         }
     }
 
-    /// The kind of the last one.
+    /// Sends an option and returns the type of the final reply.
     pub async fn verdict(&mut self, option: u32, data: &[u8]) -> u32 {
         self.option(option, data).await.last().unwrap().0
     }
 
-    /// The next reply, with its cookie; of a simple one without its data.
+    /// Reads the next reply and returns its cookie and parts. The data of a simple reply is left unread.
     pub async fn reply(&mut self) -> (usize, Vec<Part>) {
         let mut parts = Vec::new();
         loop {
@@ -210,13 +210,13 @@ impl Nbd {
         parts
     }
 
-    /// The bytes of a structured read, or its error.
+    /// Performs a structured read and returns the bytes or the error code.
     pub async fn read(&mut self, offset: usize, length: usize) -> Result<Vec<u8>, u32> {
         joined(offset, self.ask(READ, 0, offset, length).await)
     }
 }
 
-/// What the parts of a read from this offset come to.
+/// Assembles the parts of a read that started at `offset` into its bytes or its error code.
 pub fn joined(offset: usize, parts: Vec<Part>) -> Result<Vec<u8>, u32> {
     let mut all = Vec::new();
     for part in parts {

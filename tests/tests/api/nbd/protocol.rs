@@ -1,4 +1,4 @@
-//! What is said on the wire, to clients that keep to the protocol and to those that do not.
+//! Tests for the NBD wire protocol, with both conforming and misbehaving clients.
 
 use glimpse_tests::{Fault, Line, Random, eventually};
 
@@ -28,7 +28,7 @@ async fn structured_reads_give_data_and_holes_and_the_map_agrees() {
     let first = Part::Extents(vec![((2 << 20) - 5, 3)]);
     assert_eq!(nbd.ask(STATUS, ONE_EXTENT, MIB + 5, 3 * MIB).await, [first]);
 
-    // Far more than are taken at once, and a goodbye behind them.
+    // Pipeline far more requests than the server handles at once, followed by a disconnect.
     let mut random = Random::new(7);
     let mut offsets: Vec<usize> = (0..500).map(|_| random.below(data.len() - 5000)).collect();
     let requests = offsets.iter().flat_map(|at| request(READ, 0, *at, 5000));
@@ -55,7 +55,7 @@ async fn options_describe_an_export_and_old_clients_get_simple_replies() {
         INVALID
     );
     assert_eq!(nbd.verdict(STRUCTURED, &[]).await, ACK);
-    // Read-only, unfragmented on wish, several connections, caching.
+    // The transmission flags: read-only, "don't fragment" supported, multiple connections, and the cache command.
     let told = [&[0, 0], &size[..], &[0b101, 0b1000_0011]].concat();
     let sizes = vec![0, 3, 0, 0, 0, 1, 0, 0, 0x10, 0, 0, 0x40, 0, 0];
     assert_eq!(
@@ -75,7 +75,7 @@ async fn options_describe_an_export_and_old_clients_get_simple_replies() {
         assert_eq!(replies[found].0, ACK);
     }
     assert_eq!(nbd.verdict(GO, &export(&id)).await, ACK);
-    // The last choice of contexts holds.
+    // Only the last selection of contexts applies, and it was empty.
     assert_eq!(nbd.ask(STATUS, 0, 0, 1).await, [Part::End(EINVAL)]);
 
     for (flags, padding) in [(0, 124), (3, 0)] {
@@ -136,14 +136,14 @@ async fn what_is_wrong_gets_an_error_and_what_is_no_nbd_a_closed_connection() {
         (CACHE, 0, usize::MAX, 1, EINVAL),
         (STATUS, 0, 0, u32::MAX as usize, EINVAL),
         (99, 0, 0, 1, EINVAL),
-        // Trimming, zeroing.
+        // The trim and write-zeroes commands.
         (4, 0, 0, 512, EPERM),
         (6, 0, 0, 512, EPERM),
     ] {
         let parts = nbd.ask(command, flags, offset, length).await;
         assert_eq!(parts, [Part::End(error)], "{command} {offset} {length}");
     }
-    // What is to be written is not taken for requests.
+    // The payload of a rejected write must not be parsed as further requests.
     let payload = request(DISCONNECT, 0, 0, 0).repeat(4000);
     nbd.send(&[request(WRITE, 0, 3, payload.len()), payload].concat())
         .await;

@@ -1,4 +1,4 @@
-//! `edge.socket`, and the files of sockets.
+//! Tests for `edge.socket` and the handling of Unix socket files.
 
 use std::{os::unix::fs::PermissionsExt as _, path::Path};
 

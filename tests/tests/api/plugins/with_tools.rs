@@ -1,4 +1,5 @@
-//! Import plugins on the output of the real `gzip`, `zip` and `qemu-img`. Conversion also makes the node run `qemu-img`.
+//! Tests the import plugins on files made by the real `gzip`, `zip` and `qemu-img`. For conversion, the node also runs
+//! `qemu-img`.
 
 use std::{
     io::Write,
@@ -76,7 +77,7 @@ async fn gzip_and_zip_of_one_file_are_expanded_and_all_else_is_left() {
             "{name}"
         );
     }
-    // As compressed as it is declared.
+    // An image whose container format is `compressed` stays compressed.
     let packed = gzip(&data);
     let (_, image) = imported(
         &client,

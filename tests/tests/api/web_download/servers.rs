@@ -1,4 +1,5 @@
-//! Sources as they behave on the web: content codings, frequent cuts, mirrors, rate limits and redirects.
+//! Tests `web-download` against the behavior of real web servers: content codings, frequent disconnects, mirrors, rate
+//! limits and redirects.
 
 use std::{
     sync::Arc,
@@ -16,14 +17,14 @@ use tokio::{
 use super::{download, nothing, open};
 use crate::plugins::gzip;
 
-/// A server that sends the next of some responses on each connection, and records the requests.
+/// A server that sends the next scripted response on each connection and records the requests.
 struct Server {
     port: u16,
     requests: Arc<Mutex<Vec<String>>>,
 }
 
 impl Server {
-    /// `{port}` in the head of a response stands for the server's own port.
+    /// Starts the server. `{port}` in a response's headers is replaced by the server's own port.
     async fn start(responses: Vec<(String, Vec<u8>)>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -38,7 +39,7 @@ impl Server {
                 }
                 recorded.lock().push(String::from_utf8(request).unwrap());
                 let head = head.replace("{port}", &port.to_string());
-                // The node may close the connection as soon as it has read the head.
+                // The node may close the connection as soon as it has read the headers.
                 socket
                     .write_all(&[head.into_bytes(), body].concat())
                     .await
@@ -53,7 +54,8 @@ impl Server {
     }
 }
 
-/// A response that announces all of `data` and sends its first `sent` bytes. Each header ends with CRLF.
+/// Builds a response that announces the full length of `data` but sends only the first `sent` bytes. Each header in
+/// `headers` must end with CRLF.
 fn response(status: u16, headers: &str, data: &[u8], sent: usize) -> (String, Vec<u8>) {
     let length = data.len();
     let head = format!(
@@ -66,7 +68,7 @@ fn whole(headers: &str, data: &[u8]) -> (String, Vec<u8>) {
     response(200, headers, data, usize::MAX)
 }
 
-/// Returns the ended task and the data of the image.
+/// Imports an image from `url` and returns the finished task and the image's data.
 async fn fetched(client: &Client, attributes: Value, url: &str) -> (Value, Vec<u8>) {
     let id = client.created(attributes).await;
     client.import(&id, download(url)).await.expect(202);
