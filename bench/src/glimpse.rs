@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use glimpse_node::{clock::SystemClock, data_dir::DataDir};
+use glimpse_host::{clock::SystemClock, data_dir::DataDir};
 use glimpse_registry::{
     Registry, TABLE_FORMAT,
     image::{Attributes, ImageId, Visibility},

@@ -23,6 +23,11 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
+use glimpse_cluster::steward;
+use glimpse_config::Problem;
+use glimpse_host::data_dir::Identity;
+use glimpse_http::admin::{json, refusal, refuse_web_pages};
+use glimpse_workers::Control;
 use http::{StatusCode, header::CONTENT_TYPE};
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -30,12 +35,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     app::App,
     backup,
-    cluster::steward,
-    config::Problem,
-    data_dir::Identity,
-    http::admin::{json, refusal, refuse_web_pages},
     readiness::{Disks, Found},
-    workers::Control,
 };
 
 /// How long a node reports itself as not ready after a handler panics. It is long enough to be noticed, but short
@@ -347,7 +347,7 @@ async fn snapshot(State(admin): State<Arc<Admin>>) -> Response {
     let written = tokio::task::spawn_blocking(move || {
         drop(std::fs::remove_file(&to));
         let name = about.app.config.node.name.clone();
-        let stores = crate::data_dir::read_store_roots(&about.data_dir)?;
+        let stores = glimpse_host::data_dir::read_store_roots(&about.data_dir)?;
         backup::write(&to, &about.identity.cluster_id, &name, stores, &view)
     });
     match written.await {

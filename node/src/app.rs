@@ -2,9 +2,13 @@
 
 use std::{collections::BTreeMap, ops::Deref, path::PathBuf, sync::Arc};
 
+use glimpse_api::state::ApiState;
+use glimpse_config::Problem;
+use glimpse_host::tls::Certificate;
+use glimpse_workers::roster::Roster;
 use parking_lot::Mutex;
 
-use crate::{api::state::ApiState, config::Problem, tls::Certificate, workers::roster::Roster};
+pub use glimpse_data::stores::named::{NamedStore, Stores};
 
 /// The components of a running node. Built once at startup and shared as `Arc<App>`. It dereferences
 /// to the state of the API, so the fields of the lower layers are fields of the node too.

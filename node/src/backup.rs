@@ -17,6 +17,9 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use glimpse_config::Config;
+use glimpse_data::stores::{fence, server};
+use glimpse_host::data_dir::{DataDir, DataDirError, Founder, StoreRoots};
 use glimpse_registry::{
     image::{Location, PendingDelete},
     mirror::Mirror,
@@ -30,12 +33,7 @@ use glimpse_store::{
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    config::Config,
-    data_dir::{DataDir, DataDirError, Founder, StoreRoots},
-    moving::{self, Scratch, export},
-    stores::{fence, server},
-};
+use crate::moving::{self, Scratch, export};
 
 /// The name of the backup file that a running node writes to its data directory, from where `glimpse cluster` moves it.
 pub const MADE: &str = "SNAPSHOT";

@@ -3,6 +3,8 @@
 mod founding;
 mod home;
 mod peers;
+#[cfg(test)]
+pub(crate) mod store_tests;
 
 use std::{
     future::Future,
@@ -12,42 +14,46 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_api::{ImageApi, state::ApiState};
+use glimpse_auth::{
+    Auth,
+    key_manager::KeyManager,
+    keystone::Keystone,
+    policy::{self, Policy, PolicyError},
+    quotas::Quotas,
+    tokens::Tokens,
+};
 use glimpse_cache::Mappings;
+use glimpse_cluster::{Cluster, Listener, MembersError, handler::HandlerSlot};
+use glimpse_config::{Config, Live, Override, cache_config};
+use glimpse_data::{
+    plane::DataPlane,
+    services::Services,
+    stores::{StoreRefused, late_deletes::RegistrySlot},
+    upload::staging::Staging,
+};
+use glimpse_host::{
+    clock::{self, SystemClock},
+    data_dir::{DataDir, DataDirError, RECOVERY},
+    metrics::Metrics,
+    overload::{self, Overload},
+    telemetry,
+    tls::{Certificate, TlsError},
+};
+use glimpse_http::{
+    outbound::{self, Outbound},
+    serve::{self, Counters, Drained, ListenError, Server, Settings, bind},
+    slots::Slots,
+};
 use glimpse_registry::Registry;
 use glimpse_replication::{Clock as _, Peer};
+use glimpse_workers::WorkersHandle;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use self::home::Home;
-use crate::{
-    admin::Admin,
-    api::{ImageApi, state::ApiState},
-    app::App,
-    auth::{Auth, keystone::Tokens},
-    cli::surroundings,
-    clock::{self, SystemClock},
-    cluster::{self, Cluster, Listener, MembersError, handler::HandlerSlot},
-    config::{Config, Live, Override, sections::cache::cache_config},
-    data::{plane::DataPlane, services::Services, slots::Slots, staging::Staging},
-    data_dir::{DataDir, DataDirError, RECOVERY},
-    edge,
-    key_manager::KeyManager,
-    keystone::Keystone,
-    metrics::Metrics,
-    moving,
-    outbound::{self, Outbound},
-    overload::{self, Overload},
-    policy::{self, Policy, PolicyError},
-    quotas::Quotas,
-    readiness::Disks,
-    reload,
-    serve::{self, Counters, Drained, ListenError, Server, Settings, bind},
-    stores::{StoreRefused, late_deletes::RegistrySlot},
-    telemetry,
-    tls::{Certificate, TlsError},
-    workers::{self, WorkersHandle},
-};
+use crate::{admin::Admin, app::App, cli::surroundings, moving, readiness::Disks, reload};
 
 /// A startup step that takes at least this long is logged.
 const WORTH_SAYING: Duration = Duration::from_secs(1);
@@ -100,7 +106,7 @@ pub enum StartError {
     Staging(String),
     /// The Keystone client could not be created.
     #[error(transparent)]
-    Keystone(#[from] crate::keystone::SetupError),
+    Keystone(#[from] glimpse_auth::keystone::SetupError),
     /// The certificate of the API listener could not be loaded.
     #[error("api.tls: {0}")]
     Tls(#[from] TlsError),
@@ -324,7 +330,7 @@ impl Node {
         let socket =
             moving::socket::serve(Arc::clone(&app), data_dir.identity().cluster_id.clone());
         let stopping = service.stopping();
-        let workers = workers::spawn_all(&app, &stopping);
+        let workers = glimpse_workers::spawn_all(&app, &stopping);
         let admin = admin.map(|server| {
             let routes = Admin {
                 app: Arc::clone(&app),
@@ -479,7 +485,9 @@ impl Node {
         let registry = self.app.registry.status();
         if self.app.config.is_alone() || registry.leader == 0 || registry.away.is_some() {
             // Nothing to release: the node runs alone, or the registry cannot take its leases back.
-        } else if let Err(late) = tokio::time::timeout(half, workers::leave(&self.app)).await {
+        } else if let Err(late) =
+            tokio::time::timeout(half, glimpse_workers::leave(&self.app)).await
+        {
             tracing::debug!(%late, "the duties of this node end with their leases");
         }
         drop(leaderless);
@@ -525,7 +533,7 @@ async fn end_leaderless(app: Arc<App>) {
     let config = &app.config;
     let patience = || match app.data.is_busy() {
         true => config.limits.drain_timeout / 2,
-        false => app.registry.election() * 2 + cluster::steward::FRESH,
+        false => app.registry.election() * 2 + glimpse_cluster::steward::FRESH,
     };
     let mut heard = tokio::time::Instant::now();
     while heard.elapsed() < patience() {
@@ -575,7 +583,7 @@ fn build(
     let known_roots = data_dir.store_roots()?;
     let registry_slot = RegistrySlot::default();
     let (stores, roots) = timed("the stores", || {
-        crate::stores::open(&config, &known_roots, data_dir, cluster, &registry_slot)
+        glimpse_data::stores::open(&config, &known_roots, data_dir, cluster, &registry_slot)
     })?;
     let staging = open_staging(&config, data_dir)?;
     let pool = cache_config(&config, data_dir);
@@ -598,7 +606,7 @@ fn build(
     }
     stores.attach(&registry);
     registry_slot.get_or_init(|| registry.clone());
-    let data = crate::data::DataState::new(&config.cache, data_dir.root());
+    let data = glimpse_data::DataState::new(&config.cache, data_dir.root());
     let key_manager = KeyManager::new(&config.key_manager, auth.tokens().map(Tokens::keystone));
     let plane = DataPlane {
         outbound: Arc::new(Outbound::new(&config, outbound::Tls::default())),
@@ -631,7 +639,7 @@ fn build(
 
 fn open_staging(config: &Config, data_dir: &DataDir) -> Result<Staging, StartError> {
     let dir = &config.import.staging_dir;
-    let keep_free = match crate::stores::same_file_system(dir, data_dir.root()) {
+    let keep_free = match glimpse_data::stores::same_file_system(dir, data_dir.root()) {
         true => config.node.keep_free,
         false => 0,
     };
@@ -697,7 +705,9 @@ pub async fn serve(
         let _ = told.await;
     });
     if config.edge.is_on() {
-        let edge = edge::Running::start(config).await.map_err(StartError::from);
+        let edge = glimpse_edge::Running::start(config)
+            .await
+            .map_err(StartError::from);
         let edge = edge.inspect_err(|cause| tracing::error!(%cause, "the edge does not start"))?;
         let _hangups = AbortOnDropHandle::new(tokio::spawn(async move {
             while hangup.recv().await.is_some() {
@@ -765,17 +775,17 @@ impl From<policy::SetupError> for StartError {
     }
 }
 
-impl From<edge::StartError> for StartError {
-    fn from(error: edge::StartError) -> Self {
+impl From<glimpse_edge::StartError> for StartError {
+    fn from(error: glimpse_edge::StartError) -> Self {
         match error {
-            edge::StartError::DataDir(cause) => cause.into(),
-            edge::StartError::Cache(cause) => cause.into(),
-            edge::StartError::Policy(cause) => cause.into(),
-            edge::StartError::Keystone(cause) => cause.into(),
-            edge::StartError::Tls(cause) => cause.into(),
-            edge::StartError::Listen(cause) => cause.into(),
-            edge::StartError::Aborted(cause) => cause.into(),
-            edge::StartError::Settings(cause) => Self::Edge(cause),
+            glimpse_edge::StartError::DataDir(cause) => cause.into(),
+            glimpse_edge::StartError::Cache(cause) => cause.into(),
+            glimpse_edge::StartError::Policy(cause) => cause.into(),
+            glimpse_edge::StartError::Keystone(cause) => cause.into(),
+            glimpse_edge::StartError::Tls(cause) => cause.into(),
+            glimpse_edge::StartError::Listen(cause) => cause.into(),
+            glimpse_edge::StartError::Aborted(cause) => cause.into(),
+            glimpse_edge::StartError::Settings(cause) => Self::Edge(cause),
         }
     }
 }

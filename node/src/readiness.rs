@@ -3,10 +3,10 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
+use glimpse_config::Config;
+use glimpse_data::stores::named::Stores;
 use rustix::fs::{Access, StatVfsMountFlags};
 use tokio::sync::Semaphore;
-
-use crate::{config::Config, stores::named::Stores};
 
 /// The node is not ready if the disk checks take longer than this.
 const PATIENCE: Duration = Duration::from_secs(1);

@@ -3,15 +3,13 @@
 //! Reloadable keys take effect, and other changed keys are reported as needing a restart. If anything in the new
 //! configuration is invalid, nothing changes.
 
+use glimpse_auth::policy::{PolicyError, Rules, Sources};
+use glimpse_config::{Config, ConfigError, Problem, changed_keys, is_live};
+use glimpse_host::telemetry;
+use glimpse_http::serve::open_files;
 use serde::Serialize;
 
-use crate::{
-    app::App,
-    config::{Config, ConfigError, Problem, changed_keys, is_live},
-    policy::{PolicyError, Rules, Sources},
-    serve::open_files,
-    telemetry,
-};
+use crate::app::App;
 
 /// The result of a successful reload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

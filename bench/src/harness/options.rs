@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc, time
 
 use anyhow::{Context, Result, ensure};
 use clap::builder::PossibleValuesParser;
-use glimpse_node::config::values::{parse_duration, parse_size, show_size};
+use glimpse_host::values::{parse_duration, parse_size, show_size};
 use glimpse_replication::random::Random;
 
 use super::{

@@ -48,7 +48,7 @@ impl Address {
 
     /// Returns an HTTP client builder configured for the servers at `urls`.
     pub(crate) fn client(&self, urls: &[String]) -> Result<ClientBuilder> {
-        glimpse_node::tls::use_ring();
+        glimpse_host::tls::use_ring();
         let builder = Client::builder()
             .user_agent(concat!("glimpse-bench/", env!("CARGO_PKG_VERSION")))
             .redirect(reqwest::redirect::Policy::none())

@@ -16,7 +16,7 @@ use std::{
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use glimpse_cache::{Cache, ChunkName, Source};
-use glimpse_node::{clock::SystemClock, data_dir::DataDir};
+use glimpse_host::{clock::SystemClock, data_dir::DataDir};
 use glimpse_replication::Clock as _;
 use redb::{Database, Durability, TableDefinition};
 

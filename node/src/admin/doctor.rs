@@ -10,20 +10,18 @@ use axum::{
     response::Response,
 };
 use futures_util::future::BoxFuture;
+use glimpse_config::Problem;
+use glimpse_http::admin::{json as answer, refusal};
+use glimpse_workers::{
+    Finding, Report, StepError, Worker as _, notes, purger::Purger, store_auditor::StoreAuditor,
+    updater::Updater,
+};
 use http::StatusCode;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
 use super::{Admin, workers::is_operator};
-use crate::{
-    config::Problem,
-    http::admin::{json as answer, refusal},
-    readiness::Found,
-    workers::{
-        self, Finding, Report, StepError, Worker as _, notes, purger::Purger,
-        store_auditor::StoreAuditor, updater::Updater,
-    },
-};
+use crate::readiness::Found;
 
 type Examined = Result<Vec<Finding>, StepError>;
 type Examine = fn(&Admin) -> BoxFuture<'_, Examined>;
@@ -37,10 +35,10 @@ const CHECKS: &[(&str, Examine)] = &[
     ("node", |admin| Box::pin(node(admin))),
     ("workers", |admin| Box::pin(async { Ok(held_up(admin)) })),
     ("sites", |admin| {
-        Box::pin(workers::site_replicator::examine(&admin.app))
+        Box::pin(glimpse_workers::site_replicator::examine(&admin.app))
     }),
     ("cache", |admin| {
-        Box::pin(async { Ok(workers::prefetcher::examine(&admin.app)) })
+        Box::pin(async { Ok(glimpse_workers::prefetcher::examine(&admin.app)) })
     }),
     ("registry", |admin| Box::pin(registry(admin))),
     ("audit", |admin| {
@@ -48,13 +46,13 @@ const CHECKS: &[(&str, Examine)] = &[
     }),
     ("upkeep", |admin| Box::pin(async { Ok(upkeep(admin)) })),
     ("objects", |admin| {
-        Box::pin(workers::store_auditor::examine(&admin.app))
+        Box::pin(glimpse_workers::store_auditor::examine(&admin.app))
     }),
     ("copies", |admin| {
-        Box::pin(workers::replicator::examine(&admin.app))
+        Box::pin(glimpse_workers::replicator::examine(&admin.app))
     }),
     ("orphans", |admin| {
-        Box::pin(workers::reaper::examine(&admin.app))
+        Box::pin(glimpse_workers::reaper::examine(&admin.app))
     }),
 ];
 
@@ -140,7 +138,7 @@ async fn node(admin: &Admin) -> Examined {
 /// Runs the registry auditor's check. With a database backend, also checks that the schema is still one that a node can
 /// start on.
 async fn registry(admin: &Admin) -> Examined {
-    let mut found = workers::registry_auditor::examine(&admin.app).await?;
+    let mut found = glimpse_workers::registry_auditor::examine(&admin.app).await?;
     if let Ok(Some(database)) = admin.app.config.registry.database() {
         // The future is not `Send`, so it runs on a blocking thread.
         let runtime = tokio::runtime::Handle::current();

@@ -5,15 +5,15 @@ use std::{
     time::Duration,
 };
 
-use glimpse_registry::{Registry, task::TaskKind};
-
-use crate::{
-    app::App,
-    auth::keystone::Tokens,
-    metrics::{BuildLabel, CallLabels, Metrics, Observed, StoreLabel, WorkerLabels, millis},
-    stores::named::Stores,
-    workers::{Control, notes},
+use glimpse_auth::tokens::Tokens;
+use glimpse_data::stores::named::Stores;
+use glimpse_host::metrics::{
+    BuildLabel, CallLabels, Metrics, Observed, StoreLabel, WorkerLabels, millis,
 };
+use glimpse_registry::{Registry, task::TaskKind};
+use glimpse_workers::{Control, notes};
+
+use crate::app::App;
 
 /// The cap on counting pending deletions. A larger backlog is reported as this value.
 const MAX_PENDING: usize = 10_000;
@@ -47,7 +47,7 @@ impl Observed for App {
             ),
             (
                 &metrics.log_dropped_lines,
-                crate::telemetry::dropped_lines(),
+                glimpse_host::telemetry::dropped_lines(),
             ),
         ] {
             counter.inner().store(value, Ordering::Relaxed);
@@ -101,7 +101,7 @@ impl Observed for App {
             ),
             (
                 &metrics.registry_clock_behind,
-                crate::clock::behind(&self.registry).as_secs(),
+                glimpse_host::clock::behind(&self.registry).as_secs(),
             ),
             (
                 &metrics.registry_torn_writes,

@@ -13,19 +13,18 @@ use axum::{
     extract::{Path, Request, State},
     response::Response,
 };
+use glimpse_host::{timestamp, values::parse_size};
+use glimpse_http::{
+    admin::{json as answer, refusal},
+    serve::Client,
+};
 use glimpse_registry::{Error, outcome::Rejection};
+use glimpse_workers::{Control, Settings, Worker as _, importer::Importer, notes, reaper::Reaper};
 use http::StatusCode;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
 use super::Admin;
-use crate::{
-    api::timestamp,
-    config::values::parse_size,
-    http::admin::{json as answer, refusal},
-    serve::Client,
-    workers::{Control, Settings, Worker as _, importer::Importer, notes, reaper::Reaper},
-};
 
 pub(super) async fn list(State(admin): State<Arc<Admin>>) -> Response {
     tell(&admin, admin.workers.iter())

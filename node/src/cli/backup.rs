@@ -8,22 +8,19 @@ use std::{
 };
 
 use clap::Subcommand;
+use glimpse_cli::{
+    arguments::{ConfigFile, OutputFormat, USAGE},
+    output::{Output, fail, print, print_json},
+    status,
+};
+use glimpse_config::Config;
+use glimpse_host::{clock::SystemClock, terminal::plain, timestamp};
+use glimpse_http::outbound::shown;
 use glimpse_registry::{image::Timestamp, snapshot::LeftOut};
 use glimpse_replication::Clock as _;
 use serde_json::json;
 
-use super::{
-    arguments::{ConfigFile, OutputFormat, USAGE},
-    output::{Output, fail, plain, print, print_json},
-    status,
-};
-use crate::{
-    api::timestamp,
-    backup::{self, BackupError, Restored},
-    clock::SystemClock,
-    config::Config,
-    outbound::shown,
-};
+use crate::backup::{self, BackupError, Restored};
 
 /// How long to wait for the node to write a backup.
 const PATIENCE: Duration = Duration::from_secs(3600);

@@ -2,18 +2,16 @@
 
 use std::{fmt::Write as _, process::ExitCode};
 
-use serde::Serialize;
-
-use super::{
+use glimpse_auth::policy::{Policy, Sources};
+use glimpse_cli::{
     arguments::USAGE,
     output::{Output, print, print_json},
-    surroundings,
 };
-use crate::{
-    config::{Config, ConfigError, Override, Problem},
-    policy::{Policy, Sources},
-    terminal::plain,
-};
+use glimpse_config::{Config, ConfigError, Override, Problem};
+use glimpse_host::terminal::plain;
+use serde::Serialize;
+
+use super::surroundings;
 
 /// The output of `-o json`.
 #[derive(Serialize)]

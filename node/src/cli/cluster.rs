@@ -3,17 +3,15 @@
 use std::{process::ExitCode, time::Instant};
 
 use clap::Subcommand;
-use indicatif::HumanBytes;
-
-use super::{
+use glimpse_cli::{
     arguments::{ConfigFile, OutputFormat, USAGE},
-    backup::{self, SnapshotCommand},
     output::{Output, columns, fail, print, print_json},
 };
-use crate::{
-    cluster::{ClusterStatus, Question, ask_own, ask_what_is_left, join},
-    config::Config,
-};
+use glimpse_cluster::{ClusterStatus, Question, ask_own, ask_what_is_left, join};
+use glimpse_config::Config;
+use indicatif::HumanBytes;
+
+use super::backup::{self, SnapshotCommand};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {

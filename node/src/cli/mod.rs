@@ -1,43 +1,28 @@
 //! The command-line interface. The exit code is 0 on success, 1 for a runtime failure, 2 for invalid usage or
 //! configuration, and 3 if a configuration conversion lost a setting.
 
-pub(crate) mod arguments;
 mod backup;
-mod cache;
 mod check;
-mod client;
 mod cluster;
-mod doctor;
 mod edge;
-mod from_glance;
-mod image;
 mod man;
-mod metadefs;
-mod output;
-mod policy;
-mod progress;
 mod registry;
-mod reload;
-mod replicate;
-pub(crate) mod status;
 mod store;
 pub(crate) mod surroundings;
-mod task;
 #[cfg(test)]
 mod tests;
-mod worker;
 
 use std::{path::PathBuf, process::ExitCode, sync::Arc};
 
 use clap::{CommandFactory as _, Parser, Subcommand};
-use output::{fail, print};
-
-use crate::{
-    cli::arguments::{ConfigFile, OutputFormat, USAGE},
-    config::Config,
-    node::{self, StartError},
-    telemetry,
+use glimpse_cli::{
+    arguments::{ConfigFile, OutputFormat, USAGE},
+    output::{fail, print},
 };
+use glimpse_config::Config;
+use glimpse_host::telemetry;
+
+use crate::node::{self, StartError};
 
 /// Glimpse: an OpenStack Image API v2 node.
 ///
@@ -87,26 +72,26 @@ enum Command {
     Edge(edge::EdgeCommand),
     /// List the policy's rules, check a policy, or explain what a rule decides and why
     #[command(subcommand)]
-    Policy(policy::PolicyCommand),
+    Policy(glimpse_cli::policy::PolicyCommand),
     /// List, make, fill, fetch, import and delete images, of this node or any other Image API
-    Image(image::ImageCommand),
+    Image(glimpse_cli::image::ImageCommand),
     /// Show what a node's cache has, have it fetch images or drop them
-    Cache(cache::CacheCommand),
+    Cache(glimpse_cli::cache::CacheCommand),
     /// List the stores of a configuration, prove that they work, or look at a location; no node has to run
     Store(store::StoreCommand),
     /// Show the background work of a running node, have it done now, pause it, or set its pace
-    Worker(worker::WorkerCommand),
+    Worker(glimpse_cli::worker::WorkerCommand),
     /// Have a running node do all its checks at once, and say what is wrong and what would be done; changes
     /// nothing; exit code 1 if anything is wrong
-    Doctor(doctor::DoctorCommand),
+    Doctor(glimpse_cli::doctor::DoctorCommand),
     /// Compare or copy images between two Image APIs, or through a directory
     #[command(subcommand)]
-    Replicate(replicate::ReplicateCommand),
+    Replicate(glimpse_cli::replicate::ReplicateCommand),
     /// List, show and cancel tasks
-    Task(task::TaskCommand),
+    Task(glimpse_cli::task::TaskCommand),
     /// Load metadata definitions from files into a running node, or write them to files
     #[command(subcommand)]
-    Metadefs(metadefs::MetadefsCommand),
+    Metadefs(glimpse_cli::metadefs::MetadefsCommand),
     /// Make a configuration of others'
     #[command(subcommand)]
     Config(ConfigCommand),
@@ -129,7 +114,7 @@ enum ConfigCommand {
     /// Standard error says what is not in it and why: "lost" changes what the node does (exit code
     /// 3), "dropped" does not, "note" is worth knowing. No value is said there. Variables
     /// `OS_<GROUP>__<NAME>` of the environment stand in place of options, as for Glance.
-    FromGlance(from_glance::Arguments),
+    FromGlance(glimpse_cli::from_glance::Arguments),
 }
 
 /// Runs the selected command and returns its exit code.
@@ -141,21 +126,27 @@ pub fn run(cli: &Cli) -> ExitCode {
             Err(error) => fail(USAGE, &error),
         },
         Command::Check { config, output } => check::run(config.load(), output.output),
-        Command::Status { config, output } => status::run(config.load(), output.output),
-        Command::Reload { config, output } => reload::run(config.load(), output.output),
+        Command::Status { config, output } => {
+            glimpse_cli::status::run(config.load(), output.output)
+        }
+        Command::Reload { config, output } => {
+            glimpse_cli::reload::run(config.load(), output.output)
+        }
         Command::Cluster(command) => cluster::run(command),
         Command::Registry(command) => registry::run(command),
         Command::Edge(command) => edge::run(command),
-        Command::Policy(command) => policy::run(command),
-        Command::Image(command) => image::run(command),
-        Command::Cache(command) => cache::run(command),
+        Command::Policy(command) => glimpse_cli::policy::run(command),
+        Command::Image(command) => glimpse_cli::image::run(command),
+        Command::Cache(command) => glimpse_cli::cache::run(command),
         Command::Store(command) => store::run(command),
-        Command::Worker(command) => worker::run(command),
-        Command::Doctor(command) => doctor::run(command),
-        Command::Replicate(command) => replicate::run(command),
-        Command::Task(command) => task::run(command),
-        Command::Metadefs(command) => metadefs::run(command),
-        Command::Config(ConfigCommand::FromGlance(arguments)) => from_glance::run(arguments),
+        Command::Worker(command) => glimpse_cli::worker::run(command),
+        Command::Doctor(command) => glimpse_cli::doctor::run(command),
+        Command::Replicate(command) => glimpse_cli::replicate::run(command),
+        Command::Task(command) => glimpse_cli::task::run(command),
+        Command::Metadefs(command) => glimpse_cli::metadefs::run(command),
+        Command::Config(ConfigCommand::FromGlance(arguments)) => {
+            glimpse_cli::from_glance::run(arguments)
+        }
         Command::Completions { shell } => {
             let mut text = Vec::new();
             clap_complete::generate(*shell, &mut Cli::command(), "glimpse", &mut text);

@@ -9,14 +9,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use glimpse_config::{Config, Problem};
+use glimpse_data::stores;
+use glimpse_host::{data_dir::DataDir, values::show_size};
 use rustix::fs::{Access, access, statvfs};
 use socket2::{Domain, Socket, Type};
-
-use crate::{
-    config::{Config, Problem, values::show_size},
-    data_dir::DataDir,
-    stores,
-};
 
 /// Returns warnings about anything that would keep the node from starting here or from reaching its configured cache
 /// size.

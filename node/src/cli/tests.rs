@@ -1,9 +1,10 @@
 //! Tests of argument parsing and command output.
 
 use clap::{CommandFactory as _, Parser as _};
+use glimpse_cli::{output::Output, status};
 use serde_json::json;
 
-use super::{Cli, Command, man, output::Output, status};
+use super::{Cli, Command, man};
 
 #[test]
 fn the_definition_of_the_arguments_is_sound() {
@@ -30,7 +31,7 @@ fn arguments_are_read_as_documented() {
         let error = Cli::try_parse_from(wrong).unwrap_err();
         assert_eq!(
             error.exit_code(),
-            i32::from(super::arguments::USAGE),
+            i32::from(glimpse_cli::arguments::USAGE),
             "{wrong:?}"
         );
     }

@@ -5,11 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_host::clock::SystemClock;
 use glimpse_registry::{View, moving::CLOSED};
 use glimpse_sql::{Export, Finding, Readiness};
 
 use super::{Error, Result, Scratch, socket::Client, unless};
-use crate::clock::SystemClock;
 
 /// A catch-up round shorter than this is close enough to cut over. Not configurable; writers are blocked for about one
 /// more such round.

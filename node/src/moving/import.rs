@@ -11,6 +11,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_cluster::{Cluster, steward};
+use glimpse_config::{Config, StoreConfig};
+use glimpse_host::{
+    clock::SystemClock,
+    data_dir::{DataDir, Founder},
+};
 use glimpse_registry::{TABLES, View, mirror::Mirror};
 use glimpse_replication::Clock as _;
 use glimpse_sql::{Finding, Import, MIRROR};
@@ -18,12 +24,6 @@ use glimpse_store::file::Owner;
 use serde::{Deserialize, Serialize};
 
 use super::{Error, Result, unless};
-use crate::{
-    clock::SystemClock,
-    cluster::{Cluster, steward},
-    config::{Config, StoreConfig},
-    data_dir::{DataDir, Founder},
-};
 
 /// How often a waiting node checks whether the import has ended. Not configurable, and short because all writers are
 /// blocked during this time.

@@ -10,12 +10,12 @@ pub(crate) mod socket;
 
 use std::{io, os::unix::fs::PermissionsExt as _, path::PathBuf};
 
+use glimpse_config::Config;
+use glimpse_host::data_dir::DataDirError;
 use glimpse_registry::{OpenError, mirror::Mirror};
 use glimpse_replication::Fault;
 use glimpse_sql::Finding;
 use tempfile::TempDir;
-
-use crate::{config::Config, data_dir::DataDirError};
 
 /// An error in migrating or inspecting the registry.
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +25,7 @@ pub(crate) enum Error {
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     #[error(transparent)]
-    Members(#[from] crate::cluster::MembersError),
+    Members(#[from] glimpse_cluster::MembersError),
     #[error(transparent)]
     Store(#[from] glimpse_store::file::NotOurs),
     #[error("registry: {0}")]
@@ -50,9 +50,13 @@ impl Error {
         let Self::Findings(findings, _) = self else {
             return self.to_string();
         };
-        let lines = findings
-            .iter()
-            .map(|it| format!("\n{}: {}", it.subject, crate::client::plain(&it.wrong)));
+        let lines = findings.iter().map(|it| {
+            format!(
+                "\n{}: {}",
+                it.subject,
+                glimpse_host::terminal::plain(&it.wrong)
+            )
+        });
         format!("{self}{}", lines.collect::<String>())
     }
 }

@@ -22,6 +22,7 @@ use std::{
     time::Duration,
 };
 
+use glimpse_host::data_dir::SOCKET;
 use glimpse_registry::{
     View,
     mirror::Mirror,
@@ -32,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use tokio::{runtime::Handle, sync::Semaphore};
 
 use super::{Error, Result, Scratch};
-use crate::{app::App, data_dir::SOCKET};
+use crate::app::App;
 
 /// Maximum number of concurrent connections. The next constant limits the size of a request. Neither is configurable,
 /// because only the operator can connect.

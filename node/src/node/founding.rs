@@ -13,17 +13,17 @@ use axum::{
     routing::{any, get},
 };
 use glimpse_cache::Mappings;
+use glimpse_cluster::Cluster;
+use glimpse_http::{
+    error::ApiError,
+    serve::{Server, Service},
+};
 use glimpse_registry::Registry;
 use http::{Request, StatusCode, header};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::StartError;
-use crate::{
-    api::error::ApiError,
-    cluster::Cluster,
-    serve::{Server, Service},
-};
 
 /// How often the node polls for the agreed ID.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -90,7 +90,7 @@ fn admin_routes(cluster: &Arc<Cluster>) -> Router {
                 "the registry has no leader: waiting for a quorum of the nodes in cluster.bootstrap{}",
                 missed.unwrap_or_default()
             );
-            crate::http::admin::json(status, &body(cluster.name(), reason))
+            glimpse_http::admin::json(status, &body(cluster.name(), reason))
         })
     };
     let unavailable = StatusCode::SERVICE_UNAVAILABLE;

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use glimpse_cluster::Cluster;
+use glimpse_config::{Config, RegistryConfig};
+use glimpse_host::{
+    clock::SystemClock,
+    data_dir::{DataDir, Founder},
+};
 use glimpse_registry::Registry;
 use glimpse_replication::Beginning;
 
 use super::StartError;
-use crate::{
-    clock::SystemClock,
-    cluster::{self, Cluster},
-    config::{Config, RegistryConfig},
-    data_dir::{DataDir, Founder},
-};
 
 /// The metadata backend that holds the registry.
 pub(super) enum Home {
@@ -47,7 +47,7 @@ impl Home {
     /// Returns the IDs to give the data directory if it has to be created.
     pub(super) fn founder(&self, config: &Config) -> Result<Option<Founder>, StartError> {
         Ok(match self {
-            Self::Replicated => cluster::founder(&config.cluster, &config.node)?,
+            Self::Replicated => glimpse_cluster::founder(&config.cluster, &config.node)?,
             Self::Database(_, cluster_id) => Some(Founder::in_cluster(cluster_id.clone())),
         })
     }

@@ -4,20 +4,17 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use axum::{body::Body, response::Response};
+use glimpse_api::ImageApi;
+use glimpse_cluster::{
+    handler::PeerHandler,
+    wire::{Left, Relayed, SoleData},
+};
+use glimpse_data::peers::{answering, sole_data};
+use glimpse_http::serve::Service as _;
+use glimpse_workers::{draining, roster};
 use http::Request;
 
-use crate::{
-    api::ImageApi,
-    app::App,
-    cluster::{
-        answering, draining,
-        handler::PeerHandler,
-        sole_data,
-        wire::{Left, Relayed, SoleData},
-    },
-    serve::Service as _,
-    workers::roster,
-};
+use crate::app::App;
 
 /// The node as its peers reach it.
 pub(super) struct Handler {

@@ -6,16 +6,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_config::Config;
+use glimpse_host::data_dir::DataDirError;
+use glimpse_replication::Beginning;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     sync::oneshot,
 };
 
-use glimpse_replication::Beginning;
-
 use super::{Node, StartError};
-use crate::{config::Config, data_dir::DataDirError};
 
 async fn get(address: SocketAddr, path: &str) -> String {
     call(address, "GET", path, "", "").await
@@ -53,7 +53,7 @@ async fn a_node_starts_answers_and_stops_and_starts_again() {
                 .contains("\nhttp_accepted_connections_total 1\n")
         );
         let ask =
-            move || crate::cli::status::exchange(admin, "GET /status", Duration::from_secs(5));
+            move || glimpse_cli::status::exchange(admin, "GET /status", Duration::from_secs(5));
         let (code, status) = tokio::task::spawn_blocking(ask).await.unwrap().unwrap();
         assert_eq!(code, 200);
         assert_eq!(status["name"], "node-1");
@@ -308,7 +308,7 @@ async fn uploads_leave_room_for_the_log_where_they_share_its_disk() {
     let Ok(other) = tempfile::tempdir_in("/dev/shm") else {
         return;
     };
-    if !crate::stores::same_file_system(other.path(), temp.path()) {
+    if !glimpse_data::stores::same_file_system(other.path(), temp.path()) {
         // Use a new store name, because the node expects the existing store at its old path.
         config.stores[0].name = "other".to_owned();
         config.stores[0].path = other.path().join("images");
@@ -418,7 +418,7 @@ struct Ahead;
 
 impl glimpse_replication::Clock for Ahead {
     fn monotonic(&self) -> Duration {
-        glimpse_replication::Clock::monotonic(&crate::clock::SystemClock::default())
+        glimpse_replication::Clock::monotonic(&glimpse_host::clock::SystemClock::default())
     }
     fn wall(&self) -> Duration {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
@@ -441,7 +441,7 @@ async fn how_far_the_log_leads_the_clock_is_shown() {
     assert_eq!(behind().await, 0);
     {
         let now = glimpse_replication::Clock::wall(&Ahead);
-        let data_dir = crate::data_dir::DataDir::open(&config.node.data_dir, now).unwrap();
+        let data_dir = glimpse_host::data_dir::DataDir::open(&config.node.data_dir, now).unwrap();
         let settings = super::home::settings(&config, &data_dir, Beginning::Over);
         let registry = glimpse_registry::Registry::open(settings, std::sync::Arc::new(Ahead));
         let registry = registry.unwrap();

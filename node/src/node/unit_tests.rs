@@ -1,6 +1,6 @@
 //! Tests that the systemd unit `ops/glimpse.service` matches what the node needs.
 
-use crate::config::Config;
+use glimpse_config::Config;
 
 const UNIT: &str = include_str!("../../../ops/glimpse.service");
 

@@ -159,7 +159,7 @@ mod tests {
             "site" => passed_at(2),
             _ => passed_at(5),
         };
-        let changed = ["node/src/edge/run.rs", "cache/EVICTION.md"].map(str::to_owned);
+        let changed = ["node/edge/src/run.rs", "cache/EVICTION.md"].map(str::to_owned);
         let order = order(record, |_| changed.to_vec(), 0);
         assert!(order.is_sorted_by_key(|it| it.priority));
         assert_eq!(names(&order, Priority::Required), ["lint-code", "released"]);

@@ -51,7 +51,7 @@ fn qemu(workspace: &Workspace, path: &OsStr) -> Result<(), String> {
     let mut formats = workspace.cargo();
     formats
         .args(["test", "--workspace", "--lib"])
-        .args(["format::tests::qemu", "--", "--include-ignored"])
+        .args(["tests::qemu::", "--", "--include-ignored"])
         .env("PATH", path);
     command::run_tests(&mut formats, 1, &[])
 }

@@ -12,10 +12,10 @@ use crate::{
 /// Name filters for the property tests, which feed random input to a parser or a format.
 const PROPERTIES: &[&str] = &[
     "conditional",
-    "config::tests",
+    "no_text_breaks",
     "damage",
     "digest::tests",
-    "format::tests::random",
+    "tests::random::",
     "image_view",
     "list_query",
     "location",
@@ -32,7 +32,7 @@ const PROPERTIES: &[&str] = &[
 /// Name filters for the tests on simulated storage that loses unsynced data or corrupts synced data.
 const POWER_CUTS: &[&str] = &[
     "no_fault_of_the_disks",
-    "data::tests::power_cut",
+    "tests::power_cut::",
     "power_cut",
     "crash",
     "a_cut_at_any",

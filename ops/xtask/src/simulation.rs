@@ -1,4 +1,4 @@
-//! Runs the cluster simulation (`node/src/simulation`) with many seeds, and the thread interleaving tests of the cache.
+//! Runs the cluster simulation (`node/workers/src/simulation`) with many seeds, and the thread interleaving tests of the cache.
 
 use crate::{
     command, rust_tests,

@@ -78,7 +78,7 @@ fn every_advisory_has_a_row_and_every_test_named_there_exists() {
     }
     let mut sources = String::new();
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    for folder in ["tests", "node/src", "node/store/src"] {
+    for folder in ["tests", "node"] {
         read_sources(&root.join(folder), &mut sources);
     }
     for (advisory, test) in rows {

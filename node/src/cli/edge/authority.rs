@@ -9,6 +9,11 @@ use std::{
     path::Path,
 };
 
+use glimpse_cli::output::say;
+use glimpse_config::{
+    ClusterTls,
+    peer_tls::{check as check_tls, doubt as doubt_tls},
+};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -18,12 +23,6 @@ use tempfile::NamedTempFile;
 use x509_cert::{
     Certificate,
     der::{Decode as _, Tag, Tagged as _},
-};
-
-use crate::{
-    cli::output::say,
-    cluster::{check_tls, doubt_tls},
-    config::ClusterTls,
 };
 
 const CERT: &str = "ca.pem";

@@ -5,23 +5,20 @@ use std::{net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc, time::Du
 
 use clap::{ArgGroup, Args};
 use glimpse_cache::Mappings;
+use glimpse_cli::{
+    client::Server,
+    image::{find, id},
+    output::{Failure, Output, print, print_json},
+};
+use glimpse_client::{Client, escape};
+use glimpse_config::{Limits, NbdLimits};
+use glimpse_edge::nbd::{self, Counters, Disk as _, Listener, Remote};
+use glimpse_http::serve::SocketFile;
 use glimpse_registry::image::ImageId;
 use serde_json::json;
 use tokio::{
     net::TcpListener,
     signal::unix::{SignalKind, signal},
-};
-
-use crate::{
-    cli::{
-        client::{Client, Server},
-        image::{find, id},
-        output::{Failure, Output, print, print_json},
-    },
-    client::escape,
-    config::{Limits, NbdLimits},
-    nbd::{self, Counters, Disk as _, Listener, Remote},
-    serve::SocketFile,
 };
 
 #[derive(Debug, Args)]

@@ -8,29 +8,23 @@ use std::{
 };
 
 use clap::Args;
+use glimpse_cli::{
+    arguments::USAGE,
+    client::block_on,
+    edge::status::{items, text},
+    output::{Failure, fail, say, warn_of_cloud},
+};
+use glimpse_client::{Client, Login, NO_IMAGE_API, Stalls};
+use glimpse_config::{
+    ClusterTls, Config, EdgeSiteConfig, Problem,
+    cloud::{self, Cloud},
+};
+use glimpse_host::values::{parse_size, show_size};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::{
-    authority::{self, PUBLIC, draft, of},
-    status::{items, text},
-};
-use crate::{
-    cli::{
-        arguments::USAGE,
-        client::{Client, block_on},
-        output::{Failure, fail, say, warn_of_cloud},
-        serve, surroundings,
-    },
-    client::{
-        Login, NO_IMAGE_API, Stalls,
-        cloud::{self, Cloud},
-    },
-    config::{
-        ClusterTls, Config, EdgeSiteConfig, Problem,
-        values::{parse_size, show_size},
-    },
-};
+use super::authority::{self, PUBLIC, draft, of};
+use crate::cli::{serve, surroundings};
 
 const HEADING: &str = "# Written by `glimpse edge up`. All keys are in glimpse.example.toml.\n\n";
 
@@ -79,7 +73,7 @@ pub(in crate::cli) struct Up {
     #[arg(long, value_name = "DIR", requires = "site_listen")]
     site_ca: Option<PathBuf>,
     /// The configuration to write; one that says something else is never replaced
-    #[arg(short, long, value_name = "FILE", default_value = crate::cli::arguments::CONFIG_FILE)]
+    #[arg(short, long, value_name = "FILE", default_value = glimpse_cli::arguments::CONFIG_FILE)]
     config: PathBuf,
     /// Only write and check; `glimpse serve --config FILE` starts it
     #[arg(long)]

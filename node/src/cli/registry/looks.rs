@@ -2,6 +2,7 @@
 
 use std::{path::Path, sync::Arc};
 
+use glimpse_host::{clock::SystemClock, data_dir::read_store_roots, terminal::plain};
 use glimpse_registry::{audit::Audit, image::Timestamp, mirror::Mirror, moving::CLOSED};
 use glimpse_replication::Clock as _;
 use glimpse_sql::{Config as Database, Finding};
@@ -9,9 +10,6 @@ use glimpse_sql::{Config as Database, Finding};
 use super::{Said, Scene, Secrets, object};
 use crate::{
     backup,
-    cli::output::plain,
-    clock::SystemClock,
-    data_dir::read_store_roots,
     moving::{Error, Result, Scratch},
 };
 

@@ -6,20 +6,19 @@ mod moves;
 use std::{io::IsTerminal as _, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 
 use clap::{Args, Subcommand};
+use glimpse_cli::{
+    arguments::{ConfigFile, OutputFormat, USAGE},
+    output::{Output, fail, print, print_json, say, show},
+    progress,
+};
+use glimpse_config::{Config, database::now_and_then};
+use glimpse_host::{terminal::plain, values::parse_duration};
 use glimpse_sql::{Config as Database, Finding, Migrated};
 use indicatif::ProgressBar;
 use serde_json::{Map, Value, json};
 
-use super::{
-    arguments::{ConfigFile, OutputFormat, USAGE},
-    backup,
-    output::{Output, fail, plain, print, print_json, say, show},
-    progress,
-};
-use crate::{
-    config::{Config, database::now_and_then, values::parse_duration},
-    moving::{Error, Result, socket::Client},
-};
+use super::backup;
+use crate::moving::{Error, Result, socket::Client};
 
 #[derive(Debug, Args)]
 pub(super) struct RegistryCommand {

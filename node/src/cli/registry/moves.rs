@@ -3,17 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use clap::Args;
+use glimpse_host::clock::SystemClock;
 use glimpse_sql::Finding;
 use serde_json::{Value, json};
 
 use super::{Said, Scene, Secrets, line, looks, object};
-use crate::{
-    clock::SystemClock,
-    moving::{
-        Error, Result, Scratch,
-        export::{self, Until},
-        import::{self, Wishes},
-    },
+use crate::moving::{
+    Error, Result, Scratch,
+    export::{self, Until},
+    import::{self, Wishes},
 };
 
 #[derive(Debug, Args)]

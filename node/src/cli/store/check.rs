@@ -5,16 +5,15 @@ use std::{io, process::ExitCode};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use glimpse_cli::output::{Output, fail, print, print_json, say};
+use glimpse_config::StoreConfig;
+use glimpse_host::terminal::plain;
 use glimpse_store::{Result, Store, StoreError, buffer::BLOCK};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::{place::Place, probe::Probe, step::Step};
-use crate::{
-    cli::output::{Output, fail, plain, print, print_json, say},
-    config::StoreConfig,
-};
 
 /// The size of the small test object, and of the last part of the large one, in bytes.
 const SMALL: usize = 1000;

@@ -3,10 +3,9 @@
 use std::{path::Path, process::ExitCode};
 
 use futures_util::TryStreamExt as _;
+use glimpse_cli::output::fail;
 use glimpse_store::{Store, StoreError};
 use tokio::io::AsyncWriteExt as _;
-
-use crate::cli::output::fail;
 
 /// Writes the `size` bytes at `url` to a new file, which only its owner can read. Removes the file if that fails.
 pub(super) async fn run(store: &dyn Store, url: &str, size: u64, path: &Path) -> ExitCode {

@@ -11,15 +11,15 @@ use std::{cmp::Reverse, path::PathBuf, process::ExitCode};
 
 use clap::{Args, Subcommand};
 use futures_util::future::join_all;
+use glimpse_cli::{
+    arguments::{ConfigFile, OutputFormat, USAGE},
+    output::{Output, columns, fail, print, print_json, show},
+};
 use glimpse_store::{Capabilities, Store, StoreError};
 use serde::Serialize;
 use serde_json::json;
 
 use self::place::Place;
-use super::{
-    arguments::{ConfigFile, OutputFormat, USAGE},
-    output::{Output, columns, fail, print, print_json, show},
-};
 
 #[derive(Debug, Args)]
 pub(super) struct StoreCommand {

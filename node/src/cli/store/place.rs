@@ -3,16 +3,13 @@
 
 use std::{path::Path, sync::Arc};
 
+use glimpse_config::{Config, StoreConfig};
+use glimpse_data::stores::{self, health, server};
+use glimpse_host::data_dir::DataDir;
 use glimpse_registry::task::STAGING;
 use glimpse_store::{
     Store, StoreError,
     file::{self, FileStore},
-};
-
-use crate::{
-    config::{Config, StoreConfig},
-    data_dir::DataDir,
-    stores::{self, health, server},
 };
 
 /// The owner used instead of a cluster ID, so that no node mistakes objects written here for its own.

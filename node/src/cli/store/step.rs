@@ -1,6 +1,7 @@
 //! The steps of a store check, and the permission that each one needs, in the terms of the storage backend.
 
-use crate::config::StoreConfig;
+use Step::{Abort, Delete, List, ListUnfinished, Range, Reach, Read, Stat, Write, WriteParts};
+use glimpse_config::StoreConfig;
 
 /// An operation that a node performs on a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,8 +17,6 @@ pub(super) enum Step {
     Abort,
     Delete,
 }
-
-use Step::{Abort, Delete, List, ListUnfinished, Range, Reach, Read, Stat, Write, WriteParts};
 
 impl Step {
     pub(super) fn name(self) -> &'static str {

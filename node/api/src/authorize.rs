@@ -1,0 +1,157 @@
+//! Authorization for image requests. The registry first decides whether the image is visible to the caller, and then
+//! the policy decides whether the action is allowed. A caller who may not see the image gets 404 rather than 403.
+
+use std::sync::Arc;
+
+use glimpse_auth::{
+    Context,
+    policy::{
+        Policy, Rule,
+        image::{self, Denied},
+    },
+};
+use glimpse_http::error::ApiError;
+use glimpse_registry::{
+    View,
+    image::{Image, ImageId, Visibility},
+    query::Scope,
+};
+
+/// Returns the caller's visibility scope for registry queries.
+pub(crate) fn scope(context: &Context) -> Scope {
+    if context.is_admin {
+        Scope::Admin {
+            project: context.project_id.clone(),
+        }
+    } else {
+        match &context.project_id {
+            Some(project) => Scope::Project(project.clone()),
+            None => Scope::Anonymous,
+        }
+    }
+}
+
+/// Looks up the image named in the path. Fails with 404 unless it is visible to the caller.
+pub(crate) fn find(view: &View, context: &Context, id: &str) -> Result<Arc<Image>, ApiError> {
+    let found = match id.parse::<ImageId>() {
+        Ok(id) => view.image(id)?,
+        Err(_) => None,
+    };
+    match found {
+        Some(image) if view.visible(&image, &scope(context))? => Ok(image),
+        _ => Err(ApiError::no_image(id)),
+    }
+}
+
+/// Returns whether the image is visible to the caller regardless of its member list.
+pub(crate) fn sees_without_members(context: &Context, image: &Image) -> bool {
+    !image.is_deleted() && image.is_open_to(&scope(context))
+}
+
+/// Whether the policy allows `rule` on an image that [`find`] or a listing returned.
+pub(crate) fn allows(policy: &Policy, rule: &str, context: &Context, image: &Image) -> bool {
+    image::allows(policy, rule, context, image, is_member(context, image))
+}
+
+/// Like [`allows`], but returns the denial as an error.
+pub(crate) fn check(
+    policy: &Policy,
+    rule: &str,
+    context: &Context,
+    image: &Image,
+) -> Result<(), Denied> {
+    image::check(policy, rule, context, image, is_member(context, image))
+}
+
+/// Whether the record of a visible image shows the caller `direct_url` and `locations`.
+///
+/// Glance shows both to every project that sees the image, and Nova needs them to clone another
+/// project's image on Ceph. So `get_image_location` decides only if a policy file overrides it, or
+/// if the caller has no project. An anonymous caller has the empty project.
+pub(crate) fn sees_locations(policy: &Policy, context: &Context, image: &Image) -> bool {
+    const RULE: &str = "get_image_location";
+    let rules = policy.rules();
+    let is_default = rules.named(RULE).is_some_and(Rule::is_default);
+    let has_project = context.project_id.as_ref().is_some_and(|id| !id.is_empty());
+    (is_default && has_project) || allows(policy, RULE, context, image)
+}
+
+/// Checks a policy rule that applies to one member of an image.
+pub(crate) fn check_member(
+    policy: &Policy,
+    rule: &str,
+    context: &Context,
+    image: &Image,
+    member: &str,
+) -> Result<(), Denied> {
+    let is_member = is_member(context, image);
+    image::check_member(policy, rule, context, image, is_member, member)
+}
+
+/// Checks whether the caller may change the image's visibility to `wanted`.
+pub(crate) fn check_visibility(
+    policy: &Policy,
+    context: &Context,
+    image: &Image,
+    wanted: Visibility,
+) -> Result<(), Denied> {
+    let is_member = is_member(context, image);
+    image::check_visibility(policy, context, image, is_member, wanted)
+}
+
+/// Returns whether the caller is a member of an image that the registry has already found visible. A project that sees
+/// a shared image without owning it must be a member. This does not follow for admins, who see every image.
+pub(crate) fn is_member(context: &Context, image: &Image) -> bool {
+    !context.is_admin
+        && image.attributes.visibility == Visibility::Shared
+        && context.project_id.is_some()
+        && context.project_id != image.attributes.owner
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use glimpse_registry::{image::Timestamp, status::Status};
+
+    use super::*;
+    use glimpse_protocol::attribute;
+
+    fn shared_by(owner: &str) -> Image {
+        Image {
+            id: ImageId([7; 16]),
+            row: 0,
+            version: 1,
+            status: Status::Active,
+            attributes: glimpse_registry::image::Attributes {
+                owner: Some(owner.to_owned()),
+                tags: BTreeSet::new(),
+                properties: BTreeMap::new(),
+                ..attribute::defaults()
+            },
+            size: None,
+            virtual_size: None,
+            checksum: None,
+            os_hash_algo: None,
+            os_hash_value: None,
+            created_at: Timestamp(0),
+            updated_at: Timestamp(0),
+            locations: Vec::new(),
+            manifest: None,
+            upload: None,
+            import: None,
+        }
+    }
+
+    #[test]
+    fn an_admin_of_another_project_is_no_member_of_what_it_sees() {
+        let mut context = Context {
+            project_id: Some("other".to_owned()),
+            ..Context::default()
+        };
+        let image = shared_by("owner");
+        assert!(is_member(&context, &image));
+        context.is_admin = true;
+        assert!(!is_member(&context, &image));
+    }
+}

@@ -1,0 +1,232 @@
+//! Builds the cache API's image lists for this node and merges them with those of its peers.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
+
+use glimpse_data::cached::{self, CachedImage, Failure, Survey};
+use glimpse_http::error::ApiError;
+use glimpse_registry::image::ImageId;
+use http::{Method, request::Parts};
+use serde::{Deserialize, Serialize};
+
+use super::everywhere::Others;
+use crate::{images, state::ApiState};
+
+/// The response body of `GET /v2/cache?detail=true`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Contents {
+    /// Images that are fully cached on at least one node.
+    pub(super) cached_images: Vec<Entry>,
+    /// IDs of images queued for fetching.
+    pub(super) queued_images: Vec<String>,
+    /// Images that are partly cached on some node and fully cached on none.
+    partial_images: Vec<Entry>,
+    /// Fetches that failed and were abandoned.
+    failed_images: Vec<Failed>,
+    /// Number of images skipped because scanning them would have taken too long.
+    images_left_out: usize,
+}
+
+/// One fully or partly cached image. When entries from several nodes are merged, hits are summed, and times and cached
+/// chunk counts take the maximum.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Entry {
+    pub(super) image_id: String,
+    hits: u64,
+    last_accessed: f64,
+    last_modified: f64,
+    size: Option<u64>,
+    checksum: Option<String>,
+    chunks: usize,
+    chunks_cached: usize,
+    #[serde(default)]
+    pinned: bool,
+    /// The nodes that hold the image, or part of it for a partial entry.
+    #[serde(default)]
+    nodes: Vec<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Failed {
+    image_id: String,
+    message: String,
+    failed_at: f64,
+    #[serde(default)]
+    node: String,
+}
+
+/// Merges the peers' lists into `contents` if the request has `everywhere=true`. Each peer is sent a GET for the path
+/// `list` with the caller's credentials.
+pub(super) async fn with_others(
+    mut contents: Contents,
+    app: &ApiState,
+    request: &Parts,
+    list: &str,
+) -> (Contents, Others) {
+    let others = Others::ask(app, request, &Method::GET, list).await;
+    for answer in &others.answers {
+        match serde_json::from_slice(answer) {
+            Ok(other) => contents.add(other),
+            Err(error) => {
+                tracing::warn!(%error, "a node's list of cached images is not understood")
+            }
+        }
+    }
+    (contents, others)
+}
+
+/// Returns only this node's fetch queue, which avoids the cost of scanning the cache.
+pub(super) fn queue_of_this(app: &ApiState) -> Contents {
+    let queue = app.data.cached.queue();
+    Contents {
+        queued_images: queue.iter().map(ImageId::to_string).collect(),
+        ..Contents::default()
+    }
+}
+
+/// Returns all of this node's lists.
+pub(super) async fn of_this(app: &Arc<ApiState>) -> Result<Contents, ApiError> {
+    // Read the queue first, so that an image fetched in the meantime appears in both lists rather than in neither.
+    let queued = queue_of_this(app);
+    let Survey {
+        cached,
+        partial,
+        left_out,
+    } = surveyed(app).await?;
+    let node = &app.config.node.name;
+    let entries = |images: Vec<CachedImage>| images.iter().map(|i| Entry::of(i, node)).collect();
+    let failed = |failure: &Failure| Failed {
+        image_id: failure.image.to_string(),
+        message: failure.cause.clone(),
+        failed_at: seconds(failure.at.0),
+        node: node.clone(),
+    };
+    Ok(Contents {
+        cached_images: entries(cached),
+        partial_images: entries(partial),
+        failed_images: app.data.cached.failures().iter().map(failed).collect(),
+        images_left_out: left_out,
+        ..queued
+    })
+}
+
+async fn surveyed(app: &Arc<ApiState>) -> Result<Survey, ApiError> {
+    let view = app.registry.read().await?;
+    let near = cached::whole_near(app, &view).await?;
+    let turn = Arc::clone(&app.data.cached.surveys).acquire_owned();
+    let one = images::turn(app, turn).await?;
+    let app = Arc::clone(app);
+    images::blocking(move || {
+        // The scan continues if the client disconnects, so it must own the permit.
+        let _one = one;
+        cached::survey(&app, &view, &near)
+    })
+    .await?
+    .map_err(ApiError::from)
+}
+
+impl Contents {
+    /// Merges in another node's lists.
+    fn add(&mut self, other: Self) {
+        join(&mut self.cached_images, other.cached_images);
+        join(&mut self.partial_images, other.partial_images);
+        let whole = self.cached_images.iter();
+        let whole: HashSet<&str> = whole.map(|entry| entry.image_id.as_str()).collect();
+        self.partial_images
+            .retain(|entry| !whole.contains(entry.image_id.as_str()));
+        let known: HashSet<String> = self.queued_images.iter().cloned().collect();
+        let more = other.queued_images.into_iter();
+        self.queued_images
+            .extend(more.filter(|id| !known.contains(id)));
+        self.failed_images.extend(other.failed_images);
+        self.images_left_out = self.images_left_out.max(other.images_left_out);
+    }
+}
+
+impl Entry {
+    fn of(cached: &CachedImage, node: &str) -> Self {
+        let CachedImage {
+            account,
+            image,
+            chunks,
+            held,
+            pinned,
+        } = cached;
+        Self {
+            image_id: image.id.to_string(),
+            hits: account.hits,
+            last_accessed: seconds(account.accessed),
+            last_modified: seconds(account.modified),
+            size: image.size,
+            checksum: image.checksum.clone(),
+            chunks: *chunks,
+            chunks_cached: *held,
+            pinned: *pinned,
+            nodes: vec![node.to_owned()],
+        }
+    }
+}
+
+fn join(ours: &mut Vec<Entry>, theirs: Vec<Entry>) {
+    let places = ours.iter().enumerate();
+    let places: HashMap<String, usize> = places
+        .map(|(at, entry)| (entry.image_id.clone(), at))
+        .collect();
+    for entry in theirs {
+        match places.get(&entry.image_id).and_then(|at| ours.get_mut(*at)) {
+            None => ours.push(entry),
+            Some(known) => {
+                known.hits = known.hits.saturating_add(entry.hits);
+                known.last_accessed = known.last_accessed.max(entry.last_accessed);
+                known.last_modified = known.last_modified.max(entry.last_modified);
+                known.chunks_cached = known.chunks_cached.max(entry.chunks_cached);
+                known.pinned |= entry.pinned;
+                known.nodes.extend(entry.nodes);
+            }
+        }
+    }
+}
+
+/// Converts microseconds to fractional seconds since the Unix epoch, the time format that clients of these lists
+/// expect.
+pub(super) fn seconds(micros: u64) -> f64 {
+    micros as f64 / 1e6
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn told(list: &str, id: &str, hits: u64, held: usize, node: &str) -> Contents {
+        let entry = json!({"image_id": id, "hits": hits, "last_accessed": hits, "last_modified": 1.0,
+            "size": 7, "checksum": null, "chunks": 4, "chunks_cached": held, "nodes": [node]});
+        serde_json::from_value(json!({ list: [entry], "queued_images": ["q"] })).unwrap()
+    }
+
+    #[test]
+    fn an_image_that_one_node_has_whole_is_cached_and_its_hits_are_those_of_all() {
+        let mut all = told("partial_images", "a", 1, 2, "n1");
+        all.add(told("cached_images", "a", 5, 4, "n2"));
+        all.add(told("cached_images", "a", 3, 4, "n3"));
+        all.add(told("partial_images", "b", 0, 1, "n3"));
+        all.add(told("partial_images", "b", 0, 3, "n2"));
+        let all = serde_json::to_value(all).unwrap();
+        let [cached, partial] = ["cached_images", "partial_images"].map(|list| {
+            let rows = all[list].as_array().unwrap();
+            assert_eq!(rows.len(), 1, "{list}");
+            rows[0].clone()
+        });
+        let of = |row: &Value| {
+            let keys = ["image_id", "hits", "chunks_cached", "nodes"];
+            Value::from(keys.map(|key| row[key].clone()).to_vec())
+        };
+        assert_eq!(of(&cached), json!(["a", 8, 4, ["n2", "n3"]]));
+        assert_eq!(of(&partial), json!(["b", 0, 3, ["n3", "n2"]]));
+        assert_eq!(all["queued_images"], json!(["q"]));
+    }
+}

@@ -1,0 +1,159 @@
+//! Fans cache API requests out to the whole cluster. With `everywhere=true`, the node that receives a request relays it
+//! to its peers with the caller's credentials and merges their responses with its own. Unresponsive peers time out and
+//! are named in a response header. Without the parameter, a request applies to one node's cache, as Glance clients
+//! expect.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{
+    body::{Body, to_bytes},
+    response::Response,
+};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use glimpse_cluster::{Cluster, Peer, wire::Relayed};
+use glimpse_http::error::ApiError;
+use http::{HeaderName, HeaderValue, Method, Request, StatusCode, header, request::Parts};
+use serde::Serialize;
+use tokio::time::timeout;
+
+use crate::{images, state::ApiState};
+
+/// The response header that lists the nodes that did not carry out the request, each with a reason.
+const MISSED: HeaderName = HeaderName::from_static("x-glimpse-missed-nodes");
+
+/// Maximum size in bytes of a peer's response.
+const MOST: usize = 64 << 20;
+
+/// The peers' responses to a relayed request.
+#[derive(Default)]
+pub(super) struct Others {
+    /// The bodies of the successful responses.
+    pub(super) answers: Vec<Bytes>,
+    missed: Vec<String>,
+}
+
+impl Others {
+    /// Sends `method` and `path` to all peers on the caller's behalf if the request has `everywhere=true`.
+    pub(super) async fn ask(app: &ApiState, request: &Parts, method: &Method, path: &str) -> Self {
+        let asked = request.uri.query().unwrap_or_default();
+        match asked.split('&').any(|pair| pair == "everywhere=true") {
+            true => Self::ask_always(app, request, method, path).await,
+            false => Self::default(),
+        }
+    }
+
+    /// Sends `method` and `path` to all peers on the caller's behalf, unless the request was itself relayed by a peer.
+    pub(super) async fn ask_always(
+        app: &ApiState,
+        request: &Parts,
+        method: &Method,
+        path: &str,
+    ) -> Self {
+        let mut others = Self::default();
+        let Some(cluster) = &app.cluster else {
+            return others;
+        };
+        if request.extensions.get::<Relayed>().is_some() {
+            return others;
+        }
+        let peers = cluster.others(None);
+        let asked = peers.iter().map(|peer| {
+            let passed = passed_on(request, method, path);
+            ask(cluster, peer, passed)
+        });
+        for (peer, answer) in peers.iter().zip(join_all(asked).await) {
+            match answer {
+                Ok(answer) => others.answers.extend(answer),
+                Err(error) => {
+                    others.miss(&peer.name, &error);
+                    tracing::warn!(
+                        peer.name = peer.name,
+                        path,
+                        error,
+                        "a node was not reached for the cache API"
+                    );
+                }
+            }
+        }
+        others
+    }
+
+    /// Records that a node did not carry out the request.
+    pub(super) fn miss(&mut self, node: &str, cause: &str) {
+        self.missed.push(format!("{node}: {cause}"));
+    }
+
+    /// Returns a sentence naming the missed nodes, to append to an error message. Empty if no node was missed.
+    pub(super) fn silence(&self) -> String {
+        match self.missed.is_empty() {
+            true => String::new(),
+            false => format!(
+                " Who may know it was not reached: {}.",
+                self.missed.join("; ")
+            ),
+        }
+    }
+
+    /// Builds a 200 response with `found` as JSON and the missed-nodes header.
+    pub(super) fn json(
+        &self,
+        app: &ApiState,
+        found: &impl Serialize,
+    ) -> Result<Response, ApiError> {
+        let text = serde_json::to_vec(found);
+        let text = text.map_err(|error| ApiError::unavailable(error.to_string()))?;
+        Ok(self.told(images::large(app.memory.room(), text)?))
+    }
+
+    /// Adds the missed-nodes header to a response if any node was missed.
+    pub(super) fn told(&self, mut response: Response) -> Response {
+        if !self.missed.is_empty()
+            && let Ok(names) = HeaderValue::from_str(&self.missed.join("; "))
+        {
+            response.headers_mut().insert(MISSED, names);
+        }
+        response
+    }
+}
+
+/// Builds the request to relay. It has the caller's headers but no body, since cache requests do not use one.
+fn passed_on(request: &Parts, method: &Method, path: &str) -> Option<Request<Body>> {
+    let mut passed = Request::new(Body::empty());
+    *passed.method_mut() = method.clone();
+    *passed.uri_mut() = path.parse().ok()?;
+    *passed.headers_mut() = request.headers.clone();
+    passed.headers_mut().remove(header::CONTENT_LENGTH);
+    // `Accept` may have selected the API version, which the relayed path already contains.
+    passed.headers_mut().remove(header::ACCEPT);
+    // This node parses the response, so it must not be compressed.
+    passed.headers_mut().remove(header::ACCEPT_ENCODING);
+    Some(passed)
+}
+
+/// Relays the request to one peer and returns the response body, or `None` if the peer responds with 404.
+async fn ask(
+    cluster: &Arc<Cluster>,
+    peer: &Peer,
+    request: Option<Request<Body>>,
+) -> Result<Option<Bytes>, String> {
+    if !cluster.answers(peer) {
+        return Err("silent".to_owned());
+    }
+    let request = request.ok_or("there is no such path")?;
+    let answer = async {
+        let answer = cluster.relay(peer.raft_id, request).await;
+        let answer = answer.map_err(|error| error.to_string())?;
+        let status = answer.status();
+        let body = to_bytes(answer.into_body(), MOST).await;
+        let body = body.map_err(|error| error.to_string())?;
+        match status {
+            _ if status.is_success() => Ok(Some(body)),
+            StatusCode::NOT_FOUND => Ok(None),
+            _ => Err(status.to_string()),
+        }
+    };
+    let patience: Duration = cluster.patience();
+    let answer = timeout(patience, answer).await;
+    answer.unwrap_or_else(|_| Err("too slow".to_owned()))
+}

@@ -1,0 +1,181 @@
+//! `GET /v2/cache/explain/{id}`. Given an image ID, it reports where each chunk currently is on each node. Given a
+//! request ID, it reports where each chunk of that download came from and the reason for each cache miss.
+
+use std::sync::Arc;
+
+use axum::response::Response;
+use glimpse_auth::Context;
+use glimpse_cache::{ChunkRef, ManifestName, Whereabouts};
+use glimpse_cluster::wire::Relayed;
+use glimpse_data::download::locations::Locations;
+use glimpse_http::error::ApiError;
+use glimpse_protocol::chunk_use::Run;
+use glimpse_registry::image::ImageId;
+use http::{Method, request::Parts};
+use serde::{Deserialize, Serialize};
+
+use super::{check, contents::seconds, everywhere::Others};
+use crate::{authorize, images, router::Resource, state::ApiState};
+
+/// Maximum number of chunk runs reported for one image.
+const MOST_RUNS: usize = 10_000;
+
+#[derive(Default, Serialize, Deserialize)]
+struct Explained {
+    explained: Vec<Explanation>,
+}
+
+/// One node's report on one image or download.
+#[derive(Serialize, Deserialize)]
+struct Explanation {
+    node: String,
+    image_id: String,
+    /// For a download, when it ended.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ended_at: Option<f64>,
+    /// For a download, the number of cache hits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    held: Option<u32>,
+    /// For a download, the number of cache misses, including retries.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    missed: Option<u32>,
+    /// Why a download was rejected or interrupted, or why an image's chunks cannot be listed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+    chunks: Vec<Chunks>,
+}
+
+/// A run of consecutive chunks with the same state.
+#[derive(PartialEq, Serialize, Deserialize)]
+struct Chunks {
+    first: u32,
+    count: u32,
+    /// For an image: `memory`, `disk`, `store` (a local store), `zero`, `evicted` or `absent`. For a download: where
+    /// the hit was (`memory`, `disk`, `zero`), the miss reason as it appears in the log, or `trusted`.
+    state: String,
+    /// The store or peer that supplied the chunks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    from: Option<String>,
+}
+
+impl From<Run> for Chunks {
+    fn from(run: Run) -> Self {
+        Self {
+            first: run.first,
+            count: run.count,
+            state: run.way.to_owned(),
+            from: run.from,
+        }
+    }
+}
+
+pub(super) async fn explain(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+    request: &Parts,
+) -> Result<Response, ApiError> {
+    check(app, context, "cache_list")?;
+    let explained = match id.parse::<ImageId>() {
+        Ok(_) => vec![image(app, context, id).await?],
+        Err(_) => downloads(app, context, id).await?,
+    };
+    let mut all = Explained { explained };
+    let others = Others::ask(
+        app,
+        request,
+        &Method::GET,
+        &Resource::CacheExplain(id).path(),
+    )
+    .await;
+    for answer in &others.answers {
+        if let Ok(other) = serde_json::from_slice::<Explained>(answer) {
+            all.explained.extend(other.explained);
+        }
+    }
+    if all.explained.is_empty() && request.extensions.get::<Relayed>().is_none() {
+        let most = app.config.cache.explained_downloads;
+        return Err(ApiError::not_found(format!(
+            "No download is remembered by the request id {id}. Either it was refused or answered without image data, which \
+             its line in the log says; or it was never seen, has not ended yet, or is none of the last {most} of a node any \
+             more.{}",
+            others.silence()
+        )));
+    }
+    others.json(app, &all)
+}
+
+/// Reports the recent downloads with this request ID, for images that the caller can see.
+async fn downloads(
+    app: &Arc<ApiState>,
+    context: &Context,
+    request: &str,
+) -> Result<Vec<Explanation>, ApiError> {
+    let view = app.registry.read().await?;
+    let recents = app.data.recents.of(request).into_iter();
+    let seen =
+        recents.filter(|recent| authorize::find(&view, context, &recent.image.to_string()).is_ok());
+    let explanations = seen.map(|recent| Explanation {
+        node: app.config.node.name.clone(),
+        image_id: recent.image.to_string(),
+        ended_at: Some(seconds(recent.at.0)),
+        held: Some(recent.chunks.held()),
+        missed: recent.chunks.seen().map(|(_, missed)| missed),
+        error: recent.chunks.failure(),
+        chunks: recent.chunks.runs().into_iter().map(Chunks::from).collect(),
+    });
+    Ok(explanations.collect())
+}
+
+/// Reports where each chunk of an image is on this node.
+async fn image(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Explanation, ApiError> {
+    let image = images::find(app, context, id).await?;
+    let near = Locations::of(&image, &app.stores, &[]).are_near();
+    let app = Arc::clone(app);
+    images::blocking(move || {
+        let mut chunks: Vec<Chunks> = Vec::new();
+        let name = image.manifest.as_ref().map(|known| known.name);
+        let manifest = name.and_then(|name| app.manifests.get(ManifestName(name)).ok()?);
+        let all = manifest.iter().flat_map(|manifest| {
+            (0..manifest.chunk_count()).map(|index| (index, manifest.chunk(index)))
+        });
+        for (index, chunk) in all {
+            let state = match chunk {
+                ChunkRef::Zero => "zero",
+                ChunkRef::Data(name) => match app.cache.whereabouts(name) {
+                    Whereabouts::Memory => "memory",
+                    Whereabouts::Disk => "disk",
+                    _ if near => "store",
+                    Whereabouts::Evicted => "evicted",
+                    Whereabouts::Absent => "absent",
+                },
+            };
+            let known = chunks.len();
+            match chunks.last_mut() {
+                Some(last) if last.state == state => last.count += 1,
+                _ if known == MOST_RUNS => break,
+                _ => chunks.push(Chunks {
+                    first: index,
+                    count: 1,
+                    state: state.to_owned(),
+                    from: None,
+                }),
+            }
+        }
+        let unknown = match image.locations.is_empty() {
+            true => "it has no data",
+            false => "this node does not know its chunks: it was not read whole yet",
+        };
+        let error = manifest.is_none().then(|| unknown.to_owned());
+        Explanation {
+            node: app.config.node.name.clone(),
+            image_id: image.id.to_string(),
+            ended_at: None,
+            held: None,
+            missed: None,
+            error,
+            chunks,
+        }
+    })
+    .await
+}

@@ -1,0 +1,131 @@
+//! Handlers for Glance's legacy cache API, `/v2/cached_images` and `/v2/queued_images`.
+
+use std::sync::Arc;
+
+use axum::response::Response;
+use glimpse_auth::{Context, policy::image::check_project};
+use glimpse_http::error::ApiError;
+use http::request::Parts;
+use serde_json::json;
+
+use super::{
+    check_active, clear_pool,
+    contents::{self, Contents},
+    enqueue,
+    everywhere::Others,
+    forget, save,
+};
+use crate::{images, state::ApiState};
+
+const RULE: &str = "manage_image_cache";
+
+/// `GET /v2/cached_images`
+pub(super) async fn cached(
+    app: &Arc<ApiState>,
+    context: &Context,
+    request: &Parts,
+) -> Result<Response, ApiError> {
+    check_project(&app.policy, RULE, context)?;
+    let (contents, others) = cached_everywhere(app, request).await?;
+    others.json(app, &json!({ "cached_images": contents.cached_images }))
+}
+
+/// `DELETE /v2/cached_images`
+pub(super) async fn clear_cached(
+    app: &Arc<ApiState>,
+    context: &Context,
+    request: &Parts,
+) -> Result<Response, ApiError> {
+    check_project(&app.policy, RULE, context)?;
+    let (contents, _) = cached_everywhere(app, request).await?;
+    clear_pool(app).await?;
+    save(app).await?;
+    Ok(deleted(contents.cached_images.len()))
+}
+
+/// `DELETE /v2/cached_images/{id}`
+pub(super) async fn drop_cached(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+) -> Result<Response, ApiError> {
+    check_project(&app.policy, RULE, context)?;
+    // As with dequeuing, deleting an entry that does not exist succeeds.
+    if let Ok(id) = id.parse() {
+        let waited = app.data.cached.queue().contains(&id);
+        forget(app, vec![id]).await?;
+        if waited {
+            app.data.cached.enqueue(id);
+            save(app).await?;
+        }
+    }
+    Ok(images::json("null"))
+}
+
+/// `GET /v2/queued_images`
+pub(super) async fn queue(
+    app: &Arc<ApiState>,
+    context: &Context,
+    request: &Parts,
+) -> Result<Response, ApiError> {
+    check_project(&app.policy, RULE, context)?;
+    let (contents, others) = queued_everywhere(app, request).await;
+    others.json(app, &json!({ "queued_images": contents.queued_images }))
+}
+
+/// `DELETE /v2/queued_images`
+pub(super) async fn clear_queue(
+    app: &Arc<ApiState>,
+    context: &Context,
+    request: &Parts,
+) -> Result<Response, ApiError> {
+    check_project(&app.policy, RULE, context)?;
+    let (contents, _) = queued_everywhere(app, request).await;
+    app.data.cached.clear_queue();
+    save(app).await?;
+    Ok(deleted(contents.queued_images.len()))
+}
+
+/// `PUT /v2/queued_images/{id}`
+pub(super) async fn enqueue_image(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+) -> Result<Response, ApiError> {
+    check_project(&app.policy, RULE, context)?;
+    let image = images::find(app, context, id).await?;
+    check_active(&image)?;
+    enqueue(app, &image).await?;
+    Ok(images::json("null"))
+}
+
+/// `DELETE /v2/queued_images/{id}`
+pub(super) async fn dequeue(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+) -> Result<Response, ApiError> {
+    check_project(&app.policy, RULE, context)?;
+    if let Ok(id) = id.parse() {
+        app.data.cached.dequeue(id);
+        save(app).await?;
+    }
+    Ok(images::json("null"))
+}
+
+async fn cached_everywhere(
+    app: &Arc<ApiState>,
+    request: &Parts,
+) -> Result<(Contents, Others), ApiError> {
+    let own = contents::of_this(app).await?;
+    Ok(contents::with_others(own, app, request, "/v2/cached_images").await)
+}
+
+async fn queued_everywhere(app: &ApiState, request: &Parts) -> (Contents, Others) {
+    let own = contents::queue_of_this(app);
+    contents::with_others(own, app, request, "/v2/queued_images").await
+}
+
+fn deleted(count: usize) -> Response {
+    images::json(json!({ "num_deleted": count }).to_string())
+}

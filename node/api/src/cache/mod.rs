@@ -1,0 +1,337 @@
+//! The cache API: `/v2/cache` and the legacy `/v2/cached_images` and `/v2/queued_images`. It lists, queues, pins and
+//! evicts images in this node's cache, or in every node's cache (see `everywhere`).
+//!
+//! The cache stores chunks, which images may share. An image is listed as cached when all its chunks are cached, or
+//! when all its data was verified on one of the node's disks. Partly cached images and failed fetches have their own
+//! lists. Those are returned only on request, because the `glance` command treats every unknown list as queued images.
+
+mod contents;
+mod everywhere;
+mod explain;
+mod legacy;
+
+use std::sync::Arc;
+
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use glimpse_auth::{Context, policy::image::check_project};
+use glimpse_cache::Keep;
+use glimpse_data::{cached, download::locations::Locations};
+use glimpse_http::error::ApiError;
+use glimpse_registry::{
+    image::{Image, ImageId},
+    status::Status,
+};
+use http::{HeaderMap, Method, StatusCode, request::Parts};
+use serde_json::json;
+
+use self::everywhere::Others;
+use crate::{authorize, images, layers::Api, router::Resource, state::ApiState};
+
+/// The path requested from peers to build a cluster-wide listing.
+const LIST: &str = "/v2/cache?detail=true";
+
+/// The request header that selects what `DELETE /v2/cache` clears: the cache, the queue or both.
+const TARGET: &str = "x-image-cache-clear-target";
+
+/// Dispatches a cache API request.
+pub(crate) async fn answer(
+    api: &Api,
+    context: &Context,
+    resource: Resource<'_>,
+    request: &Parts,
+) -> Result<Response, ApiError> {
+    type R<'p> = Resource<'p>;
+    let app = &api.app;
+    match (resource, &request.method) {
+        (R::Cache, &Method::GET) => return list(app, context, request).await,
+        (R::CacheNodes(id), &Method::GET) => return nodes(api, context, id, request).await,
+        (R::CacheExplain(id), &Method::GET) => {
+            return explain::explain(app, context, id, request).await;
+        }
+        (R::CachedImages, &Method::GET) => return legacy::cached(app, context, request).await,
+        (R::QueuedImages, &Method::GET) => return legacy::queue(app, context, request).await,
+        _ => {}
+    }
+    let changed = match (resource, &request.method) {
+        (R::Cache, &Method::DELETE) => clear(app, context, &request.headers).await,
+        (R::CacheImage(id), &Method::PUT) => queue(app, context, id).await,
+        (R::CacheImage(id), &Method::DELETE) => drop_image(app, context, id).await,
+        (R::CachePin(id), &Method::PUT) => pin(app, context, id).await,
+        (R::CachePin(id), &Method::DELETE) => unpin(app, context, id).await,
+        (R::CacheClean, &Method::POST) => clean(app, context).await,
+        (R::CachePrune, &Method::POST) => prune(app, context),
+        (R::CachedImages, &Method::DELETE) => legacy::clear_cached(app, context, request).await,
+        (R::CachedImage(id), &Method::DELETE) => legacy::drop_cached(app, context, id).await,
+        (R::QueuedImages, &Method::DELETE) => legacy::clear_queue(app, context, request).await,
+        (R::QueuedImage(id), &Method::PUT) => legacy::enqueue_image(app, context, id).await,
+        (R::QueuedImage(id), &Method::DELETE) => legacy::dequeue(app, context, id).await,
+        (resource, _) => Err(ApiError::method_not_allowed(resource.allow())),
+    };
+    // A peer may still track a deleted image that this node never cached.
+    let may_be_gone = |error: &ApiError| {
+        error.status == StatusCode::NOT_FOUND && request.method == Method::DELETE
+    };
+    // A peer may have capacity even if this node does not.
+    let is_full = |error: &ApiError| {
+        matches!(
+            error.status,
+            StatusCode::CONFLICT | StatusCode::SERVICE_UNAVAILABLE
+        )
+    };
+    let refused = |error: &ApiError| !may_be_gone(error) && !is_full(error);
+    if changed.as_ref().is_err_and(refused) {
+        return changed;
+    }
+    let mut others = Others::ask(app, request, &request.method, &resource.path()).await;
+    match changed {
+        Err(error) if !others.answers.is_empty() => {
+            if is_full(&error) {
+                others.miss(&app.config.node.name, &error.message);
+            }
+            Ok(others.told(images::no_content()))
+        }
+        changed => changed.map(|answer| others.told(answer)),
+    }
+}
+
+/// `GET /v2/cache`. With `detail=true`, the response includes lists that Glance does not have.
+async fn list(
+    app: &Arc<ApiState>,
+    context: &Context,
+    request: &Parts,
+) -> Result<Response, ApiError> {
+    check(app, context, "cache_list")?;
+    let own = contents::of_this(app).await?;
+    let (contents, others) = contents::with_others(own, app, request, LIST).await;
+    let asked = request.uri.query().unwrap_or_default();
+    if asked.split('&').any(|pair| pair == "detail=true") {
+        return others.json(app, &contents);
+    }
+    let usual = json!({
+        "cached_images": contents.cached_images,
+        "queued_images": contents.queued_images,
+    });
+    others.json(app, &usual)
+}
+
+/// `DELETE /v2/cache`
+async fn clear(
+    app: &Arc<ApiState>,
+    context: &Context,
+    headers: &HeaderMap,
+) -> Result<Response, ApiError> {
+    check(app, context, "cache_delete")?;
+    let target = headers.get(TARGET).map(|value| value.as_bytes());
+    let target = target.unwrap_or_default().to_ascii_lowercase();
+    let (pool, queue) = match target.as_slice() {
+        b"" => (true, true),
+        b"cache" => (true, false),
+        b"queue" => (false, true),
+        _ => {
+            return Err(ApiError::bad_request(format!(
+                "If provided '{TARGET}' must be 'cache', 'queue' or empty string."
+            )));
+        }
+    };
+    if queue {
+        app.data.cached.clear_queue();
+    }
+    if pool {
+        clear_pool(app).await?;
+    }
+    save(app).await?;
+    Ok(images::no_content())
+}
+
+/// `PUT /v2/cache/{id}`
+async fn queue(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Response, ApiError> {
+    let image = to_cache(app, context, id).await?;
+    enqueue(app, &image).await?;
+    Ok(StatusCode::ACCEPTED.into_response())
+}
+
+/// `DELETE /v2/cache/{id}`
+async fn drop_image(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+) -> Result<Response, ApiError> {
+    let id = known(app, context, id).await?;
+    forget(app, vec![id]).await?;
+    Ok(images::no_content())
+}
+
+/// `PUT /v2/cache/pins/{id}`: queues the image for fetching and protects it from eviction.
+async fn pin(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Response, ApiError> {
+    let image = to_cache(app, context, id).await?;
+    if Locations::of(&image, &app.stores, &[]).keep() == Keep::Memory {
+        return Err(ApiError::conflict(
+            "The image lies in a store of which the cache keeps nothing on disk.",
+        ));
+    }
+    if !app.data.cached.pin(image.id, true) {
+        return Err(ApiError::busy("pinned images"));
+    }
+    apply_pins(app).await?;
+    if !app.data.cached.pins().contains(&image.id) {
+        let most = app.config.cache.most_pinned();
+        return Err(ApiError::conflict(format!(
+            "Pinned images would take more than {most} bytes of the cache."
+        )));
+    }
+    enqueue(app, &image).await?;
+    Ok(StatusCode::ACCEPTED.into_response())
+}
+
+/// `DELETE /v2/cache/pins/{id}`: makes the image evictable again.
+async fn unpin(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Response, ApiError> {
+    let id = known(app, context, id).await?;
+    app.data.cached.pin(id, false);
+    apply_pins(app).await?;
+    save(app).await?;
+    Ok(images::no_content())
+}
+
+/// `GET /v2/cache/nodes/{id}`: lists the URLs of the nodes that have the image fully cached.
+async fn nodes(
+    api: &Api,
+    context: &Context,
+    id: &str,
+    request: &Parts,
+) -> Result<Response, ApiError> {
+    let app = &api.app;
+    check(app, context, "list_cached_nodes")?;
+    let image = images::find(app, context, id).await?.id.to_string();
+    let own = contents::of_this(app).await?.cached_images;
+    let here = own.iter().any(|entry| entry.image_id == image);
+    let mut nodes: Vec<String> = Vec::new();
+    if here {
+        nodes.push(api.own_base(&request.headers));
+    }
+    let path = Resource::CacheNodes(&image).path();
+    let others = Others::ask_always(app, request, &Method::GET, &path).await;
+    for answer in &others.answers {
+        nodes.extend(serde_json::from_slice::<Vec<String>>(answer).unwrap_or_default());
+    }
+    others.json(app, &nodes)
+}
+
+/// `POST /v2/cache/clean`: drops the cache's records of deleted images. Incomplete or corrupt data needs no cleanup,
+/// because chunks are independent and each is verified before it is served.
+async fn clean(app: &Arc<ApiState>, context: &Context) -> Result<Response, ApiError> {
+    check(app, context, "cache_clean")?;
+    let known = app.data.cached.known();
+    let view = app.registry.read().await?;
+    let gone = cached::gone(&view, known)?;
+    forget(app, gone).await?;
+    Ok(Response::new(Body::empty()))
+}
+
+/// `POST /v2/cache/prune`: does nothing. Pruning would shrink the cache to `cache.size`, but that is a hard limit that
+/// the cache never exceeds.
+fn prune(app: &ApiState, context: &Context) -> Result<Response, ApiError> {
+    check(app, context, "cache_prune")?;
+    Ok(images::json(
+        "{\"total_files_pruned\":0,\"total_bytes_pruned\":0}",
+    ))
+}
+
+/// Fails with 403 if the policy denies `rule`, or otherwise with 404 if the cache API is disabled.
+fn check(app: &ApiState, context: &Context, rule: &str) -> Result<(), ApiError> {
+    check_project(&app.policy, rule, context)?;
+    offered(app, context, rule)
+}
+
+/// Fails if the cache API is disabled: with 404 if the caller passes `rule`, and otherwise with 403.
+fn offered(app: &ApiState, context: &Context, rule: &str) -> Result<(), ApiError> {
+    if app.config.cache.api {
+        return Ok(());
+    }
+    check_project(&app.policy, rule, context)?;
+    Err(ApiError::not_found(
+        "Caching via API is not supported at this site.",
+    ))
+}
+
+/// Looks up an active image that the caller is allowed to cache.
+async fn to_cache(app: &ApiState, context: &Context, id: &str) -> Result<Arc<Image>, ApiError> {
+    offered(app, context, "cache_image")?;
+    let image = images::find(app, context, id).await?;
+    authorize::check(&app.policy, "cache_image", context, &image)?;
+    check_active(&image)?;
+    Ok(image)
+}
+
+fn check_active(image: &Image) -> Result<(), ApiError> {
+    if image.status == Status::Active {
+        return Ok(());
+    }
+    Err(ApiError::bad_request(
+        "Only images with status active can be targeted for queueing",
+    ))
+}
+
+/// Resolves the ID of an image that the caller may evict. The image must exist or still be tracked by the cache.
+async fn known(app: &ApiState, context: &Context, id: &str) -> Result<ImageId, ApiError> {
+    offered(app, context, "cache_delete")?;
+    let view = app.registry.read().await?;
+    let found = authorize::find(&view, context, id);
+    match &found {
+        Ok(image) => authorize::check(&app.policy, "cache_delete", context, image)?,
+        // The cache may still track a deleted image. Reveal that only to callers who may manage the cache.
+        Err(_) => check_project(&app.policy, "cache_delete", context)?,
+    }
+    let known = id.parse().ok().filter(|id| app.data.cached.knows(*id));
+    let known = found.as_ref().ok().map(|image| image.id).or(known);
+    known.ok_or_else(|| found.err().unwrap_or_else(|| ApiError::no_image(id)))
+}
+
+async fn enqueue(app: &Arc<ApiState>, image: &Image) -> Result<(), ApiError> {
+    if !app.data.cached.enqueue(image.id) {
+        return Err(ApiError::busy("fetches into the cache"));
+    }
+    save(app).await
+}
+
+async fn forget(app: &Arc<ApiState>, images: Vec<ImageId>) -> Result<(), ApiError> {
+    drop(app.registry.read().await?);
+    let turn = Arc::clone(&app.data.cached.surveys).acquire_owned();
+    let one = images::turn(app, turn).await?;
+    let working = Arc::clone(app);
+    let dropped = images::blocking(move || {
+        let _one = one;
+        cached::forget(&working, &images)
+    });
+    dropped.await??;
+    apply_pins(app).await?;
+    save(app).await
+}
+
+async fn clear_pool(app: &Arc<ApiState>) -> Result<(), ApiError> {
+    app.data.cached.clear();
+    apply_pins(app).await?;
+    let working = Arc::clone(app);
+    let bytes = images::blocking(move || working.cache.clear()).await?;
+    tracing::info!(bytes, "the cache was cleared");
+    Ok(())
+}
+
+async fn apply_pins(app: &Arc<ApiState>) -> Result<(), ApiError> {
+    let known = app.data.cached.pins();
+    let view = app.registry.read().await?;
+    let app = Arc::clone(app);
+    Ok(images::blocking(move || cached::apply_pins(&app, &view, &known)).await??)
+}
+
+/// Persists the cache's state. A change must be saved before its response is sent.
+async fn save(app: &Arc<ApiState>) -> Result<(), ApiError> {
+    let app = Arc::clone(app);
+    let saved = images::blocking(move || app.data.cached.save()).await?;
+    saved.map_err(|cause| {
+        tracing::warn!(cause, "what is known of cached images was not written");
+        ApiError::unavailable("The change could not be written to disk.")
+    })
+}

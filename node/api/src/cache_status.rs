@@ -1,0 +1,52 @@
+//! Computes the `Cache-Status` header (RFC 9211) of a download, which says whether the requested data was available on
+//! this node, in the cache or in a local store.
+
+use std::ops::Range;
+
+use glimpse_cache::{CHUNK_SIZE, ChunkRef};
+use glimpse_data::{download::locations::Locations, manifests::reading::Names};
+use http::HeaderValue;
+
+use crate::state::ApiState;
+
+/// Maximum number of chunks to look up. Longer downloads get no `Cache-Status` header.
+const MOST: u64 = 4096;
+
+/// Returns the `Cache-Status` value for a byte range of an image.
+pub(crate) fn of(
+    app: &ApiState,
+    names: &Names,
+    bytes: &Range<u64>,
+    locations: &Locations,
+) -> Option<HeaderValue> {
+    if locations.trusted().is_some() {
+        return Some(HeaderValue::from_static("glimpse; fwd=bypass"));
+    }
+    let size = u64::from(CHUNK_SIZE);
+    let first = bytes.start / size;
+    let end = bytes.end.div_ceil(size);
+    if end - first > MOST {
+        return None;
+    }
+    let wanted = match names {
+        Names::Known(known) => {
+            let chunks = (first..end).filter_map(|index| u32::try_from(index).ok());
+            let chunks = chunks.map(|index| known.manifest.chunk(index));
+            let data = chunks.filter_map(|chunk| match chunk {
+                ChunkRef::Zero => None,
+                ChunkRef::Data(name) => Some(name),
+            });
+            data.collect::<Vec<_>>()
+        }
+        Names::Coming(_) => return Some(HeaderValue::from_static("glimpse; fwd=miss")),
+    };
+    let held = match locations.are_near() {
+        true => wanted.len(),
+        false => app.cache.count_held(&wanted),
+    };
+    Some(HeaderValue::from_static(match held {
+        all if all == wanted.len() => "glimpse; hit",
+        0 => "glimpse; fwd=miss",
+        _ => "glimpse; fwd=partial",
+    }))
+}

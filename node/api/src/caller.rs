@@ -1,0 +1,45 @@
+//! Authenticates a request and produces the [`Context`] that handlers and policy rules see. Fails with 401, or with 503
+//! if the identity service is unavailable.
+
+use std::sync::Arc;
+
+use glimpse_auth::{AuthError, Call, Context};
+use glimpse_http::error::ApiError;
+use http::{HeaderValue, Method, StatusCode, header};
+
+use crate::state::ApiState;
+
+/// Authenticates the caller, or fails with a 401 that names the identity service. Anonymous callers may only use GET
+/// and HEAD.
+pub(crate) async fn identify(app: &ApiState, call: &Call<'_>) -> Result<Arc<Context>, ApiError> {
+    let context = match app.auth.caller(call, &app.policy).await {
+        Ok(context) => context,
+        Err(cause) => return Err(refused(app, &cause)),
+    };
+    if context.read_only && !matches!(*call.method, Method::GET | Method::HEAD) {
+        return Err(ApiError::forbidden("Anonymous callers may only read."));
+    }
+    Ok(context)
+}
+
+fn refused(app: &ApiState, cause: &AuthError) -> ApiError {
+    let error = match cause {
+        AuthError::Unauthorized(_) => ApiError::new(StatusCode::UNAUTHORIZED, ""),
+        AuthError::Unavailable(_) => {
+            return ApiError {
+                cause: cause.to_string(),
+                ..ApiError::unavailable("The identity service cannot be asked; try again later")
+            };
+        }
+    };
+    let error = ApiError {
+        cause: cause.to_string(),
+        ..error
+    };
+    // Tell the client where to get a token. The URI comes from the configuration, never from the request.
+    let uri = app.config.auth.keystone.www_authenticate_uri();
+    match HeaderValue::try_from(format!("Keystone uri=\"{uri}\"")) {
+        Ok(value) => error.with_header(header::WWW_AUTHENTICATE, value),
+        Err(_) => error,
+    }
+}

@@ -1,0 +1,89 @@
+//! Tickets are invalidation tokens for cached authorizations. A ticket is a keyed digest of everything on this side
+//! that decides who may download an image: its record, its members and the policy.
+//!
+//! A ticket is issued with an authorized download. It grants nothing except notification when it is no longer current
+//! (see `events`). The key is stored in the registry, so any node can check a ticket and no node has to track the
+//! tickets it issued.
+
+use blake3::{Hash, Hasher};
+use glimpse_protocol::tickets::HEADER;
+use glimpse_registry::{Registry, Result, View, image::ImageId};
+use http::{HeaderMap, HeaderValue};
+
+use super::Edges;
+use crate::state::ApiState;
+
+const KEY_NOTE: &str = "tickets/key";
+
+/// Returns whether the client requested a ticket and the chunk API is enabled.
+pub(crate) fn is_asked(app: &ApiState, headers: &HeaderMap) -> bool {
+    headers.get(HEADER).is_some_and(|value| value == "?1") && app.config.api.chunks
+}
+
+/// Creates the ticket key if it does not exist. Until that succeeds, downloads are served without tickets.
+pub(crate) async fn prepare(registry: &Registry, edges: &Edges) {
+    if registry.has_note(KEY_NOTE).unwrap_or(true) {
+        return;
+    }
+    let make = async {
+        let _turn = edges.making_key.lock().await;
+        if registry.read().await?.note(KEY_NOTE)?.is_some() {
+            return Ok(());
+        }
+        // If two nodes race here, tickets made with the first key are reported as outdated, which is harmless.
+        let key = hex::encode(rand::random::<[u8; 32]>());
+        registry.put_note(KEY_NOTE, Some(key)).await
+    };
+    let made = tokio::time::timeout(edges.config.patience, make).await;
+    if !matches!(made, Ok(Ok(()))) {
+        tracing::debug!(?made, "there is no key for tickets yet");
+    }
+}
+
+/// Computes tickets from one snapshot of the registry and the policy.
+pub(crate) struct Issuer {
+    view: View,
+    policy: Hash,
+    key: Option<Hash>,
+}
+
+impl Issuer {
+    /// Captures the current policy. Call this before authorizing, so that a ticket never reflects a newer policy than
+    /// the one used for authorization.
+    pub(crate) fn new(app: &ApiState, view: View) -> Result<Self> {
+        let key = view.note(KEY_NOTE)?;
+        Ok(Self {
+            key: key.and_then(|key| Hash::from_hex(key).ok()),
+            policy: app.policy.rules().digest(),
+            view,
+        })
+    }
+
+    /// Identifies the snapshot. As long as this value is unchanged, so are all tickets.
+    pub(super) fn moment(&self) -> (u64, Hash) {
+        (self.view.applied_index(), self.policy)
+    }
+
+    /// Computes an image's ticket, or returns `None` if the image or the key does not exist.
+    pub(super) fn ticket(&self, id: ImageId) -> Result<Option<Hash>> {
+        let Some((key, image)) = self.key.zip(self.view.image(id)?) else {
+            return Ok(None);
+        };
+        let mut digest = Hasher::new_keyed(key.as_bytes());
+        digest.update(self.policy.as_bytes()).update(&id.0);
+        // A version number can recur after a backup is restored, but not with the same timestamp.
+        digest.update(&image.version.to_le_bytes());
+        digest.update(&image.updated_at.0.to_le_bytes());
+        for member in self.view.members(id)? {
+            digest.update(&(member.member_id.len() as u64).to_le_bytes());
+            digest.update(member.member_id.as_bytes());
+        }
+        Ok(Some(digest.finalize()))
+    }
+
+    /// Returns an image's ticket as a hex header value.
+    pub(crate) fn header(self, id: ImageId) -> Result<Option<HeaderValue>> {
+        let ticket = self.ticket(id)?;
+        Ok(ticket.and_then(|ticket| HeaderValue::from_str(&ticket.to_hex()).ok()))
+    }
+}

@@ -1,0 +1,142 @@
+//! `GET` and `HEAD /healthcheck`, which need no token. Readiness is reported separately, by `/ready` on the admin
+//! listener.
+
+use std::net::IpAddr;
+
+use axum::{body::Body, response::Response};
+use glimpse_config::{ApiConfig, Network};
+use glimpse_http::error::{ApiError, Form, preferred};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+
+/// Headers that mark a request as having come through a proxy.
+const PROXIED: [&str; 5] = [
+    "x-forwarded",
+    "x-forwarded-proto",
+    "x-forwarded-host",
+    "x-forwarded-for",
+    "x-forwarded-prefix",
+];
+
+/// Responds to a health check with 200 in the format that `Accept` selects, or 204 for HEAD. Both become 503 while the
+/// configured marker files disable the node. Clients that the configuration excludes get 404.
+pub(crate) async fn answer(
+    method: &Method,
+    headers: &HeaderMap,
+    client: Option<IpAddr>,
+    config: &ApiConfig,
+) -> Result<Response, ApiError> {
+    let accept = headers.get(header::ACCEPT);
+    let networks = &config.healthcheck_allowed_sources;
+    let meant = networks.is_empty()
+        || client.is_some_and(|client| {
+            let mut networks = networks.iter().filter_map(|text| Network::parse(text));
+            networks.any(|network| network.has(client))
+        });
+    let proxied = || PROXIED.iter().any(|name| headers.contains_key(*name));
+    if !meant || config.healthcheck_ignore_proxied && proxied() {
+        return Err(ApiError::new(
+            StatusCode::NOT_FOUND,
+            "The resource could not be found.",
+        ));
+    }
+    let unavailable = StatusCode::SERVICE_UNAVAILABLE;
+    let (reason, get, head) = match failing(config).await {
+        Some(reason) => (reason, unavailable, unavailable),
+        None => ("OK", StatusCode::OK, StatusCode::NO_CONTENT),
+    };
+    match *method {
+        Method::HEAD => {
+            let mut response = Response::new(Body::empty());
+            *response.status_mut() = head;
+            Ok(response)
+        }
+        Method::GET => {
+            let (content_type, body) = match preferred(accept) {
+                Form::Json => (
+                    "application/json",
+                    format!("{{\"detailed\":false,\"reasons\":[\"{reason}\"]}}"),
+                ),
+                Form::Html if explicit_html(accept) => (
+                    "text/html; charset=UTF-8",
+                    format!(
+                        "<!DOCTYPE html>\n<html><head><title>Healthcheck Status</title></head>\n\
+                         <body><h1>Result of 1 checks:</h1><p>{reason}</p></body></html>\n"
+                    ),
+                ),
+                Form::Html | Form::Plain => ("text/plain; charset=UTF-8", reason.to_owned()),
+            };
+            let mut response = Response::new(Body::from(body));
+            *response.status_mut() = get;
+            response
+                .headers_mut()
+                .insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+            Ok(response)
+        }
+        _ => Err(ApiError::method_not_allowed("GET, HEAD")),
+    }
+}
+
+/// Returns the reason if the configured marker files make the health check fail. As in Glance, a file that cannot be
+/// accessed counts as missing.
+async fn failing(config: &ApiConfig) -> Option<&'static str> {
+    let exists = async |path| tokio::fs::try_exists(path).await.unwrap_or(false);
+    if let Some(path) = &config.healthcheck_disable_file
+        && exists(path).await
+    {
+        return Some("DISABLED BY FILE");
+    }
+    for path in &config.healthcheck_enable_files {
+        if !exists(path).await {
+            return Some("FILE PATH MISSING");
+        }
+    }
+    None
+}
+
+/// Returns whether `Accept` names HTML explicitly. Probes send `*/*` and expect a plain `OK`, so a wildcard must not
+/// select HTML.
+fn explicit_html(accept: Option<&HeaderValue>) -> bool {
+    accept
+        .and_then(|value| value.to_str().ok())
+        .is_some_and(|accept| accept.contains("html"))
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::BodyExt;
+
+    use super::*;
+
+    async fn probe(method: Method, accept: Option<&'static str>) -> Result<Response, ApiError> {
+        let mut headers = HeaderMap::new();
+        if let Some(accept) = accept {
+            headers.insert(header::ACCEPT, HeaderValue::from_static(accept));
+        }
+        answer(&method, &headers, None, &ApiConfig::default()).await
+    }
+
+    async fn body(accept: Option<&'static str>) -> String {
+        let response = probe(Method::GET, accept).await.unwrap();
+        let bytes = response.into_body().collect().await.unwrap().to_bytes();
+        String::from_utf8(bytes.to_vec()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn the_form_follows_accept() {
+        assert_eq!(body(None).await, "OK");
+        assert_eq!(body(Some("*/*")).await, "OK");
+        assert_eq!(
+            body(Some("application/json")).await,
+            "{\"detailed\":false,\"reasons\":[\"OK\"]}"
+        );
+        assert!(body(Some("text/html")).await.contains("<html>"));
+    }
+
+    #[tokio::test]
+    async fn head_is_204_and_post_405() {
+        let head = probe(Method::HEAD, None).await.unwrap();
+        assert_eq!(head.status(), 204);
+        let post = probe(Method::POST, None).await.unwrap_err();
+        assert_eq!(post.status, 405);
+    }
+}

@@ -1,0 +1,606 @@
+//! Handlers for `/v2/images` and `/v2/images/{id}`: create, list, show, update and delete.
+
+use std::sync::Arc;
+
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use glimpse_auth::{
+    Context,
+    policy::{self, image::check_project},
+};
+use glimpse_data::{key_deletion, stores::healing};
+use glimpse_http::error::ApiError;
+use glimpse_protocol::{
+    attribute,
+    list_query::{self, BadQuery, Listing},
+};
+use glimpse_registry::{
+    Error as RegistryError, View,
+    command::ImageData,
+    image::{Attributes, Image, ImageId, Visibility},
+    outcome::Rejection,
+};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header};
+use serde_json::{Map, Value};
+use tokio::{sync::Mutex, time::timeout};
+
+use crate::{
+    authorize, body,
+    create_rate::CreateRate,
+    image_view, info,
+    layers::Api,
+    memory::{self, Room},
+    namer::Namer,
+    new_image,
+    patch::{self, Change},
+    placement::{LocationChange, Placement},
+    precondition::{self, Read},
+    protection, stage_host, staleness,
+    state::ApiState,
+};
+
+/// Maximum attempts at a PATCH, a conditional DELETE or the removal of a copy when concurrent writes cause version
+/// conflicts. A PATCH that holds the image's retry lock competes only with writers on their first attempt, and with
+/// each of them only once.
+pub(crate) const ATTEMPTS: usize = 16;
+
+/// Number of retry locks, which are shared among images by ID. Few images are contended at once, so collisions are
+/// rare, and a lock costs only a few bytes.
+const QUEUES: usize = 64;
+
+/// Locks that serialize the retries of updates after a version conflict, so that many clients changing one image
+/// through this node succeed in turn instead of conflicting repeatedly.
+pub(crate) struct Turns([Mutex<()>; QUEUES]);
+
+impl Turns {
+    pub(crate) fn new() -> Self {
+        Self(std::array::from_fn(|_| Mutex::new(())))
+    }
+
+    pub(crate) fn queue(&self, id: ImageId) -> &Mutex<()> {
+        let Self([first, ..]) = self;
+        let [.., last] = id.0;
+        self.0.get(usize::from(last) % QUEUES).unwrap_or(first)
+    }
+}
+
+/// Waits for a lock or permit, or fails with 503 after `limits.turn_timeout`.
+pub(crate) async fn turn<T>(
+    app: &ApiState,
+    waiting: impl Future<Output = T>,
+) -> Result<T, ApiError> {
+    match timeout(app.config.limits.turn_timeout, waiting).await {
+        Ok(turn) => Ok(turn),
+        Err(_) => {
+            app.metrics.http_refused_turns.inc();
+            Err(ApiError::busy("requests of this kind"))
+        }
+    }
+}
+
+const IMPORT_METHODS: HeaderName = HeaderName::from_static("openstack-image-import-methods");
+const STORE_IDS: HeaderName = HeaderName::from_static("openstack-image-store-ids");
+
+/// `POST /v2/images`. `base` is the base URL for the `Location` header.
+pub(crate) async fn create(
+    app: &ApiState,
+    context: &Context,
+    request: Request<Body>,
+    base: &str,
+) -> Result<Response, ApiError> {
+    let config = &app.config;
+    let (Value::Object(members), _room) = body::json(request, app).await? else {
+        return Err(ApiError::bad_request(
+            "Request body must be a JSON object of image attributes.",
+        ));
+    };
+    let (image, room) = make(app, context, &members).await?;
+    let id = image.id;
+    let mut response = show_response(app, context, &image, room)?;
+    *response.status_mut() = StatusCode::CREATED;
+    let headers = response.headers_mut();
+    if let Ok(location) = HeaderValue::try_from(format!("{base}/v2/images/{id}")) {
+        headers.insert(header::LOCATION, location);
+    }
+    let methods = config.import.methods.join(",");
+    if !methods.is_empty()
+        && let Ok(methods) = HeaderValue::try_from(methods)
+    {
+        headers.insert(IMPORT_METHODS, methods);
+    }
+    let stores = info::configured_stores(app).map(|store| store.name.as_str());
+    let stores: Vec<&str> = stores.collect();
+    if let Ok(stores) = HeaderValue::try_from(stores.join(",")) {
+        headers.insert(STORE_IDS, stores);
+    }
+    Ok(response)
+}
+
+/// Creates a queued image from client-supplied attributes. Also returns the memory reserved for the response.
+pub(crate) async fn make(
+    app: &ApiState,
+    context: &Context,
+    members: &Map<String, Value>,
+) -> Result<(Image, Room), ApiError> {
+    let config = &app.config;
+    let new = new_image::parse(
+        members,
+        context.project_id.as_deref(),
+        &config.image_format,
+        &config.limits,
+    )?;
+    may_create(app, context, &new)?;
+    protection::check_create(&app.policy, context, new.attributes.properties.keys())?;
+    let id = new
+        .id
+        .unwrap_or_else(|| ImageId::from_random(rand::random()));
+    let room = room_for(app, &new.attributes)?;
+    CreateRate::check(app, context)?;
+    let allowed = app.allowed(new.attributes.owner.as_deref()).await?;
+    let registry = app.registry.within(allowed.bounds);
+    match registry.create_image(id, new.attributes).await {
+        Err(RegistryError::Rejected(Rejection::IdTaken)) => {
+            Err(ApiError::conflict(format!("Image ID {id} already exists!")))
+        }
+        made => Ok((made?, room)),
+    }
+}
+
+fn may_create(
+    app: &ApiState,
+    context: &Context,
+    new: &new_image::NewImage,
+) -> Result<(), ApiError> {
+    let owner = new.attributes.owner.as_deref();
+    let visibility = new.visibility.unwrap_or(Visibility::Private);
+    policy::image::check_create(&app.policy, context, owner, visibility).map_err(|denied| {
+        if owner == context.project_id.as_deref() {
+            denied.into()
+        } else {
+            ApiError::forbidden(format!(
+                "You are not permitted to create images owned by '{}'.",
+                owner.unwrap_or("None")
+            ))
+        }
+    })
+}
+
+/// `GET /v2/images`
+pub(crate) async fn list(
+    api: &Api,
+    context: Arc<Context>,
+    query: Option<&str>,
+    headers: &HeaderMap,
+) -> Result<Response, ApiError> {
+    let app = &api.app;
+    let mut listing = list_query::parse(
+        query.unwrap_or_default(),
+        authorize::scope(&context),
+        &app.config.limits,
+    )?;
+    check_project(&app.policy, "get_images", &context)?;
+    protection::blind(&app.policy, &context, &mut listing.query.filters);
+    glimpse_config::apply_name_match(&mut listing.query, app.config.api.name_match);
+    if listing.is_cheap() {
+        let (view, age) = staleness::read(app, headers).await?;
+        return Ok(age.told(page(app, &context, &view, &listing)?));
+    }
+    // Take the permit before building the page, so that waiting requests use little memory.
+    let one = turn(app, Arc::clone(&api.pages).acquire_owned()).await?;
+    let (view, age) = staleness::read(app, headers).await?;
+    let app = Arc::clone(app);
+    let page = blocking(move || {
+        // The work continues if the client disconnects, so it must own the permit.
+        let _one = one;
+        page(&app, &context, &view, &listing)
+    });
+    Ok(age.told(page.await??))
+}
+
+/// Runs `work` on the blocking thread pool. A panic in it is propagated to the request handler.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, ApiError> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(done) => Ok(done),
+        Err(broken) => match broken.try_into_panic() {
+            Ok(panic) => std::panic::resume_unwind(panic),
+            Err(_) => Err(ApiError::unavailable("The node is stopping.")),
+        },
+    }
+}
+
+/// Builds one page of the image list as JSON. If the images are large, the page ends early with a `next` link.
+fn page(
+    app: &ApiState,
+    context: &Context,
+    view: &View,
+    listing: &Listing,
+) -> Result<Response, ApiError> {
+    let page = match view.list(&listing.query) {
+        Err(RegistryError::Rejected(Rejection::ImageNotFound)) => {
+            let marker = listing.query.marker.map(|id| id.to_string());
+            return Err(BadQuery::Marker(marker.unwrap_or_default()).into());
+        }
+        result => result?,
+    };
+    let mut full = listing.query.is_full(&page);
+    let mut last = None;
+    let mut out = Vec::with_capacity(256 + page.len() * image_view::USUAL_BYTES);
+    out.extend_from_slice(b"{\"images\":[");
+    for image in &page {
+        if !authorize::allows(&app.policy, "get_image", context, image) {
+            continue;
+        }
+        if last.is_some() {
+            // JSON escaping can make a record larger than the registry's size estimate.
+            if out.len() >= app.config.limits.page_bytes {
+                full = true;
+                break;
+            }
+            out.push(b',');
+        }
+        image_view::write(&mut out, app, context, image);
+        last = Some(image.id);
+    }
+    out.extend_from_slice(b"],\"first\":\"");
+    listing.write_first(&mut out);
+    out.extend_from_slice(b"\",\"schema\":\"/v2/schemas/images\"");
+    // If the policy hides a whole page, the list ends there, as in Glance. A `next` link would reveal the ID of an
+    // image that the caller may not see.
+    if let Some(last) = last.filter(|_| full) {
+        out.extend_from_slice(b",\"next\":\"");
+        listing.write_next(&mut out, last);
+        out.push(b'"');
+    }
+    out.push(b'}');
+    large(app.memory.room(), out)
+}
+
+/// `GET /v2/images/{id}`
+pub(crate) async fn show(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+    headers: &HeaderMap,
+) -> Result<Response, ApiError> {
+    let (image, age) = match staleness::allowed(headers, app.config.limits.max_staleness) {
+        None => (find(app, context, id).await?, staleness::Age::default()),
+        Some(most) => {
+            let (view, age) = staleness::read_within(&app.registry, most).await?;
+            (authorize::find(&view, context, id)?, age)
+        }
+    };
+    authorize::check(&app.policy, "get_image", context, &image)?;
+    let response = match precondition::read(headers, image.version)? {
+        Read::Whole => show_response(app, context, &image, app.memory.room())?,
+        Read::Unchanged => {
+            let mut response = StatusCode::NOT_MODIFIED.into_response();
+            response
+                .headers_mut()
+                .insert(header::ETAG, precondition::etag(image.version));
+            response
+        }
+    };
+    Ok(age.told(response))
+}
+
+/// `PATCH /v2/images/{id}`. Applies the patch to the record as read, and retries on a version conflict so that no
+/// update is lost. The client's preconditions are checked again on each attempt.
+pub(crate) async fn update(
+    app: &ApiState,
+    turns: &Turns,
+    context: &Context,
+    id: &str,
+    request: Request<Body>,
+) -> Result<Response, ApiError> {
+    let headers = request.headers().clone();
+    let content_type = headers
+        .get(header::CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok());
+    let media = patch::MediaType::parse(content_type)?;
+    let (document, _room) = body::json(request, app).await?;
+    let changes = patch::parse(media, document, &app.config.image_format)?;
+    if changes.is_empty() {
+        let image = find(app, context, id).await?;
+        authorize::check(&app.policy, "get_image", context, &image)?;
+        precondition::write(&headers, image.version)?;
+        return show_response(app, context, &image, app.memory.room());
+    }
+    let mut queued = None;
+    let mut placement = Placement::default();
+    for _ in 0..ATTEMPTS {
+        // Try this node's copy of the record first, since it is almost always current. If it is stale, the write fails
+        // with a version conflict, by which time this node has the newer record. A client error may also be caused by
+        // stale data, so in that case repeat the checks after an up-to-date read.
+        let near = match near(app, context, id) {
+            Some(image) => {
+                let changed = changed(app, context, &headers, &image, &changes, &mut placement);
+                match changed.await {
+                    Ok(changed) => Some((image, changed)),
+                    Err(error) if error.status.is_server_error() => return Err(error),
+                    Err(_) => None,
+                }
+            }
+            None => None,
+        };
+        let (image, (attributes, data, room)) = match near {
+            Some(near) => near,
+            None => {
+                let image = find(app, context, id).await?;
+                let changed = changed(app, context, &headers, &image, &changes, &mut placement);
+                let changed = changed.await?;
+                (image, changed)
+            }
+        };
+        let (key, version) = (image.id, image.version);
+        let placed = data != ImageData::of(&image);
+        let registry = &app.registry;
+        let updated = match placed {
+            true => {
+                let allowed = app.allowed(attributes.owner.as_deref()).await?;
+                registry
+                    .within(allowed.bounds)
+                    .set_data(key, version, attributes, data, allowed.bytes)
+                    .await
+            }
+            false => registry.update_image(key, version, attributes).await,
+        };
+        match updated {
+            Err(RegistryError::Rejected(Rejection::VersionConflict { .. })) => {
+                if queued.is_none() {
+                    queued = Some(turn(app, turns.queue(image.id).lock()).await?);
+                }
+            }
+            Err(RegistryError::Rejected(Rejection::ImageNotFound)) => {
+                return Err(ApiError::no_image(id));
+            }
+            result => {
+                let image = result?;
+                if placed {
+                    // A location may have been removed, leaving data to delete.
+                    app.data.reaper_wake.send_replace(());
+                }
+                return show_response(app, context, &image, room);
+            }
+        }
+    }
+    Err(contended())
+}
+
+fn may_change(
+    app: &ApiState,
+    context: &Context,
+    image: &Image,
+    change: &Change,
+) -> Result<(), ApiError> {
+    let policy = &app.policy;
+    match change.name() {
+        "locations" => {
+            let rule = match change {
+                Change::Locations(LocationChange::Remove(_)) => "delete_image_location",
+                Change::Add { .. }
+                | Change::Replace { .. }
+                | Change::Remove { .. }
+                | Change::Locations(_) => "set_image_location",
+            };
+            return Ok(authorize::check(policy, rule, context, image)?);
+        }
+        "owner" if !context.is_admin && !matches!(change, Change::Remove { .. }) => {
+            return Err(ApiError::forbidden("Owner can't be updated by non admin."));
+        }
+        "visibility" => {
+            let wanted = change
+                .value()
+                .and_then(Value::as_str)
+                .and_then(Visibility::parse);
+            if let Some(wanted) = wanted {
+                authorize::check_visibility(policy, context, image, wanted)?;
+            }
+        }
+        _ => {}
+    }
+    Ok(authorize::check(policy, "modify_image", context, image)?)
+}
+
+/// `DELETE /v2/images/{id}`
+pub(crate) async fn delete(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+    headers: &HeaderMap,
+) -> Result<Response, ApiError> {
+    let conditional = precondition::conditional(headers);
+    for _ in 0..ATTEMPTS {
+        let image = find(app, context, id).await?;
+        authorize::check(&app.policy, "delete_image", context, &image)?;
+        precondition::write(headers, image.version)?;
+        let expected = conditional.then_some(image.version);
+        if !image.attributes.protected {
+            glimpse_data::stores::objects::refuse_cloned(app, &image.locations).await?;
+        }
+        if let Some(host) = stage_host::of(app, &image, headers).filter(|_| !conditional) {
+            let asked = stage_host::ask(app, (host, &image), (Method::DELETE, ""), headers, None);
+            match Box::pin(asked).await {
+                Ok(done) => return Ok(done),
+                Err(error) => tracing::warn!(
+                    image.id = id,
+                    host,
+                    ?error,
+                    "staged data may stay at a worker of Glance"
+                ),
+            }
+            // The Glance worker may have deleted the image despite the error.
+            if app
+                .registry
+                .read()
+                .await?
+                .image(image.id)?
+                .is_none_or(|it| it.is_deleted())
+            {
+                return Ok(no_content());
+            }
+        }
+        let key = Box::pin(key_deletion::owe(
+            app,
+            &image,
+            context,
+            glimpse_auth::token(headers),
+        ))
+        .await?;
+        let deleted = match app.config.workers.reaper.keep_deleted.is_zero() {
+            true => app.registry.delete_image(image.id, expected).await,
+            false => app.registry.delay_delete(image.id, expected).await,
+        };
+        match deleted {
+            Ok(()) => {
+                app.data.end_uploads(image.id);
+                app.data.reaper_wake.send_replace(());
+                if let Some(key) = key {
+                    // Delete the key in a separate task, so that a client disconnect does not cancel it.
+                    let app = Arc::clone(app);
+                    drop(tokio::spawn(async move { key.pay(&app).await }).await);
+                }
+                return Ok(no_content());
+            }
+            Err(RegistryError::Rejected(Rejection::VersionConflict { .. })) => {}
+            Err(RegistryError::Rejected(Rejection::ImageNotFound)) => {
+                return Err(ApiError::no_image(id));
+            }
+            Err(RegistryError::Rejected(Rejection::Protected)) => {
+                return Err(ApiError::forbidden(format!(
+                    "Image {id} is protected and cannot be deleted."
+                )));
+            }
+            Err(error) => return Err(ApiError::moving(error, StatusCode::BAD_REQUEST)),
+        }
+    }
+    Err(contended())
+}
+
+/// Returns the up-to-date record of the image in the path. Fails with 404 unless it is visible to the caller.
+pub(crate) async fn find(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> Result<Arc<Image>, ApiError> {
+    let now = app.registry.confirm().await?;
+    let image = match near(app, context, id) {
+        Some(image) => image,
+        None => authorize::find(&app.registry.read_at(now)?, context, id)?,
+    };
+    Ok(healing::heal(app, image).await)
+}
+
+/// Returns this node's copy of an image if it is visible regardless of membership. Unlike taking a registry view, this
+/// costs writers nothing. `None` is inconclusive, because members are stored separately from the record.
+fn near(app: &ApiState, context: &Context, id: &str) -> Option<Arc<Image>> {
+    let image = app.registry.image_local(id.parse().ok()?).ok()??;
+    authorize::sees_without_members(context, &image).then_some(image)
+}
+
+/// Authorizes and applies `changes` to a copy of the image's attributes and data, and reserves memory for the response.
+async fn changed(
+    app: &ApiState,
+    context: &Context,
+    headers: &HeaderMap,
+    image: &Image,
+    changes: &[Change],
+    placement: &mut Placement,
+) -> Result<(Attributes, ImageData, Room), ApiError> {
+    if let Some(first) = changes.first() {
+        // Authorize before evaluating preconditions, so that an unauthorized caller cannot learn whether the image has
+        // changed (RFC 9110 13.2.1).
+        may_change(app, context, image, first)?;
+    }
+    precondition::write(headers, image.version)?;
+    let mut attributes = image.attributes.clone();
+    let mut data = ImageData::of(image);
+    if changes
+        .iter()
+        .any(|change| matches!(change, Change::Locations(_)))
+    {
+        // An index in `/locations/N` refers to the order that the client was shown.
+        data.locations = image_view::by_weight(app, data.locations);
+    }
+    for change in changes {
+        may_change(app, context, image, change)?;
+        if let Change::Locations(change) = change {
+            // Check the quota first, because each new location is queried for its size.
+            let now = data.locations.len();
+            attribute::check_locations(now, change.count(now), &app.config.limits)?;
+            placement
+                .apply(app, Namer::new(context, image), change, &mut data)
+                .await?;
+            continue;
+        }
+        protection::check_change(&app.policy, context, &attributes, change)?;
+        patch::apply(
+            change,
+            &mut attributes,
+            image.status,
+            &app.config.image_format,
+        )?;
+    }
+    let limits = &app.config.limits;
+    attribute::check_quotas(Some(&image.attributes), &attributes, limits)?;
+    attribute::check_locations(image.locations.len(), data.locations.len(), limits)?;
+    let room = room_for(app, &attributes)?;
+    Ok((attributes, data, room))
+}
+
+/// Reserves memory for the response to a write. This is done before the write, so that a client rejected for lack of
+/// memory can safely retry.
+fn room_for(app: &ApiState, attributes: &Attributes) -> Result<Room, ApiError> {
+    let mut room = app.memory.room();
+    room.resize(image_view::most_bytes(attributes))?;
+    Ok(room)
+}
+
+/// Builds a 200 response with the image and its `ETag`.
+fn show_response(
+    app: &ApiState,
+    context: &Context,
+    image: &Image,
+    room: Room,
+) -> Result<Response, ApiError> {
+    let mut out = Vec::with_capacity(image_view::USUAL_BYTES);
+    image_view::write(&mut out, app, context, image);
+    let mut response = large(room, out)?;
+    response
+        .headers_mut()
+        .insert(header::ETAG, precondition::etag(image.version));
+    Ok(response)
+}
+
+/// Builds a 200 response with a JSON body of any size. The body counts against the memory budget until it has been
+/// sent.
+pub(crate) fn large(mut room: Room, mut out: Vec<u8>) -> Result<Response, ApiError> {
+    if out.capacity() > memory::SMALL {
+        out.shrink_to_fit();
+    }
+    room.resize(out.len())?;
+    Ok(json(room.hold(out)))
+}
+
+/// Builds a 200 JSON response outside the memory budget. The body must be small or shared between responses.
+pub(crate) fn json(body: impl Into<Body>) -> Response {
+    let mut response = Response::new(body.into());
+    response.headers_mut().insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/json"),
+    );
+    response
+}
+
+/// Builds a 204 response.
+pub(crate) fn no_content() -> Response {
+    StatusCode::NO_CONTENT.into_response()
+}
+
+/// Returns the 503 for a write that hit a version conflict on every attempt.
+pub(crate) fn contended() -> ApiError {
+    ApiError::unavailable("The image is being changed by others too often.")
+}

@@ -1,0 +1,458 @@
+//! The processing common to all requests, done in a single pass instead of as separate middleware: request ID, version
+//! negotiation, authentication, error rendering and access logging.
+
+use std::{borrow::Cow, panic::AssertUnwindSafe, sync::Arc};
+
+use axum::{body::Body, response::Response};
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use glimpse_auth::Call;
+use glimpse_host::{
+    metrics::Metrics,
+    telemetry::{self, AccessLog},
+};
+use glimpse_http::{
+    access::Line,
+    cors,
+    error::ApiError,
+    framing,
+    request_id::{REQUEST_ID, adopted, generated},
+    serve::{Client, Service},
+};
+use glimpse_protocol::chunk_use::ChunkUse;
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
+use percent_encoding::percent_decode_str;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    caller,
+    chunks::Edges,
+    gzip, healthcheck,
+    images::{self, Turns},
+    openapi, resumable,
+    router::{self, Resource},
+    schemas::Schemas,
+    state::ApiState,
+    versions::{self, Asked, Offer},
+};
+
+/// A node's Image API service.
+pub struct Api {
+    /// The node's shared state.
+    pub(crate) app: Arc<ApiState>,
+    /// The schema documents.
+    pub(crate) schemas: Schemas,
+    /// The OpenAPI document.
+    description: Bytes,
+    /// Serializes the retries of conflicting image updates.
+    pub(crate) turns: Turns,
+    /// Limits how many expensive list pages are built at once.
+    pub(crate) pages: Arc<Semaphore>,
+    /// State of the endpoints that edges use.
+    pub(crate) edges: Arc<Edges>,
+    /// The access log.
+    log: &'static AccessLog,
+}
+
+impl Api {
+    /// Creates the API service for a node.
+    pub fn from_state(app: Arc<ApiState>) -> Self {
+        let schemas = Schemas::new(&app.config.image_format);
+        let turns = Turns::new();
+        let pages = app.config.limits.concurrent_pages;
+        let description = openapi::document(&app.config, &schemas);
+        Self {
+            edges: Arc::new(Edges::new(&app.config.api.events)),
+            app,
+            schemas,
+            description,
+            turns,
+            pages: Arc::new(Semaphore::new(pages.min(Semaphore::MAX_PERMITS))),
+            log: telemetry::access_log(),
+        }
+    }
+
+    /// Returns the token to cancel at shutdown. Cancelling it ends streaming responses that would otherwise stay open.
+    pub fn stopping(&self) -> CancellationToken {
+        self.edges.stopping.clone()
+    }
+
+    /// Returns the base URL for absolute links, without a trailing slash. It is `api.public_endpoint` if set, and
+    /// otherwise derived from the request headers. `framing` has already rejected an invalid `Host`.
+    pub(crate) fn base(&self, headers: &HeaderMap) -> String {
+        let api = &self.app.config.api;
+        if !api.public_endpoint.is_empty() {
+            return api.public_endpoint.trim_end_matches('/').to_owned();
+        }
+        let forwarded = if api.enable_proxy_headers_parsing {
+            Forwarded::of(headers)
+        } else {
+            Forwarded::default()
+        };
+        let host = forwarded
+            .host
+            .or_else(|| text(headers, "host"))
+            .unwrap_or(&api.listen);
+        let spoken = match api.tls.files() {
+            Some(_) => "https",
+            None => "http",
+        };
+        let scheme = forwarded.scheme.unwrap_or(spoken);
+        let prefix = forwarded.prefix.unwrap_or_default();
+        format!("{scheme}://{host}{prefix}")
+    }
+
+    /// Returns the base URL of this particular node, bypassing any load balancer in front of the cluster.
+    pub(crate) fn own_base(&self, headers: &HeaderMap) -> String {
+        let config = &self.app.config;
+        if self.app.cluster.is_none() {
+            return self.base(headers);
+        }
+        let scheme = match config.api.tls.files() {
+            Some(_) => "https",
+            None => "http",
+        };
+        let (host, port) = config.api.listen.rsplit_once(':').unwrap_or_default();
+        let is_any = matches!(host, "0.0.0.0" | "[::]");
+        let advertised = config.cluster.advertised().rsplit_once(':');
+        let host = advertised.filter(|_| is_any).map_or(host, |(host, _)| host);
+        format!("{scheme}://{host}:{port}")
+    }
+}
+
+/// The original scheme, host and path prefix as reported by a proxy, like oslo.middleware's `HTTPProxyToWSGI`. These
+/// values are used to build links, so invalid ones are ignored.
+#[derive(Debug, Default, PartialEq)]
+struct Forwarded<'a> {
+    scheme: Option<&'static str>,
+    host: Option<&'a str>,
+    /// The path prefix, with a leading slash and no trailing slash.
+    prefix: Option<&'a str>,
+}
+
+impl<'a> Forwarded<'a> {
+    /// Reads the first element of `Forwarded`, falling back to `X-Forwarded-Proto` and `X-Forwarded-Host` if that
+    /// header is absent. `X-Forwarded-Prefix` applies in both cases.
+    fn of(headers: &'a HeaderMap) -> Self {
+        let (proto, host) = match text(headers, "forwarded") {
+            Some(all) => {
+                let (mut proto, mut host) = (None, None);
+                for pair in all.split(',').next().unwrap_or_default().split(';') {
+                    let (name, value) = pair.split_once('=').unwrap_or_default();
+                    // A host with a port must be quoted (RFC 7239 4).
+                    let value = value.trim().trim_matches('"');
+                    match name.trim() {
+                        name if name.eq_ignore_ascii_case("proto") => proto = Some(value),
+                        name if name.eq_ignore_ascii_case("host") => host = Some(value),
+                        _ => {}
+                    }
+                }
+                (proto, host)
+            }
+            None => (
+                text(headers, "x-forwarded-proto"),
+                text(headers, "x-forwarded-host"),
+            ),
+        };
+        let of_a_path = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~%".contains(&byte);
+        Self {
+            scheme: proto.and_then(|proto| {
+                ["http", "https"]
+                    .into_iter()
+                    .find(|scheme| proto.eq_ignore_ascii_case(scheme))
+            }),
+            host: host.filter(|host| !host.is_empty() && framing::is_authority(host.as_bytes())),
+            prefix: text(headers, "x-forwarded-prefix")
+                .filter(|path| path.starts_with('/') && path.bytes().all(of_a_path))
+                .map(|path| path.trim_end_matches('/')),
+        }
+    }
+}
+
+/// Returns a header's value if it is non-empty text.
+fn text<'a>(headers: &'a HeaderMap, name: &'static str) -> Option<&'a str> {
+    let value = headers.get(name)?.to_str().ok()?;
+    (!value.is_empty()).then_some(value)
+}
+
+impl Service for Api {
+    async fn answer(&self, request: Request<Body>) -> Response {
+        serve(self, request).await
+    }
+}
+
+/// Handles one request, from assigning its ID to logging its response.
+async fn serve(api: &Api, mut request: Request<Body>) -> Response {
+    let method = request.method().clone();
+    let accept = request.headers().get(header::ACCEPT).cloned();
+    let limit = api.app.config.limits.max_request_id_length;
+    let (id, refused) = match adopted(request.headers().get(&REQUEST_ID), limit) {
+        Ok(id) => (id, None),
+        Err(error) => (generated(), Some(error)),
+    };
+    if method == Method::POST {
+        // Pass the ID to the handler, because a task records the ID of the request that created it.
+        request.headers_mut().insert(REQUEST_ID, id.clone());
+    }
+    let mut line = Line::new(api.log, method.clone(), id.clone());
+    line.client = request.extensions().get::<Client>().cloned();
+    let granted = cors::granted(&api.app.config.api.cors, &method, request.headers());
+    let uses_gzip = api.app.config.api.gzip;
+    let accepts_gzip = uses_gzip && gzip::is_accepted(request.headers());
+    let result = match refused {
+        None => {
+            // Unwinding is safe: a panic can leave only the handler's own state incomplete.
+            let answer = AssertUnwindSafe(answer(api, request, &mut line));
+            match answer.catch_unwind().await {
+                Ok(result) => result,
+                Err(panic) => Err(panicked(&api.app.metrics, panic.as_ref())),
+            }
+        }
+        Some(error) => Err(error),
+    };
+    let result = match result {
+        Ok(response) if uses_gzip => gzip::encode(&api.app.memory, response, accepts_gzip).await,
+        other => other,
+    };
+    let mut response = match result {
+        Ok(response) => response,
+        Err(error) => {
+            if matches!(
+                error.status,
+                StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
+            ) {
+                note_refusal(&line, &error);
+            }
+            error.render(accept.as_ref())
+        }
+    };
+    let took = line.elapsed();
+    api.app.overload.note_request(took);
+    api.app
+        .metrics
+        .request(line.route, &method, response.status(), took);
+    // A response relayed from another node keeps that node's request ID.
+    response.headers_mut().entry(REQUEST_ID).or_insert(id);
+    if let Some(granted) = granted {
+        granted.put(response.headers_mut());
+    }
+    line.answered(response)
+}
+
+/// Logs the reason for a 401 or 403 at debug level (`log.level = "debug"`), to help operators configure their proxy and
+/// policy.
+fn note_refusal(line: &Line, error: &ApiError) {
+    let caller = line.caller.as_deref();
+    tracing::debug!(
+        request.id = line.id.to_str().unwrap_or_default(),
+        http.route = line.route,
+        user.id = caller.and_then(|caller| caller.user_id()),
+        project.id = caller.and_then(|caller| caller.project_id()),
+        roles = caller.map(|caller| caller.roles()),
+        http.status = error.status.as_u16(),
+        cause = match error.cause.as_str() {
+            "" => &error.message,
+            cause => cause,
+        },
+        "refused"
+    );
+}
+
+/// Records a handler panic and returns a 500. A panic caused by corrupt data may recur, so the node reports itself as
+/// not ready for a while.
+fn panicked(metrics: &Metrics, panic: &(dyn std::any::Any + Send)) -> ApiError {
+    let text = panic
+        .downcast_ref::<String>()
+        .map(String::as_str)
+        .or_else(|| panic.downcast_ref::<&str>().copied())
+        .unwrap_or_default();
+    tracing::error!(panic = text, "a handler panicked");
+    metrics.note_panic();
+    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "")
+        .with_header(header::CONNECTION, HeaderValue::from_static("close"))
+}
+
+async fn answer(
+    api: &Api,
+    mut request: Request<Body>,
+    line: &mut Line,
+) -> Result<Response, ApiError> {
+    framing::check(&request)?;
+    cors::check_origin(&api.app.config.api, request.method(), request.headers())?;
+    let options = request.method() == Method::OPTIONS;
+    let uri = request.uri().clone();
+    // Decode the path before splitting it, so that an escaped slash is also a separator.
+    let path: Cow<'_, str> = match percent_decode_str(uri.path()).decode_utf8() {
+        Ok(path) => path,
+        Err(_) if options => Cow::Borrowed(""),
+        Err(_) => {
+            return Err(ApiError::bad_request(
+                "The path contains characters that are not UTF-8.",
+            ));
+        }
+    };
+    if path == "/healthcheck" {
+        line.route = "/healthcheck";
+        if options {
+            return Ok(Response::new(Body::empty()));
+        }
+        let client = line.client.as_ref().map(Client::address);
+        let (method, headers) = (request.method(), request.headers());
+        return healthcheck::answer(method, headers, client, &api.app.config.api).await;
+    }
+    if path == openapi::PATH {
+        line.route = openapi::PATH;
+        return match *request.method() {
+            Method::GET => Ok(images::json(api.description.clone())),
+            Method::OPTIONS => Ok(Response::new(Body::empty())),
+            _ => Err(ApiError::method_not_allowed("GET")),
+        };
+    }
+    let offer = Offer::of(&api.app.config);
+    let asked = versions::negotiate(&path, request.headers(), offer);
+    let resource = match &asked {
+        Asked::Resource(rest) => Resource::find(rest),
+        Asked::Versions(_) | Asked::Root => None,
+    };
+    line.route = match &asked {
+        Asked::Versions(_) => "/versions",
+        Asked::Root => "/v2",
+        Asked::Resource(_) => resource.map_or("unknown", Resource::template),
+    };
+    line.image = resource.and_then(Resource::image);
+    if options {
+        let mut response = Response::new(Body::empty());
+        if let Some(Resource::File(_)) = resource {
+            let limits = resumable::offer(&api.app.config);
+            response.headers_mut().insert(resumable::LIMIT, limits);
+        }
+        return Ok(response);
+    }
+    let cluster = api.app.cluster.as_ref();
+    if resource.is_some() && cluster.is_some_and(|cluster| cluster.is_stray()) {
+        let error = "This node has lost its place in its cluster.";
+        return Err(ApiError::unavailable(error));
+    }
+    match asked {
+        Asked::Versions(status) => {
+            let base = api.base(request.headers());
+            Ok(versions::document(status, &base, offer))
+        }
+        Asked::Root => {
+            let mut response = Response::new(Body::empty());
+            *response.status_mut() = StatusCode::FOUND;
+            response
+                .headers_mut()
+                .insert(header::LOCATION, HeaderValue::from_static("/v2/"));
+            Ok(response)
+        }
+        Asked::Resource(_) => {
+            let is_data = matches!(resource, Some(Resource::File(_) | Resource::Chunks(_)));
+            if is_data && *request.method() == Method::GET {
+                // Shed load before doing any expensive work.
+                let most = api.app.config.limits.max_lateness;
+                if api.app.overload.refuses(most) {
+                    api.app.metrics.refuse_download("overload");
+                    return Err(ApiError::busy("requests"));
+                }
+                let chunks = Arc::new(ChunkUse::new(line.id.clone()));
+                request.extensions_mut().insert(Arc::clone(&chunks));
+                line.chunks = Some(chunks);
+            }
+            let call = Call {
+                method: request.method(),
+                path: &path,
+                headers: request.headers(),
+            };
+            let context = match resource {
+                // The event stream needs only tickets, not a token.
+                Some(Resource::Events) => Arc::default(),
+                _ => caller::identify(&api.app, &call).await?,
+            };
+            line.caller = Some(context.clone());
+            router::call(api, context, resource, request).await
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn adopt(text: &'static str) -> Result<HeaderValue, u16> {
+        adopted(Some(&HeaderValue::from_static(text)), 64).map_err(|error| error.status.as_u16())
+    }
+
+    #[test]
+    fn what_a_proxy_forwards_is_taken_only_if_a_link_can_be_made_of_it() {
+        let of = |sent: &[(&'static str, &'static str)]| {
+            let mut headers = HeaderMap::new();
+            for (name, value) in sent {
+                headers.append(*name, HeaderValue::from_static(value));
+            }
+            let found = Forwarded::of(&headers);
+            (
+                found.scheme,
+                found.host.map(str::to_owned),
+                found.prefix.map(str::to_owned),
+            )
+        };
+        let host = |name: &str| Some(name.to_owned());
+        let (one, two) = (
+            "for=192.0.2.1;Proto=HTTPS;host=\"a:8\", host=b",
+            "proto=http",
+        );
+        assert_eq!(
+            of(&[("forwarded", one), ("x-forwarded-prefix", "/p/")]),
+            (Some("https"), host("a:8"), host("/p"))
+        );
+        // The two header styles are never mixed: `Forwarded` takes precedence.
+        let old = [("x-forwarded-proto", "https"), ("x-forwarded-host", "c")];
+        assert_eq!(of(&old), (Some("https"), host("c"), None));
+        assert_eq!(
+            of(&[("forwarded", two), old[0], old[1]]),
+            (Some("http"), None, None)
+        );
+        for bad in ["evil/x", "x@evil", "a, b", "<evil>", ""] {
+            assert_eq!(
+                of(&[("x-forwarded-host", bad), ("x-forwarded-proto", bad)]),
+                (None, None, None)
+            );
+            assert_eq!(of(&[("x-forwarded-prefix", bad)]), (None, None, None));
+        }
+        assert_eq!(of(&[("forwarded", "host=\"a/b\";;=")]), (None, None, None));
+    }
+
+    #[test]
+    fn a_panic_is_a_500_that_is_counted_and_ends_the_connection() {
+        let metrics = Metrics::default();
+        let error = panicked(&metrics, &"asked for");
+        assert_eq!(error.status, 500);
+        assert_eq!(error.message, "");
+        assert_eq!(error.headers[0].1, "close");
+        assert_eq!(metrics.http_panics.get(), 1);
+        assert!(metrics.http_last_panic.get() > 1_700_000_000);
+    }
+
+    #[test]
+    fn a_clients_request_id_is_adopted() {
+        assert_eq!(adopt("req-1").unwrap(), "req-1");
+        assert_eq!(adopt("1").unwrap(), "req-1");
+        assert_eq!(adopt(" ").unwrap().len(), 40);
+        assert!(adopt("0123456789012345678901234567890123456789012345678901234567890123").is_ok());
+        assert_eq!(
+            adopt("01234567890123456789012345678901234567890123456789012345678901234"),
+            Err(431)
+        );
+    }
+
+    #[test]
+    fn a_new_request_id_is_made_where_none_is_sent() {
+        let (one, two) = (adopted(None, 64).unwrap(), adopted(None, 64).unwrap());
+        assert_ne!(one, two);
+        let text = one.to_str().unwrap();
+        assert_eq!(text.len(), 40);
+        assert!(uuid::Uuid::parse_str(text.strip_prefix("req-").unwrap()).is_ok());
+    }
+}

@@ -1,0 +1,231 @@
+//! Parses and validates the request bodies of the metadefs API.
+
+use std::sync::LazyLock;
+
+use axum::body::Body;
+use glimpse_http::error::ApiError;
+use glimpse_protocol::attribute::{self, Invalid};
+use glimpse_registry::metadef::{Kind, NamespaceAttributes, NewDefinition};
+use http::Request;
+use serde_json::{Map, Value};
+
+use crate::{
+    body,
+    memory::Room,
+    schema_check,
+    schemas::{MetadefBodies, metadef_bodies},
+    state::ApiState,
+};
+
+/// The schemas that request bodies are validated against.
+static SCHEMAS: LazyLock<MetadefBodies> = LazyLock::new(metadef_bodies);
+
+/// Maximum length of a name, in characters.
+const NAME_LENGTH: usize = 80;
+
+/// Read-only fields of namespaces and objects.
+const READ_ONLY: [&str; 4] = ["self", "schema", "created_at", "updated_at"];
+
+/// Read-only fields of the definitions that have no links.
+const READ_ONLY_TIMES: [&str; 2] = ["created_at", "updated_at"];
+
+/// A namespace and its definitions, parsed from a `POST` or `PUT` body.
+pub(super) struct NewNamespace {
+    /// The namespace's attributes. `owner` defaults to the caller's project.
+    pub(super) attributes: NamespaceAttributes,
+    /// The namespace's definitions, in creation order.
+    pub(super) definitions: Vec<NewDefinition>,
+    /// The definitions as the client sent them, to echo in the response.
+    pub(super) children: Map<String, Value>,
+    /// The body's memory reservation, held until the request ends.
+    pub(super) _room: Room,
+}
+
+/// Parses a namespace from the request body.
+///
+/// # Errors
+/// 400 if the body does not match the schema, 403 if it sets a read-only field.
+pub(super) async fn namespace(
+    app: &ApiState,
+    request: Request<Body>,
+    project: Option<&str>,
+) -> Result<NewNamespace, ApiError> {
+    let (members, room) = read(app, request, &READ_ONLY, &SCHEMAS.namespace).await?;
+    let mut children = members;
+    let attributes = attributes(&mut children, project)?;
+    let definitions = definitions(&mut children)?;
+    Ok(NewNamespace {
+        attributes,
+        definitions,
+        children,
+        _room: room,
+    })
+}
+
+/// Parses one definition of the given kind from the request body. A tag has only a name.
+///
+/// # Errors
+/// 400 if the body does not match the schema, 403 if it sets a read-only field.
+pub(super) async fn definition(
+    app: &ApiState,
+    request: Request<Body>,
+    kind: Kind,
+) -> Result<NewDefinition, ApiError> {
+    let (read_only, schema): (&[&str], _) = match kind {
+        Kind::Object => (&READ_ONLY, &SCHEMAS.object),
+        Kind::Property => (&READ_ONLY_TIMES, &SCHEMAS.property),
+        Kind::Tag => (&READ_ONLY_TIMES, &SCHEMAS.tag),
+        Kind::ResourceType => (&READ_ONLY_TIMES, &SCHEMAS.resource_type),
+    };
+    let (members, _room) = read(app, request, read_only, schema).await?;
+    named(kind, members)
+}
+
+/// Parses a request body of the form `{"tags": [{"name": ...}]}`.
+///
+/// # Errors
+/// 400 if the body does not match the schema, 403 if it sets a read-only field.
+pub(super) async fn tags(
+    app: &ApiState,
+    request: Request<Body>,
+) -> Result<Vec<NewDefinition>, ApiError> {
+    let (members, _room) = read(app, request, &READ_ONLY_TIMES, &SCHEMAS.tags).await?;
+    each(members.get("tags"), |tag| named(Kind::Tag, tag)).collect()
+}
+
+/// Builds a tag definition from a name.
+///
+/// # Errors
+/// 400 if the name is invalid.
+pub(super) fn tag(name: &str) -> Result<NewDefinition, ApiError> {
+    check_name(name)?;
+    Ok(NewDefinition {
+        kind: Kind::Tag,
+        name: name.to_owned(),
+        body: "{}".to_owned(),
+    })
+}
+
+async fn read(
+    app: &ApiState,
+    request: Request<Body>,
+    read_only: &[&str],
+    schema: &Value,
+) -> Result<(Map<String, Value>, Room), ApiError> {
+    let (value, room) = body::json(request, app).await?;
+    if let Some(name) = read_only.iter().find(|name| value.get(**name).is_some()) {
+        return Err(ApiError::forbidden(format!(
+            "Attribute '{name}' is read-only."
+        )));
+    }
+    schema_check::check(schema, &value).map_err(ApiError::bad_request)?;
+    let Value::Object(members) = value else {
+        return Err(ApiError::bad_request("The body must be a JSON object."));
+    };
+    Ok((members, room))
+}
+
+/// Removes the namespace's own attributes from the JSON object and returns them.
+fn attributes(
+    members: &mut Map<String, Value>,
+    project: Option<&str>,
+) -> Result<NamespaceAttributes, ApiError> {
+    let mut text = |name: &str| match members.remove(name) {
+        Some(Value::String(text)) => attribute::narrow(&text).map(|()| Some(text)),
+        _ => Ok(None),
+    };
+    let attributes = NamespaceAttributes {
+        name: text("namespace")?.unwrap_or_default(),
+        display_name: text("display_name")?,
+        description: text("description")?,
+        public: text("visibility")?.as_deref() == Some("public"),
+        owner: text("owner")?.or_else(|| project.map(str::to_owned)),
+        protected: members.remove("protected") == Some(Value::Bool(true)),
+    };
+    check_name(&attributes.name)?;
+    Ok(attributes)
+}
+
+/// Returns the definitions nested in a namespace body, in creation order.
+fn definitions(members: &mut Map<String, Value>) -> Result<Vec<NewDefinition>, ApiError> {
+    let mut found = Vec::new();
+    for (key, kind) in [
+        ("resource_type_associations", Kind::ResourceType),
+        ("objects", Kind::Object),
+        ("tags", Kind::Tag),
+    ] {
+        if let Some(Value::Array(items)) = members.get_mut(key) {
+            for item in items.iter_mut().filter_map(Value::as_object_mut) {
+                // Drop read-only fields instead of rejecting them, because namespaces exported from another service
+                // contain them.
+                item.retain(|name, _| !READ_ONLY.contains(&name.as_str()));
+            }
+        }
+        for new in each(members.get(key), |item| named(kind, item)) {
+            found.push(new?);
+        }
+    }
+    if let Some(Value::Object(properties)) = members.get("properties") {
+        for (name, definition) in properties {
+            check_name(name)?;
+            found.push(NewDefinition {
+                kind: Kind::Property,
+                name: name.clone(),
+                body: definition.to_string(),
+            });
+        }
+    }
+    // Empty collections are omitted from the response.
+    members.retain(|_, value| {
+        value.as_array().is_none_or(|items| !items.is_empty())
+            && value.as_object().is_none_or(|members| !members.is_empty())
+    });
+    Ok(found)
+}
+
+fn each<T>(
+    list: Option<&Value>,
+    read: impl Fn(Map<String, Value>) -> T,
+) -> impl Iterator<Item = T> {
+    let items = list.and_then(Value::as_array).into_iter().flatten();
+    items.filter_map(move |item| item.as_object().cloned().map(&read))
+}
+
+/// Converts a validated body into a definition. The name is stored separately from the body. A property also keeps it
+/// in the body, because lists show it there.
+fn named(kind: Kind, mut body: Map<String, Value>) -> Result<NewDefinition, ApiError> {
+    let name = match kind {
+        Kind::Property => body.get("name").cloned(),
+        Kind::ResourceType | Kind::Object | Kind::Tag => body.remove("name"),
+    };
+    let Some(Value::String(name)) = name else {
+        return Err(ApiError::bad_request("'name' is a required property"));
+    };
+    check_name(&name)?;
+    if let Some(Value::String(description)) = body.get("description") {
+        attribute::narrow(description)?;
+    }
+    Ok(NewDefinition {
+        kind,
+        name,
+        body: Value::Object(body).to_string(),
+    })
+}
+
+/// Validates a name. Empty names and names with a slash are rejected, because no URL path could address them.
+fn check_name(name: &str) -> Result<(), ApiError> {
+    attribute::narrow(name).map_err(|_: Invalid| {
+        ApiError::bad_request("Name can't contain 4 byte unicode characters.")
+    })?;
+    if name.is_empty() || name.contains('/') {
+        return Err(ApiError::bad_request(
+            "A name must not be empty and must not contain '/'.",
+        ));
+    }
+    if name.chars().count() > NAME_LENGTH {
+        return Err(ApiError::bad_request(format!(
+            "A name can't be longer than {NAME_LENGTH} characters."
+        )));
+    }
+    Ok(())
+}

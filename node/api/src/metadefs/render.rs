@@ -1,0 +1,143 @@
+//! Renders metadata definitions as JSON in Glance's format: unset fields are omitted, and links are relative to the
+//! server root.
+
+use glimpse_host::timestamp;
+use glimpse_registry::{
+    image::Timestamp,
+    metadef::{Definition, Namespace, ResourceType},
+};
+use serde_json::{Map, Value, json};
+
+/// Renders a namespace without its definitions.
+pub(super) fn namespace(namespace: &Namespace) -> Map<String, Value> {
+    let attributes = &namespace.attributes;
+    let mut shown = Map::new();
+    let mut put = |name: &str, value: Value| {
+        shown.insert(name.to_owned(), value);
+    };
+    put("namespace", attributes.name.as_str().into());
+    for (name, text) in [
+        ("display_name", &attributes.display_name),
+        ("description", &attributes.description),
+        ("owner", &attributes.owner),
+    ] {
+        if let Some(text) = text {
+            put(name, text.as_str().into());
+        }
+    }
+    put("visibility", attributes.visibility().into());
+    put("protected", attributes.protected.into());
+    put("created_at", time(namespace.created_at));
+    put("self", path(namespace).into());
+    put("schema", "/v2/schemas/metadefs/namespace".into());
+    shown.extend(updated(namespace.updated_at));
+    shown
+}
+
+/// Returns the link to a namespace. As in Glance, the name is not escaped.
+fn path(namespace: &Namespace) -> String {
+    format!("/v2/metadefs/namespaces/{}", namespace.attributes.name)
+}
+
+/// Renders an object for the response to a create or update, omitting the fields that the client did not send.
+pub(super) fn changed_object(of: &Namespace, definition: &Definition) -> Value {
+    whole_object(of, definition, body(definition))
+}
+
+/// Renders an object, prepending `prefix` to its property names.
+pub(super) fn object(of: &Namespace, definition: &Definition, prefix: &str) -> Value {
+    let mut shown = body(definition);
+    let mut required = shown.remove("required").unwrap_or_else(|| json!([]));
+    for name in required.as_array_mut().into_iter().flatten() {
+        if let Value::String(name) = name {
+            name.insert_str(0, prefix);
+        }
+    }
+    let properties = match shown.remove("properties") {
+        Some(Value::Object(properties)) => properties,
+        _ => Map::new(),
+    };
+    let properties = properties
+        .into_iter()
+        .map(|(name, property)| (format!("{prefix}{name}"), property));
+    shown.insert("required".to_owned(), required);
+    shown.insert("properties".to_owned(), properties.collect());
+    whole_object(of, definition, shown)
+}
+
+fn whole_object(of: &Namespace, definition: &Definition, mut shown: Map<String, Value>) -> Value {
+    name_and_times(&mut shown, definition);
+    let link = format!("{}/objects/{}", path(of), definition.name);
+    shown.insert("self".to_owned(), link.into());
+    shown.insert("schema".to_owned(), "/v2/schemas/metadefs/object".into());
+    Value::Object(shown)
+}
+
+/// Renders a single property.
+pub(super) fn property(definition: &Definition) -> Value {
+    let mut shown = body(definition);
+    shown.insert("name".to_owned(), definition.name.as_str().into());
+    Value::Object(shown)
+}
+
+/// Renders properties as a map keyed by name, prepending `prefix` to each name.
+pub(super) fn properties(definitions: &[Definition], prefix: &str) -> Value {
+    let each = definitions.iter();
+    each.map(|one| (format!("{prefix}{}", one.name), Value::Object(body(one))))
+        .collect()
+}
+
+/// Renders a single tag.
+pub(super) fn tag(definition: &Definition) -> Value {
+    let mut shown = Map::new();
+    name_and_times(&mut shown, definition);
+    Value::Object(shown)
+}
+
+/// Renders a list of tags, with names only.
+pub(super) fn tags<'n>(names: impl Iterator<Item = &'n str>) -> Value {
+    names.map(|name| json!({"name": name})).collect()
+}
+
+/// Renders a resource type association.
+pub(super) fn association(definition: &Definition) -> Value {
+    let mut shown = body(definition);
+    name_and_times(&mut shown, definition);
+    Value::Object(shown)
+}
+
+/// Returns the property name prefix of a resource type association.
+pub(super) fn prefix(association: &Definition) -> Option<String> {
+    match body(association).remove("prefix") {
+        Some(Value::String(prefix)) => Some(prefix),
+        _ => None,
+    }
+}
+
+/// Renders a resource type.
+pub(super) fn resource_type(resource_type: &ResourceType) -> Value {
+    let mut shown = Map::from_iter(updated(resource_type.updated_at));
+    shown.insert("name".to_owned(), resource_type.name.as_str().into());
+    shown.insert("created_at".to_owned(), time(resource_type.created_at));
+    Value::Object(shown)
+}
+
+/// Returns the `updated_at` field, or `None` for a record that `glance-manage` loaded and that has never been updated.
+fn updated(at: Timestamp) -> Option<(String, Value)> {
+    (at != Timestamp::NEVER).then(|| ("updated_at".to_owned(), time(at)))
+}
+
+fn name_and_times(shown: &mut Map<String, Value>, definition: &Definition) {
+    shown.insert("name".to_owned(), definition.name.as_str().into());
+    shown.insert("created_at".to_owned(), time(definition.created_at));
+    shown.extend(updated(definition.updated_at));
+}
+
+/// Parses a definition's stored body. Only JSON objects are ever stored.
+fn body(definition: &Definition) -> Map<String, Value> {
+    serde_json::from_str(&definition.body).unwrap_or_default()
+}
+
+fn time(time: Timestamp) -> Value {
+    timestamp::text(time).into()
+}

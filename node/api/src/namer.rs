@@ -1,0 +1,108 @@
+//! Decides which locations a caller may add to an image. Adding a location in one of the node's own stores lets the
+//! caller read that object with the node's credentials, and delete it by deleting the image (OSSN-0065). Only admins
+//! and services may do so, and never for an object that belongs to another image.
+
+use std::cmp::Reverse;
+
+use glimpse_auth::Context;
+use glimpse_data::stores::named::NamedStore;
+use glimpse_registry::{
+    Error, View,
+    image::{Image, ImageId},
+};
+use glimpse_store::Located;
+
+use crate::state::ApiState;
+
+/// Length of an image ID in characters. The names of an image's segments start with its ID.
+const ID: usize = 36;
+
+/// A caller that is adding locations to an image, together with the image as it was before the request.
+#[derive(Clone, Copy)]
+pub(crate) struct Namer<'a> {
+    context: &'a Context,
+    image: &'a Image,
+}
+
+impl<'a> Namer<'a> {
+    pub(crate) fn new(context: &'a Context, image: &'a Image) -> Self {
+        Self { context, image }
+    }
+
+    pub(crate) fn image_id(self) -> ImageId {
+        self.image.id
+    }
+
+    /// Returns whether the caller is a service, acting for itself or on behalf of a user.
+    pub(crate) fn is_service(self) -> bool {
+        let mut roles = self.context.roles.iter().chain(&self.context.service_roles);
+        roles.any(|role| role == "service")
+    }
+
+    /// Finds a store that accepts the URL from this caller, and returns it with the URL in its stored form. If `named`
+    /// is set, only that store is considered. Otherwise healthy stores are preferred, and then the highest weight.
+    pub(crate) fn find<'b>(
+        self,
+        app: &'b ApiState,
+        url: &str,
+        named: Option<&String>,
+    ) -> Option<(&'b NamedStore, String)> {
+        let stores = app.stores.by_name.values();
+        let fit = stores.filter(|store| named.is_none_or(|name| *name == store.name));
+        let fit = fit.filter_map(|store| {
+            let Located { url, name } = store.store.locate(url)?;
+            let refusal =
+                name.map(|name| self.refusal(&app.registry.read_local(), &store.name, &name));
+            if let Some(cause) = refusal.transpose().ok()?.flatten() {
+                tracing::info!(store = store.name, url, cause, "a location is refused");
+                return None;
+            }
+            Some((store, url))
+        });
+        // Prefer healthy stores, because one that has never been reached may not know which URLs belong to it. The
+        // first store wins a tie.
+        fit.min_by_key(|(store, _)| (store.health.check().is_err(), Reverse(store.weight)))
+    }
+
+    /// Returns the reason why the caller may not use this store object as a location, or `None` if it may.
+    fn refusal(self, view: &View, store: &str, name: &str) -> Result<Option<&'static str>, Error> {
+        let Self { context, image } = self;
+        let other = name.get(..ID).and_then(|id| id.parse().ok());
+        Ok(if !context.is_admin && !self.is_service() {
+            Some("the caller is neither an admin nor a service")
+        } else if let Some(other) = other.filter(|other| *other != image.id)
+            && view.id_taken(other)?
+        {
+            Some("it is named after another image, and would be deleted with that")
+        } else if image.is_in(store) {
+            Some("the image has a copy in this store")
+        } else if view.is_leaving(image.id, store)? {
+            Some("the image's copy in this store is still being deleted")
+        } else {
+            None
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use glimpse_data::testing::{Fixture, person};
+
+    #[tokio::test]
+    async fn no_object_is_named_while_its_delete_is_queued() {
+        let (rig, admin) = (Fixture::open(), person("p", &["admin"], true));
+        let (id, registry) = (rig.image().await, &rig.services.registry);
+        rig.locate(id, &[("ceph", "rbd://x")]).await;
+        rig.locate(id, &[("web", "http://host/x")]).await;
+        let image = rig.record(id);
+        let refusal = || Namer::new(&admin, &image).refusal(&registry.read_local(), "ceph", "x");
+        assert!(refusal().unwrap().unwrap().contains("being deleted"));
+        let queued = registry.read_local().pending_deletes(0, 1).unwrap();
+        registry
+            .data_reaped(vec![queued[0].sequence])
+            .await
+            .unwrap();
+        assert_eq!(refusal().unwrap(), None);
+    }
+}

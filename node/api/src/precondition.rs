@@ -1,0 +1,170 @@
+//! Evaluates `If-Match` and `If-None-Match` against an image record (RFC 9110 13.1.1, 13.1.2, 13.2.2). The record's
+//! version is its strong `ETag`.
+
+use glimpse_http::{
+    conditional::{self, Condition},
+    error::ApiError,
+};
+use glimpse_registry::{
+    Registry,
+    image::{Image, Version},
+};
+use http::{HeaderMap, HeaderValue, Method, header};
+
+/// A precondition failed. The response is 412 and nothing is changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Failed;
+
+/// The outcome of a conditional read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Read {
+    /// Send the record.
+    Whole,
+    /// Send 304, because the client's copy is current.
+    Unchanged,
+}
+
+/// Formats a record version as an `ETag`.
+pub(crate) fn etag(version: Version) -> HeaderValue {
+    // Digits and quotes always form a valid header value.
+    HeaderValue::try_from(quoted(version)).unwrap_or(HeaderValue::from_static("\"0\""))
+}
+
+/// Returns whether the request has `If-Match` or `If-None-Match`.
+pub(crate) fn conditional(headers: &HeaderMap) -> bool {
+    headers.contains_key(header::IF_MATCH) || headers.contains_key(header::IF_NONE_MATCH)
+}
+
+/// Evaluates the preconditions of a GET.
+pub(crate) fn read(headers: &HeaderMap, version: Version) -> Result<Read, Failed> {
+    match judge(&Method::GET, headers, version) {
+        Condition::Proceed => Ok(Read::Whole),
+        Condition::NotModified => Ok(Read::Unchanged),
+        Condition::Failed => Err(Failed),
+    }
+}
+
+/// Evaluates the preconditions of a PATCH or DELETE.
+pub(crate) fn write(headers: &HeaderMap, version: Version) -> Result<(), Failed> {
+    match judge(&Method::PATCH, headers, version) {
+        Condition::Proceed => Ok(()),
+        Condition::NotModified | Condition::Failed => Err(Failed),
+    }
+}
+
+/// Returns the registry handle for a write to an image's subresource (members, tags, data or actions). With `If-Match`,
+/// the handle writes only while the record is still at the version that the client knows. `If-None-Match` is ignored,
+/// because it would refer to the subresource, which has no `ETag`.
+pub(crate) fn hold(
+    registry: &Registry,
+    headers: &HeaderMap,
+    image: &Image,
+) -> Result<Registry, Failed> {
+    write_below(headers, image)?;
+    Ok(match headers.get(header::IF_MATCH) {
+        Some(tags) if tags != "*" => registry.while_at(image.id, image.version),
+        Some(_) | None => registry.clone(),
+    })
+}
+
+/// Checks `If-Match` for a write to an image's subresource without guarding the write itself. This is enough for a
+/// write during which nothing else changes the record.
+pub(crate) fn write_below(headers: &HeaderMap, image: &Image) -> Result<(), Failed> {
+    match conditional::if_match_holds(headers, Some(&quoted(image.version))) {
+        true => Ok(()),
+        false => Err(Failed),
+    }
+}
+
+fn judge(method: &Method, headers: &HeaderMap, version: Version) -> Condition {
+    if !conditional(headers) {
+        return Condition::Proceed;
+    }
+    conditional::evaluate(method, headers, Some(&quoted(version)))
+}
+
+fn quoted(version: Version) -> String {
+    format!("\"{version}\"")
+}
+
+impl From<Failed> for ApiError {
+    fn from(_: Failed) -> Self {
+        Self::record_changed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderName;
+
+    use super::*;
+
+    fn headers(pairs: &[(HeaderName, &'static str)]) -> HeaderMap {
+        let mut map = HeaderMap::new();
+        for (name, value) in pairs {
+            map.append(name, HeaderValue::from_static(value));
+        }
+        map
+    }
+
+    #[test]
+    fn the_etag_is_the_quoted_version() {
+        assert_eq!(etag(0), "\"0\"");
+        assert_eq!(etag(1024), "\"1024\"");
+        assert_eq!(etag(u64::MAX), "\"18446744073709551615\"");
+    }
+
+    #[test]
+    fn if_match_holds_for_the_version_and_for_any() {
+        for (value, holds) in [
+            ("\"7\"", true),
+            ("*", true),
+            ("\"1\", \"7\"", true),
+            ("\"8\"", false),
+            ("W/\"7\"", false),
+            ("7", false),
+            ("", false),
+            ("\"77\"", false),
+        ] {
+            let headers = headers(&[(header::IF_MATCH, value)]);
+            assert_eq!(write(&headers, 7).is_ok(), holds, "{value}");
+            assert_eq!(read(&headers, 7).is_ok(), holds, "{value}");
+        }
+    }
+
+    #[test]
+    fn if_none_match_is_304_for_reads_and_412_for_writes() {
+        for (value, matches) in [
+            ("\"7\"", true),
+            ("W/\"7\"", true),
+            ("*", true),
+            ("\"8\"", false),
+        ] {
+            let headers = headers(&[(header::IF_NONE_MATCH, value)]);
+            let expected = if matches {
+                Read::Unchanged
+            } else {
+                Read::Whole
+            };
+            assert_eq!(read(&headers, 7), Ok(expected), "{value}");
+            assert_eq!(write(&headers, 7).is_err(), matches, "{value}");
+        }
+    }
+
+    #[test]
+    fn tags_are_found_over_several_lines() {
+        let both = headers(&[(header::IF_MATCH, "\"1\""), (header::IF_MATCH, "\"7\"")]);
+        assert_eq!(write(&both, 7), Ok(()));
+    }
+
+    #[test]
+    fn if_match_is_looked_at_first() {
+        let both = headers(&[
+            (header::IF_MATCH, "\"8\""),
+            (header::IF_NONE_MATCH, "\"7\""),
+        ]);
+        assert_eq!(read(&both, 7), Err(Failed));
+        assert_eq!(read(&headers(&[]), 7), Ok(Read::Whole));
+        assert!(!conditional(&headers(&[])));
+    }
+}

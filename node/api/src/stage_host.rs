@@ -1,0 +1,95 @@
+//! Forwards requests for images that were staged by a Glance worker. The staged data is on that worker's local disk, so
+//! import and delete requests are proxied to it with the caller's credentials, as another Glance worker would do.
+
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use glimpse_auth::keystone::transport::{Reach, Transport};
+use glimpse_http::error::ApiError;
+use glimpse_registry::{image::Image, status::Status, task::STAGE_HOST};
+use http::{HeaderMap, Method, StatusCode, header};
+use serde_json::Value;
+
+use crate::state::ApiState;
+
+/// The `Via` value that detects forwarding loops, which occur if a worker recorded the load balancer's URL as its own.
+const VIA: &str = "1.1 glimpse-stage";
+/// The headers to forward, which identify the caller and the target store. Without an identity service, all `x-`
+/// headers are forwarded.
+const PASSED: [&str; 3] = ["x-auth-token", "x-service-token", "x-image-meta-store"];
+
+/// Returns the URL of the Glance worker that holds the image's staged data, if the request should be forwarded. Clients
+/// cannot set this URL through either Glance or Glimpse.
+pub(crate) fn of<'i>(app: &ApiState, image: &'i Image, headers: &HeaderMap) -> Option<&'i str> {
+    let is_ours = image.import.as_ref().is_some_and(|it| it.staged.is_some());
+    if !app.config.registry.is_database() || image.status != Status::Uploading || is_ours {
+        return None;
+    }
+    let mut via = headers.get_all(header::VIA).iter();
+    let has_come_back = via.any(|via| via.to_str().is_ok_and(|via| via.contains(VIA)));
+    let host = image.attributes.properties.get(STAGE_HOST)?.as_deref();
+    host.filter(|host| !has_come_back && !host.is_empty())
+}
+
+/// Forwards a request for `/v2/images/{id}{rest}` to the worker and returns its status.
+///
+/// # Errors
+/// 504 if the worker does not respond within the `outbound` timeouts, or the worker's own status if it rejects the
+/// request.
+pub(crate) async fn ask(
+    app: &ApiState,
+    (host, image): (&str, &Image),
+    (method, rest): (Method, &str),
+    headers: &HeaderMap,
+    body: Option<&Value>,
+) -> Result<Response, ApiError> {
+    let away = |cause: String| ApiError {
+        cause,
+        ..ApiError::new(StatusCode::GATEWAY_TIMEOUT, "Stage host is unavailable")
+    };
+    let bounds = &app.config.outbound;
+    let reach = Reach {
+        section: "outbound",
+        base: host.trim_end_matches('/').to_owned(),
+        plain: host.starts_with("http://"),
+        cafile: None,
+        identity: None,
+        insecure: false,
+        connect_timeout: bounds.connect_timeout,
+        retries: 0,
+        concurrent_calls: 1,
+        answer_size: app.config.limits.json_body_bytes,
+    };
+    let transport = Transport::new(reach).map_err(|cause| away(cause.to_string()))?;
+    let believes_headers = app.auth.tokens().is_none();
+    let passed = headers.iter().filter(|(name, _)| {
+        PASSED.contains(&name.as_str()) || (believes_headers && name.as_str().starts_with("x-"))
+    });
+    let passed: HeaderMap = passed
+        .map(|(name, value)| (name.clone(), value.clone()))
+        .collect();
+    let make = || {
+        let request = transport.request(method.clone(), &format!("/v2/images/{}{rest}", image.id));
+        let request = request.headers(passed.clone()).header(header::VIA, VIA);
+        let request = request.timeout(bounds.connect_timeout + bounds.idle_timeout);
+        match body {
+            Some(body) => request
+                .header(header::CONTENT_TYPE, "application/json")
+                .body(body.to_string()),
+            None => request,
+        }
+    };
+    let status = transport
+        .call(make)
+        .await
+        .map_err(|cause| away(cause.to_string()))?
+        .status;
+    match status.is_success() {
+        true => Ok((status, Body::empty()).into_response()),
+        false if status.as_u16() >= 400 => {
+            Err(ApiError::new(status, "The stage host has refused it"))
+        }
+        false => Err(away(format!("it answers {status}"))),
+    }
+}

@@ -1,0 +1,89 @@
+//! Stale reads. With `Cache-Control: max-stale=SECONDS` (RFC 9111 5.2.1.2), a node responds from its local state, even
+//! without quorum, and `Age` gives an upper bound on how stale that state is. A caller that has lost access to an image
+//! can still get it from a partitioned node for that long, so `limits.max_staleness` caps the age.
+
+use std::time::Duration;
+
+use axum::response::Response;
+use glimpse_http::error::ApiError;
+use glimpse_registry::{Registry, View};
+use http::{HeaderMap, header};
+use tokio::time::Instant;
+
+use crate::state::ApiState;
+
+/// The last time at which a response's data is known to have been current, or `None` if the request did not allow a
+/// stale read.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Age(Option<Instant>);
+
+impl Age {
+    /// Adds the `Age` header to the response if the request allowed a stale read.
+    pub(crate) fn told(self, mut response: Response) -> Response {
+        if let Self(Some(since)) = self {
+            let seconds = since.elapsed().as_millis().div_ceil(1000);
+            let seconds = u64::try_from(seconds).unwrap_or(u64::MAX);
+            response.headers_mut().insert(header::AGE, seconds.into());
+        }
+        response
+    }
+}
+
+/// Returns a registry view that includes every write acknowledged by any node, or a slightly stale view if the request
+/// allows it.
+pub(crate) async fn read(app: &ApiState, headers: &HeaderMap) -> Result<(View, Age), ApiError> {
+    match allowed(headers, app.config.limits.max_staleness) {
+        None => Ok((app.registry.read().await?, Age::default())),
+        Some(most) => read_within(&app.registry, most).await,
+    }
+}
+
+/// Returns a registry view that is stale by no more than `most`.
+pub(crate) async fn read_within(
+    registry: &Registry,
+    most: Duration,
+) -> Result<(View, Age), ApiError> {
+    let (view, since) = registry.read_within(most).await?;
+    Ok((view, Age(Some(since))))
+}
+
+/// Returns the staleness that the request allows, capped at `most`. `max-stale` without a value would mean any age, and
+/// is ignored.
+pub(crate) fn allowed(headers: &HeaderMap, most: Duration) -> Option<Duration> {
+    let values = headers.get_all(header::CACHE_CONTROL).iter();
+    let mut directives = values
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|value| value.split(','));
+    directives.find_map(|directive| {
+        let (name, seconds) = directive.split_once('=')?;
+        let is_meant = name.trim().eq_ignore_ascii_case("max-stale");
+        let seconds = seconds.trim().trim_matches('"').parse().ok()?;
+        let age = Duration::from_secs(seconds).min(most);
+        (is_meant && !age.is_zero()).then_some(age)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_number_of_seconds_lets_an_answer_be_old() {
+        for (value, expected) in [
+            ("max-stale=5", Some(5)),
+            ("no-transform, Max-Stale = \"10\"", Some(10)),
+            ("max-stale=0", None),
+            ("max-stale", None),
+            ("max-stale=-1", None),
+            ("max-stale=soon", None),
+            ("max-age=5", None),
+            ("max-stale=99999999999", Some(60)),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert(header::CACHE_CONTROL, value.parse().unwrap());
+            let within = |most| allowed(&headers, Duration::from_secs(most));
+            assert_eq!(within(60), expected.map(Duration::from_secs), "{value}");
+            assert_eq!(within(0), None);
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! The state that the request handlers share.
+
+use std::{ops::Deref, sync::Arc};
+
+use glimpse_data::services::Services;
+
+use crate::{create_rate::CreateRate, memory::Memory};
+
+/// The node's services together with the limits that only the API has. It dereferences to the services.
+pub struct ApiState {
+    /// The components that the API shares with the workers.
+    pub services: Arc<Services>,
+    /// Limits the rate at which each project creates images.
+    pub creates: CreateRate,
+    /// Limits the memory that requests hold for slow clients (`limits.json_memory`).
+    pub memory: Arc<Memory>,
+}
+
+impl ApiState {
+    /// Sets up the API's limits from the configuration in `services`.
+    pub fn new(services: Arc<Services>) -> Self {
+        Self {
+            creates: CreateRate::default(),
+            memory: Memory::new(services.config.limits.json_memory),
+            services,
+        }
+    }
+}
+
+impl Deref for ApiState {
+    type Target = Arc<Services>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.services
+    }
+}

@@ -1,0 +1,84 @@
+//! Renders a task as JSON in three forms: in full, as a summary for task lists, and as a row in an image's task list.
+
+use glimpse_host::timestamp;
+use glimpse_registry::{
+    image::Timestamp,
+    task::{Task, TaskStatus},
+};
+use serde_json::{Map, Value, json};
+
+/// Renders the summary used in task lists, which omits the input, result and message.
+pub(crate) fn stub(task: &Task) -> Map<String, Value> {
+    let mut shown = Map::new();
+    let mut put = |key: &str, value: Value| shown.insert(key.to_owned(), value);
+    put("id", task.id.to_string().into());
+    put("type", task.made.kind.as_str().into());
+    put("status", task.status.as_str().into());
+    put("owner", task.made.owner.clone().unwrap_or_default().into());
+    put("created_at", timestamp::text(task.created_at).into());
+    put("updated_at", timestamp::text(task.updated_at).into());
+    if let Some(at) = task.expires_at {
+        put("expires_at", timestamp::text(at).into());
+    }
+    put("self", format!("/v2/tasks/{}", task.id).into());
+    put("schema", "/v2/schemas/task".into());
+    shown
+}
+
+/// Renders a task in full.
+pub(crate) fn whole(task: &Task) -> Value {
+    let mut shown = stub(task);
+    let mut put = |key: &str, value: Value| shown.insert(key.to_owned(), value);
+    put("input", input(task));
+    put("result", result(task));
+    put("message", task.message.as_str().into());
+    put("image_id", task.image.to_string().into());
+    if let Some(request) = &task.made.request {
+        put("request_id", request.as_str().into());
+    }
+    if let Some(user) = &task.made.user {
+        put("user_id", user.as_str().into());
+    }
+    Value::Object(shown)
+}
+
+/// Renders a task like Glance's database row, whose timestamps have microseconds and no time zone.
+pub(crate) fn row(task: &Task) -> Value {
+    json!({
+        "id": task.id.to_string(),
+        "type": task.made.kind.as_str(),
+        "status": task.status.as_str(),
+        "owner": task.made.owner,
+        "expires_at": task.expires_at.map(micros),
+        "created_at": micros(task.created_at),
+        "updated_at": micros(task.updated_at),
+        "deleted_at": null,
+        "deleted": false,
+        "image_id": task.image.to_string(),
+        "request_id": task.made.request,
+        "user_id": task.made.user,
+        "input": input(task),
+        "result": result(task),
+        "message": task.message,
+    })
+}
+
+fn input(task: &Task) -> Value {
+    serde_json::from_str(&task.made.input).unwrap_or_default()
+}
+
+fn result(task: &Task) -> Value {
+    match task.status {
+        TaskStatus::Success => json!({"image_id": task.image.to_string()}),
+        TaskStatus::Pending | TaskStatus::Processing | TaskStatus::Failure => Value::Null,
+    }
+}
+
+fn micros(time: Timestamp) -> String {
+    let seconds = timestamp::text(time);
+    format!(
+        "{}.{:06}",
+        seconds.trim_end_matches('Z'),
+        time.0 % 1_000_000
+    )
+}

@@ -1,0 +1,288 @@
+//! Handlers for `/v2/tasks` and `/v2/images/{id}/tasks`.
+
+use axum::{body::Body, response::Response};
+use glimpse_auth::{Context, policy::image::check_project};
+use glimpse_http::error::ApiError;
+use glimpse_protocol::list_query::{self, BadQuery};
+use glimpse_registry::task::{Source, Task, TaskId, TaskKind, TaskStatus};
+use http::{HeaderValue, Request, StatusCode, header};
+use serde_json::{Value, json};
+
+use crate::{authorize, body, images, import, state::ApiState, task_view};
+
+/// The sort keys that Glance supports. All are accepted, but tasks are always sorted by creation time.
+const SORT_KEYS: [&str; 7] = [
+    "id",
+    "type",
+    "status",
+    "owner",
+    "created_at",
+    "updated_at",
+    "expires_at",
+];
+
+/// A parsed task list request.
+#[derive(Default)]
+struct Query {
+    status: Option<TaskStatus>,
+    import_only: bool,
+    owner: Option<String>,
+    marker: Option<TaskId>,
+    limit: Option<usize>,
+    oldest_first: bool,
+    /// All parameters except the marker, for building pagination links.
+    rest: Vec<(String, String)>,
+}
+
+/// `GET /v2/tasks`
+pub(crate) async fn list(
+    app: &ApiState,
+    context: &Context,
+    query: Option<&str>,
+) -> Result<Response, ApiError> {
+    check(app, context)?;
+    let query = parse(query.unwrap_or_default())?;
+    let limits = &app.config.limits;
+    let limit = query.limit.unwrap_or(limits.limit_param_default);
+    let limit = limit.min(limits.api_limit_max);
+    let view = app.registry.read().await?;
+    let from = match query.marker {
+        None => None,
+        Some(id) => Some(
+            visible(&view, context, id)?
+                .ok_or_else(|| ApiError::bad_request(format!("No task found with ID {id}")))?,
+        )
+        .map(|task| task.sequence),
+    };
+    let tasks = view.tasks(from, !query.oldest_first, limit, |task| {
+        sees(context, task)
+            && query.status.is_none_or(|status| task.status == status)
+            && (!query.import_only || task.made.kind.as_str() == "import")
+            && query
+                .owner
+                .as_ref()
+                .is_none_or(|owner| task.made.owner.as_ref() == Some(owner))
+    })?;
+    let mut answer = json!({
+        "tasks": tasks.iter().map(|task| Value::Object(task_view::stub(task))).collect::<Vec<_>>(),
+        "first": link(&query.rest, None),
+        "schema": "/v2/schemas/tasks",
+    });
+    if let (Some(last), true) = (tasks.last(), tasks.len() == limit) {
+        answer["next"] = link(&query.rest, Some(last.id)).into();
+    }
+    images::large(app.memory.room(), answer.to_string().into_bytes())
+}
+
+fn parse(query: &str) -> Result<Query, ApiError> {
+    let mut parsed = Query::default();
+    for (name, value) in list_query::decode(query)? {
+        let refused = |name| BadQuery::Value {
+            name,
+            value: value.clone(),
+        };
+        match (name.as_str(), value.as_str()) {
+            ("status" | "type" | "marker", "") => {}
+            ("status", text) => {
+                let status = TaskStatus::parse(text).ok_or_else(|| refused("status"))?;
+                parsed.status = Some(status);
+            }
+            ("type", "import") => parsed.import_only = true,
+            ("type", _) => return Err(refused("type").into()),
+            ("sort_dir", "asc") => parsed.oldest_first = true,
+            ("sort_dir", "desc") => parsed.oldest_first = false,
+            ("sort_dir", _) => return Err(refused("sort_dir").into()),
+            ("sort_key", key) if !SORT_KEYS.contains(&key) => {
+                return Err(refused("sort_key").into());
+            }
+            ("marker", text) => {
+                let marker = text.parse().map_err(|_| refused("marker"))?;
+                parsed.marker = Some(marker);
+            }
+            ("limit", text) => parsed.limit = Some(list_query::parse_limit(text)?),
+            ("owner", text) => parsed.owner = Some(text.to_owned()),
+            _ => {}
+        }
+        if name != "marker" {
+            parsed.rest.push((name, value));
+        }
+    }
+    Ok(parsed)
+}
+
+fn link(query: &[(String, String)], marker: Option<TaskId>) -> String {
+    let marker = marker.map(|id| ("marker".to_owned(), id.to_string()));
+    let mut out = b"/v2/tasks".to_vec();
+    let mut separator = b'?';
+    for (name, value) in query.iter().chain(&marker) {
+        out.push(separator);
+        separator = b'&';
+        list_query::encode(&mut out, name);
+        out.push(b'=');
+        list_query::encode(&mut out, value);
+    }
+    String::from_utf8_lossy(&out).into_owned()
+}
+
+/// `POST /v2/tasks` (deprecated in Glance): creates a task of type `import`, which creates an image and downloads its
+/// data. `base` is the base URL for the `Location` header.
+pub(crate) async fn create(
+    app: &ApiState,
+    context: &Context,
+    request: Request<Body>,
+    base: &str,
+) -> Result<Response, ApiError> {
+    check(app, context)?;
+    let headers = request.headers().clone();
+    let (body, _room) = body::json(request, app).await?;
+    for required in ["type", "input"] {
+        if body.get(required).is_none() {
+            return Err(ApiError::bad_request(format!(
+                "Task '{required}' is required"
+            )));
+        }
+    }
+    let bad = |text: &str| Err(ApiError::bad_request(text));
+    let (Some("import"), Some(input)) = (body["type"].as_str(), body["input"].as_object()) else {
+        return bad("Tasks of this type cannot be made at this site.");
+    };
+    if !app.config.import.offers("web-download") {
+        return bad("Tasks of this type cannot be made at this site.");
+    }
+    let mut texts = ["import_from", "import_from_format"].map(|key| input.get(key)?.as_str());
+    let [Some(uri), Some(format)] = &mut texts else {
+        return bad("Input must have 'import_from', 'import_from_format' and 'image_properties'.");
+    };
+    if uri.len() > import::TEXT {
+        return Err(ApiError::bad_request(format!(
+            "'import_from' must be a text of {} bytes at most",
+            import::TEXT
+        )));
+    }
+    let Some(Value::Object(properties)) = input.get("image_properties") else {
+        return bad("Input must have 'import_from', 'import_from_format' and 'image_properties'.");
+    };
+    import::check_uri(app, uri).await?;
+    let mut properties = properties.clone();
+    for (key, value) in [("disk_format", *format), ("container_format", "bare")] {
+        properties.entry(key).or_insert_with(|| value.into());
+    }
+    let input = json!({
+        "import_from": *uri,
+        "import_from_format": *format,
+        "image_properties": properties,
+    });
+    let source = Source::Web {
+        uri: (*uri).to_owned(),
+    };
+    let (image, _room) = images::make(app, context, &properties).await?;
+    let making = import::Making {
+        kind: TaskKind::Import,
+        input,
+        source,
+        stores: vec![app.stores.default.clone()],
+        must_succeed: true,
+    };
+    let begun = import::begin(app, context, &image, making, &headers).await;
+    let task = match begun {
+        Ok(task) => task,
+        Err(error) => {
+            // Delete the new image, whose ID was never returned to the client.
+            drop(app.registry.delete_image(image.id, None).await);
+            return Err(error);
+        }
+    };
+    let mut response = images::json(task_view::whole(&task).to_string());
+    *response.status_mut() = StatusCode::CREATED;
+    if let Ok(location) = HeaderValue::try_from(format!("{base}/v2/tasks/{}", task.id)) {
+        response.headers_mut().insert(header::LOCATION, location);
+    }
+    Ok(response)
+}
+
+/// `GET /v2/tasks/{id}`
+pub(crate) async fn show(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> Result<Response, ApiError> {
+    check(app, context)?;
+    let task = find(app, context, id).await?;
+    Ok(images::json(task_view::whole(&task).to_string()))
+}
+
+/// `DELETE /v2/tasks/{id}`: always rejected, because tasks expire automatically.
+pub(crate) fn delete(app: &ApiState, context: &Context) -> Result<Response, ApiError> {
+    check(app, context)?;
+    Err(ApiError::new(
+        StatusCode::METHOD_NOT_ALLOWED,
+        "This operation is not permitted on tasks: they are deleted after the time in their \
+         expires_at property.",
+    )
+    .with_header(header::ALLOW, HeaderValue::from_static("GET")))
+}
+
+/// `POST /v2/tasks/{id}/actions/cancel`, a Glimpse extension. Returns 204 once the cancellation is recorded. The task's
+/// work is then rolled back, except for what was already committed to the image. The caller must be allowed to modify
+/// the image or to use the tasks API.
+pub(crate) async fn cancel(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> Result<Response, ApiError> {
+    let task = find(app, context, id).await?;
+    if check(app, context).is_err() {
+        let image = images::find(app, context, &task.image.to_string()).await?;
+        authorize::check(&app.policy, "modify_image", context, &image)?;
+    }
+    app.registry.cancel_task(task.id).await?;
+    app.data.jobs.end_task(task.id);
+    app.data.jobs.wake.notify_one();
+    Ok(images::no_content())
+}
+
+/// `GET /v2/images/{id}/tasks`: lists the image's most recent tasks. A task is visible only to the image's owner, the
+/// task's project and admins, because its input may contain secrets such as a download URL. Glance shows all tasks.
+pub(crate) async fn of_image(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> Result<Response, ApiError> {
+    let image = images::find(app, context, id).await?;
+    if !authorize::allows(&app.policy, "get_image", context, &image) {
+        return Err(ApiError::no_image(id));
+    }
+    let limit = app.config.limits.api_limit_max;
+    let tasks = app.registry.read_local().image_tasks(image.id, limit)?;
+    let owner = &image.attributes.owner;
+    let is_owner = owner.is_some() && context.project_id == *owner;
+    let seen = tasks.iter().filter(|task| is_owner || sees(context, task));
+    let tasks: Vec<Value> = seen.map(task_view::row).collect();
+    let answer = json!({ "tasks": tasks }).to_string();
+    images::large(app.memory.room(), answer.into_bytes())
+}
+
+/// Looks up a task. Fails with 404 unless it is visible to the caller.
+async fn find(app: &ApiState, context: &Context, id: &str) -> Result<Task, ApiError> {
+    let none = || ApiError::not_found(format!("No task found with ID {id}"));
+    let parsed = id.parse::<TaskId>().map_err(|_| none())?;
+    let view = app.registry.read().await?;
+    visible(&view, context, parsed)?.ok_or_else(none)
+}
+
+fn visible(
+    view: &glimpse_registry::View,
+    context: &Context,
+    id: TaskId,
+) -> Result<Option<Task>, ApiError> {
+    Ok(view.task(id)?.filter(|task| sees(context, task)))
+}
+
+/// Returns whether the caller is an admin or belongs to the task's project.
+fn sees(context: &Context, task: &Task) -> bool {
+    context.is_admin || context.project_id.is_some() && context.project_id == task.made.owner
+}
+
+fn check(app: &ApiState, context: &Context) -> Result<(), ApiError> {
+    Ok(check_project(&app.policy, "tasks_api_access", context)?)
+}

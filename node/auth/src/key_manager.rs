@@ -1,0 +1,196 @@
+//! A client for the Barbican key manager (API v1).
+//!
+//! Calls use the token of the requesting user, so Barbican decides who may access a secret. The service's own account
+//! is used only to delete the keys of deleted images. Response bodies never appear in logs or errors.
+
+pub mod tokens;
+
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use glimpse_config::KeyManagerConfig;
+use http::{HeaderValue, Method, StatusCode, header};
+use uuid::Uuid;
+
+use crate::{
+    key_manager::tokens::Tokens,
+    keystone::{
+        self, AUTH_TOKEN, Keystone,
+        transport::{Answer, Failure, Reach, Transport},
+    },
+};
+
+/// Barbican's service type in the catalog.
+const SERVICE: &str = "key-manager";
+
+const JSON: &str = "application/json";
+const BYTES: &str = "application/octet-stream";
+
+/// Why a call to the key manager failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// Neither the configuration nor the caller's catalog names a key manager.
+    #[error("there is no key manager")]
+    Nowhere,
+    /// The secret does not exist.
+    #[error("the key manager has no such secret")]
+    NotFound,
+    /// The key manager denied the caller access.
+    #[error("the key manager refuses the caller")]
+    Refused,
+    /// The key manager is unreachable, timed out or sent an invalid response (503). The message is only logged.
+    #[error("the key manager cannot be asked: {0}")]
+    Unavailable(String),
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        Self::Unavailable(failure.to_string())
+    }
+}
+
+impl From<keystone::Error> for Error {
+    fn from(error: keystone::Error) -> Self {
+        Self::Unavailable(error.to_string())
+    }
+}
+
+/// A client of the key manager.
+#[derive(Debug)]
+pub struct KeyManager {
+    config: KeyManagerConfig,
+    /// The Keystone client, for catalog lookups and the service's own token.
+    keystone: Option<Arc<Keystone>>,
+    /// Created on first use, because that may read the system's CA certificates.
+    transport: OnceLock<Transport>,
+    /// The tokens of users whose keys are still waiting to be deleted.
+    pub tokens: Tokens,
+}
+
+impl KeyManager {
+    /// Creates a client without making network calls. `keystone` is `None` unless the auth mode is `keystone`.
+    pub fn new(config: &KeyManagerConfig, keystone: Option<&Arc<Keystone>>) -> Self {
+        Self {
+            config: config.clone(),
+            keystone: keystone.cloned(),
+            transport: OnceLock::new(),
+            tokens: Tokens::default(),
+        }
+    }
+
+    /// Fetches the payload of a secret.
+    pub async fn payload(&self, id: Uuid, token: Option<&HeaderValue>) -> Result<Bytes, Error> {
+        let path = format!("/secrets/{id}/payload");
+        let answer = self.call(Method::GET, &path, BYTES, token).await?;
+        Ok(answer.body)
+    }
+
+    /// Deletes a secret.
+    pub async fn delete(&self, id: Uuid, token: Option<&HeaderValue>) -> Result<(), Error> {
+        let path = format!("/secrets/{id}");
+        self.call(Method::DELETE, &path, JSON, token)
+            .await
+            .map(drop)
+    }
+
+    /// Fails unless the caller manages the secret, by requesting its ACL. Barbican shows the ACL to users of the
+    /// secret's project who may delete it. It does not show it to mere readers, nor to admins of other projects,
+    /// although those may delete any secret.
+    pub async fn is_managed_by(&self, id: Uuid, token: Option<&HeaderValue>) -> Result<(), Error> {
+        let path = format!("/secrets/{id}/acl");
+        self.call(Method::GET, &path, JSON, token).await.map(drop)
+    }
+
+    /// Returns the ID of the user who created a secret.
+    pub async fn creator(&self, id: Uuid, token: &HeaderValue) -> Result<Option<String>, Error> {
+        let path = format!("/secrets/{id}");
+        let answer = self.call(Method::GET, &path, JSON, Some(token)).await?;
+        let secret: serde_json::Value = serde_json::from_slice(&answer.body)
+            .map_err(|_| Error::Unavailable("it answers nonsense".to_owned()))?;
+        Ok(secret["creator_id"].as_str().map(str::to_owned))
+    }
+
+    /// Returns a token for the service's own account, or `None` unless `use_service_account` is set.
+    pub async fn own_token(&self) -> Result<Option<HeaderValue>, Error> {
+        match &self.keystone {
+            Some(keystone) if self.config.use_service_account => {
+                Ok(Some(keystone.own_token().await?))
+            }
+            Some(_) | None => Ok(None),
+        }
+    }
+
+    async fn call(
+        &self,
+        method: Method,
+        path: &str,
+        accept: &str,
+        token: Option<&HeaderValue>,
+    ) -> Result<Answer, Error> {
+        let asked = async {
+            let path = format!("{}{path}", self.endpoint(token).await?);
+            let transport = self.transport()?;
+            let answer = transport.call(|| {
+                let request = transport
+                    .request(method.clone(), &path)
+                    .header(header::ACCEPT, accept);
+                match token {
+                    Some(token) => request.header(AUTH_TOKEN, token.clone()),
+                    None => request,
+                }
+            });
+            Ok::<_, Error>(answer.await?)
+        };
+        let answer = match tokio::time::timeout(self.config.timeout, asked).await {
+            Ok(answer) => answer?,
+            Err(_) => return Err(Error::Unavailable("no answer in time".to_owned())),
+        };
+        match answer.status {
+            status if status.is_success() => Ok(answer),
+            StatusCode::NOT_FOUND | StatusCode::GONE => Err(Error::NotFound),
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Err(Error::Refused),
+            status => Err(Error::Unavailable(format!("it answers {status}"))),
+        }
+    }
+
+    /// Returns the base URL of the v1 API, from the configuration or from the caller's catalog.
+    async fn endpoint(&self, token: Option<&HeaderValue>) -> Result<String, Error> {
+        let config = &self.config;
+        let base = match (config.endpoint.as_str(), &self.keystone, token) {
+            ("", Some(keystone), Some(token)) => keystone
+                .endpoint(token, SERVICE, &config.interface, &config.region_name)
+                .await?
+                .ok_or(Error::Nowhere)?,
+            ("", ..) => return Err(Error::Nowhere),
+            (endpoint, ..) => endpoint.to_owned(),
+        };
+        let bare = base.trim_end_matches('/');
+        Ok(match bare.ends_with("/v1") {
+            true => bare.to_owned(),
+            false => format!("{bare}/v1"),
+        })
+    }
+
+    fn transport(&self) -> Result<&Transport, Error> {
+        if let Some(transport) = self.transport.get() {
+            return Ok(transport);
+        }
+        let config = &self.config;
+        let reach = Reach {
+            section: "key_manager",
+            // No fixed base URL, because catalogs may name different endpoints.
+            base: String::new(),
+            plain: config.endpoint.starts_with("http://"),
+            cafile: config.cafile.as_ref(),
+            identity: None,
+            insecure: config.insecure,
+            connect_timeout: config.http_connect_timeout,
+            retries: config.http_request_max_retries,
+            concurrent_calls: config.concurrent_calls,
+            answer_size: config.answer_size,
+        };
+        let made = Transport::new(reach);
+        let made = made.map_err(|error| Error::Unavailable(error.to_string()))?;
+        Ok(self.transport.get_or_init(|| made))
+    }
+}

@@ -1,0 +1,131 @@
+//! Reads Keystone's unified limits, which are per-project quotas on this service's resources.
+
+use std::collections::BTreeMap;
+
+use glimpse_config::Config;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use reqwest::Method;
+use serde::{Deserialize, de::DeserializeOwned};
+
+use super::{
+    Error, Keystone, SetupError,
+    catalog::{Catalog, Service, parsed},
+    own_token::OwnToken,
+};
+
+/// Limits by resource name, where -1 means unlimited. Unregistered resources are absent.
+pub type Limits = BTreeMap<String, i64>;
+
+#[derive(Deserialize)]
+struct Registered {
+    registered_limits: Vec<Limit>,
+}
+
+#[derive(Deserialize)]
+struct Own {
+    limits: Vec<Limit>,
+}
+
+#[derive(Deserialize)]
+struct Limit {
+    resource_name: String,
+    #[serde(alias = "default_limit", alias = "resource_limit")]
+    limit: i64,
+    region_id: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Services {
+    services: Vec<Service>,
+}
+
+#[derive(Deserialize)]
+struct EndpointBody {
+    endpoint: Endpoint,
+}
+
+#[derive(Deserialize)]
+struct Endpoint {
+    service_id: String,
+    region_id: Option<String>,
+}
+
+impl Keystone {
+    /// Returns a client with the account of `[limits.keystone]`, if unified limits are on and that section has one.
+    pub fn for_limits(config: &Config) -> Result<Option<Self>, SetupError> {
+        let Some(account) = config.limits_account().filter(|_| config.limits.unified) else {
+            return Ok(None);
+        };
+        let mut client = Self::from_section("limits.keystone", &account)?;
+        let has_project = !(account.project_id.is_empty() && account.project_name.is_empty());
+        if has_project || account.has_application_credential() {
+            client.system = OwnToken::new(&account);
+        }
+        client.limits_endpoint = Some(config.limits.keystone.endpoint_id.clone());
+        Ok(Some(client))
+    }
+
+    /// Returns a project's limits, falling back to the registered defaults. The service user needs a system-scoped role
+    /// to read them.
+    pub async fn limits(&self, project: &str) -> Result<Limits, Error> {
+        self.noted(self.limits_of(project).await)
+    }
+
+    /// Returns this service's ID in Keystone and the region whose limits apply. An empty region means any.
+    async fn find_service(&self) -> Result<(String, String), Error> {
+        let kind = &self.service_type;
+        let services = match self.limits_endpoint.as_deref() {
+            None => {
+                let found: Catalog = self.read(&self.own, "/auth/catalog").await?;
+                found.catalog
+            }
+            // Keystone returns no catalog at `/auth/catalog` for a system-scoped token.
+            Some("") => {
+                let kind = utf8_percent_encode(kind, NON_ALPHANUMERIC);
+                let path = format!("/services?type={kind}");
+                let found: Services = self.read(&self.system, &path).await?;
+                found.services
+            }
+            Some(id) => {
+                let path = format!("/endpoints/{}", utf8_percent_encode(id, NON_ALPHANUMERIC));
+                let EndpointBody { endpoint } = self.read(&self.system, &path).await?;
+                return Ok((endpoint.service_id, endpoint.region_id.unwrap_or_default()));
+            }
+        };
+        match services.into_iter().find(|service| service.kind == *kind) {
+            Some(service) => Ok((service.id, self.region.clone())),
+            None => Err(Error::Answer(format!(
+                "no service of type {kind:?} in its catalog"
+            ))),
+        }
+    }
+
+    async fn limits_of(&self, project: &str) -> Result<Limits, Error> {
+        let (service_id, own_region) = self.find_service().await?;
+        let service = utf8_percent_encode(&service_id, NON_ALPHANUMERIC);
+        let project = utf8_percent_encode(project, NON_ALPHANUMERIC);
+        let registered = format!("/registered_limits?service_id={service}");
+        let own = format!("/limits?service_id={service}&project_id={project}");
+        let (Registered { registered_limits }, Own { limits }) = tokio::try_join!(
+            self.read(&self.system, &registered),
+            self.read(&self.system, &own)
+        )?;
+        let here = |limit: &Limit| {
+            let region = limit.region_id.as_deref();
+            own_region.is_empty() || region.is_none_or(|region| region == own_region)
+        };
+        let all = registered_limits.into_iter().chain(limits);
+        let of_here = all.filter(here);
+        // The project's limits come last, so they override the registered defaults.
+        Ok(of_here
+            .map(|limit| (limit.resource_name, limit.limit))
+            .collect())
+    }
+
+    /// Fetches and parses a resource using `account`. The catalog needs a project-scoped token, and the limits of all
+    /// projects need a system-scoped one.
+    async fn read<T: DeserializeOwned>(&self, account: &OwnToken, path: &str) -> Result<T, Error> {
+        let answer = self.call(account, Method::GET, path, &[]).await?;
+        parsed(&answer, path.split('?').next().unwrap_or_default())
+    }
+}

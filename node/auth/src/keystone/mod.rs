@@ -1,0 +1,253 @@
+//! A client for Keystone (Identity API v3). It validates callers' tokens, and maintains the node's own token, which is
+//! renewed before it expires.
+//!
+//! Every response is validated: one that is late, too large or unexpected results in an [`Error`], never in a token.
+//! The `auth::keystone` module decides what a valid token permits.
+
+mod catalog;
+mod limits;
+mod own_token;
+mod token;
+pub mod transport;
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::{Duration, SystemTime},
+};
+
+use glimpse_config::KeystoneConfig;
+use glimpse_host::flights::NoAnswer;
+use http::{HeaderName, HeaderValue, StatusCode};
+use own_token::OwnToken;
+use reqwest::Method;
+use transport::{Answer, Reach, Transport};
+
+pub use limits::Limits;
+pub use token::{AccessRule, Project, Scope, Token, User};
+
+/// The header with the token that authenticates the request.
+pub(crate) const AUTH_TOKEN: HeaderName = HeaderName::from_static("x-auth-token");
+/// The header with the token to validate, or with a newly issued token.
+const SUBJECT_TOKEN: HeaderName = HeaderName::from_static("x-subject-token");
+/// The header that declares that this node enforces the access rules of application credentials. Without it, Keystone
+/// reports such tokens as invalid.
+const ACCESS_RULES: HeaderName = HeaderName::from_static("openstack-identity-access-rules");
+
+/// Why a call to Keystone failed. The messages are only logged.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// Keystone is unreachable.
+    #[error("the identity service cannot be reached: {0}")]
+    Unreachable(String),
+    /// Keystone did not respond within `auth.keystone.timeout`.
+    #[error("the identity service did not answer in time")]
+    Late,
+    /// Keystone rejected the node's own user or application credential.
+    #[error("the identity service refuses this node's own account with status {0}")]
+    Refused(StatusCode),
+    /// Keystone sent an unexpected or invalid response.
+    #[error("the identity service answered wrongly: {0}")]
+    Answer(String),
+    /// The call was not made, because too many validations are already running or queued.
+    #[error("auth.keystone.queued_validations are running or waiting")]
+    Busy,
+}
+
+impl From<NoAnswer> for Error {
+    fn from(none: NoAnswer) -> Self {
+        match none {
+            NoAnswer::Full => Self::Busy,
+            NoAnswer::Broken(cause) => Self::Unreachable(cause),
+        }
+    }
+}
+
+/// Why the HTTP client for a service could not be created.
+#[derive(Debug, thiserror::Error)]
+#[error("{section}.{key}: {cause}")]
+pub struct SetupError {
+    /// The configuration section at fault.
+    pub section: &'static str,
+    /// The key within that section.
+    pub key: &'static str,
+    /// A description of the error.
+    pub cause: String,
+}
+
+/// A Keystone client that authenticates with the node's service account.
+#[derive(Debug)]
+pub struct Keystone {
+    transport: Transport,
+    own: OwnToken,
+    system: OwnToken,
+    /// This service's type in the catalog.
+    service_type: String,
+    /// The region whose limits apply. Empty means any region.
+    region: String,
+    /// `limits.keystone.endpoint_id`, if this client uses the account of that section.
+    limits_endpoint: Option<String>,
+    /// The total timeout for a call, including queueing, login and retries.
+    timeout: Duration,
+    /// Whether an outage is ongoing and has already been logged.
+    failing: AtomicBool,
+}
+
+impl Keystone {
+    /// Creates a client from `[auth.keystone]`. Reads the certificates, but makes no network calls.
+    pub fn new(config: &KeystoneConfig) -> Result<Self, SetupError> {
+        Self::from_section("auth.keystone", config)
+    }
+
+    fn from_section(section: &'static str, config: &KeystoneConfig) -> Result<Self, SetupError> {
+        let bare = config.auth_url.trim_end_matches('/');
+        let reach = Reach {
+            section,
+            base: match bare.ends_with("/v3") {
+                true => bare.to_owned(),
+                false => format!("{bare}/v3"),
+            },
+            plain: bare.starts_with("http://"),
+            cafile: config.cafile.as_ref(),
+            identity: config.certfile.as_ref().zip(config.keyfile.as_ref()),
+            insecure: config.insecure,
+            connect_timeout: config.http_connect_timeout,
+            retries: config.http_request_max_retries,
+            concurrent_calls: config.concurrent_calls,
+            answer_size: config.answer_size,
+        };
+        Ok(Self {
+            transport: Transport::new(reach)?,
+            own: OwnToken::new(config),
+            system: OwnToken::of_system(config),
+            service_type: config.service_type.clone(),
+            region: config.region_name.clone(),
+            limits_endpoint: None,
+            timeout: config.timeout,
+            failing: AtomicBool::new(false),
+        })
+    }
+
+    /// Returns true if the most recent call to Keystone failed.
+    pub fn is_failing(&self) -> bool {
+        self.failing.load(Ordering::Relaxed)
+    }
+
+    /// Passes a result through, and logs when Keystone starts failing and when it recovers.
+    fn noted<T>(&self, answer: Result<T, Error>) -> Result<T, Error> {
+        match &answer {
+            Ok(_) => {
+                if self.failing.swap(false, Ordering::Relaxed) {
+                    tracing::info!("the identity service answers again");
+                }
+            }
+            Err(cause) => {
+                if !self.failing.swap(true, Ordering::Relaxed) {
+                    let affected = match self.limits_endpoint {
+                        Some(_) => "that need a project's limits",
+                        None => "with new tokens",
+                    };
+                    tracing::error!(%cause, "the identity service cannot be asked: requests {affected} are 503");
+                }
+            }
+        }
+        answer
+    }
+
+    /// Validates `token` with Keystone. Returns `None` if it is unknown or revoked, or if it has expired and
+    /// `allow_expired` is false.
+    pub async fn validate(
+        &self,
+        token: &HeaderValue,
+        allow_expired: bool,
+    ) -> Result<Option<Token>, Error> {
+        let found = self.validate_for_policy(token, allow_expired).await?;
+        Ok(found.map(|(token, _)| token))
+    }
+
+    /// Like [`Self::validate`], and also returns the token's `is_admin_project`.
+    pub(crate) async fn validate_for_policy(
+        &self,
+        token: &HeaderValue,
+        allow_expired: bool,
+    ) -> Result<Option<(Token, bool)>, Error> {
+        self.noted(self.ask(token, allow_expired).await)
+    }
+
+    async fn ask(
+        &self,
+        token: &HeaderValue,
+        allow_expired: bool,
+    ) -> Result<Option<(Token, bool)>, Error> {
+        let path = match allow_expired {
+            false => "/auth/tokens?nocatalog",
+            true => "/auth/tokens?nocatalog&allow_expired=1",
+        };
+        let headers = [
+            (SUBJECT_TOKEN, token.clone()),
+            (ACCESS_RULES, HeaderValue::from_static("1")),
+        ];
+        let answer = self.call(&self.own, Method::GET, path, &headers).await?;
+        match answer.status {
+            StatusCode::OK => {
+                let token = Token::parse(&answer.body).map_err(Error::Answer)?;
+                let holds = allow_expired || token.expires_at > SystemTime::now();
+                Ok(holds.then(|| (token, self::token::is_admin_project(&answer.body))))
+            }
+            StatusCode::NOT_FOUND => Ok(None),
+            status => Err(Error::Answer(format!("a token's validation with {status}"))),
+        }
+    }
+
+    /// Returns the node's own token, for calling another service.
+    pub async fn own_token(&self) -> Result<HeaderValue, Error> {
+        let own = tokio::time::timeout(self.timeout, self.own.get(&self.transport, None)).await;
+        Ok(own.map_err(|_| Error::Late)??.value.clone())
+    }
+
+    /// Calls `path` under `/v3` with the node's own token, within the total timeout.
+    async fn call(
+        &self,
+        own: &OwnToken,
+        method: Method,
+        path: &str,
+        headers: &[(HeaderName, HeaderValue)],
+    ) -> Result<Answer, Error> {
+        let answer = self.authorized(own, method, path, headers);
+        match tokio::time::timeout(self.timeout, answer).await {
+            Ok(done) => done,
+            Err(_) => Err(Error::Late),
+        }
+    }
+
+    /// Sends a request with the node's own token. On a 401, renews the token and retries once.
+    async fn authorized(
+        &self,
+        account: &OwnToken,
+        method: Method,
+        path: &str,
+        headers: &[(HeaderName, HeaderValue)],
+    ) -> Result<Answer, Error> {
+        let mut refused = None;
+        loop {
+            let own = account.get(&self.transport, refused.as_ref()).await?;
+            let answer = self
+                .transport
+                .call(|| {
+                    let mut request = self.transport.request(method.clone(), path);
+                    request = request.header(AUTH_TOKEN, own.value.clone());
+                    for (name, value) in headers {
+                        request = request.header(name, value);
+                    }
+                    request
+                })
+                .await?;
+            match answer.status {
+                StatusCode::UNAUTHORIZED if refused.is_none() => refused = Some(own),
+                status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
+                    return Err(Error::Refused(status));
+                }
+                _ => return Ok(answer),
+            }
+        }
+    }
+}

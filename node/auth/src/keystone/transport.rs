@@ -1,0 +1,162 @@
+//! The HTTP transport for calls to OpenStack services. It limits concurrency and response size, and retries transient
+//! failures. The caller must apply an overall timeout.
+
+use std::{path::PathBuf, time::Duration};
+
+use bytes::{Bytes, BytesMut};
+use glimpse_http::outbound::chain;
+use glimpse_tls::Trust;
+use http::{HeaderMap, StatusCode};
+use reqwest::{Method, RequestBuilder};
+use tokio::sync::Semaphore;
+
+use super::{Error, SetupError};
+
+/// The delay before the first retry. It doubles for each further retry.
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+
+/// The connection settings for a service.
+pub struct Reach<'a> {
+    /// The configuration section that the settings come from, for error messages.
+    pub section: &'static str,
+    /// The base URL that is prepended to every path.
+    pub base: String,
+    /// Whether the service uses plain HTTP, in which case the system's CA certificates are not loaded.
+    pub plain: bool,
+    /// PEM file of the CAs that sign the service's certificate. `None` uses the system's CAs.
+    pub cafile: Option<&'a PathBuf>,
+    /// PEM files of the client certificate and its private key.
+    pub identity: Option<(&'a PathBuf, &'a PathBuf)>,
+    /// Skip verification of the service's TLS certificate.
+    pub insecure: bool,
+    /// Timeout for establishing a connection.
+    pub connect_timeout: Duration,
+    /// Number of retries after the first attempt.
+    pub retries: u32,
+    /// Maximum number of concurrent calls.
+    pub concurrent_calls: usize,
+    /// Maximum size of a response body, in bytes.
+    pub answer_size: usize,
+}
+
+/// A fully buffered HTTP response.
+#[derive(Debug)]
+pub struct Answer {
+    pub status: StatusCode,
+    pub headers: HeaderMap,
+    pub body: Bytes,
+}
+
+/// Why a call produced no usable response.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    #[error("{0}")]
+    Unreachable(String),
+    #[error("with more than {0} bytes")]
+    TooLong(usize),
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Unreachable(cause) => Self::Unreachable(cause),
+            Failure::TooLong(_) => Self::Answer(failure.to_string()),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub struct Transport {
+    http: reqwest::Client,
+    base: String,
+    turns: Semaphore,
+    retries: u32,
+    answer_bytes: usize,
+}
+
+impl Transport {
+    pub fn new(reach: Reach<'_>) -> Result<Self, SetupError> {
+        let failed = |key, cause| SetupError {
+            section: reach.section,
+            key,
+            cause,
+        };
+        let trust = match reach.cafile {
+            None if reach.plain => Trust::Nothing,
+            cafile => Trust::new(cafile.map(PathBuf::as_path), reach.insecure),
+        };
+        let identity = reach
+            .identity
+            .map(|(cert, key)| (cert.as_path(), key.as_path()));
+        let tls = glimpse_tls::client_config(trust, identity).map_err(|error| match error {
+            glimpse_tls::Error::Trust(cause) => failed("cafile", cause),
+            glimpse_tls::Error::Certificate(cause) => failed("certfile", cause),
+            glimpse_tls::Error::Key(cause) => failed("keyfile", cause),
+        })?;
+        let http = reqwest::Client::builder()
+            .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
+            // Following a redirect would send tokens to another server.
+            .redirect(reqwest::redirect::Policy::none())
+            .no_proxy()
+            .connect_timeout(reach.connect_timeout)
+            .tls_backend_preconfigured(tls)
+            .build();
+        Ok(Self {
+            http: http.map_err(|error| failed("cafile", error.to_string()))?,
+            turns: Semaphore::new(reach.concurrent_calls.min(Semaphore::MAX_PERMITS)),
+            retries: reach.retries,
+            answer_bytes: reach.answer_size,
+            base: reach.base,
+        })
+    }
+
+    /// Starts building a request to `path`, which is appended to the base URL.
+    pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
+        self.http.request(method, format!("{}{path}", self.base))
+    }
+
+    /// Sends the request that `make` builds, and retries with backoff after a transient failure.
+    ///
+    /// Every request sent this way must be safe to repeat.
+    pub async fn call(&self, make: impl Fn() -> RequestBuilder) -> Result<Answer, Failure> {
+        let turn = self.turns.acquire().await;
+        let _turn = turn.map_err(|error| Failure::Unreachable(error.to_string()))?;
+        let mut pause = FIRST_PAUSE;
+        for _ in 0..self.retries {
+            match self.attempt(make()).await {
+                Err(Failure::Unreachable(_)) => {}
+                Ok(answer) if passes(answer.status) => {}
+                done => return done,
+            }
+            tokio::time::sleep(pause).await;
+            pause = pause.saturating_mul(2);
+        }
+        self.attempt(make()).await
+    }
+
+    async fn attempt(&self, request: RequestBuilder) -> Result<Answer, Failure> {
+        let mut response = request.send().await.map_err(failed)?;
+        let mut body = BytesMut::new();
+        while let Some(piece) = response.chunk().await.map_err(failed)? {
+            if body.len() + piece.len() > self.answer_bytes {
+                return Err(Failure::TooLong(self.answer_bytes));
+            }
+            body.extend_from_slice(&piece);
+        }
+        Ok(Answer {
+            status: response.status(),
+            headers: std::mem::take(response.headers_mut()),
+            body: body.freeze(),
+        })
+    }
+}
+
+/// Returns true if the status indicates a transient failure.
+fn passes(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 502..=504)
+}
+
+/// Converts a client error, omitting the URL, which is in the configuration anyway.
+fn failed(error: reqwest::Error) -> Failure {
+    Failure::Unreachable(chain(error))
+}

@@ -1,0 +1,437 @@
+//! Compiled policy rules and their evaluation. Local checks do not look up rules by name, and allocate only to format
+//! numbers and IDs.
+
+use std::borrow::Cow;
+
+use glimpse_registry::image::Image;
+
+use super::{Target, encoded, remote::Remote, rules::Rules};
+use crate::Context;
+
+/// A node in the expression tree of a rule.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Check {
+    /// `@` or the empty rule, which always holds.
+    Always,
+    /// `!`, which never holds.
+    Never,
+    /// `not`: negates a check.
+    Not(Box<Check>),
+    /// `and`: all checks must hold.
+    And(Vec<Check>),
+    /// `or`: at least one check must hold.
+    Or(Vec<Check>),
+    /// `rule:`: a reference to another rule, by index.
+    Rule(usize),
+    /// `role:`: the caller must have this role.
+    Role(Template),
+    /// `http:` or `https:`: a remote check at this URL.
+    Remote(Template),
+    /// `kind:match`: the two sides must be equal.
+    Equal(Subject, Template),
+}
+
+/// The left side of `kind:match`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Subject {
+    /// A literal, such as `'community'`.
+    Literal(Box<str>),
+    /// An attribute of the caller, such as `project_id`.
+    Caller(Caller),
+}
+
+/// An attribute of the caller.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Caller {
+    UserId,
+    UserDomainId,
+    ProjectId,
+    ProjectDomainId,
+    Roles,
+    ServiceRoles,
+    IsAdmin,
+    IsAdminProject,
+    /// The system or domain of a token that is not scoped to a project. Such tokens are rejected before a rule is
+    /// evaluated.
+    Scope(&'static str),
+    /// The user or project of a service token, which rules cannot see.
+    Service(&'static str),
+}
+
+impl Caller {
+    /// The caller attributes that rules may use.
+    pub(super) const NAMES: [&'static str; 10] = [
+        "user_id",
+        "user",
+        "user_domain_id",
+        "project_domain_id",
+        "project_id",
+        "tenant",
+        "roles",
+        "service_roles",
+        "is_admin",
+        "is_admin_project",
+    ];
+
+    const SCOPES: [&'static str; 2] = ["system_scope", "domain_id"];
+
+    const SERVICE_IDS: [&'static str; 4] = [
+        "service_user_id",
+        "service_user_domain_id",
+        "service_project_id",
+        "service_project_domain_id",
+    ];
+
+    pub(super) fn parse(name: &str) -> Option<Self> {
+        if let Some(name) = Self::SCOPES.into_iter().find(|known| *known == name) {
+            return Some(Self::Scope(name));
+        }
+        if let Some(name) = Self::SERVICE_IDS.into_iter().find(|known| *known == name) {
+            return Some(Self::Service(name));
+        }
+        match name {
+            "user_id" | "user" => Some(Self::UserId),
+            "user_domain_id" => Some(Self::UserDomainId),
+            "project_domain_id" => Some(Self::ProjectDomainId),
+            "project_id" | "tenant" => Some(Self::ProjectId),
+            "roles" => Some(Self::Roles),
+            "service_roles" => Some(Self::ServiceRoles),
+            "is_admin" => Some(Self::IsAdmin),
+            "is_admin_project" => Some(Self::IsAdminProject),
+            _ => None,
+        }
+    }
+
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::UserId => "user_id",
+            Self::UserDomainId => "user_domain_id",
+            Self::ProjectDomainId => "project_domain_id",
+            Self::Scope(name) | Self::Service(name) => name,
+            Self::ProjectId => "project_id",
+            Self::Roles => "roles",
+            Self::ServiceRoles => "service_roles",
+            Self::IsAdmin => "is_admin",
+            Self::IsAdminProject => "is_admin_project",
+        }
+    }
+}
+
+/// An attribute of the target.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Attribute {
+    Owner,
+    Visibility,
+    MemberId,
+    Id,
+    /// Any other image attribute, or the custom property with this name.
+    Image(Box<str>),
+}
+
+impl Attribute {
+    /// The image attributes that have no variant of their own. Any other name refers to a custom property.
+    pub(super) const OF_IMAGES: [&'static str; 13] = [
+        "name",
+        "status",
+        "disk_format",
+        "container_format",
+        "min_disk",
+        "min_ram",
+        "size",
+        "virtual_size",
+        "checksum",
+        "os_hash_algo",
+        "os_hash_value",
+        "protected",
+        "os_hidden",
+    ];
+
+    pub(super) fn parse(name: &str) -> Self {
+        match name {
+            "project_id" | "owner" => Self::Owner,
+            "visibility" => Self::Visibility,
+            "member_id" | "member" => Self::MemberId,
+            "id" | "image_id" => Self::Id,
+            other => Self::Image(other.into()),
+        }
+    }
+
+    pub(super) fn as_str(&self) -> &str {
+        match self {
+            Self::Owner => "project_id",
+            Self::Visibility => "visibility",
+            Self::MemberId => "member_id",
+            Self::Id => "id",
+            Self::Image(name) => name,
+        }
+    }
+
+    /// Returns the attribute's value as text, or `None` if it is missing or null in the target.
+    fn of<'a>(&self, target: &Target<'a>) -> Option<Cow<'a, str>> {
+        match self {
+            Self::Owner => target.owner.map(Cow::Borrowed),
+            Self::Visibility => target.visibility.map(Cow::Borrowed),
+            Self::MemberId => target.member_id.map(Cow::Borrowed),
+            Self::Id => target.id.map(|id| id.to_string().into()),
+            Self::Image(name) => of_image(target.image?, name),
+        }
+    }
+
+    /// Returns true if the target is an image that has this attribute with the value null.
+    fn is_null(&self, target: &Target<'_>) -> bool {
+        let exists = target.image.is_some_and(|image| match self {
+            Self::Image(name) => {
+                Self::OF_IMAGES.contains(&&**name)
+                    || image.attributes.properties.contains_key(&**name)
+            }
+            Self::Owner => true,
+            Self::Visibility | Self::MemberId | Self::Id => false,
+        });
+        exists && self.of(target).is_none()
+    }
+}
+
+/// Returns one of [`Attribute::OF_IMAGES`] or a custom property, formatted as Python would.
+pub(super) fn of_image<'a>(image: &'a Image, name: &str) -> Option<Cow<'a, str>> {
+    fn text(text: Option<&String>) -> Option<Cow<'_, str>> {
+        text.map(|text| Cow::Borrowed(text.as_str()))
+    }
+    let number = |number: u64| Some(Cow::from(number.to_string()));
+    let boolean = |value: bool| Some(Cow::Borrowed(python(value)));
+    let attributes = &image.attributes;
+    match name {
+        "name" => text(attributes.name.as_ref()),
+        "status" => Some(image.status.as_str().into()),
+        "disk_format" => text(attributes.disk_format.as_ref()),
+        "container_format" => text(attributes.container_format.as_ref()),
+        "min_disk" => number(attributes.min_disk.into()),
+        "min_ram" => number(attributes.min_ram.into()),
+        "size" => image.size.and_then(number),
+        "virtual_size" => image.virtual_size.and_then(number),
+        "checksum" => text(image.checksum.as_ref()),
+        "os_hash_algo" => text(image.os_hash_algo.as_ref()),
+        "os_hash_value" => text(image.os_hash_value.as_ref()),
+        "protected" => boolean(attributes.protected),
+        "os_hidden" => boolean(attributes.os_hidden),
+        property => text(attributes.properties.get(property)?.as_ref()),
+    }
+}
+
+const fn python(value: bool) -> &'static str {
+    if value { "True" } else { "False" }
+}
+
+/// Text with `%(name)s` placeholders for attributes of the target.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Template(pub(super) Box<[Part]>);
+
+/// A literal or a placeholder in a [`Template`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Part {
+    Literal(Box<str>),
+    Attribute(Attribute),
+}
+
+impl Template {
+    /// Returns true for the literal `None`, which matches a null attribute of the caller.
+    fn is_none_literal(&self) -> bool {
+        matches!(&*self.0, [Part::Literal(text)] if &**text == "None")
+    }
+
+    /// Returns true if the template is one attribute, and that attribute is null.
+    fn is_null(&self, target: &Target<'_>) -> bool {
+        matches!(&*self.0, [Part::Attribute(attribute)] if attribute.is_null(target))
+    }
+
+    /// Expands the template as a URL, percent-encoding the values so that they cannot change its structure. Returns
+    /// `None` if an attribute is missing or is a dot segment.
+    fn url(&self, target: &Target<'_>) -> Option<String> {
+        let mut url = String::new();
+        for part in &self.0 {
+            match part {
+                Part::Literal(text) => url.push_str(text),
+                Part::Attribute(attribute) => match attribute.of(target)? {
+                    // These would act as relative path segments even if percent-encoded.
+                    dots if dots == "." || dots == ".." => return None,
+                    text => url.push_str(&encoded(&text)),
+                },
+            }
+        }
+        Some(url)
+    }
+
+    /// Returns true if the expanded template equals `value`. Returns false if the target lacks any of the attributes.
+    fn is(&self, value: &str, target: &Target<'_>, same: fn(&str, &str) -> bool) -> bool {
+        let mut rest = value;
+        for part in &self.0 {
+            let text = match part {
+                Part::Literal(text) => Cow::Borrowed(&**text),
+                Part::Attribute(attribute) => match attribute.of(target) {
+                    Some(text) => text,
+                    None => return false,
+                },
+            };
+            match rest.split_at_checked(text.len()) {
+                Some((head, tail)) if same(head, &text) => rest = tail,
+                Some(_) | None => return false,
+            }
+        }
+        rest.is_empty()
+    }
+}
+
+/// Returns `Some(true)` if any check evaluates to `outcome`, `Some(false)` if all evaluate to the opposite, and `None`
+/// if that is undecided.
+fn first(checks: &[Check], question: &Question<'_>, outcome: bool) -> Option<bool> {
+    let mut found = Some(false);
+    for check in checks {
+        match check.holds(question) {
+            Some(holds) if holds == outcome => return Some(true),
+            Some(_) => {}
+            None => found = None,
+        }
+    }
+    found
+}
+
+fn exactly(a: &str, b: &str) -> bool {
+    a == b
+}
+
+fn any_case(a: &str, b: &str) -> bool {
+    a.eq_ignore_ascii_case(b) || (!a.is_ascii() && a.to_lowercase() == b.to_lowercase())
+}
+
+/// The inputs for evaluating a check.
+#[derive(Clone, Copy)]
+pub(super) struct Question<'a> {
+    /// The rule set in which `rule:` references are resolved.
+    pub(super) rules: &'a Rules,
+    /// The name of the rule being enforced, which is sent to remote servers.
+    pub(super) rule: &'a str,
+    /// The caller.
+    pub(super) context: &'a Context,
+    /// The object being accessed.
+    pub(super) target: &'a Target<'a>,
+    /// The client for remote checks. Without it, they are undecided.
+    pub(super) remote: Option<&'a Remote>,
+}
+
+impl Check {
+    /// Evaluates the check. Returns `None` if the result depends on a remote server that was not asked or did not
+    /// respond. The recursion terminates because [`Rules`] have no cycles.
+    pub(super) fn holds(&self, question: &Question<'_>) -> Option<bool> {
+        let Question {
+            rules,
+            context,
+            target,
+            ..
+        } = *question;
+        Some(match self {
+            Self::Always => true,
+            Self::Never => false,
+            Self::Not(check) => !check.holds(question)?,
+            Self::And(all) => !first(all, question, false)?,
+            Self::Or(any) => return first(any, question, true),
+            Self::Rule(index) => return rules.rule(*index)?.check.holds(question),
+            Self::Role(name) => any_role(&context.roles, name, target),
+            Self::Remote(url) => return question.remote?.ask(&url.url(target)?, question),
+            Self::Equal(Subject::Literal(text), matched) => {
+                matched.is(text, target, exactly) || (&**text == "None" && matched.is_null(target))
+            }
+            Self::Equal(Subject::Caller(attribute), matched) => match attribute {
+                Caller::UserId => matches_one(context.user_id.as_deref(), matched, target),
+                Caller::UserDomainId => {
+                    matches_one(context.user_domain_id.as_deref(), matched, target)
+                }
+                Caller::ProjectId => matches_one(context.project_id.as_deref(), matched, target),
+                Caller::ProjectDomainId => {
+                    matches_one(context.project_domain_id.as_deref(), matched, target)
+                }
+                Caller::Scope(_) => !context.foreign_scope && matched.is_none_literal(),
+                Caller::Service(_) => context.service_roles.is_empty() && matched.is_none_literal(),
+                Caller::IsAdminProject => {
+                    matched.is(python(!context.outside_admin_project), target, exactly)
+                }
+                Caller::Roles => any_role(&context.roles, matched, target),
+                Caller::ServiceRoles => any_role(&context.service_roles, matched, target),
+                Caller::IsAdmin => matched.is(python(context.is_admin), target, exactly),
+            },
+        })
+    }
+
+    /// Returns the direct operands of `not`, `and` or `or`.
+    pub(super) fn children(&self) -> &[Check] {
+        match self {
+            Self::Not(check) => std::slice::from_ref(check),
+            Self::And(checks) | Self::Or(checks) => checks,
+            Self::Always
+            | Self::Never
+            | Self::Rule(_)
+            | Self::Role(_)
+            | Self::Remote(_)
+            | Self::Equal(Subject::Literal(_) | Subject::Caller(_), _) => &[],
+        }
+    }
+
+    /// Returns the target attributes that this check reads, excluding those of its operands.
+    pub(super) fn attributes(&self) -> impl Iterator<Item = &Attribute> {
+        let parts: &[Part] = match self {
+            Self::Role(Template(parts))
+            | Self::Remote(Template(parts))
+            | Self::Equal(_, Template(parts)) => parts,
+            Self::Always
+            | Self::Never
+            | Self::Not(_)
+            | Self::And(_)
+            | Self::Or(_)
+            | Self::Rule(_) => &[],
+        };
+        parts.iter().filter_map(|part| match part {
+            Part::Attribute(attribute) => Some(attribute),
+            Part::Literal(_) => None,
+        })
+    }
+
+    /// Returns a one-line label: the operator, or the check in policy syntax.
+    pub(super) fn label(&self, rules: &Rules) -> String {
+        match self {
+            Self::Always => "@".into(),
+            Self::Never => "!".into(),
+            Self::Not(_) => "not".into(),
+            Self::And(_) => "and".into(),
+            Self::Or(_) => "or".into(),
+            Self::Rule(index) => match rules.rule(*index) {
+                Some(rule) => format!("rule:{}", rule.name),
+                None => "rule:?".into(),
+            },
+            Self::Role(name) => format!("role:{name}"),
+            Self::Remote(url) => url.to_string(),
+            Self::Equal(Subject::Literal(text), matched) => format!("'{text}':{matched}"),
+            Self::Equal(Subject::Caller(attribute), matched) => {
+                format!("{}:{matched}", attribute.as_str())
+            }
+        }
+    }
+}
+
+impl std::fmt::Display for Template {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.iter().try_for_each(|part| match part {
+            Part::Literal(text) => f.write_str(&text.replace('%', "%%")),
+            Part::Attribute(attribute) => write!(f, "%({})s", attribute.as_str()),
+        })
+    }
+}
+
+/// Unlike in oslo.policy, two nulls do not match: a caller without a project does not own the images without an owner.
+fn matches_one(value: Option<&str>, matched: &Template, target: &Target<'_>) -> bool {
+    match value {
+        Some(value) => matched.is(value, target, exactly),
+        None => matched.is_none_literal(),
+    }
+}
+
+fn any_role(roles: &[String], name: &Template, target: &Target<'_>) -> bool {
+    roles.iter().any(|role| name.is(role, target, any_case))
+}

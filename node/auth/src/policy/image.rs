@@ -1,0 +1,203 @@
+//! Authorization of image operations for the handlers. This module builds the policy target, and decides whether a
+//! denial is a 404 (the caller cannot see the image) or a 403 (it can).
+//!
+//! A check on an image proceeds in this order:
+//! 1. A token that is scoped to the system or a domain gets 403.
+//! 2. An image that is hidden from the caller by its visibility and owner gives 404.
+//! 3. The rule is evaluated. If it denies, the result is 403 if `get_image` allows access, and 404 otherwise.
+//!
+//! Throughout, `is_member` means that the caller's project is a member of the image, whatever the member's status.
+
+use glimpse_registry::image::{Image, Visibility};
+
+use super::{Policy, Target};
+use crate::Context;
+
+/// The rule that decides whether a caller can see an image at all.
+const SEES: &str = "get_image";
+
+/// Why access is denied.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Denied {
+    /// The image or member record is hidden from this caller (404).
+    #[error("not found")]
+    NotFound,
+    /// The operation is not allowed (403). The reason is for the log.
+    #[error("not allowed: {0}")]
+    Forbidden(String),
+}
+
+impl Denied {
+    /// Creates the denial for a rule that does not hold.
+    pub(super) fn by(rule: &str) -> Self {
+        Self::Forbidden(format!("the policy's {rule:?} does not hold"))
+    }
+}
+
+/// Returns true if the image is visible to the caller, regardless of the policy. Admins see all images. Everyone sees
+/// public, community and ownerless images. A project also sees its own images and those shared with it.
+pub fn is_visible(context: &Context, image: &Image, is_member: bool) -> bool {
+    let attributes = &image.attributes;
+    context.is_admin
+        || match attributes.visibility {
+            Visibility::Public | Visibility::Community => true,
+            Visibility::Shared if is_member => true,
+            Visibility::Shared | Visibility::Private => match &attributes.owner {
+                None => true,
+                owner => *owner == context.project_id,
+            },
+        }
+}
+
+/// Returns true if a listing shows the image to the caller: it is visible and `get_image` allows access. Does not
+/// allocate.
+pub fn sees(policy: &Policy, context: &Context, image: &Image, is_member: bool) -> bool {
+    is_visible(context, image, is_member)
+        && policy.allows(SEES, context, &target(context, image, is_member))
+}
+
+/// Evaluates a rule on an image that is already known to be visible to the caller.
+pub fn allows(
+    policy: &Policy,
+    rule: &str,
+    context: &Context,
+    image: &Image,
+    is_member: bool,
+) -> bool {
+    policy.allows(rule, context, &target(context, image, is_member))
+}
+
+/// Enforces a rule on an image, such as `get_image`, `modify_image`, `download_image` or `add_member`. Rules about a
+/// single member record use [`check_member`] instead. The handler must check that only shared images have members.
+pub fn check(
+    policy: &Policy,
+    rule: &str,
+    context: &Context,
+    image: &Image,
+    is_member: bool,
+) -> Result<(), Denied> {
+    scoped(context)?;
+    if is_visible(context, image, is_member) && allows(policy, rule, context, image, is_member) {
+        return Ok(());
+    }
+    // Reveal nothing about an image that the caller cannot see.
+    match rule != SEES && sees(policy, context, image, is_member) {
+        true => Err(Denied::by(rule)),
+        false => Err(Denied::NotFound),
+    }
+}
+
+/// Enforces `publicize_image` or `communitize_image` when the visibility of an existing image is set. The other
+/// visibilities have no rule of their own. `modify_image` must be checked separately.
+pub fn check_visibility(
+    policy: &Policy,
+    context: &Context,
+    image: &Image,
+    is_member: bool,
+    wanted: Visibility,
+) -> Result<(), Denied> {
+    match visibility_rule(wanted) {
+        Some(rule) => check(policy, rule, context, image, is_member),
+        None => visible(policy, context, image, is_member),
+    }
+}
+
+/// Enforces `add_image` and the rule for the requested visibility before an image is created. `owner` is the new
+/// image's owner: the caller's project unless the request names another, or `None` if it asks for `null`.
+pub fn check_create(
+    policy: &Policy,
+    context: &Context,
+    owner: Option<&str>,
+    visibility: Visibility,
+) -> Result<(), Denied> {
+    let target = Target {
+        owner,
+        visibility: Some(visibility.as_str()),
+        ..Target::default()
+    };
+    let rules = [Some("add_image"), visibility_rule(visibility)];
+    let mut rules = rules.into_iter().flatten();
+    match rules.find(|rule| !policy.allows(rule, context, &target)) {
+        None => Ok(()),
+        Some(rule) => Err(Denied::by(rule)),
+    }
+}
+
+/// Enforces a rule that is not about a specific image, such as `get_images`, `stores_info_detail`, `tasks_api_access`
+/// or a cache rule. The target is the caller's own project.
+pub fn check_project(policy: &Policy, rule: &str, context: &Context) -> Result<(), Denied> {
+    let target = Target {
+        owner: context.project_id.as_deref(),
+        visibility: Some(Visibility::Private.as_str()),
+        ..Target::default()
+    };
+    match policy.allows(rule, context, &target) {
+        true => Ok(()),
+        false => Err(Denied::by(rule)),
+    }
+}
+
+/// Enforces `get_member`, `modify_member` or `delete_member` on the member record of project `asked`. If `get_member`
+/// denies access, the result is 404, so a consumer sees only its own record.
+pub fn check_member(
+    policy: &Policy,
+    rule: &str,
+    context: &Context,
+    image: &Image,
+    is_member: bool,
+    asked: &str,
+) -> Result<(), Denied> {
+    visible(policy, context, image, is_member)?;
+    let target = Target {
+        member_id: Some(asked),
+        ..target(context, image, is_member)
+    };
+    if !policy.allows("get_member", context, &target) {
+        return Err(Denied::NotFound);
+    }
+    match policy.allows(rule, context, &target) {
+        true => Ok(()),
+        false => Err(Denied::by(rule)),
+    }
+}
+
+/// Fails unless the caller can see the image.
+fn visible(
+    policy: &Policy,
+    context: &Context,
+    image: &Image,
+    is_member: bool,
+) -> Result<(), Denied> {
+    check(policy, SEES, context, image, is_member)
+}
+
+fn scoped(context: &Context) -> Result<(), Denied> {
+    match context.foreign_scope {
+        true => Err(Denied::Forbidden(
+            "the token's scope is no project".to_owned(),
+        )),
+        false => Ok(()),
+    }
+}
+
+const fn visibility_rule(visibility: Visibility) -> Option<&'static str> {
+    match visibility {
+        Visibility::Public => Some("publicize_image"),
+        Visibility::Community => Some("communitize_image"),
+        Visibility::Shared | Visibility::Private => None,
+    }
+}
+
+/// Builds the policy target for an image. `%(member_id)s` is the caller's project if the image is shared with it. An
+/// ownerless image has no `%(project_id)s`, so ownership checks never hold for it.
+fn target<'a>(context: &'a Context, image: &'a Image, is_member: bool) -> Target<'a> {
+    let attributes = &image.attributes;
+    let member = is_member && attributes.visibility == Visibility::Shared;
+    Target {
+        owner: attributes.owner.as_deref(),
+        visibility: Some(attributes.visibility.as_str()),
+        member_id: context.project_id.as_deref().filter(|_| member),
+        id: Some(image.id),
+        image: Some(image),
+    }
+}

@@ -1,0 +1,68 @@
+//! Authorization of metadata definition operations for the handlers. The policy target is the namespace.
+//!
+//! A namespace that the caller cannot see gives 404 for every operation. Other denials give 403.
+
+use glimpse_registry::metadef::Namespace;
+
+use super::{Policy, Target, image::Denied};
+use crate::Context;
+
+/// Returns true if the namespace is visible to the caller, regardless of the policy. Admins see all namespaces,
+/// everyone sees public and ownerless ones, and a project also sees its own.
+pub fn is_visible(context: &Context, namespace: &Namespace) -> bool {
+    let attributes = &namespace.attributes;
+    context.is_admin
+        || attributes.public
+        || attributes.owner.is_none()
+        || attributes.owner == context.project_id
+}
+
+/// Returns true if a listing shows the namespace to the caller.
+pub fn sees(policy: &Policy, context: &Context, namespace: &Namespace) -> bool {
+    is_visible(context, namespace) && holds(policy, "get_metadef_namespace", context, namespace)
+}
+
+/// Enforces a rule on a namespace or on an item in it.
+pub fn check(
+    policy: &Policy,
+    rule: &str,
+    context: &Context,
+    namespace: &Namespace,
+) -> Result<(), Denied> {
+    if context.foreign_scope {
+        return Err(Denied::Forbidden(
+            "the token's scope is no project".to_owned(),
+        ));
+    }
+    if !is_visible(context, namespace) {
+        return Err(Denied::NotFound);
+    }
+    if holds(policy, rule, context, namespace) {
+        return Ok(());
+    }
+    match holds(policy, "get_metadef_namespace", context, namespace) {
+        true => Err(Denied::by(rule)),
+        false => Err(Denied::NotFound),
+    }
+}
+
+/// Enforces a rule that is not about a specific namespace, with the caller's own project as the target. As in Glance, a
+/// denied caller that may not read namespaces gets 404 instead of 403.
+pub fn check_project(policy: &Policy, rule: &str, context: &Context) -> Result<(), Denied> {
+    let refused = super::image::check_project(policy, rule, context);
+    let looks = || super::image::check_project(policy, "get_metadef_namespace", context).is_ok();
+    match refused {
+        Err(_) if !context.foreign_scope && !looks() => Err(Denied::NotFound),
+        refused => refused,
+    }
+}
+
+fn holds(policy: &Policy, rule: &str, context: &Context, namespace: &Namespace) -> bool {
+    let attributes = &namespace.attributes;
+    let target = Target {
+        owner: attributes.owner.as_deref(),
+        visibility: Some(attributes.visibility()),
+        ..Target::default()
+    };
+    policy.allows(rule, context, &target)
+}

@@ -1,0 +1,256 @@
+//! Authorization: the oslo.policy language, Glance's default rules, and property protections ([`protection`]).
+//!
+//! Rules are compiled when they are loaded. When a file changes, the compiled rules are replaced atomically, so each
+//! decision sees one version.
+//!
+//! For images, handlers use [`image`] instead of calling [`Policy::allows`]. That module builds the target and decides
+//! when a denial is a 404 instead of a 403.
+
+mod check;
+pub mod defaults;
+mod draft;
+mod error;
+pub mod explain;
+mod file;
+pub mod image;
+mod ini;
+mod language;
+pub mod metadef;
+pub mod protection;
+mod remote;
+mod rules;
+mod sources;
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use glimpse_config::{AuthConfig, Problem};
+use glimpse_host::metrics::Metrics;
+use glimpse_registry::image::{Image, ImageId};
+use parking_lot::Mutex;
+
+use self::protection::Action;
+use crate::Context;
+
+pub use error::PolicyError;
+pub use language::SyntaxError;
+pub use remote::Remote;
+pub use rules::{Rule, Rules};
+pub use sources::Sources;
+
+/// The object that a rule is evaluated against. It supplies the `%(name)s` values of a check.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Target<'a> {
+    /// `%(project_id)s` and `%(owner)s`: the project that owns the object.
+    pub owner: Option<&'a str>,
+    /// `%(visibility)s`: the object's visibility.
+    pub visibility: Option<&'a str>,
+    /// `%(member_id)s`: the caller's project if it is a member, or the member that the request is about.
+    pub member_id: Option<&'a str>,
+    /// `%(id)s`: the image ID.
+    pub id: Option<ImageId>,
+    /// The image, which supplies all other attributes and the custom properties.
+    pub image: Option<&'a Image>,
+}
+
+/// The rules currently in effect, and the files that they are loaded from.
+#[derive(Debug)]
+pub struct Policy {
+    rules: ArcSwap<Rules>,
+    /// The client for remote checks. Without it, rules that depend on them deny.
+    remote: Option<Remote>,
+    watched: Mutex<Watched>,
+}
+
+#[derive(Debug)]
+struct Watched {
+    sources: Sources,
+    /// The metadata of the files when they were last read.
+    stamps: Vec<sources::Stamp>,
+    /// Why the current files cannot be loaded. While this is set, the previous rules stay in effect.
+    failed: Option<String>,
+}
+
+/// The result of [`Policy::reread`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Reread {
+    /// No file has changed.
+    Unchanged,
+    /// The rules were replaced.
+    Replaced,
+    /// The files cannot be loaded, so the previous rules stay in effect. Reported once per change.
+    Kept(String),
+}
+
+/// The policy of a configuration could not be set up.
+#[derive(Debug, thiserror::Error)]
+pub enum SetupError {
+    /// A policy or protections file is unusable.
+    #[error("{}: {_0}", .0.key())]
+    File(PolicyError),
+    /// The settings of remote checks are unusable.
+    #[error("{0}")]
+    Remote(String),
+}
+
+impl Policy {
+    /// Loads the policy files that `config` names, and sets up remote checks.
+    pub fn from_config(config: &AuthConfig, metrics: &Metrics) -> Result<Self, SetupError> {
+        let failures = metrics.policy_remote_failures.clone();
+        let remote = Remote::new(&config.remote, failures).map_err(SetupError::Remote)?;
+        let policy = Self::load(Sources::of(config)).map_err(SetupError::File)?;
+        Ok(policy.asking(remote))
+    }
+
+    /// Returns true if the property protections let the caller add the property `name`, or overwrite it if it `exists`.
+    pub fn may_write(&self, name: &str, exists: bool, context: &Context) -> bool {
+        if !self.rules().protects() {
+            return true;
+        }
+        let may = |action| self.may(action, name, context);
+        match exists {
+            false => may(Action::Create),
+            true if may(Action::Read) => may(Action::Update),
+            // The caller cannot see the property, so the write is a creation for the caller and an update for the image.
+            true => may(Action::Create) && may(Action::Update),
+        }
+    }
+
+    /// Returns a policy with only the default rules.
+    #[expect(
+        clippy::expect_used,
+        reason = "they are constants of this program, and a test loads them"
+    )]
+    pub fn defaults() -> Self {
+        Self::load(Sources::none()).expect("the default rules are well formed")
+    }
+
+    /// Loads the default rules, overridden by those in the given files.
+    ///
+    /// # Errors
+    /// See [`PolicyError`].
+    pub fn load(sources: Sources) -> Result<Self, PolicyError> {
+        // Take the stamps before reading, so that a concurrent change is detected next time.
+        let stamps = sources.stamps();
+        let rules = Rules::load(&sources)?;
+        Ok(Self::of(rules, sources, stamps))
+    }
+
+    fn of(rules: Rules, sources: Sources, stamps: Vec<sources::Stamp>) -> Self {
+        Self {
+            rules: ArcSwap::from_pointee(rules),
+            remote: None,
+            watched: Mutex::new(Watched {
+                sources,
+                stamps,
+                failed: None,
+            }),
+        }
+    }
+
+    /// Sets the client for remote checks.
+    pub fn asking(self, remote: Remote) -> Self {
+        Self {
+            remote: Some(remote),
+            ..self
+        }
+    }
+
+    /// Builds a policy from the text of one file. `path` is used only in errors.
+    #[cfg(test)]
+    pub(crate) fn parse(text: &str, path: &std::path::Path) -> Result<Self, PolicyError> {
+        let sources = Sources::none();
+        let rules = Rules::merged(&sources::parse(text, path, &mut Vec::new())?, &sources)?;
+        Ok(Self::of(rules, sources, Vec::new()))
+    }
+
+    /// Returns a snapshot of the current rules, which later reloads do not affect.
+    pub fn rules(&self) -> Arc<Rules> {
+        self.rules.load_full()
+    }
+
+    /// Evaluates a rule; see [`Rules::allows`]. A remote check may block the calling thread for up to
+    /// `auth.remote.timeout`, after the runtime has moved that thread's other tasks elsewhere.
+    pub fn allows(&self, rule: &str, context: &Context, target: &Target<'_>) -> bool {
+        let rules = self.rules.load();
+        rules.allows(rule, context, target, self.remote.as_ref())
+    }
+
+    /// Checks a property protection; see [`Rules::may`].
+    pub fn may(&self, action: protection::Action, property: &str, context: &Context) -> bool {
+        let rules = self.rules.load();
+        rules.may(action, property, context, self.remote.as_ref())
+    }
+
+    /// Returns warnings about likely mistakes in the files, and about files that can no longer be loaded.
+    pub fn warnings(&self) -> Vec<Problem> {
+        let failed = self.watched.lock().failed.clone().map(|cause| {
+            format!("cannot be used as it is now, and the rules of before hold: {cause}")
+        });
+        let rules = self.rules.load();
+        let slips = rules.warnings().iter().cloned();
+        failed
+            .into_iter()
+            .chain(slips)
+            .map(|message| Problem::new("auth.policy_file", message))
+            .collect()
+    }
+
+    /// Returns true if the current files cannot be loaded, so that older rules are in effect.
+    pub fn is_stale(&self) -> bool {
+        self.watched.lock().failed.is_some()
+    }
+
+    /// Reloads the files if they have changed. Blocks on disk I/O.
+    pub fn reread(&self) -> Reread {
+        let mut watched = self.watched.lock();
+        let stamps = watched.sources.stamps();
+        let changed = stamps != watched.stamps;
+        // Always retry after a failure, because fixing its cause may not change any stamp.
+        if !changed && watched.failed.is_none() {
+            return Reread::Unchanged;
+        }
+        watched.stamps = stamps;
+        match Rules::load(&watched.sources) {
+            Ok(rules) => {
+                watched.failed = None;
+                self.rules.store(Arc::new(rules));
+                Reread::Replaced
+            }
+            Err(cause) => {
+                let cause = cause.to_string();
+                let told = !changed && watched.failed.as_ref() == Some(&cause);
+                watched.failed = Some(cause.clone());
+                match told {
+                    true => Reread::Unchanged,
+                    false => Reread::Kept(cause),
+                }
+            }
+        }
+    }
+
+    /// Switches to other policy files and loads them.
+    ///
+    /// # Errors
+    /// See [`PolicyError`]. On error, nothing has changed.
+    pub fn replace(&self, sources: Sources) -> Result<(), PolicyError> {
+        let mut watched = self.watched.lock();
+        let stamps = sources.stamps();
+        let rules = Rules::load(&sources)?;
+        *watched = Watched {
+            sources,
+            stamps,
+            failed: None,
+        };
+        self.rules.store(Arc::new(rules));
+        Ok(())
+    }
+}
+
+/// Percent-encodes text for a URL or a form.
+fn encoded(text: &str) -> String {
+    percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
+}
+
+#[cfg(test)]
+mod tests;

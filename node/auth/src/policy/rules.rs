@@ -1,0 +1,187 @@
+//! The compiled policy rules. They are immutable, and are replaced as a whole when a file changes.
+
+use std::{collections::HashMap, sync::OnceLock};
+
+use super::{
+    PolicyError, Target,
+    check::{Check, Question},
+    defaults, draft, file, language,
+    protection::Protections,
+    remote::Remote,
+    sources::{Entry, Sources},
+};
+use crate::Context;
+
+/// The values of [`Rule::place`] for built-in rules.
+const DEFAULTS: &str = "the default rules";
+const DEFAULTS_WITH_OLD: &str = "the default rules, old ones included";
+
+/// One compiled rule.
+#[derive(Debug)]
+pub struct Rule {
+    /// The rule's name.
+    pub name: Box<str>,
+    /// The rule's expression, as text.
+    pub text: Box<str>,
+    /// Where the rule is defined: a file and line, or the defaults.
+    pub place: Box<str>,
+    /// Whether the rule requires a project-scoped token.
+    pub project_scoped: bool,
+    pub(super) check: Check,
+    /// An extra condition that applies when this rule is enforced directly, but not when another rule refers to it.
+    pub(super) besides: Option<Check>,
+}
+
+impl Rule {
+    /// Whether the rule is built in, that is, no policy file overrides it.
+    pub fn is_default(&self) -> bool {
+        matches!(&*self.place, DEFAULTS | DEFAULTS_WITH_OLD)
+    }
+}
+
+/// The compiled rules.
+#[derive(Debug)]
+pub struct Rules {
+    pub(super) rules: Vec<Rule>,
+    pub(super) by_name: HashMap<Box<str>, usize>,
+    pub(super) protections: Option<Protections>,
+    /// Warnings about likely mistakes.
+    pub(super) warnings: Vec<String>,
+    pub(super) digest: OnceLock<blake3::Hash>,
+}
+
+impl Rules {
+    /// Loads the default rules, overridden by those in the files. Files may also define new rules for other rules to
+    /// refer to.
+    ///
+    /// # Errors
+    /// See [`PolicyError`].
+    pub fn load(sources: &Sources) -> Result<Self, PolicyError> {
+        let mut warnings = Vec::new();
+        let mut rules = Self::merged(&sources.entries(&mut warnings)?, sources)?;
+        rules.warnings.append(&mut warnings);
+        Ok(rules)
+    }
+
+    pub(super) fn merged(entries: &[Entry], sources: &Sources) -> Result<Self, PolicyError> {
+        let mut draft = draft::Draft::default();
+        for default in &defaults::RULES {
+            if entries.iter().any(|entry| entry.name == default.name) {
+                continue;
+            }
+            let (text, place) = match default.deprecated {
+                // An empty rule already allows everything, so it needs no legacy alternative.
+                Some(old) if !sources.enforce_new_defaults && !default.check.is_empty() => {
+                    let text = format!("({}) or ({old})", default.check);
+                    (text, DEFAULTS_WITH_OLD)
+                }
+                _ => (default.check.to_owned(), DEFAULTS),
+            };
+            draft.define(default.name, &text, place.to_owned(), |intern| {
+                language::parse(&text, intern)
+            })?;
+        }
+        for Entry { name, rule, place } in entries {
+            draft.define(
+                name,
+                &rule.to_string(),
+                place.clone(),
+                |intern| match rule {
+                    file::RuleText::Text(text) => language::parse(text, intern),
+                    file::RuleText::List(list) => language::parse_list(list, intern),
+                },
+            )?;
+        }
+        for default in defaults::RULES
+            .iter()
+            .filter(|_| !sources.enforce_new_defaults)
+        {
+            if let Some(text) = defaults::beside_old(default.name) {
+                draft.require(default.name, text)?;
+            }
+        }
+        let protections = Protections::load(sources, &mut draft)?;
+        let rules = draft.compile()?;
+        Ok(Self {
+            protections,
+            ..rules
+        })
+    }
+
+    /// Returns a digest of the rules that is independent of their order and source files. It is equal on nodes with the
+    /// same policy.
+    pub fn digest(&self) -> blake3::Hash {
+        *self.digest.get_or_init(|| {
+            let said =
+                |rule: &Rule| format!("{:?}", (&rule.name, &rule.text, rule.besides.is_some()));
+            let mut all: Vec<String> = self.rules.iter().map(said).collect();
+            all.sort_unstable();
+            blake3::hash(all.concat().as_bytes())
+        })
+    }
+
+    /// Returns true if `rule` allows the request. An unknown rule denies: falling back to `default`, which is empty
+    /// unless overridden, would let a typo allow everything. A project-scoped rule denies all system- and domain-scoped
+    /// tokens.
+    ///
+    /// Remote checks use `remote`. Without it, a rule that depends on them denies.
+    pub fn allows(
+        &self,
+        rule: &str,
+        context: &Context,
+        target: &Target<'_>,
+        remote: Option<&Remote>,
+    ) -> bool {
+        self.named(rule).is_some_and(|rule| {
+            let holds = |check| self.decide(&rule.name, check, context, target, remote);
+            !(rule.project_scoped && context.foreign_scope)
+                && rule.besides.as_ref().is_none_or(holds)
+                && holds(&rule.check)
+        })
+    }
+
+    /// Evaluates a check locally, and repeats it with remote calls only if it is undecided. Most rules have no remote
+    /// checks, and many of the others are decided locally.
+    pub(super) fn decide(
+        &self,
+        rule: &str,
+        check: &Check,
+        context: &Context,
+        target: &Target<'_>,
+        remote: Option<&Remote>,
+    ) -> bool {
+        let question = Question {
+            rules: self,
+            rule,
+            context,
+            target,
+            remote: None,
+        };
+        let decided = check.holds(&question);
+        let asked = || check.holds(&Question { remote, ..question });
+        decided.or_else(asked).unwrap_or(false)
+    }
+
+    /// Iterates over all rules, starting with the defaults in their table order.
+    pub fn iter(&self) -> impl Iterator<Item = &Rule> {
+        let defaults = defaults::RULES.iter();
+        let defaults = defaults.filter_map(|default| self.named(default.name));
+        let own = self.rules.iter();
+        defaults.chain(own.filter(|rule| defaults::find(&rule.name).is_none()))
+    }
+
+    /// Returns warnings about likely mistakes, such as unused rules and `%(name)s` placeholders that name no image
+    /// attribute.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
+    }
+
+    /// Looks up a rule by name.
+    pub fn named(&self, name: &str) -> Option<&Rule> {
+        self.rule(*self.by_name.get(name)?)
+    }
+
+    pub(super) fn rule(&self, index: usize) -> Option<&Rule> {
+        self.rules.get(index)
+    }
+}

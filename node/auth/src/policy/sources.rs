@@ -1,0 +1,179 @@
+//! Finds and reads the policy files: `auth.policy_file`, followed by the files of each of `auth.policy_dirs` in name
+//! order. A later file overrides earlier ones.
+
+use std::{
+    collections::HashMap,
+    io::ErrorKind,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+};
+
+use glimpse_config::{AuthConfig, RuleFormat};
+
+use super::{PolicyError, file};
+
+/// The maximum number of files in one policy directory.
+const MAX_FILES: usize = 256;
+
+/// The files and settings that a policy is loaded from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Sources {
+    /// The configured `auth.policy_file`.
+    pub file: Option<PathBuf>,
+    /// The configured `auth.policy_dirs`. A missing directory counts as empty.
+    pub dirs: Vec<PathBuf>,
+    /// The configured `auth.enforce_new_defaults`.
+    pub enforce_new_defaults: bool,
+    /// The configured `auth.property_protection_file` and its rule format.
+    pub protection: Option<(PathBuf, RuleFormat)>,
+}
+
+/// A rule from a policy file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Entry {
+    pub(super) name: String,
+    pub(super) rule: file::RuleText,
+    /// The file and line where the rule is defined.
+    pub(super) place: String,
+}
+
+/// A path and the metadata used to detect changes to it: inode, size, and ctime in seconds and nanoseconds, which
+/// covers both content and mode. The metadata is `None` if the file is missing.
+pub(super) type Stamp = (PathBuf, Option<(u64, u64, i64, i64)>);
+
+impl Sources {
+    /// Takes the sources from the `[auth]` configuration.
+    pub fn of(config: &AuthConfig) -> Self {
+        Self {
+            file: config.policy_file.clone(),
+            dirs: config.policy_dirs.clone(),
+            enforce_new_defaults: config.enforce_new_defaults,
+            protection: config
+                .property_protection_file
+                .clone()
+                .map(|path| (path, config.property_protection_rule_format)),
+        }
+    }
+
+    /// Returns sources with no files, which yield only the default rules.
+    pub fn none() -> Self {
+        Self::of(&AuthConfig::default())
+    }
+
+    /// Returns the policy files in reading order.
+    fn files(&self) -> Result<Vec<PathBuf>, PolicyError> {
+        let mut files: Vec<PathBuf> = self.file.iter().cloned().collect();
+        for dir in &self.dirs {
+            files.extend(files_of(dir)?);
+        }
+        Ok(files)
+    }
+
+    /// Returns the rules of all files; a later file overrides an earlier one. Adds likely mistakes to `warnings`.
+    pub(super) fn entries(&self, warnings: &mut Vec<String>) -> Result<Vec<Entry>, PolicyError> {
+        let mut all: Vec<Entry> = Vec::new();
+        for path in self.files()? {
+            if self.file.as_ref() != Some(&path) && path.to_string_lossy().ends_with('~') {
+                let path = path.display();
+                warnings.push(format!(
+                    "{path}: this backup file is not read, although Glance would read it"
+                ));
+                continue;
+            }
+            let found = parse(&read(&path)?, &path, warnings)?;
+            all.retain(|old| !found.iter().any(|new| new.name == old.name));
+            all.extend(found);
+        }
+        Ok(all)
+    }
+
+    /// Returns the current metadata of all source files and directories, without reading the files.
+    pub(super) fn stamps(&self) -> Vec<Stamp> {
+        // Ignore errors here: an unreadable directory has a stamp of its own, and loading reports the error.
+        let files = self.files().unwrap_or_default();
+        let protection = self.protection.iter().map(|(path, _)| path);
+        let named = self
+            .file
+            .iter()
+            .chain(protection)
+            .chain(&self.dirs)
+            .cloned();
+        named.chain(files).map(stamp).collect()
+    }
+}
+
+fn stamp(path: PathBuf) -> Stamp {
+    let data = path.metadata().ok();
+    let stamp = data.map(|data| (data.ino(), data.len(), data.ctime(), data.ctime_nsec()));
+    (path, stamp)
+}
+
+/// Returns the files of a directory that are not hidden, sorted by name.
+fn files_of(dir: &Path) -> Result<Vec<PathBuf>, PolicyError> {
+    let unreadable = |source| PolicyError::Unreadable {
+        file: dir.to_owned(),
+        source,
+    };
+    let entries = match dir.read_dir() {
+        Ok(entries) => entries,
+        Err(cause) if cause.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(cause) => return Err(unreadable(cause)),
+    };
+    let mut files = Vec::new();
+    for entry in entries {
+        let path = entry.map_err(unreadable)?.path();
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        if name.starts_with('.') || !path.is_file() {
+            continue;
+        }
+        files.push(path);
+        if files.len() > MAX_FILES {
+            return Err(PolicyError::TooMany {
+                dir: dir.to_owned(),
+                max: MAX_FILES,
+            });
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+/// Reads a file of at most [`file::MAX_BYTES`].
+pub(super) fn read(path: &Path) -> Result<String, PolicyError> {
+    let max = file::MAX_BYTES;
+    glimpse_text::read_at_most(path, max).map_err(|source| {
+        let file = path.to_owned();
+        match source.kind() == ErrorKind::FileTooLarge {
+            true => PolicyError::TooLarge { file, max },
+            false => PolicyError::Unreadable { file, source },
+        }
+    })
+}
+
+/// Parses the rules in `text`, the content of the file at `path`. If a name is defined more than once, the last
+/// definition applies and the others produce warnings.
+pub(super) fn parse(
+    text: &str,
+    path: &Path,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<Entry>, PolicyError> {
+    let found = file::read(text).map_err(|wrong| PolicyError::Malformed {
+        file: path.to_owned(),
+        line: wrong.line,
+        message: wrong.message,
+    })?;
+    let (mut entries, mut lines) = (Vec::new(), HashMap::new());
+    for file::Entry { line, name, rule } in found.into_iter().rev() {
+        let place = format!("{}:{line}", path.display());
+        if let Some(last) = lines.get(&name) {
+            warnings.push(format!(
+                "{place}: rule `{name}` has no effect: line {last} defines it again"
+            ));
+            continue;
+        }
+        lines.insert(name.clone(), line);
+        entries.push(Entry { name, rule, place });
+    }
+    entries.reverse();
+    Ok(entries)
+}

@@ -1,0 +1,125 @@
+//! Looks up an owner's quotas, from the configuration or from Keystone's unified limits.
+//!
+//! The registry enforces them as it applies commands one at a time, so concurrent requests cannot exceed a quota
+//! together.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use glimpse_config::Config;
+use glimpse_host::flights::Flights;
+use glimpse_registry::command::Bounds;
+
+use crate::{
+    keystone::{Error, Keystone, Limits},
+    tokens::cache::Cache,
+};
+
+/// The unified limit on the total size of a project's images, in MiB.
+pub const SIZE_TOTAL: &str = "image_size_total";
+/// The unified limit on the total size of a project's staged data, in MiB.
+pub const STAGE_TOTAL: &str = "image_stage_total";
+/// The unified limit on the number of a project's images.
+pub const COUNT_TOTAL: &str = "image_count_total";
+/// The unified limit on the number of a project's images that are receiving data.
+pub const COUNT_UPLOADING: &str = "image_count_uploading";
+
+const MIB: u64 = 1 << 20;
+
+/// The quotas of one owner. `None` means unlimited.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Allowed {
+    /// The limit on the total size of the owner's images, in bytes.
+    pub bytes: Option<u64>,
+    /// The limits on images, transfers and staged bytes, whose usage the registry tracks.
+    pub bounds: Bounds,
+}
+
+/// Looks up the quotas of owners, and caches unified limits.
+#[derive(Debug)]
+pub struct Quotas {
+    unified: Option<Unified>,
+}
+
+/// The Keystone client and cache used when `limits.unified` is on.
+#[derive(Debug)]
+struct Unified {
+    keystone: Arc<Keystone>,
+    /// Cached limits, by the hash of the project ID.
+    known: Arc<Cache<Arc<Limits>>>,
+    flights: Flights<Result<Arc<Limits>, Error>>,
+    keep: Duration,
+}
+
+impl Quotas {
+    /// Creates the quota lookup. `keystone` is the client that reads the limits if `limits.unified` is on.
+    pub fn new(config: &Config, keystone: Option<&Arc<Keystone>>) -> Self {
+        let unified = keystone.filter(|_| config.limits.unified);
+        Self {
+            unified: unified.map(|keystone| Unified {
+                keystone: Arc::clone(keystone),
+                known: Arc::new(Cache::new(config.auth.keystone.cached_tokens)),
+                flights: Flights::new(config.auth.keystone.queued_validations),
+                keep: config.limits.unified_cache_time,
+            }),
+        }
+    }
+
+    /// Returns an owner's quotas. `bytes` is `limits.user_storage_quota`, which applies unless unified limits are on.
+    /// Ownerless images have no quota.
+    pub async fn of(&self, owner: Option<&str>, bytes: Option<u64>) -> Result<Allowed, Error> {
+        let Some(owner) = owner else {
+            return Ok(Allowed::default());
+        };
+        let Some(limits) = self.limits(owner).await? else {
+            return Ok(Allowed {
+                bytes,
+                ..Allowed::default()
+            });
+        };
+        let of = |name| limit(&limits, name);
+        let bytes = |name| of(name).map(|mib| mib.saturating_mul(MIB));
+        Ok(Allowed {
+            bytes: bytes(SIZE_TOTAL),
+            bounds: Bounds {
+                images: of(COUNT_TOTAL),
+                transfers: of(COUNT_UPLOADING),
+                staged: bytes(STAGE_TOTAL),
+            },
+        })
+    }
+
+    /// Returns a project's unified limits, or `None` if unified limits are off.
+    pub async fn limits(&self, project: &str) -> Result<Option<Arc<Limits>>, Error> {
+        let Some(unified) = &self.unified else {
+            return Ok(None);
+        };
+        let key = *blake3::hash(project.as_bytes()).as_bytes();
+        let remembered = || unified.known.get(&key, Instant::now());
+        if let Some(known) = remembered() {
+            return Ok(Some(known));
+        }
+        let (keystone, known) = (Arc::clone(&unified.keystone), Arc::clone(&unified.known));
+        let (project, keep) = (project.to_owned(), unified.keep);
+        let ask = || async move {
+            // The TTL starts when the request is sent, because the response may not reflect changes made in the
+            // meantime.
+            let begun = Instant::now();
+            let limits = Arc::new(keystone.limits(&project).await?);
+            known.put(key, begun + keep, Arc::clone(&limits));
+            Ok(limits)
+        };
+        let answer = unified
+            .flights
+            .answer(key, || remembered().map(Ok), ask)
+            .await;
+        Ok(Some(answer.unwrap_or_else(|none| Err(none.into()))?))
+    }
+}
+
+/// Looks up a limit. An unregistered limit is 0, and a negative one means unlimited (`None`).
+fn limit(limits: &Limits, name: &str) -> Option<u64> {
+    u64::try_from(limits.get(name).copied().unwrap_or(0)).ok()
+}

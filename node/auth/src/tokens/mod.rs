@@ -1,0 +1,265 @@
+//! `auth.mode = "keystone"`: authenticates requests by validating their tokens with Keystone.
+//!
+//! Results are cached, so most requests need no call to Keystone, and concurrent requests with the same uncached token
+//! share one validation. A token is accepted only if Keystone confirms it. An invalid token results in 401, and a
+//! failure to validate in 503.
+
+pub(crate) mod cache;
+mod rules;
+
+use std::{
+    sync::Arc,
+    time::{Instant, SystemTime},
+};
+
+use cache::{Cache, Key};
+use glimpse_config::KeystoneConfig;
+use glimpse_host::{flights::Flights, metrics::Metrics};
+use http::{HeaderMap, HeaderValue};
+
+use crate::{
+    AuthError, Call, Context, Unauthorized, is_admin,
+    keystone::{AccessRule, Error, Keystone, Scope, Token},
+    policy::Policy,
+};
+
+/// The cached details of a valid token.
+#[derive(Debug)]
+struct Known {
+    /// The caller's context as a non-admin and as an admin. The choice is made per request, because the policy may have
+    /// been reloaded.
+    contexts: [Arc<Context>; 2],
+    access_rules: Option<Vec<AccessRule>>,
+    /// Whether the token has one of the `service_token_roles`.
+    service: bool,
+    expires_at: SystemTime,
+}
+
+/// The result of a validation. `Ok(None)` means that the token is invalid.
+type Verdict = Result<Option<Arc<Known>>, Error>;
+
+/// Validates tokens with Keystone and caches the results. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Tokens(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    keystone: Arc<Keystone>,
+    config: KeystoneConfig,
+    metrics: Arc<Metrics>,
+    /// The key of the hash that identifies tokens in the caches.
+    secret: [u8; 32],
+    valid: Cache<Arc<Known>>,
+    /// Invalid tokens have their own cache, so that a flood of made-up tokens cannot evict valid ones.
+    invalid: Cache<()>,
+    flights: Flights<Result<Option<Arc<Known>>, Error>>,
+}
+
+impl Tokens {
+    /// Creates a validator with empty caches.
+    pub(crate) fn new(
+        keystone: Arc<Keystone>,
+        config: &KeystoneConfig,
+        metrics: &Arc<Metrics>,
+    ) -> Self {
+        Self(Arc::new(Inner {
+            keystone,
+            config: config.clone(),
+            metrics: Arc::clone(metrics),
+            secret: rand::random(),
+            valid: Cache::new(config.cached_tokens),
+            invalid: Cache::new(config.cached_tokens),
+            flights: Flights::new(config.queued_validations),
+        }))
+    }
+
+    /// Returns the Keystone client.
+    pub fn keystone(&self) -> &Arc<Keystone> {
+        &self.0.keystone
+    }
+
+    /// Returns the number of cached valid tokens.
+    pub fn remembered(&self) -> usize {
+        self.0.valid.len()
+    }
+
+    /// Authenticates a request from its user token and optional service token.
+    pub(crate) async fn caller(
+        &self,
+        call: &Call<'_>,
+        policy: &Policy,
+    ) -> Result<Arc<Context>, AuthError> {
+        let user = user_token(call.headers)?.ok_or(Unauthorized::NoToken)?;
+        let service = match one(call.headers, "x-service-token")? {
+            // An invalid service token is ignored: it neither grants anything nor fails the request.
+            Some(token) => self.known(token, false).await?,
+            None => None,
+        };
+        let is_service = service.as_ref().is_some_and(|service| service.service);
+        let known = self
+            .known(user, is_service)
+            .await?
+            .ok_or(Unauthorized::InvalidToken)?;
+        // Access rules do not apply when a service acts for the user, because the service makes other calls than the
+        // user would.
+        if let Some(rules) = &known.access_rules
+            && !is_service
+            && !rules::allow(rules, &self.0.config.service_type, call.method, call.path)
+        {
+            return Err(Unauthorized::AccessRules.into());
+        }
+        let counts = is_service || !self.0.config.service_token_roles_required;
+        let [plain, admin] = &known.contexts;
+        match service.filter(|_| counts) {
+            Some(service) => {
+                let mut context = Context {
+                    service_roles: service.contexts[0].roles.clone(),
+                    ..Context::clone(plain)
+                };
+                context.is_admin = is_admin(policy, &context);
+                Ok(Arc::new(context))
+            }
+            None if is_admin(policy, plain) => Ok(Arc::clone(admin)),
+            None => Ok(Arc::clone(plain)),
+        }
+    }
+
+    /// Returns a token's details from the cache, or validates the token with Keystone on a miss.
+    async fn known(
+        &self,
+        token: &HeaderValue,
+        allow_expired: bool,
+    ) -> Result<Option<Arc<Known>>, AuthError> {
+        let key = self.key(token, allow_expired);
+        if let Some(verdict) = self.0.remembered(&key, allow_expired) {
+            self.0.metrics.auth_cache_hits.inc();
+            return Ok(verdict);
+        }
+        self.0.metrics.auth_cache_misses.inc();
+        let (inner, token) = (Arc::clone(&self.0), token.clone());
+        let ask = || async move { inner.validate(key, &token, allow_expired).await };
+        let known = || self.0.remembered(&key, allow_expired).map(Ok);
+        let answer = self.0.flights.answer(key, known, ask).await;
+        Ok(answer.unwrap_or_else(|none| Err(none.into()))?)
+    }
+
+    fn key(&self, token: &HeaderValue, allow_expired: bool) -> Key {
+        let mut hasher = blake3::Hasher::new_keyed(&self.0.secret);
+        hasher.update(&[u8::from(allow_expired)]);
+        hasher.update(token.as_bytes());
+        *hasher.finalize().as_bytes()
+    }
+}
+
+impl Inner {
+    fn remembered(&self, key: &Key, allow_expired: bool) -> Option<Option<Arc<Known>>> {
+        let now = Instant::now();
+        if let Some(known) = self.valid.get(key, now) {
+            // Use the wall clock, because the monotonic clock stops while the machine is suspended.
+            let holds = allow_expired || SystemTime::now() < known.expires_at;
+            return holds.then_some(Some(known));
+        }
+        self.invalid.get(key, now).map(|()| None)
+    }
+
+    async fn validate(&self, key: Key, token: &HeaderValue, allow_expired: bool) -> Verdict {
+        // The TTL starts when the request is sent, because the response may not reflect a revocation made in the
+        // meantime.
+        let begun = Instant::now();
+        let said = self
+            .keystone
+            .validate_for_policy(token, allow_expired)
+            .await;
+        let took = begun.elapsed();
+        self.metrics
+            .auth_validation_duration
+            .observe(took.as_secs_f64());
+        let outcome = match &said {
+            Ok(Some(_)) => "valid",
+            Ok(None) => "invalid",
+            Err(_) => "failed",
+        };
+        self.metrics.count_validation(outcome);
+        let Some((token, is_admin_project)) =
+            said?.filter(|(token, _)| !self.config.enforce_token_bind.refuses(&token.binds))
+        else {
+            self.invalid
+                .put(key, begun + self.config.invalid_token_cache_time, ());
+            return Ok(None);
+        };
+        let known = Arc::new(self.understood(token, is_admin_project));
+        self.valid.put(
+            key,
+            begun + self.config.token_cache_time,
+            Arc::clone(&known),
+        );
+        Ok(Some(known))
+    }
+
+    /// Converts a validated token into its cache entry.
+    fn understood(&self, token: Token, is_admin_project: bool) -> Known {
+        let roles: Vec<String> = token.roles.iter().map(|role| role.to_lowercase()).collect();
+        let is_service = |role: &String| {
+            let of_service = &self.config.service_token_roles;
+            of_service
+                .iter()
+                .any(|known| known.eq_ignore_ascii_case(role))
+        };
+        let service = roles.iter().any(is_service);
+        let (project, foreign_scope) = match token.scope {
+            Scope::Project(project) => (Some(project), false),
+            Scope::Foreign => (None, true),
+            Scope::None => (None, false),
+        };
+        let plain = Context {
+            user_id: Some(token.user.id),
+            user_domain_id: token.user.domain_id,
+            // Roles are assigned on a scope, so an unscoped token gets none, even if it lists some.
+            roles: match foreign_scope || project.is_some() {
+                true => roles,
+                false => Vec::new(),
+            },
+            project_domain_id: project
+                .as_ref()
+                .and_then(|project| project.domain_id.clone()),
+            project_id: project.map(|project| project.id),
+            foreign_scope,
+            outside_admin_project: !is_admin_project,
+            ..Context::default()
+        };
+        let admin = Context {
+            is_admin: true,
+            ..plain.clone()
+        };
+        Known {
+            contexts: [Arc::new(plain), Arc::new(admin)],
+            service,
+            access_rules: token.access_rules,
+            expires_at: token.expires_at,
+        }
+    }
+}
+
+/// Returns the user's token from `X-Auth-Token`, or failing that from `X-Storage-Token`.
+pub(crate) fn user_token(headers: &HeaderMap) -> Result<Option<&HeaderValue>, Unauthorized> {
+    match one(headers, "x-auth-token")? {
+        Some(token) => Ok(Some(token)),
+        None => one(headers, "x-storage-token"),
+    }
+}
+
+/// Reads a token header. A repeated header is rejected as ambiguous, and so is a value that is not visible ASCII.
+fn one<'h>(
+    headers: &'h HeaderMap,
+    name: &'static str,
+) -> Result<Option<&'h HeaderValue>, Unauthorized> {
+    let mut values = headers.get_all(name).into_iter();
+    let Some(value) = values.next().filter(|value| !value.is_empty()) else {
+        return Ok(None);
+    };
+    let plain = value.as_bytes().iter().all(u8::is_ascii_graphic);
+    match values.next() {
+        None if plain => Ok(Some(value)),
+        _ => Err(Unauthorized::Malformed(name)),
+    }
+}

@@ -1,0 +1,105 @@
+//! `auth.mode = "trusted-headers"`: takes the caller's identity from headers set by an authenticating proxy such as
+//! keystonemiddleware. The proxy must strip any identity headers that the client sent. A client that bypasses the proxy
+//! can claim any identity, so the network must prevent direct access.
+//!
+//! The legacy headers `X-Role`, `X-Tenant` and `X-User`, which the middleware also sets, are ignored, because a proxy
+//! that does not know them would pass the client's values through.
+
+use http::HeaderMap;
+
+use crate::{Context, Unauthorized, policy::Policy};
+
+/// The identity headers that this mode reads.
+pub const NAMES: [&str; 12] = [
+    "x-identity-status",
+    "x-service-identity-status",
+    "x-user-id",
+    "x-user-domain-id",
+    "x-project-id",
+    "x-tenant-id",
+    "x-project-domain-id",
+    "x-domain-id",
+    "openstack-system-scope",
+    "x-is-admin-project",
+    "x-roles",
+    "x-service-roles",
+];
+
+/// Builds the caller's context from the identity headers. Empty values are treated as absent.
+pub(crate) fn context(headers: &HeaderMap, policy: &Policy) -> Result<Context, Unauthorized> {
+    let said = Said::read(headers)?;
+    if said.of("x-identity-status") != Some("Confirmed") {
+        return Err(Unauthorized::NotConfirmed);
+    }
+    let service_status = said.of("x-service-identity-status");
+    let service_confirmed = service_status.is_none_or(|status| status == "Confirmed");
+    let mut context = Context {
+        user_id: said.of("x-user-id").map(String::from),
+        user_domain_id: said.of("x-user-domain-id").map(String::from),
+        project_id: said.project()?.map(String::from),
+        project_domain_id: said.of("x-project-domain-id").map(String::from),
+        roles: roles(said.of("x-roles")),
+        service_roles: roles(said.of("x-service-roles").filter(|_| service_confirmed)),
+        foreign_scope: said.of("openstack-system-scope").is_some()
+            || said.of("x-domain-id").is_some(),
+        outside_admin_project: said
+            .of("x-is-admin-project")
+            .is_some_and(|value| !value.eq_ignore_ascii_case("true")),
+        ..Context::default()
+    };
+    context.is_admin = crate::is_admin(policy, &context);
+    Ok(context)
+}
+
+/// The values of the headers in [`NAMES`]. They are collected in a single pass, because this runs for every request.
+#[derive(Default)]
+struct Said<'h>([Option<&'h str>; NAMES.len()]);
+
+impl<'h> Said<'h> {
+    /// Collects the identity headers. A repeated header is rejected: one of the values is not from the proxy, and there
+    /// is no way to tell which.
+    fn read(headers: &'h HeaderMap) -> Result<Self, Unauthorized> {
+        let mut said = Self::default();
+        for (name, value) in headers {
+            let mut places = NAMES.iter().zip(&mut said.0);
+            if let Some((name, place)) = places.find(|(known, _)| name == **known) {
+                let text = value.to_str().ok().filter(|_| place.is_none());
+                *place = Some(text.ok_or(Unauthorized::Malformed(name))?.trim());
+            }
+        }
+        Ok(said)
+    }
+
+    /// Returns a header's value, even if it is empty.
+    fn raw(&self, name: &str) -> Option<&'h str> {
+        let mut values = NAMES.iter().zip(&self.0);
+        *values.find(|(known, _)| **known == name)?.1
+    }
+
+    fn of(&self, name: &str) -> Option<&'h str> {
+        self.raw(name).filter(|text| !text.is_empty())
+    }
+
+    /// Returns the project ID. The legacy `X-Tenant-Id` is used only if `X-Project-Id` is absent; an empty
+    /// `X-Project-Id` means no project. A conflicting `X-Tenant-Id` is rejected, because it must be a client's header
+    /// that a proxy unaware of the legacy name let through.
+    fn project(&self) -> Result<Option<&'h str>, Unauthorized> {
+        let (project, tenant) = (self.of("x-project-id"), self.of("x-tenant-id"));
+        if self.raw("x-project-id").is_none() {
+            return Ok(tenant);
+        }
+        match tenant {
+            Some(_) if tenant != project => Err(Unauthorized::Malformed("x-tenant-id")),
+            _ => Ok(project),
+        }
+    }
+}
+
+fn roles(list: Option<&str>) -> Vec<String> {
+    list.into_iter()
+        .flat_map(|list| list.split(','))
+        .map(str::trim)
+        .filter(|role| !role.is_empty())
+        .map(str::to_ascii_lowercase)
+        .collect()
+}

@@ -1,0 +1,42 @@
+//! Arguments and exit codes that all commands share.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use glimpse_config::{Config, ConfigError};
+
+use crate::output::Output;
+
+/// The exit code for invalid usage or configuration.
+pub const USAGE: u8 = 2;
+
+#[derive(Debug, Args)]
+pub struct ConfigFile {
+    /// The configuration file (TOML); without one the defaults hold
+    #[arg(short, long, value_name = "FILE", global = true)]
+    pub config: Option<PathBuf>,
+}
+
+impl ConfigFile {
+    pub fn load(&self) -> Result<Config, ConfigError> {
+        Config::load(self.config.as_deref(), std::env::vars_os())
+    }
+
+    /// Loads the configuration for an edge command. Without `--config`, uses the file that `glimpse edge up` wrote in
+    /// the current directory, if it exists.
+    pub fn load_edge(&self) -> Result<Config, ConfigError> {
+        let written =
+            Some(std::path::Path::new(crate::arguments::CONFIG_FILE)).filter(|file| file.exists());
+        Config::load(self.config.as_deref().or(written), std::env::vars_os())
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct OutputFormat {
+    /// How to write the answer
+    #[arg(short, long, value_enum, default_value_t = Output::Table, global = true)]
+    pub output: Output,
+}
+
+/// The default name of the configuration file that `glimpse edge up` writes.
+pub const CONFIG_FILE: &str = "glimpse-edge.toml";

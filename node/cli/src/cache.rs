@@ -1,0 +1,290 @@
+//! `glimpse cache`: inspects the caches of all nodes, and fetches, pins and evicts images.
+
+use std::{cell::Cell, process::ExitCode};
+
+use clap::{Args, Subcommand};
+use glimpse_client::Client;
+use glimpse_host::terminal::plain;
+use glimpse_registry::image::ImageId;
+use reqwest::Method;
+use serde_json::Value;
+
+use crate::{
+    client::Server,
+    image::{find, id},
+    output::{Failure, Output, columns, each, print, print_json, say},
+    progress,
+};
+
+#[derive(Debug, Args)]
+pub struct CacheCommand {
+    #[command(subcommand)]
+    task: Task,
+    /// Only the cache of the node that answers, not those of all nodes
+    #[arg(long, global = true)]
+    here: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+#[derive(Debug, Subcommand)]
+enum Task {
+    /// List the images of which the cache has something, is to fetch it, or gave that up
+    List,
+    /// Have images fetched into the cache, and wait until all of them is there. Exit code 1 if any is not
+    Fetch {
+        /// Their names or ids
+        #[arg(required = true, value_name = "IMAGE")]
+        images: Vec<String>,
+        /// Do not wait
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// Have images fetched into the cache, and stay there whatever else is read. Waits and fails as `fetch` does
+    Pin {
+        /// Their names or ids
+        #[arg(required = true, value_name = "IMAGE")]
+        images: Vec<String>,
+        /// Do not wait
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// Let images leave the cache when others need the room
+    Unpin {
+        /// Their names or ids
+        #[arg(required = true, value_name = "IMAGE")]
+        images: Vec<String>,
+    },
+    /// Say where the chunks of an image are, or where those of a download came from and why they were not at hand
+    Explain {
+        /// An image by its name or id, or the id of a request (X-Openstack-Request-Id)
+        #[arg(value_name = "IMAGE|REQUEST-ID")]
+        what: String,
+    },
+    /// Have the cache drop the data of images, but for what other images in it share; they are pinned no more
+    Drop {
+        /// Their names or ids
+        #[arg(required = true, value_name = "IMAGE")]
+        images: Vec<String>,
+    },
+    /// Have the cache drop everything, and forget what it is to fetch and what is pinned
+    Clear,
+    /// Have the cache forget what it knows of images that are gone
+    Clean,
+}
+
+pub fn run(command: &CacheCommand) -> ExitCode {
+    let output = command.server.output.output;
+    command.server.with(async |client| {
+        let caches = Caches {
+            client,
+            here: command.here,
+            missed: Cell::new(false),
+        };
+        let done = match &command.task {
+            Task::List => caches.list(output).await,
+            Task::Fetch { images, no_wait } => {
+                let done = if *no_wait { "queued" } else { "fetched" };
+                let fetch = async |image: &str| caches.fetch("", image, *no_wait).await;
+                Ok(each(images, done, output, fetch).await)
+            }
+            Task::Pin { images, no_wait } => {
+                let pin = async |image: &str| caches.fetch("/pins", image, *no_wait).await;
+                Ok(each(images, "pinned", output, pin).await)
+            }
+            Task::Unpin { images } => {
+                let unpin = async |image: &str| {
+                    let unpinned = caches.change(Method::DELETE, "/pins", image);
+                    unpinned.await.map(drop)
+                };
+                Ok(each(images, "unpinned", output, unpin).await)
+            }
+            Task::Explain { what } => caches.explain(what, output).await,
+            Task::Drop { images } => {
+                let drop_one = async |image: &str| {
+                    let dropped = caches.change(Method::DELETE, "", image);
+                    dropped.await.map(drop)
+                };
+                Ok(each(images, "dropped", output, drop_one).await)
+            }
+            Task::Clear => {
+                caches.ask(Method::DELETE, "?").await?;
+                Ok(ExitCode::SUCCESS)
+            }
+            Task::Clean => {
+                caches.ask(Method::POST, "/clean?").await?;
+                Ok(ExitCode::SUCCESS)
+            }
+        };
+        match caches.missed.get() {
+            true => done.map(|_| ExitCode::FAILURE),
+            false => done,
+        }
+    })
+}
+
+/// A client for the cache API, addressing either all nodes or only the node that receives the request.
+struct Caches<'c> {
+    client: &'c Client,
+    here: bool,
+    /// Set if some node did not carry out a requested change.
+    missed: Cell<bool>,
+}
+
+impl Caches<'_> {
+    /// Sends a request to a path under `/v2/cache`, and reports any nodes that were not reached. `path` must end in a
+    /// query string, which may be just `?`.
+    async fn ask(&self, method: Method, path: &str) -> Result<Value, String> {
+        let path = format!("/v2/cache{path}&everywhere={}", !self.here);
+        let changes = method != Method::GET;
+        let answer = self.client.call(method, &path, |request| request).await?;
+        let missed = answer.headers.get("x-glimpse-missed-nodes");
+        if let Some(missed) = missed.and_then(|names| names.to_str().ok()) {
+            say(&format!("not done by {missed}"));
+            self.missed.set(self.missed.get() || changes);
+        }
+        answer.json()
+    }
+
+    /// Queues an image for caching and, unless `no_wait` is set, waits for the fetch to finish.
+    async fn fetch(&self, path: &str, image: &str, no_wait: bool) -> Result<(), String> {
+        let image = self.change(Method::PUT, path, image).await?;
+        match no_wait {
+            true => Ok(()),
+            false => self.follow(&image).await,
+        }
+    }
+
+    /// Sends a cache request for an image given by name or ID, and returns the image's ID.
+    async fn change(&self, method: Method, path: &str, image: &str) -> Result<String, String> {
+        // Do not look up an ID, because the cache may still hold data of a deleted image.
+        let id = match image.parse::<ImageId>() {
+            Ok(id) => id.to_string(),
+            Err(_) => id(&find(self.client, image).await?).to_owned(),
+        };
+        self.ask(method, &format!("{path}/{id}?")).await?;
+        Ok(id)
+    }
+
+    async fn explain(&self, what: &str, output: Output) -> Result<ExitCode, Failure> {
+        let what = match what.starts_with("req-") {
+            true => what.to_owned(),
+            false => id(&find(self.client, what).await?).to_owned(),
+        };
+        let told = self.ask(Method::GET, &format!("/explain/{what}?")).await?;
+        if output == Output::Json {
+            return Ok(print_json(&told, 0));
+        }
+        let mut text = String::new();
+        for one in rows(&told, "explained") {
+            let of = |key: &str| plain(one[key].as_str().unwrap_or_default());
+            text += &format!("{}: image {}", of("node"), id_of(one));
+            if let Some(held) = one["held"].as_u64() {
+                text += &format!(", {}", at_hand(held, one["missed"].as_u64()));
+            } else if let Some(missed) = one["missed"].as_u64() {
+                // Older nodes report only the number of misses.
+                text += &format!(", {missed} chunks were not at hand");
+            }
+            if one["error"].is_string() {
+                text += &format!(": {}", of("error"));
+            }
+            text += "\n";
+            let mut table = vec![["CHUNKS", "STATE", "FROM"].map(str::to_owned).to_vec()];
+            table.extend(rows(one, "chunks").map(|run| {
+                let first = run["first"].as_u64().unwrap_or_default();
+                let last = first + run["count"].as_u64().unwrap_or(1).saturating_sub(1);
+                let chunks = match first == last {
+                    true => first.to_string(),
+                    false => format!("{first}-{last}"),
+                };
+                let of = |key: &str| run[key].as_str().unwrap_or_default().to_owned();
+                vec![chunks, of("state"), of("from")]
+            }));
+            if table.len() > 1 {
+                text += &columns(&table);
+            }
+        }
+        Ok(print(text.as_bytes(), 0))
+    }
+
+    async fn list(&self, output: Output) -> Result<ExitCode, Failure> {
+        let state = self.ask(Method::GET, "?detail=true").await?;
+        if output == Output::Json {
+            return Ok(print_json(&state, 0));
+        }
+        let mut table = vec![
+            ["ID", "STATE", "CHUNKS", "HITS", "NODES"]
+                .map(str::to_owned)
+                .to_vec(),
+        ];
+        for (list, name) in [("cached_images", "cached"), ("partial_images", "in part")] {
+            table.extend(rows(&state, list).map(|row| {
+                let chunks = format!("{} of {}", row["chunks_cached"], row["chunks"]);
+                let hits = row["hits"].to_string();
+                let pinned = if row["pinned"] == true {
+                    ", pinned"
+                } else {
+                    ""
+                };
+                let nodes: Vec<_> = rows(row, "nodes").filter_map(Value::as_str).collect();
+                let state = format!("{name}{pinned}");
+                vec![id_of(row), state, chunks, hits, nodes.join(" ")]
+            }));
+        }
+        let waiting =
+            rows(&state, "queued_images").map(|id| (id, "queued".to_owned(), &Value::Null));
+        let failed = rows(&state, "failed_images").map(|row| {
+            let cause = row["message"].as_str().unwrap_or_default();
+            (&row["image_id"], format!("failed: {cause}"), &row["node"])
+        });
+        table.extend(waiting.chain(failed).map(|(id, state, node)| {
+            let [id, node] = [id, node].map(|text| text.as_str().unwrap_or_default().to_owned());
+            vec![id, state, String::new(), String::new(), node]
+        }));
+        Ok(print(columns(&table).as_bytes(), 0))
+    }
+
+    /// Shows the progress of a fetch until it finishes.
+    async fn follow(&self, image: &str) -> Result<(), String> {
+        let is_it = |row: &&Value| row["image_id"] == image;
+        let followed = progress::follow(async |bar| {
+            let path = format!("/v2/cache?detail=true&everywhere={}", !self.here);
+            let state = self.client.get(&path).await?;
+            if let Some(failed) = rows(&state, "failed_images").find(is_it) {
+                let cause = failed["message"].as_str().unwrap_or_default();
+                let node = failed["node"].as_str().unwrap_or_default();
+                return Ok(Some(Err(format!("{node}: {cause}"))));
+            }
+            if !rows(&state, "queued_images").any(|id| id == image) {
+                let is_there = rows(&state, "cached_images").any(|row| is_it(&row));
+                let dropped = || "it was dropped meanwhile".to_owned();
+                return Ok(Some(is_there.then_some(()).ok_or_else(dropped)));
+            }
+            if let Some(row) = rows(&state, "partial_images").find(is_it) {
+                let (held, all) = (&row["chunks_cached"], &row["chunks"]);
+                bar.set_message(format!("{held} of {all} chunks"));
+            }
+            Ok(None)
+        });
+        followed.await?
+    }
+}
+
+/// Describes how many chunks of a download were cache hits. `missed` is `None` if the download bypassed the cache.
+fn at_hand(held: u64, missed: Option<u64>) -> String {
+    match (held, missed) {
+        (_, None) => "past the cache".to_owned(),
+        (1, Some(0)) => "its only chunk was at hand".to_owned(),
+        (held, Some(0)) => format!("all {held} chunks were at hand"),
+        (held, Some(missed)) => format!("chunks at hand: {held}, not at hand: {missed}"),
+    }
+}
+
+/// Iterates over the named array of a JSON response.
+fn rows<'a>(state: &'a Value, list: &str) -> impl Iterator<Item = &'a Value> {
+    state[list].as_array().into_iter().flatten()
+}
+
+fn id_of(row: &Value) -> String {
+    row["image_id"].as_str().unwrap_or_default().to_owned()
+}

@@ -1,0 +1,130 @@
+//! Selects the Image API endpoint and credentials for client commands. They come from
+//! `clouds.yaml` and the `OS_*` environment variables.
+
+use std::{path::PathBuf, process::ExitCode};
+
+use clap::Args;
+use glimpse_client::{Client, Login, Stalls};
+use glimpse_config::cloud::{self, Cloud};
+
+use crate::{
+    arguments::{ConfigFile, OutputFormat, USAGE},
+    output::{Failure, fail, warn_of_cloud},
+};
+
+/// Who is asked, and as whom.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Connection")]
+pub struct Server {
+    /// A cloud of clouds.yaml [default: OS_CLOUD; else that of the variables OS_AUTH_URL, OS_USERNAME …;
+    /// else the only one there is; else the node of this machine]
+    #[arg(long, value_name = "NAME", global = true)]
+    os_cloud: Option<String>,
+    /// Region of the cloud
+    #[arg(long, value_name = "NAME", global = true)]
+    os_region_name: Option<String>,
+    /// Which endpoint of Keystone's catalog: public, internal or admin
+    #[arg(long, value_name = "NAME", global = true)]
+    os_interface: Option<String>,
+    /// Base URL of the Image API [default: from Keystone's catalog; without a cloud `api.listen` of the
+    /// configuration]
+    #[arg(long, visible_alias = "os-endpoint", value_name = "URL", global = true)]
+    endpoint: Option<String>,
+    /// Certificates to trust, PEM [default: those of the system]
+    #[arg(long, visible_aliases = ["cacert", "os-cacert"], value_name = "FILE", global = true)]
+    cafile: Option<PathBuf>,
+    /// Take any certificate
+    #[arg(long, global = true)]
+    insecure: bool,
+    #[command(flatten)]
+    config: ConfigFile,
+    #[command(flatten)]
+    pub output: OutputFormat,
+}
+
+impl Server {
+    /// Logs in and runs `work` with the client. Prints the error if either fails.
+    pub fn with(&self, work: impl AsyncFnOnce(&Client) -> Result<ExitCode, Failure>) -> ExitCode {
+        self.with_own(async |client| work(&client).await)
+    }
+
+    /// Logs in and runs `work`, which takes ownership of the client. Prints the error if either fails.
+    pub fn with_own(
+        &self,
+        work: impl AsyncFnOnce(Client) -> Result<ExitCode, Failure>,
+    ) -> ExitCode {
+        block_on(async { work(self.client_at(None).await?).await })
+    }
+
+    /// Logs in and returns a client for `endpoint`, or for the endpoint that the options select if it is `None`.
+    pub(crate) async fn client_at(&self, endpoint: Option<&str>) -> Result<Client, Failure> {
+        let settings = self.settings(endpoint.or(self.endpoint.as_deref()));
+        let (cloud, login, endpoint) = settings.map_err(Failure::Usage)?;
+        Ok(Client::new(&cloud, login, endpoint, Stalls::Cut).await?)
+    }
+
+    /// Returns the cloud, the login method and the API endpoint. The endpoint is `None` if it must be looked up in the
+    /// service catalog.
+    fn settings(&self, endpoint: Option<&str>) -> Result<(Cloud, Login, Option<String>), String> {
+        let is_local = self.config.config.is_some();
+        let mut cloud = cloud::find(
+            self.os_cloud.as_deref(),
+            self.os_region_name.as_deref(),
+            endpoint.is_some() || is_local,
+            &cloud::environment(),
+        )?;
+        warn_of_cloud(&cloud);
+        if let Some(interface) = &self.os_interface {
+            cloud.set("interface", interface);
+        }
+        if let Some(path) = &self.cafile {
+            cloud.set("cacert", &path.to_string_lossy());
+        }
+        if self.insecure {
+            cloud.set("insecure", "true");
+        }
+        let login = Login::of(&cloud)?;
+        let endpoint = match (endpoint, login.endpoint(&cloud), &login) {
+            (Some(endpoint), ..) => Some(endpoint.to_owned()),
+            (None, ..) if is_local => Some(self.local()?),
+            (None, None, Login::Ready(_)) => match &cloud.name {
+                Some(name) => {
+                    return Err(format!(
+                        "cloud {name} has no Image API address: set auth_url for a login, or endpoint"
+                    ));
+                }
+                None => Some(self.local()?),
+            },
+            (None, known, _) => known.map(str::to_owned),
+        };
+        Ok((cloud, login, endpoint))
+    }
+
+    /// Returns the API URL of the local node, according to its configuration.
+    fn local(&self) -> Result<String, String> {
+        let config = self.config.load().map_err(|error| error.to_string())?;
+        let scheme = match config.api.tls.files() {
+            Some(_) => "https",
+            None => "http",
+        };
+        Ok(format!("{scheme}://{}", config.api.listen))
+    }
+}
+
+/// Runs a command on a single-threaded runtime. On failure, prints the error and returns the matching exit code.
+pub fn block_on(work: impl Future<Output = Result<ExitCode, Failure>>) -> ExitCode {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let runtime = match runtime {
+        Ok(runtime) => runtime,
+        Err(cause) => return fail(1, &format!("cannot start: {cause}")),
+    };
+    let done = runtime.block_on(work);
+    // Do not wait for blocking tasks, because an abandoned read of standard input may never return.
+    runtime.shutdown_background();
+    done.unwrap_or_else(|failure| match failure {
+        Failure::Usage(cause) => fail(USAGE, &cause),
+        Failure::Failed(cause) => fail(1, &cause),
+    })
+}

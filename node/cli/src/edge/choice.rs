@@ -1,0 +1,85 @@
+//! Selects the images that edges should prefetch.
+
+use std::collections::HashSet;
+
+use clap::Args;
+use glimpse_client::{Client, escape};
+use reqwest::Method;
+use serde_json::Value;
+
+use crate::image::{find, id, list::pair};
+
+const ACTIVE: &str = "/v2/images?status=active";
+
+/// The images that are named, and those that match.
+#[derive(Debug, Args)]
+#[group(required = true, multiple = true)]
+pub(crate) struct Choice {
+    /// Names or ids
+    #[arg(value_name = "IMAGE")]
+    images: Vec<String>,
+    /// All with this property; several: with all of them
+    #[arg(long = "property", value_name = "NAME=VALUE", value_parser = pair)]
+    properties: Vec<(String, String)>,
+    /// All of this visibility: public, community, shared, private, or `all`
+    #[arg(long)]
+    visibility: Option<String>,
+    /// All that a list shows
+    #[arg(long, conflicts_with_all = ["images", "properties", "visibility"])]
+    all: bool,
+}
+
+/// An image lookup or listing that failed.
+pub(crate) struct Missed {
+    /// The requested name or ID. Empty if the listing failed.
+    pub(crate) asked: String,
+    pub(crate) cause: String,
+}
+
+impl Choice {
+    /// Returns the current records of the selected images, without duplicates, and the lookups that failed. A failed
+    /// lookup does not affect the others.
+    pub(crate) async fn images(&self, client: &Client) -> (Vec<Value>, Vec<Missed>) {
+        let (mut found, mut missed) = (Vec::new(), Vec::new());
+        for asked in &self.images {
+            match find(client, asked).await {
+                Ok(image) => found.push(image),
+                Err(cause) => missed.push(Missed {
+                    asked: asked.clone(),
+                    cause,
+                }),
+            }
+        }
+        if self.all || self.visibility.is_some() || !self.properties.is_empty() {
+            match self.matching(client).await {
+                Ok(images) => found.extend(images),
+                Err(cause) => missed.push(Missed {
+                    asked: String::new(),
+                    cause,
+                }),
+            }
+        }
+        let mut seen = HashSet::new();
+        found.retain(|image| seen.insert(id(image).to_owned()));
+        (found, missed)
+    }
+
+    async fn matching(&self, client: &Client) -> Result<Vec<Value>, String> {
+        // An offline edge lists only the images it has cached, which would make it look as if nothing were missing.
+        let probe = format!("{ACTIVE}&limit=1");
+        let probe = client.call(Method::GET, &probe, |request| request).await?;
+        if probe.headers.contains_key("glimpse-offline") {
+            return Err("the edge is cut off from its upstream".to_owned());
+        }
+        let mut path = format!("{ACTIVE}&limit=1000");
+        let visibility = self.visibility.iter().map(|value| ("visibility", value));
+        let properties = self
+            .properties
+            .iter()
+            .map(|(name, value)| (name.as_str(), value));
+        for (name, value) in visibility.chain(properties) {
+            path.push_str(&format!("&{}={}", escape(name), escape(value)));
+        }
+        client.list(&path, "images", usize::MAX).await
+    }
+}

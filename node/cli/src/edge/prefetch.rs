@@ -1,0 +1,312 @@
+//! `glimpse edge prefetch` and `glimpse edge bootset pin`. Edges are handled in parallel, and each fetches one image at
+//! a time.
+//!
+//! An edge fetches with the caller's token and only while the request is open, so it stores neither the token nor the
+//! job.
+
+use std::{collections::HashSet, process::ExitCode, time::Duration};
+
+use clap::Args;
+use futures_util::future::join_all;
+use glimpse_client::{Client, escape, failed, read_answer};
+use glimpse_host::{
+    terminal::plain,
+    values::{parse_duration, parse_size},
+};
+use indicatif::{BinaryBytes, MultiProgress, ProgressBar};
+use jiff::{SignedDuration, Timestamp, civil::Time, tz::TimeZone};
+use reqwest::{Method, StatusCode};
+use serde::Serialize;
+use serde_json::Value;
+use tokio::time::sleep;
+
+use super::{
+    choice::Choice,
+    status::{count, text},
+};
+use crate::{
+    client::{Server, block_on},
+    image::id,
+    output::{Failure, Output, columns, print, print_json, say},
+    progress,
+};
+
+/// The maximum length of a progress line, in bytes.
+const LINE_BYTES: usize = 64 << 10;
+
+/// How often the clock is checked while waiting for the start time, since the clock may be adjusted or the machine
+/// suspended.
+const LOOK_AT_CLOCK: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Args)]
+pub struct Prefetch {
+    #[command(flatten)]
+    choice: Choice,
+    /// An edge; may be repeated [default: the endpoint, as for `glimpse image`]
+    #[arg(long = "edge", value_name = "URL", conflicts_with = "endpoint")]
+    edges: Vec<String>,
+    /// Begin then: 03:00 (the next one, UTC) or 2031-05-17T03:00+02:00
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| moment(text, Timestamp::now()))]
+    at: Option<Timestamp>,
+    /// Bytes a second at each edge at most, such as 10MiB
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    rate: Option<u64>,
+    /// Do not end: look so often for images that have come to match, and try again what failed
+    #[arg(long, value_name = "INTERVAL", num_args = 0..=1, require_equals = true, default_missing_value = "1m", value_parser = parse_duration)]
+    follow: Option<Duration>,
+    #[command(flatten)]
+    server: Server,
+}
+
+/// Which part of an image to fetch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Part {
+    Whole,
+    BootSet,
+}
+
+/// The result of prefetching one image at one edge.
+#[derive(Serialize)]
+struct Outcome {
+    edge: String,
+    /// The image ID, or the requested name if the lookup failed. Empty if the edge could not be queried.
+    image: String,
+    name: String,
+    result: &'static str,
+    bytes: u64,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    cause: String,
+}
+
+const FAILED: &str = "failed";
+const NO_SET: &str = "no boot set";
+
+impl Outcome {
+    fn failed(edge: &str, image: String, cause: String) -> Self {
+        Self {
+            edge: edge.to_owned(),
+            image,
+            name: String::new(),
+            result: FAILED,
+            bytes: 0,
+            cause,
+        }
+    }
+}
+
+impl Prefetch {
+    pub fn run(&self, part: Part) -> ExitCode {
+        let mut edges: Vec<_> = self.edges.iter().map(|url| Some(url.as_str())).collect();
+        if edges.is_empty() {
+            edges.push(None);
+        }
+        block_on(async {
+            // Log in first, so that bad credentials fail immediately instead of at the start time or in every round.
+            if self.at.is_some() || self.follow.is_some() {
+                self.server
+                    .client_at(edges.first().copied().flatten())
+                    .await?;
+            }
+            if let Some(at) = self.at {
+                wait_until(at).await;
+            }
+            let bars = MultiProgress::new();
+            let each = edges.iter().map(|edge| self.at_edge(*edge, part, &bars));
+            let outcomes: Result<Vec<_>, _> = join_all(each).await.into_iter().collect();
+            let outcomes: Vec<_> = outcomes?.into_iter().flatten().collect();
+            Ok(report(&outcomes, self.server.output.output))
+        })
+    }
+
+    /// Runs the prefetch at one edge. With `--follow`, it prints its own results after each round, so that a slow edge
+    /// does not delay the others.
+    async fn at_edge(
+        &self,
+        edge: Option<&str>,
+        part: Part,
+        bars: &MultiProgress,
+    ) -> Result<Vec<Outcome>, Failure> {
+        let mut done = HashSet::new();
+        loop {
+            let mut outcomes = match self.server.client_at(edge).await {
+                Ok(client) => self.round(&client, part, &mut done, bars).await,
+                Err(Failure::Failed(cause)) => vec![Outcome::failed(
+                    edge.unwrap_or_default(),
+                    String::new(),
+                    cause,
+                )],
+                Err(usage @ Failure::Usage(_)) => return Err(usage),
+            };
+            let Some(interval) = self.follow else {
+                return Ok(outcomes);
+            };
+            outcomes.retain(|outcome| outcome.result != NO_SET);
+            if !outcomes.is_empty() {
+                bars.suspend(|| report(&outcomes, self.server.output.output));
+            }
+            sleep(interval).await;
+        }
+    }
+
+    /// Fetches the selected images that are not in `done`. Images that the edge has since evicted are not fetched
+    /// again, because a selection larger than the cache would keep the link busy forever.
+    async fn round(
+        &self,
+        client: &Client,
+        part: Part,
+        done: &mut HashSet<String>,
+        bars: &MultiProgress,
+    ) -> Vec<Outcome> {
+        let (images, missed) = self.choice.images(client).await;
+        let edge = client.base();
+        let missed = missed
+            .into_iter()
+            .map(|it| Outcome::failed(edge, it.asked, it.cause));
+        let mut outcomes: Vec<_> = missed.collect();
+        for image in &images {
+            let (id, name) = (id(image).to_owned(), text(&image["name"]).to_owned());
+            if done.contains(&id) {
+                continue;
+            }
+            let bar = bars.add(progress::bytes(Some(count(&image["size"]))));
+            bar.set_message(plain(&format!("{name} at {edge}")));
+            let (result, bytes, cause) = match fetch(client, &self.path(&id, part), &bar).await {
+                Ok(0) if part == Part::BootSet => (NO_SET, 0, String::new()),
+                Ok(bytes) => {
+                    done.insert(id.clone());
+                    ("held", bytes, String::new())
+                }
+                Err(cause) => (FAILED, bar.position(), cause),
+            };
+            bar.finish_and_clear();
+            bars.remove(&bar);
+            outcomes.push(Outcome {
+                edge: edge.to_owned(),
+                image: id,
+                name,
+                result,
+                bytes,
+                cause,
+            });
+        }
+        outcomes
+    }
+
+    fn path(&self, id: &str, part: Part) -> String {
+        let only = (part == Part::BootSet).then(|| "only=bootset".to_owned());
+        let rate = self
+            .rate
+            .filter(|rate| *rate > 0)
+            .map(|rate| format!("rate={rate}"));
+        let query = Vec::from_iter(only.into_iter().chain(rate)).join("&");
+        format!("/v2/images/{}/glimpse/v1/prefetch?{query}", escape(id))
+    }
+}
+
+/// Starts a prefetch, reads its progress lines until it ends, and returns the total number of bytes.
+async fn fetch(client: &Client, path: &str, bar: &ProgressBar) -> Result<u64, String> {
+    let mut response = client.open(Method::POST, path, |request| request).await?;
+    if response.status() != StatusCode::OK {
+        let answer = read_answer(response).await?;
+        let cause = answer
+            .json()
+            .err()
+            .unwrap_or_else(|| answer.status.to_string());
+        return Err(match answer.status {
+            // The image was just found, so a 404 suggests that the server lacks this route.
+            StatusCode::NOT_FOUND => format!("is this an edge? Name one with --edge. {cause}"),
+            StatusCode::NO_CONTENT => "the image has no data".to_owned(),
+            _ => cause,
+        });
+    }
+    let mut unread = Vec::new();
+    while unread.len() <= LINE_BYTES
+        && let Some(piece) = response.chunk().await.map_err(failed)?
+    {
+        unread.extend(piece);
+        while let Some(end) = unread.iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = unread.drain(..=end).collect();
+            let line: Value = serde_json::from_slice(&line).unwrap_or_default();
+            if let Some((done, total)) = line["done"].as_u64().zip(line["total"].as_u64()) {
+                bar.set_length(total);
+                bar.set_position(done);
+            }
+            if let Some(cause) = line["error"].as_str() {
+                return Err(cause.to_owned());
+            }
+            if line["end"] == "ok" {
+                return Ok(count(&line["total"]));
+            }
+        }
+    }
+    Err("the edge has not said how it ended".to_owned())
+}
+
+/// Prints the results, and returns exit code 1 if any prefetch failed.
+fn report(outcomes: &[Outcome], output: Output) -> ExitCode {
+    let code = u8::from(outcomes.iter().any(|outcome| outcome.result == FAILED));
+    if output == Output::Json {
+        return print_json(&outcomes, code);
+    }
+    if outcomes.is_empty() {
+        say("no image matches");
+    }
+    let mut rows = vec![
+        ["EDGE", "IMAGE", "NAME", "SIZE", "RESULT"]
+            .map(str::to_owned)
+            .into(),
+    ];
+    rows.extend(outcomes.iter().map(|it| {
+        let result = match it.cause.as_str() {
+            "" => it.result.to_owned(),
+            cause => format!("{}: {cause}", it.result),
+        };
+        vec![
+            it.edge.clone(),
+            it.image.clone(),
+            it.name.clone(),
+            BinaryBytes(it.bytes).to_string(),
+            result,
+        ]
+    }));
+    print(columns(&rows).as_bytes(), code)
+}
+
+fn moment(text: &str, now: Timestamp) -> Result<Timestamp, String> {
+    let next = || {
+        let time = Time::strptime("%H:%M", text).ok()?;
+        let today = TimeZone::UTC.to_datetime(now).date().to_datetime(time);
+        let today = TimeZone::UTC.to_timestamp(today).ok()?;
+        let later = SignedDuration::from_hours(if today < now { 24 } else { 0 });
+        today.checked_add(later).ok()
+    };
+    let found = text.parse().ok().or_else(next);
+    found.ok_or_else(|| "it must be as 03:00 (UTC) or 2031-05-17T03:00+02:00".to_owned())
+}
+
+async fn wait_until(at: Timestamp) {
+    say(&format!("begins at {at}"));
+    while let Ok(left) = Duration::try_from(at.duration_since(Timestamp::now())) {
+        sleep(left.min(LOOK_AT_CLOCK)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_of_day_is_the_next_one_and_a_date_needs_its_offset() {
+        let now = "2031-05-17T12:00Z".parse().unwrap();
+        for (text, expected) in [
+            ("13:30", Some("2031-05-17T13:30:00Z")),
+            ("03:00", Some("2031-05-18T03:00:00Z")),
+            ("2031-06-01T03:00+02:00", Some("2031-06-01T01:00:00Z")),
+            ("2031-06-01T03:00", None),
+            ("25:00", None),
+        ] {
+            let found = moment(text, now).ok().map(|at| at.to_string());
+            assert_eq!(found.as_deref(), expected, "{text}");
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! `glimpse edge status`, and the output of `glimpse status` for an edge.
+
+use std::{process::ExitCode, time::Duration};
+
+use glimpse_config::{Config, ConfigError};
+use indicatif::{BinaryBytes, HumanDuration};
+use serde_json::Value;
+
+use crate::{
+    output::{Output, columns},
+    status,
+};
+
+pub fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
+    status::show(loaded, output, |config| {
+        let status = status::look(config)?;
+        match is_of_edge(&status) {
+            true => Ok(status),
+            false => Err(format!("the node at {} is no edge", config.admin.listen)),
+        }
+    })
+}
+
+pub(crate) fn is_of_edge(status: &Value) -> bool {
+    status["edge"].is_object()
+}
+
+/// Adds `hit_ratio` to an edge's status: the fraction of served bytes that were already cached, or null if nothing has
+/// been served.
+pub(crate) fn add_hit_ratio(status: &mut Value) {
+    if let Some(edge) = status.get_mut("edge").filter(|edge| edge.is_object()) {
+        let (hit, served) = (count(&edge["hit_bytes"]), count(&edge["served_bytes"]));
+        edge["hit_ratio"] = (served > 0).then(|| hit as f64 / served as f64).into();
+    }
+}
+
+pub(crate) fn table(status: &Value) -> String {
+    let edge = &status["edge"];
+    let (link, site) = (&edge["link"], &edge["site"]);
+    let mut rows = Vec::new();
+    let mut row = |name: &str, value: String| rows.push(vec![name.to_owned(), value]);
+    row("name", text(&status["name"]).to_owned());
+    row("version", text(&status["version"]).to_owned());
+    row("ready", status["ready"].to_string());
+    for cause in items(&status["not_ready"]) {
+        row("not ready", text(cause).to_owned());
+    }
+    for upstream in items(&edge["upstream"]) {
+        row("upstream", health(upstream));
+    }
+    row("offline", offline(&edge["offline_seconds"]));
+    let bound = match count(&link["rate"]) {
+        0 => "no bound".to_owned(),
+        rate => format!("at most {}/s", BinaryBytes(rate)),
+    };
+    let [now, most, waiting] = ["in_flight", "parallel", "waiting"].map(|key| count(&link[key]));
+    let came = bytes(&link["bytes"]);
+    row(
+        "link",
+        format!("{came} received, {bound}; {now} of {most} chunks on their way, {waiting} waiting"),
+    );
+    for peer in items(&site["peers"]) {
+        row("peer", health(peer));
+    }
+    if items(&site["peers"]).next().is_some() {
+        let (received, sent) = (bytes(&site["received_bytes"]), bytes(&site["sent_bytes"]));
+        row("site", format!("{received} received, {sent} sent"));
+    }
+    row("served", bytes(&edge["served_bytes"]).to_string());
+    let percent = |ratio: f64| format!("{:.1} % of bytes", ratio * 100.0);
+    row(
+        "hit ratio",
+        edge["hit_ratio"].as_f64().map_or("-".to_owned(), percent),
+    );
+    row("saved", bytes(&edge["saved_bytes"]).to_string());
+    row("images", count(&edge["images"]).to_string());
+    row("rights", count(&edge["rights"]).to_string());
+    let (held, known) = (count(&edge["boot_sets_held"]), count(&edge["boot_sets"]));
+    row("boot sets", format!("{held} held of {known}"));
+    for transfer in items(&edge["transfers"]) {
+        let (held, size) = (bytes(&transfer["held_bytes"]), bytes(&transfer["size"]));
+        row(
+            "transfer",
+            format!("{}: {held} of {size}", text(&transfer["image"])),
+        );
+    }
+    for warning in items(&status["warnings"]) {
+        row(
+            "warning",
+            format!("{}: {}", text(&warning["key"]), text(&warning["message"])),
+        );
+    }
+    columns(&rows)
+}
+
+fn health(of: &Value) -> String {
+    let url = text(&of["url"]);
+    match (of["up"] == true, text(&of["cause"])) {
+        (true, _) => format!("{url} is up"),
+        (false, "") => format!("{url} is down"),
+        (false, cause) => format!("{url} is down: {cause}"),
+    }
+}
+
+fn offline(seconds: &Value) -> String {
+    let Some(time) = seconds.as_u64().map(Duration::from_secs) else {
+        return "no".to_owned();
+    };
+    let since = jiff::Timestamp::now().checked_sub(time).unwrap_or_default();
+    format!("since {since:.0} ({})", HumanDuration(time))
+}
+
+pub fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+pub fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+pub(crate) fn count(value: &Value) -> u64 {
+    value.as_u64().unwrap_or(0)
+}
+
+fn bytes(value: &Value) -> BinaryBytes {
+    BinaryBytes(count(value))
+}

@@ -1,0 +1,267 @@
+//! The Glimpse configuration being built, and the conversion report. The report never includes option values, which may
+//! be secrets.
+
+use std::collections::BTreeMap;
+
+use glimpse_config::{Config, Problem};
+use glimpse_host::terminal::{escape_output, plain};
+use toml::{Table, Value};
+
+/// The category of an entry in the conversion report, most severe first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Said {
+    /// The option was left out, and behaviour changes as a result.
+    Lost,
+    /// The option was left out, with no effect visible to clients.
+    Dropped,
+    /// An informational note.
+    Note,
+}
+
+impl Said {
+    fn word(self) -> &'static str {
+        match self {
+            Self::Lost => "lost",
+            Self::Dropped => "dropped",
+            Self::Note => "note",
+        }
+    }
+}
+
+/// Formats a Glance option as `[group] name` for the report.
+pub(super) fn option(group: &str, name: &str) -> String {
+    format!("[{group}] {name}")
+}
+
+/// Maps each Glimpse key to its value and the Glance option that it came from.
+type Keys = BTreeMap<String, (Value, String)>;
+
+/// A `[[stores]]` entry being built.
+#[derive(Debug)]
+struct Store {
+    /// The Glance group that the store came from, in brackets.
+    group: String,
+    keys: Keys,
+}
+
+/// The converted keys and stores so far, and the report entries.
+#[derive(Debug, Default)]
+pub(super) struct Draft {
+    keys: Keys,
+    stores: Vec<Store>,
+    said: Vec<(Said, String, String)>,
+}
+
+impl Draft {
+    /// Sets a key, and records the Glance option that it came from.
+    pub(super) fn set(&mut self, key: &str, value: impl Into<Value>, option: &str) {
+        let value = (value.into(), option.to_owned());
+        self.keys.insert(key.to_owned(), value);
+    }
+
+    /// Starts a new store for a Glance group. Store keys that are set afterwards belong to it.
+    pub(super) fn add_store(&mut self, group: &str) {
+        self.stores.push(Store {
+            group: format!("[{group}]"),
+            keys: Keys::new(),
+        });
+    }
+
+    /// Sets a key of the most recently added store.
+    pub(super) fn set_of_store(&mut self, key: &str, value: impl Into<Value>, option: &str) {
+        if let Some(store) = self.stores.last_mut() {
+            store
+                .keys
+                .insert(key.to_owned(), (value.into(), option.to_owned()));
+        }
+    }
+
+    /// Adds an entry about an option to the report.
+    pub(super) fn say(&mut self, what: Said, option: impl Into<String>, why: impl Into<String>) {
+        self.said.push((what, option.into(), why.into()));
+    }
+
+    /// Removes unknown or unsupported settings until the configuration passes validation, and reports each removal.
+    /// Problems that no removal fixes are reported too.
+    pub(super) fn settle(&mut self) {
+        loop {
+            let Err(problems) = Config::of(self.table()) else {
+                return;
+            };
+            if !problems.iter().any(|problem| self.withdraw(problem)) {
+                for Problem { key, message } in problems {
+                    self.say(Said::Lost, key, message);
+                }
+                return;
+            }
+        }
+    }
+
+    /// Removes the setting that causes a validation problem. Returns false if there is nothing to remove.
+    fn withdraw(&mut self, Problem { key, message }: &Problem) -> bool {
+        let why = |key: &str| match message.starts_with("unknown key") {
+            true => format!("this version has nothing like it ({key})"),
+            false => format!("{key}: {message}"),
+        };
+        if let Some((index, below)) = store_key(key)
+            && let Some(store) = self.stores.get_mut(index)
+        {
+            let why = why(&format!("stores.{below}"));
+            // Using the default for one of these keys, or for a driver key, would select a different store, so drop
+            // the whole store instead.
+            let is_vital =
+                matches!(below, "name" | "type" | "path" | "directories") || below.contains('.');
+            match store.keys.remove(below) {
+                Some((_, option)) if !is_vital => self.say(Said::Lost, option, why),
+                _ => {
+                    let group = self.stores.remove(index).group;
+                    self.say(Said::Lost, group, format!("the store is left out: {why}"));
+                }
+            }
+            return true;
+        }
+        if key == "stores" {
+            // The default store was removed, so make the first writable store the default.
+            let Some(Store { keys, .. }) = self.stores.iter_mut().find(|store| store.is_writable())
+            else {
+                return !std::mem::take(&mut self.stores).is_empty();
+            };
+            let source = "[glance_store] default_backend";
+            let was = keys.insert("default".to_owned(), (true.into(), source.to_owned()));
+            if was.is_none() {
+                let name = keys.get("name").and_then(|(name, _)| name.as_str());
+                let why = format!("store {:?} is it instead", name.unwrap_or_default());
+                self.say(Said::Lost, source, why);
+            }
+            return was.is_none();
+        }
+        if let Some((Value::Array(items), option)) = self.keys.get_mut(key) {
+            // If only some items of a list are rejected, keep the others.
+            let told = |item: &Value| {
+                let text = item.as_str();
+                text.is_some_and(|text| message.contains(&format!("{text:?}")))
+            };
+            let before = items.len();
+            items.retain(|item| !told(item));
+            if items.len() < before {
+                let option = option.clone();
+                self.say(Said::Lost, option, format!("{key}: {message}"));
+                return true;
+            }
+        }
+        let of = |set: &str| {
+            let below = |long: &str, short: &str| {
+                let rest = long.strip_prefix(short);
+                rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
+            };
+            below(set, key) || below(key, set)
+        };
+        let found: Vec<String> = self.keys.keys().filter(|set| of(set)).cloned().collect();
+        for key in &found {
+            if let Some((_, option)) = self.keys.remove(key) {
+                self.say(Said::Lost, option, why(key));
+            }
+        }
+        !found.is_empty()
+    }
+
+    /// Builds the configuration as a TOML table.
+    fn table(&self) -> Table {
+        let mut table = nested(&self.keys);
+        let stores = self.stores.iter().map(|store| nested(&store.keys).into());
+        let stores: Vec<Value> = stores.collect();
+        if !stores.is_empty() {
+            table.insert("stores".to_owned(), Value::Array(stores));
+        }
+        table
+    }
+
+    /// Renders the configuration as TOML text.
+    pub(super) fn text(&self) -> Result<String, toml::ser::Error> {
+        let table = self.table();
+        let text = toml::to_string_pretty(&table)?;
+        // Printing escapes some characters, which would change a value in single quotes.
+        Ok(match escape_output(&text) == text {
+            true => text,
+            false => assignments(&table).join("\n") + "\n",
+        })
+    }
+
+    /// Returns the lines of the report, most severe first and without duplicates.
+    pub(super) fn said(&self) -> Vec<String> {
+        let mut said = self.said.clone();
+        said.sort();
+        said.dedup();
+        let line = |(what, option, why): &(Said, String, String)| {
+            plain(&format!("{:<8} {option}: {why}", what.word()))
+        };
+        said.iter().map(line).collect()
+    }
+
+    /// Returns true if an omitted option changes the node's behaviour.
+    pub(super) fn has_lost(&self) -> bool {
+        self.said.iter().any(|(what, ..)| *what == Said::Lost)
+    }
+}
+
+impl Store {
+    /// Returns true if the store accepts uploads.
+    fn is_writable(&self) -> bool {
+        let kind = self.keys.get("type").and_then(|(kind, _)| kind.as_str());
+        kind != Some("http")
+    }
+}
+
+/// Splits a key of the form `stores[N].name` into the store's index and the rest.
+fn store_key(key: &str) -> Option<(usize, &str)> {
+    let (index, below) = key.strip_prefix("stores[")?.split_once(']')?;
+    Some((index.parse().ok()?, below.strip_prefix('.').unwrap_or("")))
+}
+
+/// Writes each entry of a table as `key = value`.
+fn assignments(table: &Table) -> Vec<String> {
+    let entries = table.iter();
+    entries
+        .map(|(key, value)| format!("{key} = {}", inline(value)))
+        .collect()
+}
+
+/// Writes a value on one line, with every string in double quotes.
+fn inline(value: &Value) -> String {
+    match value {
+        Value::String(text) => serde_json::Value::from(text.as_str()).to_string(),
+        Value::Array(items) => {
+            let items: Vec<String> = items.iter().map(inline).collect();
+            format!("[{}]", items.join(", "))
+        }
+        Value::Table(table) => format!("{{ {} }}", assignments(table).join(", ")),
+        Value::Integer(_) | Value::Float(_) | Value::Boolean(_) | Value::Datetime(_) => {
+            value.to_string()
+        }
+    }
+}
+
+/// Converts dotted keys into nested tables.
+fn nested(keys: &Keys) -> Table {
+    let mut table = Table::new();
+    for (key, (value, _)) in keys {
+        put(&mut table, key, value.clone());
+    }
+    table
+}
+
+fn put(table: &mut Table, key: &str, value: Value) {
+    match key.split_once('.') {
+        None => {
+            table.insert(key.to_owned(), value);
+        }
+        Some((first, rest)) => {
+            let below = table
+                .entry(first)
+                .or_insert_with(|| Value::Table(Table::new()));
+            if let Value::Table(below) = below {
+                put(below, rest, value);
+            }
+        }
+    }
+}

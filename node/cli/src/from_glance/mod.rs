@@ -1,0 +1,133 @@
+//! `glimpse config from-glance`: converts Glance's configuration files, and reports on standard error what was left out
+//! and why. `table.rs` defines how each option is handled.
+
+mod account;
+mod configparser;
+mod database;
+mod draft;
+mod environment;
+mod files;
+mod ini;
+mod joint;
+mod options;
+mod paste;
+mod store_table;
+mod stores;
+mod substitute;
+mod swift;
+mod table;
+#[cfg(test)]
+mod tests;
+mod types;
+mod write;
+
+use std::{path::PathBuf, process::ExitCode};
+
+use draft::{Draft, Said, option};
+use files::Files;
+use options::Options;
+use table::Fate;
+
+use crate::{
+    arguments::USAGE,
+    output::{fail, print, say},
+};
+
+/// The exit code when an omitted option changes the node's behaviour.
+const LOST: u8 = 3;
+
+const REMOVED: &str = "is no longer an option, and Glance ignores it too";
+
+/// The arguments of `config from-glance`.
+#[derive(Debug, Default, clap::Args)]
+pub struct Arguments {
+    /// glance-api.conf, and further files or directories of *.conf files; a later one overrides an earlier one
+    ///
+    /// glance-image-import.conf, glance.conf.d and glance-api.conf.d are found beside glance-api.conf and read in Glance's order. You
+    /// can also name copies of the paste file, the policy file, the Swift references and the property protections.
+    #[arg(required = true, value_name = "FILE")]
+    files: Vec<PathBuf>,
+    /// Keep the registry in Glance's database instead of the node's own
+    #[arg(long)]
+    with_database: bool,
+    /// Write Glance's metadata_encryption_key to this new file, and name the file in the configuration
+    #[arg(long, value_name = "FILE")]
+    encryption_key_file: Option<PathBuf>,
+}
+
+/// Reads the files and the environment, and prints the configuration.
+pub fn run(arguments: &Arguments) -> ExitCode {
+    let mut draft = Draft::default();
+    let (mut options, files) = match files::read(&arguments.files, &mut draft) {
+        Ok(read) => read,
+        Err(why) => return fail(USAGE, &why),
+    };
+    environment::apply(&mut options, std::env::vars_os(), &mut draft);
+    convert(&mut options, &files, arguments, &mut draft);
+    let text = match draft.text() {
+        Ok(text) => text,
+        Err(cause) => return fail(1, &cause),
+    };
+    say(&draft.said().join("\n"));
+    let text = format!(
+        "# Written by `glimpse config from-glance`. It may hold passwords: let no one but the node\n\
+         # read it (chmod 0600).\n\n{text}"
+    );
+    print(text.as_bytes(), if draft.has_lost() { LOST } else { 0 })
+}
+
+fn convert(options: &mut Options, files: &Files, arguments: &Arguments, draft: &mut Draft) {
+    let pipeline = paste::read(options, files, draft);
+    stores::adopt_old_options(options, draft);
+    let stores = stores::list(options).unwrap_or_else(|why| {
+        draft.say(Said::Lost, option(ini::DEFAULT, "enabled_backends"), why);
+        Vec::new()
+    });
+    add_single_options(options, &stores, draft);
+    joint::add(options, files, pipeline, draft);
+    account::add_limits(options, draft);
+    database::add(options, arguments, draft);
+    stores::add(options, &stores, files, draft);
+    files.report_unused(draft);
+    draft.settle();
+}
+
+/// Converts or reports each option that does not depend on other options.
+fn add_single_options(options: &Options, stores: &[stores::Store], draft: &mut Draft) {
+    let logins = account::sections(options);
+    for (group, name) in options.all() {
+        let source = option(group, name);
+        let is_read_elsewhere = stores.iter().any(|store| store.reads(group, name))
+            || account::is_login_option(name) && logins.iter().any(|login| login == group);
+        let row = table::find(group, name).filter(|_| table::has_group(group));
+        let is_carried = row.is_some_and(|row| matches!(row.fate, Fate::Key(..) | Fate::Joint));
+        if (is_read_elsewhere || is_carried)
+            && let Some(cause) = options.reference_error(group, name)
+        {
+            let why = format!("{cause}; it is taken as written");
+            draft.say(Said::Lost, &source, why);
+        }
+        if is_read_elsewhere {
+            continue;
+        }
+        let Some(row) = row else {
+            report_unknown(group, name, draft);
+            continue;
+        };
+        let value = options.get(group, name).unwrap_or_default();
+        if let Some((key, value)) = row.apply(&value, &source, draft) {
+            draft.set(key, value, &source);
+        }
+    }
+}
+
+fn report_unknown(group: &str, name: &str, draft: &mut Draft) {
+    let (said, why) = if group.starts_with("cors.") {
+        (Said::Lost, "all origins share the settings of [api.cors]")
+    } else if store_table::find(name).is_some() {
+        (Said::Dropped, "no enabled store reads it in this group")
+    } else {
+        (Said::Dropped, "is not an option of Glance in this group")
+    };
+    draft.say(said, option(group, name), why);
+}

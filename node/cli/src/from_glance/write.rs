@@ -1,0 +1,182 @@
+//! Converts Glance option values into Glimpse configuration values. Errors never include the value, which may be a
+//! secret.
+
+use glimpse_host::values::show_size;
+use toml::Value;
+
+use super::types;
+
+/// A function that converts a Glance value into a Glimpse value.
+pub(super) type Write = fn(&str) -> Result<Value, String>;
+
+/// Keeps a string unchanged.
+pub(super) fn text(value: &str) -> Result<Value, String> {
+    Ok(value.into())
+}
+
+/// Converts an integer.
+pub(super) fn integer(value: &str) -> Result<Value, String> {
+    number(value).map(Value::from)
+}
+
+fn number(value: &str) -> Result<i64, String> {
+    types::integer(value).ok_or_else(|| "its value is no whole number".to_owned())
+}
+
+/// Converts a boolean.
+pub(super) fn boolean(value: &str) -> Result<Value, String> {
+    let truth = types::boolean(value).map(Value::from);
+    truth.ok_or_else(|| "its value is neither true nor false".to_owned())
+}
+
+/// Converts a boolean and negates it.
+pub(super) fn opposite(value: &str) -> Result<Value, String> {
+    let said = boolean(value)?;
+    Ok((said.as_bool() != Some(true)).into())
+}
+
+/// Converts a comma-separated list of strings.
+pub(super) fn list(value: &str) -> Result<Value, String> {
+    Ok(types::list(value).into())
+}
+
+/// Converts a list of strings that Glance requires to be in square brackets.
+pub(super) fn bracketed(value: &str) -> Result<Value, String> {
+    Ok(types::bracketed_list(value)?.into())
+}
+
+/// Converts a bracketed list of port numbers.
+pub(super) fn ports(value: &str) -> Result<Value, String> {
+    let ports = types::bracketed_list(value)?;
+    let ports: Result<Vec<Value>, String> = ports.iter().map(|port| integer(port)).collect();
+    ports.map(Value::Array)
+}
+
+/// Converts a dictionary into a list of `name=value` strings.
+pub(super) fn assignments(value: &str) -> Result<Value, String> {
+    let pairs = types::dictionary(value)?.into_iter();
+    let pairs = pairs.map(|(key, value)| Value::from(format!("{key}={value}")));
+    Ok(Value::Array(pairs.collect()))
+}
+
+/// Converts a count quota. Any negative number means unlimited and becomes -1.
+pub(super) fn quota(value: &str) -> Result<Value, String> {
+    Ok(number(value)?.max(-1).into())
+}
+
+/// Converts a number of bytes into a size with a unit.
+pub(super) fn bytes(value: &str) -> Result<Value, String> {
+    let bytes = number(value)?.try_into();
+    let bytes = bytes.map_err(|_| "its value is negative".to_owned())?;
+    Ok(show_size(bytes).into())
+}
+
+/// Converts a size in MiB, which Glance calls MB.
+pub(super) fn mebibytes(value: &str) -> Result<Value, String> {
+    Ok(format!("{}MiB", number(value)?).into())
+}
+
+/// Converts a size with an optional unit. Glance's units are powers of 1024.
+pub(super) fn storage_quota(value: &str) -> Result<Value, String> {
+    let value = value.trim();
+    let digits = value.trim_end_matches(|c: char| !c.is_ascii_digit());
+    let unit = match value[digits.len()..].trim().to_ascii_uppercase().as_str() {
+        "" | "B" => "B",
+        "KB" => "KiB",
+        "MB" => "MiB",
+        "GB" => "GiB",
+        "TB" => "TiB",
+        _ => return Err("its unit is none of B, KB, MB, GB and TB".to_owned()),
+    };
+    Ok(format!("{}{unit}", number(digits)?).into())
+}
+
+/// Converts a number of seconds into a duration. Negative numbers become zero.
+pub(super) fn seconds(value: &str) -> Result<Value, String> {
+    Ok(format!("{}s", number(value)?.max(0)).into())
+}
+
+/// Converts a timeout in seconds, where zero or less means no timeout.
+pub(super) fn seconds_or_never(value: &str) -> Result<Value, String> {
+    match number(value)? {
+        ..=0 => Ok("".into()),
+        seconds => Ok(format!("{seconds}s").into()),
+    }
+}
+
+/// Converts a number of hours into a duration.
+pub(super) fn hours(value: &str) -> Result<Value, String> {
+    Ok(format!("{}h", number(value)?).into())
+}
+
+/// Converts an octal file mode, where 0 means that the umask applies.
+pub(super) fn mode(value: &str) -> Result<Value, String> {
+    let digits = value.trim().trim_start_matches("0o");
+    let mode = u32::from_str_radix(digits, 8).map_err(|_| "its value is no mode".to_owned())?;
+    match mode {
+        0 => Ok("".into()),
+        mode => Ok(format!("{mode:04o}").into()),
+    }
+}
+
+/// Converts a service catalog interface, accepting legacy names such as `publicURL`.
+pub(super) fn interface(value: &str) -> Result<Value, String> {
+    Ok(value.trim().trim_end_matches("URL").into())
+}
+
+/// Prefixes an address with `scheme`, unless it already has one.
+pub(super) fn with_scheme(scheme: &str, address: &str) -> String {
+    match address.contains("://") {
+        true => address.to_owned(),
+        false => format!("{scheme}://{address}"),
+    }
+}
+
+/// Extracts the path from a `file://` URI.
+pub(super) fn file_uri(value: &str) -> Result<Value, String> {
+    let path = value.trim().strip_prefix("file://");
+    let path = path.ok_or_else(|| "its value is no file:// URI".to_owned())?;
+    Ok(path.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_written_in_our_units() {
+        for (write, value, written) in [
+            (storage_quota as Write, "10 GB", "10GiB"),
+            (storage_quota, "7", "7B"),
+            (bytes, "1099511627776", "1TiB"),
+            (mebibytes, "5120", "5120MiB"),
+            (seconds, " 30", "30s"),
+            (seconds, "-1", "0s"),
+            (seconds_or_never, "0", ""),
+            (hours, "48", "48h"),
+            (mode, "0o640", "0640"),
+            (mode, "0", ""),
+            (file_uri, "file:///tmp/staging/", "/tmp/staging/"),
+        ] {
+            assert_eq!(write(value), Ok(written.into()), "{value}");
+        }
+        assert_eq!(quota("-7"), Ok((-1).into()));
+        assert_eq!(ports("[80, 443]"), Ok(vec![80, 443].into()));
+        assert_eq!(boolean("On"), Ok(true.into()));
+    }
+
+    #[test]
+    fn what_is_wrong_is_told_without_the_value() {
+        for write in [
+            integer as Write,
+            boolean,
+            ports,
+            storage_quota,
+            mode,
+            file_uri,
+        ] {
+            let told = write("hunter2").unwrap_err();
+            assert!(!told.contains("hunter2"), "{told}");
+        }
+    }
+}

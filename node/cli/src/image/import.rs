@@ -1,0 +1,125 @@
+//! `glimpse image import`: starts an import with any method, and optionally waits for its task to finish.
+
+use std::{path::PathBuf, process::ExitCode};
+
+use clap::Args;
+use glimpse_client::Client;
+use reqwest::Method;
+use serde_json::{Map, Value, json};
+
+use super::{
+    find::{find, id},
+    upload,
+};
+use crate::{
+    output::{Failure, Output, show},
+    task,
+};
+
+#[derive(Debug, Args)]
+pub(super) struct Import {
+    /// The image, by its name or id: one without data, or one to be copied to more stores
+    image: String,
+    /// How: web-download, glance-direct, copy-image or glance-download [default: by what else is said,
+    /// and by whether the image has data]
+    #[arg(long)]
+    method: Option<String>,
+    /// web-download: where the server is to fetch the data
+    #[arg(long, value_name = "URL")]
+    uri: Option<String>,
+    /// glance-direct: the data, which is staged first; `-` is standard input [default: what is staged]
+    #[arg(long, conflicts_with_all = ["uri", "remote_image"])]
+    file: Option<PathBuf>,
+    /// glance-download: id of the image in another region
+    #[arg(
+        long,
+        value_name = "ID",
+        requires = "remote_region",
+        conflicts_with = "uri"
+    )]
+    remote_image: Option<String>,
+    /// That region
+    #[arg(long, value_name = "NAME", requires = "remote_image")]
+    remote_region: Option<String>,
+    /// Which endpoint of that region [default: public]
+    #[arg(long, value_name = "NAME", requires = "remote_image")]
+    remote_interface: Option<String>,
+    /// Into these stores [default: the server's]
+    #[arg(long, value_name = "STORE,...", value_delimiter = ',')]
+    stores: Vec<String>,
+    /// Into all stores
+    #[arg(long, conflicts_with = "stores")]
+    all_stores: bool,
+    /// Keep what went well where some of the stores fail
+    #[arg(long)]
+    allow_failure: bool,
+    /// Wait for the end; exit code 1 if it fails
+    #[arg(long)]
+    wait: bool,
+}
+
+impl Import {
+    pub(super) async fn run(&self, client: &Client, output: Output) -> Result<ExitCode, Failure> {
+        let image = find(client, &self.image).await?;
+        let path = format!("/v2/images/{}", id(&image));
+        if let Some(file) = &self.file {
+            upload::stage(client, &image, file).await?;
+        }
+        let known = task::of_image(client, id(&image)).await?;
+        let body = self.request(&image);
+        let import = format!("{path}/import");
+        client.change(Method::POST, &import, Some(&body)).await?;
+        let tasks = task::of_image(client, id(&image)).await?;
+        // There may be no new task: other Image API services may not show tasks, and an import with nothing to do
+        // creates none.
+        let new = tasks
+            .into_iter()
+            .find(|task| !known.iter().any(|old| old["id"] == task["id"]));
+        match new {
+            Some(new) if self.wait => {
+                let task = task::follow(client, id(&image), new).await?;
+                if task["status"] == "failure" {
+                    let why = task["message"].as_str().unwrap_or("the import failed");
+                    return Err(Failure::Failed(why.to_owned()));
+                }
+            }
+            Some(new) if output == Output::Json => return Ok(show(&new, output)),
+            _ => {}
+        }
+        Ok(show(&client.get(&path).await?, output))
+    }
+
+    fn request(&self, image: &Value) -> Value {
+        let has_data = matches!(image["status"].as_str(), Some("active" | "deactivated"));
+        let method = match &self.method {
+            Some(method) => method,
+            None if self.uri.is_some() => "web-download",
+            None if self.remote_image.is_some() => "glance-download",
+            None if has_data => "copy-image",
+            None => "glance-direct",
+        };
+        let mut named = Map::new();
+        named.insert("name".to_owned(), method.into());
+        for (key, value) in [
+            ("uri", &self.uri),
+            ("glance_image_id", &self.remote_image),
+            ("glance_region", &self.remote_region),
+            ("glance_service_interface", &self.remote_interface),
+        ] {
+            if let Some(value) = value {
+                named.insert(key.to_owned(), value.as_str().into());
+            }
+        }
+        let mut body = json!({"method": named});
+        if !self.stores.is_empty() {
+            body["stores"] = self.stores.as_slice().into();
+        }
+        if self.all_stores {
+            body["all_stores"] = true.into();
+        }
+        if self.allow_failure {
+            body["all_stores_must_succeed"] = false.into();
+        }
+        body
+    }
+}

@@ -1,0 +1,92 @@
+//! `glimpse image`: an operator's client for any Image API. Uploads and downloads are verified, and interrupted
+//! transfers are resumed.
+
+mod data;
+mod download;
+mod find;
+mod import;
+pub(crate) mod list;
+mod marker;
+mod record;
+mod resume;
+mod source;
+mod upload;
+
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use glimpse_registry::image::ImageId;
+use reqwest::Method;
+
+use crate::{
+    client::Server,
+    output::{each, show},
+};
+
+pub use find::find;
+pub use find::id;
+
+#[derive(Debug, Args)]
+pub struct ImageCommand {
+    #[command(subcommand)]
+    task: Task,
+    #[command(flatten)]
+    server: Server,
+}
+
+#[derive(Debug, Subcommand)]
+enum Task {
+    /// List images, the newest first
+    List(list::Filter),
+    /// Show an image
+    Show {
+        /// Its name or id
+        image: String,
+    },
+    /// Make an image without data, to be filled by `upload` or `import`
+    Create(record::Record),
+    /// Make an image of a file, or fill one that has no data, and verify what the server has of it
+    Upload(upload::Upload),
+    /// Fetch an image's data into a file, and verify it
+    Download(download::Download),
+    /// Have the server fetch or process an image's data, or copy it to more stores
+    Import(import::Import),
+    /// Delete images. Exit code 1 if any is left
+    Delete {
+        /// Their names or ids
+        #[arg(required = true, value_name = "IMAGE")]
+        images: Vec<String>,
+    },
+    /// List deleted images that `restore` can bring back, and until when; for admins
+    Deleted,
+    /// Bring deleted images back while their data is kept (workers.reaper.keep_deleted); for admins
+    Restore {
+        /// Their ids, as `deleted` lists them
+        #[arg(required = true, value_name = "ID")]
+        images: Vec<String>,
+    },
+}
+
+pub fn run(command: &ImageCommand) -> ExitCode {
+    let output = command.server.output.output;
+    command.server.with(async |client| match &command.task {
+        Task::List(filter) => list::run(client, filter, output).await,
+        Task::Show { image } => Ok(show(&find(client, image).await?, output)),
+        Task::Create(record) => Ok(show(&record.create(client, None, None).await?, output)),
+        Task::Upload(upload) => Ok(show(&upload.run(client).await?, output)),
+        Task::Download(download) => download.run(client, output).await,
+        Task::Import(import) => import.run(client, output).await,
+        Task::Delete { images } => Ok(each(images, "deleted", output, async |image| {
+            let path = format!("/v2/images/{}", id(&find(client, image).await?));
+            client.change(Method::DELETE, &path, None).await.map(drop)
+        })
+        .await),
+        Task::Deleted => list::deleted(client, output).await,
+        Task::Restore { images } => Ok(each(images, "restored", output, async |image| {
+            let id: ImageId = image.parse().map_err(|_| "not an id".to_owned())?;
+            let path = format!("/v2/images/{id}/actions/restore");
+            client.change(Method::POST, &path, None).await.map(drop)
+        })
+        .await),
+    })
+}

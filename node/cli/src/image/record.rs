@@ -1,0 +1,79 @@
+//! The command-line attributes of a new image.
+
+use clap::Args;
+use glimpse_client::Client;
+use reqwest::Method;
+use serde_json::{Map, Value};
+
+use super::list::pair;
+
+/// What the image is to be.
+#[derive(Debug, Args)]
+pub(super) struct Record {
+    /// Its name
+    #[arg(long)]
+    name: Option<String>,
+    /// Format of the disk, such as qcow2 or raw
+    #[arg(long, value_name = "FORMAT")]
+    pub(super) disk_format: Option<String>,
+    /// What the disk is wrapped in
+    #[arg(long, value_name = "FORMAT", default_value = "bare")]
+    container_format: String,
+    /// public, community, shared or private [default: the server's]
+    #[arg(long)]
+    visibility: Option<String>,
+    /// A property; may be given several times
+    #[arg(long = "property", value_name = "NAME=VALUE", value_parser = pair)]
+    properties: Vec<(String, String)>,
+    /// A tag; may be given several times
+    #[arg(long = "tag", value_name = "TAG")]
+    tags: Vec<String>,
+    /// GiB of disk that it needs
+    #[arg(long, value_name = "GIB")]
+    min_disk: Option<u32>,
+    /// MiB of memory that it needs
+    #[arg(long, value_name = "MIB")]
+    min_ram: Option<u32>,
+    /// Keep it from being deleted
+    #[arg(long)]
+    protected: bool,
+}
+
+impl Record {
+    /// Creates the image. `name` and `format` are defaults for when the command line sets none.
+    pub(super) async fn create(
+        &self,
+        client: &Client,
+        name: Option<&str>,
+        format: Option<&str>,
+    ) -> Result<Value, String> {
+        let mut body = Map::new();
+        let mut put = |name: &str, value: Value| drop(body.insert(name.to_owned(), value));
+        for (name, value) in &self.properties {
+            put(name, value.as_str().into());
+        }
+        put("container_format", self.container_format.as_str().into());
+        for (name, value) in [
+            ("name", self.name.as_deref().or(name)),
+            ("disk_format", self.disk_format.as_deref().or(format)),
+            ("visibility", self.visibility.as_deref()),
+        ] {
+            if let Some(value) = value {
+                put(name, value.into());
+            }
+        }
+        for (name, value) in [("min_disk", self.min_disk), ("min_ram", self.min_ram)] {
+            if let Some(value) = value {
+                put(name, value.into());
+            }
+        }
+        if !self.tags.is_empty() {
+            put("tags", self.tags.as_slice().into());
+        }
+        if self.protected {
+            put("protected", true.into());
+        }
+        let body = Value::Object(body);
+        client.change(Method::POST, "/v2/images", Some(&body)).await
+    }
+}

@@ -1,0 +1,169 @@
+//! Reads, hashes and sends upload data one buffer at a time.
+
+use std::{io::SeekFrom, ops::Range, path::Path, time::Duration};
+
+use bytes::Bytes;
+use glimpse_client::transfer::{Broken, Hashes, piece};
+use http::header;
+use indicatif::ProgressBar;
+use reqwest::{Body, RequestBuilder, Response};
+use tokio::{fs::File, io::AsyncSeekExt as _, sync::mpsc};
+use tokio_util::sync::CancellationToken;
+
+use super::data::standard;
+
+/// How long to wait for a server that neither accepts data nor responds. It is long because the server may have to
+/// write the whole image to another store before it responds.
+const SILENCE: Duration = Duration::from_secs(600);
+
+/// The input of an upload.
+pub(super) struct Source {
+    file: File,
+    /// The size, if the input is a regular file. Other inputs are read once, from their current position to the end.
+    pub(super) size: Option<u64>,
+}
+
+impl Source {
+    pub(super) async fn open(path: &Path) -> Result<Self, String> {
+        if is_stdin(path) {
+            let file = standard(std::io::stdin()).map_err(|cause| format!("stdin: {cause}"))?;
+            return Ok(Self { file, size: None });
+        }
+        let failed = |cause| format!("{}: {cause}", path.display());
+        let file = File::open(path).await.map_err(failed)?;
+        let about = file.metadata().await.map_err(failed)?;
+        if about.is_dir() {
+            return Err(format!("{}: it is a directory", path.display()));
+        }
+        // The metadata of a device does not give its size.
+        let size = about.is_file().then_some(about.len());
+        Ok(Self { file, size })
+    }
+
+    /// Sends a request with the whole input as its body.
+    pub(super) async fn send(
+        &mut self,
+        request: RequestBuilder,
+        hashes: &mut Hashes,
+        bar: &ProgressBar,
+    ) -> Result<Response, Broken> {
+        let all = 0..self.size.unwrap_or(u64::MAX);
+        self.send_range(request, all, hashes, bar).await
+    }
+
+    /// Sends a request with a range of the input as its body. All earlier bytes must already be hashed. The server may
+    /// respond before it has received the whole body.
+    pub(super) async fn send_range(
+        &mut self,
+        mut request: RequestBuilder,
+        range: Range<u64>,
+        hashes: &mut Hashes,
+        bar: &ProgressBar,
+    ) -> Result<Response, Broken> {
+        if self.size.is_some() {
+            request = request.header(header::CONTENT_LENGTH, range.end - range.start);
+        }
+        let (pieces, taken) = mpsc::channel(1);
+        let body = futures_util::stream::unfold(taken, |mut taken| async {
+            let piece: std::io::Result<Bytes> = taken.recv().await?;
+            Some((piece, taken))
+        });
+        let mut answer = std::pin::pin!(request.body(Body::wrap_stream(body)).send());
+        let stop = CancellationToken::new();
+        let mut pump = std::pin::pin!(self.pump(range, pieces, hashes, bar, &stop));
+        let mut pumping = true;
+        let answer = loop {
+            let before = bar.position();
+            tokio::select! {
+                answer = &mut answer => break answer.map_err(Broken::cut),
+                pumped = &mut pump, if pumping => {
+                    pumped.map_err(Broken::Refused)?;
+                    pumping = false;
+                }
+                () = tokio::time::sleep(SILENCE) => {
+                    if bar.position() == before {
+                        let cause = format!("no answer for {} s", SILENCE.as_secs());
+                        break Err(Broken::Cut(cause));
+                    }
+                }
+            }
+        };
+        if pumping {
+            // Stop the reader cooperatively instead of dropping it, so that no buffer is left partly hashed.
+            stop.cancel();
+            drop(pump.await);
+        }
+        answer
+    }
+
+    /// Feeds a range into the request body until it ends or the receiver closes. Hashes any bytes that are not hashed
+    /// yet.
+    async fn pump(
+        &mut self,
+        range: Range<u64>,
+        pieces: mpsc::Sender<std::io::Result<Bytes>>,
+        hashes: &mut Hashes,
+        bar: &ProgressBar,
+        stop: &CancellationToken,
+    ) -> Result<(), String> {
+        let mut at = range.start;
+        self.seek(at).await?;
+        while at < range.end {
+            let piece = self.read(range.end - at).await?;
+            if piece.is_empty() {
+                return Ok(());
+            }
+            let known = usize::try_from(hashes.at - at).unwrap_or(usize::MAX);
+            if known < piece.len() {
+                hashes.update(&piece.slice(known..)).await?;
+            }
+            at += piece.len() as u64;
+            let taken = stop.run_until_cancelled(pieces.send(Ok(piece))).await;
+            if !matches!(taken, Some(Ok(()))) {
+                return Ok(());
+            }
+            bar.set_position(at);
+        }
+        Ok(())
+    }
+
+    /// Advances the hashes to offset `to` by reading the input.
+    pub(super) async fn hash_to(
+        &mut self,
+        to: u64,
+        hashes: &mut Hashes,
+        bar: &ProgressBar,
+    ) -> Result<(), String> {
+        self.seek(hashes.at).await?;
+        while hashes.at < to {
+            hashes.update(&self.read(to - hashes.at).await?).await?;
+            bar.set_position(hashes.at);
+        }
+        Ok(())
+    }
+
+    async fn seek(&mut self, to: u64) -> Result<(), String> {
+        if self.size.is_some() {
+            let sought = self.file.seek(SeekFrom::Start(to)).await;
+            sought.map_err(|cause| format!("the data cannot be read: {cause}"))?;
+        }
+        Ok(())
+    }
+
+    /// Reads the next buffer, which is empty at the end of the input. Fails if a regular file ends before its expected
+    /// size.
+    async fn read(&mut self, most: u64) -> Result<Bytes, String> {
+        let mut piece = piece(&mut self.file)
+            .await
+            .map_err(|cause| format!("the data cannot be read: {cause}"))?;
+        piece.truncate(usize::try_from(most).unwrap_or(usize::MAX));
+        match (self.size, piece.is_empty()) {
+            (Some(_), true) => Err("the file has become shorter meanwhile".to_owned()),
+            _ => Ok(piece),
+        }
+    }
+}
+
+pub(super) fn is_stdin(path: &Path) -> bool {
+    path.as_os_str() == "-"
+}

@@ -1,0 +1,243 @@
+//! `glimpse image upload`: uploads a file to a new or existing image, and verifies the result.
+
+use std::{
+    io::Read as _,
+    path::{Path, PathBuf},
+};
+
+use clap::Args;
+use glimpse_client::{
+    Client,
+    transfer::{Broken, Hashes},
+};
+use http::header;
+use indicatif::ProgressBar;
+use reqwest::Method;
+use serde_json::Value;
+
+use super::{
+    data::{Patience, verify},
+    find::{find, id},
+    marker::Marker,
+    record::Record,
+    resume::Resumable,
+    source::{Source, is_stdin},
+};
+use crate::{output::Failure, progress};
+
+#[derive(Debug, Args)]
+pub(super) struct Upload {
+    /// The file; `-` is standard input
+    file: PathBuf,
+    /// Fill this image, which has no data yet, instead of making one; its name or id
+    #[arg(long, conflicts_with = "Record")]
+    image: Option<String>,
+    #[command(flatten)]
+    record: Record,
+    /// Put the data into this store [default: the server's]
+    #[arg(long)]
+    store: Option<String>,
+    #[command(flatten)]
+    patience: Patience,
+}
+
+impl Upload {
+    /// Uploads and verifies the data, and returns the updated image record.
+    pub(super) async fn run(&self, client: &Client) -> Result<Value, Failure> {
+        // Open the input first, so that an unreadable file leaves no image behind.
+        let mut source = Source::open(&self.file).await?;
+        let mut marker = match &self.image {
+            None => self.key(client).and_then(|key| Marker::open(&key)),
+            Some(_) => None,
+        };
+        let image = match &self.image {
+            Some(image) => find(client, image).await?,
+            None => match begun(client, marker.as_mut()).await? {
+                Some(image) => image,
+                None => self.create(client).await?,
+            },
+        };
+        let mut hashes = Hashes::start(&image)?;
+        let bar = progress::bytes(source.size);
+        let sent = self.send(client, &image, &mut source, &mut hashes, &mut marker, &bar);
+        let sent = sent.await;
+        bar.finish_and_clear();
+        let path = format!("/v2/images/{}", id(&image));
+        let verified = match sent {
+            Ok(()) => {
+                let image = client.get(&path).await.map_err(|cause| {
+                    let hint = "the data is there, and not verified";
+                    Failure::Failed(format!("{cause} ({hint})"))
+                })?;
+                verify(hashes, &image).await.map(|()| image)
+            }
+            Err(Broken::Cut(cause)) if marker.is_some() => {
+                let hint = "the same command goes on from there";
+                return Err(Failure::Failed(format!("{cause} ({hint})")));
+            }
+            Err(broken) => Err(broken.cause()),
+        };
+        if verified.is_err() && self.image.is_none() {
+            // The image was created only for this upload, so delete it.
+            drop(client.change(Method::DELETE, &path, None).await);
+        }
+        if let Some(marker) = marker {
+            marker.forget();
+        }
+        Ok(verified?)
+    }
+
+    async fn create(&self, client: &Client) -> Result<Value, Failure> {
+        let format = match &self.record.disk_format {
+            Some(format) => format.clone(),
+            None => guess(&self.file).ok_or_else(|| {
+                let file = self.file.display();
+                Failure::Usage(format!("--disk-format is needed: {file} does not tell it"))
+            })?,
+        };
+        let name = self.file.file_stem().map(|name| name.to_string_lossy());
+        let name = name.filter(|_| !is_stdin(&self.file));
+        let made = self.record.create(client, name.as_deref(), Some(&format));
+        Ok(made.await?)
+    }
+
+    /// Sends the data, as a resumable upload if the server supports that and the size is known.
+    async fn send(
+        &self,
+        client: &Client,
+        image: &Value,
+        source: &mut Source,
+        hashes: &mut Hashes,
+        marker: &mut Option<Marker>,
+        bar: &ProgressBar,
+    ) -> Result<(), Broken> {
+        let path = format!("/v2/images/{}", id(image));
+        let store = self.store.as_deref();
+        if let Some(size) = source.size {
+            if marker.is_some() && image["status"] == "active" {
+                // An earlier run sent all the data, but was killed before it could verify it.
+                let hashed = source.hash_to(size, hashes, bar).await;
+                return hashed.map_err(Broken::Refused);
+            }
+            let offered = Resumable::offered(client, &path, image, size).await;
+            if let Some(upload) = offered.map_err(Broken::Cut)? {
+                if let Some(marker) = marker {
+                    marker.note(id(image));
+                }
+                let patience = &self.patience;
+                return upload.send(store, source, hashes, bar, patience).await;
+            }
+        }
+        if let Some(marker) = marker.take() {
+            marker.forget();
+        }
+        put(client, &format!("{path}/file"), store, source, hashes, bar).await
+    }
+
+    /// Builds the key that identifies this upload across runs, from the file's path, size and modification time, the
+    /// destination and the image attributes.
+    fn key(&self, client: &Client) -> Option<String> {
+        let path = self.file.canonicalize().ok()?;
+        let about = path.metadata().ok().filter(|about| about.is_file())?;
+        let (size, changed) = (about.len(), about.modified().ok()?);
+        let (base, record, store) = (client.base(), &self.record, &self.store);
+        Some(format!(
+            "{base} {path:?} {size} {changed:?} {record:?} {store:?}"
+        ))
+    }
+}
+
+/// Returns the image that an earlier run of the command started uploading to, if it is still usable.
+async fn begun(client: &Client, marker: Option<&mut Marker>) -> Result<Option<Value>, String> {
+    let Some(id) = marker.and_then(Marker::image) else {
+        return Ok(None);
+    };
+    let image = client.find(&format!("/v2/images/{id}")).await?;
+    let is_ours = |image: &Value| {
+        matches!(
+            image["status"].as_str(),
+            Some("queued" | "saving" | "active")
+        )
+    };
+    Ok(image.filter(is_ours))
+}
+
+/// Stages a file for import.
+pub(super) async fn stage(client: &Client, image: &Value, file: &Path) -> Result<(), String> {
+    let mut source = Source::open(file).await?;
+    let path = format!("/v2/images/{}/stage", id(image));
+    let mut hashes = Hashes::start(image)?;
+    let bar = progress::bytes(source.size);
+    let put = put(client, &path, None, &mut source, &mut hashes, &bar);
+    put.await.map_err(Broken::cause)
+}
+
+/// Sends all the data in a single `PUT` request.
+async fn put(
+    client: &Client,
+    path: &str,
+    store: Option<&str>,
+    source: &mut Source,
+    hashes: &mut Hashes,
+    bar: &ProgressBar,
+) -> Result<(), Broken> {
+    let mut request = client
+        .request(Method::PUT, path)
+        .header(header::CONTENT_TYPE, "application/octet-stream");
+    if let Some(store) = store {
+        request = request.header("x-image-meta-store", store);
+    }
+    let answer = source.send(request, hashes, bar).await?;
+    match answer.status().is_success() {
+        true => Ok(()),
+        false => Err(Broken::of(answer).await),
+    }
+}
+
+/// Guesses the disk format from the file extension. For `.img`, the magic bytes decide between qcow2 and raw.
+fn guess(path: &Path) -> Option<String> {
+    let extension = path.extension()?.to_str()?.to_ascii_lowercase();
+    let format = match extension.as_str() {
+        "qcow2" | "raw" | "iso" | "vmdk" | "vdi" | "vhd" | "vhdx" | "ami" | "ari" | "aki" => {
+            extension.as_str()
+        }
+        "qcow" => "qcow2",
+        "vpc" => "vhd",
+        "hdd" | "hds" => "ploop",
+        "img" => {
+            let mut start = [0; 4];
+            let read = std::fs::File::open(path).and_then(|mut file| file.read_exact(&mut start));
+            match read.is_ok() && start == *b"QFI\xfb" {
+                true => "qcow2",
+                false => "raw",
+            }
+        }
+        _ => return None,
+    };
+    Some(format.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn formats_are_guessed_of_names_and_of_the_start_of_an_img() {
+        let folder = tempfile::tempdir().unwrap();
+        for (name, data, format) in [
+            ("a.QCOW2", "", Some("qcow2")),
+            ("a.b.vhd", "", Some("vhd")),
+            ("ubuntu.img", "QFI\u{fb}", Some("raw")),
+            ("plain.img", "", Some("raw")),
+            ("disk", "", None),
+            ("disk.raw.gz", "", None),
+        ] {
+            let path = folder.path().join(name);
+            std::fs::write(&path, data).unwrap();
+            assert_eq!(guess(&path).as_deref(), format, "{name}");
+        }
+        let path = folder.path().join("cloud.img");
+        std::fs::write(&path, b"QFI\xfb\0\0\0\x03").unwrap();
+        assert_eq!(guess(&path).as_deref(), Some("qcow2"));
+    }
+}

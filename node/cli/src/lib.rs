@@ -1,0 +1,19 @@
+//! The `glimpse` commands that only call an API or read files. The commands that open a data directory are in the
+//! `glimpse-node` crate, which also has the command tree.
+
+pub mod arguments;
+pub mod cache;
+pub mod client;
+pub mod doctor;
+pub mod edge;
+pub mod from_glance;
+pub mod image;
+pub mod metadefs;
+pub mod output;
+pub mod policy;
+pub mod progress;
+pub mod reload;
+pub mod replicate;
+pub mod status;
+pub mod task;
+pub mod worker;

@@ -1,0 +1,121 @@
+//! `glimpse metadefs`: loads and exports metadata definitions in the file format that Glance ships and exports.
+//!
+//! It uses the API, so it works remotely, with the caller's permissions, and while the node is serving.
+
+mod export;
+mod load;
+
+use std::{path::PathBuf, process::ExitCode};
+
+use clap::{Args, Subcommand};
+use glimpse_client::escape;
+use glimpse_host::terminal::plain;
+use serde::Serialize;
+
+use crate::{
+    client::Server,
+    output::{Output, print, print_json},
+};
+
+#[derive(Debug, Subcommand)]
+pub enum MetadefsCommand {
+    /// Load namespaces from files; one that exists is left as it is. Exit code 1 if any fails
+    Load {
+        /// Files, and directories with files that end in .json
+        #[arg(required = true, value_name = "PATH")]
+        paths: Vec<PathBuf>,
+        #[command(flatten)]
+        existing: Existing,
+        #[command(flatten)]
+        server: Server,
+    },
+    /// Write every namespace that the caller may see into a file of its own
+    Export {
+        /// The directory; it must exist. Files of the same names are replaced
+        #[arg(long, value_name = "DIR")]
+        path: PathBuf,
+        #[command(flatten)]
+        server: Server,
+    },
+}
+
+/// What becomes of a namespace that exists.
+#[derive(Debug, Args)]
+pub struct Existing {
+    /// Add to an existing namespace what it does not have
+    #[arg(long, conflicts_with = "overwrite")]
+    merge: bool,
+    /// With --merge: replace what it has by what the file has
+    #[arg(long, alias = "prefer_new", requires = "merge")]
+    prefer_new: bool,
+    /// Replace an existing namespace by that of the file
+    #[arg(long)]
+    overwrite: bool,
+}
+
+/// The result for one file or namespace.
+#[derive(Debug, Serialize)]
+struct Line {
+    file: String,
+    /// The namespace name. Empty if the file could not be read.
+    namespace: String,
+    /// `created`, `skipped`, `merged`, `replaced`, `written` or `failed`.
+    result: &'static str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    cause: String,
+}
+
+pub fn run(command: &MetadefsCommand) -> ExitCode {
+    match command {
+        MetadefsCommand::Load {
+            paths,
+            existing,
+            server,
+        } => server.with(async |client| {
+            let lines = load::run(client, paths, existing).await?;
+            Ok(report(&lines, server.output.output))
+        }),
+        MetadefsCommand::Export { path, server } => server.with(async |client| {
+            let lines = export::run(client, path).await?;
+            Ok(report(&lines, server.output.output))
+        }),
+    }
+}
+
+/// Builds the API path of a namespace, with the segments of `rest` appended.
+fn path(namespace: &str, rest: &[&str]) -> String {
+    let mut path = "/v2/metadefs/namespaces".to_owned();
+    for part in std::iter::once(&namespace).chain(rest) {
+        path.push('/');
+        path.push_str(&escape(part));
+    }
+    path
+}
+
+fn report(lines: &[Line], output: Output) -> ExitCode {
+    let failed = lines.iter().any(|line| line.result == "failed");
+    let code = u8::from(failed);
+    match output {
+        Output::Json => print_json(&lines, code),
+        Output::Table => {
+            let mut text = String::new();
+            for line in lines {
+                let what = match line.namespace.as_str() {
+                    "" => &line.file,
+                    name => name,
+                };
+                let end = match line.cause.as_str() {
+                    "" => String::new(),
+                    cause => format!(": {cause}"),
+                };
+                text.push_str(&format!(
+                    "{:8}  {}{}\n",
+                    line.result,
+                    plain(what),
+                    plain(&end)
+                ));
+            }
+            print(text.as_bytes(), code)
+        }
+    }
+}

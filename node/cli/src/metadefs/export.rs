@@ -1,0 +1,102 @@
+//! Exports namespaces to files that both Glimpse and Glance can load.
+
+use std::{collections::BTreeSet, fs, path::Path};
+
+use glimpse_client::Client;
+use serde_json::{Map, Value};
+
+use super::{Line, path};
+
+/// Writes each namespace that is visible to the caller to its own file.
+pub(super) async fn run(client: &Client, directory: &Path) -> Result<Vec<Line>, String> {
+    if !directory.is_dir() {
+        return Err(format!("{}: no such directory", directory.display()));
+    }
+    let mut lines = Vec::new();
+    let mut taken = BTreeSet::new();
+    for name in names(client).await? {
+        let file = directory.join(file_name(&name, &mut taken));
+        let written = match client.find(&path(&name, &[])).await? {
+            Some(Value::Object(namespace)) => write(&file, namespace),
+            Some(_) => Err("the node answered no JSON object".to_owned()),
+            // The namespace was deleted after it was listed.
+            None => continue,
+        };
+        let (result, cause) = match written {
+            Ok(()) => ("written", String::new()),
+            Err(cause) => ("failed", cause),
+        };
+        lines.push(Line {
+            file: file.display().to_string(),
+            namespace: name,
+            result,
+            cause,
+        });
+    }
+    Ok(lines)
+}
+
+/// Lists the names of all namespaces.
+async fn names(client: &Client) -> Result<Vec<String>, String> {
+    let first = "/v2/metadefs/namespaces?sort_key=namespace&sort_dir=asc";
+    let all = client.list(first, "namespaces", usize::MAX).await?;
+    let names = all.iter().filter_map(|one| one["namespace"].as_str());
+    Ok(names.map(str::to_owned).collect())
+}
+
+/// Picks a safe, unique file name for a namespace.
+fn file_name(namespace: &str, taken: &mut BTreeSet<String>) -> String {
+    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    let stem: String = namespace
+        .trim_start_matches('.')
+        .chars()
+        .map(|c| if plain(c) { c } else { '_' })
+        .collect();
+    let mut name = format!("{stem}.json");
+    let mut number = 2;
+    // Some file systems are case-insensitive.
+    while !taken.insert(name.to_ascii_lowercase()) {
+        name = format!("{stem}-{number}.json");
+        number += 1;
+    }
+    name
+}
+
+/// Writes a namespace to a file atomically, without its server-generated fields.
+fn write(file: &Path, mut namespace: Map<String, Value>) -> Result<(), String> {
+    const COMPUTED: [&str; 4] = ["self", "schema", "created_at", "updated_at"];
+    namespace.retain(|name, _| !COMPUTED.contains(&name.as_str()));
+    for part in ["objects", "resource_type_associations"] {
+        let items = namespace.get_mut(part).and_then(Value::as_array_mut);
+        for item in items.into_iter().flatten().filter_map(Value::as_object_mut) {
+            item.retain(|name, _| !COMPUTED.contains(&name.as_str()));
+        }
+    }
+    // The API lists tags newest first, so reverse them into creation order.
+    if let Some(tags) = namespace.get_mut("tags").and_then(Value::as_array_mut) {
+        tags.reverse();
+    }
+    let text = serde_json::to_string_pretty(&namespace).map_err(|cause| cause.to_string())?;
+    let new = file.with_extension("json.new");
+    fs::write(&new, format!("{text}\n"))
+        .and_then(|()| fs::rename(&new, file))
+        .map_err(|cause| cause.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_have_plain_names_of_their_own() {
+        let mut taken = BTreeSet::new();
+        for (namespace, file) in [
+            ("OS::Compute::Quota", "OS__Compute__Quota.json"),
+            ("os::compute::quota", "os__compute__quota-2.json"),
+            ("OS//Compute::Quota", "OS__Compute__Quota-3.json"),
+            ("../é", "__.json"),
+        ] {
+            assert_eq!(file_name(namespace, &mut taken), file);
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Writes command output to standard output and standard error. Either may be closed or point to a full disk, which may
+//! fail the command but must not cause a panic.
+
+use std::{
+    fmt::Display,
+    io::{self, Write},
+    process::ExitCode,
+};
+
+use glimpse_client::NoClient;
+use glimpse_config::cloud::Cloud;
+use glimpse_host::terminal::{escape_output, plain};
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::status;
+
+/// How an answer is written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Output {
+    /// For people
+    Table,
+    /// For programs
+    Json,
+}
+
+/// Why a command failed.
+#[derive(Debug)]
+pub enum Failure {
+    /// The arguments or settings are invalid (exit code 2).
+    Usage(String),
+    /// The operation failed (exit code 1).
+    Failed(String),
+}
+
+impl From<String> for Failure {
+    fn from(cause: String) -> Self {
+        Self::Failed(cause)
+    }
+}
+
+impl From<NoClient> for Failure {
+    fn from(error: NoClient) -> Self {
+        match error {
+            NoClient::Settings(cause) => Self::Usage(cause),
+            NoClient::Login(cause) => Self::Failed(cause),
+        }
+    }
+}
+
+/// Runs `work` on each item and prints each result, as the `done` label or as "failed". A failure does not stop the
+/// other items, but makes the exit code 1.
+pub(crate) async fn each(
+    asked: &[String],
+    done: &'static str,
+    output: Output,
+    work: impl AsyncFn(&str) -> Result<(), String>,
+) -> ExitCode {
+    #[derive(Serialize)]
+    struct Line<'a> {
+        asked: &'a str,
+        result: &'static str,
+        #[serde(skip_serializing_if = "String::is_empty")]
+        cause: String,
+    }
+    let mut lines = Vec::new();
+    for asked in asked {
+        let (result, cause) = match work(asked).await {
+            Ok(()) => (done, String::new()),
+            Err(cause) => ("failed", cause),
+        };
+        lines.push(Line {
+            asked,
+            result,
+            cause,
+        });
+    }
+    let code = u8::from(lines.iter().any(|line| line.result == "failed"));
+    match output {
+        Output::Json => print_json(&lines, code),
+        Output::Table => {
+            let lines = lines.iter().map(|line| match line.cause.as_str() {
+                "" => format!("{:9}  {}\n", line.result, plain(line.asked)),
+                cause => format!(
+                    "{:9}  {}: {}\n",
+                    line.result,
+                    plain(line.asked),
+                    plain(cause)
+                ),
+            });
+            print(lines.collect::<String>().as_bytes(), code)
+        }
+    }
+}
+
+/// Prints a JSON object from the server in the selected output format.
+pub fn show(thing: &Value, output: Output) -> ExitCode {
+    match output {
+        Output::Json => print_json(thing, 0),
+        Output::Table => print(status::table(thing).as_bytes(), 0),
+    }
+}
+
+/// Formats rows as aligned columns, with the first row as the header. Cells are escaped so that untrusted text cannot
+/// control the terminal.
+pub fn columns(rows: &[Vec<String>]) -> String {
+    let rows: Vec<Vec<String>> = rows
+        .iter()
+        .map(|row| row.iter().map(|cell| plain(cell)).collect())
+        .collect();
+    let wide = |cell: &String| cell.chars().count();
+    let mut widths = vec![0; rows.first().map_or(0, Vec::len)];
+    for row in &rows {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            // `format!` panics at a width above `u16::MAX`.
+            *width = wide(cell).min(u16::MAX.into()).max(*width);
+        }
+    }
+    let mut text = String::new();
+    for row in &rows {
+        let mut line = String::new();
+        for (width, cell) in widths.iter().zip(row) {
+            line.push_str(&format!("{cell:width$}  "));
+        }
+        text.push_str(line.trim_end());
+        text.push('\n');
+    }
+    text
+}
+
+/// Writes to standard output. Returns `code`, or exit code 1 if the write fails for a reason other than a broken pipe.
+pub fn print(text: &[u8], code: u8) -> ExitCode {
+    finish(write(&mut io::stdout().lock(), text), code)
+}
+
+/// Like [`print()`], but writes a value as JSON.
+pub fn print_json(value: &impl Serialize, code: u8) -> ExitCode {
+    match serde_json::to_string_pretty(value) {
+        Ok(text) => print(format!("{text}\n").as_bytes(), code),
+        Err(cause) => fail(1, &cause),
+    }
+}
+
+/// Escapes and writes text. All command output goes through here, so no command can forget to escape it.
+fn write(out: &mut impl Write, text: &[u8]) -> io::Result<()> {
+    out.write_all(escape_output(&String::from_utf8_lossy(text)).as_bytes())?;
+    out.flush()
+}
+
+fn finish(written: io::Result<()>, code: u8) -> ExitCode {
+    match written {
+        Ok(()) => ExitCode::from(code),
+        // The reader closed the pipe because it has read enough.
+        Err(cause) if cause.kind() == io::ErrorKind::BrokenPipe => ExitCode::from(code),
+        Err(cause) => fail(1, &format!("stdout: {cause}")),
+    }
+}
+
+/// Prints an error to standard error and returns `code` as the exit code.
+pub fn fail(code: u8, error: &dyn Display) -> ExitCode {
+    say(&error.to_string());
+    ExitCode::from(code)
+}
+
+/// Prints a message to standard error, with `glimpse:` before each line.
+pub fn say(lines: &str) {
+    let mut text = String::new();
+    for line in lines.lines() {
+        text.push_str(&format!("glimpse: {line}\n"));
+    }
+    // If standard error is unwritable, there is nowhere to report that.
+    let _ = write(&mut io::stderr().lock(), text.as_bytes());
+}
+
+/// Warns on standard error about cloud settings that have no effect.
+pub fn warn_of_cloud(cloud: &Cloud) {
+    for warning in &cloud.warnings {
+        say(&format!("warning: {}", plain(warning)));
+    }
+}

@@ -1,0 +1,69 @@
+//! `glimpse reload`: makes a running node reload its configuration. It uses the admin listener, which, unlike a signal,
+//! can report which keys were applied.
+
+use std::{fmt::Write as _, process::ExitCode};
+
+use glimpse_config::{Config, ConfigError};
+use serde_json::{Value, json};
+
+use crate::{
+    arguments::USAGE,
+    output::{Output, fail, print, print_json},
+    status,
+};
+
+pub fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
+    let (code, answer) = match loaded {
+        Ok(config) => ask(&config),
+        Err(error) => (USAGE, json!({"error": error.to_string()})),
+    };
+    match (output, answer.get("error").and_then(Value::as_str)) {
+        (Output::Json, _) => print_json(&answer, code),
+        (Output::Table, Some(cause)) => fail(code, &cause),
+        (Output::Table, None) => print(table(&answer).as_bytes(), code),
+    }
+}
+
+/// Requests the reload. Returns the exit code and the node's response, or an object with an `error` field if the
+/// request failed.
+fn ask(config: &Config) -> (u8, Value) {
+    if config.edge.is_on() {
+        return (
+            1,
+            json!({"error": "an edge takes changed keys only by a restart"}),
+        );
+    }
+    let listen = &config.admin.listen;
+    let Ok(address) = listen.parse() else {
+        let error = "admin.listen is empty: there is nobody to ask (send SIGHUP instead)";
+        return (1, json!({"error": error}));
+    };
+    match status::exchange(address, "POST /reload", status::PATIENCE) {
+        Ok((200, answer)) => (0, answer),
+        // The node rejected its configuration. It reads the file itself, which may differ from the one loaded here or
+        // have changed since.
+        Ok((400, answer)) => (USAGE, answer),
+        Ok((status, _)) => (1, json!({"error": format!("{listen} answered {status}")})),
+        Err(cause) => {
+            let error = format!("no answer from {listen} (admin.listen): {cause}");
+            (1, json!({"error": error}))
+        }
+    }
+}
+
+fn table(answer: &Value) -> String {
+    let mut text = String::new();
+    let words = |key: &str| {
+        let list = answer.get(key).and_then(Value::as_array);
+        list.into_iter().flatten().filter_map(Value::as_str)
+    };
+    // Writing to a String cannot fail.
+    for key in words("applied") {
+        let _ = writeln!(text, "applied  {key}");
+    }
+    for key in words("restart") {
+        let _ = writeln!(text, "restart  {key}: has changed and needs a restart");
+    }
+    text.push_str("reloaded\n");
+    text
+}

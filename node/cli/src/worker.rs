@@ -1,0 +1,187 @@
+//! `glimpse worker`: shows and controls the background workers of a running node through its admin listener.
+
+use std::{process::ExitCode, time::Duration};
+
+use clap::{Args, Subcommand};
+use glimpse_config::Config;
+use glimpse_host::values::show_duration;
+use indicatif::HumanBytes;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+
+use crate::{
+    arguments::{ConfigFile, OutputFormat, USAGE},
+    output::{Output, columns, fail, print, print_json},
+    status,
+};
+
+#[derive(Debug, Args)]
+pub struct WorkerCommand {
+    #[command(subcommand)]
+    action: Action,
+    #[command(flatten)]
+    config: ConfigFile,
+    #[command(flatten)]
+    output: OutputFormat,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// List the workers of this node, and what each is at
+    List,
+    /// Show one of this node, with its passes and what it has found
+    Show(Name),
+    /// Have one of this node do now what it would do later; does not wait for it
+    Run(Name),
+    /// Pause one on all nodes until it is resumed, whoever restarts meanwhile
+    Pause(Name),
+    /// End its pause
+    Resume(Name),
+    /// Let this node's reaper remove what looks orphaned now, though it is suspiciously much
+    ///
+    /// First make sure that the store is the right one: `glimpse worker show reaper` names the objects.
+    Confirm(Name),
+    /// Change how one works on all nodes, whoever restarts meanwhile
+    Set {
+        #[command(flatten)]
+        name: Name,
+        /// rate=64MiB, items_per_second=100 (of each node; 0: no bound), window='* 0-5 * * *' (cron, in UTC),
+        /// dry_run=true; KEY= goes back to the configuration
+        #[arg(required = true, value_name = "KEY=VALUE")]
+        settings: Vec<String>,
+    },
+}
+
+#[derive(Debug, Args)]
+struct Name {
+    /// As `glimpse worker list` has it
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    name: String,
+}
+
+impl Action {
+    fn request(&self) -> String {
+        let encoded = |text: &String| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
+        let (method, Name { name }, order) = match self {
+            Self::List => return "GET /workers".to_owned(),
+            Self::Show(name) => ("GET", name, String::new()),
+            Self::Run(name) => ("POST", name, "/run".to_owned()),
+            Self::Pause(name) => ("POST", name, "/pause".to_owned()),
+            Self::Resume(name) => ("POST", name, "/resume".to_owned()),
+            Self::Confirm(name) => ("POST", name, "/confirm".to_owned()),
+            Self::Set { name, settings } => {
+                let query = Vec::from_iter(settings.iter().map(encoded)).join("&");
+                ("POST", name, format!("/set?{query}"))
+            }
+        };
+        format!("{method} /workers/{}{order}", encoded(name))
+    }
+}
+
+pub fn run(command: &WorkerCommand) -> ExitCode {
+    let config = command
+        .config
+        .load()
+        .map_err(|error| (USAGE, error.to_string()));
+    let workers = match config.and_then(|config| ask(&config, &command.action.request())) {
+        Ok(workers) => workers,
+        Err((code, cause)) => return fail(code, &cause),
+    };
+    let text = match command.output.output {
+        Output::Json => return print_json(&workers, 0),
+        Output::Table if matches!(command.action, Action::Show(_) | Action::Set { .. }) => {
+            Vec::from_iter(workers.into_iter().map(whole)).join("\n")
+        }
+        Output::Table => list(&workers),
+    };
+    print(text.as_bytes(), 0)
+}
+
+/// Sends a request and returns the workers in the response, or an exit code and an error message.
+fn ask(config: &Config, request: &str) -> Result<Vec<Value>, (u8, String)> {
+    let patience = status::PATIENCE + config.registry.timeout;
+    match status::call(config, request, patience).map_err(|cause| (1, cause))? {
+        (200, Value::Array(workers)) => Ok(workers),
+        (400 | 404, answer) => Err((USAGE, cell(&answer["error"]))),
+        (_, answer) => Err((1, cell(&answer["error"]))),
+    }
+}
+
+/// Formats a table with one row per worker.
+fn list(workers: &[Value]) -> String {
+    let head = "NAME STORE STATE LAST_PASS NEXT_PASS FOUND HEALED BACKLOG RATE LAST_ERROR";
+    let row = |worker: &Value| {
+        let report = &worker["report"];
+        vec![
+            cell(&worker["name"]),
+            cell(&worker["store"]),
+            state(worker),
+            cell(&report["last_pass"]),
+            cell(&report["next_pass"]),
+            cell(&report["found"]),
+            cell(&report["healed"]),
+            backlog(report),
+            rate(&worker["per_second"]),
+            cell(&worker["last_error"]),
+        ]
+    };
+    let head = head.split(' ').map(str::to_owned).collect();
+    columns(&Vec::from_iter(
+        [head].into_iter().chain(workers.iter().map(row)),
+    ))
+}
+
+fn state(worker: &Value) -> String {
+    let mut state = cell(&worker["activity"]);
+    if worker["paused"] == true && state != "paused" {
+        state += ", pausing";
+    }
+    if worker["dry_run"] == true {
+        state += ", dry run";
+    }
+    state
+}
+
+fn backlog(report: &Value) -> String {
+    let count = cell(&report["backlog"]);
+    match report["backlog_age_seconds"].as_u64() {
+        None | Some(0) => count,
+        Some(age) => format!("{count} ({})", show_duration(Duration::from_secs(age))),
+    }
+}
+
+fn rate(per_second: &Value) -> String {
+    match (per_second["bytes"].as_u64(), per_second["items"].as_u64()) {
+        (Some(bytes @ 1..), _) => format!("{}/s", HumanBytes(bytes)),
+        (_, Some(items @ 1..)) => format!("{items}/s"),
+        _ => "-".to_owned(),
+    }
+}
+
+/// Formats a worker's full status, followed by its findings.
+fn whole(mut worker: Value) -> String {
+    let report = worker.get_mut("report").and_then(Value::as_object_mut);
+    let findings = match report.and_then(|report| report.remove("findings")) {
+        Some(Value::Array(all)) if !all.is_empty() => findings(&all),
+        _ => "no findings\n".to_owned(),
+    };
+    format!("{}\n{findings}", status::table(&worker))
+}
+
+/// Formats a table with one row per finding.
+pub(crate) fn findings(all: &[Value]) -> String {
+    let keys = ["subject", "wrong", "remedy"];
+    let head = keys.map(str::to_uppercase).to_vec();
+    let row = |finding: &Value| keys.map(|key| cell(&finding[key])).to_vec();
+    columns(&Vec::from_iter(
+        [head].into_iter().chain(all.iter().map(row)),
+    ))
+}
+
+pub(crate) fn cell(value: &Value) -> String {
+    match value.as_str() {
+        Some(text) => text.to_owned(),
+        None if value.is_null() => "-".to_owned(),
+        None => value.to_string(),
+    }
+}

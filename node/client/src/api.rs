@@ -1,0 +1,238 @@
+//! A client for the Image API. It logs in, adds the token to each request, renews an expired token and follows
+//! pagination links.
+
+use std::collections::HashSet;
+
+use glimpse_config::cloud::Cloud;
+use glimpse_host::terminal::plain;
+use http::{HeaderValue, StatusCode};
+use parking_lot::Mutex;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use reqwest::{Method, RequestBuilder, Response};
+use serde_json::Value;
+
+use crate::{
+    login::{Keystone, Login},
+    transfer::Broken,
+    wire::{Answer, Stalls, Wire, failed, read_answer},
+};
+
+pub const NO_IMAGE_API: &str = "it does not answer as an Image API does";
+
+/// The reason why a client could not be created.
+#[derive(Debug, thiserror::Error)]
+pub enum NoClient {
+    /// The cloud's settings are invalid.
+    #[error("{0}")]
+    Settings(String),
+    /// The login failed.
+    #[error("{0}")]
+    Login(String),
+}
+
+/// An Image API client, together with its credentials.
+pub struct Client {
+    wire: Wire,
+    base: String,
+    token: Mutex<Option<HeaderValue>>,
+    keystone: Option<Box<Keystone>>,
+}
+
+impl Client {
+    /// Creates a client for the API at `endpoint`, or at the endpoint in Keystone's catalog if none is given. Logs in
+    /// first if that is needed to obtain a token or the endpoint.
+    pub async fn new(
+        cloud: &Cloud,
+        login: Login,
+        endpoint: Option<String>,
+        stalls: Stalls,
+    ) -> Result<Self, NoClient> {
+        let (token, keystone, endpoint) = match (login, endpoint) {
+            (Login::Ready(token), Some(endpoint)) => (token, None, endpoint),
+            (Login::Ready(_), None) => {
+                return Err(NoClient::Settings(
+                    "it is not said where the API is".to_owned(),
+                ));
+            }
+            (Login::Keystone(keystone), Some(endpoint)) if !keystone.renews() => {
+                (keystone.given, None, endpoint)
+            }
+            (Login::Keystone(keystone), endpoint) => {
+                let (token, catalog) = keystone.token().await.map_err(NoClient::Login)?;
+                let endpoint = match endpoint {
+                    Some(endpoint) => endpoint,
+                    None => keystone.endpoint(&catalog).map_err(NoClient::Login)?,
+                };
+                (Some(token), Some(keystone), endpoint)
+            }
+        };
+        let endpoint = endpoint.trim_end_matches('/');
+        // Links in the API's responses already include the version.
+        let base = endpoint.strip_suffix("/v2").unwrap_or(endpoint);
+        Ok(Self {
+            wire: Wire::new(cloud, base, stalls).map_err(NoClient::Settings)?,
+            base: base.to_owned(),
+            token: Mutex::new(token),
+            keystone,
+        })
+    }
+
+    /// Returns the API's base URL, without `/v2`.
+    pub fn base(&self) -> &str {
+        &self.base
+    }
+
+    /// Starts building a request for a path of the API, with the current token if there is one.
+    pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
+        let request = self.wire.request(method, &format!("{}{path}", self.base));
+        match &*self.token.lock() {
+            Some(token) => request.header("x-auth-token", token.clone()),
+            None => request,
+        }
+    }
+
+    /// Sends a request and returns the response with its body unread. After a 401, renews the token if possible and
+    /// retries once.
+    pub async fn open(
+        &self,
+        method: Method,
+        path: &str,
+        with: impl Fn(RequestBuilder) -> RequestBuilder,
+    ) -> Result<Response, String> {
+        let request = || with(self.request(method.clone(), path));
+        let response = request().send().await.map_err(failed)?;
+        match &self.keystone {
+            Some(keystone)
+                if response.status() == StatusCode::UNAUTHORIZED && keystone.renews() =>
+            {
+                *self.token.lock() = Some(keystone.token().await?.0);
+                request().send().await.map_err(failed)
+            }
+            _ => Ok(response),
+        }
+    }
+
+    /// Sends a request that expects a small response, and reads the whole response within a timeout.
+    pub async fn call(
+        &self,
+        method: Method,
+        path: &str,
+        with: impl Fn(RequestBuilder) -> RequestBuilder,
+    ) -> Result<Answer, String> {
+        let with = |request| with(Wire::short(request));
+        read_answer(self.open(method, path, with).await?).await
+    }
+
+    /// Fetches JSON from `path`. Returns `None` on 404.
+    pub async fn find(&self, path: &str) -> Result<Option<Value>, String> {
+        let answer = self.call(Method::GET, path, |request| request).await?;
+        match answer.status {
+            StatusCode::NOT_FOUND => Ok(None),
+            _ => answer.json().map(Some),
+        }
+    }
+
+    /// Fetches JSON from `path`. A 404 is an error.
+    pub async fn get(&self, path: &str) -> Result<Value, String> {
+        let answer = self.call(Method::GET, path, |request| request).await?;
+        answer.json()
+    }
+
+    /// Fetches a paginated list, starting at the path `first`, and returns at most `most` items.
+    pub async fn list(&self, first: &str, key: &str, most: usize) -> Result<Vec<Value>, String> {
+        let mut found = self.pages(first, key, most).await.map_err(Broken::cause)?;
+        found.truncate(most);
+        Ok(found)
+    }
+
+    /// Fetches the pages of a list and returns their items without duplicates. Stops requesting pages once it has
+    /// `most` items, so it may return more than that.
+    pub(crate) async fn pages(
+        &self,
+        first: &str,
+        key: &str,
+        most: usize,
+    ) -> Result<Vec<Value>, Broken> {
+        let (mut found, mut seen) = (Vec::new(), HashSet::new());
+        let mut next = Some(first.to_owned());
+        while let Some(link) = next.take().filter(|_| found.len() < most) {
+            let answer = self.call(Method::GET, &link, |request| request).await;
+            let (mut page, before) = (answer.map_err(Broken::Cut)?.told()?, found.len());
+            // Metadata namespaces have no id, so they are compared as a whole.
+            let is_new = |item: &Value| seen.insert(item.get("id").unwrap_or(item).to_string());
+            found.extend(items_of(&mut page, key)?.into_iter().filter(is_new));
+            // Stop at a page with no new items, because the server might keep sending such pages forever.
+            let link = page["next"].as_str().filter(|_| found.len() > before);
+            next = link.map(str::to_owned);
+        }
+        Ok(found)
+    }
+
+    /// Sends a modifying request and returns the JSON of the response. Any status other than success is an error.
+    pub async fn change(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Value, String> {
+        let answer = self.call(method, path, |request| match body {
+            Some(body) => request.json(body),
+            None => request,
+        });
+        answer.await?.json()
+    }
+}
+
+impl Answer {
+    /// Parses the body of a successful response as JSON. An empty body gives null, and an error status gives an error.
+    pub fn json(&self) -> Result<Value, String> {
+        if !self.status.is_success() {
+            return Err(refusal(self.status, &self.body));
+        }
+        if self.body.is_empty() {
+            return Ok(Value::Null);
+        }
+        serde_json::from_slice(&self.body)
+            .map_err(|cause| format!("the server answered no JSON: {cause}"))
+    }
+
+    /// Parses the body of a successful response as JSON, with an error that tells the caller whether a retry may help.
+    pub(crate) fn told(&self) -> Result<Value, Broken> {
+        match self.status.is_success() {
+            true => self.json().map_err(Broken::Refused),
+            false => Err(Broken::of_status(self.status, &self.body)),
+        }
+    }
+}
+
+/// Takes the array of items under `key` out of one page of a list.
+pub(crate) fn items_of(page: &mut Value, key: &str) -> Result<Vec<Value>, Broken> {
+    match page.get_mut(key).map(Value::take) {
+        Some(Value::Array(items)) => Ok(items),
+        _ => Err(Broken::Refused(NO_IMAGE_API.to_owned())),
+    }
+}
+
+/// Formats an error response as its status, followed by the server's message if there is one.
+pub(crate) fn refusal(status: StatusCode, body: &[u8]) -> String {
+    let answer: Value = serde_json::from_slice(body).unwrap_or_default();
+    let message = answer["message"].as_str();
+    let message = message.or_else(|| answer["error"]["message"].as_str());
+    // Other services send a fragment of HTML with line breaks.
+    let message = message.unwrap_or_default().replace("<br />", " ");
+    let words: Vec<&str> = message.split_whitespace().collect();
+    match words.is_empty() {
+        false => format!("{status}: {}", plain(&words.join(" "))),
+        true => status.to_string(),
+    }
+}
+
+/// Percent-encodes text for use in a URL path or query.
+pub fn escape(text: &str) -> String {
+    const ESCAPED: &percent_encoding::AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'_')
+        .remove(b'-')
+        .remove(b'.')
+        .remove(b'~');
+    utf8_percent_encode(text, ESCAPED).to_string()
+}

@@ -1,0 +1,161 @@
+//! Logs in to Keystone with a cloud's settings, and finds the Image API endpoint in the service catalog.
+
+use glimpse_config::cloud::{Cloud, credentials::Credentials};
+use http::{HeaderValue, StatusCode};
+use reqwest::Method;
+use serde_json::Value;
+
+use crate::{
+    api::refusal,
+    wire::{Stalls, Wire},
+};
+
+/// How the client authenticates.
+pub enum Login {
+    /// No login is needed: the client sends either no token or a token that it was given.
+    Ready(Option<HeaderValue>),
+    /// The client gets its token from Keystone, and gets a new one when it expires.
+    Keystone(Box<Keystone>),
+}
+
+pub struct Keystone {
+    wire: Wire,
+    /// Keystone's URL, ending in `/v3`.
+    url: String,
+    /// The body of the token request, or `None` if the supplied token is used as it is.
+    request: Option<Value>,
+    /// The token supplied in the settings, if any.
+    pub(crate) given: Option<HeaderValue>,
+    service: String,
+    service_name: Option<String>,
+    /// The acceptable endpoint interfaces, in order of preference.
+    interfaces: Vec<String>,
+    region: Option<String>,
+}
+
+impl Login {
+    /// Prepares the login that a cloud's settings describe.
+    pub fn of(cloud: &Cloud) -> Result<Self, String> {
+        let (url, request, given) = match Credentials::from_cloud(cloud)? {
+            Credentials::Token(token) => return Ok(Self::Ready(token)),
+            Credentials::Keystone {
+                url,
+                request,
+                given,
+            } => (url, request, given),
+        };
+        let interfaces = cloud.text(&["image_interface", "interface"]);
+        let interfaces = interfaces.unwrap_or("public").split(',');
+        Ok(Self::Keystone(Box::new(Keystone {
+            wire: Wire::new(cloud, &url, Stalls::Cut)?,
+            url,
+            request,
+            given,
+            service: cloud
+                .text(&["image_service_type"])
+                .unwrap_or("image")
+                .to_owned(),
+            service_name: cloud.text(&["image_service_name"]).map(str::to_owned),
+            interfaces: interfaces
+                .map(|name| name.trim().trim_end_matches("URL").to_owned())
+                .collect(),
+            region: cloud
+                .text(&["image_region_name", "region_name"])
+                .map(str::to_owned),
+        })))
+    }
+
+    /// Returns the Image API endpoint from the cloud's settings, or `None` if it has to be looked up in the catalog.
+    pub fn endpoint<'c>(&self, cloud: &'c Cloud) -> Option<&'c str> {
+        let known = cloud.text(&["image_endpoint_override", "image_endpoint"]);
+        match self {
+            Self::Keystone(_) => known,
+            Self::Ready(_) => known.or_else(|| cloud.text(&["endpoint", "url"])),
+        }
+    }
+
+    /// Returns the token to send, if any. Gets a new one from Keystone if the settings allow that.
+    pub async fn token(self) -> Result<Option<HeaderValue>, String> {
+        match self {
+            Self::Ready(token) => Ok(token),
+            Self::Keystone(keystone) if keystone.renews() => Ok(Some(keystone.token().await?.0)),
+            Self::Keystone(keystone) => Ok(keystone.given),
+        }
+    }
+}
+
+impl Keystone {
+    /// Returns a token and the service catalog. Requests a new token unless the supplied one is used as it is.
+    pub(crate) async fn token(&self) -> Result<(HeaderValue, Value), String> {
+        let (method, path) = match &self.request {
+            Some(_) => (Method::POST, "/auth/tokens"),
+            None => (Method::GET, "/auth/catalog"),
+        };
+        let mut request = self.wire.request(method, &format!("{}{path}", self.url));
+        if let Some(body) = &self.request {
+            request = request.json(body);
+        } else if let Some(token) = &self.given {
+            request = request.header("x-auth-token", token.clone());
+        }
+        let answer = self.wire.send(request).await?;
+        let mut body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+        if !answer.status.is_success() {
+            let why = refusal(answer.status, &answer.body);
+            return Err(format!("{} refuses the login: {why}", self.url));
+        }
+        let made = answer.headers.get("x-subject-token").cloned();
+        let token = match (answer.status, made, &self.given) {
+            (StatusCode::CREATED, Some(mut made), _) => {
+                made.set_sensitive(true);
+                made
+            }
+            (StatusCode::OK, _, Some(given)) => given.clone(),
+            _ => return Err(format!("{} does not answer as Keystone does", self.url)),
+        };
+        let catalog = match &self.request {
+            Some(_) => body["token"]["catalog"].take(),
+            None => body["catalog"].take(),
+        };
+        Ok((token, catalog))
+    }
+
+    /// Returns true if this login can obtain a new token.
+    pub(crate) fn renews(&self) -> bool {
+        self.request.is_some()
+    }
+
+    /// Finds the Image API endpoint in the service catalog.
+    pub(crate) fn endpoint(&self, catalog: &Value) -> Result<String, String> {
+        let list = |of: &Value, key: &str| of[key].as_array().cloned().unwrap_or_default();
+        let services = catalog.as_array().into_iter().flatten();
+        let endpoints: Vec<Value> = services
+            .filter(|service| service["type"] == self.service.as_str())
+            .filter(
+                |service| match (self.service_name.as_deref(), service["name"].as_str()) {
+                    (Some(wanted), Some(name)) => name.is_empty() || name == wanted,
+                    _ => true,
+                },
+            )
+            .flat_map(|service| list(service, "endpoints"))
+            .collect();
+        let region = self.region.as_deref();
+        for interface in &self.interfaces {
+            let found = endpoints.iter().find(|endpoint| {
+                let its = endpoint["region_id"]
+                    .as_str()
+                    .or(endpoint["region"].as_str());
+                endpoint["interface"] == interface.as_str() && (region.is_none() || its == region)
+            });
+            if let Some(url) = found.and_then(|endpoint| endpoint["url"].as_str()) {
+                return Ok(url.to_owned());
+            }
+        }
+        let interfaces = self.interfaces.join(" or ");
+        let region = region.map_or(String::new(), |region| format!(" in region {region}"));
+        Err(format!(
+            "the catalog of {} has no {interfaces} endpoint of a service {}{region}, for this user \
+             and project",
+            self.url, self.service
+        ))
+    }
+}

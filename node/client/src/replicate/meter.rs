@@ -1,0 +1,64 @@
+//! Counts the image data moved by all transfers of a run, and limits their combined rate.
+
+use std::{
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until};
+
+/// How much unused time a transfer may catch up on. This is needed because timers fire late and pieces are small.
+const BURST: Duration = Duration::from_millis(100);
+
+pub struct Meter {
+    /// Rate limit in bytes per second, or 0 for no limit.
+    pub rate: u64,
+    /// The time at which the bytes admitted so far will be within the rate limit.
+    paid: Mutex<Instant>,
+    moved: AtomicU64,
+}
+
+impl Meter {
+    pub fn new(rate: u64) -> Self {
+        Self {
+            rate,
+            paid: Mutex::new(Instant::now()),
+            moved: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the number of bytes transferred so far.
+    pub fn moved(&self) -> u64 {
+        self.moved.load(Ordering::Relaxed)
+    }
+
+    /// Waits until the rate limit allows `bytes` more, then counts them.
+    pub(super) async fn pass(&self, bytes: usize) {
+        if self.rate > 0 {
+            let due = {
+                let (mut paid, now) = (self.paid.lock(), Instant::now());
+                let costs = Duration::from_secs_f64(bytes as f64 / self.rate as f64);
+                *paid = (*paid).max(now.checked_sub(BURST).unwrap_or(now)) + costs;
+                *paid
+            };
+            sleep_until(due).await;
+        }
+        self.moved.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn transfers_share_the_rate_and_save_up_nothing_while_they_rest() {
+        let meter = Meter::new(1000);
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        let began = Instant::now();
+        tokio::join!(meter.pass(2000), meter.pass(3000));
+        assert_eq!(began.elapsed(), Duration::from_secs(5) - BURST);
+        assert_eq!(meter.moved(), 5000);
+    }
+}

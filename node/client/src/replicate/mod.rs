@@ -1,0 +1,41 @@
+//! Copies images between sites over the Image API v2. Either site may run Glimpse or Glance. Used by `glimpse
+//! replicate` and the `site-replicator` worker.
+//!
+//! No state is kept about a copy in progress. The remaining work is derived from what the target has (`plan.rs`), so a
+//! run can be interrupted at any point.
+
+mod catalog;
+pub mod copier;
+pub mod dump;
+pub mod endpoint;
+pub mod meter;
+mod parts;
+pub mod plan;
+mod reading;
+pub mod record;
+pub mod report;
+mod send;
+pub mod tries;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
+use glimpse_cache::Manifest;
+
+use self::record::Record;
+use crate::transfer::Broken;
+
+/// A stream of image data.
+pub type Pieces = BoxStream<'static, Result<Bytes, Broken>>;
+
+/// A source of image data: a remote service, a dump, or this node.
+#[async_trait]
+pub trait Source: Sync {
+    /// Streams the data from offset `start`. The stream may stop at `end`, but does not have to.
+    async fn read(&self, image: &Record, start: u64, end: Option<u64>) -> Result<Pieces, Broken>;
+
+    /// Returns the image's chunk manifest, if the source has one.
+    async fn manifest(&self, _image: &Record) -> Result<Option<Manifest>, Broken> {
+        Ok(None)
+    }
+}

@@ -1,0 +1,62 @@
+//! Resumable uploads to a Glimpse target. The target keeps the data it has received, so an interruption loses nothing.
+
+use glimpse_protocol::delta;
+use glimpse_registry::image::ImageId;
+use http::{HeaderMap, Method, StatusCode, header};
+use reqwest::RequestBuilder;
+
+use super::endpoint::{Endpoint, path};
+use crate::{header_text, transfer::Broken};
+
+/// The path of an image's open upload, relative to the image's URL.
+pub(super) const CURRENT: &str = "/uploads/current";
+
+impl Endpoint {
+    /// Starts a resumable upload of `size` bytes. Returns false if the target refuses, for example for lack of space,
+    /// or does not accept delta parts. A single-request upload may still succeed then, or will report the reason.
+    pub(super) async fn begin_parts(&self, id: ImageId, size: u64) -> Result<bool, Broken> {
+        // Declare the size, so that a server without resumable uploads does not take the empty body for the image
+        // data.
+        let with = |request: RequestBuilder| {
+            request
+                .header(header::CONTENT_TYPE, "application/octet-stream")
+                .header(header::CONTENT_LENGTH, 0)
+                .header("upload-complete", "?0")
+                .header("x-openstack-image-size", size)
+        };
+        let begun = self.0.call(Method::PUT, &path(id, "/file"), with).await;
+        let begun = begun.map_err(Broken::Cut)?;
+        if begun.status != StatusCode::CREATED {
+            return Ok(false);
+        }
+        let takes_deltas = header_text(&begun.headers, "accept-patch")
+            .is_some_and(|types| types.contains(delta::MEDIA_TYPE));
+        if !takes_deltas {
+            self.cancel_parts(id).await?;
+        }
+        Ok(takes_deltas)
+    }
+
+    /// Returns the offset of an open upload of `size` bytes, or `None` if there is none. This aborts any request that
+    /// is still writing to the upload.
+    pub(super) async fn parts_end_at(&self, id: ImageId, size: u64) -> Result<Option<u64>, Broken> {
+        let answer = self.ask(Method::HEAD, &path(id, CURRENT), None).await?;
+        if let passing @ Broken::Cut(_) = Broken::of_status(answer.status, &answer.body) {
+            return Err(passing);
+        }
+        let number = |name| header_text(&answer.headers, name)?.parse::<u64>().ok();
+        let fits = is_open(&answer.headers) && number("upload-length") == Some(size);
+        Ok(number("upload-offset").filter(|at| fits && *at <= size))
+    }
+
+    /// Cancels the open upload, which returns the image to `queued`. Returns false if there was none.
+    pub async fn cancel_parts(&self, id: ImageId) -> Result<bool, Broken> {
+        let answer = self.ask(Method::DELETE, &path(id, CURRENT), None).await?;
+        Ok(answer.status.is_success())
+    }
+}
+
+/// Returns true if the response headers say that the upload can be resumed.
+pub(super) fn is_open(headers: &HeaderMap) -> bool {
+    header_text(headers, "upload-complete") == Some("?0")
+}

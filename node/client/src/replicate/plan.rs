@@ -1,0 +1,251 @@
+//! Plans the steps that make the target's image match the source's. This module does no I/O.
+
+use std::fmt;
+
+use glimpse_protocol::attribute::{self, Kind};
+use serde_json::{Map, Value, json};
+
+use super::record::Record;
+
+/// The operator's options for a copy.
+#[derive(Debug, Clone, Default)]
+pub struct Choices {
+    /// The project that should own the copy, instead of the original owner.
+    pub owner: Option<String>,
+    /// Whether to skip the data, which leaves the images `queued` at the target.
+    pub without_data: bool,
+    /// Whether to set the signature after uploading the data, so that the target does not verify it.
+    pub unchecked_signatures: bool,
+}
+
+/// One change to make at the target.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Create the image with these attributes.
+    Create(Map<String, Value>),
+    /// Update the image with these JSON Patch operations.
+    Patch(Vec<Value>),
+    Data,
+    Deactivate,
+    Members,
+    Reactivate,
+}
+
+/// The reason why an image cannot be copied.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    #[error("the target has other data under this id")]
+    OtherData,
+    /// Any user can create an image with any ID, and could do so to receive another project's data.
+    #[error("the target has an image of this id that another project owns")]
+    OtherOwner,
+    /// The image is in a transitional status at the target, so a retry may succeed.
+    #[error("the image is {0} at the target")]
+    Unsettled(String),
+}
+
+/// Returns the steps to perform, in order. The list is empty if the images already match.
+pub(crate) fn decide(
+    wanted: &Record,
+    there: Option<&Record>,
+    choices: &Choices,
+) -> Result<Vec<Step>, Obstacle> {
+    let mut attributes = wanted.attributes();
+    if let Some(owner) = &choices.owner {
+        attributes.insert("owner".to_owned(), owner.as_str().into());
+    }
+    let present = there.map(Record::attributes);
+    if let Some((there, present)) = there.zip(present.as_ref()) {
+        if !there.is_settled() {
+            return Err(Obstacle::Unsettled(there.status().to_owned()));
+        } else if there.has_data() && !there.has_data_of(wanted) {
+            return Err(Obstacle::OtherData);
+        } else if !there.has_data() && present.get("owner") != attributes.get("owner") {
+            return Err(Obstacle::OtherOwner);
+        }
+    }
+    let lacks_data = wanted.has_data() && !there.is_some_and(Record::has_data);
+    let is_withheld = wanted.status() == "deactivated";
+    let was_withheld = there.is_some_and(|there| there.status() == "deactivated");
+    let mut steps = Vec::new();
+    let mut meanwhile = attributes.clone();
+    if lacks_data && is_withheld {
+        // Keep it private for now: the copy is active until it is deactivated, which can be long if the run is
+        // interrupted.
+        meanwhile.insert("visibility".to_owned(), "private".into());
+    }
+    if lacks_data && choices.unchecked_signatures {
+        meanwhile.remove("img_signature");
+    }
+    let present = match present {
+        None => {
+            steps.push(Step::Create(meanwhile.clone()));
+            meanwhile
+        }
+        Some(present) if lacks_data => {
+            steps.extend(patch(&present, &meanwhile));
+            meanwhile
+        }
+        Some(present) => present,
+    };
+    let mut is_shared = wanted.is_shared();
+    if lacks_data && choices.without_data {
+        is_shared &= !is_withheld;
+    } else {
+        steps.extend(lacks_data.then_some(Step::Data));
+        steps.extend((is_withheld && !was_withheld).then_some(Step::Deactivate));
+        steps.extend(patch(&present, &attributes));
+    }
+    if let Some(members) = wanted.members.as_ref().filter(|_| is_shared) {
+        let present = there.and_then(|there| there.members.as_ref());
+        let are_equal = present.map_or(members.is_empty(), |present| present == members);
+        steps.extend((!are_equal).then_some(Step::Members));
+    }
+    steps.extend((was_withheld && !is_withheld).then_some(Step::Reactivate));
+    Ok(steps)
+}
+
+/// Returns true if the target's open upload may be an interrupted upload of this data that should be resumed.
+pub(super) fn may_go_on(wanted: &Record, there: &Record, choices: &Choices) -> bool {
+    there.status() == "saving"
+        && wanted.hashes().is_some()
+        && decide(wanted, Some(&there.as_queued()), choices)
+            .is_ok_and(|steps| steps.contains(&Step::Data))
+}
+
+fn patch(present: &Map<String, Value>, wanted: &Map<String, Value>) -> Option<Step> {
+    let gone = present.keys().filter(|name| !wanted.contains_key(*name));
+    let changed = wanted
+        .keys()
+        .filter(|name| present.get(*name) != wanted.get(*name));
+    let operation = |name: &String| {
+        let path = format!("/{}", name.replace('~', "~0").replace('/', "~1"));
+        match (attribute::kind(name) == Ok(Kind::Base), wanted.get(name)) {
+            (true, value) => json!({"op": "replace", "path": path, "value": value}),
+            (false, Some(value)) => json!({"op": "add", "path": path, "value": value}),
+            (false, None) => json!({"op": "remove", "path": path}),
+        }
+    };
+    let operations: Vec<Value> = gone.chain(changed).map(operation).collect();
+    (!operations.is_empty()).then_some(Step::Patch(operations))
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Create(_) => f.write_str("create"),
+            Self::Patch(operations) => {
+                let paths = operations.iter().filter_map(|one| one["path"].as_str());
+                write!(f, "set {}", Vec::from_iter(paths).join(" "))
+            }
+            Self::Data => f.write_str("data"),
+            Self::Deactivate => f.write_str("deactivate"),
+            Self::Members => f.write_str("members"),
+            Self::Reactivate => f.write_str("reactivate"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns an active, public image with the fields of `other` overridden.
+    fn image(other: &Value) -> Record {
+        let mut image = json!({
+            "id": "71c675ab-d94f-49cd-a114-e12490b328d9", "status": "active", "visibility": "public",
+            "owner": "p", "name": "n", "tags": ["a", "b"], "size": 3, "checksum": "aa",
+            "os_hash_algo": "sha512", "os_hash_value": "bb",
+        });
+        let mut other = other.as_object().unwrap().clone();
+        let members = other.remove("members");
+        image.as_object_mut().unwrap().extend(other);
+        Record {
+            members: members.map(|members| serde_json::from_value(members).unwrap()),
+            ..Record::new(image).unwrap()
+        }
+    }
+
+    fn told(wanted: &Value, there: &Value, choices: &Choices) -> String {
+        let there = there.is_object().then(|| image(there));
+        match decide(&image(wanted), there.as_ref(), choices) {
+            Ok(steps) => Vec::from_iter(steps.iter().map(Step::to_string)).join(", "),
+            Err(obstacle) => format!("{obstacle:?}"),
+        }
+    }
+
+    #[test]
+    fn what_is_done_follows_from_what_both_have() {
+        let (queued, withheld) = (
+            json!({"status": "queued"}),
+            json!({"status": "deactivated"}),
+        );
+        let shared = |members| json!({"visibility": "shared", "members": members});
+        let table = json!([
+            [{}, null, "create, data"],
+            [queued, null, "create"],
+            [withheld, null, "create, data, deactivate, set /visibility"],
+            [{}, queued, "data"],
+            [{"name": "new"}, queued, "set /name, data"],
+            [withheld, {"visibility": "private"}, "deactivate, set /visibility"],
+            [{"name": null}, withheld, "set /name, reactivate"],
+            [{}, {}, ""],
+            [{}, {"tags": ["b", "a"], "stores": "s", "os_glance_x": "", "kernel_id": null}, ""],
+            [{"a/b~": "1", "owner": "q"}, {"old": "1"}, "set /old /a~1b~0 /owner"],
+            [{}, {"os_hash_algo": "sha256", "os_hash_value": "cc"}, ""],
+            [{}, {"os_hash_value": "cc"}, "OtherData"],
+            [{}, {"checksum": "cc"}, "OtherData"],
+            [{}, {"size": 4}, "OtherData"],
+            [queued, {}, "OtherData"],
+            [{}, {"status": "queued", "owner": "q"}, "OtherOwner"],
+            [{}, {"status": "saving"}, "Unsettled(\"saving\")"],
+            [shared(json!({"m": "accepted"})), null, "create, data, members"],
+            [shared(json!({})), null, "create, data"],
+            [shared(json!({})), shared(json!({"m": "pending"})), "members"],
+            [shared(json!({"m": "rejected"})), shared(json!({"m": "pending"})), "members"],
+            [{"visibility": "shared"}, shared(json!({"m": "pending"})), ""],
+        ]);
+        for row in table.as_array().unwrap() {
+            assert_eq!(told(&row[0], &row[1], &Choices::default()), row[2], "{row}");
+        }
+    }
+
+    #[test]
+    fn an_upload_is_gone_on_with_only_where_the_data_would_be_sent_and_can_be_proved() {
+        let saving = json!({"status": "saving"});
+        let table = json!([
+            [{}, saving, false, true],
+            [{}, saving, true, false],
+            [{}, {"status": "importing"}, false, false],
+            [{}, {"status": "saving", "owner": "q"}, false, false],
+            [{"checksum": null}, saving, false, false],
+            [{"status": "queued"}, saving, false, false],
+        ]);
+        for row in table.as_array().unwrap() {
+            let choices = Choices {
+                without_data: row[2] == true,
+                ..Choices::default()
+            };
+            let goes_on = may_go_on(&image(&row[0]), &image(&row[1]), &choices);
+            assert_eq!(goes_on, row[3], "{row}");
+        }
+    }
+
+    #[test]
+    fn choices_leave_out_data_put_off_a_signature_and_name_another_owner() {
+        let mut choices = Choices {
+            unchecked_signatures: true,
+            ..Choices::default()
+        };
+        let (signed, none) = (json!({"img_signature": "x"}), Value::Null);
+        assert_eq!(
+            told(&signed, &none, &choices),
+            "create, data, set /img_signature"
+        );
+        choices.without_data = true;
+        assert_eq!(told(&signed, &none, &choices), "create");
+        assert_eq!(told(&signed, &json!({"status": "queued"}), &choices), "");
+        choices.owner = Some("q".to_owned());
+        assert_eq!(told(&json!({}), &json!({"owner": "q"}), &choices), "");
+    }
+}

@@ -1,0 +1,175 @@
+//! Shared code for transfers of image data. Data is hashed as it is transferred, and an interrupted transfer is retried
+//! with backoff until it has made no progress for a given time.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use glimpse_protocol::hashes::{Algorithm, Pair};
+use http::StatusCode;
+use serde_json::Value;
+use tokio::{fs::File, io::AsyncReadExt as _, time::Instant};
+
+use crate::{
+    api::refusal,
+    wire::{failed, read_answer},
+};
+
+/// A transfer that moves no data for this long is aborted.
+pub const STALL: Duration = Duration::from_secs(60);
+
+/// Number of bytes that are read, hashed and sent at a time.
+const PIECE: usize = 1 << 20;
+
+/// Delay before the first retry. It doubles with each further retry, up to the maximum below.
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const LAST_PAUSE: Duration = Duration::from_secs(30);
+
+/// The reason why a transfer did not complete.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Broken {
+    /// A transient failure. The transfer may be retried with another request.
+    Cut(String),
+    /// A permanent failure. Retrying will not help.
+    Refused(String),
+}
+
+impl Broken {
+    /// Returns the error message.
+    pub fn cause(self) -> String {
+        match self {
+            Self::Cut(cause) | Self::Refused(cause) => cause,
+        }
+    }
+
+    /// Creates a retryable error for a request that got no response.
+    pub fn cut(error: reqwest::Error) -> Self {
+        Self::Cut(failed(error))
+    }
+
+    /// Creates the error for an unsuccessful response, reading the message from its body.
+    pub async fn of(response: reqwest::Response) -> Self {
+        let status = response.status();
+        let answer = read_answer(response).await;
+        let body = answer.map_or(Vec::new(), |answer| answer.body);
+        Self::of_status(status, &body)
+    }
+
+    /// Classifies an error status. 408, 429 and 5xx are retryable, because a server that timed out, is busy or is
+    /// starting may recover shortly.
+    pub fn of_status(status: StatusCode, body: &[u8]) -> Self {
+        let cause = refusal(status, body);
+        match status {
+            StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => Self::Cut(cause),
+            _ if status.is_server_error() => Self::Cut(cause),
+            _ => Self::Refused(cause),
+        }
+    }
+}
+
+/// The retry state of one transfer.
+pub struct Attempts {
+    patience: Duration,
+    /// Time of the first failure since the last progress. The timeout counts from here because a request may run for
+    /// hours before it fails.
+    failing_since: Option<Instant>,
+    pause: Duration,
+    furthest: u64,
+}
+
+impl Attempts {
+    /// Creates a retry state that gives up after failing without progress for the given time.
+    pub fn within(patience: Duration) -> Self {
+        Self {
+            patience,
+            failing_since: None,
+            pause: FIRST_PAUSE,
+            furthest: 0,
+        }
+    }
+
+    /// Records progress, which resets the timeout and the backoff.
+    pub fn moved(&mut self) {
+        self.failing_since = None;
+        self.pause = FIRST_PAUSE;
+    }
+
+    /// Records that the transfer has reached byte offset `at`. Only a new highest offset counts as progress. Otherwise
+    /// a transfer that always fails at its end and restarts would be retried forever.
+    pub fn reached(&mut self, at: u64) {
+        if at > self.furthest {
+            self.furthest = at;
+            self.moved();
+        }
+    }
+
+    /// Waits before the next attempt. Returns the error instead if it is permanent or the time for retries has run out.
+    pub async fn again(&mut self, broken: Broken) -> Result<(), Broken> {
+        let since = self.failing_since.get_or_insert_with(Instant::now);
+        let goes_on = since.elapsed() + self.pause < self.patience;
+        if matches!(broken, Broken::Refused(_)) || !goes_on {
+            return Err(broken);
+        }
+        tokio::time::sleep(self.pause).await;
+        self.pause = (self.pause * 2).min(LAST_PAUSE);
+        Ok(())
+    }
+}
+
+/// Reads the next block of the file. An empty block means end of file.
+pub async fn piece(from: &mut File) -> std::io::Result<Bytes> {
+    let mut buffer = BytesMut::with_capacity(PIECE);
+    from.read_buf(&mut buffer).await?;
+    Ok(buffer.freeze())
+}
+
+/// The running hashes of image data, which must be fed in order from the first byte to the last.
+pub struct Hashes {
+    algorithm: Algorithm,
+    pair: Pair,
+    /// Number of bytes hashed so far.
+    pub at: u64,
+}
+
+impl Hashes {
+    /// Starts hashing with the image's `os_hash_algo`, or with SHA-512 if that is missing or unknown.
+    pub fn start(image: &Value) -> Result<Self, String> {
+        let named = image["os_hash_algo"].as_str().and_then(Algorithm::parse);
+        let algorithm = named.unwrap_or(Algorithm::Sha512);
+        let pair = Pair::start(algorithm).map_err(|cause| cause.to_string())?;
+        Ok(Self {
+            algorithm,
+            pair,
+            at: 0,
+        })
+    }
+
+    pub async fn update(&mut self, piece: &Bytes) -> Result<(), String> {
+        let hashed = self.pair.update(piece).await;
+        hashed.map_err(|cause| cause.to_string())?;
+        self.at += piece.len() as u64;
+        Ok(())
+    }
+
+    /// Verifies the data against the hash in the image record, and fails on a mismatch. Returns false if the record has
+    /// no hash to compare with.
+    pub async fn verify(self, image: &Value) -> Result<bool, String> {
+        let (md5, hash) = self
+            .pair
+            .finish()
+            .await
+            .map_err(|cause| cause.to_string())?;
+        let text = |key: &str| image[key].as_str().filter(|text| !text.is_empty());
+        let same_kind = text("os_hash_algo") == Some(self.algorithm.as_str());
+        let (name, own, its) = match (text("os_hash_value"), text("checksum")) {
+            (Some(its), _) if same_kind => (self.algorithm.as_str(), hex::encode(hash), its),
+            (_, Some(its)) => ("md5", hex::encode(md5), its),
+            (_, None) => return Ok(false),
+        };
+        match own.eq_ignore_ascii_case(its) {
+            true => Ok(true),
+            false => Err(format!(
+                "the data is not what the server says: its {name} is {own}, not {its}"
+            )),
+        }
+    }
+}

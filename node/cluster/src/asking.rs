@@ -1,0 +1,491 @@
+//! Administrative requests from `glimpse cluster` and from other nodes. Any member accepts them, and forwards to the
+//! leader those that only the leader can answer or carry out.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures_util::future::join_all;
+use glimpse_config::{
+    Config,
+    peer_tls::{Keys, Tls},
+};
+use glimpse_registry::{
+    Registry,
+    cluster::{Cluster as Known, Node},
+};
+use glimpse_replication::MemberChange;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use crate::{
+    Cluster,
+    connection::{self, Proof},
+    founders,
+    handler::PeerHandler,
+    wire::{self, Hello, Left, Reply, VERSION, Wants},
+};
+
+/// An administrative request to a cluster member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Question {
+    /// Report the status of the cluster.
+    Status,
+    /// Remove the named node from the cluster, unless that would lose image data.
+    Remove(String),
+    /// Remove the named node even if image data is lost.
+    Abandon(String),
+    /// Promote the named learner to a voter.
+    Promote(String),
+    /// Transfer leadership to the named node, or to any suitable node if none is named.
+    Transfer(Option<String>),
+    /// Report the receiving node's fsync latency.
+    Pace,
+    /// Report whether the node with this Raft id is a member.
+    Knows(u64),
+    /// Report which images would be lost together with the named node's disks.
+    SoleData(String),
+    /// Start (true) or stop (false) draining the named node, which moves its copies to other nodes.
+    Drain(String, bool),
+    /// Report what the named node still has to move to other nodes before it is drained.
+    Left(String),
+}
+
+/// A node's disk latency, as measured by the node itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Pace {
+    /// Duration of the slowest recent fsync of the node's Raft log, in milliseconds.
+    sync_ms: u64,
+}
+
+const ANOTHER: &str = "an answer to another question";
+
+/// Fsync duration in milliseconds at which a node's disk is reported as slow. Such an fsync delays every write that
+/// waits for it.
+const SLOW_SYNC: u64 = 100;
+/// Request round-trip time at which a node's network is reported as slow.
+const SLOW_ANSWER: Duration = Duration::from_millis(250);
+/// Timeout for a request that another node can answer immediately.
+const NO_ANSWER: Duration = Duration::from_millis(500);
+
+/// The status of the cluster as seen by one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterStatus {
+    /// The cluster's id.
+    pub cluster_id: String,
+    /// Name of the reporting node. Only the leader knows how far the other nodes' logs have progressed.
+    pub told_by: String,
+    /// Name of the leader, if one is known.
+    pub leader: Option<String>,
+    /// Raft term.
+    pub term: u64,
+    /// Last committed index.
+    pub committed: u64,
+    /// All nodes, sorted by name.
+    pub nodes: Vec<NodeStatus>,
+}
+
+/// The status of one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeStatus {
+    /// The node's `node.name`.
+    pub name: String,
+    /// The node's Raft id.
+    pub(crate) raft_id: u64,
+    /// The address at which other nodes reach this node.
+    pub address: String,
+    /// The Glimpse version that the node runs. Empty if the node has never been seen.
+    pub version: String,
+    /// The node's role in the cluster.
+    pub role: Role,
+    /// Number of committed entries missing from the node's log, or `None` if the reporting node does not know.
+    pub behind: Option<u64>,
+    /// Milliseconds since the last message from the node, or `None` if there has been none.
+    pub silent_ms: Option<u64>,
+    /// Duration of the slowest recent fsync of the node's Raft log in milliseconds, or `None` if the node does not
+    /// respond.
+    pub sync_ms: Option<u64>,
+    /// The ways in which this node slows the cluster down.
+    pub slow: Vec<Slow>,
+}
+
+/// A reason why a node is slow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Slow {
+    /// The disk that holds its Raft log is slow.
+    Disk,
+    /// The node responds slowly, because of either the network or the node itself.
+    Network,
+}
+
+impl Slow {
+    /// Returns the name that is used in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Disk => "disk",
+            Self::Network => "network",
+        }
+    }
+}
+
+/// A node's role in its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// The Raft leader, which decides the order of log entries.
+    Leader,
+    /// A follower that counts towards the quorum.
+    Voter,
+    /// A node that receives the log but does not vote.
+    Learner,
+    /// A node that is registered but is not yet a Raft member.
+    Joining,
+    /// A node that has been removed but is still a Raft member.
+    Leaving,
+}
+
+impl Role {
+    /// Returns the name that is used in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Leader => "leader",
+            Self::Voter => "voter",
+            Self::Learner => "learner",
+            Self::Joining => "joining",
+            Self::Leaving => "leaving",
+        }
+    }
+}
+
+/// Handles an administrative request. An error is a message for the operator.
+pub(crate) async fn answer(
+    cluster: &Arc<Cluster>,
+    registry: &Registry,
+    handler: &dyn PeerHandler,
+    proof: &Proof,
+    question: Question,
+    relayed: bool,
+) -> Result<Reply, String> {
+    let known = founders::with_absent(&cluster.members, registry);
+    let known = known.map_err(|error| error.to_string())?;
+    if !known.nodes.is_empty() && !known.live().any(|node| proof.is_of(&node.name)) {
+        return Err("the certificate is not one of a member".to_owned());
+    }
+    let status = registry.status();
+    // Only these requests go to the leader. Any member can handle the others.
+    let is_for_leader = matches!(
+        question,
+        Question::Status | Question::Transfer(_) | Question::Promote(_)
+    );
+    if is_for_leader
+        && !status.leads
+        && !relayed
+        && let Some(leader) = cluster.members.get(status.leader)
+    {
+        let wants = Wants::Ask {
+            question: question.clone(),
+            relayed: true,
+        };
+        let keys = cluster.tls.as_ref().map(|tls| tls.keys());
+        let patience = cluster.config.timeout;
+        let told = exchange(&leader.name, &leader.address, keys, patience, wants).await;
+        if told.is_ok() || question != Question::Status {
+            return told;
+        }
+    }
+    let named = |name: &str| -> Result<&Node, String> {
+        let mut live = known.live();
+        live.find(|node| node.name == name)
+            .ok_or_else(|| format!("there is no node {name:?}"))
+    };
+    match question {
+        Question::Status => {
+            let paces = paces(cluster, registry, &known).await;
+            Ok(Reply::Status(look(cluster, registry, &known, &paces)))
+        }
+        Question::Pace => Ok(Reply::Pace(pace(registry))),
+        Question::Knows(raft_id) => {
+            let mut live = known.live();
+            Ok(Reply::Knows(live.any(|node| node.raft_id == raft_id)))
+        }
+        Question::SoleData(name) => Ok(Reply::SoleData(handler.sole_data(&name).await?)),
+        Question::Drain(name, is) => {
+            let set = handler.set_draining(named(&name)?.raft_id, is).await;
+            set.map_err(|error| error.to_string())?;
+            Ok(Reply::Done)
+        }
+        Question::Left(name) => Ok(Reply::Left(handler.copies_left(&named(&name)?.name).await?)),
+        Question::Remove(ref name) | Question::Abandon(ref name) => {
+            let node = named(name)?;
+            if known.live().count() == 1 {
+                return Err("no other node would be left".to_owned());
+            }
+            if matches!(question, Question::Remove(_))
+                && let Some(images) = handler.sole_data(name).await?
+            {
+                return Err(format!(
+                    "only {name} has the data of {images}: drain it first (`glimpse cluster drain`), or \
+                     say --lose-data"
+                ));
+            }
+            let noted = founders::make_known(registry, node).await;
+            noted.map_err(|error| error.to_string())?;
+            let removed = registry.remove_node(node.raft_id).await;
+            removed.map_err(|error| error.to_string())?;
+            Ok(Reply::Done)
+        }
+        Question::Promote(name) => {
+            let raft_id = named(&name)?.raft_id;
+            let member = status.members.iter().find(|one| one.raft_id == raft_id);
+            let member = member.ok_or("it has not joined yet")?;
+            if member.votes {
+                return Err("it votes already".to_owned());
+            }
+            let patience = cluster.config.timeout;
+            if member.silent.is_none_or(|silent| silent > patience) {
+                return Err("it is not heard".to_owned());
+            }
+            let change = MemberChange {
+                voters: vec![raft_id],
+                ..MemberChange::default()
+            };
+            let changed = registry.change_members(&change).await;
+            changed.map_err(|error| error.to_string())?;
+            Ok(Reply::Done)
+        }
+        Question::Transfer(name) => {
+            let to = name.as_deref().map(named).transpose()?;
+            let to = to.map(|node| node.raft_id);
+            if to == Some(status.leader) {
+                return Ok(Reply::Done);
+            }
+            match registry.hand_over(to, cluster.config.timeout).await {
+                true => Ok(Reply::Done),
+                false => {
+                    Err("no other node leads: it may lack part of the log, or not vote".to_owned())
+                }
+            }
+        }
+    }
+}
+
+fn pace(registry: &Registry) -> Pace {
+    let slowest = registry.syncs().slowest().as_millis();
+    Pace {
+        sync_ms: u64::try_from(slowest).unwrap_or(u64::MAX),
+    }
+}
+
+/// Asks every node for its fsync latency and measures the round-trip time. Nodes that do not respond are omitted.
+async fn paces(cluster: &Cluster, registry: &Registry, known: &Known) -> Paces {
+    let ask = async |node: &Node| {
+        if node.raft_id == cluster.members.own {
+            return Some((node.raft_id, (pace(registry), Duration::ZERO)));
+        }
+        let begun = Instant::now();
+        match ask_other(cluster, node, Question::Pace).await {
+            Ok(Reply::Pace(pace)) => Some((node.raft_id, (pace, begun.elapsed()))),
+            _ => None,
+        }
+    };
+    let told = join_all(known.live().map(ask)).await;
+    told.into_iter().flatten().collect()
+}
+
+/// Asks `member` whether it knows `raft_id` as a member. Returns `None` if it does not answer.
+pub(crate) async fn knows(cluster: &Cluster, member: &Node, raft_id: u64) -> Option<bool> {
+    match ask_other(cluster, member, Question::Knows(raft_id)).await {
+        Ok(Reply::Knows(knows)) => Some(knows),
+        _ => None,
+    }
+}
+
+/// Sends another node a request that it can answer immediately, with a short timeout.
+async fn ask_other(cluster: &Cluster, node: &Node, question: Question) -> Result<Reply, String> {
+    let wants = Wants::Ask {
+        question,
+        relayed: true,
+    };
+    let keys = cluster.tls.as_ref().map(|tls| tls.keys());
+    exchange(&node.name, &node.address, keys, NO_ANSWER, wants).await
+}
+
+/// Each node's fsync latency and round-trip time, by Raft id.
+type Paces = BTreeMap<u64, (Pace, Duration)>;
+
+/// Returns the ways in which a node is slow. A node that does not respond is not reported as slow, because the cluster
+/// does not wait for it.
+fn slow(told: Option<&(Pace, Duration)>) -> Vec<Slow> {
+    let disk = told.is_some_and(|(pace, _)| pace.sync_ms >= SLOW_SYNC);
+    let network = told.is_some_and(|(_, took)| *took >= SLOW_ANSWER);
+    let disk = disk.then_some(Slow::Disk).into_iter();
+    disk.chain(network.then_some(Slow::Network)).collect()
+}
+
+/// Builds the cluster status from this node's point of view.
+fn look(cluster: &Cluster, registry: &Registry, known: &Known, paces: &Paces) -> ClusterStatus {
+    let status = registry.status();
+    let nodes = known.nodes.iter().filter_map(|node| {
+        let member = status
+            .members
+            .iter()
+            .find(|one| one.raft_id == node.raft_id);
+        let role = match member {
+            None if node.removed => return None,
+            None => Role::Joining,
+            Some(_) if node.removed => Role::Leaving,
+            Some(_) if node.raft_id == status.leader => Role::Leader,
+            Some(member) if member.votes => Role::Voter,
+            Some(_) => Role::Learner,
+        };
+        let silent = member.and_then(|member| member.silent);
+        Some(NodeStatus {
+            name: node.name.clone(),
+            raft_id: node.raft_id,
+            address: node.address.clone(),
+            version: node.version.clone(),
+            role,
+            behind: member
+                .filter(|_| status.leads)
+                .map(|member| status.committed.saturating_sub(member.matched)),
+            silent_ms: silent.map(|silent| u64::try_from(silent.as_millis()).unwrap_or(u64::MAX)),
+            sync_ms: paces.get(&node.raft_id).map(|(pace, _)| pace.sync_ms),
+            slow: slow(paces.get(&node.raft_id)),
+        })
+    });
+    let mut nodes: Vec<NodeStatus> = nodes.collect();
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    let name = |raft_id: u64| {
+        let node = known.nodes.iter().find(|node| node.raft_id == raft_id);
+        node.map(|node| node.name.clone())
+    };
+    ClusterStatus {
+        cluster_id: cluster.members.cluster_id().to_owned(),
+        told_by: name(cluster.members.own).unwrap_or_default(),
+        leader: name(status.leader),
+        term: status.term,
+        committed: status.committed,
+        nodes,
+    }
+}
+
+/// Sends a request to the node that `config` configures. Returns the cluster status if the reply contains one.
+pub async fn ask_own(config: &Config, question: Question) -> Result<Option<ClusterStatus>, String> {
+    match ask_self(config, question).await? {
+        Reply::Status(status) => Ok(Some(status)),
+        Reply::Done => Ok(None),
+        Reply::Welcome(_)
+        | Reply::Joined { .. }
+        | Reply::Pace(_)
+        | Reply::Knows(_)
+        | Reply::SoleData(_)
+        | Reply::Left(_)
+        | Reply::Refused(_) => Err(ANOTHER.to_owned()),
+    }
+}
+
+/// Asks the node that `config` configures what `node` still has to move to other nodes before it is drained.
+pub async fn ask_what_is_left(config: &Config, node: &str) -> Result<Left, String> {
+    let Reply::Left(left) = ask_self(config, Question::Left(node.to_owned())).await? else {
+        return Err(ANOTHER.to_owned());
+    };
+    Ok(left)
+}
+
+async fn ask_self(config: &Config, question: Question) -> Result<Reply, String> {
+    let listen = &config.cluster.listen;
+    if listen.is_empty() {
+        return Err("cluster.listen is empty: this node is alone".to_owned());
+    }
+    let wants = Wants::Ask {
+        question,
+        relayed: false,
+    };
+    // If the node listens on all addresses, connect over loopback.
+    let address = listen
+        .replace("0.0.0.0:", "127.0.0.1:")
+        .replace("[::]:", "[::1]:");
+    ask(config, &config.node.name, &address, wants).await
+}
+
+/// Sends a request to the node `name` at `address`, using the cluster certificate from `config`.
+pub(crate) async fn ask(
+    config: &Config,
+    name: &str,
+    address: &str,
+    wants: Wants,
+) -> Result<Reply, String> {
+    let tls = Tls::open(&config.cluster.tls).map_err(|error| format!("cluster.tls: {error}"))?;
+    let keys = tls.map(|tls| tls.keys());
+    // The other node may have to wait for its leader.
+    let patience = config.cluster.timeout + config.registry.timeout * 2;
+    exchange(name, address, keys, patience, wants).await
+}
+
+/// Connects to a node, sends one request and reads the reply. A rejection is returned as an error.
+async fn exchange(
+    name: &str,
+    address: &str,
+    keys: Option<Keys>,
+    patience: Duration,
+    wants: Wants,
+) -> Result<Reply, String> {
+    let under_tls = keys.is_some();
+    let exchange = async {
+        let mut stream = connection::connect(name, address, keys, patience).await?;
+        let hello = Hello {
+            version: VERSION,
+            wants,
+        };
+        wire::say(&mut stream, &hello).await?;
+        wire::hear(&mut stream).await
+    };
+    match timeout(patience, exchange).await {
+        Ok(Ok(Reply::Refused(cause))) => Err(cause),
+        Ok(Ok(reply)) => Ok(reply),
+        Ok(Err(error)) => {
+            let cause = cause(&error, under_tls);
+            Err(format!("{name} ({address}): {cause}"))
+        }
+        Err(_) => Err(format!("{name} ({address}) does not answer in time")),
+    }
+}
+
+/// Formats a connection error. Adds a hint on what to check if the address may belong to something other than a node of
+/// this cluster.
+fn cause(error: &io::Error, under_tls: bool) -> String {
+    let tls = error.get_ref().and_then(|cause| cause.downcast_ref());
+    let is_plain = matches!(tls, Some(rustls::Error::InvalidMessage(_)));
+    let is_garbled = matches!(
+        error.kind(),
+        io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof
+    );
+    let speaks = match (under_tls, is_plain, is_garbled) {
+        (true, true, _) => "it does not speak TLS",
+        (false, _, true) => "it does not speak as nodes do without TLS",
+        _ => return error.to_string(),
+    };
+    format!("{speaks}: is that its cluster.listen, and has it the same cluster.tls as this node?")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_disk_and_a_slow_way_are_named() {
+        let told = |sync_ms, took_ms| {
+            let told = (Pace { sync_ms }, Duration::from_millis(took_ms));
+            slow(Some(&told))
+        };
+        assert_eq!(told(5, 1), []);
+        assert_eq!(told(150, 1), [Slow::Disk]);
+        assert_eq!(told(150, 300), [Slow::Disk, Slow::Network]);
+        // A node that does not respond is not slow, because the cluster does not wait for it.
+        assert_eq!(slow(None), []);
+    }
+}

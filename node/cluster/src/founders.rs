@@ -1,0 +1,114 @@
+//! Handles the founding nodes of a cluster, which are listed in `cluster.bootstrap`. They are Raft members before the
+//! registry knows them, because each registers itself only once it is running. A founding node that never started can
+//! still be listed, removed and replaced.
+//!
+//! Each founding node proposes a random cluster id in the marker of its data directory. The registry lists nodes in the
+//! order in which they registered, so all members adopt the proposal of the first node in that list.
+
+use glimpse_registry::{
+    Error, Registry,
+    cluster::{Cluster as Known, FEATURES, Node},
+    outcome::Rejection,
+};
+
+use crate::members::{Member, Members};
+
+const PROPOSAL_PREFIX: &str = "founder-";
+
+/// Returns a marker for a new data directory that also proposes a cluster id.
+pub(crate) fn new_mark() -> String {
+    format!("{PROPOSAL_PREFIX}{}", uuid::Uuid::new_v4())
+}
+
+/// Returns the cluster id, or `None` while no node has registered. A cluster founded by release 8c8fe7e has no proposal
+/// and keeps the id that is `derived` from `cluster.bootstrap`.
+pub(crate) fn agreed_id(known: &Known, derived: &str) -> Option<String> {
+    let proposal = known.nodes.first()?.disk.strip_prefix(PROPOSAL_PREFIX);
+    Some(proposal.unwrap_or(derived).to_owned())
+}
+
+/// Returns all nodes: those in the registry, plus founding nodes that have not registered yet.
+pub(crate) fn with_absent(members: &Members, registry: &Registry) -> Result<Known, Error> {
+    let mut known = registry.read_local().cluster()?;
+    for peer in registry.status().members.iter() {
+        let is_known = known.nodes.iter().any(|node| node.raft_id == peer.raft_id);
+        if let Some(member) = members.get(peer.raft_id).filter(|_| !is_known) {
+            known.nodes.push(absent(member));
+        }
+    }
+    Ok(known)
+}
+
+/// Builds a placeholder record for a founding node that has not registered.
+fn absent(member: Member) -> Node {
+    Node {
+        raft_id: member.raft_id,
+        name: member.name,
+        address: member.address,
+        disk: String::new(),
+        version: String::new(),
+        removed: false,
+        // Do not use the level that the cluster currently requires, because that rises when the first node registers.
+        features: FEATURES,
+    }
+}
+
+/// Registers a founding node that has not registered itself. A node must be in the registry before it can be removed.
+pub(crate) async fn make_known(registry: &Registry, node: &Node) -> Result<(), Error> {
+    if !node.disk.is_empty() {
+        return Ok(());
+    }
+    match registry.put_node(node.clone(), false).await {
+        // The node has registered itself in the meantime.
+        Err(Error::Rejected(Rejection::NodeHasOtherDisk)) => Ok(()),
+        noted => noted,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::Arc, time::Duration};
+
+    use glimpse_registry::testing;
+
+    use super::*;
+    use glimpse_host::clock::SystemClock;
+
+    #[test]
+    fn the_first_known_node_gives_the_id_unless_an_earlier_release_founded_the_cluster() {
+        let id = |marks: &[&str]| {
+            let node = |mark: &&str| Node {
+                disk: (*mark).to_owned(),
+                ..absent(Member::new(7, "any", "a:1"))
+            };
+            let nodes = marks.iter().map(node).collect();
+            agreed_id(
+                &Known {
+                    nodes,
+                    ..Known::default()
+                },
+                "derived",
+            )
+        };
+        assert_eq!(id(&[]), None);
+        assert_eq!(id(&["founder-a", "founder-b"]).unwrap(), "a");
+        assert_eq!(id(&["a", "founder-b"]).unwrap(), "derived");
+    }
+
+    #[tokio::test]
+    async fn one_that_is_absent_can_be_made_known_after_another_has_come() {
+        let dir = tempfile::tempdir().unwrap();
+        let config =
+            testing::single_node_config(dir.path().join("registry"), Duration::from_secs(300), 1);
+        let registry = &Registry::open(config, Arc::new(SystemClock::default())).unwrap();
+        let away = absent(Member::new(7, "away", "a:1"));
+        let came = Node {
+            disk: "its own".to_owned(),
+            features: FEATURES,
+            ..absent(Member::new(8, "came", "b:1"))
+        };
+        registry.put_node(came, false).await.unwrap();
+        make_known(registry, &away).await.unwrap();
+        registry.remove_node(away.raft_id).await.unwrap();
+    }
+}

@@ -1,0 +1,65 @@
+//! Serves the HTTP requests of other nodes. The cluster handles snapshots itself and passes everything else to the
+//! node's [`PeerHandler`].
+
+use std::{convert::Infallible, io, sync::Arc};
+
+use async_trait::async_trait;
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use glimpse_registry::Registry;
+use http::{Request, StatusCode};
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use tokio::sync::SetOnce;
+
+use crate::{
+    Cluster,
+    connection::Io,
+    wire::{Left, SoleData},
+};
+
+/// The parts of a running node that other nodes and the cluster commands need.
+#[async_trait]
+pub trait PeerHandler: Send + Sync {
+    /// Returns true if the registry is in an SQL database.
+    fn uses_database(&self) -> bool;
+    /// Answers a request for image data or a relayed API request from the node with the Raft id `from`.
+    async fn answer(&self, from: u64, request: Request<Body>) -> Response;
+    /// Finds the images that would be lost without the named node.
+    async fn sole_data(&self, node: &str) -> Result<Option<SoleData>, String>;
+    /// Counts the copies that the named node still has to hand over.
+    async fn copies_left(&self, node: &str) -> Result<Left, String>;
+    /// Starts or stops draining a node.
+    async fn set_draining(&self, raft_id: u64, draining: bool) -> glimpse_registry::Result<()>;
+}
+
+/// Holds the handler once the node has started. A founding node listens to its peers before that.
+pub type HandlerSlot = Arc<SetOnce<Arc<dyn PeerHandler>>>;
+
+/// Serves HTTP requests on a connection from the peer `from` until the connection closes.
+pub(crate) async fn serve(
+    stream: impl Io + 'static,
+    from: u64,
+    cluster: &Arc<Cluster>,
+    registry: &Registry,
+    served: &HandlerSlot,
+) -> io::Result<()> {
+    let service = service_fn(async |request: Request<Incoming>| {
+        let request = request.map(Body::new);
+        let answer = if cluster.members.get(from).is_none() {
+            tracing::debug!(peer.id = from, "a node asks that is no member any more");
+            StatusCode::SERVICE_UNAVAILABLE.into_response()
+        } else if request.uri().path().starts_with("/snapshots/") {
+            cluster.take_snapshot(from, registry, request).await
+        } else if let Some(handler) = served.get() {
+            handler.answer(from, request).await
+        } else {
+            StatusCode::SERVICE_UNAVAILABLE.into_response()
+        };
+        Ok::<_, Infallible>(answer)
+    });
+    let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
+    connection.await.map_err(io::Error::other)
+}

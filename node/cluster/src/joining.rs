@@ -1,0 +1,208 @@
+//! Adds a node to an existing cluster. The new node contacts any member, which records it in the registry, and the
+//! leader's membership controller then adds it to the Raft group. The new node creates its data directory, which
+//! records the cluster it belongs to, only after it has been accepted.
+
+use glimpse_config::{Config, sections::cluster::parse};
+use glimpse_host::{
+    clock::SystemClock,
+    data_dir::{DataDir, Founder, new_raft_id},
+};
+use glimpse_registry::{
+    Registry,
+    cluster::{FEATURES, Node},
+    outcome::Rejection,
+};
+use glimpse_replication::{Clock as _, Peer};
+
+use crate::{
+    Cluster,
+    asking::{self, Question, ask},
+    connection::Proof,
+    founders,
+    members::{Kept, Member, new_mark},
+    wire::{Reply, Wants},
+};
+
+/// Handles a join request: validates the new node and records it in the registry.
+pub(crate) async fn take_in(
+    cluster: &Cluster,
+    registry: &Registry,
+    proof: &Proof,
+    node: Member,
+    version: (String, u32),
+    replaces: bool,
+) -> Result<Reply, String> {
+    let (version, features) = version;
+    if !proof.is_of(&node.name) {
+        return Err("its certificate is not for its name".to_owned());
+    }
+    let known = founders::with_absent(&cluster.members, registry);
+    let known = known.map_err(|error| error.to_string())?;
+    let joined = Reply::Joined {
+        cluster_id: cluster.members.cluster_id().to_owned(),
+        members: cluster.members.all(),
+    };
+    // If the registry was imported from a database, that database's nodes are already members and only need a Raft
+    // log.
+    let is_it = |one: &Node| {
+        (one.raft_id, &one.name, Some(&one.disk)) == (node.raft_id, &node.name, node.disk.as_ref())
+    };
+    let votes = |peer: &Peer| peer.raft_id == node.raft_id && peer.votes;
+    if known.live().any(is_it) && !registry.status().members.iter().any(votes) {
+        return Ok(joined);
+    }
+    let is_taken = |one: &Node| one.raft_id == node.raft_id;
+    if node.raft_id == 0 || known.nodes.iter().any(is_taken) {
+        return Err("its id is another node's".to_owned());
+    }
+    if replaces && known.live().all(|other| other.name != node.name) {
+        return Err(format!("there is no node {:?} to replace", node.name));
+    }
+    for other in known.live() {
+        if other.name != node.name {
+            if other.address == node.address {
+                return Err(format!(
+                    "{} is the address of node {:?}",
+                    node.address, other.name
+                ));
+            }
+            continue;
+        }
+        if !replaces {
+            return Err(Rejection::NodeNameTaken.to_string());
+        }
+        if asking::knows(cluster, other, node.raft_id).await.is_some() {
+            return Err(format!(
+                "node {:?} works: stop it first, or remove it",
+                node.name
+            ));
+        }
+        let noted = founders::make_known(registry, other).await;
+        noted.map_err(|error| error.to_string())?;
+    }
+    let known = Node {
+        raft_id: node.raft_id,
+        name: node.name.clone(),
+        address: node.address,
+        disk: node.disk.unwrap_or_default(),
+        version,
+        removed: false,
+        features,
+    };
+    let put = registry.put_node(known, replaces).await;
+    put.map_err(|error| error.to_string())?;
+    tracing::info!(
+        peer.name = node.name,
+        peer.id = node.raft_id,
+        replaces,
+        "a node has joined"
+    );
+    Ok(joined)
+}
+
+/// Joins this node to the cluster of the member `through` (`name@host:port`) and creates its data directory. Returns a
+/// message for the operator.
+pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<String, String> {
+    let (name, address) = parse(through).ok_or("must be name@host:port of a member")?;
+    if config.registry.is_database() {
+        return Err("nodes on one database find each other there: just start it. If the registry was imported from there, first set \
+             registry.type to \"replicated\" and remove registry.url".to_owned());
+    }
+    if config.cluster.listen.is_empty() {
+        return Err("cluster.listen is empty: the others could not reach this node".to_owned());
+    }
+    if !config.cluster.bootstrap.is_empty() {
+        let why =
+            "cluster.bootstrap is for the first nodes of a new cluster: leave it empty to join one";
+        return Err(why.to_owned());
+    }
+    let root = &config.node.data_dir;
+    let there = DataDir::look(root).map_err(|error| error.to_string())?;
+    // A node that used a database backend keeps its data directory, including its cache, when the registry moves to
+    // Raft.
+    if there.is_some() && !DataDir::is_database_at(root) {
+        return Err(format!(
+            "{} is a data directory already, and only a new node can join: if this node has joined, start it. Otherwise \
+             move the directory away, and put back any store directory that is inside it",
+            root.display()
+        ));
+    }
+    let now = SystemClock::default().wall();
+    let there = there.map(|_| DataDir::open(root, now)).transpose();
+    let there = there.map_err(|error| error.to_string())?;
+    let raft_id = there
+        .as_ref()
+        .map_or_else(new_raft_id, |it| it.identity().raft_id);
+    let before = there.as_ref().map(DataDir::members::<Kept>).transpose();
+    let before = before.map_err(|error| error.to_string())?.flatten();
+    let before =
+        before.and_then(|kept| kept.members.into_iter().find(|one| one.raft_id == raft_id));
+    let own = Member {
+        disk: Some(before.and_then(|it| it.disk).unwrap_or_else(new_mark)),
+        ..Member::new(raft_id, &config.node.name, config.cluster.advertised())
+    };
+    let wants = Wants::Join {
+        node: own.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        features: FEATURES,
+        replaces,
+    };
+    let reply = ask(config, name, address, wants).await?;
+    let Reply::Joined {
+        cluster_id,
+        mut members,
+    } = reply
+    else {
+        return Err("an answer to another question".to_owned());
+    };
+    members.retain(|member| member.raft_id != own.raft_id && member.name != own.name);
+    let founder = Founder {
+        cluster_id: cluster_id.clone(),
+        raft_id: own.raft_id,
+        is_founding: false,
+    };
+    members.push(own);
+    let mut said = format!(
+        "a member of cluster {cluster_id} with {} others; its data directory is {}: now start the node\n",
+        members.len() - 1,
+        std::path::absolute(root)
+            .unwrap_or_else(|_| root.clone())
+            .display(),
+    );
+    let kept = Kept {
+        joins: true,
+        members,
+    };
+    let made = match there {
+        None => DataDir::make_member(root, now, founder, &kept),
+        Some(there) if there.identity().cluster_id == cluster_id => there.leave_database(&kept),
+        Some(_) => {
+            return Err(format!(
+                "the cluster knows this node now, but has not come from the database of {}: remove the node there, or join \
+                 again with --replace and a new node.data_dir",
+                root.display()
+            ));
+        }
+    };
+    made.map_err(|error| {
+        format!("the cluster knows this node, but its data directory was not made: {error}; join again with --replace")
+    })?;
+    if replaces {
+        let question = Question::SoleData(config.node.name.clone());
+        let wants = Wants::Ask {
+            question,
+            relayed: false,
+        };
+        match ask(config, name, address, wants).await {
+            Ok(Reply::SoleData(Some(images))) => said.push_str(&format!(
+                "only the node before had the data of {images}: they can be read again if its directories of stores are \
+                 here, and are lost otherwise\n"
+            )),
+            Ok(_) => {}
+            Err(cause) => said.push_str(&format!(
+                "whether the node before alone had the data of images is not known: {cause}\n"
+            )),
+        }
+    }
+    Ok(said)
+}

@@ -1,0 +1,236 @@
+//! Communication between the nodes of a cluster: membership, and the transport for Raft messages.
+//!
+//! Each node opens connections to every other node to send its messages, and receives over the connections that the
+//! others opened. A message that cannot be sent immediately is dropped, which Raft tolerates. The same port accepts
+//! joining nodes, answers `glimpse cluster`, and serves local data to nodes that lack it (`answering`).
+//!
+//! The registry defines the intended membership ([`glimpse_registry::cluster`]). `members` persists the part that this
+//! node needs to find its peers at startup. The leader's membership controller (`steward`) changes the Raft group to
+//! match the registry.
+
+mod asking;
+mod calls;
+mod connection;
+mod founders;
+pub mod handler;
+mod joining;
+mod listening;
+mod members;
+pub mod messages;
+pub(crate) mod owners;
+mod plan;
+mod sending;
+mod snapshots;
+pub mod steward;
+pub mod wire;
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::{Duration, Instant},
+};
+
+use futures_util::future::join_all;
+use glimpse_cache::Mappings;
+use glimpse_config::{ClusterConfig, Config, peer_tls::Tls};
+use glimpse_host::data_dir::DataDir;
+use glimpse_registry::{Registry, cluster::Cluster as Known};
+use glimpse_replication::{Status, transport::Transport};
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use self::{
+    calls::Calls,
+    handler::{HandlerSlot, PeerHandler},
+    members::Members,
+    owners::{Late, Silent},
+    sending::Peers,
+    snapshots::Incoming,
+    wire::Greeting,
+};
+
+pub use asking::{ClusterStatus, Question, ask_own, ask_what_is_left};
+pub use calls::{Peer, Purpose};
+pub use joining::join;
+pub use listening::Listener;
+pub use members::MembersError;
+pub use members::founder;
+pub use messages::Messages;
+
+/// How long a connection attempt from another cluster counts as recent. Nodes reconnect continually, so one that has
+/// been quiet this long has stopped trying. Also the interval at which a repeated rejection is logged again.
+const SOUGHT: Duration = Duration::from_secs(30);
+
+/// This node's view of its cluster, and its connections to the other members.
+pub struct Cluster {
+    members: Arc<Members>,
+    tls: Option<Tls>,
+    config: ClusterConfig,
+    /// The value of `cache.peer_timeout`.
+    peer_timeout: Duration,
+    silent: Silent,
+    late: Late,
+    peers: Peers,
+    calls: Calls,
+    incoming: Incoming,
+    /// When a node of another cluster last tried to connect to this address, and whether this node had no images when
+    /// those attempts began. A node that had images was restored from a backup and supersedes that cluster.
+    sought: Mutex<Option<(Instant, bool)>>,
+    /// The most recent error from connecting to a peer.
+    missed: Mutex<Option<String>>,
+    /// The most recent reason for rejecting a peer, and when it was logged.
+    turned_away: Mutex<Option<(String, Instant)>>,
+    /// The registry, set once it is open.
+    registry: OnceLock<Registry>,
+    /// The cache's memory mappings, set when the cache is open.
+    mappings: Arc<OnceLock<Mappings>>,
+    ended: CancellationToken,
+}
+
+impl Cluster {
+    /// Loads this node's cluster state. Returns `None` if the node is standalone and cannot be joined.
+    pub fn open(config: &Config, data_dir: &DataDir) -> Result<Option<Self>, MembersError> {
+        let Some(members) = Members::open(&config.cluster, &config.node, data_dir)? else {
+            return Ok(None);
+        };
+        Ok(Some(Self {
+            members: Arc::new(members),
+            tls: Tls::open(&config.cluster.tls)?,
+            config: config.cluster.clone(),
+            peer_timeout: config.cache.peer_timeout,
+            silent: Silent::default(),
+            late: Late::default(),
+            peers: Peers::default(),
+            calls: Calls::default(),
+            incoming: Incoming::new(data_dir.root()),
+            sought: Mutex::default(),
+            missed: Mutex::default(),
+            turned_away: Mutex::default(),
+            registry: OnceLock::new(),
+            mappings: Arc::default(),
+            ended: CancellationToken::new(),
+        }))
+    }
+
+    /// Returns how this node starts if it has no Raft log yet: by joining a group or by founding one.
+    pub fn beginning(&self) -> glimpse_replication::Beginning {
+        self.members.beginning()
+    }
+
+    /// Returns the transport for Raft messages. Nothing is sent before [`Cluster::run`].
+    pub fn transport(&self) -> Box<dyn Transport> {
+        Box::new(self.peers.clone())
+    }
+
+    /// Receives from and sends to the other nodes and maintains the membership, for as long as the future is polled.
+    pub async fn run(self: Arc<Self>, listener: Listener, registry: Registry, served: HandlerSlot) {
+        let _ends = self.ended.clone().drop_guard();
+        let status = registry.status();
+        let own = status.members.iter();
+        let own = own.filter(|member| member.raft_id == registry.node());
+        let last = own.map(|own| own.matched).max();
+        let incarnation = registry.incarnation();
+        self.members.started(status.run, last, incarnation);
+        let registry = self.registry.get_or_init(|| registry).clone();
+        tokio::join!(
+            listener.run(Arc::clone(&self), registry.clone(), served),
+            steward::stay_fresh(registry.clone()),
+            steward::run(Arc::clone(&self), registry),
+        );
+    }
+
+    /// Starts answering the requests of other nodes.
+    pub fn serve(&self, served: &HandlerSlot, handler: Arc<dyn PeerHandler>, mappings: &Mappings) {
+        self.mappings.get_or_init(|| mappings.clone());
+        drop(served.set(handler));
+    }
+
+    /// Returns the cluster id that the founding members have agreed on, or `None` if they have not agreed yet.
+    pub fn agreed_id(&self, known: &Known) -> Option<String> {
+        founders::agreed_id(known, self.members.cluster_id())
+    }
+
+    /// Switches to the agreed cluster id. The id must already be persisted in the data directory.
+    pub fn set_cluster_id(&self, id: &str) {
+        self.members.set_cluster_id(id);
+    }
+
+    /// Registers this node in the database backend, so that the other nodes can find it before it stores any data. If
+    /// this fails, the membership controller retries and logs the error.
+    pub async fn introduce(self: &Arc<Self>, registry: &Registry) {
+        drop(steward::step(self, registry).await);
+    }
+
+    /// Refreshes the member list from the local registry. Blocks on disk I/O in the rare case that the list has
+    /// changed.
+    fn catch_up(&self) {
+        if let Some(registry) = self.registry.get()
+            && let Ok(known) = registry.read_local().cluster()
+        {
+            // The membership controller makes the same update and logs any failure.
+            drop(self.members.update(&known, &registry.status().members));
+        }
+    }
+
+    /// Records that a node of another cluster tried to reach one of its own members at this address.
+    fn note_sought(&self, registry: &Registry) {
+        let mut sought = self.sought.lock();
+        let lately = sought.filter(|(last, _)| last.elapsed() < SOUGHT);
+        let began_empty = lately.map(|(_, began_empty)| began_empty);
+        let is_empty = || registry.read_local().image_count() == 0;
+        *sought = Some((Instant::now(), began_empty.unwrap_or_else(is_empty)));
+    }
+
+    /// Returns true if this node appears to have lost its data directory and started empty, while the members of its
+    /// former cluster still try to reach it. Anything written to it would be lost when it rejoins them.
+    pub fn is_stray(&self) -> bool {
+        let sought = *self.sought.lock();
+        sought.is_some_and(|(last, began_empty)| began_empty && last.elapsed() < SOUGHT)
+    }
+
+    /// Returns the most recent error from connecting to a peer, if there was one.
+    pub fn missed(&self) -> Option<String> {
+        self.missed.lock().clone()
+    }
+
+    /// Returns true if a peer's rejection for `cause` should be logged. A rejected peer keeps retrying, so repeats are
+    /// throttled.
+    fn is_news(&self, cause: &str) -> bool {
+        let mut last = self.turned_away.lock();
+        let is_known = |(told, at): &(String, Instant)| told == cause && at.elapsed() < SOUGHT;
+        if last.as_ref().is_some_and(is_known) {
+            return false;
+        }
+        *last = Some((cause.to_owned(), Instant::now()));
+        true
+    }
+
+    /// Returns this node's `node.name`.
+    pub fn name(&self) -> String {
+        let own = self.members.get(self.members.own);
+        own.map(|own| own.name).unwrap_or_default()
+    }
+
+    /// Builds the greeting that this node sends to the node `to`.
+    fn greeting(&self, to: u64) -> Greeting {
+        self.members.greeting(to, self.status().applied)
+    }
+
+    /// Returns the Raft status, or the default status if the registry is not open yet.
+    fn status(&self) -> Status {
+        let registry = self.registry.get();
+        registry.map(Registry::status).unwrap_or_default()
+    }
+
+    /// Returns true if another member knows the node `raft_id`, or if no member answers. A node that is unknown here
+    /// may have joined while this node was down, and must then be accepted.
+    async fn is_vouched_for(&self, raft_id: u64) -> bool {
+        let Some(known) = self.registry.get() else {
+            return false;
+        };
+        let known = known.read_local().cluster().unwrap_or_default();
+        let others = known.live().filter(|one| one.raft_id != self.members.own);
+        let told = join_all(others.map(|one| asking::knows(self, one, raft_id))).await;
+        let told: Vec<bool> = told.into_iter().flatten().collect();
+        told.is_empty() || told.contains(&true)
+    }
+}

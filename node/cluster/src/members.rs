@@ -1,0 +1,472 @@
+//! The member list that is persisted in the data directory. A node uses it to find the other members before it has read
+//! the registry, and to recognize them when they reconnect.
+//!
+//! The founding nodes share one list (`cluster.bootstrap`), from which they all derive the same Raft ids. A node that
+//! lost its disk would come back with the same id and an empty log, and could undo writes that it had acknowledged. So
+//! could a node whose disk was restored to an older state. To prevent this, each data directory has a random marker and
+//! each start has a sequence number. Members remember the last values they saw from each peer, and reject a peer that
+//! presents a different marker or an older start.
+
+use std::{
+    collections::HashSet,
+    sync::{Arc, OnceLock},
+};
+
+use glimpse_config::{ClusterConfig, NodeConfig, sections::cluster::parse};
+use glimpse_host::{
+    data_dir::{DataDir, DataDirError, Founder},
+    tls::TlsError,
+};
+use glimpse_registry::cluster::{Cluster as Known, FEATURES, Node};
+use glimpse_replication::{Beginning, Peer, Status};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::{connection::Proof, wire::Greeting};
+
+/// The reason why a node cannot start as a cluster member.
+#[derive(Debug, thiserror::Error)]
+pub enum MembersError {
+    /// The node started standalone and has images that the other founding nodes would not know about.
+    #[error(
+        "cluster.bootstrap: this node began alone, and others join it (`glimpse cluster join`): leave it empty. If it is one \
+         of that list, its file MEMBERS is lost: replace the node (`glimpse cluster join --replace`)"
+    )]
+    BeganAlone,
+    /// The node is a cluster member, but `cluster.listen` is not set.
+    #[error(
+        "cluster.listen: this node is a member of a cluster, and needs the address where the others reach it"
+    )]
+    Listen,
+    /// `cluster.bootstrap` does not include this node.
+    #[error("cluster.bootstrap: must name this node, {name:?}, and the others (first start)")]
+    Unnamed {
+        /// This node's `node.name`.
+        name: String,
+    },
+    /// The data directory was created for a different `cluster.bootstrap`.
+    #[error("cluster.bootstrap: another list than at the first start of this data directory")]
+    OtherList,
+    /// The persisted member list cannot be read or written.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    /// The cluster certificates cannot be loaded.
+    #[error("cluster.tls: {0}")]
+    Tls(#[from] TlsError),
+}
+
+/// A member of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Member {
+    /// The member's Raft id.
+    pub(crate) raft_id: u64,
+    /// The member's `node.name`.
+    pub(crate) name: String,
+    /// The address at which the member is reached, as `host:port`.
+    pub(crate) address: String,
+    /// The random marker of the member's data directory, once it has been seen.
+    pub(crate) disk: Option<String>,
+    /// The most recent start of the member that has been seen.
+    #[serde(default)]
+    pub(crate) start: Option<Start>,
+    /// The member's address as recorded in the registry.
+    #[serde(default)]
+    pub(crate) registered: Option<String>,
+}
+
+impl Member {
+    /// Creates a member that has not been seen yet.
+    pub(crate) fn new(raft_id: u64, name: &str, address: &str) -> Self {
+        Self {
+            raft_id,
+            name: name.to_owned(),
+            address: address.to_owned(),
+            disk: None,
+            start: None,
+            registered: None,
+        }
+    }
+}
+
+/// Identifies one start of a node's process.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Start {
+    /// A sequence number greater than that of every earlier start on the same Raft log. It is 0 with a database
+    /// backend, where there is no log.
+    pub(crate) run: u64,
+    /// Index of the last entry in the node's log at the time of the start.
+    #[serde(default)]
+    pub(crate) last: Option<u64>,
+    /// Distinguishes two starts from the same disk state.
+    pub(crate) incarnation: String,
+}
+
+/// The membership state that is persisted in the data directory.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Kept {
+    /// True if this node joined an existing cluster instead of founding it.
+    #[serde(default)]
+    pub(crate) joins: bool,
+    pub(crate) members: Vec<Member>,
+}
+
+/// All members of the cluster, as far as this node knows.
+pub(crate) struct Members {
+    /// The cluster id that was in `FORMAT` at startup.
+    initial_id: String,
+    /// The cluster id. Unset until the founding members of a new cluster have agreed on it.
+    agreed_id: OnceLock<String>,
+    /// This node's Raft id.
+    pub(crate) own: u64,
+    data_dir: std::path::PathBuf,
+    kept: Mutex<Kept>,
+    /// Raft ids of the nodes that this node knows to have been removed.
+    removed: Mutex<HashSet<u64>>,
+    /// The registry feature level that every member must support.
+    features: Mutex<u32>,
+    /// Signals each change to the persisted member list.
+    changes: watch::Sender<()>,
+}
+
+/// Derives a cluster id and the founding members from `cluster.bootstrap`. Every founding node gets the same result.
+fn founders(config: &ClusterConfig) -> (String, Vec<Member>) {
+    let mut list: Vec<_> = config.bootstrap.iter().filter_map(|e| parse(e)).collect();
+    list.sort_unstable();
+    let mut hasher = blake3::Hasher::new_derive_key("glimpse 2026-12 cluster.bootstrap");
+    for (name, address) in &list {
+        hasher.update(format!("{name}@{address}\n").as_bytes());
+    }
+    let cluster = hasher.finalize();
+    let mut id = [0; 16];
+    id.copy_from_slice(&cluster.as_bytes()[..16]);
+    let cluster_id = uuid::Builder::from_custom_bytes(id).into_uuid().to_string();
+    let member = |(name, address): (&str, &str)| {
+        let hash = blake3::keyed_hash(cluster.as_bytes(), name.as_bytes());
+        let mut number = [0; 8];
+        number.copy_from_slice(&hash.as_bytes()[..8]);
+        // Keep the id nonzero and below 2^53, like the ids of nodes that start standalone.
+        let raft_id = (u64::from_le_bytes(number) >> 11).max(1);
+        Member::new(raft_id, name, address)
+    };
+    (cluster_id, list.into_iter().map(member).collect())
+}
+
+/// Returns the cluster and Raft id for the data directory that is about to be created. Returns `None` if the node
+/// starts standalone or the directory already exists.
+pub fn founder(config: &ClusterConfig, node: &NodeConfig) -> Result<Option<Founder>, MembersError> {
+    let alone = config.listen.is_empty() || config.bootstrap.is_empty();
+    if alone || node.data_dir.join("FORMAT").exists() {
+        return Ok(None);
+    }
+    let (cluster_id, mut members) = founders(config);
+    let raft_id = named(&mut members, &node.name)?.raft_id;
+    Ok(Some(Founder {
+        cluster_id,
+        raft_id,
+        is_founding: true,
+    }))
+}
+
+fn named<'m>(members: &'m mut [Member], name: &str) -> Result<&'m mut Member, MembersError> {
+    let mut named = members.iter_mut().filter(|member| member.name == name);
+    named.next().ok_or_else(|| MembersError::Unnamed {
+        name: name.to_owned(),
+    })
+}
+
+/// Returns a random marker for a new data directory.
+pub(crate) fn new_mark() -> String {
+    uuid::Uuid::from_bytes(rand::random()).to_string()
+}
+
+impl Members {
+    /// Loads the member list, or creates and persists it at the first start. Returns `None` if the node is standalone.
+    pub(crate) fn open(
+        config: &ClusterConfig,
+        node: &NodeConfig,
+        data_dir: &DataDir,
+    ) -> Result<Option<Self>, MembersError> {
+        let identity = data_dir.identity();
+        let kept: Option<Kept> = data_dir.members()?;
+        let kept = match (config.listen.is_empty(), kept) {
+            (true, None) => return Ok(None),
+            (true, Some(_)) => return Err(MembersError::Listen),
+            (false, Some(kept)) => kept,
+            (false, None) if data_dir.has_registry() && !config.bootstrap.is_empty() => {
+                return Err(MembersError::BeganAlone);
+            }
+            (false, None) => {
+                let (cluster_id, mut members) = match config.bootstrap.is_empty() {
+                    false => founders(config),
+                    true => (
+                        identity.cluster_id.clone(),
+                        vec![Member::new(
+                            identity.raft_id,
+                            &node.name,
+                            config.advertised(),
+                        )],
+                    ),
+                };
+                let own = named(&mut members, &node.name)?;
+                if (&cluster_id, own.raft_id) != (&identity.cluster_id, identity.raft_id) {
+                    return Err(MembersError::OtherList);
+                }
+                own.disk = Some(match identity.is_founding {
+                    true => crate::founders::new_mark(),
+                    false => new_mark(),
+                });
+                let kept = Kept {
+                    joins: false,
+                    members,
+                };
+                DataDir::keep_members(data_dir.root(), &kept)?;
+                kept
+            }
+        };
+        let members = Self {
+            initial_id: identity.cluster_id.clone(),
+            agreed_id: match identity.is_founding {
+                true => OnceLock::new(),
+                false => identity.cluster_id.clone().into(),
+            },
+            own: identity.raft_id,
+            data_dir: data_dir.root().to_owned(),
+            kept: Mutex::new(kept),
+            removed: Mutex::default(),
+            features: Mutex::default(),
+            changes: watch::Sender::default(),
+        };
+        members.change(|kept| {
+            let own = kept.iter_mut().find(|one| one.raft_id == identity.raft_id);
+            let own = own.ok_or(MembersError::OtherList)?;
+            own.name.clone_from(&node.name);
+            config.advertised().clone_into(&mut own.address);
+            Ok(())
+        })?;
+        Ok(Some(members))
+    }
+
+    /// Returns the cluster id, or the id derived from `cluster.bootstrap` until the founders have agreed on one.
+    pub(crate) fn cluster_id(&self) -> &str {
+        self.agreed_id.get().unwrap_or(&self.initial_id)
+    }
+
+    pub(crate) fn set_cluster_id(&self, id: &str) {
+        self.agreed_id.get_or_init(|| id.to_owned());
+    }
+
+    /// Returns true if a greeting is addressed to this node in this cluster. A node that does not know the cluster id
+    /// yet is recognized only by the Raft ids and the marker of its data directory.
+    pub(crate) fn is_addressed_by(&self, greeting: &Greeting) -> bool {
+        let is_same = |id: &String| greeting.is_founding || greeting.cluster_id == *id;
+        greeting.to == self.own && self.agreed_id.get().is_none_or(is_same)
+    }
+
+    /// Returns how this node starts if it has no Raft log yet: by joining a group or by founding one.
+    pub(crate) fn beginning(&self) -> Beginning {
+        let kept = self.kept.lock();
+        match kept.joins {
+            true => Beginning::Joining,
+            false => Beginning::Group(kept.members.iter().map(|one| one.raft_id).collect()),
+        }
+    }
+
+    /// Records this node's current start. `last` is the index of the last entry in its log, if known.
+    pub(crate) fn started(&self, run: u64, last: Option<u64>, incarnation: u128) {
+        let mut kept = self.kept.lock();
+        let own = kept.members.iter_mut().find(|one| one.raft_id == self.own);
+        if let Some(own) = own {
+            own.start = Some(Start {
+                run,
+                last,
+                incarnation: format!("{incarnation:032x}"),
+            });
+        }
+    }
+
+    /// Returns the member with this Raft id.
+    pub(crate) fn get(&self, raft_id: u64) -> Option<Member> {
+        let kept = self.kept.lock();
+        let mut members = kept.members.iter();
+        members.find(|member| member.raft_id == raft_id).cloned()
+    }
+
+    /// Waits until the node with this Raft id is no longer a member.
+    pub(crate) async fn left(&self, raft_id: u64) {
+        let mut changes = self.changes.subscribe();
+        while self.get(raft_id).is_some() && changes.changed().await.is_ok() {}
+    }
+
+    /// Returns all members, including this node.
+    pub(crate) fn all(&self) -> Vec<Member> {
+        self.kept.lock().members.clone()
+    }
+
+    /// Builds the greeting that this node sends to the node `to`.
+    pub(crate) fn greeting(&self, to: u64, applied: u64) -> Greeting {
+        let nobody = || Member::new(self.own, "", "");
+        Greeting {
+            // Read this before the id, which another thread may be setting.
+            is_founding: self.agreed_id.get().is_none(),
+            cluster_id: self.cluster_id().to_owned(),
+            // This node is always in its own member list, so the fallback is never used.
+            from: self.get(self.own).unwrap_or_else(nobody),
+            to,
+            applied,
+            features: FEATURES,
+        }
+    }
+
+    /// Updates the member list from the registry. A removed node stays in the list while it is still in the Raft
+    /// `group`, because the quorum may need it, unless another node has taken its address. Blocks on disk I/O if the
+    /// list changes.
+    pub(crate) fn update(&self, known: &Known, group: &[Peer]) -> Result<(), MembersError> {
+        let remains = |node: &Node| {
+            let replaced = known.live().any(|one| one.address == node.address);
+            !replaced && group.iter().any(|peer| peer.raft_id == node.raft_id)
+        };
+        let left = known.nodes.iter();
+        let left = left.filter(|node| node.removed && !remains(node));
+        let left: HashSet<u64> = left.map(|node| node.raft_id).collect();
+        self.removed.lock().clone_from(&left);
+        *self.features.lock() = known.features;
+        self.change(|members| {
+            members.retain(|member| member.raft_id == self.own || !left.contains(&member.raft_id));
+            let others = known.nodes.iter().filter(|node| node.raft_id != self.own);
+            for node in others.filter(|node| !left.contains(&node.raft_id)) {
+                let is_it = |member: &Member| member.raft_id == node.raft_id;
+                if !members.iter().any(is_it) {
+                    members.push(Member::new(node.raft_id, &node.name, &node.address));
+                }
+                let Some(member) = members.iter_mut().find(|member| is_it(member)) else {
+                    continue;
+                };
+                member.name.clone_from(&node.name);
+                member.disk = Some(node.disk.clone());
+                // An address that the member reported itself is newer than an unchanged address in the registry.
+                if member.registered.as_ref() != Some(&node.address) {
+                    member.address.clone_from(&node.address);
+                    member.registered = Some(node.address.clone());
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Returns true if a greeting could come from a node that joined while this node was down or unreachable.
+    pub(crate) fn is_unheard_of(&self, greeting: &Greeting, applied: u64) -> bool {
+        let id = greeting.from.raft_id;
+        self.is_addressed_by(greeting)
+            && !greeting.is_founding
+            && greeting.applied > applied
+            && self.get(id).is_none()
+            && !self.removed.lock().contains(&id)
+    }
+
+    /// Verifies that a greeting comes from a valid member. An error is a message for the operator. `status` is this
+    /// node's Raft status. `is_new` allows a sender that joined without this node's knowledge.
+    pub(crate) async fn check(
+        self: &Arc<Self>,
+        greeting: &Greeting,
+        proof: &Proof,
+        status: &Status,
+        is_new: bool,
+    ) -> Result<(), String> {
+        if !self.is_addressed_by(greeting) {
+            return Err("it looks for a node of another cluster".to_owned());
+        }
+        if !proof.is_of(&greeting.from.name) {
+            return Err("its certificate is not for its name".to_owned());
+        }
+        let needed = *self.features.lock();
+        if greeting.features < needed {
+            return Err(format!(
+                "its program is too old: it knows the registry up to {}, and the cluster needs {needed}",
+                greeting.features
+            ));
+        }
+        let (members, proof) = (Arc::clone(self), proof.clone());
+        let from = greeting.from.clone();
+        // Only the leader knows what a peer has acknowledged, and only for its own term.
+        let peer = status
+            .members
+            .iter()
+            .find(|one| one.raft_id == from.raft_id);
+        let acknowledged = peer.filter(|_| status.leads).map_or(0, |peer| peer.matched);
+        let check = move || members.knows(&from, &proof, is_new, acknowledged);
+        let known = tokio::task::spawn_blocking(check);
+        known.await.map_err(|error| error.to_string())?
+    }
+
+    /// Verifies that `from` is a member, that it presents the expected data directory marker and no outdated start, and
+    /// that its log still contains what it has `acknowledged`. Blocks on disk I/O if the member's record changes.
+    fn knows(
+        &self,
+        from: &Member,
+        proof: &Proof,
+        is_new: bool,
+        acknowledged: u64,
+    ) -> Result<(), String> {
+        let mut refused = Ok(());
+        let has_log = |one: &Member| one.start.as_ref().is_some_and(|start| start.run > 0);
+        let is_in_group = self.get(self.own).as_ref().is_some_and(has_log);
+        let changed = self.change(|members| {
+            let Some(member) = members.iter_mut().find(|one| one.raft_id == from.raft_id) else {
+                match is_new {
+                    true => members.push(from.clone()),
+                    false => refused = Err("it is no member".to_owned()),
+                }
+                return Ok(());
+            };
+            if !proof.is_of(&member.name) {
+                refused = Err(format!("its certificate is not for {:?}", member.name));
+                return Ok(());
+            }
+            let other_disk = member.disk.is_some() && member.disk != from.disk;
+            let older = match (&member.start, &from.start) {
+                (Some(last), Some(start)) => {
+                    let is_new = start.incarnation != last.incarnation;
+                    let lacks = start.last.is_some_and(|last| last < acknowledged);
+                    is_new && start.run > 0 && (start.run <= last.run || lacks)
+                }
+                (last, start) => last.is_some() && start.is_none(),
+            };
+            if other_disk || older {
+                let how = if other_disk { "another" } else { "older" };
+                refused = Err(format!(
+                    "the data directory of {:?} is {how} than it was: what it had acknowledged may be lost, and \
+                     it must not vote",
+                    member.name
+                ));
+                return Ok(());
+            }
+            member.address.clone_from(&from.address);
+            member.disk.clone_from(&from.disk);
+            // A Raft member keeps the last start at which a peer had a log, even if that peer now uses a database
+            // backend.
+            if has_log(from) || !is_in_group {
+                member.start.clone_from(&from.start);
+            }
+            Ok(())
+        });
+        changed.map_err(|error| error.to_string())?;
+        refused
+    }
+
+    /// Applies a change to the member list, and persists the list if it differs.
+    fn change(
+        &self,
+        change: impl FnOnce(&mut Vec<Member>) -> Result<(), MembersError>,
+    ) -> Result<(), MembersError> {
+        let mut kept = self.kept.lock();
+        let mut changed = kept.clone();
+        change(&mut changed.members)?;
+        if *kept != changed {
+            DataDir::keep_members(&self.data_dir, &changed)?;
+            *kept = changed;
+            self.changes.send_replace(());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,151 @@
+//! Message framing for slow responses between nodes. Each message is prefixed with its length (32 bits, little endian).
+//! An empty message is a keepalive, which lets the receiver tell a busy peer from a dead one.
+
+use std::{convert::Infallible, future::ready, io, time::Duration};
+
+use axum::body::{Body, BodyDataStream};
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _, stream};
+use tokio::time::timeout;
+
+/// A keepalive is sent after this long without a message. `cache.peer_timeout` must be several times longer, and may
+/// differ between nodes.
+const SIGN: Duration = Duration::from_millis(100);
+
+/// Builds a response body that carries `messages`, with keepalives between them.
+pub fn body(messages: impl Stream<Item = Bytes> + Send + 'static) -> Body {
+    let messages = stream::unfold(Box::pin(messages), move |mut messages| async move {
+        let message = match timeout(SIGN, messages.next()).await {
+            Ok(message) => message?,
+            Err(_) => Bytes::new(),
+        };
+        Some((message, messages))
+    });
+    let pieces = messages.flat_map(|message| {
+        let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
+        stream::iter([Bytes::copy_from_slice(&length.to_le_bytes()), message])
+    });
+    let pieces = pieces.filter(|piece| ready(!piece.is_empty()));
+    Body::from_stream(pieces.map(Ok::<_, Infallible>))
+}
+
+/// Reads length-prefixed messages from a peer's response body.
+pub struct Messages {
+    data: BodyDataStream,
+    rest: Bytes,
+    patience: Duration,
+}
+
+impl Messages {
+    /// Creates a reader that fails if the peer sends nothing for `patience`.
+    pub fn new(body: Body, patience: Duration) -> Self {
+        Self {
+            data: body.into_data_stream(),
+            rest: Bytes::new(),
+            patience,
+        }
+    }
+
+    /// Returns the next message as a list of buffers, or `None` at the end of the body. Fails if the message is longer
+    /// than `most` bytes.
+    pub async fn next(&mut self, most: usize) -> io::Result<Option<Vec<Bytes>>> {
+        loop {
+            let Some(length) = self.length().await? else {
+                return Ok(None);
+            };
+            if length > most {
+                return Err(io::ErrorKind::InvalidData.into());
+            }
+            if length > 0 {
+                return self.take(length).await.map(Some);
+            }
+        }
+    }
+
+    /// Reads the end of the body, and fails if another message follows. The connection can be reused only after this.
+    pub async fn end(mut self) -> io::Result<()> {
+        self.next(0).await.map(drop)
+    }
+
+    async fn length(&mut self) -> io::Result<Option<usize>> {
+        if !self.fill().await? {
+            return Ok(None);
+        }
+        let mut length = [0; 4];
+        let mut at = 0;
+        for piece in self.take(length.len()).await? {
+            length[at..at + piece.len()].copy_from_slice(&piece);
+            at += piece.len();
+        }
+        Ok(Some(u32::from_le_bytes(length) as usize))
+    }
+
+    /// Reads exactly `length` bytes.
+    async fn take(&mut self, length: usize) -> io::Result<Vec<Bytes>> {
+        let (mut pieces, mut left) = (Vec::new(), length);
+        while left > 0 {
+            if !self.fill().await? {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            let piece = self.rest.split_to(left.min(self.rest.len()));
+            left -= piece.len();
+            pieces.push(piece);
+        }
+        Ok(pieces)
+    }
+
+    /// Waits until at least one byte is buffered. Returns false at the end of the body.
+    async fn fill(&mut self) -> io::Result<bool> {
+        while self.rest.is_empty() {
+            match timeout(self.patience, self.data.next()).await? {
+                Some(piece) => self.rest = piece.map_err(io::Error::other)?,
+                None => return Ok(false),
+            }
+        }
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn reading(pieces: Vec<&'static [u8]>) -> Messages {
+        let pieces = stream::iter(pieces).map(|piece| Ok::<_, Infallible>(Bytes::from(piece)));
+        Messages::new(Body::from_stream(pieces), SECOND)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_works_for_long_is_waited_for_and_who_is_silent_is_not() {
+        let told = stream::iter([&b"first"[..], b"second"]).then(|text| async move {
+            sleep(60 * SECOND).await;
+            Bytes::from(text)
+        });
+        let mut messages = Messages::new(body(told), SECOND);
+        for text in [&b"first"[..], b"second"] {
+            assert_eq!(messages.next(6).await.unwrap().unwrap().concat(), text);
+        }
+        assert_eq!(messages.next(6).await.unwrap(), None);
+        let silent = Body::from_stream(stream::pending::<Result<Bytes, Infallible>>());
+        let ended = Messages::new(silent, SECOND).next(6).await;
+        assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn messages_are_whole_however_they_were_cut() {
+        let mut messages = reading(vec![b"\x03", b"\0\0", b"\0ab", b"c\0\0\0\0\x01\0\0\0d"]);
+        assert_eq!(messages.next(3).await.unwrap().unwrap().concat(), b"abc");
+        assert_eq!(messages.next(3).await.unwrap().unwrap().concat(), b"d");
+        assert_eq!(messages.next(3).await.unwrap(), None);
+        let longer = reading(vec![b"\x04\0\0\0abcd"]).next(3).await;
+        assert_eq!(longer.unwrap_err().kind(), io::ErrorKind::InvalidData);
+        for cut in [&b"\x03\0"[..], b"\x03\0\0\0ab"] {
+            let cut = reading(vec![cut]).next(3).await;
+            assert_eq!(cut.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        }
+    }
+}

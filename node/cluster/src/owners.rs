@@ -1,0 +1,195 @@
+//! Chooses the node that does a task on behalf of the whole cluster, by rendezvous hashing (Thaler and Ravishankar,
+//! 1998). Each node gets a score for the task's key, and the node with the highest score is the owner. All nodes choose
+//! the same owner as long as they know the same members. A node that joins or leaves gains or loses only its own keys,
+//! and no other keys move.
+
+use std::{
+    cmp::Reverse,
+    collections::HashMap,
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use axum::body::Body;
+use glimpse_protocol::rendezvous::draw;
+use http::Request;
+use parking_lot::Mutex;
+
+use crate::{
+    Cluster,
+    calls::{Peer, Purpose},
+};
+
+/// Peers that did not respond, and when each was last tried.
+#[derive(Default)]
+pub(crate) struct Silent(Mutex<HashMap<u64, Instant>>);
+
+/// How long a slow peer is skipped. Afterwards it gets its work back, and if it is still slow, some chunks are delayed
+/// again.
+const REST: Duration = Duration::from_secs(30);
+
+/// Peers that respond but were slower than others, and when that was first seen.
+#[derive(Default)]
+pub(crate) struct Late(Mutex<HashMap<u64, Instant>>);
+
+impl Late {
+    /// Records that a peer was slow. Returns true if it was not already marked as slow.
+    fn note(&self, node: u64) -> bool {
+        let mut late = self.0.lock();
+        late.retain(|_, since| since.elapsed() < REST);
+        let is_news = !late.contains_key(&node);
+        late.entry(node).or_insert_with(Instant::now);
+        is_news
+    }
+
+    fn has(&self, node: u64) -> bool {
+        let late = self.0.lock();
+        late.get(&node).is_some_and(|since| since.elapsed() < REST)
+    }
+}
+
+/// Whether a peer is believed to be responsive.
+#[derive(Debug, PartialEq, Eq)]
+enum Answers {
+    Yes,
+    No,
+    /// The peer did not respond, and it is time to probe it again.
+    Look,
+}
+
+impl Silent {
+    /// Records whether a peer responded. Returns true if its state changed.
+    fn note(&self, node: u64, answered: bool) -> bool {
+        let mut silent = self.0.lock();
+        match answered {
+            true => silent.remove(&node).is_some(),
+            false => silent.insert(node, Instant::now()).is_none(),
+        }
+    }
+
+    /// Returns whether a peer is believed to be responsive. For an unresponsive peer, one caller in each `pause` is
+    /// told to probe it.
+    fn answers(&self, node: u64, pause: Duration) -> Answers {
+        match self.0.lock().get_mut(&node) {
+            None => Answers::Yes,
+            Some(last) if last.elapsed() < pause => Answers::No,
+            Some(last) => {
+                *last = Instant::now();
+                Answers::Look
+            }
+        }
+    }
+}
+
+impl Cluster {
+    /// Returns the peers that rank above this node for the key `thing`, best first. An empty list means that this node
+    /// is the owner. Peers that are unresponsive or were recently slow are skipped.
+    pub fn owners(self: &Arc<Self>, thing: &[u8]) -> Vec<Peer> {
+        let own = draw(thing, self.members.own);
+        let mut before = self.others(None);
+        before.retain(|peer| draw(thing, peer.raft_id) > own);
+        before.sort_by_key(|peer| Reverse(draw(thing, peer.raft_id)));
+        before.retain(|peer| self.keeps_up(peer));
+        before
+    }
+
+    /// Returns true if a peer is responsive and was not recently slow.
+    pub fn keeps_up(self: &Arc<Self>, peer: &Peer) -> bool {
+        !self.late.has(peer.raft_id) && self.answers(peer)
+    }
+
+    /// Returns true if a peer is believed to be responsive. Probes an unresponsive peer in the background when a probe
+    /// is due.
+    pub fn answers(self: &Arc<Self>, peer: &Peer) -> bool {
+        let answers = self.silent.answers(peer.raft_id, self.config.timeout);
+        if answers == Answers::Look {
+            let (cluster, peer) = (Arc::clone(self), peer.clone());
+            // Probe in the background so that no download waits for it.
+            tokio::spawn(async move {
+                let request = Request::head("/").body(Body::empty());
+                if let Ok(request) = request {
+                    let answer = cluster.call(peer.raft_id, Purpose::Chunk, request).await;
+                    cluster.heard(&peer, answer.as_ref().err());
+                }
+            });
+        }
+        answers == Answers::Yes
+    }
+
+    /// Records that a peer was slower than another node that was asked later.
+    pub fn was_late(&self, peer: &Peer) {
+        // A peer that is already marked as unresponsive need not be reported as slow too.
+        if !self.silent.0.lock().contains_key(&peer.raft_id) && self.late.note(peer.raft_id) {
+            tracing::warn!(
+                peer.name = peer.name,
+                "a node is slow: for a while others read for it what it was to read for all"
+            );
+        }
+    }
+
+    /// Records whether a peer responded to a request to do work on behalf of the cluster.
+    pub fn heard(&self, peer: &Peer, error: Option<&io::Error>) {
+        // The request was never sent because the concurrency limit was reached, so it says nothing about the peer.
+        if error.is_some_and(|error| error.kind() == io::ErrorKind::ResourceBusy) {
+            return;
+        }
+        if self.silent.note(peer.raft_id, error.is_none()) {
+            match error {
+                Some(error) => tracing::warn!(
+                    peer.name = peer.name,
+                    %error,
+                    "a node does not answer: others read for it what it was to read for all"
+                ),
+                None => tracing::info!(peer.name = peer.name, "a node answers again"),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn owner(thing: u64, nodes: &[u64]) -> u64 {
+        let draw = |node: &&u64| draw(&thing.to_le_bytes(), **node);
+        *nodes.iter().max_by_key(draw).unwrap()
+    }
+
+    #[test]
+    fn each_node_has_its_share_and_who_comes_takes_only_its_own() {
+        let nodes = [3, 7, 1 << 40, 12, u64::MAX];
+        let mut shares = HashMap::new();
+        // Spread the keys over the whole range, like real hashes.
+        let things = (0..10_000_u64).map(|number| number.wrapping_mul(0xd134_2543_de82_ef95));
+        for thing in things {
+            let (before, after) = (owner(thing, &nodes[..4]), owner(thing, &nodes));
+            assert!(after == before || after == u64::MAX);
+            *shares.entry(after).or_insert(0) += 1;
+        }
+        assert_eq!(shares.len(), 5);
+        for (node, share) in shares {
+            assert!((1_800..2_200).contains(&share), "{node}: {share}");
+        }
+    }
+
+    #[test]
+    fn who_is_late_again_is_no_news() {
+        let late = Late::default();
+        assert!(!late.has(1) && late.note(1) && late.has(1));
+        assert!(!late.note(1) && !late.has(2));
+    }
+
+    #[test]
+    fn one_at_a_time_looks_whether_a_node_answers_again() {
+        let (silent, pause) = (Silent::default(), Duration::from_secs(600));
+        assert_eq!(silent.answers(1, pause), Answers::Yes);
+        assert!(silent.note(1, false) && !silent.note(1, false));
+        assert_eq!(silent.answers(1, pause), Answers::No);
+        assert_eq!(silent.answers(2, pause), Answers::Yes);
+        assert_eq!(silent.answers(1, Duration::ZERO), Answers::Look);
+        assert_eq!(silent.answers(1, pause), Answers::No);
+        assert!(silent.note(1, true) && !silent.note(1, true));
+        assert_eq!(silent.answers(1, pause), Answers::Yes);
+    }
+}

@@ -1,0 +1,220 @@
+//! Sends Raft messages to the other members. Each member has bounded queues, and each queue has a task that maintains a
+//! connection and sends. Heartbeats and votes have their own queue and connection, so that they never wait behind large
+//! messages.
+
+use std::{collections::HashMap, io, sync::Arc, time::Duration};
+
+use glimpse_replication::transport::{Message, Transport};
+use parking_lot::Mutex;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter},
+    sync::mpsc,
+    time::timeout,
+};
+
+use crate::{
+    Cluster,
+    connection::{self, Io, Proof},
+    members::Member,
+    snapshots,
+    wire::{self, Greeting, Hello, Reply, VERSION, Wants},
+};
+
+/// Initial and (below) maximum delay between connection attempts. The delay doubles after each attempt. It is not
+/// configurable, because a peer that comes back must be reached well before the next election.
+const FIRST_PAUSE: Duration = Duration::from_millis(20);
+const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+/// Size of a connection's write buffer in bytes.
+const BUFFER: usize = 64 << 10;
+
+/// The outgoing queues for the other members, by Raft id.
+#[derive(Clone, Default)]
+pub(crate) struct Peers(Arc<Mutex<HashMap<u64, Queues>>>);
+
+/// The outgoing queues for one member.
+struct Queues {
+    urgent: mpsc::Sender<Message>,
+    messages: mpsc::Sender<Message>,
+    /// The queue for snapshots, which holds one at a time.
+    snapshots: mpsc::Sender<Message>,
+}
+
+impl Peers {
+    /// Starts sender tasks for new members, and closes the queues of nodes that are no longer members.
+    pub(crate) fn follow(&self, cluster: &Arc<Cluster>) {
+        let mut members = cluster.members.all();
+        let own = cluster.config.advertised();
+        // Also skip a member whose address this node has taken over.
+        members.retain(|member| member.raft_id != cluster.members.own && member.address != own);
+        let mut queues = self.0.lock();
+        queues.retain(|id, _| members.iter().any(|member| member.raft_id == *id));
+        for Member { raft_id, .. } in members {
+            queues.entry(raft_id).or_insert_with(|| {
+                let (urgent, first) = mpsc::channel(cluster.config.queue);
+                let (queue, waiting) = mpsc::channel(cluster.config.queue);
+                let (snapshots, large) = mpsc::channel(1);
+                let (cluster, ended) = (Arc::clone(cluster), cluster.ended.clone());
+                tokio::spawn(async move {
+                    let sending = async {
+                        tokio::join!(
+                            deliver(raft_id, Arc::clone(&cluster), first),
+                            deliver(raft_id, Arc::clone(&cluster), waiting),
+                            snapshots::deliver(raft_id, Arc::clone(&cluster), large),
+                        )
+                    };
+                    ended.run_until_cancelled(sending).await;
+                });
+                Queues {
+                    urgent,
+                    messages: queue,
+                    snapshots,
+                }
+            });
+        }
+    }
+}
+
+impl Transport for Peers {
+    fn send(&mut self, messages: Vec<Message>) {
+        let queues = self.0.lock();
+        for message in messages {
+            if let Some(queues) = queues.get(&message.to) {
+                let queue = match message.snapshot {
+                    Some(_) => &queues.snapshots,
+                    None if message.urgent => &queues.urgent,
+                    None => &queues.messages,
+                };
+                // If the queue is full, the message is dropped and Raft resends it.
+                let _ = queue.try_send(message);
+            }
+        }
+    }
+}
+
+/// Sends queued messages to a member, reconnecting with backoff, until the queue is closed.
+async fn deliver(raft_id: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<Message>) {
+    let (mut pause, mut told) = (FIRST_PAUSE, String::new());
+    while !queue.is_closed()
+        && let Some(peer) = cluster.members.get(raft_id)
+    {
+        let patience = cluster.config.timeout;
+        let opened = timeout(patience, open(&peer, &cluster, Wants::Send)).await;
+        match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+            Ok(stream) => {
+                tracing::info!(peer.name, peer.id = raft_id, "connected to a peer");
+                (pause, told) = (FIRST_PAUSE, String::new());
+                match send_all(stream, &mut queue).await {
+                    Ok(()) => return,
+                    Err(error) => {
+                        tracing::info!(peer.name, %error, "the connection to a peer broke");
+                    }
+                }
+            }
+            // Log only when the error changes.
+            Err(error) if error.to_string() != told => {
+                told = error.to_string();
+                tracing::warn!(peer.name, cause = told, "a peer is not reached");
+                *cluster.missed.lock() = Some(format!("{}: {told}", peer.name));
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(LONGEST_PAUSE);
+        // Drop the messages that were queued in the meantime. They are stale, and Raft resends them.
+        while queue.try_recv().is_ok() {}
+    }
+}
+
+/// Connects to a peer and verifies its identity. The check matters because a node that has lost its disk could not make
+/// sense of what the leader sends it.
+pub(crate) async fn open(
+    peer: &Member,
+    cluster: &Arc<Cluster>,
+    wants: fn(Greeting) -> Wants,
+) -> io::Result<Box<dyn Io>> {
+    let keys = cluster.tls.as_ref().map(|tls| tls.keys());
+    let patience = cluster.config.timeout;
+    let mut stream = connection::connect(&peer.name, &peer.address, keys, patience).await?;
+    let hello = Hello {
+        version: VERSION,
+        wants: wants(cluster.greeting(peer.raft_id)),
+    };
+    wire::say(&mut stream, &hello).await?;
+    let greeting = match wire::hear(&mut stream).await? {
+        Reply::Welcome(greeting) => greeting,
+        Reply::Refused(cause) => {
+            let cause = format!("it does not let this one in: {cause}");
+            return Err(io::Error::other(cause));
+        }
+        Reply::Joined { .. }
+        | Reply::Status(_)
+        | Reply::Pace(_)
+        | Reply::Knows(_)
+        | Reply::SoleData(_)
+        | Reply::Left(_)
+        | Reply::Done => {
+            return Err(io::Error::other("an answer to another question"));
+        }
+    };
+    // The TLS handshake has already verified the peer's name.
+    let status = cluster.status();
+    let checked = cluster
+        .members
+        .check(&greeting, &Proof::Near, &status, false);
+    match checked.await {
+        Ok(()) if greeting.from.raft_id == peer.raft_id => Ok(stream),
+        Ok(()) => Err(io::Error::other("another member is there")),
+        Err(cause) => Err(io::Error::other(cause)),
+    }
+}
+
+/// Sends messages from the queue, batching those that are already waiting. Returns as soon as the peer closes the
+/// connection, because anything written after that would be lost.
+async fn send_all(stream: Box<dyn Io>, queue: &mut mpsc::Receiver<Message>) -> io::Result<()> {
+    let (mut closes, out) = tokio::io::split(stream);
+    let mut out = BufWriter::with_capacity(BUFFER, out);
+    loop {
+        let message = tokio::select! {
+            message = queue.recv() => message,
+            // The peer sends nothing after the handshake, so any read result ends the connection.
+            ended = closes.read_u8() => {
+                return Err(ended.err().unwrap_or(io::ErrorKind::InvalidData.into()));
+            }
+        };
+        let Some(message) = message else { break };
+        wire::write(&mut out, &message.body).await?;
+        if queue.is_empty() {
+            out.flush().await?;
+        }
+    }
+    out.shutdown().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_heartbeat_goes_out_however_much_else_waits() {
+        let (urgent, mut first) = mpsc::channel(1);
+        let (messages, mut waiting) = mpsc::channel(1);
+        let (snapshots, _) = mpsc::channel(1);
+        let mut peers = Peers::default();
+        let queues = Queues {
+            urgent,
+            messages,
+            snapshots,
+        };
+        peers.0.lock().insert(2, queues);
+        let message = |urgent| Message {
+            from: 1,
+            to: 2,
+            body: Vec::new(),
+            urgent,
+            snapshot: None,
+        };
+        peers.send(vec![message(false), message(false), message(true)]);
+        assert!(first.try_recv().is_ok_and(|message| message.urgent));
+        assert!(waiting.try_recv().is_ok() && waiting.try_recv().is_err());
+    }
+}

@@ -1,0 +1,437 @@
+//! Transfers registry snapshots to nodes that are too far behind to catch up from the log. A snapshot is not sent
+//! between the Raft messages but as a separate, rate-limited HTTP request. An interrupted transfer resumes where it
+//! stopped.
+//!
+//! The payload is one byte stream: the length of the Raft message (32 bits, little endian), that message, and the
+//! snapshot. `HEAD /snapshots/{id}` reports how many bytes the receiver already has. `PUT /snapshots/{id}?{offset}`
+//! sends the rest, and gets its response once the snapshot is installed.
+
+use std::{
+    fs,
+    io::{self, Read, Seek as _},
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    pin::pin,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use axum::{body::Body, response::Response};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use glimpse_http::fields;
+use glimpse_registry::Registry;
+use glimpse_replication::transport::{Attached, Message, Snapshot};
+use http::{HeaderName, Method, Request, StatusCode};
+use tokio::{
+    io::AsyncWriteExt as _,
+    sync::{Mutex, Notify, mpsc, oneshot},
+    time::timeout,
+};
+
+use crate::{Cluster, Purpose};
+
+/// Maximum number of attempts to start or resume the transfer of one snapshot. After that, Raft creates a new snapshot.
+const ATTEMPTS: u32 = 5;
+/// Delay between attempts.
+const PAUSE: Duration = Duration::from_secs(1);
+/// A transfer is aborted if the receiver accepts no data for this long, or has all the data and does not confirm the
+/// installation. Until then, whatever the snapshot needs is retained in the log and in the tables.
+const LONGEST_SILENCE: Duration = Duration::from_secs(600);
+/// How often the receiver checks that the sender is still the leader.
+const LOOK_FOR_LEADER: Duration = Duration::from_millis(100);
+/// Multiplier for the timeout of the first block. When resuming, the sender must first read past the bytes that the
+/// receiver already has.
+const FIRST: u32 = 10;
+/// Number of bytes that are read at a time.
+const PIECE: usize = 1 << 20;
+/// Number of bytes written between fsyncs. A single fsync of the whole snapshot would delay the fsyncs of other files.
+const SYNCED: u64 = 4 << 20;
+/// A snapshot file that is no longer needed is truncated by this many bytes at a time, with the delay below between
+/// steps. Freeing a lot of space at once keeps the disk busy and delays writes to the log.
+const FREED: u64 = 8 << 20;
+const BETWEEN_FREED: Duration = Duration::from_millis(20);
+/// Maximum number of blocks queued for sending.
+const WAITING: usize = 4;
+/// Response header with the number of bytes that the receiver already has.
+const OFFSET: HeaderName = HeaderName::from_static("snapshot-offset");
+
+/// The file in which a node receives snapshots, one at a time.
+pub(crate) struct Incoming {
+    path: PathBuf,
+    now: Mutex<Option<Partial>>,
+}
+
+/// The progress of a partly received snapshot.
+struct Partial {
+    id: String,
+    bytes: u64,
+}
+
+impl Incoming {
+    /// Sets up the receive file in the data directory `root`.
+    pub(crate) fn new(root: &Path) -> Self {
+        let path = root.join("SNAPSHOT.incoming");
+        // Remove any file left behind by a killed process. Usually there is none.
+        drop(fs::remove_file(&path));
+        Self {
+            path,
+            now: Mutex::default(),
+        }
+    }
+}
+
+/// Sends the snapshots that Raft queues for `node`, one after another.
+pub(crate) async fn deliver(node: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<Message>) {
+    while let Some(message) = queue.recv().await {
+        let id = format!("{:032x}", rand::random::<u128>());
+        let begun = Instant::now();
+        tracing::info!(peer.id = node, "sending a snapshot of the registry");
+        for attempt in 1..=ATTEMPTS {
+            match send(node, &cluster, &id, &message).await {
+                Ok(()) => {
+                    let took_ms = begun.elapsed().as_millis() as u64;
+                    tracing::info!(
+                        peer.id = node,
+                        took_ms,
+                        "a node has a snapshot of the registry"
+                    );
+                    break;
+                }
+                Err(error) => {
+                    tracing::warn!(peer.id = node, attempt, %error, "sending a snapshot was cut");
+                    tokio::time::sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+}
+
+async fn send(node: u64, cluster: &Arc<Cluster>, id: &str, message: &Message) -> io::Result<()> {
+    let path = format!("/snapshots/{id}");
+    let request = |method, uri: &str, body| {
+        let request = Request::builder().method(method).uri(uri).body(body);
+        request.map_err(io::Error::other)
+    };
+    let asked = request(Method::HEAD, &path, Body::empty())?;
+    let there = cluster.call(node, Purpose::Snapshot, asked);
+    let there = timeout(cluster.config.timeout, there).await??;
+    let offset = fields::integer(there.headers(), &OFFSET).unwrap_or(0);
+    let (pieces, waiting) = mpsc::channel(WAITING);
+    let (message, rate) = (message.clone(), cluster.config.snapshot_rate);
+    tokio::task::spawn_blocking(move || {
+        if let Err(error) = read(&message, offset, rate, &pieces) {
+            // An error in the body aborts the request and closes the connection.
+            drop(pieces.blocking_send(Err(error)));
+        }
+    });
+    let moved = Arc::new(Notify::new());
+    let told = Arc::clone(&moved);
+    let rest = stream::unfold((waiting, told), |(mut waiting, told)| async move {
+        told.notify_one();
+        Some((waiting.recv().await?, (waiting, told)))
+    });
+    let rest = request(
+        Method::PUT,
+        &format!("{path}?{offset}"),
+        Body::from_stream(rest),
+    )?;
+    let hangs = async { while timeout(LONGEST_SILENCE, moved.notified()).await.is_ok() {} };
+    let answer = tokio::select! {
+        answer = cluster.call(node, Purpose::Snapshot, rest) => answer?,
+        () = hangs => return Err(io::ErrorKind::TimedOut.into()),
+    };
+    match answer.status() {
+        StatusCode::OK => Ok(()),
+        status => Err(io::Error::other(format!("it answers {status}"))),
+    }
+}
+
+/// Reads the payload from `offset` onward into `pieces`, at no more than `rate` bytes per second.
+fn read(
+    message: &Message,
+    offset: u64,
+    rate: u64,
+    pieces: &mpsc::Sender<io::Result<Bytes>>,
+) -> io::Result<()> {
+    let attached = message.snapshot.as_ref().ok_or(io::ErrorKind::NotFound)?;
+    let length = u32::try_from(message.body.len()).map_err(io::Error::other)?;
+    let head = [&length.to_le_bytes()[..], &message.body].concat();
+    let mut all = head.chain(attached.snapshot.read()?);
+    io::copy(&mut (&mut all).take(offset), &mut io::sink())?;
+    let (begun, mut sent) = (Instant::now(), 0u64);
+    loop {
+        let mut piece = Vec::with_capacity(PIECE);
+        (&mut all).take(PIECE as u64).read_to_end(&mut piece)?;
+        if piece.is_empty() {
+            return Ok(());
+        }
+        sent += piece.len() as u64;
+        if pieces.blocking_send(Ok(piece.into())).is_err() {
+            return Ok(());
+        }
+        let due = Duration::from_secs_f64(sent as f64 / rate.max(1) as f64);
+        std::thread::sleep(due.saturating_sub(begun.elapsed()));
+    }
+}
+
+impl Cluster {
+    /// Handles a `HEAD` or `PUT` request from a node that sends this node a snapshot.
+    pub(crate) async fn take_snapshot(
+        &self,
+        from: u64,
+        registry: &Registry,
+        request: Request<Body>,
+    ) -> Response {
+        let id = request
+            .uri()
+            .path()
+            .trim_start_matches("/snapshots/")
+            .to_owned();
+        let mut response = Response::new(Body::empty());
+        // A later request supersedes a transfer in progress. That transfer either uses a lost connection, or comes
+        // from a former leader and is aborted below.
+        let mut now = self.incoming.now.lock().await;
+        let there = now.as_ref().filter(|partial| partial.id == id);
+        let there = there.map_or(0, |partial| partial.bytes);
+        if request.method() == Method::HEAD {
+            response.headers_mut().insert(OFFSET, there.into());
+            return response;
+        }
+        let offset = request.uri().query().and_then(|query| query.parse().ok());
+        if offset != Some(there) {
+            *response.status_mut() = StatusCode::CONFLICT;
+            return response;
+        }
+        let is_deposed = || {
+            let leader = registry.status().leader;
+            leader != 0 && leader != from
+        };
+        if is_deposed() {
+            *response.status_mut() = StatusCode::CONFLICT;
+            return response;
+        }
+        let deposed = async {
+            while !is_deposed() {
+                tokio::time::sleep(LOOK_FOR_LEADER).await;
+            }
+        };
+        let partial = now.insert(Partial { id, bytes: there });
+        let patience = self.config.timeout;
+        let taken = self
+            .incoming
+            .take(partial, request.into_body(), patience, deposed)
+            .await;
+        let taken = match taken {
+            Ok(()) => {
+                // The transfer is complete. Whether or not the snapshot is valid, the next transfer starts from zero.
+                *now = None;
+                self.incoming.message(from, self.members.own).await
+            }
+            Err(error) => Err(error),
+        };
+        match taken {
+            Ok((message, installed)) => {
+                registry.receive(message);
+                // This also completes if Raft discards the snapshot.
+                drop(installed.await);
+            }
+            Err(error) => {
+                if now.as_ref().is_none_or(|partial| partial.bytes == 0) {
+                    // The file cannot be resumed, and it may be filling the disk.
+                    drop(tokio::fs::remove_file(&self.incoming.path).await);
+                }
+                tracing::warn!(peer.id = from, %error, "receiving a snapshot was cut");
+                *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+            }
+        }
+        response
+    }
+}
+
+impl Incoming {
+    /// Writes the request body to the receive file. `patience` is the timeout for each block, because the sender may
+    /// disappear without closing the connection. `deposed` completes when the sender is no longer the leader, which
+    /// aborts the transfer.
+    async fn take(
+        &self,
+        partial: &mut Partial,
+        body: Body,
+        patience: Duration,
+        deposed: impl Future<Output = ()>,
+    ) -> io::Result<()> {
+        let mut options = tokio::fs::OpenOptions::new();
+        options.create(true).write(true).mode(0o600);
+        let mut file = match partial.bytes {
+            0 => options.truncate(true).open(&self.path).await?,
+            _ => options.append(true).open(&self.path).await?,
+        };
+        let mut pieces = body.into_data_stream();
+        // Reset the progress until the writes have been flushed, so that a failed write restarts the transfer from
+        // zero.
+        let mut written = std::mem::take(&mut partial.bytes);
+        let mut synced = written;
+        let mut deposed = pin!(deposed);
+        let mut most = patience.saturating_mul(FIRST);
+        let ended = loop {
+            // Only the wait for data is cancellable. A cancelled file write would continue in the background.
+            let next = tokio::select! {
+                next = timeout(most, pieces.next()) => next,
+                () = &mut deposed => break Err(io::Error::other("another node leads now")),
+            };
+            most = patience;
+            match next {
+                Ok(None) => break Ok(()),
+                Ok(Some(Ok(piece))) => {
+                    file.write_all(&piece).await?;
+                    written += piece.len() as u64;
+                    if written - synced >= SYNCED {
+                        file.sync_data().await?;
+                        synced = written;
+                    }
+                }
+                Ok(Some(Err(error))) => break Err(io::Error::other(error)),
+                Err(late) => break Err(late.into()),
+            }
+        };
+        file.flush().await?;
+        partial.bytes = written;
+        ended
+    }
+
+    /// Verifies the received snapshot and turns it into a Raft message. Also returns a channel that closes when Raft no
+    /// longer needs the snapshot.
+    async fn message(&self, from: u64, to: u64) -> io::Result<(Message, oneshot::Receiver<()>)> {
+        let path = self.path.clone();
+        let made = tokio::task::spawn_blocking(move || message(&path, from, to));
+        made.await.map_err(io::Error::other)?
+    }
+}
+
+fn message(path: &Path, from: u64, to: u64) -> io::Result<(Message, oneshot::Receiver<()>)> {
+    /// Maximum size of the Raft message, which only lists a few members.
+    const MOST: u32 = 1 << 20;
+    let mut file = fs::File::options().read(true).write(true).open(path)?;
+    // Once unlinked, the file cannot be changed by anyone else, and it is freed when its last reader closes it.
+    fs::remove_file(path)?;
+    let mut length = [0; 4];
+    file.read_exact(&mut length)?;
+    let length = u32::from_le_bytes(length);
+    if length > MOST {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    let mut body = vec![0; length as usize];
+    file.read_exact(&mut body)?;
+    let (used, installed) = oneshot::channel();
+    let snapshot = Received {
+        begins: file.stream_position()?,
+        file,
+        _used: used,
+    };
+    glimpse_registry::snapshot::inspect(&mut *snapshot.read()?).map_err(io::Error::other)?;
+    let message = Message {
+        from,
+        to,
+        body,
+        urgent: false,
+        snapshot: Some(Attached::new(Arc::new(snapshot))),
+    };
+    Ok((message, installed))
+}
+
+/// A received snapshot in an unlinked file. Dropping it frees the disk space gradually.
+struct Received {
+    file: fs::File,
+    begins: u64,
+    _used: oneshot::Sender<()>,
+}
+
+impl Drop for Received {
+    fn drop(&mut self) {
+        let file = self.file.try_clone();
+        let shrink = move || -> io::Result<()> {
+            let file = file?;
+            let mut len = file.metadata()?.len();
+            while len > 0 {
+                len = len.saturating_sub(FREED);
+                file.set_len(len)?;
+                std::thread::sleep(BETWEEN_FREED);
+            }
+            Ok(())
+        };
+        let thread = std::thread::Builder::new().name("freeing".to_owned());
+        // If the thread cannot be started, the space is freed all at once.
+        drop(thread.spawn(shrink));
+    }
+}
+
+impl Snapshot for Received {
+    fn read(&self) -> io::Result<Box<dyn Read + Send + '_>> {
+        let from = At {
+            file: &self.file,
+            next: self.begins,
+        };
+        Ok(Box::new(io::BufReader::with_capacity(PIECE, from)))
+    }
+}
+
+/// Reads a file sequentially from an offset, independently of other readers of the same file.
+struct At<'f> {
+    file: &'f fs::File,
+    next: u64,
+}
+
+impl Read for At<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let count = self.file.read_at(into, self.next)?;
+        self.next += count as u64;
+        Ok(count)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_snapshot_of_who_leads_no_more_makes_room_for_the_next_at_once() {
+        let folder = tempfile::tempdir().unwrap();
+        let incoming = Incoming::new(folder.path());
+        let mut partial = Partial {
+            id: "old".to_owned(),
+            bytes: 0,
+        };
+        let first = stream::iter([Ok::<_, io::Error>(Bytes::from_static(b"piece"))]);
+        let body = Body::from_stream(first.chain(stream::pending()));
+        let deposed = async {
+            while fs::metadata(&incoming.path).map_or(0, |file| file.len()) == 0 {
+                tokio::task::yield_now().await;
+            }
+        };
+        let taken = incoming.take(&mut partial, body, Duration::MAX, deposed);
+        assert!(taken.await.unwrap_err().to_string().contains("leads now"));
+        assert_eq!(partial.bytes, 5);
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_that_is_cut_goes_on_from_where_it_was() {
+        let folder = tempfile::tempdir().unwrap();
+        let incoming = Incoming::new(folder.path());
+        let mut partial = Partial {
+            id: "one".to_owned(),
+            bytes: 0,
+        };
+        let cut = [
+            Ok(Bytes::from_static(b"what ")),
+            Err(io::Error::from(io::ErrorKind::ConnectionReset)),
+        ];
+        let rest = [Ok::<_, io::Error>(Bytes::from_static(b"came"))];
+        let mut take = async |body| {
+            let taken = incoming.take(&mut partial, body, Duration::MAX, std::future::pending());
+            (taken.await.is_ok(), partial.bytes)
+        };
+        assert_eq!(take(Body::from_stream(stream::iter(cut))).await, (false, 5));
+        assert_eq!(take(Body::from_stream(stream::iter(rest))).await, (true, 9));
+        assert_eq!(fs::read(&incoming.path).unwrap(), b"what came");
+    }
+}

@@ -1,0 +1,128 @@
+//! The membership controller. On every node, it registers the node in the registry and keeps the local member list up
+//! to date. On the leader, it also changes the Raft group to match the registry (see `plan`).
+
+use std::{sync::Arc, time::Duration};
+
+use glimpse_registry::{
+    Error, Registry,
+    cluster::{Cluster as Known, FEATURES, Node},
+};
+use tokio::time::MissedTickBehavior;
+
+use crate::{
+    Cluster,
+    plan::{self, Next},
+};
+
+/// Interval between passes of the controller. It is not configurable: a pass reads only one row, and a joining node has
+/// to wait for it.
+const INTERVAL: Duration = Duration::from_millis(200);
+
+/// How often a node confirms that its registry is up to date, even if no client request makes it do so.
+pub const FRESH: Duration = Duration::from_secs(1);
+
+/// Runs the membership controller for as long as the future is polled.
+pub(crate) async fn run(cluster: Arc<Cluster>, registry: Registry) {
+    let mut interval = tokio::time::interval(INTERVAL);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut told = None;
+    loop {
+        cluster.peers.follow(&cluster);
+        interval.tick().await;
+        let failed = step(&cluster, &registry).await.err();
+        // Log only when the error changes.
+        if let Some(cause) = failed.as_ref().filter(|_| failed != told) {
+            tracing::warn!(
+                cause,
+                "the members of the cluster cannot be looked after now"
+            );
+        }
+        told = failed;
+    }
+}
+
+/// Periodically confirms with the Raft group that the local registry is up to date, so that reads which tolerate more
+/// staleness than this interval (`api/staleness.rs`) need no other node. Runs for as long as the future is polled.
+pub(crate) async fn stay_fresh(registry: Registry) {
+    let mut interval = tokio::time::interval(FRESH);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        interval.tick().await;
+        // Ignore failures: without a quorum, there are no newer writes to learn about.
+        let _ = registry.confirm().await;
+    }
+}
+
+/// Updates the local member list from the registry, and returns the registry's list.
+pub(crate) async fn follow(cluster: &Cluster, registry: &Registry) -> Result<Known, String> {
+    let known = registry.read_local().cluster();
+    let known = known.map_err(|error| error.to_string())?;
+    let (members, update) = (Arc::clone(&cluster.members), known.clone());
+    let group = registry.status().members;
+    let updated = tokio::task::spawn_blocking(move || members.update(&update, &group)).await;
+    let updated = updated.map_err(|error| error.to_string())?;
+    updated.map_err(|error| error.to_string())?;
+    Ok(known)
+}
+
+/// Runs one pass of the membership controller.
+pub(crate) async fn step(cluster: &Arc<Cluster>, registry: &Registry) -> Result<(), String> {
+    let known = follow(cluster, registry).await?;
+    let myself = myself(cluster);
+    tend(registry, &known, myself, cluster.config.timeout).await
+}
+
+/// Registers this node if its record is missing or outdated. On the leader, also takes one step towards making the Raft
+/// group match the registry. For `patience`, see [`plan::next`].
+pub async fn tend(
+    registry: &Registry,
+    known: &Known,
+    myself: Option<Node>,
+    patience: Duration,
+) -> Result<(), String> {
+    let status = registry.status();
+    let own = registry.node();
+    if status.leader == 0 || !status.members.iter().any(|member| member.raft_id == own) {
+        return Ok(());
+    }
+    if let Some(node) = myself.filter(|node| is_news(node, &known.nodes)) {
+        match registry.put_node(node, false).await {
+            Ok(()) | Err(Error::Unavailable(_)) => {}
+            Err(error) => return Err(format!("this node cannot make itself known: {error}")),
+        }
+    }
+    match plan::next(own, known, &status, patience) {
+        Next::Nothing => Ok(()),
+        Next::HandOver => {
+            registry.hand_over(None, patience).await;
+            Ok(())
+        }
+        Next::Change(change) => {
+            tracing::info!(?change, "changing the members of the group");
+            match registry.change_members(&change).await {
+                Ok(()) | Err(Error::Unavailable(_)) => Ok(()),
+                Err(error) => Err(error.to_string()),
+            }
+        }
+    }
+}
+
+/// Returns the record that the registry should have for this node.
+pub fn myself(cluster: &Cluster) -> Option<Node> {
+    let own = cluster.members.get(cluster.members.own)?;
+    Some(Node {
+        raft_id: own.raft_id,
+        name: own.name,
+        address: own.address,
+        disk: own.disk?,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        removed: false,
+        features: FEATURES,
+    })
+}
+
+/// Returns true if the registry's record of `node` is missing or outdated. A removed node is never registered again.
+fn is_news(node: &Node, known: &[Node]) -> bool {
+    let before = known.iter().find(|one| one.raft_id == node.raft_id);
+    !before.is_some_and(|before| before.removed || before == node)
+}

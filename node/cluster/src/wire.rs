@@ -1,0 +1,214 @@
+//! The wire protocol between nodes. A connection starts with one line of JSON in each direction. It then carries either
+//! HTTP, or Raft messages in one direction, each prefixed with its length (32 bits, little endian).
+
+use std::{fmt, io};
+
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use crate::{
+    asking::{ClusterStatus, Pace, Question},
+    members::Member,
+};
+
+/// The current protocol version.
+pub(crate) const VERSION: u32 = 2;
+/// The oldest protocol version that this node accepts, and uses with nodes that support nothing newer.
+pub(crate) const OLDEST: u32 = 2;
+
+/// Maximum length of a handshake line in bytes.
+const LINE: u64 = 64 << 10;
+
+/// The first line that the connecting side sends.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Hello {
+    pub(crate) version: u32,
+    pub(crate) wants: Wants,
+}
+
+/// The purpose of a connection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Wants {
+    /// Raft messages follow.
+    Send(Greeting),
+    /// HTTP requests follow.
+    Call(Greeting),
+    /// A node wants to become a member.
+    Join {
+        node: Member,
+        version: String,
+        /// The registry feature level that the node's version supports.
+        features: u32,
+        /// True if the node replaces a member with the same name.
+        replaces: bool,
+    },
+    /// An administrative request from an operator, or from a node acting for one.
+    Ask {
+        question: Question,
+        /// True if another node forwarded the request.
+        relayed: bool,
+    },
+}
+
+/// The line that the accepting side sends in response to the hello.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum Reply {
+    Welcome(Greeting),
+    Joined {
+        cluster_id: String,
+        members: Vec<Member>,
+    },
+    Status(ClusterStatus),
+    Pace(Pace),
+    Knows(bool),
+    SoleData(Option<SoleData>),
+    Done,
+    Refused(String),
+    Left(Left),
+}
+
+/// Identifies the sender and the intended recipient of a connection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Greeting {
+    pub(crate) cluster_id: String,
+    /// True if the sender is a founding member that does not know the agreed cluster id yet.
+    #[serde(default)]
+    pub(crate) is_founding: bool,
+    /// The sender, including its data directory marker and its current start.
+    pub(crate) from: Member,
+    pub(crate) to: u64,
+    /// Index of the last log entry that the sender's registry has applied.
+    pub(crate) applied: u64,
+    /// The registry feature level that the sender's version supports.
+    #[serde(default = "first_features")]
+    pub(crate) features: u32,
+}
+
+/// Returns the feature level of versions that do not send one.
+fn first_features() -> u32 {
+    1
+}
+
+fn invalid(what: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what)
+}
+
+/// Sends a value as one line of JSON.
+pub(crate) async fn say(
+    out: &mut (impl AsyncWrite + Unpin),
+    value: &impl Serialize,
+) -> io::Result<()> {
+    let mut line = serde_json::to_vec(value)?;
+    line.push(b'\n');
+    out.write_all(&line).await?;
+    out.flush().await
+}
+
+/// Reads one line of JSON. It reads byte by byte so that it consumes nothing after the line.
+pub(crate) async fn hear<T: DeserializeOwned>(
+    from: &mut (impl AsyncRead + Unpin),
+) -> io::Result<T> {
+    let mut line = Vec::new();
+    let mut from = from.take(LINE);
+    loop {
+        match from.read_u8().await? {
+            b'\n' => break,
+            byte => line.push(byte),
+        }
+    }
+    serde_json::from_slice(&line).map_err(|_| invalid("not a word of this protocol"))
+}
+
+/// Writes one length-prefixed message.
+pub(crate) async fn write(out: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result<()> {
+    let length = u32::try_from(message.len()).map_err(|_| invalid("a message that is too long"))?;
+    out.write_u32_le(length).await?;
+    out.write_all(message).await
+}
+
+/// Reads one length-prefixed message of at most `most` bytes. Returns `None` if the connection has closed.
+pub(crate) async fn read(
+    from: &mut (impl AsyncRead + Unpin),
+    most: usize,
+) -> io::Result<Option<Vec<u8>>> {
+    let length = match from.read_u32_le().await {
+        Ok(length) => length as usize,
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    if length > most {
+        return Err(invalid("a message that is longer than cluster.max_message"));
+    }
+    // Allocate as data arrives instead of trusting the announced length.
+    let mut message = Vec::new();
+    let read = from.take(length as u64).read_to_end(&mut message).await?;
+    match read == length {
+        true => Ok(Some(message)),
+        false => Err(io::ErrorKind::UnexpectedEof.into()),
+    }
+}
+
+/// What a node still stores on its local disks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Left {
+    /// Number of images.
+    pub images: u64,
+    /// Total size of those images in bytes.
+    pub bytes: u64,
+    /// A reason why at least one of the images cannot be moved at present.
+    pub obstacle: Option<String>,
+}
+
+/// Images whose only data is on one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SoleData {
+    pub count: u64,
+    /// The id of one of the images.
+    pub example: String,
+}
+
+impl fmt::Display for SoleData {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.count {
+            1 => write!(f, "image {}", self.example),
+            // The count is an upper bound, because only two images of each group are checked.
+            count => write!(f, "up to {count} images, such as {}", self.example),
+        }
+    }
+}
+
+/// Marks a request that another node has forwarded. Such a request is never forwarded again.
+#[derive(Debug, Clone, Copy)]
+pub struct Relayed;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn messages_come_as_they_were_sent_and_within_the_bound() {
+        let (mut near, mut far) = tokio::io::duplex(1 << 16);
+        let hello = Hello {
+            version: VERSION,
+            wants: Wants::Ask {
+                question: Question::Status,
+                relayed: false,
+            },
+        };
+        say(&mut near, &hello).await.unwrap();
+        for message in [&b"first"[..], b"", b"last"] {
+            write(&mut near, message).await.unwrap();
+        }
+        near.write_all(&[9, 0, 0, 0, 1]).await.unwrap();
+        assert_eq!(hear::<Hello>(&mut far).await.unwrap(), hello);
+        for message in [&b"first"[..], b""] {
+            assert_eq!(read(&mut far, 5).await.unwrap().as_deref(), Some(message));
+        }
+        assert!(read(&mut far, 3).await.is_err());
+        // A truncated message is an error.
+        drop(near);
+        let mut rest = &[9, 0, 0, 0, 1][..];
+        assert!(read(&mut rest, 9).await.is_err());
+        assert_eq!(read(&mut rest, 9).await.unwrap(), None);
+    }
+}

@@ -1,0 +1,564 @@
+//! Selects a cloud and its settings from `clouds.yaml`, `secure.yaml`, profiles and the `OS_*` variables, as openstacksdk
+//! does. In addition, the variables supply what a named cloud leaves out, and `OS_REGION_NAME` selects its region.
+//! Unlike in the `openstack` client, no other variable overrides a setting of a named cloud.
+
+pub mod credentials;
+mod files;
+mod settings;
+mod variables;
+
+use std::{collections::BTreeMap, path::Path};
+
+use serde_json::{Map, Value};
+
+/// Settings that contain the address of an API.
+const ADDRESSES: [&str; 5] = [
+    "auth_url",
+    "endpoint",
+    "url",
+    "image_endpoint_override",
+    "image_endpoint",
+];
+
+/// Environment variables by name.
+pub(crate) type Environment = BTreeMap<String, String>;
+
+/// The settings of a cloud, including those under `auth`, keyed by openstacksdk's names. It contains secrets, so it
+/// does not implement `Debug`.
+#[derive(Default)]
+pub struct Cloud {
+    settings: BTreeMap<String, String>,
+    /// The name that the user selected the cloud by, if any.
+    pub name: Option<String>,
+    /// Warnings about ignored settings, to be shown to the user.
+    pub warnings: Vec<String>,
+}
+
+impl Cloud {
+    /// Returns the value of the first of these settings that is not empty.
+    pub fn text(&self, names: &[&str]) -> Option<&str> {
+        let mut values = names.iter().filter_map(|name| self.settings.get(*name));
+        values.find(|value| !value.is_empty()).map(String::as_str)
+    }
+
+    /// Returns true if the boolean setting `name` is set to `value`.
+    pub(crate) fn says(&self, name: &str, value: bool) -> bool {
+        self.text(&[name]).and_then(settings::boolean) == Some(value)
+    }
+
+    /// Overrides a setting.
+    pub fn set(&mut self, name: &str, value: &str) {
+        self.settings.insert(name.to_owned(), value.to_owned());
+    }
+}
+
+/// Returns the environment variables of this process.
+pub fn environment() -> Environment {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect()
+}
+
+fn variable<'e>(environment: &'e Environment, name: &str) -> Option<&'e str> {
+    let value = environment.get(name).map(String::as_str);
+    value.filter(|value| !value.is_empty())
+}
+
+/// Loads the cloud `name` from the file at `path`, ignoring other files and the environment.
+pub(crate) fn in_file(path: &Path, name: &str) -> Result<Cloud, String> {
+    let file = files::read(path).map_err(|cause| format!("{}: {cause}", path.display()))?;
+    let none = || format!("{} has no cloud {name}", path.display());
+    let entry = file["clouds"].get(name).ok_or_else(none)?;
+    resolve(entry, None, None).map_err(|cause| format!("{}: cloud {name}: {cause}", path.display()))
+}
+
+/// Selects a cloud, in this order:
+/// 1. The cloud named by `name` or `OS_CLOUD`.
+/// 2. The cloud that the `OS_*` variables describe.
+/// 3. The only cloud in the files. This is skipped if the caller already has an endpoint.
+///
+/// If there is no cloud at all, returns whatever the variables set.
+pub fn find(
+    name: Option<&str>,
+    region: Option<&str>,
+    has_endpoint: bool,
+    environment: &Environment,
+) -> Result<Cloud, String> {
+    let name = name.or(variable(environment, "OS_CLOUD"));
+    let region = region.filter(|region| !region.is_empty());
+    let mut warnings = Vec::new();
+    if variable(environment, "OS_PROFILE").is_some() {
+        warnings.push("OS_PROFILE is not supported and has no effect".to_owned());
+    }
+    let own = settings::resolve(&entry_of_variables(environment), &Value::Null, region);
+    let own = own.map_err(|cause| format!("the variables OS_*: {cause}"))?;
+    let own_name = variable(environment, "OS_CLOUD_NAME").unwrap_or("envvars");
+    let is_own = own
+        .text(&ADDRESSES)
+        .or(own.text(&["auth_type", "token"]))
+        .is_some();
+    let found = match name.map_or(is_own || has_endpoint, |name| name == own_name) {
+        true => Ok(None),
+        false => find_in_files(name, region, &own, environment, &mut warnings),
+    };
+    match found {
+        Ok(cloud) => {
+            let mut cloud = cloud.unwrap_or(own);
+            cloud.name = name.map(str::to_owned);
+            cloud.warnings.append(&mut warnings);
+            Ok(cloud)
+        }
+        Err(cause) => {
+            warnings.insert(0, cause);
+            Err(warnings.join("; "))
+        }
+    }
+}
+
+/// Loads the cloud `name`, or else the only cloud of the files, and fills its gaps from `own`, the settings of the
+/// variables. Returns `None` if no cloud is named and the files have none.
+fn find_in_files(
+    name: Option<&str>,
+    region: Option<&str>,
+    own: &Cloud,
+    environment: &Environment,
+    warnings: &mut Vec<String>,
+) -> Result<Option<Cloud>, String> {
+    let is_named = name.is_some();
+    let (sources, clouds) = read_clouds(is_named, environment, warnings)?;
+    let names = Vec::from_iter(clouds.keys().map(String::as_str)).join(", ");
+    let (name, entry) = match name {
+        Some(name) if sources.is_empty() => {
+            return Err(format!("cloud {name}: there is no clouds.yaml"));
+        }
+        Some(name) => {
+            let none = || format!("{sources} has no cloud {name}, but: {names}");
+            clouds.get_key_value(name).ok_or_else(none)?
+        }
+        None if clouds.len() > 1 => {
+            return Err(format!(
+                "{sources} has several clouds: name one with --os-cloud, of {names}"
+            ));
+        }
+        None => match clouds.iter().next() {
+            Some(only) => only,
+            None => return Ok(None),
+        },
+    };
+    let public = match settings::profile_name(entry) {
+        Some(_) => files::search("clouds-public", None, environment)?.map(|(_, file)| file),
+        None => None,
+    };
+    let wanted = variable(environment, "OS_REGION_NAME").filter(|_| region.is_none());
+    let cloud = resolve(entry, public.as_ref(), region.or(wanted));
+    let mut cloud = cloud.map_err(|cause| format!("cloud {name}: {cause}"))?;
+    if let (Some(wanted), Some(regions)) = (wanted, entry["region_name"].as_str())
+        && !regions.split(',').any(|region| region == wanted)
+    {
+        warnings.push(format!(
+            "OS_REGION_NAME={wanted} overrides region_name {regions} of cloud {name}"
+        ));
+    }
+    variables::fill(&mut cloud, own);
+    let ignored = variables::ignored(&cloud, own, environment).join(", ");
+    if !ignored.is_empty() {
+        warnings.push(format!(
+            "these variables differ from cloud {name} and are ignored: {ignored}"
+        ));
+    }
+    if !is_named && cloud.text(&ADDRESSES).is_none() {
+        warnings.push(format!(
+            "cloud {name} has no auth_url or endpoint, so the local node is used"
+        ));
+    }
+    Ok(Some(cloud))
+}
+
+/// Loads the cloud `name` without filling it in from the `OS_*` variables. A command that works with two clouds uses
+/// this so that it does not send the credentials from the environment to both.
+pub fn find_without_variables(name: &str, environment: &Environment) -> Result<Cloud, String> {
+    let mut environment = environment.clone();
+    if name != variable(&environment, "OS_CLOUD_NAME").unwrap_or("envvars") {
+        environment.retain(|key, _| {
+            !key.starts_with("OS_")
+                || key.starts_with("OS_CLIENT_")
+                || key == "OS_CLOUD_NAME"
+                || key == "OS_REGION_NAME"
+        });
+    }
+    find(Some(name), None, false, &environment)
+}
+
+/// Returns the `OS_*` variables in the form of an entry of `clouds.yaml`.
+fn entry_of_variables(environment: &Environment) -> Value {
+    let settings = environment.iter().filter_map(|(name, value)| {
+        let name = name.strip_prefix("OS_")?.to_ascii_lowercase();
+        Some((name, Value::from(value.as_str())))
+    });
+    Value::Object(settings.collect())
+}
+
+/// Returns the paths of `clouds.yaml` and `secure.yaml`, for use in messages, and the merged clouds of both files.
+/// Unless a cloud is named, an entry that only `secure.yaml` has does not count beside other clouds.
+fn read_clouds(
+    is_named: bool,
+    environment: &Environment,
+    warnings: &mut Vec<String>,
+) -> Result<(String, Map<String, Value>), String> {
+    let mut paths: Vec<String> = Vec::new();
+    let mut read = |stem: &str, key: &str| -> Result<Value, String> {
+        let first = variable(environment, key);
+        let found = files::search(stem, first, environment)?;
+        if let Some(first) = first
+            && found
+                .as_ref()
+                .is_none_or(|(path, _)| path != Path::new(first))
+        {
+            warnings.push(format!(
+                "{key} is ignored: {first} does not exist or cannot be read"
+            ));
+        }
+        let Some((path, file)) = found else {
+            return Ok(Value::Null);
+        };
+        let (path, clouds) = (path.display().to_string(), &file["clouds"]);
+        if !clouds.is_object() && !clouds.is_null() {
+            warnings.push(format!("{path} is ignored: `clouds` is not a mapping"));
+        }
+        paths.push(path);
+        Ok(clouds
+            .as_object()
+            .cloned()
+            .map_or(Value::Null, Value::Object))
+    };
+    let listed = read("clouds", "OS_CLIENT_CONFIG_FILE")?;
+    let mut merged = listed.clone();
+    settings::merge(&mut merged, read("secure", "OS_CLIENT_SECURE_FILE")?);
+    let mut clouds = merged.as_object().cloned().unwrap_or_default();
+    if !is_named && clouds.len() > 1 {
+        clouds.retain(|name, _| {
+            let is_listed = listed.get(name.as_str()).is_some();
+            if !is_listed {
+                warnings.push(format!(
+                    "cloud {name} is only in secure.yaml, so it is used only if it is named"
+                ));
+            }
+            is_listed
+        });
+    }
+    Ok((paths.join(" with "), clouds))
+}
+
+/// Resolves an entry with its profile from `public`, the content of `clouds-public.yaml`. A missing profile is an error
+/// only if the entry has no address of its own.
+fn resolve(entry: &Value, public: Option<&Value>, region: Option<&str>) -> Result<Cloud, String> {
+    let name = settings::profile_name(entry);
+    let profile = name.and_then(|name| public?["public-clouds"].get(name));
+    let mut cloud = settings::resolve(entry, profile.unwrap_or(&Value::Null), region)?;
+    if let (Some(name), None) = (name, profile) {
+        let message = format!(
+            "no clouds-public.yaml has the profile {name}; openstacksdk's built-in and remote profiles are not supported"
+        );
+        if cloud.text(&ADDRESSES).is_none() {
+            // OS_AUTH_URL may belong to another provider, which must not receive this cloud's password.
+            return Err(format!(
+                "{message}: add auth_url to the cloud's entry, because OS_AUTH_URL does not replace a profile"
+            ));
+        }
+        cloud.warnings.push(message);
+    }
+    Ok(cloud)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLOUDS: &str = "
+clouds:
+  one:
+    auth: {auth_url: http://one, username: demo, project-name: p, password: wrong}
+    region_name: A
+    interface: [internal, public]
+    verify: false
+  two:
+    profile: big
+    auth: {username: other}
+    regions: [North, {name: South, values: {auth: {auth_url: http://south}}}]
+";
+
+    fn environment(folder: &Path, more: &[(&str, &str)]) -> Environment {
+        let home = folder.to_string_lossy().into_owned();
+        let home = [
+            ("XDG_CONFIG_HOME", home.as_str()),
+            ("XDG_CONFIG_DIRS", "/none"),
+        ];
+        let all = home.iter().chain(more);
+        all.map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect()
+    }
+
+    fn folder(files: &[(&str, &str)]) -> tempfile::TempDir {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::create_dir(folder.path().join("openstack")).unwrap();
+        for (name, text) in files {
+            std::fs::write(folder.path().join("openstack").join(name), text).unwrap();
+        }
+        folder
+    }
+
+    #[test]
+    fn a_named_cloud_is_made_of_its_files_and_region() {
+        let public = "public-clouds: {big: {auth: {auth_url: http://big}, interface: admin}}";
+        let secure = "clouds: {one: {auth: {password: right}}}";
+        let folder = folder(&[
+            ("clouds.yaml", CLOUDS),
+            ("secure.yml", secure),
+            ("clouds-public.json", public),
+        ]);
+        let set = environment(
+            folder.path(),
+            &[("OS_CLOUD", "one"), ("OS_USERNAME", "nobody")],
+        );
+        let one = find(None, None, true, &set).unwrap();
+        for (name, value) in [
+            ("auth_url", "http://one"),
+            ("username", "demo"),
+            ("project_name", "p"),
+            ("password", "right"),
+            ("region_name", "A"),
+            ("interface", "internal,public"),
+        ] {
+            assert_eq!(one.text(&[name]), Some(value), "{name}");
+        }
+        assert!(one.says("verify", false) && !one.says("verify", true));
+        let two = find(Some("two"), None, false, &set).unwrap();
+        assert_eq!(two.text(&["region_name"]), Some("North"));
+        assert_eq!(two.text(&["auth_url"]), Some("http://big"));
+        assert_eq!(two.text(&["interface"]), Some("admin"));
+        let south = find(Some("two"), Some("South"), false, &set).unwrap();
+        assert_eq!(south.text(&["auth_url"]), Some("http://south"));
+        for (name, region, words) in [
+            ("two", Some("West"), "no region West, but: North, South"),
+            ("three", None, "no cloud three, but: one, two"),
+        ] {
+            let Err(told) = find(Some(name), region, false, &set) else {
+                panic!("{name} was found");
+            };
+            assert!(told.contains(words), "{told}");
+        }
+    }
+
+    #[test]
+    fn without_a_name_it_is_that_of_the_variables_or_the_only_one() {
+        let several = folder(&[("clouds.yaml", CLOUDS)]);
+        let own = [("OS_AUTH_URL", "http://own"), ("OS_CACERT", "ca.pem")];
+        let set = environment(several.path(), &own);
+        let found = find(None, None, false, &set).unwrap();
+        assert_eq!(found.text(&["auth_url"]), Some("http://own"));
+        let set = environment(several.path(), &own[1..]);
+        assert!(find(None, None, false, &set).is_err());
+        let found = find(None, None, true, &set).unwrap();
+        assert_eq!(found.text(&["cacert"]), Some("ca.pem"));
+        assert_eq!(found.text(&["auth_url"]), None);
+        let single = folder(&[("clouds.yml", "clouds: {a: {auth: {auth_url: http://a}}}")]);
+        let found = find(None, None, false, &environment(single.path(), &[])).unwrap();
+        assert_eq!(found.text(&["auth_url"]), Some("http://a"));
+        let none = folder(&[]);
+        let found = find(None, None, false, &environment(none.path(), &[])).unwrap();
+        assert_eq!(found.text(&["auth_url"]), None);
+        let broken = folder(&[("clouds.yaml", "clouds: [")]);
+        assert!(find(None, None, false, &environment(broken.path(), &[])).is_err());
+    }
+
+    /// Finds the cloud `c` whose entry is `entry`.
+    fn find_entry(entry: &str, variables: &[(&str, &str)]) -> Result<Cloud, String> {
+        let text = format!("\u{feff}clouds:\r\n  c: {entry}\r\n");
+        let folder = folder(&[("clouds.yaml", text.as_str())]);
+        find(
+            Some("c"),
+            None,
+            false,
+            &environment(folder.path(), variables),
+        )
+    }
+
+    #[test]
+    fn variables_supply_only_what_a_named_cloud_leaves_out() {
+        let variables = [
+            ("OS_PASSWORD", "words"),
+            ("OS_INTERFACE", "internal"),
+            ("OS_PROJECT_ID", "other"),
+            ("OS_REGION_NAME", "Other"),
+        ];
+        let cloud = find_entry("{auth: {project_name: p}, region_name: A}", &variables).unwrap();
+        assert_eq!(cloud.text(&["password"]), Some("words"));
+        assert_eq!(cloud.text(&["interface"]), Some("internal"));
+        assert_eq!(cloud.text(&["project_id"]), None);
+        assert_eq!(cloud.text(&["region_name"]), Some("Other"));
+        let cloud = find_entry("{auth: {password: own}}", &[("OS_TOKEN", "t")]).unwrap();
+        assert_eq!(cloud.text(&["token"]), None);
+        let folder = folder(&[("secure.yaml", "clouds: {c: {auth: {username: u}}}")]);
+        let cloud = find_without_variables("c", &environment(folder.path(), &variables)).unwrap();
+        assert_eq!(cloud.text(&["password", "username"]), Some("u"));
+    }
+
+    #[test]
+    fn settings_have_the_precedence_and_the_forms_of_openstacksdk() {
+        for (entry, name, expected) in [
+            ("{username: top, auth: {username: in}}", "username", "in"),
+            (
+                "{project_name: top, auth: {project_name: in}}",
+                "project_name",
+                "top",
+            ),
+            ("{auth: {tenant_name: t}}", "project_name", "t"),
+            (
+                "{interface: admin, endpoint_type: internal}",
+                "interface",
+                "internal",
+            ),
+            ("{region_name: 'A,B'}", "region_name", "A"),
+            (
+                "{regions: [A], auth: {auth_url: 'http://{region_name}/{{}}'}}",
+                "auth_url",
+                "http://A/{}",
+            ),
+            ("{auth: {password: '{x}'}}", "password", "{x}"),
+            ("{verify: ca.pem}", "cacert", "ca.pem"),
+            ("{insecure: yes}", "insecure", "true"),
+        ] {
+            assert_eq!(
+                find_entry(entry, &[]).unwrap().text(&[name]),
+                Some(expected),
+                "{entry}"
+            );
+        }
+        assert!(
+            find_entry("{insecure: 'yes'}", &[])
+                .unwrap()
+                .says("insecure", true)
+        );
+    }
+
+    #[test]
+    fn what_cannot_be_used_is_named() {
+        let long = format!(
+            "{{a: {}, cacert: '{}'}}",
+            "x".repeat(1000),
+            "{a}".repeat(1000)
+        );
+        for (entry, expected) in [
+            ("{profile: ovh}", "profile ovh"),
+            (
+                "{auth: {auth_url: 'http://{nothing}'}}",
+                "auth_url: {nothing} is not",
+            ),
+            (
+                "{regions: [{name: A, interface: admin}]}",
+                "a region must be",
+            ),
+            ("text", "not a mapping"),
+            ("{auth: {password: !vault x}}", "line 2: this YAML tag"),
+            ("{profile: ours}", "OS_AUTH_URL does not replace a profile"),
+            (long.as_str(), "expands to more than"),
+        ] {
+            let error = find_entry(entry, &[]).err().unwrap();
+            assert!(error.contains(expected), "{error}");
+        }
+        let cloud = find_entry(
+            "{profile: ours, api_timeout: 5, auth: {auth_url: 'http://a'}}",
+            &[],
+        );
+        let warnings = cloud.unwrap().warnings.join("\n");
+        assert!(
+            warnings.contains("profile ours") && warnings.contains("api_timeout"),
+            "{warnings}"
+        );
+    }
+
+    #[test]
+    fn null_in_secure_yaml_leaves_a_mapping_alone() {
+        let clouds = "clouds: {c: {auth: {auth_url: http://a}}}";
+        for secure in ["clouds:", "clouds: {c: ~}", "clouds: {c: {auth: ~}}"] {
+            let folder = folder(&[("clouds.yaml", clouds), ("secure.yaml", secure)]);
+            let cloud = find(Some("c"), None, false, &environment(folder.path(), &[])).unwrap();
+            assert_eq!(cloud.text(&["auth_url"]), Some("http://a"), "{secure}");
+        }
+    }
+
+    #[test]
+    fn variables_supply_only_the_secret_that_the_cloud_needs() {
+        let names = ["password", "token", "application_credential_secret"];
+        let variables = [
+            ("OS_AUTH_TYPE", "token"),
+            ("OS_AUTH_URL", "http://other"),
+            ("OS_PASSWORD", "w"),
+            ("OS_TOKEN", "t"),
+            ("OS_APPLICATION_CREDENTIAL_SECRET", "s"),
+        ];
+        for (entry, expected) in [
+            ("{auth: {endpoint: http://a}}", ""),
+            ("{url: http://a}", ""),
+            ("{image_endpoint_override: http://a}", ""),
+            ("{auth: {username: u}}", "w"),
+            ("{auth: {application_credential_id: i}}", "s"),
+        ] {
+            let cloud = find_entry(entry, &variables).unwrap();
+            let secrets = names.map(|name| cloud.text(&[name]).unwrap_or_default());
+            assert_eq!(secrets.concat(), expected, "{entry}");
+            assert_eq!(cloud.text(&["auth_type"]), None, "{entry}");
+        }
+    }
+
+    #[test]
+    fn booleans_may_be_numbers_or_words() {
+        for (yes, no) in [("1", "0"), ("'yes'", "'no'"), ("'On'", "'OFF'")] {
+            let cloud = find_entry(&format!("{{insecure: {yes}, verify: {no}}}"), &[]).unwrap();
+            assert!(cloud.says("insecure", true) && cloud.says("verify", false));
+            assert_eq!(cloud.text(&["cacert"]), None);
+        }
+    }
+
+    #[test]
+    fn ignored_settings_and_variables_cause_warnings_without_secrets() {
+        let entry = "{auth: {password: hunter1, project_name: p}, password: hunter2, insecure: maybe, \
+                     region_name: North, image_region_name: East}";
+        let variables = [
+            ("OS_PASSWORD", "hunter3"),
+            ("OS_TENANT_NAME", "q"),
+            ("OS_AUTH_TYPE", "password"),
+            ("OS_REGION_NAME", "South"),
+            ("OS_PROFILE", "ours"),
+            ("OS_CLIENT_CONFIG_FILE", "/none/clouds.yaml"),
+        ];
+        let cloud = find_entry(entry, &variables).unwrap();
+        assert_eq!(cloud.text(&["password"]), Some("hunter1"));
+        let warnings = cloud.warnings.join("\n");
+        for expected in [
+            "are ignored: OS_PASSWORD, OS_TENANT_NAME",
+            "the value inside auth is used",
+            "insecure is neither true nor false",
+            "OS_REGION_NAME=South overrides region_name North",
+            "image_region_name East overrides the requested region South",
+            "OS_PROFILE is not supported",
+            "OS_CLIENT_CONFIG_FILE is ignored",
+        ] {
+            assert!(warnings.contains(expected), "{warnings}");
+        }
+        assert!(!warnings.contains("hunter"), "{warnings}");
+    }
+
+    #[test]
+    fn unused_parts_of_the_files_do_not_matter() {
+        let clouds = "clouds: {c: {auth: {auth_url: http://a}}}\nother: !vault x\n---\n";
+        let secure = "clouds: {old: {auth: {password: !vault x}}}";
+        let folder = folder(&[("clouds.yaml", clouds), ("secure.yaml", secure)]);
+        let set = environment(folder.path(), &[("OS_CACERT", "/x/{a}.pem")]);
+        for name in [Some("c"), None] {
+            let cloud = find(name, None, false, &set).unwrap();
+            assert_eq!(cloud.text(&["auth_url"]), Some("http://a"));
+            assert_eq!(cloud.text(&["cacert"]), Some("/x/{a}.pem"));
+        }
+    }
+}

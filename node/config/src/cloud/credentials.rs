@@ -1,0 +1,263 @@
+//! Turns the settings of a cloud into the body of a Keystone login request, without any network access.
+
+use std::path::PathBuf;
+
+use glimpse_tls::Trust;
+use http::HeaderValue;
+use serde_json::{Map, Value, json};
+
+use crate::cloud::Cloud;
+
+/// Converts a token to an `X-Auth-Token` value that is marked sensitive, which keeps it out of logs.
+pub(crate) fn secret(token: &str) -> Result<HeaderValue, String> {
+    let mut token = HeaderValue::from_str(token).map_err(|_| "the token is no token")?;
+    token.set_sensitive(true);
+    Ok(token)
+}
+
+fn user(cloud: &Cloud, kind: &str) -> Option<Map<String, Value>> {
+    if let Some(id) = cloud.text(&["user_id"]) {
+        return Some(Map::from_iter([("id".to_owned(), Value::from(id))]));
+    }
+    let name = cloud.text(&["username", "user_name"])?;
+    Some(Map::from_iter([
+        ("name".to_owned(), Value::from(name)),
+        ("domain".to_owned(), domain_of("user", cloud, kind)),
+    ]))
+}
+
+/// Returns the scope of the token to ask for: a project, a domain, a trust or the system.
+fn scope(cloud: &Cloud, kind: &str) -> Result<Option<Value>, String> {
+    let get = |name: &str| cloud.text(&[name]);
+    let project_or_domain = if let Some(id) = get("project_id") {
+        Some(json!({"project": {"id": id}}))
+    } else if let Some(name) = get("project_name") {
+        Some(json!({"project": {"name": name, "domain": domain_of("project", cloud, kind)}}))
+    } else if let Some(id) = get("domain_id") {
+        Some(json!({"domain": {"id": id}}))
+    } else {
+        get("domain_name").map(|name| json!({"domain": {"name": name}}))
+    };
+    let trust = get("trust_id").map(|id| json!({"OS-TRUST:trust": {"id": id}}));
+    let system = match get("system_scope") {
+        Some("all") => Some(json!({"system": {"all": true}})),
+        Some(_) => return Err("system_scope must be all".to_owned()),
+        None => None,
+    };
+    let mut scopes = [project_or_domain, trust, system].into_iter().flatten();
+    match (scopes.next(), scopes.next()) {
+        (only, None) => Ok(only),
+        (_, Some(_)) => {
+            Err("set only one of a project, a domain, trust_id and system_scope".to_owned())
+        }
+    }
+}
+
+/// Returns the domain of `owner`, which is "user" or "project". As in keystoneauth, any id overrides any name. The
+/// candidates from the second `domain_id` onward apply only where keystoneauth would send no domain, which Keystone
+/// rejects.
+fn domain_of(owner: &str, cloud: &Cloud, kind: &str) -> Value {
+    let has_project = cloud.text(&["project_id", "project_name"]).is_some();
+    let has_default = matches!(kind, "password" | "token");
+    let (own_id, own_name) = (format!("{owner}_domain_id"), format!("{owner}_domain_name"));
+    let candidates = [
+        (own_id.as_str(), true),
+        ("domain_id", has_project),
+        ("default_domain_id", has_default),
+        (own_name.as_str(), true),
+        ("domain_name", has_project),
+        ("default_domain_name", has_default),
+        ("domain_id", true),
+        ("domain_name", true),
+        ("default_domain_id", true),
+        ("default_domain_name", true),
+        ("default_domain", true),
+    ];
+    for (setting, applies) in candidates {
+        if applies && let Some(value) = cloud.text(&[setting]) {
+            return match setting.ends_with("_name") {
+                true => json!({"name": value}),
+                false => json!({"id": value}),
+            };
+        }
+    }
+    json!({"id": "default"})
+}
+
+fn expand_home(path: &str) -> PathBuf {
+    match path.strip_prefix("~/") {
+        Some(rest) => std::env::home_dir().unwrap_or_default().join(rest),
+        None => PathBuf::from(path),
+    }
+}
+
+/// How a client authenticates to a cloud.
+pub enum Credentials {
+    /// The client sends this token, or none, without asking Keystone.
+    Token(Option<HeaderValue>),
+    /// The client uses Keystone.
+    Keystone {
+        /// Keystone's URL, ending in `/v3`.
+        url: String,
+        /// The body of the token request, or `None` if the supplied token is used as it is.
+        request: Option<Value>,
+        /// The token supplied in the settings, if any.
+        given: Option<HeaderValue>,
+    },
+}
+
+impl Credentials {
+    /// Determines the login method and credentials from a cloud's settings.
+    pub fn from_cloud(cloud: &Cloud) -> Result<Self, String> {
+        let token = cloud.text(&["token"]);
+        let kind = match cloud.text(&["auth_type"]) {
+            Some(kind) => kind,
+            None if token.is_some() => "token",
+            None if cloud.text(&["application_credential_secret"]).is_some() => {
+                "v3applicationcredential"
+            }
+            None if cloud.text(&["auth_url"]).is_some() => "password",
+            None => "none",
+        };
+        let given = token.map(secret).transpose()?;
+        let need = |name: &str| {
+            let value = cloud.text(&[name]).map(str::to_owned);
+            value.ok_or_else(|| format!("{name} is not set, which a login by {kind} needs"))
+        };
+        let identity = match kind {
+            "none" | "None" => return Ok(Self::Token(None)),
+            "admin_token" | "token_endpoint" => return Ok(Self::Token(given)),
+            "token" | "v3token" => {
+                if token.is_none() {
+                    need("token")?;
+                }
+                if cloud.text(&["auth_url"]).is_none() {
+                    return Ok(Self::Token(given));
+                }
+                // Without a scope, the token is used as it is.
+                scope(cloud, kind)?.map(|_| json!({"methods": ["token"], "token": {"id": token}}))
+            }
+            "password" | "v3password" => {
+                let mut user = user(cloud, kind).ok_or("username is not set, nor user_id")?;
+                user.insert("password".to_owned(), need("password")?.into());
+                Some(json!({"methods": ["password"], "password": {"user": user}}))
+            }
+            "v3applicationcredential" => {
+                let mut credential = Map::new();
+                let secret = need("application_credential_secret")?;
+                credential.insert("secret".to_owned(), secret.into());
+                if let Some(id) = cloud.text(&["application_credential_id"]) {
+                    credential.insert("id".to_owned(), id.into());
+                } else {
+                    let name = need("application_credential_name")?;
+                    credential.insert("name".to_owned(), name.into());
+                    let user = user(cloud, kind).ok_or("user_id is not set, nor username")?;
+                    credential.insert("user".to_owned(), user.into());
+                }
+                let methods = ["application_credential"];
+                Some(json!({"methods": methods, "application_credential": credential}))
+            }
+            other => {
+                return Err(format!(
+                    "auth_type {other} is not supported; use password, v3applicationcredential, \
+                     token, admin_token or none"
+                ));
+            }
+        };
+        let url = need("auth_url")?;
+        let url = url.trim_end_matches('/');
+        let url = url.strip_suffix("/v2.0").unwrap_or(url);
+        // An application credential has its own scope, and Keystone rejects a request that specifies another.
+        let scope = match kind {
+            "v3applicationcredential" => None,
+            _ => scope(cloud, kind)?,
+        };
+        let request = identity.map(|identity| match scope {
+            Some(scope) => json!({"identity": identity, "scope": scope}),
+            None => json!({"identity": identity}),
+        });
+        Ok(Self::Keystone {
+            url: match url.ends_with("/v3") {
+                true => url.to_owned(),
+                false => format!("{url}/v3"),
+            },
+            request: request.map(|request| json!({"auth": request})),
+            given,
+        })
+    }
+}
+
+/// Checks that a cloud's settings are complete for a login, and that the TLS files they name are usable.
+pub(crate) fn check(cloud: &Cloud) -> Result<(), String> {
+    match Credentials::from_cloud(cloud)? {
+        Credentials::Token(_) => Ok(()),
+        Credentials::Keystone { url, .. } => tls_config(cloud, &url).map(drop),
+    }
+}
+
+/// Returns the TLS settings for requests to `url`. An error names the setting whose file is unusable.
+pub fn tls_config(cloud: &Cloud, url: &str) -> Result<rustls::ClientConfig, String> {
+    let file = |key: &str| cloud.text(&[key]).map(expand_home);
+    let (ca_file, certificate, key) = (file("cacert"), file("cert"), file("key"));
+    let insecure = cloud.says("insecure", true) || cloud.says("verify", false);
+    let trust = match url.starts_with("https://") {
+        true => Trust::new(ca_file.as_deref(), insecure),
+        false => Trust::Nothing,
+    };
+    // If `key` is not set, the certificate file also contains the key.
+    let identity = certificate.as_deref();
+    let identity = identity.map(|path| (path, key.as_deref().unwrap_or(path)));
+    glimpse_tls::client_config(trust, identity).map_err(|cause| {
+        let setting = match cause {
+            glimpse_tls::Error::Trust(_) if ca_file.is_none() => return cause.to_string(),
+            glimpse_tls::Error::Trust(_) if ca_file == file("verify") => "verify",
+            glimpse_tls::Error::Trust(_) => "cacert",
+            glimpse_tls::Error::Key(_) if key.is_some() => "key",
+            glimpse_tls::Error::Certificate(_) | glimpse_tls::Error::Key(_) => "cert",
+        };
+        format!("{setting}: {cause}")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the `auth` member of the request for a token.
+    fn request(settings: &[(&str, &str)]) -> Result<Value, String> {
+        let mut cloud = Cloud::default();
+        let account = [
+            ("auth_url", "http://127.0.0.1:1"),
+            ("username", "u"),
+            ("password", "w"),
+        ];
+        for (name, value) in account.iter().chain(settings) {
+            cloud.set(name, value);
+        }
+        let Credentials::Keystone { request, .. } = Credentials::from_cloud(&cloud)? else {
+            panic!("the cloud has no login");
+        };
+        Ok(request.unwrap()["auth"].clone())
+    }
+
+    #[test]
+    fn the_default_domain_applies_to_the_user_and_the_project() {
+        let auth = request(&[("project_name", "p"), ("default_domain_name", "Staff")]).unwrap();
+        let staff = json!({"name": "Staff"});
+        assert_eq!(auth["identity"]["password"]["user"]["domain"], staff);
+        assert_eq!(auth["scope"]["project"]["domain"], staff);
+    }
+
+    #[test]
+    fn a_token_has_one_scope_of_any_kind() {
+        for (setting, scope) in [
+            (("domain_id", "d"), json!({"domain": {"id": "d"}})),
+            (("trust_id", "t"), json!({"OS-TRUST:trust": {"id": "t"}})),
+            (("system_scope", "all"), json!({"system": {"all": true}})),
+        ] {
+            assert_eq!(request(&[setting]).unwrap()["scope"], scope);
+        }
+        let error = request(&[("project_id", "p"), ("trust_id", "t")]).unwrap_err();
+        assert!(error.contains("only one"), "{error}");
+    }
+}

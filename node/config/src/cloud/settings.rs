@@ -1,0 +1,284 @@
+//! Turns a cloud's entry, its profile and its region into flat settings, with the precedence of openstacksdk.
+
+use std::collections::BTreeMap;
+
+use glimpse_host::yaml;
+use serde_json::{Map, Value};
+
+use super::Cloud;
+
+/// Settings that have aliases. Each entry has the current name, then all names from lowest to highest precedence. For
+/// these settings, a top-level value overrides a value inside `auth`.
+const NAMES: [(&str, &[&str]); 15] = [
+    ("project_id", &["tenant_id", "project_id"]),
+    ("project_name", &["tenant_name", "project_name"]),
+    ("token", &["auth_token", "token"]),
+    ("domain_id", &["domain_id"]),
+    ("domain_name", &["domain_name"]),
+    ("user_domain_id", &["user_domain_id"]),
+    ("user_domain_name", &["user_domain_name"]),
+    ("project_domain_id", &["project_domain_id"]),
+    ("project_domain_name", &["project_domain_name"]),
+    ("auth_type", &["auth_plugin", "auth_type"]),
+    ("interface", &["interface", "endpoint_type"]),
+    (
+        "image_interface",
+        &["image_interface", "image_endpoint_type"],
+    ),
+    ("cacert", &["cacert"]),
+    ("insecure", &["insecure"]),
+    ("verify", &["verify"]),
+];
+
+/// Settings in which `{name}` stands for another setting.
+const TEMPLATES: [&str; 6] = [
+    "auth_url",
+    "image_endpoint_override",
+    "image_endpoint",
+    "cacert",
+    "cert",
+    "key",
+];
+
+const MAX_EXPANDED_BYTES: usize = 64 << 10;
+
+/// Settings that change how openstacksdk connects and have no effect here.
+const UNSUPPORTED: [&str; 3] = ["api_timeout", "timeout", "vendor_hook"];
+
+/// Returns the current name of a setting that may be an alias.
+pub(super) fn current_name(name: &str) -> &str {
+    let found = NAMES.into_iter().find(|(_, names)| names.contains(&name));
+    found.map_or(name, |(current, _)| current)
+}
+
+/// Parses the value of a boolean setting.
+pub(super) fn boolean(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" | "1" => Some(true),
+        "false" | "no" | "off" | "0" => Some(false),
+        _ => None,
+    }
+}
+
+/// Merges `secure.yaml` into `clouds.yaml`: mappings key by key, anything else by replacing it. Null does not replace
+/// a mapping.
+pub(super) fn merge(base: &mut Value, other: Value) {
+    match (base, other) {
+        (Value::Object(base), Value::Object(other)) => {
+            for (key, value) in other {
+                merge(base.entry(key).or_insert(Value::Null), value);
+            }
+        }
+        (Value::Object(_), Value::Null) => {}
+        (base, other) => *base = other,
+    }
+}
+
+/// Returns the name of the entry's profile.
+pub(super) fn profile_name(entry: &Value) -> Option<&str> {
+    let name = entry.get("profile").or_else(|| entry.get("cloud"))?;
+    name.as_str().filter(|name| !name.is_empty())
+}
+
+/// Returns the settings of `entry` on top of those of `profile`, which may be null. Without `wanted`, the cloud's first
+/// region applies.
+pub(super) fn resolve(
+    entry: &Value,
+    profile: &Value,
+    wanted: Option<&str>,
+) -> Result<Cloud, String> {
+    for layer in [entry, profile] {
+        yaml::reject_tags(layer).map_err(|cause| cause.to_string())?;
+    }
+    if !entry.is_object() {
+        return Err("it is not a mapping of settings".to_owned());
+    }
+    let (region, values) = choose_region(entry, profile, wanted)?;
+    let (mut top, mut auth) = (BTreeMap::new(), BTreeMap::new());
+    for layer in [profile, entry, &values] {
+        overlay(&mut top, layer);
+        overlay(&mut auth, &layer["auth"]);
+    }
+    let mut cloud = Cloud::default();
+    cloud.settings.extend(top.clone());
+    let is_set = |(_, value): &(String, String)| !value.is_empty();
+    cloud
+        .settings
+        .extend(auth.clone().into_iter().filter(is_set));
+    for (current, names) in NAMES {
+        let values = names
+            .iter()
+            .flat_map(|name| [auth.get(*name), top.get(*name)]);
+        if let Some(value) = values.flatten().rfind(|value| !value.is_empty()) {
+            cloud.set(current, value);
+        }
+    }
+    if !region.is_empty() {
+        cloud.set("region_name", &region);
+    }
+    // The Python `requests` library treats a `verify` that is not a boolean as the path of a CA file.
+    let is_switch = cloud.says("verify", true) || cloud.says("verify", false);
+    if !is_switch && let Some(path) = cloud.text(&["cacert", "verify"]).map(str::to_owned) {
+        cloud.set("cacert", &path);
+    }
+    for name in TEMPLATES {
+        if let Some(template) = cloud.text(&[name]) {
+            let is_path = matches!(name, "cacert" | "cert" | "key");
+            let text = expand(template, &cloud.settings, is_path);
+            let text = text.map_err(|cause| format!("{name}: {cause}"))?;
+            cloud.set(name, &text);
+        }
+    }
+    cloud.warnings = warnings(&cloud, &top, &auth, wanted);
+    Ok(cloud)
+}
+
+/// Returns warnings about settings that have no effect. `top` and `auth` are the settings beside and inside `auth`.
+fn warnings(
+    cloud: &Cloud,
+    top: &BTreeMap<String, String>,
+    auth: &BTreeMap<String, String>,
+    wanted: Option<&str>,
+) -> Vec<String> {
+    let mut found = Vec::new();
+    for name in UNSUPPORTED {
+        if cloud.text(&[name]).is_some() {
+            found.push(format!(
+                "the cloud setting {name} is not supported and has no effect"
+            ));
+        }
+    }
+    for (name, inside) in auth.iter().filter(|(_, value)| !value.is_empty()) {
+        if let Some(beside) = top.get(name)
+            && !beside.is_empty()
+            && beside != inside
+        {
+            let place = match cloud.settings.get(name) == Some(beside) {
+                true => "beside",
+                false => "inside",
+            };
+            found.push(format!(
+                "the cloud sets {name} twice, and the value {place} auth is used"
+            ));
+        }
+    }
+    if cloud
+        .text(&["insecure"])
+        .is_some_and(|text| boolean(text).is_none())
+    {
+        found.push(
+            "the cloud setting insecure is neither true nor false and has no effect".to_owned(),
+        );
+    }
+    if let (Some(wanted), Some(used)) = (wanted, cloud.text(&["image_region_name"]))
+        && wanted != used
+    {
+        found.push(format!(
+            "the cloud's image_region_name {used} overrides the requested region {wanted}"
+        ));
+    }
+    found
+}
+
+/// Copies the members of `layer` into `settings`. Null clears a setting, and a list is joined with commas.
+fn overlay(settings: &mut BTreeMap<String, String>, layer: &Value) {
+    for (name, value) in layer.as_object().into_iter().flatten() {
+        let text = match value {
+            Value::String(text) => text.clone(),
+            Value::Array(items) => Vec::from_iter(items.iter().filter_map(Value::as_str)).join(","),
+            Value::Null => String::new(),
+            Value::Bool(_) | Value::Number(_) | Value::Object(_) => continue,
+        };
+        settings.insert(name.replace('-', "_"), text);
+    }
+}
+
+/// Returns the name of the region, which may be empty, and the settings that it overrides.
+fn choose_region(
+    entry: &Value,
+    profile: &Value,
+    wanted: Option<&str>,
+) -> Result<(String, Value), String> {
+    let keys = ["regions", "region_name", "region-name"];
+    let mut places = [entry, profile]
+        .into_iter()
+        .flat_map(|layer| keys.map(|key| &layer[key]));
+    let regions: Vec<Value> = match places.find(|regions| !regions.is_null()) {
+        Some(Value::Array(regions)) => regions.clone(),
+        Some(Value::String(names)) if names.contains(',') => {
+            names.split(',').map(Value::from).collect()
+        }
+        Some(Value::String(name)) if !name.is_empty() => {
+            let name = wanted.unwrap_or(name.as_str());
+            return Ok((name.to_owned(), Value::Null));
+        }
+        Some(Value::Object(_)) => return Err("regions must be a list".to_owned()),
+        Some(_) | None => Vec::new(),
+    };
+    let regions = regions
+        .iter()
+        .map(split_region)
+        .collect::<Result<Vec<_>, _>>()?;
+    let Some(wanted) = wanted else {
+        return Ok(regions.into_iter().next().unwrap_or_default());
+    };
+    if regions.is_empty() {
+        return Ok((wanted.to_owned(), Value::Null));
+    }
+    let names = Vec::from_iter(regions.iter().map(|(name, _)| name.as_str())).join(", ");
+    let found = regions.into_iter().find(|(name, _)| name == wanted);
+    found.ok_or_else(|| format!("no region {wanted}, but: {names}"))
+}
+
+/// Splits a region entry into its name and the settings it overrides. An entry is either a name or a mapping with
+/// `name` and `values`. A null in `values` overrides nothing.
+fn split_region(region: &Value) -> Result<(String, Value), String> {
+    let mut keys = region.as_object().into_iter().flat_map(Map::keys);
+    let is_valid = keys.all(|key| key == "name" || key == "values");
+    let name = region
+        .as_str()
+        .or(region["name"].as_str())
+        .filter(|_| is_valid);
+    let name = name.ok_or("a region must be a name, or a mapping with name and values")?;
+    let mut values = region["values"].as_object().cloned().unwrap_or_default();
+    values.retain(|_, value| !value.is_null());
+    Ok((name.to_owned(), Value::Object(values)))
+}
+
+/// Replaces each `{name}` with that setting, in one pass. `{{` and `}}` stand for braces. A path whose braces do not name a
+/// setting stays as it is.
+fn expand(
+    template: &str,
+    settings: &BTreeMap<String, String>,
+    is_path: bool,
+) -> Result<String, String> {
+    let invalid = |cause: String| match is_path {
+        true => Ok(template.to_owned()),
+        false => Err(cause),
+    };
+    let mut text = String::new();
+    let mut rest = template;
+    while let Some((before, after)) = rest.split_once('{') {
+        text.push_str(&before.replace("}}", "}"));
+        if let Some(after) = after.strip_prefix('{') {
+            text.push('{');
+            rest = after;
+            continue;
+        }
+        let Some((name, after)) = after.split_once('}') else {
+            return invalid("a { is not closed".to_owned());
+        };
+        let Some(value) = settings.get(name) else {
+            return invalid(format!("{{{name}}} is not a setting of the cloud"));
+        };
+        text.push_str(value);
+        if text.len() > MAX_EXPANDED_BYTES {
+            return Err(format!(
+                "it expands to more than {MAX_EXPANDED_BYTES} bytes"
+            ));
+        }
+        rest = after;
+    }
+    text.push_str(&rest.replace("}}", "}"));
+    Ok(text)
+}

@@ -1,0 +1,153 @@
+//! Validates the database keys of `[registry]`, and turns them into settings for the SQL backend.
+
+use std::{
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use glimpse_host::values::Secret;
+use glimpse_sql::{Cipher, Dialect, Progress, Target};
+use parking_lot::Mutex;
+
+use crate::{Config, Problem, RegistryConfig};
+
+/// The maximum of `registry.page`. Each ID in a page takes one statement parameter, or up to three in SQLite.
+const MOST_PAGE: usize = 10_000;
+
+const SAY_EVERY: Duration = Duration::from_secs(3);
+
+impl RegistryConfig {
+    /// Whether the registry is kept in a database.
+    pub fn is_database(&self) -> bool {
+        self.kind != "replicated"
+    }
+
+    /// Returns the database settings, or `None` for a replicated registry. Reads the password and key files.
+    pub fn database(&self) -> Result<Option<glimpse_sql::Config>, Problem> {
+        let dialect = match self.kind.as_str() {
+            "replicated" if self.url.is_empty() && self.read_url.is_empty() => return Ok(None),
+            "replicated" => {
+                let message = "is \"replicated\", which has no url: say sqlite or mysql";
+                return Err(Problem::new("registry.type", message));
+            }
+            "sqlite" => Dialect::Sqlite,
+            "mysql" => Dialect::MySql,
+            other => {
+                let message =
+                    format!("{other:?} is no type of registry: replicated, sqlite, mysql");
+                return Err(Problem::new("registry.type", message));
+            }
+        };
+        let password = secret("registry.password_file", self.password_file.as_ref())?;
+        let target = |key, url: &Secret| {
+            let target = Target::parse(url.reveal(), password.as_deref());
+            match target.map_err(|message| Problem::new(key, message))? {
+                target if target.dialect() == dialect => Ok(target),
+                _ => Err(Problem::new(key, format!("is none of {}", self.kind))),
+            }
+        };
+        let replica =
+            (!self.read_url.is_empty()).then(|| target("registry.read_url", &self.read_url));
+        Ok(Some(glimpse_sql::Config {
+            replica: replica.transpose()?,
+            ..self.settings(target("registry.url", &self.url)?, None)?
+        }))
+    }
+
+    /// Returns the settings for a database given on the command line. The encryption key defaults to the configured
+    /// one, but the configured password is never used.
+    pub fn database_at(
+        &self,
+        url: &str,
+        password: Option<&PathBuf>,
+        key: Option<&PathBuf>,
+    ) -> Result<glimpse_sql::Config, Problem> {
+        let target = Target::parse(url, secret("--password-file", password)?.as_deref());
+        self.settings(target.map_err(|message| Problem::new("URL", message))?, key)
+    }
+
+    fn settings(
+        &self,
+        target: Target,
+        key: Option<&PathBuf>,
+    ) -> Result<glimpse_sql::Config, Problem> {
+        let name = key.map_or("registry.encryption_key_file", |_| "--encryption-key-file");
+        let cipher = secret(name, key.or(self.encryption_key_file.as_ref()))?.map(|text| {
+            Cipher::new(text.as_bytes())
+                .ok_or_else(|| Problem::new(name, "must hold 16, 24 or 32 bytes"))
+        });
+        Ok(glimpse_sql::Config {
+            target,
+            replica: None,
+            cipher: cipher.transpose()?,
+            causal_reads: self.causal_reads,
+            timeout: self.timeout,
+            retries: self.retries,
+            retry_interval: self.retry_interval,
+            poll_interval: self.poll_interval,
+            page: self.page,
+            history: self.history,
+            self_url: Some(self.worker_self_reference_url.clone()).filter(|url| !url.is_empty()),
+            progress: now_and_then(|what, count| tracing::info!(count, "of the database: {what}")),
+        })
+    }
+}
+
+/// Wraps a progress callback so that it is called at most once every few seconds.
+pub fn now_and_then(tell: impl Fn(&str, u64) + Send + Sync + 'static) -> Progress {
+    let last = Mutex::new(Instant::now());
+    Arc::new(move |what, count| {
+        let mut last = last.lock();
+        if last.elapsed() >= SAY_EVERY {
+            *last = Instant::now();
+            tell(what, count);
+        }
+    })
+}
+
+fn secret(key: &'static str, file: Option<&PathBuf>) -> Result<Option<String>, Problem> {
+    let read = |path: &PathBuf| match glimpse_text::read(path) {
+        Ok(text) => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
+        Err(cause) => Err(Problem::new(key, format!("{}: {cause}", path.display()))),
+    };
+    file.map(read).transpose()
+}
+
+impl Config {
+    /// Returns true if no other node can share this node's registry.
+    pub fn is_alone(&self) -> bool {
+        self.cluster.listen.is_empty() && !self.registry.is_database()
+    }
+
+    pub(crate) fn check_database(&self, found: &mut Vec<Problem>) {
+        let registry = &self.registry;
+        found.extend(registry.database().err());
+        let (is_database, own_url) = (registry.is_database(), &registry.worker_self_reference_url);
+        let checks = [
+            (
+                !(1..=MOST_PAGE).contains(&registry.page),
+                "registry.page",
+                "must be from 1 to 10000",
+            ),
+            (
+                !own_url.is_empty() && !crate::validate::is_url(own_url),
+                "registry.worker_self_reference_url",
+                "must be a URL such as \"http://10.0.0.1:9292\", or empty",
+            ),
+            (registry.history == 0, "registry.history", "must not be 0"),
+            (
+                registry.poll_interval.is_zero(),
+                "registry.poll_interval",
+                "must not be 0",
+            ),
+            (
+                is_database && !self.cluster.bootstrap.is_empty(),
+                "cluster.bootstrap",
+                "must be empty: nodes on one database find each other there",
+            ),
+        ];
+        let failed = checks.into_iter().filter(|(is_wrong, ..)| *is_wrong);
+        found.extend(failed.map(|(_, key, message)| Problem::new(key, message)));
+    }
+}

@@ -1,0 +1,154 @@
+//! Overrides configuration keys from environment variables: `GLIMPSE_API__LISTEN` sets `api.listen`.
+//!
+//! The type of the key's default determines how the value is parsed. A string is taken as is, a number or boolean is
+//! parsed, a list is a TOML array or comma-separated, and a table is a TOML inline table.
+
+use std::ffi::OsString;
+
+use serde::Serialize;
+use toml::{Table, Value};
+
+use crate::{Problem, schema};
+
+/// The prefix of all variable names. A variable with this prefix that matches no key is an error.
+const PREFIX: &str = "GLIMPSE_";
+
+/// A key whose value comes from the environment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Override {
+    /// The key in dotted form.
+    pub key: String,
+    /// The name of the environment variable.
+    pub variable: String,
+}
+
+/// Applies the variables to `table`. Returns the keys that they set, and the errors for unknown names and values of the
+/// wrong type.
+pub(crate) fn overlay<E>(
+    known: &Table,
+    table: &mut Table,
+    environment: E,
+) -> (Vec<Override>, Vec<Problem>)
+where
+    E: IntoIterator<Item = (OsString, OsString)>,
+{
+    let (mut overrides, mut problems) = (Vec::new(), Vec::new());
+    let mut variables: Vec<(String, OsString)> = environment
+        .into_iter()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value)))
+        .filter(|(name, _)| name.starts_with(PREFIX))
+        .collect();
+    // Sort so that a whole table is set before its individual keys, and so that errors have a stable order.
+    variables.sort();
+    for (variable, value) in variables {
+        let placed = match value.into_string() {
+            Ok(text) => place(known, table, &variable, &text),
+            Err(_) => Err("not UTF-8".to_owned()),
+        };
+        match placed {
+            Ok(key) => overrides.push(Override { key, variable }),
+            Err(message) => problems.push(Problem::new(variable, message)),
+        }
+    }
+    (overrides, problems)
+}
+
+/// Builds the error message for an unknown variable, suggesting a similar valid name if there is one.
+fn unknown(known: &Table, path: &str) -> String {
+    fn collect(known: &Table, prefix: &str, names: &mut Vec<String>) {
+        for (key, value) in known {
+            let name = format!("{prefix}{key}");
+            if let Value::Table(below) = value {
+                collect(below, &format!("{name}__"), names);
+            }
+            names.push(name);
+        }
+    }
+    let mut names = Vec::new();
+    collect(known, "", &mut names);
+    match schema::nearest(names.iter().map(String::as_str), path) {
+        Some(name) => {
+            let name = name.to_ascii_uppercase();
+            format!("unknown key; did you mean {PREFIX}{name}?")
+        }
+        None => "unknown key".to_owned(),
+    }
+}
+
+/// Stores one variable's value in `table` and returns its dotted key.
+fn place(all: &Table, table: &mut Table, name: &str, text: &str) -> Result<String, String> {
+    let path = name
+        .strip_prefix(PREFIX)
+        .unwrap_or(name)
+        .to_ascii_lowercase();
+    let mut known = all;
+    let mut table = table;
+    let mut parts = path.split("__").peekable();
+    while let Some(part) = parts.next() {
+        let Some(default) = known.get(part) else {
+            return Err(unknown(all, &path));
+        };
+        if parts.peek().is_none() {
+            let value = typed(default, text)?;
+            let unknown = match (default, &value) {
+                (Value::Table(known), Value::Table(table)) => schema::unknown_keys(known, table),
+                (Value::Array(_), Value::Array(_)) => {
+                    let pair = |value: &Value| Table::from_iter([(part.to_owned(), value.clone())]);
+                    schema::unknown_keys(&pair(default), &pair(&value))
+                }
+                _ => Vec::new(),
+            };
+            if let Some(problem) = unknown.first() {
+                return Err(problem.to_string());
+            }
+            table.insert(part.to_owned(), value);
+            return Ok(path.replace("__", "."));
+        }
+        let Value::Table(inner) = default else {
+            return Err(format!("{part:?} has no keys below it"));
+        };
+        known = inner;
+        let below = table
+            .entry(part)
+            .or_insert_with(|| Value::Table(Table::new()));
+        let Value::Table(below) = below else {
+            return Err(format!("{part:?} is not a table in the file"));
+        };
+        table = below;
+    }
+    Err(unknown(all, &path))
+}
+
+/// Parses `text` as a value of the same type as `default`.
+fn typed(default: &Value, text: &str) -> Result<Value, String> {
+    match default {
+        Value::String(_) => Ok(Value::String(text.to_owned())),
+        Value::Integer(_) => text
+            .trim()
+            .parse()
+            .map(Value::Integer)
+            .map_err(|_| format!("{text:?} is no whole number")),
+        Value::Boolean(_) => text
+            .trim()
+            .parse()
+            .map(Value::Boolean)
+            .map_err(|_| format!("{text:?} is neither true nor false")),
+        Value::Array(_) if text.trim().is_empty() => Ok(Value::Array(Vec::new())),
+        Value::Array(items) if !text.trim_start().starts_with('[') => {
+            let like = items
+                .first()
+                .cloned()
+                .unwrap_or(Value::String(String::new()));
+            text.split(',')
+                .map(|item| typed(&like, item.trim()))
+                .collect::<Result<_, _>>()
+                .map(Value::Array)
+        }
+        Value::Array(_) | Value::Table(_) => format!("value = {text}")
+            .parse::<Table>()
+            .ok()
+            .and_then(|mut table| table.remove("value"))
+            .ok_or_else(|| "not in TOML form".to_owned()),
+        Value::Float(_) | Value::Datetime(_) => Err("no key has this type".to_owned()),
+    }
+}

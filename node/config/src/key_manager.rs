@@ -1,0 +1,104 @@
+//! `[key_manager]`: access to Barbican, which holds the certificates of signed images and the keys of encrypted images.
+
+use std::{path::PathBuf, time::Duration};
+
+use glimpse_host::values;
+use serde::{Deserialize, Serialize};
+
+use crate::{AuthMode, Config, Problem};
+
+/// `[key_manager]`
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KeyManagerConfig {
+    /// Barbican's base URL; `/v1` is appended if missing. If empty, the URL comes from the service catalog of the
+    /// caller's token.
+    pub endpoint: String,
+    /// The catalog interface to use: `public`, `internal` or `admin`.
+    pub interface: String,
+    /// The catalog region to use. Empty means any region.
+    pub region_name: String,
+    /// PEM file of the CAs that sign Barbican's certificate. `None` uses the system's CAs.
+    #[serde(with = "values::optional_path")]
+    pub cafile: Option<PathBuf>,
+    /// Skip verification of Barbican's TLS certificate.
+    pub insecure: bool,
+    /// Timeout for connecting to Barbican.
+    #[serde(with = "values::duration")]
+    pub http_connect_timeout: Duration,
+    /// Total timeout for a call, including queueing and retries. When it expires, the request fails with 503.
+    #[serde(with = "values::duration")]
+    pub timeout: Duration,
+    /// Number of retries after a connection failure or a 502, 503 or 504 response.
+    pub http_request_max_retries: u32,
+    /// Maximum number of concurrent calls to Barbican.
+    pub concurrent_calls: usize,
+    /// Maximum size of a response, which holds a certificate, in bytes.
+    #[serde(with = "values::size")]
+    pub answer_size: usize,
+    /// Use the `[auth.keystone]` account to delete a deleted image's key when the caller's token is lost or expired.
+    /// This is done only if the caller could have deleted the key.
+    pub use_service_account: bool,
+}
+
+impl Default for KeyManagerConfig {
+    fn default() -> Self {
+        Self {
+            endpoint: String::new(),
+            interface: "public".to_owned(),
+            region_name: String::new(),
+            cafile: None,
+            insecure: false,
+            http_connect_timeout: Duration::from_secs(5),
+            timeout: Duration::from_secs(10),
+            http_request_max_retries: 2,
+            concurrent_calls: 16,
+            answer_size: 64 << 10,
+            use_service_account: false,
+        }
+    }
+}
+
+impl Config {
+    pub(crate) fn warn_of_key_manager(&self, found: &mut Vec<Problem>) {
+        if self.key_manager.insecure {
+            let message = "whoever is between this node and the key manager signs images";
+            found.push(Problem::new("key_manager.insecure", message));
+        }
+        let asked = self.key_manager != KeyManagerConfig::default();
+        if asked && self.key_manager.endpoint.is_empty() && self.auth.mode != AuthMode::Keystone {
+            let message = "has no effect without endpoint: there is no catalog";
+            found.push(Problem::new("key_manager", message));
+        }
+    }
+
+    pub(crate) fn check_key_manager(&self, found: &mut Vec<Problem>) {
+        let manager = &self.key_manager;
+        if !(manager.endpoint.is_empty() || crate::validate::is_url(&manager.endpoint)) {
+            let message = "must be a URL such as \"https://keys.example.org:9311\", or empty";
+            found.push(Problem::new("key_manager.endpoint", message));
+        }
+        if !matches!(&*manager.interface, "public" | "internal" | "admin") {
+            let message = "must be public, internal or admin";
+            found.push(Problem::new("key_manager.interface", message));
+        }
+        if let Some(path) = &manager.cafile
+            && let Err(cause) = std::fs::File::open(path)
+        {
+            let message = format!("{}: {cause}", path.display());
+            found.push(Problem::new("key_manager.cafile", message));
+        }
+        if manager.use_service_account && self.auth.mode != AuthMode::Keystone {
+            let key = "key_manager.use_service_account";
+            found.push(Problem::new(key, "needs auth.mode = \"keystone\""));
+        }
+        if manager.concurrent_calls == 0 {
+            let key = "key_manager.concurrent_calls";
+            found.push(Problem::new(key, "must be at least 1"));
+        }
+        if manager.answer_size < 4 << 10 {
+            let key = "key_manager.answer_size";
+            found.push(Problem::new(key, "must be at least 4KiB"));
+        }
+    }
+}

@@ -1,0 +1,324 @@
+//! The configuration: one TOML file in which every key has a default and can be overridden by an environment variable.
+//!
+//! The defaults of these structs are the single source of truth. Serialized as a TOML table, they define which keys
+//! exist (any other key is rejected by name), how environment variables are parsed, and what `ops/glimpse.example.toml`
+//! must contain.
+
+pub mod cloud;
+pub mod database;
+mod environment;
+mod import;
+mod key_manager;
+mod keystone;
+mod limits_keystone;
+mod listener;
+mod live;
+pub(crate) mod network;
+pub mod peer_tls;
+mod pinned_sets;
+mod remote;
+mod schedule;
+mod schema;
+pub mod sections;
+#[cfg(test)]
+mod tests;
+mod unbuilt;
+mod validate;
+mod warnings;
+
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+};
+
+use glimpse_host::telemetry::config::LogConfig;
+use glimpse_protocol::{image_format::ImageFormatConfig, properties::Properties};
+use serde::{Deserialize, Serialize};
+
+pub use self::{
+    network::Network,
+    sections::{
+        api::apply_name_match, auth::RuleFormat, cache::cache_config, edge::trust, limits::WINDOW,
+        sites::cloud_of,
+    },
+};
+pub use environment::Override;
+pub use import::{ConversionConfig, ImportConfig};
+pub use key_manager::KeyManagerConfig;
+pub use keystone::KeystoneConfig;
+pub use limits_keystone::LimitsKeystoneConfig;
+pub use listener::{CorsConfig, Tls};
+pub use live::Live;
+pub use live::is_live;
+pub use remote::{RemoteConfig, RemoteContent};
+pub use schedule::{Schedule, Window};
+pub use schema::{changed_keys, nearest};
+pub use sections::{
+    AdminConfig, ApiConfig, AuthConfig, AuthMode, CacheConfig, CleanerConfig, ClusterConfig,
+    ClusterTls, Limits, LocationsConfig, NodeConfig, OutboundConfig, Placement, PrefetcherConfig,
+    ReaperConfig, RegistryConfig, ReplicatorConfig, SiteConfig, SiteReplicatorConfig,
+    StoreAuditorConfig, StoreCache, StoreConfig, WorkersConfig,
+};
+pub use sections::{BootSetsConfig, EdgeConfig, EdgeSiteConfig, LinkConfig, Unverified};
+pub use sections::{EventsConfig, PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
+pub use sections::{NameMatch, NbdConfig, NbdLimits};
+pub use unbuilt::UriFilter;
+
+/// The whole configuration.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Config {
+    /// `[node]`
+    pub node: NodeConfig,
+    /// `[api]`
+    pub api: ApiConfig,
+    /// `[admin]`
+    pub admin: AdminConfig,
+    /// `[auth]`
+    pub auth: AuthConfig,
+    /// `[key_manager]`
+    pub key_manager: KeyManagerConfig,
+    /// `[cluster]`
+    pub cluster: ClusterConfig,
+    /// `[registry]`
+    pub registry: RegistryConfig,
+    /// `[[stores]]`
+    pub stores: Vec<StoreConfig>,
+    /// `[[placement]]`
+    pub placement: Vec<Placement>,
+    /// `[[sites]]`
+    pub sites: Vec<SiteConfig>,
+    /// `[cache]`
+    pub cache: CacheConfig,
+    /// `[edge]`
+    pub edge: EdgeConfig,
+    /// `[limits]`
+    pub limits: Limits,
+    /// `[image_format]`
+    pub image_format: ImageFormatConfig,
+    /// `[import]`
+    pub import: ImportConfig,
+    /// `[locations]`
+    pub locations: LocationsConfig,
+    /// `[outbound]`
+    pub outbound: OutboundConfig,
+    /// `[workers]`
+    pub workers: WorkersConfig,
+    /// `[log]`
+    pub log: LogConfig,
+    /// The keys that were set by environment variables.
+    #[serde(skip)]
+    pub overrides: Vec<Override>,
+    /// The file that the configuration was read from.
+    #[serde(skip)]
+    pub file: Option<PathBuf>,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            node: NodeConfig::default(),
+            api: ApiConfig::default(),
+            admin: AdminConfig::default(),
+            auth: AuthConfig::default(),
+            key_manager: KeyManagerConfig::default(),
+            cluster: ClusterConfig::default(),
+            registry: RegistryConfig::default(),
+            stores: vec![StoreConfig {
+                default: true,
+                ..StoreConfig::default()
+            }],
+            placement: Vec::new(),
+            sites: Vec::new(),
+            cache: CacheConfig::default(),
+            edge: EdgeConfig::default(),
+            limits: Limits::default(),
+            image_format: ImageFormatConfig::default(),
+            import: ImportConfig::default(),
+            locations: LocationsConfig::default(),
+            outbound: OutboundConfig::default(),
+            workers: WorkersConfig::default(),
+            log: LogConfig::default(),
+            overrides: Vec::new(),
+            file: None,
+        }
+    }
+}
+
+/// An error or warning about one configuration key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Problem {
+    /// The key in dotted form, or the name of the environment variable.
+    pub key: String,
+    /// A description of the problem.
+    pub message: String,
+}
+
+impl Problem {
+    pub fn new(key: impl Into<String>, message: impl Into<String>) -> Self {
+        Self {
+            key: key.into(),
+            message: message.into(),
+        }
+    }
+
+    /// Adds the name of the environment variable that set the key, if any, so that the operator does not search the
+    /// file for it.
+    fn told(mut self, overrides: &[Override]) -> Self {
+        let is_of = |set: &&Override| {
+            let below = self.key.strip_prefix(&set.key);
+            below.is_some_and(|below| below.is_empty() || below.starts_with(['.', '[']))
+        };
+        if let Some(Override { variable, .. }) = overrides.iter().find(is_of) {
+            self.message.push_str(&format!(" (set by {variable})"));
+        }
+        self
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.key, self.message)
+    }
+}
+
+/// Why the configuration could not be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigError {
+    /// The file cannot be read.
+    #[error("{}: {cause}", path.display())]
+    Unreadable {
+        /// The path of the configuration file.
+        path: PathBuf,
+        /// The I/O error.
+        cause: std::io::Error,
+    },
+    /// The file is not valid TOML.
+    #[error("{}: {cause}", path.display())]
+    Syntax {
+        /// The path of the configuration file.
+        path: PathBuf,
+        /// The position and description of the error.
+        cause: String,
+    },
+    /// Some keys are unknown or invalid. The list is never empty.
+    #[error("{}", lines(.0))]
+    Invalid(Vec<Problem>),
+}
+
+fn lines(problems: &[Problem]) -> String {
+    let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
+    lines.join("\n")
+}
+
+impl Config {
+    /// Loads the configuration from `file`, or from the defaults if it is `None`. Applies the `GLIMPSE_…` variables of
+    /// `environment`, reads the secret files and validates the result, reporting as many problems as possible at once.
+    pub fn load<E>(file: Option<&Path>, environment: E) -> Result<Self, ConfigError>
+    where
+        E: IntoIterator<Item = (std::ffi::OsString, std::ffi::OsString)>,
+    {
+        let mut table = match file {
+            Some(path) => read(path)?,
+            None => toml::Table::new(),
+        };
+        let known = schema::known();
+        let mut problems = schema::unknown_keys(&known, &table);
+        let (overrides, wrong) = environment::overlay(&known, &mut table, environment);
+        problems.extend(wrong);
+        if !problems.is_empty() {
+            return Err(ConfigError::Invalid(problems));
+        }
+        match Self::of(table) {
+            Ok(config) => Ok(Self {
+                overrides,
+                file: file.map(Path::to_owned),
+                ..config
+            }),
+            Err(problems) => {
+                let told = problems.into_iter().map(|problem| problem.told(&overrides));
+                Err(ConfigError::Invalid(told.collect()))
+            }
+        }
+    }
+
+    /// Builds a configuration from a TOML table, with the same validation as for a file.
+    pub fn of(table: toml::Table) -> Result<Self, Vec<Problem>> {
+        let unknown = schema::unknown_keys(&schema::known(), &table);
+        if !unknown.is_empty() {
+            return Err(unknown);
+        }
+        let mut config: Self = serde_path_to_error::deserialize(toml::Value::Table(table))
+            .map_err(|error| {
+                let key = error.path().to_string();
+                vec![Problem::new(key, error.into_inner().message())]
+            })?;
+        let mut problems = config.read_secrets();
+        problems.extend(config.read_properties().err());
+        config.settle();
+        problems.extend(config.problems());
+        match problems.is_empty() {
+            true => Ok(config),
+            false => Err(problems),
+        }
+    }
+
+    /// Reads the definitions of custom properties.
+    fn read_properties(&mut self) -> Result<(), Problem> {
+        if let Some(path) = &self.image_format.schema_file {
+            self.image_format.properties = Properties::read(path)
+                .map_err(|message| Problem::new("image_format.schema_file", message))?;
+        }
+        Ok(())
+    }
+
+    /// Fills in the defaults that depend on other keys.
+    fn settle(&mut self) {
+        for store in &mut self.stores {
+            let named = !(store.path.as_os_str().is_empty() && store.directories.is_empty());
+            if store.kind == "file" && !named {
+                store.path = self.node.data_dir.join("images");
+            }
+        }
+        if self.import.staging_dir.as_os_str().is_empty() {
+            self.import.staging_dir = self.node.data_dir.join("staging");
+        }
+        if let [only] = self.stores.as_mut_slice() {
+            only.default = true;
+        }
+    }
+
+    /// Returns the configuration of a small test node that keeps its data under `root` and listens on free ports.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn for_tests(root: &Path) -> Self {
+        let mut config = Self::default();
+        config.node.data_dir = root.join("data");
+        config.stores[0].path = root.join("data/images");
+        config.import.staging_dir = root.join("data/staging");
+        config.api.listen = "127.0.0.1:0".to_owned();
+        config.admin.listen = "127.0.0.1:0".to_owned();
+        config.cache.size = 64 << 20;
+        config.limits.drain_timeout = std::time::Duration::from_secs(2);
+        config
+    }
+}
+
+fn read(path: &Path) -> Result<toml::Table, ConfigError> {
+    let text = glimpse_text::read(path).map_err(|cause| ConfigError::Unreadable {
+        path: path.to_owned(),
+        cause,
+    })?;
+    text.parse::<toml::Table>().map_err(|cause| {
+        // Report only the position, because the line may contain a password.
+        let before = cause
+            .span()
+            .and_then(|span| text.get(..span.start))
+            .unwrap_or_default();
+        let line = before.matches('\n').count() + 1;
+        let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
+        ConfigError::Syntax {
+            path: path.to_owned(),
+            cause: format!("line {line}, column {column}: {}", cause.message()),
+        }
+    })
+}

@@ -1,0 +1,193 @@
+//! Mutual TLS between nodes. Each side presents a certificate that is signed by the cluster's own CA and issued for its
+//! `node.name`.
+
+use std::{sync::Arc, time::Duration};
+
+use glimpse_host::tls::{TlsError, pair};
+use parking_lot::Mutex;
+use rustls::{
+    ClientConfig, RootCertStore, ServerConfig,
+    client::verify_server_name,
+    crypto::ring,
+    pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject as _},
+    server::{ParsedCertificate, WebPkiClientVerifier, danger::ClientCertVerifier},
+};
+
+use crate::ClusterTls;
+
+/// How long before a certificate expires the warning starts.
+const SOON: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// The TLS configurations for incoming and outgoing connections.
+#[derive(Clone)]
+pub struct Keys {
+    pub server: Arc<ServerConfig>,
+    pub client: Arc<ClientConfig>,
+}
+
+/// The paths of the cluster's certificate files, and the TLS configurations that were last loaded from them.
+pub struct Tls {
+    files: ClusterTls,
+    last: Mutex<Keys>,
+}
+
+/// Checks that the certificate files are usable. Succeeds if none are configured.
+pub fn check(files: &ClusterTls) -> Result<(), TlsError> {
+    Tls::open(files).map(drop)
+}
+
+/// Returns true if the certificate in `files` is issued for `name`.
+pub(crate) fn is_of(files: &ClusterTls, name: &str) -> bool {
+    let read = pair(&files.cert, &files.key);
+    read.is_ok_and(|(chain, _)| chain.first().is_some_and(|own| is_for(own, name)))
+}
+
+/// Returns a warning if other nodes would reject the certificate of the node `name`, now or within 30 days. Only this
+/// node's own files are consulted.
+pub fn doubt(files: &ClusterTls, name: &str) -> Option<String> {
+    let (chain, _) = pair(&files.cert, &files.key).ok()?;
+    let (own, others) = chain.split_first()?;
+    if !is_for(own, name) {
+        return Some(format!("the certificate is not for {name:?} (node.name)"));
+    }
+    let judge = judge(&Arc::new(signers(files).ok()?)).ok()?;
+    let now = UnixTime::now();
+    let soon = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + SOON);
+    let refused = |at| judge.verify_client_cert(own, others, at).err();
+    if let Some(cause) = refused(now) {
+        return Some(format!("other nodes refuse the certificate: {cause}"));
+    }
+    let cause = refused(soon)?;
+    Some(format!(
+        "other nodes will refuse the certificate in 30 days: {cause}"
+    ))
+}
+
+impl Tls {
+    /// Loads the certificate files. Returns `None` if none are configured, in which case connections do not use TLS.
+    pub fn open(files: &ClusterTls) -> Result<Option<Self>, TlsError> {
+        if files.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(Self {
+            files: files.clone(),
+            last: Mutex::new(read(files)?),
+        }))
+    }
+
+    /// Returns the TLS configurations for a new connection. The files are reloaded each time, so new certificates take
+    /// effect immediately. While the files are unusable, the last good configurations stay in use.
+    pub fn keys(&self) -> Keys {
+        let mut last = self.last.lock();
+        match read(&self.files) {
+            Ok(keys) => *last = keys,
+            Err(cause) => tracing::error!(
+                %cause,
+                "cluster.tls: the files cannot be used; the certificate of before stays in use"
+            ),
+        }
+        last.clone()
+    }
+}
+
+/// Builds the TLS configurations from the current contents of the files.
+pub fn read(files: &ClusterTls) -> Result<Keys, TlsError> {
+    let (chain, key) = pair(&files.cert, &files.key)?;
+    let refused = |cause: rustls::Error| TlsError::Refused {
+        cert: files.cert.clone(),
+        key: files.key.clone(),
+        cause,
+    };
+    let roots = Arc::new(signers(files)?);
+    let judge = judge(&roots).map_err(refused)?;
+    let provider = Arc::new(ring::default_provider());
+    let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
+        .with_safe_default_protocol_versions()
+        .and_then(|config| {
+            let config = config.with_client_cert_verifier(judge);
+            config.with_single_cert(chain.clone(), key.clone_key())
+        })
+        .map_err(refused)?;
+    let client = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .and_then(|config| {
+            let config = config.with_root_certificates(roots);
+            config.with_client_auth_cert(chain, key)
+        })
+        .map_err(refused)?;
+    Ok(Keys {
+        server: Arc::new(server),
+        client: Arc::new(client),
+    })
+}
+
+/// Loads the certificates of the cluster's CA.
+fn signers(files: &ClusterTls) -> Result<RootCertStore, TlsError> {
+    let not_pem = || TlsError::NotPem {
+        path: files.ca.clone(),
+        what: "certificate",
+    };
+    let pem = glimpse_host::tls::read_pem(&files.ca).map_err(|_| not_pem())?;
+    let signers = CertificateDer::pem_slice_iter(&pem)
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|_| not_pem())?;
+    let mut roots = RootCertStore::empty();
+    for signer in signers {
+        roots.add(signer).map_err(|_| not_pem())?;
+    }
+    match roots.is_empty() {
+        true => Err(not_pem()),
+        false => Ok(roots),
+    }
+}
+
+/// Builds the verifier for the client certificates of connecting peers.
+fn judge(roots: &Arc<RootCertStore>) -> Result<Arc<dyn ClientCertVerifier>, rustls::Error> {
+    let provider = Arc::new(ring::default_provider());
+    let judge = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider).build();
+    judge.map_err(|error| rustls::Error::General(error.to_string()))
+}
+
+/// Returns true if a certificate is issued for the node `name`.
+pub fn is_for(certificate: &CertificateDer<'_>, name: &str) -> bool {
+    let Ok(name) = ServerName::try_from(name) else {
+        return false;
+    };
+    ParsedCertificate::try_from(certificate)
+        .is_ok_and(|certificate| verify_server_name(&certificate, &name).is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
+
+    use super::*;
+
+    /// Returns the warning, if any, for a certificate that expires in `days` days.
+    fn doubt_of(days: u64) -> Option<String> {
+        let folder = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: String| {
+            let path = folder.path().join(name);
+            std::fs::write(&path, text).unwrap();
+            path
+        };
+        let mut authority = CertificateParams::new(Vec::new()).unwrap();
+        authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let key = KeyPair::generate().unwrap();
+        let ca = write("ca", authority.self_signed(&key).unwrap().pem());
+        let issuer = Issuer::new(authority, key);
+        let mut params = CertificateParams::new(vec!["one".to_owned()]).unwrap();
+        let ends = UnixTime::now().as_secs() + days * 24 * 3600;
+        params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(ends);
+        let key = KeyPair::generate().unwrap();
+        let cert = write("cert", params.signed_by(&key, &issuer).unwrap().pem());
+        let key = write("key", key.serialize_pem());
+        doubt(&ClusterTls { cert, key, ca }, "one")
+    }
+
+    #[test]
+    fn it_is_said_weeks_before_a_certificate_ends() {
+        assert_eq!(doubt_of(60), None);
+        assert!(doubt_of(10).unwrap().contains("will refuse"));
+    }
+}

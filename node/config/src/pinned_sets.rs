@@ -1,0 +1,130 @@
+//! Detects likely mistakes in `workers.prefetcher.pinned_sets`. A list query treats any unknown name as a property and
+//! matches nothing for an impossible value, so a mistyped set would otherwise be accepted and pin nothing.
+
+use glimpse_protocol::list_query;
+use glimpse_registry::{
+    query::{Filter, ListQuery, TextColumn},
+    status::Status,
+};
+
+use crate::{Config, Problem, nearest};
+
+const KEY: &str = "workers.prefetcher.pinned_sets";
+
+/// Names to suggest for a typo: the built-in list parameters and the most common properties.
+const NAMES: &str = "checksum container_format created_at disk_format id limit member_status min_disk min_ram name \
+    os_hash_algo os_hash_value os_hidden owner protected size size_max size_min sort sort_dir sort_key status tag \
+    updated_at virtual_size visibility architecture os_distro os_type os_version";
+
+impl Config {
+    pub(crate) fn check_pinned_sets(&self, found: &mut Vec<Problem>) {
+        for set in &self.workers.prefetcher.pinned_sets {
+            let wrong = match list_query::of_set(set, &self.limits) {
+                Ok(query) if finds_nothing(&query) => {
+                    "no active image can be in it: look at its status, ids and numbers".to_owned()
+                }
+                Ok(_) => continue,
+                Err(error) => error.to_string(),
+            };
+            found.push(Problem::new(KEY, format!("{set:?}: {wrong}")));
+        }
+    }
+
+    pub(crate) fn warn_of_pinned_sets(&self, found: &mut Vec<Problem>) {
+        for set in &self.workers.prefetcher.pinned_sets {
+            let filters = list_query::of_set(set, &self.limits).map(|query| query.filters);
+            for doubt in filters.iter().flatten().filter_map(|it| self.doubt(it)) {
+                found.push(Problem::new(KEY, format!("{set:?}: {doubt}")));
+            }
+        }
+    }
+
+    /// Returns a warning for a filter that is valid but probably unintended.
+    fn doubt(&self, filter: &Filter) -> Option<String> {
+        let unknown = |formats: &[String], known: &[String]| {
+            let is_known = |format: &str| known.iter().any(|it| it.eq_ignore_ascii_case(format));
+            let format = formats.iter().find(|format| !is_known(format))?;
+            Some(format!(
+                "{format:?} is none of the formats in [image_format]"
+            ))
+        };
+        if let Filter::Property(name, value) = filter {
+            let meant = nearest(NAMES.split(' '), name).filter(|meant| meant != name);
+            return match meant {
+                Some(meant) => Some(format!(
+                    "{name:?} is taken for a property; did you mean {meant:?}?"
+                )),
+                None if value.is_empty() || name.contains([' ', '?', '/']) => Some(format!(
+                    "{name:?} is taken for a property with the value {value:?}"
+                )),
+                None => None,
+            };
+        }
+        if let Filter::Text(TextColumn::DiskFormat, formats) = filter {
+            return unknown(formats, &self.image_format.disk_formats);
+        }
+        if let Filter::Text(TextColumn::ContainerFormat, formats) = filter {
+            return unknown(formats, &self.image_format.container_formats);
+        }
+        None
+    }
+}
+
+fn finds_nothing(query: &ListQuery) -> bool {
+    let is_void = |filter: &Filter| {
+        matches!(filter, Filter::Nothing)
+            || matches!(filter, Filter::Id(ids) if ids.is_empty())
+            || matches!(filter, Filter::Number(_, least, most) if least > most)
+            || matches!(filter, Filter::Status(any) if !any.contains(&Status::Active))
+    };
+    query.limit == 0 || query.filters.iter().any(is_void)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_set_that_can_find_nothing_is_refused_and_a_likely_slip_is_warned_of() {
+        for (set, is_refused, warning) in [
+            (
+                "visibility=public&tag=golden&os_distro=debian&limit=2",
+                false,
+                None,
+            ),
+            (
+                "status=active&disk_format=in:raw,qcow2&hw_disk_bus=scsi",
+                false,
+                None,
+            ),
+            ("visibility=pubic", true, None),
+            ("status=activ", true, None),
+            ("id=1f0c", true, None),
+            ("size=1GiB", true, None),
+            ("limit=0", true, None),
+            ("visibilty=public", false, Some("mean \"visibility\"")),
+            ("owner=a&tags=golden", false, Some("mean \"tag\"")),
+            ("os_ditsro=debian", false, Some("mean \"os_distro\"")),
+            ("owner=a&golden", false, Some("with the value \"\"")),
+            ("/v2/images?tag=golden", false, Some("taken for a property")),
+            ("disk_format=qcow", false, Some("none of the formats")),
+        ] {
+            let mut config = Config::default();
+            config.workers.prefetcher.pinned_sets = vec![set.to_owned()];
+            let told = |all: Vec<Problem>| {
+                all.iter()
+                    .map(Problem::to_string)
+                    .find(|it| it.contains(KEY))
+            };
+            assert_eq!(told(config.problems()).is_some(), is_refused, "{set}");
+            let warned = told(config.warnings());
+            assert_eq!(warned.is_some(), warning.is_some(), "{set}: {warned:?}");
+            assert!(
+                warned
+                    .unwrap_or_default()
+                    .contains(warning.unwrap_or_default()),
+                "{set}"
+            );
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Derives the set of valid keys from the serialized defaults, and uses it to find unknown and changed keys.
+
+use toml::{Table, Value};
+
+use crate::{Config, Problem};
+
+/// Returns every key with its default, as a TOML table.
+pub(crate) fn known() -> Table {
+    // The defaults can always be represented in TOML; the test of the example file verifies this.
+    Table::try_from(Config::default()).unwrap_or_default()
+}
+
+/// Returns a problem for each key of `table` that is not in `known`, by its dotted name.
+pub(crate) fn unknown_keys(known: &Table, table: &Table) -> Vec<Problem> {
+    let mut found = Vec::new();
+    walk(known, table, "", &mut found);
+    found
+}
+
+/// Returns the dotted names of the keys whose values differ. A list is compared as a whole.
+pub fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
+    fn compare(old: &Table, new: &Table, prefix: &str, found: &mut Vec<String>) {
+        for (key, value) in new {
+            let name = format!("{prefix}{key}");
+            match (old.get(key), value) {
+                (Some(Value::Table(old)), Value::Table(new)) => {
+                    compare(old, new, &format!("{name}."), found);
+                }
+                (Some(old), new) if old == new => {}
+                (Some(_) | None, _) => found.push(name),
+            }
+        }
+    }
+    let table = |config: &Config| Table::try_from(config).unwrap_or_default();
+    let mut found = Vec::new();
+    compare(&table(old), &table(new), "", &mut found);
+    // Secrets are redacted when serialized, so compare them separately.
+    let secrets = |config: &Config| {
+        let (auth, limits) = (&config.auth.keystone, &config.limits.keystone);
+        [
+            ("auth.keystone.password", auth.password.clone()),
+            (
+                "auth.keystone.application_credential_secret",
+                auth.application_credential_secret.clone(),
+            ),
+            ("limits.keystone.password", limits.password.clone()),
+            (
+                "limits.keystone.application_credential_secret",
+                limits.application_credential_secret.clone(),
+            ),
+        ]
+    };
+    for ((key, before), (_, after)) in secrets(old).into_iter().zip(secrets(new)) {
+        if before != after && !found.iter().any(|known| known == key) {
+            found.push(key.to_owned());
+        }
+    }
+    let mut stores = old.stores.iter().zip(&new.stores);
+    if stores.any(|(old, new)| old.s3 != new.s3 || old.swift != new.swift || old.proxy != new.proxy)
+        && !found.iter().any(|key| key == "stores")
+    {
+        found.push("stores".to_owned());
+    }
+    found
+}
+
+fn walk(known: &Table, table: &Table, prefix: &str, found: &mut Vec<Problem>) {
+    for (key, value) in table {
+        let name = format!("{prefix}{key}");
+        match (known.get(key), value) {
+            (None, _) => found.push(Problem::new(&name, unknown(known, key))),
+            (Some(Value::Table(known)), Value::Table(table)) => {
+                walk(known, table, &format!("{name}."), found);
+            }
+            (Some(Value::Array(known)), Value::Array(items)) => {
+                let Some(Value::Table(known)) = known.first() else {
+                    continue;
+                };
+                for (index, item) in items.iter().enumerate() {
+                    if let Value::Table(table) = item {
+                        walk(known, table, &format!("{name}[{index}]."), found);
+                    }
+                }
+            }
+            // A value of the wrong type is reported during deserialization.
+            (Some(_), _) => {}
+        }
+    }
+}
+
+/// Builds the error message for an unknown key, suggesting a similar key of the same table if there is one.
+fn unknown(known: &Table, key: &str) -> String {
+    match nearest(known.keys().map(String::as_str), key) {
+        Some(name) => format!("unknown key; did you mean {name:?}?"),
+        None => "unknown key".to_owned(),
+    }
+}
+
+/// Returns the name closest to a misspelled one, if it is at most two edits away and the edits affect less than half of
+/// it.
+pub fn nearest<'a>(names: impl Iterator<Item = &'a str>, wrong: &str) -> Option<&'a str> {
+    let (steps, name) = names.map(|name| (distance(name, wrong), name)).min()?;
+    (steps <= 2 && steps * 2 < wrong.len()).then_some(name)
+}
+
+/// Returns the Levenshtein distance between `a` and `b`.
+fn distance(a: &str, b: &str) -> usize {
+    let b: Vec<char> = b.chars().collect();
+    let mut row: Vec<usize> = (0..=b.len()).collect();
+    for (i, from) in a.chars().enumerate() {
+        let mut diagonal = i;
+        let mut left = i + 1;
+        for (cell, to) in row.iter_mut().skip(1).zip(&b) {
+            let best = (diagonal + usize::from(from != *to))
+                .min(left + 1)
+                .min(*cell + 1);
+            diagonal = std::mem::replace(cell, best);
+            left = best;
+        }
+        if let Some(first) = row.first_mut() {
+            *first = i + 1;
+        }
+    }
+    row.last().copied().unwrap_or(0)
+}

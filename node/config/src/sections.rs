@@ -1,0 +1,38 @@
+//! The configuration sections, with their keys and defaults.
+
+pub(crate) mod api;
+pub(crate) mod auth;
+pub(crate) mod cache;
+pub mod cluster;
+pub(crate) mod edge;
+pub(crate) mod limits;
+mod nbd;
+mod node;
+mod outbound;
+mod placement;
+mod registry;
+pub(crate) mod sites;
+mod store;
+mod upkeep;
+mod workers;
+
+pub use api::{ApiConfig, EventsConfig, NameMatch};
+pub use auth::{AuthConfig, AuthMode};
+pub use cache::CacheConfig;
+pub use cluster::{ClusterConfig, ClusterTls};
+pub use edge::{BootSetsConfig, EdgeConfig, EdgeSiteConfig, LinkConfig, Unverified};
+
+pub use limits::Limits;
+
+pub use nbd::{NbdConfig, NbdLimits};
+pub use node::{AdminConfig, NodeConfig};
+pub use outbound::{LocationsConfig, OutboundConfig};
+pub use placement::Placement;
+pub use registry::RegistryConfig;
+pub use sites::{SiteConfig, SiteReplicatorConfig};
+pub use store::{StoreCache, StoreConfig};
+pub use upkeep::{PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
+pub use workers::{
+    CleanerConfig, PrefetcherConfig, ReaperConfig, ReplicatorConfig, StoreAuditorConfig,
+    WorkersConfig,
+};

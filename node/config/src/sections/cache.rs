@@ -1,0 +1,155 @@
+//! `[cache]`: the chunk cache and the manifests.
+
+use std::time::Duration;
+
+use glimpse_host::{data_dir::DataDir, values};
+use serde::{Deserialize, Serialize};
+
+use crate::Config;
+
+/// `[cache]`
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CacheConfig {
+    /// Must be true in this version.
+    pub enabled: bool,
+    /// Enable `/v2/cache`, and advertise the API versions that include it.
+    pub api: bool,
+    /// Also enable the legacy `/v2/cached_images` and `/v2/queued_images`.
+    pub legacy_api: bool,
+    /// Maximum number of images for which access statistics (hits and times) are kept.
+    pub accounts: usize,
+    /// How often the access statistics are written to disk, if they have changed.
+    #[serde(with = "values::duration")]
+    pub accounts_interval: Duration,
+    /// Number of recent downloads kept for `glimpse cache explain`. The limit applies separately to downloads that
+    /// waited for a chunk and to those that did not.
+    pub explained_downloads: usize,
+    /// Maximum number of images queued for prefetching.
+    pub queue: usize,
+    /// Number of attempts before a prefetch is abandoned.
+    pub prefetch_attempts: u32,
+    /// Size of the disk tier, in bytes.
+    #[serde(with = "values::size")]
+    pub size: u64,
+    /// Maximum number of bytes of the disk tier that pinned images may use.
+    #[serde(with = "values::size")]
+    pub pinned_size: u64,
+    /// Bytes that the disk tier leaves free on its file system.
+    #[serde(with = "values::size")]
+    pub keep_free: u64,
+    /// Use `sendfile` to serve data from the disk tier, if its file system is suitable.
+    pub sendfile: bool,
+    /// Size of the memory tier, in bytes. 0 disables it.
+    #[serde(with = "values::size")]
+    pub memory: u64,
+    /// Maximum number of concurrent chunk reads per store, and of concurrent chunk verifications in the disk tier.
+    pub max_fills: usize,
+    /// Timeout for reading one chunk from one of the image's locations.
+    #[serde(with = "values::duration")]
+    pub fill_timeout: Duration,
+    /// Maximum backoff before a failed read from an `http` store is retried.
+    #[serde(with = "values::duration_or_zero")]
+    pub outage_pause: Duration,
+    /// How long a peer that reads a chunk for this node may stay silent before the next peer is tried.
+    #[serde(with = "values::duration")]
+    pub peer_timeout: Duration,
+    /// Maximum age of this node's inventory of the chunks that its peers have cached.
+    #[serde(with = "values::duration")]
+    pub holdings_interval: Duration,
+    /// A chunk that was last verified longer ago than this is verified again when it is read. 0 verifies on every read.
+    #[serde(with = "values::duration_or_zero")]
+    pub audit_interval: Duration,
+    /// Rate limit in bytes per second for background verification, which checks unread chunks in memory within
+    /// `audit_interval`. 0 disables it.
+    #[serde(with = "values::size")]
+    pub audit_rate: u64,
+    /// The period within which background verification covers chunks that are only on disk. With 0, they are verified
+    /// only before they are served.
+    #[serde(with = "values::duration_or_zero")]
+    pub cold_audit_interval: Duration,
+    /// How long pages that were found in memory are assumed to stay resident. 0 checks on every read.
+    #[serde(with = "values::duration_or_zero")]
+    pub residency_interval: Duration,
+    /// Maximum number of chunks that a download fetches beyond the one needed next.
+    pub read_ahead: usize,
+    /// Bytes of memory for serving chunks when no cache slot is available.
+    #[serde(with = "values::size")]
+    pub unpooled_memory: u64,
+    /// How long a download waits for space in `unpooled_memory`.
+    #[serde(with = "values::duration")]
+    pub unpooled_wait: Duration,
+    /// Bytes of memory for decoded manifests.
+    #[serde(with = "values::size")]
+    pub manifest_memory: u64,
+    /// Maximum number of lost manifests that are rebuilt from image data concurrently.
+    pub manifest_rebuilds: usize,
+    /// Maximum number of manifests that are built concurrently for images that never had one.
+    pub manifest_learns: usize,
+    /// Maximum number of manifest builds that are running, queued or recently failed.
+    pub manifest_rebuild_queue: usize,
+    /// How long to wait before retrying a failed manifest build.
+    #[serde(with = "values::duration")]
+    pub manifest_rebuild_pause: Duration,
+}
+
+impl CacheConfig {
+    /// Returns the effective limit on pinned bytes: `pinned_size`, capped at three quarters of the disk tier to leave
+    /// room for other images.
+    pub fn most_pinned(&self) -> u64 {
+        self.pinned_size.min(self.size / 4 * 3)
+    }
+}
+
+impl Default for CacheConfig {
+    fn default() -> Self {
+        Self {
+            enabled: true,
+            api: true,
+            legacy_api: false,
+            accounts: 1024,
+            accounts_interval: Duration::from_secs(60),
+            explained_downloads: 4096,
+            queue: 1024,
+            prefetch_attempts: 3,
+            size: 20 << 30,
+            pinned_size: 10 << 30,
+            keep_free: 1 << 30,
+            sendfile: true,
+            memory: 512 << 20,
+            max_fills: 16,
+            fill_timeout: Duration::from_secs(120),
+            outage_pause: Duration::from_secs(5),
+            peer_timeout: Duration::from_secs(1),
+            holdings_interval: Duration::from_secs(10),
+            audit_interval: Duration::from_secs(600),
+            audit_rate: 64 << 20,
+            cold_audit_interval: Duration::from_hours(30 * 24),
+            residency_interval: Duration::from_millis(100),
+            read_ahead: 8,
+            unpooled_memory: 64 << 20,
+            unpooled_wait: Duration::from_secs(5),
+            manifest_memory: 64 << 20,
+            manifest_rebuilds: 2,
+            manifest_learns: 8,
+            manifest_rebuild_queue: 64,
+            manifest_rebuild_pause: Duration::from_secs(60),
+        }
+    }
+}
+
+pub fn cache_config(config: &Config, data_dir: &DataDir) -> glimpse_cache::Config {
+    glimpse_cache::Config {
+        dir: data_dir.cache(),
+        memory: config.cache.memory,
+        size: config.cache.size,
+        keep_free: config.cache.keep_free,
+        sendfile: config.cache.sendfile,
+        hot_on_disk: config.api.tls.files().is_none(),
+        max_fills: config.cache.max_fills,
+        audit_interval: config.cache.audit_interval,
+        residency_interval: config.cache.residency_interval,
+        unpooled_size: config.cache.unpooled_memory,
+        unpooled_wait: config.cache.unpooled_wait,
+    }
+}

@@ -1,0 +1,87 @@
+//! `[cluster]`: communication between nodes.
+
+use std::{path::PathBuf, time::Duration};
+
+use glimpse_host::values;
+use serde::{Deserialize, Serialize};
+
+/// `[cluster]`
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClusterConfig {
+    /// The address of the cluster listener. Empty means that the node runs alone.
+    pub listen: String,
+    /// The `host:port` at which peers reach this node. Empty means `listen`.
+    pub advertise: String,
+    /// The initial members of a new cluster, as `name@address`. Used only at the first start.
+    pub bootstrap: Vec<String>,
+    /// Maximum number of messages queued for one peer.
+    pub queue: usize,
+    /// Maximum size of a message, in bytes.
+    #[serde(with = "values::size")]
+    pub max_message: usize,
+    /// Rate limit for sending a registry snapshot, in bytes per second.
+    #[serde(with = "values::size")]
+    pub snapshot_rate: u64,
+    /// Maximum number of concurrent requests to one peer. It applies separately to each kind: data that this node
+    /// lacks, forwarded client requests, snapshots, and chunks and images that one node reads for the whole cluster.
+    pub requests: usize,
+    /// Timeout for a peer to connect, complete the handshake or accept sent data.
+    #[serde(with = "values::duration")]
+    pub timeout: Duration,
+    /// Mutual TLS between the nodes.
+    pub tls: ClusterTls,
+}
+
+impl ClusterConfig {
+    /// Returns the address at which peers reach this node.
+    pub fn advertised(&self) -> &str {
+        match self.advertise.as_str() {
+            "" => &self.listen,
+            advertise => advertise,
+        }
+    }
+}
+
+impl ClusterTls {
+    /// Returns true if none of the files is configured.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl Default for ClusterConfig {
+    fn default() -> Self {
+        Self {
+            listen: String::new(),
+            advertise: String::new(),
+            bootstrap: Vec::new(),
+            queue: 4096,
+            max_message: 64 << 20,
+            snapshot_rate: 200 << 20,
+            requests: 32,
+            timeout: Duration::from_secs(5),
+            tls: ClusterTls::default(),
+        }
+    }
+}
+
+/// `[cluster] tls`: the files for mutual TLS between peers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClusterTls {
+    /// PEM file of the certificate chain.
+    pub cert: PathBuf,
+    /// PEM file of the private key.
+    pub key: PathBuf,
+    /// PEM file of the CA that signs the peers' certificates.
+    pub ca: PathBuf,
+}
+
+/// Parses `name@host:port` into the name and the address.
+pub fn parse(entry: &str) -> Option<(&str, &str)> {
+    let (name, address) = entry.split_once('@')?;
+    let (host, port) = address.rsplit_once(':')?;
+    let whole = !name.is_empty() && !host.is_empty();
+    (whole && port.parse::<u16>().is_ok_and(|port| port != 0)).then_some((name, address))
+}

@@ -1,0 +1,204 @@
+//! `[edge]`: runs the node as a cache in front of another Image API. An edge has no registry and no stores.
+
+use std::{path::PathBuf, time::Duration};
+
+use glimpse_host::values;
+use glimpse_tls::Trust;
+use rustls::ClientConfig;
+use serde::{Deserialize, Serialize};
+
+use crate::{ClusterTls, NbdConfig, NbdLimits, Window};
+
+/// `[edge]`
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EdgeConfig {
+    /// The URL of the upstream Image API. Empty means that the node is not an edge.
+    pub upstream: String,
+    /// Further URLs of the same upstream, in failover order.
+    pub fallbacks: Vec<String>,
+    /// PEM file of the CAs trusted for the upstream. `None` uses the system's CAs.
+    #[serde(with = "values::optional_path")]
+    pub ca_file: Option<PathBuf>,
+    /// Use HTTP/2 with prior knowledge. Otherwise it is used only if negotiated through TLS.
+    pub http2_only: bool,
+    /// Origins that the upstream may redirect to.
+    pub allowed_redirects: Vec<String>,
+    /// How often each upstream address and each edge of the site is health-checked.
+    #[serde(with = "values::duration")]
+    pub health_interval: Duration,
+    /// How long an upstream address or a peer edge may stay silent before it is considered down.
+    #[serde(with = "values::duration")]
+    pub health_timeout: Duration,
+    /// Timeout for an upstream response, and for each further byte of it.
+    #[serde(with = "values::duration")]
+    pub answer_timeout: Duration,
+    /// How long the upstream's authorization for a caller to download an image is cached.
+    #[serde(with = "values::duration")]
+    pub right_ttl: Duration,
+    /// How long a cached authorization stays valid while the edge is offline. 0 means no longer than `right_ttl`.
+    #[serde(with = "values::duration_or_zero")]
+    pub offline_grace: Duration,
+    /// Maximum number of cached authorizations, each for one caller and one image.
+    pub max_rights: usize,
+    /// Maximum number of images that the edge keeps track of.
+    pub max_images: usize,
+    /// How to handle data whose hash has not been verified yet.
+    pub unverified: Unverified,
+    /// How long an image is refused after its data failed hash verification. The time doubles with each failure.
+    #[serde(with = "values::duration")]
+    pub mismatch_pause: Duration,
+    /// A Unix socket on which the API is also served.
+    #[serde(with = "values::optional_path")]
+    pub socket: Option<PathBuf>,
+    /// The file mode of `socket` and of the NBD sockets. `None` restricts them to the node's user.
+    #[serde(with = "values::file_mode")]
+    pub socket_mode: Option<u32>,
+    /// `[[edge.nbd]]`
+    pub nbd: Vec<NbdConfig>,
+    /// `[edge.nbd_limits]`
+    pub nbd_limits: NbdLimits,
+    /// `[edge.link]`
+    pub link: LinkConfig,
+    /// `[edge.site]`
+    pub site: EdgeSiteConfig,
+    /// `[edge.boot_sets]`
+    pub boot_sets: BootSetsConfig,
+}
+
+/// `edge.unverified`
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Unverified {
+    /// Serve the data, marked as unverified. A full download's last chunk is held back until the hash is verified.
+    Serve,
+    /// Serve nothing until the hash is verified.
+    Hold,
+}
+
+/// `[edge.link]`
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinkConfig {
+    /// Rate limit for data from the upstream, in bytes per second. 0 means unlimited.
+    #[serde(with = "values::size")]
+    pub rate: u64,
+    /// When `rate` applies.
+    pub rate_window: Window,
+    /// When images may be prefetched.
+    pub prefetch_window: Window,
+    /// Maximum number of chunks in flight from the upstream.
+    pub max_parallel: usize,
+    /// Target latency for a chunk. Concurrency is reduced while chunks take longer.
+    #[serde(with = "values::duration")]
+    pub target_delay: Duration,
+    /// How long a running transfer waits for a failed link to recover.
+    #[serde(with = "values::duration_or_zero")]
+    pub patience: Duration,
+}
+
+/// `[edge.site]`
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EdgeSiteConfig {
+    /// The address at which the site's other edges reach this one. Empty means that the edge runs alone.
+    pub listen: String,
+    /// The site's edges, as `host:port`. A host name stands for all of its addresses.
+    pub peers: Vec<String>,
+    /// The DNS name in the certificates of all edges of the site.
+    pub name: String,
+    /// This edge's certificate and key, and the site's CA.
+    pub tls: ClusterTls,
+}
+
+/// `[edge.boot_sets]`
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BootSetsConfig {
+    /// Reads within this time after a client reads an image's first byte count as a boot. 0 disables learning boot
+    /// sets.
+    #[serde(with = "values::duration_or_zero")]
+    pub window: Duration,
+    /// Maximum number of boots that are tracked concurrently.
+    pub max_boots: usize,
+}
+
+impl EdgeConfig {
+    /// Whether this node is an edge.
+    pub fn is_on(&self) -> bool {
+        !self.upstream.is_empty()
+    }
+}
+
+impl Default for EdgeConfig {
+    fn default() -> Self {
+        Self {
+            upstream: String::new(),
+            fallbacks: Vec::new(),
+            ca_file: None,
+            http2_only: false,
+            allowed_redirects: Vec::new(),
+            health_interval: Duration::from_secs(2),
+            health_timeout: Duration::from_secs(5),
+            answer_timeout: Duration::from_secs(120),
+            right_ttl: Duration::from_secs(30),
+            offline_grace: Duration::from_secs(3600),
+            max_rights: 65_536,
+            max_images: 4096,
+            unverified: Unverified::Serve,
+            mismatch_pause: Duration::from_secs(30),
+            socket: None,
+            socket_mode: Some(0o660),
+            nbd: Vec::new(),
+            nbd_limits: NbdLimits::default(),
+            link: LinkConfig::default(),
+            site: EdgeSiteConfig::default(),
+            boot_sets: BootSetsConfig::default(),
+        }
+    }
+}
+
+impl Default for LinkConfig {
+    fn default() -> Self {
+        Self {
+            rate: 0,
+            rate_window: Window::default(),
+            prefetch_window: Window::default(),
+            max_parallel: 16,
+            target_delay: Duration::from_millis(400),
+            patience: Duration::from_secs(30),
+        }
+    }
+}
+
+impl Default for EdgeSiteConfig {
+    fn default() -> Self {
+        Self {
+            listen: String::new(),
+            peers: Vec::new(),
+            name: "edge.site".to_owned(),
+            tls: ClusterTls::default(),
+        }
+    }
+}
+
+impl Default for BootSetsConfig {
+    fn default() -> Self {
+        Self {
+            window: Duration::from_secs(120),
+            max_boots: 1024,
+        }
+    }
+}
+
+/// Builds the TLS configuration that verifies the upstream's certificate.
+pub fn trust(config: &EdgeConfig) -> Result<ClientConfig, String> {
+    glimpse_host::tls::use_ring();
+    let mut urls = config.fallbacks.iter().chain([&config.upstream]);
+    let trust = match &config.ca_file {
+        Some(path) => Trust::File(path),
+        None if urls.any(|url| url.starts_with("https://")) => Trust::System,
+        None => Trust::Nothing,
+    };
+    glimpse_tls::client_config(trust, None).map_err(|cause| cause.to_string())
+}

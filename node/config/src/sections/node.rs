@@ -1,0 +1,49 @@
+//! `[node]` and `[admin]`: the node's name and data directory, and its admin listener.
+
+use std::path::PathBuf;
+
+use glimpse_host::values;
+use serde::{Deserialize, Serialize};
+
+/// `[node]`
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeConfig {
+    /// The node's name, which must be unique in the cluster.
+    pub name: String,
+    /// The directory that holds the registry, the replicated log, the disk cache and the default file store.
+    pub data_dir: PathBuf,
+    /// Bytes that uploads to a `file` store leave free on the file system of `data_dir`, so that the replicated log can
+    /// still be written.
+    #[serde(with = "values::size")]
+    pub keep_free: u64,
+}
+
+impl Default for NodeConfig {
+    fn default() -> Self {
+        Self {
+            name: "node-1".to_owned(),
+            data_dir: PathBuf::from("./glimpse-data"),
+            keep_free: 256 << 20,
+        }
+    }
+}
+
+/// `[admin]`
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AdminConfig {
+    /// The address that serves metrics, health and status. Empty disables the listener.
+    pub listen: String,
+    /// Maximum number of connections to the admin listener.
+    pub connections: usize,
+}
+
+impl Default for AdminConfig {
+    fn default() -> Self {
+        Self {
+            listen: "127.0.0.1:9295".to_owned(),
+            connections: 64,
+        }
+    }
+}

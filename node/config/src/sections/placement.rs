@@ -1,0 +1,134 @@
+//! `[[placement]]`: rules for how many copies of an image are kept, and where.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use glimpse_host::values;
+use glimpse_registry::image::{Image, Timestamp};
+use serde::{Deserialize, Serialize};
+
+/// A placement rule, which applies to the images that meet all of its conditions. Every matching rule applies.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Placement {
+    /// Matches images owned by this project. Empty matches any owner.
+    pub project: String,
+    /// Matches images that have all of these property values.
+    pub properties: BTreeMap<String, String>,
+    /// Matches images with this visibility. Empty matches any.
+    pub visibility: String,
+    /// Matches images of at least this many bytes.
+    #[serde(with = "values::size")]
+    pub min_size: u64,
+    /// Matches images of at most this many bytes. 0 means no limit.
+    #[serde(with = "values::size")]
+    pub max_size: u64,
+    /// Matches images created at least this long ago.
+    #[serde(with = "values::duration_or_zero")]
+    pub min_age: Duration,
+    /// Matches images created at most this long ago. 0 means no limit.
+    #[serde(with = "values::duration_or_zero")]
+    pub max_age: Duration,
+    /// The store that must hold the matching images. May be empty if `sites` is set.
+    pub store: String,
+    /// The number of nodes that must hold a copy, if each node has its own directory for the store.
+    pub copies: usize,
+    /// The nodes that may hold the copies, by `node.name`. Empty means all nodes.
+    pub nodes: Vec<String>,
+    /// The names of the `[[sites]]` that must hold the matching images.
+    pub sites: Vec<String>,
+}
+
+impl Default for Placement {
+    fn default() -> Self {
+        Self {
+            project: String::new(),
+            properties: BTreeMap::new(),
+            visibility: String::new(),
+            min_size: 0,
+            max_size: 0,
+            min_age: Duration::ZERO,
+            max_age: Duration::ZERO,
+            store: String::new(),
+            copies: 1,
+            nodes: Vec::new(),
+            sites: Vec::new(),
+        }
+    }
+}
+
+impl Placement {
+    /// Returns whether the rule has no conditions.
+    pub(crate) fn selects_all(&self) -> bool {
+        self.project.is_empty()
+            && self.visibility.is_empty()
+            && self.properties.is_empty()
+            && (self.min_size, self.max_size) == (0, 0)
+            && self.min_age.is_zero()
+            && self.max_age.is_zero()
+    }
+
+    /// Returns true if the rule applies to the image at time `now`.
+    pub fn selects(&self, image: &Image, now: Timestamp) -> bool {
+        let (attributes, size) = (&image.attributes, image.size.unwrap_or(0));
+        let age = now.since(image.created_at);
+        let has = |(name, value): (&String, &String)| {
+            let found = attributes.properties.get(name);
+            found.is_some_and(|found| found.as_ref() == Some(value))
+        };
+        (self.project.is_empty() || attributes.owner.as_ref() == Some(&self.project))
+            && (self.visibility.is_empty() || attributes.visibility.as_str() == self.visibility)
+            && self.properties.iter().all(has)
+            && (size >= self.min_size && (self.max_size == 0 || size <= self.max_size))
+            && (age >= self.min_age && (self.max_age.is_zero() || age <= self.max_age))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::Arc, time::Duration};
+
+    use glimpse_registry::{
+        Registry,
+        image::{Attributes, Visibility},
+        testing,
+    };
+
+    use super::*;
+    use glimpse_host::clock::SystemClock;
+
+    #[tokio::test]
+    async fn a_rule_selects_the_images_that_meet_all_of_its_conditions() {
+        let dir = tempfile::tempdir().unwrap();
+        let config =
+            testing::single_node_config(dir.path().join("registry"), Duration::from_secs(300), 1);
+        let registry = &Registry::open(config, Arc::new(SystemClock::default())).unwrap();
+        let attributes = Attributes {
+            owner: Some("p".to_owned()),
+            visibility: Visibility::Private,
+            ..testing::attributes()
+        };
+        let created = registry.create_image(testing::image_id(1), attributes);
+        let mut image = created.await.unwrap();
+        image.size = Some(2048);
+        let properties = &mut image.attributes.properties;
+        properties.insert("tier".to_owned(), Some("gold".to_owned()));
+        let an_hour_later = Timestamp(image.created_at.0 + 3_600_000_000);
+        for (rule, expected) in [
+            ("", true),
+            ("project = 'p'\nvisibility = 'private'", true),
+            ("project = 'p'\nvisibility = 'public'", false),
+            ("project = 'q'", false),
+            ("properties = { tier = 'gold' }", true),
+            ("properties = { tier = 'gold', os = 'any' }", false),
+            ("min_size = '2KiB'\nmax_size = '2KiB'", true),
+            ("min_size = '3KiB'", false),
+            ("max_size = '1KiB'", false),
+            ("min_age = '1h'\nmax_age = '1h'", true),
+            ("min_age = '2h'", false),
+            ("max_age = '59m'", false),
+        ] {
+            let placement: Placement = toml::from_str(rule).unwrap();
+            assert_eq!(placement.selects(&image, an_hour_later), expected, "{rule}");
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! `[workers.registry_auditor]`, `[workers.updater]` and `[workers.purger]`: the workers that maintain registry
+//! records.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use glimpse_host::values;
+use glimpse_registry::audit::Terms;
+use serde::{Deserialize, Serialize};
+
+use crate::{Config, Problem};
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+/// The minimum of `keep_ids`. Leftovers in stores are recognized by the IDs of deleted images, and external caches are
+/// keyed by image ID too (OSSN-0075).
+const LEAST_KEEP_IDS: Duration = Duration::from_secs(30 * DAY.as_secs());
+
+/// `[workers.registry_auditor]`
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RegistryAuditorConfig {
+    /// Delay between the end of one scan and the start of the next. With 0, scans run only through `glimpse worker
+    /// run`.
+    #[serde(with = "values::duration_or_zero")]
+    pub interval: Duration,
+    /// Delay before an inconsistency is rechecked. It is confirmed only if it is still there.
+    #[serde(with = "values::duration")]
+    pub second_look: Duration,
+    /// Number of rows checked per step.
+    pub slice: usize,
+    /// Maximum number of rows checked per second. 0 means unlimited.
+    pub rows_per_second: u32,
+    /// A scan that is held up for this long releases its registry snapshot and continues on a newer one.
+    #[serde(with = "values::duration")]
+    pub max_hold: Duration,
+    /// How often the progress of a scan is saved.
+    #[serde(with = "values::duration")]
+    pub checkpoint_interval: Duration,
+    /// Maximum number of inconsistencies recorded per kind of repair. Later scans find the rest.
+    pub max_findings: usize,
+    /// Maximum number of owners whose usage is totalled at the same time.
+    pub max_owners: usize,
+    /// Usage is not repaired for an owner with more images than this, because all writes wait while the images are
+    /// counted.
+    pub max_recount: u64,
+}
+
+impl Default for RegistryAuditorConfig {
+    fn default() -> Self {
+        Self {
+            interval: DAY,
+            second_look: Duration::from_secs(600),
+            slice: 128,
+            rows_per_second: 50_000,
+            max_hold: Duration::from_secs(600),
+            checkpoint_interval: Duration::from_secs(10),
+            max_findings: 256,
+            max_owners: 64 << 10,
+            max_recount: 10_000,
+        }
+    }
+}
+
+impl RegistryAuditorConfig {
+    /// Builds the parameters for an audit by `node`, which has the given stores.
+    pub fn terms(&self, node: u64, stores: BTreeSet<String>) -> Terms {
+        Terms {
+            node,
+            stores,
+            max_flaws: self.max_findings,
+            max_owners: self.max_owners,
+            max_recount: self.max_recount,
+        }
+    }
+}
+
+/// `[workers.updater]`
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpdaterConfig {
+    /// Delay between the end of one pass and the start of the next. With 0, passes run only through `glimpse worker
+    /// run`.
+    #[serde(with = "values::duration_or_zero")]
+    pub interval: Duration,
+    /// An image's data is read only if its record has been unchanged for this long.
+    #[serde(with = "values::duration_or_zero")]
+    pub min_age: Duration,
+    /// Read rate limit in bytes per second. 0 means unlimited.
+    #[serde(with = "values::size")]
+    pub rate: u64,
+    /// Maximum number of slice reads and location repairs per second. 0 means unlimited.
+    pub reads_per_second: u32,
+    /// Bytes read per step.
+    #[serde(with = "values::size")]
+    pub slice: u64,
+    /// An image is postponed if reading one slice takes longer than this, so that a slow server does not delay other
+    /// images.
+    #[serde(with = "values::duration")]
+    pub patience: Duration,
+    /// How often the worker saves the progress of a pass and checks for due work.
+    #[serde(with = "values::duration")]
+    pub checkpoint_interval: Duration,
+}
+
+impl Default for UpdaterConfig {
+    fn default() -> Self {
+        Self {
+            interval: DAY,
+            min_age: DAY,
+            rate: 32 << 20,
+            reads_per_second: 20,
+            slice: 8 << 20,
+            patience: Duration::from_secs(30),
+            checkpoint_interval: Duration::from_secs(10),
+        }
+    }
+}
+
+/// `[workers.purger]`
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PurgerConfig {
+    /// How long the ID of a deleted image stays reserved. Must be at least 30 days, or 0 to reserve IDs forever.
+    #[serde(with = "values::duration_or_zero")]
+    pub keep_ids: Duration,
+    /// How often the purger scans for expired IDs.
+    #[serde(with = "values::duration")]
+    pub interval: Duration,
+    /// If an image still exists this long after its deletion was requested, the deletion of its encryption key is
+    /// cancelled.
+    #[serde(with = "values::duration")]
+    pub delete_patience: Duration,
+    /// How long the purger keeps trying to delete an encryption key after its image is permanently deleted.
+    #[serde(with = "values::duration")]
+    pub secret_patience: Duration,
+    /// Maximum number of pending key deletions, including those of images that can still be restored. A project can add
+    /// no more once it has as many entries as there are free slots. A key that cannot be queued gets a single attempt,
+    /// or none if its image can still be restored.
+    pub max_secrets: usize,
+    /// Maximum number of steps per second, each of which handles one key and one batch of IDs. 0 means unlimited.
+    pub steps_per_second: u32,
+}
+
+impl Default for PurgerConfig {
+    fn default() -> Self {
+        Self {
+            keep_ids: Duration::ZERO,
+            interval: DAY,
+            delete_patience: Duration::from_secs(600),
+            secret_patience: DAY * 7,
+            max_secrets: 2048,
+            steps_per_second: 50,
+        }
+    }
+}
+
+impl Config {
+    pub(crate) fn check_upkeep(&self, found: &mut Vec<Problem>) {
+        let workers = &self.workers;
+        let (auditor, keep_ids) = (&workers.registry_auditor, workers.purger.keep_ids);
+        for (key, count) in [
+            ("workers.registry_auditor.slice", auditor.slice),
+            (
+                "workers.registry_auditor.max_findings",
+                auditor.max_findings,
+            ),
+            ("workers.registry_auditor.max_owners", auditor.max_owners),
+        ] {
+            if count == 0 {
+                found.push(Problem::new(key, "must be at least 1"));
+            }
+        }
+        if workers.updater.slice < 1 << 20 {
+            let key = "workers.updater.slice";
+            found.push(Problem::new(key, "must be at least 1MiB"));
+        }
+        if !keep_ids.is_zero() && keep_ids < LEAST_KEEP_IDS {
+            let message = "must be 0s (ids stay taken) or at least 30d";
+            found.push(Problem::new("workers.purger.keep_ids", message));
+        }
+    }
+}

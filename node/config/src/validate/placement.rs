@@ -1,0 +1,40 @@
+//! Validates that each `[[placement]]` rule is consistent and names a store that can fulfil it.
+
+use std::collections::BTreeSet;
+
+use glimpse_registry::image::Visibility;
+
+use crate::{Config, Problem};
+
+impl Config {
+    pub(super) fn check_placement(&self, found: &mut Vec<Problem>) {
+        for (index, rule) in self.placement.iter().enumerate() {
+            let mut refuse = |key: &str, why: &str| {
+                found.push(Problem::new(format!("placement[{index}].{key}"), why));
+            };
+            let store = self.stores.iter().find(|store| store.name == rule.store);
+            match (store.map(|store| store.kind.as_str()), rule.copies) {
+                (None, 1) if rule.store.is_empty() && !rule.sites.is_empty() => {}
+                (None, _) => refuse("store", "must be the name of one of [[stores]]"),
+                (Some("http"), _) => refuse("store", "must be a store that takes data"),
+                (_, 0) => refuse("copies", "must be at least 1"),
+                (Some("file"), _) | (_, 1) => {}
+                _ => refuse("copies", "must be 1: that store keeps its own copies"),
+            }
+            if !rule.nodes.is_empty() && store.is_none_or(|store| store.kind != "file") {
+                refuse("nodes", "takes a store of files");
+            } else if (1..rule.copies).contains(&BTreeSet::from_iter(&rule.nodes).len()) {
+                refuse("nodes", "must be at least as many as copies");
+            }
+            if !rule.visibility.is_empty() && Visibility::parse(&rule.visibility).is_none() {
+                refuse("visibility", "must be public, community, shared or private");
+            }
+            if rule.max_size != 0 && rule.max_size < rule.min_size {
+                refuse("max_size", "must not be less than min_size");
+            }
+            if !rule.max_age.is_zero() && rule.max_age < rule.min_age {
+                refuse("max_age", "must not be less than min_age");
+            }
+        }
+    }
+}

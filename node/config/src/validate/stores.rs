@@ -1,0 +1,189 @@
+//! Validates `[[stores]]`.
+
+use std::{collections::BTreeSet, path::Path};
+
+use glimpse_store::{rbd, s3, swift};
+
+use crate::{Config, Problem, StoreCache, StoreConfig};
+
+/// Validates the directories of a file store. `taken` collects the directories of all stores checked so far.
+fn check_places<'a>(
+    store: &'a StoreConfig,
+    key: &dyn Fn(&str) -> String,
+    taken: &mut BTreeSet<&'a Path>,
+    found: &mut Vec<Problem>,
+) {
+    let several = !store.directories.is_empty();
+    if several && !store.path.as_os_str().is_empty() {
+        found.push(Problem::new(
+            key("path"),
+            "is set together with directories",
+        ));
+    }
+    let key = key(if several { "directories" } else { "path" });
+    for (path, _) in store.places() {
+        if path.as_os_str().is_empty() {
+            found.push(Problem::new(&key, "needs the `path` of each"));
+        } else if !taken.insert(path) {
+            let message = format!("{} is used twice", path.display());
+            found.push(Problem::new(&key, message));
+        }
+    }
+}
+
+impl Config {
+    pub(super) fn check_stores(&self, found: &mut Vec<Problem>) {
+        let mut names = BTreeSet::new();
+        let mut paths = BTreeSet::new();
+        let mut on_servers = BTreeSet::new();
+        for (index, store) in self.stores.iter().enumerate() {
+            let key = |name: &str| format!("stores[{index}].{name}");
+            check_driver(store, &key, found);
+            if let Some(place) = place_on_server(store)
+                && !on_servers.insert(place)
+            {
+                found.push(Problem::new(
+                    key(&store.kind),
+                    "names the place of another store",
+                ));
+            }
+            let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+            if store.name.is_empty() || !store.name.chars().all(plain) {
+                found.push(Problem::new(
+                    key("name"),
+                    "must be letters, digits, '-', '_' and '.'",
+                ));
+            }
+            // Glance reserves this prefix for its internal stores.
+            if store.name.starts_with("os_glance_") {
+                found.push(Problem::new(key("name"), "must not begin with os_glance_"));
+            }
+            if !names.insert(&store.name) {
+                found.push(Problem::new(
+                    key("name"),
+                    format!("{:?} is used twice", store.name),
+                ));
+            }
+            for (name, count) in [
+                ("threads", store.threads),
+                ("concurrent_calls", store.concurrent_calls),
+                ("parallel_parts", store.parallel_parts),
+            ] {
+                if count == 0 {
+                    found.push(Problem::new(key(name), "must be at least 1"));
+                }
+            }
+            if store.kind != "file" && store.cache == StoreCache::Trust {
+                found.push(Problem::new(
+                    key("cache"),
+                    "\"trust\" is for stores of files",
+                ));
+            }
+            check_places(store, &key, &mut paths, found);
+        }
+        if self.stores.is_empty() {
+            found.push(Problem::new("stores", "must name at least one store"));
+        } else if self.stores.iter().filter(|store| store.default).count() != 1 {
+            found.push(Problem::new(
+                "stores",
+                "exactly one store must have default = true",
+            ));
+        }
+    }
+}
+
+/// The maximum part size for S3 and Swift, in bytes.
+const LARGEST_PART: u64 = 5 << 30;
+
+/// Validates the settings that depend on the store's type.
+fn check_driver(store: &StoreConfig, key: &dyn Fn(&str) -> String, found: &mut Vec<Problem>) {
+    let mut refuse = |name: &str, message: &str| found.push(Problem::new(key(name), message));
+    let (kind, part) = (store.kind.as_str(), store.settings("").part_size);
+    match kind {
+        "http" if store.default => refuse("default", "a store of type http takes no uploads"),
+        "rbd" if !part.is_power_of_two() || !rbd::OBJECT_SIZES.contains(&part) => {
+            refuse("part_size", "must be a power of two from 4KiB to 32MiB");
+        }
+        "s3" if part < s3::LEAST_PART => refuse("part_size", "must be at least 5MiB"),
+        "s3" | "swift" if part > LARGEST_PART => refuse("part_size", "must be at most 5GiB"),
+        "file" | "http" | "rbd" | "s3" | "swift" => {}
+        other => refuse(
+            "type",
+            &format!("{other:?} is no type of store: file, http, rbd, s3, swift"),
+        ),
+    }
+    for (table, is_set, problems) in [
+        (
+            "rbd",
+            store.rbd != rbd::Config::default(),
+            store.rbd.problems(),
+        ),
+        ("s3", store.s3 != s3::Config::default(), store.s3.problems()),
+        (
+            "swift",
+            store.swift != swift::Config::default(),
+            store.swift.problems(),
+        ),
+    ] {
+        if table == kind {
+            for (name, message) in problems {
+                refuse(&format!("{table}.{name}"), message);
+            }
+        } else if is_set {
+            refuse(table, &format!("is set for a store of type {kind:?}"));
+        }
+    }
+    let proxy = store.proxy.reveal();
+    if !proxy.is_empty() {
+        if !matches!(kind, "s3" | "swift") {
+            refuse("proxy", "is for stores of type s3 and swift");
+        } else if !super::is_url(proxy) || reqwest::Url::parse(proxy).is_err() {
+            refuse(
+                "proxy",
+                "must be a URL such as \"http://proxy.example.org:3128\"",
+            );
+        }
+    }
+    if let Some(path) = &store.https_ca_certificates_file
+        && let Err(cause) = std::fs::File::open(path)
+    {
+        refuse(
+            "https_ca_certificates_file",
+            &format!("{}: {cause}", path.display()),
+        );
+    }
+}
+
+/// Returns the names that identify where a remote store keeps its objects. They must differ between stores, or one
+/// object would be counted as two copies.
+fn place_on_server(store: &StoreConfig) -> Option<Vec<&str>> {
+    let StoreConfig {
+        kind,
+        rbd,
+        s3,
+        swift,
+        ..
+    } = store;
+    let names = match kind.as_str() {
+        "rbd" => vec![kind, &rbd.ceph_conf, &rbd.pool],
+        "s3" => vec![kind, &s3.endpoint, &s3.bucket],
+        "swift" if swift.multi_tenant => {
+            vec![
+                kind,
+                &swift.auth_url,
+                &swift.region,
+                &swift.service_type,
+                &swift.endpoint,
+                &swift.container,
+            ]
+        }
+        "swift" => vec![kind, &swift.reference, &swift.container],
+        _ => return None,
+    };
+    Some(
+        names
+            .into_iter()
+            .map(|name| name.trim_end_matches('/'))
+            .collect(),
+    )
+}

@@ -1,0 +1,270 @@
+//! Warns about valid settings that are insecure, have no effect or are probably mistakes.
+
+use std::net::SocketAddr;
+
+use glimpse_host::{telemetry, values::strings};
+use glimpse_protocol::image_format::ImageFormatConfig;
+
+use crate::{
+    AuthMode, Config, KeystoneConfig, Placement, Problem, StoreCache, peer_tls::doubt as doubt_tls,
+    sections::sites::cloud_of,
+};
+
+/// The known log targets. Each one also covers its submodules.
+const LOG_TARGETS: &[&str] = &[
+    "glimpse_node",
+    "glimpse_api",
+    "glimpse_auth",
+    "glimpse_cli",
+    "glimpse_client",
+    "glimpse_cluster",
+    "glimpse_config",
+    "glimpse_data",
+    "glimpse_edge",
+    "glimpse_format",
+    "glimpse_host",
+    "glimpse_http",
+    "glimpse_protocol",
+    "glimpse_workers",
+    "glimpse_registry",
+    "glimpse_sql",
+    "glimpse_replication",
+    "glimpse_cache",
+    "glimpse_store",
+    telemetry::ACCESS,
+    "hyper_util",
+];
+
+/// An image size limit or storage quota below this probably lacks its unit.
+const FEW_BYTES: u64 = 1 << 20;
+
+impl Config {
+    /// Returns warnings about settings that are insecure, have no effect or are probably mistakes.
+    pub fn warnings(&self) -> Vec<Problem> {
+        self.warnings_with_shared_stores(|_| false)
+    }
+
+    /// Returns the configuration warnings. `is_shared` tells, given a store's name, whether several nodes mount its
+    /// directory.
+    pub fn warnings_with_shared_stores(&self, is_shared: impl Fn(&str) -> bool) -> Vec<Problem> {
+        let mut found = Vec::new();
+        match self.auth.mode {
+            _ if self.edge.is_on() => found.extend(self.edge_warnings()),
+            AuthMode::None => found.push(Problem::new(
+                "auth.mode",
+                format!(
+                    "\"none\": whoever reaches {} is an admin, without a password",
+                    self.api.listen
+                ),
+            )),
+            AuthMode::Keystone => self.warn_of_keystone(&mut found),
+            AuthMode::TrustedHeaders => found.push(Problem::new(
+                "auth.mode",
+                format!(
+                    "\"trusted-headers\": whoever reaches {} without passing the authenticating \
+                     proxy is whom it claims to be",
+                    self.api.listen
+                ),
+            )),
+        }
+        if !is_loopback(&self.api.listen) && self.api.tls.files().is_none() {
+            found.push(Problem::new("api.listen", "plain HTTP beyond this host"));
+        }
+        if !self.admin.listen.is_empty() && !is_loopback(&self.admin.listen) {
+            found.push(Problem::new(
+                "admin.listen",
+                "metrics and status are readable beyond this host, without a password",
+            ));
+        }
+        let tls = &self.cluster.tls;
+        if !self.cluster.listen.is_empty() && tls.is_empty() {
+            found.push(Problem::new(
+                "cluster.tls",
+                "none: every process of this machine can be a node of the cluster, and end the membership of others",
+            ));
+        }
+        if let Some(cause) = doubt_tls(tls, &self.node.name) {
+            found.push(Problem::new("cluster.tls", cause));
+        }
+        for (index, store) in self.stores.iter().enumerate() {
+            if store.cache == StoreCache::Trust {
+                let name = &store.name;
+                let message = format!(
+                    "\"trust\": images of store {name:?} go out unverified, damaged ones too"
+                );
+                found.push(Problem::new(format!("stores[{index}].cache"), message));
+            }
+        }
+        if self.api.show_multiple_locations || self.api.show_image_direct_url {
+            found.push(Problem::new(
+                "api",
+                "show_multiple_locations and show_image_direct_url show users where data is stored",
+            ));
+        }
+        let origins = &self.api.cors.allowed_origin;
+        for origin in origins.iter().filter(|origin| *origin != "*") {
+            // Browsers send an origin as `scheme://host[:port]`, without a path (RFC 6454 6.2).
+            let host = origin.split_once("://").map(|(_, host)| host);
+            if !host.is_some_and(|host| !host.is_empty() && !host.contains('/')) {
+                found.push(Problem::new(
+                    "api.cors.allowed_origin",
+                    format!(
+                        "{origin:?} is no origin such as \"https://host:port\": no page matches"
+                    ),
+                ));
+            }
+        }
+        if self.api.cors.allow_credentials && origins.iter().any(|origin| origin == "*") {
+            found.push(Problem::new(
+                "api.cors.allow_credentials",
+                "has no effect on pages that only \"*\" allows: browsers refuse the two together",
+            ));
+        }
+        found.extend(self.single_copy_warning(is_shared));
+        self.warn_of_limits_keystone(&mut found);
+        self.warn_of_key_manager(&mut found);
+        self.warn_of_no_effect(&mut found);
+        self.warn_of_slips(&mut found);
+        self.warn_of_pinned_sets(&mut found);
+        self.warn_of_credentials(&mut found);
+        found
+    }
+
+    /// Warns about ignored settings in the credentials files of sites and NBD listeners. Validation reports files that
+    /// cannot be used.
+    fn warn_of_credentials(&self, found: &mut Vec<Problem>) {
+        let sites = self.sites.iter().enumerate();
+        let sites = sites.map(|(index, site)| (format!("sites[{index}]"), cloud_of(site)));
+        let listeners = self.edge.nbd.iter().enumerate();
+        let listeners = listeners.map(|(index, nbd)| (format!("edge.nbd[{index}]"), nbd.cloud()));
+        for (table, cloud) in sites.chain(listeners) {
+            for warning in cloud.unwrap_or_default().warnings {
+                found.push(Problem::new(format!("{table}.credentials"), warning));
+            }
+        }
+    }
+
+    /// Warns if a cluster keeps some images on the disk of one node only.
+    fn single_copy_warning(&self, is_shared: impl Fn(&str) -> bool) -> Option<Problem> {
+        let stores = self.stores.iter();
+        let local =
+            Vec::from_iter(stores.filter(|store| store.kind == "file" && !is_shared(&store.name)));
+        let is_local = |name: &str| local.iter().any(|store| store.name == name);
+        let rules = self
+            .placement
+            .iter()
+            .filter(|rule| rule.selects_all() && !rule.store.is_empty());
+        let is_apart = |one: &Placement, other: &Placement| {
+            !one.nodes.is_empty()
+                && !other.nodes.is_empty()
+                && one.nodes.iter().all(|node| !other.nodes.contains(node))
+        };
+        let protects = |rule: &Placement| {
+            rule.copies > 1
+                || !is_local(&rule.store)
+                || rules.clone().any(|other| is_apart(rule, other))
+        };
+        if self.cluster.listen.is_empty() || local.is_empty() || rules.clone().any(protects) {
+            return None;
+        }
+        let names =
+            Vec::from_iter(local.iter().map(|store| format!("{:?}", store.name))).join(", ");
+        Some(Problem::new(
+            "placement",
+            format!(
+                "images in store {names} have only one copy, which is lost with its node, unless all nodes mount the same \
+                 directory: add a [[placement]] rule for all images with copies = 2 (ops/COPIES.md)"
+            ),
+        ))
+    }
+
+    fn warn_of_no_effect(&self, found: &mut Vec<Problem>) {
+        if self.cluster.listen.is_empty() && !self.cluster.bootstrap.is_empty() {
+            let message = "has no effect: cluster.listen is empty";
+            found.push(Problem::new("cluster.bootstrap", message));
+        }
+        if self.registry.password_file.is_some() && !self.registry.is_database() {
+            let message = "has no effect: registry.type is \"replicated\"";
+            found.push(Problem::new("registry.password_file", message));
+        }
+        // These two keys are used for 401 responses in every auth mode.
+        let keystone = KeystoneConfig {
+            auth_url: self.auth.keystone.auth_url.clone(),
+            www_authenticate_uri: self.auth.keystone.www_authenticate_uri.clone(),
+            ..KeystoneConfig::default()
+        };
+        if self.auth.mode != AuthMode::Keystone && self.auth.keystone != keystone {
+            found.push(Problem::new(
+                "auth.keystone",
+                "has no effect but for auth_url and www_authenticate_uri: auth.mode is not \"keystone\"",
+            ));
+        }
+        if self.auth.mode == AuthMode::None && self.auth.allow_anonymous {
+            let message = "has no effect: with auth.mode = \"none\" every caller is an admin";
+            found.push(Problem::new("auth.allow_anonymous", message));
+        }
+    }
+
+    /// Warns about values that are valid but probably unintended.
+    fn warn_of_slips(&self, found: &mut Vec<Problem>) {
+        // Unknown formats are only a warning, because operators may define their own.
+        let (formats, mut known) = (&self.image_format, ImageFormatConfig::default());
+        known.disk_formats.extend(strings(&["gpt", "luks"]));
+        for (key, names, known) in [
+            (
+                "image_format.disk_formats",
+                &formats.disk_formats,
+                known.disk_formats,
+            ),
+            (
+                "image_format.container_formats",
+                &formats.container_formats,
+                known.container_formats,
+            ),
+        ] {
+            for name in names.iter().filter(|name| !known.contains(name)) {
+                let known = known.join(", ");
+                let message = format!("{name:?} is none of those that are known: {known}");
+                found.push(Problem::new(key, message));
+            }
+        }
+        // An unparsable level is reported as an error elsewhere.
+        let targets = telemetry::parse_level(&self.log.level).unwrap_or_default();
+        for (target, _) in &targets {
+            let below = |above: &str, name: &str| {
+                name.strip_prefix(above)
+                    .is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
+            };
+            if !LOG_TARGETS
+                .iter()
+                .any(|known| known.starts_with(target) || below(known, target))
+            {
+                found.push(Problem::new(
+                    "log.level",
+                    format!(
+                        "nothing logs as {target:?}: those that do are {} and what is below them",
+                        LOG_TARGETS.join(", ")
+                    ),
+                ));
+            }
+        }
+        for (key, bytes) in [
+            ("limits.image_size_cap", Some(self.limits.image_size_cap)),
+            ("limits.user_storage_quota", self.limits.user_storage_quota),
+        ] {
+            if let Some(bytes) = bytes.filter(|bytes| *bytes < FEW_BYTES) {
+                found.push(Problem::new(
+                    key,
+                    format!("is {bytes} bytes only: a number without a unit is bytes"),
+                ));
+            }
+        }
+    }
+}
+
+/// Returns true if a listen address is reachable only from this host.
+fn is_loopback(listen: &str) -> bool {
+    listen
+        .parse::<SocketAddr>()
+        .is_ok_and(|address| address.ip().is_loopback())
+}

@@ -1,0 +1,169 @@
+//! Reports which images are in the disk cache, and evicts images from it.
+//!
+//! An image counts as cached if all of its chunks are, or if it is stored complete on a local disk, which is as fast to
+//! read as the cache. All-zero chunks are never stored and count as cached. Only images that were recently requested
+//! from this node (`cache.accounts`) are considered, even if another image shares their chunks. Nothing is verified
+//! here; the next read detects corruption.
+
+use std::collections::HashSet;
+
+use glimpse_cache::{ChunkName, Manifest, ManifestName};
+use glimpse_registry::{
+    View,
+    image::{Image, ImageId},
+    status::Status,
+};
+
+use super::Account;
+use crate::plane::DataPlane;
+
+/// Maximum number of chunk lookups per survey, about one second of CPU time. The most recently read images go first,
+/// and those that do not fit are skipped.
+const MAX_LOOKUPS: usize = 4 << 20;
+
+/// The cache status of one image.
+pub struct CachedImage {
+    /// The image's access statistics.
+    pub account: Account,
+    /// The image's registry record.
+    pub image: std::sync::Arc<Image>,
+    /// Number of non-zero chunks. Consecutive identical chunks count once.
+    pub chunks: usize,
+    /// How many of the non-zero chunks are cached or are in a local store.
+    pub held: usize,
+    /// Whether the image is pinned.
+    pub pinned: bool,
+}
+
+/// The result of a scan of the cache.
+#[derive(Default)]
+pub struct Survey {
+    /// Images that are fully cached.
+    pub cached: Vec<CachedImage>,
+    /// Images that are partly cached, or are pinned but not yet fully cached.
+    pub partial: Vec<CachedImage>,
+    /// Number of images skipped because the scan would have taken too long.
+    pub left_out: usize,
+}
+
+/// Reports how much of each tracked image is cached. Images in `near` are in a local store and count as fully cached.
+/// Blocks for up to about a second.
+pub fn survey(
+    plane: &DataPlane,
+    view: &View,
+    near: &HashSet<ImageId>,
+) -> Result<Survey, glimpse_registry::Error> {
+    let mut found = Survey::default();
+    let mut budget = MAX_LOOKUPS;
+    let pins: HashSet<_> = plane.data.cached.pins().into_iter().collect();
+    for (id, account) in plane.data.cached.accounts() {
+        let Some((image, manifest)) = manifest_of(plane, view, id)? else {
+            continue;
+        };
+        let chunks = manifest.names().len();
+        if chunks > budget {
+            found.left_out += 1;
+            continue;
+        }
+        budget -= chunks;
+        let held = match near.contains(&id) {
+            true => chunks,
+            false => plane.cache.count_held(manifest.names()),
+        };
+        let entry = CachedImage {
+            account,
+            image,
+            chunks,
+            held,
+            pinned: pins.contains(&id),
+        };
+        match held {
+            _ if held == chunks => found.cached.push(entry),
+            0 if !entry.pinned => {}
+            _ => found.partial.push(entry),
+        }
+    }
+    Ok(found)
+}
+
+/// Evicts images from the cache and forgets their statistics. A chunk stays if another image that is tracked, pinned or
+/// queued uses it, even if that image is only partly cached.
+///
+/// The caller must have read the registry first, so that the local copy is recent enough. Blocks for about a second per
+/// 4 TiB of other images.
+pub fn forget(plane: &DataPlane, images: &[ImageId]) -> Result<(), glimpse_registry::Error> {
+    let cached = &plane.data.cached;
+    let accounts = images.iter().map(|id| (*id, cached.forget(*id)));
+    let accounts: Vec<_> = accounts.collect();
+    let others = cached.accounts().into_iter().map(|(id, _)| id);
+    let others: HashSet<ImageId> = others.chain(cached.queue()).collect();
+    // Take the view after listing the other images, so that it contains all of them that still exist.
+    let view = plane.registry.read_local();
+    let mut own: HashSet<ChunkName> = HashSet::new();
+    for (id, account) in accounts {
+        let manifest = match with_data(&view, id)? {
+            Some(image) => manifest_in(plane, &image),
+            None => account.and_then(|account| manifest_named(plane, account.manifest?)),
+        };
+        own.extend(manifest.iter().flat_map(Manifest::names));
+    }
+    for other in others {
+        if own.is_empty() {
+            break;
+        }
+        if let Some((_, manifest)) = manifest_of(plane, &view, other)? {
+            for name in manifest.names() {
+                own.remove(name);
+            }
+        }
+    }
+    let bytes = plane.cache.forget(own);
+    for id in images {
+        tracing::info!(image.id = %id, "dropped from the cache");
+    }
+    tracing::debug!(bytes, "chunks that no other image names were dropped");
+    Ok(())
+}
+
+/// Returns those of `images` whose data can no longer be read.
+pub fn gone(
+    view: &View,
+    images: impl IntoIterator<Item = ImageId>,
+) -> Result<Vec<ImageId>, glimpse_registry::Error> {
+    let mut gone = Vec::new();
+    for id in images {
+        if with_data(view, id)?.is_none() {
+            gone.push(id);
+        }
+    }
+    Ok(gone)
+}
+
+/// Returns an image's record and manifest, or `None` if it has no readable data or its manifest is not stored locally.
+/// Bypasses the in-memory manifest cache, which is reserved for images that clients are reading.
+fn manifest_of(
+    plane: &DataPlane,
+    view: &View,
+    id: ImageId,
+) -> Result<Option<(std::sync::Arc<Image>, Manifest)>, glimpse_registry::Error> {
+    let image = with_data(view, id)?;
+    Ok(image.and_then(|image| manifest_in(plane, &image).map(|manifest| (image, manifest))))
+}
+
+/// Returns an image's record if it is active or deactivated, the two states in which it has readable data.
+pub fn with_data(
+    view: &View,
+    id: ImageId,
+) -> Result<Option<std::sync::Arc<Image>>, glimpse_registry::Error> {
+    let image = view.image(id)?;
+    Ok(image.filter(|image| matches!(image.status, Status::Active | Status::Deactivated)))
+}
+
+/// Loads the image's manifest if it is stored on this node.
+pub(super) fn manifest_in(plane: &DataPlane, image: &Image) -> Option<Manifest> {
+    manifest_named(plane, image.manifest.as_ref()?.name)
+}
+
+fn manifest_named(plane: &DataPlane, name: [u8; 32]) -> Option<Manifest> {
+    plane.manifests.get(ManifestName(name)).ok().flatten()
+}

@@ -1,0 +1,45 @@
+//! Finds images that are stored complete on a local disk and therefore count as cached.
+//!
+//! A location alone is not enough: a prefetch must have read the whole file, and the file must still exist.
+
+use std::{collections::HashSet, future::ready, sync::Arc};
+
+use futures_util::{StreamExt as _, stream};
+use glimpse_registry::{View, image::ImageId};
+
+use super::contents::with_data;
+use crate::{download::locations::Locations, plane::DataPlane};
+
+/// Number of files checked concurrently.
+const AT_ONCE: usize = 16;
+
+/// Returns the tracked images whose verified local copy still exists. A file counts as missing if the disk does not
+/// respond within `cache.fill_timeout`.
+pub async fn whole_near(
+    plane: &DataPlane,
+    view: &View,
+) -> Result<HashSet<ImageId>, glimpse_registry::Error> {
+    let mut looks = Vec::new();
+    for (id, account) in plane.data.cached.accounts() {
+        let Some(verified) = account.near else {
+            continue;
+        };
+        let Some(image) = with_data(view, id)? else {
+            continue;
+        };
+        let locations = Locations::of(&image, &plane.stores, &[]);
+        // The image may have moved since it was verified.
+        if let Some(place) = locations.near().filter(|place| place.url == verified) {
+            let store = Arc::clone(&place.store);
+            looks.push(async move {
+                let found = store.stat(&verified).await.ok()?;
+                (Some(found.size) == image.size).then_some(id)
+            });
+        }
+    }
+    let there = stream::iter(looks)
+        .buffer_unordered(AT_ONCE)
+        .filter_map(ready)
+        .take_until(tokio::time::sleep(plane.config.cache.fill_timeout));
+    Ok(there.collect().await)
+}

@@ -1,0 +1,87 @@
+//! Pinning, which protects images from eviction.
+//!
+//! A pin keeps the image's chunks in the disk tier. The cache is given the full set of pinned chunks whenever a pin is
+//! added or removed, an image's manifest may have become available, or an image is deleted.
+
+use std::collections::HashSet;
+
+use glimpse_cache::{CHUNK_SIZE, ChunkName};
+use glimpse_registry::{View, image::ImageId};
+
+use super::{
+    Cached,
+    contents::{manifest_in, with_data},
+};
+use crate::plane::DataPlane;
+
+impl Cached {
+    /// Returns whether any image is pinned only because it matched one of the `pinned_sets`.
+    pub fn has_pins_of_sets(&self) -> bool {
+        !self.state.lock().of_sets.is_empty()
+    }
+
+    /// Replaces the pins that come from `pinned_sets` with `members`, keeping manual pins. Returns the newly pinned
+    /// images.
+    pub fn pin_sets(&self, members: &[ImageId]) -> Vec<ImageId> {
+        let mut state = self.state.lock();
+        let left = state.of_sets.iter().filter(|id| !members.contains(id));
+        for id in Vec::from_iter(left.copied()) {
+            state.unpin(id);
+        }
+        let room = self.bounds.0.saturating_sub(state.pins.len());
+        let new = members.iter().filter(|id| !state.pins.contains(id));
+        let new = Vec::from_iter(new.take(room).copied());
+        state.pins.extend(&new);
+        state.of_sets.extend(&new);
+        state.changed |= !new.is_empty();
+        new
+    }
+}
+
+/// Tells the cache to pin exactly the chunks of the pinned images. Unpins images that are deleted or do not fit
+/// alongside those pinned earlier. Blocks.
+///
+/// `known` lists the images that were pinned before `view` was taken. Only these are treated as deleted if `view` lacks
+/// them, since others may be newer than the view.
+pub fn apply_pins(
+    plane: &DataPlane,
+    view: &View,
+    known: &[ImageId],
+) -> Result<(), glimpse_registry::Error> {
+    let cached = &plane.data.cached;
+    let _one = cached.pinning.lock();
+    let most = plane.config.cache.most_pinned();
+    let mut kept: HashSet<ChunkName> = HashSet::new();
+    // Total size of the pinned images whose manifest is not available yet.
+    let mut unknown = 0;
+    for id in cached.pins() {
+        let Some(image) = with_data(view, id)? else {
+            if known.contains(&id) {
+                cached.pin(id, false);
+            }
+            continue;
+        };
+        let manifest = manifest_in(plane, &image);
+        let (names, size) = match &manifest {
+            Some(manifest) => (manifest.names(), 0),
+            None => (&[][..], image.size.unwrap_or(0)),
+        };
+        let more = names.iter().filter(|name| !kept.contains(name));
+        let more: HashSet<ChunkName> = more.copied().collect();
+        let chunks = (kept.len() + more.len()) as u64;
+        let bytes = chunks * u64::from(CHUNK_SIZE) + unknown + size;
+        if bytes > most {
+            let cause = format!(
+                "Pinned images would take {bytes} bytes of the cache, which are more than {most}."
+            );
+            tracing::warn!(image.id = %id, cause, "an image is not pinned any more");
+            cached.pin(id, false);
+            cached.note_failed(id, cause, plane.registry.clock());
+            continue;
+        }
+        unknown += size;
+        kept.extend(more);
+    }
+    plane.cache.pin(kept);
+    Ok(())
+}

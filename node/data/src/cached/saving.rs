@@ -1,0 +1,23 @@
+//! Saves the per-image cache state to its file. This is not a worker, because pausing workers or limiting them to a
+//! time window must not delay it.
+
+use std::sync::Arc;
+
+use crate::plane::DataPlane;
+
+/// Writes the state file if there are unsaved changes.
+pub async fn save(plane: &Arc<DataPlane>) -> Result<(), String> {
+    let plane = Arc::clone(plane);
+    let saved = tokio::task::spawn_blocking(move || plane.data.cached.save()).await;
+    saved.unwrap_or_else(|died| Err(died.to_string()))
+}
+
+/// Saves the state every `cache.accounts_interval`. The future is safe to cancel at any point.
+pub async fn keep_saved(plane: Arc<DataPlane>) {
+    loop {
+        tokio::time::sleep(plane.config.cache.accounts_interval).await;
+        if let Err(cause) = save(&plane).await {
+            tracing::warn!(cause, "hits of cached images are not written");
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Constructors of release 8c8fe7e, which took the whole node. The node gives access to the part that each one needs.
+
+use std::{ops::Range, sync::Arc};
+
+use glimpse_cache::ChunkName;
+use glimpse_http::slots::Slot;
+use glimpse_protocol::chunk_use::ChunkUse;
+use glimpse_registry::image::ImageId;
+use glimpse_store::StoreError;
+
+use crate::{
+    download::{
+        ChunkBody,
+        locations::{Locations, Place},
+        source::ChunkSource,
+        straight::StraightBody,
+    },
+    manifests::reading::Names,
+    plane::DataPlane,
+};
+
+impl ChunkBody {
+    /// Calls [`Self::from_plane`].
+    #[deprecated = "use `from_plane`"]
+    pub fn new(
+        app: Arc<impl AsRef<Arc<DataPlane>>>,
+        names: Names,
+        locations: Arc<Locations>,
+        chunks: Arc<ChunkUse>,
+        range: Range<u64>,
+        slot: Slot,
+    ) -> Self {
+        Self::from_plane(
+            Arc::clone((*app).as_ref()),
+            names,
+            locations,
+            chunks,
+            range,
+            slot,
+        )
+    }
+}
+
+impl ChunkSource {
+    /// Calls [`Self::from_plane`].
+    #[deprecated = "use `from_plane`"]
+    pub fn new(
+        app: Arc<impl AsRef<Arc<DataPlane>>>,
+        locations: Arc<Locations>,
+        name: ChunkName,
+        offset: u64,
+    ) -> Self {
+        Self::from_plane(Arc::clone((*app).as_ref()), locations, name, offset)
+    }
+
+    /// Calls [`Self::for_peer`].
+    #[deprecated = "use `for_peer`"]
+    pub fn for_another(
+        app: Arc<impl AsRef<Arc<DataPlane>>>,
+        locations: Arc<Locations>,
+        name: ChunkName,
+        offset: u64,
+    ) -> Self {
+        Self::for_peer(Arc::clone((*app).as_ref()), locations, name, offset)
+    }
+}
+
+impl StraightBody {
+    /// Calls [`Self::open`].
+    #[deprecated = "use `open`"]
+    pub async fn begin(
+        app: Arc<impl AsRef<Arc<DataPlane>>>,
+        image: ImageId,
+        place: &Place,
+        range: Range<u64>,
+        chunks: Arc<ChunkUse>,
+    ) -> Result<Self, StoreError> {
+        Self::open(Arc::clone((*app).as_ref()), image, place, range, chunks).await
+    }
+}

@@ -1,0 +1,538 @@
+//! Streams a byte range of an image as an HTTP response body, chunk by chunk.
+//!
+//! The bytes are slices of the cache's memory map and are never copied here. While one chunk is written to the socket,
+//! a bounded number of later chunks are prefetched. If a chunk cannot be fetched or verified, the body ends with an
+//! error, which aborts the connection so that the client sees a failed transfer.
+
+pub(crate) mod ahead;
+pub(crate) mod borrow;
+pub(crate) mod gather;
+pub mod locations;
+pub(crate) mod outages;
+pub(crate) mod ranges;
+pub mod recents;
+pub(crate) mod runs;
+pub mod source;
+pub mod straight;
+pub mod trails;
+
+use std::{
+    collections::VecDeque,
+    future::Future,
+    ops::Range,
+    pin::Pin,
+    sync::{Arc, OnceLock},
+    task::{Context, Poll},
+    time::Instant,
+};
+
+use bytes::Bytes;
+use glimpse_cache::{CHUNK_SIZE, Cache, Cause, ChunkRef, Error, Found, Turn};
+use glimpse_http::slots::Slot;
+use glimpse_protocol::chunk_use::ChunkUse;
+use http_body::{Body, Frame, SizeHint};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::{
+    download::{locations::Locations, recents::Recent, source::ChunkSource, trails::Trail},
+    manifests::reading::Names,
+    plane::DataPlane,
+};
+
+/// Size of the first write after a cache miss. It is small so that every client waiting for the chunk gets data early.
+const GREETING: usize = 64 << 10;
+
+type Fetch = Pin<Box<dyn Future<Output = Result<Found, Error>> + Send>>;
+
+enum Chunk {
+    Fetching(Fetch, Turn),
+    Ready(Bytes),
+    /// The prefetch failed. The chunk is requested again when it is needed, because the cause (such as a cache with no
+    /// free slot) may be gone by then.
+    Failed,
+}
+
+/// A response body for a byte range of an image. It holds its download slot until it is dropped.
+pub struct ChunkBody {
+    plane: Arc<DataPlane>,
+    names: Names,
+    locations: Arc<Locations>,
+    chunks: Arc<ChunkUse>,
+    /// The bytes still to be sent.
+    range: Range<u64>,
+    /// Index of the next chunk to add to `queue`.
+    next: u32,
+    /// Index one past the last chunk of the range.
+    end: u32,
+    /// The chunks requested so far, beginning with the one at the start of `range`.
+    queue: VecDeque<Chunk>,
+    /// The read-ahead state, which decides how many chunks to prefetch. It is created lazily, so a download without
+    /// misses needs none.
+    trail: OnceLock<Arc<Trail>>,
+    /// Whether the client is reading consecutive ranges, in which case prefetching continues past the end of this
+    /// range.
+    goes_on: bool,
+    /// Index of the last chunk that the client had to wait for.
+    waited_for: Option<u32>,
+    /// Whether the cache had no slot for the last fetched chunk. Prefetching is suspended while this is set.
+    cramped: bool,
+    /// Whether the first chunk has arrived and the response has started.
+    begun: bool,
+    /// Whether any bytes have been sent.
+    greeted: bool,
+    /// Whether the next poll yields once to let other tasks run.
+    yields: bool,
+    failed: bool,
+    _slot: Slot,
+}
+
+impl ChunkBody {
+    /// Creates a body for `range`, which must be within the image. Nothing is fetched yet.
+    pub fn from_plane(
+        plane: Arc<DataPlane>,
+        names: Names,
+        locations: Arc<Locations>,
+        chunks: Arc<ChunkUse>,
+        range: Range<u64>,
+        slot: Slot,
+    ) -> Self {
+        let Range { start: next, end } = chunks_of(&range);
+        Self {
+            plane,
+            names,
+            locations,
+            chunks,
+            range,
+            next,
+            end,
+            queue: VecDeque::new(),
+            trail: OnceLock::new(),
+            goes_on: false,
+            waited_for: None,
+            cramped: false,
+            begun: false,
+            greeted: false,
+            yields: false,
+            failed: false,
+            _slot: slot,
+        }
+    }
+
+    /// Marks this body as a range request, so that read-ahead carries over between a client's consecutive ranges.
+    pub fn of_part(mut self) -> Self {
+        if self.plane.config.cache.read_ahead > 0 && !self.locations.are_near() {
+            let client = self.locations.reader().client;
+            let trails = &self.plane.data.trails;
+            let (trail, goes_on) = trails.of(self.locations.image(), client, &self.range);
+            (self.trail, self.goes_on) = (trail.into(), goes_on);
+        }
+        self
+    }
+
+    /// Continues with another range of the image. The previous range must have been sent completely.
+    pub fn go_to(&mut self, range: Range<u64>) {
+        Range {
+            start: self.next,
+            end: self.end,
+        } = chunks_of(&range);
+        (self.range, self.goes_on) = (range, false);
+    }
+
+    /// Waits for the first chunk, so that an immediate failure can still be reported with an HTTP status.
+    pub async fn first(&mut self) -> Result<(), Error> {
+        if !self.range.is_empty() {
+            self.chunks.ask();
+            if let Some(trail) = self.trail.get() {
+                trail.begin();
+            }
+            std::future::poll_fn(|cx| self.poll_front(cx))
+                .await
+                .inspect_err(|error| self.fail(error))?;
+        }
+        self.begun = true;
+        self.plane.data.counters.downloads.add(1);
+        Ok(())
+    }
+
+    /// Polls until the chunk at the start of the range is ready at the front of the queue, and drives the prefetches
+    /// meanwhile.
+    fn poll_front(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
+        match self.queue.front() {
+            Some(Chunk::Fetching(..) | Chunk::Ready(_)) => {}
+            Some(Chunk::Failed) => self.front_again(),
+            None if self.next < self.end => {
+                self.queue.push_back(self.chunk(self.next, Turn::Due));
+                self.next += 1;
+            }
+            None => return Poll::Ready(Err(Error::BadManifest)),
+        }
+        let ahead = matches!(self.queue.front(), Some(Chunk::Fetching(_, Turn::Ahead)));
+        let mut result = self.poll_due(cx);
+        // This fetch began as a prefetch and failed only after the chunk became needed, so it also gets a retry.
+        if ahead && matches!(result, Poll::Ready(Err(_))) {
+            self.front_again();
+            result = self.poll_due(cx);
+        }
+        for chunk in self.queue.iter_mut().skip(1) {
+            poll_ahead(chunk, cx, &mut self.cramped);
+        }
+        let due = Some(chunk_index(self.range.start));
+        if result.is_pending() && self.waited_for != due {
+            self.waited_for = due;
+            self.trail().wait(self.plane.config.cache.read_ahead);
+        }
+        let ahead = self.trail.get().map_or(0, |trail| trail.ahead());
+        // Do not prefetch until the first chunk has arrived, so that the first bytes reach the client sooner.
+        while self.begun && !self.cramped && self.next < self.end && self.queue.len() <= ahead {
+            let mut chunk = self.chunk(self.next, Turn::Ahead);
+            self.next += 1;
+            poll_ahead(&mut chunk, cx, &mut self.cramped);
+            self.queue.push_back(chunk);
+        }
+        if self.begun && !self.cramped && self.goes_on && self.next == self.end {
+            self.go_beyond(ahead);
+        }
+        result
+    }
+
+    /// Uses what is left of the read-ahead window to prefetch chunks after the end of the range.
+    fn go_beyond(&self, ahead: usize) {
+        let left = (ahead + 1).saturating_sub(self.queue.len());
+        let left = u32::try_from(left).unwrap_or(u32::MAX);
+        if let Names::Known(known) = &self.names
+            && left > 0
+        {
+            let next = self.end..self.end.saturating_add(left);
+            self.trail()
+                .fetch(&self.plane, known, &self.locations, next);
+        }
+    }
+
+    fn trail(&self) -> &Arc<Trail> {
+        self.trail.get_or_init(Arc::default)
+    }
+
+    /// Retries the chunk at the front of the queue.
+    fn front_again(&mut self) {
+        let again = self.chunk(chunk_index(self.range.start), Turn::Due);
+        self.queue.pop_front();
+        self.queue.push_front(again);
+    }
+
+    fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
+        match self.queue.front_mut() {
+            Some(front) => poll_chunk(front, cx, &mut self.cramped),
+            None => Poll::Pending,
+        }
+    }
+
+    fn chunk(&self, index: u32, turn: Turn) -> Chunk {
+        let len = self.names.chunk_len(index);
+        if let Names::Known(known) = &self.names {
+            match known.manifest.chunk(index) {
+                ChunkRef::Zero => {
+                    self.chunks.hold(index, None);
+                    return Chunk::Ready(zeros(len));
+                }
+                // Fast path: a cache hit needs neither a source nor a future.
+                ChunkRef::Data(name) => {
+                    if let Some((bytes, tier)) = self.plane.cache.get_from(name) {
+                        self.chunks.hold(index, Some(tier));
+                        return Chunk::Ready(bytes);
+                    }
+                }
+            }
+        }
+        self.chunks.miss();
+        let offset = u64::from(index) * u64::from(CHUNK_SIZE);
+        let (names, chunks) = (self.names.clone(), Arc::clone(&self.chunks));
+        let locations = Arc::clone(&self.locations);
+        let (plane, trail) = (Arc::clone(&self.plane), Arc::clone(self.trail()));
+        let (began, run_end) = (Instant::now(), self.run_end(index).unwrap_or(offset));
+        let fetch = async move {
+            let chunk = names.chunk(index).await;
+            let (found, from) = match chunk.map_err(|error| Error::Source(error.to_string()))? {
+                ChunkRef::Zero => {
+                    let found = Found {
+                        bytes: zeros(len),
+                        cause: Cause::Hit,
+                        pooled: true,
+                    };
+                    (found, None)
+                }
+                ChunkRef::Data(name) => {
+                    let source =
+                        ChunkSource::from_plane(Arc::clone(&plane), locations, name, offset);
+                    let source = Arc::new(source.before(run_end));
+                    let fill = plane.cache.chunk(name, len, Arc::clone(&source), turn);
+                    (fill.await?, source.gave())
+                }
+            };
+            if found.cause > Cause::Shared {
+                trail.come(began.elapsed());
+            }
+            chunks.because(index, found.cause, from);
+            Ok(found)
+        };
+        let fetch: Fetch = match turn {
+            Turn::Due => Box::pin(fetch),
+            Turn::Ahead => Box::pin(by_itself(fetch)),
+        };
+        Chunk::Fetching(fetch, turn)
+    }
+
+    /// Returns the byte offset up to which this node must read every chunk after `index` from the store, so that one
+    /// request can cover them. The length is limited by how fast the client reads. Returns `None` if no such chunks are
+    /// known or the store does not benefit from long ranges.
+    fn run_end(&self, index: u32) -> Option<u64> {
+        let first = self.locations.iter().next()?;
+        let (Names::Known(known), true) = (&self.names, first.store.capabilities().long_ranges)
+        else {
+            return None;
+        };
+        let DataPlane { cache, cluster, .. } = &*self.plane;
+        let mut seen = vec![known.manifest.chunk(index)];
+        let is_to_read = |next: &u32| match known.manifest.chunk(*next) {
+            chunk @ ChunkRef::Data(name) if !seen.contains(&chunk) => {
+                seen.push(chunk);
+                let is_own = cluster
+                    .as_ref()
+                    .is_none_or(|cluster| cluster.owners(&name.0).is_empty());
+                is_own && cache.count_held(&[name]) == 0
+            }
+            ChunkRef::Data(_) | ChunkRef::Zero => false,
+        };
+        let after = index + 1
+            ..self
+                .end
+                .min((index + 1).checked_next_multiple_of(runs::LONGEST)?);
+        let last = after
+            .take(4 * self.trail().ahead().saturating_sub(1))
+            .take_while(is_to_read)
+            .last()?;
+        Some(u64::from(last) * u64::from(CHUNK_SIZE) + u64::from(self.names.chunk_len(last)))
+    }
+
+    /// Removes the front chunk, which must be ready, and returns the part of it that is within the range.
+    fn take(&mut self) -> Result<Bytes, Error> {
+        let Some(Chunk::Ready(chunk)) = self.queue.pop_front() else {
+            return Err(Error::BadManifest);
+        };
+        let expected = self.names.chunk_len(chunk_index(self.range.start));
+        let mut part = within_chunk(&self.range, chunk.len());
+        if chunk.len() as u64 != u64::from(expected) || part.is_empty() {
+            return Err(Error::Damaged);
+        }
+        if !self.greeted && self.waited_for.is_some() && part.len() > GREETING {
+            // Many clients may be waiting for this chunk. Send a small piece and yield, so that each gets its first
+            // bytes early.
+            part.end = part.start + GREETING;
+            self.queue.push_front(Chunk::Ready(chunk.clone()));
+            self.yields = true;
+        }
+        self.greeted = true;
+        self.range.start += part.len() as u64;
+        if let Some(trail) = self.trail.get() {
+            trail.give(part.len());
+        }
+        Ok(chunk.slice(part))
+    }
+
+    fn fail(&mut self, error: &Error) {
+        self.failed = true;
+        self.chunks.fail(error);
+        self.queue.clear();
+        let (image, offset) = (self.locations.image(), self.range.start);
+        let said = &self.plane.data.said;
+        if self.begun {
+            self.plane.data.counters.downloads_broken.add(1);
+            if said.first(image, "broken off") {
+                tracing::error!(image.id = %image, offset, %error, "download broken off");
+            }
+        } else if said.first(image, "not begun") {
+            tracing::error!(
+                image.id = %image,
+                offset,
+                %error,
+                "download refused: its first chunk cannot be had"
+            );
+        }
+    }
+}
+
+/// Spawns a prefetch as its own task, so that it finishes and frees its memory even if the client stops reading.
+/// Dropping the returned future aborts the task.
+fn by_itself(
+    fetch: impl Future<Output = Result<Found, Error>> + Send + 'static,
+) -> impl Future<Output = Result<Found, Error>> + Send {
+    let task = AbortOnDropHandle::new(tokio::spawn(fetch));
+    async move {
+        let ended = |_| Err(Error::Source("a fetch ahead did not end".into()));
+        task.await.unwrap_or_else(ended)
+    }
+}
+
+/// Polls a prefetch, and suspends further prefetching if it fails because the cache has no room.
+fn poll_ahead(chunk: &mut Chunk, cx: &mut Context<'_>, cramped: &mut bool) {
+    let mut outside = false;
+    if let Poll::Ready(Err(Error::NoRoom)) = poll_chunk(chunk, cx, &mut outside) {
+        *cramped = true;
+    }
+}
+
+/// Polls a chunk's fetch. A failed chunk stays failed until it is replaced. When a fetch succeeds, `outside` is set to
+/// whether the cache had no slot for it.
+fn poll_chunk(
+    chunk: &mut Chunk,
+    cx: &mut Context<'_>,
+    outside: &mut bool,
+) -> Poll<Result<(), Error>> {
+    let Chunk::Fetching(fetch, _) = chunk else {
+        return Poll::Ready(Ok(()));
+    };
+    fetch.as_mut().poll(cx).map(|result| match result {
+        Ok(found) => {
+            *outside = !found.pooled;
+            *chunk = Chunk::Ready(found.bytes);
+            Ok(())
+        }
+        Err(error) => {
+            *chunk = Chunk::Failed;
+            Err(error)
+        }
+    })
+}
+
+fn zeros(len: u32) -> Bytes {
+    Cache::zeros(usize::try_from(len).unwrap_or(usize::MAX))
+}
+
+/// Returns the indexes of the chunks that overlap a byte range.
+pub(crate) fn chunks_of(range: &Range<u64>) -> Range<u32> {
+    match range.is_empty() {
+        true => 0..0,
+        false => chunk_index(range.start)..chunk_index(range.end - 1).saturating_add(1),
+    }
+}
+
+/// Returns the index of the chunk that contains the byte at `offset`.
+fn chunk_index(offset: u64) -> u32 {
+    u32::try_from(offset / u64::from(CHUNK_SIZE)).unwrap_or(u32::MAX)
+}
+
+/// Returns the part of a `len`-byte chunk that `range` covers. The range must start in that chunk.
+fn within_chunk(range: &Range<u64>, len: usize) -> Range<usize> {
+    let start = usize::try_from(range.start % u64::from(CHUNK_SIZE)).unwrap_or(usize::MAX);
+    let wanted = usize::try_from(range.end.saturating_sub(range.start)).unwrap_or(usize::MAX);
+    let end = start.saturating_add(wanted).min(len);
+    start.min(end)..end
+}
+
+impl Body for ChunkBody {
+    type Data = Bytes;
+    type Error = Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+        let this = self.get_mut();
+        if this.failed || this.range.is_empty() {
+            return Poll::Ready(None);
+        }
+        if std::mem::take(&mut this.yields) {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        if let Some(trail) = this.trail.get() {
+            trail.ask();
+        }
+        let ready = match this.poll_front(cx) {
+            Poll::Ready(result) => result,
+            Poll::Pending => return Poll::Pending,
+        };
+        Poll::Ready(Some(match ready.and_then(|()| this.take()) {
+            Ok(part) => {
+                this.plane
+                    .data
+                    .counters
+                    .download_bytes
+                    .add(part.len() as u64);
+                Ok(Frame::data(part))
+            }
+            Err(error) => {
+                this.fail(&error);
+                Err(error)
+            }
+        }))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        !self.failed && self.range.is_empty()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.range.end - self.range.start)
+    }
+}
+
+impl Drop for ChunkBody {
+    fn drop(&mut self) {
+        let (image, now) = (self.locations.image(), self.plane.registry.clock());
+        self.plane.data.recents.note(Recent {
+            image,
+            at: now,
+            chunks: Arc::clone(&self.chunks),
+        });
+        if !self.begun {
+            return;
+        }
+        if !self.failed && !self.range.is_empty() {
+            self.plane.data.counters.downloads_left.add(1);
+        }
+        let (manifest, hit) = (self.names.manifest(), self.chunks.is_hit());
+        let cached = &self.plane.data.cached;
+        cached.note_read(image, manifest, hit, now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn the_parts_of_the_chunks_make_up_the_range(
+            length in 1..(5 * u64::from(CHUNK_SIZE)),
+            a: u64,
+            b: u64,
+        ) {
+            let (a, b) = (a % length, b % length);
+            let wanted = a.min(b)..a.max(b) + 1;
+            let mut rest = wanted.clone();
+            while !rest.is_empty() {
+                let index = chunk_index(rest.start);
+                let begin = u64::from(index) * u64::from(CHUNK_SIZE);
+                let len = (length - begin).min(u64::from(CHUNK_SIZE));
+                let part = within_chunk(&rest, usize::try_from(len).unwrap());
+                prop_assert!(!part.is_empty());
+                prop_assert_eq!(begin + part.start as u64, rest.start);
+                prop_assert!(part.end as u64 <= len);
+                rest.start += part.len() as u64;
+                prop_assert!(rest.start <= wanted.end);
+            }
+            prop_assert_eq!(rest.start, wanted.end);
+        }
+    }
+
+    #[test]
+    fn a_short_chunk_gives_no_bytes_beyond_it() {
+        let size = u64::from(CHUNK_SIZE);
+        assert_eq!(within_chunk(&(10..20), 15), 10..15);
+        assert!(within_chunk(&(10..20), 10).is_empty());
+        assert!(within_chunk(&(10..20), 3).is_empty());
+        assert_eq!(within_chunk(&(size + 1..size + 3), 1 << 20), 1..3);
+    }
+}

@@ -1,0 +1,157 @@
+//! Sizes the read-ahead window of one reader, so that chunks arrive just in time and no more are fetched than needed.
+//!
+//! The window doubles each time the reader has to wait. The size it needs is the time to fetch a chunk divided by the
+//! time the reader takes to consume one. While the window is more than twice that size, it shrinks by one for each
+//! chunk consumed.
+
+use std::time::{Duration, Instant};
+
+use glimpse_cache::CHUNK_SIZE;
+
+/// Each new sample has a weight of one over this value in the moving averages.
+const NEWS: u32 = 4;
+
+/// A gap of this length between two range requests counts as idle time and is left out of the reader's measured speed.
+const AWAY: Duration = Duration::from_secs(1);
+
+/// The read-ahead window of one reader. It stays at zero until the reader first has to wait.
+#[derive(Debug, Default)]
+pub(crate) struct Ahead {
+    chunks: usize,
+    /// Moving average of the time to fetch a chunk.
+    comes: Option<Duration>,
+    /// Moving average of the time the reader takes to consume a chunk's worth of bytes.
+    takes: Option<Duration>,
+    /// Bytes consumed since the last speed sample, and the time the reader took for them.
+    taken: (u64, Duration),
+    /// When the reader last received data. Cleared when it asks for more.
+    given: Option<Instant>,
+}
+
+impl Ahead {
+    /// Returns how many chunks to fetch beyond the one being read.
+    pub(crate) fn chunks(&self) -> usize {
+        self.chunks
+    }
+
+    /// Doubles the window, up to `most` chunks, because the reader has to wait.
+    pub(crate) fn wait(&mut self, most: usize) {
+        self.chunks = (2 * self.chunks).max(1).min(most);
+    }
+
+    /// Records how long a chunk took to fetch.
+    pub(crate) fn come(&mut self, after: Duration) {
+        self.comes = Some(usual(self.comes, after));
+    }
+
+    /// Records that the reader has requested another range.
+    pub(crate) fn begin(&mut self, now: Instant) {
+        let is_back = |given: &Instant| now.saturating_duration_since(*given) < AWAY;
+        self.given = self.given.filter(is_back);
+        self.ask(now);
+    }
+
+    /// Records that the reader is ready for more data.
+    pub(crate) fn ask(&mut self, now: Instant) {
+        if let Some(given) = self.given.take() {
+            self.taken.1 += now.saturating_duration_since(given);
+        }
+    }
+
+    /// Records that `bytes` were handed to the reader, and shrinks the window if it is larger than needed.
+    pub(crate) fn give(&mut self, bytes: usize, now: Instant) {
+        self.given = Some(now);
+        self.taken.0 += bytes as u64;
+        if self.taken.0 < u64::from(CHUNK_SIZE) {
+            return;
+        }
+        let (bytes, took) = std::mem::take(&mut self.taken);
+        let took = took.mul_f64(f64::from(CHUNK_SIZE) / bytes as f64);
+        let takes = usual(self.takes, took);
+        self.takes = Some(takes);
+        if let Some(comes) = self.comes {
+            let needed = comes.as_nanos() / takes.as_nanos().max(1);
+            if self.chunks as u128 > 2 * needed + 1 {
+                self.chunks -= 1;
+            }
+        }
+    }
+}
+
+fn usual(before: Option<Duration>, last: Duration) -> Duration {
+    before.map_or(last, |before| before - before / NEWS + last / NEWS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MOST: usize = 8;
+
+    /// Simulates a reader that consumes each chunk in `takes` ms while each fetch needs `comes` ms.
+    fn read(ahead: &mut Ahead, chunks: usize, takes: u64, comes: u64) {
+        let mut now = Instant::now();
+        for _ in 0..chunks {
+            ahead.come(Duration::from_millis(comes));
+            ahead.give(CHUNK_SIZE as usize, now);
+            now += Duration::from_millis(takes);
+            ahead.ask(now);
+        }
+    }
+
+    #[test]
+    fn it_grows_while_the_reader_waits_and_shrinks_to_what_he_needs() {
+        let mut ahead = Ahead::default();
+        read(&mut ahead, 100, 10, 10);
+        assert_eq!(ahead.chunks(), 0, "nobody waited");
+        for expected in [1, 2, 4, 8, 8] {
+            ahead.wait(MOST);
+            assert_eq!(ahead.chunks(), expected);
+        }
+        // The store slows down while the reader keeps its speed, so the reader has to wait again.
+        read(&mut ahead, 100, 10, 100);
+        ahead.wait(MOST);
+        read(&mut ahead, 100, 10, 100);
+        assert_eq!(ahead.chunks(), MOST);
+        // The store speeds up.
+        read(&mut ahead, 100, 10, 20);
+        assert_eq!(ahead.chunks(), 5);
+        // The reader becomes slower than the store.
+        read(&mut ahead, 100, 100, 20);
+        assert_eq!(ahead.chunks(), 1);
+        ahead.wait(MOST);
+        assert_eq!(ahead.chunks(), 2);
+        ahead.wait(0);
+        assert_eq!(ahead.chunks(), 0, "it is switched off");
+    }
+
+    #[test]
+    fn small_ranges_count_as_the_chunks_that_they_make_up() {
+        let (mut ahead, mut now) = (Ahead::default(), Instant::now());
+        ahead.wait(MOST);
+        ahead.wait(MOST);
+        ahead.come(Duration::from_millis(10));
+        // The 16 ranges that make up a chunk take 160 ms.
+        for _ in 0..16 * 10 {
+            ahead.give(CHUNK_SIZE as usize / 16, now);
+            now += Duration::from_millis(10);
+            ahead.ask(now);
+            // A repeated poll must not add to the measured time.
+            ahead.ask(now + Duration::from_secs(1));
+        }
+        assert_eq!(ahead.chunks(), 1);
+    }
+    #[test]
+    fn who_was_away_is_not_taken_for_slow() {
+        let (mut ahead, mut now) = (Ahead::default(), Instant::now());
+        for _ in 0..4 {
+            ahead.wait(MOST);
+        }
+        read(&mut ahead, 100, 10, 100);
+        ahead.give(CHUNK_SIZE as usize, now);
+        now += Duration::from_secs(600);
+        ahead.begin(now);
+        read(&mut ahead, 100, 10, 100);
+        assert_eq!(ahead.chunks(), MOST);
+    }
+}

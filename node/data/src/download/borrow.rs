@@ -1,0 +1,60 @@
+//! Fetches a missing manifest from a peer, which avoids reading the whole image to rebuild it.
+
+use std::sync::Arc;
+
+use axum::body::{Body, to_bytes};
+use glimpse_cache::{Manifest, ManifestName};
+use glimpse_cluster::Purpose;
+use glimpse_registry::image::{Image, ManifestRef};
+use http::Request;
+use tokio::time::timeout;
+
+use crate::plane::DataPlane;
+
+/// Allowance in bytes for the part of an encoded manifest that is not chunk digests.
+const OVERHEAD: u64 = 64 << 10;
+
+/// Asks the peers for a manifest, starting with the node that stores the image's data. The result is verified against
+/// its digest and saved locally.
+pub(crate) async fn from_others(
+    plane: &DataPlane,
+    image: &Image,
+    reference: ManifestRef,
+) -> Option<Manifest> {
+    let cluster = plane.cluster.as_ref()?;
+    let holder = image
+        .locations
+        .iter()
+        .find_map(|location| location.holder());
+    let chunks = reference
+        .length
+        .div_ceil(u64::from(reference.chunk_size.max(1)));
+    let most = usize::try_from(OVERHEAD + chunks * 40).ok()?;
+    for node in cluster.others(holder) {
+        let uri = format!("/manifests/{}", hex::encode(reference.name));
+        let request = Request::get(uri).body(Body::empty()).ok()?;
+        let asked = async {
+            let response = cluster
+                .call(node.raft_id, Purpose::Data, request)
+                .await
+                .ok()?;
+            to_bytes(response.into_body(), most).await.ok()
+        };
+        let Ok(Some(body)) = timeout(cluster.patience() * 2, asked).await else {
+            continue;
+        };
+        let Ok(manifest) = Manifest::decode(ManifestName(reference.name), &body) else {
+            continue;
+        };
+        if manifest.length() != reference.length {
+            continue;
+        }
+        let (bodies, kept) = (Arc::clone(&plane.manifests), manifest.clone());
+        let kept = tokio::task::spawn_blocking(move || bodies.put(&kept)).await;
+        if !matches!(kept, Ok(Ok(_))) {
+            tracing::warn!(image.id = %image.id, "a manifest of another node is not kept here");
+        }
+        return Some(manifest);
+    }
+    None
+}

@@ -1,0 +1,174 @@
+//! Orders an image's locations for reading.
+//!
+//! Preferred stores come first, then the rest by weight. Stores that are down or were recently slow come after those,
+//! and copies known to be corrupt come last.
+
+use std::{borrow::Cow, sync::Arc};
+
+use glimpse_cache::Keep;
+use glimpse_registry::image::{Image, ImageId, Location, Version};
+use glimpse_store::Store;
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::stores::{
+    Health,
+    named::{NamedStore, Stores},
+    places::{self, Places, Reader},
+};
+
+/// One location of an image, with the store that serves it.
+#[derive(Clone)]
+pub struct Place {
+    /// The name of the store.
+    pub name: String,
+    /// The store, or the part of it that serves this location.
+    pub store: Arc<dyn Store>,
+    /// The URL of the object.
+    pub url: String,
+    /// Which cache tiers keep data read from this location.
+    pub keep: Keep,
+    /// The health of the store.
+    pub health: Arc<Health>,
+    /// Whether data from this location is served without verification.
+    trusted: bool,
+}
+
+/// The locations of one image, in the order they are tried.
+#[derive(Clone)]
+pub struct Locations {
+    pub image: ImageId,
+    /// Version of the image record that the locations came from.
+    pub version: Version,
+    pub list: Vec<Place>,
+    /// The read limiters of the first store: one for chunks that this node reads, and one for chunks that a peer reads
+    /// for it.
+    pub places: Option<(Arc<Places>, Arc<Places>)>,
+    /// The client on whose behalf the data is read.
+    pub reader: Reader,
+    /// Whether a location is externally hosted. If so, the node that owns the image may have read and cached all of it.
+    pub(crate) was_learned: bool,
+}
+
+impl Locations {
+    /// Orders the image's locations, leaving out those in stores that are not configured on this node.
+    pub fn of(image: &Image, stores: &Stores, prefer: &[String]) -> Self {
+        let copies = match image.locations.iter().all(Location::is_one_copy) {
+            true => Cow::Borrowed(image.locations.as_slice()),
+            false => image.copies().collect(),
+        };
+        let mut list: Vec<_> = copies
+            .iter()
+            .filter_map(|location| Some((location, stores.get(&location.store)?)))
+            .collect();
+        // The sort is stable, so ties keep the order of the record.
+        list.sort_by_cached_key(|(location, store)| {
+            let preferred = prefer.iter().position(|name| *name == location.store);
+            (
+                location.defect().is_some(),
+                store.health.is_doubtful(),
+                preferred.unwrap_or(usize::MAX),
+                std::cmp::Reverse(store.weight),
+                store.distance_to(location),
+            )
+        });
+        let places = list.first();
+        let places = places.map(|(_, s)| (Arc::clone(&s.reads), Arc::clone(&s.reads_elsewhere)));
+        let was_learned = list
+            .iter()
+            .any(|(_, named)| named.store.capabilities().is_remote());
+        let place = |(location, named): (&Location, &NamedStore)| {
+            let place = |store, keep| Place {
+                name: named.name.clone(),
+                store,
+                url: location.url.clone(),
+                keep,
+                health: Arc::clone(&named.health),
+                trusted: named.trusted && keep == named.keep,
+            };
+            // Fall back to the other nodes, in case the local object of that name is not the right one.
+            let away = named.away(location);
+            let away = away.map(|store| place(store, Keep::Both));
+            let first = place(named.of(location), named.keep_of(location));
+            std::iter::once(first).chain(away)
+        };
+        // As a last resort, try any node that has an object at the URL. The record may be older than the disks, for
+        // example after a restore.
+        let several = image.locations.iter().filter(|at| !at.is_one_copy());
+        let anywhere = several.filter_map(|at| Some((at, stores.get(&at.store)?)));
+        let list = list.into_iter().chain(anywhere).flat_map(place).collect();
+        Self {
+            image: image.id,
+            version: image.version,
+            list,
+            places,
+            reader: Reader::default(),
+            was_learned,
+        }
+    }
+
+    /// Sets the client on whose behalf the data is read.
+    pub fn wanted_by(self, reader: Reader) -> Self {
+        Self { reader, ..self }
+    }
+
+    /// Returns the client on whose behalf the data is read.
+    pub fn reader(&self) -> &Reader {
+        &self.reader
+    }
+
+    /// Returns the image's ID.
+    pub fn image(&self) -> ImageId {
+        self.image
+    }
+
+    /// Iterates over the locations in the order they should be tried.
+    pub fn iter(&self) -> impl Iterator<Item = &Place> {
+        self.list.iter()
+    }
+
+    /// Returns which cache tiers keep data read from the first location.
+    pub fn keep(&self) -> Keep {
+        self.list
+            .first()
+            .map(|place| place.keep)
+            .unwrap_or_default()
+    }
+
+    /// Returns whether the first location counts as local, meaning that its store is on a local disk or is trusted.
+    /// Such data is treated as being as fast as the disk cache and is not prefetched.
+    pub fn are_near(&self) -> bool {
+        self.near().is_some()
+    }
+
+    /// Returns the first location if its store is on a local disk or is trusted.
+    pub fn near(&self) -> Option<&Place> {
+        self.list.first().filter(|place| place.keep == Keep::Again)
+    }
+
+    /// Drops all locations except the first.
+    pub fn first(mut self) -> Self {
+        self.list.truncate(1);
+        self
+    }
+
+    /// Returns the first location if its data is served without verification.
+    pub fn trusted(&self) -> Option<&Place> {
+        self.list.first().filter(|place| place.trusted)
+    }
+
+    /// Waits for a permit to read one chunk from the first location's store.
+    pub async fn place(&self) -> Option<places::Place> {
+        let (places, _) = self.places.as_ref()?;
+        Some(places.take(&self.reader).await)
+    }
+
+    /// Returns a permit to prefetch an unrequested chunk from the first location's store, or `None` if none is free.
+    pub(crate) fn room_ahead(&self) -> Option<OwnedSemaphorePermit> {
+        self.places.as_ref()?.0.room_ahead()
+    }
+
+    /// Returns true if no store configured on this node has the data.
+    pub fn is_empty(&self) -> bool {
+        self.list.is_empty()
+    }
+}

@@ -1,0 +1,57 @@
+//! Reads a whole object as several concurrent range requests and yields the bytes in order.
+//!
+//! This is faster because one connection is often slower than the server, and each request has to wait for its
+//! response. A store whose requests are expensive gets a single request instead.
+
+use bytes::Bytes;
+use futures_util::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+use glimpse_cache::{CHUNK_SIZE, chunk_len};
+use glimpse_store::StoreError;
+
+use super::{
+    locations::{Locations, Place},
+    source::whole,
+};
+
+/// Number of one-chunk ranges read concurrently. It is not configurable, because more would use more memory for every
+/// image being read.
+const AT_ONCE: usize = 8;
+
+/// Streams the `length` bytes at `place`. Every range must come from the object version `data`, as reported by the
+/// store. Otherwise parts of a changed object, or of differing copies, could combine into data that never existed.
+pub(crate) fn read<'a>(
+    locations: &'a Locations,
+    place: &'a Place,
+    length: u64,
+    data: &'a str,
+) -> BoxStream<'a, Result<Bytes, StoreError>> {
+    if place.store.capabilities().long_ranges {
+        let all = place.store.get_part(&place.url, 0..length, data);
+        return stream::once(all).try_flatten().boxed();
+    }
+    let chunks = (0..).map(move |index| (index, chunk_len(length, index)));
+    let chunks = stream::iter(chunks.take_while(|(_, len)| *len > 0));
+    let read = chunks.map(move |(index, len)| chunk(locations, place, index, len, data));
+    let pieces = read.buffered(AT_ONCE).map(|read| match read {
+        Ok(pieces) => stream::iter(pieces.into_iter().map(Ok)).boxed(),
+        Err(error) => stream::iter([Err(error)]).boxed(),
+    });
+    pieces.flatten().boxed()
+}
+
+async fn chunk(
+    locations: &Locations,
+    place: &Place,
+    index: u32,
+    len: u32,
+    data: &str,
+) -> Result<Vec<Bytes>, StoreError> {
+    let offset = u64::from(index) * u64::from(CHUNK_SIZE);
+    let _place = locations.place().await;
+    let range = offset..offset + u64::from(len);
+    let stream = place.store.get_part(&place.url, range, data).await?;
+    whole(stream, offset, len).await
+}

@@ -1,0 +1,135 @@
+//! Remembers this node's most recent downloads for `glimpse cache explain`.
+//!
+//! Every download is recorded when it ends, even a 64 KiB read from memory, so recording must be cheap. It reuses data
+//! that the download collected anyway and writes it to a fixed ring buffer with one lock per slot.
+
+use std::{
+    cmp::Reverse,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use glimpse_protocol::chunk_use::ChunkUse;
+use glimpse_registry::image::{ImageId, Timestamp};
+use parking_lot::Mutex;
+
+/// A download that has ended.
+#[derive(Debug, Clone)]
+pub struct Recent {
+    /// The image that was downloaded.
+    pub image: ImageId,
+    /// When the download ended.
+    pub at: Timestamp,
+    /// The download's cache hits and misses.
+    pub chunks: Arc<ChunkUse>,
+}
+
+/// The most recent downloads. Those that waited for a chunk have their own ring, because the others can be a thousand
+/// times as frequent and would displace them.
+pub struct Recents {
+    waited: Ring,
+    others: Ring,
+}
+
+impl Recents {
+    /// Creates two rings with room for `most` downloads each.
+    pub fn new(most: usize) -> Self {
+        Self {
+            waited: Ring::new(most),
+            others: Ring::new(most),
+        }
+    }
+
+    /// Records a download that has ended.
+    pub fn note(&self, recent: Recent) {
+        match recent.chunks.waited() {
+            true => self.waited.put(recent),
+            false => self.others.put(recent),
+        }
+    }
+
+    /// Returns the downloads with this request ID, newest first. There may be several, because clients can reuse an ID.
+    pub fn of(&self, request: &str) -> Vec<Recent> {
+        let places = self.waited.places.iter().chain(&self.others.places);
+        let asked = places.filter_map(|place| {
+            let recent = place.lock();
+            recent.clone().filter(|recent| recent.chunks.is_of(request))
+        });
+        let mut found: Vec<Recent> = asked.collect();
+        found.sort_by_key(|recent| Reverse(recent.at));
+        found
+    }
+}
+
+struct Ring {
+    /// An ever-increasing counter. The next slot is this value modulo the ring size.
+    next: AtomicUsize,
+    places: Box<[Mutex<Option<Recent>>]>,
+}
+
+impl Ring {
+    fn new(most: usize) -> Self {
+        Self {
+            next: AtomicUsize::new(0),
+            places: (0..most.max(1)).map(|_| Mutex::default()).collect(),
+        }
+    }
+
+    fn put(&self, recent: Recent) {
+        let next = self.next.fetch_add(1, Ordering::Relaxed) % self.places.len();
+        if let Some(place) = self.places.get(next) {
+            // The previous entry is dropped after the lock is released.
+            let _before = place.lock().replace(recent);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use glimpse_cache::Cause;
+    use http::HeaderValue;
+
+    use super::*;
+
+    const MOST: u64 = 8;
+
+    fn ended(request: &'static str, at: u64, waited: bool) -> Recent {
+        let chunks = ChunkUse::new(HeaderValue::from_static(request));
+        match waited {
+            true => {
+                chunks.miss();
+                chunks.because(0, Cause::Absent, None);
+            }
+            false => chunks.hold(0, None),
+        }
+        Recent {
+            image: ImageId([0; 16]),
+            at: Timestamp(at),
+            chunks: Arc::new(chunks),
+        }
+    }
+
+    #[test]
+    fn the_last_ones_are_found_by_their_request_the_newest_first() {
+        let recents = Recents::new(MOST as usize);
+        for at in 0..2 * MOST {
+            recents.note(ended("req-1", at, false));
+        }
+        let found = recents.of("req-1");
+        let times: Vec<u64> = found.iter().map(|recent| recent.at.0).collect();
+        assert_eq!(times, (MOST..2 * MOST).rev().collect::<Vec<_>>());
+        assert!(recents.of("req-2").is_empty());
+    }
+
+    #[test]
+    fn those_that_had_to_wait_are_not_driven_out_by_the_others() {
+        let recents = Recents::new(MOST as usize);
+        recents.note(ended("req-cold", 0, true));
+        for at in 0..2 * MOST {
+            recents.note(ended("req-warm", at, false));
+        }
+        assert_eq!(recents.of("req-cold").len(), 1);
+    }
+}

@@ -1,0 +1,207 @@
+//! Reads consecutive chunks with one request (a "run"), for stores where a request costs more than transferring a
+//! chunk.
+//!
+//! Each chunk still has its own cache fill. The first fill that knows the following chunks will be needed requests all
+//! of them, and the other fills take their chunks from that response. A fill that arrives out of order reads up to its
+//! own chunk and buffers the earlier ones, so no fill waits for one that has not started.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    mem,
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use glimpse_cache::CHUNK_SIZE;
+use glimpse_store::{Pieces, Store, StoreError};
+use parking_lot::Mutex;
+
+use super::gather::Gather;
+
+/// Maximum number of chunks in a run. A run never crosses a multiple of this, which aligns it with segment boundaries.
+pub(crate) const LONGEST: u32 = 16;
+
+/// Maximum number of open runs; the next constant is how long a run stays open. Neither is configurable. Each run holds
+/// a connection and at worst all of its chunks, and a fill without a run simply reads its chunk alone.
+const MOST: usize = 16;
+const KEPT: Duration = Duration::from_secs(10);
+
+/// The runs in progress.
+#[derive(Default)]
+pub(crate) struct Runs {
+    open: Arc<Mutex<Vec<Arc<Run>>>>,
+    /// The URLs and start offsets of recent reads, in runs or not. Fills start in any order, so a new run must end
+    /// before data that was already read.
+    begun: Mutex<VecDeque<(String, u64)>>,
+}
+
+struct Run {
+    url: String,
+    range: Range<u64>,
+    answer: tokio::sync::Mutex<Answer>,
+}
+
+/// The state of a run's response. All of it is kept here and none in the reading future, which may be cancelled at any
+/// time.
+struct Answer {
+    pieces: Pieces,
+    /// The remaining byte range, from the start of the chunk being read.
+    rest: Range<u64>,
+    chunk: Gather,
+    /// Bytes received beyond the current chunk.
+    piece: Bytes,
+    /// Complete chunks that no fill has taken yet, by offset.
+    left: HashMap<u64, Vec<Bytes>>,
+    failure: Option<StoreError>,
+}
+
+impl Runs {
+    /// Returns the first chunk of `wanted`, unverified, on the expectation that the rest will be needed soon. Returns
+    /// `None` if the caller should read the chunk with its own request.
+    pub(crate) async fn read(
+        &self,
+        store: &Arc<dyn Store>,
+        url: &str,
+        wanted: Range<u64>,
+    ) -> Option<Result<Vec<Bytes>, StoreError>> {
+        let offset = wanted.start;
+        let run = self.join(store, url, wanted)?;
+        let mut answer = run.answer.lock().await;
+        while answer.rest.start <= offset && answer.failure.is_none() {
+            answer.failure = answer.read_chunk().await.err();
+        }
+        let chunk = answer.left.remove(&offset);
+        if answer.failure.is_some() || answer.rest.is_empty() && answer.left.is_empty() {
+            self.open.lock().retain(|other| !Arc::ptr_eq(other, &run));
+        }
+        match (chunk, &answer.failure) {
+            (Some(chunk), _) => Some(Ok(chunk)),
+            (None, Some(away @ StoreError::Unavailable(_))) => Some(Err(away.clone())),
+            // Either the chunk was already taken, or the failure may concern a different chunk.
+            (None, _) => None,
+        }
+    }
+
+    fn join(&self, store: &Arc<dyn Store>, url: &str, mut range: Range<u64>) -> Option<Arc<Run>> {
+        let mut runs = self.open.lock();
+        let has_it = |run: &&Arc<Run>| run.url == url && run.range.contains(&range.start);
+        if let Some(run) = runs.iter().find(has_it) {
+            return Some(Arc::clone(run));
+        }
+        let mut begun = self.begun.lock();
+        let later = begun
+            .iter()
+            .filter(|(of, at)| of == url && *at > range.start);
+        range.end = later.map(|(_, at)| *at).fold(range.end, u64::min);
+        begun.truncate(2 * MOST);
+        begun.push_front((url.to_owned(), range.start));
+        if runs.len() >= MOST || range.end - range.start <= CHUNK_SIZE.into() {
+            return None;
+        }
+        let answer = Answer::new(Arc::clone(store), url.to_owned(), range.clone()).into();
+        let url = url.to_owned();
+        let run = Arc::new(Run { url, range, answer });
+        runs.push(Arc::clone(&run));
+        let (all, this) = (Arc::clone(&self.open), Arc::downgrade(&run));
+        tokio::spawn(async move {
+            tokio::time::sleep(KEPT).await;
+            all.lock().retain(|run| Arc::as_ptr(run) != this.as_ptr());
+        });
+        Some(run)
+    }
+}
+
+impl Answer {
+    /// Creates the state. The request is sent when the first chunk is read.
+    fn new(store: Arc<dyn Store>, url: String, range: Range<u64>) -> Self {
+        Self {
+            rest: range.clone(),
+            pieces: stream::once(async move { store.get(&url, range).await })
+                .try_flatten()
+                .boxed(),
+            chunk: Gather::default(),
+            piece: Bytes::new(),
+            left: HashMap::new(),
+            failure: None,
+        }
+    }
+
+    async fn read_chunk(&mut self) -> Result<(), StoreError> {
+        let len = (self.rest.end - self.rest.start).min(CHUNK_SIZE.into()) as usize;
+        while self.chunk.len() < len {
+            if self.piece.is_empty() {
+                let short = || StoreError::Damaged("it ends early".to_owned());
+                self.piece = self.pieces.try_next().await?.ok_or_else(short)?;
+            }
+            let fits = self.piece.len().min(len - self.chunk.len());
+            self.chunk.push(self.piece.split_to(fits));
+        }
+        self.left
+            .insert(self.rest.start, mem::take(&mut self.chunk).into_pieces());
+        self.rest.start += len as u64;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use glimpse_store::{
+        file::{Config, FileStore},
+        layers::{Meter, around},
+        testing::put,
+    };
+
+    use super::*;
+
+    const MIB: usize = CHUNK_SIZE as usize;
+
+    #[tokio::test]
+    async fn chunks_in_any_order_come_from_few_requests_and_no_byte_twice() {
+        let dir = tempfile::tempdir().unwrap();
+        let meter = Arc::<Meter>::default();
+        let files = FileStore::open(Config::new(dir.path())).unwrap();
+        let store = around(Arc::new(files), Arc::clone(&meter));
+        let data: Bytes = (0..5 * MIB + 7).map(|at| (at % 251) as u8).collect();
+        let url = put(&*store, "a", None, &data, MIB).await.unwrap().url;
+        let runs = Runs::default();
+        let read =
+            |index: usize, end: usize| runs.read(&store, &url, (index * MIB) as u64..end as u64);
+        // A read that is cancelled while it waits for the disk must not lose any data.
+        let early = read(2, data.len()).now_or_never().flatten();
+        for index in [4, 0, 2, 5, 1, 3] {
+            let chunk = read(index, data.len())
+                .await
+                .or(early.clone())
+                .unwrap()
+                .unwrap();
+            assert!(
+                chunk.concat() == data.chunks(MIB).nth(index).unwrap(),
+                "{index}"
+            );
+        }
+        let readings: HashMap<_, _> = meter.readings().collect();
+        assert_eq!(
+            (readings["get"].calls, readings["read"].bytes),
+            (2, data.len() as u64)
+        );
+        assert!(runs.open.lock().is_empty());
+
+        assert!(read(0, MIB).await.is_none(), "one chunk is no run");
+        assert!(read(1, 2 * MIB).await.is_none());
+        assert!(read(0, 4 * MIB).await.is_none(), "the next was read alone");
+        assert!(read(4, 8 * MIB).await.unwrap().is_ok());
+        assert!(
+            read(4, 8 * MIB).await.is_none(),
+            "refused bytes are read anew"
+        );
+        assert!(
+            read(6, 8 * MIB).await.is_none(),
+            "damage is found chunk by chunk"
+        );
+        assert!(runs.open.lock().is_empty());
+    }
+}

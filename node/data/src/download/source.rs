@@ -1,0 +1,510 @@
+//! Fetches a chunk after a cache miss.
+//!
+//! In a cluster the chunk comes from the node that owns it (`once`), and otherwise from the image's locations in order
+//! (`locations`). If a location fails or returns data that fails verification, the next one is tried. If it is slow, a
+//! hedged request goes to the next one.
+
+use std::{
+    future::pending,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use futures_util::{
+    StreamExt,
+    future::{Either, select},
+    stream::{BoxStream, FuturesUnordered},
+};
+use glimpse_cache::{CHUNK_SIZE, ChunkName, Damage, Keep, Permit, Source, Work};
+use glimpse_cluster::Peer;
+use glimpse_http::outbound::shown;
+use glimpse_store::{Store, StoreError};
+use parking_lot::Mutex;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    gather::Gather,
+    locations::{Locations, Place},
+    outages::{Asked, Outages},
+};
+use crate::{
+    peers::{chunks, line::Line},
+    plane::DataPlane,
+    stores::places::{Class, Reader},
+    worker_state::Doubt,
+};
+
+/// The source from which the cache fills one chunk of an image.
+pub struct ChunkSource {
+    plane: Arc<DataPlane>,
+    locations: Arc<Locations>,
+    chunk: ChunkName,
+    offset: u64,
+    /// End offset of the following chunks that this node will also have to read from the store.
+    run_end: u64,
+    /// When the chunk was requested.
+    began: Instant,
+    /// Set for a prefetch that no client has requested. It has the lowest priority until this token is cancelled.
+    unasked: Option<CancellationToken>,
+    /// The owners that rank ahead of this node for reading the chunk.
+    owners: Vec<Peer>,
+    /// Whether a read has returned data that failed verification.
+    refused: AtomicBool,
+    /// Indexes of the locations that returned corrupt data.
+    damaged: Mutex<Vec<usize>>,
+    /// Name of the peer that supplied the last read. `None` if a store did, or nothing has been read.
+    given_by: Mutex<Option<String>>,
+    /// Index of the location to try first on the next read. It points past the last one that responded, because a
+    /// second read means that its data failed verification.
+    next: AtomicUsize,
+}
+
+impl ChunkSource {
+    /// Creates a source for the chunk that starts at `offset`.
+    pub fn from_plane(
+        plane: Arc<DataPlane>,
+        locations: Arc<Locations>,
+        chunk: ChunkName,
+        offset: u64,
+    ) -> Self {
+        let cluster = plane.cluster.as_ref().filter(|_| !locations.are_near());
+        let owners = cluster.map(|cluster| cluster.owners(&chunk.0));
+        Self {
+            owners: owners.unwrap_or_default(),
+            ..Self::for_peer(Arc::clone(&plane), locations, chunk, offset)
+        }
+    }
+
+    /// Creates a source for a chunk that a peer has asked this node to read. It never asks other owners.
+    pub fn for_peer(
+        plane: Arc<DataPlane>,
+        locations: Arc<Locations>,
+        chunk: ChunkName,
+        offset: u64,
+    ) -> Self {
+        Self {
+            plane,
+            locations,
+            chunk,
+            offset,
+            run_end: offset,
+            began: Instant::now(),
+            unasked: None,
+            owners: Vec::new(),
+            refused: AtomicBool::new(false),
+            damaged: Mutex::default(),
+            given_by: Mutex::default(),
+            next: AtomicUsize::new(0),
+        }
+    }
+
+    /// Allows the read to start a multi-chunk request (`runs`) that extends to the offset `run_end`.
+    pub(crate) fn before(self, run_end: u64) -> Self {
+        Self { run_end, ..self }
+    }
+
+    /// Marks the read as a prefetch that no client has requested yet.
+    pub(crate) fn unasked(self) -> Self {
+        let unasked = Some(CancellationToken::new());
+        Self { unasked, ..self }
+    }
+
+    fn wanted(&self, length: u32) -> chunks::Wanted {
+        chunks::Wanted {
+            name: self.chunk,
+            length,
+            effort: chunks::Effort::Read {
+                image: self.locations.image,
+                offset: self.offset,
+                insists: false,
+            },
+            reader: self.locations.reader.clone(),
+        }
+    }
+
+    /// Fetches the chunk from its owners, or else from a peer that has it cached.
+    async fn ask_nodes(&self, wanted: &chunks::Wanted, line: &Line) -> Option<Vec<Bytes>> {
+        let (plane, was_learned) = (&self.plane, self.locations.was_learned);
+        let asked = async {
+            match chunks::from_owners(plane, &self.owners, wanted, line).await {
+                None => chunks::from_holder(plane, wanted, was_learned, line).await,
+                given => given,
+            }
+        };
+        // A peer could take forever, for example if its disk hangs.
+        let given = timeout(self.plane.config.cache.fill_timeout, asked).await;
+        let chunks::Given { pieces, by } = given.ok()??;
+        plane
+            .data
+            .counters
+            .bytes_from_nodes
+            .add(wanted.length.into());
+        *self.given_by.lock() = Some(by);
+        Some(pieces)
+    }
+
+    /// Reads the chunk without the cache and verifies its digest. The error describes what is wrong.
+    pub async fn verify(&self, len: u32) -> Result<(), String> {
+        let _permit = self.permit(Work::Read).await;
+        let pieces = self.read(len).await?;
+        let named = tokio::task::spawn_blocking(move || ChunkName::of(&pieces)).await;
+        if named.map_err(|died| died.to_string())? == self.chunk {
+            return Ok(());
+        }
+        self.damaged(Damage::Source);
+        Err(format!("the data is damaged at offset {}", self.offset))
+    }
+
+    /// Reads the chunk from whichever of the image's locations delivers it first.
+    async fn read_stores(&self, len: u32) -> Result<Vec<Bytes>, String> {
+        *self.given_by.lock() = None;
+        // If the chunk has other owners, the cache's permit is one for remote reads, so a local read needs its own.
+        let places = self.locations.places.as_ref().map(|(here, _)| here);
+        let _place = match places.filter(|_| !self.owners.is_empty()) {
+            Some(places) => Some(places.take(&self.locations.reader).await),
+            None => None,
+        };
+        let (mut order, mut asked) = (self.order().into_iter().peekable(), Vec::<&Place>::new());
+        let mut reads = FuturesUnordered::new();
+        let mut failure = "no configured store holds the image".to_owned();
+        loop {
+            let mut patience = None;
+            // Do not hedge with a copy known to be corrupt: it could only win the race with bad data.
+            let is_worth_it =
+                |(index, _): &(usize, _)| reads.is_empty() || !self.damaged.lock().contains(index);
+            if let Some((index, place)) = order.next_if(is_worth_it) {
+                reads.push(async move { (index, place, self.read_at(index, place, len).await) });
+                asked.push(place);
+                patience = place.health.hedge_after;
+            }
+            match timeout(patience.unwrap_or(Duration::MAX), reads.next()).await {
+                Ok(Some((index, place, Ok(bytes)))) => {
+                    let before = asked.iter().take_while(|other| other.name != place.name);
+                    before.for_each(|other| other.health.note_late());
+                    self.next.store(index.wrapping_add(1), Ordering::Relaxed);
+                    return Ok(bytes);
+                }
+                Ok(Some((_, place, Err(cause)))) => {
+                    asked.retain(|other| other.name != place.name);
+                    failure = format!("store {}: {cause}", place.name);
+                }
+                Ok(None) => return Err(failure),
+                Err(_late) => {}
+            }
+        }
+    }
+
+    /// Returns the locations and their indexes in the order to try them now.
+    fn order(&self) -> Vec<(usize, &Place)> {
+        let mut order: Vec<_> = self.locations.iter().enumerate().collect();
+        let first = self.next.load(Ordering::Relaxed).checked_rem(order.len());
+        order.rotate_left(first.unwrap_or(0));
+        let damaged = self.damaged.lock().clone();
+        // The sort is stable. A copy with corruption in another chunk may be intact here, but other copies are
+        // preferred.
+        order.sort_by_cached_key(|(index, place)| {
+            let is_suspect = self
+                .outages(place)
+                .is_some_and(|(outages, asked)| outages.is_suspect(&asked));
+            (
+                damaged.contains(index),
+                is_suspect,
+                place.health.is_doubtful(),
+            )
+        });
+        order
+    }
+
+    /// Reads the chunk from one location.
+    async fn read_at(&self, index: usize, place: &Place, len: u32) -> Result<Vec<Bytes>, String> {
+        let Place {
+            name, store, url, ..
+        } = place;
+        let outages = self.outages(place);
+        // The data may have been corrupted in transit, so the fill that detected it retries without backoff.
+        let rests = outages.filter(|_| !self.damaged.lock().contains(&index));
+        if let Some(cause) = rests.and_then(|(outages, asked)| outages.rests(&asked)) {
+            return Err(cause);
+        }
+        let (patience, began) = (self.plane.config.cache.fill_timeout, Instant::now());
+        let read = timeout(patience, async {
+            if store.capabilities().long_ranges
+                && let Some(chunk) = self
+                    .plane
+                    .data
+                    .runs
+                    .read(store, url, self.offset..self.run_end)
+                    .await
+            {
+                return chunk;
+            }
+            read(store.as_ref(), url, self.offset, len).await
+        });
+        let read = read.await;
+        let read = read.unwrap_or_else(|_| Err(too_slow(patience)));
+        // For one of our own stores, `Unavailable` indicates overload. For external locations it only means that one
+        // server is down.
+        let is_strained =
+            store.capabilities().writable && matches!(read, Err(StoreError::Unavailable(_)));
+        if is_strained {
+            place.health.note_late();
+        }
+        let places = self.locations.places.as_ref().map(|(here, _)| here);
+        // Only the first location feeds the limiter, which belongs to its store, and only full chunks have comparable
+        // timings.
+        if let Some(places) = places.filter(|_| index == 0)
+            && (is_strained || read.is_ok() && len == CHUNK_SIZE)
+        {
+            places.note(read.is_ok().then(|| began.elapsed()));
+        }
+        if let Some((outages, asked)) = outages.filter(|_| !is_strained) {
+            outages.note(&asked, read.as_ref().err());
+        }
+        if matches!(read, Err(StoreError::NotFound | StoreError::Damaged(_))) {
+            self.doubt(place);
+        }
+        let bytes = read.map_err(|error| {
+            if self.to_say("reading failed") {
+                tracing::warn!(
+                    image.id = %self.locations.image,
+                    offset = self.offset,
+                    store = name,
+                    location = shown(url),
+                    %error,
+                    "reading a chunk failed"
+                );
+            }
+            error.to_string()
+        })?;
+        if let Some(places) = places
+            && self.owners.is_empty()
+            && self.locations.reader.class != Class::Prefetch
+            && self.unasked.is_none()
+        {
+            places.note_usual(self.began.elapsed());
+        }
+        Ok(bytes)
+    }
+
+    /// Returns the backoff table and this read's key in it, if the location is external. Other stores are tried every
+    /// time.
+    fn outages<'a>(&'a self, place: &'a Place) -> Option<(&'a Outages, Asked<'a>)> {
+        let asked = Asked {
+            url: &place.url,
+            version: self.locations.version,
+            chunk: self.chunk,
+        };
+        let can = place.store.capabilities();
+        can.is_remote().then_some((&self.plane.data.outages, asked))
+    }
+
+    /// Returns the name of the peer or store that supplied the last read, or `None` if nothing was read.
+    pub fn gave(&self) -> Option<String> {
+        if let Some(node) = &*self.given_by.lock() {
+            return Some(format!("node {node}"));
+        }
+        let read = self.next.load(Ordering::Relaxed) > 0;
+        let place = self.last().filter(|_| read)?;
+        Some(format!("store {}", place.name))
+    }
+
+    /// Returns the location that responded last.
+    fn last(&self) -> Option<&Place> {
+        self.locations.list.get(self.last_index())
+    }
+
+    fn last_index(&self) -> usize {
+        let last = self.next.load(Ordering::Relaxed).wrapping_sub(1);
+        last.checked_rem(self.locations.list.len()).unwrap_or(0)
+    }
+
+    /// Records that the location that responded last has corrupt data. Repeated reads are recorded only once.
+    fn note_damaged(&self) {
+        let (last, mut damaged) = (self.last_index(), self.damaged.lock());
+        if damaged.contains(&last) {
+            return;
+        }
+        damaged.push(last);
+        self.last().into_iter().for_each(|place| self.doubt(place));
+        if let Some((outages, asked)) = self.last().and_then(|place| self.outages(place)) {
+            let error = StoreError::Damaged("it is not the image's data".to_owned());
+            outages.note(&asked, Some(&error));
+        }
+    }
+
+    /// Reports a suspect copy to the store auditor, whose regular pass might not reach it for weeks.
+    fn doubt(&self, place: &Place) {
+        let doubt = Doubt {
+            image: self.locations.image,
+            store: place.name.clone(),
+            holder: None,
+        };
+        let most = self.plane.config.workers.store_auditor.max_findings;
+        self.plane.data.tidings.doubt(doubt, most);
+    }
+
+    fn to_say(&self, what: &'static str) -> bool {
+        self.plane.data.said.first(self.locations.image, what)
+    }
+}
+
+impl Source for ChunkSource {
+    async fn permit(&self, work: Work) -> Option<Permit> {
+        let places = match (work, &self.locations.places) {
+            (Work::Check, _) => &self.plane.data.checks,
+            (Work::Read, None) => return None,
+            // Use separate limiters, so that an owner never waits for permits held by reads that are themselves
+            // waiting for an owner.
+            (Work::Read, Some((here, _))) if self.owners.is_empty() => here,
+            (Work::Read, Some((_, elsewhere))) => elsewhere,
+        };
+        let reader = &self.locations.reader;
+        let Some(unasked) = &self.unasked else {
+            return Some(Box::new(places.take(reader).await));
+        };
+        let of = |class| Reader {
+            class,
+            ..reader.clone()
+        };
+        let (last, first) = (of(Class::Prefetch), of(Class::Part));
+        let behind = pin!(places.take(&last));
+        let before = pin!(async {
+            unasked.cancelled().await;
+            places.take(&first).await
+        });
+        Some(Box::new(select(behind, before).await.factor_first().0))
+    }
+
+    fn joined(&self) {
+        if let Some(unasked) = &self.unasked {
+            unasked.cancel();
+        }
+    }
+
+    fn keep(&self) -> Keep {
+        match *self.given_by.lock() {
+            Some(_) => self.locations.keep(),
+            None => self.last().map(|place| place.keep).unwrap_or_default(),
+        }
+    }
+
+    async fn read(&self, len: u32) -> Result<Vec<Bytes>, String> {
+        if self.refused.load(Ordering::Relaxed) || self.locations.are_near() {
+            return self.read_stores(len).await;
+        }
+        let places = self.locations.places.as_ref();
+        let places = places.map(|(here, _)| Arc::clone(here));
+        let line = Line::new(places, self.plane.config.cache.peer_timeout);
+        let wanted = self.wanted(len);
+        let nodes = pin!(self.ask_nodes(&wanted, &line));
+        let turn = pin!(async {
+            match self.owners.len() {
+                // This node is the first owner and is only looking for cached copies, so there is nothing to hedge.
+                0 => pending().await,
+                owners => line.turn(owners).await,
+            }
+        });
+        let nodes = match select(nodes, turn).await {
+            Either::Left((Some(pieces), _)) => return Ok(pieces),
+            Either::Left((None, _)) => return self.read_stores(len).await,
+            Either::Right(((), nodes)) => nodes,
+        };
+        match select(nodes, pin!(self.read_stores(len))).await {
+            Either::Left((Some(pieces), _)) => Ok(pieces),
+            Either::Left((None, stores)) => stores.await,
+            Either::Right((Ok(pieces), _)) => {
+                chunks::was_late(&self.plane, line.laggard(), &wanted);
+                Ok(pieces)
+            }
+            Either::Right((Err(error), nodes)) => nodes.await.ok_or(error),
+        }
+    }
+
+    fn damaged(&self, damage: Damage) {
+        if damage == Damage::Source {
+            self.refused.store(true, Ordering::Relaxed);
+            self.plane.data.cached.note_damaged(self.locations.image);
+            if self.given_by.lock().is_none() {
+                self.note_damaged();
+            }
+        }
+        let image = self.locations.image;
+        match damage {
+            Damage::Slot { segment, slot } if self.to_say("damaged slot") => tracing::warn!(
+                image.id = %image,
+                offset = self.offset,
+                segment,
+                slot,
+                "a cached chunk was damaged on disk; it is filled again"
+            ),
+            Damage::Source if self.to_say("damaged source") => {
+                if let Some(name) = &*self.given_by.lock() {
+                    return tracing::error!(
+                        image.id = %image,
+                        offset = self.offset,
+                        peer.name = name,
+                        "another node gave damaged data"
+                    );
+                }
+                let from = self.last();
+                tracing::error!(
+                    image.id = %image,
+                    offset = self.offset,
+                    store = from.map(|place| &place.name),
+                    location = from.map(|place| shown(&place.url)),
+                    "a store gave damaged data"
+                );
+            }
+            Damage::Memory if self.to_say("damaged memory") => tracing::error!(
+                image.id = %image,
+                offset = self.offset,
+                "a cached chunk was damaged in memory; it is filled again"
+            ),
+            Damage::Memory | Damage::Slot { .. } | Damage::Source => {}
+        }
+    }
+}
+
+fn too_slow(patience: Duration) -> StoreError {
+    StoreError::Unavailable(format!("a chunk took longer than {patience:?}"))
+}
+
+/// Reads the chunk at `offset` without verifying it.
+pub(crate) async fn read(
+    store: &dyn Store,
+    url: &str,
+    offset: u64,
+    len: u32,
+) -> Result<Vec<Bytes>, StoreError> {
+    let stream = store.get(url, offset..offset + u64::from(len)).await?;
+    whole(stream, offset, len).await
+}
+
+/// Collects a stream into one chunk, failing unless it has exactly `len` bytes.
+pub(crate) async fn whole(
+    mut stream: BoxStream<'_, Result<Bytes, StoreError>>,
+    offset: u64,
+    len: u32,
+) -> Result<Vec<Bytes>, StoreError> {
+    let mut parts = Gather::default();
+    while let Some(part) = stream.next().await {
+        parts.push(part?);
+        if parts.len() > len as usize {
+            break;
+        }
+    }
+    let total = parts.len();
+    if total == len as usize {
+        Ok(parts.into_pieces())
+    } else {
+        Err(StoreError::Damaged(format!(
+            "{total} bytes instead of {len} at offset {offset}"
+        )))
+    }
+}

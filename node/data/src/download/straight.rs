@@ -1,0 +1,134 @@
+//! Serves image data directly from a trusted store (`[[stores]] cache = "trust"`), without verifying or caching it.
+
+use std::{
+    ops::Range,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use futures_util::{Stream as _, StreamExt as _, stream::BoxStream};
+use glimpse_http::slots::Slot;
+use glimpse_protocol::chunk_use::ChunkUse;
+use glimpse_registry::image::ImageId;
+use glimpse_store::StoreError;
+use http_body::{Body, Frame, SizeHint};
+use tokio::time::timeout;
+
+use super::{chunks_of, locations::Place, recents::Recent};
+use crate::plane::DataPlane;
+
+/// A response body that streams a byte range directly from a store.
+pub struct StraightBody {
+    plane: Arc<DataPlane>,
+    image: ImageId,
+    chunks: Arc<ChunkUse>,
+    /// The first piece, which was read before the response started.
+    first: Option<Bytes>,
+    rest: BoxStream<'static, Result<Bytes, StoreError>>,
+    /// Bytes still to be sent.
+    left: u64,
+    /// The download slot, held until the body is dropped.
+    _slot: Option<Slot>,
+}
+
+impl StraightBody {
+    /// Creates a body for `range`, which must be within the image. Waits for the first bytes, so that an immediate
+    /// failure can still be reported with an HTTP status.
+    pub async fn open(
+        plane: Arc<DataPlane>,
+        image: ImageId,
+        place: &Place,
+        range: Range<u64>,
+        chunks: Arc<ChunkUse>,
+    ) -> Result<Self, StoreError> {
+        let (left, all) = (range.end - range.start, chunks_of(&range));
+        let patience = plane.config.cache.fill_timeout;
+        let begun = timeout(patience, async {
+            let mut rest = match left {
+                0 => futures_util::stream::empty().boxed(),
+                _ => place.store.get(&place.url, range).await?,
+            };
+            let first = rest.next().await.transpose()?;
+            Ok((first, rest))
+        });
+        let too_slow = |_| StoreError::Unavailable(format!("it took longer than {patience:?}"));
+        let (first, rest) = begun.await.map_err(too_slow)??;
+        chunks.trust(all, &place.name);
+        Ok(Self {
+            plane,
+            image,
+            chunks,
+            first,
+            rest,
+            left,
+            _slot: None,
+        })
+    }
+
+    /// Attaches the download slot and counts the download as started.
+    pub fn holding(mut self, slot: Slot) -> Self {
+        self.plane.data.counters.downloads.add(1);
+        self._slot = Some(slot);
+        self
+    }
+}
+
+impl Drop for StraightBody {
+    fn drop(&mut self) {
+        self.plane.data.recents.note(Recent {
+            image: self.image,
+            at: self.plane.registry.clock(),
+            chunks: Arc::clone(&self.chunks),
+        });
+    }
+}
+
+impl Body for StraightBody {
+    type Data = Bytes;
+    type Error = StoreError;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, StoreError>>> {
+        let this = self.get_mut();
+        if this.left == 0 {
+            return Poll::Ready(None);
+        }
+        let next = match this.first.take() {
+            Some(first) => Some(Ok(first)),
+            None => ready!(Pin::new(&mut this.rest).poll_next(cx)),
+        };
+        let cut = || StoreError::Damaged("the object ends too early".to_owned());
+        let part = next.unwrap_or_else(|| Err(cut())).and_then(|part| {
+            let left = this.left.checked_sub(part.len() as u64);
+            this.left =
+                left.ok_or_else(|| StoreError::Damaged("more came than was asked for".to_owned()))?;
+            Ok(part)
+        });
+        let part = part.inspect_err(|error| {
+            this.left = 0;
+            this.chunks.fail(error);
+            this.plane.data.counters.downloads_broken.add(1);
+            if this.plane.data.said.first(this.image, "broken off") {
+                tracing::error!(image.id = %this.image, %error, "download broken off");
+            }
+        })?;
+        this.plane
+            .data
+            .counters
+            .download_bytes
+            .add(part.len() as u64);
+        Poll::Ready(Some(Ok(Frame::data(part))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.left == 0
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.left)
+    }
+}

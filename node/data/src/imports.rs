@@ -1,0 +1,120 @@
+//! Tracks the imports that run on this node, so that the API can cancel them and the importer can limit them.
+
+use std::{
+    collections::HashMap,
+    time::{Duration, Instant},
+};
+
+use glimpse_auth::Context;
+use glimpse_registry::{
+    image::ImageId,
+    task::{TaskId, TaskKind},
+};
+use http::HeaderValue;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+/// The import jobs running in this process.
+#[derive(Default)]
+pub struct Jobs {
+    /// Wakes the importer, for example when a task is created or has to be stopped.
+    pub wake: Notify,
+    pub live: Mutex<HashMap<TaskId, Live>>,
+    /// The caller whose token each task needs to fetch its data. Tokens are never persisted.
+    pub callers: Mutex<HashMap<TaskId, (Instant, Caller)>>,
+}
+
+/// The state of a running job that other tasks can see.
+pub struct Live {
+    pub image: ImageId,
+    /// The project that owns the task.
+    pub owner: Option<String>,
+    /// Whether the job transfers data. A location import only reads data, possibly for a long time.
+    pub moves: bool,
+    /// Whether the job has failed and is only waiting to complete its rollback.
+    pub undoing: bool,
+    pub lost: CancellationToken,
+}
+
+impl Jobs {
+    /// Counts the running jobs that share a concurrency limit with `kind`. Jobs in rollback are excluded, since they
+    /// may be waiting for an unavailable store in order to remove their data.
+    pub fn running(&self, kind: TaskKind) -> usize {
+        self.count(kind, |_| true)
+    }
+
+    /// Counts the running jobs of project `owner` that share a concurrency limit with `kind`, excluding jobs in
+    /// rollback.
+    pub fn running_of(&self, kind: TaskKind, owner: Option<&str>) -> usize {
+        self.count(kind, |job| job.owner.as_deref() == owner)
+    }
+
+    fn count(&self, kind: TaskKind, wanted: impl Fn(&Live) -> bool) -> usize {
+        let live = self.live.lock();
+        let of_its_kind = |job: &&Live| !job.undoing && job.moves == moves(kind);
+        let counted = live.values().filter(of_its_kind);
+        counted.filter(|job| wanted(job)).count()
+    }
+
+    /// Returns true if this process is running a job for the task.
+    pub fn is_live(&self, id: TaskId) -> bool {
+        self.live.lock().contains_key(&id)
+    }
+
+    /// Interrupts the task's job. The job looks up the reason in the registry.
+    pub fn end_task(&self, id: TaskId) {
+        if let Some(job) = self.live.lock().get(&id) {
+            job.lost.cancel();
+        }
+    }
+
+    /// Interrupts all jobs of a deleted image.
+    pub fn end_image(&self, id: ImageId) {
+        for job in self.live.lock().values() {
+            if job.image == id {
+                job.lost.cancel();
+            }
+        }
+    }
+}
+
+pub fn moves(kind: TaskKind) -> bool {
+    match kind {
+        TaskKind::ApiImageImport | TaskKind::Import => true,
+        TaskKind::LocationImport => false,
+    }
+}
+
+/// How long a caller's token is kept for a task that does not exist. After this time, the client is assumed to have
+/// disconnected before the task was created.
+pub(crate) const UNMADE: Duration = Duration::from_secs(60);
+
+/// The user who requested a task.
+#[derive(Clone)]
+pub struct Caller {
+    /// The user's Keystone token.
+    pub token: HeaderValue,
+    /// The user's authorization context on this service.
+    pub context: Context,
+}
+
+impl Jobs {
+    /// Remembers the caller of a task that is about to be created.
+    pub fn keep_caller(&self, id: TaskId, caller: Caller) {
+        self.callers.lock().insert(id, (Instant::now(), caller));
+    }
+
+    /// Discards the stored caller of a task.
+    pub fn forget_caller(&self, id: TaskId) {
+        self.callers.lock().remove(&id);
+    }
+
+    /// Discards the callers of tasks that have ended or were never created. `is_open` returns whether a task is still
+    /// open, or `None` if it does not exist.
+    pub fn forget_callers(&self, is_open: impl Fn(TaskId) -> Option<bool>) {
+        self.callers
+            .lock()
+            .retain(|id, (since, _)| is_open(*id).unwrap_or_else(|| since.elapsed() < UNMADE));
+    }
+}

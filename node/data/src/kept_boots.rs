@@ -1,0 +1,105 @@
+//! Stores the boots that edges have reported for an image. They are kept in an internal key-value record of the
+//! registry, so every node sees them.
+
+use std::cmp::Reverse;
+
+use glimpse_protocol::boot_set::BootSet;
+use glimpse_registry::{Registry, Result, View, image::ImageId};
+use serde::{Deserialize, Serialize};
+
+/// The reported boots of one image, oldest first. It holds no more than a [`BootSet`] does.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptBoots(Vec<Boot>);
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Boot {
+    /// The project that reported the boot.
+    project: Option<String>,
+    chunks: Vec<u32>,
+}
+
+fn key(image: ImageId) -> String {
+    format!("boots/{image}")
+}
+
+impl KeptBoots {
+    /// Loads an image's boots. An unparsable record counts as empty, since boots are only hints.
+    pub fn of(view: &View, image: ImageId) -> Result<Self> {
+        let note = view.note(&key(image))?;
+        let kept = note.and_then(|note| serde_json::from_str(&note).ok());
+        Ok(kept.unwrap_or_default())
+    }
+
+    /// Returns the boots of an image with `count` chunks as callers see them, without the reporting projects.
+    pub fn set(&self, count: u32) -> BootSet {
+        let mut set = BootSet::default();
+        for boot in &self.0 {
+            set.add(boot.chunks.clone(), count);
+        }
+        set
+    }
+
+    /// Adds a boot and returns whether it was valid. If the list is full, the oldest boot of the project with the most
+    /// boots is dropped, so that one project cannot displace all the others.
+    pub fn add(&mut self, project: Option<&str>, chunks: Vec<u32>, count: u32) -> bool {
+        let mut alone = BootSet::default();
+        alone.add(chunks, count);
+        let Some(chunks) = alone.boots.pop() else {
+            return false;
+        };
+        self.0.push(Boot {
+            project: project.map(str::to_owned),
+            chunks,
+        });
+        if self.set(count).boots.len() < self.0.len() {
+            let first_to_go = self.0.iter().enumerate().max_by_key(|(place, boot)| {
+                let same = self.0.iter().filter(|other| other.project == boot.project);
+                let (share, is_own) = (same.count(), boot.project.as_deref() == project);
+                (share, is_own && share > 1, Reverse(*place))
+            });
+            self.0.remove(first_to_go.map_or(0, |(place, _)| place));
+        }
+        true
+    }
+
+    /// Saves the boots, replacing the image's previous record.
+    pub async fn keep(&self, registry: &Registry, image: ImageId) -> Result<()> {
+        let note = serde_json::to_string(self).ok();
+        registry.put_note(&key(image), note).await?;
+        // The image may have been deleted, and the reaper may have run, before this write.
+        forget_if_gone(registry, image).await
+    }
+}
+
+/// Deletes the stored boots of an image if it no longer has data.
+pub async fn forget_if_gone(registry: &Registry, image: ImageId) -> Result<()> {
+    if !registry.has_note(&key(image))? {
+        return Ok(());
+    }
+    match registry.image_local(image)? {
+        Some(image) if !image.locations.is_empty() => Ok(()),
+        Some(_) | None => registry.put_note(&key(image), None).await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Reports one boot per letter, each letter naming a project, and returns the positions of the reports that remain.
+    fn left(projects: &str) -> Vec<u32> {
+        let mut kept = KeptBoots::default();
+        for (place, project) in (0..).zip(projects.chars()) {
+            assert!(kept.add(Some(&project.to_string()), vec![place], 100));
+        }
+        kept.set(100).boots.concat()
+    }
+
+    #[test]
+    fn the_project_with_the_most_boots_makes_room() {
+        assert_eq!(left("aaaaaa"), [2, 3, 4, 5]);
+        assert_eq!(left("aaaabbbbb"), [2, 3, 7, 8]);
+        assert_eq!(left("abcdddd"), [0, 1, 2, 6]);
+        assert_eq!(left("abcde"), [1, 2, 3, 4]);
+    }
+}

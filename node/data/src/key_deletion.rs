@@ -1,0 +1,279 @@
+//! Deletes an image's encryption key along with the image, when Cinder has delegated that to this service.
+//!
+//! The key deletion is recorded in the registry before the image is deleted, so that no outage or crash can lose it. It
+//! is performed once the image can no longer be restored, with the token of the user who deleted the image. That token
+//! is kept in memory only.
+//!
+//! Any user can name any key in their own image, so a key is deleted only if it belongs to the image's project. The key
+//! manager does not reveal a key's project, only whether it is the caller's ([`delete_as`]), so the caller must be in
+//! the image's project. The service account is used only on behalf of a caller who could have deleted the key.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use glimpse_auth::{
+    Context,
+    key_manager::{self, tokens::Token},
+    signatures,
+};
+use glimpse_protocol::attribute::DELETION_POLICY;
+use glimpse_registry::{
+    Error, View,
+    image::{Image, ImageId, Timestamp},
+    outcome::Rejection,
+};
+use http::HeaderValue;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::services::Services;
+
+const NOTES: &str = "secret/";
+
+/// A pending key deletion, as recorded in the registry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Debt {
+    pub secret: String,
+    pub since: Timestamp,
+    /// Raft ID of the node that holds the caller's token.
+    pub node: u64,
+    #[serde(default)]
+    right: Right,
+    /// The project that owns the image. Absent in records written by older versions.
+    #[serde(default)]
+    project: Option<String>,
+}
+
+/// What is known about the caller's permission to delete the key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+enum Right {
+    /// The caller has no permission, or it was not checked.
+    #[default]
+    Unproven,
+    /// The key manager has confirmed the caller's permission.
+    Proven,
+    /// The key manager was unavailable. This user counts as permitted if they created the key.
+    IfCreator(String),
+}
+
+impl Right {
+    async fn ask(
+        services: &Services,
+        secret: Uuid,
+        caller: &Context,
+        token: Option<&HeaderValue>,
+    ) -> Self {
+        if !services.config.key_manager.use_service_account {
+            return Self::Unproven;
+        }
+        match (
+            services.key_manager.is_managed_by(secret, token).await,
+            &caller.user_id,
+        ) {
+            (Ok(()), _) => Self::Proven,
+            // Exclude admins, because a key that an admin created may belong to any project.
+            (Err(key_manager::Error::Unavailable(_)), Some(user)) if !caller.is_admin => {
+                Self::IfCreator(user.clone())
+            }
+            (Err(_), _) => Self::Unproven,
+        }
+    }
+}
+
+/// An encryption key whose image is about to be deleted.
+pub struct Owed {
+    image: ImageId,
+    secret: Uuid,
+    /// The caller's token, or `None` if the caller is not in the image's project.
+    token: Option<Token>,
+}
+
+/// Records a pending deletion of the image's encryption key, if the image's properties request one.
+pub async fn owe(
+    services: &Services,
+    image: &Image,
+    caller: &Context,
+    token: Option<&HeaderValue>,
+) -> Result<Option<Owed>, Error> {
+    let property = |name: &str| image.attributes.properties.get(name)?.as_deref();
+    let goes = property(DELETION_POLICY) == Some("on_image_deletion");
+    let secret = property("cinder_encryption_key_id").and_then(signatures::secret_id);
+    let Some(secret) = secret.filter(|_| goes && !image.attributes.protected) else {
+        // Cancel any entry left by a failed delete from when the image's properties were different.
+        return strike(services, image.id).await.map(|()| None);
+    };
+    let mut owed = Owed {
+        image: image.id,
+        secret,
+        token: None,
+    };
+    if caller.project_id != image.attributes.owner {
+        return strike(services, image.id).await.map(|()| Some(owed));
+    }
+    let (registry, tokens) = (&services.registry, &services.key_manager.tokens);
+    let debt = Debt {
+        right: Right::ask(services, secret, caller, token).await,
+        secret: secret.to_string(),
+        since: registry.clock(),
+        node: registry.node(),
+        project: image.attributes.owner.clone(),
+    };
+    let mut token = token.cloned();
+    token.iter_mut().for_each(|token| token.set_sensitive(true));
+    let token = owed.token.insert(Arc::new(token));
+    let _turn = tokens.turn.lock().await;
+    if has_room(services, image)? {
+        match registry
+            .put_note(&key(image.id), serde_json::to_string(&debt).ok())
+            .await
+        {
+            Ok(()) => drop(tokens.held.lock().insert(image.id, Arc::clone(token))),
+            Err(Error::Rejected(Rejection::NodeTooOld)) => {}
+            Err(error) => return Err(error),
+        }
+    } else {
+        strike(services, image.id).await?;
+    }
+    Ok(Some(owed))
+}
+
+/// Returns true if the image's project may record another key deletion. A project must hold fewer entries than remain
+/// free, so one project gets at most half of them, and the next at most half of the rest.
+fn has_room(services: &Services, image: &Image) -> Result<bool, Error> {
+    let mut debts = debts(&services.registry.read_local())?;
+    debts.remove(&image.id);
+    let own = debts
+        .values()
+        .filter(|debt| debt.project == image.attributes.owner);
+    Ok(own.count() + debts.len() < services.config.workers.purger.max_secrets)
+}
+
+impl Owed {
+    /// Deletes the key after its image has been deleted; a failure here does not affect the image's deletion. The key
+    /// is left to the purger if the image can still be restored or the key manager is unavailable.
+    pub async fn pay(self, services: &Services) {
+        let (image, secret) = (self.image, self.secret);
+        let Some(token) = &self.token else {
+            tracing::warn!(image.id = %image, %secret, "the image's encryption key stays: who has deleted the image is of another project");
+            services.metrics.purger_left_keys.inc();
+            return;
+        };
+        let put_off = || {
+            if !matches!(services.registry.has_note(&key(image)), Ok(true)) {
+                tracing::warn!(image.id = %image, %secret, "the image's encryption key cannot be remembered, and will stay");
+                services.metrics.purger_unremembered_keys.inc();
+            }
+        };
+        if !matches!(services.registry.image_local(image), Ok(None)) {
+            return put_off();
+        }
+        if let Err(error) = settled(
+            image,
+            delete_as(services, secret, Option::as_ref(token)).await,
+        ) {
+            tracing::warn!(image.id = %image, %secret, %error, "the image's encryption key is not deleted");
+            if matches!(error, key_manager::Error::Unavailable(_)) {
+                return put_off();
+            }
+            services.metrics.purger_left_keys.inc();
+        }
+        if let Err(error) = strike(services, image).await {
+            tracing::debug!(image.id = %image, %error, "the note on a key is left to the purger");
+        }
+    }
+}
+
+/// Deletes a key only if it belongs to the token's project. Without this check, an admin's token would delete any
+/// project's key.
+async fn delete_as(
+    services: &Services,
+    secret: Uuid,
+    token: Option<&HeaderValue>,
+) -> Result<(), key_manager::Error> {
+    services.key_manager.is_managed_by(secret, token).await?;
+    services.key_manager.delete(secret, token).await
+}
+
+impl Debt {
+    /// Deletes the key with the token of the user who deleted the image, or else with the service account on that
+    /// user's behalf.
+    pub async fn pay(&self, services: &Services, image: ImageId) -> Result<(), key_manager::Error> {
+        let (manager, Some(secret)) = (&services.key_manager, signatures::secret_id(&self.secret))
+        else {
+            return Ok(());
+        };
+        let deleted = async {
+            // A lost or expired token has no service catalog either, so treat a missing endpoint as a refusal.
+            let refusal = match delete_as(services, secret, manager.tokens.of(image).as_ref()).await
+            {
+                Err(error @ (key_manager::Error::Refused | key_manager::Error::Nowhere)) => error,
+                other => return other,
+            };
+            let Some(own) = manager.own_token().await? else {
+                return Err(refusal);
+            };
+            let has_right = match &self.right {
+                Right::Unproven => false,
+                Right::Proven => true,
+                Right::IfCreator(user) => {
+                    manager.creator(secret, &own).await?.as_ref() == Some(user)
+                }
+            };
+            match has_right {
+                true => manager.delete(secret, Some(&own)).await,
+                false => Err(key_manager::Error::Refused),
+            }
+        };
+        settled(image, deleted.await)
+    }
+}
+
+/// Interprets the result of a key deletion. A key that is already gone counts as deleted.
+fn settled(
+    image: ImageId,
+    deleted: Result<(), key_manager::Error>,
+) -> Result<(), key_manager::Error> {
+    match deleted {
+        Ok(()) => tracing::info!(image.id = %image, "the image's encryption key is deleted"),
+        Err(key_manager::Error::NotFound) => {}
+        Err(error) => return Err(error),
+    }
+    Ok(())
+}
+
+fn key(image: ImageId) -> String {
+    format!("{NOTES}{image}")
+}
+
+pub fn debt(view: &View, image: ImageId) -> Result<Option<Debt>, Error> {
+    let note = view.note(&key(image))?;
+    Ok(note.and_then(|note| serde_json::from_str(&note).ok()))
+}
+
+/// Returns all pending key deletions. Their number is limited by `max_secrets`.
+pub fn debts(view: &View) -> Result<BTreeMap<ImageId, Debt>, Error> {
+    let notes = view.notes_under(NOTES, usize::MAX)?.into_iter();
+    let read = |(image, note): (String, String)| {
+        Some((image.parse().ok()?, serde_json::from_str(&note).ok()?))
+    };
+    Ok(notes.filter_map(read).collect())
+}
+
+/// Removes the image's pending key deletion and its token, if there is one.
+pub async fn strike(services: &Services, image: ImageId) -> Result<(), Error> {
+    if services.registry.has_note(&key(image))? {
+        services.registry.put_note(&key(image), None).await?;
+        services.key_manager.tokens.held.lock().remove(&image);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_note_of_an_earlier_program_is_read() {
+        let debt: Debt = serde_json::from_str(r#"{"secret":"a","since":1,"node":2}"#).unwrap();
+        assert_eq!((debt.right, debt.project), (Right::Unproven, None));
+    }
+}

@@ -1,0 +1,148 @@
+//! Reads a whole image in the background to compute the hashes or manifest that its record lacks.
+//!
+//! The data is read in slices and bypasses the cache, since no client has asked for it. It must pass the same checks as
+//! in the `pass` module before anything is recorded.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+use glimpse_cache::CHUNK_SIZE;
+use glimpse_format::Inspector;
+use glimpse_protocol::hashes::{Algorithm, Hashers};
+use glimpse_registry::{
+    command::ImageData,
+    image::{Image, ManifestRef},
+};
+use glimpse_store::StoreError;
+
+use super::pass::{agrees, algorithm, keep_manifest, safety};
+use crate::{
+    download::locations::{Locations, Place},
+    plane::DataPlane,
+};
+
+/// Why the hashes and manifest could not be recorded.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Registry(#[from] glimpse_registry::Error),
+    #[error("its record has changed meanwhile")]
+    Changed,
+    /// The data was rejected, and reading it again would not change that.
+    #[error("its data is {0}")]
+    Refused(&'static str),
+}
+
+const DIFFERS: Error = Error::Refused("not what its record says");
+const UNSAFE: Error = Error::Refused("unsafe");
+
+/// A background read of one image that is in progress.
+pub struct Describing {
+    pub image: Arc<Image>,
+    place: Place,
+    pieces: BoxStream<'static, Result<Bytes, StoreError>>,
+    algorithm: Algorithm,
+    hashers: Hashers,
+    /// Checks the format for safety. `None` if the image has a manifest, which means that it was already inspected.
+    inspector: Option<Inspector>,
+}
+
+impl Describing {
+    /// Starts reading from the first location whose object has the image's size.
+    pub async fn begin(plane: &DataPlane, image: Arc<Image>) -> Result<Self, Error> {
+        let mut failure = Error::Changed;
+        let locations = Locations::of(&image, &plane.stores, &[]);
+        for place in locations.iter() {
+            let pieces = match place.store.stat(&place.url).await {
+                Ok(stat) if Some(stat.size) != image.size => Err(DIFFERS),
+                Ok(stat) if stat.size == 0 => Ok(stream::empty().boxed()),
+                Ok(stat) => place
+                    .store
+                    .get(&place.url, 0..stat.size)
+                    .await
+                    .map_err(Into::into),
+                Err(error) => Err(error.into()),
+            };
+            let Ok(pieces) = pieces.map_err(|error| failure = error) else {
+                continue;
+            };
+            let algorithm = algorithm(&image, plane.config.api.hashing_algorithm);
+            let judge = || Inspector::new(safety(&image, plane));
+            return Ok(Self {
+                place: place.clone(),
+                pieces,
+                algorithm,
+                hashers: Hashers::start(Some(algorithm), None).map_err(StoreError::unavailable)?,
+                inspector: image.manifest.is_none().then(judge),
+                image,
+            });
+        }
+        Err(failure)
+    }
+
+    /// Reads about `slice` more bytes, at a lower priority than the store's clients. Returns the number read, which is
+    /// smaller at the end of the data.
+    pub async fn read(&mut self, plane: &DataPlane, slice: u64) -> Result<u64, Error> {
+        let _place = match plane.stores.get(&self.place.name) {
+            Some(named) => Some(named.turn_after_clients().await),
+            None => None,
+        };
+        let mut bytes = 0;
+        while bytes < slice
+            && let Some(piece) = self.pieces.try_next().await?
+        {
+            bytes += piece.len() as u64;
+            if let Some(inspector) = &mut self.inspector {
+                inspector.update(&piece).map_err(|_| UNSAFE)?;
+            }
+            let hashed = self.hashers.update(&piece).await;
+            hashed.map_err(StoreError::unavailable)?;
+        }
+        Ok(bytes)
+    }
+
+    /// Adds the missing hashes and manifest to the record, provided that the data matches every value already there.
+    /// Call it after all data has been read.
+    pub async fn record(self, plane: &DataPlane) -> Result<(), Error> {
+        if self.inspector.is_some_and(|it| it.finish().is_err()) {
+            return Err(UNSAFE);
+        }
+        let digests = self.hashers.finish().await;
+        let digests = digests.map_err(StoreError::unavailable)?;
+        let now = plane.registry.read().await?.image(self.image.id)?;
+        let is_there = |now: &Arc<Image>| now.copies().any(|at| at.url == self.place.url);
+        let now = now.filter(is_there).ok_or(Error::Changed)?;
+        let length = now.size.ok_or(Error::Changed)?;
+        if !agrees(&now, now.manifest, length, &digests, self.algorithm) {
+            return Err(DIFFERS);
+        }
+        let mut data = ImageData::of(&now);
+        if data.manifest.is_none() {
+            keep_manifest(plane, &now, &digests.manifest).await;
+            data.manifest = Some(ManifestRef {
+                name: digests.manifest.encode().0.0,
+                length,
+                chunk_size: CHUNK_SIZE,
+            });
+        }
+        if plane.config.locations.do_secure_hash {
+            data.checksum.get_or_insert(digests.md5);
+            if data.os_hash_value.is_none() {
+                data.os_hash_algo = Some(self.algorithm.as_str().to_owned());
+                data.os_hash_value = Some(digests.hash);
+            }
+        }
+        if data != ImageData::of(&now) {
+            let (registry, attributes) = (&plane.registry, now.attributes.clone());
+            let set = registry.set_data(now.id, now.version, attributes, data, None);
+            set.await?;
+        }
+        Ok(())
+    }
+}

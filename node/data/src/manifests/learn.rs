@@ -1,0 +1,124 @@
+//! Discovers and records the properties of externally hosted data, such as an `http` location.
+//!
+//! The size is checked before the location is accepted, and the manifest is recorded after the first full read. From
+//! then on every chunk is verified against the manifest, so a later change at the origin is detected (OSSN-0065,
+//! OSSN-0090). If a task added the location (`jobs/locate.rs`), the hashes are recorded as well.
+
+use glimpse_cache::CHUNK_SIZE;
+use glimpse_http::outbound::{Refused, shown};
+use glimpse_protocol::hashes::{Algorithm, Digests};
+use glimpse_registry::{
+    Error as RegistryError, View,
+    command::ImageData,
+    image::{Image, ManifestRef},
+    outcome::Rejection,
+    task::Source,
+};
+
+use super::ManifestError;
+use crate::{plane::DataPlane, stores::named::NamedStore};
+
+/// Maximum number of attempts to update a record that is being changed concurrently.
+const ATTEMPTS: usize = 16;
+
+/// Checks `url` against the outbound filter. Stores bound to one configured server are exempt, because their URLs
+/// cannot lead anywhere else.
+pub async fn filter(plane: &DataPlane, store: &NamedStore, url: &str) -> Result<(), Refused> {
+    match store.store.capabilities().one_server {
+        true => Ok(()),
+        false => plane.outbound.check(url).await,
+    }
+}
+
+/// Returns the size in bytes, never 0, of the object at a user-supplied URL. Every failure returns `None`, so that the
+/// response does not reveal the cause (OSSN-0078).
+pub async fn size_at(plane: &DataPlane, store: &NamedStore, url: &str) -> Option<u64> {
+    let cause = match filter(plane, store, url).await {
+        Err(refusal) => refusal.0.to_owned(),
+        Ok(()) => match store.store.stat(url).await {
+            Ok(stat) if stat.size > 0 && stat.size <= plane.config.limits.image_size_cap => {
+                return Some(stat.size);
+            }
+            Ok(stat) => format!("{} bytes", stat.size),
+            Err(error) => error.to_string(),
+        },
+    };
+    tracing::info!(
+        store = store.name,
+        url = shown(url),
+        cause,
+        "a location is refused"
+    );
+    None
+}
+
+/// Records the manifest computed from `url`, and the hashes if a task is adding that location. Fails if the image's
+/// data has changed since `read` was loaded.
+pub(crate) async fn record(
+    plane: &DataPlane,
+    read: &Image,
+    url: &str,
+    digests: &Digests,
+    algorithm: Algorithm,
+) -> Result<(), ManifestError> {
+    let failed = |error: RegistryError| ManifestError::Task(format!("recording it: {error}"));
+    let (name, _) = digests.manifest.encode();
+    let reference = ManifestRef {
+        name: name.0,
+        length: digests.manifest.length(),
+        chunk_size: CHUNK_SIZE,
+    };
+    let of = |image: &Image| {
+        let hash = (image.os_hash_algo.clone(), image.os_hash_value.clone());
+        (image.size, image.checksum.clone(), hash)
+    };
+    for _ in 0..ATTEMPTS {
+        let view = plane.registry.read().await.map_err(failed)?;
+        let image = view.image(read.id).map_err(failed)?;
+        let now = image.ok_or(ManifestError::Lost)?;
+        if let Some(manifest) = now.manifest {
+            return match manifest == reference {
+                true => Ok(()),
+                false => Err(ManifestError::Differs),
+            };
+        }
+        if of(&now) != of(read) || !now.copies().any(|copy| copy.url == url) {
+            return Err(ManifestError::Lost);
+        }
+        let mut data = ImageData::of(&now);
+        data.manifest = Some(reference);
+        if plane.config.locations.do_secure_hash && is_being_added(&view, &now).map_err(failed)? {
+            if digests.md5.is_empty() {
+                // The read began before the task did, so it computed no hashes.
+                return Err(ManifestError::Busy);
+            }
+            data.checksum = Some(digests.md5.clone());
+            data.os_hash_algo = Some(algorithm.as_str().to_owned());
+            data.os_hash_value = Some(digests.hash.clone());
+        }
+        let attributes = now.attributes.clone();
+        let set = plane
+            .registry
+            .set_data(now.id, now.version, attributes, data, None);
+        match set.await {
+            Ok(_) => return Ok(()),
+            Err(RegistryError::Rejected(Rejection::VersionConflict { .. })) => {}
+            Err(RegistryError::Rejected(Rejection::ImageNotFound)) => {
+                return Err(ManifestError::Lost);
+            }
+            Err(error) => return Err(failed(error)),
+        }
+    }
+    Err(ManifestError::Busy)
+}
+
+/// Returns whether the image is locked by a task that is adding a location to it.
+fn is_being_added(view: &View, image: &Image) -> Result<bool, RegistryError> {
+    let Some(holder) = image.import.as_ref().and_then(|import| import.task) else {
+        return Ok(false);
+    };
+    let adds = |source| matches!(source, Source::Location { .. });
+    Ok(view
+        .task(holder)?
+        .is_some_and(|task| adds(task.made.plan.source)))
+}

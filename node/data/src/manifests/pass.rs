@@ -1,0 +1,444 @@
+//! Computes an image's manifest in one pass over its data. The chunks are cached along the way, so the client that
+//! needed the manifest does not cause a second read.
+//!
+//! The data is accepted only if it matches everything in the record: the length, the MD5, the configured hash and the
+//! manifest digest, which by itself verifies every chunk. Data that never had a manifest is also inspected for safety
+//! like an upload, and `learn` records the result.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::{
+    StreamExt as _,
+    stream::{self, BoxStream, FuturesOrdered},
+};
+use glimpse_cache::{CHUNK_SIZE, ChunkRef, Keep, Manifest, ManifestName};
+use glimpse_format::{Inspector, Rules};
+use glimpse_http::outbound::shown;
+use glimpse_protocol::hashes::{Algorithm, Digests, Pair};
+use glimpse_registry::{
+    image::{Image, ManifestRef},
+    status::Status,
+};
+use glimpse_store::{Stat, StoreError};
+use tokio::time::Instant;
+
+use super::{Known, ManifestError, learn, reading::Reading};
+use crate::{
+    download::{
+        borrow,
+        gather::Gather,
+        locations::{Locations, Place},
+        ranges,
+    },
+    peers,
+    plane::DataPlane,
+    upload,
+};
+
+/// Interval between progress messages during a long pass.
+const SAY_EVERY: std::time::Duration = std::time::Duration::from_secs(5);
+
+/// Number of chunks that are hashed and written to the cache concurrently.
+const KEPT_AT_ONCE: usize = 4;
+
+/// One read of an image's whole data to compute its manifest.
+pub(crate) struct Pass {
+    pub(crate) plane: Arc<DataPlane>,
+    pub(crate) image: Arc<Image>,
+    /// Identifies the lost manifest, or is `None` if the image never had one.
+    pub(crate) reference: Option<ManifestRef>,
+    /// Publishes progress to the clients that stream the data during the pass.
+    pub(crate) reading: Arc<Reading>,
+}
+
+impl Pass {
+    /// Waits for a permit and obtains the manifest, from a peer if possible and otherwise by trying each location.
+    pub(crate) async fn run(&self) -> Result<Arc<Known>, ManifestError> {
+        let Self {
+            plane,
+            image,
+            reference,
+            reading,
+        } = self;
+        let locations = Locations::of(image, &plane.stores, &[]);
+        if reference.is_none()
+            && !locations.are_near()
+            && let Some(known) = peers::readings::follow(plane, image, reading).await
+        {
+            keep_manifest(plane, image, &known.manifest).await;
+            return Ok(known);
+        }
+        let manifests = &plane.data.manifests;
+        let permits = match reference {
+            Some(_) => &manifests.rebuilds.permits,
+            None => &manifests.rebuilds.learning,
+        };
+        let permit = permits.acquire().await;
+        // A pass over another image with identical data may have produced the manifest meanwhile.
+        if let Some(known) = reference.and_then(|reference| manifests.in_memory(&reference)) {
+            return known;
+        }
+        if let Some(reference) = *reference
+            && let Some(manifest) = borrow::from_others(plane, image, reference).await
+        {
+            drop(permit);
+            return Ok(manifests.insert(ManifestName(reference.name), manifest));
+        }
+        let length = reading.length();
+        match reference {
+            Some(_) => tracing::warn!(
+                image.id = %image.id,
+                bytes = length,
+                "the manifest is lost or damaged; computing it from the data"
+            ),
+            None => tracing::info!(
+                image.id = %image.id,
+                bytes = length,
+                "the data came without a manifest; computing it"
+            ),
+        }
+        let algorithm = algorithm(image, plane.config.api.hashing_algorithm);
+        // Stays true only if every location was read in full and rejected.
+        let mut differs = !locations.is_empty();
+        let mut away = false;
+        for place in locations.iter() {
+            let url = place.url.as_str();
+            let read = match place.store.stat(url).await {
+                Ok(stat) if stat.size == length => {
+                    self.read(&locations, place, &stat, algorithm).await
+                }
+                Ok(Stat { size, .. }) => Err(format!("{size} bytes instead of {length}")),
+                Err(error) => {
+                    away |= matches!(error, StoreError::Unavailable(_));
+                    Err(error.to_string())
+                }
+            };
+            let failure = match read {
+                Ok(Some(digests)) if agrees(image, *reference, length, &digests, algorithm) => {
+                    // Save the manifest before recording it. A peer that sees it in the record asks for it, and would
+                    // otherwise read all the data again.
+                    keep_manifest(plane, image, &digests.manifest).await;
+                    if reference.is_none() {
+                        learn::record(plane, image, url, &digests, algorithm).await?;
+                    }
+                    let (name, _) = digests.manifest.encode();
+                    return Ok(manifests.insert(name, digests.manifest));
+                }
+                Ok(Some(_)) => "the data is not the image's".to_owned(),
+                Ok(None) => "the data is unsafe".to_owned(),
+                Err(failure) => {
+                    differs = false;
+                    failure
+                }
+            };
+            tracing::error!(
+                image.id = %image.id,
+                store = place.name,
+                location = shown(url),
+                failure,
+                "no manifest from this location"
+            );
+        }
+        Err(match (differs, away) {
+            (true, _) => ManifestError::Differs,
+            (false, true) => ManifestError::Away,
+            (false, false) => ManifestError::Lost,
+        })
+    }
+
+    /// Reads an object whose length has been checked. Returns `None` if the data is unsafe.
+    async fn read(
+        &self,
+        locations: &Locations,
+        place: &Place,
+        stat: &Stat,
+        algorithm: Algorithm,
+    ) -> Result<Option<Digests>, String> {
+        let length = self.reading.length();
+        if let Some(data) = &stat.parts {
+            let parts = ranges::read(locations, place, length, data);
+            let failure = match self.take(place, parts, algorithm).await {
+                Err(failure) if self.is_needed() => failure,
+                read => return read,
+            };
+            // The object may have changed meanwhile, or the server may not allow enough concurrent requests.
+            tracing::info!(
+                image.id = %self.image.id,
+                store = place.name,
+                location = shown(&place.url),
+                failure,
+                "reading the data by several ranges at once failed; all is read again in one stream"
+            );
+        }
+        let whole = match length {
+            0 => stream::empty().boxed(),
+            _ => {
+                let stream = place.store.get(&place.url, 0..length).await;
+                stream.map_err(|e| e.to_string())?
+            }
+        };
+        self.take(place, whole, algorithm).await
+    }
+
+    /// Consumes a whole object, caching each chunk and publishing its digest to concurrent readers. Returns `None` if
+    /// the data is unsafe.
+    async fn take(
+        &self,
+        place: &Place,
+        mut stream: BoxStream<'_, Result<Bytes, StoreError>>,
+        algorithm: Algorithm,
+    ) -> Result<Option<Digests>, String> {
+        let image = &self.image;
+        // Data that was added by URL has never been inspected.
+        let unknown = self.reference.is_none();
+        let mut judged = unknown.then(|| Inspector::new(safety(image, &self.plane)));
+        // Skip the whole-image hashes if there is nothing to compare them with and no import to record them for.
+        let wanted =
+            image.checksum.is_some() || image.os_hash_value.is_some() || image.import.is_some();
+        let hashes = wanted.then(|| Pair::start(algorithm)).transpose();
+        let hashes = hashes.map_err(|e| e.to_string())?;
+        let (mut found, mut kept) = (Manifest::default(), FuturesOrdered::new());
+        let (mut cut, mut ended) = (Cut::default(), false);
+        let mut said = Instant::now();
+        loop {
+            tokio::select! {
+                Some(chunk) = kept.next() => {
+                    let (chunk, len) = chunk?;
+                    self.reading.note(found.chunk_count(), chunk, len);
+                    found.append(chunk, len).ok_or("more chunks than can be counted")?;
+                }
+                piece = stream.next(), if !ended && kept.len() < KEPT_AT_ONCE => {
+                    let Some(piece) = piece else {
+                        ended = true;
+                        kept.extend(cut.rest().map(|chunk| self.keep(chunk, place.keep)));
+                        continue;
+                    };
+                    let mut piece = piece.map_err(|e| e.to_string())?;
+                    if judged.as_mut().is_some_and(|j| j.update(&piece).is_err()) {
+                        return Ok(None);
+                    }
+                    if let Some(hashes) = &hashes {
+                        hashes.update(&piece).await.map_err(|e| e.to_string())?;
+                    }
+                    while !piece.is_empty() {
+                        kept.extend(cut.fill(&mut piece).map(|chunk| self.keep(chunk, place.keep)));
+                    }
+                    if said.elapsed() >= SAY_EVERY {
+                        self.say(found.length())?;
+                        said = Instant::now();
+                    }
+                }
+                else => break,
+            }
+        }
+        if judged.is_some_and(|judged| judged.finish().is_err()) {
+            return Ok(None);
+        }
+        let (md5, hash) = match hashes {
+            Some(hashes) => hashes.finish().await.map_err(|e| e.to_string())?,
+            None => Default::default(),
+        };
+        Ok(Some(Digests {
+            md5: hex::encode(md5),
+            hash: hex::encode(hash),
+            signed: Vec::new(),
+            manifest: found,
+        }))
+    }
+
+    /// Starts adding a chunk to the cache immediately. The future yields its digest and length.
+    fn keep(
+        &self,
+        (pieces, len): (Vec<Bytes>, u32),
+        keep: Keep,
+    ) -> impl Future<Output = Result<(ChunkRef, u32), String>> + use<> {
+        let kept = self.plane.cache.keep(pieces, keep);
+        async move { Ok((kept.await.map_err(|error| error.to_string())?, len)) }
+    }
+
+    /// Logs progress. Fails if the image no longer needs a manifest.
+    fn say(&self, done: u64) -> Result<(), String> {
+        let (id, length) = (self.image.id, self.reading.length());
+        tracing::info!(image.id = %id, done, of = length, "computing the manifest");
+        match self.is_needed() {
+            true => Ok(()),
+            false => Err("the image was deleted or needs it no more".to_owned()),
+        }
+    }
+
+    fn is_needed(&self) -> bool {
+        let now = self.plane.registry.read_local().image(self.image.id);
+        !now.is_ok_and(|now| now.is_none_or(|now| now.status == Status::Queued))
+    }
+}
+
+/// Splits a byte stream into chunks.
+#[derive(Default)]
+struct Cut(Gather);
+
+impl Cut {
+    /// Moves bytes from the front of `data` into the current chunk. Returns the chunk and its length once it is full.
+    fn fill(&mut self, data: &mut Bytes) -> Option<(Vec<Bytes>, u32)> {
+        let room = CHUNK_SIZE as usize - self.0.len();
+        self.0.push(data.split_to(room.min(data.len())));
+        (self.0.len() == CHUNK_SIZE as usize).then(|| self.take())
+    }
+
+    /// Returns the final, partial chunk, if any.
+    fn rest(&mut self) -> Option<(Vec<Bytes>, u32)> {
+        (self.0.len() > 0).then(|| self.take())
+    }
+
+    fn take(&mut self) -> (Vec<Bytes>, u32) {
+        let gathered = std::mem::take(&mut self.0);
+        let len = u32::try_from(gathered.len()).unwrap_or(CHUNK_SIZE);
+        (gathered.into_pieces(), len)
+    }
+}
+
+/// Returns the inspection rules for data at an added location. These are the upload safety checks without the format
+/// match, because Glance does not require such data to match its declared format.
+pub(crate) fn safety(image: &Image, plane: &DataPlane) -> Rules {
+    Rules {
+        require_match: false,
+        ..upload::rules(image, &plane.config)
+    }
+}
+
+/// Returns the hash algorithm named in the record if it is supported, and otherwise `configured`.
+pub(crate) fn algorithm(image: &Image, configured: Algorithm) -> Algorithm {
+    let named = image.os_hash_algo.as_deref();
+    named.and_then(Algorithm::parse).unwrap_or(configured)
+}
+
+/// Returns whether the computed digests match the length, manifest and hashes in the record.
+pub(crate) fn agrees(
+    image: &Image,
+    reference: Option<ManifestRef>,
+    length: u64,
+    digests: &Digests,
+    algorithm: Algorithm,
+) -> bool {
+    let same = |recorded: &Option<String>, found: &str| {
+        recorded
+            .as_deref()
+            .is_none_or(|recorded| recorded.eq_ignore_ascii_case(found))
+    };
+    let hash_known = image.os_hash_algo.as_deref() == Some(algorithm.as_str());
+    let named = reference.is_none_or(|reference| {
+        let (name, _) = digests.manifest.encode();
+        name.0 == reference.name
+    });
+    named
+        && digests.manifest.length() == length
+        && same(&image.checksum, &digests.md5)
+        && (!hash_known || same(&image.os_hash_value, &digests.hash))
+}
+
+/// Saves a manifest to disk so that it survives a restart. A failure is only logged, and the manifest is then served
+/// from memory.
+pub(crate) async fn keep_manifest(plane: &DataPlane, image: &Image, manifest: &Manifest) {
+    let (bodies, manifest) = (Arc::clone(&plane.manifests), manifest.clone());
+    let kept = tokio::task::spawn_blocking(move || bodies.put(&manifest)).await;
+    let failure = match kept {
+        Ok(Ok(_)) => {
+            tracing::info!(image.id = %image.id, "the manifest is there again");
+            return;
+        }
+        Ok(Err(error)) => error.to_string(),
+        Err(error) => error.to_string(),
+    };
+    tracing::error!(image.id = %image.id, failure, "the manifest could not be kept");
+}
+
+#[cfg(test)]
+mod tests {
+    use glimpse_cache::{CHUNK_SIZE, ManifestBuilder};
+    use glimpse_registry::image::{ImageId, Timestamp, Version, Visibility};
+
+    use super::*;
+    use crate::testing::attributes;
+
+    fn digests() -> Digests {
+        let mut builder = ManifestBuilder::new();
+        builder.update(b"data");
+        Digests {
+            md5: "8d777f385d3dfec8815d20f7496026dc".to_owned(),
+            hash: "hash".to_owned(),
+            signed: Vec::new(),
+            manifest: builder.finish(),
+        }
+    }
+
+    fn record() -> (Image, ManifestRef) {
+        let Digests {
+            md5,
+            hash,
+            manifest,
+            ..
+        } = digests();
+        let reference = ManifestRef {
+            name: manifest.encode().0.0,
+            length: 4,
+            chunk_size: CHUNK_SIZE,
+        };
+        let image = Image {
+            id: ImageId([1; 16]),
+            row: 0,
+            version: Version::default(),
+            status: Status::Active,
+            attributes: attributes("owner", Visibility::Shared),
+            size: Some(4),
+            virtual_size: None,
+            checksum: Some(md5),
+            os_hash_algo: Some("sha512".to_owned()),
+            os_hash_value: Some(hash),
+            created_at: Timestamp::default(),
+            updated_at: Timestamp::default(),
+            locations: Vec::new(),
+            manifest: Some(reference),
+            upload: None,
+            import: None,
+        };
+        (image, reference)
+    }
+
+    #[test]
+    fn data_is_believed_only_if_all_that_the_record_says_agrees() {
+        let (image, reference) = record();
+        assert_eq!(algorithm(&image, Algorithm::Md5), Algorithm::Sha512);
+        let agrees = |image: &Image, reference: ManifestRef| {
+            let algorithm = algorithm(image, Algorithm::Md5);
+            agrees(
+                image,
+                Some(reference),
+                reference.length,
+                &digests(),
+                algorithm,
+            )
+        };
+        assert!(agrees(&image, reference));
+        let other = |change: &dyn Fn(&mut Image, &mut ManifestRef)| {
+            let (mut image, mut reference) = record();
+            change(&mut image, &mut reference);
+            agrees(&image, reference)
+        };
+        assert!(!other(&|_, reference| reference.name[31] ^= 1));
+        assert!(!other(&|_, reference| reference.length = 5));
+        assert!(!other(&|image, _| image.checksum = Some("0".repeat(32))));
+        assert!(!other(
+            &|image, _| image.os_hash_value = Some("other".to_owned())
+        ));
+        // A hash with an unknown algorithm is ignored; the other checks are sufficient.
+        assert!(other(&|image, _| {
+            image.os_hash_algo = Some("blake9".to_owned());
+            image.os_hash_value = Some("other".to_owned());
+        }));
+        assert!(other(&|image, _| {
+            image.checksum = None;
+            image.os_hash_algo = None;
+            image.os_hash_value = None;
+        }));
+    }
+}

@@ -1,0 +1,175 @@
+//! Publishes the progress of an image's first read, so that clients can stream the data while its manifest is being
+//! computed.
+//!
+//! The last chunk is published only after the whole image has been validated and recorded. If the data is rejected in
+//! the end, those downloads are aborted, and no client mistakes them for complete.
+
+use std::sync::Arc;
+
+use glimpse_cache::{CHUNK_SIZE, ChunkRef, Manifest, ManifestName, chunk_len};
+use http::HeaderValue;
+use tokio::sync::watch;
+
+use super::{Known, ManifestError};
+
+/// The shared progress and outcome of a pass over an image's data.
+pub struct Reading {
+    length: u64,
+    stage: watch::Sender<Stage>,
+}
+
+#[derive(Default)]
+struct Stage {
+    found: Manifest,
+    /// Whether a later location returned data that differs from chunks already published.
+    differs: bool,
+    outcome: Option<Result<Arc<Known>, ManifestError>>,
+}
+
+impl Reading {
+    /// Creates the initial state for an image of `length` bytes.
+    pub(crate) fn new(length: u64) -> Self {
+        Self {
+            length,
+            stage: watch::Sender::default(),
+        }
+    }
+
+    /// Returns the image size in bytes.
+    pub fn length(&self) -> u64 {
+        self.length
+    }
+
+    /// Waits until the chunk at `index` may be served, and returns its reference. `index` must be in range.
+    pub async fn chunk(&self, index: u32) -> Result<ChunkRef, ManifestError> {
+        let is_last = (u64::from(index) + 1) * u64::from(CHUNK_SIZE) >= self.length;
+        let mut stage = self.stage.subscribe();
+        let told = |stage: &Stage| {
+            let found = !is_last && index < stage.found.chunk_count();
+            found || stage.differs || stage.outcome.is_some()
+        };
+        let stage = stage.wait_for(told).await.map_err(|_| gone())?;
+        match &stage.outcome {
+            _ if stage.differs => Err(ManifestError::Differs),
+            Some(Err(error)) => Err(error.clone()),
+            Some(Ok(known)) => Ok(known.manifest.chunk(index)),
+            None => Ok(stage.found.chunk(index)),
+        }
+    }
+
+    /// Returns the outcome of the pass, or `None` if it is still running.
+    pub fn ended(&self) -> Option<Result<Arc<Known>, ManifestError>> {
+        self.stage.borrow().outcome.clone()
+    }
+
+    /// Waits for the outcome of the pass.
+    pub async fn outcome(&self) -> Result<Arc<Known>, ManifestError> {
+        let mut stage = self.stage.subscribe();
+        let ended = stage.wait_for(|stage| stage.outcome.is_some()).await;
+        let stage = ended.map_err(|_| gone())?;
+        stage.outcome.clone().unwrap_or_else(|| Err(gone()))
+    }
+
+    /// Publishes the chunk at `index`, which has `len` bytes. Each location is read from the start, so a repeated index
+    /// is compared with the earlier result.
+    pub fn note(&self, index: u32, chunk: ChunkRef, len: u32) {
+        self.stage.send_modify(|stage| {
+            if index < stage.found.chunk_count() {
+                stage.differs |= stage.found.chunk(index) != chunk;
+            } else if stage.found.append(chunk, len).is_none() {
+                stage.differs = true;
+            }
+        });
+    }
+
+    /// Publishes the outcome. Only the first call sets it.
+    pub fn end(&self, outcome: Result<Arc<Known>, ManifestError>) {
+        self.stage.send_modify(|stage| {
+            stage.outcome.get_or_insert(outcome);
+            stage.found = Manifest::default();
+        });
+    }
+}
+
+fn gone() -> ManifestError {
+    ManifestError::Task("nobody reads the data any more".into())
+}
+
+/// The chunk digests of an image, either complete or still being computed.
+#[derive(Clone)]
+pub enum Names {
+    /// The whole manifest is available.
+    Known(Arc<Known>),
+    /// The digests arrive as the image is read for the first time.
+    Coming(Arc<Reading>),
+}
+
+impl Names {
+    /// Returns the image size in bytes.
+    pub fn length(&self) -> u64 {
+        match self {
+            Self::Known(known) => known.manifest.length(),
+            Self::Coming(reading) => reading.length(),
+        }
+    }
+
+    /// Returns the strong ETag of the data, or `None` if the digests are being streamed.
+    pub fn etag(&self) -> Option<HeaderValue> {
+        match self {
+            Self::Known(known) => Some(known.etag.clone()),
+            Self::Coming(_) => None,
+        }
+    }
+
+    /// Returns the manifest's digest if the manifest is complete by now.
+    pub fn manifest(&self) -> Option<ManifestName> {
+        match self {
+            Self::Known(known) => Some(known.name),
+            Self::Coming(reading) => Some(reading.ended()?.ok()?.name),
+        }
+    }
+
+    /// Waits until the chunk at `index` may be served, and returns its reference. `index` must be in range.
+    pub async fn chunk(&self, index: u32) -> Result<ChunkRef, ManifestError> {
+        match self {
+            Self::Known(known) => Ok(known.manifest.chunk(index)),
+            Self::Coming(reading) => reading.chunk(index).await,
+        }
+    }
+
+    /// Returns the length in bytes of the chunk at `index`, or 0 past the end of the image.
+    pub fn chunk_len(&self, index: u32) -> u32 {
+        chunk_len(self.length(), index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use glimpse_cache::ChunkName;
+
+    use super::*;
+
+    fn chunk(byte: u8) -> ChunkRef {
+        ChunkRef::Data(ChunkName([byte; 32]))
+    }
+
+    #[test]
+    fn the_last_chunk_is_told_at_the_end_and_another_location_must_have_the_same() {
+        let reading = Reading::new(2 * u64::from(CHUNK_SIZE) + 1);
+        let told = |index| reading.chunk(index).now_or_never();
+        assert!(told(0).is_none());
+        for (index, len) in [(0, CHUNK_SIZE), (1, CHUNK_SIZE), (2, 1)] {
+            reading.note(index, chunk(7), len);
+        }
+        assert_eq!(told(1).unwrap().unwrap(), chunk(7));
+        assert!(told(2).is_none() && reading.outcome().now_or_never().is_none());
+        reading.note(0, chunk(7), CHUNK_SIZE);
+        assert_eq!(told(1).unwrap().unwrap(), chunk(7));
+        reading.note(1, chunk(8), CHUNK_SIZE);
+        assert!(matches!(told(0), Some(Err(ManifestError::Differs))));
+        reading.end(Err(ManifestError::Lost));
+        reading.end(Err(ManifestError::Busy));
+        assert!(matches!(reading.ended(), Some(Err(ManifestError::Lost))));
+    }
+}

@@ -1,0 +1,192 @@
+//! Computes a manifest from the image's data when no node has it, either because it was lost or corrupted or because
+//! the data was added by location and never had one.
+//!
+//! A single pass over the data (`pass`) serves all clients waiting for the manifest, and continues if they disconnect.
+//! `[cache] manifest_rebuilds` limits the running passes, `manifest_rebuild_queue` limits the queue, and
+//! `manifest_rebuild_pause` is the delay before a failed pass is retried.
+
+use std::{collections::HashMap, sync::Arc};
+
+use glimpse_config::CacheConfig;
+use glimpse_registry::image::{Image, ImageId, ManifestRef};
+use parking_lot::Mutex;
+use tokio::{sync::Semaphore, time::Instant};
+
+use super::{
+    Known, ManifestCache, ManifestError,
+    pass::Pass,
+    reading::{Names, Reading},
+};
+use crate::plane::DataPlane;
+
+/// Identifies a pass by the manifest's digest (`None` if not yet known) and the image. The image is included because
+/// identical images share a manifest, and one of them may have lost its object.
+type Key = (Option<[u8; 32]>, ImageId);
+
+/// The passes that are running, are queued or failed recently.
+pub(crate) struct Rebuilds {
+    pub(crate) permits: Semaphore,
+    /// Separate permits for data that never had a manifest, which is usually remote and slow.
+    pub(crate) learning: Semaphore,
+    table: Mutex<HashMap<Key, Rebuild>>,
+}
+
+struct Rebuild {
+    reading: Arc<Reading>,
+    /// The image record when the pass began.
+    image: Arc<Image>,
+    /// When the pass failed, if it did.
+    failed: Option<Instant>,
+}
+
+impl Rebuilds {
+    pub(crate) fn new(config: &CacheConfig) -> Self {
+        let permits = |count: usize| Semaphore::new(count.min(Semaphore::MAX_PERMITS));
+        Self {
+            permits: permits(config.manifest_rebuilds),
+            learning: permits(config.manifest_learns),
+            table: Mutex::default(),
+        }
+    }
+
+    /// Joins the existing pass for this manifest, or starts one.
+    fn join(
+        &self,
+        plane: &Arc<DataPlane>,
+        image: &Arc<Image>,
+        reference: Option<ManifestRef>,
+    ) -> Result<Arc<Reading>, ManifestError> {
+        let CacheConfig {
+            manifest_rebuild_queue: most,
+            manifest_rebuild_pause: pause,
+            ..
+        } = plane.config.cache;
+        let length = reference.map(|reference| reference.length).or(image.size);
+        let length = length.ok_or(ManifestError::Lost)?;
+        let key = (reference.map(|reference| reference.name), image.id);
+        let mut table = self.table.lock();
+        let rests = |failed: Instant| failed.elapsed() < pause;
+        // Without a manifest to compare, different locations must be assumed to hold different data.
+        let same = |began: &Image| (&began.locations, began.size) == (&image.locations, image.size);
+        if let Some(rebuild) = table.get(&key)
+            && rebuild.failed.is_none_or(rests)
+            && same(&rebuild.image)
+        {
+            return Ok(Arc::clone(&rebuild.reading));
+        }
+        table.retain(|_, rebuild| rebuild.failed.is_none_or(rests));
+        if table.len() >= most {
+            // Forget recent failures to make room.
+            table.retain(|_, rebuild| rebuild.failed.is_none());
+            if table.len() >= most {
+                return Err(ManifestError::Busy);
+            }
+        }
+        let reading = Arc::new(Reading::new(length));
+        let rebuild = Rebuild {
+            reading: Arc::clone(&reading),
+            image: Arc::clone(image),
+            failed: None,
+        };
+        table.insert(key, rebuild);
+        let pass = Pass {
+            plane: Arc::clone(plane),
+            image: Arc::clone(image),
+            reference,
+            reading: Arc::clone(&reading),
+        };
+        tokio::spawn(async move {
+            // The guard marks the pass as failed even if it panics.
+            let done = Done { pass: &pass, key };
+            let result = pass.run().await;
+            // An unreachable store needs no backoff: nothing was read, so a retry is cheap, and the store may be back.
+            if matches!(result, Ok(_) | Err(ManifestError::Away)) {
+                done.forget();
+            }
+            pass.reading.end(result);
+        });
+        Ok(reading)
+    }
+}
+
+/// Marks a pass as failed when dropped.
+struct Done<'a> {
+    pass: &'a Pass,
+    key: Key,
+}
+
+impl Done<'_> {
+    fn forget(&self) {
+        let rebuilds = &self.pass.plane.data.manifests.rebuilds;
+        let mut table = rebuilds.table.lock();
+        if table.get(&self.key).is_some_and(|row| self.is_of(row)) {
+            table.remove(&self.key);
+        }
+    }
+
+    /// Returns whether `row` belongs to this pass, since a later pass may have replaced it.
+    fn is_of(&self, row: &Rebuild) -> bool {
+        Arc::ptr_eq(&row.reading, &self.pass.reading)
+    }
+}
+
+impl Drop for Done<'_> {
+    fn drop(&mut self) {
+        let rebuilds = &self.pass.plane.data.manifests.rebuilds;
+        let mut table = rebuilds.table.lock();
+        if let Some(row) = table.get_mut(&self.key).filter(|row| self.is_of(row)) {
+            row.failed = Some(Instant::now());
+        }
+        drop(table);
+        let died = ManifestError::Task("the pass over the data died".into());
+        self.pass.reading.end(Err(died));
+    }
+}
+
+impl ManifestCache {
+    /// Forgets all passes over an image, because its data is being replaced.
+    pub fn forget(&self, id: ImageId) {
+        let mut table = self.rebuilds.table.lock();
+        table.retain(|(_, image), _| *image != id);
+    }
+
+    /// Returns the image's manifest from memory or disk, or else computes it from the data.
+    pub async fn of(
+        &self,
+        image: &Arc<Image>,
+        plane: &Arc<DataPlane>,
+    ) -> Result<Arc<Known>, ManifestError> {
+        if let Some(reference) = &image.manifest {
+            match self.get(reference, &plane.manifests).await {
+                Err(ManifestError::Missing | ManifestError::Damaged) => {}
+                other => return other,
+            }
+        }
+        let reading = self.rebuilds.join(plane, image, image.manifest)?;
+        reading.outcome().await
+    }
+
+    /// Returns the image's chunk digests for a full download. If the image has neither manifest nor hash, the digests
+    /// are streamed during its first read, since no recorded value could contradict them later.
+    pub async fn along(
+        &self,
+        image: &Arc<Image>,
+        plane: &Arc<DataPlane>,
+    ) -> Result<Names, ManifestError> {
+        let hashed = image.checksum.is_some() || image.os_hash_value.is_some();
+        if image.manifest.is_some() || hashed {
+            return self.of(image, plane).await.map(Names::Known);
+        }
+        let reading = self.rebuilds.join(plane, image, None)?;
+        // Wait for the first chunk, so that an immediate failure can still be reported with an HTTP status.
+        match reading.chunk(0).await {
+            // A later location differs from chunks already published, so this client waits for the final manifest.
+            Err(ManifestError::Differs) => return reading.outcome().await.map(Names::Known),
+            told => drop(told?),
+        }
+        Ok(match reading.ended() {
+            Some(known) => Names::Known(known?),
+            None => Names::Coming(reading),
+        })
+    }
+}

@@ -1,0 +1,459 @@
+//! Fetches a chunk through the node that owns it, and answers such requests from peers, so that the cluster reads the
+//! chunk from its store only once.
+
+use std::{future::ready, io, pin::pin, sync::Arc};
+
+use axum::{body::Body, response::Response};
+use bytes::Bytes;
+use futures_util::{
+    StreamExt as _,
+    future::{Either, select},
+    stream::{self, FuturesUnordered},
+};
+use glimpse_cache::{CHUNK_SIZE, ChunkName, Error, Permit, Source, Turn, Work};
+use glimpse_cluster::{Cluster, Messages, Peer, Purpose, messages};
+use glimpse_registry::image::{Image, ImageId};
+use http::{HeaderName, Request, StatusCode};
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    download::{locations::Locations, source::ChunkSource},
+    peers::line::Line,
+    plane::DataPlane,
+    stores::places::{Class, Places, Reader},
+};
+
+/// Response header with the ID of the node to ask instead.
+const NODE: HeaderName = HeaderName::from_static("node");
+/// After `cache.peer_timeout` divided by this value, a hedged request goes to peers that may have the chunk cached.
+const HEDGE: u32 = 4;
+/// Maximum number of peers asked for a cached copy of a chunk.
+const MOST_ASKED: usize = 2;
+/// Stop asking owners after this many have failed to read the chunk.
+const MOST_TRIED: usize = 2;
+
+/// A request to a peer for one chunk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Wanted {
+    /// The chunk's digest.
+    pub(crate) name: ChunkName,
+    /// The chunk's length in bytes.
+    pub(crate) length: u32,
+    /// How much work the peer may do to get the chunk.
+    pub(crate) effort: Effort,
+    /// The client on whose behalf the chunk is read.
+    pub(crate) reader: Reader,
+}
+
+/// How much work a node may do to serve a peer's request for a chunk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Effort {
+    /// Serve the chunk only if it is cached.
+    Held,
+    /// Also wait for a fetch that is in progress. Only requesters redirected by the owner may use this, since the fetch
+    /// could itself be waiting on any other requester.
+    Coming,
+    /// Read the chunk from the image's store if necessary.
+    Read {
+        /// The image that contains the chunk.
+        image: ImageId,
+        /// The chunk's byte offset in the image.
+        offset: u64,
+        /// Whether redirects are forbidden, because the requester has already followed one without success.
+        insists: bool,
+    },
+}
+
+/// A chunk received from a peer.
+pub(crate) struct Given {
+    pub(crate) pieces: Vec<Bytes>,
+    /// The peer's `node.name`.
+    pub(crate) by: String,
+}
+
+impl Wanted {
+    fn with(&self, effort: Effort) -> Self {
+        Self {
+            effort,
+            ..self.clone()
+        }
+    }
+
+    /// Returns the request path that encodes this request.
+    fn uri(&self) -> String {
+        let effort = match self.effort {
+            Effort::Held => "held".to_owned(),
+            Effort::Coming => "coming".to_owned(),
+            Effort::Read {
+                image,
+                offset,
+                insists,
+            } => {
+                let how = if insists { "insist" } else { "read" };
+                format!("{how}/{image}/{offset}")
+            }
+        };
+        let (name, length, reader) = (hex::encode(self.name.0), self.length, self.reader.path());
+        format!("/chunks/{name}/{length}/{effort}/{reader}")
+    }
+
+    /// Parses the path segments that [`Wanted::uri`] writes after `/chunks/`.
+    pub(crate) fn parse(mut parts: impl Iterator<Item = String>) -> Option<Self> {
+        let name = blake3::Hash::from_hex(parts.next()?).ok()?;
+        let length = parts.next()?.parse().ok()?;
+        let effort = parts.next()?;
+        let effort = match effort.as_str() {
+            "held" => Effort::Held,
+            "coming" => Effort::Coming,
+            "read" | "insist" => Effort::Read {
+                image: parts.next()?.parse().ok()?,
+                offset: parts.next()?.parse().ok()?,
+                insists: effort == "insist",
+            },
+            _ => return None,
+        };
+        Some(Self {
+            name: ChunkName(*name.as_bytes()),
+            length,
+            effort,
+            reader: Reader::parse(parts),
+        })
+    }
+}
+
+/// Requests a chunk from the owners that rank ahead of this node. The next owner is asked whenever one fails or is
+/// slow, and the first chunk to arrive wins. After a delay, peers that may have it cached are asked too.
+pub(crate) async fn from_owners(
+    plane: &Arc<DataPlane>,
+    owners: &[Peer],
+    wanted: &Wanted,
+    line: &Line,
+) -> Option<Given> {
+    let cluster = plane.cluster.as_ref()?;
+    let asked = pin!(async {
+        let mut asked = FuturesUnordered::new();
+        let (mut left, mut tried) = (owners.iter(), 0);
+        loop {
+            if let Some(node) = left.next() {
+                line.asks(node);
+                asked.push(async move { (node, ask(cluster, node, wanted).await) });
+            }
+            let told = if left.len() == 0 {
+                asked.next().await
+            } else {
+                let turn = pin!(line.turn(owners.len() - left.len()));
+                let Either::Left((told, _)) = select(asked.next(), turn).await else {
+                    continue;
+                };
+                told
+            };
+            let (node, told) = told?;
+            let laggard = line.heard(node);
+            match told {
+                Ok(Some(given)) => {
+                    was_late(plane, laggard, wanted);
+                    return Some(given);
+                }
+                // The owner could not read it. The failure may be transient, so one more owner tries before each node
+                // reads for itself.
+                Ok(None) => tried += 1,
+                Err(_) => {}
+            }
+            if tried == MOST_TRIED {
+                return None;
+            }
+        }
+    });
+    let another = pin!(async {
+        sleep(cluster.peer_timeout() / HEDGE).await;
+        from_holder(plane, wanted, false, line).await
+    });
+    match select(asked, another).await {
+        Either::Left((given, _)) => given,
+        Either::Right((Some(given), _)) => Some(given),
+        Either::Right((None, asked)) => asked.await,
+    }
+}
+
+/// Marks `node` as slow because a source that was asked later delivered the chunk first.
+pub(crate) fn was_late(plane: &DataPlane, node: Option<Peer>, wanted: &Wanted) {
+    // Prefetches have the lowest priority on every node, so their delay says nothing about the peer.
+    if wanted.reader.class == Class::Prefetch {
+        return;
+    }
+    if let (Some(cluster), Some(node)) = (&plane.cluster, node) {
+        cluster.was_late(&node);
+    }
+}
+
+/// Requests a chunk from peers that appear to have it cached. If `was_learned` is set, the image's owner is asked
+/// first, because it read the whole image and may still have it.
+pub(crate) async fn from_holder(
+    plane: &Arc<DataPlane>,
+    wanted: &Wanted,
+    was_learned: bool,
+    line: &Line,
+) -> Option<Given> {
+    let cluster = plane.cluster.as_ref()?;
+    let mut nodes = Vec::new();
+    if let Effort::Read { image, .. } = wanted.effort
+        && was_learned
+    {
+        nodes.extend(cluster.owners(&image.0).into_iter().next());
+    }
+    let others = plane.data.holders.of(plane, wanted.name).await;
+    nodes.extend(
+        others
+            .into_iter()
+            .filter(|node| !nodes.contains(node))
+            .collect::<Vec<_>>(),
+    );
+    nodes.truncate(MOST_ASKED);
+    let held = wanted.with(Effort::Held);
+    for node in nodes {
+        if let Ok(Ok(Some(given))) = timeout(line.patience(), ask(cluster, &node, &held)).await {
+            return Some(given);
+        }
+    }
+    None
+}
+
+/// Looks for a chunk in the caches of this node and of `nodes`. Used when no store can supply the chunk any more.
+pub async fn held_anywhere(
+    plane: &Arc<DataPlane>,
+    name: ChunkName,
+    length: u32,
+    nodes: &[u64],
+) -> Option<Vec<Bytes>> {
+    let wanted = Wanted {
+        name,
+        length,
+        effort: Effort::Held,
+        reader: Reader {
+            class: Class::Prefetch,
+            ..Reader::default()
+        },
+    };
+    if let Ok(bytes) = find(plane, &wanted).await {
+        return Some(vec![bytes]);
+    }
+    let cluster = plane.cluster.as_ref()?;
+    for node in cluster.others(None) {
+        if nodes.contains(&node.raft_id)
+            && let Ok(Ok(Some(given))) =
+                timeout(cluster.patience(), ask(cluster, &node, &wanted)).await
+        {
+            return Some(given.pieces);
+        }
+    }
+    None
+}
+
+/// Requests a chunk from `node`, following one redirect. Returns `None` if the node neither has nor can read the chunk,
+/// and an error if it does not respond.
+async fn ask(cluster: &Arc<Cluster>, node: &Peer, wanted: &Wanted) -> io::Result<Option<Given>> {
+    let told = ask_once(cluster, node, wanted).await?;
+    let Told::Ask(other) = told else {
+        return Ok(told.given(node));
+    };
+    let others = cluster.others(None);
+    if let Some(other) = others.into_iter().find(|peer| peer.raft_id == other)
+        && let Ok(told) = ask_once(cluster, &other, &wanted.with(Effort::Coming)).await
+        && let Some(given) = told.given(&other)
+    {
+        return Ok(Some(given));
+    }
+    let Effort::Read { image, offset, .. } = wanted.effort else {
+        return Ok(None);
+    };
+    let insisted = wanted.with(Effort::Read {
+        image,
+        offset,
+        insists: true,
+    });
+    Ok(ask_once(cluster, node, &insisted).await?.given(node))
+}
+
+/// A peer's response to a chunk request.
+enum Told {
+    Chunk(Vec<Bytes>),
+    Nothing,
+    /// A redirect to the node with this ID.
+    Ask(u64),
+}
+
+impl Told {
+    fn given(self, by: &Peer) -> Option<Given> {
+        match self {
+            Self::Chunk(pieces) => Some(Given {
+                pieces,
+                by: by.name.clone(),
+            }),
+            Self::Nothing | Self::Ask(_) => None,
+        }
+    }
+}
+
+async fn ask_once(cluster: &Arc<Cluster>, node: &Peer, wanted: &Wanted) -> io::Result<Told> {
+    let asked = async {
+        let request = Request::get(wanted.uri()).body(Body::empty());
+        let request = request.map_err(io::Error::other)?;
+        let answer = cluster.call(node.raft_id, Purpose::Chunk, request).await?;
+        match answer.status() {
+            StatusCode::OK => {}
+            StatusCode::SEE_OTHER => {
+                let other = answer.headers().get(NODE).and_then(|id| id.to_str().ok());
+                let other = other.and_then(|id| id.parse().ok());
+                return Ok(Told::Ask(other.ok_or(io::ErrorKind::InvalidData)?));
+            }
+            _ => return Ok(Told::Nothing),
+        }
+        let mut messages = Messages::new(answer.into_body(), cluster.peer_timeout());
+        let Some(pieces) = messages.next(CHUNK_SIZE as usize).await? else {
+            return Ok(Told::Nothing);
+        };
+        messages.end().await?;
+        io::Result::Ok(Told::Chunk(pieces))
+    };
+    let told = asked.await;
+    cluster.heard(node, told.as_ref().err());
+    told
+}
+
+/// Answers a chunk request from node `from` with the chunk, an empty response or a redirect.
+pub(crate) fn answer(plane: &Arc<DataPlane>, wanted: Wanted, from: u64) -> Response {
+    if matches!(wanted.effort, Effort::Read { insists: false, .. })
+        && let Some(other) = plane.data.holders.refer(wanted.name, from)
+        && plane.cache.has_or_gets(wanted.name)
+    {
+        let mut answer = Response::new(Body::empty());
+        *answer.status_mut() = StatusCode::SEE_OTHER;
+        answer.headers_mut().insert(NODE, other.into());
+        return answer;
+    }
+    Response::new(give(plane, wanted))
+}
+
+fn give(plane: &Arc<DataPlane>, wanted: Wanted) -> Body {
+    let plane = Arc::clone(plane);
+    let chunk = async move {
+        let found = find(&plane, &wanted).await;
+        let found = found.inspect_err(|error| {
+            tracing::debug!(chunk = ?wanted.name, error, "another node does not get a chunk");
+        });
+        let bytes = found.ok()?;
+        plane.data.counters.bytes_to_nodes.add(bytes.len() as u64);
+        Some(bytes)
+    };
+    messages::body(stream::once(chunk).filter_map(ready))
+}
+
+async fn find(plane: &Arc<DataPlane>, wanted: &Wanted) -> Result<Bytes, String> {
+    if let Some(bytes) = plane.cache.get(wanted.name) {
+        return Ok(bytes);
+    }
+    let (name, length) = (wanted.name, wanted.length);
+    // Use a timeout: the disk may hang or the chunk may still be in flight, and the requester has other sources.
+    let here = async || {
+        let nowhere = Nowhere {
+            checks: Arc::clone(&plane.data.checks),
+            reader: wanted.reader.clone(),
+        };
+        let held = plane
+            .cache
+            .chunk(name, length, Arc::new(nowhere), Turn::Due);
+        let held = timeout(plane.config.cache.peer_timeout, held).await;
+        held.map_err(|_| "it is not at hand yet".to_owned())
+    };
+    let read = async |image: Arc<Image>, offset| {
+        let locations = Locations::of(&image, &plane.stores, &[]);
+        let locations = Arc::new(locations.wanted_by(wanted.reader.clone()));
+        let source = ChunkSource::for_peer(Arc::clone(plane), locations, name, offset);
+        plane
+            .cache
+            .chunk(name, length, Arc::new(source), Turn::Due)
+            .await
+    };
+    let found = match wanted.effort {
+        Effort::Held if plane.cache.count_held(&[name]) > 0 => here().await?,
+        Effort::Coming if plane.cache.has_or_gets(name) => here().await?,
+        Effort::Held | Effort::Coming => return Err("it is not held".to_owned()),
+        Effort::Read { image, offset, .. } => {
+            let known = plane.registry.read_local().image(image).ok().flatten();
+            let mut found = match &known {
+                Some(known) => read(Arc::clone(known), offset).await,
+                None => Err(Error::Source("there is no such image".to_owned())),
+            };
+            if found.is_err()
+                && let Some(now) = newer(plane, image, known.as_deref()).await
+            {
+                found = read(now, offset).await;
+            }
+            found
+        }
+    };
+    Ok(found.map_err(|error| error.to_string())?.bytes)
+}
+
+/// Returns the current image record if this node's copy, `known`, was missing or had different locations.
+async fn newer(plane: &DataPlane, id: ImageId, known: Option<&Image>) -> Option<Arc<Image>> {
+    let now = plane.registry.read().await.ok()?.image(id).ok()??;
+    let is_news = known.is_none_or(|known| known.locations != now.locations);
+    is_news.then_some(now)
+}
+
+/// A chunk source that always fails, for requests that may be served only from the cache.
+struct Nowhere {
+    checks: Arc<Places>,
+    reader: Reader,
+}
+
+impl Source for Nowhere {
+    async fn permit(&self, work: Work) -> Option<Permit> {
+        match work {
+            Work::Check => Some(Box::new(self.checks.take(&self.reader).await)),
+            Work::Read => None,
+        }
+    }
+
+    async fn read(&self, _len: u32) -> Result<Vec<Bytes>, String> {
+        Err("it is not held any more".to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_asked_for_is_read_as_it_was_written() {
+        let (image, offset) = (ImageId([7; 16]), 1 << 40);
+        for effort in [
+            Effort::Held,
+            Effort::Coming,
+            Effort::Read {
+                image,
+                offset,
+                insists: false,
+            },
+            Effort::Read {
+                image,
+                offset,
+                insists: true,
+            },
+        ] {
+            let wanted = Wanted {
+                name: ChunkName([3; 32]),
+                length: 17,
+                effort,
+                reader: Reader::default(),
+            };
+            let uri = wanted.uri();
+            let parts = uri.split('/').skip(2).map(str::to_owned);
+            assert_eq!(Wanted::parse(parts), Some(wanted), "{uri}");
+        }
+        for wrong in ["", "ab/1", &format!("{}/1/read", "0".repeat(64))] {
+            assert_eq!(Wanted::parse(wrong.split('/').map(str::to_owned)), None);
+        }
+    }
+}

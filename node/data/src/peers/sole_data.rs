@@ -1,0 +1,140 @@
+//! Finds the images that would be lost with a node, because their only data is in that node's part of a file store.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+};
+
+use glimpse_cluster::wire::SoleData;
+use glimpse_registry::{
+    Result, View,
+    image::{Image, Location},
+};
+
+use crate::plane::DataPlane;
+
+/// Number of image records that are read at a time.
+const PAGE: usize = 1000;
+
+/// A group of images whose copies are in the same stores and were written by the same nodes.
+struct Held {
+    count: u64,
+    first: Arc<Image>,
+    last: Arc<Image>,
+}
+
+/// Decides from a location's metadata alone which nodes may hold its data.
+struct Holders {
+    node: String,
+    /// The other nodes that can be assumed to still have the data that they wrote.
+    others: HashSet<String>,
+    /// The stores in which each node may have its own separate part.
+    parts: HashSet<String>,
+}
+
+impl Holders {
+    fn new(plane: &DataPlane, known: &glimpse_registry::cluster::Cluster, node: &str) -> Self {
+        // Data on a removed node is lost, even if another node has taken its name since.
+        let removed = known.nodes.iter().filter(|one| one.removed);
+        let removed: HashSet<_> = removed.map(|one| &one.name).collect();
+        let others = known.live().map(|one| &one.name);
+        let others = others.filter(|name| *name != node && !removed.contains(name));
+        let stores = plane.stores.by_name.iter();
+        let parts = stores.filter(|(_, store)| store.elsewhere.is_some());
+        Self {
+            node: node.to_owned(),
+            others: others.cloned().collect(),
+            parts: parts.map(|(name, _)| name.clone()).collect(),
+        }
+    }
+
+    /// Returns true if the node may hold this location's data. A node that started standalone recorded no holder name.
+    fn may_be_here(&self, location: &Location) -> bool {
+        match location.holder() {
+            Some(holder) => holder == self.node,
+            None => self.parts.contains(&location.store),
+        }
+    }
+
+    /// Returns true if other nodes can certainly reach this location's data.
+    fn is_elsewhere(&self, location: &Location) -> bool {
+        match location.holder() {
+            // One of several replicas may be on a node that has also lost its disk, so that node must confirm that it
+            // has the data.
+            _ if location.defect().is_some() || location.is_exact() => false,
+            Some(holder) => self.others.contains(holder),
+            None => !self.parts.contains(&location.store),
+        }
+    }
+}
+
+/// Finds the images whose only data is on the node named `node`. Returns `None` if there are none.
+pub async fn find(plane: &DataPlane, node: &str) -> std::result::Result<Option<SoleData>, String> {
+    let view = plane.registry.read().await;
+    let view = view.map_err(|error| error.to_string())?;
+    let known = view.cluster().map_err(|error| error.to_string())?;
+    let holders = Holders::new(plane, &known, node);
+    let held = tokio::task::spawn_blocking(move || held(&view, &holders)).await;
+    let held = held.map_err(|error| error.to_string())?;
+    let mut found: Option<SoleData> = None;
+    for held in held.map_err(|error| error.to_string())? {
+        // Check both the first and the last image, because a node that took over another node's name has only the data
+        // written since then.
+        for image in [&held.first, &held.last] {
+            if !is_there_without(plane, node, image).await? {
+                found = Some(SoleData {
+                    count: held.count + found.map_or(0, |found| found.count),
+                    example: image.id.to_string(),
+                });
+                break;
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the images that the node may hold and that other nodes are not certain to have, grouped by store and by the
+/// node that wrote them.
+fn held(view: &View, holders: &Holders) -> Result<Vec<Held>> {
+    let mut all: BTreeMap<_, Held> = BTreeMap::new();
+    for images in view.pages(PAGE) {
+        for image in images? {
+            let locations = Vec::from_iter(image.copies());
+            let may_be_here = locations.iter().any(|one| holders.may_be_here(one));
+            let is_elsewhere = locations.iter().any(|one| holders.is_elsewhere(one));
+            if !may_be_here || is_elsewhere {
+                continue;
+            }
+            let place = |one: &Location| (one.store.clone(), one.holder().map(str::to_owned));
+            let places: Vec<_> = locations.iter().map(place).collect();
+            let held = all.entry(places).or_insert_with(|| Held {
+                count: 0,
+                first: Arc::clone(&image),
+                last: Arc::clone(&image),
+            });
+            held.count += 1;
+            held.last = image;
+        }
+    }
+    Ok(all.into_values().collect())
+}
+
+/// Returns true if a healthy copy of the image is available without `node`, because another node has a copy or mounts
+/// the same directory.
+async fn is_there_without(
+    plane: &DataPlane,
+    node: &str,
+    image: &Image,
+) -> std::result::Result<bool, String> {
+    let sound = Vec::from_iter(image.copies().filter(|copy| copy.defect().is_none()));
+    for location in &sound {
+        let store = plane.stores.get(&location.store);
+        if let Some(parts) = store.and_then(|store| store.elsewhere.as_ref()) {
+            let found = parts.is_there_without(node, &location.url).await;
+            if found.map_err(|error| format!("store {}: {error}", location.store))? {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,68 @@
+//! The components that uploads, downloads and the stores use.
+
+use std::{io, path::PathBuf, sync::Arc};
+
+use glimpse_auth::{
+    keystone,
+    quotas::{Allowed, Quotas},
+};
+use glimpse_cache::{Cache, Manifests};
+use glimpse_cluster::Cluster;
+use glimpse_config::Live;
+use glimpse_http::{outbound::Outbound, slots::Slots};
+use glimpse_registry::{Registry, task::STAGING};
+
+use crate::{
+    DataState,
+    stores::named::{NamedStore, Stores},
+    upload::staging::Staging,
+};
+
+/// Everything that moves image data on one node. It makes no decision about who may do what.
+pub struct DataPlane {
+    /// The configuration, as read at startup or at the last reload.
+    pub config: Live,
+    /// The metadata registry.
+    pub registry: Registry,
+    /// The chunk cache.
+    pub cache: Arc<Cache>,
+    /// Storage for manifest bodies.
+    pub manifests: Arc<Manifests>,
+    /// The image stores, by configured name.
+    pub stores: Stores,
+    /// The HTTP client for user-supplied URLs.
+    pub outbound: Arc<Outbound>,
+    /// Access to the other nodes, or `None` if clustering is not configured.
+    pub cluster: Option<Arc<Cluster>>,
+    /// Holds data that is waiting to be imported.
+    pub staging: Staging,
+    /// Per-owner quotas.
+    pub quotas: Quotas,
+    /// Limits concurrent uploads (`limits.concurrent_uploads`).
+    pub upload_slots: Arc<Slots>,
+    /// Limits concurrent downloads (`limits.concurrent_downloads`).
+    pub download_slots: Arc<Slots>,
+    /// State of image data transfers: decoded manifests, uploads in progress and counters.
+    pub data: DataState,
+}
+
+impl DataPlane {
+    /// Returns the quota limits of an owner.
+    pub async fn allowed(&self, owner: Option<&str>) -> Result<Allowed, keystone::Error> {
+        let bytes = self.config.limits.user_storage_quota;
+        self.quotas.of(owner, bytes).await
+    }
+
+    /// Looks up the store that a location names, which is either a configured store or the staging area.
+    pub fn place(&self, name: &str) -> Option<&NamedStore> {
+        match name {
+            STAGING => Some(&self.staging.named),
+            name => self.stores.get(name),
+        }
+    }
+
+    /// Returns the files in which the log has saved writes that were torn or damaged. Blocks briefly.
+    pub fn torn_writes(&self) -> io::Result<Vec<PathBuf>> {
+        glimpse_replication::torn_writes(&self.config.node.data_dir.join("registry/log"))
+    }
+}

@@ -1,0 +1,353 @@
+//! Opens the configured stores, each with its driver.
+//!
+//! If the directory of a previously used store is missing, the store starts in a closed state: the node runs and serves
+//! cached data, but does not report ready. Startup fails if data could get mixed up because a directory belongs to
+//! another store, or if a new store points at an unusable directory.
+
+pub mod elsewhere;
+pub mod fence;
+pub mod healing;
+pub mod health;
+pub mod http;
+pub mod late_deletes;
+pub mod named;
+pub mod objects;
+pub mod places;
+pub mod projects;
+pub mod quarantine;
+pub mod references;
+pub mod server;
+mod shares;
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf, absolute},
+    sync::Arc,
+};
+
+use elsewhere::Elsewhere;
+use glimpse_cache::Keep;
+use glimpse_cluster::Cluster;
+use glimpse_config::{Config, StoreCache, StoreConfig};
+use glimpse_host::data_dir::{DataDir, StoreRoots};
+use glimpse_store::{
+    Store,
+    file::{self, FileStore, NotOurs, Owner, SpreadStore},
+    layers::{Meter, around},
+};
+use late_deletes::{LateDeletes, RegistrySlot};
+
+use crate::stores::{
+    named::{NamedStore, Stores},
+    places::Places,
+};
+
+pub use health::Health;
+pub use shares::Shares;
+
+/// A store error that prevents the node from starting.
+#[derive(Debug, thiserror::Error)]
+#[error("store {name:?}: {cause}")]
+pub struct StoreRefused {
+    /// The store's configured name.
+    pub name: String,
+    /// What is wrong with the store.
+    pub cause: String,
+}
+
+/// Opens the configured stores. Also returns every directory that each store has ever used, because locations outlive a
+/// move. If `cluster` is given, objects may also be on its other nodes. Blocks.
+pub fn open(
+    config: &Config,
+    known: &StoreRoots,
+    data_dir: &DataDir,
+    cluster: Option<&Arc<Cluster>>,
+    registry: &RegistrySlot,
+) -> Result<(Stores, StoreRoots), StoreRefused> {
+    let cluster_id = &data_dir.identity().cluster_id;
+    let mut roots = known.clone();
+    let mut by_name = BTreeMap::new();
+    for store in &config.stores {
+        let refused = |cause: String| StoreRefused {
+            name: store.name.clone(),
+            cause,
+        };
+        let opened: Arc<dyn Store> = match store.kind.as_str() {
+            "file" => {
+                refuse_lost_directory(store, known).map_err(refused)?;
+                let known = roots.entry(store.name.clone()).or_default();
+                open_files(config, store, known, data_dir).map_err(refused)?
+            }
+            "http" => http::open(config, store),
+            _ => {
+                let late_deletes = LateDeletes {
+                    store: store.name.clone(),
+                    window: config.workers.reaper.late_delete_window,
+                    registry: Arc::clone(registry),
+                };
+                server::open_for_node(store, cluster_id, late_deletes)
+                    .map_err(|error| refused(error.to_string()))?
+            }
+        };
+        if store.https_insecure {
+            tracing::warn!(
+                store = store.name,
+                "a store takes whatever certificate its servers show (https_insecure)"
+            );
+        }
+        let health = opened
+            .capabilities()
+            .one_server
+            .then(|| Health::new(store, cluster_id));
+        let meter = Arc::<Meter>::default();
+        let opened = around(opened, Arc::clone(&meter));
+        let shares =
+            read_shares(store).map_err(|problem| refused(format!("metadata_file {problem}")))?;
+        let is_remote = opened.capabilities().is_remote();
+        let elsewhere = cluster.filter(|_| !is_remote).map(|cluster| {
+            let (own, peers) = (Arc::clone(&opened), Arc::new(Arc::clone(cluster)));
+            Arc::new(Elsewhere::new(
+                &store.name,
+                own,
+                peers,
+                store.timeout,
+                cluster.patience(),
+            ))
+        });
+        let places = config.cache.max_fills;
+        let named = NamedStore {
+            name: store.name.clone(),
+            shares,
+            health: Arc::new(health.unwrap_or_default()),
+            meter,
+            keep: keep(store, is_remote),
+            trusted: store.cache == StoreCache::Trust,
+            reads: Places::new(places),
+            reads_elsewhere: Places::new(places),
+            description: store.description.clone(),
+            weight: store.weight,
+            store: match &elsewhere {
+                Some(all) => Arc::clone(all) as Arc<dyn Store>,
+                None => opened,
+            },
+            elsewhere,
+        };
+        by_name.insert(store.name.clone(), named);
+    }
+    warn_of_missing(config, known);
+    let default = config.stores.iter().find(|store| store.default);
+    let stores = Stores {
+        by_name,
+        default: default.map(|store| store.name.clone()).unwrap_or_default(),
+    };
+    Ok((stores, roots))
+}
+
+/// Returns why a store's `metadata_file` is unusable, or `None` if it is valid or not configured.
+pub fn metadata_problem(store: &StoreConfig) -> Option<String> {
+    read_shares(store).err()
+}
+
+fn read_shares(store: &StoreConfig) -> Result<Shares, String> {
+    let Some(file) = &store.metadata_file else {
+        return Ok(Shares::default());
+    };
+    Shares::read(file, store.places().map(|(path, _)| path))
+        .map_err(|cause| format!("{}: {cause}", file.display()))
+}
+
+/// The statfs(2) `f_type` values of network file systems: NFS, SMB and CIFS, CephFS, FUSE, Lustre, GPFS, AFS, 9p,
+/// BeeGFS and OrangeFS.
+const FAR: [i64; 13] = [
+    0x6969,
+    0x517B,
+    0xFE53_4D42,
+    0xFF53_4D42,
+    0x00C3_6400,
+    0x6573_5546,
+    0x0BD0_0BD0,
+    0x4750_4653,
+    0x5346_414F,
+    0x6B41_4653,
+    0x0102_1997,
+    0x1983_0326,
+    0x2003_0528,
+];
+
+/// Decides which cache tiers keep data read from a store.
+fn keep(store: &StoreConfig, is_remote: bool) -> Keep {
+    let near = |(path, _): (&Path, i64)| {
+        // A directory that is not mounted yet could turn out to be remote.
+        let is_there = path.join(file::MARKER).exists();
+        let found = rustix::fs::statfs(path);
+        is_there && found.is_ok_and(|found| !FAR.contains(&found.f_type))
+    };
+    match store.cache {
+        StoreCache::None => Keep::Memory,
+        StoreCache::Trust => Keep::Again,
+        StoreCache::Auto if !is_remote && store.places().all(near) => Keep::Again,
+        StoreCache::Auto | StoreCache::Pool => Keep::Both,
+    }
+}
+
+/// Rejects a new or renamed store whose directory is missing although another store has used it, since its disk may not
+/// be mounted.
+fn refuse_lost_directory(store: &StoreConfig, known: &StoreRoots) -> Result<(), String> {
+    let is_lost = |path: &&Path| {
+        let was_used = |path: PathBuf| known.values().flatten().any(|root| *root == path);
+        !path.exists() && absolute(path).is_ok_and(was_used)
+    };
+    match store.places().map(|(path, _)| path).find(is_lost) {
+        Some(path) if !known.contains_key(&store.name) => {
+            let dir = path.to_owned();
+            Err(NotOurs::Unmarked { dir }.to_string())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Opens a file store and adds its directories to `roots`, the list of those it has ever used. An empty list means a
+/// new store.
+fn open_files(
+    config: &Config,
+    store: &StoreConfig,
+    roots: &mut Vec<PathBuf>,
+    data_dir: &DataDir,
+) -> Result<Arc<dyn Store>, String> {
+    let before = roots.clone();
+    let mut opened = Vec::new();
+    for (path, weight) in store.places() {
+        let directory = open_directory(config, store, path, &before, data_dir)?;
+        for root in directory.roots() {
+            if !roots.contains(root) {
+                roots.push(root.clone());
+            }
+        }
+        opened.push((weight, directory));
+    }
+    if opened.len() > 1 {
+        return Ok(Arc::new(SpreadStore::new(opened)));
+    }
+    let only = opened.pop().ok_or("it has no directory")?;
+    Ok(Arc::new(only.1))
+}
+
+/// Opens one directory of a file store. `roots` lists the directories that the store used before this start.
+fn open_directory(
+    config: &Config,
+    store: &StoreConfig,
+    path: &Path,
+    roots: &[PathBuf],
+    data_dir: &DataDir,
+) -> Result<FileStore, String> {
+    let mut owner = Owner {
+        cluster: data_dir.identity().cluster_id.clone(),
+        store: store.name.clone(),
+    };
+    match owner.claim(path, !roots.is_empty()) {
+        Ok(()) => {}
+        Err(NotOurs::Other { owner: other, .. }) if is_renamed(config, &owner, &other) => {
+            tracing::warn!(
+                store = store.name,
+                before = other.store,
+                "a store has another name than when its directory was taken: images of the old name \
+                 get the new one when they are read"
+            );
+            owner = other;
+        }
+        Err(problem @ NotOurs::Other { .. }) => return Err(problem.to_string()),
+        Err(problem) if roots.is_empty() => return Err(problem.to_string()),
+        Err(problem) => {
+            tracing::error!(store = store.name, %problem, "a store is closed: its uploads are answered 503");
+        }
+    }
+    FileStore::open(file::Config {
+        owner: Some(owner),
+        ..file_config(config, store, path, roots, data_dir.root())
+    })
+    .map_err(|cause| cause.to_string())
+}
+
+/// Returns the driver settings for one directory of a file store, without the owner.
+pub fn file_config(
+    config: &Config,
+    store: &StoreConfig,
+    path: &Path,
+    roots: &[PathBuf],
+    data_dir: &Path,
+) -> file::Config {
+    let keep_free = match same_file_system(path, data_dir) {
+        true => config.node.keep_free,
+        false => 0,
+    };
+    // The store's other current directories serve their own files, so they are not earlier roots of this one.
+    let others = store.places().filter(|(other, _)| *other != path);
+    let others: Vec<PathBuf> = others
+        .flat_map(|(other, _)| [absolute(other), other.canonicalize()])
+        .flatten()
+        .collect();
+    let earlier = roots.iter().filter(|root| !others.contains(root));
+    file::Config {
+        path: path.to_owned(),
+        owner: None,
+        earlier_roots: earlier.cloned().collect(),
+        thin_provisioning: store.thin_provisioning,
+        file_mode: store.file_mode,
+        keep_free,
+        threads: store.threads,
+        timeout: store.timeout,
+    }
+}
+
+/// Returns why [`open`] would reject a file store's directory or open it in the closed state, without changing
+/// anything. `cluster` is the cluster ID, if there is one yet.
+pub fn problem(
+    config: &Config,
+    store: &StoreConfig,
+    path: &Path,
+    known: bool,
+    cluster: Option<&str>,
+) -> Option<String> {
+    let owner = Owner {
+        cluster: cluster.unwrap_or_default().to_owned(),
+        store: store.name.clone(),
+    };
+    match owner.claimable(path, known) {
+        Err(NotOurs::Other { owner: other, .. }) if is_renamed(config, &owner, &other) => None,
+        result => Some(result.err()?.to_string()),
+    }
+}
+
+/// Returns whether a directory claimed by `other` indicates a renamed store, which is the case if `other` belongs to
+/// this cluster and is no longer configured.
+fn is_renamed(config: &Config, owner: &Owner, other: &Owner) -> bool {
+    let configured = |name: &String| config.stores.iter().any(|store| store.name == *name);
+    other.cluster == owner.cluster && !configured(&other.store)
+}
+
+/// Warns about stores that are no longer configured, whose objects can be neither read nor deleted.
+fn warn_of_missing(config: &Config, known: &StoreRoots) {
+    for (name, roots) in known {
+        if !config.stores.iter().any(|store| store.name == *name) {
+            tracing::warn!(
+                store = name,
+                directories = ?roots,
+                "a store of an earlier start is not configured: images in it are answered 503, unless \
+                 another store has its directory"
+            );
+        }
+    }
+}
+
+/// Returns whether two directories, which need not exist yet, are on the same file system.
+pub fn same_file_system(a: &Path, b: &Path) -> bool {
+    use std::os::unix::fs::MetadataExt as _;
+    let device = |path: &Path| {
+        let path = absolute(path).ok()?;
+        // A missing directory will be created on the file system of its nearest existing ancestor.
+        let mut levels = path.ancestors();
+        levels.find_map(|level| level.metadata().ok().map(|found| found.dev()))
+    };
+    // If neither device can be determined, assume the worse case: that they are the same.
+    device(a) == device(b)
+}

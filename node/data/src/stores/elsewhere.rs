@@ -1,0 +1,377 @@
+//! Makes a file store available across a cluster.
+//!
+//! The store's directory may be shared by all nodes, or each node may have its own. An object that is not in the local
+//! directory is requested from the peers, starting with the node named in its location.
+
+use std::{io, ops::Range, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use axum::{body::Body, response::Response};
+use bytes::Bytes;
+use futures_util::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
+use glimpse_cluster::{Cluster, Peer, Purpose};
+use glimpse_replication::planted::is_planted;
+use glimpse_store::{Capabilities, Listed, Result, Stat, Store, StoreError, Write};
+use http::{HeaderName, Method, Request, StatusCode};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use tokio::time::timeout;
+
+/// Response header with the object's size in bytes.
+pub(crate) const SIZE: HeaderName = HeaderName::from_static("object-size");
+/// Response header that is 1 if the object was in the directory before the store claimed it.
+pub(crate) const FOREIGN: HeaderName = HeaderName::from_static("object-foreign");
+
+/// Timeout for a peer's disk if the store has no `timeout` configured.
+const SLOW_DISK: Duration = Duration::from_secs(60);
+
+/// The view of the cluster that a store needs. The simulation has its own implementation.
+#[async_trait]
+pub trait Peers: Send + Sync {
+    /// Returns this node's name.
+    fn name(&self) -> String;
+    /// Returns the peers, starting with the one named `first`.
+    fn others(&self, first: Option<&str>) -> Vec<Peer>;
+    /// Returns whether a peer is believed to be reachable.
+    fn answers(&self, peer: &Peer) -> bool;
+    /// Sends a request to a peer, where `cluster::answering` handles it.
+    async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response>;
+}
+
+#[async_trait]
+impl Peers for Arc<Cluster> {
+    fn name(&self) -> String {
+        Cluster::name(self)
+    }
+
+    fn others(&self, first: Option<&str>) -> Vec<Peer> {
+        Cluster::others(self, first)
+    }
+
+    fn answers(&self, peer: &Peer) -> bool {
+        Cluster::answers(self, peer)
+    }
+
+    async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response> {
+        Cluster::call(self, node, Purpose::Data, request).await
+    }
+}
+
+/// A file store that spans the directories of all nodes in the cluster.
+#[derive(Clone)]
+pub struct Elsewhere {
+    name: String,
+    own: Arc<dyn Store>,
+    cluster: Arc<dyn Peers>,
+    /// How long a peer may take to start responding, including its disk access.
+    patience: Duration,
+    /// The node to ask first.
+    holder: Option<String>,
+    /// Whether `holder` is the only peer to ask.
+    is_exact: bool,
+    /// A node whose directory is skipped. It may be this node or a peer.
+    without: Option<String>,
+}
+
+impl Elsewhere {
+    /// Wraps `own`, this node's local store. `timeout` limits each disk operation, here and on peers, and `patience` is
+    /// the additional time allowed to reach a peer.
+    pub fn new(
+        name: &str,
+        own: Arc<dyn Store>,
+        cluster: Arc<dyn Peers>,
+        timeout: Option<Duration>,
+        patience: Duration,
+    ) -> Self {
+        Self {
+            name: name.to_owned(),
+            own,
+            patience: timeout.unwrap_or(SLOW_DISK) + patience,
+            cluster,
+            holder: None,
+            is_exact: false,
+            without: None,
+        }
+    }
+
+    /// Returns this node's local store.
+    pub fn own(&self) -> &Arc<dyn Store> {
+        &self.own
+    }
+
+    /// Returns this node's name, as recorded in locations.
+    pub fn node(&self) -> String {
+        self.cluster.name()
+    }
+
+    /// Returns a view of the store that asks `node` before other peers.
+    pub fn held_by(&self, node: &str) -> Self {
+        Self {
+            holder: Some(node.to_owned()),
+            ..self.clone()
+        }
+    }
+
+    /// Returns a view of only `node`'s directory. It is empty if that node is no longer a member.
+    pub fn part_of(&self, node: &str) -> Arc<dyn Store> {
+        if node == self.node() {
+            return Arc::clone(&self.own);
+        }
+        Arc::new(Self {
+            is_exact: !is_planted("one node's copy is taken for another's"),
+            without: Some(self.node())
+                .filter(|_| !is_planted("one node's copy is taken for another's")),
+            ..self.held_by(node)
+        })
+    }
+
+    /// Returns whether `node` is known to be unreachable.
+    pub fn is_silent(&self, node: &str) -> bool {
+        let others = self.cluster.others(None);
+        others
+            .iter()
+            .any(|peer| peer.name == node && !self.cluster.answers(peer))
+    }
+
+    /// Returns a view that skips the local directory, for when the local object differs from the one that `holder`
+    /// wrote. Returns `None` if `holder` is this node.
+    pub fn away(&self, holder: &str) -> Option<Self> {
+        (holder != self.node()).then(|| Self {
+            without: Some(self.node()),
+            ..self.held_by(holder)
+        })
+    }
+
+    /// Returns whether the object at `url` would still be available without `node`.
+    pub async fn is_there_without(&self, node: &str, url: &str) -> Result<bool> {
+        let others = Self {
+            without: Some(node.to_owned()),
+            ..self.clone()
+        };
+        match others.stat(url).await {
+            Ok(_) => Ok(true),
+            Err(StoreError::NotFound | StoreError::BadLocation) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Removes what reachable peers have written under `key`. Anything that remains becomes an orphan on its node.
+    pub async fn remove_key(&self, key: &str) {
+        for node in self.cluster.others(None) {
+            let removed = self.ask(node.raft_id, Method::DELETE, "keys", key, None);
+            match removed.await {
+                Ok(_) | Err(StoreError::NotFound) => {}
+                Err(error) => {
+                    tracing::info!(store = self.name, key, peer.name = node.name, %error, "what was put may stay");
+                }
+            }
+        }
+    }
+
+    /// Returns whether the local directory is skipped.
+    fn is_away(&self) -> bool {
+        let without = self.without.as_ref();
+        without.is_some_and(|name| *name == self.node())
+    }
+
+    /// Tries the peers one after another. `own` is the error from the local attempt.
+    async fn find(
+        &self,
+        own: StoreError,
+        method: Method,
+        url: &str,
+        range: Option<&Range<u64>>,
+    ) -> Result<Response> {
+        let mut failure = match own {
+            StoreError::BadLocation => StoreError::NotFound,
+            StoreError::NotFound | StoreError::Unavailable(_) | StoreError::Denied(_) => own,
+            StoreError::Exists
+            | StoreError::Full
+            | StoreError::KeptFree
+            | StoreError::Unsupported(_)
+            | StoreError::InUse
+            | StoreError::Damaged(_) => return Err(own),
+        };
+        let mut others = self.cluster.others(self.holder.as_deref());
+        others.retain(|node| Some(&node.name) != self.without.as_ref());
+        others.retain(|node| !self.is_exact || Some(&node.name) == self.holder.as_ref());
+        for node in others {
+            let asked = self.ask(node.raft_id, method.clone(), "objects", url, range);
+            match asked.await {
+                Ok(response) => return Ok(response),
+                Err(StoreError::NotFound) => {}
+                Err(error) => {
+                    failure = StoreError::Unavailable(format!("node {}: {error}", node.name));
+                }
+            }
+        }
+        Err(failure)
+    }
+
+    async fn ask(
+        &self,
+        node: u64,
+        method: Method,
+        kind: &str,
+        what: &str,
+        range: Option<&Range<u64>>,
+    ) -> Result<Response> {
+        let escaped = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
+        let mut uri = format!("/{kind}/{}/{}", escaped(&self.name), escaped(what));
+        if let Some(Range { start, end }) = range {
+            uri.push_str(&format!("?{start}-{end}"));
+        }
+        let request = Request::builder().method(method).uri(uri);
+        let request = request
+            .body(Body::empty())
+            .map_err(|_| StoreError::BadLocation)?;
+        let asked = timeout(self.patience, self.cluster.call(node, request));
+        let response = asked.await.unwrap_or_else(|late| Err(late.into()));
+        let response =
+            response.map_err(|error: io::Error| StoreError::Unavailable(error.to_string()))?;
+        match response.status() {
+            StatusCode::OK => Ok(response),
+            other => Err(error(other)),
+        }
+    }
+}
+
+/// Converts a store error into the HTTP status sent to a peer.
+pub fn status(error: &StoreError) -> StatusCode {
+    match error {
+        StoreError::NotFound | StoreError::BadLocation => StatusCode::NOT_FOUND,
+        StoreError::Denied(_) => StatusCode::FORBIDDEN,
+        StoreError::InUse => StatusCode::CONFLICT,
+        StoreError::Damaged(_) => StatusCode::UNPROCESSABLE_ENTITY,
+        StoreError::Unsupported(_) => StatusCode::BAD_REQUEST,
+        StoreError::Exists
+        | StoreError::Full
+        | StoreError::KeptFree
+        | StoreError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+    }
+}
+
+fn error(status: StatusCode) -> StoreError {
+    let text = || format!("it answers {status}");
+    match status {
+        StatusCode::NOT_FOUND => StoreError::NotFound,
+        StatusCode::FORBIDDEN => StoreError::Denied(text()),
+        StatusCode::CONFLICT => StoreError::InUse,
+        StatusCode::UNPROCESSABLE_ENTITY => StoreError::Damaged(text()),
+        _ => StoreError::Unavailable(text()),
+    }
+}
+
+#[async_trait]
+impl Store for Elsewhere {
+    fn kind(&self) -> &'static str {
+        self.own.kind()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.own.capabilities()
+    }
+
+    fn problem(&self) -> Option<String> {
+        self.own.problem()
+    }
+
+    fn urls(&self, key: &str) -> Result<Vec<String>> {
+        self.own.urls(key)
+    }
+
+    async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
+        self.own.put(key, size).await
+    }
+
+    async fn get(&self, url: &str, range: Range<u64>) -> Result<BoxStream<'static, Result<Bytes>>> {
+        let own = match self.is_away() {
+            true => StoreError::NotFound,
+            false => match self.own.get(url, range.clone()).await {
+                Ok(data) => return Ok(data),
+                Err(error) => error,
+            },
+        };
+        let response = self.find(own, Method::GET, url, Some(&range)).await?;
+        let (data, patience) = (response.into_body().into_data_stream(), self.patience);
+        // A truncated body yields an error, because its length was declared.
+        let pieces = stream::try_unfold(data, move |mut data| async move {
+            let broken = |error: String| StoreError::Unavailable(error);
+            match timeout(patience, data.next()).await {
+                Ok(Some(Ok(piece))) => Ok(Some((piece, data))),
+                Ok(Some(Err(error))) => Err(broken(error.to_string())),
+                Ok(None) => Ok(None),
+                Err(late) => Err(broken(late.to_string())),
+            }
+        });
+        Ok(pieces.boxed())
+    }
+
+    async fn stat(&self, url: &str) -> Result<Stat> {
+        let own = match self.is_away() {
+            true => StoreError::NotFound,
+            false => match self.own.stat(url).await {
+                Ok(stat) => return Ok(stat),
+                Err(error) => error,
+            },
+        };
+        let response = self.find(own, Method::HEAD, url, None).await?;
+        let number = |name| glimpse_http::fields::integer(response.headers(), &name);
+        Ok(Stat {
+            size: number(SIZE).ok_or(StoreError::NotFound)?,
+            foreign: number(FOREIGN) == Some(1),
+            parts: None,
+        })
+    }
+
+    async fn delete(&self, url: &str) -> Result<()> {
+        let own = match self.is_away() {
+            true => Err(StoreError::NotFound),
+            false => self.own.delete(url).await,
+        };
+        match own {
+            Ok(()) => Ok(()),
+            Err(own) => self.find(own, Method::DELETE, url, None).await.map(drop),
+        }
+    }
+
+    /// Lists only this node's directory.
+    async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
+        self.own.list().await
+    }
+
+    /// Removes unfinished files from this node's directory only.
+    async fn remove_unfinished(&self) -> Result<u64> {
+        self.own.remove_unfinished().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_means_the_same_on_both_sides() {
+        for told in [
+            StoreError::NotFound,
+            StoreError::InUse,
+            StoreError::Denied(String::new()),
+            StoreError::Damaged(String::new()),
+            StoreError::Unavailable(String::new()),
+        ] {
+            let heard = error(status(&told));
+            assert_eq!(
+                std::mem::discriminant(&heard),
+                std::mem::discriminant(&told),
+                "{told:?}"
+            );
+        }
+        // A location in another node's directory is reported as not found.
+        assert!(matches!(
+            error(status(&StoreError::BadLocation)),
+            StoreError::NotFound
+        ));
+    }
+}

@@ -1,0 +1,84 @@
+//! Prevents a cluster from modifying a server-based store after a restore has handed that store to another cluster.
+//!
+//! A restore writes a fence: a small object whose key names the old cluster and whose content is the ID of the new one.
+//! A node checks for its own cluster's fence before each upload and delete, and in each health probe.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use glimpse_store::{
+    Result, Store, StoreError,
+    layers::{Call, Layer, Operation},
+};
+use uuid::Uuid;
+
+/// Maximum length of the chain of restored clusters that a restore follows when placing a fence.
+const MAX_SUCCESSORS: usize = 64;
+
+/// Returns the key of a cluster's fence. It starts with the nil UUID so that Swift stores it in one of the image
+/// containers.
+fn key(cluster_id: &str) -> String {
+    format!("{}-fence-{cluster_id}", Uuid::nil())
+}
+
+/// Returns the URL of a cluster's fence, if the store has one.
+pub async fn find(store: &dyn Store, cluster_id: &str) -> Result<Option<String>> {
+    for url in store.urls(&key(cluster_id))? {
+        match store.stat(&url).await {
+            Ok(_) => return Ok(Some(url)),
+            Err(StoreError::NotFound) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}
+
+/// Fails if the store is fenced against the cluster or cannot be queried.
+pub(super) async fn check(store: &dyn Store, cluster_id: &str) -> Result<()> {
+    match find(store, cluster_id).await? {
+        None => Ok(()),
+        Some(_) => Err(StoreError::Unavailable(format!(
+            "a restore has given it to another cluster; to use it here again, stop that cluster and delete the object {}",
+            key(cluster_id)
+        ))),
+    }
+}
+
+/// Fences the store against the cluster `old`, and against every cluster that an earlier restore made from it.
+pub async fn place(store: &dyn Store, old: &str, new: &str) -> Result<()> {
+    let mut fenced = old.to_owned();
+    for _ in 0..MAX_SUCCESSORS {
+        if fenced == new {
+            return Ok(());
+        }
+        let Some(url) = find(store, &fenced).await? else {
+            let mut writer = store.put(&key(&fenced), Some(new.len() as u64)).await?;
+            writer.write(Bytes::from(new.to_owned())).await?;
+            return writer.finish().await.map(drop);
+        };
+        let id = 0..uuid::fmt::Hyphenated::LENGTH as u64;
+        let pieces: Vec<Bytes> = store.get(&url, id).await?.try_collect().await?;
+        fenced = String::from_utf8_lossy(&pieces.concat()).into_owned();
+    }
+    Err(StoreError::Unsupported(
+        "it has too many fences: delete those of clusters that no longer exist",
+    ))
+}
+
+/// The layer that refuses changes to a fenced store.
+pub(super) struct Fence {
+    pub(super) driver: Arc<dyn Store>,
+    pub(super) cluster_id: String,
+}
+
+#[async_trait]
+impl Layer for Fence {
+    async fn once<T: Send>(&self, operation: Operation, call: Call<'_, T>) -> Result<T> {
+        if matches!(operation, Operation::Put | Operation::Delete) {
+            check(self.driver.as_ref(), &self.cluster_id).await?;
+        }
+        call.await
+    }
+}

@@ -1,0 +1,121 @@
+//! Repairs locations that were written under another configuration or by another service. This happens when the image
+//! is read, or in the updater.
+//!
+//! A location whose store is not configured is assigned to the store that its URL points into, and an S3 URL has its
+//! credentials removed. A location that matches no store is left unchanged and is never read.
+
+use std::{cmp::Reverse, sync::Arc};
+
+use glimpse_http::outbound::without_credentials;
+use glimpse_registry::{
+    command::ImageData,
+    image::{Image, Location},
+    status::Status,
+};
+
+use crate::{
+    plane::DataPlane,
+    stores::named::{NamedStore, Stores},
+};
+
+/// Returns the image with its locations repaired, and saves the repair where that is allowed. If saving fails, the next
+/// reader tries again.
+pub async fn heal(plane: &DataPlane, image: Arc<Image>) -> Arc<Image> {
+    let Some(healed) = healed(&plane.stores, &image) else {
+        return image;
+    };
+    if !is_to_be_saved(plane, &image, &healed) {
+        return healed;
+    }
+    let (attributes, data) = (healed.attributes.clone(), ImageData::of(&healed));
+    // Box the future, since otherwise this rare path would enlarge the future of every request.
+    match Box::pin(
+        plane
+            .registry
+            .set_data(image.id, image.version, attributes, data, None),
+    )
+    .await
+    {
+        Ok(saved) => {
+            tracing::info!(image.id = %image.id, "locations were brought up to date");
+            Arc::new(saved)
+        }
+        Err(error) => {
+            tracing::debug!(image.id = %image.id, %error, "healed locations were not saved");
+            healed
+        }
+    }
+}
+
+/// Returns whether a repair may be saved. With a database backend, Glance may need the locations unchanged, so the only
+/// change saved is filling in a missing store, as Glance itself does.
+pub fn is_to_be_saved(plane: &DataPlane, image: &Image, healed: &Image) -> bool {
+    let mut pairs = image.locations.iter().zip(&healed.locations);
+    !plane.config.registry.is_database()
+        || pairs.all(|(old, new)| old == new || old.store.is_empty() && old.url == new.url)
+}
+
+/// Returns a copy of the image with its locations repaired, or `None` if nothing needs repair.
+pub fn healed(stores: &Stores, image: &Image) -> Option<Arc<Image>> {
+    let is_right = |at: &Location| stores.get(&at.store).is_some() && cleaned(&at.url).is_none();
+    if image.locations.iter().all(is_right)
+        || !matches!(image.status, Status::Active | Status::Deactivated)
+    {
+        return None;
+    }
+    let mut locations = Vec::new();
+    for mut location in image.locations.iter().cloned() {
+        location.url = cleaned(&location.url).unwrap_or(location.url);
+        // Allow only one location per writable store. A second one could be another URL for the same object, which
+        // would be deleted along with it.
+        let is_free = |named: &&NamedStore| {
+            let is_taken = image.is_in(&named.name) || Location::any_in(&locations, &named.name);
+            !is_taken || !named.store.capabilities().writable
+        };
+        if stores.get(&location.store).is_none()
+            && let Some(named) = store_at(stores, &location.url).filter(is_free)
+        {
+            location.store.clone_from(&named.name);
+            location
+                .metadata
+                .insert("store".to_owned(), named.name.clone());
+        }
+        locations.push(location);
+    }
+    (locations != image.locations).then(|| {
+        Arc::new(Image {
+            locations,
+            ..image.clone()
+        })
+    })
+}
+
+/// Returns an S3 URL without its credentials, or `None` if nothing changes. Other URLs keep theirs, because the
+/// credentials identify the account.
+pub fn cleaned(url: &str) -> Option<String> {
+    let clean = url.starts_with("s3").then(|| without_credentials(url))?;
+    (clean != url).then(|| clean.into_owned())
+}
+
+/// Returns the store that a URL points into, or the first with the highest weight if several match. Does no I/O.
+pub fn store_at<'a>(stores: &'a Stores, url: &str) -> Option<&'a NamedStore> {
+    // Require a path, because `rbd://name` would match any pool.
+    let (_, key) = url.split_once("://")?.1.rsplit_once('/')?;
+    let fit = stores
+        .by_name
+        .values()
+        .filter(|NamedStore { store, health, .. }| {
+            let would_put = store
+                .urls(key)
+                .is_ok_and(|urls| urls.iter().any(|own| own == url));
+            // Until a store has reached its server, it may mistake another server's URLs for its own.
+            let is_sure = !store.capabilities().one_server || health.was_reached();
+            would_put || is_sure && store.locate(url).is_some()
+        });
+    fit.min_by_key(|named| Reverse(named.weight))
+}
+
+/// Returns whether a URL is a Cinder or VMware location, for which there is no driver.
+pub fn has_no_driver(url: &str) -> bool {
+    matches!(url.split_once("://"), Some(("cinder" | "vsphere", _)))
+}

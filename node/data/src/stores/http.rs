@@ -1,0 +1,152 @@
+//! Connects the `http` store driver to [`Outbound`], so that its URLs pass the same filter as imports.
+//!
+//! A server without range support sends the whole object for every range request. To avoid starting over each time,
+//! such a response is kept open, and the next range continues where the previous one ended.
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
+use glimpse_config::{Config, StoreConfig};
+use glimpse_http::outbound::{Fetch, FetchError, Follow, Outbound, Tls, shown};
+use glimpse_store::{
+    Stat, Store, StoreError,
+    http::{Fetcher, HttpStore},
+    layers::{Reopen, around},
+};
+use parking_lot::Mutex;
+
+/// Maximum number of responses kept open; the next constant is how long. Neither is configurable: each response costs a
+/// connection, and a reader returns either immediately or never.
+const STANDING: usize = 16;
+const STANDS: Duration = Duration::from_secs(10);
+
+/// Opens a store for objects on external HTTP servers. Nothing is fetched yet.
+///
+/// [`Outbound`] has its own timeouts, and resumes an interrupted transfer only if it can tell that the data is
+/// unchanged, so the retry layer only has to restart requests. Concurrent calls are not limited, because one user's
+/// slow server could use up the limit for everyone.
+pub fn open(config: &Config, store: &StoreConfig) -> Arc<dyn Store> {
+    let tls = Tls {
+        insecure: store.https_insecure,
+        ca_file: store.https_ca_certificates_file.clone(),
+    };
+    let driver = HttpStore::new(Arc::new(Fetched {
+        outbound: Arc::new(Outbound::new(config, tls)),
+        standing: Arc::default(),
+    }));
+    around(Arc::new(driver), Arc::new(Reopen(store.settings("").retry)))
+}
+
+/// Fetches objects for the `http` driver, reusing open responses where possible.
+struct Fetched {
+    outbound: Arc<Outbound>,
+    standing: Arc<Standing>,
+}
+
+/// Open responses that have more data than was requested, with their URLs, oldest first.
+#[derive(Default)]
+struct Standing(Mutex<Vec<(String, Fetch)>>);
+
+impl Standing {
+    /// Takes the open response positioned closest before `range` and advances it to that range.
+    fn take(&self, url: &str, range: &Range<u64>) -> Option<Fetch> {
+        let mut standing = self.0.lock();
+        let before = standing
+            .iter()
+            .enumerate()
+            .filter_map(|(index, (of, fetch))| {
+                let at = fetch.rest().filter(|at| of == url && *at <= range.start)?;
+                Some((at, index))
+            });
+        let (_, index) = before.max()?;
+        let (_, mut fetch) = standing.remove(index);
+        drop(standing);
+        fetch.go_on(range).then_some(fetch)
+    }
+
+    fn keep(self: Arc<Self>, url: String, fetch: Fetch) {
+        let Some(at) = fetch.rest() else { return };
+        let mut standing = self.0.lock();
+        if standing.len() >= STANDING {
+            standing.remove(0);
+        }
+        standing.push((url.clone(), fetch));
+        drop(standing);
+        tokio::spawn(async move {
+            tokio::time::sleep(STANDS).await;
+            let stands = |(of, fetch): &(String, Fetch)| *of == url && fetch.rest() == Some(at);
+            self.0.lock().retain(|one| !stands(one));
+        });
+    }
+}
+
+#[async_trait]
+impl Fetcher for Fetched {
+    async fn stat(&self, url: &str) -> Result<Stat, StoreError> {
+        let stat = self.outbound.stat(url, Follow::Found).await;
+        let (size, parts) = stat.map_err(|error| told(url, error))?;
+        // This service never writes to external servers.
+        Ok(Stat {
+            size,
+            foreign: true,
+            parts,
+        })
+    }
+
+    async fn get(
+        &self,
+        url: &str,
+        range: Range<u64>,
+        data: Option<&str>,
+    ) -> Result<BoxStream<'static, Result<Bytes, StoreError>>, StoreError> {
+        let fetch = match self.standing.take(url, &range) {
+            Some(fetch) => fetch,
+            None => {
+                let fetch = self.outbound.get(url, Some(range), Follow::Found, u64::MAX);
+                fetch.await.map_err(|error| told(url, error))?
+            }
+        };
+        if data.is_some_and(|data| !fetch.head().is_of(data)) {
+            return Err(StoreError::changed());
+        }
+        let reading = (fetch, url.to_owned(), Arc::clone(&self.standing));
+        let pieces = stream::try_unfold(reading, |(mut fetch, url, standing)| async move {
+            match fetch.next().await {
+                Ok(Some(bytes)) => Ok(Some((bytes, (fetch, url, standing)))),
+                Ok(None) => {
+                    standing.keep(url, fetch);
+                    Ok(None)
+                }
+                Err(error) => Err(told(&url, error)),
+            }
+        });
+        Ok(pieces.boxed())
+    }
+}
+
+/// Converts a fetch error into a store error, and logs the cause.
+fn told(url: &str, error: FetchError) -> StoreError {
+    tracing::debug!(url = shown(url), cause = error.cause(), "fetching failed");
+    match error {
+        FetchError::Status(404 | 410) => StoreError::NotFound,
+        FetchError::Status(401 | 403) => StoreError::Denied(error.to_string()),
+        FetchError::Refused(_) => StoreError::BadLocation,
+        // 416 means that the object ends before the range does.
+        FetchError::Status(416) | FetchError::BadAnswer(_) | FetchError::TooLarge(_) => {
+            StoreError::Damaged(error.to_string())
+        }
+        FetchError::Unreachable(_)
+        | FetchError::Status(_)
+        | FetchError::Redirects
+        | FetchError::Cut(_)
+        | FetchError::Slow => StoreError::Unavailable(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests;

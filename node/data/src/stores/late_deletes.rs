@@ -1,0 +1,198 @@
+//! Prevents a delete that a server executes late from removing a newer object with the same name.
+//!
+//! An image's object always has the image's ID as its key. Before a node deletes the object of an image that still
+//! exists, it writes a key-value record (a note) to the registry, and removes the note once the server has responded.
+//! If no response arrives or the node dies, the note stays, and no node writes under that key until
+//! `workers.reaper.late_delete_window` has passed.
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use glimpse_registry::{
+    Error, Registry,
+    image::{ImageId, Timestamp},
+    outcome::Rejection,
+};
+use glimpse_store::{
+    Result, StoreError, Write,
+    layers::{Call, Layer},
+};
+
+/// Key prefix of the notes, followed by the store and the image ID. A note's value is the end of its window.
+const PREFIX: &str = "unanswered-delete/";
+
+/// How many notes one call of [`forget_expired`] examines.
+const MAX_NOTES_PER_STEP: usize = 256;
+
+/// Holds the node's registry, which is set later because it is opened after the stores.
+pub type RegistrySlot = Arc<OnceLock<Registry>>;
+
+/// The layer that records deletes and holds back uploads.
+pub(super) struct LateDeletes {
+    pub(super) store: String,
+    pub(super) window: Duration,
+    pub(super) registry: RegistrySlot,
+}
+
+/// Returns the end of the window in a note, if it is still in the future.
+fn open_until(registry: &Registry, note: &str) -> Option<Timestamp> {
+    let until = note.parse().ok().map(Timestamp);
+    until.filter(|until| *until > registry.clock())
+}
+
+async fn record(registry: &Registry, key: &str, until: Option<Timestamp>) -> Result<(), Error> {
+    match registry
+        .put_note(key, until.map(|until| until.0.to_string()))
+        .await
+    {
+        // Nodes too old to support notes never replace objects, so no note is needed.
+        Err(Error::Rejected(Rejection::NodeTooOld)) => Ok(()),
+        recorded => recorded,
+    }
+}
+
+/// Removes the notes whose window has passed.
+pub async fn forget_expired(registry: &Registry) -> Result<(), Error> {
+    let notes = registry
+        .read_local()
+        .notes_under(PREFIX, MAX_NOTES_PER_STEP)?;
+    for (rest, note) in notes {
+        if open_until(registry, &note).is_none() {
+            record(registry, &format!("{PREFIX}{rest}"), None).await?;
+        }
+    }
+    Ok(())
+}
+
+impl LateDeletes {
+    /// Returns the registry and the note's key if `name` is the id of an image that exists, and so may get a new object.
+    fn note_for(&self, name: &str) -> Option<(&Registry, String)> {
+        let registry = self.registry.get().filter(|_| !self.window.is_zero())?;
+        let id: ImageId = name.parse().ok()?;
+        let exists = !matches!(registry.image_local(id), Ok(None));
+        exists.then(|| (registry, format!("{PREFIX}{}/{id}", self.store)))
+    }
+}
+
+fn blocked_until(registry: &Registry, key: &str) -> Result<Option<Timestamp>> {
+    let note = registry
+        .read_local()
+        .note(key)
+        .map_err(StoreError::unavailable)?;
+    Ok(note.and_then(|note| open_until(registry, &note)))
+}
+
+#[async_trait]
+impl Layer for LateDeletes {
+    async fn put<'a>(
+        &self,
+        key: &str,
+        call: &(dyn Fn() -> Call<'a, Box<dyn Write>> + Sync),
+    ) -> Result<Box<dyn Write>> {
+        if let Some((registry, note)) = self.note_for(key)
+            && let Some(until) = blocked_until(registry, &note)?
+        {
+            return Err(StoreError::Unavailable(format!(
+                "a delete of this image's object got no answer and may still be carried out: retry in {} s \
+                 (workers.reaper.late_delete_window)",
+                until.since(registry.clock()).as_secs() + 1
+            )));
+        }
+        call().await
+    }
+
+    async fn delete<'a>(&self, url: &str, call: &(dyn Fn() -> Call<'a, ()> + Sync)) -> Result<()> {
+        let Some((registry, note)) = url.rsplit('/').find_map(|name| self.note_for(name)) else {
+            return call().await;
+        };
+        let (earlier, from_now) = (blocked_until(registry, &note)?, || {
+            Some(registry.clock().plus(self.window))
+        });
+        let begun = from_now();
+        let recorded = record(registry, &note, begun).await;
+        recorded.map_err(StoreError::unavailable)?;
+        let deleted = call().await;
+        // A response to this delete says nothing about an earlier delete or one that began meanwhile.
+        let until = match deleted {
+            Err(StoreError::Unavailable(_)) => from_now(),
+            Ok(()) | Err(_) if blocked_until(registry, &note)? > begun => return deleted,
+            Ok(()) | Err(_) => earlier,
+        };
+        if let Err(error) = record(registry, &note, until).await {
+            tracing::warn!(store = self.store, note, %error, "the outcome of a delete was not recorded");
+        }
+        deleted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use glimpse_store::{
+        Store,
+        layers::{Operation, around},
+        testing::put,
+    };
+
+    use super::*;
+    use crate::testing::Fixture;
+
+    /// A server that never answers a delete.
+    struct Silent;
+
+    #[async_trait]
+    impl Layer for Silent {
+        async fn once<T: Send>(&self, operation: Operation, call: Call<'_, T>) -> Result<T> {
+            match operation == Operation::Delete {
+                true => Err(StoreError::silent(Duration::ZERO)),
+                false => call.await,
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn no_node_writes_under_a_key_while_an_unanswered_delete_may_still_take_it() {
+        let rig = Fixture::open();
+        let (registry, files) = (
+            &rig.services.registry,
+            &rig.services.stores.get("local").unwrap().store,
+        );
+        let node = |store: Arc<dyn Store>, window| {
+            let registry = Arc::new(registry.clone().into());
+            around(
+                store,
+                Arc::new(LateDeletes {
+                    store: "local".to_owned(),
+                    window,
+                    registry,
+                }),
+            )
+        };
+        let (hour, silent) = (Duration::from_secs(3600), || {
+            around(Arc::clone(files), Arc::new(Silent))
+        });
+        let (healthy, key) = (node(Arc::clone(files), hour), rig.image().await.to_string());
+        let upload = async || put(&*healthy, &key, None, &"data".into(), 4).await;
+
+        let url = upload().await.unwrap().url;
+        healthy.delete(&url).await.unwrap();
+        upload().await.unwrap();
+        // An expired window blocks nothing, and its note is removed.
+        node(silent(), Duration::from_nanos(1))
+            .delete(&url)
+            .await
+            .unwrap_err();
+        let notes = || registry.read_local().notes_under(PREFIX, 9).unwrap().len();
+        assert_eq!(notes(), 1);
+        forget_expired(registry).await.unwrap();
+        assert_eq!(notes(), 0);
+
+        node(silent(), hour).delete(&url).await.unwrap_err();
+        healthy.delete(&url).await.unwrap();
+        forget_expired(registry).await.unwrap();
+        let refused = upload().await.unwrap_err().to_string();
+        assert!(refused.contains("late_delete_window"), "{refused}");
+    }
+}

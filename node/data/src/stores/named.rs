@@ -1,0 +1,136 @@
+//! The configured stores by name, each with its read limits, health and view of other nodes.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use glimpse_cache::Keep;
+use glimpse_registry::{copies::HOLDER, image::Location};
+use glimpse_store::{Store, layers::Meter};
+
+use crate::stores::{
+    Health, Shares,
+    elsewhere::Elsewhere,
+    places::{Class, Place, Places, Reader},
+};
+
+/// A configured image store and its runtime state.
+#[derive(Clone)]
+pub struct NamedStore {
+    /// The configured `[[stores]] name`.
+    pub name: String,
+    /// The configured `[[stores]] description`.
+    pub description: String,
+    /// The store's priority. Stores with a higher weight are tried first.
+    pub weight: i64,
+    /// Describes the shared mounts that hold the store's directories. It is added to the metadata of the store's
+    /// locations.
+    pub shares: Shares,
+    /// Which cache tiers receive data read from this node's part of the store.
+    pub keep: Keep,
+    /// Whether data from this node's part of the store is served without verification.
+    pub trusted: bool,
+    /// Limits concurrent reads on cache misses. The limit is per store, so a slow store delays only the clients that
+    /// need it.
+    pub reads: Arc<Places>,
+    /// Limits concurrent reads of this store's chunks that a peer performs on this node's behalf.
+    pub reads_elsewhere: Arc<Places>,
+    /// The health of the store's server.
+    pub health: Arc<Health>,
+    /// Measures this node's requests to the store.
+    pub meter: Arc<Meter>,
+    /// The driver for the whole store, including the parts on other nodes.
+    pub store: Arc<dyn Store>,
+    /// The cluster-aware driver, if other nodes may hold parts of the store.
+    pub elsewhere: Option<Arc<Elsewhere>>,
+}
+
+impl NamedStore {
+    /// Returns the driver for this node's part of the store.
+    pub fn own(&self) -> &Arc<dyn Store> {
+        self.elsewhere.as_ref().map_or(&self.store, |all| all.own())
+    }
+
+    /// Waits for a read permit at prefetch priority, behind all waiting clients.
+    pub async fn turn_after_clients(&self) -> Place {
+        let reader = Reader {
+            class: Class::Prefetch,
+            ..Reader::default()
+        };
+        self.reads.take(&reader).await
+    }
+
+    /// Builds the location for an object that this node has written to the store.
+    pub fn location(&self, url: String) -> Location {
+        let mut metadata = self.shares.of(&url);
+        let holder = self.elsewhere.as_ref().map(|all| all.node());
+        metadata.extend(holder.map(|node| (HOLDER.to_owned(), node)));
+        metadata.insert("store".to_owned(), self.name.clone());
+        Location {
+            url,
+            store: self.name.clone(),
+            metadata,
+        }
+    }
+
+    /// Ranks a copy for reading, lowest first: 0 for this node's copy or one not tied to a node, 1 for a peer's copy,
+    /// and 2 for a copy on an unreachable peer.
+    pub fn distance_to(&self, copy: &Location) -> u8 {
+        match self
+            .elsewhere
+            .as_ref()
+            .zip(copy.holder().filter(|_| copy.is_exact()))
+        {
+            Some((all, node)) if node != all.node() => 1 + u8::from(all.is_silent(node)),
+            Some(_) | None => 0,
+        }
+    }
+
+    /// Returns a view of the store that excludes this node's part. Returns `None` unless another node wrote the data
+    /// and the location is not restricted to that node's disk.
+    pub fn away(&self, location: &Location) -> Option<Arc<dyn Store>> {
+        let (all, node) = self.elsewhere.as_ref().zip(location.holder())?;
+        let away = all.away(node).filter(|_| !location.is_exact())?;
+        Some(Arc::new(away))
+    }
+
+    /// Returns the cache tiers that receive the data at a location.
+    pub fn keep_of(&self, location: &Location) -> Keep {
+        let own = self
+            .elsewhere
+            .as_ref()
+            .is_none_or(|all| location.holder().is_none_or(|holder| holder == all.node()));
+        if own { self.keep } else { Keep::Both }
+    }
+
+    /// Returns the driver to use for reading a location, based on which node holds the data.
+    pub fn of(&self, location: &Location) -> Arc<dyn Store> {
+        match (&self.elsewhere, location.holder()) {
+            (Some(all), Some(node)) if location.is_exact() => all.part_of(node),
+            (Some(all), Some(node)) => Arc::new(all.held_by(node)),
+            _ => Arc::clone(&self.store),
+        }
+    }
+}
+
+/// The configured image stores.
+#[derive(Clone, Default)]
+pub struct Stores {
+    /// The stores, by name.
+    pub by_name: BTreeMap<String, NamedStore>,
+    /// The name of the default store, which is always a key of `by_name`.
+    pub default: String,
+}
+
+impl Stores {
+    /// Returns a message for each store whose server is currently unavailable.
+    pub fn failing(&self) -> impl Iterator<Item = String> {
+        self.by_name.iter().filter_map(|(name, named)| {
+            let error = named.health.check().err()?;
+            Some(format!("store {name:?}: {error}"))
+        })
+    }
+
+    /// Looks up a store by name.
+    pub fn get(&self, name: &str) -> Option<&NamedStore> {
+        self.by_name.get(name)
+    }
+}

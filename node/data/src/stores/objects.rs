@@ -1,0 +1,217 @@
+//! Commits and removes the store objects of uploads, addressed by key.
+//!
+//! A key is an image ID, and an image has at most one object per store, so the key identifies whatever an upload may
+//! have left behind.
+
+use std::sync::Arc;
+
+use glimpse_cache::{CHUNK_SIZE, Manifest};
+use glimpse_registry::{
+    command::UploadedData,
+    image::{Location, ManifestRef},
+};
+use glimpse_store::{Stat, Store, StoreError, Stored, Write};
+
+use crate::{
+    plane::DataPlane,
+    stores::named::NamedStore,
+    upload::pipeline::{Broken, Received},
+};
+
+/// A failure to commit uploaded data.
+pub struct Unfinished {
+    /// The cause of the failure.
+    pub broken: Broken,
+    /// What the failure may have left in the store.
+    pub left: Left,
+}
+
+/// What a failed commit leaves in the store.
+pub enum Left {
+    /// Nothing that this upload wrote.
+    Nothing,
+    /// An object may or may not exist under the key.
+    Perhaps,
+    /// The object at this URL.
+    Object(String),
+}
+
+/// Makes the object and its manifest durable, concurrently. Afterwards the object is visible in its store.
+pub async fn finish(
+    plane: &DataPlane,
+    store: &NamedStore,
+    writer: Box<dyn Write>,
+    received: Received,
+) -> Result<(UploadedData, Manifest), Unfinished> {
+    let Received {
+        size,
+        verdict,
+        digests,
+    } = received;
+    let manifests = Arc::clone(&plane.manifests);
+    let manifest = digests.manifest;
+    let keep = tokio::task::spawn_blocking(move || {
+        let name = manifests.put(&manifest)?;
+        Ok::<_, glimpse_cache::Error>((name, manifest))
+    });
+    let (stored, kept) = tokio::join!(writer.finish(), keep);
+    let kept = match kept {
+        Ok(Ok(kept)) => Ok(kept),
+        Ok(Err(error)) => Err(not_kept(error)),
+        Err(error) => Err(Broken::Fault(format!("keeping the manifest: {error}"))),
+    };
+    let Stored { url, size: written } = stored.map_err(|error| Unfinished {
+        // `Exists` means that the object is not ours. After any other error, ours may have become visible anyway.
+        left: match matches!(error, StoreError::Exists) {
+            true => Left::Nothing,
+            false => Left::Perhaps,
+        },
+        broken: error.into(),
+    })?;
+    let kept = kept.and_then(|kept| match written == size {
+        true => Ok(kept),
+        false => Err(Broken::Fault(format!(
+            "the store kept {written} bytes of {size}"
+        ))),
+    });
+    let (name, manifest) = match kept {
+        Ok(kept) => kept,
+        Err(broken) => {
+            let left = Left::Object(url);
+            return Err(Unfinished { broken, left });
+        }
+    };
+    let data = UploadedData {
+        size,
+        // Empty data has a null virtual size, as in Glance.
+        virtual_size: verdict.virtual_size.filter(|bytes| *bytes > 0),
+        checksum: digests.md5,
+        os_hash_algo: plane.config.api.hashing_algorithm.as_str().to_owned(),
+        os_hash_value: digests.hash,
+        manifest: ManifestRef {
+            name: name.0,
+            length: size,
+            chunk_size: CHUNK_SIZE,
+        },
+        location: store.location(url),
+    };
+    Ok((data, manifest))
+}
+
+/// Removes whatever this node wrote under `key` and returns whether an object existed. Nothing else may write or delete
+/// the key concurrently. Objects that predate the store's setup, and entries that are not objects, were not written by
+/// an upload and are kept.
+pub async fn remove_key(named: &NamedStore, key: &str) -> Result<bool, StoreError> {
+    let store = named.own().as_ref();
+    // Fail fast if the store is known to be down.
+    named.health.check()?;
+    match glimpse_store::discard_attempts(store, key).await {
+        // Unfinished parts do not block later uploads, and permission to list them may never be granted.
+        Err(error @ StoreError::Denied(_)) => {
+            tracing::warn!(store = named.name, key, %error, "parts of unfinished uploads may stay");
+        }
+        discarded => discarded?,
+    }
+    let mut removed = false;
+    for url in store.urls(key)? {
+        match remove_put(named, &url).await {
+            // The project's account may never become accessible. If it does, the orphan scan removes the object.
+            Err(error @ StoreError::Denied(_)) if store.projects().is_some() => {
+                tracing::warn!(store = named.name, key, %error, "an upload's object may stay");
+            }
+            outcome => removed |= outcome?,
+        }
+    }
+    Ok(removed)
+}
+
+/// Removes the object at `url` if an upload wrote it, and returns whether it was removed.
+pub async fn remove_put(named: &NamedStore, url: &str) -> Result<bool, StoreError> {
+    let store = named.own().as_ref();
+    named.health.check()?;
+    match store.stat(url).await {
+        Ok(Stat { foreign: false, .. }) => return remove(store, url).await,
+        Ok(Stat { foreign: true, .. }) | Err(StoreError::BadLocation) => tracing::error!(
+            store = named.name,
+            url,
+            "this was not put by an upload and stays, but no image of this id can be uploaded"
+        ),
+        Err(StoreError::NotFound) => {}
+        Err(error) => return Err(error),
+    }
+    Ok(false)
+}
+
+/// Runs [`remove_key`] on every reachable node. An object on an unreachable node becomes an orphan there.
+pub async fn remove_key_everywhere(named: &NamedStore, key: &str) -> Result<bool, StoreError> {
+    let removed = remove_key(named, key).await?;
+    if let Some(all) = &named.elsewhere {
+        all.remove_key(key).await;
+    }
+    Ok(removed)
+}
+
+/// Fails with `InUse` if instances or volumes are cloned from any of the locations. A store that cannot be queried does
+/// not block the deletion; it will reject the reaper's attempts for as long as clones exist.
+pub async fn refuse_cloned(plane: &DataPlane, locations: &[Location]) -> Result<(), StoreError> {
+    for location in locations {
+        if let Some(named) = plane.stores.get(&location.store)
+            && named.store.capabilities().clones
+            && named.health.check().is_ok()
+            && named.store.has_clones(&location.url).await.unwrap_or(false)
+        {
+            return Err(StoreError::InUse);
+        }
+    }
+    Ok(())
+}
+
+/// Deletes an object and returns whether it existed.
+pub async fn remove(store: &dyn Store, url: &str) -> Result<bool, StoreError> {
+    match store.delete(url).await {
+        Ok(()) => Ok(true),
+        Err(StoreError::NotFound) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Converts a failure to write the manifest into the error that the client would get if writing the data had failed.
+fn not_kept(error: glimpse_cache::Error) -> Broken {
+    use glimpse_cache::Error;
+    tracing::error!(%error, "a manifest could not be kept");
+    let what = || "its manifests cannot be written".to_owned();
+    Broken::Store(match error {
+        Error::Full(_) => StoreError::Full,
+        Error::Denied(_) | Error::ReadOnly(_) => StoreError::Denied(what()),
+        Error::Source(_)
+        | Error::Damaged
+        | Error::Disk(_)
+        | Error::InUse
+        | Error::NoRoom
+        | Error::BadManifest
+        | Error::Format { .. } => StoreError::Unavailable(what()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use glimpse_cache::Error;
+
+    use super::*;
+    use glimpse_http::error::ApiError;
+
+    #[test]
+    fn a_manifest_that_is_not_kept_has_the_status_of_data_that_is_not_and_says_nothing_of_paths() {
+        let text = || "manifest: /data".to_owned();
+        for (error, status) in [
+            (Error::Full(text()), 413),
+            (Error::Denied(text()), 503),
+            (Error::ReadOnly(text()), 503),
+            (Error::Disk(text()), 503),
+        ] {
+            let answer = ApiError::from(not_kept(error));
+            assert_eq!(answer.status.as_u16(), status);
+            assert!(!answer.message.contains("/data"), "{}", answer.message);
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Supports multi-tenant stores, which keep each image in its owner's project. It tells them who owns each image and
+//! obtains Keystone trusts from users.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use glimpse_auth::Context;
+use glimpse_registry::{
+    Error, Registry,
+    image::{Image, ImageId},
+};
+use glimpse_store::{
+    Result, Secret, StoreError,
+    projects::{Owners, Projects, User},
+};
+use http::HeaderMap;
+use tokio::time::timeout;
+
+use crate::{
+    plane::DataPlane,
+    stores::named::{NamedStore, Stores},
+};
+
+/// Number of images read from the registry per page.
+pub const PAGE: usize = 1024;
+
+/// How long a request waits for a trust that it may not need.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+impl Stores {
+    /// Iterates over the multi-tenant stores.
+    pub(crate) fn of_projects(&self) -> impl Iterator<Item = (&NamedStore, &dyn Projects)> {
+        let all = self.by_name.values();
+        all.filter_map(|named| Some((named, named.store.projects()?)))
+    }
+
+    /// Returns whether any store is multi-tenant.
+    pub fn has_projects(&self) -> bool {
+        self.of_projects().next().is_some()
+    }
+
+    /// Gives the multi-tenant stores access to the registry, which is opened after them.
+    pub fn attach(&self, registry: &Registry) {
+        for (named, projects) in self.of_projects() {
+            let (registry, store) = (registry.clone(), named.name.clone());
+            projects.attach(Arc::new(Registered { registry, store }));
+        }
+    }
+}
+
+/// If the caller's project owns the image, creates a Keystone trust that lets `stores` access that project. A failure
+/// is only logged: the store may have other access, and otherwise the operation that needs it fails.
+pub async fn entrust(
+    plane: &DataPlane,
+    context: &Context,
+    headers: &HeaderMap,
+    image: &Image,
+    stores: &[String],
+) {
+    let token = glimpse_auth::token(headers).and_then(|token| token.to_str().ok());
+    let (Some(token), Some(id), Some(project)) = (token, &context.user_id, &context.project_id)
+    else {
+        return;
+    };
+    if image.attributes.owner != context.project_id {
+        return;
+    }
+    let user = User {
+        id,
+        project,
+        roles: &context.roles,
+        token: Secret::new(token),
+    };
+    for named in stores.iter().filter_map(|name| plane.stores.get(name)) {
+        if let Some(projects) = named.store.projects()
+            && named.health.check().is_ok()
+            && let Err(error) = projects.entrust(&user).await
+        {
+            tracing::info!(store = named.name, user.id = id, project.id = project, %error, "a user gives no trust");
+        }
+    }
+}
+
+/// Creates trusts for the stores that hold an image's data, since the image may have been adopted or its earlier
+/// trustors may have left. If Keystone is slow, this continues in the background, and a store with no other access
+/// waits for it.
+pub async fn entrust_holders(
+    plane: &Arc<DataPlane>,
+    context: &Arc<Context>,
+    headers: &HeaderMap,
+    id: ImageId,
+) {
+    let Ok(Some(image)) = plane.registry.image_local(id) else {
+        return;
+    };
+    let (plane, context, headers) = (Arc::clone(plane), Arc::clone(context), headers.clone());
+    let mut giving = Box::pin(async move {
+        let mut stores = Vec::from_iter(image.locations.iter().map(|copy| copy.store.clone()));
+        stores.extend(image.upload.iter().map(|upload| upload.store.clone()));
+        entrust(&plane, &context, &headers, &image, &stores).await;
+    });
+    if timeout(PATIENCE, &mut giving).await.is_err() {
+        tokio::spawn(giving);
+    }
+}
+
+/// Looks up the owners of one store's objects in this node's copy of the registry.
+struct Registered {
+    registry: Registry,
+    store: String,
+}
+
+fn away(error: Error) -> StoreError {
+    StoreError::Unavailable(error.to_string())
+}
+
+impl Owners for Registered {
+    fn of(&self, key: &str) -> Result<Option<String>> {
+        let Ok(id) = key.parse() else {
+            return Ok(None);
+        };
+        let image = self.registry.image_local(id).map_err(away)?;
+        Ok(image.and_then(|image| image.attributes.owner.clone()))
+    }
+
+    fn all(&self) -> Result<BTreeSet<String>> {
+        let mut owners = BTreeSet::new();
+        for page in self.registry.read_local().pages(PAGE) {
+            for image in page.map_err(away)? {
+                if image.locations.is_empty() || image.is_in(&self.store) {
+                    owners.extend(image.attributes.owner.clone());
+                }
+            }
+        }
+        Ok(owners)
+    }
+
+    fn is_vacant(&self, key: &str) -> Result<bool> {
+        let Ok(id) = key.parse() else {
+            return Ok(false);
+        };
+        let view = self.registry.read_local();
+        match view.image(id).map_err(away)? {
+            Some(image) => Ok(image.locations.is_empty()),
+            None => view.id_taken(id).map_err(away),
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Quarantines complete objects that no record refers to, instead of deleting them.
+//!
+//! An object stored under the ID of an image without data is usually left over from an unfinished upload. But if the
+//! registry was corrupted or restored from an older copy, it may be the only copy of an acknowledged upload. So before
+//! a worker frees such a key, it saves the object in the same store as `<id>-quarantine-<date>-<hash>`. The reaper
+//! deletes that object `workers.reaper.orphan_quarantine` after the end of that day.
+
+use std::time::Duration;
+
+use futures_util::TryStreamExt as _;
+use glimpse_registry::{
+    Registry,
+    image::{ImageId, Timestamp},
+};
+use glimpse_store::{Result, Stat, Store, StoreError};
+use jiff::{civil::Date, tz::Offset};
+
+use crate::{plane::DataPlane, stores::named::NamedStore};
+
+const INFIX: &str = "-quarantine-";
+const DATE_LENGTH: usize = "2000-01-01".len();
+const DAY: Duration = Duration::from_secs(86_400);
+
+/// The information encoded in the key of a quarantined object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Quarantined {
+    /// The image under whose id the object was found.
+    pub image: ImageId,
+    /// The start of the day on which it was quarantined, in UTC.
+    day: Timestamp,
+}
+
+impl Quarantined {
+    /// Parses a quarantine key. Returns `None` for any other key.
+    pub fn from_key(key: &str) -> Option<Self> {
+        let (image, rest) = key.split_once(INFIX)?;
+        let date: Date = rest.get(..DATE_LENGTH)?.parse().ok()?;
+        let day = Offset::UTC.to_timestamp(date.into()).ok()?;
+        Some(Self {
+            image: image.parse().ok()?,
+            day: Timestamp(day.as_microsecond().try_into().ok()?),
+        })
+    }
+
+    /// Returns the time after which the object may be deleted.
+    pub fn expiry(self, period: Duration) -> Timestamp {
+        self.day.plus(DAY).plus(period)
+    }
+}
+
+impl DataPlane {
+    /// Calls [`save`] with this node's registry and configuration.
+    pub async fn quarantine(&self, named: &NamedStore, id: ImageId) -> Result<bool> {
+        save(
+            &self.registry,
+            self.config.workers.reaper.orphan_quarantine,
+            named,
+            id,
+        )
+        .await
+    }
+}
+
+/// Quarantines the object under the key `id` in this node's part of a store, and returns whether the caller may now
+/// delete the original. Nothing is saved if `period` is zero or the image was deleted. Fails if the store cannot be
+/// queried. Returns `false` if the store rejects the copy, for example because it is full.
+pub async fn save(
+    registry: &Registry,
+    period: Duration,
+    named: &NamedStore,
+    id: ImageId,
+) -> Result<bool> {
+    let deleted_at = registry.read_local().deleted_at(id);
+    if period.is_zero() || deleted_at.map_err(StoreError::unavailable)?.is_some() {
+        return Ok(true);
+    }
+    named.health.check()?;
+    let store = named.own().as_ref();
+    for url in store.urls(&id.to_string())? {
+        let size = match store.stat(&url).await {
+            Ok(Stat {
+                foreign: false,
+                size,
+                ..
+            }) => size,
+            // `objects::remove_key` deletes none of these.
+            Ok(Stat { foreign: true, .. })
+            | Err(StoreError::NotFound | StoreError::BadLocation) => continue,
+            Err(StoreError::Denied(_)) if store.projects().is_some() => continue,
+            Err(error) => return Err(error),
+        };
+        match copy(store, &url, size, id, registry.clock()).await {
+            Ok(key) => {
+                tracing::warn!(image.id = %id, store = named.name, key, "quarantined an object that no record names");
+            }
+            Err(error @ StoreError::Unavailable(_)) => return Err(error),
+            Err(error) => {
+                tracing::error!(image.id = %id, store = named.name, %error, "an object that no record names cannot be quarantined, and stays in place");
+                return Ok(false);
+            }
+        }
+    }
+    Ok(true)
+}
+
+/// Links or copies the object to its quarantine key, and returns that key. The key depends on the content, so a retry on the
+/// same day makes no second copy.
+async fn copy(
+    store: &dyn Store,
+    url: &str,
+    size: u64,
+    id: ImageId,
+    now: Timestamp,
+) -> Result<String> {
+    if store.projects().is_some() {
+        return Err(StoreError::Unsupported(
+            "a multi-tenant store holds only images",
+        ));
+    }
+    let (mut hasher, mut pieces) = (blake3::Hasher::new(), store.get(url, 0..size).await?);
+    while let Some(piece) = pieces.try_next().await? {
+        hasher.update(&piece);
+    }
+    let now = jiff::Timestamp::from_microsecond(now.0.cast_signed()).unwrap_or_default();
+    let (date, hash) = (Offset::UTC.to_datetime(now).date(), hasher.finalize());
+    let key = format!("{id}{INFIX}{date}-{}", hex::encode(&hash.as_bytes()[..8]));
+    if store.link(url, &key).await.is_ok() {
+        return Ok(key);
+    }
+    let copied = async {
+        let mut writer = store.put(&key, Some(size)).await?;
+        let mut pieces = store.get(url, 0..size).await?;
+        while let Some(piece) = pieces.try_next().await? {
+            writer.write(piece).await?;
+        }
+        writer.finish().await
+    };
+    match copied.await {
+        Ok(_) => Ok(key),
+        Err(StoreError::Exists) if is_complete(store, &key, size).await => Ok(key),
+        // RBD creates the name when a copy begins, so an interrupted copy blocks the next attempt.
+        Err(StoreError::Exists) => {
+            glimpse_store::discard_attempts(store, &key).await?;
+            Err(StoreError::unavailable(
+                "an earlier copy to quarantine is incomplete",
+            ))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+async fn is_complete(store: &dyn Store, key: &str, size: u64) -> bool {
+    for url in store.urls(key).unwrap_or_default() {
+        if store.stat(&url).await.is_ok_and(|stat| stat.size == size) {
+            return true;
+        }
+    }
+    false
+}

@@ -1,0 +1,106 @@
+//! Finds the images whose locations refer to a given object.
+//!
+//! An object is usually named after its image's ID, so a lookup by that ID finds the image. Admins and services can
+//! also add objects with arbitrary names. The registry has no index of those, so [`References::scan`] reads all
+//! records.
+
+use std::collections::BTreeMap;
+
+use glimpse_http::outbound::without_credentials;
+use glimpse_registry::{Error, View, image::ImageId};
+
+use crate::stores::named::NamedStore;
+
+/// Number of records or queued deletes to read before yielding to other tasks.
+const PAGE: usize = 256;
+
+/// Returns a canonical name for an object, the same for every form of its URL that the store recognizes.
+fn object_name(named: &NamedStore, url: &str) -> String {
+    let name = named.store.locate(url).and_then(|located| located.name);
+    // `locate` refuses the `swift+config` form, which the node itself writes.
+    let own = || {
+        let key = url.rsplit('/').next()?;
+        let urls = named.store.urls(key).ok()?;
+        urls.iter().any(|own| own == url).then(|| key.to_owned())
+    };
+    name.or_else(own)
+        .unwrap_or_else(|| without_credentials(url).into_owned())
+}
+
+fn ids_in(url: &str) -> impl Iterator<Item = ImageId> {
+    url.split('/').filter_map(|part| part.parse().ok())
+}
+
+/// Maps each object whose name is not its image's ID to the images that refer to it.
+#[derive(Default)]
+pub struct References(BTreeMap<String, Vec<ImageId>>);
+
+impl References {
+    /// Builds the map from all records. Locations in every store are included, because two stores may share a bucket.
+    pub async fn scan(view: &View, named: &NamedStore) -> Result<Self, Error> {
+        let mut found = Self::default();
+        for page in view.pages(PAGE) {
+            for image in page? {
+                for location in &image.locations {
+                    if ids_in(&location.url).all(|id| id != image.id) {
+                        let name = object_name(named, &location.url);
+                        found.0.entry(name).or_default().push(image.id);
+                    }
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        Ok(found)
+    }
+
+    /// Returns an image other than `except` that refers to the object at `url`.
+    pub fn other_image(
+        &self,
+        view: &View,
+        named: &NamedStore,
+        url: &str,
+        except: ImageId,
+    ) -> Result<Option<ImageId>, Error> {
+        let name = object_name(named, url);
+        let scanned = self.0.get(&name).into_iter().flatten().copied();
+        for id in scanned.chain(ids_in(url)).filter(|id| *id != except) {
+            let image = view.image(id)?;
+            let mut locations = image.iter().flat_map(|image| &image.locations);
+            if locations.any(|location| object_name(named, &location.url) == name) {
+                return Ok(Some(id));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns whether `image` must not be given the object at `url`, because another image has it or it is about to be deleted.
+pub async fn is_taken(
+    view: &View,
+    named: &NamedStore,
+    url: &str,
+    image: ImageId,
+) -> Result<bool, Error> {
+    if !named.store.capabilities().writable {
+        return Ok(false);
+    }
+    let (name, mut after) = (object_name(named, url), 0);
+    loop {
+        let queued = view.pending_deletes(after, PAGE)?;
+        let Some(last) = queued.last() else { break };
+        after = last.sequence;
+        if queued
+            .iter()
+            .any(|it| object_name(named, &it.location.url) == name)
+        {
+            return Ok(true);
+        }
+        tokio::task::yield_now().await;
+    }
+    // Nova and Cinder name an object after its image, and need not wait for a scan. The reaper checks again before it deletes.
+    if ids_in(url).any(|id| id == image) {
+        return Ok(false);
+    }
+    let references = References::scan(view, named).await?;
+    Ok(references.other_image(view, named, url, image)?.is_some())
+}

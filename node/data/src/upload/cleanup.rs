@@ -1,0 +1,105 @@
+//! Cleans up after a failed upload: removes its object, aborts its registry row and drains its request body.
+
+use std::time::Duration;
+
+use glimpse_registry::Error as RegistryError;
+use glimpse_store::StoreError;
+
+use super::{drain, task::Task};
+use crate::stores::objects;
+
+// These limits are not configurable. Anything left undone falls to the reaper, whose schedule is configurable.
+
+/// Initial backoff between attempts to reach the registry or the store. It doubles after each attempt.
+pub(super) const RETRY_FIRST: Duration = Duration::from_millis(100);
+/// Maximum backoff between attempts to reach the registry or the store.
+pub(super) const RETRY_MOST: Duration = Duration::from_secs(5);
+/// Number of attempts to remove an object before responding to the client.
+const REMOVE_ATTEMPTS: u32 = 5;
+/// Number of attempts to abort an upload before leaving it to the reaper.
+const ABORT_ATTEMPTS: u32 = 20;
+
+impl Task {
+    /// Removes the object that this upload wrote, by URL if known and otherwise by key.
+    pub(super) async fn remove(&mut self, url: Option<&str>) {
+        let mut pause = RETRY_FIRST;
+        for _ in 0..REMOVE_ATTEMPTS {
+            let named = &self.job.store;
+            let removed = match url {
+                Some(url) => objects::remove(named.store.as_ref(), url).await.map(drop),
+                None => self.remove_key().await,
+            };
+            match removed {
+                Ok(()) => return,
+                Err(error) => {
+                    tracing::warn!(image.id = %self.lease.id, %error, "removing uploaded data failed");
+                }
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(RETRY_MOST);
+        }
+        self.stuck = true;
+    }
+
+    async fn remove_key(&mut self) -> Result<(), StoreError> {
+        let key = self.lease.id.to_string();
+        objects::remove_key(&self.job.store, &key).await.map(drop)
+    }
+
+    /// Keeps retrying a failed removal until the store is back, so that the image stays `saving` no longer than the
+    /// outage.
+    ///
+    /// The lease is renewed before each attempt, which guarantees that no other upload has started under the key. At
+    /// shutdown the rest is left to the reaper.
+    pub(super) async fn remove_late(&mut self) {
+        while self.stuck && !self.job.in_parts && !self.plane.data.tasks.is_closed() {
+            tokio::time::sleep(RETRY_MOST).await;
+            if self.lease.renew().await.is_err() {
+                return;
+            }
+            match self.remove_key().await {
+                Ok(()) => {
+                    self.stuck = false;
+                    tracing::info!(image.id = %self.lease.id, "uploaded data was removed late");
+                    self.give_up().await;
+                }
+                Err(StoreError::Unavailable(_)) => {}
+                Err(error) => {
+                    tracing::warn!(image.id = %self.lease.id, %error, "uploaded data is left to the reaper");
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Aborts the upload, which returns the image to `queued` and releases the reservation. A rejection means that this
+    /// has already happened. Resumable uploads are aborted by `resumable` instead.
+    pub(super) async fn give_up(&mut self) {
+        if self.stuck || self.job.in_parts {
+            return;
+        }
+        let mut pause = RETRY_FIRST;
+        for _ in 0..ABORT_ATTEMPTS {
+            let (id, upload) = (self.lease.id, self.lease.upload);
+            match self.plane.registry.abort_upload(id, upload).await {
+                Ok(()) | Err(RegistryError::Rejected(_)) => return,
+                Err(RegistryError::Fault(_)) => break,
+                Err(RegistryError::Unavailable(_)) => {}
+            }
+            if self.plane.registry.status().stopped.is_some() {
+                break;
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(RETRY_MOST);
+        }
+        tracing::warn!(image.id = %self.lease.id, "giving an upload up failed; the reaper will");
+    }
+
+    /// Discards the rest of the request body, draining it unless the client sent `Expect: 100-continue`.
+    pub(super) fn refuse_body(&mut self) {
+        let body = std::mem::take(&mut self.job.body);
+        if !self.job.expects_continue {
+            drain(&self.plane, body);
+        }
+    }
+}

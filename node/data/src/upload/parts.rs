@@ -1,0 +1,494 @@
+//! On-disk storage for resumable uploads (`upload/resumable`). Each upload has a data file, which counts toward the
+//! staging limit, and a state file that lets it continue after a restart.
+//!
+//! Only durable bytes count: the offset is recorded after the bytes before it have been synced. Anything that a crash
+//! left beyond the offset is truncated when the next part arrives.
+
+use std::{
+    collections::HashMap,
+    fs,
+    io::{self, SeekFrom},
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, SystemTime},
+};
+
+use bytes::Bytes;
+use futures_util::{TryStreamExt as _, stream::BoxStream};
+use glimpse_host::data_dir::{DataDirError, replace};
+use glimpse_registry::{
+    View,
+    image::{Image, ImageId, UploadId},
+};
+use glimpse_store::{
+    Store, StoreError,
+    file::{self, FileStore, disk::make_folder},
+};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    fs::File,
+    io::{AsyncSeekExt, AsyncWriteExt, BufWriter},
+    sync::{MutexGuard, watch},
+};
+
+use super::staging::Space;
+
+/// The subdirectory of the staging directory that holds resumable uploads.
+const FOLDER: &str = ".parts";
+/// File name suffix of an upload's state file.
+const STATE: &str = ".json";
+/// The prefix of a state file that has a checksum.
+const CHECKSUM: &str = r#"{"checksum":"#;
+/// Size of the write buffer in bytes.
+const PIECE: usize = 1 << 20;
+
+/// The persistent state of a resumable upload.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct State {
+    /// The ID of this upload attempt.
+    pub upload: UploadId,
+    /// The image's owner when the upload began.
+    pub owner: Option<String>,
+    /// The destination store.
+    pub store: String,
+    /// Total size in bytes, once the client has declared it.
+    pub length: Option<u64>,
+    /// Number of bytes received so far.
+    pub offset: u64,
+    /// The CRC-32 of the bytes received so far. `None` if release 8c8fe7e wrote the state.
+    #[serde(default)]
+    pub crc32: Option<u32>,
+    /// Whether any part was a delta. The start of a chunk is stored before its digest is checked, so in that case only
+    /// the whole-image hashes can verify the data.
+    #[serde(default)]
+    pub needs_hashes: bool,
+    /// The outcome, once the upload has ended.
+    pub ended: Option<Told>,
+}
+
+impl State {
+    /// Updates the offset and checksum after `data` was appended to the file.
+    pub fn advance(&mut self, data: &[u8]) {
+        self.offset = self.offset.saturating_add(data.len() as u64);
+        self.crc32 = self.crc32.map(|before| {
+            let mut hasher = crc32fast::Hasher::new_with_initial(before);
+            hasher.update(data);
+            hasher.finalize()
+        });
+    }
+}
+
+/// The final response of an upload, kept in case the client asks again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Told {
+    /// The HTTP status code.
+    pub status: u16,
+    /// The error message, or empty on success.
+    pub message: String,
+}
+
+impl Told {
+    /// Returns the outcome of an upload that made its image active.
+    pub fn done() -> Self {
+        Self {
+            status: 204,
+            message: String::new(),
+        }
+    }
+}
+
+/// A resumable upload that is in progress, or whose outcome is not yet in the registry.
+pub struct Part {
+    /// The image being uploaded.
+    pub image: ImageId,
+    /// The ID of this upload attempt.
+    pub upload: UploadId,
+    /// The image's owner when the upload began.
+    pub owner: Option<String>,
+    /// The upload's state. Holding the lock gives exclusive access to the upload.
+    pub state: tokio::sync::Mutex<State>,
+    /// The total size in bytes while the completed data is being copied to its store, and `None` otherwise.
+    pub moving: watch::Sender<Option<u64>>,
+    /// Number of callers waiting to take the state lock from a request that is still receiving data.
+    pub wanted: watch::Sender<usize>,
+    over: AtomicBool,
+}
+
+impl Part {
+    fn new(image: ImageId, state: State) -> Arc<Self> {
+        Arc::new(Self {
+            image,
+            upload: state.upload,
+            owner: state.owner.clone(),
+            state: tokio::sync::Mutex::new(state),
+            moving: watch::Sender::new(None),
+            wanted: watch::Sender::new(0),
+            over: AtomicBool::new(false),
+        })
+    }
+
+    /// Locks the state, interrupting any request that is receiving data instead of waiting for its client.
+    pub async fn take(&self) -> MutexGuard<'_, State> {
+        self.wanted.send_modify(|wanted| *wanted += 1);
+        // The guard decrements the count even if this future is cancelled.
+        let _wanted = Wanted(&self.wanted);
+        self.state.lock().await
+    }
+
+    /// Returns whether the upload has ended and cannot be resumed.
+    pub fn is_over(&self) -> bool {
+        self.over.load(Ordering::Relaxed)
+    }
+}
+
+struct Wanted<'p>(&'p watch::Sender<usize>);
+
+impl Drop for Wanted<'_> {
+    fn drop(&mut self) {
+        self.0
+            .send_modify(|wanted| *wanted = wanted.saturating_sub(1));
+    }
+}
+
+/// The resumable uploads on this node.
+pub struct Parts {
+    dir: PathBuf,
+    files: FileStore,
+    space: Arc<Space>,
+    keep_free: u64,
+    open: Mutex<HashMap<ImageId, Arc<Part>>>,
+}
+
+impl Parts {
+    /// Opens or creates the directory under `staging` and loads the unfinished uploads. Blocks.
+    ///
+    /// # Errors
+    /// Returns a message for the operator if the directory cannot be created or read.
+    pub(crate) fn open(staging: &Path, space: Arc<Space>, keep_free: u64) -> Result<Self, String> {
+        let dir = staging.join(FOLDER);
+        let shown = |cause: io::Error| format!("{}: {cause}", dir.display());
+        make_folder(&dir, 0o700).map_err(shown)?;
+        let files = FileStore::open(file::Config::new(&dir)).map_err(|cause| cause.to_string())?;
+        let mut open = HashMap::new();
+        for entry in fs::read_dir(&dir).map_err(shown)?.flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if let Ok(image) = name.parse::<ImageId>()
+                && !dir.join(state_name(image)).exists()
+            {
+                let file = dir.join(state_name(image));
+                tracing::warn!(image.id = %image, file = %file.display(), "the state of a resumable upload is missing: the client must start again");
+            }
+            let Some(Ok(image)) = name.strip_suffix(STATE).map(str::parse) else {
+                continue;
+            };
+            let Some(state) = read(&dir, image).filter(|state| state.ended.is_none()) else {
+                continue;
+            };
+            // If the file is shorter than the acknowledged offset, the upload is lost and is left to the reaper.
+            let file = fs::metadata(dir.join(image.to_string()));
+            if file.is_ok_and(|file| file.len() >= state.offset) {
+                space.count(&key(image), state.length.unwrap_or(state.offset));
+                open.insert(image, Part::new(image, state));
+            } else {
+                let file = dir.join(image.to_string());
+                tracing::error!(image.id = %image, file = %file.display(), "the file of a resumable upload is missing or too short: the client must start again");
+            }
+        }
+        Ok(Self {
+            dir,
+            files,
+            space,
+            keep_free,
+            open: Mutex::new(open),
+        })
+    }
+
+    /// Returns the number of open uploads.
+    pub fn count(&self) -> usize {
+        self.open.lock().len()
+    }
+
+    /// Returns the number of open uploads to images of `owner`.
+    pub fn count_of(&self, owner: Option<&str>) -> usize {
+        let open = self.open.lock();
+        let its = open.values().filter(|part| part.owner.as_deref() == owner);
+        its.count()
+    }
+
+    /// Returns the image's open upload, if any.
+    pub fn get(&self, image: ImageId) -> Option<Arc<Part>> {
+        self.open.lock().get(&image).cloned()
+    }
+
+    /// Returns whether `upload` has ended, or `None` if it is not the image's open upload.
+    pub fn holds(&self, image: ImageId, upload: UploadId) -> Option<bool> {
+        let part = self.get(image)?;
+        (part.upload == upload).then(|| part.is_over())
+    }
+
+    /// Returns the final state of the image's last resumable upload, if it has ended and is still on disk.
+    pub async fn ended(&self, image: ImageId) -> Option<State> {
+        let dir = self.dir.clone();
+        let read = tokio::task::spawn_blocking(move || read(&dir, image)).await;
+        read.ok()?.filter(|state| state.ended.is_some())
+    }
+
+    /// Starts an empty upload. The upload must already have claimed the image in the registry.
+    pub async fn begin(&self, image: ImageId, state: State) -> Result<Arc<Part>, StoreError> {
+        let begun = async {
+            self.reserve(image, state.length.unwrap_or(0), 0).await?;
+            self.writer(image, 0).await?;
+            self.record(image, &state).await
+        };
+        begun.await.inspect_err(|_| self.space.give(&key(image)))?;
+        let part = Part::new(image, state);
+        self.open.lock().insert(image, Arc::clone(&part));
+        Ok(part)
+    }
+
+    /// Reserves staging space for a total of `bytes`, of which `written` are already on disk.
+    pub async fn reserve(
+        &self,
+        image: ImageId,
+        bytes: u64,
+        written: u64,
+    ) -> Result<(), StoreError> {
+        if !self.space.take(&key(image), bytes) {
+            return Err(StoreError::Full);
+        }
+        let dir = self.dir.clone();
+        let system = blocking(move || Ok(rustix::fs::statvfs(&dir)?)).await?;
+        let free = system.f_bavail.saturating_mul(system.f_frsize);
+        let needed = self.keep_free.saturating_add(bytes.saturating_sub(written));
+        // Some file systems do not report their size.
+        match system.f_blocks == 0 || free >= needed {
+            true => Ok(()),
+            false => Err(StoreError::KeptFree),
+        }
+    }
+
+    /// Opens an upload's data file for writing at `offset`, truncating anything beyond it.
+    pub async fn writer(&self, image: ImageId, offset: u64) -> Result<BufWriter<File>, StoreError> {
+        let open = async {
+            let path = self.dir.join(image.to_string());
+            let mut options = File::options();
+            let mut file = options
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .open(path)
+                .await?;
+            file.set_len(offset).await?;
+            file.seek(SeekFrom::Start(offset)).await?;
+            Ok(BufWriter::with_capacity(PIECE, file))
+        };
+        open.await
+            .map_err(|error: io::Error| StoreError::from_io(&error))
+    }
+
+    /// Syncs the data file and then durably records `state`.
+    pub async fn save(
+        &self,
+        image: ImageId,
+        file: &mut BufWriter<File>,
+        state: &State,
+    ) -> Result<(), StoreError> {
+        let synced = async {
+            file.flush().await?;
+            file.get_ref().sync_data().await
+        };
+        synced.await.map_err(|error| StoreError::from_io(&error))?;
+        self.record(image, state).await
+    }
+
+    /// Streams the first `length` bytes of an upload.
+    pub async fn read(
+        &self,
+        image: ImageId,
+        length: u64,
+    ) -> Result<BoxStream<'static, Result<Bytes, StoreError>>, StoreError> {
+        let url = self.files.url(&image.to_string())?;
+        self.files.get(&url, 0..length).await
+    }
+
+    /// Returns whether the data file still matches the checksum in `state`. Returns true if there is no checksum.
+    pub(crate) async fn is_intact(
+        &self,
+        image: ImageId,
+        state: &State,
+    ) -> Result<bool, StoreError> {
+        let Some(expected) = state.crc32 else {
+            return Ok(true);
+        };
+        let (mut hasher, mut pieces) = (
+            crc32fast::Hasher::new(),
+            self.read(image, state.offset).await?,
+        );
+        while let Some(piece) = pieces.try_next().await? {
+            hasher.update(&piece);
+        }
+        let is_intact = hasher.finalize() == expected;
+        if !is_intact {
+            let file = self.dir.join(image.to_string());
+            tracing::error!(image.id = %image, file = %file.display(), "the file of a resumable upload is damaged");
+        }
+        Ok(is_intact)
+    }
+
+    /// Records an upload's outcome and deletes its data. The upload counts as open until [`Parts::forget`] is called.
+    pub async fn end(&self, part: &Part, state: &State) -> Result<(), StoreError> {
+        part.over.store(true, Ordering::Relaxed);
+        self.record(part.image, state).await?;
+        self.remove(vec![part.image.to_string()]).await?;
+        self.space.give(&key(part.image));
+        Ok(())
+    }
+
+    /// Closes an upload. A recorded outcome stays on disk; if there is none, all of its files are deleted.
+    pub async fn forget(&self, image: ImageId, upload: UploadId) -> Result<(), StoreError> {
+        match self.holds(image, upload) {
+            None => return Ok(()),
+            Some(true) => {}
+            // Delete the state file first, because a data file without one is ignored.
+            Some(false) => {
+                self.remove(vec![state_name(image), image.to_string()])
+                    .await?
+            }
+        }
+        self.space.give(&key(image));
+        self.open.lock().remove(&image);
+        Ok(())
+    }
+
+    /// Closes an upload that the registry no longer lists, whether it succeeded or failed. `image` must have been read
+    /// after `part` was looked up.
+    pub async fn settle(&self, part: &Part, image: Option<&Image>) -> Result<(), StoreError> {
+        let mut state = part.state.lock().await;
+        if state.ended.is_none() && image.is_some_and(|image| !image.locations.is_empty()) {
+            state.ended = Some(Told::done());
+            self.end(part, &state).await?;
+        }
+        self.forget(part.image, part.upload).await
+    }
+
+    /// Deletes files that belong to no upload, and outcomes older than `max_age`. Returns the number of files deleted.
+    pub(crate) async fn sweep(
+        &self,
+        view: impl Fn() -> View,
+        max_age: Duration,
+    ) -> Result<u64, glimpse_registry::Error> {
+        let open: Vec<_> = self.open.lock().values().cloned().collect();
+        for part in open {
+            let image = view().image(part.image)?;
+            let upload = image.as_ref().and_then(|image| image.upload.as_ref());
+            let gone = image.is_some() && upload.is_none_or(|upload| upload.id != part.upload);
+            if gone && let Err(error) = self.settle(&part, image.as_deref()).await {
+                tracing::warn!(image.id = %part.image, %error, "the parts of an upload stay");
+            }
+        }
+        let dir = self.dir.clone();
+        let listed = blocking(move || {
+            let entries = fs::read_dir(&dir)?.flatten();
+            Ok(entries
+                .map(|entry| seen(&entry, max_age))
+                .collect::<Vec<_>>())
+        });
+        let mut removed = 0;
+        for (name, old) in listed.await.unwrap_or_default() {
+            let Some(id) = name.get(..36).and_then(|id| id.parse().ok()) else {
+                continue;
+            };
+            let image = view().image(id)?;
+            let wanted = |image: &Image| image.upload.is_some() || name.ends_with(STATE) && !old;
+            let keep = self.get(id).is_some() || image.is_some_and(|image| wanted(&image));
+            if !keep && self.remove(vec![name]).await.is_ok() {
+                removed += 1;
+            }
+        }
+        Ok(removed)
+    }
+
+    /// Writes an upload's state file atomically and durably.
+    async fn record(&self, image: ImageId, state: &State) -> Result<(), StoreError> {
+        let text = serde_json::to_string(state);
+        let text = with_checksum(&text.map_err(StoreError::unavailable)?);
+        let dir = self.dir.clone();
+        blocking(move || match replace(&dir, &state_name(image), &text) {
+            Ok(()) => Ok(()),
+            Err(DataDirError::Io { cause, .. }) => Err(cause),
+            Err(other) => Err(io::Error::other(other)),
+        })
+        .await
+    }
+
+    /// Durably deletes the named files, ignoring any that do not exist.
+    async fn remove(&self, names: Vec<String>) -> Result<(), StoreError> {
+        let dir = self.dir.clone();
+        blocking(move || {
+            for name in names {
+                match fs::remove_file(dir.join(name)) {
+                    Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                    _ => {}
+                }
+            }
+            fs::File::open(&dir)?.sync_all()
+        })
+        .await
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, StoreError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    let done = done.map_err(|error| StoreError::Unavailable(error.to_string()))?;
+    done.map_err(|error| StoreError::from_io(&error))
+}
+
+/// Returns the key under which an upload's staging space is reserved.
+fn key(image: ImageId) -> String {
+    format!("{FOLDER}/{image}")
+}
+
+fn state_name(image: ImageId) -> String {
+    format!("{image}{STATE}")
+}
+
+/// Prepends to a JSON object a member with the checksum of its other members. Release 8c8fe7e ignores that member.
+fn with_checksum(object: &str) -> String {
+    let members = object.strip_prefix('{').unwrap_or(object);
+    format!(
+        "{CHECKSUM}{},{members}",
+        crc32fast::hash(members.as_bytes())
+    )
+}
+
+fn parse(bytes: &[u8]) -> Result<State, String> {
+    let text = String::from_utf8_lossy(bytes);
+    let (_, members) = text.split_once(',').unwrap_or_default();
+    if text.starts_with(CHECKSUM) && with_checksum(members) != text {
+        return Err("it does not match its checksum".to_owned());
+    }
+    serde_json::from_slice(bytes).map_err(|error| error.to_string())
+}
+
+fn read(dir: &Path, image: ImageId) -> Option<State> {
+    let file = dir.join(state_name(image));
+    let state = parse(&fs::read(&file).ok()?);
+    let report = |error: &String| {
+        tracing::warn!(image.id = %image, file = %file.display(), error, "the state of a resumable upload is damaged: the client must start again");
+    };
+    state.inspect_err(report).ok()
+}
+
+/// Returns a file's name and whether it was last modified more than `max_age` ago.
+fn seen(entry: &fs::DirEntry, max_age: Duration) -> (String, bool) {
+    let changed = entry.metadata().and_then(|found| found.modified()).ok();
+    let age = changed.and_then(|at| SystemTime::now().duration_since(at).ok());
+    let name = entry.file_name().to_string_lossy().into_owned();
+    (name, age.is_some_and(|age| age > max_age))
+}

@@ -1,0 +1,362 @@
+//! Streams the body of an upload through the format inspector, and then to the hashers and the store in parallel. The
+//! image's signature, if any, is verified at the end.
+//!
+//! A window limits the bytes that have been read but not yet hashed and stored, so the slowest consumer applies
+//! backpressure to the client through TCP. Nothing is committed here: the writer is left unfinished or is aborted.
+
+use std::{future::Future, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use glimpse_auth::signatures::Signature;
+use glimpse_format::{Inspector, Refused, Verdict};
+use glimpse_host::pace::Pace;
+use glimpse_protocol::hashes::{Algorithm, Digests, Hashers};
+use glimpse_store::{
+    StoreError, Write,
+    buffer::{BLOCK, Buffer, Buffers, DIRECT_ALIGNMENT},
+};
+use http_body::Body;
+use http_body_util::BodyExt;
+use tokio::{sync::mpsc, time::Instant};
+use tokio_util::sync::CancellationToken;
+
+/// Size of the pieces passed to the hashers and the store, if the window has room for four. It is not configurable
+/// because it is the store's best write size.
+pub const PIECE: usize = BLOCK;
+
+/// Minimum number of pieces in the window: one being filled, one being hashed, one being stored and one queued.
+const PIECES: usize = 4;
+
+/// The limits and checks that apply to one upload.
+#[derive(Debug, Clone, Copy)]
+pub struct Bounds<'a> {
+    /// The size that the client declared.
+    pub declared: Option<u64>,
+    /// `limits.image_size_cap`
+    pub cap: u64,
+    /// `limits.upload_idle_timeout`
+    pub idle: Duration,
+    /// `limits.upload_min_rate`
+    pub min_rate: u64,
+    /// `limits.upload_window`
+    pub window: usize,
+    /// `api.hashing_algorithm`, or `None` if the hashes are not needed or are already known. The manifest alone
+    /// verifies such data at a tenth of the cost.
+    pub algorithm: Option<Algorithm>,
+    /// The signature to verify, if the image is signed.
+    pub signature: Option<&'a Arc<Signature>>,
+}
+
+impl Bounds<'_> {
+    /// Fails if `received` exceeds the declared size or the maximum image size.
+    pub fn check(&self, received: u64) -> Result<(), Broken> {
+        if let Some(declared) = self.declared.filter(|declared| received > *declared) {
+            return Err(Broken::WrongSize {
+                declared,
+                received: declared,
+                more: true,
+            });
+        }
+        match received > self.cap {
+            true => Err(Broken::TooLarge { cap: self.cap }),
+            false => Ok(()),
+        }
+    }
+}
+
+/// Reserves quota for data of unknown size as it arrives. It is a trait so that the pipeline can run without a
+/// registry.
+pub trait Room {
+    /// Ensures that `total` bytes are reserved.
+    fn reserve(&self, total: u64) -> impl Future<Output = Result<(), Broken>> + Send;
+}
+
+/// The result of an upload whose data arrived completely and passed all checks.
+#[derive(Debug)]
+pub struct Received {
+    /// The size in bytes.
+    pub size: u64,
+    /// The result of the format inspection.
+    pub verdict: Verdict,
+    /// The whole-image hashes and the chunk digests.
+    pub digests: Digests,
+}
+
+/// The client is sending data too slowly.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum TooSlow {
+    /// No data arrived within `limits.upload_idle_timeout`.
+    #[error("no data arrived for {0:?}")]
+    Silent(Duration),
+    /// The rate fell below `limits.upload_min_rate`.
+    #[error("only {bytes} bytes arrived within {time:?}; at least {min_rate} in a second must")]
+    Drip {
+        /// Bytes received during the measured period.
+        bytes: u64,
+        /// Length of the measured period.
+        time: Duration,
+        /// The required rate in bytes per second.
+        min_rate: u64,
+    },
+}
+
+/// Why an upload's data was incomplete or was rejected.
+#[derive(Debug, thiserror::Error)]
+pub enum Broken {
+    /// The client sent more or less than it declared (400).
+    #[error("the size of the data is not the declared size of {declared} bytes (received {received}{})", if *.more { " and more" } else { "" })]
+    WrongSize {
+        /// The declared size in bytes.
+        declared: u64,
+        /// The number of bytes received.
+        received: u64,
+        /// Whether reading stopped at the declared size although more data followed.
+        more: bool,
+    },
+    /// The data exceeds the maximum image size (413).
+    #[error("the image exceeds the largest allowed size of {cap} bytes")]
+    TooLarge {
+        /// `limits.image_size_cap`
+        cap: u64,
+    },
+    /// The data is unsafe or does not match its declared format (415).
+    #[error(transparent)]
+    Refused(#[from] Refused),
+    /// The data does not match the image's signature (400).
+    #[error("Signature verification failed: the data is not what was signed")]
+    NotSigned,
+    /// The data does not match the hashes that the client supplied (400).
+    #[error("the data has not the hashes that were told")]
+    NotExpected,
+    /// The connection broke.
+    #[error("the upload was cut off after {received} bytes: {cause}")]
+    Cut {
+        /// The number of bytes received.
+        received: u64,
+        /// The connection's error message.
+        cause: String,
+    },
+    /// The client stalled or sent data too slowly (408).
+    #[error(transparent)]
+    Idle(#[from] TooSlow),
+    /// The store failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The registry refused more quota or has abandoned the upload.
+    #[error(transparent)]
+    Registry(#[from] glimpse_registry::Error),
+    /// The image was deleted or the lease was lost during the upload.
+    #[error("the image was deleted during the upload")]
+    Lost,
+    /// An internal error on this node.
+    #[error("{0}")]
+    Fault(String),
+}
+
+/// Streams a whole body through the inspector and the hashers into `writer`. Cancelling `lost` aborts the transfer.
+///
+/// The body is borrowed so that the caller can drain the rest of it after an early failure.
+pub async fn receive<B>(
+    body: &mut B,
+    writer: &mut dyn Write,
+    mut inspector: Inspector,
+    bounds: Bounds<'_>,
+    room: &impl Room,
+    lost: &CancellationToken,
+) -> Result<Received, Broken>
+where
+    B: Body<Data = Bytes> + Unpin,
+    B::Error: std::fmt::Display,
+{
+    let signed = bounds.signature.map(|signature| signature.method());
+    let hashers = Hashers::start(bounds.algorithm, signed)
+        .map_err(|error| Broken::Fault(format!("cannot start hash threads: {error}")))?;
+    let buffers = buffers(&bounds);
+    let (pieces, mut queue) = mpsc::channel::<Bytes>(PIECES);
+    let mut store_error = None;
+
+    let writing = async {
+        while let Some(piece) = queue.recv().await {
+            if lost.is_cancelled() {
+                break;
+            }
+            if let Err(error) = writer.write(piece).await {
+                store_error = Some(error);
+                // Leaving the loop closes the queue, which stops the reader.
+                break;
+            }
+        }
+        drop(queue);
+    };
+    // Cancellation also interrupts waits for the store or the registry.
+    let reading = lost.run_until_cancelled(async {
+        let mut out = Out {
+            buffers,
+            filling: None,
+            hashers,
+            pieces,
+        };
+        let size = intake(body, &mut inspector, bounds, room, &mut out).await?;
+        out.flush().await?;
+        Ok::<_, Broken>((size, out.hashers))
+    });
+    let (read, ()) = tokio::join!(reading, writing);
+    // Check for cancellation first: one side may have failed only because cancellation stopped the other.
+    if lost.is_cancelled() {
+        return Err(Broken::Lost);
+    }
+    if let Some(error) = store_error {
+        return Err(error.into());
+    }
+    let (size, hashers) = read.unwrap_or(Err(Broken::Lost))?;
+    let verdict = inspector.finish()?;
+    let digests = hashers
+        .finish()
+        .await
+        .map_err(|error| Broken::Fault(error.to_string()))?;
+    if let Some(signature) = bounds.signature {
+        verify(Arc::clone(signature), digests.signed.clone()).await?;
+    }
+    Ok(Received {
+        size,
+        verdict,
+        digests,
+    })
+}
+
+/// Verifies the signature against the data's digest. Runs on the blocking pool because a large key takes milliseconds.
+async fn verify(signature: Arc<Signature>, hash: Vec<u8>) -> Result<(), Broken> {
+    match tokio::task::spawn_blocking(move || signature.fits(&hash)).await {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(Broken::NotSigned),
+        Err(error) => Err(Broken::Fault(format!("verifying the signature: {error}"))),
+    }
+}
+
+/// Reads the body to its end and returns its size.
+async fn intake<B>(
+    body: &mut B,
+    inspector: &mut Inspector,
+    bounds: Bounds<'_>,
+    room: &impl Room,
+    out: &mut Out,
+) -> Result<u64, Broken>
+where
+    B: Body<Data = Bytes> + Unpin,
+    B::Error: std::fmt::Display,
+{
+    let mut received = 0u64;
+    let mut pace = Pace::default();
+    while let Some(data) = next(body, received, &bounds, &mut pace).await? {
+        received = received.saturating_add(data.len() as u64);
+        bounds.check(received)?;
+        room.reserve(received).await?;
+        inspector.update(&data)?;
+        out.push(data).await?;
+    }
+    match bounds.declared.filter(|declared| received != *declared) {
+        Some(declared) => Err(Broken::WrongSize {
+            declared,
+            received,
+            more: false,
+        }),
+        None => Ok(received),
+    }
+}
+
+/// Returns the next bytes of a body, or `None` at its end. `received` is the number of bytes read so far. Fails if the
+/// client is too slow.
+pub(crate) async fn next<B>(
+    body: &mut B,
+    received: u64,
+    bounds: &Bounds<'_>,
+    pace: &mut Pace,
+) -> Result<Option<Bytes>, Broken>
+where
+    B: Body<Data = Bytes> + Unpin,
+    B::Error: std::fmt::Display,
+{
+    loop {
+        let asked = Instant::now();
+        let frame = tokio::time::timeout(bounds.idle, body.frame()).await;
+        let waited = asked.elapsed();
+        let data = match frame {
+            Err(_) => return Err(TooSlow::Silent(bounds.idle).into()),
+            Ok(None) => return Ok(None),
+            Ok(Some(Err(error))) => {
+                return Err(Broken::Cut {
+                    received,
+                    cause: error.to_string(),
+                });
+            }
+            Ok(Some(Ok(frame))) => match frame.into_data() {
+                Ok(data) => data,
+                // Trailers are ignored.
+                Err(_) => continue,
+            },
+        };
+        let (idle, min_rate) = (bounds.idle, bounds.min_rate);
+        return match pace.add(waited, data.len(), idle, min_rate) {
+            Ok(()) => Ok(Some(data)),
+            Err(Pace { bytes, time }) => Err(TooSlow::Drip {
+                bytes,
+                time,
+                min_rate,
+            }
+            .into()),
+        };
+    }
+}
+
+/// Creates as many buffers as fit in the window. They are smaller if the window or the declared size is small.
+fn buffers(bounds: &Bounds<'_>) -> Buffers {
+    let longest = (bounds.window / PIECES).min(PIECE);
+    let size = match bounds.declared.map(usize::try_from) {
+        Some(Ok(declared)) => longest.min(declared),
+        _ => longest,
+    };
+    let size = size.max(1).next_multiple_of(DIRECT_ALIGNMENT);
+    Buffers::new((bounds.window / size).max(PIECES), size)
+}
+
+/// Collects body frames into buffers and passes each full buffer to the hashers and the store. If no buffer is free, it
+/// waits for the slowest consumer.
+struct Out {
+    buffers: Buffers,
+    filling: Option<Buffer>,
+    hashers: Hashers,
+    pieces: mpsc::Sender<Bytes>,
+}
+
+impl Out {
+    async fn push(&mut self, mut data: Bytes) -> Result<(), Broken> {
+        while !data.is_empty() {
+            let mut buffer = match self.filling.take() {
+                Some(buffer) => buffer,
+                None => self.buffers.take().await,
+            };
+            buffer.fill(&mut data);
+            match buffer.is_full() {
+                true => self.send(buffer).await?,
+                false => self.filling = Some(buffer),
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the last, partly filled buffer.
+    async fn flush(&mut self) -> Result<(), Broken> {
+        match self.filling.take() {
+            Some(buffer) => self.send(buffer).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn send(&self, buffer: Buffer) -> Result<(), Broken> {
+        let piece = buffer.freeze();
+        let hashed = self.hashers.update(&piece).await;
+        hashed.map_err(|error| Broken::Fault(error.to_string()))?;
+        let stored = self.pieces.send(piece).await;
+        stored.map_err(|_| Broken::Fault("the store has stopped".to_owned()))
+    }
+}

@@ -1,0 +1,140 @@
+//! Cleans up an upload that will never finish, by removing first its data and then its registry row.
+//!
+//! The uploading process might still be alive and renew its lease, so the upload is first marked as condemned, after
+//! which the registry refuses to renew or finish it. A crash part-way leaves the row in place, and the image accepts no
+//! new upload until the cleanup is complete.
+
+use std::sync::{Arc, Weak};
+
+use glimpse_registry::{
+    Error as RegistryError, Registry,
+    image::{ImageId, Timestamp, UploadId, UploadRow},
+};
+use glimpse_replication::planted::is_planted;
+use glimpse_store::StoreError;
+use tokio::{sync::Mutex, time::Instant};
+
+use crate::{plane::DataPlane, stores::objects};
+
+/// An upload that will never finish.
+pub struct Dead {
+    /// The image being uploaded.
+    pub image: ImageId,
+    /// The ID of the upload attempt.
+    pub upload: UploadId,
+    /// The lease expiry when the upload was found dead. If the lease has been renewed since, the upload is alive.
+    pub lease_until: Timestamp,
+    /// The destination store.
+    pub store: String,
+    /// Whether an object under the image's key in that store belongs to this upload.
+    pub has_object: bool,
+}
+
+impl Dead {
+    /// Builds the description from an upload's registry row.
+    pub fn of(row: &UploadRow, has_object: bool) -> Self {
+        Self {
+            image: row.image_id,
+            upload: row.upload.id,
+            lease_until: row.upload.lease_until,
+            store: row.upload.store.clone(),
+            has_object,
+        }
+    }
+
+    /// Quarantines a complete object under the image's key, since the registry may have lost the commit of this or an
+    /// earlier upload. If that is refused, the object is no longer treated as this upload's and is left in place.
+    pub async fn quarantine(&mut self, plane: &DataPlane) -> Result<(), StoreError> {
+        if let Some(named) = plane.place(&self.store).filter(|_| self.has_object) {
+            self.has_object = plane.quarantine(named, self.image).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Why an upload could not be cleaned up. It remains until a later attempt succeeds.
+#[derive(Debug, thiserror::Error)]
+pub enum Unresolved {
+    /// The registry did not respond.
+    #[error(transparent)]
+    Registry(#[from] RegistryError),
+    /// The store or the staging area failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// Cleans up a dead upload and returns whether it did. Does nothing if the upload turns out to be alive or has already
+/// ended. After `until`, the cleanup is another node's responsibility.
+pub async fn resolve(
+    plane: &DataPlane,
+    dead: &Dead,
+    until: Option<Instant>,
+) -> Result<bool, Unresolved> {
+    // With two concurrent cleanups, the slower one could delete what the next upload writes under the same key.
+    let _one = lock_of(plane, dead.image).lock_owned().await;
+    end(&plane.registry, dead, until, remove(plane, dead)).await
+}
+
+/// Returns the image's cleanup lock, which exists only while in use. Locks are per image so that a hung store does not
+/// delay other cleanups.
+fn lock_of(plane: &DataPlane, image: ImageId) -> Arc<Mutex<()>> {
+    let mut locks = plane.data.resolving.lock();
+    locks.retain(|_, lock| lock.strong_count() > 0);
+    let lock = locks
+        .get(&image)
+        .and_then(Weak::upgrade)
+        .unwrap_or_default();
+    locks.insert(image, Arc::downgrade(&lock));
+    lock
+}
+
+async fn remove(plane: &DataPlane, dead: &Dead) -> Result<(), StoreError> {
+    let (id, store) = (dead.image, &dead.store);
+    plane.staging.parts.forget(id, dead.upload).await?;
+    match plane.place(store) {
+        _ if !dead.has_object => {}
+        // The data is unreachable, so the image need not wait for its removal.
+        None => tracing::warn!(image.id = %id, store, "a dead upload went to a store that is gone"),
+        Some(named) => {
+            let removed = objects::remove_key_everywhere(named, &id.to_string()).await;
+            let removed = removed.inspect_err(|error| {
+                tracing::warn!(image.id = %id, store, %error, "a dead upload's data stays, and so does the upload");
+            })?;
+            let counters = &plane.data.counters;
+            counters.objects_reaped.add(u64::from(removed));
+        }
+    }
+    Ok(())
+}
+
+/// Condemns the upload, runs `remove` to delete its data, and aborts it. `remove` is not run past `until`, because
+/// another node is then responsible and the object under the key may belong to the next upload.
+pub async fn end(
+    registry: &Registry,
+    dead: &Dead,
+    until: Option<Instant>,
+    remove: impl Future<Output = Result<(), StoreError>>,
+) -> Result<bool, Unresolved> {
+    let (id, upload) = (dead.image, dead.upload);
+    if !is_planted("data is removed before its upload is condemned") {
+        match registry.condemn_upload(id, upload, dead.lease_until).await {
+            Ok(()) => {}
+            Err(RegistryError::Rejected(_)) => return Ok(false),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    if until.is_some_and(|until| Instant::now() >= until) {
+        return Ok(false);
+    }
+    match until {
+        None => remove.await?,
+        Some(until) => match tokio::time::timeout_at(until, remove).await {
+            Ok(removed) => removed?,
+            Err(_) => return Ok(false),
+        },
+    }
+    match registry.abort_upload(id, upload).await {
+        Ok(()) | Err(RegistryError::Rejected(_)) => Ok(true),
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,0 +1,580 @@
+//! Resumable uploads ("Resumable Uploads for HTTP"). Each request appends data, and every offset reported to the client
+//! is durable. The last request copies the complete data to its store.
+//!
+//! The parts are collected in staging (`parts`), not in the store. That works for every kind of store, and lets the
+//! complete data go through the normal upload path without persisting inspector or hash state. Meanwhile the image is
+//! `saving`, and the upload's lease determines how long the parts are kept. Each request renews the lease, and the
+//! reaper removes abandoned uploads.
+//!
+//! Like a plain upload, each part is received in its own task. Only one request is active at a time. A query for the
+//! current offset first interrupts the active request, because the client has most likely lost that connection.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use glimpse_auth::signatures::Signature;
+use glimpse_host::pace::Pace;
+use glimpse_http::slots::Slot;
+use glimpse_protocol::expected::Expected;
+use glimpse_registry::{
+    Registry,
+    image::{Image, Timestamp, UploadId},
+};
+use glimpse_store::StoreError;
+use http_body::Body as _;
+use tokio::{
+    io::AsyncWriteExt,
+    sync::{oneshot, watch},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    Job, UploadError, drain,
+    lease::Lease,
+    resolve::{Dead, Unresolved, resolve},
+    task::Task,
+};
+use crate::{
+    plane::DataPlane,
+    stores::objects,
+    upload::{
+        parts::{Part, State, Told},
+        pipeline::{self, Bounds, Broken, Room},
+    },
+};
+
+/// The parameters of a request that appends data.
+pub struct Append {
+    /// Whether the client waits for `100 Continue`.
+    pub expects_continue: bool,
+    /// The byte offset at which this part starts.
+    pub offset: u64,
+    /// Whether this is the final part.
+    pub complete: bool,
+    /// The total size in bytes, if the client declared it.
+    pub length: Option<u64>,
+    /// The size of this part in bytes, if the client declared it.
+    pub coming: Option<u64>,
+    /// The signature to verify against the complete data, if the image is signed.
+    pub signature: Option<Arc<Signature>>,
+    /// The expected hashes of the complete data, if the client supplied any.
+    pub expected: Option<Expected>,
+    /// Whether the data was reconstructed from a delta.
+    pub is_delta: bool,
+    /// Converts an error into a response for the client, which this module cannot do itself.
+    pub tell: fn(UploadError) -> Told,
+}
+
+/// The result of an append request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Outcome {
+    /// The upload is still open and has this many bytes.
+    Open(u64),
+    /// The upload has ended: either the image is active, or the data was rejected and deleted.
+    Ended(Told),
+    /// The request failed. The data received so far is kept.
+    Failed(Told),
+    /// Another request is active, or has interrupted this one.
+    Busy,
+    /// The request's offset is wrong. The upload continues at this offset.
+    Elsewhere(u64),
+    /// The request exceeds the size limit for one append. The data received before that point is kept.
+    TooMuch,
+    /// The length conflicts with one declared earlier, or with the amount of data sent.
+    Length,
+    /// The final part of an upload that [needs hashes](State::needs_hashes) did not supply any.
+    NoHashes,
+    /// Nothing can be appended, because the upload is complete.
+    Over,
+    /// The upload no longer exists.
+    Gone,
+}
+
+/// The result of looking up a resumable upload.
+pub enum Found {
+    /// The upload accepts more data.
+    Open(Arc<Part>),
+    /// The upload has ended, with this final state.
+    Ended(State),
+}
+
+/// Finds an image's resumable upload by ID. Without an ID, returns its open upload or the one that supplied its data.
+pub async fn find(
+    plane: &DataPlane,
+    image: &Image,
+    upload: Option<UploadId>,
+) -> Result<Option<Found>, UploadError> {
+    let parts = &plane.staging.parts;
+    let asked = |found| upload.is_none_or(|upload| upload == found);
+    if let Some(part) = parts.get(image.id) {
+        let view = plane.registry.read().await.map_err(Broken::from)?;
+        let image = view.image(part.image).map_err(Broken::from)?;
+        let row = image.as_ref().and_then(|image| image.upload.as_ref());
+        if row.is_some_and(|row| row.id == part.upload) {
+            return Ok(asked(part.upload).then_some(Found::Open(part)));
+        }
+        // The outcome was never recorded, or is being recorded right now.
+        let settled = parts.settle(&part, image.as_deref()).await;
+        settled.map_err(Broken::from)?;
+    }
+    let ended = parts.ended(image.id).await;
+    // A rejected upload is found only by its ID, because the image is waiting for a new upload.
+    let meant = |state: &State| match upload {
+        Some(upload) => upload == state.upload,
+        None => state.ended == Some(Told::done()),
+    };
+    Ok(ended.filter(meant).map(Found::Ended))
+}
+
+/// Starts a resumable upload to a queued image, claiming the image and reserving `length` bytes if known. `registry`
+/// carries the request's preconditions.
+pub async fn begin(
+    plane: Arc<DataPlane>,
+    registry: Registry,
+    image: Arc<Image>,
+    store: String,
+    length: Option<u64>,
+) -> Result<Arc<Part>, UploadError> {
+    let (answer, begun) = oneshot::channel();
+    let tasks = plane.data.tasks.clone();
+    // Run in a task, so that a client disconnect cannot leave this half done.
+    tasks.spawn(
+        async move { drop(answer.send(take(&plane, &registry, &image, store, length).await)) },
+    );
+    begun.await.unwrap_or(Err(UploadError::Unknown))
+}
+
+/// Appends a request body to an upload.
+pub async fn append(
+    plane: Arc<DataPlane>,
+    part: Arc<Part>,
+    request: Append,
+    body: Body,
+    slot: Slot,
+) -> Result<Outcome, UploadError> {
+    let (answer, outcome) = oneshot::channel();
+    let tasks = plane.data.tasks.clone();
+    tasks.spawn(async move {
+        let outcome = Work {
+            plane,
+            part,
+            request,
+        }
+        .run(body, slot)
+        .await;
+        drop(answer.send(outcome));
+    });
+    outcome.await.map_err(|_| UploadError::Unknown)
+}
+
+/// Returns an upload's current state, first interrupting any request that is receiving data.
+pub async fn look(part: &Part) -> State {
+    let mut moving = part.moving.subscribe();
+    let whole = async {
+        let moving = moving.wait_for(Option::is_some).await;
+        moving.ok().and_then(|length| *length)
+    };
+    tokio::select! {
+        state = part.take() => state.clone(),
+        // Copying to the store may take a long time, so report the full length without waiting for it.
+        length = whole => State {
+            upload: part.upload,
+            owner: part.owner.clone(),
+            store: String::new(),
+            length,
+            offset: length.unwrap_or(0),
+            needs_hashes: false,
+            crc32: None,
+            ended: None,
+        },
+    }
+}
+
+/// Cancels an upload and deletes its data. Returns `false` if it had already ended.
+pub async fn cancel(plane: &DataPlane, part: &Part) -> Result<bool, UploadError> {
+    plane.data.end_upload(part.upload);
+    let state = part.take().await;
+    if state.ended.is_some() {
+        return Ok(false);
+    }
+    match end(plane, part, &state).await {
+        Ok(_) => Ok(true),
+        Err(Unresolved::Registry(error)) => Err(Broken::from(error).into()),
+        Err(Unresolved::Store(error)) => Err(Broken::from(error).into()),
+    }
+}
+
+async fn end(plane: &DataPlane, part: &Part, state: &State) -> Result<bool, Unresolved> {
+    let mut dead = Dead {
+        image: part.image,
+        upload: part.upload,
+        lease_until: Timestamp(u64::MAX),
+        store: state.store.clone(),
+        has_object: true,
+    };
+    let image = plane.registry.image_local(part.image)?;
+    // If the image has a location, the upload has already ended and the object may be the image's data.
+    if image.is_some_and(|image| image.locations.is_empty()) {
+        dead.quarantine(plane).await?;
+    }
+    resolve(plane, &dead, None).await
+}
+
+/// Generates an upload ID whose upper 64 bits identify the node that holds the parts.
+fn new_id(node: u64) -> UploadId {
+    UploadId(u128::from(node) << 64 | u128::from(rand::random::<u64>()))
+}
+
+/// Returns the ID of the node that started a resumable upload.
+pub fn node_of(upload: UploadId) -> u64 {
+    (upload.0 >> 64) as u64
+}
+
+async fn take(
+    plane: &DataPlane,
+    registry: &Registry,
+    image: &Image,
+    store: String,
+    length: Option<u64>,
+) -> Result<Arc<Part>, UploadError> {
+    let (id, upload) = (image.id, new_id(registry.node()));
+    let allowed = plane.allowed(image.attributes.owner.as_deref()).await;
+    let allowed = allowed.map_err(UploadError::Quota)?;
+    // Start with a short lease, which the parts extend. If this response is lost, no client would ever resume the
+    // upload.
+    let limits = &plane.config.limits;
+    let lease = limits.upload_lease.min(limits.resumable_max_age);
+    let registry = registry.within(allowed.bounds).leasing(lease);
+    let reserve = length.unwrap_or(0);
+    let begun = registry.begin_upload(id, upload, store.clone(), reserve, allowed.bytes);
+    begun.await.map_err(UploadError::Begin)?;
+    let owner = image.attributes.owner.clone();
+    let state = State {
+        upload,
+        owner,
+        store,
+        length,
+        offset: 0,
+        crc32: Some(0),
+        needs_hashes: false,
+        ended: None,
+    };
+    match plane.staging.parts.begin(id, state).await {
+        Ok(part) => Ok(part),
+        Err(error) => {
+            // If the abort fails, the reaper cleans up.
+            drop(plane.registry.abort_upload(id, upload).await);
+            Err(Broken::from(error).into())
+        }
+    }
+}
+
+/// An append request in progress.
+struct Work {
+    plane: Arc<DataPlane>,
+    part: Arc<Part>,
+    request: Append,
+}
+
+impl Work {
+    /// Processes the request, holding `slot` until the outcome is known.
+    async fn run(self, mut body: Body, slot: Slot) -> Outcome {
+        let outcome = self.work(&mut body, slot).await;
+        if !self.request.expects_continue && !body.is_end_stream() {
+            drain(&self.plane, body);
+        }
+        outcome
+    }
+
+    async fn work(&self, body: &mut Body, slot: Slot) -> Outcome {
+        let (plane, part) = (Arc::clone(&self.plane), Arc::clone(&self.part));
+        // A retry of the final request waits for the outcome of the copy to the store.
+        let awaited = self.request.complete && part.moving.borrow().is_some();
+        if plane.data.is_live(part.upload) && !awaited {
+            return Outcome::Busy;
+        }
+        let mut state = part.state.lock().await;
+        if let Some(refused) = self.refused(&state) {
+            return refused;
+        }
+        let live = Live::new(&plane, &part);
+        state.length = state.length.or(self.request.length);
+        state.needs_hashes |= self.request.is_delta;
+        let (image, lease) = match self.lease(live.lost.clone()).await {
+            Ok(Some(found)) => found,
+            Ok(None) => return Outcome::Gone,
+            Err(error) => return self.failed(&mut state, error).await,
+        };
+        match self.receive(body, &mut state, &lease).await {
+            Err(broken) => return self.failed(&mut state, broken.into()).await,
+            Ok(Came::Less) => return Outcome::Busy,
+            Ok(Came::More) => return Outcome::TooMuch,
+            Ok(Came::All) if !self.request.complete => return Outcome::Open(state.offset),
+            Ok(Came::All) if state.length.is_some_and(|length| length != state.offset) => {
+                return Outcome::Length;
+            }
+            Ok(Came::All) => state.length = Some(state.offset),
+        }
+        part.moving.send_replace(state.length);
+        let stored = self.store(image, &state, slot).await;
+        part.moving.send_replace(None);
+        if let Err(error) = stored {
+            return self.failed(&mut state, error).await;
+        }
+        state.ended = Some(Told::done());
+        let parts = &plane.staging.parts;
+        let ended = match parts.end(&part, &state).await {
+            Ok(()) => parts.forget(part.image, part.upload).await,
+            Err(error) => Err(error),
+        };
+        if let Err(error) = ended {
+            tracing::warn!(image.id = %part.image, %error, "the parts of an upload stay for now");
+        }
+        Outcome::Ended(Told::done())
+    }
+
+    /// Returns the reason to reject the request in this state, if any.
+    fn refused(&self, state: &State) -> Option<Outcome> {
+        let request = &self.request;
+        if request.offset != state.offset || state.ended.is_some() {
+            return Some(again(request, state));
+        }
+        let held = self
+            .plane
+            .staging
+            .parts
+            .holds(self.part.image, state.upload);
+        if held != Some(false) {
+            return Some(Outcome::Gone);
+        }
+        let needs_hashes = state.needs_hashes || request.is_delta;
+        if needs_hashes && request.complete && request.expected.is_none() {
+            return Some(Outcome::NoHashes);
+        }
+        let length = state.length.or(request.length)?;
+        let end = state.offset.saturating_add(request.coming.unwrap_or(0));
+        let agree = request.length.is_none_or(|told| told == length) && end <= length;
+        (!agree).then_some(Outcome::Length)
+    }
+
+    /// Returns the image and the upload's renewed lease, or `None` if the image no longer has this upload. `lost` tells
+    /// the task if the lease is lost later.
+    async fn lease(
+        &self,
+        lost: CancellationToken,
+    ) -> Result<Option<(Arc<Image>, Lease)>, UploadError> {
+        let view = self.plane.registry.read().await.map_err(Broken::from)?;
+        let image = view.image(self.part.image).map_err(Broken::from)?;
+        let Some((image, row)) = image.and_then(|image| {
+            let row = image.upload.clone()?;
+            (row.id == self.part.upload).then_some((image, row))
+        }) else {
+            return Ok(None);
+        };
+        let allowed = self.plane.allowed(image.attributes.owner.as_deref()).await;
+        let allowed = allowed.map_err(UploadError::Quota)?;
+        let lease = Lease::new(&self.plane, &image, row.id, row.reserved)
+            .lasting(self.plane.config.limits.resumable_max_age, lost)
+            .on(&image, allowed.bytes, None);
+        lease.renew().await?;
+        Ok(Some((image, lease)))
+    }
+
+    /// Appends the body to the staging file. However the request ends, the data received so far is kept and `state` has
+    /// its length.
+    async fn receive(
+        &self,
+        body: &mut Body,
+        state: &mut State,
+        lease: &Lease,
+    ) -> Result<Came, Broken> {
+        let (plane, image) = (Arc::clone(&self.plane), self.part.image);
+        let (parts, limits) = (&plane.staging.parts, &plane.config.limits);
+        let bounds = Bounds {
+            declared: state.length,
+            cap: limits.image_size_cap,
+            idle: limits.upload_idle_timeout,
+            min_rate: limits.upload_min_rate,
+            window: limits.upload_window,
+            // Hashes and signature are checked later, when the complete data is copied to its store.
+            algorithm: None,
+            signature: None,
+        };
+        let begun = state.offset;
+        let mut file = parts.writer(image, begun).await?;
+        let mut pace = Pace::default();
+        let mut wanted = self.part.wanted.subscribe();
+        // The last durable offset and checksum, and the number of bytes reserved.
+        let (mut saved, mut room) = ((begun, state.crc32), begun);
+        let copied = async {
+            loop {
+                let received = state.offset.saturating_sub(begun);
+                let next = tokio::select! {
+                    next = pipeline::next(body, received, &bounds, &mut pace) => next,
+                    () = lease.lost.cancelled() => Err(Broken::Lost),
+                    () = is_wanted(&mut wanted) => return Ok(Came::Less),
+                };
+                let Some(data) = next? else {
+                    return Ok(Came::All);
+                };
+                let bytes = data.len() as u64;
+                if received.saturating_add(bytes) > limits.resumable_max_append {
+                    return Ok(Came::More);
+                }
+                let end = state.offset.saturating_add(bytes);
+                bounds.check(end)?;
+                if end > room {
+                    room = state
+                        .length
+                        .unwrap_or(end.saturating_add(limits.reserve_step));
+                    parts.reserve(image, room, state.offset).await?;
+                }
+                if end.saturating_sub(saved.0) > limits.reserve_step {
+                    parts.save(image, &mut file, state).await?;
+                    saved = (state.offset, state.crc32);
+                    lease.renew().await?;
+                }
+                lease.reserve(end).await?;
+                let written = file.write_all(&data).await;
+                written.map_err(|error| StoreError::from_io(&error))?;
+                state.advance(&data);
+            }
+        };
+        let copied = copied.await;
+        if let Err(error) = parts.save(image, &mut file, state).await {
+            (state.offset, state.crc32) = saved;
+            return Err(error.into());
+        }
+        // Release the space that was reserved ahead. Shrinking a reservation never fails for lack of room.
+        let room = state.length.unwrap_or(state.offset);
+        drop(parts.reserve(image, room, room).await);
+        copied
+    }
+
+    /// Copies the complete data to its store and makes the image active.
+    async fn store(&self, image: Arc<Image>, state: &State, slot: Slot) -> Result<(), UploadError> {
+        let (plane, key) = (&self.plane, image.id.to_string());
+        let named = plane.stores.get(&state.store).ok_or_else(|| {
+            let text = format!("store {:?} is not configured", state.store);
+            Broken::Store(StoreError::Unavailable(text))
+        })?;
+        if !plane
+            .staging
+            .parts
+            .is_intact(image.id, state)
+            .await
+            .map_err(Broken::from)?
+        {
+            let text = "the received parts are damaged on the node's disk: cancel the upload and start it again";
+            return Err(Broken::Store(StoreError::Unavailable(text.to_owned())).into());
+        }
+        // A killed process may have left an object under the key.
+        if !plane
+            .quarantine(named, image.id)
+            .await
+            .map_err(Broken::from)?
+        {
+            return Err(Broken::Store(StoreError::Exists).into());
+        }
+        let removed = objects::remove_key(named, &key).await;
+        removed.map_err(Broken::from)?;
+        let data = plane.staging.parts.read(image.id, state.offset).await;
+        let job = Job {
+            image,
+            registry: plane.registry.clone(),
+            store: named.clone(),
+            declared: Some(state.offset),
+            signature: self.request.signature.clone(),
+            expected: self.request.expected.clone(),
+            body: Body::from_stream(data.map_err(Broken::from)?),
+            expects_continue: true,
+            in_parts: true,
+        };
+        let (answer, outcome) = oneshot::channel();
+        Task::new(Arc::clone(plane), job, answer).run(slot).await;
+        match outcome.await.unwrap_or(Err(UploadError::Unknown)) {
+            // The body is read from staging, so a short or slow body is not the client's fault.
+            Err(UploadError::Broken(broken @ (Broken::Cut { .. } | Broken::Idle(_)))) => {
+                Err(Broken::Store(StoreError::Unavailable(broken.to_string())).into())
+            }
+            other => other,
+        }
+    }
+
+    /// Converts an error into an outcome. The upload stays resumable if the client, the network or this node failed. If
+    /// the data was rejected, it is deleted.
+    async fn failed(&self, state: &mut State, error: UploadError) -> Outcome {
+        let kept = matches!(
+            error,
+            UploadError::Broken(Broken::Cut { .. } | Broken::Idle(_) | Broken::Lost)
+        );
+        let told = (self.request.tell)(error);
+        if kept || told.status >= 500 {
+            return Outcome::Failed(told);
+        }
+        state.ended = Some(told.clone());
+        let (plane, part) = (&self.plane, &self.part);
+        if let Err(error) = plane.staging.parts.end(part, state).await {
+            tracing::warn!(image.id = %part.image, %error, "the parts of an upload stay for now");
+        }
+        // On failure, the reaper retries.
+        if let Err(error) = end(plane, part, state).await {
+            tracing::warn!(image.id = %part.image, %error, "a refused upload stays for now");
+        }
+        Outcome::Ended(told)
+    }
+}
+
+/// Returns the outcome for a request that has the wrong offset or arrives after the upload has ended. An empty final
+/// request gets the recorded outcome.
+pub fn again(request: &Append, state: &State) -> Outcome {
+    match &state.ended {
+        _ if request.offset != state.offset => Outcome::Elsewhere(state.offset),
+        Some(told) if request.complete && request.coming == Some(0) => Outcome::Ended(told.clone()),
+        Some(_) => Outcome::Over,
+        None => Outcome::Gone,
+    }
+}
+
+/// How reading a request body ended.
+enum Came {
+    /// The whole body was received.
+    All,
+    /// The body exceeds the size limit for one append.
+    More,
+    /// Another request interrupted this one to get the state lock.
+    Less,
+}
+
+async fn is_wanted(wanted: &mut watch::Receiver<usize>) {
+    // The upload owns the sender, so the channel should never close.
+    if wanted.wait_for(|wanted| *wanted > 0).await.is_err() {
+        std::future::pending::<()>().await;
+    }
+}
+
+/// A guard that registers an upload as running in this process until it is dropped.
+struct Live<'a> {
+    plane: &'a DataPlane,
+    upload: UploadId,
+    pub lost: CancellationToken,
+}
+
+impl<'a> Live<'a> {
+    fn new(plane: &'a DataPlane, part: &Part) -> Self {
+        let lost = CancellationToken::new();
+        let live = (part.image, lost.clone());
+        plane.data.live.lock().insert(part.upload, live);
+        Self {
+            plane,
+            upload: part.upload,
+            lost,
+        }
+    }
+}
+
+impl Drop for Live<'_> {
+    fn drop(&mut self) {
+        self.plane.data.live.lock().remove(&self.upload);
+    }
+}

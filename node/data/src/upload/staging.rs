@@ -1,0 +1,452 @@
+//! The staging area for data awaiting import: a separate file store with a size limit.
+//!
+//! A file is named after its image's ID. A plugin's output adds a dash and a number.
+//!
+//! Space is reserved before it is written: all at once for a declared size, and otherwise in steps. Files must be
+//! deleted through the store, which releases their space.
+//!
+//! Only the file name in a location matters, so staged data is still found after the directory has moved.
+
+use std::{
+    collections::HashMap,
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::{StreamExt, stream::BoxStream};
+use glimpse_cache::Keep;
+use glimpse_registry::{View, image::ImageId, task::STAGING};
+use glimpse_store::{
+    Capabilities, Listed, Result, Stat, Store, StoreError, Stored, Write,
+    file::{self, FileStore, Owner},
+};
+use parking_lot::Mutex;
+
+use super::parts::Parts;
+use crate::stores::{Shares, named::NamedStore, places::Places, quarantine::Quarantined};
+
+/// This node's staging area.
+#[derive(Clone)]
+pub struct Staging {
+    /// The staging store, under its reserved name.
+    pub named: NamedStore,
+    /// Tracks reserved space.
+    pub space: Arc<Space>,
+    /// The data and state of resumable uploads.
+    pub parts: Arc<Parts>,
+    /// The directory, for external programs that work on files.
+    pub root: PathBuf,
+}
+
+impl Staging {
+    /// Opens or creates the staging directory `dir` for a node of `cluster`. Blocks.
+    ///
+    /// `size` is the size limit, `keep_free` the space to leave free on the file system, and `step` the reservation
+    /// increment for data of unknown size, all in bytes.
+    ///
+    /// # Errors
+    /// Returns a message for the operator if the directory belongs to another store or cluster, or cannot be created or
+    /// read.
+    pub fn open(
+        dir: &Path,
+        cluster: &str,
+        size: u64,
+        keep_free: u64,
+        step: u64,
+    ) -> Result<Self, String> {
+        let owner = Owner {
+            cluster: cluster.to_owned(),
+            store: STAGING.to_owned(),
+        };
+        owner.claim(dir, false).map_err(|cause| cause.to_string())?;
+        let mut config = file::Config::new(dir);
+        config.owner = Some(owner);
+        config.keep_free = keep_free;
+        let files = FileStore::open(config).map_err(|cause| cause.to_string())?;
+        let mut taken = HashMap::new();
+        let read = std::fs::read_dir(dir).map_err(|cause| cause.to_string())?;
+        for entry in read.flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let length = entry.metadata().map_or(0, |found| found.len());
+            // The marker, unfinished files and quarantined files do not count.
+            if image_of(&name).is_some()
+                && crate::stores::quarantine::Quarantined::from_key(&name).is_none()
+            {
+                taken.insert(name, length);
+            }
+        }
+        let space = Arc::new(Space {
+            size,
+            taken: Mutex::new(taken),
+        });
+        let parts = Parts::open(dir, Arc::clone(&space), keep_free)?;
+        Ok(Self {
+            parts: Arc::new(parts),
+            named: NamedStore {
+                health: Arc::default(),
+                meter: Arc::default(),
+                name: STAGING.to_owned(),
+                description: String::new(),
+                weight: 0,
+                shares: Shares::default(),
+                // Images are never downloaded from staging, so these settings are unused.
+                keep: Keep::default(),
+                trusted: false,
+                reads: Places::new(1),
+                reads_elsewhere: Places::new(1),
+                elsewhere: None,
+                store: Arc::new(Bounded {
+                    files,
+                    space: Arc::clone(&space),
+                    step,
+                }),
+            },
+            space,
+            root: dir.to_owned(),
+        })
+    }
+
+    /// Deletes staged files that are no longer needed, and returns how many. A file is unneeded if its image was
+    /// deleted or has other data staged, and no upload or task is working on that image.
+    ///
+    /// `view` is called again for each file, so that the view is never older than the file. Outcomes of resumable
+    /// uploads are kept for `max_age`. A complete file is deleted only if the previous sweep put it in `suspects`,
+    /// which this sweep then replaces.
+    pub async fn sweep(
+        &self,
+        view: impl Fn() -> View,
+        max_age: Duration,
+        suspects: &mut Vec<Listed>,
+    ) -> Result<u64, glimpse_registry::Error> {
+        let removed = self.remove_folders().await + self.parts.sweep(&view, max_age).await?;
+        Ok(removed + remove_unwanted(self.named.store.as_ref(), view, suspects).await?)
+    }
+}
+
+/// Returns the complete staged files that no image currently needs.
+pub async fn unwanted(
+    store: &dyn Store,
+    view: impl Fn() -> View,
+) -> Result<Vec<Listed>, glimpse_registry::Error> {
+    let mut unwanted = Vec::new();
+    let Ok(mut listed) = store.list().await else {
+        return Ok(unwanted);
+    };
+    while let Some(Ok(found)) = listed.next().await {
+        if let Some(id) = image_of(&found.key)
+            && Quarantined::from_key(&found.key).is_none()
+            && !wanted(&view(), id, &found.url)?
+        {
+            unwanted.push(found);
+        }
+    }
+    Ok(unwanted)
+}
+
+/// Deletes unneeded complete files, as one step of [`Staging::sweep`].
+pub async fn remove_unwanted(
+    store: &dyn Store,
+    view: impl Fn() -> View,
+    suspects: &mut Vec<Listed>,
+) -> Result<u64, glimpse_registry::Error> {
+    let (before, mut removed) = (std::mem::take(suspects), 0);
+    for found in unwanted(store, &view).await? {
+        if !before.contains(&found) {
+            suspects.push(found);
+        } else if let Some(id) = image_of(&found.key)
+            && !wanted(&view(), id, &found.url)?
+        {
+            match store.delete(&found.url).await {
+                Ok(()) => removed += 1,
+                Err(StoreError::NotFound) => {}
+                Err(error) => tracing::warn!(image.id = %id, %error, "a staged file stays"),
+            }
+        }
+    }
+    Ok(removed)
+}
+
+impl Staging {
+    /// Deletes conversion directories left by an earlier process. Those of this process are recognized by their space
+    /// reservation.
+    async fn remove_folders(&self) -> u64 {
+        let mut removed = 0;
+        let Ok(mut entries) = tokio::fs::read_dir(&self.root).await else {
+            return 0;
+        };
+        while let Ok(Some(entry)) = entries.next_entry().await {
+            let (name, path) = (entry.file_name(), entry.path());
+            let ours = name.to_string_lossy().starts_with(FOLDER);
+            if ours && !self.space.holds(&path.display().to_string()) {
+                removed += u64::from(tokio::fs::remove_dir_all(path).await.is_ok());
+            }
+        }
+        removed
+    }
+}
+
+/// Name prefix of the working directories used to convert staged data.
+pub const FOLDER: &str = ".convert-";
+
+/// Returns the ID of the image that a staged file belongs to.
+fn image_of(key: &str) -> Option<ImageId> {
+    key.get(..36)?.parse().ok()
+}
+
+/// Returns the name of the file in a staged location.
+pub fn file_name(url: &str) -> &str {
+    url.rsplit('/').next().unwrap_or(url)
+}
+
+/// Returns whether an image, upload or task still needs the file.
+fn wanted(view: &View, id: ImageId, url: &str) -> Result<bool, glimpse_registry::Error> {
+    let Some(image) = view.image(id)? else {
+        return Ok(view.open_tasks()?.iter().any(|task| task.image == id));
+    };
+    let import = image.import.as_deref().cloned().unwrap_or_default();
+    let staged = import
+        .staged
+        .is_some_and(|staged| file_name(&staged.location.url) == file_name(url));
+    Ok(staged || import.task.is_some() || image.upload.is_some())
+}
+
+/// Tracks the staging space reserved for each file.
+pub struct Space {
+    size: u64,
+    taken: Mutex<HashMap<String, u64>>,
+}
+
+impl Space {
+    /// Grows or shrinks the reservation of `key` to `bytes`. Returns `false` if there is not enough room.
+    pub fn take(&self, key: &str, bytes: u64) -> bool {
+        let mut taken = self.taken.lock();
+        let others = taken.iter().filter(|(other, _)| *other != key);
+        let others = others.fold(0u64, |sum, (_, bytes)| sum.saturating_add(*bytes));
+        let before = taken.get(key).copied().unwrap_or(0);
+        let fits = others.saturating_add(bytes) <= self.size;
+        if fits || bytes <= before {
+            taken.insert(key.to_owned(), bytes);
+            return true;
+        }
+        false
+    }
+
+    /// Records space that `key` already uses, even if that exceeds the limit.
+    pub fn count(&self, key: &str, bytes: u64) {
+        self.taken.lock().insert(key.to_owned(), bytes);
+    }
+
+    /// Returns whether `key` has a reservation.
+    pub fn holds(&self, key: &str) -> bool {
+        self.taken.lock().contains_key(key)
+    }
+
+    /// Releases the reservation of `key`.
+    pub fn give(&self, key: &str) {
+        self.taken.lock().remove(key);
+    }
+
+    /// Returns the number of unreserved bytes.
+    pub fn left(&self) -> u64 {
+        let taken = self.taken.lock();
+        let sum = taken
+            .values()
+            .fold(0u64, |sum, bytes| sum.saturating_add(*bytes));
+        self.size.saturating_sub(sum)
+    }
+}
+
+/// A file store that enforces the staging size limit.
+struct Bounded {
+    files: FileStore,
+    space: Arc<Space>,
+    step: u64,
+}
+
+#[async_trait]
+impl Store for Bounded {
+    fn kind(&self) -> &'static str {
+        self.files.kind()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.files.capabilities()
+    }
+
+    fn problem(&self) -> Option<String> {
+        self.files.problem()
+    }
+
+    fn urls(&self, key: &str) -> Result<Vec<String>> {
+        self.files.urls(key)
+    }
+
+    async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
+        // The name cannot be reused until the existing file's owner has deleted it.
+        let url = self.files.url(key)?;
+        if self.files.stat(&url).await.is_ok() {
+            return Err(StoreError::Exists);
+        }
+        if !self.space.take(key, size.unwrap_or(0)) {
+            return Err(StoreError::Full);
+        }
+        let held = Held {
+            space: Arc::clone(&self.space),
+            key: key.to_owned(),
+            bytes: size.unwrap_or(0),
+            kept: false,
+        };
+        Ok(Box::new(Writing {
+            inner: self.files.put(key, size).await?,
+            held,
+            written: 0,
+            step: self.step,
+        }))
+    }
+
+    async fn get(&self, url: &str, range: Range<u64>) -> Result<BoxStream<'static, Result<Bytes>>> {
+        self.files
+            .get(&self.files.url(file_name(url))?, range)
+            .await
+    }
+
+    async fn stat(&self, url: &str) -> Result<Stat> {
+        self.files.stat(&self.files.url(file_name(url))?).await
+    }
+
+    async fn link(&self, url: &str, key: &str) -> Result<()> {
+        self.files.link(url, key).await
+    }
+
+    async fn delete(&self, url: &str) -> Result<()> {
+        let key = file_name(url);
+        let deleted = self.files.delete(&self.files.url(key)?).await;
+        if let Ok(()) | Err(StoreError::NotFound) = &deleted {
+            self.space.give(key);
+        }
+        deleted
+    }
+
+    async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
+        self.files.list().await
+    }
+
+    async fn remove_unfinished(&self) -> Result<u64> {
+        self.files.remove_unfinished().await
+    }
+}
+
+/// The space reserved for a file being written. It is released if the write does not finish.
+struct Held {
+    space: Arc<Space>,
+    key: String,
+    bytes: u64,
+    kept: bool,
+}
+
+impl Held {
+    fn at_least(&mut self, bytes: u64, step: u64) -> Result<()> {
+        if bytes <= self.bytes {
+            return Ok(());
+        }
+        let ahead = bytes.saturating_add(step);
+        // Near the limit a full step may not fit, although the bytes actually needed do.
+        let bytes = [ahead, bytes]
+            .into_iter()
+            .find(|&b| self.space.take(&self.key, b));
+        self.bytes = bytes.ok_or(StoreError::Full)?;
+        Ok(())
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        if !self.kept {
+            self.space.give(&self.key);
+        }
+    }
+}
+
+struct Writing {
+    inner: Box<dyn Write>,
+    held: Held,
+    written: u64,
+    step: u64,
+}
+
+#[async_trait]
+impl Write for Writing {
+    async fn write(&mut self, data: Bytes) -> Result<()> {
+        self.written = self.written.saturating_add(data.len() as u64);
+        self.held.at_least(self.written, self.step)?;
+        self.inner.write(data).await
+    }
+
+    async fn finish(self: Box<Self>) -> Result<Stored> {
+        let Self {
+            inner, mut held, ..
+        } = *self;
+        let stored = inner.finish().await;
+        // The file may exist despite an error. Deleting it releases the space.
+        held.kept = !matches!(stored, Err(StoreError::Exists));
+        if let Ok(stored) = &stored {
+            held.space.take(&held.key, stored.size);
+        }
+        stored
+    }
+
+    async fn abort(self: Box<Self>) -> Result<()> {
+        self.inner.abort().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEY: &str = "11111111-2222-3333-4444-555555555555";
+
+    async fn put(store: &dyn Store, key: &str, bytes: usize) -> Result<Stored> {
+        let mut writer = store.put(key, None).await?;
+        writer.write(Bytes::from(vec![7; bytes])).await?;
+        writer.finish().await
+    }
+
+    #[tokio::test]
+    async fn no_more_bytes_are_staged_than_may_be_also_after_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().join("staging");
+        let open = || Staging::open(&root, "c", 1000, 0, 100).unwrap();
+        let staging = open();
+        let store = staging.named.store.as_ref();
+        let first = put(store, KEY, 600).await.unwrap();
+        assert_eq!(staging.space.left(), 400);
+        assert!(matches!(put(store, "b", 401).await, Err(StoreError::Full)));
+        assert_eq!(staging.space.left(), 400);
+        // A declared size is rejected before any data arrives.
+        assert!(matches!(
+            store.put("c", Some(500)).await,
+            Err(StoreError::Full)
+        ));
+        let held = store.put("d", Some(300)).await.unwrap();
+        assert_eq!(staging.space.left(), 100);
+        drop(held);
+        let staging = open();
+        let store = staging.named.store.as_ref();
+        assert_eq!(staging.space.left(), 400);
+        assert!(matches!(put(store, KEY, 1).await, Err(StoreError::Exists)));
+        store.delete(&first.url).await.unwrap();
+        put(store, KEY, 1000).await.unwrap();
+    }
+
+    #[test]
+    fn the_directory_of_another_cluster_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        Staging::open(dir.path(), "one", 1000, 0, 100).unwrap();
+        assert!(Staging::open(dir.path(), "two", 1000, 0, 100).is_err());
+    }
+}

@@ -1,0 +1,344 @@
+//! The task that runs the steps of one upload, as numbered in the parent module, and cleans up if one of them fails.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use glimpse_auth::quotas::Allowed;
+use glimpse_cache::{Manifest, ManifestName};
+use glimpse_config::Config;
+use glimpse_format::{Inspector, Rules};
+use glimpse_http::slots::Slot;
+use glimpse_registry::{
+    Error as RegistryError,
+    command::UploadedData,
+    image::{Image, UploadId},
+    outcome::Rejection,
+    task::STAGING,
+};
+use glimpse_store::StoreError;
+use tokio::sync::oneshot;
+
+use super::{
+    Job, UploadError,
+    cleanup::{RETRY_FIRST, RETRY_MOST},
+    lease::Lease,
+    settle::{Settled, settled},
+};
+use crate::{
+    plane::DataPlane,
+    stores::objects::{self, Left, Unfinished},
+    upload::pipeline::{self, Bounds, Broken, Received},
+};
+
+/// After this long the client is told that the outcome is unknown, while the task keeps trying. It is not configurable:
+/// it allows a few attempts (`registry.timeout`) and is shorter than clients' own timeouts.
+const OUTCOME_PATIENCE: Duration = Duration::from_secs(30);
+
+pub(super) type Answer = oneshot::Sender<Result<(), UploadError>>;
+
+/// The state of one upload task.
+pub(super) struct Task {
+    pub(super) plane: Arc<DataPlane>,
+    pub(super) job: Job,
+    pub(super) lease: Arc<Lease>,
+    answer: Option<Answer>,
+    /// Whether removing the data failed, in which case the upload row must stay.
+    pub(super) stuck: bool,
+}
+
+impl Task {
+    pub(super) fn new(plane: Arc<DataPlane>, job: Job, answer: Answer) -> Self {
+        let begun = job.image.upload.as_ref().filter(|_| job.in_parts);
+        let upload = begun.map_or_else(|| UploadId(rand::random()), |upload| upload.id);
+        let lease = Lease::new(&plane, &job.image, upload, job.declared.unwrap_or(0));
+        let live = (lease.id, lease.lost.clone());
+        plane.data.live.lock().insert(upload, live);
+        Self {
+            plane,
+            job,
+            lease: Arc::new(lease),
+            answer: Some(answer),
+            stuck: false,
+        }
+    }
+
+    /// Runs the upload, holding `slot` until the outcome is known.
+    pub(super) async fn run(mut self, slot: Slot) {
+        let result = match self.begin().await {
+            Ok(()) => {
+                let lease = Arc::clone(&self.lease);
+                // Renew the lease alongside the work. Renewal never completes, so the work is never cancelled
+                // part-way.
+                tokio::select! {
+                    result = self.work() => result,
+                    never = lease.keep() => match never {},
+                }
+            }
+            Err(error) => Err(error),
+        };
+        let counters = &self.plane.data.counters;
+        match &result {
+            Ok(()) => counters.uploads_finished.add(1),
+            Err(error) => {
+                counters.uploads_failed.add(1);
+                let (id, store) = (self.lease.id, &self.job.store.name);
+                if let UploadError::Broken(Broken::Store(StoreError::Full | StoreError::KeptFree)) =
+                    error
+                {
+                    tracing::warn!(image.id = %id, store, %error, "upload failed");
+                } else {
+                    tracing::info!(image.id = %id, store, %error, "upload failed");
+                }
+            }
+        }
+        self.tell(result);
+        drop(slot);
+        self.remove_late().await;
+    }
+
+    /// Sends the result to the client. Only the first call has an effect.
+    fn tell(&mut self, result: Result<(), UploadError>) {
+        if let Some(answer) = self.answer.take() {
+            // The client may have disconnected.
+            drop(answer.send(result));
+        }
+    }
+
+    /// Begins the upload in the registry (step 1).
+    async fn begin(&mut self) -> Result<(), UploadError> {
+        let owner = self.job.image.attributes.owner.clone();
+        let allowed = match self.plane.allowed(owner.as_deref()).await {
+            Ok(allowed) => allowed,
+            Err(error) => {
+                self.refuse_body();
+                return Err(UploadError::Quota(error));
+            }
+        };
+        if self.job.in_parts {
+            self.lease = Arc::new(self.lease.on(&self.job.image, allowed.bytes, None));
+            return Ok(self.lease.renew().await?);
+        }
+        let begun = self
+            .job
+            .registry
+            .within(allowed.bounds)
+            .begin_upload(
+                self.lease.id,
+                self.lease.upload,
+                self.job.store.name.clone(),
+                self.lease.reserved.load(Ordering::Relaxed),
+                allowed.bytes,
+            )
+            .await;
+        match begun {
+            // Use the formats and owner from this record, where they can no longer change. A PATCH may have changed
+            // them since the handler read the image.
+            Ok(image) => {
+                let of_owner = match image.attributes.owner == owner {
+                    true => Ok(allowed),
+                    false => self.plane.allowed(image.attributes.owner.as_deref()).await,
+                };
+                let Allowed { bytes, bounds } = of_owner.as_ref().copied().unwrap_or_default();
+                let is_staged = self.job.store.name == STAGING;
+                let staged = bounds.staged.filter(|_| is_staged);
+                self.lease = Arc::new(self.lease.on(&image, bytes, staged));
+                self.job.image = Arc::new(image);
+                if let Err(error) = of_owner {
+                    self.refuse_body();
+                    self.give_up().await;
+                    return Err(UploadError::Quota(error));
+                }
+                Ok(())
+            }
+            Err(error @ RegistryError::Rejected(_)) => {
+                self.refuse_body();
+                Err(UploadError::Begin(error))
+            }
+            // The command may still be applied, so abort the upload explicitly.
+            Err(error @ (RegistryError::Unavailable(_) | RegistryError::Fault(_))) => {
+                self.refuse_body();
+                self.tell(Err(UploadError::Begin(error)));
+                self.give_up().await;
+                Err(UploadError::Unknown)
+            }
+        }
+    }
+
+    async fn work(&mut self) -> Result<(), UploadError> {
+        match self.store_data().await {
+            Ok((data, manifest)) => self.commit(data, manifest).await,
+            Err(broken) => {
+                self.refuse_body();
+                self.give_up().await;
+                if let Broken::Store(StoreError::Exists) = broken {
+                    let store = self.job.store.name.clone();
+                    self.plane.data.report_leftover(store, self.lease.id);
+                }
+                Err(broken.into())
+            }
+        }
+    }
+
+    /// Receives the data and makes it durable (steps 2 and 3). After an error, either nothing is left in the store or
+    /// `stuck` is set.
+    async fn store_data(&mut self) -> Result<(UploadedData, Manifest), Broken> {
+        let key = self.job.image.id.to_string();
+        let config = &self.plane.config;
+        // Staged data is inspected and hashed later, during the import.
+        let staging = self.job.store.name == STAGING;
+        let bounds = Bounds {
+            declared: self.job.declared,
+            cap: config.limits.image_size_cap,
+            idle: config.limits.upload_idle_timeout,
+            min_rate: config.limits.upload_min_rate,
+            window: config.limits.upload_window,
+            algorithm: (!staging).then_some(config.api.hashing_algorithm),
+            signature: self.job.signature.as_ref(),
+        };
+        let inspector = match staging {
+            true => Inspector::idle(),
+            false => Inspector::new(rules(&self.job.image, config)),
+        };
+        let mut writer = self.job.store.store.put(&key, self.job.declared).await?;
+        let received = pipeline::receive(
+            &mut self.job.body,
+            writer.as_mut(),
+            inspector,
+            bounds,
+            self.lease.as_ref(),
+            &self.lease.lost,
+        )
+        .await;
+        let received = received.and_then(|received| match &self.job.expected {
+            Some(told) if !told.is_met_by(&received.digests, config.api.hashing_algorithm) => {
+                Err(Broken::NotExpected)
+            }
+            Some(_) | None => Ok(received),
+        });
+        let received = match received {
+            Ok(received) => received,
+            Err(broken) => {
+                if let Err(error) = writer.abort().await {
+                    tracing::warn!(image.id = key, %error, "removing a cut upload's data failed");
+                }
+                return Err(broken);
+            }
+        };
+        self.plane.data.counters.upload_bytes.add(received.size);
+        self.finish_data(writer, received).await
+    }
+
+    /// Makes the object and manifest durable (step 3), and removes the object on failure.
+    async fn finish_data(
+        &mut self,
+        writer: Box<dyn glimpse_store::Write>,
+        received: Received,
+    ) -> Result<(UploadedData, Manifest), Broken> {
+        let store = &self.job.store;
+        let finished = objects::finish(&self.plane, store, writer, received).await;
+        match finished {
+            Ok(finished) => Ok(finished),
+            Err(Unfinished { broken, left }) => {
+                match left {
+                    Left::Nothing => {}
+                    Left::Perhaps => self.remove(None).await,
+                    Left::Object(url) => self.remove(Some(&url)).await,
+                }
+                Err(broken)
+            }
+        }
+    }
+
+    /// Commits the upload (step 4), retrying until the registry reports a definite outcome.
+    async fn commit(&mut self, data: UploadedData, manifest: Manifest) -> Result<(), UploadError> {
+        let (id, upload) = (self.lease.id, self.lease.upload);
+        let since = tokio::time::Instant::now();
+        let mut pause = RETRY_FIRST;
+        let mut renewed = false;
+        loop {
+            let finished = self
+                .lease
+                .registry()
+                .finish_upload(id, upload, data.clone(), self.lease.quota)
+                .await;
+            let rejection = match finished {
+                Ok(_) => break,
+                Err(RegistryError::Rejected(Rejection::UploadLost)) if !renewed => {
+                    renewed = true;
+                    if self.lease.renew().await.is_ok() {
+                        continue;
+                    }
+                    Some(Rejection::UploadLost)
+                }
+                Err(RegistryError::Rejected(rejection)) => Some(rejection),
+                Err(RegistryError::Unavailable(error)) => {
+                    tracing::warn!(image.id = %id, %error, "the outcome of an upload is not known");
+                    None
+                }
+                // The node is stopping. The next process finds either the upload row or the active image.
+                Err(RegistryError::Fault(_)) => return Err(UploadError::Unknown),
+            };
+            if let Some(rejection) = rejection
+                && let Some(settled) = self.settle(rejection, &data).await
+            {
+                match settled {
+                    Settled::Applied => break,
+                    Settled::Ours(error) => {
+                        self.remove(Some(&data.location.url)).await;
+                        self.give_up().await;
+                        return Err(error);
+                    }
+                    Settled::NotOurs(error) => return Err(error),
+                }
+            }
+            if self.plane.registry.status().stopped.is_some() {
+                return Err(UploadError::Unknown);
+            }
+            if since.elapsed() > OUTCOME_PATIENCE {
+                self.tell(Err(UploadError::Unknown));
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(RETRY_MOST);
+        }
+        let name = ManifestName(data.manifest.name);
+        self.plane.data.manifests.insert(name, manifest);
+        Ok(())
+    }
+
+    /// Determines what a rejected commit means. Returns `None` if the registry could not be read and the caller should
+    /// retry.
+    async fn settle(&mut self, rejection: Rejection, data: &UploadedData) -> Option<Settled> {
+        let view = self.plane.registry.read().await.ok()?;
+        let image = view.image(self.lease.id).ok()?;
+        Some(settled(
+            rejection,
+            image.as_deref(),
+            self.lease.upload,
+            data,
+        ))
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.plane.data.live.lock().remove(&self.lease.upload);
+    }
+}
+
+/// Returns the format inspection rules for an image's data.
+pub fn rules(image: &Image, config: &Config) -> Rules {
+    let format = &config.image_format;
+    Rules {
+        disk_format: image.attributes.disk_format.clone().unwrap_or_default(),
+        container_format: image
+            .attributes
+            .container_format
+            .clone()
+            .unwrap_or_default(),
+        vmdk_allowed_types: format.vmdk_allowed_types.clone(),
+        require_match: format.require_image_format_match,
+        gpt_nonfatal: format.gpt_safety_checks_nonfatal.clone(),
+    }
+}

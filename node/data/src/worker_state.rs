@@ -1,0 +1,61 @@
+//! State that the workers of one node share, including the suspect copies that downloads report to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use glimpse_registry::image::{ImageId, Timestamp};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// State shared between the workers of one node.
+#[derive(Default)]
+pub struct Tidings {
+    /// Tracks how long each other node has been silent, by Raft ID.
+    pub silences: Mutex<BTreeMap<u64, Silence>>,
+    /// URLs of objects on this node's disks that their image's record does not list, by image and store.
+    pub strays: Mutex<BTreeMap<(ImageId, String), String>>,
+    /// Suspect copies that the store auditor checks ahead of its regular pass.
+    pub doubts: Mutex<BTreeSet<Doubt>>,
+    /// Images that may be in this node's spool, and when each last needed its spooled copy.
+    pub spooled: Mutex<BTreeMap<ImageId, Instant>>,
+    /// Stores that had no space for a copy, and when that happened.
+    pub full: Mutex<BTreeMap<String, Instant>>,
+    /// Stores with suspiciously many orphans, each with the time at which an operator confirmed them, if any.
+    pub alarms: Mutex<BTreeMap<String, Option<Instant>>>,
+}
+
+/// A copy in which a reader has encountered a defect.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Doubt {
+    pub image: ImageId,
+    pub store: String,
+    /// The node that served the copy. If this is unknown (`None`), this node's copy is assumed, if it has one.
+    pub holder: Option<String>,
+}
+
+impl Tidings {
+    /// Queues a copy for an early audit. If the queue already has `most` entries, the next regular pass checks the copy
+    /// instead.
+    pub fn doubt(&self, doubt: Doubt, most: usize) {
+        let mut doubts = self.doubts.lock();
+        if doubts.len() < most {
+            doubts.insert(doubt);
+        }
+    }
+
+    /// Allows the reaper to remove the current suspected orphans even though they exceed the safety limit. Returns
+    /// false if no store is over the limit.
+    pub fn confirm_orphans(&self) -> bool {
+        let mut alarms = self.alarms.lock();
+        alarms
+            .values_mut()
+            .for_each(|at| *at = Some(Instant::now()));
+        !alarms.is_empty()
+    }
+}
+
+/// Another node's last heartbeat, and the number of heartbeats that this node has written since.
+#[derive(Debug, Clone, Copy)]
+pub struct Silence {
+    pub last: Timestamp,
+    pub beats: u32,
+}

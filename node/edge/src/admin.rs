@@ -1,0 +1,151 @@
+//! The admin listener of an edge: `/live`, `/ready`, `/metrics`, `/status` and `/boot-sets`.
+
+use std::sync::Arc;
+
+use axum::{
+    Router,
+    extract::State,
+    response::{IntoResponse as _, Response},
+    routing::{get, post},
+};
+use http::{StatusCode, header::CONTENT_TYPE};
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use crate::{Edge, boots};
+
+struct Admin {
+    edge: Arc<Edge>,
+    stopping: CancellationToken,
+}
+
+pub(crate) fn router(edge: Arc<Edge>, stopping: CancellationToken) -> Router {
+    Router::new()
+        .route("/live", get(async || "alive\n"))
+        .route("/ready", get(ready))
+        .route("/metrics", get(metrics))
+        .route(
+            "/status",
+            get(async |State(admin)| told(admin, Admin::status).await),
+        )
+        .route(
+            "/boot-sets",
+            get(async |State(admin)| told(admin, Admin::boot_sets).await),
+        )
+        .route("/boot-sets/learn", post(learn))
+        .layer(axum::middleware::from_fn(
+            glimpse_http::admin::refuse_web_pages,
+        ))
+        .with_state(Arc::new(Admin { edge, stopping }))
+}
+
+/// Serves `/ready`. An offline edge is still ready, because serving while offline is its purpose.
+async fn ready(State(admin): State<Arc<Admin>>) -> Response {
+    match admin.not_ready() {
+        None => "ready\n".into_response(),
+        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
+    }
+}
+
+async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
+    let text = tokio::task::spawn_blocking(move || {
+        let Edge {
+            metrics,
+            config,
+            upstream,
+            ..
+        } = &*admin.edge;
+        metrics.observe_cache(&admin.edge.cache);
+        metrics.observe_process(&admin.edge.overload);
+        metrics.node_ready.set(admin.not_ready().is_none().into());
+        metrics
+            .download_transfers
+            .set(admin.edge.downloads.running() as i64);
+        let peers = admin.edge.site.iter().flat_map(|site| site.others());
+        metrics
+            .edge_peers
+            .set(peers.filter(|(_, is_up)| *is_up).count() as i64);
+        metrics.edge_offline.set(upstream.is_cut().into());
+        metrics.edge_rights.set(admin.edge.rights.count() as i64);
+        let bound = if upstream.is_cut() {
+            admin.edge.grace()
+        } else {
+            config.edge.right_ttl
+        };
+        metrics
+            .edge_right_bound
+            .set(bound.as_millis().div_ceil(1000) as i64);
+        metrics.encode()
+    });
+    let media = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    ([(CONTENT_TYPE, media)], text.await.unwrap_or_default()).into_response()
+}
+
+async fn learn(State(admin): State<Arc<Admin>>) -> Response {
+    let learned = boots::learn(&admin.edge, true).await;
+    told(admin, move |_| json!({ "learned": learned })).await
+}
+
+/// Builds a JSON response on a blocking thread, because looking up what is cached is too slow for the threads that
+/// serve requests.
+async fn told(admin: Arc<Admin>, tell: impl FnOnce(&Admin) -> Value + Send + 'static) -> Response {
+    let json = tokio::task::spawn_blocking(move || tell(&admin))
+        .await
+        .unwrap_or_default();
+    ([(CONTENT_TYPE, "application/json")], json.to_string()).into_response()
+}
+
+impl Admin {
+    fn not_ready(&self) -> Option<&'static str> {
+        self.stopping
+            .is_cancelled()
+            .then_some("the edge is stopping")
+    }
+
+    fn boot_sets(&self) -> Value {
+        let (sets, _): (Vec<_>, Vec<_>) = boots::list(&self.edge).into_iter().unzip();
+        json!({ "boot_sets": sets })
+    }
+
+    fn status(&self) -> Value {
+        let Edge {
+            metrics, upstream, ..
+        } = &*self.edge;
+        let addresses = upstream
+            .endpoints
+            .iter()
+            .map(|one| json!({"url": one.url, "up": one.is_up(), "cause": one.why_away()}));
+        let peers = self.edge.site.iter().flat_map(|site| site.others());
+        let peers = peers.map(|(peer, up)| json!({"url": peer.endpoint.url, "up": up, "cause": peer.endpoint.why_away()}));
+        let (images, sets) = (self.edge.images.all(), boots::list(&self.edge));
+        // The image table and this list hold two references. Any further reference means that the image is in use.
+        let transfers = images.iter().filter(|image| Arc::strong_count(image) > 2).map(|image| {
+            let held = self.edge.held(image, 0..image.count()) as u64 * u64::from(glimpse_cache::CHUNK_SIZE);
+            json!({"image": image.id.to_string(), "held_bytes": held.min(image.size()), "size": image.size()})
+        });
+        json!({
+            "name": self.edge.config.node.name,
+            "version": env!("CARGO_PKG_VERSION"),
+            "pid": std::process::id(),
+            "not_ready": self.not_ready().as_slice(),
+            "edge": {
+                "upstream": addresses.collect::<Vec<_>>(),
+                "offline_seconds": upstream.reach().cut.map(|since| since.elapsed().as_secs()),
+                "link": upstream.link.status(),
+                "site": {
+                    "peers": peers.collect::<Vec<_>>(),
+                    "received_bytes": metrics.edge_from_site.get(),
+                    "sent_bytes": metrics.edge_to_site.get(),
+                },
+                "served_bytes": metrics.edge_served.get(),
+                "hit_bytes": metrics.edge_hit.get(),
+                "saved_bytes": metrics.edge_served.get().saturating_sub(metrics.edge_link.get()),
+                "images": images.len(),
+                "rights": self.edge.rights.count(),
+                "boot_sets": sets.len(),
+                "boot_sets_held": sets.iter().filter(|(_, is_held)| *is_held).count(),
+                "transfers": transfers.collect::<Vec<_>>(),
+            },
+        })
+    }
+}

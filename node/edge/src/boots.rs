@@ -1,0 +1,259 @@
+//! Learns and prefetches boot sets, which are the chunks that a machine reads while it boots from an image. The edge
+//! records what a client reads after it has read the first byte, merges that into the image's set (`data/boot_set.rs`),
+//! and shares the set through a Glimpse upstream. When the next boot starts, the set is fetched ahead of the client's
+//! reads, and it stays pinned in the cache.
+//!
+//! Recording starts only with a read of the first byte, which every boot needs for a partition table or a header. A
+//! running machine has that byte in its own cache, so its occasional reads cannot push real boots out of a set.
+
+use std::{
+    collections::{HashMap, HashSet, hash_map::Entry},
+    net::IpAddr,
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use glimpse_cache::{CHUNK_SIZE, ChunkRef};
+use glimpse_protocol::boot_set::{BootSet, MOST_CHUNKS};
+use glimpse_registry::image::ImageId;
+use http::{HeaderValue, Method, header};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::{
+    Edge,
+    caller::Key,
+    data::{Reader, Run, Way},
+    upstream::Priority,
+};
+
+/// Minimum number of chunks in a boot. A client that reads fewer is only inspecting the image's header.
+const LEAST_CHUNKS: usize = 3;
+
+/// A client that reads fewer chunks than this is never classified as copying the image.
+const LARGE: usize = 64;
+
+/// How many chunks the reads of a sequential copy may be out of order.
+const DISORDER: u32 = 32;
+
+/// Maximum size in bytes of a boot set received from the upstream.
+const SET_BYTES: usize = 1 << 20;
+
+/// How often recording windows are closed and pins are updated.
+const TICK: Duration = Duration::from_millis(500);
+
+/// The boots that are being recorded, and the images whose boot sets are pinned.
+#[derive(Default)]
+pub(crate) struct Boots {
+    watched: Mutex<HashMap<(ImageId, IpAddr, Key), Boot>>,
+    pinned: Mutex<HashSet<ImageId>>,
+    pins_are_right: AtomicBool,
+}
+
+struct Boot {
+    began: Instant,
+    reader: Reader,
+    order: Vec<u32>,
+    seen: HashSet<u32>,
+}
+
+impl Boot {
+    /// Returns true if the reads look like a copy made with small ranges, such as by `qemu-img convert`: the client has
+    /// read nearly all the data, or has only moved forwards.
+    fn is_copy(&self) -> bool {
+        if self.order.len() < LARGE {
+            return false;
+        }
+        let image = &self.reader.image;
+        let has_data = |index: &u32| image.chunk(*index) != Some(ChunkRef::Zero);
+        let read = self.order.iter().copied().filter(has_data).count();
+        let mut front = 0;
+        let goes_on = |index: &u32| {
+            front = front.max(*index);
+            front - index <= DISORDER
+        };
+        read * 10 >= (0..image.count()).filter(has_data).count() * 9
+            || self.order.iter().all(goes_on)
+    }
+}
+
+impl Boots {
+    /// Marks the pins as outdated after a boot set, or the digest of one of its chunks, has changed.
+    pub(crate) fn repin(&self) {
+        self.pins_are_right.store(false, Ordering::Relaxed);
+    }
+}
+
+impl Reader {
+    /// Records a read by a machine that may be booting. A read of the first byte starts the recording and prefetches
+    /// the boot set.
+    pub(crate) fn note_boot(&self, bytes: Range<u64>) {
+        let key = (self.image.id, self.caller.address, self.caller.key);
+        let mut watched = self.edge.boots.watched.lock();
+        let has_room = watched.len() < self.edge.config.edge.boot_sets.max_boots;
+        let boot = match watched.entry(key) {
+            Entry::Occupied(boot) => boot.into_mut(),
+            Entry::Vacant(place) if bytes.start == 0 && has_room => {
+                tokio::spawn(self.at(Priority::Interactive).fetch_boot_set());
+                place.insert(Boot {
+                    began: Instant::now(),
+                    reader: self.clone(),
+                    order: Vec::new(),
+                    seen: HashSet::new(),
+                })
+            }
+            Entry::Vacant(_) => return,
+        };
+        if boot.order.len() <= MOST_CHUNKS {
+            let indexes = Self::indexes(&bytes).take(MOST_CHUNKS + 1);
+            boot.order
+                .extend(indexes.filter(|index| boot.seen.insert(*index)));
+        }
+    }
+
+    async fn fetch_boot_set(self) {
+        // Include cached chunks too, because they may have to be read from disk and verified.
+        let mut run = Run::new(self.clone(), self.boot_set().await);
+        while let Ok(Some(_)) = run.next_within(Duration::ZERO).await {}
+        self.edge.boots.repin();
+    }
+
+    /// Updates the pins immediately. Returns true if this image's boot set fits within the pinning budget.
+    pub(crate) async fn pin_boot_set(&self) -> bool {
+        let edge = Arc::clone(&self.edge);
+        let id = self.image.id;
+        let pinned = tokio::task::spawn_blocking(move || {
+            pin(&edge);
+            edge.boots.pinned.lock().contains(&id)
+        });
+        pinned.await.unwrap_or(false)
+    }
+
+    /// Returns the chunks of the image's boot set: the upstream's set if it has one, otherwise this edge's own.
+    pub(crate) async fn boot_set(&self) -> Vec<u32> {
+        self.exchange(None).await;
+        let set = self.image.boot_set.lock();
+        set.chunks()
+    }
+
+    /// Reports `boot`, if given, to the upstream, and adopts the upstream's boot set if it has one.
+    async fn exchange(&self, boot: Option<Vec<u32>>) {
+        if self.image.way() != Way::Chunks {
+            return;
+        }
+        let path = format!("/v2/images/{}/glimpse/v1/bootset", self.image.id);
+        let make = || match &boot {
+            None => self.caller.request(Method::GET, &path),
+            Some(boot) => {
+                let mut request = self.caller.request(Method::POST, &path);
+                request.headers_mut().insert(
+                    header::CONTENT_TYPE,
+                    HeaderValue::from_static("application/json"),
+                );
+                request.map(|_| json!({ "chunks": boot }).to_string().into())
+            }
+        };
+        let told = self
+            .edge
+            .upstream
+            .get(make, SET_BYTES)
+            .await
+            .unwrap_or_default();
+        let mut set = BootSet::default();
+        for boot in serde_json::from_slice::<BootSet>(&told)
+            .unwrap_or_default()
+            .boots
+        {
+            set.add(boot, self.image.count());
+        }
+        if !set.boots.is_empty()
+            && std::mem::replace(&mut *self.image.boot_set.lock(), set.clone()) != set
+        {
+            self.image.changed();
+            self.edge.boots.repin();
+        }
+    }
+}
+
+/// Periodically closes expired recording windows and updates the pins, for as long as the edge runs.
+pub(crate) async fn watch(edge: Arc<Edge>) {
+    loop {
+        learn(&edge, false).await;
+        tokio::time::sleep(TICK).await;
+    }
+}
+
+/// Adds to the boot sets each recorded boot whose window has expired, or every recorded boot if `all` is true. Returns
+/// the number of boots added.
+pub(crate) async fn learn(edge: &Arc<Edge>, all: bool) -> usize {
+    let window = edge.config.edge.boot_sets.window;
+    let is_over = |_: &_, boot: &mut Boot| all || boot.began.elapsed() >= window;
+    let mut over: Vec<_> = edge
+        .boots
+        .watched
+        .lock()
+        .extract_if(is_over)
+        .map(|(_, boot)| boot)
+        .collect();
+    over.retain(|boot| {
+        let image = &boot.reader.image;
+        let is_one = !window.is_zero() && boot.order.len() >= LEAST_CHUNKS && !boot.is_copy();
+        is_one && image.boot_set.lock().add(boot.order.clone(), image.count())
+    });
+    let learned = over.len();
+    for Boot { reader, order, .. } in over {
+        reader.image.changed();
+        edge.boots.repin();
+        reader.exchange(Some(order)).await;
+    }
+    if !edge.boots.pins_are_right.swap(true, Ordering::Relaxed) {
+        let edge = Arc::clone(edge);
+        drop(tokio::task::spawn_blocking(move || pin(&edge)).await);
+    }
+    learned
+}
+
+/// Pins the boot sets of the most recently used images, up to `cache.pinned_size`.
+fn pin(edge: &Edge) {
+    let most = (edge.config.cache.most_pinned() / u64::from(CHUNK_SIZE)) as usize;
+    // Hold the lock throughout, so that of two concurrent calls, the one that saw the later state wins.
+    let (mut names, mut pinned) = (HashSet::new(), edge.boots.pinned.lock());
+    pinned.clear();
+    for image in edge.images.all() {
+        let chunks = image.boot_set.lock().chunks();
+        let more: HashSet<_> = chunks
+            .iter()
+            .filter_map(|index| image.name(*index))
+            .filter(|name| !names.contains(name))
+            .collect();
+        if !chunks.is_empty() && names.len() + more.len() <= most {
+            names.extend(more);
+            pinned.insert(image.id);
+        }
+    }
+    edge.cache.pin(names);
+}
+
+/// Returns a JSON description of each boot set for operators, and whether the set is fully cached.
+pub(crate) fn list(edge: &Edge) -> Vec<(Value, bool)> {
+    let pinned = edge.boots.pinned.lock().clone();
+    let listed = edge.images.all().into_iter().filter_map(|image| {
+        let set = Some(image.boot_set.lock().clone()).filter(|set| !set.boots.is_empty())?;
+        let chunks = set.chunks();
+        let held = edge.held(&image, chunks.iter().copied());
+        let row = json!({
+            "image": image.id.to_string(),
+            "boots": set.boots.len(),
+            "chunks": chunks,
+            "held": held,
+            "pinned": pinned.contains(&image.id),
+        });
+        Some((row, held == chunks.len()))
+    });
+    listed.collect()
+}

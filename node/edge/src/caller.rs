@@ -1,0 +1,94 @@
+//! The identity of a client as an edge sees it: the headers that authenticate the client to the upstream, and a salted
+//! hash of those headers.
+//!
+//! A request that the edge makes on a client's behalf carries these headers and no others from the client. Two clients
+//! with the same hash therefore get the same response, whatever else they send.
+
+use std::{net::IpAddr, sync::Arc};
+
+use axum::body::Body;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header};
+
+use crate::{Edge, proxy::fields};
+
+const CREDENTIALS: [&str; 4] = [
+    "x-auth-token",
+    "x-storage-token",
+    "x-service-token",
+    "authorization",
+];
+
+/// Maximum total size of the credential headers. With headers close to the upstream's own limit, one client could make
+/// it reject a request that the edge makes for all clients.
+const MOST_BYTES: usize = 4 << 10;
+
+/// Maximum number of `Via` entries of other edges that are forwarded. They are used to detect loops.
+const MOST_HOPS: usize = 8;
+
+/// The salted hash of a client's credential headers.
+pub(crate) type Key = [u8; 32];
+
+/// A client's credential headers, their hash and its address. The credentials are secret, so this type is never
+/// persisted and does not implement `Debug`.
+pub(crate) struct Caller {
+    pub(crate) key: Key,
+    pub(crate) address: IpAddr,
+    /// True if the credential headers are too large. The edge makes no requests of its own on behalf of such a client.
+    pub(crate) is_outsized: bool,
+    headers: Vec<(HeaderName, HeaderValue)>,
+}
+
+impl Caller {
+    /// Identifies the client that sent `headers` from `address`.
+    pub(crate) fn of(edge: &Edge, headers: &HeaderMap, address: IpAddr) -> Arc<Self> {
+        let mut hash = blake3::Hasher::new_keyed(&edge.rights.salt);
+        let mut kept = Vec::new();
+        for (name, value) in headers {
+            let text = name.as_str();
+            if !(CREDENTIALS.contains(&text) || glimpse_auth::IDENTITY_HEADERS.contains(&text)) {
+                continue;
+            }
+            // A newline is a safe separator, because neither a name nor a value can contain one.
+            for part in [text.as_bytes(), b"\n", value.as_bytes(), b"\n"] {
+                hash.update(part);
+            }
+            // Copy the value, because the original keeps the whole read buffer alive.
+            if let Ok(mut value) = HeaderValue::from_bytes(value.as_bytes()) {
+                value.set_sensitive(true);
+                kept.push((name.clone(), value));
+            }
+        }
+        let hops = fields::edges_passed(headers).take(MOST_HOPS);
+        let hops = hops.filter_map(|hop| HeaderValue::try_from(format!("1.1 {hop}")).ok());
+        kept.extend(hops.map(|hop| (header::VIA, hop)));
+        Arc::new(Self {
+            key: hash.finalize().into(),
+            is_outsized: hash.count() > MOST_BYTES as u64,
+            address,
+            headers: kept,
+        })
+    }
+
+    /// Builds a request with the client's credentials.
+    pub(crate) fn request(&self, method: Method, path: &str) -> Request<Body> {
+        let mut request = anonymous(method, path);
+        request.headers_mut().extend(self.headers.iter().cloned());
+        request
+    }
+
+    /// Returns the client's headers, for verifying its credentials locally.
+    pub(crate) fn headers(&self) -> HeaderMap {
+        self.headers.iter().cloned().collect()
+    }
+}
+
+/// Builds a request from the edge itself, without credentials.
+pub(crate) fn anonymous(method: Method, path: &str) -> Request<Body> {
+    let mut request = Request::new(Body::empty());
+    *request.method_mut() = method;
+    // Parsing cannot fail, because the paths consist of ids and numbers.
+    *request.uri_mut() = Uri::try_from(path).unwrap_or_default();
+    let agent = HeaderValue::from_static(concat!("glimpse-edge/", env!("CARGO_PKG_VERSION")));
+    request.headers_mut().insert(header::USER_AGENT, agent);
+    request
+}

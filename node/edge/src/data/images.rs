@@ -1,0 +1,294 @@
+//! The table of images that an edge knows. This module adds images to it, saves them to disk, and discards the data of
+//! an image that fails verification.
+
+use std::{
+    collections::{HashMap, HashSet},
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use bytes::Bytes;
+use glimpse_cache::{CHUNK_SIZE, ChunkRef, Manifest, ManifestName};
+use glimpse_config::Config;
+use glimpse_host::flights::Flights;
+use glimpse_registry::image::ImageId;
+use http::{HeaderMap, Method, header};
+use parking_lot::RwLock;
+use tokio::{sync::Semaphore, time::Instant};
+
+use super::image::{Facts, Image, Proof, Tag, Way};
+use crate::{Edge, Failure, caller::Caller, download::VERIFIED, keeper};
+
+/// Maximum number of times that the backoff after a hash mismatch is doubled.
+const DOUBLINGS: u32 = 7;
+
+/// What the upstream's response headers for a download say about an image.
+pub(crate) struct Offer {
+    /// The image's size in bytes, if the response gives it.
+    pub(crate) length: Option<u64>,
+    pub(crate) has_ranges: bool,
+    pub(crate) headers: HeaderMap,
+}
+
+/// The images that an edge knows, and the limits on concurrent fetches that they share.
+pub(crate) struct Images {
+    all: RwLock<HashMap<ImageId, Arc<Image>>>,
+    most: usize,
+    folder: PathBuf,
+    /// True if the directory may contain files of images that are not in the table.
+    has_leftovers: AtomicBool,
+    manifests: Flights<Result<Arc<Manifest>, Failure>>,
+    /// Single-flight fetches of chunks whose digests are not known yet. The cache deduplicates fetches of the other
+    /// chunks.
+    pub(super) fills: Flights<Result<Bytes, Failure>>,
+    /// Permits for full downloads of images that the upstream does not serve in ranges.
+    pub(super) sweeps: Semaphore,
+    /// Permits for uploads that are cached as they pass through the edge.
+    pub(super) tees: Arc<Semaphore>,
+}
+
+impl Images {
+    /// Loads the images that are saved in `folder`. Blocks on disk I/O.
+    pub(crate) fn open(config: &Config, folder: PathBuf) -> Self {
+        let saved =
+            names_in(&folder).filter_map(|name| Image::restore(keeper::read(&folder, &name)?));
+        Self {
+            all: RwLock::new(saved.map(|image| (image.id, Arc::new(image))).collect()),
+            most: config.edge.max_images,
+            folder,
+            has_leftovers: true.into(),
+            manifests: Flights::new(config.limits.concurrent_downloads),
+            fills: Flights::new(config.limits.concurrent_downloads * config.edge.link.max_parallel),
+            sweeps: Semaphore::new(config.edge.link.max_parallel),
+            tees: Arc::new(Semaphore::new(config.limits.concurrent_uploads)),
+        }
+    }
+
+    /// Saves the images that have changed, and deletes the files of images that are no longer in the table. Blocks on
+    /// disk I/O.
+    pub(crate) fn save(&self) -> Result<(), String> {
+        let is_known = |name: &str| {
+            name.parse()
+                .is_ok_and(|id| self.all.read().contains_key(&id))
+        };
+        if self.has_leftovers.swap(false, Ordering::Relaxed) {
+            for gone in names_in(&self.folder).filter(|name| !is_known(name)) {
+                drop(std::fs::remove_file(self.folder.join(gone)));
+            }
+        }
+        self.all()
+            .iter()
+            .try_for_each(|image| match image.to_save() {
+                Some(saved) => keeper::write(&self.folder, &image.id.to_string(), &saved)
+                    .inspect_err(|_| image.changed()),
+                None => Ok(()),
+            })
+    }
+
+    pub(crate) fn get(&self, id: ImageId, tag: &Tag) -> Option<Arc<Image>> {
+        self.all
+            .read()
+            .get(&id)
+            .filter(|image| image.tag == *tag)
+            .cloned()
+    }
+
+    /// Returns how the image with this id was last fetched from the upstream.
+    pub(crate) fn way(&self, id: ImageId) -> Option<Way> {
+        self.all.read().get(&id).map(|image| image.way())
+    }
+
+    /// Returns all images, most recently used first.
+    pub(crate) fn all(&self) -> Vec<Arc<Image>> {
+        let mut all: Vec<_> = self.all.read().values().cloned().collect();
+        all.sort_by_cached_key(|image| (std::cmp::Reverse(image.used()), image.id));
+        all
+    }
+
+    /// Adds an image to the table, or returns the existing entry if another task added it first. If the table is full,
+    /// evicts the least recently used image.
+    fn add(&self, new: Image) -> Arc<Image> {
+        let mut all = self.all.write();
+        if let Some(known) = all.get(&new.id).filter(|known| known.tag == new.tag) {
+            return Arc::clone(known);
+        }
+        if all.len() >= self.most
+            && let Some(oldest) = all
+                .values()
+                .min_by_key(|image| image.used())
+                .map(|image| image.id)
+        {
+            all.remove(&oldest);
+            self.has_leftovers.store(true, Ordering::Relaxed);
+        }
+        let new = Arc::new(new);
+        all.insert(new.id, Arc::clone(&new));
+        new
+    }
+}
+
+fn names_in(folder: &Path) -> impl Iterator<Item = String> + use<> {
+    let files = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    files.filter_map(|file| file.file_name().into_string().ok())
+}
+
+/// Returns the edge's entry for the image that `record` describes, creating it if necessary. `offer` comes from a
+/// download that the upstream has just started for this client.
+pub(crate) async fn meet(
+    edge: &Arc<Edge>,
+    caller: &Arc<Caller>,
+    id: ImageId,
+    record: &[u8],
+    offer: &Offer,
+) -> Result<Arc<Image>, Failure> {
+    let mut facts: Facts =
+        serde_json::from_slice(record).or(Err(Failure::Unfit("its record is unreadable")))?;
+    let etag = offer
+        .headers
+        .get(header::ETAG)
+        .and_then(|etag| etag.to_str().ok());
+    facts.etag = etag.filter(|_| facts.hash().is_none()).map(str::to_owned);
+    let most = edge
+        .config
+        .limits
+        .image_size_cap
+        .min(u64::from(u32::MAX) * u64::from(CHUNK_SIZE));
+    let size = facts.size.filter(|size| (1..=most).contains(size));
+    let size = size.ok_or(Failure::Unfit(
+        "its size is unknown, 0, or above limits.image_size_cap",
+    ))?;
+    if offer.length.is_some_and(|length| length != size) {
+        return Err(Failure::Wrong(
+            "the data has another length than its record says",
+        ));
+    }
+    if let Some(known) = edge.images.get(id, &facts.tag(id)) {
+        return Ok(known);
+    }
+    let image = Image::new(
+        id,
+        facts,
+        if offer.has_ranges {
+            Way::Ranges
+        } else {
+            Way::Whole
+        },
+    );
+    if let Some(name) = etag.and_then(manifest_name)
+        && let Some(manifest) = manifest(edge, caller, &image, name).await?
+    {
+        let is_weak = offer.headers.get(VERIFIED) == Some(&Proof::field(Some(Proof::Checksum)));
+        image.prove(
+            Arc::unwrap_or_clone(manifest),
+            if is_weak {
+                Proof::Checksum
+            } else {
+                Proof::Chunks
+            },
+        );
+        image.set_way(Way::Chunks);
+    } else if image.facts.hash().is_none() {
+        return Err(Failure::Unfit("it has neither a manifest nor a hash"));
+    } else if image.way() == Way::Whole {
+        super::sweep::check_size(edge, &image)?;
+    }
+    Ok(edge.images.add(image))
+}
+
+/// Parses an `ETag` as a manifest digest, which is what a Glimpse upstream sends for image data.
+fn manifest_name(etag: &str) -> Option<ManifestName> {
+    let name = hex::decode(etag.strip_prefix('"')?.strip_suffix('"')?).ok()?;
+    name.try_into().ok().map(ManifestName)
+}
+
+/// Fetches an image's manifest, sharing one request among concurrent callers. Returns `None` if the upstream does not
+/// provide one.
+async fn manifest(
+    edge: &Arc<Edge>,
+    caller: &Arc<Caller>,
+    image: &Image,
+    name: ManifestName,
+) -> Result<Option<Arc<Manifest>>, Failure> {
+    let path = format!("/v2/images/{}/glimpse/v1/manifest", image.id);
+    // The size limit allows for the worst case, in which each chunk is a separate run in the manifest.
+    let (most, size) = (64 + 37 * image.count() as usize, image.size());
+    let fetch = || {
+        let (edge, caller) = (Arc::clone(edge), Arc::clone(caller));
+        async move {
+            let body = edge
+                .upstream
+                .get(|| caller.request(Method::GET, &path), most)
+                .await;
+            body.and_then(|body| {
+                let manifest = Manifest::decode(name, &body)
+                    .ok()
+                    .filter(|one| one.length() == size);
+                manifest
+                    .map(Arc::new)
+                    .ok_or(Failure::Wrong("the manifest is not that of the image"))
+            })
+        }
+    };
+    match edge
+        .images
+        .manifests
+        .answer(image.tag, || None, fetch)
+        .await
+        .or(Err(Failure::Busy))?
+    {
+        Ok(manifest) => Ok(Some(manifest)),
+        Err(Failure::Refused(status)) if !status.is_server_error() => Ok(None),
+        Err(failure) => Err(failure),
+    }
+}
+
+impl Edge {
+    /// Discards everything that was fetched for an unverified image, aborts its transfers, and starts a backoff before
+    /// it is fetched again.
+    pub(super) fn discard(&self, image: &Image) -> Failure {
+        let pause = self.config.edge.mismatch_pause * (1 << image.strikes.min(DOUBLINGS));
+        let Some(had) = image.condemn() else {
+            return Failure::Mismatch(pause);
+        };
+        self.metrics.edge_mismatches.inc();
+        self.rights.reread(image.id);
+        tracing::error!(
+            image.id = %image.id,
+            pause_s = pause.as_secs(),
+            "the upstream's data is not that of its hash: all of it is thrown away"
+        );
+        let mut anew = Image::new(image.id, image.facts.clone(), image.way());
+        (anew.strikes, anew.banned) = (image.strikes + 1, Some(Instant::now() + pause));
+        if let Some(known) = self
+            .images
+            .all
+            .write()
+            .get_mut(&image.id)
+            .filter(|known| known.tag == image.tag)
+        {
+            *known = Arc::new(anew);
+        }
+        let (cache, others) = (Arc::clone(&self.cache), self.images.all());
+        tokio::task::spawn_blocking(move || {
+            // Keep the chunks that other images also use. Otherwise anyone who can create a corrupt image could evict
+            // other images' chunks.
+            let mut had: HashSet<_> = had
+                .into_iter()
+                .filter_map(|chunk| match chunk {
+                    ChunkRef::Data(name) => Some(name),
+                    ChunkRef::Zero => None,
+                })
+                .collect();
+            for other in others {
+                for name in (0..other.count()).filter_map(|index| other.name(index)) {
+                    had.remove(&name);
+                }
+            }
+            cache.forget(had);
+        });
+        Failure::Mismatch(pause)
+    }
+}

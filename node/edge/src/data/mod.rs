@@ -1,0 +1,24 @@
+//! Fetches, verifies and caches image data at an edge.
+//!
+//! A Glimpse upstream provides a manifest with each image, so every chunk is verified on its own. With any other
+//! upstream, each chunk's digest is computed as it arrives, and the complete image is then verified against the hash in
+//! its record (see `proof`).
+
+mod cutter;
+mod image;
+mod images;
+mod origin;
+mod proof;
+mod read_ahead;
+mod reader;
+mod sweep;
+mod tee;
+
+pub(crate) use self::{image::Image, reader::Reader};
+pub(crate) use self::{
+    image::{Proof, Tag, Way},
+    images::{Images, Offer, meet},
+    proof::Witness,
+    read_ahead::Run,
+    tee::Tee,
+};

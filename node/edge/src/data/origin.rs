@@ -1,0 +1,143 @@
+//! Fetches one chunk from the upstream, using the best method that the upstream supports. Every response is validated
+//! before it is used.
+
+use axum::body::Body;
+use bytes::Bytes;
+use glimpse_cache::CHUNK_SIZE;
+use glimpse_http::range::content_range;
+use glimpse_protocol::batch;
+use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use tokio::time::{Instant, timeout};
+
+use super::{Reader, Way, sweep};
+use crate::{
+    Failure,
+    upstream::{Answer, Turn},
+};
+
+/// Fetches the chunk at `index`. Its length is checked, but its content is not verified yet.
+pub(super) async fn fetch(
+    reader: &Reader,
+    index: u32,
+    mut turn: Option<Turn>,
+) -> Result<Bytes, Failure> {
+    let (image, upstream) = (&reader.image, &reader.edge.upstream);
+    if upstream.is_cut() {
+        return Err(Failure::CutOff);
+    }
+    if image.way() != Way::Whole {
+        if turn.is_none() {
+            turn = Some(upstream.link.turn(reader.priority).await);
+        }
+        let began = Instant::now();
+        if image.way() == Way::Chunks {
+            match by_index(reader, index, &mut turn).await {
+                // Either the chunk API has been disabled or the image has been deleted. The range request shows which.
+                Err(Failure::Refused(StatusCode::NOT_FOUND)) => {}
+                came => return came.inspect(|_| upstream.link.note(began.elapsed())),
+            }
+        }
+        if let Some(bytes) = by_range(reader, index, &mut turn).await? {
+            upstream.link.note(began.elapsed());
+            return Ok(bytes);
+        }
+        image.set_way(Way::Whole);
+    }
+    drop(turn);
+    sweep::wait_for(reader, index).await
+}
+
+/// Sends a request to the upstream. If the response takes long to start, the link permit is released: the link is not
+/// the bottleneck then, and one slow image must not delay all others.
+async fn ask(
+    reader: &Reader,
+    make: impl Fn() -> Request<Body>,
+    turn: &mut Option<Turn>,
+) -> Result<Response<Answer>, Failure> {
+    let mut asking = std::pin::pin!(reader.edge.upstream.ask(make));
+    if let Ok(answered) = timeout(reader.edge.config.edge.health_timeout, &mut asking).await {
+        return answered;
+    }
+    *turn = None;
+    asking.await
+}
+
+async fn by_index(reader: &Reader, index: u32, turn: &mut Option<Turn>) -> Result<Bytes, Failure> {
+    let path = format!(
+        "/v2/images/{}/glimpse/v1/chunks?at={index}",
+        reader.image.id
+    );
+    let make = || {
+        let mut request = reader.caller.request(Method::GET, &path);
+        request
+            .headers_mut()
+            .insert("priority", reader.priority.field());
+        request
+    };
+    let len = reader.image.len(index);
+    let (head, body) = ask(reader, make, turn).await?.into_parts();
+    if head.status != StatusCode::OK {
+        return Err(Failure::Refused(head.status));
+    }
+    let frame = body.whole(batch::HEAD + len as usize).await?;
+    let decoded = tokio::task::spawn_blocking(move || batch::decode(&frame, index, len));
+    decoded.await.or(Err(Failure::Busy))?.or(Err(Failure::Wrong(
+        "it is not the chunk that was asked for",
+    )))
+}
+
+/// Fetches a chunk with a range request. Returns `None` if the upstream does not support ranges.
+async fn by_range(
+    reader: &Reader,
+    index: u32,
+    turn: &mut Option<Turn>,
+) -> Result<Option<Bytes>, Failure> {
+    let (image, start) = (&reader.image, u64::from(index) * u64::from(CHUNK_SIZE));
+    let len = image.len(index);
+    let part = start..start + u64::from(len);
+    let path = format!("/v2/images/{}/file", image.id);
+    let make = || {
+        let mut request = reader.caller.request(Method::GET, &path);
+        let range = HeaderValue::try_from(format!("bytes={start}-{}", part.end - 1));
+        request
+            .headers_mut()
+            .extend(range.map(|range| (header::RANGE, range)));
+        request
+            .headers_mut()
+            .insert("priority", reader.priority.field());
+        request
+    };
+    let (head, body) = ask(reader, make, turn).await?.into_parts();
+    match head.status {
+        StatusCode::PARTIAL_CONTENT => {}
+        StatusCode::OK | StatusCode::BAD_REQUEST => return Ok(None),
+        other => return Err(Failure::Refused(other)),
+    }
+    if head.headers.get(header::CONTENT_RANGE) != Some(&content_range(&part, image.size())) {
+        return Err(Failure::Wrong("it is not the range that was asked for"));
+    }
+    check_data(reader, &head.headers)?;
+    let bytes = body.whole(len as usize).await?;
+    match bytes.len() == len as usize {
+        true => Ok(Some(bytes)),
+        false => Err(Failure::Wrong("it is too short")),
+    }
+}
+
+/// Fails if the response headers show a content coding, or a checksum other than the image's. The image's id may have
+/// been reused for another image.
+pub(super) fn check_data(reader: &Reader, headers: &http::HeaderMap) -> Result<(), Failure> {
+    let said = headers.get("content-md5").filter(|md5| md5.len() == 32);
+    let checksum = reader.image.facts.checksum.as_deref();
+    if said
+        .zip(checksum)
+        .is_some_and(|(said, known)| !said.as_bytes().eq_ignore_ascii_case(known.as_bytes()))
+    {
+        reader.edge.rights.doubt(reader.image.id);
+        return Err(Failure::Wrong("it has other data than the record says"));
+    }
+    match headers.get(header::CONTENT_ENCODING) {
+        Some(coding) if coding != "identity" => Err(Failure::Wrong("it has a content coding")),
+        Some(_) | None => Ok(()),
+    }
+}

@@ -1,0 +1,104 @@
+//! Fetches an image from an upstream that does not support ranges. A single full download, called a sweep, caches each
+//! chunk and hands it to the readers that wait for it. A reader that needs a chunk which the sweep has already passed,
+//! and which has been evicted, waits for the next sweep.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use http::{Method, StatusCode};
+use http_body_util::BodyExt as _;
+use parking_lot::Mutex;
+use tokio::{sync::oneshot, time::timeout};
+
+use super::{Image, Reader, cutter::Cutter, origin};
+use crate::{Edge, Failure, upstream::Priority};
+
+type Waiting = HashMap<u32, Vec<oneshot::Sender<Result<Bytes, Failure>>>>;
+
+/// The readers that wait for each chunk, or `None` if no sweep is running.
+#[derive(Default)]
+pub(super) struct Sweep(Mutex<Option<Waiting>>);
+
+/// Rejects an image that is too large to stay in the cache, because each evicted chunk would cost another full
+/// download.
+pub(super) fn check_size(edge: &Edge, image: &Image) -> Result<(), Failure> {
+    let unfit = Failure::Unfit("it comes only whole, and is larger than half the cache");
+    edge.has_room_for(image).then_some(()).ok_or(unfit)
+}
+
+/// Waits until a sweep reaches the chunk at `index`, starting one if necessary.
+pub(super) async fn wait_for(reader: &Reader, index: u32) -> Result<Bytes, Failure> {
+    check_size(&reader.edge, &reader.image)?;
+    let (give, take) = oneshot::channel();
+    {
+        let mut waiting = reader.image.sweep.0.lock();
+        // Check again under the lock, because the sweep may just have passed this chunk.
+        if let Some(bytes) = reader.at_hand(index) {
+            return Ok(bytes);
+        }
+        if waiting.is_none() {
+            tokio::spawn(run(reader.clone()));
+        }
+        waiting
+            .get_or_insert_default()
+            .entry(index)
+            .or_default()
+            .push(give);
+    }
+    take.await.unwrap_or(Err(Failure::Busy))
+}
+
+async fn run(reader: Reader) {
+    let _place = reader.edge.images.sweeps.acquire().await;
+    loop {
+        let passed = once(&reader).await;
+        let mut waiting = reader.image.sweep.0.lock();
+        let left = waiting.take().unwrap_or_default();
+        match passed {
+            Ok(()) if left.is_empty() => return,
+            Ok(()) => *waiting = Some(left),
+            Err(failure) => {
+                for give in left.into_values().flatten() {
+                    drop(give.send(Err(failure.clone())));
+                }
+                return;
+            }
+        }
+    }
+}
+
+async fn once(reader: &Reader) -> Result<(), Failure> {
+    let image = &reader.image;
+    let path = format!("/v2/images/{}/file", image.id);
+    let response = reader
+        .edge
+        .upstream
+        .ask(|| reader.caller.request(Method::GET, &path))
+        .await?;
+    if response.status() != StatusCode::OK {
+        return Err(Failure::Refused(response.status()));
+    }
+    origin::check_data(reader, response.headers())?;
+    let mut cutter = Cutter::new(response.into_body().into_data_stream());
+    for index in 0..image.count() {
+        // Queue for the link at bulk priority, but release the permit immediately. Limit the wait so that the upstream
+        // does not close the connection.
+        let turn = reader.edge.upstream.link.turn(Priority::Bulk);
+        drop(timeout(reader.edge.config.edge.health_timeout, turn).await);
+        let chunk = cutter.next(image.len(index)).await?;
+        if chunk.len() < image.len(index) as usize {
+            return Err(Failure::Wrong("it is too short"));
+        }
+        reader.learn(index, chunk.clone()).await?;
+        let waiting = image
+            .sweep
+            .0
+            .lock()
+            .as_mut()
+            .and_then(|all| all.remove(&index));
+        for give in waiting.unwrap_or_default() {
+            drop(give.send(Ok(chunk.clone())));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,107 @@
+//! Caches an upload as it passes through the edge, so that the image need not be fetched back over the link. The cached
+//! bytes become the image's data only if their hash matches the one that the upstream recorded.
+
+use std::{convert::Infallible, sync::Arc};
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use glimpse_cache::{CHUNK_SIZE, Keep, Manifest};
+use glimpse_protocol::hashes::{Algorithm, Pair};
+use glimpse_registry::image::ImageId;
+use tokio::sync::mpsc;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{Proof, Reader, cutter::Cutter};
+use crate::{Edge, caller::Caller, upstream::Priority};
+
+/// Maximum number of upload buffers that wait to be hashed and cached.
+const QUEUE: usize = 16;
+
+/// A background task that hashes and caches a copy of one upload.
+pub(crate) struct Tee {
+    input: mpsc::Sender<Bytes>,
+    task: AbortOnDropHandle<Option<Taken>>,
+}
+
+struct Taken {
+    manifest: Manifest,
+    hashes: [(Algorithm, Vec<u8>); 2],
+}
+
+impl Tee {
+    /// Starts the task. Returns `None` if `limits.concurrent_uploads` uploads are already being cached.
+    pub(crate) fn new(edge: &Arc<Edge>) -> Option<Self> {
+        let place = Arc::clone(&edge.images.tees).try_acquire_owned().ok()?;
+        let (edge, (input, pieces)) = (Arc::clone(edge), mpsc::channel(QUEUE));
+        let task = tokio::spawn(async move {
+            let _place = place;
+            take(&edge, pieces).await
+        });
+        Some(Self {
+            input,
+            task: AbortOnDropHandle::new(task),
+        })
+    }
+
+    /// Returns the channel into which the upload's bytes are copied.
+    pub(crate) fn input(&self) -> mpsc::Sender<Bytes> {
+        self.input.clone()
+    }
+
+    /// Attaches the cached chunks to the image after the upstream has accepted the upload, if the hash matches. Staged
+    /// data has no hash yet, but a later manifest will find its chunks in the cache by digest.
+    pub(crate) async fn adopt(self, edge: &Arc<Edge>, caller: &Arc<Caller>, id: ImageId) {
+        drop(self.input);
+        let taken = tokio::time::timeout(edge.config.edge.health_timeout, self.task);
+        let (Ok(Ok(Some(taken))), Ok(right)) = tokio::join!(taken, edge.right(caller, id)) else {
+            return;
+        };
+        let (image, [md5, hash]) = (right.image, &taken.hashes);
+        let is_wanted = |(made, hash): &(Algorithm, Vec<u8>), wanted: Option<(Algorithm, &str)>| {
+            let is_so = |(algorithm, text)| {
+                algorithm == *made && hex::encode(hash).eq_ignore_ascii_case(text)
+            };
+            wanted.is_some_and(is_so) && taken.manifest.length() == image.size()
+        };
+        if let Some((algorithm, _)) = [md5, hash]
+            .into_iter()
+            .find(|one| is_wanted(one, image.facts.hash()))
+        {
+            image.prove(taken.manifest, Proof::by(*algorithm));
+        } else if is_wanted(
+            md5,
+            Some(Algorithm::Md5).zip(image.facts.checksum.as_deref()),
+        ) {
+            // The upstream uses a different hash algorithm, so compute that hash from the cached chunks.
+            for index in 0..image.count() {
+                image.learn(index, taken.manifest.chunk(index));
+            }
+            Reader::new(Arc::clone(edge), Arc::clone(caller), image, Priority::Bulk).prove_aside();
+        }
+    }
+}
+
+async fn take(edge: &Edge, mut pieces: mpsc::Receiver<Bytes>) -> Option<Taken> {
+    // Assume that the upstream uses this edge's algorithm. The actual one is known only after the upload.
+    let algorithm = edge.config.api.hashing_algorithm;
+    let pieces = stream::poll_fn(|context| pieces.poll_recv(context));
+    let mut cutter = Cutter::new(pieces.map(Ok::<_, Infallible>));
+    let Ok(mut chunk) = cutter.next(CHUNK_SIZE).await;
+    // Wait for the first chunk before starting the hashers, so that an upload rejected before its body starts no
+    // threads.
+    if chunk.is_empty() {
+        return None;
+    }
+    let (mut manifest, hashes) = (Manifest::default(), Pair::start(algorithm).ok()?);
+    while !chunk.is_empty() {
+        let len = chunk.len() as u32;
+        hashes.update(&chunk).await.ok()?;
+        manifest.append(edge.cache.keep(vec![chunk], Keep::Both).await.ok()?, len)?;
+        Ok(chunk) = cutter.next(CHUNK_SIZE).await;
+    }
+    let (md5, hash) = hashes.finish().await.ok()?;
+    Some(Taken {
+        manifest,
+        hashes: [(Algorithm::Md5, md5), (algorithm, hash)],
+    })
+}

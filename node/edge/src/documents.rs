@@ -1,0 +1,94 @@
+//! Caches the version list and the schemas, which clients fetch first, so that the edge can serve them while it is
+//! offline.
+
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering},
+};
+
+use bytes::Bytes;
+use http::{Method, StatusCode};
+use parking_lot::Mutex;
+use serde_json::{Map, Value};
+
+use crate::{Edge, Failure, caller::Caller};
+
+const SCHEMAS: [&str; 2] = ["/v2/schemas/image", "/v2/schemas/images"];
+
+/// The upstream's latest responses for the documents that are the same for every client.
+pub(crate) struct Documents {
+    by_path: Mutex<BTreeMap<String, String>>,
+    unsaved: AtomicBool,
+    /// True if this process has requested the schemas.
+    has_asked: AtomicBool,
+}
+
+impl Documents {
+    pub(crate) fn new(saved: Option<BTreeMap<String, String>>) -> Self {
+        Self {
+            by_path: Mutex::new(saved.unwrap_or_default()),
+            unsaved: AtomicBool::new(false),
+            has_asked: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn is_one(path: &str) -> bool {
+        matches!(path, "/" | "/versions") || SCHEMAS.contains(&path)
+    }
+
+    /// Fetches the schemas from the upstream, unless this process has already done so. Without them, glanceclient, and
+    /// therefore Nova, cannot read any image record.
+    pub(crate) async fn learn_schemas(&self, edge: &Edge, caller: &Caller) {
+        if self.has_asked.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let most = edge.config.limits.json_body_bytes;
+        futures_util::future::join_all(SCHEMAS.map(async |path| {
+            match edge
+                .upstream
+                .get(|| caller.request(Method::GET, path), most)
+                .await
+            {
+                Ok(schema) => self.keep(path, &schema),
+                Err(failure) => {
+                    self.has_asked.fetch_and(
+                        failure == Failure::Refused(StatusCode::NOT_FOUND),
+                        Ordering::Relaxed,
+                    );
+                }
+            }
+        }))
+        .await;
+    }
+
+    pub(crate) fn keep(&self, path: &str, document: &[u8]) {
+        // The version list is taken only from the edge's own health check, which no client can influence.
+        if path == "/versions" || serde_json::from_slice::<Map<String, Value>>(document).is_err() {
+            return;
+        }
+        let document = String::from_utf8_lossy(document).into_owned();
+        if self
+            .by_path
+            .lock()
+            .insert(path.to_owned(), document.clone())
+            != Some(document)
+        {
+            self.unsaved.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn to_save(&self) -> Option<BTreeMap<String, String>> {
+        self.unsaved
+            .swap(false, Ordering::Relaxed)
+            .then(|| self.by_path.lock().clone())
+    }
+
+    pub(crate) fn get(&self, path: &str) -> Result<Bytes, Failure> {
+        self.by_path
+            .lock()
+            .get(path)
+            .cloned()
+            .map(Bytes::from)
+            .ok_or(Failure::CutOff)
+    }
+}

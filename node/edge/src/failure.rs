@@ -1,0 +1,81 @@
+//! The errors that keep an edge from answering a request itself. `api/error.rs` maps them to HTTP statuses.
+
+use std::time::Duration;
+
+use glimpse_http::error::ApiError;
+use http::StatusCode;
+
+/// The reason why an edge cannot answer a request itself. The messages never contain anything about a client.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Failure {
+    /// No upstream address is reachable. The message is the same whether or not the image is cached.
+    #[error(
+        "this edge is cut off from its upstream, and holds nothing that it may answer this with"
+    )]
+    CutOff,
+    /// A connection to the upstream failed.
+    #[error("the upstream cannot be reached: {0}")]
+    Unreachable(String),
+    /// The upstream did not respond within `edge.answer_timeout`.
+    #[error("the upstream does not answer in time")]
+    Silent,
+    /// The upstream responded with an unsuccessful status.
+    #[error("the upstream answers {0}")]
+    Refused(StatusCode),
+    /// The image cannot be cached, so requests for it are proxied.
+    #[error("an edge cannot hold this image: {0}")]
+    Unfit(&'static str),
+    /// The upstream's response is invalid.
+    #[error("the upstream's answer is wrong: {0}")]
+    Wrong(&'static str),
+    /// The image's data does not match its hash. None of it is fetched for the given time.
+    #[error("the upstream's data of this image is not that of its hash")]
+    Mismatch(Duration),
+    /// The edge has reached one of its own limits.
+    #[error("this edge has no room for it now")]
+    Busy,
+}
+
+impl Failure {
+    /// Returns true if the upstream denied this client access, or reported that the image does not exist.
+    pub(crate) fn is_denial(&self) -> bool {
+        matches!(self, Self::Refused(status) if matches!(status.as_u16(), 401 | 403 | 404 | 410))
+    }
+
+    /// Returns true if the request should be proxied, so that the client gets the upstream's own response.
+    pub(crate) fn is_upstreams_to_answer(&self) -> bool {
+        matches!(self, Self::Refused(_) | Self::Unfit(_))
+    }
+
+    /// Creates a connection failure whose message includes the error's full chain of causes.
+    pub(crate) fn unreachable(error: &(dyn std::error::Error + 'static)) -> Self {
+        Self::Unreachable(glimpse_http::outbound::causes(error))
+    }
+}
+
+impl From<crate::Failure> for ApiError {
+    fn from(failure: crate::Failure) -> Self {
+        use crate::Failure;
+        let message = failure.to_string();
+        match failure {
+            Failure::CutOff | Failure::Busy => Self::unavailable(message),
+            Failure::Silent => Self::new(StatusCode::GATEWAY_TIMEOUT, message),
+            Failure::Refused(status) if status.is_client_error() => Self::new(status, message),
+            Failure::Refused(StatusCode::NO_CONTENT) => Self::conflict("the image has no data"),
+            Failure::Unfit(_) => Self::conflict(message),
+            Failure::Mismatch(pause) => Self {
+                retry_after: Some(u32::try_from(pause.as_secs() + 1).unwrap_or(u32::MAX)),
+                ..Self::new(StatusCode::BAD_GATEWAY, message)
+            },
+            // Only log the cause, because it may contain internal addresses behind the edge.
+            Failure::Unreachable(_) => Self {
+                cause: message,
+                ..Self::new(
+                    StatusCode::BAD_GATEWAY,
+                    "the connection to the upstream has failed",
+                )
+            },
+            Failure::Refused(_) | Failure::Wrong(_) => Self::new(StatusCode::BAD_GATEWAY, message),
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Persists an edge's state other than its chunks, so that an edge that restarts while offline can keep serving.
+//!
+//! ```text
+//! edge/UPSTREAM      whose the rest is
+//! edge/RIGHTS        salted hashes of callers, what they may download, and the records
+//! edge/DOCUMENTS     versions and schemas
+//! edge/images/{id}   the names of its chunks, and its boot set
+//! ```
+//!
+//! `UPSTREAM` names the upstream from which the other files were learned. Each file consists of a line with a BLAKE3
+//! hash, followed by the JSON that it covers. A lost or corrupt file only costs extra requests to the upstream.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use glimpse_host::{clock::SystemClock, data_dir};
+use glimpse_registry::image::Timestamp;
+use glimpse_replication::Clock as _;
+use parking_lot::Mutex;
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::Edge;
+
+pub(crate) const RIGHTS: &str = "RIGHTS";
+pub(crate) const DOCUMENTS: &str = "DOCUMENTS";
+pub(crate) const IMAGES: &str = "images";
+const UPSTREAM: &str = "UPSTREAM";
+
+/// How often changes are saved. A revoked authorization is saved immediately, subject to the minimum interval below.
+const EVERY: Duration = Duration::from_secs(2);
+const AT_MOST_EVERY: Duration = Duration::from_millis(200);
+
+/// Returns the wall-clock time. Only time windows and the age of saved state depend on it.
+pub(crate) fn now() -> Timestamp {
+    Timestamp(SystemClock::default().wall().as_micros() as u64)
+}
+
+/// Creates the edge's state directory inside `data_dir` and returns its path. State from a different upstream is
+/// deleted.
+pub(crate) fn open(data_dir: &Path, upstream: &str) -> PathBuf {
+    let folder = data_dir.join("edge");
+    let made = || {
+        if read::<String>(&folder, UPSTREAM).as_deref() == Some(upstream) {
+            return Ok(());
+        }
+        drop(std::fs::remove_dir_all(&folder));
+        for path in [&folder, &folder.join(IMAGES)] {
+            glimpse_store::file::disk::make_folder(path, 0o700)
+                .map_err(|cause| cause.to_string())?;
+        }
+        write(&folder, UPSTREAM, &upstream)
+    };
+    if let Err(cause) = made() {
+        tracing::error!(cause, "what this edge learns will not outlive its process");
+    }
+    folder
+}
+
+pub(crate) fn read<T: DeserializeOwned>(folder: &Path, name: &str) -> Option<T> {
+    let text = std::fs::read_to_string(folder.join(name)).ok()?;
+    let (hash, json) = text.split_once('\n')?;
+    serde_json::from_str(json)
+        .ok()
+        .filter(|_| blake3::hash(json.as_bytes()).to_hex().as_str() == hash)
+}
+
+pub(crate) fn write(folder: &Path, name: &str, what: &impl Serialize) -> Result<(), String> {
+    let json = serde_json::to_string(what).map_err(|cause| cause.to_string())?;
+    let text = format!("{}\n{json}", blake3::hash(json.as_bytes()).to_hex());
+    data_dir::replace(folder, name, &text).map_err(|cause| cause.to_string())
+}
+
+/// Saves the edge's state to its directory. Only one save runs at a time.
+pub(crate) struct Keeper {
+    folder: PathBuf,
+    /// True if the last save failed.
+    failing: Mutex<bool>,
+}
+
+impl Keeper {
+    pub(crate) fn new(folder: PathBuf) -> Arc<Self> {
+        Arc::new(Self {
+            folder,
+            failing: Mutex::new(false),
+        })
+    }
+
+    /// Saves the state periodically, for as long as the edge runs.
+    pub(crate) async fn run(self: Arc<Self>, edge: Arc<Edge>) {
+        loop {
+            drop(tokio::time::timeout(EVERY, edge.rights.ended.notified()).await);
+            let (keeper, edge) = (Arc::clone(&self), Arc::clone(&edge));
+            drop(tokio::task::spawn_blocking(move || keeper.save(&edge)).await);
+            tokio::time::sleep(AT_MOST_EVERY).await;
+        }
+    }
+
+    /// Writes whatever has changed. Blocks on disk I/O.
+    pub(crate) fn save(&self, edge: &Edge) {
+        let mut failing = self.failing.lock();
+        let rights = edge.rights.to_save(edge.grace()).map_or(Ok(()), |rights| {
+            // If the write fails, for example on a full disk, delete the old file so that a revoked authorization
+            // cannot return after a restart.
+            write(&self.folder, RIGHTS, &rights)
+                .inspect_err(|_| drop(std::fs::remove_file(self.folder.join(RIGHTS))))
+        });
+        let documents = edge
+            .documents
+            .to_save()
+            .map_or(Ok(()), |all| write(&self.folder, DOCUMENTS, &all));
+        let saved = rights.and(documents).and(edge.images.save());
+        if let (Err(cause), false) = (&saved, std::mem::replace(&mut *failing, saved.is_err())) {
+            tracing::error!(
+                cause,
+                "what this edge knows cannot be saved: a restart would forget it"
+            );
+        }
+    }
+}

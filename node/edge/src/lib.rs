@@ -1,0 +1,64 @@
+//! Edge mode, in which Glimpse runs as a caching proxy in front of another Image API, called the upstream. An edge has
+//! a chunk cache but no registry. See `ops/EDGE.md`.
+//!
+//! | Module | Contents |
+//! | --- | --- |
+//! | `run`, `service`, `admin` | The listeners and request routing. |
+//! | `proxy` | Forwarding of every request that the edge does not answer itself. |
+//! | `upstream` | The upstream's addresses, their health, and the link to them. |
+//! | `caller`, `rights` | Client identities and cached authorizations from the upstream. |
+//! | `data` | Known images, their chunks, and verification of images without a manifest. |
+//! | `download`, `offline`, `prefetch` | The requests that the edge answers itself. |
+//! | `nbd` | Images as block devices, for `crate::nbd`. |
+//! | `site` | Cooperation with the other edges of the site. |
+//! | `boots` | The chunks that a machine reads while it boots from an image. |
+//! | `keeper` | State that is persisted across restarts. |
+
+mod admin;
+mod boots;
+mod caller;
+mod data;
+mod documents;
+mod download;
+mod failure;
+mod keeper;
+pub mod nbd;
+mod nbd_exports;
+mod offline;
+mod prefetch;
+mod proxy;
+mod rights;
+mod run;
+mod service;
+mod site;
+mod upstream;
+
+use std::sync::Arc;
+
+use glimpse_cache::Cache;
+use glimpse_config::Config;
+use glimpse_host::{metrics::Metrics, overload::Overload};
+use glimpse_http::slots::Slots;
+
+pub(crate) use self::failure::Failure;
+pub use self::run::{Running, StartError};
+
+/// The shared state and components of an edge.
+pub(crate) struct Edge {
+    pub(crate) config: Config,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) cache: Arc<Cache>,
+    /// This edge's name in `Via` headers, which is unique to this process.
+    pseudonym: String,
+    upstream: upstream::Upstream,
+    site: Option<site::Site>,
+    rights: rights::Rights,
+    images: data::Images,
+    boots: boots::Boots,
+    documents: documents::Documents,
+    /// Verifies tokens locally while the edge is offline. Set only if `auth.mode` is `keystone`.
+    doorman: Option<rights::Doorman>,
+    downloads: Arc<Slots>,
+    encoder: glimpse_protocol::batch::Encoder,
+    overload: Overload,
+}

@@ -1,0 +1,268 @@
+//! The NBD handshake, which negotiates options until the client has chosen an export.
+
+use std::{
+    io::{self, ErrorKind},
+    net::IpAddr,
+    sync::Arc,
+};
+
+use bytes::{Buf as _, BufMut as _};
+use glimpse_http::serve::Counted;
+use glimpse_registry::image::ImageId;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::{
+    Disk, Refusal,
+    answer::{ALLOCATION_ID, Export},
+    shortened,
+};
+
+const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
+const REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
+
+// Handshake flags.
+const FIXED_NEWSTYLE: u16 = 1;
+const NO_ZEROES: u16 = 1 << 1;
+
+// Transmission flags of an export.
+const HAS_FLAGS: u16 = 1;
+const READ_ONLY: u16 = 1 << 1;
+const SEND_DF: u16 = 1 << 7;
+const CAN_MULTI_CONN: u16 = 1 << 8;
+const SEND_CACHE: u16 = 1 << 10;
+
+const OPT_EXPORT_NAME: u32 = 1;
+const OPT_ABORT: u32 = 2;
+const OPT_LIST: u32 = 3;
+const OPT_INFO: u32 = 6;
+const OPT_GO: u32 = 7;
+const OPT_STRUCTURED_REPLY: u32 = 8;
+const OPT_LIST_META_CONTEXT: u32 = 9;
+const OPT_SET_META_CONTEXT: u32 = 10;
+
+const REP_ACK: u32 = 1;
+const REP_SERVER: u32 = 2;
+const REP_INFO: u32 = 3;
+const REP_META_CONTEXT: u32 = 4;
+const REP_ERR_UNSUP: u32 = (1 << 31) + 1;
+const REP_ERR_INVALID: u32 = (1 << 31) + 3;
+const REP_ERR_UNKNOWN: u32 = (1 << 31) + 6;
+
+const INFO_EXPORT: u16 = 0;
+const INFO_BLOCK_SIZE: u16 = 3;
+
+/// The minimum, preferred and maximum length of a read. The minimum is 1 because an image can have any size. Longer
+/// reads than the maximum would pin too much of the cache.
+const BLOCK_SIZES: [u32; 3] = [1, 4096, 4 << 20];
+
+const ALLOCATION: &[u8] = b"base:allocation";
+
+/// Maximum number of options per connection, and (below) the maximum size of one option. Both are several times what
+/// any client sends.
+const MAX_OPTIONS: usize = 64;
+const MAX_OPTION_BYTES: u32 = 16 << 10;
+
+/// The state of the option negotiation on one connection.
+pub(super) struct Handshake<'a, D: Disk> {
+    source: &'a Arc<D::Source>,
+    /// If set, the only image that is exported. The empty export name also selects it.
+    image: Option<ImageId>,
+    client: IpAddr,
+    structured: bool,
+    /// The export for which the client selected `base:allocation`.
+    allocation_of: Option<ImageId>,
+    option: u32,
+    replies: Vec<u8>,
+}
+
+/// The reason why an option is rejected.
+enum Refused {
+    Unsupported,
+    Invalid,
+    Export(Refusal),
+}
+
+impl<'a, D: Disk> Handshake<'a, D> {
+    pub(super) fn new(source: &'a Arc<D::Source>, image: Option<ImageId>, client: IpAddr) -> Self {
+        Self {
+            source,
+            image,
+            client,
+            structured: false,
+            allocation_of: None,
+            option: 0,
+            replies: Vec::new(),
+        }
+    }
+
+    /// Performs the handshake and returns the chosen export, or `None` if the client aborts.
+    pub(super) async fn run(mut self, stream: &mut Counted) -> io::Result<Option<Export<D>>> {
+        let offered = FIXED_NEWSTYLE | NO_ZEROES;
+        let greeting = [b"NBDMAGICIHAVEOPT".as_slice(), &offered.to_be_bytes()];
+        stream.write_all(&greeting.concat()).await?;
+        let flags = stream.read_u32().await?;
+        if flags & !u32::from(offered) != 0 {
+            return Err(broken("unknown flags"));
+        }
+        for _ in 0..MAX_OPTIONS {
+            let (option, data) = read_option(stream).await?;
+            self.option = option;
+            if option == OPT_EXPORT_NAME {
+                // This option has no error reply, so a failure closes the connection.
+                let export = self.open(&data).await.map_err(io::Error::other)?;
+                let mut told = size_and_flags(&export);
+                if flags & u32::from(NO_ZEROES) == 0 {
+                    told.put_bytes(0, 124);
+                }
+                stream.write_all(&told).await?;
+                return Ok(Some(export));
+            }
+            let chosen = self.answer(&data).await;
+            match &chosen {
+                Ok(_) => self.reply(REP_ACK, &[]),
+                Err(Refused::Unsupported) => self.reply(REP_ERR_UNSUP, &[]),
+                Err(Refused::Invalid) => self.reply(REP_ERR_INVALID, &[]),
+                Err(Refused::Export(why)) => {
+                    self.reply(REP_ERR_UNKNOWN, &[&shortened(&why.to_string())]);
+                }
+            }
+            let written = stream.write_all(&std::mem::take(&mut self.replies)).await;
+            if option == OPT_ABORT {
+                return Ok(None);
+            }
+            written?;
+            if let Ok(Some(export)) = chosen {
+                return Ok(Some(export));
+            }
+        }
+        Err(broken("too many options"))
+    }
+
+    /// Handles one option and queues all its replies except the final one. Returns the export if the option selects
+    /// one.
+    async fn answer(&mut self, data: &[u8]) -> Result<Option<Export<D>>, Refused> {
+        match self.option {
+            OPT_ABORT => {}
+            OPT_LIST | OPT_STRUCTURED_REPLY if !data.is_empty() => return Err(Refused::Invalid),
+            OPT_LIST => {
+                if let Some(name) = self.image.map(|id| id.to_string()) {
+                    let length = (name.len() as u32).to_be_bytes();
+                    self.reply(REP_SERVER, &[&length, name.as_bytes()]);
+                }
+            }
+            OPT_STRUCTURED_REPLY => self.structured = true,
+            OPT_LIST_META_CONTEXT | OPT_SET_META_CONTEXT => self.contexts(data)?,
+            OPT_INFO | OPT_GO => {
+                let export = self.describe(data).await?;
+                return Ok((self.option == OPT_GO).then_some(export));
+            }
+            _ => return Err(Refused::Unsupported),
+        }
+        Ok(None)
+    }
+
+    async fn describe(&mut self, mut data: &[u8]) -> Result<Export<D>, Refused> {
+        let name = string(&mut data)?;
+        let asked = data.try_get_u16().map_err(|_| Refused::Invalid)?;
+        if data.len() != usize::from(asked) * 2 {
+            return Err(Refused::Invalid);
+        }
+        let export = self.open(name).await.map_err(Refused::Export)?;
+        let sizes = BLOCK_SIZES.map(u32::to_be_bytes);
+        self.reply(
+            REP_INFO,
+            &[&INFO_EXPORT.to_be_bytes(), &size_and_flags(&export)],
+        );
+        self.reply(
+            REP_INFO,
+            &[&INFO_BLOCK_SIZE.to_be_bytes(), sizes.as_flattened()],
+        );
+        Ok(export)
+    }
+
+    fn contexts(&mut self, mut data: &[u8]) -> Result<(), Refused> {
+        let sets = self.option == OPT_SET_META_CONTEXT;
+        if sets {
+            self.allocation_of = None;
+        }
+        let name = string(&mut data)?;
+        let queries = data.try_get_u32().map_err(|_| Refused::Invalid)?;
+        let mut meant = queries == 0 && !sets;
+        for _ in 0..queries {
+            let query = string(&mut data)?;
+            meant |= query == ALLOCATION || (query == b"base:" && !sets);
+        }
+        if !data.is_empty() || !self.structured {
+            return Err(Refused::Invalid);
+        }
+        let id = self.id_of(name).map_err(Refused::Export)?;
+        if meant {
+            let number = if sets { ALLOCATION_ID } else { 0 };
+            self.reply(REP_META_CONTEXT, &[&number.to_be_bytes(), ALLOCATION]);
+            if sets {
+                self.allocation_of = Some(id);
+            }
+        }
+        Ok(())
+    }
+
+    fn id_of(&self, name: &[u8]) -> Result<ImageId, Refusal> {
+        let named = str::from_utf8(name).ok().and_then(|name| name.parse().ok());
+        let why = match (self.image, named) {
+            (None, Some(id)) => return Ok(id),
+            (Some(id), _) if name.is_empty() || named == Some(id) => return Ok(id),
+            (None, None) => "the name of an export is the id of its image",
+            (Some(_), _) => "another image is exported here",
+        };
+        Err(Refusal::Denied(why.to_owned()))
+    }
+
+    async fn open(&self, name: &[u8]) -> Result<Export<D>, Refusal> {
+        let id = self.id_of(name)?;
+        Ok(Export {
+            disk: D::open(self.source, id, self.client).await?,
+            structured: self.structured,
+            allocation: self.allocation_of == Some(id),
+        })
+    }
+
+    fn reply(&mut self, kind: u32, parts: &[&[u8]]) {
+        let data = parts.concat();
+        self.replies.put_u64(REPLY_MAGIC);
+        self.replies.put_u32(self.option);
+        self.replies.put_u32(kind);
+        self.replies.put_u32(data.len() as u32);
+        self.replies.extend(data);
+    }
+}
+
+async fn read_option(stream: &mut Counted) -> io::Result<(u32, Vec<u8>)> {
+    if stream.read_u64().await? != OPTION_MAGIC {
+        return Err(broken("no option"));
+    }
+    let (option, length) = (stream.read_u32().await?, stream.read_u32().await?);
+    if length > MAX_OPTION_BYTES {
+        return Err(broken("an option that is too long"));
+    }
+    let mut data = vec![0; length as usize];
+    stream.read_exact(&mut data).await?;
+    Ok((option, data))
+}
+
+/// Takes a length-prefixed string from the front of `data`.
+fn string<'d>(data: &mut &'d [u8]) -> Result<&'d [u8], Refused> {
+    let length = data.try_get_u32().map_err(|_| Refused::Invalid)?;
+    data.split_off(..length as usize).ok_or(Refused::Invalid)
+}
+
+fn size_and_flags(export: &Export<impl Disk>) -> Vec<u8> {
+    let unfragmented = if export.structured { SEND_DF } else { 0 };
+    let mut told = export.disk.size().to_be_bytes().to_vec();
+    told.put_u16(HAS_FLAGS | READ_ONLY | CAN_MULTI_CONN | SEND_CACHE | unfragmented);
+    told
+}
+
+/// Creates the error for a client that violates the protocol.
+pub(super) fn broken(what: &str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, format!("the client sent {what}"))
+}

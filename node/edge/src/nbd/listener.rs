@@ -1,0 +1,117 @@
+//! Accepts NBD connections up to a limit, and serves each in its own task.
+
+use std::{
+    io::{self, ErrorKind},
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use glimpse_cache::Mappings;
+use glimpse_config::NbdLimits;
+use glimpse_host::sparse::Sparse;
+use glimpse_http::serve::{self, ACCEPT_PAUSE, Counted, LOCAL, SAY_EVERY, SocketFile};
+use glimpse_registry::image::ImageId;
+use prometheus_client::metrics::counter::Counter;
+use tokio::{
+    net::{TcpListener, TcpStream},
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use super::{Disk, handshake::Handshake, transmission};
+
+/// A bound listener.
+pub enum Listener {
+    Tcp(TcpListener),
+    Unix(Box<SocketFile>),
+}
+
+/// The metrics of NBD listeners.
+#[derive(Debug, Clone, Default)]
+pub struct Counters {
+    pub connections: serve::Counters,
+    pub(crate) requests: Counter,
+    /// Requests that were answered with an error.
+    pub(crate) errors: Counter,
+}
+
+/// An NBD server: the images that one listener exports, and its limits.
+pub struct Server<D: Disk> {
+    pub source: Arc<D::Source>,
+    /// The only image that is exported, or `None` if clients may open any image by its id.
+    pub image: Option<ImageId>,
+    pub limits: NbdLimits,
+    /// A client that accepts no data for this long is disconnected.
+    pub slow_client_timeout: Duration,
+    /// The cache's memory mappings. Data within them is sent directly from the underlying files.
+    pub mappings: Mappings,
+    pub counters: Counters,
+}
+
+impl Listener {
+    async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        match self {
+            Self::Tcp(listener) => listener.accept().await,
+            Self::Unix(socket) => socket.accept().await,
+        }
+    }
+}
+
+impl<D: Disk> Server<D> {
+    /// Serves until the future is dropped, which closes all connections. Requests in flight get no error reply, because
+    /// the guest would see the error. A client that reconnects resends them instead.
+    pub async fn run(self, listener: Listener) {
+        let server = Arc::new(self);
+        let counters = &server.counters.connections;
+        let mut connections = JoinSet::new();
+        let mut refusals = Sparse::new(SAY_EVERY);
+        loop {
+            tokio::select! {
+                biased;
+                Some(ended) = connections.join_next() => {
+                    counters.open.dec();
+                    if let Err(cause) = ended.unwrap_or_else(|cause| Err(io::Error::other(cause))) {
+                        tracing::debug!(%cause, "an NBD connection ended");
+                    }
+                }
+                accepted = listener.accept() => match accepted {
+                    Ok(_) if connections.len() >= server.limits.connections => {
+                        counters.refused.inc();
+                        if let Some(count) = refusals.say(Instant::now()) {
+                            tracing::warn!(count, "NBD connections are closed at once: too many");
+                        }
+                    }
+                    Ok((stream, peer)) => {
+                        counters.open.inc();
+                        connections.spawn(Arc::clone(&server).connection(stream, peer));
+                    }
+                    Err(cause) => {
+                        tracing::warn!(%cause, "cannot accept NBD connections");
+                        sleep(ACCEPT_PAUSE).await;
+                    }
+                },
+            }
+        }
+    }
+
+    async fn connection(self: Arc<Self>, stream: TcpStream, peer: SocketAddr) -> io::Result<()> {
+        let patience = self.slow_client_timeout;
+        serve::set_options(&stream, peer, patience)?;
+        if peer != LOCAL {
+            // A guest may be idle for months, so use TCP keepalive to free the slot of a client whose host has
+            // disappeared.
+            let probes =
+                socket2::TcpKeepalive::new().with_time(patience.max(Duration::from_secs(1)));
+            socket2::SockRef::from(&stream).set_tcp_keepalive(&probes)?;
+        }
+        let (counters, mappings) = (&self.counters.connections, self.mappings.clone());
+        let mut stream = Counted::plain((stream, peer), counters, mappings, patience);
+        let handshake = Handshake::<D>::new(&self.source, self.image, peer.ip().to_canonical());
+        let chosen = timeout(self.limits.handshake_timeout, handshake.run(&mut stream)).await;
+        let Some(export) = chosen.map_err(|_| ErrorKind::TimedOut)?? else {
+            return Ok(());
+        };
+        transmission::serve(&mut stream, &export, self.limits.in_flight, &self.counters).await
+    }
+}

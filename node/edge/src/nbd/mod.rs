@@ -1,0 +1,76 @@
+//! Exports images as read-only block devices over the NBD protocol (`doc/proto.md` of the Network Block Device
+//! project). The fixed newstyle handshake, structured replies and `base:allocation` are supported. An export's name is
+//! its image's id.
+//!
+//! NBD carries no client identity, so anyone who can connect reads with the credentials that the listener was given.
+
+mod answer;
+mod handshake;
+mod listener;
+mod remote;
+mod requests;
+mod transmission;
+
+use std::{net::IpAddr, ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use glimpse_cache::CHUNK_SIZE;
+use glimpse_registry::image::ImageId;
+
+pub use listener::{Counters, Listener, Server};
+pub use remote::Remote;
+
+/// The chunk size as a `u64`, for offset arithmetic.
+const CHUNK: u64 = CHUNK_SIZE as u64;
+
+/// An image that an NBD client has opened.
+pub trait Disk: Sized + Send + Sync + 'static {
+    /// The source from which a listener opens images.
+    type Source: Send + Sync + 'static;
+
+    /// Opens the image `id`, if it may be read.
+    fn open(
+        source: &Arc<Self::Source>,
+        id: ImageId,
+        client: IpAddr,
+    ) -> impl Future<Output = Result<Self, Refusal>> + Send;
+
+    /// Returns the image's size in bytes.
+    fn size(&self) -> u64;
+
+    /// Checks that the image may still be read.
+    fn check(&self) -> impl Future<Output = Result<(), Refusal>> + Send;
+
+    /// Returns true if the chunk at `index` is known to be all zeros.
+    fn is_zero(&self, index: u32) -> bool;
+
+    /// Reads a non-empty range that is within the image, if the image may still be read. Returns one buffer for each
+    /// item of [`spans`].
+    fn read(&self, range: Range<u64>) -> impl Future<Output = Result<Vec<Bytes>, Refusal>> + Send;
+}
+
+/// The reason why an image cannot be read, as a message for the client.
+#[derive(Debug, thiserror::Error)]
+pub enum Refusal {
+    /// The image does not exist, or the listener's credentials do not allow reading it.
+    #[error("{0}")]
+    Denied(String),
+    /// The image is currently unavailable.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// Returns the index of each chunk that `range` overlaps, with the overlapping byte range within that chunk.
+pub(crate) fn spans(range: Range<u64>) -> impl Iterator<Item = (u32, Range<usize>)> {
+    (range.start / CHUNK..range.end.div_ceil(CHUNK)).map(move |index| {
+        let start = index * CHUNK;
+        let within = |at: u64| at.saturating_sub(start).min(CHUNK) as usize;
+        (index as u32, within(range.start)..within(range.end))
+    })
+}
+
+/// Makes a message fit for a protocol string by removing NULs and truncating it to 256 characters.
+fn shortened(message: &str) -> Vec<u8> {
+    let letters = message.chars().filter(|letter| *letter != '\0');
+    letters.take(256).collect::<String>().into_bytes()
+}

@@ -1,0 +1,107 @@
+//! An NBD disk that reads an image with range requests from an Image API, whether that is an edge or any other server.
+
+use std::{net::IpAddr, ops::Range, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use glimpse_cache::{ChunkRef, Manifest};
+use glimpse_client::{
+    Client, header_text,
+    replicate::endpoint::Endpoint,
+    transfer::{Attempts, Broken},
+};
+use glimpse_registry::image::ImageId;
+use http::{Method, StatusCode, header};
+
+use super::{Disk, Refusal, spans};
+
+/// One image on a remote Image API.
+pub struct Remote {
+    endpoint: Endpoint,
+    path: String,
+    size: u64,
+    /// The image's manifest, if available, which shows which chunks are all zeros.
+    manifest: Option<Manifest>,
+    /// How long a failed read is retried.
+    patience: Duration,
+}
+
+impl Remote {
+    pub async fn new(client: Client, id: ImageId, size: u64, patience: Duration) -> Self {
+        let endpoint = Endpoint(client);
+        // Without a manifest, every chunk is reported as data.
+        let manifest = endpoint.manifest_of(id).await.ok().flatten();
+        Self {
+            manifest: manifest.filter(|manifest| manifest.length() == size),
+            endpoint,
+            path: format!("/v2/images/{id}/file"),
+            size,
+            patience,
+        }
+    }
+
+    async fn fetch(&self, range: &Range<u64>) -> Result<Bytes, Refusal> {
+        let mut attempts = Attempts::within(self.patience);
+        loop {
+            match self.attempt(range).await {
+                Err(Refusal::Failed(cause)) => {
+                    let again = attempts.again(Broken::Cut(cause)).await;
+                    again.map_err(|broken| Refusal::Failed(broken.cause()))?;
+                }
+                done => return done,
+            }
+        }
+    }
+
+    async fn attempt(&self, range: &Range<u64>) -> Result<Bytes, Refusal> {
+        let span = format!("{}-{}", range.start, range.end - 1);
+        let asked = self.endpoint.0.call(Method::GET, &self.path, |request| {
+            request.header(header::RANGE, format!("bytes={span}"))
+        });
+        let answer = asked.await.map_err(Refusal::Failed)?;
+        if !answer.status.is_success() {
+            return Err(match Broken::of_status(answer.status, &answer.body) {
+                Broken::Cut(cause) => Refusal::Failed(cause),
+                Broken::Refused(cause) => Refusal::Denied(cause),
+            });
+        }
+        let wanted = format!("bytes {span}/{}", self.size);
+        let is_it = answer.status == StatusCode::PARTIAL_CONTENT
+            && header_text(&answer.headers, "content-range") == Some(wanted.as_str())
+            && answer.body.len() as u64 == range.end - range.start;
+        match is_it {
+            true => Ok(answer.body.into()),
+            false => Err(Refusal::Denied(
+                "the server does not answer with the range that was asked for".to_owned(),
+            )),
+        }
+    }
+}
+
+impl Disk for Arc<Remote> {
+    type Source = Remote;
+
+    async fn open(source: &Self, _: ImageId, _: IpAddr) -> Result<Self, Refusal> {
+        source.check().await?;
+        Ok(Self::clone(source))
+    }
+
+    fn size(&self) -> u64 {
+        self.size
+    }
+
+    async fn check(&self) -> Result<(), Refusal> {
+        self.fetch(&(0..1)).await.map(drop)
+    }
+
+    fn is_zero(&self, index: u32) -> bool {
+        let manifest = self.manifest.as_ref();
+        manifest.is_some_and(|manifest| manifest.chunk(index) == ChunkRef::Zero)
+    }
+
+    async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, Refusal> {
+        let mut bytes = self.fetch(&range).await?;
+        Ok(spans(range)
+            .map(|(_, within)| bytes.split_to(within.len()))
+            .collect())
+    }
+}

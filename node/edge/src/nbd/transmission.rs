@@ -1,0 +1,116 @@
+//! Serves an NBD connection after its handshake, in a single task. The task reads all requests that have arrived,
+//! immediately answers those whose data is available, and writes the replies in batches. A request that has to wait
+//! does not delay the others.
+
+use std::{
+    collections::VecDeque,
+    future::poll_fn,
+    io::{self, ErrorKind, IoSlice},
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use bytes::{Buf as _, Bytes};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use glimpse_http::serve::Counted;
+use smallvec::SmallVec;
+use tokio::io::AsyncWrite as _;
+
+use super::{
+    Counters, Disk,
+    answer::Export,
+    requests::{Command, Request, Requests},
+};
+
+/// Maximum number of buffers in one vectored write.
+const PIECES: usize = 64;
+
+/// Serves requests until the client disconnects. No further request is read while the pending ones hold `in_flight`
+/// chunks or more.
+pub(super) async fn serve(
+    stream: &mut Counted,
+    export: &Export<impl Disk>,
+    in_flight: usize,
+    counters: &Counters,
+) -> io::Result<()> {
+    let answer = |request: Request| async move {
+        counters.requests.inc();
+        let reply = export.answer(request).await.unwrap_or_else(|cause| {
+            counters.errors.inc();
+            tracing::debug!(?request, %cause, "an NBD request failed");
+            vec![export.error(request, &cause)]
+        });
+        (reply, request.weight())
+    };
+    let mut requests = Requests::new();
+    let mut answers = FuturesUnordered::new();
+    let mut outbox = Outbox::default();
+    let (mut held, mut leaving) = (0, false);
+    poll_fn(|context| {
+        loop {
+            while !leaving
+                && held < in_flight
+                && let Poll::Ready(request) = requests.poll_next(context, stream)?
+            {
+                match request {
+                    None => return Poll::Ready(Ok(())),
+                    // Earlier requests are still answered before the connection closes.
+                    Some(request) if request.command == Command::Disconnect => leaving = true,
+                    Some(request) => {
+                        held += request.weight();
+                        answers.push(answer(request));
+                    }
+                }
+            }
+            while let Poll::Ready(Some((reply, weight))) = answers.poll_next_unpin(context) {
+                outbox.push(reply, weight);
+            }
+            match (outbox.0.is_empty(), leaving && answers.is_empty()) {
+                (true, true) => return Poll::Ready(Ok(())),
+                (true, false) => return Poll::Pending,
+                (false, _) => held -= ready!(outbox.poll_write(context, stream))?,
+            }
+        }
+    })
+    .await
+}
+
+/// The queue of reply buffers to write. The last buffer of each reply carries its request's weight, which is the number
+/// of chunks that it holds.
+#[derive(Default)]
+struct Outbox(VecDeque<(Bytes, usize)>);
+
+impl Outbox {
+    fn push(&mut self, reply: Vec<Bytes>, weight: usize) {
+        self.0.extend(reply.into_iter().map(|piece| (piece, 0)));
+        if let Some((_, last)) = self.0.back_mut() {
+            *last += weight;
+        }
+    }
+
+    /// Performs one write, and returns the total weight of the replies that it completed.
+    fn poll_write(
+        &mut self,
+        context: &mut Context<'_>,
+        stream: &mut Counted,
+    ) -> Poll<io::Result<usize>> {
+        let pieces = self.0.iter().take(PIECES);
+        let slices: SmallVec<[_; PIECES]> = pieces.map(|(piece, _)| IoSlice::new(piece)).collect();
+        let mut written = ready!(Pin::new(stream).poll_write_vectored(context, &slices))?;
+        drop(slices);
+        if written == 0 {
+            return Poll::Ready(Err(ErrorKind::WriteZero.into()));
+        }
+        let mut ended = 0;
+        while let Some((piece, weight)) = self.0.front_mut() {
+            if written < piece.len() {
+                piece.advance(written);
+                break;
+            }
+            written -= piece.len();
+            ended += *weight;
+            self.0.pop_front();
+        }
+        Poll::Ready(Ok(ended))
+    }
+}

@@ -1,0 +1,240 @@
+//! Exports cached images as block devices for `[[edge.nbd]]`. Each listener logs in with its own credentials and is
+//! authorized like any other client.
+
+use std::{io, net::IpAddr, ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use glimpse_cache::ChunkRef;
+use glimpse_client::Login;
+use glimpse_config::NbdConfig;
+use glimpse_http::serve::{self, SocketFile};
+use glimpse_registry::image::ImageId;
+use http::{HeaderMap, StatusCode};
+use parking_lot::Mutex;
+use tokio::{
+    net::TcpListener,
+    time::{Instant, sleep_until},
+};
+
+use crate::{
+    Edge, Failure,
+    caller::Caller,
+    data::{Image, Reader},
+    nbd::{Counters, Disk, Listener, Refusal, Server, spans},
+    rights::Right,
+    upstream::{self, Priority},
+};
+
+/// Binds one NBD listener, and returns a future that serves it until the future is dropped.
+pub(crate) async fn bind(
+    edge: &Arc<Edge>,
+    config: &NbdConfig,
+) -> io::Result<impl Future<Output = ()> + use<>> {
+    let listener = match &config.socket {
+        Some(path) => Listener::Unix(Box::new(SocketFile::bind(
+            path,
+            edge.config.edge.socket_mode,
+        )?)),
+        None => Listener::Tcp(TcpListener::bind(&config.listen).await?),
+    };
+    let metrics = &edge.metrics;
+    let server = Server::<Opened> {
+        source: Arc::new(Account {
+            edge: Arc::clone(edge),
+            config: config.clone(),
+            latest: tokio::sync::Mutex::default(),
+        }),
+        image: config.image.parse().ok(),
+        limits: edge.config.edge.nbd_limits.clone(),
+        slow_client_timeout: edge.config.limits.slow_client_timeout,
+        mappings: edge.cache.mappings().clone(),
+        counters: Counters {
+            connections: serve::Counters {
+                open: metrics.nbd_connections.clone(),
+                refused: metrics.nbd_refused_connections.clone(),
+                ..serve::Counters::default()
+            },
+            requests: metrics.nbd_requests.clone(),
+            errors: metrics.nbd_errors.clone(),
+        },
+    };
+    Ok(server.run(listener))
+}
+
+/// The account with which a listener reads images.
+struct Account {
+    edge: Arc<Edge>,
+    config: NbdConfig,
+    /// The time and result of the latest login.
+    latest: tokio::sync::Mutex<Option<(Instant, Result<HeaderMap, String>)>>,
+}
+
+/// An NBD client paired with the token from one login.
+#[derive(Clone)]
+struct Session {
+    logged_in: Instant,
+    caller: Arc<Caller>,
+}
+
+impl Account {
+    /// Returns a session from the latest login. If that login failed, or belongs to the `refused` session, logs in
+    /// again. Concurrent callers share the new login.
+    async fn session(&self, client: IpAddr, refused: Option<&Session>) -> Result<Session, Refusal> {
+        let asked = Instant::now();
+        let mut latest = self.latest.lock().await;
+        let counts = |(at, headers): &(Instant, Result<_, _>)| match headers {
+            Ok(_) => refused.is_none_or(|refused| refused.logged_in != *at),
+            Err(_) => *at >= asked,
+        };
+        let (logged_in, headers) = match latest.clone() {
+            Some(login) if counts(&login) => login,
+            before => {
+                if let Some((at, _)) = before {
+                    sleep_until(at + self.edge.config.edge.nbd_limits.login_pause).await;
+                }
+                let headers = self.log_in().await;
+                if let Err(cause) = &headers {
+                    tracing::warn!(cause, "an NBD listener cannot log in");
+                }
+                latest.insert((Instant::now(), headers)).clone()
+            }
+        };
+        let headers = headers.map_err(|_| Refusal::Failed("the edge cannot log in".to_owned()))?;
+        let caller = Caller::of(&self.edge, &headers, client);
+        Ok(Session { logged_in, caller })
+    }
+
+    async fn log_in(&self) -> Result<HeaderMap, String> {
+        let login = Login::of(&self.config.cloud()?)?;
+        let mut headers = HeaderMap::new();
+        if let Some(token) = login.token().await? {
+            headers.insert("x-auth-token", token);
+        }
+        Ok(headers)
+    }
+
+    /// Runs `work` with the current session. If the token has expired, runs it once more with a new session.
+    async fn within<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        session: &Mutex<Session>,
+        work: impl Fn(Arc<Caller>) -> F,
+    ) -> Result<T, Refusal> {
+        let first = session.lock().clone();
+        match work(Arc::clone(&first.caller)).await {
+            Err(Failure::Refused(StatusCode::UNAUTHORIZED)) => {}
+            done => return Ok(done?),
+        }
+        let second = Box::pin(self.session(first.caller.address, Some(&first))).await?;
+        *session.lock() = second.clone();
+        Ok(work(second.caller).await?)
+    }
+}
+
+/// An image that an NBD client has opened.
+struct Opened {
+    account: Arc<Account>,
+    session: Mutex<Session>,
+    /// The image's state when it was opened. It is never replaced, so a client that may have read corrupt data gets
+    /// nothing more.
+    image: Arc<Image>,
+}
+
+impl Opened {
+    /// Checks authorization. This runs for every request, so that a revocation also affects open connections. If the
+    /// upstream neither grants nor denies access, retries for as long as for data, because a guest does not retry a
+    /// failed read.
+    async fn right(&self, caller: &Arc<Caller>) -> Result<Right, Failure> {
+        let (edge, mut since) = (&self.account.edge, None);
+        loop {
+            match edge.right(caller, self.image.id).await {
+                Err(failure)
+                    if !failure.is_denial()
+                        && since.get_or_insert_with(Instant::now).elapsed()
+                            < edge.config.edge.link.patience =>
+                {
+                    Box::pin(upstream::pause(&edge.config.edge)).await;
+                }
+                known => return known,
+            }
+        }
+    }
+
+    async fn reader(&self, caller: Arc<Caller>) -> Result<Reader, Failure> {
+        let edge = &self.account.edge;
+        if self.right(&caller).await?.image.tag != self.image.tag {
+            return Err(Failure::Wrong(
+                "the image has other data than when it was opened",
+            ));
+        }
+        let reader = Reader::new(
+            Arc::clone(edge),
+            caller,
+            Arc::clone(&self.image),
+            Priority::Boot,
+        );
+        reader.ready().await?;
+        Ok(reader)
+    }
+
+    async fn pieces(&self, caller: Arc<Caller>, range: Range<u64>) -> Result<Vec<Bytes>, Failure> {
+        let reader = &self.reader(caller).await?;
+        reader.image.note_use();
+        reader.note_boot(range.clone());
+        let piece = |(index, within): (u32, Range<usize>)| async move {
+            let (chunk, was_held) = match reader.at_hand(index) {
+                Some(chunk) => (chunk, true),
+                None => {
+                    // The chunk may be cached and only need to be verified first.
+                    let was_held = reader.held(index..index + 1) == 1;
+                    (Box::pin(reader.chunk(index)).await?, was_held)
+                }
+            };
+            reader.count_served(within.len(), was_held);
+            Ok::<_, Failure>(chunk.slice(within))
+        };
+        try_join_all(spans(range).map(piece)).await
+    }
+}
+
+impl Disk for Opened {
+    type Source = Account;
+
+    async fn open(account: &Arc<Account>, id: ImageId, client: IpAddr) -> Result<Self, Refusal> {
+        let session = Mutex::new(account.session(client, None).await?);
+        let ask = |caller: Arc<Caller>| async move { account.edge.right(&caller, id).await };
+        let right = account.within(&session, ask).await?;
+        Ok(Self {
+            account: Arc::clone(account),
+            session,
+            image: right.image,
+        })
+    }
+
+    fn size(&self) -> u64 {
+        self.image.size()
+    }
+
+    async fn check(&self) -> Result<(), Refusal> {
+        let ask = |caller| self.reader(caller);
+        self.account.within(&self.session, ask).await.map(drop)
+    }
+
+    fn is_zero(&self, index: u32) -> bool {
+        self.image.chunk(index) == Some(ChunkRef::Zero)
+    }
+
+    async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, Refusal> {
+        let read = |caller| self.pieces(caller, range.clone());
+        self.account.within(&self.session, read).await
+    }
+}
+
+impl From<Failure> for Refusal {
+    fn from(failure: Failure) -> Self {
+        match failure.is_denial() {
+            true => Self::Denied(failure.to_string()),
+            false => Self::Failed(failure.to_string()),
+        }
+    }
+}

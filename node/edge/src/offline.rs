@@ -1,0 +1,184 @@
+//! Answers metadata requests while the edge is offline. It serves the version list, the schemas, and the records of the
+//! images that the client may download. All other requests fail, and writes are never queued for later.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use glimpse_cache::ChunkRef;
+use glimpse_config::NameMatch;
+use glimpse_http::error::ApiError;
+use glimpse_protocol::list_query;
+use glimpse_registry::{collation::names_equal, image::ImageId};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header, request::Parts};
+use serde_json::{Value, json};
+
+use crate::{Edge, Failure, caller::Caller, data::Image, proxy::links::Links, rights::Right};
+
+/// Response header that marks a response as served offline. Its value is the number of seconds for which the upstream
+/// has been unreachable.
+pub(crate) const OFFLINE: &str = "glimpse-offline";
+
+/// A property added to each image in a list, which says how much of it is cached: `all` or `part`.
+const HELD: &str = "glimpse_held";
+
+/// Adds the `Age` and `Glimpse-Offline` headers if this edge or an upstream edge is offline. `age` is the age of the
+/// authorization, and `above` is the number of seconds for which the upstream edge has been offline.
+pub(crate) fn mark(edge: &Edge, headers: &mut HeaderMap, age: Duration, above: Option<u64>) {
+    let here = edge
+        .upstream
+        .reach()
+        .cut
+        .map(|since| since.elapsed().as_secs());
+    if let Some(away) = here.or(above) {
+        headers.insert(header::AGE, age.as_secs().into());
+        headers.insert(OFFLINE, away.into());
+    }
+}
+
+/// Answers, from cached state, a request that cannot be proxied because the edge is offline.
+pub(crate) async fn answer(
+    edge: &Edge,
+    caller: &Caller,
+    head: &Parts,
+) -> Result<Response, Failure> {
+    if head.method != Method::GET {
+        return Err(Failure::CutOff);
+    }
+    let path = head.uri.path();
+    let (mut status, mut age) = (StatusCode::OK, Duration::ZERO);
+    let body = match (path, path.strip_prefix("/v2/images/")) {
+        ("/" | "/versions", _) => {
+            status = if path == "/" {
+                StatusCode::MULTIPLE_CHOICES
+            } else {
+                status
+            };
+            Links::new(edge, &head.headers).versions(edge.documents.get("/")?)
+        }
+        ("/v2/images", _) => {
+            let mut images = Vec::new();
+            for (right, record) in records(edge, caller).await? {
+                let record = serde_json::from_slice(&record).ok();
+                if let Some(Value::Object(mut record)) = record
+                    .filter(|one| is_listed(one, head.uri.query(), edge.config.api.name_match))
+                    && let Some(held) = how_much(edge, right.image).await
+                {
+                    record.insert(HELD.to_owned(), held.into());
+                    images.push(record);
+                    age = age.max(right.age);
+                }
+            }
+            json!({"images": images, "first": "/v2/images", "schema": "/v2/schemas/images"})
+                .to_string()
+                .into()
+        }
+        (_, Some(name)) if !name.contains('/') => {
+            // Clients first try a name as an id, and fall back to listing only after a 404.
+            let Ok(id) = name.parse() else {
+                return Ok(ApiError::no_image(name).render(head.headers.get(header::ACCEPT)));
+            };
+            let (right, record) = edge.while_cut(caller, id).await?;
+            age = right.age;
+            record
+        }
+        _ => {
+            let document = edge.documents.get(path)?;
+            records(edge, caller).await?;
+            document
+        }
+    };
+    let json = [(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/json"),
+    )];
+    let mut response = (status, json, body).into_response();
+    mark(edge, response.headers_mut(), age, None);
+    Ok(response)
+}
+
+/// Returns `all` or `part` depending on how much of an image's data is cached, or `None` if none of it is.
+async fn how_much(edge: &Edge, image: Arc<Image>) -> Option<&'static str> {
+    let cache = Arc::clone(&edge.cache);
+    let count = tokio::task::spawn_blocking(move || {
+        let with_data =
+            (0..image.count()).filter(|index| image.chunk(*index) != Some(ChunkRef::Zero));
+        let names: Vec<_> = with_data.map(|index| image.name(index)).collect();
+        let known: Vec<_> = names.iter().flatten().copied().collect();
+        (cache.count_held(&known), names.len())
+    });
+    match count.await.ok()? {
+        (held, all) if held == all => Some("all"),
+        (0, _) => None,
+        _ => Some("part"),
+    }
+}
+
+/// Returns the authorization and record of every image that the client may download. Fails instead of returning an
+/// empty list.
+async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Right, Bytes)>, Failure> {
+    // Check the token once up front. If Keystone is unreachable too, each image would otherwise wait for its own
+    // timeout.
+    let is_verified = match &edge.doorman {
+        Some(doorman) => doorman.identify(caller, ImageId([0; 16])).await.is_some(),
+        None => false,
+    };
+    let mut records = Vec::new();
+    for image in edge.images.all() {
+        if edge
+            .rights
+            .remembered(image.id, caller, edge.grace(), is_verified)
+            .is_some()
+            && let Ok(known) = edge.while_cut(caller, image.id).await
+        {
+            records.push(known);
+        }
+    }
+    Some(records)
+        .filter(|records| !records.is_empty())
+        .ok_or(Failure::CutOff)
+}
+
+/// Returns true if a record matches the filters in a list query. Limits and sort parameters are ignored, so the list is
+/// a single unsorted page.
+fn is_listed(record: &Value, query: Option<&str>, name_match: NameMatch) -> bool {
+    let pairs = query
+        .unwrap_or_default()
+        .split('&')
+        .filter_map(|pair| pair.split_once('='));
+    let decoded = |text: &str| {
+        percent_encoding::percent_decode_str(&text.replace('+', " "))
+            .decode_utf8_lossy()
+            .into_owned()
+    };
+    pairs
+        .map(|(key, value)| (decoded(key), decoded(value)))
+        .map(|(key, value)| match key.as_str() {
+            "status" | "visibility" | "disk_format" | "container_format" | "checksum"
+            | "os_hash_algo" | "os_hash_value"
+                if record[&key] != value =>
+            {
+                (key, value.to_ascii_lowercase())
+            }
+            _ => (key, value),
+        })
+        .all(|(key, value)| match (key.as_str(), &record[&key]) {
+            ("limit" | "sort" | "sort_key" | "sort_dir", _) => true,
+            ("visibility", _) if value == "all" => true,
+            ("tag", _) => record["tags"]
+                .as_array()
+                .is_some_and(|tags| tags.contains(&value.into())),
+            (_, Value::String(has)) => {
+                let is_collated = key == "name" && name_match == NameMatch::Mysql;
+                let fits =
+                    |wanted: &str| has == wanted || (is_collated && names_equal(has, wanted));
+                match value.strip_prefix("in:") {
+                    Some(list) => {
+                        list_query::split(list).is_ok_and(|list| list.iter().any(|one| fits(one)))
+                    }
+                    None => fits(value.strip_prefix("eq:").unwrap_or(&value)),
+                }
+            }
+            (_, other) => !other.is_null() && other.to_string().eq_ignore_ascii_case(&value),
+        })
+}

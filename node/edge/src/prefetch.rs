@@ -1,0 +1,148 @@
+//! Handles `POST /v2/images/{id}/glimpse/v1/prefetch[?only=bootset][&rate=BYTES]`. It fetches an image, or only its
+//! boot set, at the lowest priority, and reports progress as JSON lines. The prefetch is cancelled when the client
+//! disconnects.
+
+use std::{
+    convert::Infallible,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use futures_util::stream;
+use glimpse_http::error::ApiError;
+use http::{header, request::Parts};
+use serde_json::json;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::{
+    Edge, Failure,
+    caller::Caller,
+    data::{Reader, Run},
+    keeper,
+    rights::Right,
+    upstream::Priority,
+};
+
+/// Interval between progress lines, and between checks of whether the prefetch window has opened.
+const TELL_EVERY: Duration = Duration::from_millis(250);
+
+/// Starts a prefetch and returns a response that streams its progress.
+pub(crate) async fn answer(
+    edge: &Arc<Edge>,
+    caller: &Arc<Caller>,
+    right: Right,
+    head: &Parts,
+) -> Result<Response, Failure> {
+    let (mut only_set, mut rate) = (false, 0);
+    for pair in head
+        .uri
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .filter(|pair| !pair.is_empty())
+    {
+        match (pair, pair.strip_prefix("rate=").map(str::parse)) {
+            ("only=bootset", _) => only_set = true,
+            (_, Some(Ok(bytes))) => rate = bytes,
+            _ => {
+                let error = ApiError::bad_request(
+                    "only=bootset and rate=BYTES are all that a prefetch takes",
+                );
+                return Ok(error.render(head.headers.get(header::ACCEPT)));
+            }
+        }
+    }
+    let reader = Reader::new(
+        Arc::clone(edge),
+        Arc::clone(caller),
+        right.image,
+        Priority::Prefetch,
+    );
+    let slot = reader.slot()?;
+    reader.image.note_use();
+    let indexes = match only_set {
+        true => reader.boot_set().await,
+        false => (0..reader.image.count()).collect(),
+    };
+    let total: u64 = indexes
+        .iter()
+        .map(|index| u64::from(reader.image.len(*index)))
+        .sum();
+    let done = Arc::new(AtomicU64::new(0));
+    let counted = Arc::clone(&done);
+    let work = AbortOnDropHandle::new(tokio::spawn(async move {
+        let _slot = slot;
+        fetch(&reader, &indexes, rate, &counted).await?;
+        if reader.held(indexes.iter().copied()) < indexes.len() {
+            return Err(Failure::Unfit("not all of it has found room in cache.size"));
+        }
+        if !only_set {
+            reader.edge.boots.repin();
+            return reader.prove().await;
+        }
+        match indexes.is_empty() || reader.pin_boot_set().await {
+            true => Ok(()),
+            false => Err(Failure::Unfit("its boot set is beyond cache.pinned_size")),
+        }
+    }));
+    let lines = stream::unfold(Some(work), move |work| {
+        let done = Arc::clone(&done);
+        async move {
+            let mut work = work?;
+            let ended = timeout(TELL_EVERY, &mut work).await.ok();
+            let mut line = json!({"done": done.load(Ordering::Relaxed), "total": total});
+            let work = ended.is_none().then_some(work);
+            match ended.map(|ended| ended.unwrap_or(Err(Failure::Busy))) {
+                Some(Ok(())) => line["end"] = "ok".into(),
+                Some(Err(failure)) => line["error"] = failure.to_string().into(),
+                None => {}
+            }
+            Some((Ok::<_, Infallible>(format!("{line}\n")), work))
+        }
+    });
+    Ok((
+        [(header::CONTENT_TYPE, "application/jsonl")],
+        Body::from_stream(lines),
+    )
+        .into_response())
+}
+
+/// Fetches the chunks at `indexes`, at no more than `rate` bytes per second. A `rate` of 0 means as fast as the link
+/// allows.
+async fn fetch(
+    reader: &Reader,
+    indexes: &[u32],
+    rate: u64,
+    done: &AtomicU64,
+) -> Result<(), Failure> {
+    let link = &reader.edge.config.edge.link;
+    // Disable read-ahead under a rate limit, because it would exceed the rate.
+    let at_once = if rate > 0 { 1 } else { usize::MAX };
+    let mut free = Instant::now();
+    for some in indexes.chunks(at_once) {
+        let mut run = Run::new(reader.clone(), some.to_vec());
+        for _ in some {
+            while !link.prefetch_window.is_open(keeper::now()) {
+                sleep(TELL_EVERY).await;
+            }
+            sleep_until(free).await;
+            let began = Instant::now();
+            let Some(chunk) = run.next().await? else {
+                break;
+            };
+            done.fetch_add(chunk.bytes.len() as u64, Ordering::Relaxed);
+            if rate > 0 && !chunk.was_held {
+                free = began + Duration::from_secs_f64(chunk.bytes.len() as f64 / rate as f64);
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,112 @@
+//! Decides which header fields are forwarded, and which are removed at the edge.
+
+use std::fmt::Write as _;
+
+use glimpse_http::serve::Client;
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+
+/// Hop-by-hop headers (RFC 9110 7.6.1), in addition to those that `Connection` lists.
+const OF_ONE_HOP: [&str; 10] = [
+    "connection",
+    "keep-alive",
+    "proxy-authenticate",
+    "proxy-authorization",
+    "proxy-connection",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+    "http2-settings",
+];
+
+const PSEUDONYM: &str = "glimpse-";
+
+/// Removes the hop-by-hop headers. Also removes a `Content-Length` that accompanies a `Transfer-Encoding`, because it
+/// does not describe the message (RFC 9112 6.3).
+pub(crate) fn end_hop(headers: &mut HeaderMap) {
+    if headers.contains_key(header::TRANSFER_ENCODING) {
+        headers.remove(header::CONTENT_LENGTH);
+    }
+    let lists = headers.get_all(header::CONNECTION).iter();
+    let named = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
+    let named: Vec<_> = named
+        .filter_map(|name| HeaderName::from_bytes(name.trim_ascii()).ok())
+        .collect();
+    remove(headers, |name| {
+        OF_ONE_HOP.contains(&name.as_str()) || named.contains(name)
+    });
+}
+
+/// Removes the headers that only a proxy may set about a client, because the upstream may trust this edge. Headers with
+/// `_` in their name are removed too, because WSGI treats `_` like `-`.
+pub(crate) fn distrust(headers: &mut HeaderMap, passes_identity: bool) {
+    remove(headers, |name| {
+        let name = name.as_str();
+        name.contains('_')
+            || name.starts_with("x-forwarded-")
+            || matches!(name, "forwarded" | "x-real-ip" | "proxy")
+            || (!passes_identity && glimpse_auth::IDENTITY_HEADERS.contains(&name))
+    });
+}
+
+fn remove(headers: &mut HeaderMap, goes: impl Fn(&HeaderName) -> bool) {
+    let names: Vec<_> = headers.keys().filter(|name| goes(name)).cloned().collect();
+    for name in names {
+        headers.remove(name);
+    }
+}
+
+/// Builds the headers of a request to the upstream. The framing headers come only from the actual body, whose `length`
+/// may be unknown, so the upstream cannot parse the request differently from this edge.
+pub(super) fn for_upstream(
+    sent: &HeaderMap,
+    length: Option<u64>,
+    client: Option<&Client>,
+) -> HeaderMap {
+    let mut headers = sent.clone();
+    headers.remove(header::HOST);
+    let was_told = headers.remove(header::CONTENT_LENGTH).is_some();
+    match length {
+        None => headers.insert(
+            header::TRANSFER_ENCODING,
+            HeaderValue::from_static("chunked"),
+        ),
+        Some(0) if !was_told => None,
+        Some(length) => headers.insert(header::CONTENT_LENGTH, length.into()),
+    };
+    if let Some(address) = client.and_then(|client| HeaderValue::from_str(client.shown()).ok()) {
+        headers.insert("x-forwarded-for", address);
+    }
+    headers
+}
+
+/// Generates a random name that identifies this edge process in `Via` headers.
+pub(crate) fn pseudonym() -> String {
+    format!("{PSEUDONYM}{:016x}", rand::random::<u64>())
+}
+
+/// Returns the names, taken from `Via`, of the edges that a request has passed through.
+pub(crate) fn edges_passed(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+    let lists = headers.get_all(header::VIA).iter();
+    let words = lists.flat_map(|list| list.as_bytes().split(|byte| b", ".contains(byte)));
+    let words = words.filter_map(|word| std::str::from_utf8(word).ok());
+    words.filter(|word| {
+        word.strip_prefix(PSEUDONYM)
+            .is_some_and(|number| number.len() == 16)
+    })
+}
+
+/// Serializes an interim (1xx) response for HTTP/1.1.
+pub(super) fn interim(status: StatusCode, headers: &HeaderMap) -> String {
+    let reason = status.canonical_reason().unwrap_or("Interim");
+    let mut head = format!("HTTP/1.1 {} {reason}\r\n", status.as_u16());
+    for (name, value) in headers
+        .iter()
+        .filter(|(name, _)| **name != header::CONTENT_LENGTH)
+    {
+        if let Ok(value) = value.to_str() {
+            let _ = write!(head, "{name}: {value}\r\n");
+        }
+    }
+    head + "\r\n"
+}

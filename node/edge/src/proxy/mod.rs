@@ -1,0 +1,113 @@
+//! Proxies the requests that the edge does not answer itself to the upstream, and relays the responses (RFC 9110 7.6).
+
+pub(crate) mod fields;
+pub(crate) mod links;
+mod outgoing;
+
+use std::{pin::pin, sync::Arc};
+
+use axum::{body::Body, response::Response};
+use glimpse_http::serve::Client;
+use http::{HeaderValue, Method, Request, StatusCode, header, request::Parts};
+use http_body::Body as _;
+use hyper::ext::on_informational;
+use tokio::sync::mpsc;
+
+use self::outgoing::Outgoing;
+use crate::{
+    Edge, Failure,
+    data::Tee,
+    documents::Documents,
+    upstream::{Answer, Lane, Progress},
+};
+
+/// Maximum number of interim responses that wait to be forwarded.
+const INTERIMS: usize = 4;
+
+/// Proxies a request whose hop-by-hop headers have already been removed. The body is also copied to `tee`, if given.
+pub(crate) async fn pass(
+    edge: &Arc<Edge>,
+    head: &Parts,
+    body: Body,
+    tee: Option<&Tee>,
+) -> Result<Response, Failure> {
+    let client = head.extensions.get::<Client>();
+    let expects = head.headers.get(header::EXPECT);
+    let expects = expects.is_some_and(|what| what.as_bytes().eq_ignore_ascii_case(b"100-continue"));
+    let (length, progress) = (body.size_hint().exact(), Progress::default());
+    let outgoing = (!body.is_end_stream())
+        .then(|| Outgoing::new(body, expects, tee, progress.clone(), &edge.config.limits));
+    let is_document = head.method == Method::GET && Documents::is_one(head.uri.path());
+    let (tell, mut interims) = mpsc::channel(INTERIMS);
+    let make = || {
+        let mut request = Request::new(outgoing.as_ref().map_or_else(Body::empty, Outgoing::body));
+        *request.method_mut() = head.method.clone();
+        *request.uri_mut() = head.uri.clone();
+        *request.headers_mut() = fields::for_upstream(&head.headers, length, client);
+        if is_document {
+            request.headers_mut().remove(header::ACCEPT_ENCODING);
+        }
+        if outgoing.is_some() {
+            let tell = tell.clone();
+            on_informational(&mut request, move |interim| {
+                drop(tell.try_send((interim.status(), interim.headers().clone())));
+            });
+        }
+        request
+    };
+    let mut sending = pin!(edge.upstream.send(make, Lane::Proxied(&progress)));
+    let response = loop {
+        tokio::select! {
+            biased;
+            Some((status, mut headers)) = interims.recv() => {
+                if status == StatusCode::CONTINUE {
+                    outgoing.iter().for_each(Outgoing::go_on);
+                } else if let Some(client) = client.filter(|_| head.version == http::Version::HTTP_11) {
+                    fields::end_hop(&mut headers);
+                    links::Links::new(edge, &head.headers).point_back(&mut headers);
+                    client.interim(fields::interim(status, &headers)).await;
+                }
+            }
+            response = &mut sending => break response?,
+        }
+    };
+    let unsent = outgoing.as_ref().and_then(Outgoing::answered);
+    let response = response.map(|answer| answer.keeping(unsent));
+    relay(edge, head, response, is_document).await
+}
+
+/// Converts the upstream's response into this edge's response, rewriting its headers and links.
+async fn relay(
+    edge: &Edge,
+    request: &Parts,
+    response: http::Response<Answer>,
+    is_document: bool,
+) -> Result<Response, Failure> {
+    let (mut head, answer) = response.into_parts();
+    if head.status.is_informational() {
+        return Err(Failure::Wrong("it switches protocols"));
+    }
+    head.version = http::Version::HTTP_11;
+    fields::end_hop(&mut head.headers);
+    head.headers.append(header::VIA, edge.upstream.via());
+    let links = links::Links::new(edge, &request.headers);
+    if head.status.is_redirection() && head.status != StatusCode::MULTIPLE_CHOICES {
+        links.redirect(&mut head.headers, answer.endpoint())?;
+    } else {
+        links.point_back(&mut head.headers);
+    }
+    // The upstream responds with the version list to any path with an unknown version.
+    let lists_versions =
+        head.status == StatusCode::MULTIPLE_CHOICES && request.method != Method::HEAD;
+    if !(lists_versions || (is_document && head.status == StatusCode::OK)) {
+        return Ok(Response::from_parts(head, Body::new(answer)));
+    }
+    let document = answer.whole(edge.config.limits.json_body_bytes).await?;
+    if is_document && head.status == StatusCode::OK {
+        edge.documents.keep(request.uri.path(), &document);
+    }
+    let document = links.versions(document);
+    head.headers
+        .insert(header::CONTENT_LENGTH, HeaderValue::from(document.len()));
+    Ok(Response::from_parts(head, document.into()))
+}

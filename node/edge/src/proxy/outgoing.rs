@@ -1,0 +1,146 @@
+//! Streams the body of a proxied request to the upstream.
+//!
+//! A client that sent `Expect: 100-continue` gets `100 Continue` when its body is first read. Reading is therefore
+//! delayed until the upstream has sent its own `100 Continue`, so that a rejected client sends no body (RFC 9110
+//! 10.1.1).
+
+use std::{sync::Arc, time::Duration};
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures_util::stream;
+use glimpse_config::Limits;
+use glimpse_http::drain::Drain;
+use http_body::Body as _;
+use http_body_util::BodyExt as _;
+use parking_lot::Mutex;
+use tokio::{
+    sync::{mpsc, watch},
+    time::timeout,
+};
+
+use crate::{data::Tee, upstream::Progress};
+
+/// How long to wait for `100 Continue` from an upstream that may not support `Expect`. curl waits equally long.
+const EXPECTATION: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Gate {
+    Closed,
+    Open,
+    /// The upstream sent its final response without asking for the body.
+    Unwanted,
+}
+
+/// The body of a proxied request, which is held back until the upstream wants it.
+pub(super) struct Outgoing {
+    /// Holds the body until a connection first reads from it. Until then, the request can be retried at another
+    /// address.
+    flow: Arc<Mutex<Option<Flow>>>,
+    gate: Arc<watch::Sender<Gate>>,
+}
+
+struct Flow {
+    body: Body,
+    gate: watch::Receiver<Gate>,
+    opener: std::sync::Weak<watch::Sender<Gate>>,
+    tee: Option<mpsc::Sender<Bytes>>,
+    progress: Progress,
+    drain: Drain,
+}
+
+impl Outgoing {
+    pub(super) fn new(
+        body: Body,
+        expects: bool,
+        tee: Option<&Tee>,
+        progress: Progress,
+        limits: &Limits,
+    ) -> Self {
+        let gate = Arc::new(watch::Sender::new(if expects {
+            Gate::Closed
+        } else {
+            Gate::Open
+        }));
+        let flow = Flow {
+            body,
+            gate: gate.subscribe(),
+            opener: Arc::downgrade(&gate),
+            tee: tee.map(Tee::input),
+            progress,
+            drain: Drain::of(limits),
+        };
+        let flow = Arc::new(Mutex::new(Some(flow)));
+        Self { flow, gate }
+    }
+
+    /// Returns the body for one attempt to send the request.
+    pub(super) fn body(&self) -> Body {
+        let unread = Arc::clone(&self.flow);
+        Body::from_stream(stream::try_unfold(None, move |flow: Option<Flow>| {
+            let flow = flow.or_else(|| unread.lock().take());
+            async move {
+                let mut flow = flow.ok_or_else(|| axum::Error::new("the body was sent already"))?;
+                Ok::<_, axum::Error>(flow.next().await?.map(|piece| (piece, Some(flow))))
+            }
+        }))
+    }
+
+    /// Releases the body after the upstream has sent `100 Continue`.
+    pub(super) fn go_on(&self) {
+        leave_closed(&self.gate, Gate::Open);
+    }
+
+    /// Records that the upstream has sent its final response. If it never asked for the body, returns a guard that must
+    /// be kept until the response has been read: dropping the guard fails the body, which closes the connection.
+    pub(super) fn answered(&self) -> Option<impl Send + use<>> {
+        leave_closed(&self.gate, Gate::Unwanted).then(|| Arc::clone(&self.gate))
+    }
+}
+
+fn leave_closed(gate: &watch::Sender<Gate>, to: Gate) -> bool {
+    gate.send_if_modified(|gate| {
+        let is_closed = *gate == Gate::Closed;
+        if is_closed {
+            *gate = to;
+        }
+        is_closed
+    })
+}
+
+impl Flow {
+    async fn next(&mut self) -> Result<Option<Bytes>, axum::Error> {
+        if *self.gate.borrow() != Gate::Open {
+            let is_open = |gate: &Gate| *gate == Gate::Open;
+            if timeout(EXPECTATION, self.gate.wait_for(is_open))
+                .await
+                .is_err()
+                && let Some(gate) = self.opener.upgrade()
+            {
+                leave_closed(&gate, Gate::Open);
+            }
+            self.gate
+                .wait_for(is_open)
+                .await
+                .map_err(axum::Error::new)?;
+        }
+        let frame = self.body.frame().await.transpose()?;
+        let piece = frame.and_then(|frame| frame.into_data().ok());
+        self.progress.note(piece.as_ref().map_or(0, Bytes::len));
+        if let (Some(tee), Some(piece)) = (&self.tee, &piece) {
+            // Ignore errors, because the upload must succeed even if caching it fails.
+            drop(tee.send(piece.clone()).await);
+        }
+        Ok(piece)
+    }
+}
+
+impl Drop for Flow {
+    /// Drains part of the remaining body. A client that is still sending might otherwise never see the response.
+    fn drop(&mut self) {
+        if self.body.is_end_stream() || *self.gate.borrow() != Gate::Open {
+            return;
+        }
+        tokio::spawn(self.drain.read(std::mem::take(&mut self.body)));
+    }
+}

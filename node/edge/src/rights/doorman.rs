@@ -1,0 +1,70 @@
+//! Authorizes tokens that the edge has not seen before while it is offline.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use glimpse_auth::{
+    Auth, Call, Context,
+    policy::{Policy, Target},
+};
+use glimpse_registry::image::ImageId;
+use http::Method;
+use serde_json::{Map, Value};
+
+use crate::caller::Caller;
+
+/// Authorizes clients whose tokens the site's Keystone validates (`auth.mode = "keystone"`), based on the latest cached
+/// record and this edge's policy. The edge does not know the members of shared images.
+pub(crate) struct Doorman {
+    pub(crate) auth: Auth,
+    pub(crate) policy: Policy,
+}
+
+/// The record fields that a locally authorized client may see. Locations are left out, and so are properties, which may
+/// be protected, except those needed for booting.
+const SHOWN: &str = "id name status visibility protected owner size virtual_size checksum disk_format container_format \
+    min_disk min_ram tags created_at updated_at self file schema architecture kernel_id ramdisk_id";
+const SHOWN_PREFIXES: [&str; 3] = ["hw_", "img_", "os_"];
+
+impl Doorman {
+    /// Authenticates a client for a download of this image. Returns `None` if authentication fails.
+    pub(crate) async fn identify(&self, caller: &Caller, id: ImageId) -> Option<Arc<Context>> {
+        let (path, headers) = (format!("/v2/images/{id}/file"), caller.headers());
+        let call = Call {
+            method: &Method::GET,
+            path: &path,
+            headers: &headers,
+        };
+        self.auth.caller(&call, &self.policy).await.ok()
+    }
+
+    /// Checks whether a client may download the image. If so, returns the record reduced to the fields that the client
+    /// may see.
+    pub(crate) fn admit(&self, who: &Context, id: ImageId, record: &[u8]) -> Option<Bytes> {
+        let mut record: Map<String, Value> = serde_json::from_slice(record).ok()?;
+        let text = |key| record.get(key).and_then(Value::as_str);
+        let target = Target {
+            owner: text("owner"),
+            visibility: text("visibility"),
+            id: Some(id),
+            ..Target::default()
+        };
+        let is_own = target.owner.is_some() && target.owner == who.project_id.as_deref();
+        let is_open = is_own || matches!(target.visibility, Some("public" | "community"));
+        let allows = |rule| self.policy.allows(rule, who, &target);
+        if !(is_open
+            && text("status") == Some("active")
+            && !who.foreign_scope
+            && allows("get_image")
+            && allows("download_image"))
+        {
+            return None;
+        }
+        record.retain(|key, _| {
+            let is_of_boot = SHOWN_PREFIXES.iter().any(|prefix| key.starts_with(prefix));
+            (is_of_boot && !key.starts_with("os_glance"))
+                || SHOWN.split(' ').any(|shown| shown == key)
+        });
+        Some(Value::Object(record).to_string().into())
+    }
+}

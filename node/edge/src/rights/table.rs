@@ -1,0 +1,404 @@
+//! A size-limited table of the upstream's authorizations and denials, by image and client.
+
+use std::{
+    collections::HashMap,
+    hash::{BuildHasher as _, RandomState},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use glimpse_registry::image::{ImageId, Timestamp};
+use http::StatusCode;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::Ticket;
+use crate::{
+    Failure,
+    caller::{Caller, Key},
+    data::Tag,
+    keeper,
+};
+
+/// Number of change counters. Each image is hashed to one of them.
+const CHANGES: usize = 1024;
+
+/// A cached authorization.
+#[derive(Clone)]
+pub(crate) struct Grant {
+    /// The time just before the request was sent to the upstream.
+    pub(crate) asked: Instant,
+    /// Identifies the image data that the authorization applies to.
+    pub(crate) tag: Tag,
+    /// A hash of the response headers that identify the data. The record is not refetched while this stays the same.
+    pub(super) seen: [u8; 32],
+    /// The image record as this client saw it.
+    pub(crate) record: Bytes,
+    /// The client's credentials, for revalidation. `None` after a restart.
+    pub(super) caller: Option<Arc<Caller>>,
+    /// True if the authorization has been invalidated, for example because the image has changed.
+    pub(super) doubted: bool,
+    pub(super) renewing: bool,
+}
+
+impl Grant {
+    pub(super) fn holds(&self, within: Duration) -> bool {
+        !self.doubted && self.asked.elapsed() < within
+    }
+}
+
+#[derive(Default)]
+struct OfImage {
+    /// The invalidation token that all valid authorizations of the image share.
+    ticket: Option<Ticket>,
+    grants: HashMap<Key, Grant>,
+}
+
+pub(super) struct Table {
+    images: HashMap<ImageId, OfImage>,
+    count: usize,
+    most: usize,
+    /// Cached denials. They are stored separately so that requests with invented tokens cannot evict authorizations.
+    refusals: HashMap<(ImageId, Key), (Failure, Instant)>,
+    /// Change counters, each shared by many images. An authorization that was requested before a change is not cached.
+    changes: [u64; CHANGES],
+    places: RandomState,
+    unsaved: bool,
+}
+
+/// The persisted form of the table. It contains no credentials and no invalidated authorizations.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Saved {
+    salt: [u8; 32],
+    at: Timestamp,
+    records: Vec<String>,
+    tickets: Vec<(ImageId, Ticket)>,
+    grants: Vec<SavedGrant>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct SavedGrant {
+    image: ImageId,
+    caller: Key,
+    age: Duration,
+    tag: Tag,
+    record: usize,
+}
+
+impl Table {
+    pub(super) fn new(most: usize) -> Self {
+        Self {
+            images: HashMap::new(),
+            count: 0,
+            most,
+            refusals: HashMap::new(),
+            changes: [0; CHANGES],
+            places: RandomState::new(),
+            unsaved: true,
+        }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.count
+    }
+
+    pub(super) fn changes(&self, id: ImageId) -> u64 {
+        self.changes[self.place(id)]
+    }
+
+    fn place(&self, id: ImageId) -> usize {
+        self.places.hash_one(id) as usize % CHANGES
+    }
+
+    pub(super) fn grant(&self, id: ImageId, caller: &Key) -> Option<&Grant> {
+        self.images.get(&id)?.grants.get(caller)
+    }
+
+    pub(super) fn grant_mut(&mut self, id: ImageId, caller: &Key) -> Option<&mut Grant> {
+        self.images.get_mut(&id)?.grants.get_mut(caller)
+    }
+
+    pub(super) fn latest(&self, id: ImageId) -> Option<&Grant> {
+        self.images
+            .get(&id)?
+            .grants
+            .values()
+            .max_by_key(|grant| grant.asked)
+    }
+
+    pub(super) fn refusal(&self, id: ImageId, caller: &Key) -> Option<(Failure, Instant)> {
+        self.refusals.get(&(id, *caller)).cloned()
+    }
+
+    pub(super) fn ticket(&self, id: ImageId) -> Option<Ticket> {
+        self.images.get(&id)?.ticket.clone()
+    }
+
+    /// Returns the invalidation tokens of up to `most` images, most recently authorized first.
+    pub(super) fn tickets(&self, most: usize) -> Vec<(ImageId, Ticket)> {
+        let mut all: Vec<_> = self
+            .images
+            .iter()
+            .filter_map(|(id, of)| Some((*id, of.ticket.clone()?)))
+            .collect();
+        all.sort_by_cached_key(|(id, _)| {
+            std::cmp::Reverse(self.latest(*id).map(|grant| grant.asked))
+        });
+        all.truncate(most);
+        all
+    }
+
+    /// Caches an authorization. Returns true if the image's invalidation token changed.
+    pub(super) fn put(
+        &mut self,
+        id: ImageId,
+        caller: Key,
+        mut grant: Grant,
+        ticket: Option<Ticket>,
+    ) -> bool {
+        if self.count >= self.most {
+            self.drop_oldest();
+        }
+        self.forgive(id, &caller);
+        let of = self.images.entry(id).or_default();
+        let is_new = of.ticket != ticket;
+        for other in of
+            .grants
+            .values_mut()
+            .filter(|other| is_new || other.tag != grant.tag)
+        {
+            other.doubted = true;
+        }
+        if let Some(same) = of
+            .grants
+            .values()
+            .find(|other| other.record == grant.record)
+        {
+            grant.record = same.record.clone();
+        }
+        of.ticket = ticket;
+        self.count += usize::from(of.grants.insert(caller, grant).is_none());
+        self.unsaved = true;
+        is_new
+    }
+
+    /// Evicts the oldest eighth of the authorizations.
+    fn drop_oldest(&mut self) {
+        let grants = self.images.values().flat_map(|of| of.grants.values());
+        let mut times: Vec<_> = grants.map(|grant| grant.asked).collect();
+        times.sort_unstable();
+        let last = times.get(times.len() / 8).copied();
+        self.retain(|_, grant| Some(grant.asked) > last);
+    }
+
+    fn retain(&mut self, keeps: impl Fn(&Key, &Grant) -> bool) {
+        self.images.retain(|_, of| {
+            of.grants.retain(|caller, grant| keeps(caller, grant));
+            !of.grants.is_empty()
+        });
+        let left = self.images.values().map(|of| of.grants.len()).sum();
+        self.unsaved |= std::mem::replace(&mut self.count, left) != left;
+    }
+
+    /// Caches a denial, and returns true if it revokes an authorization. In that case a 401 means that the token is no
+    /// longer valid, so all its authorizations are dropped. Any other denial suggests that the image has changed, so
+    /// the image's authorizations are invalidated.
+    pub(super) fn refuse(&mut self, id: ImageId, caller: Key, failure: Failure) -> bool {
+        let is_of_token = failure == Failure::Refused(StatusCode::UNAUTHORIZED);
+        if self.refusals.len() >= self.most {
+            self.refusals.retain(|_, _| rand::random());
+        }
+        self.refusals
+            .insert((id, caller), (failure, Instant::now()));
+        let Some(had) = self
+            .images
+            .get_mut(&id)
+            .and_then(|of| of.grants.remove(&caller))
+        else {
+            return false;
+        };
+        self.count -= 1;
+        self.unsaved = true;
+        if is_of_token {
+            self.retain(|key, _| *key != caller);
+        } else if !had.doubted {
+            self.doubt(id);
+        }
+        true
+    }
+
+    pub(super) fn forgive(&mut self, id: ImageId, caller: &Key) {
+        self.refusals.remove(&(id, *caller));
+    }
+
+    pub(super) fn doubt(&mut self, id: ImageId) {
+        self.changes[self.place(id)] += 1;
+        if let Some(of) = self.images.get_mut(&id) {
+            of.ticket = None;
+            of.grants
+                .values_mut()
+                .for_each(|grant| grant.doubted = true);
+            self.unsaved = true;
+        }
+    }
+
+    pub(super) fn reread(&mut self, id: ImageId) {
+        let grants = self
+            .images
+            .get_mut(&id)
+            .into_iter()
+            .flat_map(|of| of.grants.values_mut());
+        grants.for_each(|grant| grant.seen = [0; 32]);
+    }
+
+    pub(super) fn doubt_caller(&mut self, id: ImageId, caller: &Key) {
+        if let Some(grant) = self.grant_mut(id, caller) {
+            grant.doubted = true;
+            self.unsaved = true;
+        }
+    }
+
+    /// Returns the images and clients whose authorizations need revalidation, most recent first.
+    pub(super) fn due(
+        &self,
+        returned: Option<Instant>,
+        grace: Duration,
+    ) -> Vec<(ImageId, Arc<Caller>)> {
+        let mut due = Vec::new();
+        for (id, of) in &self.images {
+            let grants = of
+                .grants
+                .values()
+                .filter(|grant| grant.doubted || Some(grant.asked) < returned);
+            let grants = grants.filter(|grant| grant.asked.elapsed() < grace);
+            due.extend(grants.filter_map(|grant| Some((grant.asked, *id, grant.caller.clone()?))));
+        }
+        due.sort_by_key(|(asked, ..)| std::cmp::Reverse(*asked));
+        due.into_iter()
+            .map(|(_, id, caller)| (id, caller))
+            .collect()
+    }
+
+    pub(super) fn save(&mut self, salt: [u8; 32], grace: Duration) -> Option<Saved> {
+        self.retain(|_, grant| grant.asked.elapsed() < grace);
+        if !std::mem::take(&mut self.unsaved) {
+            return None;
+        }
+        let (mut records, mut grants, mut places) = (Vec::new(), Vec::new(), HashMap::new());
+        for (image, of) in &self.images {
+            for (caller, grant) in of.grants.iter().filter(|(_, grant)| !grant.doubted) {
+                let record = *places.entry(grant.record.as_ptr()).or_insert_with(|| {
+                    records.push(String::from_utf8_lossy(&grant.record).into_owned());
+                    records.len() - 1
+                });
+                let (age, tag) = (grant.asked.elapsed(), grant.tag);
+                grants.push(SavedGrant {
+                    image: *image,
+                    caller: *caller,
+                    age,
+                    tag,
+                    record,
+                });
+            }
+        }
+        let tickets = self.tickets(usize::MAX);
+        Some(Saved {
+            salt,
+            at: keeper::now(),
+            records,
+            tickets,
+            grants,
+        })
+    }
+
+    /// Restores saved authorizations, aged by the time since they were saved, and returns the saved salt. If the clock
+    /// has gone backwards, their age is unknown and none are restored.
+    pub(super) fn restore(&mut self, saved: Saved) -> [u8; 32] {
+        let Some(since) = keeper::now().0.checked_sub(saved.at.0) else {
+            tracing::warn!("the clock has gone back: all rights are to be confirmed anew");
+            return saved.salt;
+        };
+        let records: Vec<Bytes> = saved.records.into_iter().map(Bytes::from).collect();
+        let tickets: HashMap<_, _> = saved.tickets.into_iter().collect();
+        for SavedGrant {
+            image,
+            caller,
+            age,
+            tag,
+            record,
+        } in saved.grants
+        {
+            let asked = Instant::now().checked_sub(age + Duration::from_micros(since));
+            if let (Some(asked), Some(record)) = (asked, records.get(record).cloned()) {
+                let grant = Grant {
+                    asked,
+                    tag,
+                    seen: [0; 32],
+                    record,
+                    caller: None,
+                    doubted: false,
+                    renewing: false,
+                };
+                self.put(image, caller, grant, tickets.get(&image).cloned());
+            }
+        }
+        saved.salt
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+    const IMAGE: ImageId = ImageId([1; 16]);
+
+    fn grant() -> Grant {
+        let (asked, record) = (Instant::now(), Bytes::from_static(b"{}"));
+        Grant {
+            asked,
+            tag: [0; 32],
+            seen: [0; 32],
+            record,
+            caller: None,
+            doubted: false,
+            renewing: false,
+        }
+    }
+
+    #[test]
+    fn a_right_ages_while_no_process_runs_and_ends_if_the_clock_went_back() {
+        let holds_after = |seconds: i64| {
+            let mut table = Table::new(10);
+            table.put(IMAGE, [2; 32], grant(), None);
+            let mut saved = table.save([0; 32], HOUR).unwrap();
+            saved.at.0 = saved.at.0.saturating_add_signed(-seconds * 1_000_000);
+            let mut table = Table::new(10);
+            table.restore(saved);
+            table
+                .grant(IMAGE, &[2; 32])
+                .is_some_and(|grant| grant.holds(HOUR))
+        };
+        assert_eq!(
+            [0, 3000, 3700, -60].map(holds_after),
+            [true, true, false, false]
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_oldest_rights_make_room_and_refusals_take_none() {
+        let mut table = Table::new(16);
+        for caller in 0..=200 {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            match caller < 40 {
+                true => table.put(IMAGE, [caller; 32], grant(), None),
+                false => table.refuse(IMAGE, [caller; 32], Failure::Refused(StatusCode::NOT_FOUND)),
+            };
+            assert!(table.count() <= 16);
+        }
+        assert!(table.refusals.len() < 40);
+        assert!(table.grant(IMAGE, &[0; 32]).is_none());
+        assert!(table.grant(IMAGE, &[39; 32]).unwrap().holds(HOUR));
+    }
+}

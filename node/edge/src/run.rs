@@ -1,0 +1,270 @@
+//! The lifecycle of an edge: builds its components, runs its listeners and background tasks, and saves its state at
+//! shutdown.
+
+use std::sync::Arc;
+
+use glimpse_auth::{
+    Auth, keystone,
+    policy::{self, Policy},
+};
+use glimpse_cache::{Cache, Mappings};
+use glimpse_config::{AuthMode, Config};
+use glimpse_host::{
+    clock::SystemClock,
+    data_dir::{DataDir, DataDirError},
+    metrics::Metrics,
+    overload::{self, Overload},
+    tls::{Certificate, TlsError},
+};
+use glimpse_http::{
+    serve::{Counters, Drained, ListenError, Settings, bind},
+    slots::Slots,
+};
+use glimpse_protocol::batch::Encoder;
+use glimpse_replication::Clock as _;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    Edge, admin, boots,
+    data::Images,
+    documents::Documents,
+    keeper::{self, Keeper},
+    nbd_exports,
+    rights::{self, Doorman, Rights},
+    service::Api,
+    site::{self, Peers, Site},
+    upstream::{self, Upstream},
+};
+
+/// A running edge.
+pub struct Running {
+    edge: Arc<Edge>,
+    keeper: Arc<Keeper>,
+    stopping: CancellationToken,
+    /// The HTTP listeners for clients and other edges, which are drained at shutdown.
+    listeners: JoinSet<Drained>,
+    /// All other tasks, which are aborted after the listeners have drained.
+    tasks: JoinSet<()>,
+    _data_dir: DataDir,
+}
+
+impl Running {
+    /// Starts serving, whether or not the upstream is reachable. The configuration must already have been validated.
+    pub async fn start(config: Config) -> Result<Self, StartError> {
+        let data_dir = DataDir::open(&config.node.data_dir, SystemClock::default().wall())?;
+        if data_dir.has_registry() || data_dir.is_of_database() {
+            let dir = data_dir.root().display();
+            return Err(StartError::Settings(format!(
+                "node.data_dir: {dir} has a registry; an edge needs a directory of its own"
+            )));
+        }
+        let metrics = Arc::new(Metrics::new());
+        metrics
+            .node_start
+            .set((keeper::now().0 / 1_000_000).cast_signed());
+        let (limits, tls) = (config.limits.clone(), config.api.tls.clone());
+        let mut api = bind(
+            "api.listen",
+            &config.api.listen,
+            Settings::api(&limits),
+            Counters::api(&metrics),
+        )?;
+        let site = &config.edge.site;
+        let keys = (!site.listen.is_empty())
+            .then(|| glimpse_config::peer_tls::read(&site.tls))
+            .transpose();
+        let keys = keys.map_err(|cause| StartError::Settings(format!("edge.site.tls: {cause}")))?;
+        let site = keys
+            .as_ref()
+            .map(|keys| Site::new(data_dir.identity().raft_id, Arc::clone(&keys.client)));
+        let built = tokio::task::spawn_blocking(move || {
+            build(config, metrics, site, &data_dir).map(|built| (built, data_dir))
+        });
+        let ((edge, keeper), data_dir) = built.await??;
+        let (config, stopping) = (&edge.config, CancellationToken::new());
+        let (mut listeners, mut tasks) = (JoinSet::new(), JoinSet::new());
+        if let Some(keys) = keys {
+            let listen = &config.edge.site.listen;
+            let server = bind(
+                "edge.site.listen",
+                listen,
+                Settings::api(&limits),
+                Counters::default(),
+            )?;
+            let server = server.with_tls(
+                Arc::new(Certificate::fixed(keys.server)),
+                tls.handshake_timeout,
+            );
+            listeners.spawn(server.run(
+                Peers(Arc::clone(&edge)),
+                edge.cache.mappings().clone(),
+                stopping.clone(),
+            ));
+        }
+        if let Some((cert, key)) = tls.files() {
+            let certificate = Arc::new(Certificate::open(cert, key)?);
+            api = api.with_tls(Arc::clone(&certificate), tls.handshake_timeout);
+            tasks.spawn(certificate.watch(tls.reload_interval, stopping.clone()));
+        }
+        if let Some(path) = &config.edge.socket {
+            let bound = api.with_socket(path, config.edge.socket_mode);
+            api = bound.map_err(|cause| ListenError {
+                key: "edge.socket",
+                address: path.display().to_string(),
+                cause,
+            })?;
+        }
+        for export in &config.edge.nbd {
+            let bound = nbd_exports::bind(&edge, export).await;
+            tasks.spawn(bound.map_err(|cause| ListenError {
+                key: "edge.nbd",
+                address: match &export.socket {
+                    Some(path) => path.display().to_string(),
+                    None => export.listen.clone(),
+                },
+                cause,
+            })?);
+        }
+        let mut admin_address = None;
+        if !config.admin.listen.is_empty() {
+            let settings = Settings::admin(&config.admin, &limits);
+            let server = bind(
+                "admin.listen",
+                &config.admin.listen,
+                settings,
+                Counters::default(),
+            )?;
+            admin_address = Some(server.address());
+            let routes = admin::router(Arc::clone(&edge), stopping.clone());
+            tasks.spawn(async {
+                server
+                    .run(routes, Mappings::default(), CancellationToken::new())
+                    .await;
+            });
+        }
+        for endpoint in &edge.upstream.endpoints {
+            tasks.spawn(upstream::watch(Arc::clone(&edge), Arc::clone(endpoint)));
+        }
+        tasks.spawn(site::watch(Arc::clone(&edge)));
+        tasks.spawn(rights::confirm(Arc::clone(&edge)));
+        tasks.spawn(rights::listen(Arc::clone(&edge)));
+        tasks.spawn(boots::watch(Arc::clone(&edge)));
+        tasks.spawn(Arc::clone(&keeper).run(Arc::clone(&edge)));
+        tasks.spawn(watch_load(Arc::clone(&edge), stopping.clone()));
+        tracing::info!(
+            api = %api.address(),
+            admin = admin_address.map(tracing::field::display),
+            upstream = config.edge.upstream,
+            version = env!("CARGO_PKG_VERSION"),
+            "serving"
+        );
+        for warning in config.warnings() {
+            tracing::warn!(key = warning.key, "{}", warning.message);
+        }
+        listeners.spawn(api.run(
+            Api(Arc::clone(&edge)),
+            edge.cache.mappings().clone(),
+            stopping.clone(),
+        ));
+        Ok(Self {
+            edge,
+            keeper,
+            stopping,
+            listeners,
+            tasks,
+            _data_dir: data_dir,
+        })
+    }
+
+    /// Serves until `shutdown` completes, then gives running transfers `limits.drain_timeout` to finish.
+    pub async fn run(mut self, shutdown: impl Future<Output = ()>) -> Result<(), String> {
+        shutdown.await;
+        tracing::info!("stopping: running transfers may end (limits.drain_timeout)");
+        self.stopping.cancel();
+        while let Some(drained) = self.listeners.join_next().await {
+            if let Ok(Drained { cut: cut @ 1.. }) = drained {
+                tracing::warn!(cut, "connections were cut: limits.drain_timeout is over");
+            }
+        }
+        self.tasks.shutdown().await;
+        let (edge, keeper) = (self.edge, self.keeper);
+        let saved = tokio::task::spawn_blocking(move || {
+            keeper.save(&edge);
+            edge.cache.checkpoint().map_err(|cause| cause.to_string())
+        });
+        let saved = saved.await.unwrap_or_else(|cause| Err(cause.to_string()));
+        tracing::info!("stopped");
+        saved
+    }
+}
+
+async fn watch_load(edge: Arc<Edge>, stopping: CancellationToken) {
+    let now = || (edge.config.limits.max_lateness, edge.downloads.running());
+    overload::watch(&edge.overload, now, stopping).await;
+}
+
+/// Builds the edge's components. Blocks on disk I/O.
+fn build(
+    config: Config,
+    metrics: Arc<Metrics>,
+    site: Option<Site>,
+    data_dir: &DataDir,
+) -> Result<(Arc<Edge>, Arc<Keeper>), StartError> {
+    let pseudonym = crate::proxy::fields::pseudonym();
+    let folder = keeper::open(data_dir.root(), &config.edge.upstream);
+    let doorman = match config.auth.mode {
+        AuthMode::Keystone => Some(Doorman {
+            auth: Auth::new(&config.auth, &metrics)?,
+            policy: Policy::from_config(&config.auth, &metrics)?,
+        }),
+        AuthMode::None | AuthMode::TrustedHeaders => None,
+    };
+    let edge = Edge {
+        upstream: Upstream::new(&config.edge, &pseudonym, &metrics)
+            .map_err(StartError::Settings)?,
+        cache: Cache::open(glimpse_config::cache_config(&config, data_dir))?,
+        rights: Rights::new(&config, keeper::read(&folder, keeper::RIGHTS)),
+        images: Images::open(&config, folder.join(keeper::IMAGES)),
+        documents: Documents::new(keeper::read(&folder, keeper::DOCUMENTS)),
+        boots: boots::Boots::default(),
+        downloads: Slots::for_edge(&config),
+        encoder: Encoder::default(),
+        overload: Overload::default(),
+        pseudonym,
+        site,
+        doorman,
+        metrics,
+        config,
+    };
+    Ok((Arc::new(edge), Keeper::new(folder)))
+}
+
+/// The reason why an edge did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The data directory is unusable.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    /// The cache cannot be opened.
+    #[error(transparent)]
+    Cache(#[from] glimpse_cache::Error),
+    /// The policy cannot be loaded.
+    #[error(transparent)]
+    Policy(#[from] policy::SetupError),
+    /// The Keystone client cannot be set up.
+    #[error(transparent)]
+    Keystone(#[from] keystone::SetupError),
+    /// The certificate of the API listener is unusable.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// A listener cannot be opened.
+    #[error(transparent)]
+    Listen(#[from] ListenError),
+    /// A setting is unusable. The message names it.
+    #[error("{0}")]
+    Settings(String),
+    /// A thread panicked during the start.
+    #[error(transparent)]
+    Aborted(#[from] tokio::task::JoinError),
+}

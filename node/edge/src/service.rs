@@ -1,0 +1,290 @@
+//! Routes requests at an edge. A request is served from the cache, proxied to the upstream, or, while the edge is
+//! offline, answered from cached metadata.
+
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+};
+
+use axum::{body::Body, response::Response};
+use glimpse_config::{AuthMode, Unverified};
+use glimpse_host::telemetry;
+use glimpse_http::{
+    access::Line,
+    cors,
+    error::ApiError,
+    framing,
+    request_id::{REQUEST_ID, adopted},
+    serve::{Client, Service},
+};
+use glimpse_registry::image::ImageId;
+use http::{HeaderValue, Method, Request, StatusCode, header, request::Parts};
+use http_body::Body as _;
+use percent_encoding::percent_decode_str;
+
+use crate::{
+    Edge, Failure,
+    caller::Caller,
+    data::{Proof, Tee},
+    download::{self, CACHE_STATUS},
+    offline, prefetch,
+    proxy::{self, fields},
+};
+
+/// The kinds of request that an edge may answer itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Local {
+    File,
+    Manifest,
+    Chunks,
+    Prefetch,
+}
+
+impl Local {
+    /// Recognizes a request that the edge may answer itself. Only the canonical form matches, and any other spelling is
+    /// left to the upstream to interpret.
+    fn of(head: &Parts, body: &Body) -> Option<(Self, ImageId)> {
+        let (id, rest) = image_path(head)?;
+        let local = match (&head.method, rest) {
+            // A query selects stores, and an `Origin` header needs the upstream's CORS decision, so both are proxied.
+            (&Method::GET | &Method::HEAD, "file") if head.uri.query().is_none() => Self::File,
+            (&Method::GET, "glimpse/v1/manifest") => Self::Manifest,
+            (&Method::GET, "glimpse/v1/chunks") => Self::Chunks,
+            (&Method::POST, "glimpse/v1/prefetch") => return Some((Self::Prefetch, id)),
+            _ => return None,
+        };
+        (body.is_end_stream() && !head.headers.contains_key(header::ORIGIN)).then_some((local, id))
+    }
+
+    const fn template(self) -> &'static str {
+        match self {
+            Self::File => "/v2/images/{id}/file",
+            Self::Manifest => "/v2/images/{id}/glimpse/v1/manifest",
+            Self::Chunks => "/v2/images/{id}/glimpse/v1/chunks",
+            Self::Prefetch => "/v2/images/{id}/glimpse/v1/prefetch",
+        }
+    }
+}
+
+fn image_path(head: &Parts) -> Option<(ImageId, &str)> {
+    let (id, rest) = head
+        .uri
+        .path()
+        .strip_prefix("/v2/images/")?
+        .split_once('/')?;
+    Some((id.parse().ok()?, rest))
+}
+
+/// The HTTP service for an edge's Image API.
+pub(crate) struct Api(pub(super) Arc<Edge>);
+
+impl Service for Api {
+    async fn answer(&self, request: Request<Body>) -> Response {
+        let (edge, accept) = (&self.0, request.headers().get(header::ACCEPT).cloned());
+        let limit = edge.config.limits.max_request_id_length;
+        // If the client's request id is too long, generate one and leave it to the upstream to reject the request.
+        let id =
+            adopted(request.headers().get(REQUEST_ID), limit).or_else(|_| adopted(None, limit));
+        let id = id.unwrap_or(HeaderValue::from_static("req-"));
+        let method = request.method().clone();
+        let mut line = Line::new(telemetry::access_log(), method.clone(), id.clone());
+        line.client = request.extensions().get::<Client>().cloned();
+        let answered = answer(edge, request, &mut line).await;
+        let mut response = answered.unwrap_or_else(|error| {
+            tracing::debug!(
+                http.route = line.route,
+                error.message,
+                error.cause,
+                "not answered"
+            );
+            let mut response = error.render(accept.as_ref());
+            offline::mark(
+                edge,
+                response.headers_mut(),
+                std::time::Duration::ZERO,
+                None,
+            );
+            response
+        });
+        edge.metrics
+            .request(line.route, &method, response.status(), line.elapsed());
+        // Prefer the upstream's request id, because that is the one in the upstream's log.
+        line.id = response
+            .headers_mut()
+            .entry(REQUEST_ID)
+            .or_insert(id)
+            .clone();
+        line.answered(response)
+    }
+}
+
+async fn answer(
+    edge: &Arc<Edge>,
+    request: Request<Body>,
+    line: &mut Line,
+) -> Result<Response, ApiError> {
+    framing::check(&request)?;
+    let (mut head, body) = request.into_parts();
+    check_target(&head)?;
+    if fields::edges_passed(&head.headers).any(|hop| hop == edge.pseudonym) {
+        return Err(ApiError::new(
+            StatusCode::LOOP_DETECTED,
+            "this edge is among its own upstreams",
+        ));
+    }
+    fields::end_hop(&mut head.headers);
+    fields::distrust(
+        &mut head.headers,
+        edge.config.auth.mode == AuthMode::TrustedHeaders,
+    );
+    if let Err(refusal) = cors::check_origin(&edge.config.api, &head.method, &head.headers)
+        && !Box::pin(upstream_allows_origin(edge, &head)).await
+    {
+        return Err(refusal);
+    }
+    let address = line
+        .client
+        .as_ref()
+        .map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), Client::address);
+    let local = Local::of(&head, &body);
+    line.route = local.map_or("proxied", |(local, _)| local.template());
+    let Some((local, id)) = local else {
+        let response = Box::pin(forward(edge, &head, body, address)).await?;
+        return unverified(edge, &head, response);
+    };
+    line.image = Some(id);
+    if edge.overload.refuses(edge.config.limits.max_lateness) {
+        edge.metrics.refuse_download("overload");
+        return Err(ApiError::busy("requests"));
+    }
+    let caller = Caller::of(edge, &head.headers, address);
+    match serve(edge, &caller, local, id, &head).await {
+        Err(failure) if failure.is_upstreams_to_answer() && local != Local::Prefetch => {}
+        served => return Ok(served?),
+    }
+    let mut response = Box::pin(proxy::pass(edge, &head, body, None)).await?;
+    if response.status().is_success() {
+        edge.rights.forgive(id, &caller);
+    }
+    response
+        .headers_mut()
+        .append(CACHE_STATUS, HeaderValue::from_static("edge; fwd=bypass"));
+    unverified(edge, &head, response)
+}
+
+/// Sends the upstream a CORS preflight to check whether the request's origin may send it. Glance would execute the
+/// request regardless of its origin.
+async fn upstream_allows_origin(edge: &Arc<Edge>, head: &Parts) -> bool {
+    let mut origins = head.headers.get_all(header::ORIGIN).iter();
+    let (Some(origin), None) = (origins.next(), origins.next()) else {
+        return false;
+    };
+    let preflight = Request::options(head.uri.clone())
+        .header(header::ORIGIN, origin)
+        .header(header::ACCESS_CONTROL_REQUEST_METHOD, head.method.as_str());
+    let Ok((preflight, body)) = preflight.body(Body::empty()).map(Request::into_parts) else {
+        return false;
+    };
+    let response = proxy::pass(edge, &preflight, body, None).await;
+    response.is_ok_and(|response| {
+        let allowed = response.headers().get(header::ACCESS_CONTROL_ALLOW_ORIGIN);
+        allowed.is_some_and(|allowed| allowed == origin || allowed == "*")
+    })
+}
+
+/// Marks proxied image data as unverified, or rejects it, depending on `edge.unverified`.
+fn unverified(edge: &Edge, head: &Parts, mut response: Response) -> Result<Response, ApiError> {
+    let has_data = matches!(
+        response.status(),
+        StatusCode::OK | StatusCode::PARTIAL_CONTENT
+    );
+    let is_file = |parts: &[&str]| matches!(parts, ["images", _, file] if file.starts_with("file"));
+    if head.method != Method::GET || !has_data || !with_parts(head, is_file) {
+        return Ok(response);
+    }
+    if edge.config.edge.unverified == Unverified::Hold {
+        let message = "this edge cannot verify this download, and serves nothing unverified (edge.unverified)";
+        return Err(ApiError::new(StatusCode::BAD_GATEWAY, message));
+    }
+    response
+        .headers_mut()
+        .insert(download::VERIFIED, Proof::field(None));
+    Ok(response)
+}
+
+/// Rejects a request target that is not a path, or that could escape the upstream's path prefix, however the upstream's
+/// server interprets it.
+fn check_target(head: &Parts) -> Result<(), ApiError> {
+    let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
+    let climbs = path
+        .split(['/', '\\'])
+        .any(|part| part.split(';').next() == Some(".."));
+    match head.method == Method::CONNECT || !path.starts_with('/') || climbs {
+        true => Err(ApiError::bad_request(
+            "The request's target is no path of the Image API.",
+        )),
+        false => Ok(()),
+    }
+}
+
+async fn serve(
+    edge: &Arc<Edge>,
+    caller: &Arc<Caller>,
+    local: Local,
+    id: ImageId,
+    head: &Parts,
+) -> Result<Response, Failure> {
+    let right = edge.right(caller, id).await?;
+    match local {
+        Local::File => download::file(edge, caller, right, head).await,
+        Local::Manifest => download::manifest(&right),
+        Local::Chunks => Box::pin(download::chunks(edge, caller, right, head)).await,
+        Local::Prefetch => Box::pin(prefetch::answer(edge, caller, right, head)).await,
+    }
+}
+
+/// Proxies a request. After a successful write, invalidates the image's authorizations and keeps any uploaded data in
+/// the cache.
+async fn forward(
+    edge: &Arc<Edge>,
+    head: &Parts,
+    body: Body,
+    address: IpAddr,
+) -> Result<Response, Failure> {
+    let caller = || Caller::of(edge, &head.headers, address);
+    let upload = image_path(head)
+        .filter(|(_, rest)| head.method == Method::PUT && matches!(*rest, "file" | "stage"));
+    let tee = upload.and_then(|_| Tee::new(edge));
+    let response = match proxy::pass(edge, head, body, tee.as_ref()).await {
+        Err(Failure::CutOff) => return offline::answer(edge, &caller(), head).await,
+        passed => passed?,
+    };
+    if head.method.is_safe() || !response.status().is_success() {
+        return Ok(response);
+    }
+    if let Some(id) = changed_image(head) {
+        edge.rights.doubt(id);
+    }
+    if let (Some(tee), Some((id, _))) = (tee, upload) {
+        tee.adopt(edge, &caller(), id).await;
+    }
+    Ok(response)
+}
+
+/// Returns the image that a write request modifies (RFC 9111 4.4). An id elsewhere in the path is ignored, because any
+/// client could put one there.
+fn changed_image(head: &Parts) -> Option<ImageId> {
+    with_parts(head, |parts| match parts {
+        ["images", _, "glimpse", _, "bootset"] => None,
+        ["images", id, ..] | ["stores", _, id] => id.parse().ok(),
+        _ => None,
+    })
+}
+
+/// Calls `look` with the path segments after the API version, percent-decoded and without empty segments.
+fn with_parts<T>(head: &Parts, look: impl FnOnce(&[&str]) -> T) -> T {
+    let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
+    let parts: Vec<_> = path.split('/').filter(|part| !part.is_empty()).collect();
+    let has_version = parts.first().is_some_and(|first| first.starts_with("v2"));
+    look(&parts[usize::from(has_version)..])
+}

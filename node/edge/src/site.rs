@@ -1,0 +1,355 @@
+//! Makes the edges of a site act as one cache. Each chunk has an owner, which every edge can compute on its own by
+//! rendezvous hashing, as in a cluster. Only the owner fetches the chunk over the link, using the token of the client
+//! that needs it.
+//!
+//! The configured addresses are only for discovery. An edge proves that it belongs to the site with its certificate,
+//! and can then get cached chunks without a token:
+//!
+//! ```text
+//! GET /                                             the number that this edge draws with
+//! GET /v1/chunks/{image}/{tag}/{index}/{name or -}?{length}   the bytes, or 504; `Cache-Control: only-if-cached` is honoured
+//! HEAD of the same, with that field                 whether it is held
+//! ```
+//!
+//! `GET /` returns the edge's id for rendezvous hashing. `HEAD` with `only-if-cached` checks whether a chunk is cached.
+
+use std::{cmp::Reverse, collections::HashMap, net::SocketAddr, sync::Arc};
+
+use arc_swap::ArcSwap;
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use glimpse_cache::{Cache, ChunkName, ChunkRef, Source};
+use glimpse_http::serve::{Client, Service};
+use glimpse_protocol::rendezvous::draw;
+use http::{HeaderValue, Method, Request, StatusCode, header};
+use rustls::ClientConfig;
+
+use crate::{
+    Edge, Failure,
+    caller::{self, Caller},
+    data::{Image, Reader, Way},
+    upstream::{self, Endpoint, Lane, Priority},
+};
+
+const ONLY_HELD: &str = "only-if-cached";
+
+/// This edge's view of its site: its own id and the other edges.
+pub(crate) struct Site {
+    /// This edge's id for rendezvous hashing. It is tied to the data directory, and therefore to the cached chunks.
+    number: u64,
+    tls: Arc<ClientConfig>,
+    peers: ArcSwap<Vec<Peer>>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Peer {
+    /// The peer's id for rendezvous hashing, or `None` if it has never responded.
+    number: Option<u64>,
+    pub(crate) endpoint: Arc<Endpoint>,
+}
+
+impl Site {
+    pub(crate) fn new(number: u64, tls: Arc<ClientConfig>) -> Self {
+        Self {
+            number,
+            tls,
+            peers: ArcSwap::default(),
+        }
+    }
+
+    /// Returns the other edges of the site, and whether each is up.
+    pub(crate) fn others(&self) -> Vec<(Peer, bool)> {
+        let peers = self.peers.load();
+        let others = peers.iter().filter(|peer| peer.number != Some(self.number));
+        others
+            .map(|peer| (peer.clone(), peer.number.is_some() && peer.endpoint.is_up()))
+            .collect()
+    }
+
+    /// Returns the reachable edges that rank above this edge for a chunk, and those that rank below it, each in rank
+    /// order.
+    fn line(&self, image: &Image, index: u32) -> (Vec<Peer>, Vec<Peer>) {
+        let thing = match (image.way(), image.name(index)) {
+            (Way::Whole, _) => image.tag,
+            // Use the same key by which fills are shared. Otherwise two edges could each join a fill that waits for
+            // the other edge.
+            (Way::Chunks | Way::Ranges, Some(name)) => name.0,
+            (Way::Chunks | Way::Ranges, None) => {
+                blake3::keyed_hash(&image.tag, &index.to_le_bytes()).into()
+            }
+        };
+        let drawn = |peer: &Peer| draw(&thing, peer.number.unwrap_or(0));
+        let mut line: Vec<_> = self
+            .others()
+            .into_iter()
+            .filter_map(|(peer, is_up)| is_up.then_some(peer))
+            .collect();
+        line.sort_by_key(|peer| Reverse(drawn(peer)));
+        line.into_iter()
+            .partition(|peer| drawn(peer) > draw(&thing, self.number))
+    }
+
+    /// Returns true if this edge owns the chunk at `index`.
+    pub(crate) fn is_ours(&self, image: &Image, index: u32) -> bool {
+        self.line(image, index).0.is_empty()
+    }
+
+    /// Fetches a chunk from another edge. Returns `None` if this edge has to fetch it over the link itself.
+    pub(crate) async fn fetch(&self, reader: &Reader, index: u32) -> Option<Bytes> {
+        let (before, after) = self.line(&reader.image, index);
+        let (is_cut, mut came) = (reader.edge.upstream.is_cut(), None);
+        // Fetches are only ever delegated to higher-ranked edges, so two edges never wait for each other.
+        for owner in before.iter().filter(|_| !(reader.for_peer || is_cut)) {
+            came = get(&owner.endpoint, reader, index, false).await;
+            if came.is_some() {
+                break;
+            }
+        }
+        // Any other edge may still have the chunk, if the image was uploaded through it or it fetched the chunk as a
+        // former owner.
+        if came.is_none()
+            && let Some(holder) = holder(before.iter().chain(&after), reader, index).await
+        {
+            came = get(holder, reader, index, true).await;
+        }
+        came.inspect(|bytes| {
+            reader
+                .edge
+                .metrics
+                .edge_from_site
+                .inc_by(bytes.len() as u64);
+        })
+    }
+}
+
+fn request(method: Method, reader: &Reader, index: u32, only_held: bool) -> Request<Body> {
+    let image = &reader.image;
+    let name = image
+        .name(index)
+        .map_or("-".to_owned(), |name| hex::encode(name.0));
+    let path = format!(
+        "/v1/chunks/{}/{}/{index}/{name}?{}",
+        image.id,
+        hex::encode(image.tag),
+        image.len(index)
+    );
+    let (mut request, field) = match only_held {
+        true => (
+            caller::anonymous(method, &path),
+            ("cache-control", HeaderValue::from_static(ONLY_HELD)),
+        ),
+        false => (
+            reader.caller.request(method, &path),
+            ("priority", reader.priority.field()),
+        ),
+    };
+    request.headers_mut().insert(field.0, field.1);
+    request
+}
+
+/// Returns the first of `peers` to report that it has the chunk cached, waiting at most `cache.peer_timeout`.
+async fn holder<'p>(
+    peers: impl Iterator<Item = &'p Peer>,
+    reader: &Reader,
+    index: u32,
+) -> Option<&'p Arc<Endpoint>> {
+    let mut asked = FuturesUnordered::new();
+    for Peer { endpoint, .. } in peers {
+        asked.push(async move {
+            let answer = endpoint
+                .send(request(Method::HEAD, reader, index, true), Lane::Own)
+                .await;
+            answer
+                .is_ok_and(|answer| answer.status() == StatusCode::OK)
+                .then_some(endpoint)
+        });
+    }
+    let first = async {
+        loop {
+            if let Some(holder) = asked.next().await? {
+                return Some(holder);
+            }
+        }
+    };
+    tokio::time::timeout(reader.edge.config.cache.peer_timeout, first)
+        .await
+        .ok()?
+}
+
+async fn get(peer: &Arc<Endpoint>, reader: &Reader, index: u32, only_held: bool) -> Option<Bytes> {
+    let len = reader.image.len(index) as usize;
+    let came = loop {
+        match peer
+            .send(request(Method::GET, reader, index, only_held), Lane::Own)
+            .await
+        {
+            Ok(response) if response.status() == StatusCode::OK => {
+                break response.into_body().whole(len).await;
+            }
+            Ok(_) => return None,
+            // Keep waiting. The owner's full download may not have reached this chunk yet, and another edge's download
+            // would be no faster.
+            Err(failed) if failed.cause == Failure::Silent && reader.image.way() == Way::Whole => {}
+            Err(failed) => break Err(failed.cause),
+        }
+    };
+    if came.is_err() {
+        peer.look(None).await;
+    }
+    came.ok().filter(|bytes| bytes.len() == len)
+}
+
+/// Periodically resolves the site's addresses and checks the health of each peer, for as long as the edge runs.
+pub(crate) async fn watch(edge: Arc<Edge>) {
+    let (Some(site), config) = (&edge.site, &edge.config.edge) else {
+        return;
+    };
+    let mut addresses: HashMap<&str, Vec<SocketAddr>> = HashMap::new();
+    loop {
+        for name in &config.site.peers {
+            // If a name cannot be resolved, as when the link is down, keep its last addresses.
+            let found =
+                tokio::time::timeout(config.health_timeout, tokio::net::lookup_host(name)).await;
+            if let Ok(Ok(found)) = found {
+                addresses.insert(name, found.collect());
+            }
+        }
+        let mut urls: Vec<_> = addresses
+            .values()
+            .flatten()
+            .map(|address| format!("https://{address}"))
+            .collect();
+        urls.sort();
+        urls.dedup();
+        let known = site.peers.load_full();
+        let peers = urls.iter().filter_map(|url| {
+            match known.iter().find(|peer| peer.endpoint.url == *url) {
+                Some(peer) => Some(peer.clone()),
+                None => {
+                    let endpoint =
+                        Endpoint::peer(url, ClientConfig::clone(&site.tls), config).ok()?;
+                    Some(Peer {
+                        number: None,
+                        endpoint,
+                    })
+                }
+            }
+        });
+        site.peers.store(Arc::new(peers.collect()));
+        let peers = site.peers.load_full();
+        // Update each peer as soon as it responds, because a peer that is down takes a long time to fail.
+        join_all(peers.iter().enumerate().map(|(at, peer)| async move {
+            let said = peer.endpoint.look(None).await;
+            let number = said.and_then(|said| std::str::from_utf8(said.body()).ok()?.parse().ok());
+            if number.is_some() && number != peer.number {
+                let mut peers = Vec::clone(&site.peers.load());
+                peers[at].number = number;
+                site.peers.store(Arc::new(peers));
+            }
+        }))
+        .await;
+        upstream::pause(config).await;
+    }
+}
+
+/// The HTTP service that answers the other edges of the site.
+pub(crate) struct Peers(pub(super) Arc<Edge>);
+
+impl Service for Peers {
+    async fn answer(&self, request: Request<Body>) -> Response {
+        let (edge, (head, _)) = (&self.0, request.into_parts());
+        if let ("/", Some(site)) = (head.uri.path(), &edge.site) {
+            return site.number.to_string().into_response();
+        }
+        match give(edge, &head).await {
+            Some(bytes) => {
+                edge.metrics.edge_to_site.inc_by(bytes.len() as u64);
+                Response::new(bytes.into())
+            }
+            None => StatusCode::GATEWAY_TIMEOUT.into_response(),
+        }
+    }
+}
+
+async fn give(edge: &Arc<Edge>, head: &http::request::Parts) -> Option<Bytes> {
+    let parts: Vec<_> = head
+        .uri
+        .path()
+        .strip_prefix("/v1/chunks/")?
+        .split('/')
+        .collect();
+    let [id, tag, index, name] = parts[..] else {
+        return None;
+    };
+    let digest = |text| <[u8; 32]>::try_from(hex::decode(text).ok()?).ok();
+    let (id, tag, index) = (id.parse().ok()?, digest(tag)?, index.parse().ok()?);
+    let len: u32 = head.uri.query()?.parse().ok()?;
+    let known = || {
+        edge.images
+            .get(id, &tag)
+            .filter(|image| index < image.count())?
+            .chunk(index)
+    };
+    match digest(name)
+        .map(|name| ChunkRef::Data(ChunkName(name)))
+        .or_else(known)
+    {
+        Some(ChunkRef::Zero) if head.method == Method::HEAD => return Some(Bytes::new()),
+        Some(ChunkRef::Data(name)) if head.method == Method::HEAD => {
+            return (edge.cache.count_held(&[name]) == 1).then(Bytes::new);
+        }
+        Some(ChunkRef::Zero) => return Some(Cache::zeros(len as usize)),
+        Some(ChunkRef::Data(name)) if edge.cache.count_held(&[name]) == 1 => {
+            let found = edge
+                .cache
+                .chunk(name, len, Arc::new(Nowhere), glimpse_cache::Turn::Due)
+                .await;
+            if let Ok(found) = found {
+                return Some(found.bytes);
+            }
+        }
+        Some(ChunkRef::Data(_)) | None => {}
+    }
+    if head
+        .headers
+        .get(header::CACHE_CONTROL)
+        .is_some_and(|said| said == ONLY_HELD)
+    {
+        return None;
+    }
+    let caller = Caller::of(
+        edge,
+        &head.headers,
+        head.extensions.get::<Client>()?.address(),
+    );
+    let image = edge.right(&caller, id).await.ok()?.image;
+    if image.tag != tag || index >= image.count() {
+        return None;
+    }
+    let reader = Reader::new(
+        Arc::clone(edge),
+        caller,
+        image,
+        Priority::Boot.lowered(&head.headers),
+    );
+    Reader {
+        for_peer: true,
+        ..reader
+    }
+    .try_as(index, digest(name).map(ChunkName))
+    .await
+    .ok()
+}
+
+/// A chunk source that always fails. It is used to read and verify a cached chunk without ever fetching it.
+struct Nowhere;
+
+impl Source for Nowhere {
+    async fn read(&self, _: u32) -> Result<Vec<Bytes>, String> {
+        Err("it is not held".to_owned())
+    }
+}

@@ -1,0 +1,329 @@
+//! One address of the upstream, or one other edge of the site, with its connection pools and its health.
+//!
+//! A broken link produces no error, so the edge continually probes with `GET /`. If neither the probe nor any other
+//! request gets a response for `edge.health_timeout`, all requests that wait for this address are aborted and its
+//! connections are dropped.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use arc_swap::ArcSwap;
+use axum::body::Body;
+use bytes::Bytes;
+use glimpse_config::EdgeConfig;
+use http::{
+    HeaderValue, Method, Request, Response, StatusCode, Uri, header,
+    uri::{Authority, Scheme},
+};
+use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::{
+    client::legacy::{Client, connect::HttpConnector},
+    rt::{TokioExecutor, TokioTimer},
+};
+use parking_lot::Mutex;
+use rustls::{ClientConfig, pki_types::ServerName};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{Answer, Link};
+use crate::{Failure, caller};
+
+/// Maximum size in bytes of the response to `GET /` that is kept.
+const GREETING: usize = 64 << 10;
+
+/// Returns true for a status that means the upstream is down: 502 to 504 from a load balancer without backends, or 508
+/// from an edge that is its own upstream.
+pub(super) fn says_away(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 502..=504 | 508)
+}
+
+/// The HTTP/2 flow control window of a stream, in bytes. The connection's window is large enough for the windows of all
+/// its streams.
+const STREAM_WINDOW: u32 = 4 << 20;
+
+/// An upload that advances by this many bytes between two checks shows that the server is reading. Fewer bytes might
+/// just be in the socket buffer.
+const MOVING: u64 = 256 << 10;
+
+/// Counts the bytes of a request body that have been sent. The response timeout does not expire while the body makes
+/// progress.
+#[derive(Clone, Default)]
+pub(crate) struct Progress(Arc<AtomicU64>);
+
+impl Progress {
+    pub(crate) fn note(&self, bytes: usize) {
+        self.0.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+}
+
+/// Selects the connection pool for a request. The pools are separate because, with HTTP/2, clients that do not read
+/// could otherwise stall all other requests and make the edge believe that it is offline.
+#[derive(Clone, Copy)]
+pub(crate) enum Lane<'a> {
+    Health,
+    Own,
+    Proxied(&'a Progress),
+}
+
+/// The error for a request that got no response.
+pub(crate) struct Failed {
+    pub(crate) cause: Failure,
+    /// True if no connection was established, so no part of the request was sent.
+    pub(super) unsent: bool,
+}
+
+/// A server to which the edge sends requests: one address of the upstream, or another edge of the site.
+pub(crate) struct Endpoint {
+    /// The base URL, without a trailing slash.
+    pub(crate) url: String,
+    /// The path of the base URL, without a trailing slash.
+    pub(crate) prefix: String,
+    scheme: Scheme,
+    authority: Authority,
+    connector: HttpsConnector<HttpConnector>,
+    http2_only: bool,
+    health_timeout: Duration,
+    pub(super) answer_timeout: Duration,
+    /// The link over which responses arrive, or `None` for a peer on the site's own network.
+    link: Option<Arc<Link>>,
+    connections: ArcSwap<Connections>,
+    /// The reason why the endpoint is down, or `None` if it is up.
+    away: Mutex<Option<String>>,
+    heard: Mutex<Instant>,
+    /// When the last health check ended. The lock is held during a check.
+    looked: tokio::sync::Mutex<Option<Instant>>,
+}
+
+struct Connections {
+    /// One HTTP client for each kind of request: health checks, the edge's own requests, and proxied requests.
+    clients: [Client<HttpsConnector<HttpConnector>, Body>; 3],
+    given_up: CancellationToken,
+}
+
+impl Connections {
+    fn new(connector: &HttpsConnector<HttpConnector>, http2_only: bool) -> Arc<Self> {
+        let client = || {
+            Client::builder(TokioExecutor::new())
+                .timer(TokioTimer::new())
+                .pool_timer(TokioTimer::new())
+                .http2_only(http2_only)
+                .http2_initial_stream_window_size(STREAM_WINDOW)
+                .http2_initial_connection_window_size(u32::MAX >> 1)
+                .build(connector.clone())
+        };
+        let given_up = CancellationToken::new();
+        Arc::new(Self {
+            clients: [client(), client(), client()],
+            given_up,
+        })
+    }
+}
+
+impl Endpoint {
+    /// Creates an endpoint for one address of the upstream.
+    pub(super) fn upstream(
+        url: &str,
+        tls: ClientConfig,
+        config: &EdgeConfig,
+        link: &Arc<Link>,
+    ) -> Result<Arc<Self>, String> {
+        Ok(Arc::new(Self {
+            link: Some(Arc::clone(link)),
+            ..Self::new(url, tls, None, config)?
+        }))
+    }
+
+    /// Creates an endpoint for another edge of the site, whose certificate must be issued for the site's name.
+    pub(crate) fn peer(
+        url: &str,
+        tls: ClientConfig,
+        config: &EdgeConfig,
+    ) -> Result<Arc<Self>, String> {
+        let name = ServerName::try_from(config.site.name.clone()).map_err(|e| e.to_string())?;
+        Self::new(url, tls, Some(name), config).map(Arc::new)
+    }
+
+    fn new(
+        url: &str,
+        tls: ClientConfig,
+        name: Option<ServerName<'static>>,
+        config: &EdgeConfig,
+    ) -> Result<Self, String> {
+        let uri = Uri::try_from(url).map_err(|cause| format!("{url}: {cause}"))?;
+        let (Some(scheme), Some(authority)) = (uri.scheme(), uri.authority()) else {
+            return Err(format!("{url} names no server"));
+        };
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(Some(config.health_timeout));
+        let http2_only = config.http2_only && name.is_none();
+        let mut connector = HttpsConnectorBuilder::new()
+            .with_tls_config(tls)
+            .https_or_http();
+        if let Some(name) = name {
+            connector = connector.with_server_name_resolver(FixedServerNameResolver::new(name));
+        }
+        let connector = connector.enable_all_versions().wrap_connector(tcp);
+        Ok(Self {
+            url: url.trim_end_matches('/').to_owned(),
+            prefix: uri.path().trim_end_matches('/').to_owned(),
+            scheme: scheme.clone(),
+            authority: authority.clone(),
+            connections: ArcSwap::new(Connections::new(&connector, http2_only)),
+            connector,
+            http2_only,
+            health_timeout: config.health_timeout,
+            answer_timeout: config.answer_timeout,
+            link: None,
+            away: Mutex::default(),
+            heard: Mutex::new(Instant::now()),
+            looked: tokio::sync::Mutex::default(),
+        })
+    }
+
+    /// Returns true unless the endpoint is known to be down.
+    pub(crate) fn is_up(&self) -> bool {
+        self.away.lock().is_none()
+    }
+
+    /// Returns the reason why the endpoint is down, or `None` if it is up.
+    pub(crate) fn why_away(&self) -> Option<String> {
+        self.away.lock().clone()
+    }
+
+    pub(super) fn note_heard(&self) {
+        *self.heard.lock() = Instant::now();
+    }
+
+    /// Sends a request to this endpoint. The request's path is appended to the base URL.
+    pub(crate) async fn send(
+        self: &Arc<Self>,
+        mut request: Request<Body>,
+        lane: Lane<'_>,
+    ) -> Result<Response<Answer>, Failed> {
+        let sent = |cause| Failed {
+            cause,
+            unsent: false,
+        };
+        *request.uri_mut() = self
+            .below(request.uri())
+            .map_err(|error| sent(Failure::unreachable(&error)))?;
+        let connections = self.connections.load_full();
+        let [health, own, proxied] = &connections.clients;
+        let (client, progress) = match lane {
+            Lane::Health => (health, None),
+            Lane::Own => (own, None),
+            Lane::Proxied(progress) => (proxied, Some(progress)),
+        };
+        let silence = async {
+            let mut moved = Instant::now();
+            while moved.elapsed() < self.answer_timeout {
+                sleep(self.answer_timeout.min(self.health_timeout) / 4).await;
+                let bytes = progress.map_or(0, |progress| progress.0.swap(0, Ordering::Relaxed));
+                if bytes > 0 {
+                    moved = Instant::now();
+                }
+                // Upload progress counts as a sign of life, because a server that is receiving an upload may have no
+                // time for anything else.
+                if bytes >= MOVING {
+                    self.note_heard();
+                }
+            }
+        };
+        let response = tokio::select! {
+            biased;
+            answered = client.request(request) => answered.map_err(|error| Failed {
+                cause: Failure::unreachable(&error),
+                unsent: error.is_connect(),
+            })?,
+            () = connections.given_up.cancelled() => return Err(sent(super::answer::given_up())),
+            () = silence => return Err(sent(Failure::Silent)),
+        };
+        let (endpoint, given_up) = (Arc::clone(self), connections.given_up.clone());
+        let link = self.link.clone().filter(|_| !matches!(lane, Lane::Health));
+        Ok(response.map(|body| Answer::new(body, endpoint, link, given_up)))
+    }
+
+    fn below(&self, uri: &Uri) -> Result<Uri, http::Error> {
+        let there = Uri::builder()
+            .scheme(self.scheme.clone())
+            .authority(self.authority.clone());
+        match uri.path_and_query() {
+            Some(path) if self.prefix.is_empty() => there.path_and_query(path.clone()),
+            Some(path) => there.path_and_query(format!("{}{path}", self.prefix)),
+            None => there.path_and_query("/"),
+        }
+        .build()
+    }
+
+    /// Checks the endpoint's health and returns the probe's response. Returns `None` if the probe failed, or if a
+    /// concurrent check finished first, in which case no probe is sent.
+    pub(crate) async fn look(
+        self: &Arc<Self>,
+        via: Option<HeaderValue>,
+    ) -> Option<Response<Bytes>> {
+        let wanted = Instant::now();
+        let mut looked = self.looked.lock().await;
+        if looked.is_some_and(|ended| ended > wanted) {
+            return None;
+        }
+        let greet = async {
+            // Retry once, because a pooled connection may just have been closed.
+            match self.greet(via.clone()).await {
+                Err(Failure::Unreachable(_)) => self.greet(via).await,
+                said => said,
+            }
+        };
+        let quiet = self.heard.lock().elapsed().min(self.health_timeout / 2);
+        let said = timeout(self.health_timeout - quiet, greet)
+            .await
+            .unwrap_or(Err(Failure::Silent));
+        *looked = Some(Instant::now());
+        if said.is_ok() {
+            self.note_heard();
+        }
+        let is_silent = self.heard.lock().elapsed() >= self.health_timeout;
+        match &said {
+            Ok(_) => self.note_away(None),
+            // The probe timed out, but other responses are arriving, so the link is only saturated.
+            Err(Failure::Silent) if !is_silent => {}
+            Err(Failure::Unreachable(cause)) => self.note_away(Some(cause.clone())),
+            Err(Failure::Refused(status)) => self.note_away(Some(format!("it answers {status}"))),
+            Err(_) => self.note_away(Some("it does not answer in time".to_owned())),
+        }
+        if is_silent {
+            let new = Connections::new(&self.connector, self.http2_only);
+            self.connections.swap(new).given_up.cancel();
+        }
+        said.ok()
+    }
+
+    async fn greet(self: &Arc<Self>, via: Option<HeaderValue>) -> Result<Response<Bytes>, Failure> {
+        let mut request = caller::anonymous(Method::GET, "/");
+        request
+            .headers_mut()
+            .extend(via.map(|via| (header::VIA, via)));
+        let response = self.send(request, Lane::Health).await;
+        let (head, body) = response.map_err(|failed| failed.cause)?.into_parts();
+        if says_away(head.status) {
+            return Err(Failure::Refused(head.status));
+        }
+        let body = body.whole(GREETING).await.unwrap_or_default();
+        Ok(Response::from_parts(head, body))
+    }
+
+    fn note_away(&self, cause: Option<String>) {
+        let before = std::mem::replace(&mut *self.away.lock(), cause.clone());
+        match (before, cause) {
+            (None, Some(cause)) => tracing::warn!(url = self.url, cause, "an address is not there"),
+            (Some(_), None) => tracing::info!(url = self.url, "an address is there again"),
+            (None, None) | (Some(_), Some(_)) => {}
+        }
+    }
+}

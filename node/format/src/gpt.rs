@@ -1,0 +1,104 @@
+//! Detects disks with a partition table, from the boot sector that MBR and GPT share. File systems and x86 kernels
+//! start with a sector that has the same signature, but they have code or text where the table would be.
+
+use crate::{
+    Format, Found, Step, Violation,
+    capture::{Region, bytes},
+};
+
+const SIGNATURE: usize = 510;
+const FAT_COUNT: usize = 0x10;
+const FAT_MEDIA: usize = 0x15;
+const FIXED_DISK: u8 = 0xf8;
+const PARTITIONS: usize = 446;
+const GPT_PROTECTIVE: u8 = 0xee;
+
+/// The name of this format's only safety check, as used in `gpt_safety_checks_nonfatal`.
+pub(crate) const MBR: &str = "mbr";
+
+/// The offsets and signatures of NTFS, exFAT, FAT12 or FAT16, and FAT32.
+const FILE_SYSTEMS: [(usize, &[u8]); 4] = [
+    (3, b"NTFS    "),
+    (3, b"EXFAT   "),
+    (54, b"FAT1"),
+    (82, b"FAT32"),
+];
+/// Offset of `HdrS` in a kernel that follows the Linux boot protocol.
+const KERNEL_MAGIC: usize = 514;
+
+/// Captures the first sector, and the bytes after it where a kernel has its magic number.
+struct BootSector(Region);
+
+pub(crate) fn format() -> Box<dyn Format> {
+    Box::new(BootSector(Region::new(0, KERNEL_MAGIC + 4)))
+}
+
+impl Format for BootSector {
+    fn name(&self) -> &'static str {
+        "gpt"
+    }
+
+    fn update(&mut self, at: u64, piece: &[u8]) -> Step {
+        self.0.take(at, piece);
+        if !self.0.is_complete() {
+            return Step::More;
+        }
+        parse(self.0.data()).map_or(Step::NotThis, Step::This)
+    }
+
+    fn finish(&mut self) -> Option<Found> {
+        parse(self.0.data())
+    }
+
+    fn held(&self) -> usize {
+        self.0.data().len()
+    }
+}
+
+fn parse(head: &[u8]) -> Option<Found> {
+    let [fats] = bytes(head, FAT_COUNT)?;
+    let [media] = bytes(head, FAT_MEDIA)?;
+    let fat = fats == 2 && media == FIXED_DISK;
+    if bytes(head, SIGNATURE)? != [0x55, 0xaa] || fat {
+        return None;
+    }
+    let has = |at: usize, magic: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(magic));
+    let needs_no_table =
+        has(KERNEL_MAGIC, b"HdrS") || FILE_SYSTEMS.iter().any(|row| has(row.0, row.1));
+    let checked = check(head)?;
+    if checked.is_err() && needs_no_table {
+        return None;
+    }
+    Some(Found::of_stream_size(0).checked(checked))
+}
+
+fn check(sector: &[u8]) -> Option<Result<(), Violation>> {
+    let violation = |reason| Some(Err(Violation::new(MBR, reason)));
+    let mut used = [false; 4];
+    let mut protective = false;
+    for (index, used) in used.iter_mut().enumerate() {
+        let entry: [u8; 16] = bytes(sector, PARTITIONS + 16 * index)?;
+        let [boot, head, sector, track, kind, ..] = entry;
+        let start = u32::from_le_bytes(bytes(&entry, 8)?);
+        if !matches!(boot, 0x00 | 0x80) {
+            return violation("a partition has an invalid boot flag");
+        }
+        *used = kind != 0;
+        if kind == GPT_PROTECTIVE {
+            protective = true;
+            if [head, sector, track] != [0, 2, 0] {
+                return violation("the protective partition has an invalid start CHS");
+            }
+            if start != 1 {
+                return violation("the protective partition has an invalid start LBA");
+            }
+        }
+    }
+    if protective && used != [true, false, false, false] {
+        return violation("there are other partitions beside the protective one");
+    }
+    if used == [false; 4] {
+        return violation("no partition is defined");
+    }
+    Some(Ok(()))
+}

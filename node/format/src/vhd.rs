@@ -1,0 +1,148 @@
+//! Detects Microsoft's VHD, which QEMU calls vpc. A dynamic VHD starts with a copy of its big-endian footer. A fixed
+//! VHD is a raw disk followed by the footer, and is recognized only in data that is declared as `vhd`.
+//!
+//! Every disk type other than fixed and dynamic is rejected. An example is a differencing disk, which refers to a
+//! parent file on the host. Some readers use the copy at the start and others the footer at the end, so both are
+//! checked.
+
+use crate::{
+    Format, Found, Step, Violation,
+    capture::{Region, Tail, bytes},
+};
+
+const MAGIC: &[u8] = b"conectix";
+const FOOTER: usize = 512;
+/// Offset of the current size, which is the disk size that a reader sees. Glance reports the original size instead,
+/// which is stored eight bytes earlier (Virtual Hard Disk Image Format Specification, "Hard Disk Footer Format").
+const CURRENT_SIZE: usize = 48;
+const DISK_TYPE: usize = 60;
+const FIXED: u32 = 2;
+const DYNAMIC: u32 = 3;
+const DIFFERENCING: u32 = 4;
+
+struct Vhd {
+    copy: Region,
+    footer: Tail,
+}
+
+/// The internal name under which a fixed VHD is listed among the detected formats.
+pub(crate) const FIXED_NAME: &str = "fixed vhd";
+
+/// Detects a fixed VHD from the last sector of data that does not start with a copy of the footer.
+struct FixedVhd {
+    start: Region,
+    footer: Tail,
+    length: u64,
+}
+
+pub(crate) fn fixed_format() -> Box<dyn Format> {
+    Box::new(FixedVhd {
+        start: Region::new(0, MAGIC.len()),
+        footer: Tail::new(FOOTER),
+        length: 0,
+    })
+}
+
+impl Format for FixedVhd {
+    fn name(&self) -> &'static str {
+        FIXED_NAME
+    }
+
+    fn update(&mut self, at: u64, piece: &[u8]) -> Step {
+        self.start.take(at, piece);
+        if self.start.data() == MAGIC {
+            return Step::NotThis;
+        }
+        self.footer.take(piece);
+        self.length = at.saturating_add(piece.len() as u64);
+        Step::More
+    }
+
+    fn finish(&mut self) -> Option<Found> {
+        let footer = self.footer.data().filter(|data| data.starts_with(MAGIC))?;
+        let size = u64::from_be_bytes(bytes(footer, CURRENT_SIZE)?);
+        let is_fixed = bytes(footer, DISK_TYPE) == Some(FIXED.to_be_bytes());
+        Some(match check(footer) {
+            Ok(()) if !is_fixed => found(footer).checked(Err(Violation::new(
+                "disk_type",
+                "it is dynamic but does not begin with a copy of its footer",
+            ))),
+            Ok(()) if size > self.length.saturating_sub(FOOTER as u64) => Found::cut_short(),
+            checked => found(footer).checked(checked),
+        })
+    }
+
+    fn held(&self) -> usize {
+        self.start.data().len() + self.footer.held()
+    }
+}
+
+pub(crate) fn format() -> Box<dyn Format> {
+    Box::new(Vhd {
+        copy: Region::new(0, FOOTER),
+        footer: Tail::new(FOOTER),
+    })
+}
+
+impl Format for Vhd {
+    fn name(&self) -> &'static str {
+        "vhd"
+    }
+
+    fn update(&mut self, at: u64, piece: &[u8]) -> Step {
+        let had = self.copy.is_complete();
+        self.copy.take(at, piece);
+        let copy = self.copy.data();
+        let seen = MAGIC.len().min(copy.len());
+        if copy.get(..seen) != MAGIC.get(..seen) {
+            return Step::NotThis;
+        }
+        self.footer.take(piece);
+        // An unsafe copy is rejected immediately, but the image is known to be safe only once the footer has been
+        // seen.
+        match !had && self.copy.is_complete() {
+            true => match check(copy) {
+                Ok(()) => Step::More,
+                refused => Step::This(found(copy).checked(refused)),
+            },
+            false => Step::More,
+        }
+    }
+
+    fn finish(&mut self) -> Option<Found> {
+        let copy = self.copy.data();
+        if !copy.starts_with(MAGIC) {
+            return None;
+        }
+        if !self.copy.is_complete() {
+            return Some(Found::cut_short());
+        }
+        let footer = self.footer.data().unwrap_or_default();
+        Some(found(copy).checked(match footer.starts_with(MAGIC) {
+            true => check(footer),
+            // No reader would treat this sector as a footer.
+            false => Ok(()),
+        }))
+    }
+
+    fn held(&self) -> usize {
+        self.copy.data().len() + self.footer.held()
+    }
+}
+
+fn found(copy: &[u8]) -> Found {
+    bytes(copy, CURRENT_SIZE).map_or(Found::of_unknown_size(), |size| {
+        Found::of_size(u64::from_be_bytes(size))
+    })
+}
+
+fn check(footer: &[u8]) -> Result<(), Violation> {
+    match bytes(footer, DISK_TYPE).map(u32::from_be_bytes) {
+        Some(FIXED | DYNAMIC) => Ok(()),
+        Some(DIFFERENCING) => Err(Violation::new("backing_file", "it has a parent disk")),
+        _ => Err(Violation::new(
+            "disk_type",
+            "its type is neither fixed nor dynamic",
+        )),
+    }
+}

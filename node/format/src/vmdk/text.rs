@@ -1,0 +1,73 @@
+//! Detects standalone VMDK descriptors, which are text files that name other files, at any path, as the disk's data.
+//!
+//! QEMU's format probe recognizes one by its first line that is not a comment, whatever bytes the comments contain. Its
+//! reader then searches for keywords anywhere before the first NUL, at any position in a line. A program that opens the
+//! file as a VMDK without probing needs only the keywords. This module therefore treats either sign as a descriptor, so
+//! that nothing QEMU would read as one gets through. No such descriptor is safe.
+
+use crate::capture::MAX_REGION;
+
+/// The keyword, in lower case, that a descriptor must contain for QEMU to act on it. [`Word::take`] relies on its first
+/// letter occurring only once.
+const WORD: &[u8] = b"createtype";
+
+/// Returns true if QEMU's probe, which sees only this first sector, would treat the file as a descriptor: the first
+/// line that is neither blank nor a comment sets the version. This check also accepts any version, and whitespace
+/// around the line.
+pub(super) fn begins(sector: &[u8]) -> bool {
+    sector
+        .split(|byte| *byte == b'\n')
+        .map(<[u8]>::trim_ascii)
+        .find(|line| !line.is_empty() && !line.starts_with(b"#"))
+        .and_then(|line| line.get(..8))
+        .is_some_and(|start| start.eq_ignore_ascii_case(b"version="))
+}
+
+/// Searches the text at the start of a stream for the keyword `createType`, without buffering it.
+pub(super) struct Word {
+    /// Number of bytes examined so far.
+    position: u64,
+    /// Length of the keyword's prefix that matches the most recent bytes.
+    matched: usize,
+}
+
+/// The result of the search so far.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Look {
+    /// The keyword has not been found, and the text continues.
+    More,
+    /// The text contains the keyword.
+    Found,
+    /// The text has ended without the keyword, or continues beyond what QEMU reads.
+    Ended,
+}
+
+impl Word {
+    pub(super) const fn new() -> Self {
+        Self {
+            position: 0,
+            matched: 0,
+        }
+    }
+
+    /// Searches the piece that starts at offset `at`. Pieces must arrive in order, but bytes that were already examined
+    /// may be passed again.
+    pub(super) fn take(&mut self, at: u64, piece: &[u8]) -> Look {
+        let seen = usize::try_from(self.position.saturating_sub(at)).unwrap_or(usize::MAX);
+        for byte in piece.get(seen..).unwrap_or_default() {
+            if *byte == 0 || self.position == MAX_REGION as u64 {
+                return Look::Ended;
+            }
+            self.position += 1;
+            let byte = byte.to_ascii_lowercase();
+            self.matched = match WORD.get(self.matched) {
+                Some(next) if *next == byte => self.matched + 1,
+                Some(_) | None => usize::from(WORD.first() == Some(&byte)),
+            };
+            if self.matched == WORD.len() {
+                return Look::Found;
+            }
+        }
+        Look::More
+    }
+}

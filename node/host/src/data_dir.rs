@@ -1,0 +1,755 @@
+//! The data directory: its layout, its identity, and the lock that gives one process exclusive access.
+//!
+//! ```text
+//! LOCK          flock'd while a node runs; holds its pid
+//! FORMAT        cluster id, raft id, the version of every format; written last at the first start
+//! REGISTRY      there once a registry was begun
+//! MEMBERS       there on members of a cluster: who they are
+//! DATABASE      in place of REGISTRY: the registry is in a database, of which `registry` has a mirror
+//! IMPORT        while `glimpse registry import` has not ended: a replicated node waits
+//! JOINING       in place of DATABASE: the node has joined a group, and has not begun its registry yet
+//! SOCKET        the name of the socket at which the node that ran last answers `glimpse registry`
+//! STORES        by store name, every directory that it has had: locations may still name them
+//! registry/     the log and the tables
+//! cache/        the pool
+//! manifests/    manifest bodies by name
+//! images/       the default file store
+//! staging/      data that waits for its import
+//! SNAPSHOT      the last backup of the registry that was asked for, until somebody takes it
+//! ```
+//!
+//! The TOML files begin with a checksum (module `checksum`).
+
+mod checksum;
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File, OpenOptions},
+    io::{self, Read as _, Seek as _, Write as _},
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
+    path::{Path, PathBuf},
+};
+
+use rustix::fs::{FlockOperation, OFlags};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+/// The version of the directory layout that this build reads and writes.
+pub const FORMAT_VERSION: u32 = 1;
+
+/// Advice for the operator in errors about a data directory that is damaged beyond repair.
+pub const RECOVERY: &str = "replace the node if it is one of a cluster (`glimpse cluster join --replace NAME@HOST:PORT`), and \
+     otherwise restore a backup. README.md, \"Damaged files\", has the steps, also for a node without a backup";
+
+/// The marker file that exists once a registry has been created.
+const REGISTRY_MARK: &str = "REGISTRY";
+
+/// The open flag that prevents writing through a symbolic link, which could point anywhere.
+const NO_FOLLOW: i32 = OFlags::NOFOLLOW.bits() as i32;
+
+/// The subdirectories of a new data directory.
+const FOLDERS: [&str; 4] = ["registry", "cache", "manifests", "images"];
+
+/// The file that holds the name of the socket on which the node serves `glimpse registry`.
+pub const SOCKET: &str = "SOCKET";
+
+/// Entries that a directory may contain before it is initialized. `images` may exist when a backup is restored.
+const HARMLESS: [&str; 9] = [
+    "LOCK",
+    SOCKET,
+    IMPORT,
+    "IMPORT.new",
+    "FORMAT.new",
+    MEMBERS,
+    "MEMBERS.new",
+    "lost+found",
+    "images",
+];
+
+/// The content of `FORMAT`, which identifies the cluster and node that own a data directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    /// The version of the directory layout.
+    pub version: u32,
+    /// The cluster's UUID, which is the same on all of its nodes.
+    pub cluster_id: String,
+    /// Whether `cluster_id` is only derived from `cluster.bootstrap`, because the first members have not agreed on an id yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_founding: bool,
+    /// This node's Raft ID. It is random, non-zero, and never reused once the directory is gone.
+    pub raft_id: u64,
+    /// When the directory was created, in seconds since the Unix epoch.
+    pub created_at: u64,
+    /// The versions of all on-disk formats in the directory.
+    pub formats: Formats,
+}
+
+/// Format versions, by format name.
+pub type Formats = BTreeMap<String, u32>;
+
+/// Returns the format versions that this build reads and writes.
+fn formats() -> Formats {
+    [
+        ("log", glimpse_replication::LOG_FORMAT),
+        ("commands", glimpse_registry::command::COMMAND_FORMAT.into()),
+        ("tables", glimpse_registry::TABLE_FORMAT),
+        ("records", glimpse_registry::RECORD_FORMAT.into()),
+        ("pool", glimpse_cache::POOL_FORMAT),
+        ("manifests", glimpse_cache::MANIFEST_FORMAT.into()),
+    ]
+    .map(|(name, version)| (name.to_owned(), version))
+    .into()
+}
+
+/// The cluster and node IDs to give a new data directory.
+#[derive(Debug, Clone)]
+pub struct Founder {
+    /// The cluster's ID.
+    pub cluster_id: String,
+    /// The node's Raft ID.
+    pub raft_id: u64,
+    /// See [`Identity::is_founding`].
+    pub is_founding: bool,
+}
+
+impl Founder {
+    /// Creates the IDs for a new node in the given cluster.
+    pub fn in_cluster(cluster_id: String) -> Self {
+        let raft_id = new_raft_id();
+        Self {
+            cluster_id,
+            raft_id,
+            is_founding: false,
+        }
+    }
+
+    /// Creates the IDs for the first node of a new cluster.
+    pub fn of_new_cluster() -> Self {
+        Self::in_cluster(uuid::Uuid::from_bytes(random_uuid()).to_string())
+    }
+}
+
+/// Generates a random non-zero Raft ID below 2^53, so that JSON parsers that use doubles preserve it.
+pub fn new_raft_id() -> u64 {
+    rand::random_range(1..1 << 53)
+}
+
+/// The file that lists the members of the cluster.
+const MEMBERS: &str = "MEMBERS";
+
+/// The marker file for a node whose registry is in a database.
+const DATABASE_MARK: &str = "DATABASE";
+
+/// The marker file for a node that has left a database and joins a Raft group at its next start.
+const JOINING_MARK: &str = "JOINING";
+
+/// The file that records the progress of `glimpse registry import`.
+const IMPORT: &str = "IMPORT";
+
+/// The paths that must exist once a registry has been created.
+const REGISTRY_PARTS: [&str; 3] = ["registry", "registry/log", "registry/tables.redb"];
+
+/// Why a data directory cannot be used. A rejected directory is left unchanged.
+#[derive(Debug, thiserror::Error)]
+pub enum DataDirError {
+    /// Another process holds the lock.
+    #[error("{} is in use by {}", dir.display(), holder(*pid))]
+    Locked {
+        /// The data directory.
+        dir: PathBuf,
+        /// The process ID of the lock holder, if it could be read.
+        pid: Option<u32>,
+    },
+    /// The directory uses unknown formats, written by a newer version or another program.
+    #[error("{} holds formats that this program does not know: {}. Start a version that knows them. If no later version has run here, FORMAT is damaged: put back a copy, or {RECOVERY}", dir.display(), unknown.join(", "))]
+    Format {
+        /// The data directory.
+        dir: PathBuf,
+        /// A description of each unknown format, with the version found and the version supported.
+        unknown: Vec<String>,
+    },
+    /// The directory belongs to another user. Only some of its files would be readable, and new files would be
+    /// inaccessible to that user.
+    #[error("{} belongs to uid {owner}, and this process runs as uid {ours}: start it as the user who owns the data directory, or give the whole of it to this one", path.display())]
+    Owner {
+        /// The file whose owner was checked.
+        path: PathBuf,
+        /// The user ID that owns the file.
+        owner: u32,
+        /// The effective user ID of this process.
+        ours: u32,
+    },
+    /// `FORMAT` or another of the TOML files is corrupt.
+    #[error("{} is damaged: {cause}. Put back a copy of the file, or {RECOVERY}", path.display())]
+    Damaged {
+        /// The corrupt file.
+        path: PathBuf,
+        /// A description of the corruption.
+        cause: String,
+    },
+    /// The directory is not empty and is not a data directory.
+    #[error("{} is not empty and not a Glimpse data directory (it holds {found:?} but no FORMAT). If it has lost that file, put back a copy, or {RECOVERY}", dir.display())]
+    Foreign {
+        /// The rejected directory.
+        dir: PathBuf,
+        /// The name of an unexpected entry.
+        found: String,
+    },
+    /// A registry was created here, but all or part of it is missing.
+    #[error("{} is missing, and a registry was begun here: nothing was made anew. If the disk is in order, {RECOVERY}", path.display())]
+    RegistryGone {
+        /// The missing path.
+        path: PathBuf,
+    },
+    /// `MEMBERS` exists without `FORMAT`, as after an interrupted `glimpse cluster join`.
+    #[error("{}: FORMAT is missing, so it was lost or joining a cluster was cut here: do it again (`glimpse cluster join --replace`)", dir.display())]
+    JoinCut {
+        /// The data directory.
+        dir: PathBuf,
+    },
+    /// A file system operation failed.
+    #[error("{}: {cause}", path.display())]
+    Io {
+        /// The affected path.
+        path: PathBuf,
+        /// The underlying error.
+        cause: io::Error,
+    },
+}
+
+fn holder(pid: Option<u32>) -> String {
+    pid.map_or_else(|| "another process".to_owned(), |pid| format!("pid {pid}"))
+}
+
+/// All directories that each store uses or has used, by store name.
+pub type StoreRoots = BTreeMap<String, Vec<PathBuf>>;
+
+/// An open data directory. The lock is held until this value is dropped.
+#[derive(Debug)]
+pub struct DataDir {
+    root: PathBuf,
+    identity: Identity,
+    has_registry: bool,
+    /// Closing this file releases the lock.
+    _lock: File,
+}
+
+impl DataDir {
+    /// Opens and locks the directory, creating it durably at the first start. `now` is the time since the Unix epoch.
+    pub fn open(root: &Path, now: std::time::Duration) -> Result<Self, DataDirError> {
+        Self::open_as(root, now, None)
+    }
+
+    /// Opens and locks the directory. If it has to be created, it gets the IDs of `founder`, or those of a new cluster.
+    pub fn open_as(
+        root: &Path,
+        now: std::time::Duration,
+        founder: Option<Founder>,
+    ) -> Result<Self, DataDirError> {
+        if read_identity(root)?.is_none() && root.join(MEMBERS).exists() {
+            return Err(DataDirError::JoinCut {
+                dir: root.to_owned(),
+            });
+        }
+        Self::make_or_open(root, now, founder)
+    }
+
+    fn make_or_open(
+        root: &Path,
+        now: std::time::Duration,
+        founder: Option<Founder>,
+    ) -> Result<Self, DataDirError> {
+        // Run all checks before writing, so that a directory of an unknown format stays untouched.
+        match refuse_owner(root) {
+            // Some file systems give all files the same owner, regardless of which user creates them.
+            Err(DataDirError::Owner { owner, .. }) if makes_files_of(root, owner) => {}
+            result => result?,
+        }
+        let known = read_identity(root)?;
+        if known.is_none() {
+            refuse_foreign(root)?;
+            make_folder(root)?;
+        }
+        let lock = lock(root)?;
+        // Another process may have initialized the directory between the first check and the lock.
+        let identity = match read_identity(root)? {
+            Some(identity) => identity,
+            None => {
+                let made = create(root, now, founder)?;
+                tracing::warn!(data_dir = %root.display(), "a new data directory was made");
+                made
+            }
+        };
+        let has_registry = has_registry(root)?;
+        if has_registry {
+            refuse_lost_registry(root)?;
+        }
+        // Recreate missing subdirectories, accessible only to the owner as before.
+        for folder in ["registry", "manifests"] {
+            make_folder(&root.join(folder))?;
+        }
+        // Ignore errors here: the cache reports them when it opens, and can run without its disk tier.
+        let _ = make_folder(&root.join("cache"));
+        Ok(Self {
+            root: root.to_owned(),
+            identity,
+            has_registry,
+            _lock: lock,
+        })
+    }
+
+    /// Runs the checks of [`DataDir::open`] without locking or writing. Returns the identity and the recorded store
+    /// directories, or `None` if the directory is not initialized yet.
+    pub fn look(root: &Path) -> Result<Option<(Identity, StoreRoots)>, DataDirError> {
+        refuse_owner(root)?;
+        let Some(identity) = read_identity(root)? else {
+            refuse_foreign(root)?;
+            return Ok(None);
+        };
+        if has_registry(root)? {
+            refuse_lost_registry(root)?;
+        }
+        Ok(Some((identity, read_store_roots(root)?)))
+    }
+
+    /// Returns the directory's cluster and node identity.
+    pub fn identity(&self) -> &Identity {
+        &self.identity
+    }
+    /// Durably records the ID that the first members of a new cluster have agreed on.
+    pub fn keep_cluster_id(&mut self, cluster_id: String) -> Result<(), DataDirError> {
+        (self.identity.cluster_id, self.identity.is_founding) = (cluster_id, false);
+        write(&self.root, "FORMAT", &self.identity)
+    }
+    /// Returns the path of the data directory.
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+    /// Returns the directory of the replicated log and the tables.
+    pub fn registry(&self) -> PathBuf {
+        self.root.join("registry")
+    }
+    /// Returns the directory of the disk cache.
+    pub fn cache(&self) -> PathBuf {
+        self.root.join("cache")
+    }
+    /// Returns the directory of the manifest bodies.
+    pub fn manifests(&self) -> PathBuf {
+        self.root.join("manifests")
+    }
+
+    /// Returns true if a registry had already been created when the directory was opened. In that case, an empty or
+    /// missing registry must not be recreated, because acknowledged writes would be lost silently.
+    pub fn has_registry(&self) -> bool {
+        self.has_registry
+    }
+
+    /// Durably records that a registry has been created. Call this before persisting anything else.
+    pub fn keep_registry(&self) -> Result<(), DataDirError> {
+        if !self.root.join(REGISTRY_MARK).exists() {
+            let text = "A registry was begun here: the folder `registry` must hold it.\n";
+            replace(&self.root, REGISTRY_MARK, text)?;
+        }
+        remove(&self.root, DATABASE_MARK)?;
+        remove(&self.root, JOINING_MARK)
+    }
+
+    /// Returns true if this node's registry is in a database.
+    pub fn is_of_database(&self) -> bool {
+        Self::is_database_at(&self.root)
+    }
+
+    /// Returns true if the registry of the data directory at `root` is in a database.
+    pub fn is_database_at(root: &Path) -> bool {
+        root.join(DATABASE_MARK).exists()
+    }
+
+    /// Durably records that the registry is in a database. Call this before persisting anything else.
+    pub fn keep_database(&self) -> Result<(), DataDirError> {
+        if self.is_of_database() {
+            return Ok(());
+        }
+        replace(
+            &self.root,
+            DATABASE_MARK,
+            "The registry of this node is in a database.\n",
+        )
+    }
+
+    /// Returns true if a registry import into `root` has started and not finished.
+    pub fn is_importing(root: &Path) -> bool {
+        root.join(IMPORT).exists()
+    }
+
+    /// Reads the saved state of an unfinished registry import, if any.
+    pub fn import<T: DeserializeOwned>(&self) -> Result<Option<T>, DataDirError> {
+        read(&self.root, IMPORT)
+    }
+
+    /// Durably saves the state of a registry import. Call this before `root` is initialized, or a node could start an
+    /// empty registry there.
+    pub fn keep_import(root: &Path, kept: &impl Serialize) -> Result<(), DataDirError> {
+        make_folder(root)?;
+        write(root, IMPORT, kept)
+    }
+
+    /// Abandons a registry import. The imported copy becomes the node's mirror of the database again.
+    pub fn forget_import(&self) -> Result<(), DataDirError> {
+        remove(&self.root, IMPORT)
+    }
+
+    /// Completes a registry import, making this the directory of the first voter of a Raft group. The registry must
+    /// already be in place.
+    pub fn end_import(self) -> Result<(), DataDirError> {
+        self.keep_registry()?;
+        // Release the lock first, so that a node waiting for the import to end can take it.
+        drop(self._lock);
+        remove(&self.root, IMPORT)
+    }
+
+    /// Converts the directory of a database-backed node into that of a new member of a Raft group. Everything except
+    /// the local registry is kept.
+    pub fn leave_database(self, members: &impl Serialize) -> Result<(), DataDirError> {
+        let (root, registry) = (&self.root, self.registry());
+        fs::remove_dir_all(&registry).map_err(at(&registry))?;
+        write(root, MEMBERS, members)?;
+        remove(root, IMPORT)?;
+        fs::rename(root.join(DATABASE_MARK), root.join(JOINING_MARK)).map_err(at(root))?;
+        sync_folder(root)
+    }
+
+    /// Reads the members of the cluster, or returns `None` if the node runs alone.
+    pub fn members<T: DeserializeOwned>(&self) -> Result<Option<T>, DataDirError> {
+        read(&self.root, MEMBERS)
+    }
+
+    /// Creates the data directory of a cluster member. `MEMBERS` is written before `FORMAT`, so that the directory
+    /// never looks like that of a standalone node.
+    pub fn make_member(
+        root: &Path,
+        now: std::time::Duration,
+        founder: Founder,
+        members: &impl Serialize,
+    ) -> Result<(), DataDirError> {
+        refuse_foreign(root)?;
+        make_folder(root)?;
+        Self::keep_members(root, members)?;
+        Self::make_or_open(root, now, Some(founder)).map(drop)
+    }
+
+    /// Durably saves the list that [`DataDir::members`] returns. This process must have `root` open.
+    pub fn keep_members(root: &Path, members: &impl Serialize) -> Result<(), DataDirError> {
+        write(root, MEMBERS, members)
+    }
+
+    /// Returns the directories that each store uses or has used, oldest first.
+    pub fn store_roots(&self) -> Result<StoreRoots, DataDirError> {
+        read_store_roots(&self.root)
+    }
+
+    /// Durably saves the map that [`DataDir::store_roots`] returns. Call this before writing to a store directory that
+    /// is not recorded yet.
+    pub fn keep_store_roots(&self, roots: &StoreRoots) -> Result<(), DataDirError> {
+        let text = toml::to_string(roots).map_err(|cause| DataDirError::Damaged {
+            path: self.root.join("STORES"),
+            // The likely cause is a path that is not valid Unicode.
+            cause: format!("the stores' directories cannot be noted: {cause}"),
+        })?;
+        replace(&self.root, "STORES", &checksum::prepend(&text))
+    }
+}
+
+/// Returns a function that adds `path` to an I/O error.
+fn at(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
+    let path = path.to_owned();
+    move |cause| DataDirError::Io { path, cause }
+}
+
+pub fn read_store_roots(root: &Path) -> Result<StoreRoots, DataDirError> {
+    Ok(read(root, "STORES")?.unwrap_or_default())
+}
+
+/// Returns `None` if the file is missing. Bytes that are not UTF-8 are replaced, so that the caller reports them as damage.
+fn read_text(path: &Path) -> Result<Option<String>, DataDirError> {
+    match fs::read(path) {
+        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(cause) => Err(at(path)(cause)),
+    }
+}
+
+/// Parses a TOML file in the data directory and verifies its checksum. Returns `None` if the file is missing.
+fn read<T: DeserializeOwned>(root: &Path, name: &str) -> Result<Option<T>, DataDirError> {
+    let path = root.join(name);
+    let Some(text) = read_text(&path)? else {
+        return Ok(None);
+    };
+    let read = toml::from_str(&text).map_err(|cause| DataDirError::Damaged {
+        path: path.clone(),
+        cause: cause.message().to_owned(),
+    })?;
+    checksum::verify(&path, &text)?;
+    Ok(Some(read))
+}
+
+/// Writes a checksummed TOML file in the data directory, atomically and durably.
+fn write(root: &Path, name: &str, value: &impl Serialize) -> Result<(), DataDirError> {
+    let text = toml::to_string(value).map_err(|cause| DataDirError::Damaged {
+        path: root.join(name),
+        cause: cause.to_string(),
+    })?;
+    replace(root, name, &checksum::prepend(&text))
+}
+
+/// Durably removes a file from the data directory, if it exists.
+fn remove(root: &Path, name: &str) -> Result<(), DataDirError> {
+    match fs::remove_file(root.join(name)) {
+        Ok(()) => sync_folder(root),
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(cause) => Err(at(&root.join(name))(cause)),
+    }
+}
+
+/// Detects whether a replicated registry was created, from its marker or from files that are only written afterwards.
+fn has_registry(root: &Path) -> Result<bool, DataDirError> {
+    if root.join(DATABASE_MARK).exists() || root.join(JOINING_MARK).exists() {
+        return Ok(false);
+    }
+    if root.join(REGISTRY_MARK).exists() || root.join("STORES").exists() {
+        return Ok(true);
+    }
+    let manifests = root.join("manifests");
+    match fs::read_dir(&manifests) {
+        Ok(mut entries) => Ok(entries.next().is_some()),
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(cause) => Err(at(&manifests)(cause)),
+    }
+}
+
+fn refuse_lost_registry(root: &Path) -> Result<(), DataDirError> {
+    for path in REGISTRY_PARTS.map(|part| root.join(part)) {
+        if !fs::exists(&path).map_err(at(&path))? {
+            return Err(DataDirError::RegistryGone { path });
+        }
+    }
+    Ok(())
+}
+
+/// Rejects a directory whose `FORMAT` belongs to another user.
+fn refuse_owner(root: &Path) -> Result<(), DataDirError> {
+    let path = root.join("FORMAT");
+    let ours = rustix::process::geteuid().as_raw();
+    match fs::metadata(&path).map(|found| found.uid()) {
+        Ok(owner) if owner != ours => Err(DataDirError::Owner { path, owner, ours }),
+        Ok(_) => Ok(()),
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(cause) => Err(at(&path)(cause)),
+    }
+}
+
+/// Returns true if a file that this process creates in `root` is owned by `owner`. NFS, CIFS and others may assign an
+/// owner other than the process's user.
+fn makes_files_of(root: &Path, owner: u32) -> bool {
+    let path = root.join(format!("OWNER-{:016x}", rand::random::<u64>()));
+    let mut options = OpenOptions::new();
+    options.write(true).create_new(true).mode(0o600);
+    if options.open(&path).is_err() {
+        return false;
+    }
+    let found = fs::metadata(&path).map(|found| found.uid());
+    let removed = fs::remove_file(&path);
+    removed.is_ok() && found.is_ok_and(|found| found == owner)
+}
+
+fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirError> {
+    /// The fields that `FORMAT` has in every version.
+    #[derive(Deserialize)]
+    struct Versions {
+        version: u32,
+        #[serde(default)]
+        formats: Formats,
+    }
+    let path = root.join("FORMAT");
+    let Some(text) = read_text(&path)? else {
+        return Ok(None);
+    };
+    let damaged = |cause: &toml::de::Error| DataDirError::Damaged {
+        path: path.clone(),
+        cause: cause.message().to_owned(),
+    };
+    // Check the versions first, because other versions may structure the rest differently.
+    let found: Versions = toml::from_str(&text).map_err(|cause| damaged(&cause))?;
+    let log = root.join("registry/log");
+    let in_log = glimpse_replication::found_log_format(&log).map_err(at(&log))?;
+    let unknown = unknown_formats(found.version, found.formats, in_log);
+    if !unknown.is_empty() {
+        return Err(DataDirError::Format {
+            dir: root.to_owned(),
+            unknown,
+        });
+    }
+    let identity: Identity = toml::from_str(&text).map_err(|cause| damaged(&cause))?;
+    if identity.raft_id == 0 {
+        return Err(DataDirError::Damaged {
+            path,
+            cause: "raft_id is 0".to_owned(),
+        });
+    }
+    if let Some(missing) = formats()
+        .keys()
+        .find(|name| !identity.formats.contains_key(*name))
+    {
+        return Err(DataDirError::Damaged {
+            path,
+            cause: format!("the version of {missing} is missing"),
+        });
+    }
+    checksum::verify(&path, &text)?;
+    Ok(Some(identity))
+}
+
+/// Describes each format version that this build does not support. `in_log` is the version found in the log files
+/// themselves.
+fn unknown_formats(layout: u32, found: Formats, in_log: Option<u32>) -> Vec<String> {
+    let mut known = formats();
+    known.insert("layout".to_owned(), FORMAT_VERSION);
+    let in_log = in_log.map(|version| ("log".to_owned(), version));
+    found
+        .into_iter()
+        .chain([("layout".to_owned(), layout)])
+        .chain(in_log)
+        .filter_map(|(name, version)| match known.get(&name) {
+            Some(known) if *known == version => None,
+            Some(known) => Some(format!(
+                "format version {version} of {name} (this program knows {known})"
+            )),
+            None => Some(format!(
+                "format version {version} of {name} (this program knows no such format)"
+            )),
+        })
+        .collect()
+}
+
+/// Rejects a non-empty directory without `FORMAT`, which holds unrelated files or is a data directory that lost its
+/// identity. The standard subdirectories are allowed if empty, because an interrupted first start leaves them.
+fn refuse_foreign(root: &Path) -> Result<(), DataDirError> {
+    let entries = match fs::read_dir(root) {
+        Ok(entries) => entries,
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(cause) => return Err(at(root)(cause)),
+    };
+    for entry in entries {
+        let entry = entry.map_err(at(root))?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let ours = FOLDERS.contains(&name.as_str())
+            && fs::read_dir(entry.path()).is_ok_and(|mut inside| inside.next().is_none());
+        if !ours && !HARMLESS.contains(&name.as_str()) {
+            return Err(DataDirError::Foreign {
+                dir: root.to_owned(),
+                found: name,
+            });
+        }
+    }
+    Ok(())
+}
+
+fn lock(root: &Path) -> Result<File, DataDirError> {
+    let path = root.join("LOCK");
+    let mut file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .custom_flags(NO_FOLLOW)
+        .open(&path)
+        .map_err(at(&path))?;
+    if !file.metadata().map_err(at(&path))?.is_file() {
+        return Err(at(&path)(io::Error::other("not a regular file")));
+    }
+    match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => {}
+        Err(rustix::io::Errno::WOULDBLOCK) => {
+            let mut text = String::new();
+            let pid = file
+                .read_to_string(&mut text)
+                .ok()
+                .and_then(|_| text.trim().parse().ok());
+            return Err(DataDirError::Locked {
+                dir: root.to_owned(),
+                pid,
+            });
+        }
+        Err(cause) => return Err(at(&path)(cause.into())),
+    }
+    file.set_len(0)
+        .and_then(|()| file.rewind())
+        .and_then(|()| writeln!(file, "{}", std::process::id()))
+        .map_err(at(&path))?;
+    Ok(file)
+}
+
+/// Initializes the data directory durably. `FORMAT` is written last, and atomically.
+fn create(
+    root: &Path,
+    now: std::time::Duration,
+    founder: Option<Founder>,
+) -> Result<Identity, DataDirError> {
+    for folder in FOLDERS {
+        make_folder(&root.join(folder))?;
+    }
+    let Founder {
+        cluster_id,
+        raft_id,
+        is_founding,
+    } = founder.unwrap_or_else(Founder::of_new_cluster);
+    let identity = Identity {
+        version: FORMAT_VERSION,
+        cluster_id,
+        is_founding,
+        raft_id,
+        created_at: now.as_secs(),
+        formats: formats(),
+    };
+    write(root, "FORMAT", &identity)?;
+    Ok(identity)
+}
+
+/// Replaces the content of a file in the data directory, atomically and durably.
+pub fn replace(root: &Path, name: &str, text: &str) -> Result<(), DataDirError> {
+    let path = root.join(name);
+    let new = root.join(format!("{name}.new"));
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .custom_flags(NO_FOLLOW)
+        .open(&new)
+        .map_err(at(&new))?;
+    file.write_all(text.as_bytes())
+        .and_then(|()| file.sync_all())
+        .map_err(at(&new))?;
+    fs::rename(&new, &path).map_err(at(&path))?;
+    sync_folder(root)
+}
+
+/// Generates a version 4 UUID.
+fn random_uuid() -> [u8; 16] {
+    *uuid::Builder::from_random_bytes(rand::random())
+        .as_uuid()
+        .as_bytes()
+}
+
+/// Durably creates a directory that only its owner can access. Does not create parent directories.
+fn make_folder(path: &Path) -> Result<(), DataDirError> {
+    glimpse_store::file::disk::make_folder(path, 0o700).map_err(at(path))
+}
+
+fn sync_folder(path: &Path) -> Result<(), DataDirError> {
+    File::open(path)
+        .and_then(|folder| folder.sync_all())
+        .map_err(at(path))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,16 @@
+//! What the process needs from its host: the clock, the data directory, TLS certificates, logs, metrics and overload
+//! detection. The crate also has the readers for sizes, durations, timestamps and YAML.
+
+pub mod clock;
+pub mod data_dir;
+pub mod flights;
+pub mod metrics;
+pub mod overload;
+pub mod pace;
+pub mod sparse;
+pub mod telemetry;
+pub mod terminal;
+pub mod timestamp;
+pub mod tls;
+pub mod values;
+pub mod yaml;

@@ -1,0 +1,91 @@
+//! Collects cache and process statistics, for both nodes and edges.
+
+use std::sync::atomic::Ordering;
+
+use glimpse_cache::Cache;
+use rustix::time::{ClockId, clock_gettime};
+
+use super::{Metrics, millis};
+use crate::overload::Overload;
+
+impl Metrics {
+    /// Copies the cache's statistics into the metrics.
+    pub fn observe_cache(&self, cache: &Cache) {
+        let cache = cache.stats();
+        for (counter, value) in [
+            (&self.cache_hits, cache.hits),
+            (&self.cache_misses, cache.misses),
+            (&self.cache_shared_fills, cache.shared_fills),
+            (&self.cache_fill, cache.fill_bytes),
+            (&self.cache_checks, cache.checks),
+            (&self.cache_audits, cache.audits),
+            (&self.cache_corrupt_slots, cache.corrupt_slots),
+            (&self.cache_stale_slots, cache.stale_slots),
+            (&self.cache_corrupt_sources, cache.corrupt_sources),
+            (&self.cache_failed_sources, cache.failed_sources),
+            (&self.cache_unpooled, cache.unpooled),
+            (&self.cache_unwritten, cache.unwritten),
+            (&self.cache_failed_writes, cache.failed_writes),
+            (&self.cache_refused_unpooled, cache.refused_unpooled),
+            (&self.cache_refused_growth, cache.refused_growth),
+            (&self.cache_busy_slots, cache.busy_slots),
+            (&self.cache_evictions, cache.evictions),
+        ] {
+            counter.inner().store(value, Ordering::Relaxed);
+        }
+        for (gauge, value) in [
+            (&self.cache_used_slots, cache.used_slots),
+            (&self.cache_slots, cache.slots),
+            (&self.cache_aside_slots, cache.aside_slots),
+            (&self.cache_behind, cache.behind),
+            (&self.cache_used_memory_slots, cache.used_memory_slots),
+            (&self.cache_memory_slots, cache.memory_slots),
+        ] {
+            gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
+        }
+    }
+
+    /// Copies the kernel's statistics for this process into the metrics. Reads files under `/proc`.
+    pub fn observe_process(&self, overload: &Overload) {
+        let process = Process::read();
+        for (gauge, value) in [
+            (&self.process_resident, process.resident),
+            (&self.process_anonymous, process.anonymous),
+            (&self.process_open_files, process.open_files),
+            (&self.process_lateness, millis(overload.lateness())),
+        ] {
+            gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
+        }
+        let cpu = clock_gettime(ClockId::ProcessCPUTime);
+        let cpu = cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9;
+        self.process_cpu
+            .inner()
+            .store(cpu.to_bits(), Ordering::Relaxed);
+    }
+}
+
+/// Resource usage of this process according to Linux. Unavailable values are zero.
+#[derive(Default)]
+struct Process {
+    resident: u64,
+    anonymous: u64,
+    open_files: u64,
+}
+
+impl Process {
+    fn read() -> Self {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let bytes = |name: &str| {
+            let kib = status
+                .lines()
+                .find_map(|line| line.strip_prefix(name))
+                .and_then(|rest| rest.trim().trim_end_matches(" kB").parse::<u64>().ok());
+            kib.unwrap_or(0) << 10
+        };
+        Self {
+            resident: bytes("VmRSS:"),
+            anonymous: bytes("RssAnon:"),
+            open_files: std::fs::read_dir("/proc/self/fd").map_or(0, |fds| fds.count() as u64),
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Enforces a minimum transfer rate on clients and remote sources, so that a slow sender cannot hold a permit forever.
+
+use std::time::Duration;
+
+/// The bytes received from a sender and the time spent waiting for them. Time spent on anything else does not count
+/// against the sender.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Pace {
+    pub bytes: u64,
+    pub time: Duration,
+}
+
+impl Pace {
+    /// Records one wait and the bytes that it produced. After each `window` of waiting, fails with the totals if the
+    /// average rate was below the minimum, given in bytes per second.
+    pub fn add(
+        &mut self,
+        waited: Duration,
+        bytes: usize,
+        window: Duration,
+        least: u64,
+    ) -> Result<(), Self> {
+        self.bytes = self.bytes.saturating_add(bytes as u64);
+        self.time = self.time.saturating_add(waited);
+        if self.time < window {
+            return Ok(());
+        }
+        let came = std::mem::take(self);
+        match u128::from(came.bytes) * 1000 < u128::from(least) * came.time.as_millis() {
+            true => Err(came),
+            false => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_brings_too_little_in_a_window_is_too_slow_whatever_came_before() {
+        let window = Duration::from_secs(10);
+        let wait = Duration::from_secs(6);
+        let mut pace = Pace::default();
+        assert_eq!(pace.add(wait, 1_000_000, window, 100), Ok(()));
+        assert_eq!(pace.add(wait, 0, window, 100), Ok(()));
+        assert_eq!(pace.add(wait, 1199, window, 100), Ok(()));
+        let came = Pace {
+            bytes: 1199,
+            time: wait * 2,
+        };
+        assert_eq!(pace.add(wait, 0, window, 100), Err(came));
+        // A minimum of 0 accepts any rate.
+        assert_eq!(pace.add(wait * 2, 0, window, 0), Ok(()));
+    }
+}

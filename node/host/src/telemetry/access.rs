@@ -1,0 +1,283 @@
+//! The access log, with one line per request. Lines are written directly into the log buffer, because going through
+//! `tracing` would be a large part of the cost of a small request.
+
+use std::{
+    io::Write as _,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use glimpse_registry::image::{ImageId, Timestamp};
+
+use super::{ACCESS, Shared};
+use crate::timestamp;
+
+/// The access log of this process.
+static LOG: OnceLock<AccessLog> = OnceLock::new();
+
+/// The destination of access log lines, if logging has been set up.
+pub struct AccessLog(Option<Sink>);
+
+struct Sink {
+    shared: Arc<Shared>,
+    human: bool,
+    /// Whether access logging is currently enabled.
+    on: AtomicBool,
+}
+
+/// The fields of an access log line. `ops/LOGS.md` documents their names and values.
+#[derive(Debug)]
+pub struct Access<'a> {
+    /// The request ID (`X-Openstack-Request-Id`).
+    pub id: &'a str,
+    /// The request method.
+    pub method: &'a str,
+    /// The route template.
+    pub route: &'static str,
+    /// The response status, or 0 if there was no response.
+    pub status: u16,
+    /// The number of response body bytes that the connection accepted.
+    pub bytes: u64,
+    /// The time from receiving the request headers to the end of the response.
+    pub duration: Duration,
+    /// How the response ended.
+    pub outcome: &'static str,
+    /// The client's address.
+    pub client: Option<&'a str>,
+    /// The caller's project.
+    pub project: Option<&'a str>,
+    /// The image ID in the path, if any.
+    pub image: Option<ImageId>,
+    /// For a download with cache misses: the most severe cause, and the number of chunks missed.
+    pub cache: Option<(&'static str, u32)>,
+}
+
+/// Returns the access log that [`super::start`] set up, or a disabled one before that.
+pub fn access_log() -> &'static AccessLog {
+    static OFF: AccessLog = AccessLog(None);
+    LOG.get().unwrap_or(&OFF)
+}
+
+/// Installs the process's access log. Later calls have no effect.
+pub(super) fn set(shared: Arc<Shared>, human: bool, on: bool) {
+    let on = AtomicBool::new(on);
+    let _: Result<(), AccessLog> = LOG.set(AccessLog(Some(Sink { shared, human, on })));
+}
+
+impl AccessLog {
+    /// Returns true if access logging is enabled.
+    pub fn is_on(&self) -> bool {
+        let sink = self.0.as_ref();
+        sink.is_some_and(|sink| sink.on.load(Ordering::Relaxed))
+    }
+
+    /// Enables or disables access logging.
+    pub(super) fn switch(&self, on: bool) {
+        if let Some(sink) = &self.0 {
+            sink.on.store(on, Ordering::Relaxed);
+        }
+    }
+
+    /// Writes one line.
+    pub fn write(&self, access: &Access<'_>) {
+        let Some(Sink { shared, human, .. }) = &self.0 else {
+            return;
+        };
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        let now = now.unwrap_or_default();
+        // Writing to a vector does not fail.
+        shared.append_with(|out| {
+            let _ = if *human {
+                write_human(out, now, access)
+            } else {
+                write_json(out, now, access)
+            };
+        });
+    }
+
+    /// Creates an access log for tests, and a function that returns what was written to it.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn kept(human: bool) -> (&'static Self, impl Fn() -> String) {
+        let shared = Arc::new(Shared::new(1 << 20));
+        let sink = Sink {
+            shared: Arc::clone(&shared),
+            human,
+            on: AtomicBool::new(true),
+        };
+        let text = move || String::from_utf8_lossy(&shared.buffer.lock().lines).into_owned();
+        (Box::leak(Box::new(Self(Some(sink)))), text)
+    }
+}
+
+/// Writes an RFC 3339 timestamp with microseconds, matching the other log lines.
+fn write_time(out: &mut Vec<u8>, now: Duration) -> std::io::Result<()> {
+    timestamp::write(out, Timestamp(now.as_secs().saturating_mul(1_000_000)));
+    out.pop();
+    write!(out, ".{:06}Z", now.subsec_micros())
+}
+
+/// Writes the JSON line field by field, because generic formatting would cost as much as a small request's lookup.
+fn write_json(out: &mut Vec<u8>, now: Duration, access: &Access<'_>) -> std::io::Result<()> {
+    fn text(out: &mut Vec<u8>, before: &str, text: &str) {
+        out.extend_from_slice(before.as_bytes());
+        out.extend_from_slice(text.as_bytes());
+    }
+    fn number(out: &mut Vec<u8>, before: &str, number: u64) -> serde_json::Result<()> {
+        out.extend_from_slice(before.as_bytes());
+        serde_json::to_writer(out, &number)
+    }
+    out.extend_from_slice(b"{\"timestamp\":\"");
+    write_time(out, now)?;
+    out.extend_from_slice(b"\",\"level\":\"INFO\",\"message\":\"request\",\"request.id\":");
+    serde_json::to_writer(&mut *out, access.id)?;
+    // Methods and routes contain no characters that JSON escapes.
+    text(out, ",\"http.method\":\"", access.method);
+    text(out, "\",\"http.route\":\"", access.route);
+    number(out, "\",\"http.status\":", access.status.into())?;
+    number(out, ",\"http.bytes\":", access.bytes)?;
+    let micros = u64::try_from(access.duration.as_micros()).unwrap_or(u64::MAX);
+    number(out, ",\"duration_us\":", micros)?;
+    text(out, ",\"outcome\":\"", access.outcome);
+    out.push(b'"');
+    if let Some(client) = access.client {
+        text(out, ",\"client.address\":\"", client);
+        out.push(b'"');
+    }
+    if let Some(project) = access.project {
+        out.extend_from_slice(b",\"project.id\":");
+        serde_json::to_writer(&mut *out, project)?;
+    }
+    if let Some(image) = access.image {
+        write!(out, ",\"image.id\":\"{image}\"")?;
+    }
+    if let Some((cache, missed)) = access.cache {
+        text(out, ",\"cache\":\"", cache);
+        number(out, "\",\"cache.missed\":", missed.into())?;
+    }
+    text(out, ",\"target\":\"", ACCESS);
+    out.extend_from_slice(b"\"}\n");
+    Ok(())
+}
+
+fn write_human(out: &mut Vec<u8>, now: Duration, access: &Access<'_>) -> std::io::Result<()> {
+    write_time(out, now)?;
+    write!(
+        out,
+        "  INFO {ACCESS}: request request.id={:?} http.method={} http.route={} http.status={} \
+         http.bytes={} duration_us={} outcome={}",
+        access.id,
+        access.method,
+        access.route,
+        access.status,
+        access.bytes,
+        access.duration.as_micros(),
+        access.outcome,
+    )?;
+    if let Some(client) = access.client {
+        write!(out, " client.address={client}")?;
+    }
+    if let Some(project) = access.project {
+        write!(out, " project.id={project:?}")?;
+    }
+    if let Some(image) = access.image {
+        write!(out, " image.id={image}")?;
+    }
+    if let Some((cache, missed)) = access.cache {
+        write!(out, " cache={cache} cache.missed={missed}")?;
+    }
+    writeln!(out)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ACCESSED: Access<'static> = Access {
+        id: "req-a\"\\b",
+        method: "GET",
+        route: "/v2/images/{id}/file",
+        status: 206,
+        bytes: 7,
+        duration: Duration::from_micros(1234),
+        outcome: "broken",
+        client: Some("127.0.0.1"),
+        project: Some("a\"b"),
+        image: Some(ImageId([7; 16])),
+        cache: Some(("absent", 3)),
+    };
+
+    #[test]
+    fn a_json_line_is_one_object_with_every_field() {
+        let (log, text) = AccessLog::kept(false);
+        log.write(&ACCESSED);
+        log.write(&Access {
+            client: None,
+            project: None,
+            image: None,
+            cache: None,
+            ..ACCESSED
+        });
+        let text = text();
+        let lines: Vec<serde_json::Value> = text
+            .lines()
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect();
+        let [first, second] = lines.as_slice() else {
+            panic!("{text}");
+        };
+        let mut first = first.clone();
+        let time = first["timestamp"].take();
+        assert_eq!(
+            time.as_str().unwrap().len(),
+            "2026-01-31T23:59:59.123456Z".len()
+        );
+        assert_eq!(
+            first,
+            serde_json::json!({
+                "timestamp": null, "level": "INFO", "message": "request",
+                "target": "glimpse::access", "request.id": "req-a\"\\b", "http.method": "GET",
+                "http.route": "/v2/images/{id}/file", "http.status": 206, "http.bytes": 7,
+                "duration_us": 1234, "outcome": "broken", "client.address": "127.0.0.1",
+                "project.id": "a\"b", "image.id": "07070707-0707-0707-0707-070707070707",
+                "cache": "absent", "cache.missed": 3,
+            })
+        );
+        for left_out in ["client.address", "project.id", "image.id", "cache"] {
+            assert_eq!(second.get(left_out), None, "{left_out}");
+        }
+    }
+
+    #[test]
+    fn a_human_line_is_one_line_whatever_the_client_sends() {
+        let (log, text) = AccessLog::kept(true);
+        log.write(&Access {
+            id: "a\nb",
+            ..ACCESSED
+        });
+        let text = text();
+        assert_eq!(text.lines().count(), 1, "{text}");
+        let wanted = "request.id=\"a\\nb\" http.method=GET http.route=/v2/images/{id}/file \
+             http.status=206 http.bytes=7 duration_us=1234 outcome=broken client.address=127.0.0.1 \
+             project.id=\"a\\\"b\" image.id=07070707-0707-0707-0707-070707070707 \
+             cache=absent cache.missed=3\n";
+        assert!(text.ends_with(wanted), "{text}");
+    }
+
+    #[test]
+    fn lines_past_the_bound_are_dropped_whole() {
+        let shared = Arc::new(Shared::new(600));
+        let log = AccessLog(Some(Sink {
+            shared: Arc::clone(&shared),
+            human: false,
+            on: AtomicBool::new(true),
+        }));
+        for _ in 0..5 {
+            log.write(&ACCESSED);
+        }
+        let lines = shared.buffer.lock().lines.clone();
+        assert!(!lines.is_empty() && lines.len() <= 600 && lines.ends_with(b"}\n"));
+    }
+}

@@ -1,0 +1,71 @@
+//! Escapes text before it reaches a terminal. Names, keys and messages from users and servers must not move the cursor,
+//! change colours, forge lines or reverse the direction of the text.
+
+use std::fmt;
+
+use tracing_subscriber::{
+    field::RecordFields,
+    fmt::{
+        FormatFields,
+        format::{DefaultFields, Writer},
+    },
+};
+
+/// Returns true for control characters, line separators and direction overrides.
+fn is_unsafe(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+fn replace_unsafe(text: &str, escape: fn(char) -> String) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        match is_unsafe(c) {
+            true => escaped.push_str(&escape(c)),
+            false => escaped.push(c),
+        }
+    }
+    escaped
+}
+
+/// Escapes text that must stay within one line or table cell.
+pub fn plain(text: &str) -> String {
+    replace_unsafe(text, |c| c.escape_default().to_string())
+}
+
+/// Escapes the whole output of a command, except its line ends and tabs. JSON keeps its meaning.
+pub fn escape_output(text: &str) -> String {
+    replace_unsafe(text, |c| match c {
+        '\n' | '\t' => c.to_string(),
+        _ => format!("\\u{:04x}", u32::from(c)),
+    })
+}
+
+/// Formats the fields of the human-readable log with [`plain`].
+pub(crate) struct EscapedFields;
+
+impl<'w> FormatFields<'w> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&plain(&text))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TEXT: &str = "é\u{1b}[2J\n\u{9b}\u{202e}";
+
+    #[test]
+    fn a_cell_stays_one_line() {
+        assert_eq!(plain(TEXT), r"é\u{1b}[2J\n\u{9b}\u{202e}");
+    }
+
+    #[test]
+    fn escaped_json_has_the_same_value() {
+        let escaped = escape_output(&serde_json::to_string(TEXT).unwrap());
+        assert!(!escaped.contains(is_unsafe), "{escaped:?}");
+        assert_eq!(serde_json::from_str::<String>(&escaped).unwrap(), TEXT);
+    }
+}

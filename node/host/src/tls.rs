@@ -1,0 +1,269 @@
+//! TLS with rustls: the process-wide crypto provider, and the API listener's certificate, which is reloaded when its
+//! files change.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use rustls::{
+    ServerConfig,
+    crypto::ring,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+};
+use tokio_util::sync::CancellationToken;
+
+/// Installs ring as the process-wide crypto provider. This must happen before any `reqwest` client is built, even one
+/// for plain HTTP. Repeated calls are harmless.
+pub fn use_ring() {
+    // An error only means that a provider is already installed.
+    let _ = ring::default_provider().install_default();
+}
+
+/// Why a certificate cannot be used. The messages never contain key material.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    /// A file cannot be read.
+    #[error("{}: {cause}", path.display())]
+    Unreadable {
+        /// The path of the file.
+        path: PathBuf,
+        /// The I/O error.
+        cause: std::io::Error,
+    },
+    /// A file does not contain the expected PEM item.
+    #[error("{}: no {what} in PEM form in it", path.display())]
+    NotPem {
+        /// The path of the file.
+        path: PathBuf,
+        /// The kind of item that was expected.
+        what: &'static str,
+    },
+    /// The key does not match the certificate, or its type is not supported.
+    #[error("{} and {} cannot be used: {cause}", cert.display(), key.display())]
+    Refused {
+        /// The path of the certificate chain.
+        cert: PathBuf,
+        /// The path of the private key.
+        key: PathBuf,
+        /// The error from rustls.
+        cause: rustls::Error,
+    },
+}
+
+/// Reads a certificate chain and its key, and verifies that they match. Returns a digest of both files and the listener
+/// configuration (TLS 1.2 and 1.3, HTTP/1.1).
+fn read(cert: &Path, key: &Path) -> (blake3::Hash, Result<Arc<ServerConfig>, TlsError>) {
+    let unreadable = |path: &Path, cause| TlsError::Unreadable {
+        path: path.to_owned(),
+        cause,
+    };
+    let files = read_pem(cert)
+        .map_err(|cause| unreadable(cert, cause))
+        .and_then(|chain| {
+            Ok((
+                chain,
+                read_pem(key).map_err(|cause| unreadable(key, cause))?,
+            ))
+        });
+    let (chain, secret) = match files {
+        Ok(files) => files,
+        Err(error) => return (blake3::hash(b""), Err(error)),
+    };
+    let mut digest = blake3::Hasher::new();
+    digest.update(blake3::hash(&chain).as_bytes());
+    digest.update(blake3::hash(&secret).as_bytes());
+    (digest.finalize(), parse(cert, &chain, key, &secret))
+}
+
+/// Reads a PEM file, which may have a byte-order mark or CRLF line ends.
+pub fn read_pem(path: &Path) -> std::io::Result<Vec<u8>> {
+    glimpse_text::read_pem(path).map(String::into_bytes)
+}
+
+/// Reads a certificate chain and a private key from PEM files.
+pub fn pair(
+    cert: &Path,
+    key: &Path,
+) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {
+    let read = |path: &Path| {
+        read_pem(path).map_err(|cause| TlsError::Unreadable {
+            path: path.to_owned(),
+            cause,
+        })
+    };
+    parse_pair(cert, &read(cert)?, key, &read(key)?)
+}
+
+fn parse_pair(
+    cert: &Path,
+    chain: &[u8],
+    key: &Path,
+    secret: &[u8],
+) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {
+    let not_pem = |path: &Path, what| TlsError::NotPem {
+        path: path.to_owned(),
+        what,
+    };
+    let chain: Vec<_> = CertificateDer::pem_slice_iter(chain)
+        .collect::<Result<_, _>>()
+        .ok()
+        .filter(|chain: &Vec<_>| !chain.is_empty())
+        .ok_or_else(|| not_pem(cert, "certificate"))?;
+    let secret = PrivateKeyDer::from_pem_slice(secret).map_err(|_| not_pem(key, "private key"))?;
+    Ok((chain, secret))
+}
+
+fn parse(
+    cert: &Path,
+    chain: &[u8],
+    key: &Path,
+    secret: &[u8],
+) -> Result<Arc<ServerConfig>, TlsError> {
+    let (chain, secret) = parse_pair(cert, chain, key, secret)?;
+    let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .and_then(|config| config.with_no_client_auth().with_single_cert(chain, secret))
+        .map_err(|cause| TlsError::Refused {
+            cert: cert.to_owned(),
+            key: key.to_owned(),
+            cause,
+        })?;
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Ok(Arc::new(config))
+}
+
+/// Checks that a certificate chain and its key can be used by a listener.
+pub fn check(cert: &Path, key: &Path) -> Result<(), TlsError> {
+    read(cert, key).1.map(drop)
+}
+
+/// A listener's certificate, which can be reloaded from its files.
+pub struct Certificate {
+    cert: PathBuf,
+    key: PathBuf,
+    now: Mutex<Now>,
+}
+
+struct Now {
+    config: Arc<ServerConfig>,
+    /// The digest of the files when they were last read, even if they were rejected.
+    seen: blake3::Hash,
+}
+
+impl Certificate {
+    /// Loads the certificate chain and its key from PEM files.
+    pub fn open(cert: &Path, key: &Path) -> Result<Self, TlsError> {
+        let (seen, config) = read(cert, key);
+        Ok(Self {
+            cert: cert.to_owned(),
+            key: key.to_owned(),
+            now: Mutex::new(Now {
+                config: config?,
+                seen,
+            }),
+        })
+    }
+
+    /// Wraps a TLS configuration that is never reloaded.
+    pub fn fixed(config: Arc<ServerConfig>) -> Self {
+        let seen = blake3::hash(b"");
+        Self {
+            cert: PathBuf::new(),
+            key: PathBuf::new(),
+            now: Mutex::new(Now { config, seen }),
+        }
+    }
+
+    /// Returns the TLS configuration for new connections.
+    pub fn config(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.now.lock().config)
+    }
+
+    /// Reloads the files for new connections; existing connections are unaffected. Unusable files change nothing, and
+    /// are reported once per distinct content. Returns `None` if the files have not changed. Blocks.
+    pub fn reload(&self) -> Option<Result<(), TlsError>> {
+        let (seen, read) = read(&self.cert, &self.key);
+        let mut now = self.now.lock();
+        if now.seen == seen {
+            return None;
+        }
+        now.seen = seen;
+        Some(read.map(|config| now.config = config))
+    }
+
+    /// Calls [`Certificate::reload`] and logs the result.
+    pub fn reload_and_say(&self) {
+        let cert = self.cert.display();
+        match self.reload() {
+            None => {}
+            Some(Ok(())) => tracing::info!(%cert, "the certificate was read anew"),
+            Some(Err(cause)) => tracing::error!(
+                %cause,
+                "api.tls: the new certificate is not taken; the one before stays in use"
+            ),
+        }
+    }
+
+    /// Checks the files for changes every `interval`, until `stop` is cancelled.
+    pub async fn watch(self: Arc<Self>, interval: Duration, stop: CancellationToken) {
+        while stop
+            .run_until_cancelled(tokio::time::sleep(interval))
+            .await
+            .is_some()
+        {
+            let this = Arc::clone(&self);
+            // This fails only while the process is exiting.
+            let _ = tokio::task::spawn_blocking(move || this.reload_and_say()).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Writes a new self-signed certificate and its key to `folder`.
+    fn write(folder: &Path) -> (PathBuf, PathBuf) {
+        let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
+        let (cert, key) = (folder.join("cert.pem"), folder.join("key.pem"));
+        std::fs::write(&cert, made.cert.pem()).unwrap();
+        std::fs::write(&key, made.signing_key.serialize_pem()).unwrap();
+        (cert, key)
+    }
+
+    #[test]
+    fn a_new_pair_is_taken_and_a_broken_one_is_told_once_and_changes_nothing() {
+        let folder = tempfile::tempdir().unwrap();
+        let (cert, key) = write(folder.path());
+        let certificate = Certificate::open(&cert, &key).unwrap();
+        let first = certificate.config();
+        assert!(certificate.reload().is_none());
+        std::fs::write(&key, "no key").unwrap();
+        let told = certificate.reload().unwrap().unwrap_err().to_string();
+        assert!(told.ends_with("no private key in PEM form in it"), "{told}");
+        assert!(certificate.reload().is_none());
+        assert!(Arc::ptr_eq(&first, &certificate.config()));
+        write(folder.path());
+        certificate.reload().unwrap().unwrap();
+        assert!(!Arc::ptr_eq(&first, &certificate.config()));
+        std::fs::remove_file(&cert).unwrap();
+        assert!(certificate.reload().unwrap().is_err());
+        assert!(certificate.reload().is_none());
+    }
+
+    #[test]
+    fn a_key_of_another_certificate_is_refused() {
+        let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let ((cert, _), (_, key)) = (write(one.path()), write(two.path()));
+        assert!(matches!(check(&cert, &key), Err(TlsError::Refused { .. })));
+        assert!(matches!(check(&key, &key), Err(TlsError::NotPem { .. })));
+        let absent = one.path().join("absent");
+        assert!(matches!(
+            check(&absent, &key),
+            Err(TlsError::Unreadable { .. })
+        ));
+    }
+}

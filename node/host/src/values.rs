@@ -1,0 +1,304 @@
+//! Parses and formats configuration values: sizes ("20GiB"), durations ("30s"), quotas (-1 for unlimited), optional
+//! paths ("" for none) and secrets.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+pub use glimpse_store::Secret;
+
+pub fn strings(words: &[&str]) -> Vec<String> {
+    words.iter().map(|&word| word.to_owned()).collect()
+}
+
+/// The size units, largest first, each with its power of two. [`parse_size`] accepts further spellings.
+const SIZE_UNITS: [(&str, u32); 5] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10), ("B", 0)];
+
+/// Parses a size: an integer with an optional unit, which defaults to bytes. KB, MB, GB and TB are powers of 1024 too,
+/// as in Glance.
+pub fn parse_size(text: &str) -> Result<u64, String> {
+    let wrong = || format!("{text:?} is no size: write it as \"20GiB\"");
+    let text = text.trim();
+    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
+    let (number, unit) = text.split_at(digits);
+    let number: u64 = number.parse().map_err(|_| wrong())?;
+    let shift = match unit.trim().to_ascii_lowercase().as_str() {
+        "" | "b" => 0,
+        "k" | "kb" | "kib" => 10,
+        "m" | "mb" | "mib" => 20,
+        "g" | "gb" | "gib" => 30,
+        "t" | "tb" | "tib" => 40,
+        _ => return Err(wrong()),
+    };
+    number
+        .checked_mul(1 << shift)
+        .ok_or_else(|| format!("{text:?} is too large"))
+}
+
+/// Formats a size with the largest unit that divides it evenly.
+pub fn show_size(bytes: u64) -> String {
+    for (unit, shift) in SIZE_UNITS {
+        if bytes != 0 && bytes.trailing_zeros() >= shift {
+            return format!("{}{unit}", bytes >> shift);
+        }
+    }
+    "0B".to_owned()
+}
+
+/// The duration units, largest first, each with its length in milliseconds.
+const DURATION_UNITS: [(&str, u64); 5] = [
+    ("d", 86_400_000),
+    ("h", 3_600_000),
+    ("m", 60_000),
+    ("s", 1000),
+    ("ms", 1),
+];
+
+/// Parses a duration: one or more integers, each with a unit (ms, s, m, h or d), such as "1h30m". Rejects zero, which
+/// is not a valid timeout.
+pub fn parse_duration(text: &str) -> Result<std::time::Duration, String> {
+    match parse_duration_or_zero(text)? {
+        std::time::Duration::ZERO => Err("must be longer than 0".to_owned()),
+        duration => Ok(duration),
+    }
+}
+
+/// Parses a duration such as "1h30m", and also accepts zero ("0s").
+fn parse_duration_or_zero(text: &str) -> Result<std::time::Duration, String> {
+    let wrong = || format!("{text:?} is no duration: write it as \"30s\"");
+    let mut rest = text.trim();
+    if rest.is_empty() {
+        return Err(wrong());
+    }
+    let mut total = 0_u64;
+    while !rest.is_empty() {
+        let digits = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit()).len();
+        let (number, tail) = rest.split_at(digits);
+        let number: u64 = number.parse().map_err(|_| wrong())?;
+        let letters = tail.len()
+            - tail
+                .trim_start_matches(|c: char| c.is_ascii_alphabetic())
+                .len();
+        let (unit, tail) = tail.split_at(letters);
+        let (_, scale) = DURATION_UNITS
+            .into_iter()
+            .find(|(name, _)| *name == unit)
+            .ok_or_else(wrong)?;
+        total = number
+            .checked_mul(scale)
+            .and_then(|part| total.checked_add(part))
+            .ok_or_else(|| format!("{text:?} is too long"))?;
+        rest = tail.trim_start();
+    }
+    Ok(std::time::Duration::from_millis(total))
+}
+
+/// Formats a duration with the largest unit that divides it evenly.
+pub fn show_duration(duration: std::time::Duration) -> String {
+    let millis = duration.as_millis();
+    if millis == 0 {
+        return "0s".to_owned();
+    }
+    for (unit, scale) in DURATION_UNITS {
+        if millis.is_multiple_of(u128::from(scale)) {
+            return format!("{}{unit}", millis / u128::from(scale));
+        }
+    }
+    format!("{millis}ms")
+}
+
+/// A size given as text or as a number of bytes.
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "a size such as \"20GiB\"")]
+enum WrittenSize {
+    Bytes(u64),
+    Text(String),
+}
+
+impl WrittenSize {
+    fn bytes(self) -> Result<u64, String> {
+        match self {
+            Self::Bytes(bytes) => Ok(bytes),
+            Self::Text(text) => parse_size(&text),
+        }
+    }
+}
+
+/// Sizes, for `#[serde(with)]`.
+pub mod size {
+    use super::{Deserialize, Deserializer, Serializer, WrittenSize, show_size};
+    use serde::de::Error as _;
+
+    /// Serializes a byte count as a size with a unit.
+    pub fn serialize<S: Serializer, T: Copy + TryInto<u64>>(
+        bytes: &T,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        let bytes = (*bytes).try_into().unwrap_or(u64::MAX);
+        serializer.serialize_str(&show_size(bytes))
+    }
+
+    /// Deserializes a size from a string or a number of bytes.
+    pub fn deserialize<'de, D: Deserializer<'de>, T: TryFrom<u64>>(
+        deserializer: D,
+    ) -> Result<T, D::Error> {
+        let bytes = WrittenSize::deserialize(deserializer)?
+            .bytes()
+            .map_err(D::Error::custom)?;
+        T::try_from(bytes).map_err(|_| D::Error::custom("too large for this machine"))
+    }
+}
+
+/// Sizes where 0 means off, for `#[serde(with)]`.
+pub mod size_or_off {
+    use super::{Deserializer, Serializer, size};
+
+    /// Serializes an optional size, writing `None` as zero.
+    pub fn serialize<S: Serializer>(bytes: &Option<u64>, serializer: S) -> Result<S::Ok, S::Error> {
+        size::serialize(&bytes.unwrap_or(0), serializer)
+    }
+
+    /// Deserializes a size, reading zero as `None`.
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<u64>, D::Error> {
+        let bytes: u64 = size::deserialize(deserializer)?;
+        Ok((bytes != 0).then_some(bytes))
+    }
+}
+
+/// Durations, for `#[serde(with)]`.
+pub mod duration {
+    use std::time::Duration;
+
+    use super::{Deserialize, Deserializer, Serializer, parse_duration, show_duration};
+    use serde::de::Error as _;
+
+    /// Serializes a duration as a string with a unit.
+    pub fn serialize<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&show_duration(*duration))
+    }
+
+    /// Deserializes a duration, rejecting zero.
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        parse_duration(&text).map_err(D::Error::custom)
+    }
+}
+
+/// Durations that may be 0, for `#[serde(with)]`.
+pub mod duration_or_zero {
+    use std::time::Duration;
+
+    use super::{Deserialize, Deserializer, parse_duration_or_zero};
+    use serde::de::Error as _;
+
+    pub use super::duration::serialize;
+
+    /// Deserializes a duration, accepting zero.
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        parse_duration_or_zero(&text).map_err(D::Error::custom)
+    }
+}
+
+/// Counts where -1 means unlimited, for `#[serde(with)]`. Glance treats every negative number as unlimited; here, any
+/// other is rejected as a likely typo.
+pub mod quota {
+    use super::{Deserialize, Deserializer, Serializer};
+    use serde::de::Error as _;
+
+    /// Serializes a quota, writing `None` as -1.
+    pub fn serialize<S: Serializer>(count: &Option<u64>, serializer: S) -> Result<S::Ok, S::Error> {
+        let count = count.map_or(-1, |count| i64::try_from(count).unwrap_or(i64::MAX));
+        serializer.serialize_i64(count)
+    }
+
+    /// Deserializes a quota, reading -1 as `None`.
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<u64>, D::Error> {
+        match i64::deserialize(deserializer)? {
+            -1 => Ok(None),
+            count => u64::try_from(count).map(Some).map_err(|_| {
+                D::Error::custom(format!("{count} is neither a count nor -1 (unlimited)"))
+            }),
+        }
+    }
+}
+
+/// Paths where "" means none, for `#[serde(with)]`.
+pub mod optional_path {
+    use super::{Deserialize, Deserializer, PathBuf, Serialize, Serializer};
+
+    /// Serializes an optional path, writing `None` as an empty string.
+    pub fn serialize<S: Serializer>(
+        path: &Option<PathBuf>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        path.clone().unwrap_or_default().serialize(serializer)
+    }
+
+    /// Deserializes a path, reading an empty string as `None`.
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<PathBuf>, D::Error> {
+        let path = PathBuf::deserialize(deserializer)?;
+        Ok((!path.as_os_str().is_empty()).then_some(path))
+    }
+}
+
+/// Durations where "" means none, for `#[serde(with)]`.
+pub mod optional_duration {
+    use std::time::Duration;
+
+    use super::{Deserialize, Deserializer, Serializer, parse_duration, show_duration};
+    use serde::de::Error as _;
+
+    /// Serializes an optional duration, writing `None` as an empty string.
+    pub fn serialize<S: Serializer>(
+        duration: &Option<Duration>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&duration.map(show_duration).unwrap_or_default())
+    }
+
+    /// Deserializes a non-zero duration, reading an empty string as `None`.
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<Duration>, D::Error> {
+        match String::deserialize(deserializer)?.as_str() {
+            "" => Ok(None),
+            text => parse_duration(text).map(Some).map_err(D::Error::custom),
+        }
+    }
+}
+
+/// Octal file modes ("0640") where "" means none, for `#[serde(with)]`.
+pub mod file_mode {
+    use super::{Deserialize, Deserializer, Serializer};
+    use serde::de::Error as _;
+
+    /// Serializes a file mode as four octal digits, writing `None` as an empty string.
+    pub fn serialize<S: Serializer>(mode: &Option<u32>, serializer: S) -> Result<S::Ok, S::Error> {
+        let text = mode.map(|mode| format!("{mode:04o}")).unwrap_or_default();
+        serializer.serialize_str(&text)
+    }
+
+    /// Deserializes an octal file mode, reading an empty string as `None`.
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<u32>, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        if text.is_empty() {
+            return Ok(None);
+        }
+        // The owner needs read and write access, because the node itself serves and removes these files.
+        match u32::from_str_radix(&text, 8) {
+            Ok(mode) if mode <= 0o777 && mode & 0o600 == 0o600 => Ok(Some(mode)),
+            Ok(_) | Err(_) => Err(D::Error::custom(format!(
+                "{text:?} is no mode that its owner can read and write: write it as \"0640\""
+            ))),
+        }
+    }
+}

@@ -1,0 +1,400 @@
+//! Parses YAML, and therefore JSON, for policy files and `clouds.yaml`.
+//!
+//! Aliases, merge keys and repeated keys behave as in PyYAML. Scalars stay text, so that an all-digit password is not
+//! altered. Every node records its line number, and errors never quote the file.
+
+use std::collections::{HashMap, HashSet};
+
+use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
+
+const MAX_DEPTH: usize = 32;
+
+/// The maximum memory for the copies that anchors and aliases create.
+const MAX_COPIED_BYTES: usize = 16 << 20;
+
+/// The error message for a value of [`Kind::Tagged`].
+pub const UNSUPPORTED_TAG: &str = "this YAML tag is not supported; quote text that begins with `!`";
+
+/// A value and the line where it begins.
+#[derive(Debug, Clone)]
+pub struct Node {
+    pub line: usize,
+    pub kind: Kind,
+}
+
+#[derive(Debug, Clone)]
+pub enum Kind {
+    Null,
+    /// Unquoted text that is a boolean in YAML 1.1, such as `yes`.
+    Bool(bool, String),
+    Text(String),
+    List(Vec<Node>),
+    /// A mapping. If a key is repeated, its last entry applies.
+    Map(Vec<Member>),
+    /// A value with a tag that changes its meaning, such as Ansible's `!vault`. It is an error only where it is used.
+    Tagged,
+}
+
+/// An entry of a mapping, with the line number of its key.
+#[derive(Debug, Clone)]
+pub struct Member {
+    pub line: usize,
+    pub key: String,
+    pub value: Node,
+}
+
+/// A parse error with its line number.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}: {message}")]
+pub struct Error {
+    pub line: usize,
+    pub message: String,
+}
+
+impl Error {
+    pub fn new(line: usize, message: impl Into<String>) -> Self {
+        let message = message.into();
+        Self { line, message }
+    }
+}
+
+/// Parses a single YAML document. Empty input yields null, and empty documents may follow the first.
+pub fn read(text: &str) -> Result<Node, Error> {
+    let mut reader = Reader {
+        events: Parser::new_from_str(text.strip_prefix('\u{feff}').unwrap_or(text)),
+        line: 1,
+        anchors: HashMap::new(),
+        copied_bytes: 0,
+    };
+    let mut document = None;
+    loop {
+        let event = reader.next()?;
+        if event == Event::StreamEnd {
+            let (line, kind) = (1, Kind::Null);
+            return Ok(document.unwrap_or(Node { line, kind }));
+        }
+        if matches!(event, Event::DocumentStart(_)) {
+            let first = reader.next()?;
+            let node = reader.node(first, 0)?;
+            if document.is_none() {
+                document = Some(node);
+            } else if !matches!(node.kind, Kind::Null) {
+                return Err(Error::new(node.line, "a second document is not allowed"));
+            }
+        }
+    }
+}
+
+struct Reader<'t> {
+    events: Parser<'t, StrInput<'t>>,
+    line: usize,
+    anchors: HashMap<usize, Node>,
+    copied_bytes: usize,
+}
+
+impl<'t> Reader<'t> {
+    fn next(&mut self) -> Result<Event<'t>, Error> {
+        match self.events.next_event() {
+            None => Ok(Event::StreamEnd),
+            Some(Ok((event, span))) => {
+                self.line = span.start.line();
+                Ok(event)
+            }
+            Some(Err(error)) => Err(Error::new(error.marker().line(), error.info())),
+        }
+    }
+
+    fn error(&self, message: &str) -> Error {
+        Error::new(self.line, message)
+    }
+
+    /// Reads the node that begins with the event `first`.
+    fn node(&mut self, first: Event<'t>, depth: usize) -> Result<Node, Error> {
+        self.check_depth(depth)?;
+        let line = self.line;
+        let (anchor, kind) = match first {
+            Event::Alias(anchor) => {
+                let node = self.anchors.get(&anchor).cloned();
+                let node = node.ok_or_else(|| self.error("an alias refers to itself"))?;
+                self.count_copy(&node, depth)?;
+                return Ok(Node { line, ..node });
+            }
+            Event::Scalar(_, _, anchor, ref tag) if !is_supported(tag.as_deref()) => {
+                (anchor, Kind::Tagged)
+            }
+            Event::Scalar(text, style, anchor, tag) => {
+                let is_text =
+                    style != ScalarStyle::Plain || tag.is_some_and(|tag| tag.suffix == "str");
+                match is_text {
+                    true => (anchor, Kind::Text(text.into_owned())),
+                    false => (anchor, resolve_unquoted(text.into_owned())),
+                }
+            }
+            Event::SequenceStart(anchor, tag) => {
+                let items = self.items(depth + 1)?;
+                match is_supported(tag.as_deref()) {
+                    true => (anchor, Kind::List(items)),
+                    false => (anchor, Kind::Tagged),
+                }
+            }
+            Event::MappingStart(anchor, tag) => {
+                let members = self.members(depth + 1)?;
+                match is_supported(tag.as_deref()) {
+                    true => (anchor, Kind::Map(members)),
+                    false => (anchor, Kind::Tagged),
+                }
+            }
+            Event::Nothing
+            | Event::StreamStart
+            | Event::StreamEnd
+            | Event::DocumentStart(_)
+            | Event::DocumentEnd
+            | Event::SequenceEnd
+            | Event::MappingEnd => return Err(self.error("a value is missing")),
+        };
+        let node = Node { line, kind };
+        if anchor > 0 {
+            self.count_copy(&node, depth)?;
+            self.anchors.insert(anchor, node.clone());
+        }
+        Ok(node)
+    }
+
+    fn items(&mut self, depth: usize) -> Result<Vec<Node>, Error> {
+        let mut items = Vec::new();
+        loop {
+            let event = self.next()?;
+            if event == Event::SequenceEnd {
+                return Ok(items);
+            }
+            items.push(self.node(event, depth)?);
+        }
+    }
+
+    /// Reads a mapping. Its own keys override those that `<<` merges, and in `<<: [a, b]`, `a` overrides `b`.
+    fn members(&mut self, depth: usize) -> Result<Vec<Member>, Error> {
+        let mut own: Vec<Member> = Vec::new();
+        let mut merged: Vec<Member> = Vec::new();
+        loop {
+            let event = self.next()?;
+            if event == Event::MappingEnd {
+                break;
+            }
+            let is_merge =
+                matches!(&event, Event::Scalar(key, ScalarStyle::Plain, ..) if key == "<<");
+            let Node { line, kind } = self.node(event, depth)?;
+            let (Kind::Text(key) | Kind::Bool(_, key)) = kind else {
+                return Err(Error::new(line, "a key must be text"));
+            };
+            let event = self.next()?;
+            let value = self.node(event, depth)?;
+            if !is_merge {
+                own.push(Member { line, key, value });
+                continue;
+            }
+            let sources = if let Kind::List(items) = value.kind {
+                items
+            } else {
+                vec![value]
+            };
+            for source in sources.into_iter().rev() {
+                let Kind::Map(members) = source.kind else {
+                    return Err(Error::new(
+                        line,
+                        "`<<` needs a mapping or a list of mappings",
+                    ));
+                };
+                merged.extend(members);
+            }
+        }
+        let mut keys: HashSet<String> = own.iter().map(|member| member.key.clone()).collect();
+        merged.reverse();
+        merged.retain(|member| keys.insert(member.key.clone()));
+        merged.reverse();
+        merged.extend(own);
+        Ok(merged)
+    }
+
+    fn check_depth(&self, depth: usize) -> Result<(), Error> {
+        match depth < MAX_DEPTH {
+            true => Ok(()),
+            false => Err(self.error("nested too deep")),
+        }
+    }
+
+    /// Checks a copy of `node` at `depth` against the limits.
+    fn count_copy(&mut self, node: &Node, depth: usize) -> Result<(), Error> {
+        self.check_depth(depth)?;
+        self.copied_bytes += size_of::<Member>();
+        match &node.kind {
+            Kind::Null | Kind::Tagged => {}
+            Kind::Bool(_, text) | Kind::Text(text) => self.copied_bytes += text.len(),
+            Kind::List(items) => {
+                for item in items {
+                    self.count_copy(item, depth + 1)?;
+                }
+            }
+            Kind::Map(members) => {
+                for member in members {
+                    self.copied_bytes += member.key.len();
+                    self.count_copy(&member.value, depth + 1)?;
+                }
+            }
+        }
+        match self.copied_bytes <= MAX_COPIED_BYTES {
+            true => Ok(()),
+            false => Err(self.error("aliases repeat too many values")),
+        }
+    }
+}
+
+fn is_supported(tag: Option<&Tag>) -> bool {
+    const KNOWN: [&str; 7] = ["str", "int", "float", "bool", "null", "seq", "map"];
+    tag.is_none_or(|tag| match tag.is_yaml_core_schema() {
+        true => KNOWN.contains(&tag.suffix.as_str()),
+        false => tag.suffix == "!",
+    })
+}
+
+/// Fails if `value`, a part of the result of [`Node::into_json`], had an unsupported tag.
+pub fn reject_tags(value: &serde_json::Value) -> Result<(), Error> {
+    if let Some(line) = value.as_u64() {
+        let line = usize::try_from(line).unwrap_or_default();
+        return Err(Error::new(line, UNSUPPORTED_TAG));
+    }
+    let items = value.as_array().into_iter().flatten();
+    let members = value
+        .as_object()
+        .into_iter()
+        .flat_map(serde_json::Map::values);
+    items.chain(members).try_for_each(reject_tags)
+}
+
+fn resolve_unquoted(text: String) -> Kind {
+    match text.as_str() {
+        "" | "~" | "null" | "Null" | "NULL" => Kind::Null,
+        "true" | "True" | "TRUE" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => {
+            Kind::Bool(true, text)
+        }
+        "false" | "False" | "FALSE" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => {
+            Kind::Bool(false, text)
+        }
+        _ => Kind::Text(text),
+    }
+}
+
+impl Node {
+    /// Converts the node to JSON, with every non-null scalar as a string. A boolean under one of the keys in `switches`
+    /// becomes `"true"` or `"false"`; other booleans keep their spelling. A value with an unsupported tag becomes its line
+    /// number, which [`reject_tags`] finds.
+    pub fn into_json(self, switches: &[&str]) -> serde_json::Value {
+        let member = |Member { key, value, .. }: Member| {
+            if let Kind::Bool(is_on, _) = value.kind
+                && switches.contains(&key.as_str())
+            {
+                return (key, serde_json::Value::String(is_on.to_string()));
+            }
+            (key, value.into_json(switches))
+        };
+        match self.kind {
+            Kind::Null => serde_json::Value::Null,
+            Kind::Tagged => serde_json::Value::from(self.line),
+            Kind::Bool(_, text) | Kind::Text(text) => serde_json::Value::String(text),
+            Kind::List(items) => items
+                .into_iter()
+                .map(|item| item.into_json(switches))
+                .collect(),
+            Kind::Map(members) => {
+                serde_json::Value::Object(members.into_iter().map(member).collect())
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    fn read(text: &str) -> Result<Value, String> {
+        let node = super::read(text).map_err(|error| error.to_string())?;
+        let value = node.into_json(&["insecure"]);
+        super::reject_tags(&value).map_err(|error| error.to_string())?;
+        Ok(value)
+    }
+
+    #[test]
+    fn everything_is_text_and_aliases_and_merges_are_followed() {
+        let text = "
+            base: &base {auth_url: http://a, project_id: 0012}
+            clouds:
+              one:
+                auth: {<<: *base, password: 1234, auth_url: http://b}
+                regions: [x, {name: y}]
+                verify: no
+                empty:
+        ";
+        let one = json!({
+            "auth": {"auth_url": "http://b", "project_id": "0012", "password": "1234"},
+            "regions": ["x", {"name": "y"}],
+            "verify": "no",
+            "empty": null,
+        });
+        assert_eq!(read(text).unwrap()["clouds"]["one"], one);
+        assert_eq!(
+            read(r#"{"clouds": {"a": {"x": 1}}}"#).unwrap()["clouds"]["a"]["x"],
+            "1"
+        );
+        for empty in ["", "# nothing\n", "---\n...\n", "---\n---\n"] {
+            assert!(read(empty).unwrap().is_null(), "{empty:?}");
+        }
+    }
+
+    #[test]
+    fn what_is_no_yaml_or_would_fill_the_memory_is_refused_with_its_line() {
+        assert!(read("a: 1\nb: [").unwrap_err().starts_with("line "));
+        let mut bomb = "a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n".to_owned();
+        for n in 1..12 {
+            let row = vec![format!("*a{}", n - 1); 10].join(", ");
+            bomb.push_str(&format!("a{n}: &a{n} [{row}]\n"));
+        }
+        assert!(read(&bomb).unwrap_err().ends_with("too many values"));
+        let deep = "[".repeat(100) + &"]".repeat(100);
+        assert!(read(&deep).unwrap_err().ends_with("nested too deep"));
+    }
+
+    #[test]
+    fn aliases_cannot_exceed_the_limits_on_memory_and_depth() {
+        let long = format!(
+            "a: &a {}\nb: [{}]",
+            "x".repeat(100_000),
+            ["*a"; 200].join(", ")
+        );
+        assert!(read(&long).unwrap_err().ends_with("too many values"));
+        let chain = (1..40).map(|n| format!("a{n}: &a{n} [*a{}]\n", n - 1));
+        let chain = format!("a0: &a0 x\n{}", chain.collect::<String>());
+        assert!(read(&chain).unwrap_err().ends_with("nested too deep"));
+        assert!(read("a: &a [*a]").unwrap_err().starts_with("line 1: "));
+    }
+
+    #[test]
+    fn merges_repeated_keys_and_booleans_are_read_as_pyyaml_reads_them() {
+        let text =
+            "{k: 0, <<: [{a: 1, k: 1}, {a: 2, b: 2}], c: 1, c: 2, '<<': x, insecure: On, d: On}";
+        let expected = json!({"k": "0", "a": "1", "b": "2", "c": "2", "<<": "x", "insecure": "true", "d": "On"});
+        assert_eq!(read(text).unwrap(), expected);
+        assert_eq!(read("a: !!str null").unwrap(), json!({"a": "null"}));
+    }
+
+    #[test]
+    fn what_is_not_supported_is_refused() {
+        for (text, expected) in [
+            ("a: b\npassword: !vault x", "line 2: this YAML tag"),
+            ("<<: text", "`<<` needs a mapping"),
+            ("[a]: b", "a key must be text"),
+            ("a: b\n---\nc: d", "a second document"),
+        ] {
+            let error = read(text).unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,323 @@
+//! Access logging. Each request produces one log line, written when the response completes, is interrupted, or is
+//! abandoned because the client disconnected. `ops/LOGS.md` lists the fields.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::{Duration, Instant},
+};
+
+use axum::{body::Body, response::Response};
+use bytes::Bytes;
+use glimpse_host::telemetry::{Access, AccessLog};
+use glimpse_protocol::chunk_use::ChunkUse;
+use glimpse_registry::image::ImageId;
+use http::{HeaderValue, Method, StatusCode};
+use http_body::{Body as _, Frame, SizeHint};
+
+use crate::serve::Client;
+
+/// Bodies up to this many bytes are sent together with the headers, so they are logged immediately.
+const SMALL: u64 = 64 << 10;
+
+/// The access log entry of a request in progress. It is written on drop.
+pub struct Line {
+    log: &'static AccessLog,
+    /// The request ID.
+    pub id: HeaderValue,
+    method: Method,
+    started: Instant,
+    /// The template of the matched route.
+    pub route: &'static str,
+    /// The client's connection. `None` in tests.
+    pub client: Option<Client>,
+    /// The caller, once authenticated.
+    pub caller: Option<Arc<dyn Principal>>,
+    /// The image ID in the request path, if any.
+    pub image: Option<ImageId>,
+    /// Cache hits and misses, if the request is a download.
+    pub chunks: Option<Arc<ChunkUse>>,
+    status: u16,
+    bytes: u64,
+    /// How the response ended, or `None` if it has not ended.
+    outcome: Option<&'static str>,
+}
+
+impl Line {
+    pub fn new(log: &'static AccessLog, method: Method, id: HeaderValue) -> Self {
+        Self {
+            log,
+            id,
+            method,
+            started: Instant::now(),
+            route: "unknown",
+            client: None,
+            caller: None,
+            image: None,
+            chunks: None,
+            status: 0,
+            bytes: 0,
+            outcome: None,
+        }
+    }
+
+    /// Returns the time since the request headers were read.
+    pub fn elapsed(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// Records the response status and, unless the body is small or absent, wraps the body so that the entry is written
+    /// when it ends.
+    pub fn answered(mut self, response: Response) -> Response {
+        self.status = response.status().as_u16();
+        let bodiless = self.method == Method::HEAD
+            || matches!(
+                response.status(),
+                StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
+            );
+        if bodiless || !self.log.is_on() {
+            self.outcome = Some("complete");
+            return response;
+        }
+        match response.body().size_hint().exact() {
+            Some(bytes) if bytes <= SMALL && self.chunks.is_none() => {
+                self.bytes = bytes;
+                self.outcome = Some("complete");
+                response
+            }
+            Some(_) | None => response.map(|body| Body::new(Followed { body, line: self })),
+        }
+    }
+}
+
+impl Drop for Line {
+    fn drop(&mut self) {
+        if !self.log.is_on() {
+            return;
+        }
+        self.log.write(&Access {
+            id: self.id.to_str().unwrap_or_default(),
+            method: self.method.as_str(),
+            route: self.route,
+            status: self.status,
+            bytes: self.bytes,
+            duration: self.elapsed(),
+            outcome: self
+                .outcome
+                .or(self.client.as_ref().map(Client::lost))
+                .unwrap_or("left"),
+            client: self.client.as_ref().map(Client::shown),
+            project: self.caller.as_ref().and_then(|caller| caller.project_id()),
+            image: self.image,
+            cache: self.chunks.as_ref().and_then(|chunks| chunks.seen()),
+        });
+    }
+}
+
+/// A response body that counts its bytes for the access log as the connection consumes them.
+struct Followed {
+    body: Body,
+    line: Line,
+}
+
+impl http_body::Body for Followed {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        match &frame {
+            Some(Ok(frame)) => {
+                let count = frame.data_ref().map_or(0, Bytes::len);
+                self.line.bytes += count as u64;
+                if self.body.is_end_stream() {
+                    self.line.outcome = Some("complete");
+                }
+            }
+            Some(Err(_)) => self.line.outcome = Some("broken"),
+            None => self.line.outcome = Some("complete"),
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// An authenticated caller, as the log shows it.
+pub trait Principal: Send + Sync {
+    /// Returns the id of the user.
+    fn user_id(&self) -> Option<&str>;
+    /// Returns the id of the project.
+    fn project_id(&self) -> Option<&str>;
+    /// Returns the roles, separated by commas.
+    fn roles(&self) -> String;
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::stream;
+    use http_body_util::BodyExt as _;
+
+    use super::*;
+
+    fn line(log: &'static AccessLog, method: Method) -> Line {
+        Line::new(log, method, HeaderValue::from_static("req-1"))
+    }
+
+    /// Extracts the status, byte count and outcome from a single log line.
+    fn said(text: &str) -> (u64, u64, String) {
+        let value: serde_json::Value = serde_json::from_str(text).unwrap();
+        let number = |key: &str| value[key].as_u64().unwrap();
+        let outcome = value["outcome"].as_str().unwrap().to_owned();
+        (number("http.status"), number("http.bytes"), outcome)
+    }
+
+    fn pieces(end: Result<&'static str, std::io::Error>) -> Response {
+        let pieces = [Ok("12345"), Ok("678"), end];
+        Response::new(Body::from_stream(stream::iter(pieces)))
+    }
+
+    #[tokio::test]
+    async fn a_body_is_logged_when_it_has_ended_with_its_true_length() {
+        let (log, text) = AccessLog::kept(false);
+        let mut response = line(log, Method::GET).answered(pieces(Ok("9")));
+        for _ in 0..3 {
+            response.body_mut().frame().await.unwrap().unwrap();
+            assert_eq!(text(), "");
+        }
+        assert!(response.body_mut().frame().await.is_none());
+        drop(response);
+        assert_eq!(said(&text()), (200, 9, "complete".to_owned()));
+    }
+
+    #[tokio::test]
+    async fn a_body_that_fails_is_broken_and_one_that_is_dropped_was_left() {
+        for frames in 1..=3 {
+            let (log, text) = AccessLog::kept(false);
+            let lost = Err(std::io::Error::other("lost"));
+            let mut response = line(log, Method::GET).answered(pieces(lost));
+            for _ in 0..frames {
+                let _ = response.body_mut().frame().await.unwrap();
+            }
+            drop(response);
+            let (bytes, outcome) = [(5, "left"), (8, "left"), (8, "broken")][frames - 1];
+            assert_eq!(said(&text()), (200, bytes, outcome.to_owned()));
+        }
+    }
+
+    #[test]
+    fn a_request_without_an_answer_was_left() {
+        let (log, text) = AccessLog::kept(false);
+        drop(line(log, Method::PUT));
+        assert_eq!(said(&text()), (0, 0, "left".to_owned()));
+    }
+
+    struct Member;
+
+    impl Principal for Member {
+        fn user_id(&self) -> Option<&str> {
+            None
+        }
+
+        fn project_id(&self) -> Option<&str> {
+            Some("p-1")
+        }
+
+        fn roles(&self) -> String {
+            "member".to_owned()
+        }
+    }
+
+    #[tokio::test]
+    async fn a_line_says_who_called_of_what_and_why_the_connection_was_lost() {
+        let (log, text) = AccessLog::kept(false);
+        let mut line = line(log, Method::GET);
+        line.client = Some(crate::serve::client("[::ffff:192.0.2.7]:5"));
+        line.caller = Some(Arc::new(Member));
+        line.image = Some(ImageId([7; 16]));
+        let large = Response::new(Body::from(vec![0; 100 << 10]));
+        drop(line.answered(large));
+        let value: serde_json::Value = serde_json::from_str(&text()).unwrap();
+        assert_eq!(value["client.address"], "192.0.2.7");
+        assert_eq!(value["project.id"], "p-1");
+        assert_eq!(value["image.id"], "07070707-0707-0707-0707-070707070707");
+        assert_eq!(value["outcome"], "left");
+    }
+
+    #[test]
+    fn small_answers_are_logged_at_once_and_head_has_no_bytes() {
+        for (method, bytes) in [(Method::GET, 5), (Method::HEAD, 0)] {
+            let (log, text) = AccessLog::kept(false);
+            let _response = line(log, method).answered(Response::new(Body::from("hello")));
+            assert_eq!(said(&text()), (200, bytes, "complete".to_owned()));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_download_says_where_its_chunks_came_from() {
+        use glimpse_cache::Cause;
+        for (causes, worst) in [
+            (&[][..], "hit"),
+            (&[Some(Cause::Check)], "check"),
+            (&[Some(Cause::Hit)], "shared"),
+            (&[Some(Cause::Shared), Some(Cause::Check)], "shared"),
+            (&[Some(Cause::Absent), Some(Cause::Shared)], "absent"),
+            (&[Some(Cause::Absent), Some(Cause::Evicted)], "evicted"),
+            (&[Some(Cause::Stale), Some(Cause::Evicted)], "stale"),
+            (&[Some(Cause::Absent), Some(Cause::Damaged)], "damaged"),
+            (&[None, Some(Cause::Damaged)], "failed"),
+        ] {
+            let (log, text) = AccessLog::kept(false);
+            let chunks = Arc::new(ChunkUse::default());
+            chunks.ask();
+            let mut line = line(log, Method::GET);
+            line.chunks = Some(Arc::clone(&chunks));
+            let response = line.answered(Response::new(Body::from("hello")));
+            for cause in causes {
+                chunks.miss();
+                match cause {
+                    Some(cause) => chunks.because(0, *cause, None),
+                    None => chunks.fail(&glimpse_cache::Error::Damaged),
+                }
+            }
+            response.into_body().collect().await.unwrap();
+            let value: serde_json::Value = serde_json::from_str(&text()).unwrap();
+            assert_eq!(value["cache"], worst);
+            assert_eq!(value["cache.missed"], causes.len());
+        }
+    }
+
+    #[test]
+    fn a_download_that_was_left_before_its_chunks_came_says_so() {
+        let (log, text) = AccessLog::kept(false);
+        let chunks = Arc::new(ChunkUse::default());
+        chunks.ask();
+        chunks.miss();
+        let mut line = line(log, Method::GET);
+        line.chunks = Some(chunks);
+        drop(line);
+        let value: serde_json::Value = serde_json::from_str(&text()).unwrap();
+        assert_eq!(value["cache"], "pending");
+    }
+
+    #[test]
+    fn a_refused_download_says_nothing_of_chunks() {
+        let (log, text) = AccessLog::kept(false);
+        let mut line = line(log, Method::GET);
+        line.chunks = Some(Arc::default());
+        drop(line.answered(Response::new(Body::from("no"))));
+        let value: serde_json::Value = serde_json::from_str(&text()).unwrap();
+        assert_eq!(value.get("cache"), None);
+        assert_eq!(value.get("cache.missed"), None);
+    }
+}

@@ -1,0 +1,34 @@
+//! Responses and middleware that the admin listeners of nodes and edges share.
+
+use axum::{
+    extract::Request,
+    middleware::Next,
+    response::{IntoResponse as _, Response},
+};
+use http::{
+    StatusCode,
+    header::{CONTENT_TYPE, ORIGIN},
+};
+use serde::Serialize;
+
+/// Rejects state-changing requests that a browser sent on behalf of a web page, recognized by the `Origin` header.
+pub async fn refuse_web_pages(request: Request, next: Next) -> Response {
+    if !request.method().is_safe() && request.headers().contains_key(ORIGIN) {
+        return refusal(
+            StatusCode::FORBIDDEN,
+            "the admin listener accepts no changes from web pages",
+        );
+    }
+    next.run(request).await
+}
+
+pub fn refusal(status: StatusCode, why: impl ToString) -> Response {
+    json(status, &serde_json::json!({"error": why.to_string()}))
+}
+
+pub fn json(status: StatusCode, value: &impl Serialize) -> Response {
+    match serde_json::to_string(value) {
+        Ok(text) => (status, [(CONTENT_TYPE, "application/json")], text + "\n").into_response(),
+        Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    }
+}

@@ -1,0 +1,89 @@
+//! Evaluates a download's conditional and range headers and builds the response headers. Nodes and edges share this
+//! code.
+
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, request::Parts};
+
+use crate::{
+    conditional::{self, Condition},
+    error::ApiError,
+    range::{self, Wanted},
+};
+
+/// The metadata needed to respond to a download, known before any data is read.
+pub struct Delivery<'a> {
+    /// The size of the image data in bytes.
+    pub length: u64,
+    /// The data's `ETag`, or `None` if the image has no manifest yet.
+    pub etag: Option<HeaderValue>,
+    /// The MD5 checksum in hex.
+    pub checksum: Option<&'a str>,
+}
+
+impl Delivery<'_> {
+    /// Returns the bytes that the request asks for, or `None` if the client's copy is current and the response should
+    /// be [`Delivery::not_modified`]. Fails with 412 if a precondition fails, and with 400 or 416 for a bad range.
+    pub fn wanted(&self, request: &Parts) -> Result<Option<Wanted>, ApiError> {
+        let (method, headers) = (&request.method, &request.headers);
+        let tag = self.etag.as_ref().and_then(|etag| etag.to_str().ok());
+        let tag = tag.unwrap_or_default();
+        match conditional::evaluate(method, headers, Some(tag)) {
+            Condition::NotModified => Ok(None),
+            Condition::Failed => Err(ApiError::new(
+                StatusCode::PRECONDITION_FAILED,
+                "the image data is not what If-Match names",
+            )),
+            // RFC 9110 14.2: `Range` applies only to GET.
+            Condition::Proceed
+                if *method == Method::GET && conditional::if_range_holds(headers, tag) =>
+            {
+                let wanted = range::wanted(headers, self.length);
+                wanted
+                    .map(Some)
+                    .map_err(|error| ApiError::of_range(error, self.length))
+            }
+            Condition::Proceed => Ok(Some(Wanted::Whole)),
+        }
+    }
+
+    /// Builds a 304 response.
+    pub fn not_modified(self) -> Response {
+        let mut response = StatusCode::NOT_MODIFIED.into_response();
+        response
+            .headers_mut()
+            .extend(self.etag.map(|etag| (header::ETAG, etag)));
+        response
+    }
+
+    /// Builds a 200 or 206 response around `body`.
+    pub fn answer(self, wanted: &Wanted, body: Body) -> Response {
+        let part = wanted.bytes(self.length);
+        // Leave capacity for the headers added later, to avoid reallocating the map.
+        let mut out = HeaderMap::with_capacity(12);
+        out.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/octet-stream"),
+        );
+        out.insert(header::CONTENT_LENGTH, (part.end - part.start).into());
+        out.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+        out.extend(self.etag.map(|etag| (header::ETAG, etag)));
+        // Clients expect the hex MD5 of the whole image here, even in a 206.
+        let md5 = self
+            .checksum
+            .and_then(|md5| HeaderValue::from_str(md5).ok());
+        out.extend(md5.map(|md5| (HeaderName::from_static("content-md5"), md5)));
+        let mut response = Response::new(body);
+        if let Wanted::Part(part) = wanted {
+            out.insert(
+                header::CONTENT_RANGE,
+                range::content_range(part, self.length),
+            );
+            *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+        }
+        *response.headers_mut() = out;
+        response
+    }
+}

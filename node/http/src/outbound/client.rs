@@ -1,0 +1,397 @@
+//! The HTTP client for external sources. Every URL, including each redirect target, is checked by the URI filter, and
+//! direct connections go only to addresses that the filter allows.
+
+use std::{
+    borrow::Cow,
+    ops::Range,
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use glimpse_config::{Config, OutboundConfig};
+use glimpse_host::values::Secret;
+use glimpse_tls::Trust;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use reqwest::{Client, Proxy, Response, Url, redirect::Policy};
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::{
+    dns::{Dns, Filtered, SystemDns},
+    error::{FetchError, chain},
+    fetch::{Fetch, Source},
+    filter::{Filter, Refused},
+    pauses::Pauses,
+};
+
+/// Maximum number of idle connections that are kept per host.
+const IDLE_PER_HOST: usize = 4;
+
+/// Which redirects are followed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Follow {
+    /// Follow 301, 302, 303, 307 and 308.
+    All,
+    /// Follow only 301 and 302, as the `http` store does.
+    Found,
+    /// Follow no redirects.
+    Never,
+}
+
+/// How a source's TLS certificate is verified.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Tls {
+    /// If true, any certificate is accepted.
+    pub insecure: bool,
+    /// A PEM file with the trusted CAs, or `None` to use the system's trust store.
+    pub ca_file: Option<PathBuf>,
+}
+
+/// Fetches data from external URLs, subject to the URI filter. It is cheap to share, and reads nothing from the system
+/// before the first fetch.
+pub struct Outbound {
+    filter: Arc<Filter>,
+    dns: Arc<dyn Dns>,
+    bounds: OutboundConfig,
+    tls: Tls,
+    /// The lazily built clients for `http` and for `https`.
+    clients: [OnceLock<Result<Client, String>>; 2],
+    pauses: Pauses,
+    /// The value of `import.max_retry_after`.
+    max_import_wait: Duration,
+}
+
+/// What a source's response headers say about its data.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Head {
+    /// Total size in bytes, or `None` if the source did not give it.
+    pub size: Option<u64>,
+    /// The strong `ETag` or the `Last-Modified` value, which shows whether the data has changed.
+    pub(super) validator: Option<HeaderValue>,
+}
+
+impl Head {
+    /// Returns true if this response has the validator `data`, as returned by [`Outbound::stat`].
+    pub fn is_of(&self, data: &str) -> bool {
+        let validator = self.validator.as_ref();
+        validator.is_some_and(|validator| validator.as_bytes() == data.as_bytes())
+    }
+}
+
+impl Outbound {
+    /// Creates a client with the URI filter and the limits from `config`.
+    pub fn new(config: &Config, tls: Tls) -> Self {
+        Self::with_dns(config, tls, Arc::new(SystemDns))
+    }
+
+    /// Creates a client that resolves host names with `dns`.
+    pub fn with_dns(config: &Config, tls: Tls, dns: Arc<dyn Dns>) -> Self {
+        Self {
+            filter: Arc::new(Filter::new(&config.import.uri_filter)),
+            dns,
+            bounds: config.outbound.clone(),
+            tls,
+            clients: Default::default(),
+            pauses: Pauses::default(),
+            max_import_wait: config.import.max_retry_after,
+        }
+    }
+
+    /// Checks whether the filter currently allows a URL. A later fetch repeats the check.
+    pub async fn check(&self, url: &str) -> Result<(), Refused> {
+        let url = self.filter.url(url)?;
+        let host = url.host_str().unwrap_or_default();
+        // No lookup is needed for an IP address, which the filter has already checked, or for a name that a proxy
+        // resolves.
+        if !self.proxy(url.scheme()).is_empty()
+            || host.starts_with('[')
+            || host.parse::<std::net::Ipv4Addr>().is_ok()
+        {
+            return Ok(());
+        }
+        let looked = timeout_at(
+            Instant::now() + self.bounds.connect_timeout,
+            self.dns.lookup(host),
+        );
+        let Ok(Ok(found)) = looked.await else {
+            return Err(Refused("the host is not found"));
+        };
+        self.filter.addresses(host, &found).map(drop)
+    }
+
+    /// Returns the size of a source in bytes. If the source supports ranges, also returns its validator, which shows
+    /// whether the data has changed.
+    pub async fn stat(
+        &self,
+        url: &str,
+        follow: Follow,
+    ) -> Result<(u64, Option<String>), FetchError> {
+        let deadline = Instant::now() + self.bounds.connect_timeout + self.bounds.idle_timeout;
+        let open = |method| self.open(method, url, HeaderMap::new(), follow, deadline);
+        let mut response = open(Method::HEAD).await?;
+        // Some servers do not support HEAD. Use GET and leave the body unread.
+        if matches!(response.status().as_u16(), 405 | 501) {
+            response = open(Method::GET).await?;
+        }
+        succeeded(&response)?;
+        let headers = response.headers();
+        let size = length(headers).ok_or(FetchError::BadAnswer("no Content-Length"))?;
+        let gives_parts = headers.get(header::ACCEPT_RANGES);
+        let gives_parts = gives_parts.is_some_and(|unit| unit.as_bytes() == b"bytes");
+        let validator = validator(headers).filter(|_| gives_parts);
+        let text = |value: HeaderValue| value.to_str().ok().map(str::to_owned);
+        Ok((size, validator.and_then(text)))
+    }
+
+    /// Starts fetching `range` of a source, or all of it if `range` is `None`. `cap` limits the source's total size in
+    /// bytes.
+    pub async fn get(
+        self: &Arc<Self>,
+        url: &str,
+        range: Option<Range<u64>>,
+        follow: Follow,
+        cap: u64,
+    ) -> Result<Fetch, FetchError> {
+        let source = Source {
+            is_import: false,
+            ..self.import_source(url, HeaderMap::new(), follow)
+        };
+        Fetch::open(source, range, cap).await
+    }
+
+    /// Starts fetching the source of an import. No client waits for an import, so this retries more persistently than
+    /// [`Self::get`]: it honors `Retry-After`, resumes for as long as it makes progress, and can start over.
+    pub async fn download(self: &Arc<Self>, url: &str, cap: u64) -> Result<Fetch, FetchError> {
+        Fetch::open(
+            self.import_source(url, HeaderMap::new(), Follow::All),
+            None,
+            cap,
+        )
+        .await
+    }
+
+    /// Starts fetching a source that requires a token. Redirects are not followed, because they could send the token to
+    /// another server.
+    pub async fn get_with_token(
+        self: &Arc<Self>,
+        url: &str,
+        token: &HeaderValue,
+        cap: u64,
+    ) -> Result<Fetch, FetchError> {
+        let mut token = token.clone();
+        token.set_sensitive(true);
+        let headers = HeaderMap::from_iter([(HeaderName::from_static("x-auth-token"), token)]);
+        Fetch::open(self.import_source(url, headers, Follow::Never), None, cap).await
+    }
+
+    fn import_source(self: &Arc<Self>, url: &str, headers: HeaderMap, follow: Follow) -> Source {
+        Source {
+            outbound: Arc::clone(self),
+            url: url.to_owned(),
+            headers,
+            follow,
+            is_import: true,
+        }
+    }
+
+    pub(super) fn max_import_wait(&self) -> Duration {
+        self.max_import_wait
+    }
+
+    pub(super) fn bounds(&self) -> &OutboundConfig {
+        &self.bounds
+    }
+
+    /// Sends one request and follows its redirects. Each redirect target is checked in the same way as the original
+    /// URL.
+    pub(super) async fn open(
+        &self,
+        method: Method,
+        url: &str,
+        headers: HeaderMap,
+        follow: Follow,
+        deadline: Instant,
+    ) -> Result<Response, FetchError> {
+        let mut url = self.filter.url(url)?;
+        for _ in 0..=self.bounds.redirects {
+            if let Some(end) = self.pauses.end(&url) {
+                sleep_until(end.min(deadline)).await;
+            }
+            let request = self
+                .client(url.scheme())?
+                .request(method.clone(), url.clone())
+                .headers(headers.clone())
+                .send();
+            let answered = Instant::now() + self.bounds.connect_timeout + self.bounds.idle_timeout;
+            let response = match timeout_at(deadline.min(answered), request).await {
+                Ok(Ok(response)) => response,
+                Ok(Err(error)) => return Err(FetchError::no_answer(error)),
+                Err(_) => return Err(FetchError::Unreachable("no answer in time".to_owned())),
+            };
+            let longest = self.bounds.max_retry_after;
+            self.pauses.heed(&url, &response, longest);
+            if !response.status().is_redirection() || response.status() == StatusCode::NOT_MODIFIED
+            {
+                return Ok(response);
+            }
+            let mut next = self.next_hop(&url, &response, follow)?;
+            carry_credentials(&url, &mut next);
+            url = next;
+        }
+        Err(FetchError::Redirects)
+    }
+
+    fn next_hop(&self, url: &Url, response: &Response, follow: Follow) -> Result<Url, FetchError> {
+        let followed = match response.status().as_u16() {
+            301 | 302 => follow != Follow::Never,
+            303 | 307 | 308 => follow == Follow::All,
+            _ => false,
+        };
+        let to = response.headers().get(header::LOCATION);
+        let to = to.and_then(|value| value.to_str().ok());
+        let Some(to) = to.filter(|_| followed) else {
+            return Err(FetchError::Redirects);
+        };
+        // Pass an absolute target to the filter exactly as written, so that its spelling is checked. A relative target
+        // must stay on the same host.
+        let first = to.split(['/', '?', '#']).next().unwrap_or_default();
+        if first.ends_with(':') || to.starts_with("//") {
+            let whole = if to.starts_with("//") {
+                format!("{}:{to}", url.scheme())
+            } else {
+                to.to_owned()
+            };
+            return Ok(self.filter.url(&whole)?);
+        }
+        let joined = url.join(to).map_err(|_| FetchError::Redirects)?;
+        if joined.host_str() != url.host_str() {
+            return Err(Refused("a host in an odd form").into());
+        }
+        Ok(self.filter.url(joined.as_str())?)
+    }
+
+    /// Returns the proxy for a scheme, which is empty if there is none. A proxied request is filtered only by its URL.
+    /// Resolving the host name and rejecting its addresses is the proxy's job.
+    fn proxy(&self, scheme: &str) -> &Secret {
+        match scheme {
+            "https" => &self.bounds.https_proxy,
+            _ => &self.bounds.http_proxy,
+        }
+    }
+
+    fn client(&self, scheme: &str) -> Result<&Client, FetchError> {
+        let [plain, secure] = &self.clients;
+        let client = if scheme == "https" { secure } else { plain };
+        let built = client.get_or_init(|| self.build(self.proxy(scheme)));
+        built
+            .as_ref()
+            .map_err(|cause| FetchError::Unreachable(cause.clone()))
+    }
+
+    fn build(&self, proxy: &Secret) -> Result<Client, String> {
+        let trust = Trust::new(self.tls.ca_file.as_deref(), self.tls.insecure);
+        let tls = match glimpse_tls::client_config(trust, None) {
+            // The system has no CA certificates. Plain HTTP should still work.
+            Err(error) if matches!(trust, Trust::System) => {
+                tracing::warn!(
+                    %error,
+                    "no certificates are trusted: nothing is fetched over https"
+                );
+                glimpse_tls::client_config(Trust::Nothing, None)
+            }
+            tls => tls,
+        };
+        let tls = tls.map_err(|error| error.to_string())?;
+        let builder = Client::builder().no_proxy();
+        // A client with a proxy connects only to the proxy, so it needs no filtering resolver.
+        let builder = match proxy.reveal() {
+            "" => builder.dns_resolver(Filtered {
+                filter: Arc::clone(&self.filter),
+                dns: Arc::clone(&self.dns),
+            }),
+            proxy => builder.proxy(Proxy::all(proxy).map_err(|_| "the proxy is no URL")?),
+        };
+        builder
+            .redirect(Policy::none())
+            .retry(reqwest::retry::never())
+            .referer(false)
+            // Request the data exactly as it is stored, without compression.
+            .default_headers(HeaderMap::from_iter([(
+                header::ACCEPT_ENCODING,
+                HeaderValue::from_static("identity"),
+            )]))
+            .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
+            .connect_timeout(self.bounds.connect_timeout)
+            .pool_max_idle_per_host(IDLE_PER_HOST)
+            .pool_idle_timeout(Duration::from_secs(30))
+            .tls_backend_preconfigured(tls)
+            .build()
+            .map_err(chain)
+    }
+}
+
+/// Copies the user name and password to a redirect target that has the same scheme, host and port and no credentials of
+/// its own.
+fn carry_credentials(from: &Url, to: &mut Url) {
+    if from.origin() == to.origin() && to.username().is_empty() && to.password().is_none() {
+        // These fail only for a URL without a host.
+        to.set_username(from.username()).ok();
+        to.set_password(from.password()).ok();
+    }
+}
+
+/// Returns the URL for logging, without the parts that may be secret: user name, password, query and fragment.
+pub fn shown(url: &str) -> String {
+    let Ok(mut url) = Url::parse(&without_credentials(url)) else {
+        return "(no URL)".to_owned();
+    };
+    // These fail only for a URL that cannot have credentials.
+    let _none = (url.set_username(""), url.set_password(None));
+    url.set_query(None);
+    url.set_fragment(None);
+    url.into()
+}
+
+/// Removes the user name and password from a location URL. The credentials that other services wrote into S3, Swift and
+/// VMware URLs may contain any character, including slashes.
+pub fn without_credentials(url: &str) -> Cow<'_, str> {
+    let clean = || {
+        let (scheme, rest) = url.split_once("://")?;
+        let authority = match scheme.split('+').next()? {
+            "s3" | "swift" | "vsphere" => rest,
+            _ => rest.split(['/', '?', '#']).next()?,
+        };
+        let place = rest.get(authority.rfind('@')? + 1..)?;
+        Some(format!("{scheme}://{place}").into())
+    };
+    clean().unwrap_or(url.into())
+}
+
+/// Returns an error if the response's status is not a success.
+pub(super) fn succeeded(response: &Response) -> Result<(), FetchError> {
+    let status = response.status();
+    if status.is_success() {
+        Ok(())
+    } else {
+        Err(FetchError::Status(status.as_u16()))
+    }
+}
+
+/// Returns the value of `Content-Length`.
+pub(super) fn length(headers: &HeaderMap) -> Option<u64> {
+    number(headers, &header::CONTENT_LENGTH)
+}
+
+fn number(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
+    headers.get(name)?.to_str().ok()?.trim().parse().ok()
+}
+
+/// Returns the `ETag` if it is strong, otherwise `Last-Modified`.
+pub(super) fn validator(headers: &HeaderMap) -> Option<HeaderValue> {
+    let strong = |tag: &&HeaderValue| tag.as_bytes().starts_with(b"\"");
+    headers
+        .get(header::ETAG)
+        .filter(strong)
+        .or_else(|| headers.get(header::LAST_MODIFIED))
+        .cloned()
+}

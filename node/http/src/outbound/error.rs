@@ -1,0 +1,90 @@
+//! Errors of outbound fetches. Each has a message that is safe to show to a client, and a detailed cause for the log.
+
+use std::error::Error as _;
+
+use super::filter::Refused;
+
+/// The reason why a fetch failed or was incomplete. Its `Display` text is safe to show to a client. It contains no URL,
+/// address or response content, and it is the same whether the source refuses the connection, is closed, is blocked by
+/// the filter or does not speak HTTP (OSSN-0078). Use [`FetchError::cause`] for the log.
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    /// The filter rejected the URL or a redirect target.
+    #[error("The source cannot be reached.")]
+    Refused(#[from] Refused),
+    /// There was no response, because of a failed lookup, a failed connection, an invalid certificate, a protocol other
+    /// than HTTP, or a timeout.
+    #[error("The source cannot be reached.")]
+    Unreachable(String),
+    /// The source responded with an unsuccessful status.
+    #[error("The source answered with status {0}.")]
+    Status(u16),
+    /// The source redirected too many times, or in a way that is not followed.
+    #[error("The source redirects in a way that is not followed.")]
+    Redirects,
+    /// The source is larger than the given limit in bytes.
+    #[error("The source has more than {0} bytes.")]
+    TooLarge(u64),
+    /// The body ended early or stalled, and could not be resumed.
+    #[error("The source broke off.")]
+    Cut(String),
+    /// The fetch exceeded its overall timeout.
+    #[error("The source took too long.")]
+    Slow,
+    /// The response headers contradict each other or the request. The text is Glimpse's own, not the source's.
+    #[error("The source's answer cannot be used: {0}.")]
+    BadAnswer(&'static str),
+}
+
+impl FetchError {
+    /// Returns the details for the log. They never include the URL, which may contain secrets.
+    pub fn cause(&self) -> String {
+        match self {
+            Self::Refused(Refused(rule)) => format!("not allowed: {rule}"),
+            Self::Unreachable(cause) => format!("unreachable: {cause}"),
+            Self::Cut(cause) => format!("broke off: {cause}"),
+            Self::BadAnswer(_)
+            | Self::Status(_)
+            | Self::Redirects
+            | Self::TooLarge(_)
+            | Self::Slow => self.to_string(),
+        }
+    }
+
+    /// Creates the error for a request that got no response.
+    pub(super) fn no_answer(error: reqwest::Error) -> Self {
+        if let Some(refused) = find_refused(&error) {
+            return Self::Refused(refused);
+        }
+        Self::Unreachable(chain(error))
+    }
+}
+
+/// Finds the filter's rejection among an error's causes. It is there if the filter rejected the host's addresses.
+fn find_refused(error: &reqwest::Error) -> Option<Refused> {
+    let mut source = error.source();
+    while let Some(error) = source {
+        if let Some(refused) = error.downcast_ref::<Refused>() {
+            return Some(*refused);
+        }
+        source = error.source();
+    }
+    None
+}
+
+/// Formats a request error and its causes, without the URL.
+pub fn chain(error: reqwest::Error) -> String {
+    causes(&error.without_url())
+}
+
+/// Formats an error and its chain of causes on one line.
+pub fn causes(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut source = error.source();
+    while let Some(cause) = source {
+        text.push_str(": ");
+        text.push_str(&cause.to_string());
+        source = cause.source();
+    }
+    text
+}

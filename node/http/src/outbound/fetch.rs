@@ -1,0 +1,403 @@
+//! Streams the body of one outbound fetch, with limits on its size and duration. An interrupted transfer is resumed
+//! where it stopped.
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use glimpse_host::pace::Pace;
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use reqwest::Response;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::{
+    client::{Follow, Head, Outbound, length, succeeded, validator},
+    error::{FetchError, chain},
+    pauses::retry_after,
+};
+
+/// Delay before the first attempt to resume. It doubles with each further attempt.
+const RESUME_PAUSE: Duration = Duration::from_millis(200);
+/// The minimum number of new bytes that resets an import's count of resumes.
+const MIN_PROGRESS_BYTES: u64 = 16 << 10;
+
+/// The URL that a fetch reads, and the options for its requests.
+pub(super) struct Source {
+    pub(super) outbound: Arc<Outbound>,
+    pub(super) url: String,
+    /// Headers that are sent with every request.
+    pub(super) headers: HeaderMap,
+    pub(super) follow: Follow,
+    /// True to enable the more persistent retries of an import, which `Outbound::download` describes.
+    pub(super) is_import: bool,
+}
+
+impl Source {
+    async fn send(&self, headers: HeaderMap, deadline: Instant) -> Result<Response, FetchError> {
+        self.outbound
+            .open(Method::GET, &self.url, headers, self.follow, deadline)
+            .await
+    }
+
+    /// Sends the first request of a fetch. An import retries it a limited number of times while the server responds
+    /// with `Retry-After`.
+    async fn begin(&self, headers: HeaderMap, deadline: Instant) -> Result<Response, FetchError> {
+        let mut retries = 0;
+        loop {
+            let response = self.send(headers.clone(), deadline).await?;
+            let may_retry = retries < self.outbound.bounds().resumes;
+            let Some(wait) = self.requested_wait(&response).filter(|_| may_retry) else {
+                return Ok(response);
+            };
+            drop(response);
+            pause(wait.max(backoff(retries)), deadline).await;
+            retries += 1;
+        }
+    }
+
+    /// Returns how long an import should wait because of `Retry-After`, or `None` if the header is absent or this is
+    /// not an import.
+    fn requested_wait(&self, response: &Response) -> Option<Duration> {
+        let asked = retry_after(response).filter(|_| self.is_import)?;
+        Some(asked.min(self.outbound.max_import_wait()))
+    }
+}
+
+/// A fetch in progress. It succeeds only after the last expected byte has arrived.
+pub struct Fetch {
+    source: Source,
+    /// The `Content-Encoding` of the first response, in lower case.
+    content_encoding: String,
+    head: Head,
+    response: Response,
+    /// Offset of the next byte to return.
+    at: u64,
+    /// Offset at which to stop, or `None` to read until the response body ends.
+    end: Option<u64>,
+    /// Number of bytes to discard before `at`, because the source ignored the range and started earlier.
+    skip: u64,
+    /// Bytes that were received beyond `end` from a source that sends all its data.
+    past: Bytes,
+    cap: u64,
+    resumes: u32,
+    /// New bytes received, and time spent waiting, since `resumes` was last reset.
+    progress: Pace,
+    restarts: u32,
+    /// True if the fetch was interrupted and cannot be resumed with the same data.
+    needs_restart: bool,
+    pace: Pace,
+    deadline: Instant,
+}
+
+impl Fetch {
+    pub(super) async fn open(
+        source: Source,
+        range: Option<Range<u64>>,
+        cap: u64,
+    ) -> Result<Self, FetchError> {
+        let deadline = Instant::now() + source.outbound.bounds().timeout;
+        let mut first = source.headers.clone();
+        if let Some(range) = &range {
+            first.insert(header::RANGE, range_header(range.start, Some(range.end)));
+        }
+        let response = source.begin(first, deadline).await?;
+        let at = range.as_ref().map_or(0, |range| range.start);
+        let (head, skip) = understand(&response, at, range.as_ref())?;
+        let end = range.map(|range| range.end).or(head.size);
+        if end.is_some_and(|end| end > cap) {
+            return Err(FetchError::TooLarge(cap));
+        }
+        Ok(Self {
+            source,
+            content_encoding: content_encoding(&response),
+            head,
+            response,
+            at,
+            end,
+            skip,
+            past: Bytes::new(),
+            cap,
+            resumes: 0,
+            progress: Pace::default(),
+            restarts: 0,
+            needs_restart: false,
+            pace: Pace::default(),
+            deadline,
+        })
+    }
+
+    /// Returns the size and validator from the source's response headers.
+    pub fn head(&self) -> &Head {
+        &self.head
+    }
+
+    /// Returns the `Content-Encoding` in lower case. [`Self::next`] does not decode the data.
+    pub fn content_encoding(&self) -> &str {
+        &self.content_encoding
+    }
+
+    /// Returns true if [`Self::next`] failed for a reason that [`Self::restart`] may fix, such as a resume that reached
+    /// another mirror, and the restart limit has not been reached.
+    pub fn can_restart(&self) -> bool {
+        self.needs_restart && self.restarts < self.source.outbound.bounds().resumes
+    }
+
+    /// Starts over at the first byte, within the original deadline. The caller must discard everything it has received.
+    pub async fn restart(&mut self) -> Result<(), FetchError> {
+        pause(backoff(self.restarts), self.deadline).await;
+        self.restarts += 1;
+        self.needs_restart = false;
+        let response = self
+            .source
+            .begin(self.source.headers.clone(), self.deadline)
+            .await?;
+        let (head, _) = understand(&response, 0, None)?;
+        if head.size.is_some_and(|size| size > self.cap) {
+            return Err(FetchError::TooLarge(self.cap));
+        }
+        (self.at, self.end, self.skip, self.past) = (0, head.size, 0, Bytes::new());
+        (self.resumes, self.progress, self.pace) = (0, Pace::default(), Pace::default());
+        self.content_encoding = content_encoding(&response);
+        (self.head, self.response) = (head, response);
+        Ok(())
+    }
+
+    /// Reuses the current response to read `range`, and returns true if that is possible. It is possible if the source
+    /// ignores ranges and sends all its data, and the response has not passed the start of `range`.
+    pub fn go_on(&mut self, range: &Range<u64>) -> bool {
+        if !self.comes_to(range) {
+            return false;
+        }
+        self.skip = range.start - self.at;
+        (self.at, self.end) = (range.start, Some(range.end));
+        self.resumes = 0;
+        self.deadline = Instant::now() + self.source.outbound.bounds().timeout;
+        true
+    }
+
+    /// Returns the offset from which the current response can be reused for another range, or `None` if it cannot be
+    /// reused.
+    pub fn rest(&self) -> Option<u64> {
+        let next = self.at..self.at.saturating_add(1);
+        self.comes_to(&next).then_some(self.at)
+    }
+
+    /// Returns the next bytes, or `None` once all of them have been returned.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, FetchError> {
+        loop {
+            if self.end.is_some_and(|end| self.at >= end) {
+                return Ok(None);
+            }
+            let past = std::mem::take(&mut self.past);
+            if !past.is_empty() {
+                match self.taken(past)? {
+                    Some(bytes) => return Ok(Some(bytes)),
+                    None => continue,
+                }
+            }
+            let (asked, bounds) = (Instant::now(), self.source.outbound.bounds());
+            let (idle, least) = (bounds.idle_timeout, bounds.min_rate);
+            let until = self.deadline.min(asked + idle);
+            let chunk = timeout_at(until, self.response.chunk()).await;
+            let waited = asked.elapsed();
+            self.progress.time = self.progress.time.saturating_add(waited);
+            let cut = match chunk {
+                Ok(Ok(Some(bytes))) => match self.pace.add(waited, bytes.len(), idle, least) {
+                    Err(_) => "it came too slowly".to_owned(),
+                    Ok(()) => match self.taken(bytes)? {
+                        Some(bytes) => return Ok(Some(bytes)),
+                        None => continue,
+                    },
+                },
+                // No length was given, and the body's framing shows that it is complete.
+                Ok(Ok(None)) if self.end.is_none() => return Ok(None),
+                Ok(Ok(None)) => "it ended too early".to_owned(),
+                Ok(Err(error)) => chain(error),
+                Err(_) if Instant::now() >= self.deadline => return Err(FetchError::Slow),
+                Err(_) => "it stalled".to_owned(),
+            };
+            self.resume(cut).await?;
+        }
+    }
+
+    fn comes_to(&self, range: &Range<u64>) -> bool {
+        let sends_all = self.response.status() == StatusCode::OK;
+        let holds = self.head.size.is_some_and(|size| range.end <= size);
+        sends_all && holds && self.skip == 0 && self.at <= range.start
+    }
+
+    /// Returns the part of the received bytes that is within the requested range, if any.
+    fn taken(&mut self, mut bytes: Bytes) -> Result<Option<Bytes>, FetchError> {
+        if Instant::now() >= self.deadline {
+            return Err(FetchError::Slow);
+        }
+        let before = within(self.skip, bytes.len());
+        drop(bytes.split_to(before));
+        self.skip -= before as u64;
+        if let Some(end) = self.end {
+            self.past = bytes.split_off(within(end.saturating_sub(self.at), bytes.len()));
+        }
+        self.at += bytes.len() as u64;
+        self.progress.bytes += bytes.len() as u64;
+        if self.at > self.cap {
+            return Err(FetchError::TooLarge(self.cap));
+        }
+        Ok((!bytes.is_empty()).then_some(bytes))
+    }
+
+    /// Resumes an interrupted transfer at the current offset, provided that the source's data has not changed.
+    async fn resume(&mut self, mut cut: String) -> Result<(), FetchError> {
+        let Some(validator) = self.head.validator.clone() else {
+            self.needs_restart = true;
+            return Err(FetchError::Cut(cut));
+        };
+        let bounds = self.source.outbound.bounds();
+        let max_resumes = bounds.resumes;
+        // Progress that is small, or slower than `min_rate`, does not reset the resume count. Otherwise a source could
+        // keep a job busy by sending a few bytes at a time.
+        let least = bounds.min_rate.saturating_mul(self.progress.time.as_secs());
+        if self.source.is_import && self.progress.bytes >= least.max(MIN_PROGRESS_BYTES) {
+            (self.resumes, self.progress) = (0, Pace::default());
+        }
+        let (began, mut wait) = (Instant::now(), Duration::ZERO);
+        while self.resumes < max_resumes {
+            pause(
+                std::mem::take(&mut wait).max(backoff(self.resumes)),
+                self.deadline,
+            )
+            .await;
+            self.resumes += 1;
+            let mut headers = self.source.headers.clone();
+            headers.insert(header::RANGE, range_header(self.at, self.end));
+            headers.insert(header::IF_RANGE, validator.clone());
+            let response = match self.source.send(headers, self.deadline).await {
+                Ok(response) if matches!(response.status().as_u16(), 429 | 500..=599) => {
+                    cut = format!("status {}", response.status());
+                    wait = self.source.requested_wait(&response).unwrap_or_default();
+                    continue;
+                }
+                Ok(response) => response,
+                Err(FetchError::Unreachable(cause)) => {
+                    cut = cause;
+                    continue;
+                }
+                Err(other) => return Err(other),
+            };
+            let range = self.at..self.end.unwrap_or(u64::MAX);
+            let understood = understand(&response, self.at, Some(&range));
+            // The request may have reached another mirror with a shorter file.
+            self.needs_restart = matches!(
+                understood,
+                Err(FetchError::Status(416) | FetchError::BadAnswer(_))
+            );
+            let (head, skip) = understood?;
+            let before = self.head.size;
+            let same_size = before.is_none() || head.size.is_none() || head.size == before;
+            // Not every server honors `If-Range`.
+            let same = head.validator.map_or(skip == 0, |now| now == validator);
+            let same_coding =
+                !self.source.is_import || content_encoding(&response) == self.content_encoding;
+            if !(same_size && same && same_coding) {
+                self.needs_restart = true;
+                return Err(FetchError::Cut("its data changed meanwhile".to_owned()));
+            }
+            (self.response, self.skip) = (response, skip);
+            self.progress.time = self.progress.time.saturating_add(began.elapsed());
+            return Ok(());
+        }
+        Err(FetchError::Cut(cut))
+    }
+}
+
+fn backoff(attempts: u32) -> Duration {
+    RESUME_PAUSE * 2u32.saturating_pow(attempts.min(8))
+}
+
+/// Waits for `time`, but not beyond the deadline.
+async fn pause(time: Duration, deadline: Instant) {
+    let end = Instant::now().checked_add(time);
+    sleep_until(end.map_or(deadline, |end| end.min(deadline))).await;
+}
+
+/// Joins all `Content-Encoding` lines, in lower case.
+fn content_encoding(response: &Response) -> String {
+    let lines = response.headers().get_all(header::CONTENT_ENCODING).iter();
+    let lines: Vec<&str> = lines.filter_map(|line| line.to_str().ok()).collect();
+    lines.join(",").to_ascii_lowercase()
+}
+
+fn within(bytes: u64, len: usize) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX).min(len)
+}
+
+/// Formats a `Range` header from `start` up to but not including `end`, or to the end of the data.
+fn range_header(start: u64, end: Option<u64>) -> HeaderValue {
+    let text = match end {
+        // HTTP cannot express an empty range, so request one byte and discard it.
+        Some(end) => format!("bytes={start}-{}", end.saturating_sub(1).max(start)),
+        None => format!("bytes={start}-"),
+    };
+    HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("bytes=0-"))
+}
+
+/// Validates a response against the requested range. Returns its size and validator, and the number of body bytes to
+/// skip to reach `at`.
+fn understand(
+    response: &Response,
+    at: u64,
+    range: Option<&Range<u64>>,
+) -> Result<(Head, u64), FetchError> {
+    succeeded(response)?;
+    let headers = response.headers();
+    let validator = validator(headers);
+    let length = length(headers);
+    match (response.status(), range) {
+        (StatusCode::PARTIAL_CONTENT, Some(range)) => {
+            let value = headers.get(header::CONTENT_RANGE);
+            let said = value
+                .and_then(|value| value.to_str().ok())
+                .and_then(content_range);
+            let Some((first, last, total)) = said else {
+                return Err(FetchError::BadAnswer("no Content-Range"));
+            };
+            let end = total.map_or(range.end, |total| total.min(range.end));
+            let right = first == at
+                && (last.checked_add(1) == Some(end) || range.end == u64::MAX && total.is_none())
+                && length.is_none_or(|length| first.checked_add(length) == last.checked_add(1))
+                && (range.end == u64::MAX || end == range.end);
+            if !right {
+                return Err(FetchError::BadAnswer(
+                    "another Content-Range than was asked for",
+                ));
+            }
+            let size = total;
+            Ok((Head { size, validator }, 0))
+        }
+        (StatusCode::OK, _) => {
+            let chunked = headers.contains_key(header::TRANSFER_ENCODING);
+            if length.is_none() && !chunked {
+                // The end of such a body could not be distinguished from a broken connection.
+                return Err(FetchError::BadAnswer("neither a length nor chunks"));
+            }
+            let end = range.map_or(0, |range| range.end);
+            if end != u64::MAX && length.is_some_and(|length| length < end) {
+                return Err(FetchError::BadAnswer("less data than was asked for"));
+            }
+            let size = length;
+            Ok((Head { size, validator }, at))
+        }
+        (status, _) => Err(FetchError::Status(status.as_u16())),
+    }
+}
+
+/// Parses `Content-Range` into the first byte, the last byte and the total size, if given.
+fn content_range(value: &str) -> Option<(u64, u64, Option<u64>)> {
+    let (range, total) = value.strip_prefix("bytes ")?.split_once('/')?;
+    let (first, last) = range.split_once('-')?;
+    let number = |text: &str| text.trim().parse::<u64>().ok();
+    let total = match total.trim() {
+        "*" => None,
+        total => Some(number(total)?),
+    };
+    let (first, last) = (number(first)?, number(last)?);
+    (first <= last && total.is_none_or(|total| last < total)).then_some((first, last, total))
+}

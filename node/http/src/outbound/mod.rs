@@ -1,0 +1,23 @@
+//! Fetches data from external URLs that users supply. Such a URL must not reach anything that the user could not reach:
+//! this machine, its link-local network, or a host, port or scheme that the operator excludes.
+//!
+//! Each [`Outbound`] has one policy for verifying certificates, and is used for imports, `http(s)` locations or the
+//! `http` store. Its filter checks each URL as it is written ([`Filter::url`]) and the addresses that are actually
+//! connected to ([`Filter::addresses`]), for the first request and after every redirect. A proxy resolves names itself,
+//! so only explicitly configured proxies are used, never those from the environment.
+
+mod client;
+mod dns;
+mod error;
+mod fetch;
+mod filter;
+mod pauses;
+#[cfg(test)]
+mod tests;
+
+pub use client::{Follow, Head, Outbound, Tls, shown, without_credentials};
+pub use dns::{Dns, SystemDns};
+pub use error::FetchError;
+pub use error::{causes, chain};
+pub use fetch::Fetch;
+pub use filter::{Filter, Refused};

@@ -1,0 +1,89 @@
+//! Remembers the sources that have asked for a delay before the next request (`Retry-After`, RFC 9110 10.2.3).
+
+use std::{
+    collections::VecDeque,
+    time::{Duration, SystemTime},
+};
+
+use http::header;
+use parking_lot::Mutex;
+use reqwest::{Response, Url};
+use tokio::time::Instant;
+
+use crate::fields;
+
+/// Maximum number of delays that are remembered. It is not configurable, because a forgotten delay only causes one
+/// early request.
+const MOST: usize = 64;
+
+/// The requested delays by URL, oldest first. They are not keyed by host, because the response for one user's object
+/// must not delay other users' objects.
+#[derive(Default)]
+pub(super) struct Pauses(Mutex<VecDeque<(Url, Instant)>>);
+
+impl Pauses {
+    /// Records the delay that a response asks for with `Retry-After`, capped at `longest`.
+    pub(super) fn heed(&self, url: &Url, answer: &Response, longest: Duration) {
+        let Some(asked) = retry_after(answer) else {
+            return;
+        };
+        let (now, mut pauses) = (Instant::now(), self.0.lock());
+        pauses.retain(|(of, end)| of != url && *end > now);
+        if pauses.len() == MOST {
+            pauses.pop_front();
+        }
+        pauses.push_back((url.clone(), now + asked.min(longest)));
+    }
+
+    /// Returns the time at which `url` may be requested again, or `None` if it may be requested now.
+    pub(super) fn end(&self, url: &Url) -> Option<Instant> {
+        let pauses = self.0.lock();
+        let (_, end) = pauses.iter().find(|(of, _)| of == url)?;
+        (*end > Instant::now()).then_some(*end)
+    }
+}
+
+/// Returns the delay that a 429 or 503 response asks for. `Retry-After` may be a number of seconds or a date.
+pub(super) fn retry_after(response: &Response) -> Option<Duration> {
+    if !matches!(response.status().as_u16(), 429 | 503) {
+        return None;
+    }
+    let headers = response.headers();
+    if let Some(seconds) = fields::integer(headers, &header::RETRY_AFTER) {
+        return Some(Duration::from_secs(seconds));
+    }
+    let date = |name: header::HeaderName| {
+        httpdate::parse_http_date(headers.get(name)?.to_str().ok()?).ok()
+    };
+    // Compare with the server's own clock if the response has a `Date`.
+    let now = date(header::DATE).unwrap_or_else(SystemTime::now);
+    Some(
+        date(header::RETRY_AFTER)?
+            .duration_since(now)
+            .unwrap_or_default(),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pause_is_bounded_and_holds_for_its_url_alone() {
+        let [url, other] = ["http://a/1", "http://a/2"].map(|url| Url::parse(url).unwrap());
+        for (status, asked, seconds) in [
+            (503, "2", Some(2)),
+            (429, "999999999999", Some(5)),
+            (503, "Tue, 31 Dec 2999 23:59:59 GMT", Some(5)),
+            (503, "soon", None),
+            (200, "2", None),
+        ] {
+            let answer = http::Response::builder().status(status);
+            let answer = answer.header(header::RETRY_AFTER, asked).body("").unwrap();
+            let pauses = Pauses::default();
+            pauses.heed(&url, &answer.into(), Duration::from_secs(5));
+            let end = seconds.map(|seconds| Instant::now() + Duration::from_secs(seconds));
+            assert_eq!((pauses.end(&url), pauses.end(&other)), (end, None));
+        }
+    }
+}

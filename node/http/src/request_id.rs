@@ -1,0 +1,36 @@
+//! Accepts or generates the id of a request, in the format of OpenStack services.
+
+use http::{HeaderName, HeaderValue, StatusCode};
+
+use crate::error::ApiError;
+
+pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-openstack-request-id");
+
+/// Returns the client's request ID, prefixed with `req-` if necessary, or a new ID if the client sent none.
+pub fn adopted(sent: Option<&HeaderValue>, limit: usize) -> Result<HeaderValue, ApiError> {
+    let text = sent.and_then(|value| value.to_str().ok());
+    let Some(text) = text.filter(|text| !text.trim().is_empty()) else {
+        return Ok(generated());
+    };
+    if text.len() > limit {
+        return Err(ApiError::new(
+            StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+            format!("The request id is longer than {limit} characters."),
+        ));
+    }
+    if text.starts_with("req-") {
+        // Copy the value, because a clone would keep the whole read buffer alive.
+        return Ok(HeaderValue::from_bytes(text.as_bytes()).unwrap_or_else(|_| generated()));
+    }
+    Ok(HeaderValue::try_from(format!("req-{text}")).unwrap_or_else(|_| generated()))
+}
+
+/// Generates a request ID: `req-` followed by a random UUID.
+pub fn generated() -> HeaderValue {
+    let mut text = *b"req-00000000-0000-0000-0000-000000000000";
+    let id = uuid::Builder::from_random_bytes(rand::random()).into_uuid();
+    if let Some(place) = text.last_chunk_mut::<{ uuid::fmt::Hyphenated::LENGTH }>() {
+        id.hyphenated().encode_lower(place);
+    }
+    HeaderValue::from_bytes(&text).unwrap_or(HeaderValue::from_static("req-"))
+}

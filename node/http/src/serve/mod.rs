@@ -1,0 +1,450 @@
+//! The HTTP listener. It accepts connections up to a limit, serves HTTP/1.1 on them, and drains them at shutdown.
+//!
+//! Responses use vectored writes without an intermediate copy: body bytes are written from their own buffers, or sent
+//! by the kernel from the file that they are mapped from. With TLS they are encrypted on the way, and a connection
+//! counts towards `limits.connections` from the start of its handshake.
+//!
+//! The kernel disconnects a client that accepts no data (`TCP_USER_TIMEOUT`). Only the kernel can tell whether the peer
+//! is reading, because a write just fills the socket buffer, which may hold minutes of data for a slow but legitimate
+//! client. Unix sockets have no such option, so they use a timer.
+
+mod client;
+mod connection;
+mod file_reads;
+pub mod open_files;
+mod peers;
+mod refuse;
+mod send;
+mod service;
+mod socket;
+mod socket_file;
+mod splice;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    io,
+    net::SocketAddr,
+    os::fd::AsFd as _,
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use glimpse_cache::Mappings;
+use glimpse_config::{AdminConfig, Limits};
+use glimpse_host::{metrics::Metrics, sparse::Sparse, tls::Certificate};
+use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
+use tokio::{
+    net::{TcpListener, TcpSocket, TcpStream},
+    task::{JoinSet, unconstrained, yield_now},
+};
+use tokio_util::sync::CancellationToken;
+
+pub use client::Client;
+#[cfg(test)]
+pub(crate) use client::client;
+pub use service::Service;
+
+pub use file_reads::FileReads;
+pub use socket::Counted;
+pub use socket_file::{LOCAL, SocketFile};
+
+/// The listen backlog, which is the number of connections that the kernel completes before they are accepted.
+const BACKLOG: u32 = 1024;
+
+/// Delay after a failed accept, whose most likely cause is running out of file descriptors.
+pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// Minimum interval between log messages about an ongoing condition.
+pub const SAY_EVERY: Duration = Duration::from_secs(60);
+
+/// Minimum interval between log messages about unparsable requests. It is short because each may come from a different
+/// client.
+const SAY_UNREADABLE_EVERY: Duration = Duration::from_secs(1);
+
+/// Interval between progress messages while the listener drains.
+const SAY_DRAIN_EVERY: Duration = Duration::from_secs(5);
+
+/// The limits and timeouts of one listener.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    /// Maximum number of concurrent connections.
+    pub connections: usize,
+    /// Maximum number of concurrent connections from one peer, or 0 for no separate limit.
+    pub connections_per_peer: usize,
+    /// Maximum size of a request's headers in bytes.
+    pub header_bytes: usize,
+    /// Timeout for receiving a request's complete headers.
+    pub header_timeout: Duration,
+    /// How long a client may accept no data before it is disconnected.
+    pub slow_client_timeout: Duration,
+    /// How long running requests may continue after the listener is stopped.
+    pub drain_timeout: Duration,
+    /// How long an idle connection may still send one more request after the listener is stopped.
+    pub idle_grace: Duration,
+}
+
+impl Settings {
+    /// Returns the settings for the API listener.
+    pub fn api(limits: &Limits) -> Self {
+        Self {
+            connections: limits.connections,
+            connections_per_peer: limits.connections_per_peer,
+            header_bytes: limits.header_bytes,
+            header_timeout: limits.header_timeout,
+            slow_client_timeout: limits.slow_client_timeout,
+            drain_timeout: limits.drain_timeout,
+            idle_grace: limits.idle_grace,
+        }
+    }
+
+    /// Returns the settings for the admin listener.
+    pub fn admin(config: &AdminConfig, limits: &Limits) -> Self {
+        Self {
+            connections: config.connections,
+            // No per-peer limit, because a metrics scraper may be the only client.
+            connections_per_peer: 0,
+            // Scrapes are short, and shutdown should not wait for them.
+            drain_timeout: Duration::from_secs(1),
+            idle_grace: Duration::ZERO,
+            ..Self::api(limits)
+        }
+    }
+}
+
+/// The metrics of one listener.
+#[derive(Debug, Clone, Default)]
+pub struct Counters {
+    /// Open connections.
+    pub open: Gauge,
+    /// Total connections accepted.
+    pub accepted: Counter,
+    /// Total connections rejected because of a connection limit.
+    pub refused: Counter,
+    /// Total connections that ended with an error.
+    pub failed: Counter,
+    /// Bytes read.
+    pub received: Counter,
+    /// Bytes written.
+    pub sent: Counter,
+}
+
+impl Counters {
+    /// Returns the metrics of the API listener.
+    pub fn api(metrics: &Metrics) -> Self {
+        Self {
+            open: metrics.http_connections.clone(),
+            accepted: metrics.http_accepted_connections.clone(),
+            refused: metrics.http_refused_connections.clone(),
+            failed: metrics.http_failed_connections.clone(),
+            received: metrics.http_received_bytes.clone(),
+            sent: metrics.http_sent_bytes.clone(),
+        }
+    }
+}
+
+/// The result of draining a listener.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Drained {
+    /// Number of connections that were aborted because the drain timeout expired.
+    pub cut: usize,
+}
+
+/// A listener that is bound but not serving yet.
+pub struct Server {
+    listener: TcpListener,
+    socket: Option<SocketFile>,
+    address: SocketAddr,
+    settings: Settings,
+    counters: Counters,
+    tls: Option<Tls>,
+}
+
+/// A listener's TLS settings.
+#[derive(Clone)]
+struct Tls {
+    certificate: Arc<Certificate>,
+    handshake_timeout: Duration,
+}
+
+impl Server {
+    /// Binds to `listen`. From then on, connections queue in the kernel.
+    pub fn bind(listen: SocketAddr, settings: Settings, counters: Counters) -> io::Result<Self> {
+        let socket = if listen.is_ipv4() {
+            TcpSocket::new_v4()?
+        } else {
+            TcpSocket::new_v6()?
+        };
+        socket.set_reuseaddr(true)?;
+        socket.bind(listen)?;
+        let listener = socket.listen(BACKLOG)?;
+        let address = listener.local_addr()?;
+        Ok(Self {
+            listener,
+            socket: None,
+            address,
+            settings,
+            counters,
+            tls: None,
+        })
+    }
+
+    /// Enables TLS. A connection whose handshake takes longer than `handshake_timeout` is closed.
+    pub fn with_tls(mut self, certificate: Arc<Certificate>, handshake_timeout: Duration) -> Self {
+        self.tls = Some(Tls {
+            certificate,
+            handshake_timeout,
+        });
+        self
+    }
+
+    /// Also listens on a Unix socket, which shares the same limits and does not use TLS.
+    pub fn with_socket(mut self, path: &Path, mode: Option<u32>) -> io::Result<Self> {
+        self.socket = Some(SocketFile::bind(path, mode)?);
+        Ok(self)
+    }
+
+    /// Returns a second server for the same TCP socket. Stopping it leaves this one bound.
+    pub fn duplicate(&self) -> io::Result<Self> {
+        let socket = self.listener.as_fd().try_clone_to_owned()?;
+        Ok(Self {
+            listener: TcpListener::from_std(socket.into())?,
+            socket: None,
+            address: self.address,
+            settings: self.settings.clone(),
+            counters: Counters::default(),
+            tls: self.tls.clone(),
+        })
+    }
+
+    /// Returns the bound address, including the port that the kernel chose if port 0 was requested.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Serves until `stop` is cancelled. It then closes the listener, closes idle connections after the idle grace
+    /// period, and gives running requests the drain timeout to finish. Body data within `mappings` is sent directly
+    /// from the underlying files.
+    pub async fn run(
+        self,
+        service: impl Service,
+        mappings: Mappings,
+        stop: CancellationToken,
+    ) -> Drained {
+        // Connections that wait to be accepted are invisible to the server. Disable tokio's task budget so that all of
+        // them are accepted each time this task runs.
+        unconstrained(self.serve(service, mappings, stop)).await
+    }
+
+    async fn serve(
+        self,
+        service: impl Service,
+        mappings: Mappings,
+        stop: CancellationToken,
+    ) -> Drained {
+        let Self {
+            listener,
+            socket,
+            address,
+            settings,
+            counters,
+            tls,
+        } = self;
+        let speaks_tls = tls.is_some();
+        let serving = Arc::new(connection::Serving::new(
+            &settings,
+            service,
+            counters.clone(),
+            mappings,
+            tls,
+        ));
+        let mut connections = JoinSet::new();
+        let mut refusals = refuse::Refusals::default();
+        let mut unreadable = Sparse::new(SAY_UNREADABLE_EVERY);
+        let peers = peers::Peers::new(settings.connections_per_peer);
+        let (mut closing, mut last, mut in_a_row) = (false, 0, 0);
+        loop {
+            in_a_row += 1;
+            if in_a_row == BACKLOG {
+                in_a_row = 0;
+                yield_now().await;
+            }
+            tokio::select! {
+                biased;
+                () = stop.cancelled(), if !closing => closing = true,
+                Some(ended) = connections.join_next() => {
+                    note_end(&counters, &mut unreadable, ended);
+                }
+                accepted = accept(&listener, socket.as_ref(), closing), if last < BACKLOG => match accepted {
+                    Ok((stream, peer)) => {
+                        last += u32::from(closing);
+                        let place = (connections.len() < settings.connections)
+                            .then(|| peers.enter(peer.ip()))
+                            .flatten();
+                        let Some(place) = place else {
+                            counters.refused.inc();
+                            if let Some(count) = refusals.say(Instant::now()) {
+                                tracing::warn!(
+                                    count,
+                                    listener = %address,
+                                    open = connections.len(),
+                                    last_from = %peer.ip(),
+                                    "connections are answered 503: too many, of all or of one peer"
+                                );
+                            }
+                            // With TLS, a response would require a handshake, so just close the connection.
+                            if !speaks_tls || peer == LOCAL {
+                                refusals.answer(stream);
+                            }
+                            continue;
+                        };
+                        // This can fail if the peer has already disconnected.
+                        if set_options(&stream, peer, settings.slow_client_timeout).is_err() {
+                            continue;
+                        }
+                        counters.accepted.inc();
+                        counters.open.inc();
+                        let serving = Arc::clone(&serving);
+                        connections.spawn(async move {
+                            let _place = place;
+                            serving.run(stream, peer).await
+                        });
+                    }
+                    Err(cause) if closing && cause.kind() == io::ErrorKind::WouldBlock => break,
+                    Err(cause) => {
+                        tracing::warn!(%cause, "cannot accept connections");
+                        if closing {
+                            break;
+                        }
+                        tokio::time::sleep(ACCEPT_PAUSE).await;
+                    }
+                },
+                () = std::future::ready(()), if closing => break,
+            }
+        }
+        drop((listener, socket));
+        serving.drain();
+        let deadline = Instant::now() + settings.drain_timeout;
+        while !connections.is_empty() {
+            let left = deadline.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                break;
+            }
+            match tokio::time::timeout(left.min(SAY_DRAIN_EVERY), connections.join_next()).await {
+                Ok(Some(ended)) => note_end(&counters, &mut unreadable, ended),
+                Ok(None) => break,
+                Err(_) => tracing::info!(
+                    open = connections.len(),
+                    seconds_left = deadline.saturating_duration_since(Instant::now()).as_secs(),
+                    "draining"
+                ),
+            }
+        }
+        let cut = connections.len();
+        serving.cut();
+        connections.abort_all();
+        while let Some(ended) = connections.join_next().await {
+            note_end(&counters, &mut unreadable, ended);
+        }
+        Drained { cut }
+    }
+}
+
+/// Accepts the next connection. While `closing`, it takes only connections that the kernel has already completed, which
+/// closing the listener would reset. It asks the kernel directly for those, because tokio may not have seen them yet.
+async fn accept(
+    listener: &TcpListener,
+    socket: Option<&SocketFile>,
+    closing: bool,
+) -> io::Result<(TcpStream, SocketAddr)> {
+    if !closing {
+        let Some(socket) = socket else {
+            return listener.accept().await;
+        };
+        return tokio::select! {
+            accepted = listener.accept() => accepted,
+            accepted = socket.accept() => accepted,
+        };
+    }
+    let listener = std::net::TcpListener::from(listener.as_fd().try_clone_to_owned()?);
+    let (stream, peer) = listener.accept()?;
+    stream.set_nonblocking(true)?;
+    Ok((TcpStream::from_std(stream)?, peer))
+}
+
+fn note_end(
+    counters: &Counters,
+    unreadable: &mut Sparse,
+    ended: Result<Result<(), connection::Failed>, tokio::task::JoinError>,
+) {
+    counters.open.dec();
+    match ended {
+        Ok(Ok(())) => {}
+        Ok(Err(connection::Failed { client, cause })) => {
+            counters.failed.inc();
+            // Log it here, because such a request never reaches the API and has no access log line.
+            if cause.is_unreadable()
+                && let Some(count) = unreadable.say(Instant::now())
+            {
+                tracing::info!(
+                    client.address = %client,
+                    %cause,
+                    count,
+                    "a request that is not HTTP was refused, and its connection closed"
+                );
+            } else {
+                tracing::debug!(client.address = %client, %cause, "connection ended");
+            }
+        }
+        Err(cause) => {
+            counters.failed.inc();
+            if cause.is_panic() {
+                tracing::error!(%cause, "a handler panicked; its connection is closed");
+            }
+        }
+    }
+}
+
+/// Sets `TCP_NODELAY` and `TCP_USER_TIMEOUT` on a connection. Does nothing for a Unix socket.
+pub fn set_options(
+    stream: &TcpStream,
+    peer: SocketAddr,
+    slow_client_timeout: Duration,
+) -> io::Result<()> {
+    if peer == LOCAL {
+        return Ok(());
+    }
+    stream.set_nodelay(true)?;
+    socket2::SockRef::from(stream).set_tcp_user_timeout(Some(slow_client_timeout))
+}
+
+/// A listener could not be opened.
+#[derive(Debug, thiserror::Error)]
+#[error("{key} ({address}): {cause}")]
+pub struct ListenError {
+    /// The configuration key that names the address.
+    pub key: &'static str,
+    /// The address or socket path.
+    pub address: String,
+    /// The error from the operating system.
+    pub cause: std::io::Error,
+}
+
+/// Opens a listener on the address that the configuration gives under `key`.
+pub fn bind(
+    key: &'static str,
+    listen: &str,
+    settings: Settings,
+    counters: Counters,
+) -> Result<Server, ListenError> {
+    let failed = |cause| ListenError {
+        key,
+        address: listen.to_owned(),
+        cause,
+    };
+    let address = listen
+        .parse()
+        .map_err(|_| failed(std::io::ErrorKind::InvalidInput.into()))?;
+    Server::bind(address, settings, counters).map_err(failed)
+}

@@ -1,0 +1,101 @@
+//! Fits the connection limit to the process's limit on open files. Each connection needs one file descriptor, and each
+//! running upload needs another. A process that runs out of descriptors cannot serve anyone.
+
+use glimpse_config::Config;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use super::splice;
+
+/// File descriptors reserved for the Raft log, the tables, the disk cache, the listeners and rejected connections that
+/// are still closing, plus a margin.
+const OTHERS: usize = 160;
+
+/// Raises the soft limit on open files to the hard limit, and lowers the connection limits if that is still not enough.
+pub fn fit(config: &mut Config) {
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit {
+        current: limit.maximum,
+        maximum: limit.maximum,
+    };
+    let now = match setrlimit(Resource::Nofile, raised) {
+        Ok(()) => limit.maximum,
+        Err(_) => limit.current,
+    };
+    let Some(now) = now else { return };
+    let room = room(config, usize::try_from(now).unwrap_or(usize::MAX));
+    let limits = &mut config.limits;
+    if room >= limits.connections {
+        return;
+    }
+    tracing::warn!(
+        open_files = now,
+        "limits.connections is {room} instead of {}: this process may not have more open files \
+         (ulimit -n)",
+        limits.connections,
+    );
+    // Scale the per-peer limit so that one peer's share stays the same.
+    if limits.connections_per_peer != 0 {
+        let share = limits.connections_per_peer.saturating_mul(room) / limits.connections.max(1);
+        limits.connections_per_peer = share.max(1);
+    }
+    limits.connections = room;
+}
+
+/// Returns the number of connections that fit within a limit of `files` open files.
+fn room(config: &Config, files: usize) -> usize {
+    let stores: usize = config.stores.iter().map(|store| store.threads).sum();
+    let others = OTHERS
+        .saturating_add(pipes())
+        .saturating_add(config.admin.connections)
+        .saturating_add(fills(config))
+        .saturating_add(segments(config))
+        .saturating_add(stores);
+    let left = files.saturating_sub(others);
+    // An upload needs both a connection and a file.
+    let uploads = config.limits.concurrent_uploads.min(left / 2);
+    // Allow at least 8 even if they may not fit, because serving a few clients is better than serving none.
+    (left - uploads).max(8)
+}
+
+/// Returns the number of file descriptors that all threads together keep open for splicing cached data.
+fn pipes() -> usize {
+    splice::FILES * std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// Returns the number of files that the full disk cache keeps open. Each segment is opened twice, once for direct
+/// writes.
+fn segments(config: &Config) -> usize {
+    let segments = config.cache.size.div_ceil(glimpse_cache::SEGMENT_SIZE);
+    usize::try_from(segments.saturating_mul(2)).unwrap_or(usize::MAX)
+}
+
+/// Returns the maximum number of concurrent chunk reads from stores. Each needs a file or a connection.
+fn fills(config: &Config) -> usize {
+    let stores = config.stores.len().max(1);
+    config.cache.max_fills.saturating_mul(stores)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_uploads_and_the_rest_fit_the_bound_of_open_files() {
+        let mut config = Config::default();
+        config.cache.size = 50 << 30;
+        assert_eq!(segments(&config), 400);
+        let others =
+            OTHERS + pipes() + config.admin.connections + config.cache.max_fills + 400 + 10;
+        for files in [others + 20, 1024, 4096, 1 << 20] {
+            let room = room(&config, files);
+            let uploads = config.limits.concurrent_uploads.min(room);
+            assert!(
+                room > 8 && others + room + uploads <= files + 1,
+                "{files}: {room}"
+            );
+        }
+        assert_eq!(room(&config, 0), 8);
+        assert_eq!(room(&config, others), 8);
+        assert!(room(&config, 1 << 20) >= config.limits.connections);
+    }
+}

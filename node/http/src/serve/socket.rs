@@ -1,0 +1,229 @@
+//! The socket wrapper beneath each connection. It counts the bytes transferred and records why the connection failed.
+//! Without TLS, it sends large memory-mapped buffers directly from their files. It must support vectored writes, or
+//! hyper copies bodies into its own buffer.
+
+use std::{
+    io::{self, ErrorKind, IoSlice},
+    net::SocketAddr,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::{Duration, Instant},
+};
+
+use bytes::Buf;
+use glimpse_cache::Mappings;
+use prometheus_client::metrics::counter::Counter;
+use tokio::{
+    io::{AsyncRead, AsyncWrite, Interest, ReadBuf},
+    net::TcpStream,
+    runtime::{Handle, RuntimeFlavor},
+    task::block_in_place,
+    time::{Sleep, sleep},
+};
+use tokio_rustls::server::TlsStream;
+
+use super::{Client, Counters, LOCAL, send};
+
+/// Data that has waited longer than this for its client may have been paged out, so sending it may block on disk I/O.
+pub(super) const LONG: Duration = Duration::from_secs(1);
+
+/// The transport of a connection.
+pub(super) enum Stream {
+    /// An unencrypted socket.
+    Plain(TcpStream),
+    /// A socket with TLS.
+    Tls(Box<TlsStream<TcpStream>>),
+}
+
+/// A connection's stream, with its client and its byte counters. The counters count bytes of HTTP, not of TLS.
+pub struct Counted {
+    stream: Stream,
+    received: Counter,
+    sent: Counter,
+    client: Client,
+    mappings: Mappings,
+    /// When the client stopped accepting data, if a write is currently blocked.
+    waits_since: Option<Instant>,
+    /// How long a write may stay blocked. It is set only where the kernel does not enforce this, which is on Unix
+    /// sockets.
+    patience: Option<Duration>,
+    /// The timer that fails a write which has been blocked for too long.
+    cut: Option<Pin<Box<Sleep>>>,
+}
+
+impl Counted {
+    pub(super) fn new(
+        stream: Stream,
+        counters: &Counters,
+        client: Client,
+        mappings: Mappings,
+        patience: Option<Duration>,
+    ) -> Self {
+        Self {
+            stream,
+            mappings,
+            received: counters.received.clone(),
+            sent: counters.sent.clone(),
+            client,
+            waits_since: None,
+            patience,
+            cut: None,
+        }
+    }
+
+    /// Wraps a connection without TLS, for a protocol other than HTTP.
+    pub fn plain(
+        (stream, peer): (TcpStream, SocketAddr),
+        counters: &Counters,
+        mappings: Mappings,
+        slow_client_timeout: Duration,
+    ) -> Self {
+        let client = Client::new(peer, Arc::default());
+        let patience = (peer == LOCAL).then_some(slow_client_timeout);
+        Self::new(Stream::Plain(stream), counters, client, mappings, patience)
+    }
+
+    /// Handles a blocked write. Stays pending, or fails once the write has been blocked for too long.
+    fn wait(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        self.waits_since.get_or_insert_with(Instant::now);
+        let Some(patience) = self.patience else {
+            return Poll::Pending;
+        };
+        let cut = self.cut.get_or_insert_with(|| Box::pin(sleep(patience)));
+        ready!(cut.as_mut().poll(context));
+        self.sent(Err(ErrorKind::TimedOut.into()))
+    }
+
+    fn sent(&self, result: io::Result<usize>) -> Poll<io::Result<usize>> {
+        match &result {
+            Ok(count) => {
+                self.sent.inc_by(*count as u64);
+            }
+            Err(error) => self.client.note(error),
+        }
+        Poll::Ready(result)
+    }
+}
+
+/// Runs work that may block, while another thread takes over this thread's other tasks.
+fn aside<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+        true => block_in_place(work),
+        // A single-threaded runtime has no other thread to take over.
+        false => work(),
+    }
+}
+
+fn poll_send(
+    stream: &TcpStream,
+    mappings: &Mappings,
+    context: &mut Context<'_>,
+    slices: &[IoSlice<'_>],
+) -> Poll<io::Result<usize>> {
+    loop {
+        ready!(stream.poll_write_ready(context))?;
+        let send = || send::send(stream, mappings, slices);
+        match stream.try_io(Interest::WRITABLE, send) {
+            // The socket was not ready after all. tokio has now cleared its readiness, so wait again.
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            result => return Poll::Ready(result),
+        }
+    }
+}
+
+impl AsyncRead for Counted {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        let read = match &mut self.stream {
+            Stream::Plain(stream) => ready!(Pin::new(stream).poll_read(context, buffer)),
+            Stream::Tls(stream) => match ready!(Pin::new(stream).poll_read(context, buffer)) {
+                // Many clients close without a TLS `close_notify`. That is safe to ignore, because HTTP's own framing
+                // shows whether a message is complete.
+                Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(()),
+                read => read,
+            },
+        };
+        read.inspect_err(|error| self.client.note(error))?;
+        self.received
+            .inc_by((buffer.filled().len() - before) as u64);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Counted {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        data: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let result = match &mut self.stream {
+            Stream::Plain(stream) => Pin::new(stream).poll_write(context, data),
+            Stream::Tls(stream) => Pin::new(stream).poll_write(context, data),
+        };
+        self.sent(ready!(result))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let Self {
+            stream,
+            mappings,
+            waits_since,
+            ..
+        } = &mut *self;
+        let mut write = || match stream {
+            Stream::Plain(stream) if send::has_files(mappings, slices) => {
+                poll_send(stream, mappings, context, slices)
+            }
+            Stream::Plain(stream) => Pin::new(stream).poll_write_vectored(context, slices),
+            Stream::Tls(stream) => send::poll_copy(Pin::new(stream), mappings, context, slices),
+        };
+        let result = match waits_since {
+            Some(since) if since.elapsed() > LONG => aside(&mut write),
+            _ => write(),
+        };
+        let Poll::Ready(result) = result else {
+            return self.wait(context);
+        };
+        *waits_since = None;
+        self.cut = None;
+        self.sent(result)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    /// Writes any pending interim response, then flushes. hyper flushes only when it has nothing left to write, so an
+    /// interim response can safely be inserted here.
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while let Some(mut interim) = self.client.take_interim() {
+            let written = self.as_mut().poll_write(context, &interim.head);
+            if let Poll::Ready(Ok(count)) = written {
+                interim.head.advance(count);
+            }
+            let left = (!interim.head.is_empty()).then_some(interim);
+            self.client.leave_interim(left);
+            ready!(written)?;
+        }
+        match &mut self.stream {
+            Stream::Plain(stream) => Pin::new(stream).poll_flush(context),
+            Stream::Tls(stream) => Pin::new(stream).poll_flush(context),
+        }
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match &mut self.stream {
+            Stream::Plain(stream) => Pin::new(stream).poll_shutdown(context),
+            Stream::Tls(stream) => Pin::new(stream).poll_shutdown(context),
+        }
+    }
+}

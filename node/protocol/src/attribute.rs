@@ -1,0 +1,417 @@
+//! Validates and sets image attributes one at a time, following the image schema's rules for names and values. Used by
+//! both create and PATCH.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use glimpse_registry::image::{Attributes, ImageId, Visibility};
+use serde_json::Value;
+
+use crate::image_format::ImageFormatConfig;
+
+/// Maximum length in characters of a name, owner, tag or property key.
+const TEXT_LENGTH: usize = 255;
+/// Maximum value of `min_disk` and `min_ram`.
+const INTEGER_MAX: u64 = (1 << 31) - 1;
+/// Property keys with this prefix are reserved for the service.
+const RESERVED_NAMESPACE: &str = "os_glance";
+
+/// The property that explains why an image's last import failed. Its reserved prefix tells clients not to remove it or
+/// copy it to another image.
+pub const LAST_IMPORT_ERROR: &str = "os_glance_last_import_error";
+
+/// The reason an attribute change is rejected.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Invalid {
+    /// Only the service may set the attribute.
+    #[error("Attribute '{0}' is read-only.")]
+    ReadOnly(String),
+    /// The name is reserved for the service.
+    #[error("Attribute '{0}' is reserved.")]
+    Reserved(String),
+    /// The value does not match the image schema.
+    #[error("Provided object does not match schema 'image': {name}: {reason}")]
+    Schema {
+        /// The attribute's name.
+        name: String,
+        /// What is wrong with the value.
+        reason: String,
+    },
+    /// A custom property's key is empty or too long.
+    #[error("Custom property '{0:.32}' must have a name of 1 to 255 characters.")]
+    KeyLength(String),
+    /// The text contains a character above U+FFFF, which existing databases with 3-byte UTF-8 tables cannot store.
+    #[error("Invalid input: characters above U+FFFF (4 bytes in UTF-8) are not supported.")]
+    WideCharacter,
+    /// The disk and container formats cannot be changed once data has arrived.
+    #[error("Attribute {0} can be only replaced for a queued image.")]
+    FormatsFrozen(String),
+    /// Base attributes cannot be removed.
+    #[error("Property {0} may not be removed.")]
+    NotRemovable(String),
+    /// A v2.0 patch tried to `add` a property that already exists.
+    #[error("Property {0} already present.")]
+    Present(String),
+    /// A patch tried to `replace` or `remove` a property that does not exist.
+    #[error("Property {0} does not exist.")]
+    Absent(String),
+    /// One custom property, or all of an image's custom properties together, exceed the size limit.
+    #[error(
+        "The limit has been exceeded on the length of {what}. Attempted: {attempted} bytes, \
+         Maximum: {limit} bytes"
+    )]
+    Length {
+        /// What is too long, for example `custom property x`.
+        what: String,
+        /// The size in bytes that the change would result in.
+        attempted: usize,
+        /// The maximum size in bytes.
+        limit: usize,
+    },
+    /// The image would have too many properties, tags or locations.
+    #[error(
+        "The limit has been exceeded on the number of allowed image {what}. \
+         Attempted: {attempted}, Maximum: {limit}"
+    )]
+    Quota {
+        /// `properties`, `tags` or `locations`.
+        what: &'static str,
+        /// The count that the change would result in.
+        attempted: u64,
+        /// The maximum count.
+        limit: u64,
+    },
+}
+
+impl Invalid {
+    pub fn schema(name: &str, reason: impl Into<String>) -> Self {
+        Self::Schema {
+            name: name.to_owned(),
+            reason: reason.into(),
+        }
+    }
+}
+
+/// Whether a name refers to a base attribute or a custom property.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// A client-settable attribute that every image has.
+    Base,
+    /// A custom property.
+    Custom,
+}
+
+/// Returns the attributes of a new image for which the client specified nothing.
+pub fn defaults() -> Attributes {
+    Attributes {
+        name: None,
+        visibility: Visibility::Shared,
+        protected: false,
+        os_hidden: false,
+        owner: None,
+        disk_format: None,
+        container_format: None,
+        min_disk: 0,
+        min_ram: 0,
+        tags: BTreeSet::new(),
+        properties: BTreeMap::new(),
+    }
+}
+
+/// Classifies a name that a client wants to set.
+///
+/// # Errors
+/// 403 for read-only and reserved names, 400 for a name that is not a valid property key.
+pub fn kind(name: &str) -> Result<Kind, Invalid> {
+    match name {
+        "name" | "visibility" | "protected" | "os_hidden" | "owner" | "disk_format"
+        | "container_format" | "min_disk" | "min_ram" | "tags" => Ok(Kind::Base),
+        "created_at" | "updated_at" | "status" | "checksum" | "size" | "virtual_size"
+        | "direct_url" | "self" | "file" | "schema" | "stores" | "id" | "os_hash_algo"
+        | "os_hash_value" => Err(Invalid::ReadOnly(name.to_owned())),
+        "location" | "locations" | "deleted" | "deleted_at" => {
+            Err(Invalid::Reserved(name.to_owned()))
+        }
+        _ if name.starts_with(RESERVED_NAMESPACE) => Err(Invalid::Reserved(name.to_owned())),
+        _ if name.is_empty() || name.chars().count() > TEXT_LENGTH => {
+            Err(Invalid::KeyLength(name.to_owned()))
+        }
+        _ => {
+            narrow(name)?;
+            Ok(Kind::Custom)
+        }
+    }
+}
+
+/// Sets one attribute or custom property, adding the property if it does not exist.
+///
+/// # Errors
+/// See [`Invalid`]. On error, `attributes` is unchanged.
+pub fn set(
+    attributes: &mut Attributes,
+    name: &str,
+    value: &Value,
+    formats: &ImageFormatConfig,
+) -> Result<(), Invalid> {
+    if kind(name)? == Kind::Custom {
+        let value = property(name, value, formats)?;
+        attributes.properties.insert(name.to_owned(), value);
+        return Ok(());
+    }
+    match name {
+        "name" => attributes.name = optional_text(name, value)?,
+        "owner" => attributes.owner = optional_text(name, value)?,
+        "visibility" => {
+            attributes.visibility =
+                value.as_str().and_then(Visibility::parse).ok_or_else(|| {
+                    Invalid::schema(
+                        name,
+                        format!("{value} is not one of community, public, private, shared"),
+                    )
+                })?;
+        }
+        "protected" => attributes.protected = boolean(name, value)?,
+        "os_hidden" => attributes.os_hidden = boolean(name, value)?,
+        "disk_format" => attributes.disk_format = format(name, value, &formats.disk_formats)?,
+        "container_format" => {
+            attributes.container_format = format(name, value, &formats.container_formats)?;
+        }
+        "min_disk" => attributes.min_disk = integer(name, value)?,
+        "min_ram" => attributes.min_ram = integer(name, value)?,
+        "tags" => attributes.tags = tags(value)?,
+        other => return Err(Invalid::ReadOnly(other.to_owned())),
+    }
+    Ok(())
+}
+
+/// Validates a single tag, as given in `PUT /v2/images/{id}/tags/{tag}`.
+pub fn check_tag(tag: &str) -> Result<(), Invalid> {
+    length("tags", tag)?;
+    narrow(tag)
+}
+
+/// Parses a client-supplied image ID.
+pub fn image_id(value: &Value) -> Result<ImageId, Invalid> {
+    value
+        .as_str()
+        .and_then(|text| text.parse().ok())
+        .ok_or_else(|| Invalid::schema("id", format!("{value} is not a UUID")))
+}
+
+/// Enforces the count and size quotas on properties and tags. A quota is checked only if something it covers was added
+/// or changed.
+pub fn check_quotas(
+    before: Option<&Attributes>,
+    after: &Attributes,
+    quotas: impl Into<Quotas>,
+) -> Result<(), Invalid> {
+    let quotas = quotas.into();
+    let added_property = after
+        .properties
+        .keys()
+        .any(|key| before.is_none_or(|before| !before.properties.contains_key(key)));
+    let added_tag = after
+        .tags
+        .iter()
+        .any(|tag| before.is_none_or(|before| !before.tags.contains(tag)));
+    if added_property {
+        count("properties", after.properties.len(), quotas.properties)?;
+    }
+    if added_tag {
+        count("tags", after.tags.len(), quotas.tags)?;
+    }
+    check_lengths(before, after, quotas)
+}
+
+/// Limits the size of custom properties, because a list page holds up to a thousand records in memory.
+fn check_lengths(
+    before: Option<&Attributes>,
+    after: &Attributes,
+    quotas: Quotas,
+) -> Result<(), Invalid> {
+    let mut changed = false;
+    let mut total = 0_usize;
+    for (key, value) in &after.properties {
+        let length = value.as_ref().map_or(0, String::len);
+        total = total.saturating_add(key.len()).saturating_add(length);
+        if before.is_none_or(|before| before.properties.get(key) != Some(value)) {
+            changed = true;
+            let what = || format!("custom property {key}");
+            within(what, length, quotas.property_bytes)?;
+        }
+    }
+    if changed {
+        let what = || "all custom properties".to_owned();
+        within(what, total, quotas.total_property_bytes)?;
+    }
+    Ok(())
+}
+
+/// Enforces the location quota if the number of locations increased.
+pub fn check_locations(
+    before: usize,
+    after: usize,
+    quotas: impl Into<Quotas>,
+) -> Result<(), Invalid> {
+    let quotas = quotas.into();
+    match after > before {
+        true => count("locations", after, quotas.locations),
+        false => Ok(()),
+    }
+}
+
+fn within(what: impl FnOnce() -> String, attempted: usize, limit: usize) -> Result<(), Invalid> {
+    if attempted <= limit {
+        return Ok(());
+    }
+    Err(Invalid::Length {
+        what: what(),
+        attempted,
+        limit,
+    })
+}
+
+fn count(what: &'static str, attempted: usize, limit: Option<u64>) -> Result<(), Invalid> {
+    match limit {
+        Some(limit) if attempted as u64 > limit => Err(Invalid::Quota {
+            what,
+            attempted: attempted as u64,
+            limit,
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// Rejects characters above U+FFFF. They are the only ones that take 4 bytes in UTF-8, so their first byte is 0xF0 or
+/// higher.
+pub fn narrow(text: &str) -> Result<(), Invalid> {
+    if text.bytes().any(|byte| byte >= 0xF0) {
+        Err(Invalid::WideCharacter)
+    } else {
+        Ok(())
+    }
+}
+
+fn length(name: &str, text: &str) -> Result<(), Invalid> {
+    // Check the byte length first: it is cheaper, and never less than the character count.
+    if text.len() > TEXT_LENGTH && text.chars().count() > TEXT_LENGTH {
+        Err(Invalid::schema(
+            name,
+            format!("longer than {TEXT_LENGTH} characters"),
+        ))
+    } else {
+        Ok(())
+    }
+}
+
+fn text<'v>(name: &str, value: &'v Value) -> Result<&'v str, Invalid> {
+    let text = value
+        .as_str()
+        .ok_or_else(|| Invalid::schema(name, format!("{} is not a string", short(value))))?;
+    narrow(text)?;
+    Ok(text)
+}
+
+fn optional_text(name: &str, value: &Value) -> Result<Option<String>, Invalid> {
+    if value.is_null() {
+        return Ok(None);
+    }
+    let text = text(name, value)?;
+    length(name, text)?;
+    Ok(Some(text.to_owned()))
+}
+
+fn boolean(name: &str, value: &Value) -> Result<bool, Invalid> {
+    value
+        .as_bool()
+        .ok_or_else(|| Invalid::schema(name, format!("{} is not a boolean", short(value))))
+}
+
+fn integer(name: &str, value: &Value) -> Result<u32, Invalid> {
+    let whole = value.as_u64().or_else(|| {
+        value
+            .as_f64()
+            .filter(|number| number.fract() == 0.0 && (0.0..=INTEGER_MAX as f64).contains(number))
+            .map(|number| number as u64)
+    });
+    whole
+        .filter(|number| *number <= INTEGER_MAX)
+        .and_then(|number| u32::try_from(number).ok())
+        .ok_or_else(|| {
+            Invalid::schema(
+                name,
+                format!("{} is not an integer from 0 to {INTEGER_MAX}", short(value)),
+            )
+        })
+}
+
+fn format(name: &str, value: &Value, allowed: &[String]) -> Result<Option<String>, Invalid> {
+    if value.is_null() {
+        return Ok(None);
+    }
+    match value.as_str() {
+        Some(text) if allowed.iter().any(|format| format == text) => Ok(Some(text.to_owned())),
+        _ => Err(Invalid::schema(
+            name,
+            format!("{} is not one of {}", short(value), allowed.join(", ")),
+        )),
+    }
+}
+
+fn tags(value: &Value) -> Result<BTreeSet<String>, Invalid> {
+    let list = value
+        .as_array()
+        .ok_or_else(|| Invalid::schema("tags", format!("{} is not an array", short(value))))?;
+    let mut tags = BTreeSet::new();
+    for tag in list {
+        let tag = text("tags", tag)?;
+        length("tags", tag)?;
+        tags.insert(tag.to_owned());
+    }
+    Ok(tags)
+}
+
+/// Validates the value of a custom property. It must be a string, or null where that is allowed, and match the
+/// property's definition if there is one.
+fn property(
+    name: &str,
+    value: &Value,
+    formats: &ImageFormatConfig,
+) -> Result<Option<String>, Invalid> {
+    if value.is_null() && formats.properties.nullable(name) {
+        return Ok(None);
+    }
+    let text = text(name, value)?;
+    match formats.properties.check(name, text) {
+        Ok(()) => Ok(Some(text.to_owned())),
+        Err(why) => Err(Invalid::schema(name, format!("{} {why}", short(value)))),
+    }
+}
+
+/// Formats a value for an error message, truncated to 64 bytes.
+fn short(value: &Value) -> String {
+    let mut text = value.to_string();
+    if text.len() > 64 {
+        let end = (0..=64).rev().find(|at| text.is_char_boundary(*at));
+        text.truncate(end.unwrap_or(0));
+        text.push('…');
+    }
+    text
+}
+
+/// The image property that says whether the encryption key is deleted with the image.
+pub const DELETION_POLICY: &str = "cinder_encryption_key_deletion_policy";
+
+/// The configured limits on the attributes of one image. `None` means no limit.
+#[derive(Debug, Clone, Copy)]
+pub struct Quotas {
+    /// The number of properties.
+    pub properties: Option<u64>,
+    /// The number of tags.
+    pub tags: Option<u64>,
+    /// The number of locations.
+    pub locations: Option<u64>,
+    /// The size of one property value.
+    pub property_bytes: usize,
+    /// The size of all properties together.
+    pub total_property_bytes: usize,
+}

@@ -1,0 +1,250 @@
+//! Records how each chunk of a download was obtained: whether it was a cache hit, why it missed, and which store or
+//! peer supplied it. The log and `glimpse cache explain` report this.
+
+use std::{
+    fmt::Display,
+    ops::Range,
+    sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering},
+};
+
+use glimpse_cache::{Cause, Whereabouts};
+use http::HeaderValue;
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+
+/// Maximum number of runs recorded per download, separately for hits and for misses. Further chunks are only counted.
+const MOST_RUNS: usize = 64;
+
+/// How many of the latest runs a new chunk may extend. Concurrent fetches finish only roughly in order.
+const AT_ONCE: usize = 8;
+
+/// The cache hits and misses of one download.
+#[derive(Debug, Default)]
+pub struct ChunkUse {
+    /// The request ID, if known.
+    request: Option<HeaderValue>,
+    asked: AtomicBool,
+    missed: AtomicU32,
+    /// The worst outcome so far, as an index into [`CAUSES`].
+    worst: AtomicU8,
+    /// Per-chunk details. The lock is uncontended because only this download uses it.
+    ways: Mutex<Ways>,
+}
+
+#[derive(Debug, Default)]
+struct Ways {
+    /// Number of cache hits.
+    held: u32,
+    at_hand: Runs,
+    others: Runs,
+    failure: Option<String>,
+}
+
+/// A list of runs. The first is stored inline, so a small range request does not allocate.
+#[derive(Debug, Default)]
+struct Runs(SmallVec<[Run; 1]>);
+
+/// Consecutive chunks that were obtained in the same way.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Run {
+    /// Index of the first chunk.
+    pub first: u32,
+    /// Number of chunks.
+    pub count: u32,
+    /// For a hit, `memory`, `disk` (the disk tier, with its pages in memory) or `zero` (all zeros, never stored). For a
+    /// miss, one of `CAUSES`. `trusted` if the cache was bypassed.
+    pub way: &'static str,
+    /// The store or peer that supplied the chunks. `None` if they came from the disk tier or from another reader's
+    /// fill.
+    pub from: Option<String>,
+}
+
+/// The outcomes of a download, from best to worst. `hit` means that every chunk was a hit, and `pending` that the
+/// response ended before a missing chunk arrived. The miss reasons follow in the order of [`Cause`]. `failed` means
+/// that a needed chunk could not be fetched.
+const CAUSES: [&str; 9] = [
+    "hit", "pending", "check", "shared", "absent", "evicted", "stale", "damaged", "failed",
+];
+
+const FAILED: u8 = CAUSES.len() as u8 - 1;
+
+impl ChunkUse {
+    /// Creates an empty record for the download with this request ID.
+    pub fn new(request: HeaderValue) -> Self {
+        Self {
+            request: Some(request),
+            ..Self::default()
+        }
+    }
+
+    /// Records that the download needs at least one chunk.
+    pub fn ask(&self) {
+        self.asked.store(true, Ordering::Relaxed);
+    }
+
+    /// Records a hit in `tier`, or an all-zero chunk if `tier` is `None`.
+    pub fn hold(&self, chunk: u32, tier: Option<Whereabouts>) {
+        let way = match tier {
+            None => "zero",
+            Some(Whereabouts::Memory) => "memory",
+            Some(_) => "disk",
+        };
+        let ways = &mut *self.ways.lock();
+        ways.held += 1;
+        ways.at_hand.add(chunk, way, None);
+    }
+
+    /// Records that `chunks` are served directly from a trusted store, bypassing the cache.
+    pub fn trust(&self, chunks: Range<u32>, store: &str) {
+        self.ways.lock().others.0.push(Run {
+            first: chunks.start,
+            count: chunks.end - chunks.start,
+            way: "trusted",
+            from: Some(format!("store {store}")),
+        });
+    }
+
+    /// Counts a cache miss.
+    pub fn miss(&self) {
+        self.missed.fetch_add(1, Ordering::Relaxed);
+        self.worst.fetch_max(1, Ordering::Relaxed);
+    }
+
+    /// Records why a chunk missed and which store or peer supplied it.
+    pub fn because(&self, chunk: u32, cause: Cause, from: Option<String>) {
+        // A hit after a miss means that another reader's fill finished in between.
+        let shared = cause == Cause::Hit;
+        let cause = if shared { Cause::Shared } else { cause } as u8 + 1;
+        self.worst.fetch_max(cause, Ordering::Relaxed);
+        self.ways.lock().others.add(chunk, name(cause), from);
+    }
+
+    /// Records that a needed chunk could not be fetched.
+    pub fn fail(&self, error: &impl Display) {
+        self.worst.store(FAILED, Ordering::Relaxed);
+        self.ways.lock().failure = Some(error.to_string());
+    }
+
+    /// Returns whether the download had to wait for any chunk.
+    pub fn waited(&self) -> bool {
+        self.worst.load(Ordering::Relaxed) > 0
+    }
+
+    /// Returns whether the download was served without reading from a store.
+    pub fn is_hit(&self) -> bool {
+        // A cached chunk that only had to be verified still counts as a hit.
+        self.worst.load(Ordering::Relaxed) <= Cause::Check as u8 + 1
+    }
+
+    /// Returns the worst outcome (one of `CAUSES`) and the number of misses, or `None` if no chunk was requested.
+    pub fn seen(&self) -> Option<(&'static str, u32)> {
+        if !self.asked.load(Ordering::Relaxed) {
+            return None;
+        }
+        let missed = self.missed.load(Ordering::Relaxed);
+        Some((name(self.worst.load(Ordering::Relaxed)), missed))
+    }
+
+    /// Returns whether the download has this request ID.
+    pub fn is_of(&self, request: &str) -> bool {
+        let id = self.request.as_ref();
+        id.is_some_and(|id| id.as_bytes() == request.as_bytes())
+    }
+
+    /// Returns the number of cache hits.
+    pub fn held(&self) -> u32 {
+        self.ways.lock().held
+    }
+
+    /// Returns the recorded runs in chunk order, with adjacent equal runs merged.
+    pub fn runs(&self) -> Vec<Run> {
+        let ways = self.ways.lock();
+        let mut runs = [&ways.at_hand.0[..], &ways.others.0].concat();
+        runs.sort_unstable_by_key(|run| run.first);
+        runs.dedup_by(|next, run| {
+            let goes_on =
+                (run.first + run.count, run.way, &run.from) == (next.first, next.way, &next.from);
+            run.count += if goes_on { next.count } else { 0 };
+            goes_on
+        });
+        runs
+    }
+
+    /// Returns the error that ended the download, if any.
+    pub fn failure(&self) -> Option<String> {
+        self.ways.lock().failure.clone()
+    }
+}
+
+impl Runs {
+    fn add(&mut self, chunk: u32, way: &'static str, from: Option<String>) {
+        let is_next =
+            |run: &&mut Run| run.first + run.count == chunk && run.way == way && run.from == from;
+        let runs = &mut self.0;
+        if let Some(run) = runs.iter_mut().rev().take(AT_ONCE).find(is_next) {
+            run.count += 1;
+        } else if runs.len() < MOST_RUNS {
+            runs.push(Run {
+                first: chunk,
+                count: 1,
+                way,
+                from,
+            });
+        }
+    }
+}
+
+fn name(cause: u8) -> &'static str {
+    CAUSES.get(usize::from(cause)).copied().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn used(chunks: &[u32]) -> ChunkUse {
+        let used = ChunkUse::default();
+        for chunk in chunks {
+            used.miss();
+            used.because(*chunk, Cause::Absent, Some("store s".into()));
+        }
+        used
+    }
+
+    #[test]
+    fn chunks_that_came_out_of_order_are_one_run() {
+        let all = used(&[0, 2, 1, 3, 5, 4, 7]);
+        all.because(6, Cause::Evicted, None);
+        let runs: Vec<_> = all.runs().iter().map(|r| (r.first, r.count)).collect();
+        assert_eq!(runs, [(0, 6), (6, 1), (7, 1)]);
+        assert_eq!(all.seen(), None);
+        all.ask();
+        assert_eq!(all.seen(), Some(("evicted", 7)));
+    }
+
+    #[test]
+    fn chunks_at_hand_are_told_among_the_others() {
+        let all = used(&[2]);
+        all.hold(0, None);
+        all.hold(1, Some(Whereabouts::Memory));
+        all.hold(3, Some(Whereabouts::Memory));
+        all.hold(4, Some(Whereabouts::Disk));
+        let runs: Vec<_> = all.runs().iter().map(|r| (r.first, r.way)).collect();
+        let told = [
+            (0, "zero"),
+            (1, "memory"),
+            (2, "absent"),
+            (3, "memory"),
+            (4, "disk"),
+        ];
+        assert_eq!((runs.as_slice(), all.held()), (&told[..], 4));
+    }
+
+    #[test]
+    fn what_is_remembered_of_one_is_bounded() {
+        let all = used(&(0..1000).map(|number| number * 4).collect::<Vec<_>>());
+        (0..1000).for_each(|number| all.hold(number * 4 + 2, None));
+        assert_eq!(all.runs().len(), 2 * MOST_RUNS);
+        assert_eq!(all.held(), 1000);
+    }
+}

@@ -1,0 +1,76 @@
+//! The delta format, which sends image data to a receiver that already has some of the chunks. There is one entry per
+//! chunk, in order. Numbers are little-endian.
+//!
+//! ```text
+//! 0                                        zeros
+//! 1  name [32]  the bytes of the chunk     sent
+//! 2  name [32]  image id [16]  index u32   the same as that chunk of that image
+//! 3  length u64  so many bytes             bare: the rest of a chunk, or data whose names are not known
+//! ```
+//!
+//! The image size is sent separately. It determines the number of entries and the length of each chunk.
+
+use bytes::Bytes;
+use glimpse_cache::ChunkName;
+use glimpse_registry::image::ImageId;
+
+/// Media type of an upload part that carries a delta of the data from the part's offset onward.
+pub const MEDIA_TYPE: &str = "application/vnd.glimpse.delta";
+
+/// One entry of a delta, which says where the receiver gets the data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Entry {
+    Zeros,
+    /// The chunk's bytes follow the entry.
+    Sent(ChunkName),
+    Held(ChunkName, Holder),
+    /// This many raw bytes follow, regardless of chunk boundaries.
+    Bare(u64),
+}
+
+/// Identifies a chunk by an image that contains it and its index there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Holder {
+    pub image: ImageId,
+    pub index: u32,
+}
+
+impl Entry {
+    /// Encodes the entry, without any data that follows it.
+    pub fn encode(self) -> Bytes {
+        match self {
+            Self::Zeros => vec![0],
+            Self::Sent(name) => [&[1][..], &name.0].concat(),
+            Self::Held(name, Holder { image, index }) => {
+                [&[2][..], &name.0, &image.0, &index.to_le_bytes()].concat()
+            }
+            Self::Bare(length) => [&[3][..], &length.to_le_bytes()].concat(),
+        }
+        .into()
+    }
+
+    /// Returns how many bytes of an entry follow its tag byte `first`, or `None` for an unknown tag.
+    pub fn rest(first: u8) -> Option<usize> {
+        [0, 32, 52, 8].get(usize::from(first)).copied()
+    }
+
+    /// Decodes an entry from its tag byte and its remaining bytes.
+    pub fn decode(first: u8, rest: &[u8]) -> Option<Self> {
+        if first == 0 {
+            return Some(Self::Zeros);
+        }
+        if first == 3 {
+            return Some(Self::Bare(u64::from_le_bytes(rest.try_into().ok()?)));
+        }
+        let (name, rest) = rest.split_first_chunk()?;
+        if first == 1 {
+            return Some(Self::Sent(ChunkName(*name)));
+        }
+        let (image, index) = rest.split_first_chunk()?;
+        let holder = Holder {
+            image: ImageId(*image),
+            index: u32::from_le_bytes(index.try_into().ok()?),
+        };
+        Some(Self::Held(ChunkName(*name), holder))
+    }
+}

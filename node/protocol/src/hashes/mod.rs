@@ -1,0 +1,327 @@
+//! Computes the digests of an upload on dedicated threads, because MD5 and the configured hash are the slowest part of
+//! an upload.
+//!
+//! MD5 and SHA-512 are computed in a single pass if the CPU supports it (`glimpse-digest`). Other pairs run in
+//! parallel, and another thread computes the chunk digests for the manifest. The blocking pool is not used: if it
+//! filled up with hashers waiting for data, no thread would be left for the store writes that this data is waiting on.
+
+#[cfg(test)]
+mod tests;
+
+use std::{io, thread};
+
+use bytes::Bytes;
+use glimpse_cache::{Manifest, ManifestBuilder};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
+use sha2::digest::DynDigest;
+use tokio::sync::{mpsc, oneshot};
+
+/// A value of `api.hashing_algorithm`, named as in Python's `hashlib`, which Glance uses. The variable-length hashes
+/// (`shake_128`, `shake_256`) are left out; in Glance they fail on the first upload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Algorithm {
+    /// `md5`
+    Md5,
+    /// `sha1`
+    Sha1,
+    /// `sha224`
+    Sha224,
+    /// `sha256`
+    Sha256,
+    /// `sha384`
+    Sha384,
+    /// `sha512`
+    Sha512,
+    /// `sha512_224`
+    Sha512_224,
+    /// `sha512_256`
+    Sha512_256,
+    /// `sha3_224`
+    Sha3_224,
+    /// `sha3_256`
+    Sha3_256,
+    /// `sha3_384`
+    Sha3_384,
+    /// `sha3_512`
+    Sha3_512,
+    /// `blake2b`
+    Blake2b,
+    /// `blake2s`
+    Blake2s,
+}
+
+impl Algorithm {
+    /// All supported algorithms.
+    pub const ALL: [Self; 14] = [
+        Self::Md5,
+        Self::Sha1,
+        Self::Sha224,
+        Self::Sha256,
+        Self::Sha384,
+        Self::Sha512,
+        Self::Sha512_224,
+        Self::Sha512_256,
+        Self::Sha3_224,
+        Self::Sha3_256,
+        Self::Sha3_384,
+        Self::Sha3_512,
+        Self::Blake2b,
+        Self::Blake2s,
+    ];
+
+    /// Returns the name used in the configuration and in `os_hash_algo`.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Md5 => "md5",
+            Self::Sha1 => "sha1",
+            Self::Sha224 => "sha224",
+            Self::Sha256 => "sha256",
+            Self::Sha384 => "sha384",
+            Self::Sha512 => "sha512",
+            Self::Sha512_224 => "sha512_224",
+            Self::Sha512_256 => "sha512_256",
+            Self::Sha3_224 => "sha3_224",
+            Self::Sha3_256 => "sha3_256",
+            Self::Sha3_384 => "sha3_384",
+            Self::Sha3_512 => "sha3_512",
+            Self::Blake2b => "blake2b",
+            Self::Blake2s => "blake2s",
+        }
+    }
+
+    /// Returns the length of a digest in hexadecimal digits.
+    pub const fn hex_digits(self) -> usize {
+        match self {
+            Self::Md5 => 32,
+            Self::Sha1 => 40,
+            Self::Sha224 | Self::Sha512_224 | Self::Sha3_224 => 56,
+            Self::Sha256 | Self::Sha512_256 | Self::Sha3_256 | Self::Blake2s => 64,
+            Self::Sha384 | Self::Sha3_384 => 96,
+            Self::Sha512 | Self::Sha3_512 | Self::Blake2b => 128,
+        }
+    }
+
+    /// Returns the algorithm with this name, if any.
+    pub fn parse(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|a| a.as_str() == name)
+    }
+
+    pub fn start(self) -> Box<dyn DynDigest> {
+        match self {
+            Self::Md5 => Box::new(md5::Md5::default()),
+            Self::Sha1 => Box::new(sha1::Sha1::default()),
+            Self::Sha224 => Box::new(sha2::Sha224::default()),
+            Self::Sha256 => Box::new(sha2::Sha256::default()),
+            Self::Sha384 => Box::new(sha2::Sha384::default()),
+            Self::Sha512 => Box::new(sha2::Sha512::default()),
+            Self::Sha512_224 => Box::new(sha2::Sha512_224::default()),
+            Self::Sha512_256 => Box::new(sha2::Sha512_256::default()),
+            Self::Sha3_224 => Box::new(sha3::Sha3_224::default()),
+            Self::Sha3_256 => Box::new(sha3::Sha3_256::default()),
+            Self::Sha3_384 => Box::new(sha3::Sha3_384::default()),
+            Self::Sha3_512 => Box::new(sha3::Sha3_512::default()),
+            Self::Blake2b => Box::new(blake2::Blake2b512::default()),
+            Self::Blake2s => Box::new(blake2::Blake2s256::default()),
+        }
+    }
+}
+
+/// The digests of an image's data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Digests {
+    /// The MD5 digest in hex. Empty if only the manifest was requested.
+    pub md5: String,
+    /// The digest of the configured algorithm in hex. Empty if only the manifest was requested.
+    pub hash: String,
+    /// The digest for signature verification. It uses the configured algorithm unless the signature needs another.
+    pub signed: Vec<u8>,
+    /// The digests of the individual chunks.
+    pub manifest: Manifest,
+}
+
+/// A thread that consumes pieces from a channel and produces a result when the channel closes.
+pub struct Lane<T> {
+    pieces: mpsc::Sender<Bytes>,
+    result: oneshot::Receiver<T>,
+}
+
+impl<T: Send + 'static> Lane<T> {
+    /// Maximum number of pieces queued for the thread.
+    const QUEUE: usize = 4;
+
+    fn start(
+        name: &str,
+        work: impl FnOnce(&mut dyn Iterator<Item = Bytes>) -> T + Send + 'static,
+    ) -> io::Result<Self> {
+        let (pieces, mut receiver) = mpsc::channel(Self::QUEUE);
+        let (sender, result) = oneshot::channel();
+        thread::Builder::new()
+            .name(name.to_owned())
+            .spawn(move || {
+                let value = work(&mut std::iter::from_fn(move || receiver.blocking_recv()));
+                // The receiver is gone if the upload was abandoned.
+                drop(sender.send(value));
+            })?;
+        Ok(Self { pieces, result })
+    }
+}
+
+/// Returns a thread body that computes one digest.
+fn digest(algorithm: Algorithm) -> impl FnOnce(&mut dyn Iterator<Item = Bytes>) -> Vec<u8> {
+    move |pieces| {
+        let mut digest = algorithm.start();
+        for bytes in pieces {
+            digest.update(&bytes);
+        }
+        digest.finalize().into_vec()
+    }
+}
+
+/// The one or two threads that compute MD5 and the configured hash.
+pub enum Pair {
+    Together(Lane<(Vec<u8>, Vec<u8>)>),
+    Apart {
+        md5: Lane<Vec<u8>>,
+        hash: Lane<Vec<u8>>,
+    },
+}
+
+impl Pair {
+    /// Starts the threads, using only one if both digests can be computed in a single pass.
+    pub fn start(algorithm: Algorithm) -> io::Result<Self> {
+        #[cfg(target_arch = "x86_64")]
+        if let (Algorithm::Sha512, Some(mut both)) = (algorithm, glimpse_digest::OnePass::new()) {
+            let work = move |pieces: &mut dyn Iterator<Item = Bytes>| {
+                for bytes in pieces {
+                    both.update(&bytes);
+                }
+                let (md5, sha512) = both.finish();
+                (md5.to_vec(), sha512.to_vec())
+            };
+            return Lane::start("upload-hashes", work).map(Self::Together);
+        }
+        if algorithm == Algorithm::Md5 {
+            let work = move |pieces: &mut dyn Iterator<Item = Bytes>| {
+                let md5 = digest(algorithm)(pieces);
+                (md5.clone(), md5)
+            };
+            return Lane::start("upload-hashes", work).map(Self::Together);
+        }
+        Ok(Self::Apart {
+            md5: Lane::start("upload-md5", digest(Algorithm::Md5))?,
+            hash: Lane::start("upload-hash", digest(algorithm))?,
+        })
+    }
+
+    /// Sends the next piece to the threads, waiting if a queue is full.
+    pub async fn update(&self, piece: &Bytes) -> Result<(), Stopped> {
+        match self {
+            Self::Together(lane) => send(&lane.pieces, piece).await,
+            Self::Apart { md5, hash } => {
+                send(&md5.pieces, piece).await?;
+                send(&hash.pieces, piece).await
+            }
+        }
+    }
+
+    /// Ends the input and returns the MD5 digest and the configured hash.
+    pub async fn finish(self) -> Result<(Vec<u8>, Vec<u8>), Stopped> {
+        match self {
+            Self::Together(lane) => {
+                drop(lane.pieces);
+                lane.result.await.map_err(|_| Stopped)
+            }
+            Self::Apart { md5, hash } => {
+                drop((md5.pieces, hash.pieces));
+                tokio::try_join!(md5.result, hash.result).map_err(|_| Stopped)
+            }
+        }
+    }
+}
+
+async fn send(lane: &mpsc::Sender<Bytes>, piece: &Bytes) -> Result<(), Stopped> {
+    lane.send(piece.clone()).await.map_err(|_| Stopped)
+}
+
+/// The hashing threads of one upload.
+pub struct Hashers {
+    pair: Option<Pair>,
+    /// Computes the signature's digest if it uses a different algorithm from the configured one.
+    signed: Option<Lane<Vec<u8>>>,
+    manifest: Lane<Manifest>,
+}
+
+/// A hash thread died.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("a hash thread has stopped")]
+pub struct Stopped;
+
+impl Hashers {
+    /// Starts the threads. The manifest is always computed. MD5 and `algorithm` are computed if `algorithm` is set, and
+    /// `signed` gets its own thread if it differs from `algorithm`.
+    pub fn start(algorithm: Option<Algorithm>, signed: Option<Algorithm>) -> io::Result<Self> {
+        let other = signed.filter(|_| signed != algorithm);
+        Ok(Self {
+            pair: algorithm.map(Pair::start).transpose()?,
+            signed: other
+                .map(|other| Lane::start("upload-signed", digest(other)))
+                .transpose()?,
+            manifest: Lane::start("upload-chunks", |pieces| {
+                let mut builder = ManifestBuilder::new();
+                for bytes in pieces {
+                    builder.update(&bytes);
+                }
+                builder.finish()
+            })?,
+        })
+    }
+
+    /// Sends the next piece to every thread, waiting if a queue is full.
+    pub async fn update(&self, piece: &Bytes) -> Result<(), Stopped> {
+        if let Some(pair) = &self.pair {
+            pair.update(piece).await?;
+        }
+        if let Some(signed) = &self.signed {
+            send(&signed.pieces, piece).await?;
+        }
+        send(&self.manifest.pieces, piece).await
+    }
+
+    /// Ends the input and waits for the digests.
+    pub async fn finish(self) -> Result<Digests, Stopped> {
+        // Close the channels before waiting, so that all threads can finish.
+        let Lane { pieces, result } = self.manifest;
+        drop(pieces);
+        let signed = self.signed.map(|Lane { result, .. }| result);
+        let (md5, hash) = match self.pair {
+            Some(pair) => pair.finish().await?,
+            None => Default::default(),
+        };
+        let manifest = result.await.map_err(|_| Stopped)?;
+        Ok(Digests {
+            md5: hex::encode(md5),
+            hash: hex::encode(&hash),
+            signed: match signed {
+                Some(result) => result.await.map_err(|_| Stopped)?,
+                None => hash,
+            },
+            manifest,
+        })
+    }
+}
+
+impl Serialize for Algorithm {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
+    }
+}
+
+impl<'de> Deserialize<'de> for Algorithm {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let name = String::deserialize(deserializer)?;
+        Self::parse(&name).ok_or_else(|| {
+            let known = Self::ALL.map(Self::as_str).join(", ");
+            D::Error::custom(format!("{name:?} is no hash: {known}"))
+        })
+    }
+}

@@ -1,0 +1,16 @@
+//! What nodes, edges and clients must agree on: image attributes, list queries, hashes, and the formats of chunk
+//! batches, deltas and boot sets.
+
+pub mod attribute;
+pub mod batch;
+pub mod boot_set;
+pub mod chunk_use;
+pub mod delta;
+pub mod etag;
+pub mod expected;
+pub mod hashes;
+pub mod image_format;
+pub mod list_query;
+pub mod properties;
+pub mod rendezvous;
+pub mod tickets;

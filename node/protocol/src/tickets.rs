@@ -1,0 +1,12 @@
+//! The header and the limit of invalidation tickets.
+//!
+//! A node gives an edge a ticket with each authorization, and later reports which tickets a change has revoked.
+
+use http::HeaderName;
+
+/// The header that requests a ticket (with the value `?1`) and carries it in the response.
+pub const HEADER: HeaderName = HeaderName::from_static("glimpse-ticket");
+
+/// Maximum number of tickets per stream. This limit, the body size limit and the heartbeat interval below are not
+/// configurable, because edges rely on them.
+pub const MOST_TICKETS: usize = 1024;

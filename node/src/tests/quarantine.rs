@@ -1,0 +1,108 @@
+//! Tests that the reaper deletes an object that its image does not refer to only if the object is quarantined and no
+//! other image needs it.
+
+use std::{
+    fs,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use glimpse_registry::{command::ImageData, image::ImageId};
+use glimpse_store::{
+    StoreError,
+    layers::{Call, Layer, Operation, around},
+    testing::put,
+};
+use glimpse_workers::Worker as _;
+
+use super::rig::Rig;
+
+/// Returns a queued image with an object under its id.
+async fn with_leftover(rig: &Rig) -> ImageId {
+    let id = rig.image().await;
+    put(rig.store(), &id.to_string(), None, &"data".into(), 4)
+        .await
+        .unwrap();
+    id
+}
+
+#[tokio::test]
+async fn an_incomplete_copy_in_quarantine_does_not_count_as_saved() {
+    let rig = Rig::new();
+    let (id, named) = (
+        with_leftover(&rig).await,
+        rig.app.stores.get("local").unwrap(),
+    );
+    for _ in 0..2 {
+        assert!(rig.app.quarantine(named, id).await.unwrap());
+        assert_eq!(rig.quarantined(), ["data"]);
+    }
+    let files = fs::read_dir(rig.dir.path().join("images")).unwrap();
+    let mut paths = files.map(|entry| entry.unwrap().path());
+    let copy = paths.find(|path| !rig.files().contains(path)).unwrap();
+    fs::remove_file(&copy).unwrap();
+    fs::write(&copy, "da").unwrap();
+    rig.app.quarantine(named, id).await.unwrap_err();
+}
+
+/// Denies the first `stat`.
+#[derive(Default)]
+struct DeniesOnce(AtomicBool);
+
+#[async_trait::async_trait]
+impl Layer for DeniesOnce {
+    async fn once<T: Send>(
+        &self,
+        operation: Operation,
+        call: Call<'_, T>,
+    ) -> Result<T, StoreError> {
+        match operation == Operation::Stat && !self.0.swap(true, Ordering::Relaxed) {
+            true => Err(StoreError::Denied("the token has expired".to_owned())),
+            false => call.await,
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_object_that_could_not_be_examined_is_not_released_for_deletion() {
+    let rig = Rig::over(
+        |store| around(store, Arc::new(DeniesOnce::default())),
+        |_| (),
+    );
+    let (id, named) = (
+        with_leftover(&rig).await,
+        rig.app.stores.get("local").unwrap(),
+    );
+    rig.app.quarantine(named, id).await.unwrap_err();
+    assert!(rig.app.quarantine(named, id).await.unwrap());
+    assert_eq!(rig.quarantined(), ["data"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_search_for_orphans_spares_a_deleted_images_object_that_another_image_names() {
+    let rig = Rig::new();
+    let (registry, first) = (&rig.app.registry, with_leftover(&rig).await);
+    let (url, second) = (
+        rig.store().urls(&first.to_string()).unwrap().remove(0),
+        rig.image().await,
+    );
+    rig.put(second, "data").await.unwrap();
+    let record = rig.record(second);
+    let mut data = ImageData::of(&record);
+    data.locations
+        .push(rig.app.stores.get("local").unwrap().location(url));
+    let attributes = record.attributes.clone();
+    registry
+        .set_data(second, record.version, attributes, data, None)
+        .await
+        .unwrap();
+    registry.delete_image(first, None).await.unwrap();
+
+    let mut reaper = rig.reaper();
+    for _ in 0..3 {
+        reaper.step().await.unwrap();
+    }
+    assert_eq!(rig.files().len(), 2);
+}

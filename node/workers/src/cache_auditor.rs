@@ -1,0 +1,299 @@
+//! The cache auditor, which verifies the chunks in the cache's memory against their digests even if no client reads
+//! them. Damage is thus found within `cache.audit_interval`, and readers do not have to wait for a check because the
+//! last one is too old.
+//!
+//! The auditor walks through all cache slots at an even pace. It yields to clients that are waiting for a chunk, as
+//! long as it can still finish within the interval. It never exceeds `cache.audit_rate` bytes per second, and logs a
+//! warning if that rate is too low.
+//!
+//! Each walk also reads a different share of the chunks that are only on disk, so that all are covered within
+//! `cache.cold_audit_interval`.
+
+use std::{sync::Arc, time::Duration};
+
+use glimpse_cache::Reach;
+use glimpse_config::CacheConfig;
+use glimpse_data::services::Services;
+use glimpse_registry::image::Timestamp;
+use tokio::time::Instant;
+
+use crate::{Pace, Progress, Report, StepError, Work, Worker, breaks};
+
+/// The minimum time between batches. All slots that become due in this time are audited together.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Maximum number of slots per batch. The byte limit is not enough, because most slots may have nothing in memory.
+const PLACES: u32 = 4096;
+
+/// The fraction of the audit interval in which a walk is planned to finish.
+const PLANNED: f64 = 0.75;
+
+/// The worker that verifies cached chunks.
+pub struct CacheAuditor {
+    services: Arc<Services>,
+    walk: Walk,
+    /// Rate limit in bytes per second.
+    rate: u64,
+    /// The number of walks over which the on-disk chunks are spread, or 0 if they are never read.
+    rounds: u64,
+    /// The number of this process's first walk. It is derived from the clock, so that a restart does not begin with the
+    /// same share again.
+    first_round: u64,
+    passes: u64,
+    last_pass: Option<Timestamp>,
+    too_slow: bool,
+}
+
+impl CacheAuditor {
+    /// Creates the auditor for this node's cache. Returns `None` if auditing is disabled.
+    pub fn from_services(services: Arc<Services>) -> Option<Self> {
+        let CacheConfig {
+            audit_interval,
+            audit_rate,
+            cold_audit_interval,
+            ..
+        } = services.config.cache;
+        // With an interval of zero, every read verifies its chunk anyway.
+        let wanted = !audit_interval.is_zero() && audit_rate > 0;
+        let walks_in = |time: Duration| time.div_duration_f64(audit_interval);
+        wanted.then(|| Self {
+            rounds: walks_in(cold_audit_interval).ceil() as u64,
+            first_round: (walks_in(Duration::from_micros(services.registry.clock().0)) / PLANNED)
+                as u64,
+            services,
+            walk: Walk::new(audit_interval, Instant::now()),
+            rate: audit_rate,
+            passes: 0,
+            last_pass: None,
+            too_slow: false,
+        })
+    }
+
+    /// Audits up to `due` slots, stopping early at the rate limit. Returns the number of bytes audited.
+    async fn audit(&mut self, due: u32) -> u64 {
+        let cache = Arc::clone(&self.services.cache);
+        let first = self.walk.next;
+        let (round, rounds) = (self.first_round + self.passes, self.rounds);
+        let reach = move |place: u32| match (round + u64::from(place)).checked_rem(rounds) {
+            Some(0) => Reach::Disk,
+            Some(_) | None => Reach::Memory,
+        };
+        let most = self.rate as f64 * PAUSE.as_secs_f64();
+        let audited = breaks::compute(move || {
+            let (mut done, mut bytes) = (0, 0);
+            while done < due.min(PLACES) && (bytes as f64) < most {
+                bytes += u64::from(cache.audit(first + done, reach(first + done)));
+                done += 1;
+            }
+            (done, bytes)
+        });
+        // The task can fail if the runtime is shutting down.
+        let (done, bytes) = audited.await.unwrap_or_default();
+        self.walk.next += done;
+        bytes
+    }
+
+    /// Updates the walk duration metric, and logs a warning when a walk starts to exceed the interval.
+    fn tell(&mut self, now: Instant) {
+        let takes = self.walk.takes(now);
+        let seconds = i64::try_from(takes.as_secs()).unwrap_or(i64::MAX);
+        self.services.metrics.cache_audit_walk.set(seconds);
+        let too_slow = takes > self.walk.interval;
+        if too_slow && !self.too_slow {
+            tracing::warn!(
+                "the cache is not audited within cache.audit_interval: cache.audit_rate is too low for what is in memory"
+            );
+        }
+        self.too_slow = too_slow;
+    }
+}
+
+impl Worker for CacheAuditor {
+    const NAME: &'static str = "cache-auditor";
+
+    async fn step(&mut self) -> Result<Progress, StepError> {
+        let now = Instant::now();
+        let (cache, begun) = (&self.services.cache, self.walk.begun);
+        let due = self.walk.due(now, cache.places(), || cache.is_waited_for());
+        if self.walk.begun != begun {
+            self.passes += 1;
+            self.last_pass = Some(self.services.registry.clock());
+        }
+        let bytes = match due {
+            0 => 0,
+            due => self.audit(due).await,
+        };
+        self.tell(now);
+        Ok(match bytes {
+            0 => Progress::Idle,
+            bytes => Progress::Did(Work { bytes, items: 0 }),
+        })
+    }
+
+    async fn wait(&mut self) {
+        tokio::time::sleep(PAUSE).await;
+    }
+
+    fn pace(&self) -> Pace {
+        Pace {
+            rate: Some(self.rate),
+            ..Pace::default()
+        }
+    }
+
+    fn report(&self) -> Report {
+        let cache = &self.services.cache;
+        // A damaged chunk is evicted as soon as the auditor or a reader finds it, and fetched again on demand, so it
+        // counts as repaired.
+        let damaged = cache.stats().corrupt_slots;
+        Report {
+            passes: self.passes,
+            last_pass: self.last_pass,
+            cursor: Some(format!("place {} of {}", self.walk.next, cache.places())),
+            found: damaged,
+            healed: damaged,
+            ..Report::default()
+        }
+    }
+}
+
+/// Schedules repeated walks through a growing set of cache slots. Each walk is planned to take three quarters of the
+/// interval. Every slot is therefore visited at least once per interval, provided that no visit is delayed by more than
+/// the remaining quarter.
+struct Walk {
+    interval: Duration,
+    begun: Instant,
+    /// The next slot to audit.
+    next: u32,
+    /// When the last batch was scheduled.
+    at: Instant,
+    /// How long this walk has yielded to clients.
+    waited: Duration,
+    /// The duration of the previous walk.
+    took: Duration,
+}
+
+impl Walk {
+    fn new(interval: Duration, now: Instant) -> Self {
+        Self {
+            interval,
+            begun: now,
+            next: 0,
+            at: now,
+            waited: Duration::ZERO,
+            took: Duration::ZERO,
+        }
+    }
+
+    /// Returns how many slots are due for an audit. Returns 0 while clients have priority and there is time to spare.
+    fn due(&mut self, now: Instant, places: u32, others_first: impl Fn() -> bool) -> u32 {
+        let planned = self.interval.mul_f64(PLANNED);
+        let end = self.begun + planned;
+        if now >= end && self.next >= places {
+            *self = Self {
+                took: now - self.begun,
+                ..Self::new(self.interval, now)
+            };
+            return 0;
+        }
+        let left = places.saturating_sub(self.next);
+        let due = match now < end {
+            // Spread the remaining slots over the remaining time.
+            true => {
+                let part = (now - self.at).as_secs_f64() / (end - self.at).as_secs_f64();
+                (f64::from(left) * part) as u32
+            }
+            false => left,
+        };
+        if due == 0 {
+            return 0;
+        }
+        let late = now.saturating_duration_since(end) + self.took.saturating_sub(planned);
+        if self.waited + late + PAUSE < self.interval / 4 && others_first() {
+            self.waited += PAUSE;
+            return 0;
+        }
+        self.at = now;
+        due
+    }
+
+    /// Returns the duration of the previous walk, or of the current one if it is already longer.
+    fn takes(&self, now: Instant) -> Duration {
+        self.took.max(now - self.begun)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Simulates walks. Returns the longest time that a slot waited for a visit, counted from its creation or its last
+    /// visit, and the largest batch.
+    fn longest(interval: Duration, places: impl Fn(u32) -> u32, busy: bool) -> (Duration, u32) {
+        let begun = Instant::now();
+        let mut walk = Walk::new(interval, begun);
+        let (mut visited, mut now) = (Vec::new(), begun);
+        let (mut longest, mut most) = (Duration::ZERO, 0);
+        for step in 0..3000 {
+            now = begun + PAUSE * step;
+            visited.resize(places(step) as usize, now);
+            let due = walk.due(now, places(step), || busy);
+            most = most.max(due);
+            for place in walk.next..walk.next + due {
+                let before = std::mem::replace(&mut visited[place as usize], now);
+                longest = longest.max(now - before);
+            }
+            walk.next += due;
+        }
+        let overdue = visited.iter().map(|before| now - *before);
+        (longest.max(overdue.max().unwrap_or_default()), most)
+    }
+
+    #[test]
+    fn every_place_is_visited_within_the_interval_whoever_comes_first_and_however_they_grow() {
+        let interval = Duration::from_secs(60);
+        for busy in [false, true] {
+            for late in [0, 100, 300, 449, 451, 1000] {
+                for (few, many) in [(0, 1), (1, 5000), (300, 301), (4000, 4000)] {
+                    let places = |step| if step < late { few } else { many };
+                    let (longest, _) = longest(interval, places, busy);
+                    assert!(
+                        longest <= interval,
+                        "{busy} {late} {few} {many}: {longest:?}"
+                    );
+                    assert!(
+                        longest > interval / 2,
+                        "{busy} {late} {few} {many}: {longest:?}"
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn visits_are_spread_evenly_over_the_walk() {
+        let (_, most) = longest(Duration::from_secs(60), |_| 4500, false);
+        assert!(
+            (10..=12).contains(&most),
+            "{most} in one go, and 10 on the average"
+        );
+    }
+
+    #[test]
+    fn a_walk_that_takes_too_long_shows_before_it_ends_and_until_one_does_not() {
+        let (interval, begun) = (Duration::from_secs(60), Instant::now());
+        let mut walk = Walk::new(interval, begun);
+        let after = |seconds| begun + Duration::from_secs(seconds);
+        assert_eq!(walk.due(after(100), 10, || false), 10);
+        // The rate limit allowed only one slot.
+        walk.next += 1;
+        assert_eq!(walk.takes(after(100)), Duration::from_secs(100));
+        assert_eq!(walk.due(after(200), 10, || true), 9, "it cannot give way");
+        walk.next += 9;
+        assert_eq!(walk.due(after(200), 10, || false), 0);
+        assert_eq!(walk.takes(after(201)), Duration::from_secs(200));
+        walk.next = 10;
+        walk.due(after(245), 10, || false);
+        assert_eq!(walk.takes(after(245)), Duration::from_secs(45));
+    }
+}

@@ -1,0 +1,186 @@
+//! Leases for singleton tasks, which only one node of a cluster may run at a time. The owner holds a lease in the
+//! registry and stops before it expires.
+//!
+//! To take over, another node must see the lease stay unrenewed for its full duration, measured by a monotonic clock.
+//! Wall clocks cannot prove that the owner is gone.
+
+use std::{pin::pin, time::Duration};
+
+use glimpse_config::Config;
+use glimpse_registry::{Error, Registry, cluster, outcome::Rejection};
+use glimpse_replication::planted::is_planted;
+use tokio::time::{Instant, timeout_at};
+
+use crate::StepError;
+
+/// Which other nodes may compete for a lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Company {
+    Alone,
+    /// Any other node started on the same database. There may be none.
+    Database,
+    Cluster,
+}
+
+impl Company {
+    pub(crate) fn of(config: &Config) -> Self {
+        match (config.is_alone(), config.cluster.listen.is_empty()) {
+            (true, _) => Self::Alone,
+            (false, true) => Self::Database,
+            (false, false) => Self::Cluster,
+        }
+    }
+}
+
+/// This node's handle on the lease of one singleton task.
+pub(crate) struct Duty {
+    name: String,
+    /// The lease duration, or `None` for a standalone node, which always runs every singleton task.
+    lease: Option<Duration>,
+    /// Whether to take over immediately from an earlier process of the same node, as a standalone node would.
+    inherits: bool,
+    until: Option<Instant>,
+    /// Another process's lease as last seen, and since when it has been unchanged.
+    others: Option<(cluster::Duty, Instant)>,
+}
+
+impl Duty {
+    /// Creates a handle for a lease that has not been acquired yet.
+    pub(crate) fn new(name: impl Into<String>, lease: Option<Duration>) -> Self {
+        Self {
+            name: name.into(),
+            lease,
+            inherits: false,
+            until: None,
+            others: None,
+        }
+    }
+
+    /// Creates a handle for an unacquired lease, using the node's configuration.
+    pub(crate) fn on(config: &Config, name: &str) -> Self {
+        Self::among(name, Company::of(config), config.workers.duty_lease)
+    }
+
+    /// Creates a handle for an unacquired lease, for a node with the given competitors.
+    pub(crate) fn among(name: impl Into<String>, company: Company, lease: Duration) -> Self {
+        Self {
+            inherits: company == Company::Database,
+            ..Self::new(name, (company != Company::Alone).then_some(lease))
+        }
+    }
+
+    /// Returns true if this node still holds the lease.
+    pub(crate) fn is_held(&self) -> bool {
+        let goes_on = |until| Instant::now() < until || is_planted("an owner goes on for ever");
+        self.lease.is_none() || self.until.is_some_and(goes_on)
+    }
+
+    /// Returns the lease duration, or `None` on a standalone node.
+    pub(crate) const fn lease(&self) -> Option<Duration> {
+        self.lease
+    }
+
+    /// Returns the time at which this node must stop working under the lease. A standalone node has no such deadline
+    /// and gets `None`.
+    pub(crate) fn until(&self) -> Option<Instant> {
+        self.until
+    }
+
+    /// Runs `work`, renewing the lease as needed. If the lease is lost, cancels the work and returns `None`.
+    pub(crate) async fn during<T>(
+        &mut self,
+        registry: &Registry,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
+        let Some(lease) = self.lease else {
+            return Some(work.await);
+        };
+        let mut work = pin!(work);
+        loop {
+            let until = self.until.filter(|_| self.is_held())?;
+            if let Ok(done) = timeout_at(until - lease / 4, &mut work).await {
+                return Some(done);
+            }
+            timeout_at(until, self.take(registry)).await.ok()?.ok()?;
+        }
+    }
+
+    /// Acquires the lease if it is free, or renews it if it is about to expire. Returns true if this node holds it.
+    pub(crate) async fn take(&mut self, registry: &Registry) -> Result<bool, StepError> {
+        let Some(lease) = self.lease else {
+            return Ok(true);
+        };
+        let begun = Instant::now();
+        if self.until.is_some_and(|until| begun + lease / 4 < until) {
+            return Ok(true);
+        }
+        let known = registry.read_local().cluster()?;
+        let another = |duty: &cluster::Duty| {
+            duty.name == self.name && duty.incarnation != registry.incarnation()
+        };
+        let mut stood_still = None;
+        if let Some(other) = known.duties.into_iter().find(another) {
+            let since = match &self.others {
+                Some((seen, since)) if *seen == other => *since,
+                Some(_) | None => begun,
+            };
+            stood_still = Some(other.lease_until);
+            let is_inherited = self.inherits && other.node == registry.node();
+            self.others = Some((other, since));
+            if begun < since + lease && !is_inherited {
+                self.until = None;
+                return Ok(false);
+            }
+        }
+        match registry.take_duty(&self.name, lease, stood_still).await {
+            Ok(()) => {
+                // Stop a quarter of the lease early, to allow for clock drift.
+                self.until = Some(begun + lease * 3 / 4);
+                Ok(true)
+            }
+            Err(Error::Rejected(Rejection::DutyHeld)) => {
+                self.until = None;
+                Ok(false)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use glimpse_registry::{cluster::ClusterCommand, command::Command};
+    use glimpse_tests::eventually;
+
+    use super::*;
+    use glimpse_data::testing::Fixture;
+
+    #[tokio::test]
+    async fn work_renews_its_lease_and_ends_with_it() {
+        let (rig, lease) = (Fixture::open(), Duration::from_secs(3600));
+        let (registry, mut duty) = (&rig.services.registry, Duty::new("any", Some(lease)));
+        let held = || registry.read_local().cluster().unwrap().duties.remove(0);
+        assert!(duty.take(registry).await.unwrap());
+        let (first, soon) = (held(), Some(Instant::now() + lease / 4));
+
+        duty.until = soon;
+        let work = eventually("a new lease", async || (held() != first).then_some(()));
+        assert_eq!(duty.during(registry, work).await, Some(()));
+
+        let taken = ClusterCommand::TakeDuty {
+            duty: cluster::Duty {
+                incarnation: 99,
+                ..held()
+            },
+            stood_still: Some(held().lease_until),
+        };
+        registry.propose(Command::Cluster(taken)).await.unwrap();
+        duty.until = soon;
+        assert_eq!(duty.during(registry, pending::<()>()).await, None);
+
+        duty.until = Some(Instant::now());
+        assert_eq!(duty.during(registry, async {}).await, None);
+    }
+}

@@ -1,0 +1,85 @@
+//! The status that a worker reports. It is the single source for `glimpse worker`, `glimpse doctor` and the metrics.
+
+use std::time::Duration;
+
+use glimpse_host::timestamp;
+use glimpse_registry::image::Timestamp;
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::Value;
+
+/// A problem found by a worker, shown as one line by `glimpse doctor` or a dry run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finding {
+    /// The affected object, for example "image 1f0c… in store local".
+    pub subject: String,
+    /// A description of the problem.
+    pub wrong: String,
+    /// What the worker would do about the problem, or what the operator has to do.
+    pub remedy: String,
+}
+
+impl Finding {
+    /// Formats the subject of a finding about an image's copies in a store.
+    pub(crate) fn of_copy(image: impl std::fmt::Display, store: &str) -> String {
+        format!("image {image} in store {store}")
+    }
+
+    /// Creates a finding from its subject, problem and remedy.
+    pub fn new(
+        subject: impl Into<String>,
+        wrong: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
+        Self {
+            subject: subject.into(),
+            wrong: wrong.into(),
+            remedy: remedy.into(),
+        }
+    }
+}
+
+/// A worker's progress. Fields that do not apply to the worker keep their defaults. Times come from `Registry::clock`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct Report {
+    /// The number of completed passes.
+    pub passes: u64,
+    /// When the last pass ended.
+    #[serde(serialize_with = "as_text")]
+    pub last_pass: Option<Timestamp>,
+    /// When the next scheduled pass starts.
+    #[serde(serialize_with = "as_text")]
+    pub next_pass: Option<Timestamp>,
+    /// The position of the current pass.
+    pub cursor: Option<String>,
+    /// The number of problems or work items found. It only increases, but may reset when the process restarts.
+    pub found: u64,
+    /// The number of items resolved. It only increases, but may reset when the process restarts.
+    pub healed: u64,
+    /// The number of items waiting for the worker.
+    pub backlog: u64,
+    /// Since when the oldest item in the backlog has been waiting.
+    #[serde(serialize_with = "as_text")]
+    pub backlog_since: Option<Timestamp>,
+    /// The number of items that fail repeatedly (see [`Retries::tell`](crate::Retries::tell)).
+    pub quarantined: u64,
+    /// The current problems and, in a dry run, the actions that would have been taken.
+    pub findings: Vec<Finding>,
+    /// Additional worker-specific information.
+    #[serde(skip_serializing_if = "Value::is_null")]
+    pub details: Value,
+}
+
+impl Report {
+    /// Maximum number of findings shown per worker; the runner drops the rest. Not configurable, because it only limits
+    /// output meant for people.
+    pub const MOST_FINDINGS: usize = 100;
+
+    /// Returns how long the oldest backlog item has waited. The age keeps growing while the worker is paused or stuck.
+    pub fn backlog_age(&self, now: Timestamp) -> Duration {
+        now.since(self.backlog_since.unwrap_or(now))
+    }
+}
+
+fn as_text<S: Serializer>(time: &Option<Timestamp>, serializer: S) -> Result<S::Ok, S::Error> {
+    time.map(timestamp::text).serialize(serializer)
+}

@@ -1,0 +1,212 @@
+//! The importer runs the registry's import tasks as jobs, up to a concurrency limit, and expires the records of
+//! finished tasks. Tasks left unfinished by a killed process are resumed by the next one.
+
+use std::sync::Arc;
+
+use glimpse_data::services::Services;
+use glimpse_registry::{
+    View,
+    cluster::Node,
+    task::{Task, TaskKind},
+};
+use glimpse_store::Listed;
+use tokio::{
+    task::JoinSet,
+    time::{Duration, Instant},
+};
+
+use crate::{Progress, Report, StepError, Worker, jobs::Job};
+
+/// How often to poll for tasks. A task created on this node wakes the importer immediately. Not configurable; the
+/// reaper polls as often and as cheaply.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of task records to expire in one step.
+const BATCH: usize = 256;
+
+/// The worker that runs import jobs. Dropping it aborts its jobs as if the process were killed, and the next process
+/// resumes them.
+pub struct Importer {
+    services: Arc<Services>,
+    jobs: JoinSet<()>,
+    next_sweep: Instant,
+    /// Staged files that the last sweep found to be unused.
+    suspects: Vec<Listed>,
+    /// In this report, a pass is a sweep of staging, and the backlog is the open tasks of all nodes.
+    report: Report,
+}
+
+impl Importer {
+    /// Creates an importer with no running jobs.
+    pub fn from_services(services: Arc<Services>) -> Self {
+        Self {
+            services,
+            jobs: JoinSet::new(),
+            next_sweep: Instant::now(),
+            suspects: Vec::new(),
+            report: Report::default(),
+        }
+    }
+
+    fn start(&mut self) -> Result<(), StepError> {
+        while let Some(ended) = self.jobs.try_join_next() {
+            if let Err(error) = ended {
+                tracing::error!(%error, "a job died");
+            }
+        }
+        let last = self.services.registry.read_local();
+        let is_open = |id| last.task(id).ok()?.map(|task| task.is_open());
+        self.services.data.jobs.forget_callers(is_open);
+        let open = last.open_tasks()?;
+        self.report.backlog = open.len() as u64;
+        self.report.backlog_since = open.iter().map(|task| task.created_at).min();
+        if open.is_empty() {
+            return Ok(());
+        }
+        let view = self.services.registry.read_local();
+        for task in open {
+            let config = &self.services.config;
+            let most = match task.made.kind {
+                TaskKind::LocationImport => config.locations.concurrency,
+                TaskKind::ApiImageImport | TaskKind::Import => config.import.concurrent_jobs,
+            };
+            // Leave a slot for other projects, so that one project's slow sources cannot block them.
+            let jobs = &self.services.data.jobs;
+            let of_project = jobs.running_of(task.made.kind, task.made.owner.as_deref());
+            if jobs.running(task.made.kind) >= most || most > 1 && of_project + 1 >= most {
+                continue;
+            }
+            let node = self.services.registry.node();
+            if !may_begin(&task, node, view.time().0) || !has_data(&view, &task, node)? {
+                continue;
+            }
+            if let Some(job) = Job::new(&self.services, &task) {
+                self.jobs.spawn(job.run());
+            }
+        }
+        Ok(())
+    }
+
+    async fn expire(&self) -> Result<(), StepError> {
+        let registry = &self.services.registry;
+        let expired = registry
+            .read_local()
+            .expired_tasks(registry.clock(), BATCH)?;
+        for task in expired {
+            registry.expire_task(task.id).await?;
+        }
+        Ok(())
+    }
+
+    /// Quarantines the staged files that the next sweep removes, unless their image has data or was deleted. A file that
+    /// cannot be quarantined is not removed.
+    async fn quarantine_suspects(&mut self) -> Result<(), StepError> {
+        for suspect in std::mem::take(&mut self.suspects) {
+            if let Ok(id) = suspect.key.parse()
+                && (self.services.registry.image_local(id)?)
+                    .is_none_or(|image| image.locations.is_empty())
+                && !matches!(
+                    self.services
+                        .quarantine(&self.services.staging.named, id)
+                        .await,
+                    Ok(true)
+                )
+            {
+                continue;
+            }
+            self.suspects.push(suspect);
+        }
+        Ok(())
+    }
+
+    async fn sweep(&mut self) -> Result<(), StepError> {
+        if self.next_sweep > Instant::now() {
+            return Ok(());
+        }
+        // Do one linearizable read, so that local reads during the sweep are at least as recent.
+        drop(self.services.registry.read().await?);
+        let staging = self.services.staging.clone();
+        let unfinished = staging.named.store.remove_unfinished().await;
+        let unfinished = unfinished.map_err(|error| StepError::store("staging", error))?;
+        self.quarantine_suspects().await?;
+        let registry = &self.services.registry;
+        let max_age = self.services.config.limits.resumable_max_age;
+        let removed = staging
+            .sweep(|| registry.read_local(), max_age, &mut self.suspects)
+            .await?;
+        if unfinished + removed > 0 {
+            tracing::info!(
+                unfinished,
+                removed,
+                "removed staged files that nobody needs"
+            );
+        }
+        let (now, mut interval) = (
+            registry.clock(),
+            self.services.config.workers.reaper.sweep_interval,
+        );
+        if !self.suspects.is_empty() {
+            // Recheck soon: the files take space that uploads need, and no other node is involved.
+            interval = interval.min(INTERVAL);
+        }
+        self.next_sweep = Instant::now() + interval;
+        let report = &mut self.report;
+        report.passes += 1;
+        report.last_pass = Some(now);
+        report.next_pass = Some(now.plus(interval));
+        report.found += (unfinished + removed) as u64;
+        report.healed = report.found;
+        Ok(())
+    }
+}
+
+/// Returns true if this node may try to claim the task: it is unclaimed, belongs to this node, or its lease has
+/// expired. The registry makes the final decision.
+fn may_begin(task: &Task, node: u64, now: u64) -> bool {
+    let run = &task.run;
+    run.incarnation == 0 || run.node == node || now > run.lease_until.0
+}
+
+/// Returns false if the task's data is staged on another node. If that node has been removed, returns true so that any
+/// node can fail the task.
+fn has_data(view: &View, task: &Task, node: u64) -> Result<bool, glimpse_registry::Error> {
+    let image = view.image(task.image)?;
+    let import = image.as_ref().and_then(|image| image.import.as_ref());
+    let staged = import.and_then(|import| import.staged.as_ref());
+    let Some(staged) = staged.filter(|staged| staged.node != node) else {
+        return Ok(true);
+    };
+    let gone = |known: &Node| known.raft_id == staged.node && known.removed;
+    Ok(view.cluster()?.nodes.iter().any(gone))
+}
+
+impl Worker for Importer {
+    const NAME: &'static str = "importer";
+
+    async fn step(&mut self) -> Result<Progress, StepError> {
+        let results = [self.sweep().await, self.start(), self.expire().await];
+        results.into_iter().collect::<Result<(), _>>()?;
+        Ok(Progress::Idle)
+    }
+
+    async fn wait(&mut self) {
+        tokio::select! {
+            () = tokio::time::sleep(INTERVAL) => {}
+            () = self.woken() => {}
+        }
+    }
+
+    async fn woken(&mut self) {
+        self.services.data.jobs.wake.notified().await;
+    }
+
+    fn hurry(&mut self) {
+        self.next_sweep = Instant::now();
+    }
+
+    fn report(&self) -> Report {
+        Report {
+            details: serde_json::json!({"jobs": self.jobs.len()}),
+            ..self.report.clone()
+        }
+    }
+}

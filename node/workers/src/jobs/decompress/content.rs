@@ -1,0 +1,214 @@
+//! Uses the first bytes of the data to distinguish disks from archives, compressed data, kernels and ramdisks.
+
+use std::{fs::File, io::Read, path::PathBuf};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use lzma_rust2::LzmaReader;
+
+use super::{
+    Body,
+    codec::{Codec, Decoder, MAX_XZ_MEMORY_KIB},
+    message, read_at_most,
+};
+
+/// Every magic number lies within this many bytes.
+pub(super) const MAGIC_BYTES: u64 = 1024;
+/// Enough compressed input to decode [`MAGIC_BYTES`]: bzip2 needs a whole block of up to 900 kB.
+const COMPRESSED_HEAD_BYTES: u64 = 1 << 20;
+
+/// Offset and magic number of kernels and ramdisks.
+const BOOT_FILES: [(usize, &[u8]); 10] = [
+    // Linux for x86, arm64, RISC-V and 32-bit ARM, and with the EFI decompressor.
+    (514, b"HdrS"),
+    (56, b"ARM\x64"),
+    (56, b"RSC\x05"),
+    (36, b"\x18\x28\x6f\x01"),
+    (0, b"MZ\0\0zimg"),
+    (0, b"\x7fELF"),
+    // U-Boot.
+    (0, b"\x27\x05\x19\x56"),
+    // cpio.
+    (0, b"070701"),
+    (0, b"070702"),
+    (0, b"070707"),
+];
+
+/// The magic number of the legacy lz4 format, which `lz4 -l` writes and Linux reads.
+const LEGACY_LZ4: &[u8] = b"\x02\x21\x4c\x18";
+
+/// Offset, magic number and name of the compressed formats that have no decoder here.
+const UNSUPPORTED: [(usize, &[u8], &str); 11] = [
+    (0, b"7z\xbc\xaf\x27\x1c", "7z"),
+    (0, b"Rar!\x1a\x07", "rar"),
+    (0, b"\x04\x22\x4d\x18", "lz4"),
+    (0, LEGACY_LZ4, "lz4"),
+    (0, b"LZIP\x01", "lzip"),
+    (0, b"\x89LZO\0", "lzop"),
+    (0, b"\x1f\x9d\x90", "compress"),
+    (2, b"-lh0-", "lha"),
+    (2, b"-lh5-", "lha"),
+    (2, b"-lh6-", "lha"),
+    (2, b"-lh7-", "lha"),
+];
+
+/// What the first bytes of imported data show it to be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Content {
+    /// Unrecognized data, which is assumed to be a disk.
+    Plain,
+    /// A kernel or a ramdisk.
+    BootFile,
+    Compressed(Codec),
+    Zip,
+    Tar,
+    /// The name of a compressed format that has no decoder.
+    Unsupported(&'static str),
+}
+
+impl Content {
+    /// Classifies a file. A compressed kernel or ramdisk is a [`Self::BootFile`].
+    pub(crate) async fn from_file(path: PathBuf) -> Result<Self, String> {
+        let head = blocking(move || read_at_most(&mut File::open(path)?, COMPRESSED_HEAD_BYTES));
+        let head = head.await?.map_err(|error| message(&error))?;
+        blocking(move || Self::from_head(&head)).await
+    }
+
+    /// Classifies a body as [`Self::from_file`] does a file, and returns the whole body again.
+    pub(crate) async fn from_body(body: Body<'_>) -> Result<(Self, Body<'_>), String> {
+        let mut body = body.fuse();
+        let mut head = Vec::new();
+        loop {
+            let wanted = if Codec::from_magic(&head).is_some() || is_lzma(&head) {
+                COMPRESSED_HEAD_BYTES
+            } else {
+                MAGIC_BYTES
+            };
+            if head.len() as u64 >= wanted {
+                break;
+            }
+            let Some(piece) = body.next().await else {
+                break;
+            };
+            head.extend_from_slice(&piece?);
+        }
+        let head = Bytes::from(head);
+        let first = stream::iter((!head.is_empty()).then(|| Ok::<_, String>(head.clone())));
+        let content = blocking(move || Self::from_head(&head)).await?;
+        Ok((content, first.chain(body).boxed()))
+    }
+
+    /// Returns the reason why this content cannot be stored as a disk, or `None` if it can.
+    pub(crate) fn refusal(self) -> Option<String> {
+        let name = match self {
+            Self::Plain | Self::BootFile => return None,
+            Self::Unsupported(name) => {
+                return Some(format!(
+                    "The data is compressed with {name}, which image_decompression in import.plugins cannot expand. \
+                     Expand it before the import, or set container_format to compressed."
+                ));
+            }
+            Self::Compressed(codec) => codec.name(),
+            Self::Zip => "zip",
+            Self::Tar => "tar",
+        };
+        Some(format!(
+            "The data is in {name} format and is not a disk. To expand it, import.plugins must list image_decompression, \
+             before any image_conversion. To store it unchanged, set container_format to compressed."
+        ))
+    }
+
+    /// Classifies the outermost layer only.
+    pub(super) fn from_magic(head: &[u8]) -> Self {
+        let has =
+            |at: usize, magic: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(magic));
+        if has(257, b"ustar\0") || has(257, b"ustar  \0") || has_tar_checksum(head) {
+            Self::Tar
+        } else if let Some(codec) = Codec::from_magic(head) {
+            Self::Compressed(codec)
+        } else if has(0, b"PK\x03\x04") {
+            Self::Zip
+        } else if let Some(&(_, _, name)) = UNSUPPORTED.iter().find(|row| has(row.0, row.1)) {
+            Self::Unsupported(name)
+        } else if is_lzma(head) {
+            Self::Unsupported("lzma")
+        } else if BOOT_FILES.iter().any(|row| has(row.0, row.1)) {
+            Self::BootFile
+        } else {
+            Self::Plain
+        }
+    }
+
+    fn from_head(head: &[u8]) -> Self {
+        let outer = Self::from_magic(head);
+        let inner = if let Self::Compressed(codec) = outer {
+            first_bytes(Decoder::new(codec, head))
+        } else if is_lzma(head) {
+            first_bytes(LzmaReader::new_mem_limit(head, MAX_XZ_MEMORY_KIB, None))
+        } else {
+            first_lz4_literals(head).unwrap_or_default().to_vec()
+        };
+        if Self::from_magic(&inner) == Self::BootFile {
+            Self::BootFile
+        } else {
+            outer
+        }
+    }
+}
+
+/// Returns what a decoder produces before any error, up to [`MAGIC_BYTES`]. Damage is reported when the data is expanded.
+fn first_bytes<E>(decoder: Result<impl Read, E>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    if let Ok(decoder) = decoder {
+        decoder.take(MAGIC_BYTES).read_to_end(&mut bytes).ok();
+    }
+    bytes
+}
+
+/// Returns the uncompressed bytes at the start of legacy lz4 data, which include the magic number of a ramdisk.
+fn first_lz4_literals(head: &[u8]) -> Option<&[u8]> {
+    // The size of the first block precedes its first token.
+    let (token, mut rest) = head.strip_prefix(LEGACY_LZ4)?.get(4..)?.split_first()?;
+    let mut length = usize::from(*token >> 4);
+    let mut is_longer = length == 15;
+    while is_longer {
+        let (more, after) = rest.split_first()?;
+        length += usize::from(*more);
+        (is_longer, rest) = (*more == u8::MAX, after);
+    }
+    rest.get(..length.min(rest.len()))
+}
+
+/// Returns true for a plausible header of the lzma format, which has no magic number.
+fn is_lzma(head: &[u8]) -> bool {
+    // The properties, the dictionary size, the size of the data, and the first byte of the range coder.
+    let [properties, a, b, c, d, size @ .., 0] =
+        head.first_chunk::<14>().copied().unwrap_or_default()
+    else {
+        return false;
+    };
+    let dictionary = u32::from_le_bytes([a, b, c, d]);
+    let size = u64::from_le_bytes(size);
+    // Encoders use dictionaries of 2^n or 2^n + 2^(n-1) bytes.
+    let is_round = dictionary >= 4096 && matches!(dictionary >> dictionary.trailing_zeros(), 1 | 3);
+    // A stated size is weaker evidence than the value for an unknown size, so it counts only with the default properties.
+    let has_size = properties == 0x5d && (1..1u64 << 44).contains(&size);
+    is_round && (has_size || (properties < 225 && size == u64::MAX))
+}
+
+/// Returns true if the first block is a tar header with a correct checksum. The v7 format has no magic number.
+fn has_tar_checksum(head: &[u8]) -> bool {
+    head.get(..size_of::<tar::Header>()).is_some_and(|block| {
+        let mut header = tar::Header::from_byte_slice(block).clone();
+        let stated = header.cksum().ok();
+        header.set_cksum();
+        stated.is_some() && stated == header.cksum().ok()
+    })
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, String> {
+    let outcome = tokio::task::spawn_blocking(work).await;
+    outcome.map_err(|_| "The format of the data cannot be determined.".to_owned())
+}

@@ -1,0 +1,114 @@
+//! Runs `location_import` tasks, which attach existing external data to an image without moving it.
+//!
+//! If the request includes a hash and `locations.do_secure_hash` is set, the image becomes active once the data matches
+//! that hash. Otherwise it becomes active immediately, and any hashes are computed afterwards. Hashing uses the same
+//! read that builds a missing manifest (`data/rebuild.rs`), so a concurrent download shares it.
+
+use glimpse_data::manifests::{ManifestError, learn};
+use glimpse_registry::{
+    command::ImageData,
+    image::Location,
+    status::Status,
+    task::{Step, Task},
+};
+
+use super::{Failure, Job};
+
+const DIFFERS: &str = "The data at the location is not what its hash says.";
+const UNREAD: &str = "The data at the location could not be read.";
+
+impl Job {
+    /// Runs a whole location import. After a crash, the state of the image determines where the job resumes.
+    pub(super) async fn locate(
+        &self,
+        task: &Task,
+        location: &Location,
+        hash: Option<&(String, String)>,
+    ) -> Result<(), Failure> {
+        let hashes = self.services.config.locations.do_secure_hash;
+        if self.image()?.locations.is_empty() {
+            let status = match hashes && hash.is_some() {
+                true => Status::Importing,
+                false => Status::Active,
+            };
+            self.place(task, location, hash, status).await?;
+        }
+        let message = match hashes {
+            true => self.hash().await?,
+            false => "",
+        };
+        self.finish(message).await
+    }
+
+    /// Adds the location to the image, with the current size of the data.
+    async fn place(
+        &self,
+        task: &Task,
+        location: &Location,
+        hash: Option<&(String, String)>,
+        status: Status,
+    ) -> Result<(), Failure> {
+        let size = match self.services.stores.get(&location.store) {
+            Some(store) => learn::size_at(&self.services, store, &location.url).await,
+            None => None,
+        };
+        let Some(size) = size else {
+            return Err(Failure::Failed("Invalid location".to_owned()));
+        };
+        let (algorithm, os_hash_value) = hash.cloned().unzip();
+        // An algorithm without a value tells clients that the hash is still being computed.
+        let follows = self.services.config.locations.do_secure_hash;
+        let configured = self
+            .services
+            .config
+            .api
+            .hashing_algorithm
+            .as_str()
+            .to_owned();
+        let os_hash_algo = algorithm.or(follows.then_some(configured));
+        let data = Box::new(ImageData {
+            status,
+            size: Some(size),
+            checksum: None,
+            os_hash_algo,
+            os_hash_value,
+            locations: vec![location.clone()],
+            manifest: None,
+        });
+        let allowed = self.allowed(task).await?;
+        let quota = allowed.bytes;
+        self.step_within(allowed.bounds, Step::Located { data, quota })
+            .await?;
+        Ok(())
+    }
+
+    /// Reads the data to compute its hashes, with retries, and returns the task's final message. If hashing fails, an
+    /// active image stays active and the message gives the reason; an image that is still importing fails the task.
+    async fn hash(&self) -> Result<&'static str, Failure> {
+        let mut tries = self.services.config.locations.http_retries;
+        loop {
+            let image = self.image()?;
+            let Err(error) = self
+                .services
+                .data
+                .manifests
+                .of(&image, &self.services)
+                .await
+            else {
+                return Ok("");
+            };
+            let differs = matches!(error, ManifestError::Differs);
+            if differs || tries == 0 {
+                tracing::warn!(image.id = %self.image, %error, "the data at a location is not hashed");
+                let text = if differs { DIFFERS } else { UNREAD };
+                return match image.status == Status::Importing {
+                    true => Err(Failure::Failed(text.to_owned())),
+                    false => Ok(text),
+                };
+            }
+            tries -= 1;
+            // The manifest builder would not make another attempt during this pause.
+            tokio::time::sleep(self.services.config.cache.manifest_rebuild_pause).await;
+        }
+    }
+}

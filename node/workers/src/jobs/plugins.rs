@@ -1,0 +1,279 @@
+//! Runs the import plugins on staged data, in the order of `import.plugins`, before the data goes to the stores.
+//!
+//! A plugin that transforms the data writes a new staged file. The old file is removed only after the step has been
+//! recorded, so after a crash the plugin runs again on its original input.
+
+use std::sync::Arc;
+
+use futures_util::stream;
+use glimpse_data::stores::objects;
+use glimpse_format::{GPT_CHECKS, Inspector, Rules};
+use glimpse_registry::{
+    command::UploadedData,
+    image::Image,
+    task::{ImageChange, Staged, Step, Task},
+};
+
+use super::{
+    Failure, Job, convert,
+    decompress::{self, Content, Pieces},
+    fetch::Fits,
+    put::{Incoming, not_staged},
+    work::staged_key,
+};
+
+/// The output of a plugin.
+#[derive(Default)]
+pub(super) struct Made {
+    /// The new data, if the plugin replaced it.
+    pub(super) data: Option<UploadedData>,
+    /// Changes to apply to the image.
+    pub(super) change: ImageChange,
+}
+
+/// Returns false for images whose formats say that the data is not a disk, or is meant to stay in its archive.
+pub(super) fn is_disk(image: &Image) -> bool {
+    let container = image.attributes.container_format.as_deref();
+    !matches!(
+        container,
+        Some("compressed" | "ova" | "docker" | "aki" | "ari")
+    ) && !matches!(image.attributes.disk_format.as_deref(), Some("aki" | "ari"))
+}
+
+/// Fails if the content is compressed or an archive.
+pub(super) fn refuse_archive(content: Content) -> Result<(), Failure> {
+    content.refusal().map(Failure::Failed).map_or(Ok(()), Err)
+}
+
+impl Job {
+    /// Runs the plugins that have not run yet. Fails if the data of a disk is still compressed afterwards.
+    pub(super) async fn plugins(
+        &self,
+        mut task: Task,
+        mut staged: Staged,
+    ) -> Result<(Task, Staged), Failure> {
+        let plugins = &self.services.config.import.plugins;
+        let done = usize::try_from(task.run.plugins).unwrap_or(usize::MAX);
+        for (number, plugin) in plugins.iter().enumerate().skip(done) {
+            let image = self.image()?;
+            let allowed = self.allowed(&task).await?;
+            let room = Fits::new(self, &task, allowed);
+            let made = match plugin.as_str() {
+                "inject_image_metadata" => self.inject(&task),
+                "image_decompression" => {
+                    self.decompress(&image, &staged, number + 1, &room).await?
+                }
+                "image_conversion" => self.convert(&image, &staged, number + 1, &room).await?,
+                // This is `no_op`; unknown names were rejected when the configuration was validated.
+                _ => Made::default(),
+            };
+            let next = made.data.map(|data| Staged {
+                node: self.services.registry.node(),
+                location: data.location,
+                manifest: data.manifest,
+            });
+            let step = Step::Staged {
+                staged: next.clone(),
+                plugins: u32::try_from(number + 1).unwrap_or(u32::MAX),
+                change: made.change,
+                quota: allowed.bytes,
+            };
+            task = self.step_within(allowed.bounds, step).await?;
+            if let Some(next) = next {
+                let old = std::mem::replace(&mut staged, next);
+                let store = &self.services.staging.named.store;
+                if let Err(error) = objects::remove(store.as_ref(), &old.location.url).await {
+                    tracing::warn!(image.id = %self.image, %error, "staged data stays for now");
+                }
+            }
+        }
+        if is_disk(&*self.image()?) {
+            refuse_archive(self.content(&staged).await?)?;
+        }
+        Ok((task, staged))
+    }
+
+    async fn content(&self, staged: &Staged) -> Result<Content, Failure> {
+        let content = Content::from_file(self.path(staged)).await;
+        content.map_err(Failure::Failed)
+    }
+
+    /// Returns a change that adds the configured properties, if the task's plan asks for them.
+    fn inject(&self, task: &Task) -> Made {
+        let mut change = ImageChange::default();
+        if task.made.plan.inject {
+            change.properties = self.services.config.import.inject.pairs().collect();
+        }
+        Made { data: None, change }
+    }
+
+    async fn decompress(
+        &self,
+        image: &Image,
+        staged: &Staged,
+        number: usize,
+        room: &Fits<'_>,
+    ) -> Result<Made, Failure> {
+        if !is_disk(image) {
+            return Ok(Made::default());
+        }
+        match self.content(staged).await? {
+            Content::Compressed(_) | Content::Zip | Content::Tar => {}
+            Content::Plain | Content::BootFile | Content::Unsupported(_) => {
+                return Ok(Made::default());
+            }
+        }
+        let config = &self.services.config.import.decompression;
+        let pieces =
+            decompress::expand(self.path(staged), staged.manifest.length, config.max_ratio);
+        let received = self.stage(number, None, pieces, Inspector::idle(), room);
+        let Ok(data) = tokio::time::timeout(config.timeout, received).await else {
+            return Err(Failure::Failed(
+                "The decompression took too long (import.decompression.timeout).".to_owned(),
+            ));
+        };
+        Ok(Made {
+            data: Some(data?),
+            change: ImageChange::default(),
+        })
+    }
+
+    async fn convert(
+        &self,
+        image: &Arc<Image>,
+        staged: &Staged,
+        number: usize,
+        room: &Fits<'_>,
+    ) -> Result<Made, Failure> {
+        let config = &self.services.config.import.conversion;
+        let target = config.output_format.as_str();
+        let Some(source) = self.source_format(image, staged).await? else {
+            return Ok(Made::default());
+        };
+        if source == target {
+            return Ok(Made::default());
+        }
+        let file = self.path(staged);
+        let converted = convert::run(
+            config,
+            &self.services.config.image_format.vmdk_allowed_types,
+            &self.services.staging,
+            self.services.config.limits.image_size_cap,
+            &file,
+            &source,
+        );
+        let converted = tokio::select! {
+            converted = converted => converted.map_err(Failure::Failed)?,
+            () = self.lost.cancelled() => return Err(Failure::BrokenOff),
+        };
+        let change = ImageChange {
+            disk_format: Some(target.to_owned()),
+            container_format: Some("bare".to_owned()),
+            ..ImageChange::default()
+        };
+        // Inspect the output against the formats that the image will have after conversion.
+        let mut changed = Image::clone(image);
+        changed
+            .attributes
+            .disk_format
+            .clone_from(&change.disk_format);
+        changed
+            .attributes
+            .container_format
+            .clone_from(&change.container_format);
+        let inspector =
+            Inspector::new(glimpse_data::upload::rules(&changed, &self.services.config));
+        let pieces = decompress::read(converted.file.clone());
+        let data = self
+            .stage(number, Some(converted.size), pieces, inspector, room)
+            .await;
+        drop(converted);
+        Ok(Made {
+            data: Some(data?),
+            change,
+        })
+    }
+
+    /// Returns the format to convert from, which must be the declared one, or `None` for data that is not converted: an
+    /// ISO, a kernel, a ramdisk, a container, a bare file system (`ami`), or no data at all. Whatever its container, data
+    /// that is not declared as an ISO must pass the safety checks.
+    async fn source_format(
+        &self,
+        image: &Image,
+        staged: &Staged,
+    ) -> Result<Option<String>, Failure> {
+        let declared = image.attributes.disk_format.clone().unwrap_or_default();
+        if declared == "iso" || staged.manifest.length == 0 {
+            return Ok(None);
+        }
+        let mut rules = glimpse_data::upload::rules(image, &self.services.config);
+        "bare".clone_into(&mut rules.container_format);
+        rules.require_match = is_disk(image) && declared != "ami";
+        if !rules.require_match {
+            // Kernels and file systems can start with something that looks like a broken partition table.
+            rules.gpt_nonfatal = GPT_CHECKS.map(str::to_owned).to_vec();
+            self.inspect(staged, rules).await?;
+            return Ok(None);
+        }
+        let content = self.content(staged).await?;
+        refuse_archive(content)?;
+        let found = self.inspect(staged, rules).await?;
+        match (declared.as_str(), found) {
+            ("raw", "iso") => Ok(None),
+            ("raw", "raw" | "gpt") if content == Content::BootFile => Ok(None),
+            ("raw", "raw" | "gpt") => Ok(Some("raw".to_owned())),
+            (declared, found) if declared == found => Ok(Some(declared.to_owned())),
+            (declared, found) => Err(Failure::Failed(format!(
+                "The image is {found}, not {declared} as declared, and is not converted."
+            ))),
+        }
+    }
+
+    /// Runs the format inspector on the staged data and returns the format that it detects.
+    async fn inspect(&self, staged: &Staged, rules: Rules) -> Result<&'static str, Failure> {
+        let mut inspector = Inspector::new(rules);
+        let refused = |error: glimpse_format::Refused| Failure::Failed(error.to_string());
+        let mut pieces = decompress::read(self.path(staged));
+        while let Some(piece) = pieces.recv().await {
+            let piece = piece.map_err(Failure::Failed)?;
+            inspector.update(&piece).map_err(refused)?;
+        }
+        Ok(inspector.finish().map_err(refused)?.format)
+    }
+
+    /// Writes `pieces` to staging, under the key for data that has passed the first `plugins` plugins.
+    async fn stage(
+        &self,
+        plugins: usize,
+        size: Option<u64>,
+        mut pieces: Pieces,
+        inspector: Inspector,
+        room: &Fits<'_>,
+    ) -> Result<UploadedData, Failure> {
+        let config = &self.services.config;
+        let incoming = Incoming {
+            to: &self.services.staging.named,
+            key: &staged_key(self.image, plugins),
+            size,
+            cap: config.limits.image_size_cap,
+            idle: config.limits.upload_idle_timeout,
+            inspector,
+            algorithm: None,
+            // The signature is verified later, against the data that is written to the stores.
+            signature: None,
+        };
+        let pieces = stream::poll_fn(move |context| pieces.poll_recv(context));
+        let put = self.put(incoming, pieces, room, |_| Ok(()));
+        put.await.map_err(not_staged)
+    }
+
+    /// Returns the path of the staged file.
+    fn path(&self, staged: &Staged) -> std::path::PathBuf {
+        self.services
+            .staging
+            .root
+            .join(glimpse_data::upload::staging::file_name(
+                &staged.location.url,
+            ))
+    }
+}

@@ -1,0 +1,107 @@
+//! The write path that all jobs use to put data into a store or into staging.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt};
+use glimpse_auth::signatures::Signature;
+use glimpse_data::{
+    stores::{named::NamedStore, objects},
+    upload::pipeline::{self, Bounds, Broken, Received, Room},
+};
+use glimpse_format::Inspector;
+use glimpse_protocol::hashes::Algorithm;
+use glimpse_registry::{command::UploadedData, task::STAGING};
+use glimpse_store::StoreError;
+use http_body::Frame;
+use http_body_util::StreamBody;
+
+use super::{Failure, Job};
+
+/// The destination, limits and checks for one write.
+pub(super) struct Incoming<'a> {
+    /// The destination store.
+    pub(super) to: &'a NamedStore,
+    /// The object's key, which only this task may use.
+    pub(super) key: &'a str,
+    /// Size in bytes, if known.
+    pub(super) size: Option<u64>,
+    /// Maximum size in bytes.
+    pub(super) cap: u64,
+    /// Maximum time to wait for the next piece of data.
+    pub(super) idle: Duration,
+    /// Validates the format of the data.
+    pub(super) inspector: Inspector,
+    /// The hash algorithm to apply to the data, if any. Passed on in [`Bounds`].
+    pub(super) algorithm: Option<Algorithm>,
+    /// The signature that the data must match, if any. Passed on in [`Bounds`].
+    pub(super) signature: Option<&'a Arc<Signature>>,
+}
+
+impl Job {
+    /// Writes all of `data` durably, provided that it passes `check` at the end. Otherwise the partial object is
+    /// discarded.
+    pub(super) async fn put<E: std::fmt::Display>(
+        &self,
+        incoming: Incoming<'_>,
+        data: impl Stream<Item = Result<Bytes, E>>,
+        room: &impl Room,
+        check: impl FnOnce(&Received) -> Result<(), Broken>,
+    ) -> Result<UploadedData, Broken> {
+        let Incoming { to, key, size, .. } = incoming;
+        // Clear away anything left by an earlier attempt that was not recorded.
+        if to.name != STAGING && !self.services.quarantine(to, self.image).await? {
+            return Err(StoreError::Exists.into());
+        }
+        objects::remove_key(to, key).await?;
+        let mut writer = to.store.put(key, size).await?;
+        let bounds = Bounds {
+            declared: size,
+            cap: incoming.cap,
+            idle: incoming.idle,
+            min_rate: 0,
+            window: self.services.config.limits.upload_window,
+            algorithm: incoming.algorithm,
+            signature: incoming.signature,
+        };
+        let frames = data.map(|piece| piece.map(Frame::data));
+        let received = pipeline::receive(
+            &mut pin!(StreamBody::new(frames)),
+            writer.as_mut(),
+            incoming.inspector,
+            bounds,
+            room,
+            &self.lost,
+        )
+        .await;
+        let received = match received.and_then(|received| check(&received).map(|()| received)) {
+            Ok(received) => received,
+            Err(broken) => {
+                if let Err(error) = writer.abort().await {
+                    tracing::warn!(image.id = key, store = to.name, %error, "removing unfinished data failed");
+                }
+                return Err(broken);
+            }
+        };
+        let finished = objects::finish(&self.services, to, writer, received).await;
+        let (data, _) = finished.map_err(|unfinished| unfinished.broken)?;
+        Ok(data)
+    }
+}
+
+/// Converts a failed write to staging into a message for the user.
+pub(super) fn not_staged(broken: Broken) -> Failure {
+    if let Broken::Store(StoreError::Full) = broken {
+        return Failure::Failed("The staging area is full.".to_owned());
+    }
+    not_fetched(broken)
+}
+
+/// Converts a failed transfer into a job failure. If the source broke off, its own error is used, because it is more
+/// informative than the pipeline's.
+pub(super) fn not_fetched(broken: Broken) -> Failure {
+    if let Broken::Cut { cause, .. } = broken {
+        return Failure::Failed(cause);
+    }
+    broken.into()
+}

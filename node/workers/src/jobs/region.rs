@@ -1,0 +1,102 @@
+//! Implements `glance-download`, which imports an image from another region that uses the same Keystone.
+//!
+//! Requests carry the caller's own token, so callers can only import what they could download themselves. The token is
+//! kept in memory only, until the task ends. After a restart, an unfinished fetch therefore fails with a message that
+//! explains this. Requests that carry the token do not follow redirects.
+
+use glimpse_data::imports::Caller;
+use glimpse_protocol::hashes::Algorithm;
+use glimpse_registry::task::{Staged, Task};
+use http::HeaderValue;
+use serde_json::{Map, Value};
+
+use super::{
+    Failure, Job,
+    fetch::{Hash, Told},
+};
+use crate::jobs::remote_image;
+
+fn failed(text: impl Into<String>) -> Failure {
+    Failure::Failed(text.into())
+}
+
+impl Job {
+    /// Downloads the remote image into staging, and records it together with the metadata taken from the remote record.
+    pub(super) async fn download_from_region(
+        &self,
+        task: &Task,
+        region: &str,
+        image: &str,
+        interface: &str,
+    ) -> Result<(Task, Staged), Failure> {
+        let caller = self
+            .services
+            .data
+            .jobs
+            .callers
+            .lock()
+            .get(&self.id)
+            .cloned();
+        let caller = caller.map(|(_, caller)| caller);
+        let (Some(Caller { token, context }), Some(tokens)) = (caller, self.services.auth.tokens())
+        else {
+            return Err(failed(
+                "The node ended before the data was fetched, and keeps no token: it has to be asked again.",
+            ));
+        };
+        let kind = &self.services.config.auth.keystone.service_type;
+        let asked = tokens.keystone().endpoint(&token, kind, interface, region);
+        let endpoint = asked.await;
+        let endpoint = endpoint.map_err(|_| failed("The identity service cannot be asked."))?;
+        let endpoint = endpoint.ok_or_else(|| {
+            failed("The catalog has no image service with this region and interface.")
+        })?;
+        let url = format!("{}/v2/images/{image}", endpoint.trim_end_matches('/'));
+        let said = self.describe(&url, &token).await?;
+        if said.get("status").and_then(Value::as_str) != Some("active") {
+            return Err(failed("The image of the other region is not active."));
+        }
+        let size = said.get("size").and_then(Value::as_u64);
+        let size = size.ok_or_else(|| failed("The image of the other region has no size."))?;
+        let change = remote_image::take_over(&self.services, &context, &*self.image()?, &said);
+        let told = Told {
+            size: Some(size),
+            hash: hash(&said),
+            change: change.map_err(|invalid| failed(invalid.to_string()))?,
+        };
+        let cap = self.services.config.limits.image_size_cap;
+        let file = format!("{url}/file");
+        let fetch = self.services.outbound.get_with_token(&file, &token, cap);
+        self.receive(task, self.answered(fetch).await?, told).await
+    }
+
+    /// Fetches the JSON record of the remote image.
+    async fn describe(
+        &self,
+        url: &str,
+        token: &HeaderValue,
+    ) -> Result<Map<String, Value>, Failure> {
+        let most = self.services.config.limits.json_body_bytes as u64;
+        let fetch = self.services.outbound.get_with_token(url, token, most);
+        let mut fetch = self.answered(fetch).await?;
+        let mut text = Vec::new();
+        while let Some(piece) = self.answered(fetch.next()).await? {
+            text.extend_from_slice(&piece);
+        }
+        serde_json::from_slice(&text)
+            .map_err(|_| failed("The image service of the other region makes no sense."))
+    }
+}
+
+/// Returns the hash to verify the data against: the record's `os_hash_value` if it is usable, otherwise its MD5
+/// checksum.
+fn hash(said: &Map<String, Value>) -> Option<Hash> {
+    let text = |key| said.get(key).and_then(Value::as_str);
+    let named = text("os_hash_algo").and_then(Algorithm::parse);
+    let hash = named.zip(text("os_hash_value"));
+    let hash = hash.or_else(|| text("checksum").map(|md5| (Algorithm::Md5, md5)));
+    hash.map(|(algorithm, value)| Hash {
+        algorithm,
+        value: value.to_owned(),
+    })
+}

@@ -1,0 +1,44 @@
+//! Copies metadata from an image in another region during a `glance-download` import, with the same checks as if the
+//! caller had set it.
+
+use glimpse_auth::Context;
+use glimpse_data::services::Services;
+use glimpse_protocol::attribute::{self, Invalid, Kind};
+use glimpse_registry::{image::Image, task::ImageChange};
+use serde_json::{Map, Value};
+
+/// Builds the change that copies the remote image's disk and container formats, and those properties that match a
+/// prefix in `import.glance_download.extra_properties` and that the caller may set here.
+///
+/// # Errors
+/// The same validation and quota errors that a client would get for these values.
+pub(crate) fn take_over(
+    services: &Services,
+    context: &Context,
+    image: &Image,
+    said: &Map<String, Value>,
+) -> Result<ImageChange, Invalid> {
+    let before = &image.attributes;
+    let mut after = before.clone();
+    let mut change = ImageChange::default();
+    let wanted = &services.config.import.glance_download.extra_properties;
+    for (name, value) in said {
+        let is_format = matches!(name.as_str(), "disk_format" | "container_format");
+        let is_wanted = wanted.iter().any(|start| name.starts_with(start.as_str()))
+            && attribute::kind(name) == Ok(Kind::Custom);
+        let Some(text) = value.as_str().filter(|_| is_format || is_wanted) else {
+            continue;
+        };
+        let exists = before.properties.contains_key(name);
+        if is_wanted && !services.policy.may_write(name, exists, context) {
+            continue;
+        }
+        attribute::set(&mut after, name, value, &services.config.image_format)?;
+        if is_wanted {
+            change.properties.insert(name.clone(), text.to_owned());
+        }
+    }
+    attribute::check_quotas(Some(before), &after, &services.config.limits)?;
+    (change.disk_format, change.container_format) = (after.disk_format, after.container_format);
+    Ok(change)
+}

@@ -1,0 +1,166 @@
+//! Rolls back an import and then marks its task as failed.
+//!
+//! The task stays open until the cleanup is complete, so the rollback is resumed if the process dies.
+
+use glimpse_data::stores::{named::NamedStore, objects};
+use glimpse_registry::{Error as RegistryError, task::Task};
+use glimpse_store::StoreError;
+use tokio::time::{Instant, timeout_at};
+
+use super::{Job, RETRY_FIRST};
+
+impl Job {
+    /// Removes the data that the task wrote and the image does not use, then marks the task as failed.
+    pub(super) async fn undo(&self, message: &str) {
+        self.services.data.manifests.forget(self.image);
+        let mut pause = RETRY_FIRST;
+        while let Err(error) = self.remove().await {
+            tracing::warn!(task.id = %self.id, image.id = %self.image, %error, "undoing an import failed and will be tried again");
+            if self.pause(&mut pause).await.is_err() {
+                return;
+            }
+        }
+        loop {
+            let ended = self
+                .services
+                .registry
+                .end_task(self.id, false, message.to_owned());
+            match ended.await {
+                Ok(_) | Err(RegistryError::Rejected(_) | RegistryError::Fault(_)) => return,
+                Err(RegistryError::Unavailable(_)) => {}
+            }
+            if self.pause(&mut pause).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn remove(&self) -> Result<(), StoreError> {
+        let away = |error: RegistryError| StoreError::Unavailable(error.to_string());
+        // Use a confirmed read, which fails if the registry has moved to another backend.
+        let view = self.services.registry.read().await.map_err(away)?;
+        let task: Option<Task> = view.task(self.id).map_err(away)?;
+        let image = view.image(self.image).map_err(away)?;
+        drop(view);
+        // Stop if this process has lost the task: another job may hold the image and use the same key.
+        let incarnation = self.services.registry.incarnation();
+        let ours = |task: &Task| task.is_open() && task.run.incarnation == incarnation;
+        let Some(task) = task.filter(ours) else {
+            return Ok(());
+        };
+        let key = self.image.to_string();
+        for store in &task.made.plan.stores {
+            if image.as_ref().is_some_and(|image| image.is_in(store)) {
+                continue;
+            }
+            // Quarantine an object that this task has not recorded, because it may predate the task.
+            if let Some(named) = self.services.stores.get(store)
+                && !task.run.done.contains(store)
+            {
+                match self.services.quarantine(named, self.image).await {
+                    Ok(true) => {}
+                    // Keep the image locked and retry for an unavailable directory, but not for an unavailable server.
+                    Err(error) if !named.store.capabilities().one_server => return Err(error),
+                    Ok(false) | Err(_) => continue,
+                }
+            }
+            // A store that is no longer configured has no data to remove.
+            match self.services.stores.get(store) {
+                Some(named) if named.store.capabilities().one_server => {
+                    match self.remove_on_server(named, &key).await {
+                        // Another process has taken over the task.
+                        Err(RegistryError::Rejected(_)) => return Ok(()),
+                        removed => removed.map_err(away)?,
+                    }
+                }
+                Some(named) => drop(objects::remove_key_everywhere(named, &key).await?),
+                None => {}
+            }
+        }
+        for number in 0..=self.services.config.import.plugins.len() {
+            let key = super::work::staged_key(self.image, number);
+            objects::remove_key(&self.services.staging.named, &key).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the task's object from a store that all nodes share through one server.
+    ///
+    /// This node may have been partitioned, so it renews its lease on the task first and only deletes within that
+    /// lease. An object that cannot be deleted in time is left as an orphan for the reaper or the next import, so that
+    /// the image does not have to wait for the server.
+    async fn remove_on_server(&self, named: &NamedStore, key: &str) -> Result<(), RegistryError> {
+        let until = Instant::now() + self.services.config.limits.upload_lease / 2;
+        self.services.registry.claim_task(self.id).await?;
+        let image = self.services.registry.read_local().image(self.image)?;
+        if image.is_some_and(|image| image.is_in(&named.name)) {
+            return Ok(());
+        }
+        let removed = timeout_at(until, objects::remove_key(named, key)).await;
+        if !matches!(removed, Ok(Ok(_))) {
+            tracing::warn!(
+                image.id = key,
+                store = named.name,
+                ?removed,
+                "data of a failed import may stay for now"
+            );
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use glimpse_registry::{
+        command::Command,
+        image::Timestamp,
+        task::{NewTask, Plan, Source, TaskCommand, TaskId, TaskKind},
+    };
+    use glimpse_store::testing::put;
+
+    use super::*;
+    use glimpse_data::testing::Fixture;
+
+    #[tokio::test]
+    async fn nothing_is_removed_from_a_server_once_the_task_is_another_nodes() {
+        let rig = Fixture::open();
+        let (registry, named) = (
+            &rig.services.registry,
+            rig.services.stores.get("local").unwrap(),
+        );
+        for (node, stays) in [(1, false), (2, true)] {
+            let (id, image) = (TaskId::from_random(rand::random()), rig.image().await);
+            let task = NewTask {
+                kind: TaskKind::ApiImageImport,
+                owner: None,
+                user: None,
+                request: None,
+                input: String::new(),
+                plan: Plan {
+                    source: Source::Web { uri: String::new() },
+                    stores: vec![named.name.clone()],
+                    must_succeed: true,
+                    inject: false,
+                    keep: 0,
+                },
+            };
+            let task = registry.begin_task(id, image, task, None, Duration::ZERO, 9);
+            let job = Job::new(&rig.services, &task.await.unwrap()).unwrap();
+            let command = TaskCommand::Claim {
+                node,
+                incarnation: 99,
+                lease_until: Timestamp(u64::MAX),
+            };
+            registry
+                .propose(Command::Task { id, command })
+                .await
+                .unwrap();
+            let key = image.to_string();
+            let stored = put(&*named.store, &key, None, &"data".into(), 4).await;
+            assert_eq!(job.remove_on_server(named, &key).await.is_err(), stays);
+            assert_eq!(named.store.stat(&stored.unwrap().url).await.is_ok(), stays);
+        }
+    }
+}

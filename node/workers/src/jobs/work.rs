@@ -1,0 +1,256 @@
+//! Runs the steps of an import in order: fetch the data, run the plugins, write to the stores, and commit.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+use futures_util::{StreamExt, stream};
+use glimpse_auth::signatures::Signature;
+use glimpse_data::stores::named::NamedStore;
+use glimpse_registry::{
+    Error as RegistryError,
+    image::Image,
+    outcome::Rejection,
+    task::{STAGING, Source, Staged, Step, Task},
+};
+use glimpse_store::StoreError;
+
+use super::{Failure, Job, RETRY_FIRST, fill::Origin};
+
+impl Job {
+    /// Resumes the task from its last recorded step and runs it to completion.
+    pub(super) async fn work(&self, task: Task) -> Result<(), Failure> {
+        if task.run.cancelled {
+            return Err(Rejection::TaskCancelled.into());
+        }
+        if let Source::Location { location, hash } = &task.made.plan.source {
+            return tokio::select! {
+                done = self.locate(&task, location, hash.as_ref()) => done,
+                () = self.lost.cancelled() => Err(Failure::BrokenOff),
+            };
+        }
+        // An earlier process was already rolling this task back.
+        if task.made.plan.must_succeed
+            && let Some(store) = task.run.failed.first()
+        {
+            return Err(Failure::Failed(format!("Store {store} took no data.")));
+        }
+        let done = task.remaining().next().is_none();
+        let task = match done {
+            true => task,
+            false => match self.straight(&task)? {
+                Some((store, uri)) => self.download_into(store, &task, uri).await?,
+                None => {
+                    let (task, origin) = self.origin(task).await?;
+                    self.distribute(task, &origin).await?
+                }
+            },
+        };
+        if task.run.done.is_empty() {
+            return Err(Failure::Failed(format!(
+                "No store took the data: {}",
+                task.run.failed.join(", ")
+            )));
+        }
+        self.unstage().await;
+        let message = format!("{} to {}", self.progress(), task.run.done.join(", "));
+        self.finish(&message).await
+    }
+
+    /// Returns the current record of the image.
+    pub(super) fn image(&self) -> Result<Arc<Image>, Failure> {
+        match self.services.registry.read_local().image(self.image) {
+            Ok(Some(image)) => Ok(image),
+            Ok(None) => Err(Rejection::ImageNotFound.into()),
+            Err(_) => Err(Failure::NotOurs),
+        }
+    }
+
+    /// Returns the store with this name, or fails if it is not configured on this node.
+    pub(super) fn store(&self, name: &str) -> Result<&NamedStore, Failure> {
+        let store = self.services.stores.get(name);
+        store.ok_or_else(|| Failure::Failed(format!("store {name:?} is not configured here")))
+    }
+
+    /// Returns the target store and source URI if the task can skip staging: it is a web download to a single store,
+    /// with no plugin to run.
+    fn straight<'a>(&self, task: &'a Task) -> Result<Option<(&'a str, &'a str)>, Failure> {
+        let plan = &task.made.plan;
+        let ([store], Source::Web { uri }) = (plan.stores.as_slice(), plan.origin()) else {
+            return Ok(None);
+        };
+        let image = self.image()?;
+        // An earlier process with plugins configured may have staged the data already.
+        let is_staged = image.import.as_ref().is_some_and(|i| i.staged.is_some());
+        let plugins = &self.services.config.import.plugins;
+        let idle = plugins.iter().all(|plugin| plugin == "no_op");
+        Ok((idle && !is_staged).then_some((store, uri)))
+    }
+
+    /// Determines where to read the data for the stores. Data from an external source is first fetched into staging,
+    /// and staged data is run through the plugins.
+    async fn origin(&self, task: Task) -> Result<(Task, Origin), Failure> {
+        let image = self.image()?;
+        let staged = image.import.as_ref().and_then(|i| i.staged.clone());
+        let here = |staged: &Staged| staged.node == self.services.registry.node();
+        match (task.made.plan.origin(), staged) {
+            (Source::Store, _) => Ok((task, Origin::Image(self.known(image).await?))),
+            (_, Some(staged)) if here(&staged) => self.prepared(task, staged).await,
+            (Source::Web { uri }, None) => {
+                let (task, staged) = self.download(&task, uri).await?;
+                self.prepared(task, staged).await
+            }
+            (
+                Source::Region {
+                    region,
+                    image,
+                    interface,
+                },
+                None,
+            ) => {
+                let fetched = self.download_from_region(&task, region, image, interface);
+                let (task, staged) = fetched.await?;
+                self.prepared(task, staged).await
+            }
+            (
+                Source::Staged
+                | Source::Web { .. }
+                | Source::Region { .. }
+                | Source::Signed { .. }
+                | Source::Location { .. },
+                _,
+            ) => Err(Failure::Failed(
+                "The staged data of the image is not on this node.".to_owned(),
+            )),
+        }
+    }
+
+    /// Makes sure that the image's data has been read and inspected once, and returns the updated image. Data at an
+    /// externally added location may never have been read.
+    async fn known(&self, image: Arc<Image>) -> Result<Arc<Image>, Failure> {
+        if image.manifest.is_some() {
+            return Ok(image);
+        }
+        tokio::select! {
+            read = self.services.data.manifests.of(&image, &self.services) => {
+                read.map_err(|error| Failure::Failed(error.to_string()))?;
+            }
+            () = self.lost.cancelled() => return Err(Failure::BrokenOff),
+        }
+        self.image()
+    }
+
+    /// Runs the plugins on the staged data and returns the result as the origin.
+    async fn prepared(&self, task: Task, staged: Staged) -> Result<(Task, Origin), Failure> {
+        let (task, staged) = self.plugins(task, staged).await?;
+        Ok((task, Origin::Staged(self.image()?, staged)))
+    }
+
+    /// Writes the data to the remaining stores: in parallel from staging, or one at a time from another store.
+    async fn distribute(&self, mut task: Task, origin: &Origin) -> Result<Task, Failure> {
+        // Exclude the bytes of the earlier fetch from the progress report.
+        self.moved.by_job.store(0, Ordering::Relaxed);
+        let at_once = match origin {
+            Origin::Image(_) => 1,
+            Origin::Staged(..) => self.services.config.import.max_parallel_stores,
+        };
+        let signature = signature(&task)?;
+        let signature = signature.as_ref();
+        let stores: Vec<String> = task.remaining().cloned().collect();
+        let has_hashes = matches!(origin, Origin::Image(_)) || !task.run.done.is_empty();
+        let hashed = &AtomicBool::new(has_hashes);
+        let mut filled = stream::iter(stores)
+            .map(|store| async move {
+                let hashed = hashed.load(Ordering::Relaxed);
+                // Staged data that another store has accepted is already verified. A copy is always verified, because
+                // the image may have been signed after its upload.
+                let anew = !hashed || matches!(origin, Origin::Image(_));
+                let signature = signature.filter(|_| anew);
+                let filled = self.fill(&store, origin, hashed, signature).await;
+                (store, filled)
+            })
+            .buffer_unordered(at_once);
+        while let Some((store, filled)) = filled.next().await {
+            task = match filled {
+                Ok(data) => {
+                    let data = Box::new(data);
+                    let task = self.step(Step::Stored { data }).await?;
+                    hashed.store(true, Ordering::Relaxed);
+                    task
+                }
+                Err(failure @ (Failure::Failed(_) | Failure::Refused(_))) => {
+                    let message = failure.to_string();
+                    tracing::warn!(task.id = %self.id, image.id = %self.image, store, message, "a store took no data");
+                    let failed = store.clone();
+                    let task = self.step(Step::StoreFailed { store: failed }).await?;
+                    if task.made.plan.must_succeed || matches!(failure, Failure::Refused(_)) {
+                        return Err(Failure::Failed(format!("Store {store}: {message}")));
+                    }
+                    task
+                }
+                Err(failure) => return Err(failure),
+            };
+        }
+        Ok(task)
+    }
+
+    /// Removes the staged data, before the image can be staged again. If that fails, the staging sweeper removes it
+    /// later.
+    async fn unstage(&self) {
+        let Ok(image) = self.image() else { return };
+        let Some(Staged { location, .. }) = image.import.as_ref().and_then(|i| i.staged.clone())
+        else {
+            return;
+        };
+        let Some(named) = self.services.place(STAGING) else {
+            return;
+        };
+        match named.store.delete(&location.url).await {
+            Ok(()) | Err(StoreError::NotFound) => {}
+            Err(error) => {
+                tracing::warn!(image.id = %self.image, %error, "staged data stays for now");
+            }
+        }
+    }
+
+    /// Commits the import by marking the task as successful. Retries while the registry is unavailable.
+    pub(super) async fn finish(&self, message: &str) -> Result<(), Failure> {
+        let mut pause = RETRY_FIRST;
+        loop {
+            let ended = self
+                .services
+                .registry
+                .end_task(self.id, true, message.to_owned());
+            match ended.await {
+                Ok(_) => break,
+                Err(RegistryError::Rejected(rejection)) => {
+                    // An earlier attempt may have been applied even though its response was lost.
+                    return match rejection == Rejection::TaskLost {
+                        true => Ok(()),
+                        false => Err(rejection.into()),
+                    };
+                }
+                Err(RegistryError::Fault(_)) => return Err(Failure::NotOurs),
+                Err(RegistryError::Unavailable(_)) => self.pause(&mut pause).await?,
+            }
+        }
+        tracing::info!(task.id = %self.id, image.id = %self.image, "a task is done");
+        Ok(())
+    }
+}
+
+/// Returns the signature that the data must match, if the image is signed.
+pub(super) fn signature(task: &Task) -> Result<Option<Arc<Signature>>, Failure> {
+    let signature = task.made.plan.signed().map(Signature::new).transpose();
+    let signature = signature.map_err(|error| Failure::Failed(error.to_string()))?;
+    Ok(signature.map(Arc::new))
+}
+
+/// Returns the key of a staged file: the image ID, followed by the number of plugins applied, if any.
+pub(super) fn staged_key(image: glimpse_registry::image::ImageId, plugins: usize) -> String {
+    match plugins {
+        0 => image.to_string(),
+        number => format!("{image}-{number}"),
+    }
+}

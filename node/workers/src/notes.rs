@@ -1,0 +1,73 @@
+//! Worker state that is kept in the registry, so that it applies to all nodes and survives restarts: pause flags,
+//! operator settings, and the positions of passes (`checkpoint`).
+//!
+//! Each key-value record (a "note") holds JSON, so that a field can be added without a new registry command.
+
+use glimpse_config::Window;
+use glimpse_registry::{Registry, Result};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+/// Reads the note under `key` from this node's local state. Returns the default if it is missing or unreadable.
+pub(crate) fn read<T: DeserializeOwned + Default>(registry: &Registry, key: &str) -> T {
+    let note = match registry.read_local().note(key) {
+        Ok(None) => Ok(T::default()),
+        Ok(Some(note)) => serde_json::from_str(&note).map_err(|error| error.to_string()),
+        Err(error) => Err(error.to_string()),
+    };
+    note.unwrap_or_else(|error| {
+        tracing::warn!(key, error, "a worker's note cannot be read: it begins anew");
+        T::default()
+    })
+}
+
+/// Replaces the note under `key`. Fails in the same cases as [`Registry::put_note`].
+pub(crate) async fn write(registry: &Registry, key: &str, note: &impl Serialize) -> Result<()> {
+    registry
+        .put_note(key, serde_json::to_string(note).ok())
+        .await
+}
+
+fn pause_key(worker: &str) -> String {
+    format!("paused/{worker}")
+}
+
+/// Returns true if an operator has paused the workers with this name, according to this node's local state. A read
+/// error counts as paused.
+pub fn is_paused(registry: &Registry, worker: &str) -> bool {
+    !matches!(registry.read_local().note(&pause_key(worker)), Ok(None))
+}
+
+/// Pauses or resumes the workers with this name on all nodes.
+pub async fn set_paused(registry: &Registry, worker: &str, paused: bool) -> Result<()> {
+    let note = paused.then(|| "{}".to_owned());
+    registry.put_note(&pause_key(worker), note).await
+}
+
+/// The overrides from `glimpse worker set`, which apply to the workers with one name on all nodes. `None` means that
+/// the configured value is used.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Settings {
+    /// Rate limit in bytes per second.
+    pub rate: Option<u64>,
+    /// Rate limit in items per second.
+    pub items_per_second: Option<u32>,
+    /// The time window in which the workers may run.
+    pub window: Option<Window>,
+    /// Whether the workers only report what they would do, without changing anything.
+    pub dry_run: bool,
+}
+
+fn settings_key(worker: &str) -> String {
+    format!("settings/{worker}")
+}
+
+/// Returns the overrides for the workers with this name, from this node's local state.
+pub fn settings(registry: &Registry, worker: &str) -> Settings {
+    read(registry, &settings_key(worker))
+}
+
+/// Replaces the overrides for the workers with this name on all nodes.
+pub async fn set(registry: &Registry, worker: &str, settings: &Settings) -> Result<()> {
+    write(registry, &settings_key(worker), settings).await
+}

@@ -1,0 +1,63 @@
+//! Watches the policy files and reloads them when they change.
+//!
+//! It polls, because inotify does not report changes on network file systems, where policies shared by many nodes are
+//! stored.
+
+use std::{sync::Arc, time::Duration};
+
+use glimpse_auth::policy::Reread;
+use glimpse_data::services::Services;
+
+use crate::{Progress, StepError, Worker};
+
+/// The worker that reloads the policy.
+pub struct PolicyReader {
+    services: Arc<Services>,
+    interval: Duration,
+}
+
+impl PolicyReader {
+    /// Creates the policy reader for this node.
+    pub fn from_services(services: Arc<Services>) -> Self {
+        let interval = services.config.auth.reread_interval;
+        Self { services, interval }
+    }
+}
+
+impl Worker for PolicyReader {
+    const NAME: &'static str = "policy";
+    const CAN_PAUSE: bool = false;
+
+    async fn step(&mut self) -> Result<Progress, StepError> {
+        let policy = Arc::clone(&self.services.policy);
+        let reread = tokio::task::spawn_blocking(move || policy.reread()).await;
+        let metrics = &self.services.metrics;
+        match reread {
+            Ok(Reread::Unchanged) => {}
+            Ok(Reread::Replaced) => {
+                metrics.policy_reloads.inc();
+                tracing::info!("the policy was read again: its files have changed");
+                for warning in self.services.policy.warnings() {
+                    tracing::warn!(key = warning.key, "{}", warning.message);
+                }
+            }
+            Ok(Reread::Kept(cause)) => {
+                metrics.policy_reload_failures.inc();
+                tracing::error!(
+                    cause,
+                    "the policy's files have changed and cannot be used: the rules of before hold"
+                );
+            }
+            // The task can fail if the runtime is shutting down.
+            Err(_) => {}
+        }
+        metrics
+            .policy_stale
+            .set(self.services.policy.is_stale().into());
+        Ok(Progress::Idle)
+    }
+
+    async fn wait(&mut self) {
+        tokio::time::sleep(self.interval).await;
+    }
+}

@@ -1,0 +1,429 @@
+//! The prefetcher fetches the images in the cache's queue (`PUT /v2/cache/{id}`) one at a time, and keeps pinned images
+//! in the cache.
+//!
+//! Chunks take the same path as in a download: each location of the image is tried until one returns verified data, and
+//! concurrent readers share the fetch. Each step fetches a bounded number of chunks.
+//!
+//! An image that is stored on one of this node's disks is not cached. It is read once, bypassing the cache, which
+//! verifies the file and leaves cache space for other images. If the file is missing or damaged, the other locations
+//! are used.
+//!
+//! A failed image moves to the back of the queue. After `cache.prefetch_attempts` failures it is abandoned, and the
+//! cache listing shows the reason.
+
+mod sets;
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use glimpse_cache::{CHUNK_SIZE, ChunkName, ChunkRef, Keep, Turn};
+use glimpse_data::{
+    cached,
+    download::{locations::Locations, source::ChunkSource},
+    manifests::Known,
+    services::Services,
+    stores::places::{Class, Reader},
+};
+use glimpse_registry::{
+    image::{Image, ImageId, Timestamp},
+    status::Status,
+};
+use tokio::time::Instant;
+
+use crate::{
+    Finding, Pace, Progress, Report, StepError, Work, Worker, notes, timetable::Timetable,
+};
+
+/// Maximum number of chunks fetched in one step.
+const FETCH_STEP: usize = 16;
+
+/// Maximum number of chunks examined in one step, including those skipped because they are cached or all zeros.
+const LOOK_STEP: u32 = 64 << 10;
+
+/// Maximum number of concurrent chunk fetches. It is small because downloads share `cache.max_fills` with the
+/// prefetcher.
+const AT_ONCE: usize = 2;
+
+/// How often to check whether a dry run has been turned off.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// The worker that fetches queued and pinned images into the cache.
+pub struct Prefetcher {
+    services: Arc<Services>,
+    job: Option<Job>,
+    /// The number of failed attempts for each image that is being retried.
+    attempts: Vec<(ImageId, u32)>,
+    next_pinning: Instant,
+    /// The schedule for evaluating the pinned sets.
+    timetable: Timetable,
+    /// The images in the queue, and when each was first seen there.
+    waiting: HashMap<ImageId, Timestamp>,
+    /// The total number of images seen in the queue. The next field counts those that were fetched.
+    queued: u64,
+    fetched: u64,
+    /// During a dry run, the images that the pinned sets would have pinned.
+    spared: Option<Vec<ImageId>>,
+}
+
+/// The image that is being fetched.
+struct Job {
+    image: Arc<Image>,
+    known: Arc<Known>,
+    locations: Arc<Locations>,
+    /// The URL of a copy on this node's disk, if there is one. That copy is verified instead of being cached.
+    near: Option<String>,
+    /// The index of the next chunk to examine.
+    next: u32,
+    /// The number of bytes read by the last step.
+    read: u64,
+}
+
+impl Prefetcher {
+    /// Creates the prefetcher. Its first step evaluates the pinned sets.
+    pub fn from_services(services: Arc<Services>) -> Self {
+        if services.data.cached.pins().is_empty() {
+            // The cache keeps the pins from its last clean shutdown until they are replaced, and `pin` replaces them
+            // only if some image is pinned. Clear them here.
+            services.cache.pin([]);
+        }
+        let mut timetable = Timetable::new(
+            &services.config.workers.prefetcher.schedule,
+            services.registry.clock(),
+        );
+        timetable.hurry();
+        Self {
+            services,
+            timetable,
+            waiting: HashMap::new(),
+            queued: 0,
+            fetched: 0,
+            spared: None,
+            job: None,
+            attempts: Vec::new(),
+            next_pinning: Instant::now(),
+        }
+    }
+
+    /// Does one step of work on the first image in the queue.
+    async fn fetch(&mut self) -> Result<Progress, StepError> {
+        let Some(id) = self.services.data.cached.next() else {
+            self.job = None;
+            self.attempts.clear();
+            return Ok(Progress::Idle);
+        };
+        let advanced = self.advance(id).await?;
+        let bytes = self.job.as_ref().map_or(0, |job| job.read);
+        match advanced {
+            Ok(false) => {}
+            Ok(true) => {
+                if let Some(Job { known, near, .. }) = self.job.take() {
+                    let now = self.services.registry.clock();
+                    let cached = &self.services.data.cached;
+                    cached.note_fetched(id, known.name, near, now);
+                }
+                self.fetched += 1;
+                self.services.metrics.cache_prefetched_images.inc();
+                tracing::info!(image.id = %id, "fetched into the cache");
+                self.save().await?;
+            }
+            Err(cause) => {
+                self.job = None;
+                return self.failed(id, cause).await;
+            }
+        }
+        Ok(Progress::Did(Work { bytes, items: 0 }))
+    }
+
+    /// Returns findings for the work that a dry run is skipping.
+    fn would_fetch(&self) -> Vec<Finding> {
+        let Some(spared) = &self.spared else {
+            return Vec::new();
+        };
+        let queued = self.services.data.cached.queue().into_iter();
+        let queued = queued.map(|id| (id, "waits in the queue", "the prefetcher fetches it"));
+        let of_sets = spared.iter().map(|id| {
+            let remedy = "the prefetcher pins and fetches it, if it fits";
+            (*id, "is in a pinned set, and not pinned", remedy)
+        });
+        let all = queued.chain(of_sets).take(Report::MOST_FINDINGS);
+        all.map(|(id, wrong, remedy)| Finding::new(format!("image {id}"), wrong, remedy))
+            .collect()
+    }
+
+    /// Updates the backlog with the images that have entered or left the queue.
+    fn watch_queue(&mut self) {
+        let (before, now) = (
+            std::mem::take(&mut self.waiting),
+            self.services.registry.clock(),
+        );
+        for id in self.services.data.cached.queue() {
+            let since = before.get(&id).copied();
+            self.queued += u64::from(since.is_none());
+            self.waiting.insert(id, since.unwrap_or(now));
+        }
+    }
+
+    /// Fetches the next chunks of an image. Returns true once the image is complete. The inner error concerns only this
+    /// image.
+    async fn advance(&mut self, id: ImageId) -> Result<Result<bool, Failed>, StepError> {
+        // Read the record on every step, because the image may have been deleted or its data moved.
+        let view = self.services.registry.read().await?;
+        let image = view.image(id)?;
+        let Some(image) = image.filter(|image| image.status == Status::Active) else {
+            return Ok(Err(Failed::Final(
+                "the image is not active any more".into(),
+            )));
+        };
+        let mut job = match self.job.take() {
+            Some(job) if job.image.version == image.version => job,
+            _ => match self.begin(image).await {
+                Ok(job) => job,
+                Err(failed) => return Ok(Err(failed)),
+            },
+        };
+        let mut done = job.step(&self.services).await;
+        // The file on this node's disk is missing or damaged, so fetch from the other locations.
+        if done.is_err()
+            && let Some(near) = &job.near
+            && job.image.locations.len() > 1
+        {
+            let mut others = Image::clone(&job.image);
+            others.locations.retain(|location| location.url != *near);
+            job = match self.begin(Arc::new(others)).await {
+                Ok(job) => job,
+                Err(failed) => return Ok(Err(failed)),
+            };
+            done = Ok(false);
+        }
+        self.job = Some(job);
+        Ok(done)
+    }
+
+    async fn begin(&self, image: Arc<Image>) -> Result<Job, Failed> {
+        let services = &self.services;
+        let known = services.data.manifests.of(&image, services).await;
+        let known = known.map_err(|error| Failed::ForNow(error.to_string()))?;
+        let reader = Reader {
+            class: Class::Prefetch,
+            ..Reader::default()
+        };
+        let locations = Locations::of(&image, &services.stores, &[]).wanted_by(reader);
+        let near = locations.near().map(|place| place.url.clone());
+        let stats = services.cache.stats();
+        let (slots, key) = match locations.keep() {
+            Keep::Memory => (stats.memory_slots, "cache.memory"),
+            Keep::Both | Keep::Again => (stats.slots, "cache.size"),
+        };
+        if services.data.cached.pins().contains(&image.id) {
+            // Apply the pins again, because the image's manifest may only just have become available.
+            self.pin()
+                .await
+                .map_err(|error| Failed::ForNow(error.to_string()))?;
+        }
+        if near.is_none() && known.manifest.names().len() as u64 > slots {
+            let cause = format!("the image is larger than the cache ({key})");
+            return Err(Failed::Final(cause));
+        }
+        let locations = match near {
+            Some(_) => locations.first(),
+            None => locations,
+        };
+        Ok(Job {
+            image,
+            known,
+            locations: Arc::new(locations),
+            near,
+            next: 0,
+            read: 0,
+        })
+    }
+
+    /// Moves a failed image to the back of the queue, or abandons it if the failure is permanent or no attempts remain.
+    async fn failed(&mut self, id: ImageId, failed: Failed) -> Result<Progress, StepError> {
+        let cached = &self.services.data.cached;
+        let at = self.attempts.iter().position(|(image, _)| *image == id);
+        let tried = 1 + at.map_or(0, |at| self.attempts.swap_remove(at).1);
+        match failed {
+            Failed::ForNow(cause) if tried < self.services.config.cache.prefetch_attempts => {
+                // Drop the counts of images that have left the queue, so that this list is no larger than the queue.
+                let waiting = cached.queue();
+                self.attempts.retain(|(image, _)| waiting.contains(image));
+                self.attempts.push((id, tried));
+                cached.requeue(id);
+                Err(StepError::Prefetch { image: id, cause })
+            }
+            Failed::ForNow(cause) | Failed::Final(cause) => {
+                tracing::warn!(image.id = %id, cause, "not fetched into the cache: given up");
+                cached.note_failed(id, cause, self.services.registry.clock());
+                self.services.metrics.cache_prefetch_failures.inc();
+                self.save().await?;
+                Ok(Progress::Busy)
+            }
+        }
+    }
+
+    /// Tells the cache to keep the chunks of the pinned images.
+    async fn pin(&self) -> Result<(), StepError> {
+        let services = Arc::clone(&self.services);
+        let known = services.data.cached.pins();
+        if known.is_empty() {
+            return Ok(());
+        }
+        let view = services.registry.read().await?;
+        let pinned = move || cached::apply_pins(&services, &view, &known);
+        let pinned = tokio::task::spawn_blocking(pinned).await;
+        let pinned = pinned.map_err(|died| StepError::CachedImages(died.to_string()))?;
+        Ok(pinned?)
+    }
+
+    async fn save(&self) -> Result<(), StepError> {
+        cached::save(&self.services)
+            .await
+            .map_err(StepError::CachedImages)
+    }
+}
+
+/// The reason why an image could not be fetched.
+enum Failed {
+    /// A transient failure; a retry may succeed.
+    ForNow(String),
+    /// A permanent failure.
+    Final(String),
+}
+
+impl Job {
+    async fn step(&mut self, services: &Arc<Services>) -> Result<bool, Failed> {
+        let manifest = &self.known.manifest;
+        let end = manifest
+            .chunk_count()
+            .min(self.next.saturating_add(LOOK_STEP));
+        let near = self.near.is_some();
+        let mut wanted: Vec<(u32, ChunkName)> = Vec::new();
+        while self.next < end && wanted.len() < FETCH_STEP {
+            if let ChunkRef::Data(name) = manifest.chunk(self.next)
+                && (near || services.cache.count_held(&[name]) == 0)
+            {
+                wanted.push((self.next, name));
+            }
+            self.next += 1;
+        }
+        let lengths = wanted.iter().map(|(index, _)| manifest.chunk_len(*index));
+        self.read = lengths.map(u64::from).sum();
+        let fetches = wanted.into_iter().map(|(index, name)| {
+            let offset = u64::from(index) * u64::from(CHUNK_SIZE);
+            let locations = Arc::clone(&self.locations);
+            let source = ChunkSource::from_plane(Arc::clone(services), locations, name, offset);
+            let len = manifest.chunk_len(index);
+            async move {
+                if near {
+                    return source.verify(len).await;
+                }
+                let fetched = services
+                    .cache
+                    .chunk(name, len, Arc::new(source), Turn::Ahead);
+                fetched.await.map(drop).map_err(|error| error.to_string())
+            }
+        });
+        let fetched = stream::iter(fetches)
+            .buffer_unordered(AT_ONCE)
+            .try_for_each(|_| std::future::ready(Ok(())));
+        fetched.await.map_err(Failed::ForNow)?;
+        let ended = self.next == manifest.chunk_count();
+        let names = manifest.names();
+        if ended && !near && services.cache.count_held(names) < names.len() {
+            return Err(Failed::ForNow("the cache did not keep all of it".into()));
+        }
+        Ok(ended)
+    }
+}
+
+impl Worker for Prefetcher {
+    const NAME: &'static str = "prefetcher";
+    /// Images that are already pinned stay pinned during a dry run.
+    const CAN_DRY_RUN: bool = true;
+
+    async fn step(&mut self) -> Result<Progress, StepError> {
+        if Instant::now() >= self.next_pinning {
+            self.pin().await?;
+            self.next_pinning = Instant::now() + self.services.config.cache.accounts_interval;
+        }
+        let is_dry = notes::settings(&self.services.registry, Self::NAME).dry_run;
+        if is_dry != self.spared.is_some() {
+            self.spared = is_dry.then(Vec::new);
+            self.timetable.hurry();
+        }
+        if self.timetable.is_due(self.services.registry.clock()) {
+            match &mut self.spared {
+                Some(spared) => *spared = sets::unpinned(&self.services).await?,
+                None => sets::follow(&self.services).await?,
+            }
+            self.timetable.passed(self.services.registry.clock());
+        }
+        self.watch_queue();
+        if is_dry {
+            return Ok(Progress::Idle);
+        }
+        let progress = self.fetch().await;
+        self.watch_queue();
+        progress
+    }
+
+    async fn wait(&mut self) {
+        let mut rest = self.timetable.rest(self.services.registry.clock());
+        if self.spared.is_some() {
+            rest = rest.min(LOOK_EVERY);
+        }
+        let pass = Instant::now() + rest;
+        drop(tokio::time::timeout_at(self.next_pinning.min(pass), self.woken()).await);
+    }
+
+    async fn woken(&mut self) {
+        self.services.data.cached.wake.notified().await;
+    }
+
+    fn hurry(&mut self) {
+        self.next_pinning = Instant::now();
+        self.timetable.hurry();
+    }
+
+    fn pace(&self) -> Pace {
+        let config = &self.services.config.workers.prefetcher;
+        Pace {
+            rate: Some(config.rate),
+            window: config.window.clone(),
+            ..Pace::default()
+        }
+    }
+
+    fn report(&self) -> Report {
+        let cursor = |job: &Job| {
+            let (id, chunks) = (job.image.id, job.known.manifest.chunk_count());
+            format!("image {id}: {} of {chunks} chunks", job.next)
+        };
+        let failures = self.services.data.cached.failures().into_iter();
+        Report {
+            cursor: self.job.as_ref().map(cursor),
+            found: self.queued,
+            healed: self.fetched,
+            backlog: self.waiting.len() as u64,
+            backlog_since: self.waiting.values().min().copied(),
+            findings: failures.map(given_up).chain(self.would_fetch()).collect(),
+            ..self.timetable.report()
+        }
+    }
+}
+
+/// Returns the findings for `glimpse doctor`: pinned images that could not be fetched.
+pub fn examine(services: &Services) -> Vec<Finding> {
+    let (mut failures, pins) = (services.data.cached.failures(), services.data.cached.pins());
+    failures.retain(|failure| pins.contains(&failure.image));
+    failures.into_iter().map(given_up).collect()
+}
+
+fn given_up(failure: cached::Failure) -> Finding {
+    Finding::new(
+        format!("image {}", failure.image),
+        format!("was not fetched into the cache: {}", failure.cause),
+        "see to the cause, then queue it again",
+    )
+}

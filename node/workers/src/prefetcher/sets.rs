@@ -1,0 +1,66 @@
+//! Pinned sets: images that match a configured query stay in this node's cache for as long as they match.
+
+use std::sync::Arc;
+
+use glimpse_cache::Keep;
+use glimpse_data::{cached, download::locations::Locations, services::Services};
+use glimpse_protocol::list_query;
+use glimpse_registry::{View, image::ImageId};
+
+use crate::{StepError, cleaner::off_thread};
+
+/// Pins and queues the images that have entered `workers.prefetcher.pinned_sets`, and unpins those that have left.
+pub(super) async fn follow(services: &Arc<Services>) -> Result<(), StepError> {
+    let sets = &services.config.workers.prefetcher.pinned_sets;
+    if sets.is_empty() && !services.data.cached.has_pins_of_sets() {
+        return Ok(());
+    }
+    let (view, services) = (services.registry.read().await?, Arc::clone(services));
+    off_thread(move || {
+        let (cached, members) = (&services.data.cached, members(&services, &view)?);
+        let mut wanted = cached.pin_sets(&members);
+        // Retry fetches that were abandoned.
+        wanted.extend(cached.failures().iter().map(|failure| failure.image));
+        cached::apply_pins(&services, &view, &[])?;
+        let pins = cached.pins();
+        for id in members
+            .iter()
+            .filter(|id| wanted.contains(id) && pins.contains(id))
+        {
+            if !cached.enqueue(*id) {
+                // Unpin the image, so that the next pass treats it as new and queues it again.
+                cached.pin(*id, false);
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// Returns the images that are in a pinned set but not pinned yet. Changes nothing.
+pub(super) async fn unpinned(services: &Arc<Services>) -> Result<Vec<ImageId>, StepError> {
+    let (view, services) = (services.registry.read().await?, Arc::clone(services));
+    off_thread(move || {
+        let (mut members, pins) = (members(&services, &view)?, services.data.cached.pins());
+        members.retain(|id| !pins.contains(id));
+        Ok(members)
+    })
+    .await
+}
+
+/// Returns the images in the pinned sets, in the order of the sets. Cache space is allocated in the same order.
+fn members(services: &Services, view: &View) -> Result<Vec<ImageId>, glimpse_registry::Error> {
+    let mut members = Vec::new();
+    let sets = services.config.workers.prefetcher.pinned_sets.iter();
+    // Invalid sets cannot occur here, because such a configuration is rejected.
+    for mut query in sets.filter_map(|set| list_query::of_set(set, &services.config.limits).ok()) {
+        glimpse_config::apply_name_match(&mut query, services.config.api.name_match);
+        for image in view.list(&query)? {
+            let is_kept = Locations::of(&image, &services.stores, &[]).keep() != Keep::Memory;
+            if is_kept && !members.contains(&image.id) {
+                members.push(image.id);
+            }
+        }
+    }
+    Ok(members)
+}

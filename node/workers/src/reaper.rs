@@ -1,0 +1,368 @@
+//! The reaper removes data that no record refers to any more.
+//!
+//! One reaper does all of the work for a store, so that nothing else removes what it is examining. It handles seven
+//! kinds of item:
+//!
+//! - **Soft-deleted images**: deleted permanently once `keep_deleted` has passed.
+//! - **Deleted data**: the registry's queue of pending deletions. A location that cannot be removed is retried with
+//!   backoff. The queue is in the registry, so a restart loses nothing.
+//! - **Dead uploads**: uploads whose process is gone, or whose lease has expired and whose task is not running in this
+//!   process. Resumable uploads outlive their process, but not their image.
+//! - **Orphans**: objects and unfinished uploads under the ID of an image that is deleted or has no data. They are
+//!   removed only after being seen twice, with the grace period in between. If suspiciously many objects look orphaned,
+//!   none is removed until an operator confirms it.
+//! - **Leftovers**: orphans that an upload found under the key of an image without data. They are removed immediately,
+//!   because they block every upload to that image.
+//! - **Manifests** that no image refers to and that are older than the grace period.
+//! - **Cached chunks** that only deleted images used.
+//!
+//! Three things are never treated as orphans: objects whose ID the registry never knew (another service's images, an
+//! operator's files), files that were already in a directory when the store adopted it, and objects under the ID of an
+//! image with data. The last holds whatever the image's locations say, because stores get renamed and moved.
+//!
+//! Only the deletion of its image proves that a complete object is not needed. Any other complete object is quarantined
+//! before its key is freed (`data::quarantine`), and deleted when the quarantine ends.
+//!
+//! In a cluster, the node that holds a lease in the registry does the shared work. Each node handles its own leftovers,
+//! manifests, cache and files.
+//!
+//! Each kind of work, object and store fails independently and does not delay the others. Only an unavailable registry
+//! ends a part of the work early. A store may also hang instead of failing, so stores get their own reapers
+//! (`is_apart`). The reapers of a node share its lease.
+
+mod cached;
+mod census;
+mod collector;
+pub(crate) mod decide;
+mod deletes;
+mod manifests;
+mod quarantined;
+mod sweep;
+
+use std::{sync::Arc, time::Duration};
+
+use glimpse_config::ReaperConfig;
+use glimpse_data::{
+    services::Services,
+    stores::late_deletes,
+    upload::resolve::{Dead, Unresolved, resolve},
+};
+use tokio::{sync::watch, time::Instant};
+
+use self::decide::{Fate, Removal, Upload};
+use crate::{Pace, Progress, Report, StepError, Worker, holdings::Holdings};
+
+pub use self::sweep::examine;
+pub(crate) use self::{collector::Collector, sweep::Part};
+
+/// Maximum time by which a delayed deletion may be late.
+const MOST_LATE: Duration = Duration::from_secs(60);
+
+/// The worker that removes unused data.
+pub struct Reaper {
+    services: Arc<Services>,
+    config: ReaperConfig,
+    collector: Collector,
+    wake: watch::Receiver<()>,
+    /// The manifest after which the next manifest sweep starts.
+    manifests_after: Option<glimpse_cache::ManifestName>,
+    next_manifests: Instant,
+    /// When to next search for soft-deleted images whose retention period has ended.
+    next_deleted: Instant,
+    /// When to next search staging for objects whose quarantine has ended.
+    next_staging: Instant,
+}
+
+impl Reaper {
+    /// Creates all reapers of a node.
+    pub fn all(services: &Arc<Services>) -> impl Iterator<Item = Self> {
+        let collectors = Collector::all(&Holdings::of(services)).into_iter();
+        collectors.map(|collector| Self::with(Arc::clone(services), collector))
+    }
+
+    /// Creates the general reaper, which handles everything that has no dedicated reaper.
+    pub fn from_services(services: Arc<Services>, config: ReaperConfig) -> Self {
+        let collector = Collector::new(Holdings::of(&services), config);
+        Self::with(services, collector)
+    }
+
+    fn with(services: Arc<Services>, collector: Collector) -> Self {
+        Self {
+            config: collector.config.clone(),
+            collector,
+            wake: services.data.reaper_wake.subscribe(),
+            services,
+            manifests_after: None,
+            next_manifests: Instant::now(),
+            next_deleted: Instant::now(),
+            next_staging: Instant::now(),
+        }
+    }
+
+    /// Permanently deletes the soft-deleted images whose retention period has ended. Restoring an image changes its
+    /// version, which makes a concurrent deletion fail.
+    async fn delayed(&mut self) -> Result<(), StepError> {
+        // On a database without `keep_deleted`, soft-deleted images belong to Glance, whose scrubber decides how long
+        // they stay.
+        let are_others =
+            self.config.keep_deleted.is_zero() && self.services.config.registry.is_database();
+        if are_others || self.store().is_some() || self.next_deleted > Instant::now() {
+            return Ok(());
+        }
+        let registry = &self.services.registry;
+        let until = registry.clock().minus(self.config.keep_deleted);
+        loop {
+            let due = registry.read_local();
+            let due = due.pending_delete_images(until, self.config.batch)?;
+            // A torn write in the log may have contained the restore of one of these images.
+            if !due.is_empty() && self.collector.holdings.has_torn_write().await? {
+                break;
+            }
+            for image in &due {
+                if !self.collector.may_remove() {
+                    return Ok(());
+                }
+                self.collector.spent += 1;
+                match registry.delete_image(image.id, Some(image.version)).await {
+                    Ok(()) => {
+                        tracing::info!(image.id = %image.id, "a deleted image's time is over")
+                    }
+                    Err(glimpse_registry::Error::Rejected(_)) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            if due.len() < self.config.batch {
+                break;
+            }
+        }
+        // The search is a linear scan, so it is not run on every step. It still runs without `keep_deleted`, for
+        // images left from when that was set.
+        let pause = match self.config.keep_deleted.is_zero() {
+            true => MOST_LATE,
+            false => (self.config.keep_deleted / 16).min(MOST_LATE),
+        };
+        self.next_deleted = Instant::now() + pause;
+        Ok(())
+    }
+
+    /// Cleans up dead uploads.
+    ///
+    /// Leases expire by the log's time, which advances only with commands. On an idle registry, a no-op command is
+    /// therefore sent so that the next step sees the lease as expired.
+    async fn uploads(&mut self) -> Result<(), StepError> {
+        let (dead, overdue) = self.dead_uploads().await?;
+        if overdue {
+            self.services.registry.data_reaped(Vec::new()).await?;
+        }
+        let mut outcome = Ok(());
+        for mut dead in dead {
+            if !self.collector.may_remove() {
+                break;
+            }
+            // Copying the object into quarantine may take longer than one lease.
+            let saving = dead.quarantine(&self.services);
+            match self
+                .collector
+                .duty
+                .during(&self.services.registry, saving)
+                .await
+            {
+                Some(Ok(())) => {}
+                Some(Err(error)) => {
+                    outcome = outcome.and(Err(StepError::store(&dead.store, error)));
+                    continue;
+                }
+                None => break,
+            }
+            match resolve(&self.services, &dead, self.collector.duty.until()).await {
+                Ok(resolved) => {
+                    if resolved {
+                        self.collector.spent += 1;
+                        self.services.data.counters.uploads_reaped.add(1);
+                        tracing::info!(image.id = %dead.image, dead.store, "resolved a dead upload");
+                    }
+                }
+                Err(Unresolved::Registry(error)) => return Err(error.into()),
+                Err(Unresolved::Store(error)) => {
+                    outcome = outcome.and(Err(StepError::store(&dead.store, error)));
+                }
+            }
+        }
+        outcome
+    }
+
+    /// Returns the dead uploads, and whether other uploads would be dead if a command advanced the log's time.
+    async fn dead_uploads(&self) -> Result<(Vec<Dead>, bool), StepError> {
+        let local = self.services.registry.read_local();
+        if local.uploads(None, 1)?.is_empty() {
+            return Ok((Vec::new(), false));
+        }
+        drop(local);
+        let me = self.node();
+        let view = self.services.registry.read().await?;
+        let (now, clock) = (view.time(), self.services.registry.clock());
+        let mut overdue = false;
+        let mut dead = Vec::new();
+        let mut after = None;
+        loop {
+            let rows = view.uploads(after, self.config.batch)?;
+            let Some(last) = rows.last() else {
+                return Ok((dead, overdue));
+            };
+            after = Some(last.image_id);
+            for row in rows
+                .iter()
+                .filter(|row| self.collector.sees_to(&row.upload.store))
+            {
+                let image = match row.image_exists {
+                    true => view.image(row.image_id)?,
+                    false => None,
+                };
+                let upload = &row.upload;
+                let live = self.services.data.is_live(upload.id);
+                let parts = self.services.staging.parts.holds(row.image_id, upload.id);
+                let of_this_node = me == Some(upload.node);
+                let fate = decide::upload(&Upload {
+                    of_this_node,
+                    of_this_process: upload.incarnation == self.services.registry.incarnation(),
+                    live,
+                    in_parts: parts.is_some(),
+                    // An upload cannot finish without its image, whether or not its parts have been removed yet.
+                    over: parts == Some(true) || of_this_node && !row.image_exists,
+                    lease_over: now > upload.lease_until,
+                    image_has_data: image.is_some_and(|image| !image.locations.is_empty()),
+                });
+                match fate {
+                    Fate::Alive => overdue |= !live && clock > upload.lease_until,
+                    Fate::Dead(removal) => {
+                        dead.push(Dead::of(row, removal == Removal::Object));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns this node's Raft ID if it is the leader. A follower waits for the leases of dead uploads to expire
+    /// instead.
+    fn node(&self) -> Option<u64> {
+        let status = self.services.registry.status();
+        status.leads.then_some(status.leader)
+    }
+
+    /// Deletes the objects in staging whose quarantine has ended.
+    async fn sweep_staging(&mut self) -> Result<(), StepError> {
+        if self.next_staging > Instant::now() {
+            return Ok(());
+        }
+        self.next_staging = Instant::now() + self.config.sweep_interval;
+        let staging = &self.services.staging.named;
+        let mut objects = quarantined::in_staging(staging).await?;
+        self.collector.delete_expired(staging, &mut objects).await
+    }
+
+    /// Removes the records of unacknowledged deletes that are too old for any server to still perform.
+    async fn forget_late_deletes(&self) -> Result<(), StepError> {
+        if self.store().is_none() {
+            late_deletes::forget_expired(&self.services.registry).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the objects that uploads found in the way under their keys.
+    async fn leftovers(&mut self) -> Result<(), StepError> {
+        let mut outcome = Ok(());
+        let mut left = self
+            .services
+            .data
+            .take_leftovers(|store| self.collector.sees_to(store));
+        while self.collector.may_remove()
+            && let Some((name, id)) = left.pop_first()
+        {
+            self.collector.spent += 1;
+            match self.collector.leftover(&name, id).await {
+                Err(error @ StepError::Registry(_)) => {
+                    left.insert((name, id));
+                    self.services.data.return_leftovers(left);
+                    return Err(error);
+                }
+                result => outcome = outcome.and(result.map(drop)),
+            }
+        }
+        self.services.data.return_leftovers(left);
+        outcome
+    }
+}
+
+impl Worker for Reaper {
+    const NAME: &'static str = "reaper";
+    const CAN_DRY_RUN: bool = true;
+
+    async fn step(&mut self) -> Result<Progress, StepError> {
+        // Every part runs even if an earlier one fails. They use up the step's batch of removals in this order.
+        let mut results = vec![self.leftovers().await];
+        if self.store().is_none() && !self.collector.is_held_back() {
+            results.extend([
+                self.free_cache().await,
+                self.sweep_manifests().await,
+                self.sweep_staging().await,
+            ]);
+        }
+        results.push(self.collector.sweep(Part::Own).await);
+        match self.collector.duty.take(&self.services.registry).await {
+            Ok(false) => self.collector.failed.retain(|_| false),
+            Ok(true) => results.extend([
+                self.delayed().await,
+                self.uploads().await,
+                self.collector.deletes().await,
+                self.collector.sweep(Part::All).await,
+                self.forget_late_deletes().await,
+            ]),
+            Err(error) => results.push(Err(error)),
+        }
+        let is_cut_short = !self.collector.may_remove();
+        let progress = self.collector.end_step();
+        match results.into_iter().collect::<Result<(), _>>() {
+            // Report progress despite the error, so that a long queue is not slowed by the backoff for a recurring
+            // failure.
+            Err(error) if is_cut_short && progress != Progress::Idle => {
+                tracing::warn!(worker = Self::NAME, %error, "a part of a step failed and will be tried again");
+                Ok(progress)
+            }
+            outcome => outcome.map(|()| progress),
+        }
+    }
+
+    async fn wait(&mut self) {
+        tokio::select! {
+            () = tokio::time::sleep(self.config.interval) => {}
+            () = self.woken() => {}
+        }
+    }
+
+    async fn woken(&mut self) {
+        // The sender lives as long as `services`.
+        let _ = self.wake.changed().await;
+    }
+
+    /// Makes all searches and retries due now. Grace periods are not shortened.
+    fn hurry(&mut self) {
+        self.collector.hurry();
+        let now = Instant::now();
+        (self.next_manifests, self.next_deleted, self.next_staging) = (now, now, now);
+    }
+
+    fn store(&self) -> Option<&str> {
+        self.collector.store.as_deref()
+    }
+
+    fn pace(&self) -> Pace {
+        Pace {
+            items_per_second: Some(self.config.removals_per_second),
+            ..Pace::default()
+        }
+    }
+
+    fn report(&self) -> Report {
+        self.collector.report()
+    }
+}

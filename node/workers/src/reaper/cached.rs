@@ -1,0 +1,44 @@
+//! The part of the reaper that evicts cached chunks which only deleted images used.
+//!
+//! Each node cleans its own cache, regardless of which node deleted the image. The image is gone from the registry, but
+//! the cache's own entry for it still identifies its chunks.
+
+use std::sync::Arc;
+
+use glimpse_data::cached;
+
+use super::Reaper;
+use crate::{StepError, breaks};
+
+impl Reaper {
+    /// Evicts the chunks of deleted images, except those that other images use.
+    pub(super) async fn free_cache(&self) -> Result<(), StepError> {
+        let services = &self.services;
+        let looking = Arc::clone(services);
+        // This reads hundreds of records, so keep it off the threads that serve requests.
+        let missing = breaks::compute(move || {
+            // List the cached images before reading the registry, so that the view includes every one that still
+            // exists.
+            let accounts = looking.data.cached.accounts().into_iter();
+            cached::gone(&looking.registry.read_local(), accounts.map(|(id, _)| id))
+        });
+        let missing = missing
+            .await
+            .map_err(|died| StepError::CachedImages(died.to_string()))??;
+        if missing.is_empty() {
+            return Ok(());
+        }
+        // Confirm with a linearizable read, because this node may lag behind, for example after a start.
+        let gone = cached::gone(&services.registry.read().await?, missing)?;
+        let turn = Arc::clone(&services.data.cached.surveys)
+            .acquire_owned()
+            .await;
+        let services = Arc::clone(services);
+        let freed = tokio::task::spawn_blocking(move || {
+            let _one = turn;
+            cached::forget(&services, &gone)
+        });
+        let freed = freed.await;
+        Ok(freed.map_err(|died| StepError::CachedImages(died.to_string()))??)
+    }
+}

@@ -1,0 +1,233 @@
+//! The reaper's decisions, as pure functions.
+
+use std::time::Duration;
+
+use glimpse_config::ReaperConfig;
+use glimpse_replication::planted::is_planted;
+
+/// The facts that determine whether a recorded upload is dead.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Upload {
+    /// Whether this node received the upload.
+    pub(crate) of_this_node: bool,
+    /// Whether this process received the upload.
+    pub(crate) of_this_process: bool,
+    /// Whether a running task of this process owns the upload.
+    pub(crate) live: bool,
+    /// Whether the upload is resumable, so that any later process of this node can continue it.
+    pub(crate) in_parts: bool,
+    /// Whether the upload is known never to continue, even if it is resumable.
+    pub(crate) over: bool,
+    /// Whether the log's time is past the upload's lease. The registry then does not let it finish unless its owner
+    /// renews the lease first.
+    pub(crate) lease_over: bool,
+    /// Whether the image exists and has data, in which case the object under its key does not belong to the upload.
+    pub(crate) image_has_data: bool,
+}
+
+/// Whether an upload can still complete.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fate {
+    /// The upload may still complete.
+    Alive,
+    /// The upload will never complete.
+    Dead(Removal),
+}
+
+/// What to remove for a dead upload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Removal {
+    /// Only the upload's row in the registry.
+    Row,
+    /// The object under the image's key, and then the upload's row in the registry.
+    Object,
+}
+
+/// Decides whether an upload is dead, and if so what to remove.
+pub(crate) fn upload(facts: &Upload) -> Fate {
+    // A running task cleans up its own upload, even if the lease has expired.
+    if facts.live {
+        return Fate::Alive;
+    }
+    let process_gone = facts.of_this_node && !facts.of_this_process && !facts.in_parts;
+    if !process_gone && !facts.lease_over && !facts.over {
+        return Fate::Alive;
+    }
+    Fate::Dead(match facts.image_has_data {
+        true => Removal::Row,
+        false => Removal::Object,
+    })
+}
+
+/// The classification of a stored object according to the registry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Object {
+    /// The key is not an image ID, or is an ID that was never assigned.
+    Unknown,
+    /// An upload to the object's image is in progress.
+    Uploading,
+    /// The object's image has data, at this location or another.
+    OfData,
+    /// The object's image has data, but none in this store. The store may be one of the image's stores under another
+    /// name.
+    Unrecorded,
+    /// The object is on this node's own disk, but the image's recorded copies in this store are on other nodes.
+    Stray,
+    /// The object's image was deleted, or has neither data nor an upload.
+    Leftover,
+}
+
+/// What to do with an object found by a scan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OrphanFate {
+    /// The object is not an orphan.
+    Keep,
+    /// The object looks like an orphan and must be checked again later.
+    Suspect,
+    /// The object is a confirmed orphan.
+    Remove,
+}
+
+/// Decides whether an object is an orphan. `seen` is how long it has been suspected, or `None` if this is the first
+/// sighting.
+pub(crate) fn orphan(object: &Object, seen: Option<Duration>, grace: Duration) -> OrphanFate {
+    match (object, seen) {
+        (Object::Unknown | Object::Uploading | Object::OfData | Object::Unrecorded, _) => {
+            OrphanFate::Keep
+        }
+        _ if is_planted("the grace is ignored") => OrphanFate::Remove,
+        (Object::Leftover | Object::Stray, Some(seen)) if seen >= grace => OrphanFate::Remove,
+        (Object::Leftover | Object::Stray, _) => OrphanFate::Suspect,
+    }
+}
+
+/// Returns true if so much of a store looks orphaned that the store or the registry may be the wrong one.
+pub(crate) fn is_too_much(orphans: u64, objects: u64, config: &ReaperConfig) -> bool {
+    orphans > config.max_orphans
+        && orphans * 100 > objects * u64::from(config.max_orphan_percent)
+        && !is_planted("any number of orphans is believed")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_upload_is_dead_when_its_process_is_gone_or_its_lease_over() {
+        use Fate::{Alive, Dead};
+        // (this node, this process, live task, lease expired), and the expected result for an image without data.
+        let table = [
+            ((true, true, true, false), Alive),
+            // The upload's own task cleans it up.
+            ((true, true, true, true), Alive),
+            // The task gave up after an unknown outcome, so the upload stays alive until its lease expires.
+            ((true, true, false, false), Alive),
+            ((true, true, false, true), Dead(Removal::Object)),
+            ((true, false, false, false), Dead(Removal::Object)),
+            ((true, false, false, true), Dead(Removal::Object)),
+            ((false, false, false, false), Alive),
+            ((false, false, false, true), Dead(Removal::Object)),
+        ];
+        for ((of_this_node, of_this_process, live, lease_over), fate) in table {
+            let mut facts = Upload {
+                of_this_node,
+                of_this_process,
+                live,
+                in_parts: false,
+                over: false,
+                lease_over,
+                image_has_data: false,
+            };
+            assert_eq!(upload(&facts), fate, "{facts:?}");
+            facts.image_has_data = true;
+            let kept = match fate {
+                Alive => Alive,
+                Dead(_) => Dead(Removal::Row),
+            };
+            assert_eq!(upload(&facts), kept, "{facts:?}");
+        }
+    }
+
+    #[test]
+    fn an_upload_in_parts_outlives_its_process_until_it_is_over_or_its_lease_is() {
+        let facts = Upload {
+            of_this_node: true,
+            of_this_process: false,
+            live: false,
+            in_parts: true,
+            over: false,
+            lease_over: false,
+            image_has_data: false,
+        };
+        let dead = Fate::Dead(Removal::Object);
+        assert_eq!(upload(&facts), Fate::Alive);
+        assert_eq!(
+            upload(&Upload {
+                over: true,
+                ..facts
+            }),
+            dead
+        );
+        let lease_over = true;
+        assert_eq!(
+            upload(&Upload {
+                lease_over,
+                ..facts
+            }),
+            dead
+        );
+        let live = true;
+        let at_work = Upload {
+            live,
+            lease_over,
+            over: true,
+            ..facts
+        };
+        assert_eq!(upload(&at_work), Fate::Alive);
+    }
+
+    #[test]
+    fn too_much_is_what_is_many_and_a_large_part() {
+        for (orphans, objects, expected) in [
+            (10, 10, false),
+            (11, 11, true),
+            (11, 109, true),
+            (11, 110, false),
+            (0, 0, false),
+        ] {
+            let found = is_too_much(orphans, objects, &ReaperConfig::default());
+            assert_eq!(found, expected, "{orphans} of {objects}");
+        }
+    }
+
+    #[test]
+    fn only_a_leftover_is_removed_and_only_after_the_grace() {
+        let grace = Duration::from_secs(60);
+        let long = Some(Duration::from_secs(3600));
+        for kept in [
+            Object::Unknown,
+            Object::Uploading,
+            Object::OfData,
+            Object::Unrecorded,
+        ] {
+            for seen in [None, Some(Duration::ZERO), long] {
+                assert_eq!(orphan(&kept, seen, grace), OrphanFate::Keep, "{kept:?}");
+            }
+        }
+        let table = [
+            (None, OrphanFate::Suspect),
+            (Some(Duration::ZERO), OrphanFate::Suspect),
+            (Some(Duration::from_secs(59)), OrphanFate::Suspect),
+            (Some(grace), OrphanFate::Remove),
+            (long, OrphanFate::Remove),
+        ];
+        for (seen, fate) in table {
+            assert_eq!(orphan(&Object::Leftover, seen, grace), fate, "{seen:?}");
+        }
+        // An orphan must be seen twice, even with a grace period of zero.
+        assert_eq!(
+            orphan(&Object::Leftover, None, Duration::ZERO),
+            OrphanFate::Suspect
+        );
+    }
+}

@@ -1,0 +1,320 @@
+//! The part of the reaper that processes the registry's queue of pending data deletions.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use glimpse_data::{
+    kept_boots,
+    stores::{healing, named::NamedStore, objects, references::References},
+};
+use glimpse_http::outbound::shown;
+use glimpse_registry::{
+    Error,
+    image::{Location, PendingDelete},
+    outcome::Rejection,
+};
+use glimpse_replication::planted::is_planted;
+use glimpse_store::StoreError;
+use tokio::time::Instant;
+
+use super::{Collector, Reaper};
+use crate::{Finding, Report, StepError, Worker as _, holdings::Holdings};
+
+/// The action to take for an entry of the deletion queue.
+enum Errand<'a> {
+    Remove(&'a NamedStore),
+    /// Drop the entry from the queue and leave the data in place.
+    Forget,
+    /// Keep the entry, because its store is not configured but may be again.
+    Wait,
+    /// Keep the entry: it is a defective copy that is due for replacement, but another image uses the same object.
+    Shared,
+}
+
+impl<'a> Errand<'a> {
+    fn of(holdings: &'a Holdings, pending: &PendingDelete) -> Result<Self, StepError> {
+        let Location { url, store, .. } = &pending.location;
+        let image = holdings.registry.image_local(pending.image_id)?;
+        // Ignore defective copies, which stay in the record until they are rebuilt.
+        let mut kept = image
+            .iter()
+            .flat_map(|image| image.copies())
+            .filter(|at| at.defect().is_none());
+        // The record may list the same location without its credentials, or under another name for its store.
+        let clean = |url: &str| healing::cleaned(url).unwrap_or_else(|| url.to_owned());
+        let (same, holder) = (clean(url), pending.location.holder());
+        let is_kept = kept.any(|at| clean(&at.url) == same && at.holder() == holder);
+        if is_kept || healing::has_no_driver(url) {
+            return Ok(Self::Forget);
+        }
+        // Match a renamed store only if the image is gone. An existing image may have a new copy under the store's new
+        // name.
+        let renamed = || healing::store_at(&holdings.stores, url).filter(|_| image.is_none());
+        Ok(holdings
+            .place(store)
+            .or_else(renamed)
+            .map_or(Self::Wait, Self::Remove))
+    }
+
+    /// Spares an object on a server that another image also refers to; it is deleted with the last such image.
+    /// `references` caches the scan of the records for the rest of the batch.
+    async fn unless_shared(
+        self,
+        holdings: &Holdings,
+        pending: &PendingDelete,
+        references: &mut Option<References>,
+    ) -> Result<Self, Error> {
+        let named = match self {
+            Self::Remove(named) if named.store.capabilities().one_server => named,
+            Self::Remove(_) | Self::Forget | Self::Wait | Self::Shared => return Ok(self),
+        };
+        let view = holdings.registry.read_local();
+        let references = match references {
+            Some(references) => references,
+            None => references.insert(References::scan(&view, named).await?),
+        };
+        let (id, url) = (pending.image_id, &pending.location.url);
+        let Some(other) = references.other_image(&view, named, url, id)? else {
+            return Ok(self);
+        };
+        tracing::warn!(image.id = %id, %other, url = shown(url), "an object stays, because another image has it too");
+        let image = view.image(id)?;
+        let is_replaced = image.is_some_and(|image| image.copies().any(|copy| copy.url == *url));
+        Ok(if is_replaced {
+            Self::Shared
+        } else {
+            Self::Forget
+        })
+    }
+}
+
+impl Collector {
+    /// Makes one pass through the deletion queue.
+    ///
+    /// Failures that do not fit in the retry table have no backoff of their own. After a batch of them the pass ends,
+    /// and the next pass starts after them, so that failing entries cannot starve the rest of the queue.
+    pub(crate) async fn deletes(&mut self) -> Result<(), StepError> {
+        let holdings = Arc::clone(&self.holdings);
+        self.warn_of_overdue();
+        let mut after = std::mem::take(&mut self.resume);
+        let mut unremembered = 0;
+        // An unreachable store, or one node's part of it, is skipped for the rest of the pass.
+        let mut down = BTreeSet::new();
+        while self.duty.is_held() {
+            let view = holdings.registry.read_local();
+            let queue = view.pending_deletes(after, self.config.batch)?;
+            drop(view);
+            if after == 0 {
+                // Forget the failures of entries that another node has since processed.
+                let first = queue.first().map_or(u64::MAX, |first| first.sequence);
+                self.failed.retain(|(sequence, _)| *sequence >= first);
+            }
+            let Some(last) = queue.last() else {
+                return self.reaped().await;
+            };
+            after = last.sequence;
+            // A store on a server has a dedicated collector, so one scan is enough for the whole batch.
+            let mut references = None;
+            for pending in &queue {
+                let entry = (pending.sequence, pending.image_id);
+                let waiting = !self.failed.is_due(&entry);
+                let location = &pending.location;
+                let place = (location.store.clone(), location.holder().map(str::to_owned));
+                if waiting || down.contains(&place) || self.done.contains(&pending.sequence) {
+                    continue;
+                }
+                let errand = Errand::of(&holdings, pending)?;
+                let store = match errand {
+                    Errand::Remove(named) => &named.name,
+                    Errand::Forget | Errand::Wait | Errand::Shared => &location.store,
+                };
+                if !self.sees_to(store) {
+                    continue;
+                }
+                if !self.may_remove() {
+                    return self.reaped().await;
+                }
+                let errand = errand
+                    .unless_shared(&holdings, pending, &mut references)
+                    .await?;
+                // If the store has an account per project, a failure in one account says nothing about the others.
+                let is_one =
+                    (holdings.place(store)).is_none_or(|named| named.store.projects().is_none());
+                // The removal must not outlast the lease. Once another node has taken over and processed this entry,
+                // the location may hold a new copy.
+                let removing = Self::remove(&holdings, pending, errand);
+                let removed = match is_planted("a removal outlasts its lease") {
+                    true => Some(removing.await),
+                    false => self.duty.during(&holdings.registry, removing).await,
+                };
+                let Some(removed) = removed else {
+                    return self.reaped().await;
+                };
+                match removed {
+                    Ok(()) => {
+                        let forgotten =
+                            kept_boots::forget_if_gone(&holdings.registry, pending.image_id);
+                        // A full registry rejects this write, and that must not block the removal of data.
+                        if let Err(error) = forgotten.await {
+                            tracing::warn!(image.id = %pending.image_id, %error, "the boot set of a deleted image stays");
+                        }
+                        self.totals.healed += 1;
+                        self.spent += 1;
+                        self.done.insert(pending.sequence);
+                        self.failed.forget(&entry);
+                    }
+                    Err(error) => {
+                        if is_one
+                            && matches!(error, StoreError::Unavailable(_) | StoreError::Denied(_))
+                        {
+                            down.insert(place);
+                        }
+                        if self.put_off(pending, &error) {
+                            continue;
+                        }
+                        self.resume = pending.sequence;
+                        unremembered += 1;
+                        if unremembered >= self.config.batch {
+                            return self.reaped().await;
+                        }
+                    }
+                }
+            }
+            self.reaped().await?;
+        }
+        Ok(())
+    }
+
+    async fn remove(
+        holdings: &Holdings,
+        pending: &PendingDelete,
+        errand: Errand<'_>,
+    ) -> Result<(), StoreError> {
+        let location = &pending.location;
+        let named = match errand {
+            Errand::Remove(named) => named,
+            Errand::Forget => {
+                tracing::info!(image.id = %pending.image_id, url = shown(&location.url), "a location is given up, and its data stays");
+                return Ok(());
+            }
+            Errand::Shared => return Err(StoreError::InUse),
+            Errand::Wait => {
+                let why = format!("store {:?} is not configured", location.store);
+                return Err(StoreError::Unavailable(why));
+            }
+        };
+        named.health.check()?;
+        match objects::remove(named.of(location).as_ref(), &location.url).await {
+            Ok(removed) => {
+                holdings.counters.objects_reaped.add(u64::from(removed));
+                Ok(())
+            }
+            // Treat this as done, as another node would have. Any object under the key is later found as an orphan.
+            Err(StoreError::BadLocation) if location.is_exact() => Ok(()),
+            // A read-only store, such as HTTP, cannot delete, and its data does not belong to this service.
+            Err(StoreError::Unsupported(_)) if !named.store.capabilities().writable => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Records a failed removal so that it is retried with backoff. Returns false if the retry table is full.
+    fn put_off(&mut self, pending: &PendingDelete, error: &StoreError) -> bool {
+        let is_remembered = self
+            .failed
+            .failed((pending.sequence, pending.image_id), error);
+        match is_remembered {
+            true => tracing::warn!(
+                image.id = %pending.image_id,
+                store = pending.location.store,
+                url = shown(&pending.location.url),
+                %error,
+                "deleted data could not be removed"
+            ),
+            false => {
+                tracing::debug!(image.id = %pending.image_id, %error, "deleted data could not be removed")
+            }
+        }
+        is_remembered
+    }
+
+    /// Reports the completed removals to the registry.
+    async fn reaped(&mut self) -> Result<(), StepError> {
+        if self.done.is_empty() {
+            return Ok(());
+        }
+        let (registry, sequences) = (&self.holdings.registry, Vec::from_iter(self.done.clone()));
+        let told = match self.duty.lease() {
+            Some(_) => registry.data_reaped_on_duty(Reaper::NAME, sequences).await,
+            None => registry.data_reaped(sequences).await,
+        };
+        match told {
+            // If the lease was lost, its next holder repeats the removals.
+            Ok(()) | Err(Error::Rejected(Rejection::DutyHeld)) => {}
+            Err(error) => return Err(error.into()),
+        }
+        self.done.clear();
+        Ok(())
+    }
+
+    /// Returns this collector's entries from the first batch of the queue.
+    fn head(&self) -> Result<Vec<PendingDelete>, Error> {
+        let mut head = self
+            .holdings
+            .registry
+            .read_local()
+            .pending_deletes(0, self.config.batch)?;
+        head.retain(|pending| self.sees_to(&pending.location.store));
+        Ok(head)
+    }
+
+    fn is_overdue(&self, pending: &PendingDelete) -> bool {
+        self.holdings.registry.clock().since(pending.queued_at) >= self.config.overdue
+    }
+
+    fn warn_of_overdue(&mut self) {
+        if self
+            .warned
+            .is_none_or(|at| at.elapsed() >= self.config.sweep_interval)
+            && let Some(oldest) = self.head().unwrap_or_default().first()
+            && self.is_overdue(oldest)
+        {
+            self.warned = Some(Instant::now());
+            let store = &oldest.location.store;
+            tracing::warn!(image.id = %oldest.image_id, store, "deleted data has waited too long for its removal");
+        }
+    }
+
+    /// Adds the backlog and findings for the head of the queue to `report`.
+    pub(super) fn tell_of_queue(&self, report: &mut Report) -> Result<(), Error> {
+        let head = self.head()?;
+        report.backlog = head.len() as u64;
+        report.backlog_since = head.first().map(|oldest| oldest.queued_at);
+        report.cursor = head
+            .first()
+            .map(|oldest| format!("removal {}", oldest.sequence));
+        report.findings.extend(self.findings(&head));
+        Ok(())
+    }
+
+    /// Returns the findings for the head of the queue, without requiring a step to have run.
+    pub(super) fn waiting(&self) -> Result<Vec<Finding>, Error> {
+        Ok(self.findings(&self.head()?))
+    }
+
+    /// Returns findings for the overdue entries, or for all entries while the reaper is paused or in a dry run.
+    fn findings(&self, head: &[PendingDelete]) -> Vec<Finding> {
+        let (mut findings, is_held_back) = (Vec::new(), !head.is_empty() && self.is_held_back());
+        for pending in head {
+            let (wrong, remedy) = match self.is_overdue(pending) {
+                true => (
+                    "deleted, and overdue for removal",
+                    "the log says why it stays",
+                ),
+                false if is_held_back => ("deleted", "the reaper would remove it"),
+                false => break,
+            };
+            let subject = Finding::of_copy(pending.image_id, &pending.location.store);
+            findings.push(Finding::new(subject, wrong, remedy));
+        }
+        findings
+    }
+}

@@ -1,0 +1,81 @@
+//! The part of the reaper that removes stored manifests which no image refers to.
+//!
+//! Images with identical data share a manifest, so it cannot be deleted along with an image. Each sweep examines the
+//! next page of `max_suspects` manifests. A manifest is kept if an image refers to it, if a deleted image that is still
+//! cached does, or if it was written within the grace period. The grace period protects uploads, which write the
+//! manifest, even if it already exists, before the image refers to it. A manifest that is removed by mistake is rebuilt
+//! from the data.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use glimpse_cache::{ManifestName, Manifests};
+use tokio::time::Instant;
+
+use super::Reaper;
+use crate::StepError;
+
+/// The number of records to read before yielding. It is small because clients may be waiting for the thread.
+const PAGE: usize = 64;
+
+impl Reaper {
+    /// Removes unreferenced manifests from the next page, if a sweep is due.
+    pub(super) async fn sweep_manifests(&mut self) -> Result<(), StepError> {
+        if self.next_manifests > Instant::now() {
+            return Ok(());
+        }
+        self.next_manifests = Instant::now() + self.config.sweep_interval;
+        let (after, most) = (self.manifests_after, self.config.max_suspects);
+        let page = self
+            .on_bodies(move |bodies| bodies.list(after, most))
+            .await?;
+        // Wrap around to the first page after the last.
+        let last = page.last().map(|(name, _)| *name);
+        self.manifests_after = last.filter(|_| page.len() == most);
+        let grace = self.config.orphan_grace;
+        let mut unnamed: BTreeSet<ManifestName> = page
+            .into_iter()
+            .filter(|(_, age)| *age >= grace)
+            .map(|(name, _)| name)
+            .collect();
+        for (_, account) in self.services.data.cached.accounts() {
+            if let Some(name) = account.manifest {
+                unnamed.remove(&ManifestName(name));
+            }
+        }
+        // Read the registry after the listing. A manifest that was listed as old was referenced by then, if it ever
+        // was.
+        let view = self.services.registry.read().await?;
+        for images in view.pages(PAGE) {
+            for manifest in images?.iter().filter_map(|image| image.manifest) {
+                unnamed.remove(&ManifestName(manifest.name));
+            }
+            if unnamed.is_empty() {
+                break;
+            }
+            tokio::task::yield_now().await;
+        }
+        drop(view);
+        for name in unnamed {
+            let removed = self
+                .on_bodies(move |bodies| bodies.remove_older(name, grace))
+                .await?;
+            if removed {
+                self.services.data.counters.manifests_reaped.add(1);
+                tracing::info!(manifest = ?name, "removed a manifest that no image names");
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs `work` on the manifest store in a blocking thread.
+    async fn on_bodies<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Manifests) -> Result<T, glimpse_cache::Error> + Send + 'static,
+    ) -> Result<T, StepError> {
+        let bodies = Arc::clone(&self.services.manifests);
+        tokio::task::spawn_blocking(move || work(&bodies))
+            .await
+            .map_err(|error| StepError::Manifests(error.to_string()))?
+            .map_err(|error| StepError::Manifests(error.to_string()))
+    }
+}

@@ -1,0 +1,95 @@
+//! Lists quarantined objects (`data::quarantine`) for the operator, and deletes them when their quarantine ends.
+
+use futures_util::TryStreamExt as _;
+use glimpse_config::ReaperConfig;
+use glimpse_data::stores::{named::NamedStore, objects, quarantine::Quarantined};
+use glimpse_host::timestamp;
+use glimpse_store::{Listed, Stat, StoreError};
+
+use super::Collector;
+use crate::{Finding, StepError};
+
+pub(super) fn finding(store: &str, object: &Listed, config: &ReaperConfig) -> Option<Finding> {
+    let quarantined = Quarantined::from_key(&object.key)?;
+    let (image, expiry) = (
+        quarantined.image.to_string(),
+        quarantined.expiry(config.orphan_quarantine),
+    );
+    Some(Finding::new(
+        format!("object {} in store {store}", object.key),
+        format!(
+            "quarantined until {}: {} bytes were under the id of image {image}, whose record does not name them",
+            timestamp::text(expiry),
+            object.size
+        ),
+        format!(
+            "to recover it: `glimpse store get {} FILE`, then `glimpse image upload FILE --image {image}`",
+            object.url
+        ),
+    ))
+}
+
+/// Returns the quarantined objects in staging, which the store scans do not cover.
+pub(super) async fn in_staging(staging: &NamedStore) -> Result<Vec<Listed>, StepError> {
+    let is_quarantined =
+        |object: &Listed| std::future::ready(Quarantined::from_key(&object.key).is_some());
+    let list = async {
+        staging
+            .store
+            .list()
+            .await?
+            .try_filter(is_quarantined)
+            .try_collect()
+            .await
+    };
+    list.await
+        .map_err(|error| StepError::store(&staging.name, error))
+}
+
+impl Collector {
+    /// Deletes those of `objects` whose quarantine is over, and removes them from the list.
+    pub(super) async fn delete_expired(
+        &mut self,
+        named: &NamedStore,
+        objects: &mut Vec<Listed>,
+    ) -> Result<(), StepError> {
+        let (now, period) = (
+            self.holdings.registry.clock(),
+            self.config.orphan_quarantine,
+        );
+        for at in (0..objects.len()).rev() {
+            let Listed { key, url, .. } = &objects[at];
+            let Some(expired) = Quarantined::from_key(key).filter(|it| it.expiry(period) < now)
+            else {
+                continue;
+            };
+            if !self.may_remove() || self.holdings.has_torn_write().await? {
+                break;
+            }
+            // An admin may have added the object as a location of its image.
+            let image = self.holdings.registry.read().await?.image(expired.image)?;
+            if image.is_some_and(|image| image.copies().any(|copy| copy.url.contains(key))) {
+                continue;
+            }
+            self.spent += 1;
+            let failed = |error| StepError::store(&named.name, error);
+            match named.own().stat(url).await {
+                Ok(Stat { foreign: true, .. }) => continue,
+                Ok(Stat { foreign: false, .. }) => {
+                    objects::remove(named.own().as_ref(), url)
+                        .await
+                        .map_err(failed)?;
+                    tracing::warn!(
+                        store = named.name,
+                        key,
+                        "deleted an object at the end of its quarantine"
+                    );
+                }
+                Err(StoreError::NotFound) => {}
+                Err(error) => return Err(failed(error)),
+            }
+            objects.remove(at);
+        }
+        Ok(())
+    }
+}

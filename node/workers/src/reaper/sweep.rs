@@ -1,0 +1,264 @@
+//! The part of the reaper that finds and removes orphans. It first scans the whole store (`census`), then removes the
+//! orphans that an earlier scan also found.
+
+use std::sync::Arc;
+
+use glimpse_data::{
+    services::Services,
+    stores::{named::NamedStore, objects, references::References},
+    upload::staging,
+};
+use glimpse_registry::image::ImageId;
+use glimpse_store::Listed;
+use tokio::time::Instant;
+
+use super::{
+    Collector,
+    census::{Census, Suspect, Thing},
+    decide::{self, Object, OrphanFate},
+    quarantined,
+};
+use crate::{Finding, StepError, holdings::Holdings};
+
+/// Selects which stores a sweep covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Part {
+    /// Stores of which each node may hold a part. Every node scans its own part.
+    Own,
+    /// Stores that are the same for all nodes. One node scans them for the whole cluster.
+    All,
+}
+
+impl Collector {
+    /// Scans the stores that are due and removes confirmed orphans. A failure in one store does not affect the others.
+    pub(crate) async fn sweep(&mut self, part: Part) -> Result<(), StepError> {
+        let mut outcome = Ok(());
+        let holdings = Arc::clone(&self.holdings);
+        for (name, named) in &holdings.stores.by_name {
+            let theirs = named.elsewhere.is_some() != (part == Part::Own);
+            if theirs || !self.sees_to(name) || !named.store.capabilities().writable {
+                continue;
+            }
+            if self
+                .next_sweep
+                .get(name)
+                .is_none_or(|due| *due <= Instant::now())
+            {
+                let result = self.search(named).await;
+                let pause = match result {
+                    Ok(()) => self.config.sweep_interval,
+                    Err(_) => self.config.sweep_interval.min(self.config.max_backoff),
+                };
+                self.next_sweep.insert(name.clone(), Instant::now() + pause);
+                outcome = outcome.and(result);
+            }
+            if let Some(mut census) = self.censuses.remove(name) {
+                outcome = outcome.and(self.remove_orphans(named, &mut census).await);
+                self.censuses.insert(name.clone(), census);
+            }
+        }
+        outcome
+    }
+
+    /// Removes the unfinished writes that the store itself knows to be abandoned, then scans everything else.
+    async fn search(&mut self, named: &NamedStore) -> Result<(), StepError> {
+        let name = &named.name;
+        let failed = |error| StepError::store(name, error);
+        named.health.check().map_err(failed)?;
+        if !self.is_held_back() {
+            let removed = named.own().remove_unfinished().await.map_err(failed)?;
+            if removed > 0 {
+                tracing::info!(store = name, removed, "removed unfinished uploads");
+            }
+        }
+        // Keep the previous results until the whole store has been scanned.
+        let before = self.censuses.get(name);
+        let mut census = Census::take(&self.holdings, named, before, &self.config).await?;
+        let is_new =
+            |thing: &&Thing| before.is_none_or(|before| !before.suspects.contains_key(*thing));
+        self.totals.found += census.suspects.keys().filter(is_new).count() as u64;
+        self.raise_alarm(name, &census);
+        let expired = self.delete_expired(named, &mut census.quarantined).await;
+        self.censuses.insert(name.clone(), census);
+        self.totals.passes += 1;
+        self.totals.last_pass = Some(self.holdings.registry.clock());
+        expired
+    }
+
+    /// Raises the store's alarm if suspiciously many objects look orphaned, and clears it otherwise.
+    fn raise_alarm(&self, store: &str, census: &Census) {
+        let mut alarms = self.holdings.tidings.alarms.lock();
+        if !census.is_too_much(&self.config) {
+            alarms.remove(store);
+            return;
+        }
+        let confirmed = *alarms.entry(store.to_owned()).or_default();
+        let is_covered = |one: &Suspect| confirmed.is_some_and(|at| one.since <= at);
+        if !census.suspects.values().all(is_covered) {
+            let Census {
+                orphans, objects, ..
+            } = census;
+            tracing::error!(
+                store,
+                orphans,
+                objects,
+                "too much looks orphaned: it stays until `glimpse worker confirm reaper`"
+            );
+        }
+    }
+
+    /// Tries once to remove each confirmed orphan. This may take several steps.
+    async fn remove_orphans(
+        &mut self,
+        named: &NamedStore,
+        census: &mut Census,
+    ) -> Result<(), StepError> {
+        let alarm = self
+            .holdings
+            .tidings
+            .alarms
+            .lock()
+            .get(&named.name)
+            .copied();
+        let is_released =
+            |one: &Suspect| alarm.is_none_or(|confirmed| Some(one.since) <= confirmed);
+        let (mut gone, mut outcome) = (Vec::new(), Ok(()));
+        for (thing, suspect) in &mut census.suspects {
+            if !suspect.is_ripe || !is_released(suspect) {
+                continue;
+            }
+            if !self.may_remove() || named.health.check().is_err() {
+                break;
+            }
+            suspect.is_ripe = false;
+            self.spent += 1;
+            match self.remove_orphan(named, thing, *suspect).await {
+                Ok(is_gone) => gone.extend(is_gone.then(|| thing.clone())),
+                Err(error) => {
+                    outcome = Err(error);
+                    break;
+                }
+            }
+        }
+        self.totals.healed += gone.len() as u64;
+        gone.iter().for_each(|thing| census.strike(thing));
+        outcome
+    }
+
+    /// Checks one orphan again and removes it. Returns true if it was removed or handed to the replicator.
+    async fn remove_orphan(
+        &self,
+        named: &NamedStore,
+        thing: &Thing,
+        suspect: Suspect,
+    ) -> Result<bool, StepError> {
+        let (name, store, key) = (&named.name, named.own(), thing.key());
+        // The final check uses a linearizable read instead of this node's local state.
+        let view = self.holdings.registry.read().await?;
+        let about = thing.about(&view, &self.holdings.roster(&view)?, name)?;
+        let fate = decide::orphan(
+            &about,
+            Some(suspect.since.elapsed()),
+            self.config.orphan_grace,
+        );
+        let (Ok(id), OrphanFate::Remove, false) =
+            (key.parse::<ImageId>(), fate, self.is_held_back())
+        else {
+            return Ok(false);
+        };
+        let url = match thing {
+            Thing::Object { url, .. } => url,
+            Thing::Attempt(attempt) => {
+                tracing::info!(
+                    image.id = key,
+                    store = name,
+                    "removing an unfinished upload"
+                );
+                let discarded = store.discard(attempt).await.inspect_err(|error| {
+                    tracing::warn!(image.id = key, store = name, %error, "an unfinished upload stays");
+                });
+                return Ok(discarded.is_ok());
+            }
+        };
+        if about == Object::Stray {
+            // Hand the object to the replicator, which verifies the other copies before removing it.
+            let mut strays = self.holdings.tidings.strays.lock();
+            let has_room = strays.len() < self.config.max_failures;
+            strays.extend(has_room.then(|| ((id, name.clone()), url.clone())));
+            return Ok(has_room);
+        }
+        let references = References::scan(&view, named).await?;
+        if let Some(other) = references.other_image(&view, named, url, id)? {
+            tracing::warn!(image.id = key, %other, store = name, "an object stays, because another image has it");
+            return Ok(false);
+        }
+        // Another node may scan the same directory, and an image without data may receive some meanwhile. The reaper
+        // prevents both races by starting an upload of its own.
+        if view.image(id)?.is_some() {
+            drop(view);
+            // Any user can put an object with this key into their own account. It does not block the image, so leave
+            // it until the image is deleted.
+            let urls = store
+                .urls(key)
+                .map_err(|error| StepError::store(name, error));
+            let is_in_the_way = store.projects().is_none() || urls?.contains(url);
+            return Ok(is_in_the_way && self.leftover(name, id).await?);
+        }
+        drop(view);
+        // Delete by the URL that was listed. A key's location may depend on the image's owner, which is no longer
+        // known.
+        match objects::remove_put(named, url).await {
+            Ok(removed) => {
+                if removed {
+                    self.holdings.counters.orphans_reaped.add(1);
+                    tracing::warn!(image.id = key, store = name, "removed an orphan");
+                }
+                Ok(removed)
+            }
+            Err(error) => {
+                tracing::warn!(image.id = key, store = name, %error, "an orphan stays");
+                Ok(false)
+            }
+        }
+    }
+}
+
+/// Returns the findings of a single scan of the stores and staging, as far as this node can reach them, and of the
+/// overdue deletions.
+pub async fn examine(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
+    let (holdings, config, mut findings) = (
+        Holdings::of(services),
+        &services.config.workers.reaper,
+        Vec::new(),
+    );
+    drop(services.registry.read().await?);
+    for (name, named) in &holdings.stores.by_name {
+        if named.store.capabilities().writable && named.health.check().is_ok() {
+            let census = Census::take(&holdings, named, None, config).await?;
+            findings.extend(census.findings(name, config));
+        }
+    }
+    for collector in Collector::all(&holdings) {
+        findings.extend(collector.waiting()?);
+    }
+    let in_staging = quarantined::in_staging(&holdings.staging)
+        .await
+        .unwrap_or_default();
+    findings.extend(
+        in_staging
+            .iter()
+            .filter_map(|object| quarantined::finding(&holdings.staging.name, object, config)),
+    );
+    let staged = staging::unwanted(services.staging.named.store.as_ref(), || {
+        services.registry.read_local()
+    });
+    let staged = staged.await?.into_iter().map(|Listed { key, .. }| {
+        Finding::new(
+            format!("staged file {key}"),
+            "no image needs it",
+            "the importer removes it",
+        )
+    });
+    findings.extend(staged);
+    Ok(findings)
+}

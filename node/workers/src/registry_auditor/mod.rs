@@ -1,0 +1,209 @@
+//! The registry auditor. Each node checks its own tables for internal consistency (`glimpse_registry::audit`).
+//!
+//! An inconsistency that two audits agree on is repaired for the whole cluster. The position of a long audit is
+//! checkpointed in the registry, so that the next process can resume it.
+
+mod suspects;
+
+use std::{sync::Arc, time::Duration};
+
+use glimpse_data::services::Services;
+use glimpse_registry::{
+    Error, View,
+    audit::{Audit, Bookmark, Flaw, Terms},
+};
+use tokio::{
+    sync::oneshot,
+    task::JoinHandle,
+    time::{sleep_until, timeout},
+};
+
+use crate::{
+    Finding, Pace, Progress, Report, StepError, Work, Worker, checkpoint::Checkpoint, notes,
+};
+
+pub use self::suspects::Suspects;
+
+/// The worker that audits the registry.
+pub struct RegistryAuditor {
+    services: Arc<Services>,
+    suspects: Suspects,
+    look: Option<Parked>,
+    /// The position of the audit in progress.
+    bookmark: Option<Bookmark>,
+    checkpoint: Checkpoint<Option<Bookmark>>,
+}
+
+/// Where a step continues from: an audit that is still in memory, or a new view with an optional saved position.
+enum Look {
+    Held(Box<Audit>),
+    At(View, Option<Bookmark>),
+}
+
+/// Holds an audit between two steps. The audit is dropped if the next step does not come in time, for example during a
+/// pause, because the table file grows while the audit holds its view.
+struct Parked(oneshot::Sender<()>, JoinHandle<Option<Audit>>);
+
+impl Parked {
+    fn new(audit: Audit, most: Duration) -> Self {
+        let (call, called) = oneshot::channel();
+        let held = async move { timeout(most, called).await.ok().map(|_| audit) };
+        Self(call, tokio::spawn(held))
+    }
+
+    async fn take(self) -> Option<Audit> {
+        drop(self.0);
+        self.1.await.ok().flatten()
+    }
+}
+
+impl RegistryAuditor {
+    /// Creates the auditor, with no audit in progress.
+    pub fn from_services(services: Arc<Services>) -> Self {
+        let interval = services.config.workers.registry_auditor.checkpoint_interval;
+        Self {
+            suspects: Suspects::new(&services.config.workers),
+            checkpoint: Checkpoint::of_node(&services.registry, Self::NAME, interval),
+            services,
+            look: None,
+            bookmark: None,
+        }
+    }
+
+    /// Returns the audit in progress, which an earlier process may have started, or else a new one if one is due.
+    async fn pick(&mut self) -> Result<Option<Look>, Error> {
+        if let Some(parked) = self.look.take()
+            && let Some(audit) = parked.take().await
+        {
+            return Ok(Some(Look::Held(Box::new(audit))));
+        }
+        let registry = &self.services.registry;
+        let view = match self.bookmark {
+            Some(_) => registry.read().await?,
+            None if self.suspects.is_due() => {
+                let view = self.suspects.begin(registry).await?;
+                self.checkpoint.reload();
+                self.bookmark = self.checkpoint.kept();
+                view
+            }
+            None => return Ok(None),
+        };
+        Ok(Some(Look::At(view, self.bookmark.clone())))
+    }
+
+    async fn park(&mut self, audit: Audit) {
+        let config = &self.services.config.workers.registry_auditor;
+        self.bookmark = Some(audit.bookmark());
+        self.look = Some(Parked::new(audit, config.max_hold));
+        if self.checkpoint.is_due()
+            && let Err(error) = self.checkpoint.keep(&self.bookmark).await
+        {
+            tracing::warn!(%error, "how far the audit of the registry is, is not noted");
+        }
+    }
+
+    async fn conclude(&mut self, flaws: Vec<Flaw>) -> Result<(), Error> {
+        let registry = &self.services.registry;
+        // Clear the checkpoint first, so that the next audit does not take this audit's findings for its own.
+        self.checkpoint.keep(&None).await?;
+        self.bookmark = None;
+        let dry_run = notes::settings(registry, Self::NAME).dry_run;
+        self.suspects.conclude(registry, flaws, dry_run).await;
+        Ok(())
+    }
+}
+
+fn terms(services: &Services) -> Terms {
+    let stores = services.stores.by_name.keys().cloned().collect();
+    let config = &services.config.workers.registry_auditor;
+    config.terms(services.registry.node(), stores)
+}
+
+/// Audits one slice of rows. Returns the inconsistencies if the audit is complete, or else the audit to continue.
+async fn advance(services: &Services, look: Look) -> Result<Result<Vec<Flaw>, Audit>, Error> {
+    let (terms, rows) = (
+        terms(services),
+        services.config.workers.registry_auditor.slice,
+    );
+    let advanced = crate::breaks::compute(move || {
+        let mut audit = match look {
+            Look::Held(audit) => *audit,
+            Look::At(view, bookmark) => {
+                let mut audit = Audit::new(&view, terms);
+                if let Some(bookmark) = bookmark {
+                    audit.go_on_at(bookmark);
+                }
+                audit
+            }
+        };
+        Ok(audit.advance(rows)?.ok_or(audit))
+    });
+    advanced.await.unwrap_or_else(|died| {
+        let (what, cause) = ("auditing the registry", died.to_string());
+        Err(glimpse_replication::Fault { what, cause }.into())
+    })
+}
+
+/// Runs a complete audit without throttling and returns its findings. Changes nothing.
+pub async fn examine(services: &Services) -> Result<Vec<Finding>, Error> {
+    let mut look = Look::At(services.registry.read().await?, None);
+    loop {
+        match advance(services, look).await? {
+            Ok(flaws) => {
+                let ills = flaws.iter().filter(|flaw| !flaw.remedy.is_routine());
+                return Ok(ills.map(suspects::finding).collect());
+            }
+            Err(audit) => look = Look::Held(Box::new(audit)),
+        }
+    }
+}
+
+impl Worker for RegistryAuditor {
+    const NAME: &'static str = "registry-auditor";
+    /// Cancelling is safe because each repair is a single command.
+    const CAN_BE_BROKEN_OFF: bool = true;
+    const CAN_DRY_RUN: bool = true;
+
+    async fn step(&mut self) -> Result<Progress, StepError> {
+        let Some(look) = self.pick().await? else {
+            return Ok(Progress::Idle);
+        };
+        match advance(&self.services, look).await? {
+            Ok(flaws) => self.conclude(flaws).await?,
+            Err(audit) => self.park(audit).await,
+        }
+        let items = self.services.config.workers.registry_auditor.slice as u64;
+        Ok(Progress::Did(Work { bytes: 0, items }))
+    }
+
+    async fn wait(&mut self) {
+        match self.suspects.due() {
+            Some(due) => sleep_until(due).await,
+            None => std::future::pending().await,
+        }
+    }
+
+    fn hurry(&mut self) {
+        self.suspects.hurry();
+    }
+
+    fn pace(&self) -> Pace {
+        Pace {
+            items_per_second: Some(
+                self.services
+                    .config
+                    .workers
+                    .registry_auditor
+                    .rows_per_second,
+            ),
+            ..Pace::default()
+        }
+    }
+
+    fn report(&self) -> Report {
+        Report {
+            cursor: self.bookmark.as_ref().map(Bookmark::to_string),
+            ..self.suspects.report(self.services.registry.clock())
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! Tracks the inconsistencies that registry audits have found, schedules the next audit, and makes the repairs.
+//!
+//! It depends only on a registry and Tokio's clock, so that the simulation can run it.
+
+use std::time::Duration;
+
+use glimpse_config::{RegistryAuditorConfig, WorkersConfig};
+use glimpse_registry::{
+    Error, Registry, View,
+    audit::{Flaw, Remedy},
+    command::ImageData,
+    image::{ImageId, Timestamp},
+    upkeep::UpkeepCommand,
+};
+use tokio::time::Instant;
+
+use crate::{Finding, Report};
+
+/// The stage that an inconsistency has reached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// Found, and waiting for a second audit soon.
+    Suspected,
+    /// A repair was made. The next audit, which runs soon, shows whether it worked.
+    Repaired,
+    /// Confirmed, and left in place at least until the next regular audit.
+    Confirmed,
+}
+
+/// Returns the next stage of an inconsistency that an audit has found and that was at stage `before`. `is_old` says
+/// whether it was first seen long enough ago.
+fn decide(before: Stage, is_old: bool, may_repair: bool) -> Stage {
+    match before {
+        _ if !is_old => Stage::Suspected,
+        Stage::Suspected | Stage::Confirmed if may_repair => Stage::Repaired,
+        Stage::Suspected | Stage::Repaired | Stage::Confirmed => Stage::Confirmed,
+    }
+}
+
+struct Suspect {
+    flaw: Flaw,
+    stage: Stage,
+    /// When the audit that first found it ended.
+    since: (Instant, Timestamp),
+}
+
+/// The known inconsistencies in the registry, and the schedule of audits.
+pub struct Suspects {
+    config: RegistryAuditorConfig,
+    duty_lease: Duration,
+    all: Vec<Suspect>,
+    due: Option<Instant>,
+    is_hurried: bool,
+    /// When the last audit started.
+    begun: Instant,
+    done: Report,
+}
+
+impl Suspects {
+    /// Creates an empty list. The first audit is scheduled soon, because a node may restart more often than the audit
+    /// interval.
+    pub fn new(config: &WorkersConfig) -> Self {
+        let (own, now) = (config.registry_auditor.clone(), Instant::now());
+        Self {
+            due: (!own.interval.is_zero()).then(|| now + own.second_look.min(own.interval)),
+            config: own,
+            duty_lease: config.duty_lease,
+            all: Vec::new(),
+            is_hurried: false,
+            begun: now,
+            done: Report::default(),
+        }
+    }
+
+    /// Returns when the next audit is scheduled, if one is.
+    pub fn due(&self) -> Option<Instant> {
+        self.due
+    }
+
+    /// Returns true if an audit should start now.
+    pub fn is_due(&self) -> bool {
+        self.is_hurried || self.due.is_some_and(|due| due <= Instant::now())
+    }
+
+    pub(super) fn hurry(&mut self) {
+        self.is_hurried = true;
+    }
+
+    /// Records the start of an audit and returns the view to audit.
+    pub(super) async fn begin(&mut self, registry: &Registry) -> Result<View, Error> {
+        self.begun = Instant::now();
+        (self.due, self.is_hurried) = (Some(self.begun), false);
+        registry.read().await
+    }
+
+    /// Runs a complete audit on this thread and makes the resulting repairs. `stores` names the configured stores.
+    #[cfg(any(test, feature = "testing"))]
+    pub async fn look(&mut self, registry: &Registry, stores: &[&str]) -> Result<(), Error> {
+        let stores = stores.iter().map(|&name| name.to_owned()).collect();
+        let terms = self.config.terms(registry.node(), stores);
+        let mut audit = glimpse_registry::audit::Audit::new(&self.begin(registry).await?, terms);
+        let flaws = audit.advance(usize::MAX)?.unwrap_or_default();
+        drop(audit);
+        self.conclude(registry, flaws, false).await;
+        Ok(())
+    }
+
+    /// Records the results of an audit, repairs the inconsistencies that it confirmed, and schedules the next audit.
+    pub(super) async fn conclude(&mut self, registry: &Registry, flaws: Vec<Flaw>, dry_run: bool) {
+        let now = (Instant::now(), registry.clock());
+        // Make no repairs if the tables are damaged, because anything derived from them is unreliable too.
+        let may_repair = !dry_run && !flaws.iter().any(|it| it.remedy == Remedy::OtherTables);
+        let mut earlier = std::mem::take(&mut self.all);
+        for flaw in flaws {
+            let known = earlier.iter().position(|known| known.flaw.is(&flaw));
+            let known = known.map(|at| earlier.swap_remove(at));
+            let (before, since) = known.map_or((Stage::Suspected, now), |it| (it.stage, it.since));
+            let is_old = since.0 + self.patience(&flaw) <= self.begun;
+            let mut stage = decide(before, is_old, may_repair);
+            let (subject, wrong) = (&flaw.subject, &flaw.wrong);
+            if before == Stage::Suspected && is_old {
+                self.done.found += 1;
+                match flaw.remedy.is_routine() {
+                    true => tracing::info!(
+                        subject,
+                        wrong,
+                        "something in the registry is of no more use"
+                    ),
+                    false => tracing::error!(subject, wrong, "the registry disagrees with itself"),
+                }
+            }
+            if stage == Stage::Repaired {
+                stage = repair(registry, &flaw.remedy)
+                    .await
+                    .unwrap_or_else(|error| {
+                        tracing::warn!(subject, %error, "a repair failed and will be tried again");
+                        Stage::Suspected
+                    });
+            }
+            self.all.push(Suspect { flaw, stage, since });
+        }
+        for gone in earlier.iter().filter(|it| it.stage == Stage::Repaired) {
+            self.done.healed += 1;
+            tracing::info!(subject = gone.flaw.subject, "the registry is repaired");
+        }
+        self.done.passes += 1;
+        self.done.last_pass = Some(now.1);
+        let pause = match self.all.iter().all(|it| it.stage == Stage::Confirmed) {
+            true => Some(self.config.interval).filter(|interval| !interval.is_zero()),
+            false => Some(self.config.second_look),
+        };
+        self.due = pause.map(|pause| Instant::now() + pause);
+    }
+
+    /// Returns how long an inconsistency must persist to be confirmed. A lease counts as dead only after it has gone
+    /// unrenewed for its full duration.
+    fn patience(&self, flaw: &Flaw) -> Duration {
+        match matches!(flaw.remedy, Remedy::Command(UpkeepCommand::DropDuty(_))) {
+            true => self.config.second_look.max(self.duty_lease),
+            false => self.config.second_look,
+        }
+    }
+
+    /// Builds the worker's status report.
+    pub fn report(&self, now: Timestamp) -> Report {
+        let open = self.all.iter().filter(|it| it.stage != Stage::Repaired);
+        let next = |due: Instant| now.plus(due.saturating_duration_since(Instant::now()));
+        Report {
+            next_pass: self.due.map(next),
+            backlog: open.clone().count() as u64,
+            backlog_since: open.clone().map(|it| it.since.1).min(),
+            findings: open.map(|it| finding(&it.flaw)).collect(),
+            ..self.done.clone()
+        }
+    }
+}
+
+async fn repair(registry: &Registry, remedy: &Remedy) -> Result<Stage, Error> {
+    match remedy {
+        Remedy::Command(command) => registry.upkeep(command.clone()).await?,
+        Remedy::DropNote(key) => registry.put_note(key, None).await?,
+        Remedy::NameStores(id) => name_stores(registry, *id).await?,
+        Remedy::OtherTables | Remedy::ByHand(_) => return Ok(Stage::Confirmed),
+    }
+    Ok(Stage::Repaired)
+}
+
+async fn name_stores(registry: &Registry, id: ImageId) -> Result<(), Error> {
+    let Some(image) = registry.image_local(id)? else {
+        return Ok(());
+    };
+    let mut data = ImageData::of(&image);
+    for location in &mut data.locations {
+        if let Some(named) = location.metadata.get_mut("store") {
+            named.clone_from(&location.store);
+        }
+    }
+    if data.locations != image.locations {
+        let attributes = image.attributes.clone();
+        let set = registry.set_data(id, image.version, attributes, data, None);
+        set.await?;
+    }
+    Ok(())
+}
+
+pub(super) fn finding(flaw: &Flaw) -> Finding {
+    let remedy = match &flaw.remedy {
+        Remedy::Command(_) | Remedy::DropNote(_) | Remedy::NameStores(_) => {
+            "repaired by registry-auditor after a second look, unless the tables are damaged"
+        }
+        Remedy::OtherTables => {
+            "the tables are damaged: replace this node if the others are sound, else restore a backup"
+        }
+        Remedy::ByHand(words) => words,
+    };
+    Finding::new(&flaw.subject, &flaw.wrong, remedy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Stage::*, decide};
+
+    #[test]
+    fn a_flaw_is_repaired_only_at_a_later_look_and_not_again_at_once() {
+        // (previous stage, old enough, may repair), and the expected stage.
+        for (facts, stage) in [
+            ((Suspected, false, true), Suspected),
+            ((Suspected, true, true), Repaired),
+            ((Suspected, true, false), Confirmed),
+            ((Repaired, true, true), Confirmed),
+            ((Confirmed, true, true), Repaired),
+            ((Confirmed, true, false), Confirmed),
+        ] {
+            assert_eq!(decide(facts.0, facts.1, facts.2), stage, "{facts:?}");
+        }
+    }
+}

@@ -1,0 +1,331 @@
+//! Pure functions that decide what this node should do about one image in one store.
+//!
+//! There is no coordinator. Each node computes which nodes should hold the image. If it is one of them, it fetches a
+//! copy. If it is not, it drops its own copy once all of them have theirs. Nodes that disagree temporarily may create
+//! too many copies, but never too few.
+
+use glimpse_registry::image::{ImageId, Location};
+use glimpse_replication::planted::is_planted;
+
+use crate::{
+    roster::{Member, Roster},
+    wants::{self, Choice, Want},
+};
+
+/// The inputs to the decision about one image in one store.
+pub(super) struct Facts<'a> {
+    pub(super) roster: &'a Roster,
+    pub(super) image: ImageId,
+    pub(super) store: &'a str,
+    /// The image's recorded copies in this store.
+    pub(super) copies: Vec<Location>,
+    /// The requirements of the placement rules that apply to the image in this store.
+    pub(super) wanted: Vec<Want<'a>>,
+    /// An object of the image on this node's disk that is not among the recorded copies.
+    pub(super) stray: Option<Location>,
+    /// Whether this node may have the image in its spool.
+    pub(super) is_spooled: bool,
+}
+
+/// A replication job.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Errand {
+    /// Ensure that there is a healthy copy where this node writes, replacing the given defective copy if there is one.
+    Make(Option<Location>),
+    /// Record this node as the holder of a copy that has none, if the copy is on this node.
+    Claim(Location),
+    /// Drop this node's object, provided that all copies in `kept` are verified as healthy.
+    Drop { own: Location, kept: Vec<Location> },
+    /// Remove a copy from the record because its node has left the cluster or it was recorded twice.
+    Forget(Location),
+    /// Remove the image from this node's spool, provided that a copy is verified as healthy.
+    Unspool,
+}
+
+/// Returns the replication jobs for one image, each with its store. The image is removed from the spool only when
+/// nothing else is left to do.
+pub(super) fn errands<'a>(facts: &[Facts<'a>], may_unspool: bool) -> Vec<(&'a str, Errand)> {
+    let decided = |facts: &Facts<'a>| Some((facts.store, errand(facts)?));
+    let mut errands = Vec::from_iter(facts.iter().filter_map(decided));
+    if errands.is_empty() && may_unspool {
+        errands.extend(facts.first().map(|facts| (facts.store, Errand::Unspool)));
+    }
+    errands
+}
+
+/// Returns the job for one store, or `None` if there is nothing to do yet.
+fn errand(facts: &Facts) -> Option<Errand> {
+    match facts.roster.has_parts(facts.store) {
+        true => among_parts(facts),
+        false => in_one_place(facts),
+    }
+}
+
+/// Decides for a store that is the same for all nodes.
+fn in_one_place(facts: &Facts) -> Option<Errand> {
+    let Facts { roster, copies, .. } = facts;
+    if copies.is_empty() {
+        let is_mine = !facts.wanted.is_empty() && roster.owns(facts.image);
+        return is_mine.then_some(Errand::Make(None));
+    }
+    // One object may have been recorded twice before both nodes had reported that they mount the same directory.
+    let disks = |copy: &Location| roster.member(copy.holder()?)?.disks.get(facts.store);
+    for (at, copy) in copies.iter().enumerate() {
+        if disks(copy).is_some() && copies[..at].iter().any(|other| disks(other) == disks(copy)) {
+            return roster
+                .owns(facts.image)
+                .then(|| Errand::Forget(copy.clone()));
+        }
+    }
+    let is_mine = |copy: &&Location| match copy.holder() {
+        Some(holder) if roster.is_present(holder) => roster.is_me(Some(holder)),
+        Some(_) | None => roster.owns(facts.image),
+    };
+    let mut defective = copies.iter().filter(|copy| copy.defect().is_some());
+    let copy = defective.find(|copy| facts.is_spooled || is_mine(copy))?;
+    Some(Errand::Make(Some(copy.clone())))
+}
+
+/// Decides for a store of which each node has its own part.
+fn among_parts(facts: &Facts) -> Option<Errand> {
+    let Facts { roster, copies, .. } = facts;
+    let matters = !facts.wanted.is_empty() || roster.members.iter().any(|one| one.is_draining);
+    // A copy without a holder was made while its node was standalone. The number of copies is unknown until that node
+    // claims it.
+    if let Some(copy) = copies.iter().find(|copy| copy.holder().is_none()) {
+        let claim = (matters && copy.defect().is_none()).then(|| Errand::Claim(copy.clone()));
+        return claim.or_else(|| in_one_place(facts));
+    }
+    let held_by = |node: &str| copies.iter().find(|copy| copy.holder() == Some(node));
+    let sound_at = |node: &&str| held_by(node).filter(|copy| copy.defect().is_none());
+    let (me, Choice { holders, missing }) = (roster.me.as_deref()?, choice(facts));
+    let mine = held_by(me);
+    if holders.contains(&me) {
+        if sound_at(&me).is_none() {
+            return Some(Errand::Make(mine.cloned()));
+        }
+        let has_left = |copy: &&Location| copy.holder().and_then(|at| roster.member(at)).is_none();
+        let is_first = holders.iter().find(|node| sound_at(node).is_some()) == Some(&me);
+        let gone = copies.iter().find(has_left).filter(|_| is_first);
+        return gone.cloned().map(Errand::Forget);
+    }
+    // The copy's holder has left, and may have written it to a directory that this node also mounts.
+    if let [copy] = copies.as_slice()
+        && matters
+        && roster.is_unclaimed(copy)
+    {
+        return Some(Errand::Claim(copy.clone()));
+    }
+    // This node's object may be the last intact one, and other nodes fetch only from recorded copies, so get it
+    // recorded.
+    let is_recorded_right = mine.map_or(facts.stray.is_none(), |own| own.defect().is_none());
+    let is_needed = copies.iter().any(|copy| copy.defect().is_some())
+        && !holders.iter().any(|node| sound_at(node).is_some());
+    if is_needed && (!is_recorded_right || facts.is_spooled && mine.is_none()) {
+        return Some(Errand::Make(mine.cloned()));
+    }
+    let own = mine.or(facts.stray.as_ref())?.clone().exact();
+    let kept = Vec::from_iter(
+        holders
+            .iter()
+            .filter_map(sound_at)
+            .cloned()
+            .map(Location::exact),
+    );
+    let is_enough = kept.len() >= (holders.len() + missing).max(1)
+        || is_planted("a copy is given up before the others are made") && !kept.is_empty();
+    // A node that has not reported its disks may be mounting this node's directory.
+    let has_told = |node: &str| {
+        roster
+            .member(node)
+            .is_none_or(|one| one.disks.contains_key(facts.store))
+    };
+    let is_sure = has_told(me) && copies.iter().filter_map(Location::holder).all(has_told);
+    (is_enough && is_sure).then_some(Errand::Drop { own, kept })
+}
+
+/// Returns the nodes that should hold the image. Without a placement rule, it stays on its current holders, except
+/// those that are draining or gone.
+pub(super) fn choice<'a>(facts: &'a Facts) -> Choice<'a> {
+    let roster = facts.roster;
+    let stays = |node: &&str| roster.member(node).is_some_and(|one| !one.is_draining);
+    let staying = Vec::from_iter(
+        facts
+            .copies
+            .iter()
+            .filter_map(Location::holder)
+            .filter(stays),
+    );
+    if facts.wanted.is_empty() && (facts.copies.is_empty() || !staying.is_empty()) {
+        return Choice {
+            holders: staying,
+            missing: 0,
+        };
+    }
+    let mut best = roster.candidates(facts.image, facts.store);
+    // Rank full nodes last, unless they already have a healthy copy.
+    best.sort_by_key(|node| {
+        let has_it = |copy: &Location| copy.holder() == Some(node) && copy.defect().is_none();
+        let is_full = |one: &Member| one.full.contains(facts.store);
+        roster.member(node).is_some_and(is_full) && !facts.copies.iter().any(has_it)
+    });
+    wants::choose(&facts.wanted, &best)
+}
+
+#[cfg(test)]
+mod tests {
+    use glimpse_registry::copies::HOLDER;
+
+    use super::*;
+    use crate::roster::tests::roster;
+
+    /// Parses a copy from its holder's name, or `-` for no holder. A trailing `*` marks it as defective.
+    fn copy(word: &str) -> Location {
+        let holder = Some(word.trim_end_matches('*')).filter(|name| *name != "-");
+        let location = Location {
+            url: "file:///images/1".to_owned(),
+            store: "local".to_owned(),
+            metadata: holder
+                .map(|name| (HOLDER.to_owned(), name.to_owned()))
+                .into_iter()
+                .collect(),
+        };
+        location.with_defect(word.contains('*').then_some("corrupt"))
+    }
+
+    fn told(errand: &Errand) -> String {
+        let name = |copy: &Location| copy.holder().unwrap_or("-").to_owned();
+        match errand {
+            Errand::Make(None) => "makes".to_owned(),
+            Errand::Make(Some(copy)) => format!("mends {}", name(copy)),
+            Errand::Claim(_) => "claims".to_owned(),
+            Errand::Unspool => "unspools".to_owned(),
+            Errand::Drop { kept, .. } => {
+                format!("drops for {}", String::from_iter(kept.iter().map(name)))
+            }
+            Errand::Forget(copy) => format!("forgets {}", name(copy)),
+        }
+    }
+
+    /// What each node has of the image, in addition to the recorded copies.
+    #[derive(Clone, Copy, PartialEq)]
+    enum Has {
+        Nothing,
+        Stray,
+        Spooled,
+        SpooledLong,
+    }
+
+    /// Describes what every node would do for an image that ranks the nodes alphabetically and is in the share of node
+    /// `a`.
+    fn all_do(nodes: &str, copies: &str, wanted: Option<usize>, has: Has) -> String {
+        let all = roster("a", "a b c d");
+        let mut images = (0_u128..).map(|number| ImageId(number.to_be_bytes()));
+        let is_it =
+            |id: &ImageId| all.owns(*id) && all.candidates(*id, "local") == ["a", "b", "c", "d"];
+        let image = images.find(is_it).unwrap();
+        let does = |me: &str| {
+            let facts = Facts {
+                roster: &roster(me, nodes),
+                image,
+                store: "local",
+                copies: copies.split_whitespace().map(copy).collect(),
+                wanted: Vec::from_iter(wanted.map(|copies| Want { copies, among: &[] })),
+                stray: (has == Has::Stray).then(|| copy(me)),
+                is_spooled: matches!(has, Has::Spooled | Has::SpooledLong),
+            };
+            let (_, errand) = errands(&[facts], has == Has::SpooledLong).pop()?;
+            Some(format!("{me} {}", told(&errand)))
+        };
+        let present = nodes.split(' ').filter(|word| !word.contains('?'));
+        Vec::from_iter(present.filter_map(|word| does(&word[..1]))).join(", ")
+    }
+
+    #[test]
+    fn each_node_does_its_part_and_none_gives_up_what_is_needed() {
+        #[rustfmt::skip]
+        let cases = [
+            // nodes     copies     wanted
+            ("a b c",    "a b",     Some(2), ""),
+            ("a b c",    "",        Some(2), "a makes, b makes"),
+            ("a b c",    "c",       Some(2), "a makes, b makes"),
+            ("a b c",    "c a",     Some(2), "b makes"),
+            ("a b c",    "c a b",   Some(2), "c drops for ab"),
+            ("a b c",    "c a b*",  Some(2), "b mends b"),
+            ("a b c",    "c* a b",  Some(2), "c drops for ab"),
+            // A node is absent, returns, or is removed.
+            ("a? b c",   "a b",     Some(2), "c makes"),
+            ("a? b c",   "a b c",   Some(2), ""),
+            ("b c",      "a b",     Some(2), "b forgets a, c makes"),
+            ("b c",      "a",       Some(2), "b makes, c makes"),
+            ("b c",      "a",       Some(1), "b makes, c claims"),
+            // A node is draining: with and without a rule, and when too few copies would remain.
+            ("a< b c",   "a b",     Some(2), "c makes"),
+            ("a< b c",   "a b c",   Some(2), "a drops for bc"),
+            ("a< b c",   "a",       None,    "b makes"),
+            ("a< b c",   "a b",     None,    "a drops for b"),
+            ("a< b c",   "a*",      None,    "a mends a, b makes"),
+            ("a< b",     "a b",     Some(2), ""),
+            ("a<",       "a",       None,    ""),
+            // A node is full, and then has space again.
+            ("a# b c",   "a b",     Some(2), ""),
+            ("a# b c",   "b",       Some(2), "c makes"),
+            ("a# b c",   "a* b c",  Some(2), "a drops for bc"),
+            ("a# b",     "b",       Some(2), "a makes"),
+            ("a b c",    "b c",     Some(2), "a makes"),
+            // Without a rule nothing moves.
+            ("a b c",    "c",       None,    ""),
+            ("a b c?",   "c",       None,    ""),
+            ("a b c",    "a b c",   None,    ""),
+            ("a b c",    "c*",      None,    "c mends c"),
+            // A copy's holder or a node's disk is unknown.
+            ("a b",      "-",       Some(2), "a claims, b claims"),
+            ("a b",      "-",       None,    ""),
+            ("a b",      "-*",      Some(2), "a mends -"),
+            ("a b c d!", "a b c d", Some(2), ""),
+            // All nodes use the same storage.
+            ("a= b= c",  "c",       Some(2), ""),
+            ("a= b= c",  "a c",     Some(1), ""),
+            ("a= b= c",  "a b c",   Some(1), "a forgets b"),
+            ("a= b= c",  "",        Some(2), "a makes"),
+            ("a= b=",    "b*",      None,    "b mends b"),
+            ("a= b=?",   "b*",      None,    "a mends b"),
+            ("a! b!",    "-*",      None,    "a mends -"),
+        ];
+        for (nodes, copies, wanted, expected) in cases {
+            let done = all_do(nodes, copies, wanted, Has::Nothing);
+            assert_eq!(done, expected, "{nodes} with {copies}, {wanted:?}");
+        }
+    }
+
+    #[test]
+    fn who_has_the_image_in_its_spool_makes_one_sound_copy_whoever_is_to_have_it() {
+        for (nodes, copies, wanted, expected) in [
+            ("a b", "a*", None, "a mends a, b makes"),
+            ("a b<", "a* b", None, "a mends a"),
+            ("a b", "a", None, ""),
+            ("a= b=", "b*", None, "a mends b, b mends b"),
+        ] {
+            let done = all_do(nodes, copies, wanted, Has::Spooled);
+            assert_eq!(done, expected, "{nodes} with {copies}");
+        }
+    }
+
+    #[test]
+    fn the_spool_is_given_up_when_nothing_else_is_to_do() {
+        let done = all_do("a b", "a", Some(2), Has::SpooledLong);
+        assert_eq!(done, "a unspools, b makes");
+    }
+
+    #[test]
+    fn a_stray_goes_only_where_the_recorded_copies_are_all_there() {
+        assert_eq!(
+            all_do("a b c", "a b", Some(2), Has::Stray),
+            "c drops for ab"
+        );
+        assert_eq!(all_do("a b c", "a", Some(2), Has::Stray), "b makes");
+        assert_eq!(all_do("a b", "a*", None, Has::Stray), "a mends a, b makes");
+        assert_eq!(all_do("a b", "", None, Has::Stray), "");
+        assert_eq!(all_do("a= b=", "a", None, Has::Stray), "");
+    }
+}

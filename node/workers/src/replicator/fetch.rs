@@ -1,0 +1,168 @@
+//! Reassembles an image chunk by chunk, taking each chunk from any copy or cache that has it intact.
+//!
+//! A healthy copy can therefore be built even if every existing copy is corrupt, as long as they are corrupt in
+//! different chunks.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering::Relaxed},
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream::FuturesOrdered};
+use glimpse_cache::{CHUNK_SIZE, Cache, ChunkRef, Manifest};
+use glimpse_registry::image::Location;
+use glimpse_store::{Store, Write};
+
+use super::act::{Act, Failure};
+use crate::{breaks, look::Chunks};
+
+/// Maximum number of concurrent chunk reads.
+const FETCHED_AT_ONCE: usize = 4;
+
+/// A copy, and the store through which it is read.
+type Source = (Location, Arc<dyn Store>);
+
+/// The sources from which an image's chunks are read.
+struct Sources<'a> {
+    act: &'a Act,
+    manifest: Manifest,
+    copies: Vec<Source>,
+    /// Index of the copy that supplied the last chunk, which is tried first for the next one.
+    last: AtomicUsize,
+}
+
+impl Act {
+    /// Returns the image's reachable copies, with healthy before defective and then local before remote.
+    pub(super) fn sources(&self) -> Vec<Source> {
+        let (roster, mut sources) = (&self.roster, Vec::new());
+        for copy in self
+            .image
+            .copies()
+            .chain(self.remains.clone())
+            .map(|copy| self.aimed(copy))
+        {
+            let is_away =
+                copy.is_exact() && !copy.holder().is_some_and(|node| roster.is_present(node));
+            if let Some(named) = self.holdings.stores.get(&copy.store)
+                && !is_away
+                && named.health.check().is_ok()
+            {
+                let store = named.of(&copy);
+                sources.push((copy, store));
+            }
+        }
+        sources.sort_by_key(|(copy, _)| (copy.defect().is_some(), !roster.is_me(copy.holder())));
+        sources
+    }
+
+    async fn without_spool(&self) -> Result<Sources<'_>, Failure> {
+        let manifest = self.holdings.machine.manifest(&self.image).await;
+        Ok(Sources {
+            act: self,
+            manifest: manifest.map_err(Failure::Manifest)?,
+            copies: self.sources(),
+            last: AtomicUsize::new(0),
+        })
+    }
+
+    /// Verifies that every chunk is available without the spool.
+    pub(super) async fn prove_sources(&self) -> Result<(), Failure> {
+        let sources = self.without_spool().await?;
+        for index in 0..sources.manifest.chunk_count() {
+            sources.chunk(index).await?;
+            self.tally
+                .spend(sources.manifest.chunk_len(index).into())
+                .await;
+        }
+        Ok(())
+    }
+
+    /// Writes the image to `store` under its key, and returns the URL.
+    pub(super) async fn fetch_into(&self, store: &dyn Store) -> Result<String, Failure> {
+        let mut sources = self.without_spool().await?;
+        if let Ok(Some((spool, copies))) = self.holdings.spooled(self.image.id).await {
+            let copies = copies.into_iter().map(|copy| (copy, Arc::clone(&spool)));
+            sources.copies.extend(copies);
+        }
+        let (key, size) = (self.image.id.to_string(), sources.manifest.length());
+        let mut writer = store.put(&key, Some(size)).await?;
+        match sources.write_to(writer.as_mut()).await {
+            Ok(()) => Ok(writer.finish().await?.url),
+            Err(failure) => {
+                // If the abort fails, the remains are discarded before the next attempt.
+                drop(writer.abort().await);
+                Err(failure)
+            }
+        }
+    }
+}
+
+impl Sources<'_> {
+    async fn write_to(&self, writer: &mut dyn Write) -> Result<(), Failure> {
+        let mut left = 0..self.manifest.chunk_count();
+        while !left.is_empty() {
+            let slice = breaks::slice(self.act.holdings.config.replicator.slice);
+            let slice = usize::try_from(slice.div_ceil(CHUNK_SIZE.into())).unwrap_or(usize::MAX);
+            // Finish all reads within the slice, because the job may be suspended for a long time between slices.
+            let (mut asked, mut bytes) = (left.by_ref().take(slice), 0);
+            let mut coming = FuturesOrdered::new();
+            loop {
+                while coming.len() < FETCHED_AT_ONCE
+                    && let Some(index) = asked.next()
+                {
+                    coming.push_back(self.chunk(index));
+                }
+                let Some(chunk) = coming.next().await else {
+                    break;
+                };
+                for piece in chunk? {
+                    bytes += piece.len() as u64;
+                    writer.write(piece).await?;
+                }
+            }
+            self.act.tally.spend(bytes).await;
+        }
+        Ok(())
+    }
+
+    async fn chunk(&self, index: u32) -> Result<Vec<Bytes>, Failure> {
+        let (wanted, length) = (self.manifest.chunk(index), self.manifest.chunk_len(index));
+        let ChunkRef::Data(name) = wanted else {
+            return Ok(vec![Cache::zeros(length as usize)]);
+        };
+        let (offset, holdings) = (u64::from(index) * u64::from(CHUNK_SIZE), &self.act.holdings);
+        let (first, count) = (self.last.load(Relaxed), self.copies.len());
+        for (at, (copy, store)) in self
+            .copies
+            .iter()
+            .enumerate()
+            .cycle()
+            .skip(first)
+            .take(count)
+        {
+            let _turn = holdings.turn_at(copy).await;
+            if let Ok(pieces) = store
+                .get(&copy.url, offset..offset + u64::from(length))
+                .await
+                && let Ok((chunk, _)) = Chunks::of(pieces).next().await
+                && self.is(wanted, &chunk).await?
+            {
+                self.last.store(at, Relaxed);
+                return Ok(chunk);
+            }
+        }
+        let present = self.act.roster.members.iter().filter(|one| !one.is_absent);
+        let nodes: Vec<u64> = present.map(|one| one.raft_id).collect();
+        match holdings.machine.cached(name, length, &nodes).await {
+            Some(chunk) if self.is(wanted, &chunk).await? => Ok(chunk),
+            Some(_) | None => Err(Failure::NoSource(offset)),
+        }
+    }
+
+    async fn is(&self, wanted: ChunkRef, chunk: &[Bytes]) -> Result<bool, Failure> {
+        let machine = &self.act.holdings.machine;
+        let has_bytes = chunk.iter().any(|piece| !piece.is_empty());
+        Ok(has_bytes && machine.name(chunk.to_vec()).await? == wanted)
+    }
+}

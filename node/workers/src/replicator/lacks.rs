@@ -1,0 +1,42 @@
+//! Tracks which images are lost and which have too few copies, as of the last time each was examined.
+
+use std::collections::BTreeMap;
+
+use glimpse_host::metrics::Metrics;
+use glimpse_registry::image::{Image, ImageId};
+
+use super::{decide::Facts, survey};
+
+/// The lost and under-replicated images, each with the number of the pass during or after which it was seen.
+#[derive(Default)]
+pub(super) struct Lacks {
+    lost: BTreeMap<ImageId, u64>,
+    short: BTreeMap<ImageId, u64>,
+    forgotten_before: u64,
+}
+
+impl Lacks {
+    pub(super) fn note(&mut self, image: &Image, facts: &[Facts], pass: u64) {
+        let is_lost = image.is_lost() && !image.is_deleted();
+        let is_short = !is_lost && facts.iter().any(|one| survey::shortfall(one).is_some());
+        for (those, is) in [(&mut self.lost, is_lost), (&mut self.short, is_short)] {
+            match is {
+                true => those.insert(image.id, pass),
+                false => those.remove(&image.id),
+            };
+        }
+    }
+
+    /// Forgets the images that the completed `pass` did not see, since they have been deleted.
+    pub(super) fn forget_before(&mut self, pass: u64) {
+        if std::mem::replace(&mut self.forgotten_before, pass) != pass {
+            self.lost.retain(|_, seen| *seen >= pass);
+            self.short.retain(|_, seen| *seen >= pass);
+        }
+    }
+
+    pub(super) fn observe(&self, metrics: &Metrics) {
+        metrics.images_lost.set(self.lost.len() as i64);
+        metrics.images_short.set(self.short.len() as i64);
+    }
+}

@@ -1,0 +1,139 @@
+//! The spool, which holds an image while the objects that may contain its only good chunks are being replaced.
+//!
+//! An image stays in the spool for `keep_spooled` after its copies are repaired, because a server may perform a delete
+//! long after the request timed out. It is then removed once a copy has been verified again (`Errand::Unspool`).
+
+use std::sync::Arc;
+
+use futures_util::TryStreamExt as _;
+use glimpse_data::stores::objects;
+use glimpse_registry::image::{ImageId, Location};
+use glimpse_replication::planted::is_planted;
+use glimpse_store::{Store, StoreError};
+use tokio::time::Instant;
+
+use super::act::{Act, Done, Failure};
+use crate::holdings::Holdings;
+
+impl Holdings {
+    /// Discovers the images that an earlier process spooled, and removes unfinished spool files.
+    pub(super) async fn list_spool(&self) -> Result<(), StoreError> {
+        let Some(spool) = self.machine.spool(false).await? else {
+            return Ok(());
+        };
+        spool.remove_unfinished().await?;
+        let mut listing = spool.list().await?;
+        while let Some(object) = listing.try_next().await? {
+            if let Ok(id) = object.key.parse() {
+                let mut spooled = self.tidings.spooled.lock();
+                spooled.entry(id).or_insert_with(Instant::now);
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that the image is in the spool or about to be, and restarts its retention time.
+    pub(super) fn needs_spool(&self, id: ImageId) {
+        self.tidings.spooled.lock().insert(id, Instant::now());
+    }
+
+    /// Returns true if the image may be in the spool.
+    pub(super) fn is_spooled(&self, id: ImageId) -> bool {
+        self.tidings.spooled.lock().contains_key(&id)
+    }
+
+    /// Returns true if the image is in the spool and has not needed it for `keep_spooled`.
+    pub(super) fn is_spooled_too_long(&self, id: ImageId) -> bool {
+        let needed = self.tidings.spooled.lock().get(&id).copied();
+        needed.is_some_and(|at| {
+            at.elapsed() >= self.config.replicator.keep_spooled
+                || is_planted("the spool is not kept")
+        })
+    }
+
+    pub(super) async fn unspool(&self, id: ImageId) -> Result<(), StoreError> {
+        if let Some((spool, copies)) = self.spooled(id).await? {
+            for copy in copies {
+                objects::remove(spool.as_ref(), &copy.url).await?;
+            }
+        }
+        self.tidings.spooled.lock().remove(&id);
+        Ok(())
+    }
+
+    /// Returns the spool, if it exists, and the locations at which it would hold the image.
+    pub(super) async fn spooled(
+        &self,
+        id: ImageId,
+    ) -> Result<Option<(Arc<dyn Store>, Vec<Location>)>, StoreError> {
+        let Some(spool) = self.machine.spool(false).await? else {
+            return Ok(None);
+        };
+        let copies = spool.urls(&id.to_string())?.into_iter().map(in_spool);
+        Ok(Some((spool, copies.collect())))
+    }
+}
+
+impl Act {
+    /// Ensures that the whole image exists outside its defective copies, either in a healthy copy or in the spool.
+    pub(super) async fn secure(&self) -> Result<(), Failure> {
+        if is_planted("a defective copy goes before its chunks are saved")
+            || self.prove_any().await.is_ok()
+        {
+            return Ok(());
+        }
+        match self.spool().await {
+            Err(Failure::Store(error)) => Err(Failure::Spool(error)),
+            outcome => outcome,
+        }
+    }
+
+    async fn spool(&self) -> Result<(), Failure> {
+        let (holdings, id) = (&self.holdings, self.image.id);
+        if let Some((spool, copies)) = holdings.spooled(id).await? {
+            for copy in copies {
+                match self.is_sound(&copy, Arc::clone(&spool)).await? {
+                    Some(true) => {
+                        holdings.needs_spool(id);
+                        return Ok(());
+                    }
+                    // Check the other sources first, because this damaged file may be the last to hold some of the
+                    // chunks.
+                    Some(false) => {
+                        self.prove_sources().await?;
+                        objects::remove(spool.as_ref(), &copy.url).await?;
+                    }
+                    None => {}
+                }
+            }
+        }
+        let spool = holdings.machine.spool(true).await?;
+        let spool = spool.ok_or(StoreError::Unsupported("there is no spool"))?;
+        // Record this before writing, because a failed write may still have taken effect.
+        holdings.needs_spool(id);
+        let fetched = self.fetch_into(spool.as_ref()).await;
+        if let Err(Failure::NoSource(_) | Failure::Manifest(_)) = fetched {
+            holdings.tidings.spooled.lock().remove(&id);
+        }
+        self.prove(&in_spool(fetched?), spool).await
+    }
+
+    /// Removes the image from the spool after verifying a copy. The absence of defect marks is not enough, because the
+    /// auditor may not have checked the copies yet.
+    pub(super) async fn unspool(&self) -> Result<Done, Failure> {
+        self.prove_any().await?;
+        self.holdings
+            .unspool(self.image.id)
+            .await
+            .map_err(Failure::Spool)?;
+        Ok(Done::Nothing)
+    }
+}
+
+fn in_spool(url: String) -> Location {
+    Location {
+        url,
+        store: "spool".to_owned(),
+        metadata: [].into(),
+    }
+}

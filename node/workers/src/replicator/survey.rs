@@ -1,0 +1,178 @@
+//! Gathers the facts about an image's copies, and reports placement problems across the cluster to the operator.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use glimpse_data::{services::Services, stores::healing::store_at};
+use glimpse_registry::image::{Image, Location};
+
+use super::decide::{self, Errand, Facts};
+use crate::{
+    Finding, Report, StepError,
+    holdings::Holdings,
+    roster::Roster,
+    wants::{self, Want},
+};
+
+/// The number of records to read before yielding.
+const PAGE: usize = 256;
+
+/// Returns the facts for each store that has the image or should have it. Returns nothing while the image's copies must
+/// not be changed.
+pub(super) fn facts<'a>(
+    holdings: &'a Holdings,
+    roster: &'a Roster,
+    image: &'a Image,
+) -> Vec<Facts<'a>> {
+    // An unknown store may be configured under a new name, in which case a second location would be the same object.
+    // The updater must resolve that first.
+    let is_known = |at: &Location| holdings.stores.get(&at.store).is_some();
+    let is_renamed = |at: &Location| {
+        !is_known(at)
+            && store_at(&holdings.stores, &at.url).is_some_and(|new| !image.is_in(&new.name))
+    };
+    let locations = &image.locations;
+    let may_change = image.is_at_rest() || image.is_deleted() && holdings.maintains_kept_images();
+    if !may_change || !locations.iter().any(is_known) || locations.iter().any(is_renamed) {
+        return Vec::new();
+    }
+    let wanted = holdings.wanted(image);
+    let stores = image.locations.iter().map(|at| at.store.as_str());
+    let stores = BTreeSet::from_iter(stores.chain(wanted.keys().copied()));
+    let of_store = |store: &'a str| {
+        let named = holdings.writable(store)?;
+        // Until the nodes have reported their disks, it is unknown whether they share a directory.
+        if named.elsewhere.is_some() && !roster.has_parts(store) && !roster.is_shared(store) {
+            return None;
+        }
+        let stray = holdings
+            .tidings
+            .strays
+            .lock()
+            .get(&(image.id, store.to_owned()))
+            .cloned();
+        Some(Facts {
+            roster,
+            image: image.id,
+            store,
+            copies: image.copies().filter(|copy| copy.store == store).collect(),
+            wanted: wanted.get(store).cloned().unwrap_or_default(),
+            stray: stray.map(|url| named.location(url)),
+            is_spooled: holdings.is_spooled(image.id),
+        })
+    };
+    stores.into_iter().filter_map(of_store).collect()
+}
+
+/// Returns the finding that a dry run reports instead of running a job.
+pub(super) fn announce(subject: String, errand: &Errand) -> Finding {
+    let (wrong, remedy) = match errand {
+        Errand::Make(None) => ("a copy is wanted", "this node would make it"),
+        Errand::Make(Some(_)) => ("a copy is defective", "this node would make it anew"),
+        Errand::Claim(_) => (
+            "its holder is not known",
+            "this node would look whether it has it",
+        ),
+        Errand::Drop { .. } => (
+            "this node's copy is not wanted",
+            "it would go once the others are read and found sound",
+        ),
+        Errand::Unspool => (
+            "it is in this node's spool",
+            "it would go from there once a copy is read and found sound",
+        ),
+        Errand::Forget(_) => (
+            "a holder has left, or shares its directory with another",
+            "its copy would be struck from the record",
+        ),
+    };
+    Finding::new(subject, wrong, remedy)
+}
+
+/// Returns the problem and its remedy if the store has fewer healthy copies than required.
+pub(super) fn shortfall(facts: &Facts) -> Option<(String, &'static str)> {
+    let Facts { roster, copies, .. } = facts;
+    let has_parts = roster.has_parts(facts.store);
+    let is_there =
+        |copy: &&Location| !has_parts || copy.holder().is_none_or(|node| roster.is_present(node));
+    let sound = copies
+        .iter()
+        .filter(is_there)
+        .filter(|copy| copy.defect().is_none());
+    let count = |want: &Want| {
+        let counts =
+            |copy: &&Location| !has_parts || copy.holder().is_none_or(|at| want.admits(at));
+        sound.clone().filter(counts).count()
+    };
+    let want = wants::or_one(&facts.wanted)
+        .iter()
+        .find(|want| count(want) < want.copies)?;
+    let (sound, wanted) = (count(want), want.copies);
+    let remedy = match has_parts {
+        false if sound > 0 => {
+            "more than one takes a cluster in which each node has its own directory"
+        }
+        true if decide::choice(facts).missing > 0 => "add nodes, or bring them back",
+        _ => "the replicator makes them, from any copy or cache that it reaches",
+    };
+    let place = match want.among {
+        [] => String::new(),
+        nodes => format!(" on {}", nodes.join(", ")),
+    };
+    Some((format!("sound copies: {sound} of {wanted}{place}"), remedy))
+}
+
+/// Returns findings for nodes that are absent or draining, nodes that a placement rule names but that are not members,
+/// and images that are lost or have too few copies.
+pub async fn examine(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
+    let (holdings, view) = (Holdings::of(services), services.registry.read().await?);
+    let roster = holdings.roster(&view)?;
+    let (mut lost, mut short) = (Vec::new(), Vec::new());
+    for node in &roster.members {
+        let (wrong, remedy) = match (node.is_absent, node.is_draining) {
+            (true, _) => ("is absent", "bring it back, replace it or remove it"),
+            (false, true) => (
+                "is being drained",
+                "remove it once it holds no copies, or `glimpse cluster drain --cancel`",
+            ),
+            (false, false) => continue,
+        };
+        lost.push(Finding::new(format!("node {}", node.name), wrong, remedy));
+    }
+    for (index, rule) in holdings.placement.iter().enumerate() {
+        for node in &rule.nodes {
+            if holdings.node.is_some() && roster.member(node).is_none() {
+                lost.push(Finding::new(
+                    format!("placement[{index}].nodes"),
+                    format!("{node:?} is no member of the cluster"),
+                    "correct the name, or have that node join",
+                ));
+            }
+        }
+    }
+    for page in view.pages(PAGE) {
+        for image in page? {
+            if image.is_lost() && !image.is_deleted() {
+                let remedy =
+                    "unless a cache has it: put an object back from a backup (ops/COPIES.md)";
+                lost.push(Finding::new(
+                    format!("image {}", image.id),
+                    "no sound copy is left",
+                    remedy,
+                ));
+                continue;
+            }
+            for facts in facts(&holdings, &roster, &image) {
+                let found = shortfall(&facts);
+                short.extend(found.map(|(wrong, remedy)| {
+                    Finding::new(Finding::of_copy(image.id, facts.store), wrong, remedy)
+                }));
+            }
+        }
+        for findings in [&mut lost, &mut short] {
+            findings.truncate(Report::MOST_FINDINGS);
+        }
+        tokio::task::yield_now().await;
+    }
+    lost.append(&mut short);
+    Ok(lost)
+}

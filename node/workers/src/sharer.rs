@@ -1,0 +1,248 @@
+//! Keeps the read permissions in stores with per-project accounts in line with each image's visibility and members.
+//!
+//! API requests do not update the stores. This worker compares the registry with what it last sent, so no change is
+//! lost, whatever caused it and whatever was unavailable at the time. Only one node does this, because otherwise an
+//! older list of readers could overwrite a newer one. It starts by updating all images, and repeats each update every
+//! `sweep_interval`.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use glimpse_config::WorkersConfig;
+use glimpse_data::{services::Services, stores::projects::PAGE};
+use glimpse_registry::{
+    Error, View,
+    image::{Image, ImageId, Location, Timestamp, Visibility},
+    status::Status,
+};
+use glimpse_store::{
+    StoreError,
+    projects::{Projects, Readers},
+};
+use tokio::time::{Instant, sleep};
+
+use crate::{Progress, Report, StepError, Worker, backoff, duty::Duty};
+
+/// Maximum number of concurrent requests to the stores.
+const AT_ONCE: usize = 8;
+
+/// After a scan of all images, the next scan waits for this multiple of the time that the scan took.
+const REST: u32 = 9;
+
+/// An image at one location.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Object {
+    image: ImageId,
+    store: String,
+    url: String,
+}
+
+struct Wanted {
+    readers: Readers,
+    /// When to next update the store. `None` means that the readers have changed, which takes priority.
+    due: Option<Instant>,
+    /// The number of consecutive failed updates.
+    failures: u32,
+    /// Since when the store's permissions may be out of date.
+    behind: Option<Timestamp>,
+}
+
+/// The worker that updates read permissions in stores.
+pub struct Sharer {
+    services: Arc<Services>,
+    duty: Duty,
+    wanted: BTreeMap<Object, Wanted>,
+    /// The log index at which the wanted permissions were computed.
+    as_of: Option<u64>,
+    next_look: Instant,
+}
+
+impl Sharer {
+    /// Creates the worker. Returns `None` if no store uses per-project accounts.
+    pub fn from_services(services: Arc<Services>) -> Option<Self> {
+        let duty = Duty::on(&services.config, Self::NAME);
+        services.stores.has_projects().then(|| Self {
+            services,
+            duty,
+            wanted: BTreeMap::new(),
+            as_of: None,
+            next_look: Instant::now(),
+        })
+    }
+
+    /// Recomputes the wanted permissions if the registry has changed.
+    async fn look(&mut self) -> Result<(), Error> {
+        let (view, services) = (
+            self.services.registry.read().await?,
+            Arc::clone(&self.services),
+        );
+        let index = Some(view.applied_index());
+        let began = Instant::now();
+        if index == self.as_of || began < self.next_look {
+            return Ok(());
+        }
+        // The task can fail if the runtime is shutting down.
+        let Ok(all) = tokio::task::spawn_blocking(move || objects(&services, &view)).await else {
+            return Ok(());
+        };
+        let now = Some(self.services.registry.clock());
+        let wanted = all?.into_iter().map(|(object, readers)| {
+            let (due, failures, behind) = match self.wanted.get(&object) {
+                _ if self.as_of.is_none() => (Some(began), 0, now),
+                Some(before) if before.readers == readers => {
+                    (before.due, before.failures, before.behind)
+                }
+                before => (None, 0, before.and_then(|before| before.behind).or(now)),
+            };
+            (
+                object,
+                Wanted {
+                    readers,
+                    due,
+                    failures,
+                    behind,
+                },
+            )
+        });
+        (self.wanted, self.as_of) = (wanted.collect(), index);
+        self.next_look = Instant::now() + began.elapsed() * REST;
+        Ok(())
+    }
+}
+
+/// Returns the readers of every object in the stores with per-project accounts. Deleted objects are included with no
+/// readers, because their removal may take a long time.
+fn objects(services: &Services, view: &View) -> Result<BTreeMap<Object, Readers>, Error> {
+    let object = |image, location: &Location| {
+        services.stores.get(&location.store)?.store.projects()?;
+        let (store, url) = (location.store.clone(), location.url.clone());
+        Some(Object { image, store, url })
+    };
+    let mut all = BTreeMap::new();
+    let mut queue = view.pending_deletes(0, PAGE)?;
+    while let Some(last) = queue.last() {
+        let deleted = queue
+            .iter()
+            .filter_map(|one| object(one.image_id, &one.location));
+        all.extend(deleted.map(|object| (object, Readers::Projects(Vec::new()))));
+        queue = view.pending_deletes(last.sequence, PAGE)?;
+    }
+    for page in view.pages(PAGE) {
+        for image in page? {
+            for object in image.locations.iter().filter_map(|at| object(image.id, at)) {
+                all.insert(object, readers(view, &image)?);
+            }
+        }
+    }
+    Ok(all)
+}
+
+/// Returns who may download the image besides its owner: everyone, or a list of projects.
+fn readers(view: &View, image: &Image) -> Result<Readers, Error> {
+    let members = match (image.status, image.attributes.visibility) {
+        (Status::Active, Visibility::Public | Visibility::Community) => return Ok(Readers::All),
+        (Status::Active, Visibility::Shared) => view.members(image.id)?,
+        _ => Vec::new(),
+    };
+    let projects = members.into_iter().map(|member| member.member_id);
+    Ok(Readers::Projects(projects.collect()))
+}
+
+/// Sends an object's readers to its store and schedules the next update. The object stays due while the store is
+/// unavailable.
+async fn tell(services: &Services, object: &Object, wanted: &mut Wanted) {
+    let Some(projects) = reachable(services, object) else {
+        return;
+    };
+    let told = projects.share(&object.url, &wanted.readers).await;
+    if let Err(error) = &told
+        && !matches!(error, StoreError::NotFound)
+    {
+        tracing::warn!(image.id = %object.image, store = object.store, %error, "who may read an image in its store is not set yet");
+    } else {
+        wanted.behind = None;
+    }
+    wanted.due =
+        Some(Instant::now() + pause(&services.config.workers, &told, &mut wanted.failures));
+}
+
+/// Returns the delay until an object's readers are sent again, and updates its failure count.
+fn pause(config: &WorkersConfig, told: &Result<(), StoreError>, failures: &mut u32) -> Duration {
+    let before = std::mem::take(failures);
+    let most = match told {
+        Ok(()) => return config.reaper.sweep_interval,
+        // The object may be gone for good, but a handoff server also reports it as not found, so keep retrying.
+        Err(StoreError::NotFound) => config.reaper.sweep_interval,
+        Err(_) => config.max_backoff,
+    };
+    *failures = before.saturating_add(1);
+    backoff(before, config.first_backoff, most)
+}
+
+fn reachable<'a>(services: &'a Services, object: &Object) -> Option<&'a dyn Projects> {
+    let named = services.stores.get(&object.store)?;
+    named.health.check().ok().and(named.store.projects())
+}
+
+impl Worker for Sharer {
+    const NAME: &'static str = "sharer";
+    const CAN_PAUSE: bool = false;
+
+    async fn step(&mut self) -> Result<Progress, StepError> {
+        if !self.duty.is_held() {
+            // Another node may have changed the permissions meanwhile.
+            (self.wanted, self.as_of) = Default::default();
+        }
+        if !self.duty.take(&self.services.registry).await? {
+            return Ok(Progress::Idle);
+        }
+        self.look().await?;
+        let (services, began) = (&self.services, Instant::now());
+        let mut due = Vec::from_iter(&mut self.wanted);
+        due.retain(|(object, wanted)| {
+            wanted.due <= Some(began) && reachable(services, object).is_some()
+        });
+        due.sort_by_key(|(_, wanted)| wanted.due);
+        for some in due.chunks_mut(AT_ONCE) {
+            let telling = join_all(
+                some.iter_mut()
+                    .map(|(object, wanted)| tell(services, object, wanted)),
+            );
+            let told = self.duty.during(&services.registry, telling).await;
+            // End the step, so that recent changes are handled before the remaining updates.
+            if told.is_none() || began.elapsed() > services.config.workers.reaper.interval {
+                return Ok(Progress::Busy);
+            }
+        }
+        Ok(Progress::Idle)
+    }
+
+    async fn wait(&mut self) {
+        let config = &self.services.config.workers;
+        sleep(config.reaper.interval.min(config.duty_lease / 8)).await;
+    }
+
+    fn report(&self) -> Report {
+        let behind = self.wanted.values().filter_map(|wanted| wanted.behind);
+        Report {
+            backlog: behind.clone().count() as u64,
+            backlog_since: behind.min(),
+            ..Report::default()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_has_failed_or_found_no_container_is_soon_told_again() {
+        let (config, mut failures) = (WorkersConfig::default(), 0);
+        let mut after = |told| pause(&config, &told, &mut failures);
+        assert_eq!(after(Err(StoreError::NotFound)), config.first_backoff);
+        assert_eq!(after(Err(StoreError::Full)), config.first_backoff * 2);
+        assert_eq!(after(Ok(())), config.reaper.sweep_interval);
+        assert_eq!(after(Err(StoreError::Full)), config.first_backoff);
+    }
+}

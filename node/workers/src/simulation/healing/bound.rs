@@ -1,0 +1,84 @@
+//! The workers' configuration in the simulation, and the repair time that SEMANTICS.md ("Time to heal") guarantees for
+//! it.
+
+use std::time::Duration;
+
+use glimpse_config::WorkersConfig;
+
+use crate::simulation::host::LEASE;
+
+/// Maximum number of images in a cluster. The next constant is the size of the largest image in bytes.
+pub(super) const IMAGES: u32 = 40;
+pub(super) const LARGEST: usize = (1 << 20) + 64;
+
+pub(super) fn config() -> WorkersConfig {
+    let ms = Duration::from_millis;
+    let mut config = WorkersConfig {
+        first_backoff: ms(50),
+        max_backoff: ms(200),
+        quarantine: ms(500),
+        duty_lease: LEASE,
+        absence: ms(1000),
+        ..WorkersConfig::default()
+    };
+    let reaper = &mut config.reaper;
+    (reaper.interval, reaper.first_backoff, reaper.max_backoff) = (ms(100), ms(50), ms(200));
+    (
+        reaper.sweep_interval,
+        reaper.orphan_grace,
+        reaper.max_orphans,
+    ) = (ms(400), ms(500), 8);
+    // The oracle expects orphans to be deleted within the time limit.
+    reaper.orphan_quarantine = Duration::ZERO;
+    let auditor = &mut config.store_auditor;
+    (auditor.interval, auditor.scan_interval) = (ms(1500), ms(1000));
+    (auditor.second_look, auditor.checkpoint_interval) = (ms(200), ms(100));
+    (auditor.rate, auditor.slice) = (128 << 20, 1 << 20);
+    (auditor.reads_per_second, auditor.scans_per_second) = (200, 200);
+    let registry = &mut config.registry_auditor;
+    (registry.interval, registry.second_look) = (ms(1500), ms(200));
+    let replicator = &mut config.replicator;
+    (replicator.poll, replicator.interval) = (ms(50), ms(1500));
+    (replicator.rate, replicator.slice) = (256 << 20, 1 << 20);
+    (replicator.copies_per_second, replicator.checkpoint_interval) = (200, ms(100));
+    replicator.keep_spooled = ms(700);
+    config
+}
+
+/// Returns the time that one node needs to process one copy of every image at the given byte and copy rates.
+fn time_for_all(rate: u64, per_second: u32) -> Duration {
+    let by_bytes = Duration::from_secs_f64(LARGEST as f64 / rate as f64);
+    by_bytes.max(Duration::from_secs(1) / per_second) * IMAGES
+}
+
+/// Returns T, the maximum time until an inconsistency is detected.
+fn find() -> Duration {
+    let WorkersConfig {
+        store_auditor: auditor,
+        reaper,
+        absence,
+        ..
+    } = config();
+    let pass = time_for_all(auditor.rate, auditor.reads_per_second);
+    let copy =
+        auditor.interval.max(pass) + pass + auditor.second_look + 2 * auditor.checkpoint_interval;
+    let orphan = 2 * reaper.sweep_interval + reaper.orphan_grace;
+    copy.max(orphan).max(absence * 5 / 4)
+}
+
+/// Returns U, the maximum time from detection until the inconsistency is repaired.
+fn heal() -> Duration {
+    let config = config();
+    let replicator = &config.replicator;
+    let work = 4 * time_for_all(replicator.rate, replicator.copies_per_second);
+    2 * config.duty_lease
+        + config.quarantine
+        + 2 * config.reaper.interval
+        + 4 * replicator.poll
+        + work
+}
+
+/// Returns T + U, the maximum time to detect and repair an inconsistency.
+pub(super) fn whole() -> Duration {
+    find() + heal()
+}

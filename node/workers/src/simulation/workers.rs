@@ -1,0 +1,151 @@
+//! The periodic work of a simulated node: membership management and the removal of unused data. The decisions are made
+//! by the production code.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use glimpse_cluster::steward::tend;
+use glimpse_data::upload::resolve::{self, Dead};
+use glimpse_registry::{Error, Registry, cluster::Node, image::ImageId, outcome::Rejection};
+use parking_lot::Mutex;
+
+use super::{
+    host::{LEASE, TIMEOUT},
+    world::Shared,
+};
+use crate::{
+    duty::Duty,
+    reaper::decide::{self, Fate, Removal},
+};
+
+/// Runs the membership controller.
+pub(super) async fn steward(registry: Registry, node: Node) {
+    loop {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        let known = registry.read_local().cluster().unwrap();
+        // Failures are retried in the next iteration.
+        drop(tend(&registry, &known, Some(node.clone()), TIMEOUT).await);
+    }
+}
+
+/// Asks the running nodes to admit `node` to the cluster, until one does.
+pub(super) async fn join(shared: Arc<Shared>, node: Node, replaces: bool) {
+    loop {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        // Skip the joining node, which can do nothing until it is admitted.
+        let doors = shared.doors.lock().clone();
+        for registry in doors.into_values().filter(|one| one.node() != node.raft_id) {
+            match registry.put_node(node.clone(), replaces).await {
+                // `NodeRemoved` means that the joining node has itself been replaced meanwhile.
+                Ok(()) | Err(Error::Rejected(Rejection::NodeRemoved)) => return,
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+/// Checks that only one node at a time performs a singleton task.
+#[derive(Default)]
+pub(super) struct Acting(Mutex<Turns>);
+
+#[derive(Default)]
+struct Turns {
+    /// The logical time at which each node last acquired or renewed the lease.
+    told: BTreeMap<u64, u64>,
+    /// The node that acted last, and the logical time at which it did.
+    last: (u64, u64),
+    now: u64,
+}
+
+impl Acting {
+    fn told(&self, node: u64) {
+        let mut turns = self.0.lock();
+        turns.now += 1;
+        let now = turns.now;
+        turns.told.insert(node, now);
+    }
+
+    /// Records an action by `node`. Panics if another node has acted since `node` last acquired or renewed the lease.
+    fn act(&self, node: u64) {
+        let mut turns = self.0.lock();
+        turns.now += 1;
+        let now = turns.now;
+        let (other, at) = std::mem::replace(&mut turns.last, (node, now));
+        let told = turns.told.get(&node).copied().unwrap_or(0);
+        assert!(
+            other == node || told > at,
+            "nodes {node} and {other} both do what one may do"
+        );
+    }
+}
+
+/// Removes data that no record refers to, while this node holds the reaper's lease.
+pub(super) async fn reaper(registry: Registry, shared: Arc<Shared>) {
+    let mut duty = Duty::new("reaper", Some(LEASE));
+    loop {
+        // Run slowly, so that work accumulates and what was read is stale by the time it is used.
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        if !matches!(duty.take(&registry).await, Ok(true)) {
+            continue;
+        }
+        shared.reaping.told(registry.node());
+        let dead = dead_uploads(&registry, &shared);
+        for dead in dead {
+            tokio::time::sleep(Duration::from_millis(60)).await;
+            if !duty.is_held() {
+                break;
+            }
+            let remove = remove(&registry, &shared, &dead);
+            drop(resolve::end(&registry, &dead, duty.until(), remove).await);
+        }
+        let queue = registry.read_local().pending_deletes(0, 20).unwrap();
+        for pending in queue {
+            if !duty.is_held() {
+                break;
+            }
+            shared.reaping.act(registry.node());
+            shared.objects.remove(pending.image_id).await;
+            // If this command is lost, the deletion stays in the queue.
+            drop(registry.data_reaped(vec![pending.sequence]).await);
+        }
+    }
+}
+
+async fn remove(
+    registry: &Registry,
+    shared: &Shared,
+    dead: &Dead,
+) -> Result<(), glimpse_store::StoreError> {
+    shared.reaping.act(registry.node());
+    if dead.has_object {
+        shared.objects.remove(dead.image).await;
+    }
+    Ok(())
+}
+
+/// Finds the dead uploads in this node's local state, in the same way as the reaper.
+pub(super) fn dead_uploads(registry: &Registry, shared: &Shared) -> Vec<Dead> {
+    let view = registry.read_local();
+    let rows = view.uploads(None::<ImageId>, 20).unwrap();
+    let dead = rows.into_iter().filter_map(|row| {
+        let image = match row.image_exists {
+            true => view.image(row.image_id).unwrap(),
+            false => None,
+        };
+        let of_this_node = row.upload.node == registry.node();
+        let of_this_process = row.upload.incarnation == registry.incarnation();
+        let fate = decide::upload(&decide::Upload {
+            of_this_node,
+            of_this_process,
+            live: of_this_process && shared.live.has(row.upload.id),
+            in_parts: false,
+            over: of_this_node && !row.image_exists,
+            lease_over: registry.clock().max(view.time()) > row.upload.lease_until,
+            image_has_data: image.is_some_and(|image| !image.locations.is_empty()),
+        });
+        match fate {
+            Fate::Alive => None,
+            Fate::Dead(removal) => Some(Dead::of(&row, removal == Removal::Object)),
+        }
+    });
+    dead.collect()
+}

@@ -1,0 +1,112 @@
+//! Pure functions that decide what to do for an image at a remote site, and what may be deleted there.
+
+use glimpse_client::replicate::record::Record;
+
+use super::ledger::Entry;
+
+/// The state of an image at the local site.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Here {
+    Gone,
+    /// The image is receiving its data, or is deleted but may still be restored.
+    Unsettled,
+    Settled {
+        /// Whether a placement rule requires the image at the remote site.
+        is_wanted: bool,
+        /// A fingerprint that changes with the image's record and members.
+        state: u64,
+    },
+}
+
+/// The action due for an image, most urgent first, so that deletions and updates do not wait for new copies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Due {
+    Delete,
+    Update,
+    Copy,
+    /// Nothing has changed locally, but something may have changed at the site.
+    Recheck,
+}
+
+/// Returns the action due for an image, or `None` if there is none for this site.
+///
+/// An image that was copied to the site is kept in sync even when no rule requires it any more. It may have been made
+/// private, and deleting it is not an option because a deleted ID cannot be reused there.
+pub(super) fn due(here: Here, entry: Option<&Entry>) -> Option<Due> {
+    match (here, entry) {
+        (Here::Unsettled, _) | (Here::Gone, None) => None,
+        (Here::Gone, Some(_)) => Some(Due::Delete),
+        (Here::Settled { is_wanted, .. }, None) => is_wanted.then_some(Due::Copy),
+        (Here::Settled { is_wanted, state }, Some(entry)) => (is_wanted || entry.is_ours)
+            .then_some(match entry.agreed {
+                None => Due::Copy,
+                Some(agreed) if agreed != state => Due::Update,
+                Some(_) => Due::Recheck,
+            }),
+    }
+}
+
+/// Returns true if the site's image is the one that this cluster put there.
+pub(super) fn is_as_put(entry: &Entry, there: &Record) -> bool {
+    let checksum = entry.checksum.as_deref();
+    let has_that_data = entry.size == there.size() && checksum == there.text("checksum");
+    entry.is_ours && (there.status() == "queued" || there.has_data() && has_that_data)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn entry(is_ours: bool, agreed: Option<u64>) -> Option<Entry> {
+        let (size, checksum) = (Some(3), Some("aa".to_owned()));
+        Some(Entry {
+            is_ours,
+            size,
+            checksum,
+            agreed,
+        })
+    }
+
+    #[test]
+    fn only_an_image_that_is_gone_and_has_an_entry_is_deleted() {
+        let settled = |is_wanted| Here::Settled {
+            is_wanted,
+            state: 7,
+        };
+        for (here, entry, expected) in [
+            (Here::Gone, None, None),
+            (Here::Gone, entry(true, None), Some(Due::Delete)),
+            (Here::Unsettled, entry(true, Some(6)), None),
+            (settled(false), None, None),
+            (settled(true), None, Some(Due::Copy)),
+            (settled(true), entry(true, None), Some(Due::Copy)),
+            (settled(true), entry(true, Some(7)), Some(Due::Recheck)),
+            (settled(false), entry(true, Some(6)), Some(Due::Update)),
+            (settled(false), entry(false, Some(6)), None),
+        ] {
+            assert_eq!(due(here, entry.as_ref()), expected, "{here:?} {entry:?}");
+        }
+    }
+
+    #[test]
+    fn an_image_of_somebody_else_or_with_other_data_is_not_as_it_was_put() {
+        for (is_ours, status, size, checksum, expected) in [
+            (true, "active", Some(3), Some("aa"), true),
+            (true, "deactivated", Some(3), Some("aa"), true),
+            (true, "queued", None, None, true),
+            (false, "active", Some(3), Some("aa"), false),
+            (false, "queued", None, None, false),
+            (true, "active", Some(3), Some("bb"), false),
+            (true, "active", Some(4), Some("aa"), false),
+            (true, "active", Some(3), None, false),
+            (true, "saving", None, None, false),
+        ] {
+            let id = "71c675ab-d94f-49cd-a114-e12490b328d9";
+            let there = json!({"id": id, "status": status, "size": size, "checksum": checksum});
+            let (entry, there) = (entry(is_ours, None).unwrap(), Record::new(there).unwrap());
+            assert_eq!(is_as_put(&entry, &there), expected, "{there:?}");
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Lets this node act as the source of a copy to another site.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use glimpse_cache::Manifest;
+use glimpse_client::{
+    replicate::{Pieces, Source, record::Record},
+    transfer::Broken,
+};
+use glimpse_data::{
+    download::{ChunkBody, locations::Locations},
+    manifests::{Known, reading::Names},
+    services::Services,
+    stores::places::{Class, Reader},
+};
+use glimpse_registry::image::{Image, Member};
+use http_body_util::BodyExt as _;
+use serde_json::{Value, json};
+
+/// A source that reads one image's data from this node.
+pub(super) struct Local<'a>(pub(super) &'a Arc<Services>, pub(super) &'a Arc<Image>);
+
+/// Builds the record that the API would show an admin, limited to the fields that apply to a copy.
+pub(super) fn record(image: &Image, members: Option<Vec<Member>>) -> Record {
+    let attributes = &image.attributes;
+    let mut shown = json!({
+        "id": image.id.to_string(),
+        "status": image.status.as_str(),
+        "size": image.size,
+        "checksum": image.checksum,
+        "os_hash_algo": image.os_hash_algo,
+        "os_hash_value": image.os_hash_value,
+        "name": attributes.name,
+        "visibility": attributes.visibility.as_str(),
+        "protected": attributes.protected,
+        "os_hidden": attributes.os_hidden,
+        "owner": attributes.owner,
+        "disk_format": attributes.disk_format,
+        "container_format": attributes.container_format,
+        "min_disk": attributes.min_disk,
+        "min_ram": attributes.min_ram,
+        "tags": attributes.tags,
+    });
+    if let Value::Object(shown) = &mut shown {
+        for (name, value) in &attributes.properties {
+            shown.entry(name).or_insert(value.clone().into());
+        }
+    }
+    let status = |member: Member| (member.member_id, member.status.as_str().to_owned());
+    Record {
+        id: image.id,
+        image: shown,
+        members: members.map(|members| members.into_iter().map(status).collect()),
+    }
+}
+
+fn unreadable(cause: impl std::fmt::Display) -> Broken {
+    Broken::Cut(format!("its data cannot be read here: {cause}"))
+}
+
+impl Local<'_> {
+    async fn known(&self) -> Result<Arc<Known>, Broken> {
+        self.0
+            .data
+            .manifests
+            .of(self.1, self.0)
+            .await
+            .map_err(unreadable)
+    }
+}
+
+#[async_trait]
+impl Source for Local<'_> {
+    async fn read(&self, _image: &Record, start: u64, end: Option<u64>) -> Result<Pieces, Broken> {
+        let (services, known) = (Arc::clone(self.0), self.known().await?);
+        let length = known.manifest.length();
+        let range = start.min(length)..end.unwrap_or(length).min(length);
+        let reader = Reader {
+            class: Class::Prefetch,
+            project: None,
+            client: None,
+        };
+        let locations = Arc::new(Locations::of(self.1, &services.stores, &[]).wanted_by(reader));
+        let slot = services.download_slots.take(None);
+        let slot = slot.map_err(|_| unreadable("too many downloads are running"))?;
+        let mut body = ChunkBody::from_plane(
+            Arc::clone(&services.plane),
+            Names::Known(known),
+            locations,
+            Arc::default(),
+            range,
+            slot,
+        );
+        body.first().await.map_err(unreadable)?;
+        Ok(body.into_data_stream().map_err(unreadable).boxed())
+    }
+
+    async fn manifest(&self, _image: &Record) -> Result<Option<Manifest>, Broken> {
+        Ok(Some(self.known().await?.manifest.clone()))
+    }
+}

@@ -1,0 +1,54 @@
+//! Decides whether a defect in a stored copy is confirmed, given the result of the previous check.
+
+use glimpse_replication::planted::is_planted;
+use serde::{Deserialize, Serialize};
+
+use crate::look::Defect;
+
+/// How certain it is that a copy is defective.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Certainty {
+    /// Seen once. It may have been a transient store error, or a copy that was just being replaced.
+    Suspected,
+    /// Seen twice, at least `second_look` apart.
+    Confirmed,
+}
+
+/// Returns the defect and certainty to record for a copy in which the defect `now` was just found. `is_apart` says
+/// whether the previous defect was first seen long enough ago.
+pub(super) fn verdict(
+    before: Option<(Defect, Certainty)>,
+    now: Defect,
+    is_apart: bool,
+) -> (Defect, Certainty) {
+    match before {
+        _ if is_planted("one look instead of two") => (now, Certainty::Confirmed),
+        Some((defect, _)) if defect == now && is_apart => (now, Certainty::Confirmed),
+        // A failed read does not override the result of a successful one.
+        Some(known) if known.0 == now || now == Defect::Unreadable => known,
+        Some(_) | None => (now, Certainty::Suspected),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Certainty::*, Defect::*, *};
+
+    #[test]
+    fn only_the_same_defect_seen_twice_and_apart_is_confirmed() {
+        #[rustfmt::skip]
+        let cases = [
+            (None,                          Missing,    true,  (Missing, Suspected)),
+            (Some((Missing, Suspected)),    Missing,    false, (Missing, Suspected)),
+            (Some((Missing, Suspected)),    Missing,    true,  (Missing, Confirmed)),
+            (Some((Missing, Confirmed)),    Missing,    false, (Missing, Confirmed)),
+            (Some((Unreadable, Confirmed)), Missing,    true,  (Missing, Suspected)),
+            (Some((Missing, Suspected)),    Unreadable, true,  (Missing, Suspected)),
+            (Some((Corrupt, Confirmed)),    Unreadable, true,  (Corrupt, Confirmed)),
+        ];
+        for (before, now, is_apart, expected) in cases {
+            assert_eq!(verdict(before, now, is_apart), expected, "{before:?}");
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! The progress and findings of one node's store audit, saved as a key-value record in the registry.
+
+use std::time::Duration;
+
+use glimpse_config::StoreAuditorConfig;
+use glimpse_host::timestamp;
+use glimpse_registry::image::{Image, ImageId, Location, Timestamp, Version};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::decide::{self, Certainty};
+use crate::{
+    Report,
+    look::{Defect, Look, Seen},
+};
+
+/// The persisted state of a store auditor on one node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Ledger {
+    /// The pass in progress, if any.
+    pub(super) pass: Option<Pass>,
+    pub(super) last_pass: Option<Pass>,
+    /// The number of completed passes.
+    pub(super) passes: u64,
+    /// The number of defects confirmed so far.
+    found: u64,
+    pub(super) findings: Vec<Finding>,
+}
+
+/// One audit pass over all images.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Pass {
+    pub(super) began: Timestamp,
+    pub(super) ended: Option<Timestamp>,
+    /// The row of the first image that has not been audited yet.
+    pub(super) cursor: u32,
+    /// The number of healthy copies. The next field counts the defective ones.
+    pub(super) sound: u64,
+    pub(super) defective: u64,
+    /// The number of copies skipped because their store stayed unavailable or is not configured.
+    pub(super) unchecked: u64,
+    pub(super) bytes: u64,
+}
+
+/// A copy that was defective when it was last checked.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Finding {
+    pub(super) image: ImageId,
+    pub(super) store: String,
+    holder: Option<String>,
+    pub(super) defect: Defect,
+    pub(super) certainty: Certainty,
+    /// When this defect was first seen.
+    since: Timestamp,
+    /// When the copy was last checked. The next field is the record's version at that time.
+    looked: Timestamp,
+    version: Version,
+    /// Whether the copy is still waiting for its recheck.
+    #[serde(default)]
+    pub(super) is_new: bool,
+    /// When the defect was first seen, by the monotonic clock; the next field is the time of the last check. For a
+    /// finding loaded from an earlier process, both are the time of loading.
+    #[serde(skip, default = "Instant::now")]
+    first_look: Instant,
+    #[serde(skip, default = "Instant::now")]
+    pub(super) last_look: Instant,
+}
+
+impl Finding {
+    pub(super) fn is_of(&self, image: ImageId, copy: &Location) -> bool {
+        (self.image, &self.store, self.holder.as_deref()) == (image, &copy.store, copy.holder())
+    }
+
+    /// Returns the copy that this finding refers to, if the image still has it.
+    pub(super) fn copy_in(&self, image: &Image) -> Option<Location> {
+        image.copies().find(|copy| self.is_of(image.id, copy))
+    }
+
+    /// Returns true if another check may change the result: the defect is unconfirmed or may be transient, or the copy
+    /// may have been rebuilt.
+    pub(super) fn is_open(&self, version: Version) -> bool {
+        self.certainty == Certainty::Suspected
+            || self.defect == Defect::Unreadable
+            || self.version != version
+    }
+
+    /// Returns the defect to mark in the image's record, if it is confirmed. An unreadable copy is never marked,
+    /// because it may be healthy behind a broken network.
+    pub(super) fn mark(&self) -> Option<&'static str> {
+        let is_sure = self.certainty == Certainty::Confirmed && self.defect != Defect::Unreadable;
+        is_sure.then(|| self.defect.as_str())
+    }
+}
+
+/// Returns true if the two times are at least `time` apart in either direction, so that a timestamp saved while the
+/// clock was far ahead does not block anything.
+pub(super) fn are_apart(then: Timestamp, now: Timestamp, time: Duration) -> bool {
+    Duration::from_micros(now.0.abs_diff(then.0)) >= time
+}
+
+impl Ledger {
+    pub(super) fn finding(&self, image: ImageId, copy: &Location) -> Option<&Finding> {
+        self.findings.iter().find(|one| one.is_of(image, copy))
+    }
+
+    /// Records the result of checking a copy, and logs any change in its state.
+    pub(super) fn note(
+        &mut self,
+        look: &Look,
+        seen: &Seen,
+        now: Timestamp,
+        config: &StoreAuditorConfig,
+    ) {
+        let (image, store) = (look.image.id, look.copy.store.as_str());
+        let before = self
+            .findings
+            .extract_if(.., |one| one.is_of(image, &look.copy))
+            .last();
+        let Seen::Defect(defect, cause) = seen else {
+            if before.is_some() {
+                tracing::info!(image.id = %image, store, "a stored copy is sound again");
+            }
+            return;
+        };
+        let known = before.as_ref().map(|one| (one.defect, one.certainty));
+        let is_apart = before
+            .as_ref()
+            .is_some_and(|one| one.first_look.elapsed() >= config.second_look);
+        let (defect, certainty) = decide::verdict(known, *defect, is_apart);
+        match certainty {
+            _ if known == Some((defect, certainty)) => {}
+            Certainty::Suspected => {
+                tracing::warn!(image.id = %image, store, cause, "a stored copy may be defective");
+            }
+            Certainty::Confirmed => {
+                self.found += 1;
+                tracing::error!(image.id = %image, store, cause, "a stored copy is defective");
+            }
+        }
+        let is_new = before.as_ref().is_none_or(|one| one.is_new && !is_apart);
+        let same = before.filter(|one| one.defect == defect);
+        self.findings.push(Finding {
+            image,
+            store: store.to_owned(),
+            defect,
+            certainty,
+            holder: look.copy.holder().map(str::to_owned),
+            since: same.as_ref().map_or(now, |one| one.since),
+            first_look: same.map_or_else(Instant::now, |one| one.first_look),
+            last_look: Instant::now(),
+            looked: now,
+            is_new,
+            version: look.image.version,
+        });
+        if self.findings.len() > config.max_findings {
+            // Drop unreadable copies first, since an outage produces many, and then defects that the records already
+            // show.
+            self.findings.sort_by_key(|one| {
+                (
+                    one.defect == Defect::Unreadable,
+                    one.mark().is_some(),
+                    !one.is_new,
+                )
+            });
+            self.findings.truncate(config.max_findings);
+        }
+    }
+
+    pub(super) fn count(&self, certainty: Certainty) -> usize {
+        let those = self
+            .findings
+            .iter()
+            .filter(|one| one.certainty == certainty);
+        those.count()
+    }
+
+    /// Builds the status report, with times and IDs formatted as in the API.
+    pub(super) fn report(&self, next_pass: Option<Timestamp>) -> Report {
+        let pass = |pass: &Pass| {
+            let mut told = json!(pass);
+            told["began"] = json!(timestamp::text(pass.began));
+            told["ended"] = json!(pass.ended.map(timestamp::text));
+            told
+        };
+        let finding = |finding: &Finding| {
+            let mut told = json!(finding);
+            told["image"] = json!(finding.image.to_string());
+            told["looked"] = json!(timestamp::text(finding.looked));
+            told["since"] = json!(timestamp::text(finding.since));
+            told
+        };
+        let told = |one: &Finding| {
+            let subject = format!("image {} in store {}", one.image, one.store);
+            let (certainty, remedy) = match (one.certainty, one.mark()) {
+                (Certainty::Suspected, _) => ("seen once", "it is looked at again"),
+                (Certainty::Confirmed, None) => {
+                    ("seen twice", "see to the store: the log has its answer")
+                }
+                (Certainty::Confirmed, Some(_)) => (
+                    "seen twice",
+                    "the replicator makes it anew if it finds the data",
+                ),
+            };
+            crate::Finding::new(
+                subject,
+                format!("{}, {certainty}", one.defect.as_str()),
+                remedy,
+            )
+        };
+        Report {
+            passes: self.passes,
+            found: self.found,
+            last_pass: self.last_pass.as_ref().and_then(|pass| pass.ended),
+            next_pass,
+            cursor: self.pass.as_ref().map(|pass| pass.cursor.to_string()),
+            findings: self.findings.iter().map(told).collect(),
+            details: json!({
+                "pass": self.pass.as_ref().map(pass),
+                "last_pass": self.last_pass.as_ref().map(pass),
+                "findings": Vec::from_iter(self.findings.iter().map(finding)),
+            }),
+            ..Report::default()
+        }
+    }
+}

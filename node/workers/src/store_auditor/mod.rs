@@ -1,0 +1,515 @@
+//! The store auditors periodically compare every stored copy with its record, so that missing or corrupt data is found
+//! before a client needs it.
+//!
+//! One auditor reads every byte. The other runs far more often and checks only sizes. A defect confirmed by two checks
+//! is marked in the record, for the replicator and the image's owner. The auditors never modify a store.
+//!
+//! Each node audits the copies in its own directories, and its share of the rest.
+
+mod decide;
+mod ledger;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use glimpse_config::StoreAuditorConfig;
+use glimpse_data::{
+    services::Services,
+    stores::{healing::has_no_driver, named::NamedStore},
+};
+use glimpse_registry::{
+    Error, View,
+    image::{Image, Location, Timestamp},
+};
+use glimpse_replication::planted::is_planted;
+use tokio::time::Instant;
+
+use self::{
+    decide::Certainty,
+    ledger::{Ledger, Pass, are_apart},
+};
+use crate::{
+    Finding, Pace, Progress, Report, StepError, Work, Worker,
+    checkpoint::Checkpoint,
+    holdings::Holdings,
+    look::{Defect, Look, Seen},
+    notes,
+    roster::Roster,
+};
+
+/// Maximum number of images that one step skips when none has a copy for this node to audit.
+const PAGE: usize = 32;
+
+/// The auditor that reads every byte.
+pub type StoreAuditor = Auditor<true>;
+/// The auditor that checks only sizes.
+pub(crate) type StoreScanner = Auditor<false>;
+
+/// A store auditor. It verifies the full content of copies if `READS` is true, and only their sizes otherwise.
+pub struct Auditor<const READS: bool> {
+    holdings: Arc<Holdings>,
+    config: StoreAuditorConfig,
+    ledger: Ledger,
+    checkpoint: Checkpoint<Ledger>,
+    /// The remaining checks for the current image. The last one is in progress.
+    looks: Vec<Look>,
+    /// Whether the current checks belong to the regular pass, as opposed to a recheck or an early audit.
+    is_of_pass: bool,
+    is_hurried: bool,
+    /// When the last pass or this process started, by the monotonic clock.
+    pass_began: Instant,
+    /// Stores whose health probes are failing, and since when.
+    away: BTreeMap<String, Instant>,
+}
+
+impl<const READS: bool> Auditor<READS> {
+    /// Creates this node's auditor, which resumes from its last checkpoint.
+    pub fn new(holdings: Arc<Holdings>) -> Self {
+        let config = holdings.config.store_auditor.clone();
+        let checkpoint =
+            Checkpoint::of_node(&holdings.registry, Self::NAME, config.checkpoint_interval);
+        let auditor = Self {
+            config,
+            holdings,
+            ledger: checkpoint.kept(),
+            checkpoint,
+            looks: Vec::new(),
+            is_of_pass: false,
+            is_hurried: false,
+            pass_began: Instant::now(),
+            away: BTreeMap::new(),
+        };
+        auditor.observe();
+        auditor
+    }
+
+    fn interval(&self) -> Duration {
+        match READS {
+            true => self.config.interval,
+            false => self.config.scan_interval,
+        }
+    }
+
+    /// Returns true if this node has replaced another of the same name, and has not yet scanned for which of that
+    /// node's copies it is missing.
+    fn is_heir(&self, view: &View) -> Result<bool, Error> {
+        let (known, name) = (view.cluster()?, self.holdings.node.as_ref());
+        let mut former = known.nodes.iter().filter(|node| node.removed);
+        Ok(!READS && self.ledger.passes == 0 && former.any(|node| Some(&node.name) == name))
+    }
+
+    /// Returns the time from which `interval` is counted: the start of the last pass, or else the creation of the
+    /// oldest image. `None` means that no pass is scheduled.
+    fn audited(&self, view: &View) -> Result<Option<Timestamp>, Error> {
+        Ok(match &self.ledger.last_pass {
+            _ if self.interval().is_zero() => None,
+            Some(last) => Some(last.began),
+            None => view.images_from(0, 1)?.first().map(|one| one.created_at),
+        })
+    }
+
+    /// Returns the named store if it is configured and healthy.
+    fn auditable(&self, store: &str) -> Option<&NamedStore> {
+        self.holdings
+            .stores
+            .get(store)
+            .filter(|named| named.health.check().is_ok())
+    }
+
+    /// Updates the list of unavailable stores.
+    fn watch_stores(&mut self) {
+        for (name, named) in &self.holdings.stores.by_name {
+            if named.health.check().is_ok() {
+                self.away.remove(name);
+            } else {
+                self.away.entry(name.clone()).or_insert_with(Instant::now);
+            }
+        }
+    }
+
+    /// Returns true if the pass should wait for an unavailable store to recover.
+    fn waits_for(&self, store: &str) -> bool {
+        self.away
+            .get(store)
+            .is_some_and(|since| since.elapsed() < self.config.outage_patience)
+    }
+
+    /// Returns the copies that this node must audit. A copy for which it has a finding remains its responsibility, even
+    /// if nodes have joined since.
+    fn mine(&self, roster: &Roster, image: &Image) -> Vec<Location> {
+        let is_mine = |copy: &Location| {
+            let store = self.holdings.stores.get(&copy.store);
+            // Skip data that this service does not maintain.
+            if store.is_some_and(|named| !named.store.capabilities().writable)
+                || has_no_driver(&copy.url)
+            {
+                return false;
+            }
+            match copy.holder().and_then(|holder| roster.member(holder)) {
+                _ if self.ledger.finding(image.id, copy).is_some() => true,
+                Some(holder) if !holder.is_absent || roster.has_parts(&copy.store) => {
+                    roster.is_me(Some(&holder.name))
+                }
+                Some(_) | None => roster.owns(image.id),
+            }
+        };
+        image.copies().filter(is_mine).collect()
+    }
+
+    fn look_at(&self, roster: &Roster, image: &Arc<Image>, copy: Location) -> Option<Look> {
+        let named = self.auditable(&copy.store)?;
+        let store = match copy.holder() {
+            Some(holder) if Some(holder) == self.holdings.node.as_deref() => {
+                Arc::clone(named.own())
+            }
+            // Read exactly this holder's copy, so that another node's object cannot stand in for it.
+            Some(holder) if roster.has_parts(&copy.store) && roster.member(holder).is_some() => {
+                named.of(&copy.clone().exact())
+            }
+            Some(_) | None => named.of(&copy),
+        };
+        Some(Look::new(Arc::clone(image), copy, store))
+    }
+
+    /// Selects the next copies to check, alternating between rechecks and the regular pass.
+    fn pick(&mut self) -> Result<(), Error> {
+        let (view, now) = (
+            self.holdings.registry.read_local(),
+            self.holdings.registry.clock(),
+        );
+        let interval = self.interval();
+        let is_due = self.audited(&view)?.is_some_and(|then| {
+            are_apart(then, now, interval) || self.pass_began.elapsed() >= interval
+        });
+        if self.ledger.pass.is_none() && (is_due || self.is_hurried || self.is_heir(&view)?) {
+            (self.is_hurried, self.pass_began) = (false, Instant::now());
+            self.ledger.pass = Some(Pass {
+                began: now,
+                ..Pass::default()
+            });
+        }
+        let suspect = self.suspect(&view)?;
+        let is_doubted = READS && !self.holdings.tidings.doubts.lock().is_empty();
+        if suspect.is_none() && !is_doubted || !self.is_of_pass {
+            self.walk(&view, now)?;
+        }
+        let out_of_turn = match suspect {
+            _ if !self.looks.is_empty() => None,
+            None if is_doubted => self.doubted(&view)?,
+            suspect => suspect,
+        };
+        self.is_of_pass = out_of_turn.is_none();
+        self.looks.extend(out_of_turn);
+        Ok(())
+    }
+
+    /// Returns a check for the first finding that is due for a recheck.
+    fn suspect(&self, view: &View) -> Result<Option<Look>, Error> {
+        for finding in &self.ledger.findings {
+            if finding.last_look.elapsed() >= self.config.second_look
+                && self.auditable(&finding.store).is_some()
+                && let Some(image) = view.image(finding.image)?
+                && let Some(copy) = finding.copy_in(&image)
+                && (finding.is_open(image.version)
+                    || copy.defect().is_none() && self.can_mark(&image)?)
+            {
+                return Ok(self.look_at(&self.holdings.roster(view)?, &image, copy));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Dequeues a copy that a reader has reported as suspect and that has no finding yet, and returns a check for it.
+    fn doubted(&self, view: &View) -> Result<Option<Look>, Error> {
+        let roster = self.holdings.roster(view)?;
+        let next = || self.holdings.tidings.doubts.lock().pop_first();
+        while let Some(doubt) = next() {
+            let holder = doubt.holder.as_deref().or(roster.me.as_deref());
+            let is_it = |copy: &Location| {
+                copy.store == doubt.store
+                    && (!roster.has_parts(&copy.store) || copy.holder() == holder)
+                    && copy.defect().is_none()
+                    && self.ledger.finding(doubt.image, copy).is_none()
+            };
+            if self.holdings.writable(&doubt.store).is_some()
+                && !self.is_full()
+                && let Some(image) = view.image(doubt.image)?
+                && let Some(copy) = image.copies().find(is_it)
+            {
+                return Ok(self.look_at(&roster, &image, copy));
+            }
+        }
+        Ok(None)
+    }
+
+    fn can_mark(&self, image: &Image) -> Result<bool, Error> {
+        let registry = &self.holdings.registry;
+        let is_dry = notes::settings(registry, Self::NAME).dry_run;
+        let is_maintained = !image.is_deleted() || self.holdings.maintains_kept_images();
+        Ok(!is_dry && is_maintained && registry.has_upkeep()?)
+    }
+
+    /// Returns true if the ledger is full of findings that await their recheck, so that another defect would be
+    /// dropped.
+    fn is_full(&self) -> bool {
+        let waiting = self.ledger.findings.iter().filter(|one| {
+            one.is_new && one.defect != Defect::Unreadable && self.auditable(&one.store).is_some()
+        });
+        waiting.count() >= self.config.max_findings
+    }
+
+    /// Advances the pass to the next image that has copies for this node to audit, or ends the pass.
+    fn walk(&mut self, view: &View, now: Timestamp) -> Result<(), Error> {
+        let Some(mut pass) = self.ledger.pass.clone().filter(|_| !self.is_full()) else {
+            return Ok(());
+        };
+        let images = view.images_from(pass.cursor, PAGE)?;
+        if images.is_empty() {
+            let Pass {
+                sound,
+                defective,
+                unchecked,
+                bytes,
+                ..
+            } = pass;
+            tracing::info!(
+                worker = Self::NAME,
+                sound,
+                defective,
+                unchecked,
+                bytes,
+                "the stores are audited"
+            );
+            pass.ended = Some(now);
+            (self.ledger.pass, self.ledger.last_pass) = (None, Some(pass));
+            self.ledger.passes += 1;
+            return Ok(());
+        }
+        let roster = self.holdings.roster(view)?;
+        for image in &images {
+            let mine = self.mine(&roster, image);
+            if mine.iter().any(|one| self.waits_for(&one.store)) {
+                break;
+            }
+            let looks = Vec::from_iter(
+                mine.into_iter()
+                    .map(|one| self.look_at(&roster, image, one)),
+            );
+            pass.unchecked += looks.iter().filter(|look| look.is_none()).count() as u64;
+            self.looks.extend(looks.into_iter().flatten());
+            if !self.looks.is_empty() {
+                break;
+            }
+            pass.cursor = image.row.saturating_add(1);
+        }
+        self.ledger.pass = Some(pass);
+        Ok(())
+    }
+
+    /// Continues a check, and returns the number of bytes read.
+    async fn advance(&mut self, mut look: Look) -> Result<u64, Error> {
+        let before = look.offset;
+        let seen = match READS {
+            true => look.advance(&self.holdings, self.config.slice).await,
+            false => Some(look.glance().await),
+        };
+        let bytes = look.offset - before;
+        self.holdings.metrics.audit_bytes.inc_by(bytes);
+        match seen {
+            // If recording the result fails, the image is selected again.
+            Some(seen) => self
+                .conclude(&look, &seen)
+                .await
+                .inspect_err(|_| self.looks.clear())?,
+            None => self.looks.push(look),
+        }
+        Ok(bytes)
+    }
+
+    async fn conclude(&mut self, look: &Look, seen: &Seen) -> Result<(), Error> {
+        let (registry, id) = (&self.holdings.registry, look.image.id);
+        // Read the latest record after the check, because a copy that was deleted meanwhile is not a defect.
+        let is_recorded = |now: Arc<Image>| now.copies().any(|one| one.is_same_copy(&look.copy));
+        let counts =
+            *seen == Seen::Sound || registry.read().await?.image(id)?.is_some_and(is_recorded);
+        if counts {
+            self.ledger.note(look, seen, registry.clock(), &self.config);
+            self.mark(look, seen).await?;
+        }
+        if let Some(pass) = self.ledger.pass.as_mut().filter(|_| self.is_of_pass) {
+            pass.bytes += look.offset;
+            match seen {
+                Seen::Sound => pass.sound += 1,
+                Seen::Defect(..) => pass.defective += u64::from(counts),
+            }
+            if self.looks.is_empty() {
+                let skipped = u32::from(is_planted("the cursor skips an image"));
+                pass.cursor = look.image.row.saturating_add(1 + skipped);
+            }
+        }
+        Ok(())
+    }
+
+    /// Sets or clears the copy's defect mark in the record, unless the record has changed since the check began.
+    async fn mark(&self, look: &Look, seen: &Seen) -> Result<(), Error> {
+        let (registry, Look { image, copy, .. }) = (&self.holdings.registry, look);
+        let found = self
+            .ledger
+            .finding(image.id, copy)
+            .and_then(|one| one.mark());
+        let mark = match seen {
+            // Keep the mark on a copy that is queued for the reaper, so that it does not count as healthy.
+            Seen::Sound
+                if READS
+                    && copy.defect().is_some()
+                    && !registry.read_local().is_leaving(image.id, &copy.store)? =>
+            {
+                None
+            }
+            Seen::Defect(..) if found.is_some() && copy.defect().is_none() => found,
+            Seen::Sound | Seen::Defect(..) => return Ok(()),
+        };
+        if !self.can_mark(image)? {
+            return Ok(());
+        }
+        let locations = image.locations_with(Some(copy), Some(copy.clone().with_defect(mark)));
+        match registry.set_copies(image, locations, None).await {
+            Ok(()) | Err(Error::Rejected(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Drops the findings for copies that no longer exist, and saves the ledger if it has changed.
+    async fn save(&mut self) -> Result<(), Error> {
+        let view = self.holdings.registry.read_local();
+        self.ledger
+            .findings
+            .retain(|finding| match view.image(finding.image) {
+                Ok(image) => image.is_some_and(|image| finding.copy_in(&image).is_some()),
+                Err(_) => true,
+            });
+        drop(view);
+        self.checkpoint.keep(&self.ledger).await
+    }
+
+    fn observe(&self) {
+        if !READS {
+            return;
+        }
+        let (metrics, ledger) = (&self.holdings.metrics, &self.ledger);
+        let last = ledger.last_pass.clone().unwrap_or_default();
+        for (gauge, value) in [
+            (
+                &metrics.audit_suspected,
+                ledger.count(Certainty::Suspected) as u64,
+            ),
+            (
+                &metrics.audit_defective,
+                ledger.count(Certainty::Confirmed) as u64,
+            ),
+            (&metrics.audit_unchecked, last.unchecked),
+            (
+                &metrics.audit_last_pass,
+                last.ended.map_or(0, |at| at.0 / 1_000_000),
+            ),
+        ] {
+            gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
+        }
+    }
+}
+
+impl<const READS: bool> Worker for Auditor<READS> {
+    const NAME: &'static str = if READS {
+        "store-auditor"
+    } else {
+        "store-scanner"
+    };
+    const CAN_DRY_RUN: bool = true;
+    const CAN_BE_BROKEN_OFF: bool = true;
+
+    async fn step(&mut self) -> Result<Progress, StepError> {
+        let before = self.ledger.pass.clone();
+        self.watch_stores();
+        if self.looks.is_empty() {
+            self.pick()?;
+        }
+        let progress = match self.looks.pop() {
+            Some(look) => {
+                let bytes = self.advance(look).await?;
+                Progress::Did(Work { bytes, items: 1 })
+            }
+            None if self.ledger.pass != before => Progress::Busy,
+            None => Progress::Idle,
+        };
+        if progress == Progress::Idle || self.checkpoint.is_due() {
+            self.save().await?;
+        }
+        self.observe();
+        Ok(progress)
+    }
+
+    async fn wait(&mut self) {
+        tokio::time::sleep(self.config.checkpoint_interval).await;
+    }
+
+    /// Starts a new pass as soon as the current one, if any, has ended.
+    fn hurry(&mut self) {
+        self.is_hurried = true;
+    }
+
+    fn pace(&self) -> Pace {
+        match READS {
+            true => Pace {
+                rate: Some(self.config.rate),
+                items_per_second: Some(self.config.reads_per_second),
+                window: self.config.window.clone(),
+            },
+            false => Pace {
+                items_per_second: Some(self.config.scans_per_second),
+                ..Pace::default()
+            },
+        }
+    }
+
+    fn report(&self) -> Report {
+        let audited = self
+            .audited(&self.holdings.registry.read_local())
+            .ok()
+            .flatten();
+        let next = audited.filter(|_| self.ledger.pass.is_none());
+        self.ledger
+            .report(next.map(|then| then.plus(self.interval())))
+    }
+}
+
+/// Checks the size of every copy that this node must audit, once, and returns the findings.
+pub async fn examine(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
+    let scanner = StoreScanner::new(Holdings::of(services));
+    let (mut row, mut findings) = (0, Vec::new());
+    while findings.len() < Report::MOST_FINDINGS {
+        // Read the registry again for each page, so that images deleted meanwhile are not reported as missing.
+        let view = services.registry.read().await?;
+        let (images, roster) = (
+            view.images_from(row, PAGE)?,
+            scanner.holdings.roster(&view)?,
+        );
+        drop(view);
+        let Some(last) = images.last() else {
+            break;
+        };
+        row = last.row.saturating_add(1);
+        for image in &images {
+            for copy in scanner.mine(&roster, image) {
+                if let Some(look) = scanner.look_at(&roster, image, copy)
+                    && let Seen::Defect(defect, cause) = look.glance().await
+                {
+                    findings.push(Finding::new(
+                        Finding::of_copy(image.id, &look.copy.store),
+                        format!("{}: {cause}", defect.as_str()),
+                        "after a pass of store-scanner and a second look, the replicator makes it anew if it finds the data",
+                    ));
+                }
+            }
+        }
+    }
+    Ok(findings)
+}
