@@ -1,4 +1,8 @@
-//! Authentication. Each auth mode turns a request into a [`Context`] that describes the caller.
+//! Authentication, authorization, and the clients of the OpenStack services that they rely on.
+//!
+//! [`Auth`] turns a request into a [`Context`] that describes the caller, in the configured auth mode. [`policy`] then
+//! decides what that caller may do. [`keystone`] and [`key_manager`] are the clients of Keystone and Barbican.
+//! [`quotas`] uses the first to look up a project's limits, and [`signatures`] uses the second to verify signed images.
 
 pub mod key_manager;
 pub mod keystone;

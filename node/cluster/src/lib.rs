@@ -2,7 +2,7 @@
 //!
 //! Each node opens connections to every other node to send its messages, and receives over the connections that the
 //! others opened. A message that cannot be sent immediately is dropped, which Raft tolerates. The same port accepts
-//! joining nodes, answers `glimpse cluster`, and serves local data to nodes that lack it (`answering`).
+//! joining nodes, answers `glimpse cluster`, and passes other nodes' requests for data to a [`handler`].
 //!
 //! The registry defines the intended membership ([`glimpse_registry::cluster`]). `members` persists the part that this
 //! node needs to find its peers at startup. The leader's membership controller (`steward`) changes the Raft group to

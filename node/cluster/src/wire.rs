@@ -162,6 +162,7 @@ pub struct Left {
 /// Images whose only data is on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SoleData {
+    /// The number of such images.
     pub count: u64,
     /// The id of one of the images.
     pub example: String,

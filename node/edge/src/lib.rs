@@ -9,7 +9,9 @@
 //! | `caller`, `rights` | Client identities and cached authorizations from the upstream. |
 //! | `data` | Known images, their chunks, and verification of images without a manifest. |
 //! | `download`, `offline`, `prefetch` | The requests that the edge answers itself. |
-//! | `nbd` | Images as block devices, for `crate::nbd`. |
+//! | [`nbd`] | An NBD server, which exports images as block devices. It also works without an edge. |
+//! | `nbd_exports` | The edge's cached images as NBD exports. |
+//! | `documents` | Cached version and schema documents of the upstream. |
 //! | `site` | Cooperation with the other edges of the site. |
 //! | `boots` | The chunks that a machine reads while it boots from an image. |
 //! | `keeper` | State that is persisted across restarts. |

@@ -38,18 +38,25 @@ use crate::{
 
 /// The registry, stores, configuration and shared state used by the workers that maintain stored copies.
 pub struct Holdings {
+    /// The registry of image records.
     pub registry: Registry,
+    /// The configured stores.
     pub stores: Stores,
+    /// The store that holds staged data until it is imported.
     pub staging: NamedStore,
     /// The value of `node.name`, or `None` on a standalone node.
     pub node: Option<String>,
     pub(crate) company: Company,
+    /// The `[workers]` settings.
     pub config: WorkersConfig,
     pub(crate) placement: Vec<Placement>,
     /// The value of `limits.upload_lease`.
     pub upload_lease: Duration,
+    /// The data plane's counters.
     pub counters: Counters,
+    /// The node's metrics.
     pub metrics: Arc<Metrics>,
+    /// The state that the workers of this node share.
     pub tidings: Arc<Tidings>,
     pub(crate) machine: Box<dyn Machine>,
 }

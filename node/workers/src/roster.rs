@@ -63,6 +63,7 @@ pub struct Member {
 pub struct Roster {
     /// The name of this node.
     pub(crate) me: Option<String>,
+    /// The cluster's current members, including this node.
     pub members: Vec<Member>,
 }
 
@@ -108,6 +109,7 @@ fn draw(thing: &[u8], node: &str) -> [u8; 32] {
 }
 
 impl Roster {
+    /// Reads the members and their heartbeats from `view`. `me` is this node's name, or `None` on a standalone node.
     pub fn read(
         view: &View,
         me: Option<&str>,

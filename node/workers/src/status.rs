@@ -60,7 +60,9 @@ pub struct Control {
     pub can_dry_run: bool,
     /// The configured limits, from [`Worker::pace`].
     pub pace: Pace,
+    /// Measures the rate of the worker's recent work.
     pub meter: Mutex<Meter>,
+    /// The worker's current status, which the runner updates.
     pub status: Mutex<Status>,
     /// Whether there is a request to run now that the runner has not yet passed to the worker.
     pub(crate) hurried: watch::Sender<bool>,

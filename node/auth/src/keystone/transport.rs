@@ -42,16 +42,21 @@ pub struct Reach<'a> {
 /// A fully buffered HTTP response.
 #[derive(Debug)]
 pub struct Answer {
+    /// The response's status code.
     pub status: StatusCode,
+    /// The response's headers.
     pub headers: HeaderMap,
+    /// The complete response body.
     pub body: Bytes,
 }
 
 /// Why a call produced no usable response.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
+    /// The service could not be reached, for the given reason.
     #[error("{0}")]
     Unreachable(String),
+    /// The response body exceeds the given limit, in bytes.
     #[error("with more than {0} bytes")]
     TooLong(usize),
 }
@@ -65,6 +70,7 @@ impl From<Failure> for Error {
     }
 }
 
+/// An HTTP client for one OpenStack service, with retries and limits on concurrent calls and response size.
 #[derive(Debug)]
 pub struct Transport {
     http: reqwest::Client,
@@ -75,6 +81,7 @@ pub struct Transport {
 }
 
 impl Transport {
+    /// Creates the client from its connection settings. Makes no network calls.
     pub fn new(reach: Reach<'_>) -> Result<Self, SetupError> {
         let failed = |key, cause| SetupError {
             section: reach.section,

@@ -23,13 +23,16 @@ use super::{Disk, handshake::Handshake, transmission};
 
 /// A bound listener.
 pub enum Listener {
+    /// A TCP socket.
     Tcp(TcpListener),
+    /// A Unix domain socket.
     Unix(Box<SocketFile>),
 }
 
 /// The metrics of NBD listeners.
 #[derive(Debug, Clone, Default)]
 pub struct Counters {
+    /// The counters of client connections.
     pub connections: serve::Counters,
     pub(crate) requests: Counter,
     /// Requests that were answered with an error.
@@ -38,14 +41,17 @@ pub struct Counters {
 
 /// An NBD server: the images that one listener exports, and its limits.
 pub struct Server<D: Disk> {
+    /// The source from which images are opened.
     pub source: Arc<D::Source>,
     /// The only image that is exported, or `None` if clients may open any image by its id.
     pub image: Option<ImageId>,
+    /// The limits that apply to the listener's clients.
     pub limits: NbdLimits,
     /// A client that accepts no data for this long is disconnected.
     pub slow_client_timeout: Duration,
     /// The cache's memory mappings. Data within them is sent directly from the underlying files.
     pub mappings: Mappings,
+    /// The metrics that the server updates.
     pub counters: Counters,
 }
 

@@ -26,6 +26,7 @@ pub struct Remote {
 }
 
 impl Remote {
+    /// Opens the image `id` of `size` bytes, and fetches its manifest if the service has one.
     pub async fn new(client: Client, id: ImageId, size: u64, patience: Duration) -> Self {
         let endpoint = Endpoint(client);
         // Without a manifest, every chunk is reported as data.
