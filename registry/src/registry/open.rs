@@ -1,0 +1,139 @@
+//! The constructors of [`Registry`]: on real disks, on a simulated disk and transport, or on another metadata backend.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::AtomicU64,
+        mpsc::{self, RecvTimeoutError},
+    },
+    time::Duration,
+};
+
+#[cfg(any(test, feature = "testing"))]
+use glimpse_replication::testing::Driven;
+use glimpse_replication::{
+    Clock, Handle, Seams,
+    disk::RealDisk,
+    transport::{NoPeers, Transport},
+};
+
+use super::{Proposer, Registry};
+use crate::{
+    Config, OpenError, Result,
+    command::Bounds,
+    home::Home,
+    outcome::Outcome,
+    replicated::Replicated,
+    store::{Reader, Remember, Store},
+};
+
+/// Interval between progress messages during a long log replay.
+const SAY_EVERY: Duration = Duration::from_secs(3);
+
+impl Registry {
+    /// Opens or creates the registry of a standalone node on real disks, replays the log entries that the tables lack,
+    /// and starts the Raft group.
+    pub fn open(config: Config, clock: Arc<dyn Clock>) -> Result<Self, OpenError> {
+        Self::open_among(config, clock, Box::new(NoPeers))
+    }
+
+    /// Opens or creates the registry of a node that has peers. Pass their messages to [`Registry::receive`]. The leader
+    /// is not known yet when this returns.
+    pub fn open_among(
+        config: Config,
+        clock: Arc<dyn Clock>,
+        transport: Box<dyn Transport>,
+    ) -> Result<Self, OpenError> {
+        let log = config.dir.join("log");
+        let disk = RealDisk::new(&log).map_err(|error| OpenError::Io { path: log, error })?;
+        let syncs = disk.syncs();
+        let store = Store::open(
+            &config.dir.join(crate::TABLES),
+            config.table_cache_bytes,
+            Remember::STANDARD,
+        )?;
+        let seams = Seams {
+            clock,
+            // The incarnation is random and differs on every start.
+            seed: config.incarnation as u64,
+            disk: Arc::new(disk),
+            transport,
+        };
+        // Log progress during a long replay. The thread exits when the replay ends.
+        std::thread::scope(|scope| {
+            let (done, ended) = mpsc::channel::<()>();
+            let reader = store.reader();
+            let tell = move || {
+                let from = reader.applied_index();
+                while ended.recv_timeout(SAY_EVERY) == Err(RecvTimeoutError::Timeout) {
+                    let applied = reader.applied_index();
+                    tracing::info!(from, applied, "opening the registry: replaying its log");
+                }
+            };
+            let thread = std::thread::Builder::new().name("progress".to_owned());
+            // If the thread cannot start, only the progress messages are lost.
+            let _ = thread.spawn_scoped(scope, tell);
+            let opened = Self::start(config, seams, store);
+            drop(done);
+            opened.map(|registry| Self { syncs, ..registry })
+        })
+    }
+
+    /// Starts a node's registry with the given clock, log disk, transport and tables.
+    pub fn start(config: Config, seams: Seams, store: Store) -> Result<Self, OpenError> {
+        let (clock, reader) = (Arc::clone(&seams.clock), store.reader());
+        let group = glimpse_replication::start(config.replication.clone(), seams, store)?;
+        Ok(Self::on(group, &config, clock, reader))
+    }
+
+    /// Starts a registry without a Raft thread. The caller drives the returned group.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn start_driven(
+        config: &Config,
+        seams: Seams,
+        store: Store,
+    ) -> Result<(Self, Driven<Store>), OpenError> {
+        let (clock, reader) = (Arc::clone(&seams.clock), store.reader());
+        let (group, driven) = Driven::start(config.replication.clone(), seams, store)?;
+        Ok((Self::on(group, config, clock, reader), driven))
+    }
+
+    fn on(group: Handle<Outcome>, config: &Config, clock: Arc<dyn Clock>, reader: Reader) -> Self {
+        let home = Replicated {
+            group: group.clone(),
+            timeout: config.replication.timeout,
+            election: config.replication.election(),
+        };
+        Self {
+            group: Some(group),
+            ..Self::at_home(Arc::new(home), reader, config, clock)
+        }
+    }
+
+    /// Creates a registry on the given metadata backend. `reader` must read that backend's tables.
+    pub fn at_home(
+        home: Arc<dyn Home>,
+        reader: Reader,
+        config: &Config,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        let proposer = Proposer {
+            clock,
+            raft_id: config.replication.raft_id,
+            incarnation: config.incarnation,
+            sequence: AtomicU64::new(0),
+        };
+        Self {
+            home,
+            group: None,
+            reader,
+            confirmed: Arc::default(),
+            syncs: Arc::default(),
+            proposer: Arc::new(proposer),
+            bounds: Bounds::default(),
+            only_at: None,
+            lease: config.upload_lease,
+            election: config.replication.election(),
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! The read methods of [`Registry`]. A confirmed read includes every write acknowledged before it. A local read does
+//! not contact the metadata backend and may be stale.
+
+use std::{sync::Arc, time::Duration};
+
+use glimpse_replication::LogIndex;
+use tokio::time::Instant;
+
+use super::{Confirmed, Registry};
+use crate::{
+    Result,
+    encoding::fault,
+    image::{Image, ImageId, Timestamp},
+    moving,
+    view::View,
+};
+
+impl Registry {
+    /// Confirms the current read position with the backend (Raft's ReadIndex), and caches it for
+    /// [`Registry::read_within`]. Afterwards, [`Registry::image_local`] reflects every write that any node acknowledged
+    /// before this call.
+    pub async fn confirm(&self) -> Result<Confirmed> {
+        let asked = Instant::now();
+        let index = self.home.read_index().await?;
+        if let why @ Some(_) = self.closed() {
+            return Err(moving::refusal(why).into());
+        }
+        let now = Confirmed { asked, index };
+        let mut confirmed = self.confirmed.lock();
+        if confirmed.is_none_or(|last| last.asked < asked) {
+            *confirmed = Some(now);
+        }
+        Ok(now)
+    }
+
+    /// Returns a view that includes every write acknowledged before this call.
+    pub async fn read(&self) -> Result<View> {
+        self.read_at(self.confirm().await?)
+    }
+
+    /// Returns a view at least as new as the confirmed position `now`.
+    pub fn read_at(&self, now: Confirmed) -> Result<View> {
+        let view = self.read_up_to(now.index);
+        Ok(view.ok_or_else(|| fault("reading")("what is confirmed is not applied"))?)
+    }
+
+    /// Returns the start time of the last confirmed read. In a cluster, one happens every second.
+    pub fn last_read(&self) -> Option<Instant> {
+        self.confirmed.lock().map(|confirmed| confirmed.asked)
+    }
+
+    /// Returns a view and an instant, such that the view includes every write acknowledged before that instant. The
+    /// instant is at most `most` ago, unless a new confirmation was needed and took longer than that.
+    pub async fn read_within(&self, most: Duration) -> Result<(View, Instant)> {
+        let confirmed = *self.confirmed.lock();
+        if let Some(Confirmed { asked, index }) = confirmed
+            && asked.elapsed() <= most
+            && let Some(view) = self.read_up_to(index)
+        {
+            return Ok((view, asked));
+        }
+        let now = self.confirm().await?;
+        Ok((self.read_at(now)?, now.asked))
+    }
+
+    /// Returns a view that includes the entry at `index`, if this node has applied it.
+    fn read_up_to(&self, index: LogIndex) -> Option<View> {
+        Some(self.reader.view()).filter(|view| view.applied_index() >= index)
+    }
+
+    /// Returns an image from this node's local state. Under concurrent writes this is cheaper than
+    /// [`Registry::read_local`].
+    pub fn image_local(&self, id: ImageId) -> Result<Option<Arc<Image>>> {
+        self.reader.image(id)
+    }
+
+    /// Returns the state machine time of the last entry that this node has applied.
+    pub fn time(&self) -> Timestamp {
+        self.reader.time()
+    }
+
+    /// Returns a view of this node's local state without contacting the backend, so it may be stale. Meant for workers
+    /// and metrics.
+    pub fn read_local(&self) -> View {
+        self.reader.view()
+    }
+}

@@ -1,0 +1,433 @@
+//! The typed write methods of [`Registry`]. Each one builds a command, proposes it, and converts the outcome to the
+//! type that the caller expects.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{Registry, micros};
+use crate::{
+    Error, Result,
+    cluster::{Cluster, ClusterCommand, Duty, NOTES, Node},
+    command::{Command, ImageData, UploadedData},
+    encoding::fault,
+    image::{Attributes, Image, ImageId, Member, MemberStatus, Timestamp, UploadId, Version},
+    metadef::{Definition, MetadefCommand, Namespace},
+    outcome::{Outcome, Rejection},
+    status::Status,
+    task::{NewTask, Step, Task, TaskCommand, TaskId},
+};
+
+impl Registry {
+    /// Creates an image in status `queued`.
+    pub async fn create_image(&self, id: ImageId, attributes: Attributes) -> Result<Image> {
+        self.image(Command::CreateImage { id, attributes }).await
+    }
+
+    /// Replaces the attributes of an image, if it is still at version `expected`.
+    pub async fn update_image(
+        &self,
+        id: ImageId,
+        expected: Version,
+        attributes: Attributes,
+    ) -> Result<Image> {
+        self.image(Command::UpdateImage {
+            id,
+            expected,
+            attributes,
+        })
+        .await
+    }
+
+    /// Replaces an image's attributes and the description of its data, if the image is still at version `expected`.
+    pub async fn set_data(
+        &self,
+        id: ImageId,
+        expected: Version,
+        attributes: Attributes,
+        data: ImageData,
+        quota: Option<u64>,
+    ) -> Result<Image> {
+        self.image(Command::SetData {
+            id,
+            expected,
+            attributes,
+            data,
+            quota,
+        })
+        .await
+    }
+
+    /// Deletes an image.
+    pub async fn delete_image(&self, id: ImageId, expected: Option<Version>) -> Result<()> {
+        self.done(Command::DeleteImage { id, expected }).await
+    }
+
+    /// Hides an image from clients as if deleted. Its data is kept until the image is deleted at its resulting version.
+    pub async fn delay_delete(&self, id: ImageId, expected: Option<Version>) -> Result<()> {
+        self.done(Command::DelayDelete { id, expected }).await
+    }
+
+    /// Restores an image that is in `pending_delete`.
+    pub async fn restore_image(&self, id: ImageId) -> Result<()> {
+        self.done(Command::RestoreImage { id }).await
+    }
+
+    /// Deactivates or reactivates an image.
+    pub async fn set_status(&self, id: ImageId, to: Status) -> Result<Image> {
+        self.image(Command::SetStatus { id, to }).await
+    }
+
+    /// Adds a tag to an image.
+    pub async fn add_tag(&self, id: ImageId, tag: String, quota: Option<u64>) -> Result<()> {
+        self.done(Command::AddTag { id, tag, quota }).await
+    }
+
+    /// Removes a tag from an image.
+    pub async fn remove_tag(&self, id: ImageId, tag: String) -> Result<()> {
+        self.done(Command::RemoveTag { id, tag }).await
+    }
+
+    /// Shares an image with a project.
+    pub async fn add_member(
+        &self,
+        id: ImageId,
+        member: String,
+        quota: Option<u64>,
+    ) -> Result<Member> {
+        self.member(Command::AddMember { id, member, quota }).await
+    }
+
+    /// Sets the status of an image member.
+    pub async fn set_member_status(
+        &self,
+        id: ImageId,
+        member: String,
+        status: MemberStatus,
+    ) -> Result<Member> {
+        self.member(Command::SetMemberStatus { id, member, status })
+            .await
+    }
+
+    /// Stops sharing an image with a project.
+    pub async fn remove_member(&self, id: ImageId, member: String) -> Result<()> {
+        self.done(Command::RemoveMember { id, member }).await
+    }
+
+    /// Starts an upload on this node, which moves the image from `queued` to `saving` (or `uploading` for staging). The
+    /// upload gets a lease of this handle's lease duration.
+    pub async fn begin_upload(
+        &self,
+        id: ImageId,
+        upload: UploadId,
+        store: String,
+        reserve: u64,
+        quota: Option<u64>,
+    ) -> Result<Image> {
+        self.image(Command::BeginUpload {
+            id,
+            upload,
+            node: self.proposer.raft_id,
+            incarnation: self.proposer.incarnation,
+            store,
+            reserve,
+            quota,
+            lease_until: self.lease(),
+        })
+        .await
+    }
+
+    /// Raises the total reservation to `reserve` bytes and renews the lease. Call this well before each lease expires,
+    /// even if no more space is needed. A lease that expired because of a clock jump is also renewed, unless it has
+    /// been revoked in the meantime.
+    pub async fn extend_upload(
+        &self,
+        id: ImageId,
+        upload: UploadId,
+        reserve: u64,
+        quota: Option<u64>,
+    ) -> Result<()> {
+        self.done(Command::ExtendUpload {
+            id,
+            upload,
+            reserve,
+            quota,
+            lease_until: self.lease(),
+        })
+        .await
+    }
+
+    /// Completes an upload. The image becomes active, unless the data went to staging.
+    pub async fn finish_upload(
+        &self,
+        id: ImageId,
+        upload: UploadId,
+        data: UploadedData,
+        quota: Option<u64>,
+    ) -> Result<Image> {
+        self.image(Command::FinishUpload {
+            id,
+            upload,
+            data,
+            quota,
+        })
+        .await
+    }
+
+    /// Revokes an upload whose lease was seen to expire at `lease_seen`, so that it can never finish and its bytes can
+    /// be deleted. Rejected if the lease has been renewed since.
+    pub async fn condemn_upload(
+        &self,
+        id: ImageId,
+        upload: UploadId,
+        lease_seen: Timestamp,
+    ) -> Result<()> {
+        self.done(Command::CondemnUpload {
+            id,
+            upload,
+            lease_seen,
+        })
+        .await
+    }
+
+    /// Aborts an upload and returns the image to `queued`. Also ends the upload of a deleted image.
+    pub async fn abort_upload(&self, id: ImageId, upload: UploadId) -> Result<()> {
+        self.done(Command::AbortUpload { id, upload }).await
+    }
+
+    /// Removes pending deletes from the queue after the reaper has deleted their data.
+    pub async fn data_reaped(&self, sequences: Vec<u64>) -> Result<()> {
+        self.done(Command::DataReaped { sequences }).await
+    }
+
+    /// Proposes a command that creates or updates a metadata definition namespace, and returns the namespace.
+    pub async fn change_namespace(&self, command: MetadefCommand) -> Result<Namespace> {
+        match self.propose(Command::Metadef(command)).await? {
+            Outcome::Namespace(namespace) => Ok(*namespace),
+            // An earlier attempt succeeded, and the namespace was deleted before the retry.
+            Outcome::Done => Err(Rejection::NamespaceNotFound.into()),
+            outcome @ (Outcome::Image(_)
+            | Outcome::Member(_)
+            | Outcome::Definition(..)
+            | Outcome::Task(_)
+            | Outcome::Rejected(_)) => Err(unexpected(&outcome)),
+        }
+    }
+
+    /// Proposes a command that creates or updates one metadata definition, and returns the definition.
+    pub async fn change_definition(&self, command: MetadefCommand) -> Result<Definition> {
+        match self.propose(Command::Metadef(command)).await? {
+            Outcome::Definition(_, _, definition) => Ok(*definition),
+            Outcome::Done => Err(Rejection::DefinitionNotFound.into()),
+            outcome @ (Outcome::Image(_)
+            | Outcome::Member(_)
+            | Outcome::Namespace(_)
+            | Outcome::Task(_)
+            | Outcome::Rejected(_)) => Err(unexpected(&outcome)),
+        }
+    }
+
+    /// Proposes a metadata definition command that returns no record.
+    pub async fn change_metadefs(&self, command: MetadefCommand) -> Result<()> {
+        self.done(Command::Metadef(command)).await
+    }
+
+    /// Creates a task and locks its image. See [`TaskCommand::Begin`].
+    pub async fn begin_task(
+        &self,
+        id: TaskId,
+        image: ImageId,
+        task: NewTask,
+        quota: Option<u64>,
+        steal_after: Duration,
+        most: u64,
+    ) -> Result<Task> {
+        let begin = TaskCommand::Begin {
+            image,
+            task: Box::new(task),
+            quota,
+            steal_after: micros(steal_after),
+            most,
+        };
+        self.task(id, begin).await
+    }
+
+    /// Claims a task for this process.
+    pub async fn claim_task(&self, id: TaskId) -> Result<Task> {
+        let claim = TaskCommand::Claim {
+            node: self.proposer.raft_id,
+            incarnation: self.proposer.incarnation,
+            lease_until: self.lease(),
+        };
+        self.task(id, claim).await
+    }
+
+    /// Records a step of a task that this process has claimed, and renews its lease.
+    pub async fn step_task(&self, id: TaskId, step: Step) -> Result<Task> {
+        let step = TaskCommand::Step {
+            incarnation: self.proposer.incarnation,
+            lease_until: self.lease(),
+            step,
+        };
+        self.task(id, step).await
+    }
+
+    /// Ends a task that this process has claimed. Success commits its results; failure declares that its work has been
+    /// rolled back.
+    pub async fn end_task(&self, id: TaskId, success: bool, message: String) -> Result<Task> {
+        let end = TaskCommand::End {
+            incarnation: self.proposer.incarnation,
+            success,
+            message,
+        };
+        self.task(id, end).await
+    }
+
+    /// Requests the cancellation of a task.
+    pub async fn cancel_task(&self, id: TaskId) -> Result<Task> {
+        self.task(id, TaskCommand::Cancel).await
+    }
+
+    /// Removes a task's record if it has expired.
+    pub async fn expire_task(&self, id: TaskId) -> Result<()> {
+        let command = TaskCommand::Expire;
+        self.done(Command::Task { id, command }).await
+    }
+
+    /// Registers a cluster node or updates its details. If `replaces` is true, the node replaces any other node with
+    /// the same name.
+    pub async fn put_node(&self, node: Node, replaces: bool) -> Result<()> {
+        self.cluster(ClusterCommand::PutNode { node, replaces })
+            .await
+    }
+
+    /// Permanently removes a node from the cluster.
+    pub async fn remove_node(&self, raft_id: u64) -> Result<()> {
+        self.cluster(ClusterCommand::RemoveNode { raft_id }).await
+    }
+
+    /// Acquires or renews the lease on a singleton task for this process. The caller must count the lease period from
+    /// before this call.
+    ///
+    /// Fails with [`Rejection::DutyHeld`] if another process holds the lease. For `stood_still`, see
+    /// [`ClusterCommand::TakeDuty`].
+    pub async fn take_duty(
+        &self,
+        name: &str,
+        lease: Duration,
+        stood_still: Option<Timestamp>,
+    ) -> Result<()> {
+        let duty = Duty {
+            name: name.to_owned(),
+            node: self.proposer.raft_id,
+            incarnation: self.proposer.incarnation,
+            lease_until: self.leasing(lease).lease(),
+        };
+        self.cluster(ClusterCommand::TakeDuty { duty, stood_still })
+            .await
+    }
+
+    /// Releases the lease on a singleton task, so that other nodes need not wait for it to expire.
+    pub async fn leave_duty(&self, name: &str) -> Result<()> {
+        self.cluster(ClusterCommand::LeaveDuty {
+            name: name.to_owned(),
+            incarnation: self.proposer.incarnation,
+        })
+        .await
+    }
+
+    /// Stores an internal key-value record for a worker, or removes it if `note` is `None`. Fails with `NodeTooOld`
+    /// while any node cannot decode the command.
+    pub async fn put_note(&self, key: &str, note: Option<String>) -> Result<()> {
+        self.require(NOTES).await?;
+        let key = key.to_owned();
+        self.cluster(ClusterCommand::PutNote { key, note }).await
+    }
+
+    /// Fails with `NodeTooOld` unless all nodes support this feature level.
+    pub(crate) async fn require(&self, features: u32) -> Result<()> {
+        match self.all_know(features, &self.read().await?.cluster()?) {
+            true => Ok(()),
+            false => Err(Rejection::NodeTooOld.into()),
+        }
+    }
+
+    pub(crate) fn all_know(&self, features: u32, known: &Cluster) -> bool {
+        let is_alone = known.live().next().is_none() && self.status().members.len() <= 1;
+        known.features >= features || is_alone
+    }
+
+    async fn cluster(&self, command: ClusterCommand) -> Result<()> {
+        self.done(Command::Cluster(command)).await
+    }
+
+    async fn image(&self, command: Command) -> Result<Image> {
+        match self.propose(command).await? {
+            // There is normally no other reference, so this does not clone.
+            Outcome::Image(image) => Ok(Arc::unwrap_or_clone(image)),
+            // An earlier attempt succeeded, and the image was deleted before the retry.
+            Outcome::Done => Err(Rejection::ImageNotFound.into()),
+            outcome @ (Outcome::Member(_)
+            | Outcome::Namespace(_)
+            | Outcome::Definition(..)
+            | Outcome::Task(_)
+            | Outcome::Rejected(_)) => Err(unexpected(&outcome)),
+        }
+    }
+
+    async fn member(&self, command: Command) -> Result<Member> {
+        match self.propose(command).await? {
+            Outcome::Member(member) => Ok(member),
+            Outcome::Done => Err(Rejection::MemberNotFound.into()),
+            outcome @ (Outcome::Image(_)
+            | Outcome::Namespace(_)
+            | Outcome::Definition(..)
+            | Outcome::Task(_)
+            | Outcome::Rejected(_)) => Err(unexpected(&outcome)),
+        }
+    }
+
+    async fn done(&self, command: Command) -> Result<()> {
+        match self.propose(command).await? {
+            Outcome::Done => Ok(()),
+            outcome @ (Outcome::Image(_)
+            | Outcome::Member(_)
+            | Outcome::Namespace(_)
+            | Outcome::Definition(..)
+            | Outcome::Task(_)
+            | Outcome::Rejected(_)) => Err(unexpected(&outcome)),
+        }
+    }
+
+    async fn task(&self, id: TaskId, command: TaskCommand) -> Result<Task> {
+        match self.propose(Command::Task { id, command }).await? {
+            Outcome::Task(task) => Ok(*task),
+            Outcome::Done => Err(Rejection::TaskNotFound.into()),
+            outcome @ (Outcome::Image(_)
+            | Outcome::Member(_)
+            | Outcome::Namespace(_)
+            | Outcome::Definition(..)
+            | Outcome::Rejected(_)) => Err(unexpected(&outcome)),
+        }
+    }
+
+    /// Returns the expiry of a lease that starts now. It counts from state machine time if that is ahead of the local
+    /// clock.
+    fn lease(&self) -> Timestamp {
+        let now = self.proposer.now().max(self.reader.time());
+        let lease = micros(self.lease);
+        Timestamp(now.0.saturating_add(lease))
+    }
+}
+
+/// Returns the error for an outcome of a kind that the command should never produce.
+fn unexpected(outcome: &Outcome) -> Error {
+    let kind = match outcome {
+        Outcome::Image(_) => "an image",
+        Outcome::Member(_) => "a member",
+        Outcome::Namespace(_) => "a namespace",
+        Outcome::Definition(..) => "a definition",
+        Outcome::Done => "nothing",
+        Outcome::Rejected(_) => "a rejection",
+        Outcome::Task(_) => "a task",
+    };
+    fault("answering a command")(format!("unexpected outcome: {kind}")).into()
+}
