@@ -1,0 +1,102 @@
+//! Passes queued commands and reads to Raft in batches, so that many of them share one replication round.
+
+use bytes::Bytes;
+use raft::eraftpb::{Entry, Message, MessageType};
+
+use super::{Core, MAX_APPEND};
+use crate::{LogIndex, StateMachine, Unavailable, planted::is_planted};
+
+/// Number of queued commands at which the leader starts a new replication round without waiting for the previous one to
+/// commit.
+const ENOUGH: usize = 32;
+
+impl<M: StateMachine> Core<M> {
+    /// Passes queued commands and reads to Raft if there is a leader.
+    pub(super) fn offer(&mut self) {
+        if self.leader() == 0 {
+            return;
+        }
+        let last = self.raw.raft.raft_log.last_index();
+        if !self.gathers() {
+            self.offer_commands();
+        }
+        self.tell_committed(last);
+        // A leader that has committed nothing in its term would silently drop the read.
+        if (!self.leads() || self.raw.raft.commit_to_current_term())
+            && let Some(context) = self.reads.begin(self.now)
+        {
+            if is_planted("reads ask nobody") {
+                self.reads.ended(&context, self.machine.applied_index());
+            } else {
+                self.raw.read_index(context);
+            }
+        }
+    }
+
+    /// Returns true if the leader should hold new commands until the previous ones are committed, because one round for
+    /// many commands costs little more than one for a few. Returns false once enough commands are queued.
+    fn gathers(&self) -> bool {
+        let log = &self.raw.raft.raft_log;
+        let forwarded = self.forwarded.iter().map(|message| message.entries.len());
+        self.leads()
+            && log.committed < log.last_index()
+            && forwarded.sum::<usize>() + self.proposals.held() < ENOUGH
+    }
+
+    /// Sends a new commit index to the followers. No extra message is needed if entries were appended after `last`,
+    /// because those carry the index.
+    fn tell_committed(&mut self, last: LogIndex) {
+        let log = &self.raw.raft.raft_log;
+        let committed = log.committed;
+        if !self.leads() || committed <= self.told {
+            return;
+        }
+        if log.last_index() == last {
+            self.raw.raft.bcast_append();
+        }
+        self.told = committed;
+    }
+
+    /// Appends queued commands to the log, or forwards them to the leader.
+    fn offer_commands(&mut self) {
+        // Raise the message size limit for new entries, so that an up-to-date follower gets the whole batch in one
+        // round.
+        self.raw.raft.max_msg_size = self.config.max_batch_bytes as u64;
+        self.offer_all();
+        self.raw.raft.max_msg_size = MAX_APPEND;
+    }
+
+    fn offer_all(&mut self) {
+        for message in std::mem::take(&mut self.forwarded) {
+            if let Err(error) = self.raw.step(message) {
+                tracing::debug!(%error, "dropped commands of a peer");
+            }
+        }
+        let mut max_bytes = self.config.max_batch_bytes;
+        if let Some(room) = self.raw.store().room().filter(|_| self.tight) {
+            // Reserve an eighth of a segment for Raft's own writes.
+            let room = room.saturating_sub(self.config.segment_bytes / 8);
+            let room = usize::try_from(room).unwrap_or(usize::MAX);
+            if room <= self.config.max_command_bytes {
+                self.proposals.refuse_held(&Unavailable::Full);
+            }
+            max_bytes = max_bytes.min(room);
+        }
+        let entries = self.proposals.batch(self.config.max_batch, max_bytes);
+        if !entries.is_empty() {
+            self.offer_entries(entries);
+        }
+    }
+
+    fn offer_entries(&mut self, entries: Vec<Entry>) {
+        let contexts: Vec<Bytes> = entries.iter().map(|entry| entry.context.clone()).collect();
+        let mut message = Message::default();
+        message.set_msg_type(MessageType::MsgPropose);
+        message.from = self.config.raft_id;
+        message.set_entries(entries.into());
+        if let Err(error) = self.raw.raft.step(message) {
+            tracing::debug!(%error, "commands were not proposed");
+            self.proposals.refused(contexts);
+        }
+    }
+}

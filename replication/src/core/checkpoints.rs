@@ -1,0 +1,100 @@
+//! Limits the disk space that the log uses: schedules checkpoints of the state machine, compacts the log after them,
+//! and watches the free space.
+
+use super::{Core, ticks};
+use crate::{Fault, StateMachine, planted::is_planted};
+
+impl<M: StateMachine> Core<M> {
+    pub(super) fn maybe_checkpoint(&mut self) -> Result<(), Fault> {
+        let is_due = self.raw.store().written() >= self.checkpoint.next;
+        let age = self.now - self.checkpoint.tick;
+        let interval = ticks(self.config.checkpoint_interval, self.config.tick);
+        let news = self.machine.applied_index() > self.checkpoint.durable;
+        if news && (is_due || age >= interval) {
+            if self.tight {
+                // Checkpoint synchronously, so that the space the log releases stays free until the checkpoint is
+                // done.
+                return self.checkpoint();
+            }
+            self.note_checkpoint()?;
+            self.machine.begin_checkpoint()?;
+        }
+        self.cut()
+    }
+
+    /// Makes the state machine durable, compacts the log and removes old segments, so that the next startup replays as
+    /// little as possible. Used at shutdown and when the disk is almost full.
+    pub fn checkpoint(&mut self) -> Result<(), Fault> {
+        self.note_checkpoint()?;
+        self.machine.checkpoint()?;
+        self.cut()?;
+        self.raw.mut_store().remove_old(usize::MAX)
+    }
+
+    /// Records that a checkpoint is starting, and schedules the next one.
+    fn note_checkpoint(&mut self) -> Result<(), Fault> {
+        if self.tight {
+            // The state machine needs space for the checkpoint. The log reclaims what is left afterwards.
+            self.raw.mut_store().release_spare()?;
+        }
+        self.checkpoint.tick = self.now;
+        let written = self.raw.store().written();
+        self.checkpoint.next = written.saturating_add(self.config.checkpoint_bytes);
+        Ok(())
+    }
+
+    /// Compacts the log up to the state machine's durable index, keeping the entries that followers may still need.
+    fn cut(&mut self) -> Result<(), Fault> {
+        let durable = match is_planted("the log is cut before the tables are durable") {
+            true => self.machine.applied_index(),
+            false => self.machine.durable_index(),
+        };
+        if durable <= self.checkpoint.durable {
+            return Ok(());
+        }
+        self.checkpoint.durable = durable;
+        let target = if self.is_alone() {
+            durable
+        } else {
+            let (entries, bytes) = (self.config.keep_entries, self.config.keep_bytes);
+            self.raw.store().state().keeping(durable, entries, bytes)
+        };
+        // Keep the entries that follow a snapshot being sent. If the disk is almost full, the follower gets another
+        // snapshot instead.
+        let needed = self.snapshots_sent.values().map(|sent| sent.index).min();
+        let target = match needed.filter(|_| !self.tight) {
+            Some(needed) => target.min(needed),
+            None => target,
+        };
+        self.raw.mut_store().compact(target)
+    }
+
+    /// Preallocates the next segment and checks the free disk space. When space runs low, checkpoints the state machine
+    /// while that is still possible. A restart then needs no space to catch up, and old segments can be removed.
+    pub(super) fn look_at_disk(&mut self) -> Result<(), Fault> {
+        if !std::mem::take(&mut self.look) && (self.tight || self.raw.store().room().is_none()) {
+            return Ok(());
+        }
+        let log = self.raw.mut_store();
+        log.prepare()?;
+        let reserve = self.config.checkpoint_bytes.min(self.config.segment_bytes);
+        let reserve = reserve.saturating_add(self.machine.room());
+        let tight = log.room().is_some() || log.available()? < reserve;
+        let changed = tight != self.tight;
+        self.tight = tight;
+        match (changed, tight) {
+            (true, true) => {
+                tracing::warn!("the disk of the registry is full: it takes only what frees room");
+                // A leader with free space can accept all commands, including those from this node.
+                self.hand_over(None);
+            }
+            (true, false) => tracing::info!("the disk of the registry has room again"),
+            (false, _) => {}
+        }
+        let news = self.machine.applied_index() > self.checkpoint.durable;
+        if news && tight && changed {
+            self.checkpoint()?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,99 @@
+//! Tracks which members of the group vote and are reachable, transfers leadership, and starts an early election when the
+//! leader's process has exited.
+
+use super::Core;
+use crate::{Peer, StateMachine};
+
+impl<M: StateMachine> Core<M> {
+    /// Returns true if there is no other member, not even a learner.
+    pub(super) fn is_alone(&self) -> bool {
+        let mut members = self.raw.raft.prs().iter();
+        members.all(|(id, _)| *id == self.config.raft_id)
+    }
+
+    pub(super) fn is_sole_voter(&self) -> bool {
+        let voters = self.raw.raft.prs().conf().voters();
+        voters.ids().iter().eq([self.config.raft_id])
+    }
+
+    /// Transfers leadership to `to`, or if that is `None`, to the reachable voter with the longest log. Only the leader
+    /// can do this, except that a member may request leadership for itself.
+    pub fn hand_over(&mut self, to: Option<u64>) {
+        let own = self.config.raft_id;
+        let next = to.or_else(|| {
+            let others = self.raw.raft.prs().iter().filter(|(id, _)| **id != own);
+            let able = others.filter(|(id, _)| self.votes(**id) && self.is_heard(**id));
+            able.max_by_key(|(_, progress)| progress.matched)
+                .map(|(id, _)| *id)
+        });
+        if let Some(next) = next.filter(|next| self.leads() || *next == own) {
+            self.raw.transfer_leader(next);
+        }
+    }
+
+    /// Reports that a peer's process has exited. If it was the leader, the remaining voters start an election without
+    /// waiting for the timeout. They campaign in order of Raft ID to avoid a split vote.
+    pub fn gone(&mut self, peer: u64) {
+        let own = self.config.raft_id;
+        if peer == own || peer == 0 || self.leader() != peer || !self.votes(own) {
+            return;
+        }
+        self.gone = Some((peer, self.raw.raft.term, self.now));
+        let mut others = self
+            .raw
+            .raft
+            .prs()
+            .conf()
+            .voters()
+            .ids()
+            .iter()
+            .collect::<Vec<_>>();
+        others.retain(|id| *id != peer);
+        others.sort_unstable();
+        let turn = others.iter().position(|id| *id == own).unwrap_or(0);
+        self.timeouts.hurry(&mut self.raw.raft, turn);
+    }
+
+    fn votes(&self, raft_id: u64) -> bool {
+        self.raw.raft.prs().conf().voters().contains(raft_id)
+    }
+
+    fn is_heard(&self, raft_id: u64) -> bool {
+        let patience = self.config.election_ticks as u64;
+        let heard = self.heard.get(&raft_id);
+        heard.is_some_and(|heard| self.now.saturating_sub(*heard) <= patience)
+    }
+
+    pub(crate) fn look_at_members(&mut self) {
+        let joint = self.raw.raft.prs().conf().to_conf_state();
+        let (voters, before) = (joint.get_voters(), joint.get_voters_outgoing());
+        // During a joint change the old voters must form a quorum too, so count a member as a voter only if it is in
+        // both sets.
+        let votes = |id| voters.contains(id) && (before.is_empty() || before.contains(id));
+        let members = self.raw.raft.prs().iter().map(|(id, progress)| {
+            let own = *id == self.config.raft_id;
+            let heard = self.heard.get(id).copied();
+            let heard = if own { Some(self.now) } else { heard };
+            let ticks = heard.map(|heard| self.now.saturating_sub(heard));
+            Peer {
+                raft_id: *id,
+                votes: votes(id),
+                matched: match own {
+                    true => self.raw.store().state().last().index,
+                    false => progress.matched,
+                },
+                silent: ticks.map(|ticks| {
+                    let ticks = u32::try_from(ticks).unwrap_or(u32::MAX);
+                    self.config.tick.saturating_mul(ticks)
+                }),
+            }
+        });
+        let mut members: Vec<Peer> = members.collect();
+        members.sort_unstable_by_key(|member| member.raft_id);
+        if *self.members != *members {
+            self.members = members.into();
+        }
+        self.changing = self.raw.raft.has_pending_conf() || !before.is_empty();
+        self.tell_applied();
+    }
+}

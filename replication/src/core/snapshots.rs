@@ -1,0 +1,78 @@
+//! Creates snapshots for followers that are too far behind, tracks their transfers, and expires them.
+
+use std::sync::Arc;
+
+use raft::{
+    ProgressState, SnapshotStatus,
+    eraftpb::{Message, Snapshot as RaftSnapshot},
+};
+
+use super::{Core, Sent};
+use crate::{Fault, StateMachine, transport::Attached};
+
+/// Number of election timeouts for which a snapshot is kept for followers. A sent snapshot also counts as lost this
+/// long after its transfer has ended.
+const SNAPSHOT_ELECTIONS: u64 = 3;
+
+impl<M: StateMachine> Core<M> {
+    /// Creates a snapshot if Raft has asked for one. Raft gets it when it asks again.
+    pub(super) fn make_snapshot(&mut self) -> Result<(), Fault> {
+        if !self.raw.store().snapshot_slot().take_wanted() {
+            return Ok(());
+        }
+        let made = self.machine.snapshot()?;
+        let index = self.machine.applied_index();
+        let log = self.raw.store();
+        let state = log.state();
+        let Some(term) = state.term(index) else {
+            return Ok(());
+        };
+        let mut snapshot = RaftSnapshot::default();
+        let metadata = snapshot.mut_metadata();
+        metadata.index = index;
+        metadata.term = term;
+        metadata.set_conf_state(state.members_at(index));
+        log.snapshot_slot().put(Some(snapshot));
+        self.snapshot_made = Some((index, made, self.now));
+        Ok(())
+    }
+
+    /// Returns the data for a snapshot message and records the transfer. Returns `None` if that snapshot has just
+    /// expired. The message then counts as lost, and Raft asks for a new snapshot.
+    pub(crate) fn attach(&mut self, message: &Message) -> Option<Attached> {
+        let index = message.get_snapshot().get_metadata().index;
+        let made = self.snapshot_made.as_ref().filter(|made| made.0 == index);
+        let attached = made.map(|(_, made, _)| Attached::new(Arc::clone(made)));
+        let under_way = attached.as_ref().map(Attached::watch).unwrap_or_default();
+        let sent = Sent {
+            index,
+            under_way,
+            last: self.now,
+        };
+        self.snapshots_sent.insert(message.to, sent);
+        attached
+    }
+
+    pub(super) fn tick_snapshots(&mut self) {
+        let patience = (self.config.election_ticks as u64).saturating_mul(SNAPSHOT_ELECTIONS);
+        let now = self.now;
+        let old = |since: u64| now.saturating_sub(since) >= patience;
+        if self.snapshot_made.take_if(|made| old(made.2)).is_some() {
+            self.raw.store().snapshot_slot().put(None);
+        }
+        let over = |_: &u64, sent: &mut Sent| {
+            if sent.under_way.strong_count() > 0 {
+                sent.last = now;
+            }
+            old(sent.last)
+        };
+        let lost = self.snapshots_sent.extract_if(.., over);
+        let lost: Vec<u64> = lost.map(|(peer, _)| peer).collect();
+        for peer in lost {
+            let progress = self.raw.raft.prs().get(peer);
+            if progress.is_some_and(|progress| progress.state == ProgressState::Snapshot) {
+                self.raw.report_snapshot(peer, SnapshotStatus::Failure);
+            }
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Creates a [`Core`]: validates the settings, opens the log and replays it.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use raft::RawNode;
+
+use super::{Checkpoint, Core, MAX_APPEND, Parts};
+use crate::{
+    Config, LogIndex, StartError, StateMachine,
+    election::Timeouts,
+    log::{Log, Options},
+    logger,
+    planted::is_planted,
+    proposals::{Origin, Proposals},
+    random::Random,
+    read::Reads,
+};
+
+/// Maximum number of append messages in flight to one follower.
+const MAX_INFLIGHT: usize = 64;
+
+/// Rejects settings that must not be zero. With a zero the group would silently make no progress.
+fn check(config: &Config) -> Result<(), StartError> {
+    let bounds = [
+        ("tick", config.tick.is_zero()),
+        ("queue", config.queue == 0),
+        ("max_batch", config.max_batch == 0),
+        ("max_batch_bytes", config.max_batch_bytes == 0),
+        ("segment_bytes", config.segment_bytes == 0),
+    ];
+    match bounds.iter().find(|(_, is_zero)| *is_zero) {
+        Some((name, _)) => Err(StartError::Config(format!("{name} is zero"))),
+        None => Ok(()),
+    }
+}
+
+fn raft_config(config: &Config, applied: LogIndex) -> raft::Config {
+    raft::Config {
+        id: config.raft_id,
+        election_tick: config.election_ticks,
+        heartbeat_tick: config.heartbeat_ticks,
+        max_election_tick: config.election_ticks.saturating_mul(2),
+        applied,
+        max_size_per_msg: MAX_APPEND,
+        max_committed_size_per_ready: config.max_batch_bytes as u64,
+        max_inflight_msgs: MAX_INFLIGHT,
+        check_quorum: true,
+        // Commit indexes are broadcast by [`Core::tell_committed`] instead.
+        skip_bcast_commit: true,
+        pre_vote: !is_planted("who hears nobody campaigns all the same"),
+        ..raft::Config::default()
+    }
+}
+
+impl<M: StateMachine> Core<M> {
+    /// Opens the log and replays the entries that the state machine lacks. If this node is the only voter, it is the
+    /// leader on return and has applied its whole log.
+    pub fn new(parts: Parts<M>) -> Result<Self, StartError> {
+        let Parts {
+            config,
+            disk,
+            transport,
+            machine,
+            seed,
+        } = parts;
+        check(&config)?;
+        let mut random = Random::new(seed);
+        let applied = machine.applied_index();
+        let raft_config = raft_config(&config, applied);
+        raft_config
+            .validate()
+            .map_err(|error| StartError::Config(error.to_string()))?;
+        let options = Options {
+            segment_bytes: config.segment_bytes,
+            applied,
+            beginning: &config.beginning,
+            id: random.next_u64(),
+        };
+        let log = Log::open(disk, &options)?;
+        let origin = Origin {
+            raft_id: config.raft_id,
+            run: log.run(),
+        };
+        let raw = RawNode::new(&raft_config, log, &logger::logger())
+            .map_err(|error| StartError::Config(error.to_string()))?;
+        let mut core = Self {
+            checkpoint: Checkpoint {
+                tick: 0,
+                // Randomize the first checkpoint. Members write the same log and should not all checkpoint at the same
+                // time.
+                next: config.checkpoint_bytes / 2 + random.below(config.checkpoint_bytes / 2 + 1),
+                durable: machine.durable_index(),
+            },
+            config,
+            raw,
+            machine,
+            transport,
+            proposals: Proposals::new(origin),
+            reads: Reads::new(origin),
+            forwarded: Vec::new(),
+            told: 0,
+            timeouts: Timeouts::new(random.next_u64()),
+            now: 0,
+            tight: false,
+            look: true,
+            snapshot_made: None,
+            snapshots_sent: BTreeMap::new(),
+            received: None,
+            heard: BTreeMap::new(),
+            gone: None,
+            members: Arc::default(),
+            changing: false,
+            applied_alone: Arc::default(),
+        };
+        core.step()?;
+        // No other node can become leader, so do not wait for the election timeout.
+        if core.is_sole_voter() {
+            core.raw
+                .campaign()
+                .map_err(|error| StartError::Config(error.to_string()))?;
+            core.step()?;
+        }
+        core.look_at_members();
+        Ok(core)
+    }
+}
