@@ -4,7 +4,7 @@ use std::{path::Path, process::Stdio};
 
 use tokio::process::Command;
 
-use crate::node::{binary, clean};
+use crate::executable::{binary, clean};
 
 /// The output and exit status of a command.
 #[derive(Debug)]

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::{
-    node::{binary, clean},
+    executable::{binary, clean},
     ports::free_ports,
 };
 

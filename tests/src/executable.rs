@@ -1,0 +1,31 @@
+//! Locates the `glimpse` binary under test and prepares the environment in which it runs.
+
+use std::{path::PathBuf, process::Command};
+
+pub(crate) fn binary() -> PathBuf {
+    let Some(path) = std::env::var_os("GLIMPSE_BIN") else {
+        panic!(
+            "GLIMPSE_BIN is not set: it names the glimpse binary under test. \
+             Run `cargo xtask test --stage api`, or build the node and set it."
+        );
+    };
+    let path = PathBuf::from(path);
+    assert!(
+        path.is_file(),
+        "GLIMPSE_BIN names {}, which is no file",
+        path.display()
+    );
+    path
+}
+
+/// Removes `GLIMPSE_*` and `OS_*` variables from a command's environment. `glimpse` would reject the harness's
+/// variables as unknown configuration overrides, and would use OpenStack credentials to log in to a real cloud.
+pub(crate) fn clean(mut command: Command) -> Command {
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("GLIMPSE_") || text.starts_with("OS_") {
+            command.env_remove(name);
+        }
+    }
+    command
+}

@@ -1,0 +1,74 @@
+//! Sends requests to a running node: creates clients, opens stalled transfers and reads metrics.
+
+use super::Node;
+use crate::{Client, Persona, Raw};
+
+impl Node {
+    /// `host:port` of the Image API.
+    pub fn address(&self) -> String {
+        format!("127.0.0.1:{}", self.api)
+    }
+
+    /// Returns an anonymous Image API client.
+    pub fn client(&self) -> Client {
+        Client::new(&format!("http://{}", self.address()))
+    }
+
+    /// Returns an Image API client that identifies itself as `persona`.
+    pub fn client_of(&self, persona: &Persona) -> Client {
+        self.client().as_persona(persona)
+    }
+
+    /// Starts an upload of `length` bytes that stalls after the first three, and waits until the image is `saving`.
+    pub async fn standing_upload(&self, id: &str, length: usize) -> Raw {
+        let mut connection = Raw::connect(&self.address()).await;
+        connection
+            .send(format!(
+                "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\n\
+                 content-type: application/octet-stream\r\ncontent-length: {length}\r\n\r\nabc"
+            ))
+            .await;
+        self.client().reaches(id, "saving").await;
+        connection
+    }
+
+    /// Starts a download and reads only the response headers. The download stalls if the image is larger than the
+    /// socket buffers.
+    pub async fn standing_download(&self, id: &str) -> Raw {
+        let mut connection = Raw::connect(&self.address()).await;
+        connection
+            .send(format!(
+                "GET /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\n\r\n"
+            ))
+            .await;
+        let head = connection.head().await.unwrap_or_default();
+        assert!(head.starts_with("HTTP/1.1 200"), "{head}");
+        connection
+    }
+
+    /// A client of the admin listener.
+    pub fn admin(&self) -> Client {
+        Client::new(&format!("http://127.0.0.1:{}", self.admin))
+    }
+
+    /// Returns the sum of a metric over all its series, or 0 if the metric is absent.
+    pub async fn metric(&self, name: &str) -> f64 {
+        self.metric_of(name, &[]).await
+    }
+
+    /// Returns the sum of a metric over the series that have all the given label values.
+    pub async fn metric_of(&self, name: &str, labels: &[&str]) -> f64 {
+        let text = self.admin().get("/metrics").await.expect(200).text();
+        let mut sum = 0.0;
+        for line in text.lines().filter(|line| !line.starts_with('#')) {
+            let Some((series, value)) = line.rsplit_once(' ') else {
+                continue;
+            };
+            let has = |label| series.contains(&format!("\"{label}\""));
+            if series.split('{').next() == Some(name) && labels.iter().all(has) {
+                sum += value.parse::<f64>().unwrap_or(0.0);
+            }
+        }
+        sum
+    }
+}
