@@ -149,7 +149,7 @@ fn every_image_rule_for_every_persona_and_visibility() {
             }
         }
     }
-    assert_eq!(rules, 25, "the image rules of image-api 4.2");
+    assert_eq!(rules, 25, "the number of Glance's image rules under test");
 }
 
 #[test]
