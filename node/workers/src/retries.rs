@@ -13,7 +13,7 @@ use std::{
 use glimpse_config::WorkersConfig;
 use tokio::time::Instant;
 
-use crate::{Finding, Report, backoff};
+use crate::{Finding, Report};
 
 /// A table of failed items, with a backoff for each.
 pub struct Retries<K> {
@@ -114,6 +114,12 @@ impl<K: Ord + Hash> Retries<K> {
     }
 }
 
+/// Returns the exponential backoff for a failure that follows `failures` consecutive earlier ones.
+pub(crate) fn backoff(failures: u32, first: Duration, most: Duration) -> Duration {
+    let factor = 1u32.checked_shl(failures).unwrap_or(u32::MAX);
+    first.saturating_mul(factor).min(most)
+}
+
 /// Shortens `pause` by up to a quarter, so that items that failed together are not retried together. The jitter comes
 /// from a hash, not a random number, so that simulation runs are repeatable.
 pub(crate) fn jittered(pause: Duration, of: &impl Hash) -> Duration {
@@ -127,6 +133,15 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+
+    #[test]
+    fn the_backoff_doubles_up_to_its_bound() {
+        let table = [(0, 1), (1, 2), (5, 32), (6, 60), (31, 60), (200, 60)];
+        for (failures, seconds) in table {
+            let pause = backoff(failures, Duration::from_secs(1), Duration::from_secs(60));
+            assert_eq!(pause, Duration::from_secs(seconds), "{failures} failures");
+        }
+    }
 
     fn retries(max_failing: usize) -> Retries<u32> {
         Retries::new(&WorkersConfig {

@@ -8,8 +8,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Activity, Control, Progress, Settings, Status, StepError, Work, Worker, breaks::Breaks, pace,
-    retries::jittered, status::report_of,
+    Activity, Control, Progress, Settings, Status, StepError, Work, Worker,
+    breaks::Breaks,
+    pace,
+    retries::{backoff, jittered},
+    status::report_of,
 };
 
 /// How often a paused or throttled worker checks whether it may continue. Not configurable, because the check only
@@ -158,12 +161,6 @@ fn note(
     }
 }
 
-/// Returns the exponential backoff for a failure that follows `failures` consecutive earlier ones.
-pub(crate) fn backoff(failures: u32, first: Duration, most: Duration) -> Duration {
-    let factor = 1u32.checked_shl(failures).unwrap_or(u32::MAX);
-    first.saturating_mul(factor).min(most)
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::{
@@ -175,15 +172,6 @@ mod tests {
 
     use super::*;
     use crate::Pace;
-
-    #[test]
-    fn the_backoff_doubles_up_to_its_bound() {
-        let table = [(0, 1), (1, 2), (5, 32), (6, 60), (31, 60), (200, 60)];
-        for (failures, seconds) in table {
-            let pause = backoff(failures, Duration::from_secs(1), Duration::from_secs(60));
-            assert_eq!(pause, Duration::from_secs(seconds), "{failures} failures");
-        }
-    }
 
     #[test]
     fn a_failure_is_noted_and_a_success_ends_the_row() {

@@ -87,15 +87,15 @@ pub(crate) fn start(
         .tidings
         .push(Arc::downgrade(&holdings.tidings));
     let own = || Arc::clone(&holdings);
-    tasks.spawn(crate::simulate(Presence::new(own()).unwrap(), own()));
-    tasks.spawn(crate::simulate(StoreAuditor::new(own()), own()));
-    tasks.spawn(crate::simulate(StoreScanner::new(own()), own()));
-    tasks.spawn(crate::simulate(Replicator::new(own()), own()));
+    tasks.spawn(crate::spawn::simulate(Presence::new(own()).unwrap(), own()));
+    tasks.spawn(crate::spawn::simulate(StoreAuditor::new(own()), own()));
+    tasks.spawn(crate::spawn::simulate(StoreScanner::new(own()), own()));
+    tasks.spawn(crate::spawn::simulate(Replicator::new(own()), own()));
     tasks.spawn(audit_registry(own()));
     tasks.spawn(sweep_staging(own()));
     for collector in Collector::all(&holdings) {
         let reaper = SimReaper(collector, own(), Arc::clone(shared));
-        tasks.spawn(crate::simulate(reaper, own()));
+        tasks.spawn(crate::spawn::simulate(reaper, own()));
     }
     let clients = Clients {
         shared: Arc::clone(shared),

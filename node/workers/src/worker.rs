@@ -1,0 +1,99 @@
+//! The [`Worker`] trait that every background worker implements, and the results of a worker's step.
+
+use std::future::Future;
+
+use crate::{Pace, Report, Work};
+
+/// The outcome of a successful step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Progress {
+    /// There is more to do now.
+    Busy,
+    /// There is more to do now, and the work done counts against [`Worker::pace`].
+    Did(Work),
+    /// Nothing to do until [`Worker::wait`] returns.
+    Idle,
+}
+
+/// A background worker that the runner drives one step at a time.
+pub trait Worker: Send + 'static {
+    /// The worker's name in status output, metrics and logs.
+    const NAME: &'static str;
+    /// Whether an operator may pause the worker.
+    const CAN_PAUSE: bool = true;
+    /// Whether shutdown may cancel a running step.
+    const CAN_BE_BROKEN_OFF: bool = false;
+    /// Whether the worker supports dry runs. While `notes::settings(..).dry_run` is set, such a worker changes nothing
+    /// and reports what it would do as findings.
+    const CAN_DRY_RUN: bool = false;
+    /// Does one bounded piece of work. After an error, the runner retries with backoff.
+    fn step(&mut self) -> impl Future<Output = Result<Progress, StepError>> + Send;
+    /// Waits until there may be work again. The future may be dropped at any point.
+    fn wait(&mut self) -> impl Future<Output = ()> + Send;
+    /// Waits until new work is signalled, which ends the backoff after a failure early. The future may be dropped at
+    /// any point.
+    fn woken(&mut self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+    /// Makes the next step do work that would otherwise be due later.
+    fn hurry(&mut self) {}
+    /// Returns the store that this instance handles, if several workers share its name.
+    fn store(&self) -> Option<&str> {
+        None
+    }
+    /// Returns the worker's configured limits. The runner enforces them unless an operator has overridden them.
+    fn pace(&self) -> Pace {
+        Pace::default()
+    }
+    /// Returns the worker's status for operators. Called after each step.
+    fn report(&self) -> Report {
+        Report::default()
+    }
+}
+
+/// The reason why a step failed.
+#[derive(Debug, thiserror::Error)]
+pub enum StepError {
+    /// A registry operation failed.
+    #[error(transparent)]
+    Registry(#[from] glimpse_registry::Error),
+    /// A store operation failed.
+    #[error("store {name}: {error}")]
+    Store {
+        /// The store's configured name.
+        name: String,
+        /// The store's error.
+        error: glimpse_store::StoreError,
+    },
+    /// A request to another site failed.
+    #[error("site {name}: {cause}")]
+    Site {
+        /// The site's configured name.
+        name: String,
+        /// The reason for the failure.
+        cause: String,
+    },
+    /// An image could not be fetched into the cache.
+    #[error("fetching image {image} into the cache: {cause}")]
+    Prefetch {
+        /// The ID of the image.
+        image: glimpse_registry::image::ImageId,
+        /// The reason for the failure.
+        cause: String,
+    },
+    /// The state of the cached images could not be written.
+    #[error("cached images: {0}")]
+    CachedImages(String),
+    /// The manifests could not be scanned.
+    #[error("manifests: {0}")]
+    Manifests(String),
+}
+
+impl StepError {
+    pub(crate) fn store(name: &str, error: glimpse_store::StoreError) -> Self {
+        Self::Store {
+            name: name.to_owned(),
+            error,
+        }
+    }
+}
