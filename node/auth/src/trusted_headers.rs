@@ -7,7 +7,10 @@
 
 use http::HeaderMap;
 
-use crate::{Context, Unauthorized, policy::Policy};
+use crate::{
+    Context, Unauthorized,
+    policy::{Policy, is_admin},
+};
 
 /// The identity headers that this mode reads.
 pub const NAMES: [&str; 12] = [
@@ -47,7 +50,7 @@ pub(crate) fn context(headers: &HeaderMap, policy: &Policy) -> Result<Context, U
             .is_some_and(|value| !value.eq_ignore_ascii_case("true")),
         ..Context::default()
     };
-    context.is_admin = crate::is_admin(policy, &context);
+    context.is_admin = is_admin(policy, &context);
     Ok(context)
 }
 

@@ -247,6 +247,15 @@ impl Policy {
     }
 }
 
+/// Evaluates the `context_is_admin` rule with the caller's own project as the target.
+pub(crate) fn is_admin(policy: &Policy, context: &Context) -> bool {
+    let own_project = Target {
+        owner: context.project_id.as_deref(),
+        ..Target::default()
+    };
+    policy.allows("context_is_admin", context, &own_project)
+}
+
 /// Percent-encodes text for a URL or a form.
 fn encoded(text: &str) -> String {
     percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()

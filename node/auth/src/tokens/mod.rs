@@ -18,9 +18,9 @@ use glimpse_host::{flights::Flights, metrics::Metrics};
 use http::{HeaderMap, HeaderValue};
 
 use crate::{
-    AuthError, Call, Context, Unauthorized, is_admin,
+    AuthError, Call, Context, Unauthorized,
     keystone::{AccessRule, Error, Keystone, Scope, Token},
-    policy::Policy,
+    policy::{Policy, is_admin},
 };
 
 /// The cached details of a valid token.

@@ -1,0 +1,42 @@
+//! The description of a request's caller, which authentication produces and the policy evaluates.
+
+use glimpse_http::access::Principal;
+
+/// The identity and roles of a request's caller.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Context {
+    /// The user's ID.
+    pub user_id: Option<String>,
+    /// The ID of the user's domain.
+    pub user_domain_id: Option<String>,
+    /// The project's ID.
+    pub project_id: Option<String>,
+    /// The ID of the project's domain.
+    pub project_domain_id: Option<String>,
+    /// Role names, lower case.
+    pub roles: Vec<String>,
+    /// Roles of the service token, lower case.
+    pub service_roles: Vec<String>,
+    /// Whether the policy rule `context_is_admin` holds; computed once per request.
+    pub is_admin: bool,
+    /// Whether the token is scoped to the system or a domain, in which case no project rule applies to it.
+    pub foreign_scope: bool,
+    /// Keystone has an admin project and the token is not scoped to it, so `is_admin_project` is false in policy rules.
+    pub outside_admin_project: bool,
+    /// Whether the caller is barred from making changes, as anonymous callers are.
+    pub read_only: bool,
+}
+
+impl Principal for Context {
+    fn user_id(&self) -> Option<&str> {
+        self.user_id.as_deref()
+    }
+
+    fn project_id(&self) -> Option<&str> {
+        self.project_id.as_deref()
+    }
+
+    fn roles(&self) -> String {
+        self.roles.join(",")
+    }
+}
