@@ -16,9 +16,7 @@ use std::{
     time::Duration,
 };
 
-use glimpse_host::{clock::SystemClock, data_dir};
-use glimpse_registry::image::Timestamp;
-use glimpse_replication::Clock as _;
+use glimpse_host::data_dir;
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -32,11 +30,6 @@ const UPSTREAM: &str = "UPSTREAM";
 /// How often changes are saved. A revoked authorization is saved immediately, subject to the minimum interval below.
 const EVERY: Duration = Duration::from_secs(2);
 const AT_MOST_EVERY: Duration = Duration::from_millis(200);
-
-/// Returns the wall-clock time. Only time windows and the age of saved state depend on it.
-pub(crate) fn now() -> Timestamp {
-    Timestamp(SystemClock::default().wall().as_micros() as u64)
-}
 
 /// Creates the edge's state directory inside `data_dir` and returns its path. State from a different upstream is
 /// deleted.

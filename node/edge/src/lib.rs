@@ -19,6 +19,7 @@
 mod admin;
 mod boots;
 mod caller;
+mod clock;
 mod data;
 mod documents;
 mod download;

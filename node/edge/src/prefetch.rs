@@ -25,8 +25,8 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::{
     Edge, Failure,
     caller::Caller,
+    clock,
     data::{Reader, Run},
-    keeper,
     rights::Right,
     upstream::Priority,
 };
@@ -130,7 +130,7 @@ async fn fetch(
     for some in indexes.chunks(at_once) {
         let mut run = Run::new(reader.clone(), some.to_vec());
         for _ in some {
-            while !link.prefetch_window.is_open(keeper::now()) {
+            while !link.prefetch_window.is_open(clock::now()) {
                 sleep(TELL_EVERY).await;
             }
             sleep_until(free).await;

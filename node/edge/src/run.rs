@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Edge, admin, boots,
+    Edge, admin, boots, clock,
     data::Images,
     documents::Documents,
     keeper::{self, Keeper},
@@ -34,7 +34,7 @@ use crate::{
     rights::{self, Doorman, Rights},
     service::Api,
     site::{self, Peers, Site},
-    upstream::{self, Upstream},
+    upstream::{self, Endpoint, Upstream},
 };
 
 /// A running edge.
@@ -62,7 +62,7 @@ impl Running {
         let metrics = Arc::new(Metrics::new());
         metrics
             .node_start
-            .set((keeper::now().0 / 1_000_000).cast_signed());
+            .set((clock::now().0 / 1_000_000).cast_signed());
         let (limits, tls) = (config.limits.clone(), config.api.tls.clone());
         let mut api = bind(
             "api.listen",
@@ -144,7 +144,7 @@ impl Running {
             });
         }
         for endpoint in &edge.upstream.endpoints {
-            tasks.spawn(upstream::watch(Arc::clone(&edge), Arc::clone(endpoint)));
+            tasks.spawn(watch(Arc::clone(&edge), Arc::clone(endpoint)));
         }
         tasks.spawn(site::watch(Arc::clone(&edge)));
         tasks.spawn(rights::confirm(Arc::clone(&edge)));
@@ -267,4 +267,14 @@ pub enum StartError {
     /// A thread panicked during the start.
     #[error(transparent)]
     Aborted(#[from] tokio::task::JoinError),
+}
+
+/// Periodically checks the health of one upstream address, and caches the version list that it returns.
+async fn watch(edge: Arc<Edge>, endpoint: Arc<Endpoint>) {
+    loop {
+        if let Some(versions) = edge.upstream.look(&endpoint).await {
+            edge.documents.keep("/", versions.body());
+        }
+        upstream::pause(&edge.config.edge).await;
+    }
 }

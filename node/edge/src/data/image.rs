@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::{proof::Proving, sweep::Sweep};
-use crate::{Failure, keeper, upstream::Priority};
+use crate::{Failure, clock, upstream::Priority};
 
 /// Distinguishes an image's data from that of any earlier or later image with the same id. All edges derive the same
 /// tag from the same record.
@@ -145,7 +145,7 @@ impl Image {
             sweep: Sweep::default(),
             at_site: Mutex::default(),
             boot_set: Mutex::default(),
-            used: AtomicU64::new(keeper::now().0 / 1_000_000),
+            used: AtomicU64::new(clock::now().0 / 1_000_000),
             unsaved: AtomicBool::new(true),
         }
     }
@@ -285,7 +285,7 @@ impl Image {
 
     pub(crate) fn note_use(&self) {
         self.used
-            .store(keeper::now().0 / 1_000_000, Ordering::Relaxed);
+            .store(clock::now().0 / 1_000_000, Ordering::Relaxed);
     }
 
     /// Marks the image as needing to be saved.

@@ -17,8 +17,8 @@ use super::Ticket;
 use crate::{
     Failure,
     caller::{Caller, Key},
+    clock,
     data::Tag,
-    keeper,
 };
 
 /// Number of change counters. Each image is hashed to one of them.
@@ -305,7 +305,7 @@ impl Table {
         let tickets = self.tickets(usize::MAX);
         Some(Saved {
             salt,
-            at: keeper::now(),
+            at: clock::now(),
             records,
             tickets,
             grants,
@@ -315,7 +315,7 @@ impl Table {
     /// Restores saved authorizations, aged by the time since they were saved, and returns the saved salt. If the clock
     /// has gone backwards, their age is unknown and none are restored.
     pub(super) fn restore(&mut self, saved: Saved) -> [u8; 32] {
-        let Some(since) = keeper::now().0.checked_sub(saved.at.0) else {
+        let Some(since) = clock::now().0.checked_sub(saved.at.0) else {
             tracing::warn!("the clock has gone back: all rights are to be confirmed anew");
             return saved.salt;
         };

@@ -164,7 +164,7 @@ impl Link {
         let LinkConfig {
             rate, rate_window, ..
         } = &self.config;
-        match *rate > 0 && rate_window.is_open(crate::keeper::now()) {
+        match *rate > 0 && rate_window.is_open(crate::clock::now()) {
             true => *rate,
             false => 0,
         }

@@ -14,7 +14,7 @@ use glimpse_host::metrics::Metrics;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use tokio::{sync::watch, time::Instant};
 
-use crate::{Edge, Failure};
+use crate::Failure;
 
 pub(crate) use self::link::Priority;
 pub(crate) use self::{
@@ -151,7 +151,7 @@ impl Upstream {
 
     /// Checks the health of one address and updates the edge's offline state. Returns the probe's response if this call
     /// sent a probe and it succeeded.
-    async fn look(&self, endpoint: &Arc<Endpoint>) -> Option<Response<Bytes>> {
+    pub(crate) async fn look(&self, endpoint: &Arc<Endpoint>) -> Option<Response<Bytes>> {
         let said = endpoint.look(Some(self.via())).await;
         self.take_stock();
         said
@@ -175,16 +175,6 @@ impl Upstream {
             }
             true
         });
-    }
-}
-
-/// Periodically checks the health of one upstream address, and caches the version list that it returns.
-pub(crate) async fn watch(edge: Arc<Edge>, endpoint: Arc<Endpoint>) {
-    loop {
-        if let Some(versions) = edge.upstream.look(&endpoint).await {
-            edge.documents.keep("/", versions.body());
-        }
-        pause(&edge.config.edge).await;
     }
 }
 
