@@ -9,7 +9,7 @@ use std::{net::IpAddr, sync::Arc};
 use axum::body::Body;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header};
 
-use crate::{Edge, proxy::fields};
+use crate::proxy::fields;
 
 const CREDENTIALS: [&str; 4] = [
     "x-auth-token",
@@ -39,9 +39,9 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// Identifies the client that sent `headers` from `address`.
-    pub(crate) fn of(edge: &Edge, headers: &HeaderMap, address: IpAddr) -> Arc<Self> {
-        let mut hash = blake3::Hasher::new_keyed(&edge.rights.salt);
+    /// Identifies the client that sent `headers` from `address`. `salt` keys the hash.
+    pub(crate) fn of(salt: &[u8; 32], headers: &HeaderMap, address: IpAddr) -> Arc<Self> {
+        let mut hash = blake3::Hasher::new_keyed(salt);
         let mut kept = Vec::new();
         for (name, value) in headers {
             let text = name.as_str();

@@ -101,7 +101,7 @@ impl Account {
             }
         };
         let headers = headers.map_err(|_| Refusal::Failed("the edge cannot log in".to_owned()))?;
-        let caller = Caller::of(&self.edge, &headers, client);
+        let caller = Caller::of(&self.edge.rights.salt, &headers, client);
         Ok(Session { logged_in, caller })
     }
 

@@ -157,7 +157,7 @@ async fn answer(
         edge.metrics.refuse_download("overload");
         return Err(ApiError::busy("requests"));
     }
-    let caller = Caller::of(edge, &head.headers, address);
+    let caller = Caller::of(&edge.rights.salt, &head.headers, address);
     match serve(edge, &caller, local, id, &head).await {
         Err(failure) if failure.is_upstreams_to_answer() && local != Local::Prefetch => {}
         served => return Ok(served?),
@@ -251,7 +251,7 @@ async fn forward(
     body: Body,
     address: IpAddr,
 ) -> Result<Response, Failure> {
-    let caller = || Caller::of(edge, &head.headers, address);
+    let caller = || Caller::of(&edge.rights.salt, &head.headers, address);
     let upload = image_path(head)
         .filter(|(_, rest)| head.method == Method::PUT && matches!(*rest, "file" | "stage"));
     let tee = upload.and_then(|_| Tee::new(edge));

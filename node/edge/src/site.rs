@@ -322,7 +322,7 @@ async fn give(edge: &Arc<Edge>, head: &http::request::Parts) -> Option<Bytes> {
         return None;
     }
     let caller = Caller::of(
-        edge,
+        &edge.rights.salt,
         &head.headers,
         head.extensions.get::<Client>()?.address(),
     );
