@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 pub struct Jobs {
     /// Wakes the importer, for example when a task is created or has to be stopped.
     pub wake: Notify,
+    /// The jobs that are running on this node, by task.
     pub live: Mutex<HashMap<TaskId, Live>>,
     /// The caller whose token each task needs to fetch its data. Tokens are never persisted.
     pub callers: Mutex<HashMap<TaskId, (Instant, Caller)>>,
@@ -27,6 +28,7 @@ pub struct Jobs {
 
 /// The state of a running job that other tasks can see.
 pub struct Live {
+    /// The image that the job works on.
     pub image: ImageId,
     /// The project that owns the task.
     pub owner: Option<String>,
@@ -34,6 +36,7 @@ pub struct Live {
     pub moves: bool,
     /// Whether the job has failed and is only waiting to complete its rollback.
     pub undoing: bool,
+    /// Cancelled to interrupt the job.
     pub lost: CancellationToken,
 }
 
@@ -79,6 +82,7 @@ impl Jobs {
     }
 }
 
+/// Returns whether a task of this kind copies image data into a store.
 pub fn moves(kind: TaskKind) -> bool {
     match kind {
         TaskKind::ApiImageImport | TaskKind::Import => true,

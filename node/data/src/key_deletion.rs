@@ -32,7 +32,9 @@ const NOTES: &str = "secret/";
 /// A pending key deletion, as recorded in the registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Debt {
+    /// The ID of the key in the key manager.
     pub secret: String,
+    /// When the deletion was recorded.
     pub since: Timestamp,
     /// Raft ID of the node that holds the caller's token.
     pub node: u64,
@@ -244,6 +246,7 @@ fn key(image: ImageId) -> String {
     format!("{NOTES}{image}")
 }
 
+/// Returns the pending key deletion of an image, or `None` if it has none or the record cannot be parsed.
 pub fn debt(view: &View, image: ImageId) -> Result<Option<Debt>, Error> {
     let note = view.note(&key(image))?;
     Ok(note.and_then(|note| serde_json::from_str(&note).ok()))

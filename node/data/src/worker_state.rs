@@ -26,7 +26,9 @@ pub struct Tidings {
 /// A copy in which a reader has encountered a defect.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Doubt {
+    /// The image that the copy belongs to.
     pub image: ImageId,
+    /// The name of the store that holds the copy.
     pub store: String,
     /// The node that served the copy. If this is unknown (`None`), this node's copy is assumed, if it has one.
     pub holder: Option<String>,
@@ -56,6 +58,8 @@ impl Tidings {
 /// Another node's last heartbeat, and the number of heartbeats that this node has written since.
 #[derive(Debug, Clone, Copy)]
 pub struct Silence {
+    /// The time in the other node's last heartbeat.
     pub last: Timestamp,
+    /// The number of heartbeats that this node has written since it saw `last`.
     pub beats: u32,
 }

@@ -36,9 +36,11 @@ pub struct Place {
 /// The locations of one image, in the order they are tried.
 #[derive(Clone)]
 pub struct Locations {
+    /// The ID of the image.
     pub image: ImageId,
     /// Version of the image record that the locations came from.
     pub version: Version,
+    /// The locations, with the preferred one first.
     pub list: Vec<Place>,
     /// The read limiters of the first store: one for chunks that this node reads, and one for chunks that a peer reads
     /// for it.

@@ -28,10 +28,13 @@ use crate::{
 /// Why the hashes and manifest could not be recorded.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// The store could not be read.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// A registry operation failed.
     #[error(transparent)]
     Registry(#[from] glimpse_registry::Error),
+    /// The image record changed while the data was being read.
     #[error("its record has changed meanwhile")]
     Changed,
     /// The data was rejected, and reading it again would not change that.
@@ -44,6 +47,7 @@ const UNSAFE: Error = Error::Refused("unsafe");
 
 /// A background read of one image that is in progress.
 pub struct Describing {
+    /// The record of the image being read.
     pub image: Arc<Image>,
     place: Place,
     pieces: BoxStream<'static, Result<Bytes, StoreError>>,
