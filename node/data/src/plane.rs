@@ -13,7 +13,7 @@ use glimpse_http::{outbound::Outbound, slots::Slots};
 use glimpse_registry::{Registry, task::STAGING};
 
 use crate::{
-    DataState,
+    state::DataState,
     stores::named::{NamedStore, Stores},
     upload::staging::Staging,
 };

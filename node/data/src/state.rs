@@ -1,0 +1,144 @@
+//! The in-memory state that a node's uploads and downloads share.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use glimpse_config::CacheConfig;
+use glimpse_registry::image::{ImageId, UploadId};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use crate::{
+    cached, counters::Counters, download, imports::Jobs, manifests, peers, said, stores,
+    worker_state::Tidings,
+};
+
+/// Maximum number of leftover objects queued for the reaper.
+const MAX_LEFTOVERS: usize = 1024;
+
+/// State shared by all uploads and downloads on this node.
+pub struct DataState {
+    /// Decoded manifests.
+    pub manifests: manifests::ManifestCache,
+    /// Access statistics, pins and the prefetch queue of the cache.
+    pub cached: cached::Cached,
+    /// Limits concurrent verifications of cached chunks.
+    pub checks: Arc<stores::places::Places>,
+    /// The most recent downloads.
+    pub recents: download::recents::Recents,
+    /// Recent failures of external servers, for backoff.
+    pub(crate) outages: download::outages::Outages,
+    /// Open store requests that span several chunks.
+    pub(crate) runs: download::runs::Runs,
+    /// Read-ahead state of clients that read images range by range.
+    pub trails: download::trails::Trails,
+    /// Which chunks the peers have in their caches.
+    pub(crate) holders: peers::holders::Holders,
+    /// Counters exported as metrics.
+    pub counters: Counters,
+    /// Throttles log messages about corrupt data.
+    pub said: said::Said,
+    /// Wakes the reapers after a deletion.
+    pub reaper_wake: watch::Sender<()>,
+    /// State shared between this node's workers.
+    pub tidings: Arc<Tidings>,
+    /// The tasks running on this node.
+    pub jobs: Jobs,
+    /// The store and key of each leftover object that blocked an upload.
+    leftovers: Mutex<BTreeSet<(String, ImageId)>>,
+    /// The uploads running in this process, each with its image and a token that cancels it when the image is deleted.
+    /// The reaper skips these uploads.
+    pub(crate) live: Mutex<HashMap<UploadId, (ImageId, CancellationToken)>>,
+    /// Per-image locks, held while cleaning up after a dead upload.
+    pub(crate) resolving: Mutex<HashMap<ImageId, Weak<tokio::sync::Mutex<()>>>>,
+    /// The upload tasks, which finish their cleanup even if the client disconnects.
+    pub(crate) tasks: TaskTracker,
+}
+
+impl DataState {
+    /// Creates the state and loads the cache statistics from the data directory `dir`. Blocks.
+    pub fn new(config: &CacheConfig, dir: &std::path::Path) -> Self {
+        Self {
+            manifests: manifests::ManifestCache::new(config),
+            cached: cached::Cached::open(dir, config),
+            checks: stores::places::Places::new(config.max_fills),
+            recents: download::recents::Recents::new(config.explained_downloads),
+            outages: download::outages::Outages::new(config.outage_pause),
+            runs: download::runs::Runs::default(),
+            trails: download::trails::Trails::default(),
+            holders: peers::holders::Holders::default(),
+            counters: Counters::default(),
+            said: said::Said::default(),
+            reaper_wake: watch::Sender::default(),
+            tidings: Arc::default(),
+            jobs: Jobs::default(),
+            leftovers: Mutex::default(),
+            live: Mutex::default(),
+            resolving: Mutex::default(),
+            tasks: TaskTracker::default(),
+        }
+    }
+
+    /// Reports to the reaper an object that blocked an upload. If the queue is full, the object is left for the next
+    /// upload or the next sweep to find.
+    pub fn report_leftover(&self, store: String, id: ImageId) {
+        let mut leftovers = self.leftovers.lock();
+        if leftovers.len() < MAX_LEFTOVERS {
+            leftovers.insert((store, id));
+            self.reaper_wake.send_replace(());
+        }
+    }
+
+    /// Removes and returns the reported leftovers of the stores for which `of` returns true.
+    pub fn take_leftovers(&self, of: impl Fn(&str) -> bool) -> BTreeSet<(String, ImageId)> {
+        self.leftovers
+            .lock()
+            .extract_if(.., |(store, _)| of(store))
+            .collect()
+    }
+
+    /// Puts back leftovers that could not be checked, so that they are retried.
+    pub fn return_leftovers(&self, left: BTreeSet<(String, ImageId)>) {
+        self.leftovers.lock().extend(left);
+    }
+
+    /// Returns whether the upload is still running in this process.
+    pub fn is_live(&self, upload: UploadId) -> bool {
+        self.live.lock().contains_key(&upload)
+    }
+
+    /// Cancels an upload's task. The data of a resumable upload may be kept.
+    pub fn end_upload(&self, upload: UploadId) {
+        if let Some((_, lost)) = self.live.lock().get(&upload) {
+            lost.cancel();
+        }
+    }
+
+    /// Cancels all uploads and imports to a deleted image, which might otherwise keep waiting for their clients.
+    pub fn end_uploads(&self, id: ImageId) {
+        self.jobs.end_image(id);
+        for (image, lost) in self.live.lock().values() {
+            if *image == id {
+                lost.cancel();
+            }
+        }
+    }
+
+    /// Returns whether any upload task is still running.
+    pub fn is_busy(&self) -> bool {
+        !self.tasks.is_empty()
+    }
+
+    /// Waits up to `deadline` for all uploads to end, and returns whether they did. Called during graceful shutdown,
+    /// after the server has closed its connections.
+    pub async fn settle(&self, deadline: Duration) -> bool {
+        self.tasks.close();
+        tokio::time::timeout(deadline, self.tasks.wait())
+            .await
+            .is_ok()
+    }
+}
