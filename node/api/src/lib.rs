@@ -33,6 +33,7 @@ mod patch;
 mod placement;
 pub mod precondition;
 pub(crate) mod protection;
+mod resource;
 mod resumable;
 mod router;
 mod schema_check;

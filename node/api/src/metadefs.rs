@@ -34,7 +34,7 @@ use crate::{
     images,
     layers::Api,
     precondition::{self, Read},
-    router::Resource,
+    resource::Resource,
     state::ApiState,
 };
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use http::Method;
 
-use crate::router::Resource;
+use crate::resource::Resource;
 
 impl Resource<'_> {
     /// Returns the route template with `{part}` replaced by the kind of definition.
@@ -271,7 +271,7 @@ fn every_operation_of_the_router_has_a_row() {
 /// The list of example resources is maintained by hand, so this test compares it with the enum's source code.
 #[test]
 fn every_kind_of_resource_is_in_the_list() {
-    let source = include_str!("router.rs");
+    let source = include_str!("resource.rs");
     let body = source.split_once("enum Resource<'p> {").unwrap().1;
     let body = body.split_once("\n}").unwrap().0;
     let variants = body

@@ -28,7 +28,7 @@ use http::{HeaderMap, Method, StatusCode, request::Parts};
 use serde_json::json;
 
 use self::everywhere::Others;
-use crate::{authorize, images, layers::Api, router::Resource, state::ApiState};
+use crate::{authorize, images, layers::Api, resource::Resource, state::ApiState};
 
 /// The path requested from peers to build a cluster-wide listing.
 const LIST: &str = "/v2/cache?detail=true";

@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 
 use self::operation::{Body, Operation, Parameter};
 use crate::{
-    router::{PATHS, Resource},
+    resource::{PATHS, Resource},
     schemas::Schemas,
 };
 
