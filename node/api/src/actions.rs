@@ -8,7 +8,7 @@ use glimpse_registry::{
 };
 use http::{HeaderMap, StatusCode};
 
-use crate::{authorize, images, precondition, state::ApiState};
+use crate::{authorize, precondition, responses, state::ApiState};
 
 /// Deactivates an image, so that only admins can download it. Also returns 204 if it is already deactivated.
 pub(crate) async fn deactivate(
@@ -39,7 +39,7 @@ pub(crate) async fn restore(
     let key = id.parse::<ImageId>().ok().filter(|_| context.is_admin);
     let key = key.ok_or_else(|| ApiError::no_image(id))?;
     match app.registry.restore_image(key).await {
-        Ok(()) => Ok(images::no_content()),
+        Ok(()) => Ok(responses::no_content()),
         Err(RegistryError::Rejected(Rejection::ImageNotFound)) => Err(ApiError::no_image(id)),
         Err(error) => Err(error.into()),
     }
@@ -53,7 +53,7 @@ async fn set(
     action: &'static str,
     to: Status,
 ) -> Result<Response, ApiError> {
-    let image = images::find(app, context, id).await?;
+    let image = authorize::find_current(app, context, id).await?;
     authorize::check(&app.policy, action, context, &image)?;
     // The registry's own check is not enough: it allows `queued` → `active` for uploads, which is not a valid
     // reactivation.
@@ -67,5 +67,5 @@ async fn set(
         .set_status(image.id, to)
         .await
         .map_err(|error| ApiError::moving(error, StatusCode::FORBIDDEN))?;
-    Ok(images::no_content())
+    Ok(responses::no_content())
 }

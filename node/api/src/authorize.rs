@@ -10,12 +10,15 @@ use glimpse_auth::{
         image::{self, Denied},
     },
 };
+use glimpse_data::stores::healing;
 use glimpse_http::error::ApiError;
 use glimpse_registry::{
     View,
     image::{Image, ImageId, Visibility},
     query::Scope,
 };
+
+use crate::state::ApiState;
 
 /// Returns the caller's visibility scope for registry queries.
 pub(crate) fn scope(context: &Context) -> Scope {
@@ -41,6 +44,27 @@ pub(crate) fn find(view: &View, context: &Context, id: &str) -> Result<Arc<Image
         Some(image) if view.visible(&image, &scope(context))? => Ok(image),
         _ => Err(ApiError::no_image(id)),
     }
+}
+
+/// Returns the up-to-date record of the image in the path. Fails with 404 unless it is visible to the caller.
+pub(crate) async fn find_current(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> Result<Arc<Image>, ApiError> {
+    let now = app.registry.confirm().await?;
+    let image = match near(app, context, id) {
+        Some(image) => image,
+        None => find(&app.registry.read_at(now)?, context, id)?,
+    };
+    Ok(healing::heal(app, image).await)
+}
+
+/// Returns this node's copy of an image if it is visible regardless of membership. Unlike taking a registry view, this
+/// costs writers nothing. `None` is inconclusive, because members are stored separately from the record.
+pub(crate) fn near(app: &ApiState, context: &Context, id: &str) -> Option<Arc<Image>> {
+    let image = app.registry.image_local(id.parse().ok()?).ok()??;
+    sees_without_members(context, &image).then_some(image)
 }
 
 /// Returns whether the image is visible to the caller regardless of its member list.

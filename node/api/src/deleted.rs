@@ -9,7 +9,7 @@ use glimpse_protocol::list_query::{self, BadQuery};
 use glimpse_registry::image::{Image, Timestamp};
 use serde_json::{Value, json};
 
-use crate::{images, state::ApiState};
+use crate::{responses, state::ApiState};
 
 /// Returns one page of restorable images. The marker is a row number, because an image ID could not be resolved once
 /// its image is purged.
@@ -40,7 +40,7 @@ pub(crate) async fn list(
         let marker = last.row.saturating_add(1);
         answer["next"] = format!("/v2/deleted_images?limit={limit}&marker={marker}").into();
     }
-    images::large(app.memory.room(), answer.to_string().into_bytes())
+    responses::large(app.memory.room(), answer.to_string().into_bytes())
 }
 
 fn shown(app: &ApiState, image: &Image) -> Value {

@@ -15,7 +15,7 @@ use http::{HeaderMap, HeaderValue, StatusCode, header};
 use http_body::Body as _;
 
 use crate::{
-    images,
+    concurrency,
     memory::{self, Memory},
 };
 
@@ -62,7 +62,7 @@ pub(crate) async fn encode(
         compress(&plain)
     } else {
         let plain = plain.clone();
-        images::blocking(move || compress(&plain)).await?
+        concurrency::blocking(move || compress(&plain)).await?
     };
     let mut room = memory.room();
     let body = match compressed {

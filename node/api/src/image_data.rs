@@ -43,7 +43,9 @@ use percent_encoding::percent_decode_str;
 use crate::{
     authorize, cache_status,
     chunks::tickets::{self, Issuer},
-    images, precondition, staleness,
+    precondition,
+    responses::closing,
+    staleness,
     state::ApiState,
 };
 
@@ -412,7 +414,7 @@ pub(crate) async fn find(
     id: &str,
     rules: &[&str],
 ) -> Result<Arc<Image>, ApiError> {
-    let image = images::find(app, context, id).await?;
+    let image = authorize::find_current(app, context, id).await?;
     check(app, context, &image, rules)?;
     Ok(image)
 }
@@ -519,12 +521,4 @@ pub(crate) fn unread(
         upload::drain(app, body);
     }
     closing(error)
-}
-
-/// Adds `Connection: close` to an error, because a connection with a partly read body cannot be reused.
-pub(crate) fn closing(mut error: ApiError) -> ApiError {
-    error
-        .headers
-        .push((header::CONNECTION, HeaderValue::from_static("close")));
-    error
 }

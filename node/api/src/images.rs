@@ -10,7 +10,7 @@ use glimpse_auth::{
     Context,
     policy::{self, image::check_project},
 };
-use glimpse_data::{key_deletion, stores::healing};
+use glimpse_data::key_deletion;
 use glimpse_http::error::ApiError;
 use glimpse_protocol::{
     attribute,
@@ -24,20 +24,22 @@ use glimpse_registry::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header};
 use serde_json::{Map, Value};
-use tokio::{sync::Mutex, time::timeout};
 
 use crate::{
     authorize, body,
+    concurrency::{Turns, blocking, turn},
     create_rate::CreateRate,
     image_view, info,
     layers::Api,
-    memory::{self, Room},
+    memory::Room,
     namer::Namer,
     new_image,
     patch::{self, Change},
     placement::{LocationChange, Placement},
     precondition::{self, Read},
-    protection, stage_host, staleness,
+    protection,
+    responses::{large, no_content},
+    stage_host, staleness,
     state::ApiState,
 };
 
@@ -45,40 +47,6 @@ use crate::{
 /// conflicts. A PATCH that holds the image's retry lock competes only with writers on their first attempt, and with
 /// each of them only once.
 pub(crate) const ATTEMPTS: usize = 16;
-
-/// Number of retry locks, which are shared among images by ID. Few images are contended at once, so collisions are
-/// rare, and a lock costs only a few bytes.
-const QUEUES: usize = 64;
-
-/// Locks that serialize the retries of updates after a version conflict, so that many clients changing one image
-/// through this node succeed in turn instead of conflicting repeatedly.
-pub(crate) struct Turns([Mutex<()>; QUEUES]);
-
-impl Turns {
-    pub(crate) fn new() -> Self {
-        Self(std::array::from_fn(|_| Mutex::new(())))
-    }
-
-    pub(crate) fn queue(&self, id: ImageId) -> &Mutex<()> {
-        let Self([first, ..]) = self;
-        let [.., last] = id.0;
-        self.0.get(usize::from(last) % QUEUES).unwrap_or(first)
-    }
-}
-
-/// Waits for a lock or permit, or fails with 503 after `limits.turn_timeout`.
-pub(crate) async fn turn<T>(
-    app: &ApiState,
-    waiting: impl Future<Output = T>,
-) -> Result<T, ApiError> {
-    match timeout(app.config.limits.turn_timeout, waiting).await {
-        Ok(turn) => Ok(turn),
-        Err(_) => {
-            app.metrics.http_refused_turns.inc();
-            Err(ApiError::busy("requests of this kind"))
-        }
-    }
-}
 
 const IMPORT_METHODS: HeaderName = HeaderName::from_static("openstack-image-import-methods");
 const STORE_IDS: HeaderName = HeaderName::from_static("openstack-image-store-ids");
@@ -199,19 +167,6 @@ pub(crate) async fn list(
     Ok(age.told(page.await??))
 }
 
-/// Runs `work` on the blocking thread pool. A panic in it is propagated to the request handler.
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, ApiError> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(done) => Ok(done),
-        Err(broken) => match broken.try_into_panic() {
-            Ok(panic) => std::panic::resume_unwind(panic),
-            Err(_) => Err(ApiError::unavailable("The node is stopping.")),
-        },
-    }
-}
-
 /// Builds one page of the image list as JSON. If the images are large, the page ends early with a `next` link.
 fn page(
     app: &ApiState,
@@ -267,7 +222,10 @@ pub(crate) async fn show(
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
     let (image, age) = match staleness::allowed(headers, app.config.limits.max_staleness) {
-        None => (find(app, context, id).await?, staleness::Age::default()),
+        None => (
+            authorize::find_current(app, context, id).await?,
+            staleness::Age::default(),
+        ),
         Some(most) => {
             let (view, age) = staleness::read_within(&app.registry, most).await?;
             (authorize::find(&view, context, id)?, age)
@@ -304,7 +262,7 @@ pub(crate) async fn update(
     let (document, _room) = body::json(request, app).await?;
     let changes = patch::parse(media, document, &app.config.image_format)?;
     if changes.is_empty() {
-        let image = find(app, context, id).await?;
+        let image = authorize::find_current(app, context, id).await?;
         authorize::check(&app.policy, "get_image", context, &image)?;
         precondition::write(&headers, image.version)?;
         return show_response(app, context, &image, app.memory.room());
@@ -315,7 +273,7 @@ pub(crate) async fn update(
         // Try this node's copy of the record first, since it is almost always current. If it is stale, the write fails
         // with a version conflict, by which time this node has the newer record. A client error may also be caused by
         // stale data, so in that case repeat the checks after an up-to-date read.
-        let near = match near(app, context, id) {
+        let near = match authorize::near(app, context, id) {
             Some(image) => {
                 let changed = changed(app, context, &headers, &image, &changes, &mut placement);
                 match changed.await {
@@ -329,7 +287,7 @@ pub(crate) async fn update(
         let (image, (attributes, data, room)) = match near {
             Some(near) => near,
             None => {
-                let image = find(app, context, id).await?;
+                let image = authorize::find_current(app, context, id).await?;
                 let changed = changed(app, context, &headers, &image, &changes, &mut placement);
                 let changed = changed.await?;
                 (image, changed)
@@ -414,7 +372,7 @@ pub(crate) async fn delete(
 ) -> Result<Response, ApiError> {
     let conditional = precondition::conditional(headers);
     for _ in 0..ATTEMPTS {
-        let image = find(app, context, id).await?;
+        let image = authorize::find_current(app, context, id).await?;
         authorize::check(&app.policy, "delete_image", context, &image)?;
         precondition::write(headers, image.version)?;
         let expected = conditional.then_some(image.version);
@@ -478,27 +436,6 @@ pub(crate) async fn delete(
         }
     }
     Err(contended())
-}
-
-/// Returns the up-to-date record of the image in the path. Fails with 404 unless it is visible to the caller.
-pub(crate) async fn find(
-    app: &ApiState,
-    context: &Context,
-    id: &str,
-) -> Result<Arc<Image>, ApiError> {
-    let now = app.registry.confirm().await?;
-    let image = match near(app, context, id) {
-        Some(image) => image,
-        None => authorize::find(&app.registry.read_at(now)?, context, id)?,
-    };
-    Ok(healing::heal(app, image).await)
-}
-
-/// Returns this node's copy of an image if it is visible regardless of membership. Unlike taking a registry view, this
-/// costs writers nothing. `None` is inconclusive, because members are stored separately from the record.
-fn near(app: &ApiState, context: &Context, id: &str) -> Option<Arc<Image>> {
-    let image = app.registry.image_local(id.parse().ok()?).ok()??;
-    authorize::sees_without_members(context, &image).then_some(image)
 }
 
 /// Authorizes and applies `changes` to a copy of the image's attributes and data, and reserves memory for the response.
@@ -573,31 +510,6 @@ fn show_response(
         .headers_mut()
         .insert(header::ETAG, precondition::etag(image.version));
     Ok(response)
-}
-
-/// Builds a 200 response with a JSON body of any size. The body counts against the memory budget until it has been
-/// sent.
-pub(crate) fn large(mut room: Room, mut out: Vec<u8>) -> Result<Response, ApiError> {
-    if out.capacity() > memory::SMALL {
-        out.shrink_to_fit();
-    }
-    room.resize(out.len())?;
-    Ok(json(room.hold(out)))
-}
-
-/// Builds a 200 JSON response outside the memory budget. The body must be small or shared between responses.
-pub(crate) fn json(body: impl Into<Body>) -> Response {
-    let mut response = Response::new(body.into());
-    response.headers_mut().insert(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("application/json"),
-    );
-    response
-}
-
-/// Builds a 204 response.
-pub(crate) fn no_content() -> Response {
-    StatusCode::NO_CONTENT.into_response()
 }
 
 /// Returns the 503 for a write that hit a version conflict on every attempt.

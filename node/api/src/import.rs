@@ -20,7 +20,7 @@ use glimpse_registry::{
 use http::{HeaderMap, Method, Request, StatusCode};
 use serde_json::{Map, Value, json};
 
-use crate::{authorize, body, images, precondition, stage_host, state::ApiState};
+use crate::{authorize, body, precondition, stage_host, state::ApiState};
 
 /// Maximum size in bytes of a string in an import request. It leaves room for URLs that contain a signature and a
 /// token.
@@ -49,7 +49,7 @@ pub(crate) async fn start(
     let headers = request.headers().clone();
     let (body, _room) = body::json(request, app).await?;
     let asked = parse(app, &body)?;
-    let image = images::find(app, context, id).await?;
+    let image = authorize::find_current(app, context, id).await?;
     check_limit(app, &image).await?;
     check_state(&image, &asked.source)?;
     let rule = match asked.source == Source::Store {

@@ -7,7 +7,7 @@ use glimpse_data::stores::named::NamedStore;
 use glimpse_http::error::ApiError;
 use serde_json::{Map, Value, json};
 
-use crate::{images, state::ApiState};
+use crate::{responses, state::ApiState};
 
 /// The I/O size in bytes that `/v2/info/stores/detail` reports for `file` stores.
 const FILE_CHUNK_BYTES: u64 = 1 << 20;
@@ -21,7 +21,7 @@ pub(crate) fn import(app: &ApiState) -> Response {
             "value": app.config.import.methods,
         }
     });
-    images::json(methods.to_string())
+    responses::json(methods.to_string())
 }
 
 /// `GET /v2/info/usage`: the usage and limits of the caller's project. Empty unless unified limits are enabled.
@@ -43,7 +43,7 @@ pub(crate) async fn usage(app: &ApiState, context: &Context) -> Result<Response,
             shown.insert(name.into(), json!({"usage": usage, "limit": limit}));
         }
     }
-    Ok(images::json(json!({"usage": shown}).to_string()))
+    Ok(responses::json(json!({"usage": shown}).to_string()))
 }
 
 /// `GET /v2/info/stores`
@@ -77,7 +77,7 @@ pub(crate) fn configured_stores(app: &ApiState) -> impl Iterator<Item = &NamedSt
 
 fn answer(stores: impl Iterator<Item = Map<String, Value>>) -> Response {
     let stores: Vec<Value> = stores.map(Value::Object).collect();
-    images::json(json!({ "stores": stores }).to_string())
+    responses::json(json!({ "stores": stores }).to_string())
 }
 
 fn brief(app: &ApiState, store: &NamedStore) -> Map<String, Value> {

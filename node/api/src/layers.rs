@@ -28,11 +28,10 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     caller,
     chunks::Edges,
-    gzip, healthcheck,
-    images::{self, Turns},
-    openapi,
+    concurrency::Turns,
+    gzip, healthcheck, openapi,
     resource::Resource,
-    resumable, router,
+    responses, resumable, router,
     schemas::Schemas,
     state::ApiState,
     versions::{self, Asked, Offer},
@@ -305,7 +304,7 @@ async fn answer(
     if path == openapi::PATH {
         line.route = openapi::PATH;
         return match *request.method() {
-            Method::GET => Ok(images::json(api.description.clone())),
+            Method::GET => Ok(responses::json(api.description.clone())),
             Method::OPTIONS => Ok(Response::new(Body::empty())),
             _ => Err(ApiError::method_not_allowed("GET")),
         };

@@ -25,7 +25,7 @@ use crate::{
     images, import,
     namer::Namer,
     placement::BadLocation,
-    precondition,
+    precondition, responses,
     state::ApiState,
 };
 
@@ -35,7 +35,7 @@ pub(crate) async fn list(
     context: &Context,
     id: &str,
 ) -> Result<Response, ApiError> {
-    let image = images::find(app, context, id).await?;
+    let image = authorize::find_current(app, context, id).await?;
     authorize::check(&app.policy, "fetch_image_location", context, &image)?;
     let withheld = image.status == Status::Deactivated && !context.is_admin;
     let locations = image_view::by_weight(app, image.locations.clone());
@@ -47,7 +47,7 @@ pub(crate) async fn list(
         image_view::location,
     );
     out.push(b']');
-    images::large(app.memory.room(), out)
+    responses::large(app.memory.room(), out)
 }
 
 /// `POST /v2/images/{id}/locations`: creates a task that adds the location (see `jobs/locate.rs`).
@@ -62,7 +62,7 @@ pub(crate) async fn add(
         return Err(ApiError::bad_request("A location must be a JSON object."));
     };
     let New { url, hash } = New::parse(&members).map_err(ApiError::bad_request)?;
-    let image = images::find(app, context, id).await?;
+    let image = authorize::find_current(app, context, id).await?;
     if image.status != Status::Queued {
         return Err(ApiError::conflict(format!(
             "It's not allowed to add locations if image status is {}.",
@@ -178,7 +178,7 @@ pub(crate) async fn remove_from_store(
         )));
     }
     for _ in 0..images::ATTEMPTS {
-        let image = images::find(app, context, id).await?;
+        let image = authorize::find_current(app, context, id).await?;
         authorize::check(&app.policy, "get_image_location", context, &image)?;
         authorize::check(&app.policy, "delete_image_location", context, &image)?;
         precondition::hold(&app.registry, headers, &image)?;
@@ -211,7 +211,7 @@ pub(crate) async fn remove_from_store(
         match set.await {
             Ok(_) => {
                 app.data.reaper_wake.send_replace(());
-                return Ok(images::no_content());
+                return Ok(responses::no_content());
             }
             Err(RegistryError::Rejected(Rejection::VersionConflict { .. })) => {}
             Err(RegistryError::Rejected(Rejection::ImageNotFound)) => {

@@ -18,7 +18,7 @@ use serde_json::Value;
 use crate::{
     authorize, body,
     image_view::{separated, string},
-    images, precondition,
+    precondition, responses,
     state::ApiState,
 };
 
@@ -43,7 +43,7 @@ pub(crate) async fn list(
         .filter(|member| sees(app, context, &image, &member.member_id));
     separated(&mut out, visible, write);
     out.extend_from_slice(b"],\"schema\":\"/v2/schemas/members\"}");
-    images::large(app.memory.room(), out)
+    responses::large(app.memory.room(), out)
 }
 
 /// `POST .../members`
@@ -70,7 +70,7 @@ pub(crate) async fn create(
         )));
     }
     attribute::narrow(&member)?;
-    let image = images::find(app, context, id).await?;
+    let image = authorize::find_current(app, context, id).await?;
     shared(app, context, &image)?;
     authorize::check(&app.policy, "add_member", context, &image)?;
     let quota = app.config.limits.image_member_quota;
@@ -150,7 +150,7 @@ pub(crate) async fn delete(
     precondition::hold(&app.registry, headers, &image)?
         .remove_member(image.id, member.to_owned())
         .await?;
-    Ok(images::no_content())
+    Ok(responses::no_content())
 }
 
 /// Looks up a shared image and checks that it has this member and that the caller may see the member.
@@ -230,7 +230,7 @@ async fn text(
 fn render(member: &Member) -> Response {
     let mut out = Vec::with_capacity(256);
     write(&mut out, member);
-    images::json(out)
+    responses::json(out)
 }
 
 fn write(out: &mut Vec<u8>, member: &Member) {

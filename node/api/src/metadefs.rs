@@ -31,10 +31,10 @@ use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use serde_json::Value;
 
 use crate::{
-    images,
     layers::Api,
     precondition::{self, Read},
     resource::Resource,
+    responses,
     state::ApiState,
 };
 
@@ -179,7 +179,7 @@ fn bounds(app: &ApiState) -> MetadefBounds {
 
 /// Builds a 200 JSON response.
 fn answer_json(app: &ApiState, value: &Value) -> Result<Response, ApiError> {
-    images::large(app.memory.room(), value.to_string().into_bytes())
+    responses::large(app.memory.room(), value.to_string().into_bytes())
 }
 
 /// Builds a 200 response for a versioned record, or a 304 if the client's copy is current.

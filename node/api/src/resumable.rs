@@ -31,8 +31,9 @@ use serde_json::json;
 use crate::{
     body,
     chunks::Expansion,
-    image_data::{self, Accepted, Target, closing, unread},
-    images, precondition,
+    image_data::{self, Accepted, Target, unread},
+    precondition,
+    responses::{self, closing},
     state::ApiState,
 };
 
@@ -294,7 +295,7 @@ async fn look(
     };
     let until = image.upload.as_ref().map_or(0, |row| row.lease_until.0);
     let left = Duration::from_micros(until.saturating_sub(app.registry.clock().0));
-    let mut response = images::no_content();
+    let mut response = responses::no_content();
     let headers = response.headers_mut();
     headers.insert(OFFSET, state.offset.into());
     headers.insert(COMPLETE, shown(state.ended.is_some()));
@@ -324,7 +325,7 @@ async fn cancel(
         Found::Ended(_) => Ok(false),
     };
     match cancelled.map_err(|error| ApiError::of_upload(error, id))? {
-        true => Ok(images::no_content()),
+        true => Ok(responses::no_content()),
         false => Err(ApiError::conflict("The upload has come to its end.")
             .with_header(COMPLETE, shown(true))),
     }
@@ -476,7 +477,7 @@ fn answer(
     let location = created.and_then(|place| HeaderValue::try_from(place).ok());
     let (error, complete) = match outcome {
         Outcome::Open(offset) => {
-            let mut response = images::no_content();
+            let mut response = responses::no_content();
             if created.is_some() {
                 *response.status_mut() = StatusCode::CREATED;
             }
@@ -490,7 +491,7 @@ fn answer(
             return Ok(response);
         }
         Outcome::Ended(told) if told == Told::done() => {
-            let mut response = images::no_content();
+            let mut response = responses::no_content();
             response.headers_mut().insert(COMPLETE, shown(true));
             return Ok(response);
         }

@@ -11,7 +11,7 @@ use http::{Method, Request, StatusCode};
 
 use crate::{
     actions, body, cache, chunks, deleted, image_data, images, import, info, layers::Api,
-    locations, members, metadefs, resource::Resource, resumable, tags, tasks,
+    locations, members, metadefs, resource::Resource, responses, resumable, tags, tasks,
 };
 
 /// Checks an authenticated request's resource, method and body, and passes the request to its handler.
@@ -153,7 +153,7 @@ async fn answer(
             .await
         }
         (R::Schema(name), GET) => match api.schemas.get(name) {
-            Some(document) => Ok(images::json(document)),
+            Some(document) => Ok(responses::json(document)),
             None => Err(ApiError::not_found("")),
         },
         (R::InfoImport, GET) => Ok(info::import(app)),

@@ -7,7 +7,7 @@ use glimpse_protocol::attribute;
 use glimpse_registry::{Error as RegistryError, Registry, image::ImageId, outcome::Rejection};
 use http::HeaderMap;
 
-use crate::{authorize, images, precondition, state::ApiState};
+use crate::{authorize, precondition, responses, state::ApiState};
 
 /// `PUT`: adds the tag. Also returns 204 if the image already has it.
 pub(crate) async fn add(
@@ -28,7 +28,7 @@ pub(crate) async fn add(
         ))),
         result => {
             result?;
-            Ok(images::no_content())
+            Ok(responses::no_content())
         }
     }
 }
@@ -43,7 +43,7 @@ pub(crate) async fn remove(
 ) -> Result<Response, ApiError> {
     let (image, registry) = modifiable(app, context, id, headers).await?;
     registry.remove_tag(image, tag.to_owned()).await?;
-    Ok(images::no_content())
+    Ok(responses::no_content())
 }
 
 /// Checks that the caller may modify the image. Returns its ID and a registry handle that enforces the request's
@@ -54,7 +54,7 @@ async fn modifiable(
     id: &str,
     headers: &HeaderMap,
 ) -> Result<(ImageId, Registry), ApiError> {
-    let image = images::find(app, context, id).await?;
+    let image = authorize::find_current(app, context, id).await?;
     authorize::check(&app.policy, "modify_image", context, &image)?;
     let registry = precondition::hold(&app.registry, headers, &image)?;
     Ok((image.id, registry))

@@ -8,7 +8,7 @@ use glimpse_registry::task::{Source, Task, TaskId, TaskKind, TaskStatus};
 use http::{HeaderValue, Request, StatusCode, header};
 use serde_json::{Value, json};
 
-use crate::{authorize, body, images, import, state::ApiState, task_view};
+use crate::{authorize, body, images, import, responses, state::ApiState, task_view};
 
 /// The sort keys that Glance supports. All are accepted, but tasks are always sorted by creation time.
 const SORT_KEYS: [&str; 7] = [
@@ -71,7 +71,7 @@ pub(crate) async fn list(
     if let (Some(last), true) = (tasks.last(), tasks.len() == limit) {
         answer["next"] = link(&query.rest, Some(last.id)).into();
     }
-    images::large(app.memory.room(), answer.to_string().into_bytes())
+    responses::large(app.memory.room(), answer.to_string().into_bytes())
 }
 
 fn parse(query: &str) -> Result<Query, ApiError> {
@@ -192,7 +192,7 @@ pub(crate) async fn create(
             return Err(error);
         }
     };
-    let mut response = images::json(task_view::whole(&task).to_string());
+    let mut response = responses::json(task_view::whole(&task).to_string());
     *response.status_mut() = StatusCode::CREATED;
     if let Ok(location) = HeaderValue::try_from(format!("{base}/v2/tasks/{}", task.id)) {
         response.headers_mut().insert(header::LOCATION, location);
@@ -208,7 +208,7 @@ pub(crate) async fn show(
 ) -> Result<Response, ApiError> {
     check(app, context)?;
     let task = find(app, context, id).await?;
-    Ok(images::json(task_view::whole(&task).to_string()))
+    Ok(responses::json(task_view::whole(&task).to_string()))
 }
 
 /// `DELETE /v2/tasks/{id}`: always rejected, because tasks expire automatically.
@@ -232,13 +232,13 @@ pub(crate) async fn cancel(
 ) -> Result<Response, ApiError> {
     let task = find(app, context, id).await?;
     if check(app, context).is_err() {
-        let image = images::find(app, context, &task.image.to_string()).await?;
+        let image = authorize::find_current(app, context, &task.image.to_string()).await?;
         authorize::check(&app.policy, "modify_image", context, &image)?;
     }
     app.registry.cancel_task(task.id).await?;
     app.data.jobs.end_task(task.id);
     app.data.jobs.wake.notify_one();
-    Ok(images::no_content())
+    Ok(responses::no_content())
 }
 
 /// `GET /v2/images/{id}/tasks`: lists the image's most recent tasks. A task is visible only to the image's owner, the
@@ -248,7 +248,7 @@ pub(crate) async fn of_image(
     context: &Context,
     id: &str,
 ) -> Result<Response, ApiError> {
-    let image = images::find(app, context, id).await?;
+    let image = authorize::find_current(app, context, id).await?;
     if !authorize::allows(&app.policy, "get_image", context, &image) {
         return Err(ApiError::no_image(id));
     }
@@ -259,7 +259,7 @@ pub(crate) async fn of_image(
     let seen = tasks.iter().filter(|task| is_owner || sees(context, task));
     let tasks: Vec<Value> = seen.map(task_view::row).collect();
     let answer = json!({ "tasks": tasks }).to_string();
-    images::large(app.memory.room(), answer.into_bytes())
+    responses::large(app.memory.room(), answer.into_bytes())
 }
 
 /// Looks up a task. Fails with 404 unless it is visible to the caller.

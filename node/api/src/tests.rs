@@ -130,9 +130,9 @@ async fn who_does_not_get_its_turn_is_told_to_come_back() {
     drop(page);
     assert_eq!(node.get("/v2/images?sort_key=name").await.status(), 200);
 
-    let turn = super::images::turn(&node.api.app, node.api.turns.queue(id).lock());
+    let turn = super::concurrency::turn(&node.api.app, node.api.turns.queue(id).lock());
     let first = turn.await.unwrap();
-    let turn = super::images::turn(&node.api.app, node.api.turns.queue(id).lock());
+    let turn = super::concurrency::turn(&node.api.app, node.api.turns.queue(id).lock());
     let error = turn.await.unwrap_err();
     assert_eq!(error.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(error.retry_after.is_some());

@@ -5,7 +5,7 @@ use axum::response::Response;
 use glimpse_config::Config;
 use http::{HeaderMap, StatusCode, header};
 
-use crate::images;
+use crate::responses;
 
 /// The prefix of an `Accept` value that selects an API version.
 const MEDIA_TYPE: &str = "application/vnd.openstack.images-";
@@ -122,7 +122,7 @@ pub(crate) fn document(status: StatusCode, base: &str, offer: Offer) -> Response
         })
     };
     let versions: Vec<_> = offer.versions().enumerate().map(row).collect();
-    let mut response = images::json(serde_json::json!({ "versions": versions }).to_string());
+    let mut response = responses::json(serde_json::json!({ "versions": versions }).to_string());
     *response.status_mut() = status;
     response
 }

@@ -12,7 +12,7 @@ use http::{Method, request::Parts};
 use serde::{Deserialize, Serialize};
 
 use super::everywhere::Others;
-use crate::{images, state::ApiState};
+use crate::{concurrency, state::ApiState};
 
 /// The response body of `GET /v2/cache?detail=true`.
 #[derive(Default, Serialize, Deserialize)]
@@ -117,9 +117,9 @@ async fn surveyed(app: &Arc<ApiState>) -> Result<Survey, ApiError> {
     let view = app.registry.read().await?;
     let near = cached::whole_near(app, &view).await?;
     let turn = Arc::clone(&app.data.cached.surveys).acquire_owned();
-    let one = images::turn(app, turn).await?;
+    let one = concurrency::turn(app, turn).await?;
     let app = Arc::clone(app);
-    images::blocking(move || {
+    concurrency::blocking(move || {
         // The scan continues if the client disconnects, so it must own the permit.
         let _one = one;
         cached::survey(&app, &view, &near)

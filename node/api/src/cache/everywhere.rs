@@ -17,7 +17,7 @@ use http::{HeaderName, HeaderValue, Method, Request, StatusCode, header, request
 use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::{images, state::ApiState};
+use crate::{responses, state::ApiState};
 
 /// The response header that lists the nodes that did not carry out the request, each with a reason.
 const MISSED: HeaderName = HeaderName::from_static("x-glimpse-missed-nodes");
@@ -103,7 +103,7 @@ impl Others {
     ) -> Result<Response, ApiError> {
         let text = serde_json::to_vec(found);
         let text = text.map_err(|error| ApiError::unavailable(error.to_string()))?;
-        Ok(self.told(images::large(app.memory.room(), text)?))
+        Ok(self.told(responses::large(app.memory.room(), text)?))
     }
 
     /// Adds the missed-nodes header to a response if any node was missed.

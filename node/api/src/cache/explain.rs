@@ -15,7 +15,7 @@ use http::{Method, request::Parts};
 use serde::{Deserialize, Serialize};
 
 use super::{check, contents::seconds, everywhere::Others};
-use crate::{authorize, images, resource::Resource, state::ApiState};
+use crate::{authorize, concurrency, resource::Resource, state::ApiState};
 
 /// Maximum number of chunk runs reported for one image.
 const MOST_RUNS: usize = 10_000;
@@ -129,10 +129,10 @@ async fn downloads(
 
 /// Reports where each chunk of an image is on this node.
 async fn image(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Explanation, ApiError> {
-    let image = images::find(app, context, id).await?;
+    let image = authorize::find_current(app, context, id).await?;
     let near = Locations::of(&image, &app.stores, &[]).are_near();
     let app = Arc::clone(app);
-    images::blocking(move || {
+    concurrency::blocking(move || {
         let mut chunks: Vec<Chunks> = Vec::new();
         let name = image.manifest.as_ref().map(|known| known.name);
         let manifest = name.and_then(|name| app.manifests.get(ManifestName(name)).ok()?);

@@ -15,7 +15,7 @@ use super::{
     everywhere::Others,
     forget, save,
 };
-use crate::{images, state::ApiState};
+use crate::{authorize, responses, state::ApiState};
 
 const RULE: &str = "manage_image_cache";
 
@@ -59,7 +59,7 @@ pub(super) async fn drop_cached(
             save(app).await?;
         }
     }
-    Ok(images::json("null"))
+    Ok(responses::json("null"))
 }
 
 /// `GET /v2/queued_images`
@@ -93,10 +93,10 @@ pub(super) async fn enqueue_image(
     id: &str,
 ) -> Result<Response, ApiError> {
     check_project(&app.policy, RULE, context)?;
-    let image = images::find(app, context, id).await?;
+    let image = authorize::find_current(app, context, id).await?;
     check_active(&image)?;
     enqueue(app, &image).await?;
-    Ok(images::json("null"))
+    Ok(responses::json("null"))
 }
 
 /// `DELETE /v2/queued_images/{id}`
@@ -110,7 +110,7 @@ pub(super) async fn dequeue(
         app.data.cached.dequeue(id);
         save(app).await?;
     }
-    Ok(images::json("null"))
+    Ok(responses::json("null"))
 }
 
 async fn cached_everywhere(
@@ -127,5 +127,5 @@ async fn queued_everywhere(app: &ApiState, request: &Parts) -> (Contents, Others
 }
 
 fn deleted(count: usize) -> Response {
-    images::json(json!({ "num_deleted": count }).to_string())
+    responses::json(json!({ "num_deleted": count }).to_string())
 }

@@ -28,7 +28,7 @@ use http::{HeaderMap, Method, StatusCode, request::Parts};
 use serde_json::json;
 
 use self::everywhere::Others;
-use crate::{authorize, images, layers::Api, resource::Resource, state::ApiState};
+use crate::{authorize, concurrency, layers::Api, resource::Resource, responses, state::ApiState};
 
 /// The path requested from peers to build a cluster-wide listing.
 const LIST: &str = "/v2/cache?detail=true";
@@ -91,7 +91,7 @@ pub(crate) async fn answer(
             if is_full(&error) {
                 others.miss(&app.config.node.name, &error.message);
             }
-            Ok(others.told(images::no_content()))
+            Ok(others.told(responses::no_content()))
         }
         changed => changed.map(|answer| others.told(answer)),
     }
@@ -143,7 +143,7 @@ async fn clear(
         clear_pool(app).await?;
     }
     save(app).await?;
-    Ok(images::no_content())
+    Ok(responses::no_content())
 }
 
 /// `PUT /v2/cache/{id}`
@@ -161,7 +161,7 @@ async fn drop_image(
 ) -> Result<Response, ApiError> {
     let id = known(app, context, id).await?;
     forget(app, vec![id]).await?;
-    Ok(images::no_content())
+    Ok(responses::no_content())
 }
 
 /// `PUT /v2/cache/pins/{id}`: queues the image for fetching and protects it from eviction.
@@ -192,7 +192,7 @@ async fn unpin(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Respo
     app.data.cached.pin(id, false);
     apply_pins(app).await?;
     save(app).await?;
-    Ok(images::no_content())
+    Ok(responses::no_content())
 }
 
 /// `GET /v2/cache/nodes/{id}`: lists the URLs of the nodes that have the image fully cached.
@@ -204,7 +204,10 @@ async fn nodes(
 ) -> Result<Response, ApiError> {
     let app = &api.app;
     check(app, context, "list_cached_nodes")?;
-    let image = images::find(app, context, id).await?.id.to_string();
+    let image = authorize::find_current(app, context, id)
+        .await?
+        .id
+        .to_string();
     let own = contents::of_this(app).await?.cached_images;
     let here = own.iter().any(|entry| entry.image_id == image);
     let mut nodes: Vec<String> = Vec::new();
@@ -234,7 +237,7 @@ async fn clean(app: &Arc<ApiState>, context: &Context) -> Result<Response, ApiEr
 /// the cache never exceeds.
 fn prune(app: &ApiState, context: &Context) -> Result<Response, ApiError> {
     check(app, context, "cache_prune")?;
-    Ok(images::json(
+    Ok(responses::json(
         "{\"total_files_pruned\":0,\"total_bytes_pruned\":0}",
     ))
 }
@@ -259,7 +262,7 @@ fn offered(app: &ApiState, context: &Context, rule: &str) -> Result<(), ApiError
 /// Looks up an active image that the caller is allowed to cache.
 async fn to_cache(app: &ApiState, context: &Context, id: &str) -> Result<Arc<Image>, ApiError> {
     offered(app, context, "cache_image")?;
-    let image = images::find(app, context, id).await?;
+    let image = authorize::find_current(app, context, id).await?;
     authorize::check(&app.policy, "cache_image", context, &image)?;
     check_active(&image)?;
     Ok(image)
@@ -299,9 +302,9 @@ async fn enqueue(app: &Arc<ApiState>, image: &Image) -> Result<(), ApiError> {
 async fn forget(app: &Arc<ApiState>, images: Vec<ImageId>) -> Result<(), ApiError> {
     drop(app.registry.read().await?);
     let turn = Arc::clone(&app.data.cached.surveys).acquire_owned();
-    let one = images::turn(app, turn).await?;
+    let one = concurrency::turn(app, turn).await?;
     let working = Arc::clone(app);
-    let dropped = images::blocking(move || {
+    let dropped = concurrency::blocking(move || {
         let _one = one;
         cached::forget(&working, &images)
     });
@@ -314,7 +317,7 @@ async fn clear_pool(app: &Arc<ApiState>) -> Result<(), ApiError> {
     app.data.cached.clear();
     apply_pins(app).await?;
     let working = Arc::clone(app);
-    let bytes = images::blocking(move || working.cache.clear()).await?;
+    let bytes = concurrency::blocking(move || working.cache.clear()).await?;
     tracing::info!(bytes, "the cache was cleared");
     Ok(())
 }
@@ -323,13 +326,13 @@ async fn apply_pins(app: &Arc<ApiState>) -> Result<(), ApiError> {
     let known = app.data.cached.pins();
     let view = app.registry.read().await?;
     let app = Arc::clone(app);
-    Ok(images::blocking(move || cached::apply_pins(&app, &view, &known)).await??)
+    Ok(concurrency::blocking(move || cached::apply_pins(&app, &view, &known)).await??)
 }
 
 /// Persists the cache's state. A change must be saved before its response is sent.
 async fn save(app: &Arc<ApiState>) -> Result<(), ApiError> {
     let app = Arc::clone(app);
-    let saved = images::blocking(move || app.data.cached.save()).await?;
+    let saved = concurrency::blocking(move || app.data.cached.save()).await?;
     saved.map_err(|cause| {
         tracing::warn!(cause, "what is known of cached images was not written");
         ApiError::unavailable("The change could not be written to disk.")

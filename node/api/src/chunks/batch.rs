@@ -19,7 +19,7 @@ use http::{HeaderValue, header, request::Parts};
 use http_body_util::BodyExt as _;
 
 use super::{Edges, downloadable};
-use crate::{image_data, images, state::ApiState};
+use crate::{image_data, responses, state::ApiState};
 
 const CHUNK: u64 = CHUNK_SIZE as u64;
 
@@ -31,7 +31,7 @@ pub(crate) async fn batch(
     request: &Parts,
 ) -> Result<Response, ApiError> {
     let Some(image) = downloadable(app, context, id).await? else {
-        return Ok(images::no_content());
+        return Ok(responses::no_content());
     };
     let slot = image_data::download_slot(app, context)?;
     let known = app.data.manifests.of(&image, app).await?;

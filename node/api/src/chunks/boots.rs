@@ -15,7 +15,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{Edges, downloadable};
-use crate::{body, images, state::ApiState};
+use crate::{body, concurrency, responses, state::ApiState};
 
 #[derive(Deserialize)]
 struct Report {
@@ -53,7 +53,7 @@ pub(crate) async fn add(
     let Report { chunks } = serde_json::from_value(report).map_err(|_| no_boot())?;
     // The lock is per node, so one of two concurrent reports to different nodes may be lost. That is acceptable for a
     // hint.
-    let _turn = images::turn(app, edges.adding_boot.lock()).await?;
+    let _turn = concurrency::turn(app, edges.adding_boot.lock()).await?;
     let before = KeptBoots::of(&app.registry.read_local(), image.id)?;
     let mut kept = before.clone();
     if !kept.add(context.project_id.as_deref(), chunks, count) {
@@ -71,5 +71,5 @@ fn chunk_count(image: &Image) -> u32 {
 }
 
 fn shown(kept: &KeptBoots, count: u32) -> Response {
-    images::json(json!(kept.set(count)).to_string())
+    responses::json(json!(kept.set(count)).to_string())
 }

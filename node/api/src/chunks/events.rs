@@ -29,7 +29,7 @@ use tokio::{
 };
 
 use super::{Edges, tickets::Issuer};
-use crate::{image_data::closing, images, state::ApiState};
+use crate::{concurrency, responses::closing, state::ApiState};
 
 const BODY_BYTES: usize = 256 << 10;
 
@@ -180,7 +180,7 @@ impl Watch {
             return Ok(String::new());
         }
         let mut tickets = std::mem::take(&mut self.tickets);
-        let sorted = images::blocking(move || {
+        let sorted = concurrency::blocking(move || {
             let old = tickets.extract_if(.., |(id, ticket)| !look.is_current(*id, *ticket));
             let lines: String = old.map(|(id, _)| format!("{id}\n")).collect();
             *last = Some(look);

@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use self::events::LastLook;
 use crate::{
     image_data::{self, Target},
-    images,
+    responses,
     state::ApiState,
 };
 
@@ -82,11 +82,11 @@ pub(crate) async fn manifest(
     let waits = !query.is_some_and(|query| query.split('&').any(|pair| pair == "wait=false"));
     let image = downloadable(app, context, id).await?;
     let Some(image) = image.filter(|image| waits || image.manifest.is_some()) else {
-        return Ok(images::no_content());
+        return Ok(responses::no_content());
     };
     let _slot = image_data::download_slot(app, context)?;
     let known = app.data.manifests.of(&image, app).await?;
-    let mut response = images::large(app.memory.room(), known.manifest.encode().1)?;
+    let mut response = responses::large(app.memory.room(), known.manifest.encode().1)?;
     let headers = response.headers_mut();
     let media = HeaderValue::from_static("application/octet-stream");
     headers.insert(header::CONTENT_TYPE, media);
@@ -118,7 +118,7 @@ pub(crate) async fn delta(
     let (data, mut refusal) = expansion.into_body();
     let taken = image_data::take(app, id, accepted, data, expects_continue).await;
     // The upload only knows that its body failed, so prefer the expansion's more specific error.
-    taken.map_err(|error| refusal.try_recv().map_or(error, image_data::closing))
+    taken.map_err(|error| refusal.try_recv().map_or(error, responses::closing))
 }
 
 /// Looks up an image and checks that the caller may download it. Returns `None` if it has no data.

@@ -16,7 +16,7 @@ use super::{
     answer_json, answer_record, bodies, bounds, check, created, expected, find, list::Listing,
     refused, render, says_yes, with_etag,
 };
-use crate::{images, state::ApiState};
+use crate::{responses, state::ApiState};
 
 /// The name used in error messages and the policy rules for one kind of definition.
 struct Words {
@@ -286,7 +286,7 @@ pub(super) async fn remove(
     };
     let removed = app.registry.change_metadefs(command).await;
     removed.map_err(|error| of_change(error, &namespace, kind, item))?;
-    Ok(images::no_content())
+    Ok(responses::no_content())
 }
 
 /// `DELETE .../{part}`
@@ -307,7 +307,7 @@ pub(super) async fn clear(
     };
     let cleared = app.registry.change_metadefs(command).await;
     cleared.map_err(|error| refused(error, name))?;
-    Ok(images::no_content())
+    Ok(responses::no_content())
 }
 
 /// Proposes a change to one definition and responds with the resulting definition.

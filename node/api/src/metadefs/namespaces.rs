@@ -20,7 +20,7 @@ use super::{
     answer_json, answer_record, bodies, bounds, check, created, expected, find, list::Listing,
     no_namespace, refused, render, with_etag,
 };
-use crate::{images, state::ApiState};
+use crate::{responses, state::ApiState};
 
 /// `GET /v2/metadefs/namespaces`
 pub(super) async fn list(
@@ -241,7 +241,7 @@ pub(super) async fn delete(
     };
     let deleted = app.registry.change_metadefs(command).await;
     deleted.map_err(|error| refused(error, name))?;
-    Ok(images::no_content())
+    Ok(responses::no_content())
 }
 
 fn exists(name: &str) -> ApiError {

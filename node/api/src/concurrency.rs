@@ -1,0 +1,54 @@
+//! Lets a handler wait for a lock or permit within a time limit, and run blocking work off the async threads.
+
+use glimpse_http::error::ApiError;
+use glimpse_registry::image::ImageId;
+use tokio::{sync::Mutex, time::timeout};
+
+use crate::state::ApiState;
+
+/// Number of retry locks, which are shared among images by ID. Few images are contended at once, so collisions are
+/// rare, and a lock costs only a few bytes.
+const QUEUES: usize = 64;
+
+/// Locks that serialize the retries of updates after a version conflict, so that many clients changing one image
+/// through this node succeed in turn instead of conflicting repeatedly.
+pub(crate) struct Turns([Mutex<()>; QUEUES]);
+
+impl Turns {
+    pub(crate) fn new() -> Self {
+        Self(std::array::from_fn(|_| Mutex::new(())))
+    }
+
+    pub(crate) fn queue(&self, id: ImageId) -> &Mutex<()> {
+        let Self([first, ..]) = self;
+        let [.., last] = id.0;
+        self.0.get(usize::from(last) % QUEUES).unwrap_or(first)
+    }
+}
+
+/// Waits for a lock or permit, or fails with 503 after `limits.turn_timeout`.
+pub(crate) async fn turn<T>(
+    app: &ApiState,
+    waiting: impl Future<Output = T>,
+) -> Result<T, ApiError> {
+    match timeout(app.config.limits.turn_timeout, waiting).await {
+        Ok(turn) => Ok(turn),
+        Err(_) => {
+            app.metrics.http_refused_turns.inc();
+            Err(ApiError::busy("requests of this kind"))
+        }
+    }
+}
+
+/// Runs `work` on the blocking thread pool. A panic in it is propagated to the request handler.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, ApiError> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(done) => Ok(done),
+        Err(broken) => match broken.try_into_panic() {
+            Ok(panic) => std::panic::resume_unwind(panic),
+            Err(_) => Err(ApiError::unavailable("The node is stopping.")),
+        },
+    }
+}
