@@ -30,7 +30,6 @@ use crate::{
     concurrency::{Turns, blocking, turn},
     create_rate::CreateRate,
     image_view, info,
-    layers::Api,
     memory::Room,
     namer::Namer,
     new_image,
@@ -39,6 +38,7 @@ use crate::{
     precondition::{self, Read},
     protection,
     responses::{large, no_content},
+    service::Api,
     stage_host, staleness,
     state::ApiState,
 };

@@ -4,13 +4,9 @@
 use std::{borrow::Cow, panic::AssertUnwindSafe, sync::Arc};
 
 use axum::{body::Body, response::Response};
-use bytes::Bytes;
 use futures_util::FutureExt as _;
 use glimpse_auth::Call;
-use glimpse_host::{
-    metrics::Metrics,
-    telemetry::{self, AccessLog},
-};
+use glimpse_host::metrics::Metrics;
 use glimpse_http::{
     access::Line,
     cors,
@@ -20,161 +16,16 @@ use glimpse_http::{
     serve::{Client, Service},
 };
 use glimpse_protocol::chunk_use::ChunkUse;
-use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
+use http::{HeaderValue, Method, Request, StatusCode, header};
 use percent_encoding::percent_decode_str;
-use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
 
 use crate::{
-    caller,
-    chunks::Edges,
-    concurrency::Turns,
-    gzip, healthcheck, openapi,
+    caller, gzip, healthcheck, openapi,
     resource::Resource,
     responses, resumable, router,
-    schemas::Schemas,
-    state::ApiState,
+    service::Api,
     versions::{self, Asked, Offer},
 };
-
-/// A node's Image API service.
-pub struct Api {
-    /// The node's shared state.
-    pub(crate) app: Arc<ApiState>,
-    /// The schema documents.
-    pub(crate) schemas: Schemas,
-    /// The OpenAPI document.
-    description: Bytes,
-    /// Serializes the retries of conflicting image updates.
-    pub(crate) turns: Turns,
-    /// Limits how many expensive list pages are built at once.
-    pub(crate) pages: Arc<Semaphore>,
-    /// State of the endpoints that edges use.
-    pub(crate) edges: Arc<Edges>,
-    /// The access log.
-    log: &'static AccessLog,
-}
-
-impl Api {
-    /// Creates the API service for a node.
-    pub fn from_state(app: Arc<ApiState>) -> Self {
-        let schemas = Schemas::new(&app.config.image_format);
-        let turns = Turns::new();
-        let pages = app.config.limits.concurrent_pages;
-        let description = openapi::document(&app.config, &schemas);
-        Self {
-            edges: Arc::new(Edges::new(&app.config.api.events)),
-            app,
-            schemas,
-            description,
-            turns,
-            pages: Arc::new(Semaphore::new(pages.min(Semaphore::MAX_PERMITS))),
-            log: telemetry::access_log(),
-        }
-    }
-
-    /// Returns the token to cancel at shutdown. Cancelling it ends streaming responses that would otherwise stay open.
-    pub fn stopping(&self) -> CancellationToken {
-        self.edges.stopping.clone()
-    }
-
-    /// Returns the base URL for absolute links, without a trailing slash. It is `api.public_endpoint` if set, and
-    /// otherwise derived from the request headers. `framing` has already rejected an invalid `Host`.
-    pub(crate) fn base(&self, headers: &HeaderMap) -> String {
-        let api = &self.app.config.api;
-        if !api.public_endpoint.is_empty() {
-            return api.public_endpoint.trim_end_matches('/').to_owned();
-        }
-        let forwarded = if api.enable_proxy_headers_parsing {
-            Forwarded::of(headers)
-        } else {
-            Forwarded::default()
-        };
-        let host = forwarded
-            .host
-            .or_else(|| text(headers, "host"))
-            .unwrap_or(&api.listen);
-        let spoken = match api.tls.files() {
-            Some(_) => "https",
-            None => "http",
-        };
-        let scheme = forwarded.scheme.unwrap_or(spoken);
-        let prefix = forwarded.prefix.unwrap_or_default();
-        format!("{scheme}://{host}{prefix}")
-    }
-
-    /// Returns the base URL of this particular node, bypassing any load balancer in front of the cluster.
-    pub(crate) fn own_base(&self, headers: &HeaderMap) -> String {
-        let config = &self.app.config;
-        if self.app.cluster.is_none() {
-            return self.base(headers);
-        }
-        let scheme = match config.api.tls.files() {
-            Some(_) => "https",
-            None => "http",
-        };
-        let (host, port) = config.api.listen.rsplit_once(':').unwrap_or_default();
-        let is_any = matches!(host, "0.0.0.0" | "[::]");
-        let advertised = config.cluster.advertised().rsplit_once(':');
-        let host = advertised.filter(|_| is_any).map_or(host, |(host, _)| host);
-        format!("{scheme}://{host}:{port}")
-    }
-}
-
-/// The original scheme, host and path prefix as reported by a proxy, like oslo.middleware's `HTTPProxyToWSGI`. These
-/// values are used to build links, so invalid ones are ignored.
-#[derive(Debug, Default, PartialEq)]
-struct Forwarded<'a> {
-    scheme: Option<&'static str>,
-    host: Option<&'a str>,
-    /// The path prefix, with a leading slash and no trailing slash.
-    prefix: Option<&'a str>,
-}
-
-impl<'a> Forwarded<'a> {
-    /// Reads the first element of `Forwarded`, falling back to `X-Forwarded-Proto` and `X-Forwarded-Host` if that
-    /// header is absent. `X-Forwarded-Prefix` applies in both cases.
-    fn of(headers: &'a HeaderMap) -> Self {
-        let (proto, host) = match text(headers, "forwarded") {
-            Some(all) => {
-                let (mut proto, mut host) = (None, None);
-                for pair in all.split(',').next().unwrap_or_default().split(';') {
-                    let (name, value) = pair.split_once('=').unwrap_or_default();
-                    // A host with a port must be quoted (RFC 7239 4).
-                    let value = value.trim().trim_matches('"');
-                    match name.trim() {
-                        name if name.eq_ignore_ascii_case("proto") => proto = Some(value),
-                        name if name.eq_ignore_ascii_case("host") => host = Some(value),
-                        _ => {}
-                    }
-                }
-                (proto, host)
-            }
-            None => (
-                text(headers, "x-forwarded-proto"),
-                text(headers, "x-forwarded-host"),
-            ),
-        };
-        let of_a_path = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~%".contains(&byte);
-        Self {
-            scheme: proto.and_then(|proto| {
-                ["http", "https"]
-                    .into_iter()
-                    .find(|scheme| proto.eq_ignore_ascii_case(scheme))
-            }),
-            host: host.filter(|host| !host.is_empty() && framing::is_authority(host.as_bytes())),
-            prefix: text(headers, "x-forwarded-prefix")
-                .filter(|path| path.starts_with('/') && path.bytes().all(of_a_path))
-                .map(|path| path.trim_end_matches('/')),
-        }
-    }
-}
-
-/// Returns a header's value if it is non-empty text.
-fn text<'a>(headers: &'a HeaderMap, name: &'static str) -> Option<&'a str> {
-    let value = headers.get(name)?.to_str().ok()?;
-    (!value.is_empty()).then_some(value)
-}
 
 impl Service for Api {
     async fn answer(&self, request: Request<Body>) -> Response {
@@ -382,46 +233,6 @@ mod tests {
 
     fn adopt(text: &'static str) -> Result<HeaderValue, u16> {
         adopted(Some(&HeaderValue::from_static(text)), 64).map_err(|error| error.status.as_u16())
-    }
-
-    #[test]
-    fn what_a_proxy_forwards_is_taken_only_if_a_link_can_be_made_of_it() {
-        let of = |sent: &[(&'static str, &'static str)]| {
-            let mut headers = HeaderMap::new();
-            for (name, value) in sent {
-                headers.append(*name, HeaderValue::from_static(value));
-            }
-            let found = Forwarded::of(&headers);
-            (
-                found.scheme,
-                found.host.map(str::to_owned),
-                found.prefix.map(str::to_owned),
-            )
-        };
-        let host = |name: &str| Some(name.to_owned());
-        let (one, two) = (
-            "for=192.0.2.1;Proto=HTTPS;host=\"a:8\", host=b",
-            "proto=http",
-        );
-        assert_eq!(
-            of(&[("forwarded", one), ("x-forwarded-prefix", "/p/")]),
-            (Some("https"), host("a:8"), host("/p"))
-        );
-        // The two header styles are never mixed: `Forwarded` takes precedence.
-        let old = [("x-forwarded-proto", "https"), ("x-forwarded-host", "c")];
-        assert_eq!(of(&old), (Some("https"), host("c"), None));
-        assert_eq!(
-            of(&[("forwarded", two), old[0], old[1]]),
-            (Some("http"), None, None)
-        );
-        for bad in ["evil/x", "x@evil", "a, b", "<evil>", ""] {
-            assert_eq!(
-                of(&[("x-forwarded-host", bad), ("x-forwarded-proto", bad)]),
-                (None, None, None)
-            );
-            assert_eq!(of(&[("x-forwarded-prefix", bad)]), (None, None, None));
-        }
-        assert_eq!(of(&[("forwarded", "host=\"a/b\";;=")]), (None, None, None));
     }
 
     #[test]

@@ -15,6 +15,7 @@ mod compat;
 mod concurrency;
 pub mod create_rate;
 mod deleted;
+mod forwarded;
 mod gzip;
 pub(crate) mod healthcheck;
 pub mod image_data;
@@ -40,6 +41,7 @@ mod resumable;
 mod router;
 mod schema_check;
 mod schemas;
+mod service;
 mod stage_host;
 mod staleness;
 pub mod state;
@@ -48,7 +50,7 @@ mod task_view;
 mod tasks;
 mod versions;
 
-pub use layers::Api as ImageApi;
+pub use service::Api as ImageApi;
 
 #[cfg(test)]
 mod operations;

@@ -31,10 +31,10 @@ use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use serde_json::Value;
 
 use crate::{
-    layers::Api,
     precondition::{self, Read},
     resource::Resource,
     responses,
+    service::Api,
     state::ApiState,
 };
 

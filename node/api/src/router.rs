@@ -10,8 +10,8 @@ use glimpse_http::error::ApiError;
 use http::{Method, Request, StatusCode};
 
 use crate::{
-    actions, body, cache, chunks, deleted, image_data, images, import, info, layers::Api,
-    locations, members, metadefs, resource::Resource, responses, resumable, tags, tasks,
+    actions, body, cache, chunks, deleted, image_data, images, import, info, locations, members,
+    metadefs, resource::Resource, responses, resumable, service::Api, tags, tasks,
 };
 
 /// Checks an authenticated request's resource, method and body, and passes the request to its handler.

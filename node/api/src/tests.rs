@@ -11,7 +11,7 @@ use http::{HeaderMap, Method, Request, StatusCode, header};
 use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 
-use super::layers::Api;
+use super::service::Api;
 use crate::state::ApiState;
 
 const V21: &str = "application/openstack-images-v2.1-json-patch";

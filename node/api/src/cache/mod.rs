@@ -28,7 +28,7 @@ use http::{HeaderMap, Method, StatusCode, request::Parts};
 use serde_json::json;
 
 use self::everywhere::Others;
-use crate::{authorize, concurrency, layers::Api, resource::Resource, responses, state::ApiState};
+use crate::{authorize, concurrency, resource::Resource, responses, service::Api, state::ApiState};
 
 /// The path requested from peers to build a cluster-wide listing.
 const LIST: &str = "/v2/cache?detail=true";

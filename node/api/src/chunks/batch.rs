@@ -18,7 +18,7 @@ use glimpse_protocol::{batch, chunk_use::ChunkUse};
 use http::{HeaderValue, header, request::Parts};
 use http_body_util::BodyExt as _;
 
-use super::{Edges, downloadable};
+use super::{downloadable, edges::Edges};
 use crate::{image_data, responses, state::ApiState};
 
 const CHUNK: u64 = CHUNK_SIZE as u64;

@@ -14,7 +14,7 @@ use http::Request;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{Edges, downloadable};
+use super::{downloadable, edges::Edges};
 use crate::{body, concurrency, responses, state::ApiState};
 
 #[derive(Deserialize)]

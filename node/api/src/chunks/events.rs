@@ -28,7 +28,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Edges, tickets::Issuer};
+use super::{edges::Edges, tickets::Issuer};
 use crate::{concurrency, responses::closing, state::ApiState};
 
 const BODY_BYTES: usize = 256 << 10;

@@ -6,24 +6,20 @@
 
 mod batch;
 pub(crate) mod boots;
+pub(crate) mod edges;
 mod events;
 mod expansion;
 pub(crate) mod tickets;
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use axum::{body::Body, response::Response};
 use glimpse_auth::Context;
-use glimpse_config::EventsConfig;
 use glimpse_data::stores::healing;
 use glimpse_http::error::ApiError;
-use glimpse_protocol::batch::Encoder;
 use glimpse_registry::{image::Image, status::Status};
 use http::{HeaderValue, Request, header};
-use tokio::sync::{Mutex, Semaphore};
-use tokio_util::sync::CancellationToken;
 
-use self::events::LastLook;
 use crate::{
     image_data::{self, Target},
     responses,
@@ -33,43 +29,6 @@ use crate::{
 pub(crate) use self::{batch::batch, events::events, expansion::Expansion};
 
 const SIZE: &str = "x-openstack-image-size";
-
-/// State shared by all requests from edges.
-pub(crate) struct Edges {
-    config: EventsConfig,
-    /// Cancelled at shutdown to end the event streams.
-    pub(crate) stopping: CancellationToken,
-    streams: Arc<Semaphore>,
-    /// The event streams' shared snapshot. It keeps the registry's tables alive, so it is held weakly and freed with
-    /// the last stream.
-    last_look: parking_lot::Mutex<Weak<LastLook>>,
-    encoder: Encoder,
-    adding_boot: Mutex<()>,
-    making_key: Mutex<()>,
-}
-
-impl Edges {
-    pub(crate) fn new(config: &EventsConfig) -> Self {
-        Self {
-            config: config.clone(),
-            stopping: CancellationToken::new(),
-            streams: Arc::new(Semaphore::new(
-                config.max_streams.min(Semaphore::MAX_PERMITS),
-            )),
-            last_look: parking_lot::Mutex::default(),
-            encoder: Encoder::default(),
-            adding_boot: Mutex::default(),
-            making_key: Mutex::default(),
-        }
-    }
-
-    fn last_look(&self) -> Arc<LastLook> {
-        let mut shared = self.last_look.lock();
-        let look = shared.upgrade().unwrap_or_default();
-        *shared = Arc::downgrade(&look);
-        look
-    }
-}
 
 /// `GET .../manifest`: returns the encoded manifest. The `ETag` is the manifest's digest, which is also the `ETag` of
 /// the image data.

@@ -10,7 +10,7 @@ use glimpse_protocol::tickets::HEADER;
 use glimpse_registry::{Registry, Result, View, image::ImageId};
 use http::{HeaderMap, HeaderValue};
 
-use super::Edges;
+use super::edges::Edges;
 use crate::state::ApiState;
 
 const KEY_NOTE: &str = "tickets/key";

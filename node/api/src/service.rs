@@ -1,0 +1,103 @@
+//! Defines [`Api`], which holds what is built once for all requests and computes the base URL of links. `layers`
+//! implements the handling of a request for it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use glimpse_host::telemetry::{self, AccessLog};
+use http::HeaderMap;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    chunks::edges::Edges,
+    concurrency::Turns,
+    forwarded::{Forwarded, text},
+    openapi,
+    schemas::Schemas,
+    state::ApiState,
+};
+
+/// A node's Image API service.
+pub struct Api {
+    /// The node's shared state.
+    pub(crate) app: Arc<ApiState>,
+    /// The schema documents.
+    pub(crate) schemas: Schemas,
+    /// The OpenAPI document.
+    pub(crate) description: Bytes,
+    /// Serializes the retries of conflicting image updates.
+    pub(crate) turns: Turns,
+    /// Limits how many expensive list pages are built at once.
+    pub(crate) pages: Arc<Semaphore>,
+    /// State of the endpoints that edges use.
+    pub(crate) edges: Arc<Edges>,
+    /// The access log.
+    pub(crate) log: &'static AccessLog,
+}
+
+impl Api {
+    /// Creates the API service for a node.
+    pub fn from_state(app: Arc<ApiState>) -> Self {
+        let schemas = Schemas::new(&app.config.image_format);
+        let turns = Turns::new();
+        let pages = app.config.limits.concurrent_pages;
+        let description = openapi::document(&app.config, &schemas);
+        Self {
+            edges: Arc::new(Edges::new(&app.config.api.events)),
+            app,
+            schemas,
+            description,
+            turns,
+            pages: Arc::new(Semaphore::new(pages.min(Semaphore::MAX_PERMITS))),
+            log: telemetry::access_log(),
+        }
+    }
+
+    /// Returns the token to cancel at shutdown. Cancelling it ends streaming responses that would otherwise stay open.
+    pub fn stopping(&self) -> CancellationToken {
+        self.edges.stopping.clone()
+    }
+
+    /// Returns the base URL for absolute links, without a trailing slash. It is `api.public_endpoint` if set, and
+    /// otherwise derived from the request headers. `framing` has already rejected an invalid `Host`.
+    pub(crate) fn base(&self, headers: &HeaderMap) -> String {
+        let api = &self.app.config.api;
+        if !api.public_endpoint.is_empty() {
+            return api.public_endpoint.trim_end_matches('/').to_owned();
+        }
+        let forwarded = if api.enable_proxy_headers_parsing {
+            Forwarded::of(headers)
+        } else {
+            Forwarded::default()
+        };
+        let host = forwarded
+            .host
+            .or_else(|| text(headers, "host"))
+            .unwrap_or(&api.listen);
+        let spoken = match api.tls.files() {
+            Some(_) => "https",
+            None => "http",
+        };
+        let scheme = forwarded.scheme.unwrap_or(spoken);
+        let prefix = forwarded.prefix.unwrap_or_default();
+        format!("{scheme}://{host}{prefix}")
+    }
+
+    /// Returns the base URL of this particular node, bypassing any load balancer in front of the cluster.
+    pub(crate) fn own_base(&self, headers: &HeaderMap) -> String {
+        let config = &self.app.config;
+        if self.app.cluster.is_none() {
+            return self.base(headers);
+        }
+        let scheme = match config.api.tls.files() {
+            Some(_) => "https",
+            None => "http",
+        };
+        let (host, port) = config.api.listen.rsplit_once(':').unwrap_or_default();
+        let is_any = matches!(host, "0.0.0.0" | "[::]");
+        let advertised = config.cluster.advertised().rsplit_once(':');
+        let host = advertised.filter(|_| is_any).map_or(host, |(host, _)| host);
+        format!("{scheme}://{host}:{port}")
+    }
+}
