@@ -1,7 +1,7 @@
 //! Handlers for `PUT`, `GET` and `HEAD /v2/images/{id}/file`, and for staging. They parse and authorize the request,
-//! leave the transfer to the `data` module, and build the response.
+//! leave the transfer to `glimpse_data`, and build the response.
 
-use std::{ops::Range, sync::Arc};
+use std::sync::Arc;
 
 use axum::{
     body::Body,
@@ -12,21 +12,14 @@ use glimpse_auth::{
     signatures::{self, Signature},
 };
 use glimpse_data::{
-    download::{ChunkBody, locations::Locations, straight::StraightBody},
-    manifests::reading::Names,
-    stores::{
-        healing,
-        named::NamedStore,
-        places::{Class, Reader},
-        projects::entrust,
-    },
+    download::open::DownloadOptions,
+    stores::{healing, named::NamedStore, projects::entrust},
     upload::{self, Job, pipeline::Broken},
 };
 use glimpse_http::{
     conditional,
     delivery::Delivery,
     error::ApiError,
-    range::Wanted,
     serve::Client,
     slots::{Slot, Taken},
 };
@@ -48,9 +41,6 @@ use crate::{
     staleness,
     state::ApiState,
 };
-
-/// Range requests up to this many bytes are treated as latency-sensitive reads. Larger ones are treated as bulk copies.
-pub(crate) const SMALL_PART: u64 = 8 << 20;
 
 /// `PUT /v2/images/{id}/file`
 pub async fn upload(
@@ -230,13 +220,67 @@ pub async fn download(
     // The router has already rejected requests with a body.
     let (request, _) = request.into_parts();
     let prefer = preferred_stores(request.uri.query().unwrap_or_default());
+    let (image, age, ticket) =
+        authorize_download(app, context, id, &request.headers, &prefer).await?;
+
+    let options = DownloadOptions {
+        context,
+        client: request.extensions.get::<Client>().map(Client::address),
+        prefer: &prefer,
+        is_plain_get: request.method == Method::GET && conditional::is_plain(&request.headers),
+    };
+    let Some(download) = app.open_download(&image, options).await? else {
+        return Ok(age.told(StatusCode::NO_CONTENT.into_response()));
+    };
+
+    let delivery = Delivery {
+        length: download.length(),
+        etag: download.etag(),
+        checksum: image.checksum.as_deref(),
+    };
+    let mut response = match delivery.wanted(&request)? {
+        None => delivery.not_modified(),
+        Some(wanted) => {
+            let range = download.select(&wanted);
+            let had = match context.read_only {
+                true => None,
+                false => cache_status::of(app, &range.names, &range.bytes, &range.locations),
+            };
+            let chunks = request.extensions.get::<Arc<ChunkUse>>();
+            let body = match request.method == Method::HEAD {
+                true => Body::empty(),
+                false => range.body(chunks.cloned().unwrap_or_default()).await?,
+            };
+            let mut response = delivery.answer(&wanted, body);
+            let had = had.map(|had| (header::HeaderName::from_static("cache-status"), had));
+            response.headers_mut().extend(had);
+            response
+        }
+    };
+    if let Some(ticket) = ticket {
+        response
+            .headers_mut()
+            .insert(glimpse_protocol::tickets::HEADER, ticket);
+    }
+    Ok(age.told(response))
+}
+
+/// Runs the checks that precede a download. Their order matters, because it decides which error the client sees.
+/// Returns the image with its locations repaired, the age of that record, and a ticket if an edge asked for one.
+async fn authorize_download(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+    headers: &HeaderMap,
+    prefer: &[String],
+) -> Result<(Arc<Image>, staleness::Age, Option<HeaderValue>), ApiError> {
     let rules: &[&str] = match prefer.is_empty() {
         true => &["download_image"],
         false => &["download_image", "download_from_store"],
     };
-    let (view, age) = staleness::read(app, &request.headers).await?;
+    let (view, age) = staleness::read(app, headers).await?;
     let image = authorize::find(&view, context, id)?;
-    let issuer = tickets::is_asked(app, &request.headers).then(|| Issuer::new(app, view));
+    let issuer = tickets::is_asked(app, headers).then(|| Issuer::new(app, view));
     check(app, context, &image, rules)?;
     let ticket = match issuer {
         Some(issuer) => issuer?.header(image.id)?,
@@ -251,32 +295,7 @@ pub async fn download(
         ));
     }
     note_rejected(app, context, &image)?;
-    // A location left on a queued image points to data that was rejected.
-    if image.locations.is_empty() || image.status == Status::Queued {
-        return Ok(age.told(StatusCode::NO_CONTENT.into_response()));
-    }
-    // HEAD needs a permit too, because it may also wait while a lost manifest is rebuilt from the full data.
-    let slot = download_slot(app, context)?;
-    // Only a plain GET can start without a manifest. Range requests and responses that depend on the `ETag` must wait
-    // for one.
-    let manifests = &app.data.manifests;
-    let names = match request.method == Method::GET && conditional::is_plain(&request.headers) {
-        true => manifests.along(&image, app).await,
-        false => manifests.of(&image, app).await.map(Names::Known),
-    };
-    let names = names.inspect_err(|error| {
-        app.metrics.refuse_download("manifest");
-        if app.data.said.first(image.id, "no manifest") {
-            tracing::error!(image.id = %image.id, %error, "no manifest");
-        }
-    })?;
-    let mut response = answer(app, context, &image, names, &prefer, &request, slot).await?;
-    if let Some(ticket) = ticket {
-        response
-            .headers_mut()
-            .insert(glimpse_protocol::tickets::HEADER, ticket);
-    }
-    Ok(age.told(response))
+    Ok((image, age, ticket))
 }
 
 /// Fails with 403 if the image is deactivated and the caller is not an admin.
@@ -288,19 +307,6 @@ pub(crate) fn check_not_withheld(context: &Context, image: &Image) -> Result<(),
         ));
     }
     Ok(())
-}
-
-/// Takes a download permit, or fails with 503 if the node or the project is at its limit.
-pub(crate) fn download_slot(app: &ApiState, context: &Context) -> Result<Slot, ApiError> {
-    app.download_slots
-        .take(context.project_id.as_deref())
-        .map_err(|taken| {
-            app.metrics.refuse_download("slots");
-            ApiError::busy(match taken {
-                Taken::Node => "downloads",
-                Taken::Project => "downloads of the project",
-            })
-        })
 }
 
 /// Logs a download by a member project that has rejected the image. Such downloads are allowed, as in Glance.
@@ -316,95 +322,6 @@ fn note_rejected(app: &ApiState, context: &Context, image: &Image) -> Result<(),
         tracing::info!(image.id = %image.id, project.id = project, "a member downloads an image that it has rejected");
     }
     Ok(())
-}
-
-/// Builds the response to an authorized download, honouring its conditional and range headers.
-async fn answer(
-    app: &Arc<ApiState>,
-    context: &Context,
-    image: &Image,
-    names: Names,
-    prefer: &[String],
-    request: &http::request::Parts,
-    slot: Slot,
-) -> Result<Response, ApiError> {
-    let delivery = Delivery {
-        length: names.length(),
-        etag: names.etag(),
-        checksum: image.checksum.as_deref(),
-    };
-    let Some(wanted) = delivery.wanted(request)? else {
-        return Ok(delivery.not_modified());
-    };
-    let part = wanted.bytes(delivery.length);
-    let reader = Reader {
-        class: match wanted {
-            Wanted::Part(_) if part.end - part.start <= SMALL_PART => Class::Part,
-            Wanted::Part(_) | Wanted::Whole => Class::Whole,
-        },
-        project: context.project_id.as_deref().map(Arc::from),
-        client: request.extensions.get::<Client>().map(Client::address),
-    };
-    let locations = Locations::of(image, &app.stores, prefer).wanted_by(reader);
-    let locations = Arc::new(locations);
-    let had = match context.read_only {
-        true => None,
-        false => cache_status::of(app, &names, &part, &locations),
-    };
-    let chunks = request.extensions.get::<Arc<ChunkUse>>();
-    let chunks = chunks.cloned().unwrap_or_default();
-    let body = if request.method == Method::HEAD {
-        Body::empty()
-    } else if let Some(body) = straight(app, &locations, &part, &chunks).await {
-        Body::new(body.holding(slot))
-    } else {
-        let mut body = ChunkBody::from_plane(
-            Arc::clone(app),
-            names,
-            locations,
-            chunks,
-            part.clone(),
-            slot,
-        );
-        if let Wanted::Part(_) = wanted {
-            body = body.of_part();
-        }
-        body.first()
-            .await
-            .map_err(|error| unreadable(app, &error))?;
-        Body::new(body)
-    };
-    let mut response = delivery.answer(&wanted, body);
-    let had = had.map(|had| (header::HeaderName::from_static("cache-status"), had));
-    response.headers_mut().extend(had);
-    Ok(response)
-}
-
-/// Counts a download whose first chunk cannot be read and returns its 503 error.
-pub(crate) fn unreadable(app: &ApiState, error: &glimpse_cache::Error) -> ApiError {
-    let no_room = *error == glimpse_cache::Error::NoRoom;
-    app.metrics
-        .refuse_download(if no_room { "cache" } else { "unreadable" });
-    ApiError::unavailable(format!("the image data cannot be read now: {error}"))
-}
-
-/// Starts streaming a range directly from a trusted store. Returns `None` if the first location is not trusted or the
-/// read fails, so that the caller can try other locations.
-async fn straight(
-    app: &Arc<ApiState>,
-    locations: &Locations,
-    part: &Range<u64>,
-    chunks: &Arc<ChunkUse>,
-) -> Option<StraightBody> {
-    let (place, image) = (locations.trusted()?, locations.image());
-    let (ours, chunks) = (Arc::clone(&app.plane), Arc::clone(chunks));
-    let body = StraightBody::open(ours, image, place, part.clone(), chunks).await;
-    let told = body.inspect_err(|error| {
-        if app.data.said.first(image, "reading failed") {
-            tracing::warn!(image.id = %image, store = place.name, %error, "a trusted store does not give an image");
-        }
-    });
-    told.ok()
 }
 
 /// Looks up an image and checks that the caller passes every policy rule in `rules`.

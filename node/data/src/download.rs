@@ -8,6 +8,7 @@ pub(crate) mod ahead;
 pub(crate) mod borrow;
 pub(crate) mod gather;
 pub mod locations;
+pub mod open;
 pub(crate) mod outages;
 pub(crate) mod ranges;
 pub mod recents;

@@ -9,7 +9,11 @@ use futures_util::{TryStreamExt as _, stream};
 use glimpse_auth::Context;
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_data::{
-    download::{ChunkBody, locations::Locations},
+    download::{
+        ChunkBody,
+        locations::Locations,
+        open::{SMALL_PART, download_slot, unreadable},
+    },
     manifests::reading::Names,
     stores::places::{Class, Reader},
 };
@@ -19,7 +23,7 @@ use http::{HeaderValue, header, request::Parts};
 use http_body_util::BodyExt as _;
 
 use super::{downloadable, edges::Edges};
-use crate::{image_data, responses, state::ApiState};
+use crate::{responses, state::ApiState};
 
 const CHUNK: u64 = CHUNK_SIZE as u64;
 
@@ -33,7 +37,7 @@ pub(crate) async fn batch(
     let Some(image) = downloadable(app, context, id).await? else {
         return Ok(responses::no_content());
     };
-    let slot = image_data::download_slot(app, context)?;
+    let slot = download_slot(app, context)?;
     let known = app.data.manifests.of(&image, app).await?;
     let (count, length) = (known.manifest.chunk_count(), known.manifest.length());
     let indexes = batch::indexes(request.uri.query(), count).ok_or_else(|| {
@@ -41,7 +45,7 @@ pub(crate) async fn batch(
         ApiError::bad_request(format!("at must be 1 to {most} indexes below {count}"))
     })?;
     let reader = Reader {
-        class: match indexes.len() as u64 * CHUNK <= image_data::SMALL_PART {
+        class: match indexes.len() as u64 * CHUNK <= SMALL_PART {
             true => Class::Part,
             false => Class::Whole,
         },
@@ -56,7 +60,7 @@ pub(crate) async fn batch(
     let (ours, names) = (Arc::clone(&app.plane), Names::Known(known));
     let mut data = ChunkBody::from_plane(ours, names, locations, used, run.clone(), slot).of_part();
     let begun = data.first().await;
-    begun.map_err(|error| image_data::unreadable(app, &error))?;
+    begun.map_err(|error| unreadable(app, &error))?;
     let frames = Frames {
         edges: Arc::clone(edges),
         data,

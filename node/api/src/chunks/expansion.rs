@@ -9,7 +9,7 @@ use futures_util::stream;
 use glimpse_auth::Context;
 use glimpse_cache::{CHUNK_SIZE, Cache, ChunkName, ChunkRef};
 use glimpse_data::{
-    download::{ChunkBody, locations::Locations},
+    download::{ChunkBody, locations::Locations, open::download_slot},
     manifests::{Known, reading::Names},
     stores::{
         places::{Class, Reader},
@@ -25,7 +25,7 @@ use http_body_util::BodyExt as _;
 use tokio::sync::oneshot;
 
 use super::downloadable;
-use crate::{image_data::download_slot, state::ApiState};
+use crate::state::ApiState;
 
 pub(crate) struct Expansion {
     app: Arc<ApiState>,

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use axum::{body::Body, response::Response};
 use glimpse_auth::Context;
-use glimpse_data::stores::healing;
+use glimpse_data::{download::open::download_slot, stores::healing};
 use glimpse_http::error::ApiError;
 use glimpse_registry::{image::Image, status::Status};
 use http::{HeaderValue, Request, header};
@@ -43,7 +43,7 @@ pub(crate) async fn manifest(
     let Some(image) = image.filter(|image| waits || image.manifest.is_some()) else {
         return Ok(responses::no_content());
     };
-    let _slot = image_data::download_slot(app, context)?;
+    let _slot = download_slot(app, context)?;
     let known = app.data.manifests.of(&image, app).await?;
     let mut response = responses::large(app.memory.room(), known.manifest.encode().1)?;
     let headers = response.headers_mut();

@@ -1,0 +1,200 @@
+//! The entry point for downloads. [`Services::open_download`] takes a permit and finds the manifest. The caller then
+//! evaluates the request's conditions and range, and asks the [`Download`] for a body. Authorization is the caller's job.
+
+use std::{net::IpAddr, ops::Range, sync::Arc};
+
+use axum::body::Body;
+use glimpse_auth::Context;
+use glimpse_http::{
+    error::ApiError,
+    range::Wanted,
+    slots::{Slot, Taken},
+};
+use glimpse_protocol::chunk_use::ChunkUse;
+use glimpse_registry::{image::Image, status::Status};
+use http::HeaderValue;
+
+use super::{ChunkBody, locations::Locations, straight::StraightBody};
+use crate::{
+    manifests::reading::Names,
+    services::Services,
+    stores::places::{Class, Reader},
+};
+
+/// Range requests up to this many bytes are treated as latency-sensitive reads. Larger ones are treated as bulk copies.
+pub const SMALL_PART: u64 = 8 << 20;
+
+/// Who downloads an image, and how.
+#[derive(Clone, Copy)]
+pub struct DownloadOptions<'a> {
+    /// The caller, whose project the download counts against.
+    pub context: &'a Context,
+    /// The address of the client, if it is known.
+    pub client: Option<IpAddr>,
+    /// The names of the stores to try first.
+    pub prefer: &'a [String],
+    /// Whether the request is a GET without a range or conditions. Only such a download can start without a manifest.
+    pub is_plain_get: bool,
+}
+
+impl Services {
+    /// Opens the data of an image whose locations have been repaired. Returns `None` if the image has no data. Fails if
+    /// no download permit is free or the manifest is unavailable.
+    pub async fn open_download<'a>(
+        &'a self,
+        image: &'a Arc<Image>,
+        options: DownloadOptions<'a>,
+    ) -> Result<Option<Download<'a>>, ApiError> {
+        // A location left on a queued image points to data that was rejected.
+        if image.locations.is_empty() || image.status == Status::Queued {
+            return Ok(None);
+        }
+        // HEAD needs a permit too, because it may also wait while a lost manifest is rebuilt from the full data.
+        let slot = download_slot(self, options.context)?;
+        // Range requests and responses that depend on the `ETag` must wait for a manifest.
+        let manifests = &self.data.manifests;
+        let names = match options.is_plain_get {
+            true => manifests.along(image, &self.plane).await,
+            false => manifests.of(image, &self.plane).await.map(Names::Known),
+        };
+        let names = names.inspect_err(|error| {
+            self.metrics.refuse_download("manifest");
+            if self.data.said.first(image.id, "no manifest") {
+                tracing::error!(image.id = %image.id, %error, "no manifest");
+            }
+        })?;
+        Ok(Some(Download {
+            services: self,
+            image,
+            options,
+            names,
+            slot,
+        }))
+    }
+}
+
+/// An open download, whose length and `ETag` are known. It holds a download permit.
+pub struct Download<'a> {
+    services: &'a Services,
+    image: &'a Image,
+    options: DownloadOptions<'a>,
+    names: Names,
+    slot: Slot,
+}
+
+impl<'a> Download<'a> {
+    /// Returns the size of the image data in bytes.
+    pub fn length(&self) -> u64 {
+        self.names.length()
+    }
+
+    /// Returns the data's `ETag`, or `None` if the image has no manifest yet.
+    pub fn etag(&self) -> Option<HeaderValue> {
+        self.names.etag()
+    }
+
+    /// Selects the bytes to send and orders the locations to read them from. Nothing is read yet.
+    pub fn select(self, wanted: &Wanted) -> DownloadRange<'a> {
+        let bytes = wanted.bytes(self.length());
+        let is_part = matches!(wanted, Wanted::Part(_));
+        let reader = Reader {
+            class: match is_part && bytes.end - bytes.start <= SMALL_PART {
+                true => Class::Part,
+                false => Class::Whole,
+            },
+            project: self.options.context.project_id.as_deref().map(Arc::from),
+            client: self.options.client,
+        };
+        let locations = Locations::of(self.image, &self.services.stores, self.options.prefer);
+        DownloadRange {
+            services: self.services,
+            names: self.names,
+            locations: Arc::new(locations.wanted_by(reader)),
+            bytes,
+            is_part,
+            slot: self.slot,
+        }
+    }
+}
+
+/// The bytes of a [`Download`] that the client asked for.
+pub struct DownloadRange<'a> {
+    services: &'a Services,
+    /// The names of the image's chunks.
+    pub names: Names,
+    /// The locations to read from, in order.
+    pub locations: Arc<Locations>,
+    /// The byte range within the image.
+    pub bytes: Range<u64>,
+    /// Whether the client sent a range request.
+    is_part: bool,
+    slot: Slot,
+}
+
+impl DownloadRange<'_> {
+    /// Returns the response body, which records its cache hits and misses in `chunks`. Waits for the first bytes, so that
+    /// an immediate failure can still be reported with an HTTP status.
+    pub async fn body(self, chunks: Arc<ChunkUse>) -> Result<Body, ApiError> {
+        let services = self.services;
+        if let Some(body) = straight(services, &self.locations, &self.bytes, &chunks).await {
+            return Ok(Body::new(body.holding(self.slot)));
+        }
+        let mut body = ChunkBody::from_plane(
+            Arc::clone(&services.plane),
+            self.names,
+            self.locations,
+            chunks,
+            self.bytes,
+            self.slot,
+        );
+        if self.is_part {
+            body = body.of_part();
+        }
+        body.first()
+            .await
+            .map_err(|error| unreadable(services, &error))?;
+        Ok(Body::new(body))
+    }
+}
+
+/// Takes a download permit, or fails with 503 if the node or the project is at its limit.
+pub fn download_slot(services: &Services, context: &Context) -> Result<Slot, ApiError> {
+    services
+        .download_slots
+        .take(context.project_id.as_deref())
+        .map_err(|taken| {
+            services.metrics.refuse_download("slots");
+            ApiError::busy(match taken {
+                Taken::Node => "downloads",
+                Taken::Project => "downloads of the project",
+            })
+        })
+}
+
+/// Counts a download whose first chunk cannot be read and returns its 503 error.
+pub fn unreadable(services: &Services, error: &glimpse_cache::Error) -> ApiError {
+    let no_room = *error == glimpse_cache::Error::NoRoom;
+    services
+        .metrics
+        .refuse_download(if no_room { "cache" } else { "unreadable" });
+    ApiError::unavailable(format!("the image data cannot be read now: {error}"))
+}
+
+/// Starts streaming a range directly from a trusted store. Returns `None` if the first location is not trusted or the
+/// read fails, so that the caller can try other locations.
+async fn straight(
+    services: &Services,
+    locations: &Locations,
+    part: &Range<u64>,
+    chunks: &Arc<ChunkUse>,
+) -> Option<StraightBody> {
+    let (place, image) = (locations.trusted()?, locations.image());
+    let (ours, chunks) = (Arc::clone(&services.plane), Arc::clone(chunks));
+    let body = StraightBody::open(ours, image, place, part.clone(), chunks).await;
+    let told = body.inspect_err(|error| {
+        if services.data.said.first(image, "reading failed") {
+            tracing::warn!(image.id = %image, store = place.name, %error, "a trusted store does not give an image");
+        }
+    });
+    told.ok()
+}
