@@ -1,8 +1,9 @@
 //! The Image API v2. Each resource has its own module, whose handlers parse the request, authorize it, perform the
 //! operation and render the result.
 //!
-//! `layers` receives a request and `router` identifies its resource. The handler returns a response or an
-//! [`glimpse_http::error::ApiError`]. `layers` then renders any error, adds the request ID and logs the request.
+//! `layers` receives a request, `resource` identifies what its path names, and `router` calls the handler. The handler
+//! returns a response or an [`glimpse_http::error::ApiError`]. `layers` then renders any error, adds the request ID and
+//! logs the request.
 
 mod actions;
 mod authorize;
