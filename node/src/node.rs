@@ -775,6 +775,7 @@ impl From<policy::SetupError> for StartError {
     }
 }
 
+/// An edge reports its startup errors with the same messages and exit codes as a node.
 impl From<glimpse_edge::StartError> for StartError {
     fn from(error: glimpse_edge::StartError) -> Self {
         match error {

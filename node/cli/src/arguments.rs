@@ -10,6 +10,7 @@ use crate::output::Output;
 /// The exit code for invalid usage or configuration.
 pub const USAGE: u8 = 2;
 
+/// The `--config` argument.
 #[derive(Debug, Args)]
 pub struct ConfigFile {
     /// The configuration file (TOML); without one the defaults hold
@@ -18,6 +19,7 @@ pub struct ConfigFile {
 }
 
 impl ConfigFile {
+    /// Loads the configuration from the file, if one is given, and from the environment.
     pub fn load(&self) -> Result<Config, ConfigError> {
         Config::load(self.config.as_deref(), std::env::vars_os())
     }
@@ -31,6 +33,7 @@ impl ConfigFile {
     }
 }
 
+/// The `--output` argument.
 #[derive(Debug, Args)]
 pub struct OutputFormat {
     /// How to write the answer

@@ -16,6 +16,7 @@ use crate::{
     progress,
 };
 
+/// The arguments of `glimpse cache`.
 #[derive(Debug, Args)]
 pub struct CacheCommand {
     #[command(subcommand)]
@@ -73,6 +74,7 @@ enum Task {
     Clean,
 }
 
+/// Runs `glimpse cache`.
 pub fn run(command: &CacheCommand) -> ExitCode {
     let output = command.server.output.output;
     command.server.with(async |client| {

@@ -38,6 +38,7 @@ pub struct Server {
     insecure: bool,
     #[command(flatten)]
     config: ConfigFile,
+    /// The output format.
     #[command(flatten)]
     pub output: OutputFormat,
 }

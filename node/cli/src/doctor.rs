@@ -14,6 +14,7 @@ use crate::{
     worker::{cell, findings},
 };
 
+/// The arguments of `glimpse doctor`.
 #[derive(Debug, Args)]
 pub struct DoctorCommand {
     /// Only these checks
@@ -27,6 +28,7 @@ pub struct DoctorCommand {
     output: OutputFormat,
 }
 
+/// Runs `glimpse doctor`.
 pub fn run(command: &DoctorCommand) -> ExitCode {
     let config = match command.config.load() {
         Ok(config) => config,

@@ -17,6 +17,7 @@ use crate::{
     output::{Output, print, print_json},
 };
 
+/// The subcommands of `glimpse metadefs`.
 #[derive(Debug, Subcommand)]
 pub enum MetadefsCommand {
     /// Load namespaces from files; one that exists is left as it is. Exit code 1 if any fails
@@ -24,8 +25,10 @@ pub enum MetadefsCommand {
         /// Files, and directories with files that end in .json
         #[arg(required = true, value_name = "PATH")]
         paths: Vec<PathBuf>,
+        /// What to do with namespaces that already exist.
         #[command(flatten)]
         existing: Existing,
+        /// The Image API to call.
         #[command(flatten)]
         server: Server,
     },
@@ -34,6 +37,7 @@ pub enum MetadefsCommand {
         /// The directory; it must exist. Files of the same names are replaced
         #[arg(long, value_name = "DIR")]
         path: PathBuf,
+        /// The Image API to call.
         #[command(flatten)]
         server: Server,
     },
@@ -65,6 +69,7 @@ struct Line {
     cause: String,
 }
 
+/// Runs `glimpse metadefs`.
 pub fn run(command: &MetadefsCommand) -> ExitCode {
     match command {
         MetadefsCommand::Load {

@@ -16,12 +16,15 @@ use crate::{
     output::{Output, fail, print, print_json},
 };
 
+/// The subcommands of `glimpse policy`.
 #[derive(Debug, Subcommand)]
 pub enum PolicyCommand {
     /// List every rule with its text and where that comes from
     List {
+        /// The configuration file.
         #[command(flatten)]
         config: ConfigFile,
+        /// The output format.
         #[command(flatten)]
         output: OutputFormat,
     },
@@ -29,8 +32,10 @@ pub enum PolicyCommand {
     Check {
         /// A policy file to look at in place of the configured files
         file: Option<PathBuf>,
+        /// The configuration file.
         #[command(flatten)]
         config: ConfigFile,
+        /// The output format.
         #[command(flatten)]
         output: OutputFormat,
     },
@@ -38,10 +43,13 @@ pub enum PolicyCommand {
     Explain {
         /// Its name, such as `modify_image`
         rule: String,
+        /// The caller and the target to evaluate the rule for.
         #[command(flatten)]
         asked: Box<Asked>,
+        /// The configuration file.
         #[command(flatten)]
         config: ConfigFile,
+        /// The output format.
         #[command(flatten)]
         output: OutputFormat,
     },
@@ -104,6 +112,7 @@ struct Explanation<'a> {
     checks: Explained,
 }
 
+/// Runs `glimpse policy`.
 pub fn run(command: &PolicyCommand) -> ExitCode {
     match command {
         PolicyCommand::List { config, output } => match rules(config, None) {

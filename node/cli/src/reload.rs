@@ -12,6 +12,7 @@ use crate::{
     status,
 };
 
+/// Runs `glimpse reload`.
 pub fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
     let (code, answer) = match loaded {
         Ok(config) => ask(&config),

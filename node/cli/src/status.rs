@@ -23,6 +23,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
 /// The maximum size of a response, in bytes.
 const ANSWER_BYTES: u64 = 64 << 20;
 
+/// Runs `glimpse status`.
 pub fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
     show(loaded, output, look)
 }

@@ -18,6 +18,7 @@ use crate::{
 /// The requested page size. Servers may return fewer tasks.
 const PAGE: usize = 1000;
 
+/// The arguments of `glimpse task`.
 #[derive(Debug, Args)]
 pub struct TaskCommand {
     #[command(subcommand)]
@@ -54,6 +55,7 @@ enum Task {
     },
 }
 
+/// Runs `glimpse task`.
 pub fn run(command: &TaskCommand) -> ExitCode {
     let output = command.server.output.output;
     command.server.with(async |client| match &command.task {

@@ -15,6 +15,7 @@ use crate::{
     status,
 };
 
+/// The arguments of `glimpse worker`.
 #[derive(Debug, Args)]
 pub struct WorkerCommand {
     #[command(subcommand)]
@@ -78,6 +79,7 @@ impl Action {
     }
 }
 
+/// Runs `glimpse worker`.
 pub fn run(command: &WorkerCommand) -> ExitCode {
     let config = command
         .config

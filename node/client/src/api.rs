@@ -17,6 +17,7 @@ use crate::{
     wire::{Answer, Stalls, Wire, failed, read_answer},
 };
 
+/// The error message for a server whose response is not that of an Image API.
 pub const NO_IMAGE_API: &str = "it does not answer as an Image API does";
 
 /// The reason why a client could not be created.

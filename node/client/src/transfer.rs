@@ -143,6 +143,7 @@ impl Hashes {
         })
     }
 
+    /// Hashes the next piece of data.
     pub async fn update(&mut self, piece: &Bytes) -> Result<(), String> {
         let hashed = self.pair.update(piece).await;
         hashed.map_err(|cause| cause.to_string())?;

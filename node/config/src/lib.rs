@@ -3,6 +3,9 @@
 //! The defaults of these structs are the single source of truth. Serialized as a TOML table, they define which keys
 //! exist (any other key is rejected by name), how environment variables are parsed, and what `ops/glimpse.example.toml`
 //! must contain.
+//!
+//! The crate also reads the files that the configuration names, such as `clouds.yaml` ([`cloud`]) and the cluster's
+//! certificates ([`peer_tls`]). [`Live`] holds the configuration of a running node across reloads.
 
 pub mod cloud;
 pub mod database;
@@ -155,6 +158,7 @@ pub struct Problem {
 }
 
 impl Problem {
+    /// Creates a problem for the given key.
     pub fn new(key: impl Into<String>, message: impl Into<String>) -> Self {
         Self {
             key: key.into(),

@@ -26,6 +26,7 @@ impl Network {
         })
     }
 
+    /// Returns true if the network contains `address`.
     pub fn has(self, address: IpAddr) -> bool {
         as_v6(address) & mask(self.bits) == self.first
     }

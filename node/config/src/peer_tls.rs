@@ -21,7 +21,9 @@ const SOON: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The TLS configurations for incoming and outgoing connections.
 #[derive(Clone)]
 pub struct Keys {
+    /// The configuration for connections from other nodes.
     pub server: Arc<ServerConfig>,
+    /// The configuration for connections to other nodes.
     pub client: Arc<ClientConfig>,
 }
 

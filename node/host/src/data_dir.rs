@@ -464,6 +464,7 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
     move |cause| DataDirError::Io { path, cause }
 }
 
+/// Reads the directories that each store uses or has used, without locking the data directory.
 pub fn read_store_roots(root: &Path) -> Result<StoreRoots, DataDirError> {
     Ok(read(root, "STORES")?.unwrap_or_default())
 }

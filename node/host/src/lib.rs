@@ -1,5 +1,6 @@
 //! What the process needs from its host: the clock, the data directory, TLS certificates, logs, metrics and overload
-//! detection. The crate also has the readers for sizes, durations, timestamps and YAML.
+//! detection. The crate also has the parsers for sizes, durations, timestamps and YAML, and small shared utilities:
+//! single flight, log throttling, a minimum transfer rate and terminal escaping.
 
 pub mod clock;
 pub mod data_dir;

@@ -553,6 +553,7 @@ impl Metrics {
     }
 }
 
+/// Converts a duration to whole milliseconds, saturating at `u64::MAX`.
 pub fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

@@ -6,7 +6,9 @@ use std::time::Duration;
 /// against the sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Pace {
+    /// The number of bytes received.
     pub bytes: u64,
+    /// The time spent waiting for the sender.
     pub time: Duration,
 }
 

@@ -18,16 +18,22 @@ pub const UNSUPPORTED_TAG: &str = "this YAML tag is not supported; quote text th
 /// A value and the line where it begins.
 #[derive(Debug, Clone)]
 pub struct Node {
+    /// The number of the line where the value begins.
     pub line: usize,
+    /// The type and content of the value.
     pub kind: Kind,
 }
 
+/// The type and content of a YAML value.
 #[derive(Debug, Clone)]
 pub enum Kind {
+    /// A null or empty value.
     Null,
     /// Unquoted text that is a boolean in YAML 1.1, such as `yes`.
     Bool(bool, String),
+    /// A scalar that is neither null nor a boolean.
     Text(String),
+    /// A sequence.
     List(Vec<Node>),
     /// A mapping. If a key is repeated, its last entry applies.
     Map(Vec<Member>),
@@ -38,8 +44,11 @@ pub enum Kind {
 /// An entry of a mapping, with the line number of its key.
 #[derive(Debug, Clone)]
 pub struct Member {
+    /// The number of the line that has the key.
     pub line: usize,
+    /// The entry's key.
     pub key: String,
+    /// The entry's value.
     pub value: Node,
 }
 
@@ -47,11 +56,14 @@ pub struct Member {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {message}")]
 pub struct Error {
+    /// The number of the line that has the error.
     pub line: usize,
+    /// A description of the error.
     pub message: String,
 }
 
 impl Error {
+    /// Creates an error for the given line.
     pub fn new(line: usize, message: impl Into<String>) -> Self {
         let message = message.into();
         Self { line, message }

@@ -45,6 +45,7 @@ pub struct Line {
 }
 
 impl Line {
+    /// Starts the log line for a request that has just arrived.
     pub fn new(log: &'static AccessLog, method: Method, id: HeaderValue) -> Self {
         Self {
             log,

@@ -22,10 +22,12 @@ pub async fn refuse_web_pages(request: Request, next: Next) -> Response {
     next.run(request).await
 }
 
+/// Builds an error response with the JSON body `{"error": why}`.
 pub fn refusal(status: StatusCode, why: impl ToString) -> Response {
     json(status, &serde_json::json!({"error": why.to_string()}))
 }
 
+/// Builds a JSON response, or a 500 response if `value` cannot be serialized.
 pub fn json(status: StatusCode, value: &impl Serialize) -> Response {
     match serde_json::to_string(value) {
         Ok(text) => (status, [(CONTENT_TYPE, "application/json")], text + "\n").into_response(),

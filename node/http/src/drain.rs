@@ -12,6 +12,7 @@ pub struct Drain {
 }
 
 impl Drain {
+    /// Takes the size and time limits from `[limits]`.
     pub fn of(limits: &glimpse_config::Limits) -> Self {
         Self {
             size: limits.upload_drain_size,
@@ -19,6 +20,7 @@ impl Drain {
         }
     }
 
+    /// Discards `body` until it ends or fails, or until the size or time limit is reached.
     pub async fn read(self, mut body: Body) {
         let Self { size, time } = self;
         let reading = async move {

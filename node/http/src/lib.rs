@@ -1,4 +1,6 @@
-//! Pure functions that interpret HTTP headers: preconditions, structured fields and ranges.
+//! The HTTP code that nodes and edges share. [`serve`] accepts connections, and [`outbound`] fetches from URLs that
+//! users supply. The other modules interpret request headers, limit concurrent transfers, map errors to responses and
+//! write the access log. The crate has no routes of the Image API.
 
 pub mod access;
 pub mod admin;

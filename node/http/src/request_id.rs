@@ -4,6 +4,7 @@ use http::{HeaderName, HeaderValue, StatusCode};
 
 use crate::error::ApiError;
 
+/// The header that carries the request ID.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-openstack-request-id");
 
 /// Returns the client's request ID, prefixed with `req-` if necessary, or a new ID if the client sent none.

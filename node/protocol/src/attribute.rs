@@ -83,6 +83,7 @@ pub enum Invalid {
 }
 
 impl Invalid {
+    /// Creates the error for an attribute whose value violates the image schema.
     pub fn schema(name: &str, reason: impl Into<String>) -> Self {
         Self::Schema {
             name: name.to_owned(),

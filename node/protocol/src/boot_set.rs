@@ -14,6 +14,7 @@ const BOOTS: usize = 4;
 /// The most recent boots of an image, oldest first. Each lists its chunk indexes in the order they were first read.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootSet {
+    /// The chunk indexes of each boot.
     pub boots: Vec<Vec<u32>>,
 }
 

@@ -20,9 +20,11 @@ pub const MEDIA_TYPE: &str = "application/vnd.glimpse.delta";
 /// One entry of a delta, which says where the receiver gets the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Entry {
+    /// The chunk consists of zeros, so no bytes follow.
     Zeros,
     /// The chunk's bytes follow the entry.
     Sent(ChunkName),
+    /// The receiver already has the chunk, in the image that the holder names.
     Held(ChunkName, Holder),
     /// This many raw bytes follow, regardless of chunk boundaries.
     Bare(u64),
@@ -31,7 +33,9 @@ pub enum Entry {
 /// Identifies a chunk by an image that contains it and its index there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Holder {
+    /// The image that contains the chunk.
     pub image: ImageId,
+    /// The index of the chunk in that image.
     pub index: u32,
 }
 

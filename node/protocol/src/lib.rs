@@ -1,5 +1,5 @@
-//! What nodes, edges and clients must agree on: image attributes, list queries, hashes, and the formats of chunk
-//! batches, deltas and boot sets.
+//! What nodes, edges and clients must agree on: image attributes and properties, list queries, hashes, entity tags,
+//! invalidation tickets, rendezvous hashing, and the formats of chunk batches, deltas and boot sets.
 
 pub mod attribute;
 pub mod batch;

@@ -232,6 +232,7 @@ const ESCAPED: AsciiSet = NON_ALPHANUMERIC
     .remove(b'~')
     .remove(b' ');
 
+/// Appends `text` to `out`, percent-encoded for a query string, with `+` for a space.
 pub fn encode(out: &mut Vec<u8>, text: &str) {
     for piece in utf8_percent_encode(text, &ESCAPED) {
         out.extend(
@@ -279,6 +280,7 @@ fn boolean(name: &'static str, value: &str) -> Result<bool, BadQuery> {
     }
 }
 
+/// Parses the `limit` parameter, which must be a non-negative integer.
 pub fn parse_limit(value: &str) -> Result<usize, BadQuery> {
     let limit = number(value).ok_or(BadQuery::Limit("an integer"))?;
     if limit < 0 {

@@ -60,6 +60,7 @@ impl Properties {
         Self::parse(document).map_err(in_file)
     }
 
+    /// Parses property definitions from the JSON document of a schema file.
     pub fn parse(document: Value) -> Result<Self, String> {
         let Value::Object(mut members) = document else {
             return Err("not a JSON object".to_owned());
@@ -258,6 +259,7 @@ fn shipped() -> Value {
     })
 }
 
+/// The regular expression for a UUID in JSON schemas.
 pub const UUID_PATTERN: &str = "^([0-9a-fA-F]){8}-([0-9a-fA-F]){4}-([0-9a-fA-F]){4}-\
                             ([0-9a-fA-F]){4}-([0-9a-fA-F]){12}$";
 

@@ -7,6 +7,5 @@ use http::HeaderName;
 /// The header that requests a ticket (with the value `?1`) and carries it in the response.
 pub const HEADER: HeaderName = HeaderName::from_static("glimpse-ticket");
 
-/// Maximum number of tickets per stream. This limit, the body size limit and the heartbeat interval below are not
-/// configurable, because edges rely on them.
+/// Maximum number of tickets per stream. It is not configurable, because edges rely on it.
 pub const MOST_TICKETS: usize = 1024;

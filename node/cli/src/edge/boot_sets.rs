@@ -17,6 +17,7 @@ use crate::{
     status::{PATIENCE, call},
 };
 
+/// The subcommands of `glimpse edge bootset`.
 #[derive(Debug, Subcommand)]
 pub enum BootSetCommand {
     /// List the boot sets that a running edge knows, or show the chunks of one in their order
@@ -24,15 +25,19 @@ pub enum BootSetCommand {
         /// The id of an image; exit code 1 if it has none
         #[arg(value_parser = |text: &str| text.parse::<ImageId>().or(Err("not an id")))]
         image: Option<ImageId>,
+        /// The configuration file.
         #[command(flatten)]
         config: ConfigFile,
+        /// The output format.
         #[command(flatten)]
         output: OutputFormat,
     },
     /// Take the boots that a running edge is watching as over, so that they count now, and list the sets
     Learn {
+        /// The configuration file.
         #[command(flatten)]
         config: ConfigFile,
+        /// The output format.
         #[command(flatten)]
         output: OutputFormat,
     },
@@ -40,6 +45,7 @@ pub enum BootSetCommand {
     Pin(Box<Prefetch>),
 }
 
+/// Runs `glimpse edge bootset`.
 pub fn run(command: &BootSetCommand) -> ExitCode {
     let (image, config, output) = match command {
         BootSetCommand::Pin(prefetch) => return prefetch.run(Part::BootSet),

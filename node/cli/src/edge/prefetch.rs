@@ -38,6 +38,7 @@ const LINE_BYTES: usize = 64 << 10;
 /// suspended.
 const LOOK_AT_CLOCK: Duration = Duration::from_secs(10);
 
+/// The arguments of `glimpse edge prefetch` and `glimpse edge bootset pin`.
 #[derive(Debug, Args)]
 pub struct Prefetch {
     #[command(flatten)]
@@ -61,7 +62,9 @@ pub struct Prefetch {
 /// Which part of an image to fetch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Part {
+    /// All of the image's data.
     Whole,
+    /// Only the chunks that are read during boot.
     BootSet,
 }
 
@@ -95,6 +98,7 @@ impl Outcome {
 }
 
 impl Prefetch {
+    /// Has each edge fetch `part` of the selected images, and prints the results.
     pub fn run(&self, part: Part) -> ExitCode {
         let mut edges: Vec<_> = self.edges.iter().map(|url| Some(url.as_str())).collect();
         if edges.is_empty() {

@@ -11,6 +11,7 @@ use crate::{
     status,
 };
 
+/// Runs `glimpse edge status`.
 pub fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
     status::show(loaded, output, |config| {
         let status = status::look(config)?;
@@ -110,10 +111,12 @@ fn offline(seconds: &Value) -> String {
     format!("since {since:.0} ({})", HumanDuration(time))
 }
 
+/// Iterates over a JSON array. Any other value yields nothing.
 pub fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
+/// Returns the text of a JSON string, or an empty string for any other value.
 pub fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }

@@ -26,6 +26,7 @@ use crate::{
 pub use find::find;
 pub use find::id;
 
+/// The arguments of `glimpse image`.
 #[derive(Debug, Args)]
 pub struct ImageCommand {
     #[command(subcommand)]
@@ -67,6 +68,7 @@ enum Task {
     },
 }
 
+/// Runs `glimpse image`.
 pub fn run(command: &ImageCommand) -> ExitCode {
     let output = command.server.output.output;
     command.server.with(async |client| match &command.task {

@@ -39,15 +39,19 @@ pub enum ReplicateCommand {
     Size {
         /// A cloud of clouds.yaml, or the URL of an Image API that asks for no login
         source: String,
+        /// The image selection and the options that all subcommands share.
         #[command(flatten)]
         scope: Scope,
     },
     /// Say how the images of two sites differ; exit code 1 if they do
     Compare {
+        /// The source and target sites.
         #[command(flatten)]
         sites: Sites,
+        /// How the images are represented at the target.
         #[command(flatten)]
         form: Form,
+        /// The image selection and the options that all subcommands share.
         #[command(flatten)]
         scope: Scope,
     },
@@ -60,8 +64,10 @@ pub enum ReplicateCommand {
         /// Do not read the data that the directory has: it is taken as sound if it has its size
         #[arg(long)]
         size_only: bool,
+        /// The rate limit and the dry-run flag.
         #[command(flatten)]
         pace: Pace,
+        /// The image selection and the options that all subcommands share.
         #[command(flatten)]
         scope: Scope,
     },
@@ -71,29 +77,37 @@ pub enum ReplicateCommand {
         directory: PathBuf,
         /// A cloud of clouds.yaml, or the URL of an Image API that asks for no login
         target: String,
+        /// How the images are represented at the target.
         #[command(flatten)]
         form: Form,
+        /// The upload options.
         #[command(flatten)]
         uploads: Uploads,
+        /// The image selection and the options that all subcommands share.
         #[command(flatten)]
         scope: Scope,
     },
     /// Bring the images of one site to another, under their ids; nothing is deleted, and no data replaced
     Livecopy {
+        /// The source and target sites.
         #[command(flatten)]
         sites: Sites,
+        /// How the images are represented at the target.
         #[command(flatten)]
         form: Form,
+        /// The upload options.
         #[command(flatten)]
         uploads: Uploads,
         /// Chunks of the target that are remembered, so as not to send them; each takes about 100 bytes
         #[arg(long, value_name = "COUNT", default_value_t = 1 << 20)]
         known_chunks: usize,
+        /// The image selection and the options that all subcommands share.
         #[command(flatten)]
         scope: Scope,
     },
 }
 
+/// The arguments that name the source and target sites.
 #[derive(Debug, Args)]
 pub struct Sites {
     /// A cloud of clouds.yaml, or the URL of an Image API that asks for no login
@@ -137,6 +151,7 @@ pub struct Form {
     unchecked_signatures: bool,
 }
 
+/// The `--rate` and `--dry-run` arguments.
 #[derive(Debug, Default, Args)]
 pub struct Pace {
     /// Image data a second at most, such as 10MiB
@@ -147,6 +162,7 @@ pub struct Pace {
     dry_run: bool,
 }
 
+/// The arguments of the subcommands that upload to a site.
 #[derive(Debug, Default, Args)]
 pub struct Uploads {
     #[command(flatten)]
@@ -237,6 +253,7 @@ impl Form {
     }
 }
 
+/// Runs `glimpse replicate`.
 pub fn run(command: &ReplicateCommand) -> ExitCode {
     block_on(async {
         match command {

@@ -21,8 +21,11 @@ use crate::transfer::Broken;
 /// Maximum number of steps per image. No image needs this many unless something else keeps changing it.
 const MOST_STEPS: usize = 12;
 
+/// Copies images to one target site.
 pub struct Copier {
+    /// The site that receives the images.
     pub target: Endpoint,
+    /// Counts the transferred bytes and limits their rate.
     pub meter: Meter,
     choices: Choices,
     resumable_size: u64,
@@ -47,6 +50,7 @@ struct Way {
 }
 
 impl Copier {
+    /// Creates a copier for `target`.
     pub fn new(target: Endpoint, choices: Choices, bounds: &Bounds) -> Self {
         Self {
             target,

@@ -28,12 +28,15 @@ use super::{
 };
 use crate::transfer::{Broken, Hashes, piece};
 
+/// A directory that holds dumped images.
 pub struct Dump(pub PathBuf);
 
 /// How existing data in a dump is verified.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Proof {
+    /// Check the data's size and hashes.
     Hash,
+    /// Check only the data's size.
     Size,
 }
 

@@ -24,6 +24,7 @@ use crate::{
 
 const PATCH: &str = "application/openstack-images-v2.1-json-patch";
 
+/// The Image API of a source or target site.
 pub struct Endpoint(pub Client);
 
 /// Returns the URL path of an image, with `below` appended.
@@ -122,6 +123,7 @@ impl Endpoint {
         })
     }
 
+    /// Applies JSON Patch operations to an image.
     pub async fn patch(&self, id: ImageId, operations: &[Value]) -> Result<(), Broken> {
         let body = Value::from(operations);
         self.must(Method::PATCH, &path(id, ""), Some(&body))
@@ -129,6 +131,7 @@ impl Endpoint {
             .map(drop)
     }
 
+    /// Deletes an image.
     pub async fn delete(&self, id: ImageId) -> Result<(), Broken> {
         self.must(Method::DELETE, &path(id, ""), None)
             .await

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep_until};
 /// How much unused time a transfer may catch up on. This is needed because timers fire late and pieces are small.
 const BURST: Duration = Duration::from_millis(100);
 
+/// A byte counter and rate limiter that all transfers of a run share.
 pub struct Meter {
     /// Rate limit in bytes per second, or 0 for no limit.
     pub rate: u64,
@@ -20,6 +21,7 @@ pub struct Meter {
 }
 
 impl Meter {
+    /// Creates a meter with a limit of `rate` bytes per second, or no limit if it is 0.
     pub fn new(rate: u64) -> Self {
         Self {
             rate,

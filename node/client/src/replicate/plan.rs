@@ -34,6 +34,7 @@ pub(crate) enum Step {
 /// The reason why an image cannot be copied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
+    /// The target has an image with the same ID and different data.
     #[error("the target has other data under this id")]
     OtherData,
     /// Any user can create an image with any ID, and could do so to receive another project's data.

@@ -16,8 +16,10 @@ pub(crate) type Members = BTreeMap<String, String>;
 /// An image and its members. This is also the format of the record in a dump.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
+    /// The image's ID.
     #[serde(skip, default = "no_id")]
     pub id: ImageId,
+    /// The image's JSON representation.
     pub image: Value,
     /// The members, or `None` if they were not requested or the image is not shared.
     pub members: Option<Members>,
@@ -41,14 +43,17 @@ impl Record {
         self.image[name].as_str().filter(|text| !text.is_empty())
     }
 
+    /// Returns the image's status, or an empty string if the record has none.
     pub fn status(&self) -> &str {
         self.text("status").unwrap_or_default()
     }
 
+    /// Returns the size of the image's data in bytes, if it is known.
     pub fn size(&self) -> Option<u64> {
         self.image["size"].as_u64()
     }
 
+    /// Returns true if the image is `active` or `deactivated`.
     pub fn has_data(&self) -> bool {
         matches!(self.status(), "active" | "deactivated")
     }
@@ -58,6 +63,7 @@ impl Record {
         self.has_data() || self.status() == "queued"
     }
 
+    /// Returns true if the image's visibility is `shared`.
     pub fn is_shared(&self) -> bool {
         self.text("visibility") == Some("shared")
     }

@@ -10,6 +10,7 @@ use super::record::Record;
 pub enum Outcome {
     /// There was nothing to do.
     Equal,
+    /// The image was copied.
     Copied,
     /// The metadata, status or members were updated.
     Updated,
@@ -23,6 +24,7 @@ pub enum Outcome {
     Skipped,
     /// The target has a different image with this ID, which is left alone.
     Conflict,
+    /// An error prevented the image from being replicated.
     Failed,
 }
 
@@ -41,14 +43,18 @@ impl Outcome {
 /// The report entry for one image.
 #[derive(Debug, Clone, Serialize)]
 pub struct Line {
+    /// The image's ID.
     pub id: String,
+    /// The image's name, if it has one.
     pub name: Option<String>,
+    /// What happened to the image.
     pub result: Outcome,
     /// What was done or would be done, or the reason why it was not.
     pub detail: String,
 }
 
 impl Line {
+    /// Creates the report entry for `image`.
     pub fn new(image: &Record, result: Outcome, detail: impl Into<String>) -> Self {
         Self {
             id: image.id.to_string(),

@@ -26,6 +26,7 @@ pub struct Tries {
 }
 
 impl Tries {
+    /// Creates the retry state for one operation, which `subject` names in messages.
     pub fn new(manner: Manner, subject: String) -> Self {
         Self {
             manner,

@@ -138,6 +138,7 @@ impl Default for CacheConfig {
     }
 }
 
+/// Builds the settings of the chunk cache from the configuration and the data directory.
 pub fn cache_config(config: &Config, data_dir: &DataDir) -> glimpse_cache::Config {
     glimpse_cache::Config {
         dir: data_dir.cache(),

@@ -17,6 +17,7 @@ use super::send;
 
 /// Wraps an encrypting stream, and reads memory-mapped data from its file before writing it to that stream.
 pub struct FileReads<S> {
+    /// The encrypting stream.
     pub stream: S,
     /// The cache's memory mappings. Unset until the cache is open.
     pub mappings: Arc<OnceLock<Mappings>>,

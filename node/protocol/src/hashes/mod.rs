@@ -106,6 +106,7 @@ impl Algorithm {
         Self::ALL.into_iter().find(|a| a.as_str() == name)
     }
 
+    /// Creates a hasher for this algorithm.
     pub fn start(self) -> Box<dyn DynDigest> {
         match self {
             Self::Md5 => Box::new(md5::Md5::default()),
@@ -179,9 +180,13 @@ fn digest(algorithm: Algorithm) -> impl FnOnce(&mut dyn Iterator<Item = Bytes>) 
 
 /// The one or two threads that compute MD5 and the configured hash.
 pub enum Pair {
+    /// One thread computes both digests in a single pass.
     Together(Lane<(Vec<u8>, Vec<u8>)>),
+    /// Each digest has its own thread.
     Apart {
+        /// The thread that computes MD5.
         md5: Lane<Vec<u8>>,
+        /// The thread that computes the configured hash.
         hash: Lane<Vec<u8>>,
     },
 }
