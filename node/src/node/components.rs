@@ -1,0 +1,135 @@
+//! Opens the components of a node and assembles them into an [`App`]. This blocks, so it runs on a blocking thread.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use glimpse_api::state::ApiState;
+use glimpse_auth::{
+    Auth, key_manager::KeyManager, keystone::Keystone, policy::Policy, quotas::Quotas,
+    tokens::Tokens,
+};
+use glimpse_cluster::Cluster;
+use glimpse_config::{Config, Live, cache_config};
+use glimpse_data::{
+    plane::DataPlane, services::Services, stores::late_deletes::RegistrySlot,
+    upload::staging::Staging,
+};
+use glimpse_host::{
+    clock::SystemClock, data_dir::DataDir, metrics::Metrics, overload::Overload, tls::Certificate,
+};
+use glimpse_http::{
+    outbound::{self, Outbound},
+    slots::Slots,
+};
+use glimpse_registry::Registry;
+use parking_lot::Mutex;
+
+use super::{error::StartError, home::Home};
+use crate::app::App;
+
+/// A startup step that takes at least this long is logged.
+const WORTH_SAYING: Duration = Duration::from_secs(1);
+
+/// Opens the components whose startup blocks: the cache, the stores and, unless it is already `opened`, the registry.
+pub(super) fn build(
+    config: Config,
+    metrics: Arc<Metrics>,
+    clock: SystemClock,
+    certificate: Option<Arc<Certificate>>,
+    (home, data_dir): (&Home, &DataDir),
+    cluster: Option<&Arc<Cluster>>,
+    opened: Option<Registry>,
+) -> Result<Arc<App>, StartError> {
+    let policy = Arc::new(Policy::from_config(&config.auth, &metrics)?);
+    let auth = Auth::new(&config.auth, &metrics)?;
+    let limits_client = Keystone::for_limits(&config)?.map(Arc::new);
+    let auth_client = auth.tokens().map(Tokens::keystone);
+    let quotas = Quotas::new(&config, limits_client.as_ref().or(auth_client));
+    // Check before the log is touched, because a disk cache in another format aborts the start.
+    glimpse_cache::check_pool(&data_dir.cache())?;
+    let manifests = Arc::new(glimpse_cache::Manifests::open(data_dir.manifests())?);
+    let known_roots = data_dir.store_roots()?;
+    let registry_slot = RegistrySlot::default();
+    let (stores, roots) = timed("the stores", || {
+        glimpse_data::stores::open(&config, &known_roots, data_dir, cluster, &registry_slot)
+    })?;
+    let staging = open_staging(&config, data_dir)?;
+    let pool = cache_config(&config, data_dir);
+    // Open both in parallel: they are independent, and a large cache takes as long to open as a large registry.
+    let (cache, registry) = std::thread::scope(|scope| {
+        let cache = scope.spawn(|| {
+            timed("the cache and its index", || {
+                glimpse_cache::Cache::open(pool)
+            })
+        });
+        let registry = timed("the registry: tables and replay of the log", || {
+            opened.map_or_else(|| home.open(&config, data_dir, cluster, clock), Ok)
+        });
+        (cache.join(), registry)
+    });
+    let cache = cache.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+    let registry = registry?;
+    if roots != known_roots {
+        data_dir.keep_store_roots(&roots)?;
+    }
+    stores.attach(&registry);
+    registry_slot.get_or_init(|| registry.clone());
+    let data = glimpse_data::DataState::new(&config.cache, data_dir.root());
+    let key_manager = KeyManager::new(&config.key_manager, auth.tokens().map(Tokens::keystone));
+    let plane = DataPlane {
+        outbound: Arc::new(Outbound::new(&config, outbound::Tls::default())),
+        upload_slots: Slots::for_uploads(&config),
+        download_slots: Slots::for_downloads(&config),
+        config: Live::new(config),
+        cluster: cluster.cloned(),
+        quotas,
+        registry,
+        cache,
+        manifests,
+        stores,
+        staging,
+        data,
+    };
+    let services = Services {
+        plane: Arc::new(plane),
+        key_manager: Arc::new(key_manager),
+        overload: Overload::default(),
+        auth,
+        policy,
+        metrics,
+    };
+    Ok(Arc::new(App {
+        state: Arc::new(ApiState::new(Arc::new(services))),
+        reloading: Mutex::default(),
+        certificate,
+    }))
+}
+
+fn open_staging(config: &Config, data_dir: &DataDir) -> Result<Staging, StartError> {
+    let dir = &config.import.staging_dir;
+    let keep_free = match glimpse_data::stores::same_file_system(dir, data_dir.root()) {
+        true => config.node.keep_free,
+        false => 0,
+    };
+    Staging::open(
+        dir,
+        &data_dir.identity().cluster_id,
+        config.import.staging_size,
+        keep_free,
+        config.limits.reserve_step,
+    )
+    .map_err(StartError::Staging)
+}
+
+/// Runs a startup step, and logs its duration if it was slow.
+fn timed<T>(part: &'static str, work: impl FnOnce() -> T) -> T {
+    let begun = Instant::now();
+    let done = work();
+    let took = begun.elapsed();
+    if took >= WORTH_SAYING {
+        tracing::info!(part, took_ms = took.as_millis() as u64, "opened");
+    }
+    done
+}

@@ -1,0 +1,155 @@
+//! Runs a node until it is told to stop, and then stops its components in the reverse order of their start.
+
+use std::{future::Future, sync::Arc};
+
+use glimpse_http::serve::Drained;
+use glimpse_replication::Peer;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{Node, error::RunError};
+use crate::app::App;
+
+impl Node {
+    /// Serves until `shutdown` resolves or the registry fails, and then stops all components in reverse order.
+    pub async fn run(self, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
+        let fault = tokio::select! {
+            () = shutdown => None,
+            cause = self.app.registry.faulted() => Some(cause),
+        };
+        match &fault {
+            None => tracing::info!(
+                seconds = self.app.config.limits.drain_timeout.as_secs(),
+                "stopping: running transfers may take so long to end (limits.drain_timeout)"
+            ),
+            Some(cause) => tracing::error!(cause, "stopping: the registry has failed"),
+        }
+        let stopped = self.stop().await;
+        match fault {
+            Some(cause) => Err(RunError::Faulted(cause)),
+            None => stopped,
+        }
+    }
+
+    /// Transfers leadership to a reachable voter, if this node is the leader. This runs while requests are still being
+    /// served, so that none has to wait for an election.
+    async fn hand_over(&self) {
+        let registry = &self.app.registry;
+        let election = registry.election();
+        let status = registry.status();
+        let able = |peer: &Peer| {
+            let heard = peer.silent.is_some_and(|silent| silent <= election);
+            peer.votes && heard && peer.raft_id != registry.node()
+        };
+        if status.leads
+            && status.members.iter().any(able)
+            && !registry.hand_over(None, election).await
+        {
+            tracing::warn!("no other node took over: the others have to elect one");
+        }
+    }
+
+    /// Stops the components in reverse order: new connections, running transfers, workers, the registry and the cache.
+    /// Every component is stopped even if another fails, and the first error is returned.
+    ///
+    /// Transfers get `limits.drain_timeout` to finish. The remaining steps share a second period of the same length, of
+    /// which the registry gets at least half.
+    pub(super) async fn stop(self) -> Result<(), RunError> {
+        let patience = self.app.config.limits.drain_timeout;
+        self.stopping.cancel();
+        // The socket task holds a reference to all components, which must be closed when this function returns.
+        self.socket.abort();
+        self.hand_over().await;
+        let leaderless = AbortOnDropHandle::new(tokio::spawn(end_leaderless(self.app.clone())));
+        let mut result = Ok(());
+        match self.api.task.await {
+            Ok(Drained { cut: 0 }) => {}
+            Ok(Drained { cut }) => {
+                tracing::warn!(cut, "connections were cut: limits.drain_timeout is over");
+            }
+            Err(cause) => note(&mut result, "the API listener", cause),
+        }
+        let deadline = tokio::time::Instant::now() + patience;
+        let half = patience / 2;
+        let (settled, workers) = tokio::join!(
+            self.app.data.settle(half),
+            tokio::time::timeout(half, self.workers.stopped())
+        );
+        if !settled {
+            tracing::warn!("uploads are still being given up; the reaper resolves them");
+        }
+        if let Err(late) = workers {
+            note(&mut result, "the workers", late);
+        }
+        let registry = self.app.registry.status();
+        if self.app.config.is_alone() || registry.leader == 0 || registry.away.is_some() {
+            // Nothing to release: the node runs alone, or the registry cannot take its leases back.
+        } else if let Err(late) =
+            tokio::time::timeout(half, glimpse_workers::leave(&self.app)).await
+        {
+            tracing::debug!(%late, "the duties of this node end with their leases");
+        }
+        drop(leaderless);
+        match tokio::time::timeout_at(deadline, self.app.registry.stop()).await {
+            Ok(Ok(())) => {}
+            Ok(Err(cause)) => note(&mut result, "the registry", cause),
+            Err(late) => note(&mut result, "the registry", late),
+        }
+        let cache = Arc::clone(&self.app.cache);
+        let app = Arc::clone(&self.app);
+        let checkpoint = tokio::task::spawn_blocking(move || {
+            let saved = app.data.cached.save();
+            saved.unwrap_or_else(|cause| tracing::warn!(cause, "hits of cached images are lost"));
+            cache.checkpoint()
+        });
+        match tokio::time::timeout_at(deadline, checkpoint).await {
+            Ok(Ok(Ok(()))) => {}
+            Ok(Ok(Err(cause))) => note(&mut result, "the cache", cause),
+            Ok(Err(cause)) => note(&mut result, "the cache", cause),
+            Err(late) => note(&mut result, "the cache", late),
+        }
+        if let Some(admin) = self.admin {
+            admin.stop.cancel();
+            if let Err(cause) = admin.task.await {
+                note(&mut result, "the admin listener", cause);
+            }
+        }
+        drop(self.socket.await);
+        tracing::info!("stopped");
+        result
+    }
+}
+
+/// During shutdown, stops the registry once no leader has been heard for two election timeouts, or for longer while an
+/// upload might still finish. Otherwise requests and workers would wait for a leader and time out one after another.
+async fn end_leaderless(app: Arc<App>) {
+    let config = &app.config;
+    let patience = || match app.data.is_busy() {
+        true => config.limits.drain_timeout / 2,
+        false => app.registry.election() * 2 + glimpse_cluster::steward::FRESH,
+    };
+    let mut heard = tokio::time::Instant::now();
+    while heard.elapsed() < patience() {
+        heard = match app.registry.status().leads {
+            true => tokio::time::Instant::now(),
+            false => app
+                .registry
+                .last_read()
+                .map_or(heard, |read| heard.max(read)),
+        };
+        tokio::time::sleep(config.registry.tick).await;
+    }
+    tracing::info!("no leader is heard: what waits for the registry is broken off");
+    // The regular shutdown stops the registry again and reports any failure.
+    drop(app.registry.stop().await);
+}
+
+/// Logs a shutdown error, and stores it in `result` if it is the first.
+fn note(result: &mut Result<(), RunError>, part: &'static str, cause: impl std::fmt::Display) {
+    tracing::error!(part, %cause, "did not stop in order");
+    if result.is_ok() {
+        *result = Err(RunError::Stop {
+            part,
+            cause: cause.to_string(),
+        });
+    }
+}

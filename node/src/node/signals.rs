@@ -1,0 +1,89 @@
+//! Runs a node or an edge as a process, and handles the signals that stop it or reload its configuration.
+
+use std::{sync::Arc, time::Duration};
+
+use glimpse_config::Config;
+use glimpse_host::telemetry;
+use glimpse_http::serve;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{
+    Node,
+    error::{RunError, StartError},
+};
+use crate::{moving, reload};
+
+/// Serves until SIGTERM or SIGINT. A signal during startup takes effect once startup is complete, and a second signal
+/// exits immediately. SIGHUP reloads the configuration.
+pub async fn serve(
+    mut config: Config,
+    log: Arc<telemetry::Guard>,
+) -> Result<(), Box<dyn std::error::Error>> {
+    use tokio::signal::unix::{SignalKind, signal};
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut hangup = signal(SignalKind::hangup())?;
+    serve::open_files::fit(&mut config);
+    let (first, told) = tokio::sync::oneshot::channel();
+    tokio::spawn(async move {
+        let mut first = Some(first);
+        loop {
+            tokio::select! {
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => {}
+            }
+            match first.take() {
+                Some(first) => {
+                    let _ = first.send(());
+                }
+                None => {
+                    tracing::error!("told again: ending at once");
+                    log.flush(Duration::from_secs(1));
+                    std::process::exit(1);
+                }
+            }
+        }
+    });
+    let mut told = std::pin::pin!(async {
+        let _ = told.await;
+    });
+    if config.edge.is_on() {
+        let edge = glimpse_edge::Running::start(config)
+            .await
+            .map_err(StartError::from);
+        let edge = edge.inspect_err(|cause| tracing::error!(%cause, "the edge does not start"))?;
+        let _hangups = AbortOnDropHandle::new(tokio::spawn(async move {
+            while hangup.recv().await.is_some() {
+                tracing::warn!("an edge takes changed keys only by a restart");
+            }
+        }));
+        let part = "the cache";
+        return Ok(edge
+            .run(told)
+            .await
+            .map_err(|cause| RunError::Stop { part, cause })?);
+    }
+    tokio::select! {
+        biased;
+        () = moving::import::ended(&config) => {}
+        () = &mut told => return Ok(()),
+    }
+    let node = match Node::start_unless(config, &mut told).await {
+        Err(StartError::Stopped) => return Ok(()),
+        started => {
+            started.inspect_err(|cause| tracing::error!(%cause, "the node does not start"))?
+        }
+    };
+    let app = Arc::clone(&node.app);
+    let hangups = tokio::spawn(async move {
+        while hangup.recv().await.is_some() {
+            let app = Arc::clone(&app);
+            // The reload logs its own result.
+            drop(tokio::task::spawn_blocking(move || reload::reload(&app)).await);
+        }
+    });
+    let ended = node.run(told).await;
+    hangups.abort();
+    ended?;
+    Ok(())
+}
