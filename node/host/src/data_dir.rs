@@ -21,30 +21,35 @@
 //! The TOML files begin with a checksum (module `checksum`).
 
 mod checksum;
+mod error;
+mod files;
+mod identity;
+mod lock;
 
 use std::{
     collections::BTreeMap,
     fs::{self, File, OpenOptions},
-    io::{self, Read as _, Seek as _, Write as _},
+    io,
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
 };
 
-use rustix::fs::{FlockOperation, OFlags};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Serialize, de::DeserializeOwned};
 
-/// The version of the directory layout that this build reads and writes.
-pub const FORMAT_VERSION: u32 = 1;
-
-/// Advice for the operator in errors about a data directory that is damaged beyond repair.
-pub const RECOVERY: &str = "replace the node if it is one of a cluster (`glimpse cluster join --replace NAME@HOST:PORT`), and \
-     otherwise restore a backup. README.md, \"Damaged files\", has the steps, also for a node without a backup";
+use self::{
+    error::at,
+    files::{make_folder, read, remove, sync_folder, write},
+    identity::{formats, read_identity},
+    lock::lock,
+};
+pub use self::{
+    error::{DataDirError, RECOVERY},
+    files::replace,
+    identity::{FORMAT_VERSION, Formats, Founder, Identity, new_raft_id},
+};
 
 /// The marker file that exists once a registry has been created.
 const REGISTRY_MARK: &str = "REGISTRY";
-
-/// The open flag that prevents writing through a symbolic link, which could point anywhere.
-const NO_FOLLOW: i32 = OFlags::NOFOLLOW.bits() as i32;
 
 /// The subdirectories of a new data directory.
 const FOLDERS: [&str; 4] = ["registry", "cache", "manifests", "images"];
@@ -65,74 +70,6 @@ const HARMLESS: [&str; 9] = [
     "images",
 ];
 
-/// The content of `FORMAT`, which identifies the cluster and node that own a data directory.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
-    /// The version of the directory layout.
-    pub version: u32,
-    /// The cluster's UUID, which is the same on all of its nodes.
-    pub cluster_id: String,
-    /// Whether `cluster_id` is only derived from `cluster.bootstrap`, because the first members have not agreed on an id yet.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_founding: bool,
-    /// This node's Raft ID. It is random, non-zero, and never reused once the directory is gone.
-    pub raft_id: u64,
-    /// When the directory was created, in seconds since the Unix epoch.
-    pub created_at: u64,
-    /// The versions of all on-disk formats in the directory.
-    pub formats: Formats,
-}
-
-/// Format versions, by format name.
-pub type Formats = BTreeMap<String, u32>;
-
-/// Returns the format versions that this build reads and writes.
-fn formats() -> Formats {
-    [
-        ("log", glimpse_replication::LOG_FORMAT),
-        ("commands", glimpse_registry::command::COMMAND_FORMAT.into()),
-        ("tables", glimpse_registry::TABLE_FORMAT),
-        ("records", glimpse_registry::RECORD_FORMAT.into()),
-        ("pool", glimpse_cache::POOL_FORMAT),
-        ("manifests", glimpse_cache::MANIFEST_FORMAT.into()),
-    ]
-    .map(|(name, version)| (name.to_owned(), version))
-    .into()
-}
-
-/// The cluster and node IDs to give a new data directory.
-#[derive(Debug, Clone)]
-pub struct Founder {
-    /// The cluster's ID.
-    pub cluster_id: String,
-    /// The node's Raft ID.
-    pub raft_id: u64,
-    /// See [`Identity::is_founding`].
-    pub is_founding: bool,
-}
-
-impl Founder {
-    /// Creates the IDs for a new node in the given cluster.
-    pub fn in_cluster(cluster_id: String) -> Self {
-        let raft_id = new_raft_id();
-        Self {
-            cluster_id,
-            raft_id,
-            is_founding: false,
-        }
-    }
-
-    /// Creates the IDs for the first node of a new cluster.
-    pub fn of_new_cluster() -> Self {
-        Self::in_cluster(uuid::Uuid::from_bytes(random_uuid()).to_string())
-    }
-}
-
-/// Generates a random non-zero Raft ID below 2^53, so that JSON parsers that use doubles preserve it.
-pub fn new_raft_id() -> u64 {
-    rand::random_range(1..1 << 53)
-}
-
 /// The file that lists the members of the cluster.
 const MEMBERS: &str = "MEMBERS";
 
@@ -147,78 +84,6 @@ const IMPORT: &str = "IMPORT";
 
 /// The paths that must exist once a registry has been created.
 const REGISTRY_PARTS: [&str; 3] = ["registry", "registry/log", "registry/tables.redb"];
-
-/// Why a data directory cannot be used. A rejected directory is left unchanged.
-#[derive(Debug, thiserror::Error)]
-pub enum DataDirError {
-    /// Another process holds the lock.
-    #[error("{} is in use by {}", dir.display(), holder(*pid))]
-    Locked {
-        /// The data directory.
-        dir: PathBuf,
-        /// The process ID of the lock holder, if it could be read.
-        pid: Option<u32>,
-    },
-    /// The directory uses unknown formats, written by a newer version or another program.
-    #[error("{} holds formats that this program does not know: {}. Start a version that knows them. If no later version has run here, FORMAT is damaged: put back a copy, or {RECOVERY}", dir.display(), unknown.join(", "))]
-    Format {
-        /// The data directory.
-        dir: PathBuf,
-        /// A description of each unknown format, with the version found and the version supported.
-        unknown: Vec<String>,
-    },
-    /// The directory belongs to another user. Only some of its files would be readable, and new files would be
-    /// inaccessible to that user.
-    #[error("{} belongs to uid {owner}, and this process runs as uid {ours}: start it as the user who owns the data directory, or give the whole of it to this one", path.display())]
-    Owner {
-        /// The file whose owner was checked.
-        path: PathBuf,
-        /// The user ID that owns the file.
-        owner: u32,
-        /// The effective user ID of this process.
-        ours: u32,
-    },
-    /// `FORMAT` or another of the TOML files is corrupt.
-    #[error("{} is damaged: {cause}. Put back a copy of the file, or {RECOVERY}", path.display())]
-    Damaged {
-        /// The corrupt file.
-        path: PathBuf,
-        /// A description of the corruption.
-        cause: String,
-    },
-    /// The directory is not empty and is not a data directory.
-    #[error("{} is not empty and not a Glimpse data directory (it holds {found:?} but no FORMAT). If it has lost that file, put back a copy, or {RECOVERY}", dir.display())]
-    Foreign {
-        /// The rejected directory.
-        dir: PathBuf,
-        /// The name of an unexpected entry.
-        found: String,
-    },
-    /// A registry was created here, but all or part of it is missing.
-    #[error("{} is missing, and a registry was begun here: nothing was made anew. If the disk is in order, {RECOVERY}", path.display())]
-    RegistryGone {
-        /// The missing path.
-        path: PathBuf,
-    },
-    /// `MEMBERS` exists without `FORMAT`, as after an interrupted `glimpse cluster join`.
-    #[error("{}: FORMAT is missing, so it was lost or joining a cluster was cut here: do it again (`glimpse cluster join --replace`)", dir.display())]
-    JoinCut {
-        /// The data directory.
-        dir: PathBuf,
-    },
-    /// A file system operation failed.
-    #[error("{}: {cause}", path.display())]
-    Io {
-        /// The affected path.
-        path: PathBuf,
-        /// The underlying error.
-        cause: io::Error,
-    },
-}
-
-fn holder(pid: Option<u32>) -> String {
-    pid.map_or_else(|| "another process".to_owned(), |pid| format!("pid {pid}"))
-}
 
 /// All directories that each store uses or has used, by store name.
 pub type StoreRoots = BTreeMap<String, Vec<PathBuf>>;
@@ -458,56 +323,9 @@ impl DataDir {
     }
 }
 
-/// Returns a function that adds `path` to an I/O error.
-fn at(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
-    let path = path.to_owned();
-    move |cause| DataDirError::Io { path, cause }
-}
-
 /// Reads the directories that each store uses or has used, without locking the data directory.
 pub fn read_store_roots(root: &Path) -> Result<StoreRoots, DataDirError> {
     Ok(read(root, "STORES")?.unwrap_or_default())
-}
-
-/// Returns `None` if the file is missing. Bytes that are not UTF-8 are replaced, so that the caller reports them as damage.
-fn read_text(path: &Path) -> Result<Option<String>, DataDirError> {
-    match fs::read(path) {
-        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(cause) => Err(at(path)(cause)),
-    }
-}
-
-/// Parses a TOML file in the data directory and verifies its checksum. Returns `None` if the file is missing.
-fn read<T: DeserializeOwned>(root: &Path, name: &str) -> Result<Option<T>, DataDirError> {
-    let path = root.join(name);
-    let Some(text) = read_text(&path)? else {
-        return Ok(None);
-    };
-    let read = toml::from_str(&text).map_err(|cause| DataDirError::Damaged {
-        path: path.clone(),
-        cause: cause.message().to_owned(),
-    })?;
-    checksum::verify(&path, &text)?;
-    Ok(Some(read))
-}
-
-/// Writes a checksummed TOML file in the data directory, atomically and durably.
-fn write(root: &Path, name: &str, value: &impl Serialize) -> Result<(), DataDirError> {
-    let text = toml::to_string(value).map_err(|cause| DataDirError::Damaged {
-        path: root.join(name),
-        cause: cause.to_string(),
-    })?;
-    replace(root, name, &checksum::prepend(&text))
-}
-
-/// Durably removes a file from the data directory, if it exists.
-fn remove(root: &Path, name: &str) -> Result<(), DataDirError> {
-    match fs::remove_file(root.join(name)) {
-        Ok(()) => sync_folder(root),
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(cause) => Err(at(&root.join(name))(cause)),
-    }
 }
 
 /// Detects whether a replicated registry was created, from its marker or from files that are only written afterwards.
@@ -561,75 +379,6 @@ fn makes_files_of(root: &Path, owner: u32) -> bool {
     removed.is_ok() && found.is_ok_and(|found| found == owner)
 }
 
-fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirError> {
-    /// The fields that `FORMAT` has in every version.
-    #[derive(Deserialize)]
-    struct Versions {
-        version: u32,
-        #[serde(default)]
-        formats: Formats,
-    }
-    let path = root.join("FORMAT");
-    let Some(text) = read_text(&path)? else {
-        return Ok(None);
-    };
-    let damaged = |cause: &toml::de::Error| DataDirError::Damaged {
-        path: path.clone(),
-        cause: cause.message().to_owned(),
-    };
-    // Check the versions first, because other versions may structure the rest differently.
-    let found: Versions = toml::from_str(&text).map_err(|cause| damaged(&cause))?;
-    let log = root.join("registry/log");
-    let in_log = glimpse_replication::found_log_format(&log).map_err(at(&log))?;
-    let unknown = unknown_formats(found.version, found.formats, in_log);
-    if !unknown.is_empty() {
-        return Err(DataDirError::Format {
-            dir: root.to_owned(),
-            unknown,
-        });
-    }
-    let identity: Identity = toml::from_str(&text).map_err(|cause| damaged(&cause))?;
-    if identity.raft_id == 0 {
-        return Err(DataDirError::Damaged {
-            path,
-            cause: "raft_id is 0".to_owned(),
-        });
-    }
-    if let Some(missing) = formats()
-        .keys()
-        .find(|name| !identity.formats.contains_key(*name))
-    {
-        return Err(DataDirError::Damaged {
-            path,
-            cause: format!("the version of {missing} is missing"),
-        });
-    }
-    checksum::verify(&path, &text)?;
-    Ok(Some(identity))
-}
-
-/// Describes each format version that this build does not support. `in_log` is the version found in the log files
-/// themselves.
-fn unknown_formats(layout: u32, found: Formats, in_log: Option<u32>) -> Vec<String> {
-    let mut known = formats();
-    known.insert("layout".to_owned(), FORMAT_VERSION);
-    let in_log = in_log.map(|version| ("log".to_owned(), version));
-    found
-        .into_iter()
-        .chain([("layout".to_owned(), layout)])
-        .chain(in_log)
-        .filter_map(|(name, version)| match known.get(&name) {
-            Some(known) if *known == version => None,
-            Some(known) => Some(format!(
-                "format version {version} of {name} (this program knows {known})"
-            )),
-            None => Some(format!(
-                "format version {version} of {name} (this program knows no such format)"
-            )),
-        })
-        .collect()
-}
-
 /// Rejects a non-empty directory without `FORMAT`, which holds unrelated files or is a data directory that lost its
 /// identity. The standard subdirectories are allowed if empty, because an interrupted first start leaves them.
 fn refuse_foreign(root: &Path) -> Result<(), DataDirError> {
@@ -651,42 +400,6 @@ fn refuse_foreign(root: &Path) -> Result<(), DataDirError> {
         }
     }
     Ok(())
-}
-
-fn lock(root: &Path) -> Result<File, DataDirError> {
-    let path = root.join("LOCK");
-    let mut file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(0o600)
-        .custom_flags(NO_FOLLOW)
-        .open(&path)
-        .map_err(at(&path))?;
-    if !file.metadata().map_err(at(&path))?.is_file() {
-        return Err(at(&path)(io::Error::other("not a regular file")));
-    }
-    match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => {}
-        Err(rustix::io::Errno::WOULDBLOCK) => {
-            let mut text = String::new();
-            let pid = file
-                .read_to_string(&mut text)
-                .ok()
-                .and_then(|_| text.trim().parse().ok());
-            return Err(DataDirError::Locked {
-                dir: root.to_owned(),
-                pid,
-            });
-        }
-        Err(cause) => return Err(at(&path)(cause.into())),
-    }
-    file.set_len(0)
-        .and_then(|()| file.rewind())
-        .and_then(|()| writeln!(file, "{}", std::process::id()))
-        .map_err(at(&path))?;
-    Ok(file)
 }
 
 /// Initializes the data directory durably. `FORMAT` is written last, and atomically.
@@ -713,43 +426,6 @@ fn create(
     };
     write(root, "FORMAT", &identity)?;
     Ok(identity)
-}
-
-/// Replaces the content of a file in the data directory, atomically and durably.
-pub fn replace(root: &Path, name: &str, text: &str) -> Result<(), DataDirError> {
-    let path = root.join(name);
-    let new = root.join(format!("{name}.new"));
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .custom_flags(NO_FOLLOW)
-        .open(&new)
-        .map_err(at(&new))?;
-    file.write_all(text.as_bytes())
-        .and_then(|()| file.sync_all())
-        .map_err(at(&new))?;
-    fs::rename(&new, &path).map_err(at(&path))?;
-    sync_folder(root)
-}
-
-/// Generates a version 4 UUID.
-fn random_uuid() -> [u8; 16] {
-    *uuid::Builder::from_random_bytes(rand::random())
-        .as_uuid()
-        .as_bytes()
-}
-
-/// Durably creates a directory that only its owner can access. Does not create parent directories.
-fn make_folder(path: &Path) -> Result<(), DataDirError> {
-    glimpse_store::file::disk::make_folder(path, 0o700).map_err(at(path))
-}
-
-fn sync_folder(path: &Path) -> Result<(), DataDirError> {
-    File::open(path)
-        .and_then(|folder| folder.sync_all())
-        .map_err(at(path))
 }
 
 #[cfg(test)]

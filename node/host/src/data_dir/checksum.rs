@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use super::DataDirError;
+use super::error::DataDirError;
 
 const PREFIX: &str = "# crc32 ";
 

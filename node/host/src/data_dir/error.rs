@@ -1,0 +1,88 @@
+//! The errors of opening and using a data directory, with advice for the operator.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+/// Advice for the operator in errors about a data directory that is damaged beyond repair.
+pub const RECOVERY: &str = "replace the node if it is one of a cluster (`glimpse cluster join --replace NAME@HOST:PORT`), and \
+     otherwise restore a backup. README.md, \"Damaged files\", has the steps, also for a node without a backup";
+
+/// Why a data directory cannot be used. A rejected directory is left unchanged.
+#[derive(Debug, thiserror::Error)]
+pub enum DataDirError {
+    /// Another process holds the lock.
+    #[error("{} is in use by {}", dir.display(), holder(*pid))]
+    Locked {
+        /// The data directory.
+        dir: PathBuf,
+        /// The process ID of the lock holder, if it could be read.
+        pid: Option<u32>,
+    },
+    /// The directory uses unknown formats, written by a newer version or another program.
+    #[error("{} holds formats that this program does not know: {}. Start a version that knows them. If no later version has run here, FORMAT is damaged: put back a copy, or {RECOVERY}", dir.display(), unknown.join(", "))]
+    Format {
+        /// The data directory.
+        dir: PathBuf,
+        /// A description of each unknown format, with the version found and the version supported.
+        unknown: Vec<String>,
+    },
+    /// The directory belongs to another user. Only some of its files would be readable, and new files would be
+    /// inaccessible to that user.
+    #[error("{} belongs to uid {owner}, and this process runs as uid {ours}: start it as the user who owns the data directory, or give the whole of it to this one", path.display())]
+    Owner {
+        /// The file whose owner was checked.
+        path: PathBuf,
+        /// The user ID that owns the file.
+        owner: u32,
+        /// The effective user ID of this process.
+        ours: u32,
+    },
+    /// `FORMAT` or another of the TOML files is corrupt.
+    #[error("{} is damaged: {cause}. Put back a copy of the file, or {RECOVERY}", path.display())]
+    Damaged {
+        /// The corrupt file.
+        path: PathBuf,
+        /// A description of the corruption.
+        cause: String,
+    },
+    /// The directory is not empty and is not a data directory.
+    #[error("{} is not empty and not a Glimpse data directory (it holds {found:?} but no FORMAT). If it has lost that file, put back a copy, or {RECOVERY}", dir.display())]
+    Foreign {
+        /// The rejected directory.
+        dir: PathBuf,
+        /// The name of an unexpected entry.
+        found: String,
+    },
+    /// A registry was created here, but all or part of it is missing.
+    #[error("{} is missing, and a registry was begun here: nothing was made anew. If the disk is in order, {RECOVERY}", path.display())]
+    RegistryGone {
+        /// The missing path.
+        path: PathBuf,
+    },
+    /// `MEMBERS` exists without `FORMAT`, as after an interrupted `glimpse cluster join`.
+    #[error("{}: FORMAT is missing, so it was lost or joining a cluster was cut here: do it again (`glimpse cluster join --replace`)", dir.display())]
+    JoinCut {
+        /// The data directory.
+        dir: PathBuf,
+    },
+    /// A file system operation failed.
+    #[error("{}: {cause}", path.display())]
+    Io {
+        /// The affected path.
+        path: PathBuf,
+        /// The underlying error.
+        cause: io::Error,
+    },
+}
+
+fn holder(pid: Option<u32>) -> String {
+    pid.map_or_else(|| "another process".to_owned(), |pid| format!("pid {pid}"))
+}
+
+/// Returns a function that adds `path` to an I/O error.
+pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
+    let path = path.to_owned();
+    move |cause| DataDirError::Io { path, cause }
+}

@@ -1,0 +1,159 @@
+//! The `FORMAT` file, which holds the IDs of the cluster and the node, and the versions of all on-disk formats.
+
+use std::{collections::BTreeMap, path::Path};
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    checksum,
+    error::{DataDirError, at},
+    files::read_text,
+};
+
+/// The version of the directory layout that this build reads and writes.
+pub const FORMAT_VERSION: u32 = 1;
+
+/// The content of `FORMAT`, which identifies the cluster and node that own a data directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    /// The version of the directory layout.
+    pub version: u32,
+    /// The cluster's UUID, which is the same on all of its nodes.
+    pub cluster_id: String,
+    /// Whether `cluster_id` is only derived from `cluster.bootstrap`, because the first members have not agreed on an id yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_founding: bool,
+    /// This node's Raft ID. It is random, non-zero, and never reused once the directory is gone.
+    pub raft_id: u64,
+    /// When the directory was created, in seconds since the Unix epoch.
+    pub created_at: u64,
+    /// The versions of all on-disk formats in the directory.
+    pub formats: Formats,
+}
+
+/// Format versions, by format name.
+pub type Formats = BTreeMap<String, u32>;
+
+/// Returns the format versions that this build reads and writes.
+pub(super) fn formats() -> Formats {
+    [
+        ("log", glimpse_replication::LOG_FORMAT),
+        ("commands", glimpse_registry::command::COMMAND_FORMAT.into()),
+        ("tables", glimpse_registry::TABLE_FORMAT),
+        ("records", glimpse_registry::RECORD_FORMAT.into()),
+        ("pool", glimpse_cache::POOL_FORMAT),
+        ("manifests", glimpse_cache::MANIFEST_FORMAT.into()),
+    ]
+    .map(|(name, version)| (name.to_owned(), version))
+    .into()
+}
+
+/// The cluster and node IDs to give a new data directory.
+#[derive(Debug, Clone)]
+pub struct Founder {
+    /// The cluster's ID.
+    pub cluster_id: String,
+    /// The node's Raft ID.
+    pub raft_id: u64,
+    /// See [`Identity::is_founding`].
+    pub is_founding: bool,
+}
+
+impl Founder {
+    /// Creates the IDs for a new node in the given cluster.
+    pub fn in_cluster(cluster_id: String) -> Self {
+        let raft_id = new_raft_id();
+        Self {
+            cluster_id,
+            raft_id,
+            is_founding: false,
+        }
+    }
+
+    /// Creates the IDs for the first node of a new cluster.
+    pub fn of_new_cluster() -> Self {
+        Self::in_cluster(uuid::Uuid::from_bytes(random_uuid()).to_string())
+    }
+}
+
+/// Generates a random non-zero Raft ID below 2^53, so that JSON parsers that use doubles preserve it.
+pub fn new_raft_id() -> u64 {
+    rand::random_range(1..1 << 53)
+}
+
+/// Generates a version 4 UUID.
+fn random_uuid() -> [u8; 16] {
+    *uuid::Builder::from_random_bytes(rand::random())
+        .as_uuid()
+        .as_bytes()
+}
+
+/// Reads and validates `FORMAT`. Returns `None` if the file is missing.
+pub(super) fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirError> {
+    /// The fields that `FORMAT` has in every version.
+    #[derive(Deserialize)]
+    struct Versions {
+        version: u32,
+        #[serde(default)]
+        formats: Formats,
+    }
+    let path = root.join("FORMAT");
+    let Some(text) = read_text(&path)? else {
+        return Ok(None);
+    };
+    let damaged = |cause: &toml::de::Error| DataDirError::Damaged {
+        path: path.clone(),
+        cause: cause.message().to_owned(),
+    };
+    // Check the versions first, because other versions may structure the rest differently.
+    let found: Versions = toml::from_str(&text).map_err(|cause| damaged(&cause))?;
+    let log = root.join("registry/log");
+    let in_log = glimpse_replication::found_log_format(&log).map_err(at(&log))?;
+    let unknown = unknown_formats(found.version, found.formats, in_log);
+    if !unknown.is_empty() {
+        return Err(DataDirError::Format {
+            dir: root.to_owned(),
+            unknown,
+        });
+    }
+    let identity: Identity = toml::from_str(&text).map_err(|cause| damaged(&cause))?;
+    if identity.raft_id == 0 {
+        return Err(DataDirError::Damaged {
+            path,
+            cause: "raft_id is 0".to_owned(),
+        });
+    }
+    if let Some(missing) = formats()
+        .keys()
+        .find(|name| !identity.formats.contains_key(*name))
+    {
+        return Err(DataDirError::Damaged {
+            path,
+            cause: format!("the version of {missing} is missing"),
+        });
+    }
+    checksum::verify(&path, &text)?;
+    Ok(Some(identity))
+}
+
+/// Describes each format version that this build does not support. `in_log` is the version found in the log files
+/// themselves.
+fn unknown_formats(layout: u32, found: Formats, in_log: Option<u32>) -> Vec<String> {
+    let mut known = formats();
+    known.insert("layout".to_owned(), FORMAT_VERSION);
+    let in_log = in_log.map(|version| ("log".to_owned(), version));
+    found
+        .into_iter()
+        .chain([("layout".to_owned(), layout)])
+        .chain(in_log)
+        .filter_map(|(name, version)| match known.get(&name) {
+            Some(known) if *known == version => None,
+            Some(known) => Some(format!(
+                "format version {version} of {name} (this program knows {known})"
+            )),
+            None => Some(format!(
+                "format version {version} of {name} (this program knows no such format)"
+            )),
+        })
+        .collect()
+}

@@ -1,0 +1,52 @@
+//! The `LOCK` file, which gives one process exclusive access to a data directory.
+
+use std::{
+    fs::{File, OpenOptions},
+    io::{self, Read as _, Seek as _, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
+    path::Path,
+};
+
+use rustix::fs::FlockOperation;
+
+use super::{
+    error::{DataDirError, at},
+    files::NO_FOLLOW,
+};
+
+/// Takes the lock without waiting, and writes this process's ID to the file. Closing the file releases the lock.
+pub(super) fn lock(root: &Path) -> Result<File, DataDirError> {
+    let path = root.join("LOCK");
+    let mut file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .custom_flags(NO_FOLLOW)
+        .open(&path)
+        .map_err(at(&path))?;
+    if !file.metadata().map_err(at(&path))?.is_file() {
+        return Err(at(&path)(io::Error::other("not a regular file")));
+    }
+    match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => {}
+        Err(rustix::io::Errno::WOULDBLOCK) => {
+            let mut text = String::new();
+            let pid = file
+                .read_to_string(&mut text)
+                .ok()
+                .and_then(|_| text.trim().parse().ok());
+            return Err(DataDirError::Locked {
+                dir: root.to_owned(),
+                pid,
+            });
+        }
+        Err(cause) => return Err(at(&path)(cause.into())),
+    }
+    file.set_len(0)
+        .and_then(|()| file.rewind())
+        .and_then(|()| writeln!(file, "{}", std::process::id()))
+        .map_err(at(&path))?;
+    Ok(file)
+}
