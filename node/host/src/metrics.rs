@@ -1,4 +1,4 @@
-//! The names, descriptions and registration of all of the node's metrics.
+//! The list, with names and descriptions, of all of the node's metrics.
 //!
 //! Names have the form `<part>_<noun>_<unit>`, and counters end in `_total`. Events are counted where they happen,
 //! through the public fields. Values that other components track themselves (the cache, the registry and the process)
@@ -7,120 +7,23 @@
 
 mod labels;
 mod observed;
+mod recording;
+mod registration;
 
-use std::{
-    fmt::Write as _,
-    sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{fmt::Write as _, sync::Arc, time::Duration};
 
 use prometheus_client::{
-    encoding::{EncodeMetric, text},
-    metrics::{MetricType, counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
-    registry::{Metric, Registry},
+    encoding::text,
+    metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
+    registry::Registry,
 };
 
 pub use self::labels::{
     BuildLabel, CallLabels, OutcomeLabel, ReasonLabel, RequestLabels, RouteLabel, StoreLabel,
     WorkerLabels,
 };
-
-/// Histogram bucket boundaries in seconds, ranging from a metadata read to a large transfer.
-const SECONDS: [f64; 14] = [
-    0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0,
-];
-
-/// The documentation of one metric.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Description {
-    /// The name as it appears in a scrape.
-    pub name: &'static str,
-    /// The metric type: `counter`, `gauge` or `histogram`.
-    pub kind: &'static str,
-    /// The help text.
-    pub help: &'static str,
-}
-
-/// Generates the metrics struct, its registration and its descriptions from one list of `field: type = "name", "help"`.
-macro_rules! metrics {
-    ($($(#[$attribute:meta])* $field:ident: $kind:ty = $name:literal, $help:literal;)*) => {
-        /// The metrics of one node. Counters and gauges are atomics, so they are cheap to update from any thread.
-        #[derive(Debug)]
-        pub struct Metrics {
-            $(#[doc = $help] $(#[$attribute])* pub $field: $kind,)*
-            registry: Registry,
-            descriptions: Vec<Description>,
-        }
-
-        impl Default for Metrics {
-            fn default() -> Self {
-                let mut registry = Registry::default();
-                let mut descriptions = Vec::new();
-                $(let $field = <$kind as Make>::make();
-                register(&mut registry, &mut descriptions, $name, $help, &$field);)*
-                Self {
-                    $($field,)*
-                    registry,
-                    descriptions,
-                }
-            }
-        }
-    };
-}
-
-/// Constructs a metric in its initial state.
-trait Make {
-    fn make() -> Self;
-}
-
-impl Make for Counter {
-    fn make() -> Self {
-        Self::default()
-    }
-}
-
-impl Make for Counter<f64> {
-    fn make() -> Self {
-        Self::default()
-    }
-}
-
-impl Make for Gauge {
-    fn make() -> Self {
-        Self::default()
-    }
-}
-
-impl Make for Histogram {
-    fn make() -> Self {
-        Self::new(SECONDS)
-    }
-}
-
-impl<L: Clone + std::hash::Hash + Eq, M: Make> Make for Family<L, M> {
-    fn make() -> Self {
-        Self::new_with_constructor(M::make)
-    }
-}
-
-fn register<M: Metric + Clone>(
-    registry: &mut Registry,
-    descriptions: &mut Vec<Description>,
-    name: &'static str,
-    help: &'static str,
-    metric: &M,
-) {
-    let kind = match EncodeMetric::metric_type(metric) {
-        MetricType::Counter => "counter",
-        MetricType::Gauge => "gauge",
-        MetricType::Histogram => "histogram",
-        MetricType::Info | MetricType::Unknown => "unknown",
-    };
-    // The library appends `_total` to counter names itself, and a full stop to the help text.
-    let bare = name.strip_suffix("_total").unwrap_or(name);
-    registry.register(bare, help, metric.clone());
-    descriptions.push(Description { name, kind, help });
-}
+pub use self::registration::Description;
+use self::registration::{Make, metrics, register};
 
 metrics! {
     node_build: Family<BuildLabel, Gauge> = "node_build",
@@ -465,66 +368,6 @@ impl Metrics {
         metrics
     }
 
-    /// Counts a token validation with the given outcome.
-    pub fn count_validation(&self, outcome: &'static str) {
-        self.auth_validations
-            .get_or_create(&OutcomeLabel { outcome })
-            .inc();
-    }
-
-    /// Counts a finished task with the given outcome.
-    pub fn count_task(&self, outcome: &'static str) {
-        self.task_ended
-            .get_or_create(&OutcomeLabel { outcome })
-            .inc();
-    }
-
-    /// Records a completed request. `route` must be the template (`/v2/images/{id}`), never the path, because each
-    /// distinct value costs memory.
-    pub fn request(
-        &self,
-        route: &'static str,
-        method: &http::Method,
-        status: http::StatusCode,
-        duration: Duration,
-    ) {
-        let labels = RequestLabels {
-            route,
-            method: method_label(method),
-            status: status_class(status),
-        };
-        self.http_requests.get_or_create(&labels).inc();
-        self.http_request_duration
-            .get_or_create(&RouteLabel { route })
-            .observe(duration.as_secs_f64());
-    }
-
-    /// Counts one request whose handler panicked.
-    pub fn note_panic(&self) {
-        self.http_panics.inc();
-        self.http_last_panic.set(unix_seconds());
-    }
-
-    /// Returns true if a handler panicked less than `within` ago.
-    pub fn panicked_lately(&self, within: Duration) -> bool {
-        let within = i64::try_from(within.as_secs()).unwrap_or(i64::MAX);
-        self.http_panics.get() > 0 && unix_seconds() - self.http_last_panic.get() < within
-    }
-
-    /// Counts an upload that was refused because of one of this node's limits.
-    pub fn refuse_upload(&self, reason: &'static str) {
-        self.upload_refused
-            .get_or_create(&ReasonLabel { reason })
-            .inc();
-    }
-
-    /// Counts one refused download.
-    pub fn refuse_download(&self, reason: &'static str) {
-        self.download_refused
-            .get_or_create(&ReasonLabel { reason })
-            .inc();
-    }
-
     /// Encodes all metrics in the OpenMetrics text format.
     pub fn encode(&self) -> String {
         let mut out = String::with_capacity(16 << 10);
@@ -556,34 +399,6 @@ impl Metrics {
 /// Converts a duration to whole milliseconds, saturating at `u64::MAX`.
 pub fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
-fn unix_seconds() -> i64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    i64::try_from(now.unwrap_or_default().as_secs()).unwrap_or(i64::MAX)
-}
-
-fn method_label(method: &http::Method) -> &'static str {
-    match method.as_str() {
-        "GET" => "GET",
-        "HEAD" => "HEAD",
-        "POST" => "POST",
-        "PUT" => "PUT",
-        "PATCH" => "PATCH",
-        "DELETE" => "DELETE",
-        "OPTIONS" => "OPTIONS",
-        _ => "other",
-    }
-}
-
-fn status_class(status: http::StatusCode) -> &'static str {
-    match status.as_u16() / 100 {
-        1 => "1xx",
-        2 => "2xx",
-        3 => "3xx",
-        4 => "4xx",
-        _ => "5xx",
-    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Tests of metric names, descriptions and scrape output.
 
-use super::*;
+use super::{recording::unix_seconds, *};
 
 #[test]
 fn the_document_lists_every_metric_as_it_is() {

@@ -1,0 +1,98 @@
+//! Methods that record an event in a labelled metric, or in several metrics at once.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use super::{
+    Metrics,
+    labels::{OutcomeLabel, ReasonLabel, RequestLabels, RouteLabel},
+};
+
+impl Metrics {
+    /// Counts a token validation with the given outcome.
+    pub fn count_validation(&self, outcome: &'static str) {
+        self.auth_validations
+            .get_or_create(&OutcomeLabel { outcome })
+            .inc();
+    }
+
+    /// Counts a finished task with the given outcome.
+    pub fn count_task(&self, outcome: &'static str) {
+        self.task_ended
+            .get_or_create(&OutcomeLabel { outcome })
+            .inc();
+    }
+
+    /// Records a completed request. `route` must be the template (`/v2/images/{id}`), never the path, because each
+    /// distinct value costs memory.
+    pub fn request(
+        &self,
+        route: &'static str,
+        method: &http::Method,
+        status: http::StatusCode,
+        duration: Duration,
+    ) {
+        let labels = RequestLabels {
+            route,
+            method: method_label(method),
+            status: status_class(status),
+        };
+        self.http_requests.get_or_create(&labels).inc();
+        self.http_request_duration
+            .get_or_create(&RouteLabel { route })
+            .observe(duration.as_secs_f64());
+    }
+
+    /// Counts one request whose handler panicked.
+    pub fn note_panic(&self) {
+        self.http_panics.inc();
+        self.http_last_panic.set(unix_seconds());
+    }
+
+    /// Returns true if a handler panicked less than `within` ago.
+    pub fn panicked_lately(&self, within: Duration) -> bool {
+        let within = i64::try_from(within.as_secs()).unwrap_or(i64::MAX);
+        self.http_panics.get() > 0 && unix_seconds() - self.http_last_panic.get() < within
+    }
+
+    /// Counts an upload that was refused because of one of this node's limits.
+    pub fn refuse_upload(&self, reason: &'static str) {
+        self.upload_refused
+            .get_or_create(&ReasonLabel { reason })
+            .inc();
+    }
+
+    /// Counts one refused download.
+    pub fn refuse_download(&self, reason: &'static str) {
+        self.download_refused
+            .get_or_create(&ReasonLabel { reason })
+            .inc();
+    }
+}
+
+pub(super) fn unix_seconds() -> i64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    i64::try_from(now.unwrap_or_default().as_secs()).unwrap_or(i64::MAX)
+}
+
+fn method_label(method: &http::Method) -> &'static str {
+    match method.as_str() {
+        "GET" => "GET",
+        "HEAD" => "HEAD",
+        "POST" => "POST",
+        "PUT" => "PUT",
+        "PATCH" => "PATCH",
+        "DELETE" => "DELETE",
+        "OPTIONS" => "OPTIONS",
+        _ => "other",
+    }
+}
+
+fn status_class(status: http::StatusCode) -> &'static str {
+    match status.as_u16() / 100 {
+        1 => "1xx",
+        2 => "2xx",
+        3 => "3xx",
+        4 => "4xx",
+        _ => "5xx",
+    }
+}
