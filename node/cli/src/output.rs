@@ -13,8 +13,6 @@ use glimpse_host::terminal::{escape_output, plain};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::status;
-
 /// How an answer is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Output {
@@ -97,7 +95,53 @@ pub(crate) async fn each(
 pub fn show(thing: &Value, output: Output) -> ExitCode {
     match output {
         Output::Json => print_json(thing, 0),
-        Output::Table => print(status::table(thing).as_bytes(), 0),
+        Output::Table => print(table(thing).as_bytes(), 0),
+    }
+}
+
+/// Formats a JSON value as `key  value` lines, joining nested keys with dots.
+pub fn table(status: &Value) -> String {
+    let mut rows = Vec::new();
+    flatten("", status, &mut rows);
+    let rows = Vec::from_iter(rows.iter().map(|(key, value)| (plain(key), plain(value))));
+    let widths = rows.iter().map(|(key, _)| key.chars().count());
+    // `format!` panics at a width above `u16::MAX`.
+    let width = widths.max().unwrap_or(0).min(u16::MAX.into());
+    rows.iter()
+        .map(|(key, value)| format!("{key:width$}  {value}\n"))
+        .collect()
+}
+
+fn flatten(prefix: &str, value: &Value, rows: &mut Vec<(String, String)>) {
+    match value {
+        Value::Object(fields) => {
+            for (key, value) in fields {
+                let name = if prefix.is_empty() {
+                    key.clone()
+                } else {
+                    format!("{prefix}.{key}")
+                };
+                flatten(&name, value, rows);
+            }
+        }
+        Value::Array(items) => {
+            if items.is_empty() {
+                rows.push((prefix.to_owned(), "-".to_owned()));
+            }
+            for item in items {
+                // Print a warning's key and message on a single line.
+                match (item.get("key"), item.get("message")) {
+                    (Some(Value::String(key)), Some(Value::String(message))) => {
+                        rows.push((prefix.to_owned(), format!("{key}: {message}")));
+                    }
+                    _ => flatten(prefix, item, rows),
+                }
+            }
+        }
+        Value::String(text) => rows.push((prefix.to_owned(), text.clone())),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {
+            rows.push((prefix.to_owned(), value.to_string()));
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! `glimpse status`: queries the admin listener of a running node.
+//! `glimpse status` and `glimpse edge status`: query the admin listener of a running node.
 
 use std::{
     io::{self, Read as _, Write as _},
@@ -8,13 +8,12 @@ use std::{
 };
 
 use glimpse_config::{Config, ConfigError};
-use glimpse_host::terminal::plain;
 use serde_json::{Value, json};
 
 use crate::{
     arguments::USAGE,
     edge::status as edge_status,
-    output::{Output, fail, print, print_json},
+    output::{Output, fail, print, print_json, table},
 };
 
 /// The timeout for each step of an admin request: connecting, writing and, by default, reading.
@@ -26,6 +25,17 @@ const ANSWER_BYTES: u64 = 64 << 20;
 /// Runs `glimpse status`.
 pub fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
     show(loaded, output, look)
+}
+
+/// Runs `glimpse edge status`.
+pub fn run_for_edge(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
+    show(loaded, output, |config| {
+        let status = look(config)?;
+        match edge_status::is_of_edge(&status) {
+            true => Ok(status),
+            false => Err(format!("the node at {} is no edge", config.admin.listen)),
+        }
+    })
 }
 
 /// Fetches a status with the given function and prints it. The exit code is 1 if the node is not ready.
@@ -117,50 +127,4 @@ pub fn exchange(
     let status = status.ok_or_else(|| io::Error::other(format!("it answered {first:?}")))?;
     let value = serde_json::from_str(if body.is_empty() { "null" } else { body });
     Ok((status, value.map_err(io::Error::other)?))
-}
-
-/// Formats a JSON value as `key  value` lines, joining nested keys with dots.
-pub fn table(status: &Value) -> String {
-    let mut rows = Vec::new();
-    flatten("", status, &mut rows);
-    let rows = Vec::from_iter(rows.iter().map(|(key, value)| (plain(key), plain(value))));
-    let widths = rows.iter().map(|(key, _)| key.chars().count());
-    // `format!` panics at a width above `u16::MAX`.
-    let width = widths.max().unwrap_or(0).min(u16::MAX.into());
-    rows.iter()
-        .map(|(key, value)| format!("{key:width$}  {value}\n"))
-        .collect()
-}
-
-fn flatten(prefix: &str, value: &Value, rows: &mut Vec<(String, String)>) {
-    match value {
-        Value::Object(fields) => {
-            for (key, value) in fields {
-                let name = if prefix.is_empty() {
-                    key.clone()
-                } else {
-                    format!("{prefix}.{key}")
-                };
-                flatten(&name, value, rows);
-            }
-        }
-        Value::Array(items) => {
-            if items.is_empty() {
-                rows.push((prefix.to_owned(), "-".to_owned()));
-            }
-            for item in items {
-                // Print a warning's key and message on a single line.
-                match (item.get("key"), item.get("message")) {
-                    (Some(Value::String(key)), Some(Value::String(message))) => {
-                        rows.push((prefix.to_owned(), format!("{key}: {message}")));
-                    }
-                    _ => flatten(prefix, item, rows),
-                }
-            }
-        }
-        Value::String(text) => rows.push((prefix.to_owned(), text.clone())),
-        Value::Null | Value::Bool(_) | Value::Number(_) => {
-            rows.push((prefix.to_owned(), value.to_string()));
-        }
-    }
 }

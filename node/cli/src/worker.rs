@@ -167,7 +167,7 @@ fn whole(mut worker: Value) -> String {
         Some(Value::Array(all)) if !all.is_empty() => findings(&all),
         _ => "no findings\n".to_owned(),
     };
-    format!("{}\n{findings}", status::table(&worker))
+    format!("{}\n{findings}", crate::output::table(&worker))
 }
 
 /// Formats a table with one row per finding.

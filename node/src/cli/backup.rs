@@ -246,6 +246,6 @@ fn inspect(file: &Path, output: Output) -> ExitCode {
     });
     match output {
         Output::Json => print_json(&shown, 0),
-        Output::Table => print(status::table(&shown).as_bytes(), 0),
+        Output::Table => print(glimpse_cli::output::table(&shown).as_bytes(), 0),
     }
 }

@@ -7,22 +7,21 @@ mod cluster;
 mod edge;
 mod man;
 mod registry;
+mod serve;
 mod store;
 pub(crate) mod surroundings;
 #[cfg(test)]
 mod tests;
 
-use std::{path::PathBuf, process::ExitCode, sync::Arc};
+use std::{path::PathBuf, process::ExitCode};
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 use glimpse_cli::{
     arguments::{ConfigFile, OutputFormat, USAGE},
     output::{fail, print},
 };
-use glimpse_config::Config;
-use glimpse_host::telemetry;
 
-use crate::node::{self, StartError};
+use self::serve::serve;
 
 /// Glimpse: an OpenStack Image API v2 node.
 ///
@@ -156,35 +155,5 @@ pub fn run(cli: &Cli) -> ExitCode {
             Ok(()) => ExitCode::SUCCESS,
             Err(cause) => fail(1, &format!("{}: {cause}", directory.display())),
         },
-    }
-}
-
-fn serve(config: Config) -> ExitCode {
-    let log = match telemetry::start(&config.log) {
-        Ok(guard) => Arc::new(guard),
-        Err(cause) => return fail(USAGE, &format!("log.level: {cause}")),
-    };
-    let runtime = match tokio::runtime::Builder::new_multi_thread()
-        .thread_name("serve")
-        .enable_all()
-        .build()
-    {
-        Ok(runtime) => runtime,
-        Err(cause) => return fail(1, &format!("cannot start threads: {cause}")),
-    };
-    let result = runtime.block_on(node::serve(config, Arc::clone(&log)));
-    // Wait only briefly for blocking tasks that are still running, such as a worker's store call.
-    runtime.shutdown_timeout(std::time::Duration::from_secs(1));
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            // Flush the log first, so that the error is the last line.
-            log.flush(std::time::Duration::from_secs(1));
-            let code = match error.downcast_ref() {
-                Some(StartError::Policy(_) | StartError::Remote(_)) => USAGE,
-                _ => 1,
-            };
-            fail(code, &error)
-        }
     }
 }

@@ -93,5 +93,5 @@ fn a_status_is_shown_as_one_line_per_value() {
         "registry.applied  7",
         "warnings          auth.mode: open",
     ];
-    assert_eq!(status::table(&status), rows.join("\n") + "\n");
+    assert_eq!(glimpse_cli::output::table(&status), rows.join("\n") + "\n");
 }

@@ -1,26 +1,11 @@
-//! `glimpse edge status`, and the output of `glimpse status` for an edge.
+//! Formats an edge's status for `glimpse status` and `glimpse edge status`.
 
-use std::{process::ExitCode, time::Duration};
+use std::time::Duration;
 
-use glimpse_config::{Config, ConfigError};
 use indicatif::{BinaryBytes, HumanDuration};
 use serde_json::Value;
 
-use crate::{
-    output::{Output, columns},
-    status,
-};
-
-/// Runs `glimpse edge status`.
-pub fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
-    status::show(loaded, output, |config| {
-        let status = status::look(config)?;
-        match is_of_edge(&status) {
-            true => Ok(status),
-            false => Err(format!("the node at {} is no edge", config.admin.listen)),
-        }
-    })
-}
+use crate::output::columns;
 
 pub(crate) fn is_of_edge(status: &Value) -> bool {
     status["edge"].is_object()

@@ -35,7 +35,7 @@ pub(super) fn run(command: &EdgeCommand) -> ExitCode {
         EdgeCommand::Prefetch(prefetch) => prefetch.run(glimpse_cli::edge::prefetch::Part::Whole),
         EdgeCommand::Bootset(command) => glimpse_cli::edge::boot_sets::run(command),
         EdgeCommand::Status { config, output } => {
-            glimpse_cli::edge::status::run(config.load_edge(), output.output)
+            glimpse_cli::status::run_for_edge(config.load_edge(), output.output)
         }
         EdgeCommand::Export(export) => export.run(),
     }

@@ -24,7 +24,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::authority::{self, PUBLIC, draft, of};
-use crate::cli::{serve, surroundings};
+use crate::cli::{serve::serve, surroundings};
 
 const HEADING: &str = "# Written by `glimpse edge up`. All keys are in glimpse.example.toml.\n\n";
 

@@ -1,0 +1,40 @@
+//! `glimpse serve`: sets up logging and the runtime, and runs a node or an edge until it stops.
+
+use std::{process::ExitCode, sync::Arc};
+
+use glimpse_cli::{arguments::USAGE, output::fail};
+use glimpse_config::Config;
+use glimpse_host::telemetry;
+
+use crate::node::{self, StartError};
+
+/// Serves with `config` until the process is told to stop, and returns the exit code.
+pub(super) fn serve(config: Config) -> ExitCode {
+    let log = match telemetry::start(&config.log) {
+        Ok(guard) => Arc::new(guard),
+        Err(cause) => return fail(USAGE, &format!("log.level: {cause}")),
+    };
+    let runtime = match tokio::runtime::Builder::new_multi_thread()
+        .thread_name("serve")
+        .enable_all()
+        .build()
+    {
+        Ok(runtime) => runtime,
+        Err(cause) => return fail(1, &format!("cannot start threads: {cause}")),
+    };
+    let result = runtime.block_on(node::serve(config, Arc::clone(&log)));
+    // Wait only briefly for blocking tasks that are still running, such as a worker's store call.
+    runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            // Flush the log first, so that the error is the last line.
+            log.flush(std::time::Duration::from_secs(1));
+            let code = match error.downcast_ref() {
+                Some(StartError::Policy(_) | StartError::Remote(_)) => USAGE,
+                _ => 1,
+            };
+            fail(code, &error)
+        }
+    }
+}
