@@ -1,46 +1,38 @@
 //! Parses IP networks in CIDR notation and tests addresses against them.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
+
+use ipnet::Ipv6Net;
 
 /// An IP network in CIDR form. IPv4 addresses are stored as IPv4-mapped IPv6 addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Network {
-    first: u128,
-    bits: u32,
-}
+pub struct Network(Ipv6Net);
 
 impl Network {
     /// Parses `address/bits` or a single address.
     pub fn parse(text: &str) -> Option<Self> {
         let (address, bits) = match text.split_once('/') {
-            Some((address, bits)) => (address, Some(bits.parse::<u32>().ok()?)),
+            Some((address, bits)) => (address, Some(bits.parse::<u8>().ok()?)),
             None => (text, None),
         };
         let address: IpAddr = address.parse().ok()?;
-        let all = if address.is_ipv4() { 32 } else { 128 };
+        let all: u8 = if address.is_ipv4() { 32 } else { 128 };
         let bits = bits.unwrap_or(all);
         let bits = 128 - all.checked_sub(bits)?;
-        Some(Self {
-            first: as_v6(address) & mask(bits),
-            bits,
-        })
+        Some(Self(Ipv6Net::new(as_v6(address), bits).ok()?.trunc()))
     }
 
     /// Returns true if the network contains `address`.
     pub fn has(self, address: IpAddr) -> bool {
-        as_v6(address) & mask(self.bits) == self.first
+        self.0.contains(&as_v6(address))
     }
 }
 
-pub(crate) fn as_v6(address: IpAddr) -> u128 {
-    u128::from(match address {
+fn as_v6(address: IpAddr) -> Ipv6Addr {
+    match address {
         IpAddr::V4(address) => address.to_ipv6_mapped(),
         IpAddr::V6(address) => address,
-    })
-}
-
-pub(crate) fn mask(bits: u32) -> u128 {
-    u128::MAX.checked_shl(128 - bits).unwrap_or(0)
+    }
 }
 
 #[cfg(test)]

@@ -99,27 +99,8 @@ fn unknown(known: &Table, key: &str) -> String {
 /// Returns the name closest to a misspelled one, if it is at most two edits away and the edits affect less than half of
 /// it.
 pub fn nearest<'a>(names: impl Iterator<Item = &'a str>, wrong: &str) -> Option<&'a str> {
-    let (steps, name) = names.map(|name| (distance(name, wrong), name)).min()?;
+    let (steps, name) = names
+        .map(|name| (strsim::levenshtein(name, wrong), name))
+        .min()?;
     (steps <= 2 && steps * 2 < wrong.len()).then_some(name)
-}
-
-/// Returns the Levenshtein distance between `a` and `b`.
-fn distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, from) in a.chars().enumerate() {
-        let mut diagonal = i;
-        let mut left = i + 1;
-        for (cell, to) in row.iter_mut().skip(1).zip(&b) {
-            let best = (diagonal + usize::from(from != *to))
-                .min(left + 1)
-                .min(*cell + 1);
-            diagonal = std::mem::replace(cell, best);
-            left = best;
-        }
-        if let Some(first) = row.first_mut() {
-            *first = i + 1;
-        }
-    }
-    row.last().copied().unwrap_or(0)
 }
