@@ -10,7 +10,7 @@ use std::{
 use clap::Subcommand;
 use glimpse_cli::{
     arguments::{ConfigFile, OutputFormat, USAGE},
-    output::{Output, fail, print, print_json},
+    output::{Output, fail, print, print_json, table},
     status,
 };
 use glimpse_config::Config;
@@ -246,6 +246,6 @@ fn inspect(file: &Path, output: Output) -> ExitCode {
     });
     match output {
         Output::Json => print_json(&shown, 0),
-        Output::Table => print(glimpse_cli::output::table(&shown).as_bytes(), 0),
+        Output::Table => print(table(&shown).as_bytes(), 0),
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of argument parsing and command output.
 
 use clap::{CommandFactory as _, Parser as _};
-use glimpse_cli::{output::Output, status};
+use glimpse_cli::output::{Output, table};
 use serde_json::json;
 
 use super::{Cli, Command, man};
@@ -93,5 +93,5 @@ fn a_status_is_shown_as_one_line_per_value() {
         "registry.applied  7",
         "warnings          auth.mode: open",
     ];
-    assert_eq!(glimpse_cli::output::table(&status), rows.join("\n") + "\n");
+    assert_eq!(table(&status), rows.join("\n") + "\n");
 }

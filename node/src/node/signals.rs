@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use glimpse_config::Config;
 use glimpse_host::telemetry;
-use glimpse_http::serve;
+use glimpse_http::serve::open_files;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
@@ -23,7 +23,7 @@ pub async fn serve(
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hangup = signal(SignalKind::hangup())?;
-    serve::open_files::fit(&mut config);
+    open_files::fit(&mut config);
     let (first, told) = tokio::sync::oneshot::channel();
     tokio::spawn(async move {
         let mut first = Some(first);
