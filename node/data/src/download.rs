@@ -10,6 +10,7 @@ pub(crate) mod gather;
 pub mod locations;
 pub mod open;
 pub(crate) mod outages;
+mod prefetch;
 pub(crate) mod ranges;
 pub mod recents;
 pub(crate) mod runs;

@@ -6,6 +6,7 @@ pub mod learn;
 pub(crate) mod pass;
 pub mod reading;
 pub(crate) mod rebuild;
+mod rebuild_table;
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -16,7 +17,7 @@ use glimpse_registry::image::ManifestRef;
 use http::HeaderValue;
 use parking_lot::Mutex;
 
-use crate::manifests::rebuild::Rebuilds;
+use crate::manifests::rebuild_table::Rebuilds;
 
 /// Approximate size in bytes of a manifest, excluding its chunk digests.
 const OVERHEAD: u64 = 512;

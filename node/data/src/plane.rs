@@ -10,11 +10,14 @@ use glimpse_cache::{Cache, Manifests};
 use glimpse_cluster::Cluster;
 use glimpse_config::Live;
 use glimpse_http::{outbound::Outbound, slots::Slots};
-use glimpse_registry::{Registry, task::STAGING};
+use glimpse_registry::{Registry, image::ImageId, task::STAGING};
 
 use crate::{
     state::DataState,
-    stores::named::{NamedStore, Stores},
+    stores::{
+        named::{NamedStore, Stores},
+        quarantine,
+    },
     upload::staging::Staging,
 };
 
@@ -59,6 +62,17 @@ impl DataPlane {
             STAGING => Some(&self.staging.named),
             name => self.stores.get(name),
         }
+    }
+
+    /// Calls [`quarantine::save`] with this node's registry and configuration.
+    pub async fn quarantine(&self, named: &NamedStore, id: ImageId) -> glimpse_store::Result<bool> {
+        quarantine::save(
+            &self.registry,
+            self.config.workers.reaper.orphan_quarantine,
+            named,
+            id,
+        )
+        .await
     }
 
     /// Returns the files in which the log has saved writes that were torn or damaged. Blocks briefly.

@@ -12,12 +12,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_cache::{CHUNK_SIZE, ChunkRef, Turn, chunk_len};
 use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
 
-use super::{ahead::Ahead, locations::Locations, source::ChunkSource};
-use crate::{manifests::Known, plane::DataPlane};
+use super::ahead::Ahead;
 
 /// Maximum number of tracked readers, each a pair of client and image. This limit and the next are not configurable: an
 /// entry takes a few hundred bytes, and an evicted reader merely waits once more.
@@ -44,13 +42,13 @@ struct Recent {
 
 /// The read-ahead state of one sequential stream.
 #[derive(Default)]
-pub struct Trail(Mutex<State>);
+pub struct Trail(pub(super) Mutex<State>);
 
 #[derive(Default)]
-struct State {
+pub(super) struct State {
     ahead: Ahead,
     /// All chunks before this index were prefetched or already cached.
-    reach: u32,
+    pub(super) reach: u32,
 }
 
 impl Trails {
@@ -134,45 +132,6 @@ impl Trail {
     /// Records that `bytes` were handed to the reader.
     pub(crate) fn give(&self, bytes: usize) {
         self.0.lock().ahead.give(bytes, Instant::now());
-    }
-
-    /// Prefetches `chunks` in the background, at a lower priority than reads that clients are waiting for.
-    pub(crate) fn fetch(
-        self: &Arc<Self>,
-        plane: &Arc<DataPlane>,
-        known: &Known,
-        locations: &Arc<Locations>,
-        chunks: Range<u32>,
-    ) {
-        let end = chunks.end.min(known.manifest.chunk_count());
-        let begin = chunks.start.max(self.0.lock().reach);
-        for index in begin..end {
-            if let ChunkRef::Data(name) = known.manifest.chunk(index)
-                && !plane.cache.has_or_gets(name)
-            {
-                // A later call fetches the remaining chunks once permits are free.
-                let Some(room) = locations.room_ahead() else {
-                    return;
-                };
-                let offset = u64::from(index) * u64::from(CHUNK_SIZE);
-                let source =
-                    ChunkSource::from_plane(Arc::clone(plane), Arc::clone(locations), name, offset);
-                let source = Arc::new(source.unasked());
-                let len = chunk_len(known.manifest.length(), index);
-                let (plane, trail) = (Arc::clone(plane), Arc::clone(self));
-                tokio::spawn(async move {
-                    let began = Instant::now();
-                    let fetched = plane.cache.chunk(name, len, source, Turn::Ahead).await;
-                    // Errors are ignored; the client that needs the chunk fetches it again.
-                    if fetched.is_ok() {
-                        trail.come(began.elapsed());
-                    }
-                    drop(room);
-                });
-            }
-            let mut state = self.0.lock();
-            state.reach = state.reach.max(index + 1);
-        }
     }
 }
 

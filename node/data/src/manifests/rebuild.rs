@@ -5,50 +5,21 @@
 //! `[cache] manifest_rebuilds` limits the running passes, `manifest_rebuild_queue` limits the queue, and
 //! `manifest_rebuild_pause` is the delay before a failed pass is retried.
 
-use std::{collections::HashMap, sync::Arc};
+use std::sync::Arc;
 
 use glimpse_config::CacheConfig;
 use glimpse_registry::image::{Image, ImageId, ManifestRef};
-use parking_lot::Mutex;
-use tokio::{sync::Semaphore, time::Instant};
+use tokio::time::Instant;
 
 use super::{
     Known, ManifestCache, ManifestError,
     pass::Pass,
     reading::{Names, Reading},
+    rebuild_table::{Key, Rebuild, Rebuilds},
 };
 use crate::plane::DataPlane;
 
-/// Identifies a pass by the manifest's digest (`None` if not yet known) and the image. The image is included because
-/// identical images share a manifest, and one of them may have lost its object.
-type Key = (Option<[u8; 32]>, ImageId);
-
-/// The passes that are running, are queued or failed recently.
-pub(crate) struct Rebuilds {
-    pub(crate) permits: Semaphore,
-    /// Separate permits for data that never had a manifest, which is usually remote and slow.
-    pub(crate) learning: Semaphore,
-    table: Mutex<HashMap<Key, Rebuild>>,
-}
-
-struct Rebuild {
-    reading: Arc<Reading>,
-    /// The image record when the pass began.
-    image: Arc<Image>,
-    /// When the pass failed, if it did.
-    failed: Option<Instant>,
-}
-
 impl Rebuilds {
-    pub(crate) fn new(config: &CacheConfig) -> Self {
-        let permits = |count: usize| Semaphore::new(count.min(Semaphore::MAX_PERMITS));
-        Self {
-            permits: permits(config.manifest_rebuilds),
-            learning: permits(config.manifest_learns),
-            table: Mutex::default(),
-        }
-    }
-
     /// Joins the existing pass for this manifest, or starts one.
     fn join(
         &self,

@@ -4,24 +4,16 @@
 //! cheap, because a peer that lacks the chunk says so at once. In addition, a node that has served a chunk to several
 //! peers redirects later requesters to them, so that a chunk which all nodes want at once does not overload its owner.
 
-use std::{collections::HashMap, sync::Arc, time::Instant};
+use std::{collections::HashMap, time::Instant};
 
-use axum::body::{Body, to_bytes};
 use bytes::Bytes;
-use futures_util::future::join_all;
 use glimpse_cache::ChunkName;
-use glimpse_cluster::{Peer, Purpose};
-use http::Request;
 use parking_lot::Mutex;
-use tokio::{sync::OnceCell, task::spawn_blocking, time::timeout};
-
-use crate::plane::DataPlane;
+use tokio::sync::OnceCell;
 
 /// Filter bits per chunk. With four bits set per digest, the false positive rate is about 2 in 1,000.
 const BITS: usize = 16;
 const SET: usize = 4;
-/// Maximum size of a peer's filter in bytes. No real node sends a larger one.
-const LONGEST: usize = 256 << 20;
 /// Maximum number of chunks whose requesters are remembered.
 const REMEMBERED: usize = 4096;
 /// Fan-out of the distribution tree: the owner serves this many peers, then redirects this many to each earlier
@@ -32,75 +24,17 @@ const FIRST: usize = 2;
 #[derive(Default)]
 pub(crate) struct Holders {
     /// The latest filter of each peer, by node ID.
-    told: Mutex<HashMap<u64, Filter>>,
+    pub(super) told: Mutex<HashMap<u64, Filter>>,
     /// When the peers were last asked for their filters. `first` is set once the first round has finished.
-    asked: Mutex<Option<Instant>>,
-    first: OnceCell<()>,
+    pub(super) asked: Mutex<Option<Instant>>,
+    pub(super) first: OnceCell<()>,
     /// This node's own filter and when it was built.
-    own: tokio::sync::Mutex<Option<(Instant, Bytes)>>,
+    pub(super) own: tokio::sync::Mutex<Option<(Instant, Bytes)>>,
     /// The peers that requested each chunk from this node, in request order.
     wanted_by: Mutex<HashMap<ChunkName, Vec<u64>>>,
 }
 
 impl Holders {
-    /// Returns the peers that appear to have a chunk cached. Stale filters are refreshed in the background.
-    pub(super) async fn of(&self, plane: &Arc<DataPlane>, name: ChunkName) -> Vec<Peer> {
-        let Some(cluster) = &plane.cluster else {
-            return Vec::new();
-        };
-        self.first.get_or_init(|| self.ask_all(plane)).await;
-        let is_old = {
-            let mut asked = self.asked.lock();
-            let interval = plane.config.cache.holdings_interval;
-            let is_old = asked.is_none_or(|asked| asked.elapsed() >= interval);
-            if is_old {
-                *asked = Some(Instant::now());
-            }
-            is_old
-        };
-        if is_old {
-            let plane = Arc::clone(plane);
-            tokio::spawn(async move { plane.data.holders.ask_all(&plane).await });
-        }
-        let mut others = cluster.others(None);
-        let told = self.told.lock();
-        let holds = |node: &Peer| told.get(&node.raft_id).is_some_and(|held| held.has(name));
-        others.retain(|node| holds(node) && cluster.keeps_up(node));
-        others
-    }
-
-    async fn ask_all(&self, plane: &DataPlane) {
-        let Some(cluster) = &plane.cluster else {
-            return;
-        };
-        *self.asked.lock() = Some(Instant::now());
-        let asked = cluster.others(None).into_iter().map(async |node| {
-            let request = Request::get("/holdings").body(Body::empty()).ok()?;
-            let answer = cluster.call(node.raft_id, Purpose::Data, request);
-            let answer = async { to_bytes(answer.await.ok()?.into_body(), LONGEST).await.ok() };
-            let held = timeout(cluster.patience(), answer).await.ok()??;
-            Some((node.raft_id, Filter(held)))
-        });
-        let told = join_all(asked).await.into_iter().flatten().collect();
-        *self.told.lock() = told;
-    }
-
-    /// Returns this node's filter for sending to peers, rebuilding it if it is stale.
-    pub(crate) async fn own(&self, plane: &DataPlane) -> Bytes {
-        let mut own = self.own.lock().await;
-        let interval = plane.config.cache.holdings_interval / 2;
-        if let Some((made, held)) = &*own
-            && made.elapsed() < interval
-        {
-            return held.clone();
-        }
-        let cache = Arc::clone(&plane.cache);
-        let made = spawn_blocking(move || Filter::of(&cache.names()).0).await;
-        let held = made.unwrap_or_default();
-        *own = Some((Instant::now(), held.clone()));
-        held
-    }
-
     /// Records that `node` wants a chunk, and returns an earlier requester to redirect it to. Returns `None` if this
     /// node should serve it.
     pub(super) fn refer(&self, name: ChunkName, node: u64) -> Option<u64> {
@@ -119,10 +53,10 @@ impl Holders {
 }
 
 /// A Bloom filter of the chunks in one node's cache.
-struct Filter(Bytes);
+pub(super) struct Filter(pub(super) Bytes);
 
 impl Filter {
-    fn of(names: &[ChunkName]) -> Self {
+    pub(super) fn of(names: &[ChunkName]) -> Self {
         let mut bytes = vec![0_u8; (names.len() * BITS).div_ceil(8)];
         for name in names {
             for (byte, bit) in bits(*name, bytes.len()) {
@@ -132,7 +66,7 @@ impl Filter {
         Self(bytes.into())
     }
 
-    fn has(&self, name: ChunkName) -> bool {
+    pub(super) fn has(&self, name: ChunkName) -> bool {
         let mut bits = bits(name, self.0.len());
         !self.0.is_empty() && bits.all(|(byte, bit)| self.0[byte] & bit != 0)
     }

@@ -8,6 +8,7 @@
 
 pub mod answering;
 pub mod chunks;
+mod filter_exchange;
 pub(crate) mod holders;
 pub(crate) mod line;
 pub(crate) mod readings;

@@ -15,7 +15,7 @@ use glimpse_registry::{
 use glimpse_store::{Result, Stat, Store, StoreError};
 use jiff::{civil::Date, tz::Offset};
 
-use crate::{plane::DataPlane, stores::named::NamedStore};
+use crate::stores::named::NamedStore;
 
 const INFIX: &str = "-quarantine-";
 const DATE_LENGTH: usize = "2000-01-01".len();
@@ -45,19 +45,6 @@ impl Quarantined {
     /// Returns the time after which the object may be deleted.
     pub fn expiry(self, period: Duration) -> Timestamp {
         self.day.plus(DAY).plus(period)
-    }
-}
-
-impl DataPlane {
-    /// Calls [`save`] with this node's registry and configuration.
-    pub async fn quarantine(&self, named: &NamedStore, id: ImageId) -> Result<bool> {
-        save(
-            &self.registry,
-            self.config.workers.reaper.orphan_quarantine,
-            named,
-            id,
-        )
-        .await
     }
 }
 

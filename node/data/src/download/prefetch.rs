@@ -1,0 +1,49 @@
+//! Prefetches the chunks after the end of a range for a client that reads consecutive ranges.
+
+use std::{ops::Range, sync::Arc, time::Instant};
+
+use glimpse_cache::{CHUNK_SIZE, ChunkRef, Turn, chunk_len};
+
+use super::{locations::Locations, source::ChunkSource, trails::Trail};
+use crate::{manifests::Known, plane::DataPlane};
+
+impl Trail {
+    /// Prefetches `chunks` in the background, at a lower priority than reads that clients are waiting for.
+    pub(crate) fn fetch(
+        self: &Arc<Self>,
+        plane: &Arc<DataPlane>,
+        known: &Known,
+        locations: &Arc<Locations>,
+        chunks: Range<u32>,
+    ) {
+        let end = chunks.end.min(known.manifest.chunk_count());
+        let begin = chunks.start.max(self.0.lock().reach);
+        for index in begin..end {
+            if let ChunkRef::Data(name) = known.manifest.chunk(index)
+                && !plane.cache.has_or_gets(name)
+            {
+                // A later call fetches the remaining chunks once permits are free.
+                let Some(room) = locations.room_ahead() else {
+                    return;
+                };
+                let offset = u64::from(index) * u64::from(CHUNK_SIZE);
+                let source =
+                    ChunkSource::from_plane(Arc::clone(plane), Arc::clone(locations), name, offset);
+                let source = Arc::new(source.unasked());
+                let len = chunk_len(known.manifest.length(), index);
+                let (plane, trail) = (Arc::clone(plane), Arc::clone(self));
+                tokio::spawn(async move {
+                    let began = Instant::now();
+                    let fetched = plane.cache.chunk(name, len, source, Turn::Ahead).await;
+                    // Errors are ignored; the client that needs the chunk fetches it again.
+                    if fetched.is_ok() {
+                        trail.come(began.elapsed());
+                    }
+                    drop(room);
+                });
+            }
+            let mut state = self.0.lock();
+            state.reach = state.reach.max(index + 1);
+        }
+    }
+}

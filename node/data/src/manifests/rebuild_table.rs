@@ -1,0 +1,42 @@
+//! The table of passes that compute manifests, and the permits that limit them. `rebuild` starts the passes.
+
+use std::{collections::HashMap, sync::Arc};
+
+use glimpse_config::CacheConfig;
+use glimpse_registry::image::{Image, ImageId};
+use parking_lot::Mutex;
+use tokio::{sync::Semaphore, time::Instant};
+
+use super::reading::Reading;
+
+/// Identifies a pass by the manifest's digest (`None` if not yet known) and the image. The image is included because
+/// identical images share a manifest, and one of them may have lost its object.
+pub(super) type Key = (Option<[u8; 32]>, ImageId);
+
+/// The passes that are running, are queued or failed recently.
+pub(crate) struct Rebuilds {
+    pub(crate) permits: Semaphore,
+    /// Separate permits for data that never had a manifest, which is usually remote and slow.
+    pub(crate) learning: Semaphore,
+    pub(super) table: Mutex<HashMap<Key, Rebuild>>,
+}
+
+/// One pass in the table.
+pub(super) struct Rebuild {
+    pub(super) reading: Arc<Reading>,
+    /// The image record when the pass began.
+    pub(super) image: Arc<Image>,
+    /// When the pass failed, if it did.
+    pub(super) failed: Option<Instant>,
+}
+
+impl Rebuilds {
+    pub(crate) fn new(config: &CacheConfig) -> Self {
+        let permits = |count: usize| Semaphore::new(count.min(Semaphore::MAX_PERMITS));
+        Self {
+            permits: permits(config.manifest_rebuilds),
+            learning: permits(config.manifest_learns),
+            table: Mutex::default(),
+        }
+    }
+}
