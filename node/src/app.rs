@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::Deref, path::PathBuf, sync::Arc};
 use glimpse_api::state::ApiState;
 use glimpse_config::Problem;
 use glimpse_host::tls::Certificate;
-use glimpse_workers::roster::Roster;
+use glimpse_workers::copies::roster::Roster;
 use parking_lot::Mutex;
 
 pub use glimpse_data::stores::named::{NamedStore, Stores};

@@ -1,5 +1,19 @@
 //! Handlers for `/v2/images` and `/v2/images/{id}`: create, list, show, update and delete.
 
+pub(crate) mod actions;
+pub(crate) mod deleted;
+pub(crate) mod image_view;
+pub(crate) mod import;
+pub(crate) mod locations;
+pub(crate) mod members;
+pub(crate) mod namer;
+pub(crate) mod new_image;
+pub(crate) mod patch;
+pub(crate) mod placement;
+pub(crate) mod protection;
+pub(crate) mod stage_host;
+pub(crate) mod tags;
+
 use std::sync::Arc;
 
 use axum::{
@@ -26,20 +40,23 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, head
 use serde_json::{Map, Value};
 
 use crate::{
-    authorize, body,
-    concurrency::{Turns, blocking, turn},
+    authorize,
+    common::{
+        body,
+        concurrency::{Turns, blocking, turn},
+        precondition::{self, Read},
+        responses::{large, no_content},
+        staleness,
+    },
     create_rate::CreateRate,
-    image_view, info,
+    discovery::info,
+    images::{
+        namer::Namer,
+        patch::Change,
+        placement::{LocationChange, Placement},
+    },
     memory::Room,
-    namer::Namer,
-    new_image,
-    patch::{self, Change},
-    placement::{LocationChange, Placement},
-    precondition::{self, Read},
-    protection,
-    responses::{large, no_content},
     service::Api,
-    stage_host, staleness,
     state::ApiState,
 };
 

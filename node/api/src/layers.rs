@@ -20,11 +20,16 @@ use http::{HeaderValue, Method, Request, StatusCode, header};
 use percent_encoding::percent_decode_str;
 
 use crate::{
-    caller, gzip, healthcheck, openapi,
+    common::{caller, gzip, responses},
+    discovery::{
+        healthcheck,
+        versions::{self, Asked, Offer},
+    },
+    openapi,
     resource::Resource,
-    responses, resumable, router,
+    router,
     service::Api,
-    versions::{self, Asked, Offer},
+    transfer::resumable,
 };
 
 impl Service for Api {

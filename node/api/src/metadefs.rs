@@ -31,9 +31,11 @@ use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use serde_json::Value;
 
 use crate::{
-    precondition::{self, Read},
+    common::{
+        precondition::{self, Read},
+        responses,
+    },
     resource::Resource,
-    responses,
     service::Api,
     state::ApiState,
 };

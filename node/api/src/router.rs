@@ -10,8 +10,15 @@ use glimpse_http::error::ApiError;
 use http::{Method, Request, StatusCode};
 
 use crate::{
-    actions, body, cache, chunks, deleted, image_data, images, import, info, locations, members,
-    metadefs, resource::Resource, responses, resumable, service::Api, tags, tasks,
+    cache,
+    common::{body, responses},
+    discovery::info,
+    images::{self, actions, deleted, import, locations, members, tags},
+    metadefs,
+    resource::Resource,
+    service::Api,
+    tasks,
+    transfer::{chunks, image_data, resumable},
 };
 
 /// Checks an authenticated request's resource, method and body, and passes the request to its handler.

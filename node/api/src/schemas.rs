@@ -6,6 +6,7 @@ use glimpse_protocol::{image_format::ImageFormatConfig, properties::UUID_PATTERN
 use serde_json::{Map, Value, json};
 
 mod metadefs;
+pub(crate) mod schema_check;
 
 pub(crate) use metadefs::{MetadefBodies, bodies as metadef_bodies};
 

@@ -10,12 +10,14 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    chunks::edges::Edges,
-    concurrency::Turns,
-    forwarded::{Forwarded, text},
+    common::{
+        concurrency::Turns,
+        forwarded::{Forwarded, text},
+    },
     openapi,
     schemas::Schemas,
     state::ApiState,
+    transfer::chunks::edges::Edges,
 };
 
 /// A node's Image API service.

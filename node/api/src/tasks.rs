@@ -1,5 +1,7 @@
 //! Handlers for `/v2/tasks` and `/v2/images/{id}/tasks`.
 
+pub(crate) mod task_view;
+
 use axum::{body::Body, response::Response};
 use glimpse_auth::{Context, policy::image::check_project};
 use glimpse_http::error::ApiError;
@@ -8,7 +10,12 @@ use glimpse_registry::task::{Source, Task, TaskId, TaskKind, TaskStatus};
 use http::{HeaderValue, Request, StatusCode, header};
 use serde_json::{Value, json};
 
-use crate::{authorize, body, images, import, responses, state::ApiState, task_view};
+use crate::{
+    authorize,
+    common::{body, responses},
+    images::{self, import},
+    state::ApiState,
+};
 
 /// The sort keys that Glance supports. All are accepted, but tasks are always sorted by creation time.
 const SORT_KEYS: [&str; 7] = [

@@ -108,7 +108,7 @@ async fn no_image_is_shown_in_more_bytes_than_its_writer_made_room_for() {
             .insert(format!("{at}{}", "\u{2}".repeat(250)));
     }
     attributes.name = Some("\u{3}".repeat(255));
-    let most = super::image_view::most_bytes(&attributes);
+    let most = super::images::image_view::most_bytes(&attributes);
     let id = ImageId::from_random(rand::random());
     let registry = &node.api.app.registry;
     registry.create_image(id, attributes).await.unwrap();
@@ -130,9 +130,9 @@ async fn who_does_not_get_its_turn_is_told_to_come_back() {
     drop(page);
     assert_eq!(node.get("/v2/images?sort_key=name").await.status(), 200);
 
-    let turn = super::concurrency::turn(&node.api.app, node.api.turns.queue(id).lock());
+    let turn = super::common::concurrency::turn(&node.api.app, node.api.turns.queue(id).lock());
     let first = turn.await.unwrap();
-    let turn = super::concurrency::turn(&node.api.app, node.api.turns.queue(id).lock());
+    let turn = super::common::concurrency::turn(&node.api.app, node.api.turns.queue(id).lock());
     let error = turn.await.unwrap_err();
     assert_eq!(error.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(error.retry_after.is_some());

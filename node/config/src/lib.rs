@@ -10,22 +10,14 @@
 pub mod cloud;
 pub mod database;
 mod environment;
-mod import;
-mod key_manager;
-mod keystone;
-mod limits_keystone;
-mod listener;
 mod live;
 pub(crate) mod network;
 pub mod peer_tls;
-mod pinned_sets;
-mod remote;
 mod schedule;
 mod schema;
 pub mod sections;
 #[cfg(test)]
 mod tests;
-mod unbuilt;
 mod validate;
 mod warnings;
 
@@ -46,16 +38,17 @@ pub use self::{
     },
 };
 pub use environment::Override;
-pub use import::{ConversionConfig, ImportConfig};
-pub use key_manager::KeyManagerConfig;
-pub use keystone::KeystoneConfig;
-pub use limits_keystone::LimitsKeystoneConfig;
-pub use listener::{CorsConfig, Tls};
 pub use live::Live;
 pub use live::is_live;
-pub use remote::{RemoteConfig, RemoteContent};
 pub use schedule::{Schedule, Window};
 pub use schema::{changed_keys, nearest};
+pub use sections::import::{ConversionConfig, ImportConfig};
+pub use sections::key_manager::KeyManagerConfig;
+pub use sections::keystone::KeystoneConfig;
+pub use sections::limits_keystone::LimitsKeystoneConfig;
+pub use sections::listener::{CorsConfig, Tls};
+pub use sections::remote::{RemoteConfig, RemoteContent};
+pub use sections::unbuilt::UriFilter;
 pub use sections::{
     AdminConfig, ApiConfig, AuthConfig, AuthMode, CacheConfig, CleanerConfig, ClusterConfig,
     ClusterTls, Limits, LocationsConfig, NodeConfig, OutboundConfig, Placement, PrefetcherConfig,
@@ -65,7 +58,6 @@ pub use sections::{
 pub use sections::{BootSetsConfig, EdgeConfig, EdgeSiteConfig, LinkConfig, Unverified};
 pub use sections::{EventsConfig, PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
 pub use sections::{NameMatch, NbdConfig, NbdLimits};
-pub use unbuilt::UriFilter;
 
 /// The whole configuration.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -1,5 +1,7 @@
 //! Warns about valid settings that are insecure, have no effect or are probably mistakes.
 
+pub(crate) mod pinned_sets;
+
 use std::net::SocketAddr;
 
 use glimpse_host::{telemetry, values::strings};

@@ -13,8 +13,8 @@ use futures_util::future::BoxFuture;
 use glimpse_config::Problem;
 use glimpse_http::admin::{json as answer, refusal};
 use glimpse_workers::{
-    Finding, Report, StepError, Worker as _, notes, purger::Purger, store_auditor::StoreAuditor,
-    updater::Updater,
+    Finding, Report, StepError, Worker as _, framework::notes, purger::Purger,
+    store_auditor::StoreAuditor, updater::Updater,
 };
 use http::StatusCode;
 use serde_json::json;

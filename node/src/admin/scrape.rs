@@ -11,7 +11,7 @@ use glimpse_host::metrics::{
     BuildLabel, CallLabels, Metrics, Observed, StoreLabel, WorkerLabels, millis,
 };
 use glimpse_registry::{Registry, task::TaskKind};
-use glimpse_workers::{Control, notes};
+use glimpse_workers::{Control, framework::notes};
 
 use crate::app::App;
 

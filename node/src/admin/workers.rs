@@ -19,7 +19,9 @@ use glimpse_http::{
     serve::Client,
 };
 use glimpse_registry::{Error, outcome::Rejection};
-use glimpse_workers::{Control, Settings, Worker as _, importer::Importer, notes, reaper::Reaper};
+use glimpse_workers::{
+    Control, Settings, Worker as _, framework::notes, importer::Importer, reaper::Reaper,
+};
 use http::StatusCode;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};

@@ -11,7 +11,7 @@ use glimpse_cluster::{
 };
 use glimpse_data::peers::{answering, sole_data};
 use glimpse_http::serve::Service as _;
-use glimpse_workers::{draining, roster};
+use glimpse_workers::{copies::roster, replicator::draining};
 use http::Request;
 
 use crate::app::App;

@@ -9,7 +9,7 @@ use glimpse_store::{
     testing::{Fault, Faults},
 };
 use glimpse_workers::{
-    Progress, Worker as _, holdings::Holdings, spawn_all, store_auditor::StoreAuditor,
+    Progress, Worker as _, copies::holdings::Holdings, spawn_all, store_auditor::StoreAuditor,
 };
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;

@@ -19,7 +19,7 @@ use glimpse_store::{
     StoreError,
     layers::{Call, Layer, Operation, around},
 };
-use glimpse_workers::{Worker, notes, reaper::Reaper};
+use glimpse_workers::{Worker, framework::notes, reaper::Reaper};
 use http::StatusCode;
 use tokio::sync::Barrier;
 

@@ -14,7 +14,7 @@ use std::{
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
 use futures_util::stream;
-use glimpse_api::{image_data, state::ApiState};
+use glimpse_api::{state::ApiState, transfer::image_data};
 use glimpse_auth::Context;
 use glimpse_config::{Config, ReaperConfig};
 use glimpse_data::{stores::named::NamedStore, testing};

@@ -14,7 +14,8 @@ use glimpse_store::{
     testing::{Fault, Faults},
 };
 use glimpse_workers::{
-    Progress, Report, Settings, Worker, notes,
+    Progress, Report, Settings, Worker,
+    framework::notes,
     purger::Purger,
     registry_auditor::{RegistryAuditor, Suspects, examine},
     updater::Updater,

@@ -17,7 +17,7 @@ use glimpse_data::services::Services;
 use glimpse_registry::image::Timestamp;
 use tokio::time::Instant;
 
-use crate::{Pace, Progress, Report, StepError, Work, Worker, breaks};
+use crate::{Pace, Progress, Report, StepError, Work, Worker, framework::breaks};
 
 /// The minimum time between batches. All slots that become due in this time are audited together.
 const PAUSE: Duration = Duration::from_millis(100);

@@ -12,7 +12,10 @@ use glimpse_data::{
 use glimpse_host::values::show_duration;
 use glimpse_registry::image::ImageId;
 
-use crate::{Finding, Progress, Report, StepError, Worker, notes, timetable::Timetable};
+use crate::{
+    Finding, Progress, Report, StepError, Worker,
+    framework::{notes, timetable::Timetable},
+};
 
 /// The worker that cleans and prunes the cache.
 pub struct Cleaner {

@@ -31,7 +31,8 @@ use glimpse_registry::{
 use tokio::time::Instant;
 
 use crate::{
-    Finding, Pace, Progress, Report, StepError, Work, Worker, notes, timetable::Timetable,
+    Finding, Pace, Progress, Report, StepError, Work, Worker,
+    framework::{notes, timetable::Timetable},
 };
 
 /// Maximum number of chunks fetched in one step.

@@ -50,7 +50,7 @@ use glimpse_data::{
 use tokio::{sync::watch, time::Instant};
 
 use self::decide::{Fate, Removal, Upload};
-use crate::{Pace, Progress, Report, StepError, Worker, holdings::Holdings};
+use crate::{Pace, Progress, Report, StepError, Worker, copies::holdings::Holdings};
 
 pub use self::sweep::examine;
 pub(crate) use self::{collector::Collector, sweep::Part};

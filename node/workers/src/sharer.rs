@@ -21,7 +21,10 @@ use glimpse_store::{
 };
 use tokio::time::{Instant, sleep};
 
-use crate::{Progress, Report, StepError, Worker, duty::Duty, retries::backoff};
+use crate::{
+    Progress, Report, StepError, Worker,
+    framework::{duty::Duty, retries::backoff},
+};
 
 /// Maximum number of concurrent requests to the stores.
 const AT_ONCE: usize = 8;

@@ -7,12 +7,15 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Control, Worker,
-    breaks::Breaks,
-    cache_auditor, cleaner, holdings, importer, notes, policy, prefetcher, purger, reaper,
-    registry_auditor, replicator, roster,
-    runner::{self, Conditions},
-    sharer, site_replicator, store_auditor, updater,
+    Control, Worker, cache_auditor, cleaner,
+    copies::{holdings, roster},
+    framework::{
+        breaks::Breaks,
+        notes,
+        runner::{self, Conditions},
+    },
+    importer, policy, prefetcher, purger, reaper, registry_auditor, replicator, sharer,
+    site_replicator, store_auditor, updater,
 };
 
 /// The running workers.

@@ -15,7 +15,7 @@ use super::{
     everywhere::Others,
     forget, save,
 };
-use crate::{authorize, responses, state::ApiState};
+use crate::{authorize, common::responses, state::ApiState};
 
 const RULE: &str = "manage_image_cache";
 

@@ -10,10 +10,9 @@ use http::Request;
 use serde_json::{Map, Value};
 
 use crate::{
-    body,
+    common::body,
     memory::Room,
-    schema_check,
-    schemas::{MetadefBodies, metadef_bodies},
+    schemas::{MetadefBodies, metadef_bodies, schema_check},
     state::ApiState,
 };
 

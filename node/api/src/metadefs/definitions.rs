@@ -16,7 +16,7 @@ use super::{
     answer_json, answer_record, bodies, bounds, check, created, expected, find, list::Listing,
     refused, render, says_yes, with_etag,
 };
-use crate::{responses, state::ApiState};
+use crate::{common::responses, state::ApiState};
 
 /// The name used in error messages and the policy rules for one kind of definition.
 struct Words {

@@ -20,7 +20,7 @@ use super::{
     answer_json, answer_record, bodies, bounds, check, created, expected, find, list::Listing,
     no_namespace, refused, render, with_etag,
 };
-use crate::{responses, state::ApiState};
+use crate::{common::responses, state::ApiState};
 
 /// `GET /v2/metadefs/namespaces`
 pub(super) async fn list(

@@ -3,7 +3,7 @@
 
 mod data;
 mod download;
-mod find;
+pub mod find;
 mod import;
 pub(crate) mod list;
 mod marker;

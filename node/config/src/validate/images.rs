@@ -2,7 +2,7 @@
 
 use crate::{
     AuthMode, Config, Problem,
-    import::{GLANCE_DOWNLOAD, METHODS, PLUGINS},
+    sections::import::{GLANCE_DOWNLOAD, METHODS, PLUGINS},
 };
 
 impl Config {

@@ -15,7 +15,7 @@ use glimpse_registry::{
 };
 use tokio::time::{Instant, sleep};
 
-use crate::{Finding, Pace, Progress, Report, Retries, StepError, Work, Worker, notes};
+use crate::{Finding, Pace, Progress, Report, Retries, StepError, Work, Worker, framework::notes};
 
 /// What to do with a pending key deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

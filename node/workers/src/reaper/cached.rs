@@ -8,7 +8,7 @@ use std::sync::Arc;
 use glimpse_data::cached;
 
 use super::Reaper;
-use crate::{StepError, breaks};
+use crate::{StepError, framework::breaks};
 
 impl Reaper {
     /// Evicts the chunks of deleted images, except those that other images use.

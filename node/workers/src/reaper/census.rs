@@ -17,7 +17,10 @@ use super::{
     decide::{self, Object, OrphanFate},
     quarantined,
 };
-use crate::{Finding, Report, StepError, holdings::Holdings, roster::Roster};
+use crate::{
+    Finding, Report, StepError,
+    copies::{holdings::Holdings, roster::Roster},
+};
 
 /// An object or an unfinished upload found in a store.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

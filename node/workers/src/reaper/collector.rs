@@ -20,7 +20,9 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{Reaper, census::Census};
 use crate::{
-    Progress, Report, Retries, StepError, Work, Worker as _, duty::Duty, holdings::Holdings, notes,
+    Progress, Report, Retries, StepError, Work, Worker as _,
+    copies::holdings::Holdings,
+    framework::{duty::Duty, notes},
 };
 
 /// The state with which one reaper removes queued deletions and orphans from its stores.

@@ -17,7 +17,7 @@ use glimpse_store::StoreError;
 use tokio::time::Instant;
 
 use super::{Collector, Reaper};
-use crate::{Finding, Report, StepError, Worker as _, holdings::Holdings};
+use crate::{Finding, Report, StepError, Worker as _, copies::holdings::Holdings};
 
 /// The action to take for an entry of the deletion queue.
 enum Errand<'a> {

@@ -18,7 +18,7 @@ use super::{
     decide::{self, Object, OrphanFate},
     quarantined,
 };
-use crate::{Finding, StepError, holdings::Holdings};
+use crate::{Finding, StepError, copies::holdings::Holdings};
 
 /// Selects which stores a sweep covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

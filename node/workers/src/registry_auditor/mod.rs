@@ -19,7 +19,8 @@ use tokio::{
 };
 
 use crate::{
-    Finding, Pace, Progress, Report, StepError, Work, Worker, checkpoint::Checkpoint, notes,
+    Finding, Pace, Progress, Report, StepError, Work, Worker,
+    framework::{checkpoint::Checkpoint, notes},
 };
 
 pub use self::suspects::Suspects;
@@ -125,7 +126,7 @@ async fn advance(services: &Services, look: Look) -> Result<Result<Vec<Flaw>, Au
         terms(services),
         services.config.workers.registry_auditor.slice,
     );
-    let advanced = crate::breaks::compute(move || {
+    let advanced = crate::framework::breaks::compute(move || {
         let mut audit = match look {
             Look::Held(audit) => *audit,
             Look::At(view, bookmark) => {

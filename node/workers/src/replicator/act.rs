@@ -16,7 +16,7 @@ use glimpse_replication::planted::is_planted;
 use glimpse_store::StoreError;
 
 use super::{decide::Errand, job::Tally};
-use crate::{holdings::Holdings, roster::Roster};
+use crate::copies::{holdings::Holdings, roster::Roster};
 
 /// Maximum number of attempts to record a result when the image's attributes keep changing.
 const RECORD_ATTEMPTS: usize = 5;

@@ -7,7 +7,7 @@
 use glimpse_registry::image::{ImageId, Location};
 use glimpse_replication::planted::is_planted;
 
-use crate::{
+use crate::copies::{
     roster::{Member, Roster},
     wants::{self, Choice, Want},
 };
@@ -177,7 +177,7 @@ mod tests {
     use glimpse_registry::copies::HOLDER;
 
     use super::*;
-    use crate::roster::tests::roster;
+    use crate::copies::roster::tests::roster;
 
     /// Parses a copy from its holder's name, or `-` for no holder. A trailing `*` marks it as defective.
     fn copy(word: &str) -> Location {

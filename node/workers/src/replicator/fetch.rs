@@ -15,7 +15,7 @@ use glimpse_registry::image::Location;
 use glimpse_store::{Store, Write};
 
 use super::act::{Act, Failure};
-use crate::{breaks, look::Chunks};
+use crate::{copies::look::Chunks, framework::breaks};
 
 /// Maximum number of concurrent chunk reads.
 const FETCHED_AT_ONCE: usize = 4;

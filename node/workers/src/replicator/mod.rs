@@ -6,6 +6,7 @@
 
 mod act;
 mod decide;
+pub mod draining;
 mod fetch;
 mod job;
 mod lacks;
@@ -39,10 +40,11 @@ use self::{
 };
 use crate::{
     Finding, Pace, Progress, Report, Retries, StepError, Work, Worker,
-    duty::Duty,
-    holdings::Holdings,
-    notes,
-    roster::{Roster, share_of},
+    copies::{
+        holdings::Holdings,
+        roster::{Roster, share_of},
+    },
+    framework::{duty::Duty, notes},
 };
 
 pub use self::survey::examine;

@@ -7,7 +7,7 @@ use glimpse_registry::image::{ImageId, Location};
 use glimpse_store::{Store, StoreError};
 
 use super::act::{Act, Failure};
-use crate::look::{Defect, Look, Seen};
+use crate::copies::look::{Defect, Look, Seen};
 
 impl Act {
     /// Returns true if this store and another store of the image are the same storage under two names. The object under

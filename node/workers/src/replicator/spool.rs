@@ -13,7 +13,7 @@ use glimpse_store::{Store, StoreError};
 use tokio::time::Instant;
 
 use super::act::{Act, Done, Failure};
-use crate::holdings::Holdings;
+use crate::copies::holdings::Holdings;
 
 impl Holdings {
     /// Discovers the images that an earlier process spooled, and removes unfinished spool files.

@@ -8,9 +8,11 @@ use glimpse_registry::image::{Image, Location};
 use super::decide::{self, Errand, Facts};
 use crate::{
     Finding, Report, StepError,
-    holdings::Holdings,
-    roster::Roster,
-    wants::{self, Want},
+    copies::{
+        holdings::Holdings,
+        roster::Roster,
+        wants::{self, Want},
+    },
 };
 
 /// The number of records to read before yielding.

@@ -13,7 +13,7 @@ use super::{
     world::Shared,
 };
 use crate::{
-    duty::Duty,
+    framework::duty::Duty,
     reaper::decide::{self, Fate, Removal},
 };
 

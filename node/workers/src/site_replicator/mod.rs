@@ -35,7 +35,10 @@ use self::{
     decide::Due,
     survey::{Owed, subject, survey},
 };
-use crate::{Finding, Pace, Progress, Report, Retries, StepError, Work, Worker, duty::Duty, notes};
+use crate::{
+    Finding, Pace, Progress, Report, Retries, StepError, Work, Worker,
+    framework::{duty::Duty, notes},
+};
 
 /// The worker that replicates images to one site.
 pub struct SiteReplicator {

@@ -29,11 +29,12 @@ use self::{
 };
 use crate::{
     Finding, Pace, Progress, Report, StepError, Work, Worker,
-    checkpoint::Checkpoint,
-    holdings::Holdings,
-    look::{Defect, Look, Seen},
-    notes,
-    roster::Roster,
+    copies::{
+        holdings::Holdings,
+        look::{Defect, Look, Seen},
+        roster::Roster,
+    },
+    framework::{checkpoint::Checkpoint, notes},
 };
 
 /// Maximum number of images that one step skips when none has a copy for this node to audit.

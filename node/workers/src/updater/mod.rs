@@ -24,8 +24,8 @@ use tokio::time::sleep;
 
 use self::decide::{Errand, Facts};
 use crate::{
-    Finding, Pace, Progress, Report, Retries, StepError, Work, Worker, checkpoint::Checkpoint,
-    duty::Duty, notes,
+    Finding, Pace, Progress, Report, Retries, StepError, Work, Worker,
+    framework::{checkpoint::Checkpoint, duty::Duty, notes},
 };
 
 /// Maximum number of records that one step examines.
@@ -163,7 +163,7 @@ impl Updater {
     async fn advance(&mut self) -> Result<Work, Error> {
         let (services, slice) = (
             Arc::clone(&self.services),
-            crate::breaks::slice(self.config.slice),
+            crate::framework::breaks::slice(self.config.slice),
         );
         let reading = self.reading.take();
         let (image, errand) = match &reading {

@@ -21,7 +21,7 @@ use super::{
     saboteur::{Divergence, OWNERS, any_id},
 };
 use crate::{
-    holdings::Holdings,
+    copies::holdings::Holdings,
     simulation::{
         host::LEASE,
         world::{Shared, pause},

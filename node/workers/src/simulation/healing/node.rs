@@ -36,12 +36,14 @@ use super::{
 };
 use crate::{
     Progress, StepError, Worker,
-    holdings::{Holdings, Machine},
-    machine::name_of,
+    copies::{
+        holdings::{Holdings, Machine},
+        machine::name_of,
+        roster::Presence,
+    },
     reaper::{Collector, Part, Reaper},
     registry_auditor::Suspects,
     replicator::Replicator,
-    roster::Presence,
     simulation::{
         host::{LEASE, TIMEOUT},
         workers::dead_uploads,
@@ -75,7 +77,7 @@ pub(crate) fn start(
         node: Some(name.to_owned()),
         config: bound::config(),
         placement: placement(),
-        company: crate::duty::Company::Cluster,
+        company: crate::framework::duty::Company::Cluster,
         upload_lease: LEASE,
         counters: Default::default(),
         metrics: Arc::default(),

@@ -16,7 +16,7 @@ use super::{
     saboteur::{OWNERS, placement},
 };
 use crate::{
-    roster::Roster,
+    copies::roster::Roster,
     simulation::world::{Shared, World},
 };
 

@@ -28,7 +28,7 @@ use super::{
     oracle::Known,
 };
 use crate::{
-    roster,
+    copies::roster,
     simulation::world::{Shared, pause},
 };
 

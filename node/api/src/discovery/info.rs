@@ -1,0 +1,133 @@
+//! Handlers for `/v2/info`: import methods, stores and quota usage. A store's flags are returned as strings, not JSON
+//! booleans.
+
+use axum::response::Response;
+use glimpse_auth::{Context, policy::image::check_project, quotas};
+use glimpse_data::stores::named::NamedStore;
+use glimpse_http::error::ApiError;
+use serde_json::{Map, Value, json};
+
+use crate::{common::responses, state::ApiState};
+
+/// The I/O size in bytes that `/v2/info/stores/detail` reports for `file` stores.
+const FILE_CHUNK_BYTES: u64 = 1 << 20;
+
+/// `GET /v2/info/import`
+pub(crate) fn import(app: &ApiState) -> Response {
+    let methods = json!({
+        "import-methods": {
+            "description": "Import methods available.",
+            "type": "array",
+            "value": app.config.import.methods,
+        }
+    });
+    responses::json(methods.to_string())
+}
+
+/// `GET /v2/info/usage`: the usage and limits of the caller's project. Empty unless unified limits are enabled.
+pub(crate) async fn usage(app: &ApiState, context: &Context) -> Result<Response, ApiError> {
+    let project = context.project_id.as_deref();
+    let mut shown = Map::new();
+    if let Some(project) = project.filter(|project| !project.is_empty())
+        && let Some(limits) = app.quotas.limits(project).await?
+    {
+        let view = app.registry.read().await?;
+        let has = view.owned(project)?;
+        for (name, usage) in [
+            (quotas::SIZE_TOTAL, has.used() >> 20),
+            (quotas::STAGE_TOTAL, has.staged >> 20),
+            (quotas::COUNT_TOTAL, has.images),
+            (quotas::COUNT_UPLOADING, has.transfers),
+        ] {
+            let limit = limits.get(name).copied().unwrap_or(0);
+            shown.insert(name.into(), json!({"usage": usage, "limit": limit}));
+        }
+    }
+    Ok(responses::json(json!({"usage": shown}).to_string()))
+}
+
+/// `GET /v2/info/stores`
+pub(crate) fn stores(app: &ApiState) -> Response {
+    answer(configured_stores(app).map(|store| brief(app, store)))
+}
+
+/// `GET /v2/info/stores/detail`
+pub(crate) fn stores_detail(app: &ApiState, context: &Context) -> Result<Response, ApiError> {
+    check_project(&app.policy, "stores_info_detail", context)?;
+    Ok(answer(configured_stores(app).map(|store| {
+        let mut shown = brief(app, store);
+        shown.insert("type".into(), store.store.kind().into());
+        shown.insert("weight".into(), store.weight.into());
+        shown.insert("properties".into(), properties(app, store));
+        shown
+    })))
+}
+
+/// Returns the stores in configuration order, which is how Glance lists them.
+pub(crate) fn configured_stores(app: &ApiState) -> impl Iterator<Item = &NamedStore> {
+    let configured = &app.config.stores;
+    let mut stores: Vec<&NamedStore> = app.stores.by_name.values().collect();
+    stores.sort_by_key(|store| {
+        configured
+            .iter()
+            .position(|config| config.name == store.name)
+    });
+    stores.into_iter()
+}
+
+fn answer(stores: impl Iterator<Item = Map<String, Value>>) -> Response {
+    let stores: Vec<Value> = stores.map(Value::Object).collect();
+    responses::json(json!({ "stores": stores }).to_string())
+}
+
+fn brief(app: &ApiState, store: &NamedStore) -> Map<String, Value> {
+    let mut shown = Map::new();
+    shown.insert("id".into(), store.name.as_str().into());
+    if !store.description.is_empty() {
+        shown.insert("description".into(), store.description.as_str().into());
+    }
+    if store.name == app.stores.default {
+        shown.insert("default".into(), "true".into());
+    }
+    if !store.store.capabilities().writable {
+        shown.insert("read-only".into(), "true".into());
+    }
+    shown
+}
+
+/// Returns a store's driver options, excluding secrets.
+fn properties(app: &ApiState, store: &NamedStore) -> Value {
+    let configured = app
+        .config
+        .stores
+        .iter()
+        .find(|config| config.name == store.name);
+    let Some(config) = configured else {
+        return json!({});
+    };
+    let part_size = config.settings("").part_size;
+    match store.store.kind() {
+        "file" => json!({
+            "data_dir": config.path,
+            "chunk_size": FILE_CHUNK_BYTES,
+            "thin_provisioning": config.thin_provisioning,
+        }),
+        "rbd" => json!({
+            "chunk_size": part_size,
+            "pool": config.rbd.pool,
+            "thin_provisioning": config.thin_provisioning,
+            "fsid": glimpse_store::rbd::fsid(store.store.as_ref()),
+        }),
+        "s3" => json!({
+            "s3_store_large_object_size": part_size,
+            "s3_store_large_object_chunk_size": part_size,
+            "s3_store_thread_pools": config.parallel_parts,
+        }),
+        "swift" => json!({
+            "container": config.swift.container,
+            "large_object_size": part_size,
+            "large_object_chunk_size": part_size,
+        }),
+        _ => json!({}),
+    }
+}

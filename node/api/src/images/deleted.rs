@@ -1,0 +1,58 @@
+//! `GET /v2/deleted_images`: lists, in creation order, the deleted images that an admin can still restore
+//! (`workers.reaper.keep_deleted`).
+
+use axum::response::Response;
+use glimpse_auth::Context;
+use glimpse_host::timestamp;
+use glimpse_http::error::ApiError;
+use glimpse_protocol::list_query::{self, BadQuery};
+use glimpse_registry::image::{Image, Timestamp};
+use serde_json::{Value, json};
+
+use crate::{common::responses, state::ApiState};
+
+/// Returns one page of restorable images. The marker is a row number, because an image ID could not be resolved once
+/// its image is purged.
+pub(crate) async fn list(
+    app: &ApiState,
+    context: &Context,
+    query: Option<&str>,
+) -> Result<Response, ApiError> {
+    if !context.is_admin {
+        return Err(ApiError::forbidden("Only admins may list deleted images."));
+    }
+    let limits = &app.config.limits;
+    let (mut first, mut limit) = (0, limits.limit_param_default);
+    for (name, value) in list_query::decode(query.unwrap_or_default())? {
+        match name.as_str() {
+            "limit" => limit = list_query::parse_limit(&value)?,
+            "marker" => {
+                let (row, name) = (value.parse(), "marker");
+                first = row.map_err(|_| BadQuery::Value { name, value })?;
+            }
+            _ => {}
+        }
+    }
+    let (view, limit) = (app.registry.read().await?, limit.min(limits.api_limit_max));
+    let page = view.pending_delete_images_from(first, Timestamp(u64::MAX), limit)?;
+    let mut answer = json!({"images": Value::from_iter(page.iter().map(|it| shown(app, it)))});
+    if let Some(last) = page.last().filter(|_| page.len() == limit) {
+        let marker = last.row.saturating_add(1);
+        answer["next"] = format!("/v2/deleted_images?limit={limit}&marker={marker}").into();
+    }
+    responses::large(app.memory.room(), answer.to_string().into_bytes())
+}
+
+fn shown(app: &ApiState, image: &Image) -> Value {
+    let kept_until = image
+        .updated_at
+        .plus(app.config.workers.reaper.keep_deleted);
+    json!({
+        "id": image.id.to_string(),
+        "name": image.attributes.name,
+        "owner": image.attributes.owner,
+        "size": image.size,
+        "deleted_at": timestamp::text(image.updated_at),
+        "kept_until": timestamp::text(kept_until),
+    })
+}

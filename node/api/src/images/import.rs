@@ -1,0 +1,459 @@
+//! `POST /v2/images/{id}/import`: validates the request and creates a task that performs the import. The order of the
+//! checks decides which error the client sees.
+
+use std::sync::Arc;
+
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use glimpse_auth::{Context, signatures};
+use glimpse_data::{imports::Caller, stores::projects::entrust};
+use glimpse_http::error::ApiError;
+use glimpse_registry::{
+    Error as RegistryError,
+    image::{Image, ImageId},
+    outcome::Rejection,
+    status::Status,
+    task::{NewTask, Plan, Source, Task, TaskId, TaskKind},
+};
+use http::{HeaderMap, Method, Request, StatusCode};
+use serde_json::{Map, Value, json};
+
+use crate::{
+    authorize,
+    common::{body, precondition},
+    images::stage_host,
+    state::ApiState,
+};
+
+/// Maximum size in bytes of a string in an import request. It leaves room for URLs that contain a signature and a
+/// token.
+pub(crate) const TEXT: usize = 16 << 10;
+/// Maximum number of store names in an import request.
+const STORES: usize = 256;
+
+/// A parsed import request.
+pub(crate) struct Asked {
+    source: Source,
+    /// The `stores` list of the request body, if given.
+    stores: Option<Vec<String>>,
+    all_stores: bool,
+    must_succeed: bool,
+    /// The request as it is shown in the task's input.
+    shown: Value,
+}
+
+/// `POST .../import`
+pub(crate) async fn start(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+    request: Request<Body>,
+) -> Result<Response, ApiError> {
+    let headers = request.headers().clone();
+    let (body, _room) = body::json(request, app).await?;
+    let asked = parse(app, &body)?;
+    let image = authorize::find_current(app, context, id).await?;
+    check_limit(app, &image).await?;
+    check_state(&image, &asked.source)?;
+    let rule = match asked.source == Source::Store {
+        true => "copy_image",
+        false => "modify_image",
+    };
+    authorize::check(&app.policy, rule, context, &image)?;
+    check_lock(app, &image)?;
+    let Some(stores) = targets(app, &image, &asked, &headers)? else {
+        return Ok(accepted());
+    };
+    if let Some(host) = stage_host::of(app, &image, &headers) {
+        precondition::write(&headers, image.version)?;
+        let request = (Method::POST, "/import");
+        return stage_host::ask(app, (host, &image), request, &headers, Some(&body)).await;
+    }
+    if let Source::Web { uri } = &asked.source {
+        check_uri(app, uri).await?;
+    }
+    let input = json!({
+        "image_id": image.id.to_string(),
+        "import_req": asked.shown,
+        "backend": stores,
+    });
+    let making = Making {
+        kind: TaskKind::ApiImageImport,
+        input,
+        source: asked.source,
+        stores,
+        must_succeed: asked.must_succeed,
+    };
+    begin(app, context, &image, making, &headers).await?;
+    Ok(accepted())
+}
+
+/// Fails with 413 if the image's owner already exceeds its unified storage limit in Keystone. As in Glance, this comes
+/// before the other checks on the image.
+async fn check_limit(app: &ApiState, image: &Image) -> Result<(), ApiError> {
+    let owner = image.attributes.owner.as_deref();
+    let (Some(owner), true) = (owner, app.config.limits.unified) else {
+        return Ok(());
+    };
+    let Some(limit) = app.allowed(Some(owner)).await?.bytes else {
+        return Ok(());
+    };
+    let has = app.registry.read_local().owned(owner)?;
+    let used = has.used();
+    match used > limit {
+        true => Err(RegistryError::Rejected(Rejection::StorageQuota {
+            used,
+            requested: 0,
+            limit,
+        })
+        .into()),
+        false => Ok(()),
+    }
+}
+
+/// Checks a `web-download` URI against the outbound filter. Every rejection gives the same 400, whatever the reason.
+pub(crate) async fn check_uri(app: &ApiState, uri: &str) -> Result<(), ApiError> {
+    app.outbound.check(uri).await.map_err(|refused| ApiError {
+        cause: refused.to_string(),
+        ..ApiError::bad_request("URI for web-download does not pass filtering")
+    })
+}
+
+/// The parameters of a new import task.
+pub(crate) struct Making {
+    /// The task type shown to clients.
+    pub(crate) kind: TaskKind,
+    /// The task input shown to clients.
+    pub(crate) input: Value,
+    /// Where the data comes from.
+    pub(crate) source: Source,
+    /// The stores to write the data to.
+    pub(crate) stores: Vec<String>,
+    /// Whether the import fails unless every store succeeds.
+    pub(crate) must_succeed: bool,
+}
+
+/// Creates an import task and wakes the job runner.
+pub(crate) async fn begin(
+    app: &ApiState,
+    context: &Context,
+    image: &Image,
+    making: Making,
+    headers: &HeaderMap,
+) -> Result<Task, ApiError> {
+    let config = &app.config.import;
+    let exempt = &config.inject.ignore_user_roles;
+    // Resolve the signature now, because that needs the caller's token and the task record does not store it.
+    let signed = match making.kind == TaskKind::LocationImport {
+        // As in Glance, adding a location does not verify signatures.
+        true => None,
+        false => {
+            signatures::of_image(image, &app.key_manager, glimpse_auth::token(headers)).await?
+        }
+    };
+    entrust(app, context, headers, image, &making.stores).await;
+    let task = NewTask {
+        kind: making.kind,
+        owner: context.project_id.clone(),
+        user: context.user_id.clone(),
+        request: headers
+            .get("x-openstack-request-id")
+            .and_then(|id| id.to_str().ok())
+            .map(str::to_owned),
+        input: making.input.to_string(),
+        plan: Plan {
+            source: match signed {
+                Some((signature, _)) => Source::Signed {
+                    from: Box::new(making.source),
+                    signature,
+                },
+                None => making.source,
+            },
+            stores: making.stores,
+            must_succeed: making.must_succeed,
+            inject: !context.roles.iter().any(|role| exempt.contains(role)),
+            keep: u64::try_from(config.task_time_to_live.as_micros()).unwrap_or(u64::MAX),
+        },
+    };
+    let id = TaskId::from_random(rand::random());
+    let held = precondition::hold(&app.registry, headers, image)?;
+    let region = matches!(task.plan.origin(), Source::Region { .. });
+    let allowed = app.allowed(image.attributes.owner.as_deref()).await?;
+    let most = u64::try_from(config.max_jobs).unwrap_or(u64::MAX);
+    if let Some(token) = glimpse_auth::token(headers).filter(|_| region) {
+        let caller = Caller {
+            token: token.clone(),
+            context: context.clone(),
+        };
+        app.data.jobs.keep_caller(id, caller);
+    }
+    let begun = held
+        .within(allowed.bounds)
+        .begin_task(id, image.id, task, allowed.bytes, config.lock_timeout, most)
+        .await;
+    if begun.is_err() {
+        app.data.jobs.forget_caller(id);
+    }
+    app.data.jobs.wake.notify_one();
+    begun.map_err(|error| match error {
+        RegistryError::Rejected(Rejection::ImageNotFound) => {
+            ApiError::no_image(&image.id.to_string())
+        }
+        RegistryError::Rejected(Rejection::FormatsUnset) => {
+            ApiError::conflict("the formats of the image need to be set before import")
+        }
+        error @ (RegistryError::Rejected(_)
+        | RegistryError::Unavailable(_)
+        | RegistryError::Fault(_)) => error.into(),
+    })
+}
+
+/// Parses an import request. Unknown keys are ignored and not stored.
+fn parse(app: &ApiState, body: &Value) -> Result<Asked, ApiError> {
+    let bad = |text: &str| Err(ApiError::bad_request(text));
+    let Some(method) = body.get("method") else {
+        return bad("Import request requires a 'method' field.");
+    };
+    let Some(name) = method.get("name") else {
+        return bad("Import request requires a 'name' field.");
+    };
+    let source = match name.as_str().filter(|name| app.config.import.offers(name)) {
+        Some("glance-direct") => Source::Staged,
+        Some("copy-image") => Source::Store,
+        Some("web-download") => match method.get("uri").and_then(Value::as_str) {
+            Some(uri) => Source::Web {
+                uri: uri.to_owned(),
+            },
+            None => return bad("'uri' needs to be set for web-download import method"),
+        },
+        Some("glance-download") => region(method)?,
+        _ => {
+            let name = name
+                .as_str()
+                .map_or_else(|| name.to_string(), str::to_owned);
+            return Err(ApiError::bad_request(format!(
+                "Unknown import method name '{name}'."
+            )));
+        }
+    };
+    let flag = |key: &str, default| match body.get(key) {
+        None => Ok(default),
+        Some(Value::Bool(value)) => Ok(*value),
+        Some(_) => Err(ApiError::bad_request(format!(
+            "'{key}' must be boolean value only"
+        ))),
+    };
+    let must_succeed = flag("all_stores_must_succeed", true)?;
+    let all_stores = flag("all_stores", false)?;
+    let stores = match body.get("stores") {
+        None => None,
+        Some(stores) => Some(names(stores)?),
+    };
+    let mut shown = Map::new();
+    for key in ["method", "stores", "all_stores", "all_stores_must_succeed"] {
+        let value = match (key, body.get(key)) {
+            ("method", _) => known_keys(method)?,
+            ("stores", Some(_)) => stores.clone().into(),
+            (_, Some(value)) => value.clone(),
+            (_, None) => continue,
+        };
+        shown.insert(key.to_owned(), value);
+    }
+    Ok(Asked {
+        source,
+        stores,
+        all_stores,
+        must_succeed,
+        shown: Value::Object(shown),
+    })
+}
+
+/// Parses the source of a `glance-download` import, an image in another region. It does not check that the image
+/// exists.
+fn region(method: &Value) -> Result<Source, ApiError> {
+    let text = |key: &str| method.get(key).and_then(Value::as_str);
+    let needed = |key: &str| {
+        text(key).ok_or_else(|| {
+            ApiError::bad_request(format!(
+                "'{key}' needs to be set for glance-download import method"
+            ))
+        })
+    };
+    let region = needed("glance_region")?.to_owned();
+    let image = needed("glance_image_id")?;
+    let image = image.parse::<ImageId>().map_err(|_| {
+        ApiError::bad_request(format!(
+            "Remote image id does not look like a UUID: {image}"
+        ))
+    })?;
+    Ok(Source::Region {
+        region,
+        image: image.to_string(),
+        interface: text("glance_service_interface")
+            .unwrap_or("public")
+            .to_owned(),
+    })
+}
+
+/// Parses a non-empty list of store names, dropping duplicates.
+fn names(value: &Value) -> Result<Vec<String>, ApiError> {
+    let bad = || ApiError::bad_request("'stores' must be a list of names of stores");
+    let mut names: Vec<String> = Vec::new();
+    let asked = value.as_array().filter(|names| names.len() <= STORES);
+    for name in asked.ok_or_else(bad)? {
+        let name = name
+            .as_str()
+            .filter(|name| name.len() <= TEXT)
+            .ok_or_else(bad)?;
+        if !names.iter().any(|known| known == name) {
+            names.push(name.to_owned());
+        }
+    }
+    match names.is_empty() {
+        true => Err(bad()),
+        false => Ok(names),
+    }
+}
+
+/// Returns the recognized keys of the `method` object, checking that each is a string within the size limit.
+fn known_keys(method: &Value) -> Result<Value, ApiError> {
+    const KEYS: [&str; 5] = [
+        "name",
+        "uri",
+        "glance_region",
+        "glance_image_id",
+        "glance_service_interface",
+    ];
+    let mut known = Map::new();
+    for key in KEYS {
+        match method.get(key) {
+            None => {}
+            Some(Value::String(text)) if text.len() <= TEXT => {
+                known.insert(key.to_owned(), text.as_str().into());
+            }
+            Some(_) => {
+                return Err(ApiError::bad_request(format!(
+                    "'{key}' must be a text of {TEXT} bytes at most"
+                )));
+            }
+        }
+    }
+    Ok(Value::Object(known))
+}
+
+/// Fails with 409 if the image's status does not suit the import method, or if its formats are not set.
+fn check_state(image: &Image, source: &Source) -> Result<(), ApiError> {
+    let (status, refusal) = match source {
+        Source::Store => (
+            Status::Active,
+            "Only images with status active can be targeted for copying",
+        ),
+        _ if image.status == Status::Active => (
+            Status::Queued,
+            "Image with status active cannot be target for import",
+        ),
+        Source::Staged => (
+            Status::Uploading,
+            "Image needs to be staged before 'glance-direct' method can be used",
+        ),
+        Source::Web { .. }
+        | Source::Region { .. }
+        | Source::Signed { .. }
+        | Source::Location { .. } => (
+            Status::Queued,
+            "Image needs to be in 'queued' state to use this method",
+        ),
+    };
+    if image.status != status {
+        return Err(ApiError::conflict(refusal));
+    }
+    let attributes = &image.attributes;
+    for (name, format) in [
+        ("container_format", &attributes.container_format),
+        ("disk_format", &attributes.disk_format),
+    ] {
+        if format.is_none() {
+            return Err(ApiError::conflict(format!(
+                "'{name}' needs to be set before import"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Fails with 409 if another task holds an unexpired import lock on the image. The registry makes the final decision
+/// when the task is created.
+fn check_lock(app: &ApiState, image: &Image) -> Result<(), ApiError> {
+    let Some(holder) = image.import.as_ref().and_then(|import| import.task) else {
+        return Ok(());
+    };
+    let Some(task) = app.registry.read_local().task(holder)? else {
+        return Ok(());
+    };
+    let age = app.registry.clock().0.saturating_sub(task.updated_at.0);
+    match u128::from(age) < app.config.import.lock_timeout.as_micros() {
+        true => Err(Rejection::ImportLocked.into()),
+        false => Ok(()),
+    }
+}
+
+/// Returns the stores to import into, or `None` if there is nothing to do.
+fn targets(
+    app: &ApiState,
+    image: &Image,
+    asked: &Asked,
+    headers: &HeaderMap,
+) -> Result<Option<Vec<String>>, ApiError> {
+    let header = headers
+        .get("x-image-meta-store")
+        .map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned());
+    let takes = |name: &String| {
+        app.stores
+            .get(name)
+            .is_some_and(|s| s.store.capabilities().writable)
+    };
+    let mut stores = match (asked.all_stores, &asked.stores, header) {
+        (true, None, None) => app
+            .stores
+            .by_name
+            .keys()
+            .filter(|n| takes(n))
+            .cloned()
+            .collect(),
+        (true, ..) => {
+            return Err(ApiError::bad_request(
+                "All_stores parameter can't be used with x-image-meta-store header or stores \
+                 parameter",
+            ));
+        }
+        (false, Some(_), Some(_)) => {
+            return Err(ApiError::bad_request(
+                "Stores parameter and x-image-meta-store header can't be both specified",
+            ));
+        }
+        (false, Some(stores), None) => stores.clone(),
+        (false, None, Some(header)) => vec![header],
+        (false, None, None) => vec![app.stores.default.clone()],
+    };
+    if let Some(unknown) = stores.iter().find(|name| !takes(name)) {
+        return Err(ApiError::conflict(match app.stores.get(unknown) {
+            Some(_) => format!("store {unknown:?} takes no data"),
+            None => format!("store {unknown:?} is not configured"),
+        }));
+    }
+    if asked.source == Source::Store {
+        if asked.all_stores {
+            stores.retain(|name| !image.is_in(name));
+        } else if let Some(held) = stores.iter().find(|name| image.is_in(name)) {
+            return Err(Rejection::StoreHolds(held.clone()).into());
+        }
+    }
+    Ok(Some(stores).filter(|stores| !stores.is_empty()))
+}
+
+/// Builds an empty 202 response.
+pub(crate) fn accepted() -> Response {
+    StatusCode::ACCEPTED.into_response()
+}

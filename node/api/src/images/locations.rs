@@ -1,0 +1,260 @@
+//! Handlers for `/v2/images/{id}/locations` and `DELETE /v2/stores/{store}/{id}`.
+
+use axum::{body::Body, response::Response};
+use glimpse_auth::Context;
+use glimpse_data::{
+    manifests::learn,
+    stores::{objects, references},
+};
+use glimpse_http::{error::ApiError, outbound::without_credentials};
+use glimpse_protocol::{attribute, hashes::Algorithm};
+use glimpse_registry::{
+    Error as RegistryError,
+    command::ImageData,
+    image::Location,
+    outcome::Rejection,
+    status::Status,
+    task::{Source, TaskKind},
+};
+use http::{HeaderMap, Request};
+use serde_json::{Map, Value, json};
+
+use crate::{
+    authorize,
+    common::{body, precondition, responses},
+    images::{
+        self,
+        image_view::{self, separated},
+        import,
+        namer::Namer,
+        placement::BadLocation,
+    },
+    state::ApiState,
+};
+
+/// `GET /v2/images/{id}/locations`
+pub(crate) async fn list(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> Result<Response, ApiError> {
+    let image = authorize::find_current(app, context, id).await?;
+    authorize::check(&app.policy, "fetch_image_location", context, &image)?;
+    let withheld = image.status == Status::Deactivated && !context.is_admin;
+    let locations = image_view::by_weight(app, image.locations.clone());
+    let mut out = Vec::with_capacity(256);
+    out.push(b'[');
+    separated(
+        &mut out,
+        locations.iter().filter(|_| !withheld),
+        image_view::location,
+    );
+    out.push(b']');
+    responses::large(app.memory.room(), out)
+}
+
+/// `POST /v2/images/{id}/locations`: creates a task that adds the location (see `jobs/locate.rs`).
+pub(crate) async fn add(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+    request: Request<Body>,
+) -> Result<Response, ApiError> {
+    let headers = request.headers().clone();
+    let (Value::Object(members), _room) = body::json(request, app).await? else {
+        return Err(ApiError::bad_request("A location must be a JSON object."));
+    };
+    let New { url, hash } = New::parse(&members).map_err(ApiError::bad_request)?;
+    let image = authorize::find_current(app, context, id).await?;
+    if image.status != Status::Queued {
+        return Err(ApiError::conflict(format!(
+            "It's not allowed to add locations if image status is {}.",
+            image.status.as_str()
+        )));
+    }
+    authorize::check(&app.policy, "add_image_location", context, &image)?;
+    let namer = Namer::new(context, &image);
+    let found = namer.find(app, &url, None);
+    if !namer.is_service() && found.is_none() {
+        return Err(ApiError::forbidden(
+            "http store must be enabled to use location API by normal user.",
+        ));
+    }
+    let (store, url) = found.ok_or(BadLocation::Invalid)?;
+    if references::is_taken(&app.registry.read_local(), store, &url, image.id).await? {
+        return Err(BadLocation::InUse.into());
+    }
+    attribute::check_locations(0, 1, &app.config.limits)?;
+    learn::filter(app, store, &url)
+        .await
+        .map_err(|refused| ApiError {
+            cause: refused.to_string(),
+            ..ApiError::bad_request("URI for add location does not pass filtering")
+        })?;
+    let input = json!({
+        "image_id": image.id.to_string(),
+        "loc_url": without_credentials(&url),
+        "validation_data": members.get("validation_data").unwrap_or(&json!({})),
+    });
+    let location = Location {
+        url,
+        metadata: [("store".to_owned(), store.name.clone())].into(),
+        store: store.name.clone(),
+    };
+    let making = import::Making {
+        kind: TaskKind::LocationImport,
+        input,
+        source: Source::Location { location, hash },
+        stores: Vec::new(),
+        must_succeed: true,
+    };
+    import::begin(app, context, &image, making, &headers).await?;
+    Ok(import::accepted())
+}
+
+/// A location to add.
+struct New {
+    url: String,
+    /// The expected hash, as algorithm name and hex digest.
+    hash: Option<(String, String)>,
+}
+
+impl New {
+    /// Parses and validates the request body.
+    fn parse(members: &Map<String, Value>) -> Result<Self, String> {
+        let url = members.get("url").and_then(Value::as_str);
+        let url = url.ok_or("A location needs a 'url', a string.")?;
+        Ok(Self {
+            url: url.to_owned(),
+            hash: hash(members)?,
+        })
+    }
+}
+
+/// Parses `validation_data`, which must have both `os_hash_algo` and `os_hash_value` or neither.
+fn hash(members: &Map<String, Value>) -> Result<Option<(String, String)>, String> {
+    let data = match members.get("validation_data") {
+        None => return Ok(None),
+        Some(Value::Object(data)) => data,
+        Some(_) => return Err("'validation_data' must be an object.".to_owned()),
+    };
+    if let Some(other) = data
+        .keys()
+        .find(|key| !matches!(key.as_str(), "os_hash_algo" | "os_hash_value"))
+    {
+        return Err(format!("'validation_data' has no '{other}'."));
+    }
+    let (algorithm, value, length) = match (data.get("os_hash_algo"), data.get("os_hash_value")) {
+        (None, None) => return Ok(None),
+        (Some(Value::String(algorithm)), Some(Value::String(value))) => {
+            let known = Algorithm::parse(algorithm);
+            let known =
+                known.ok_or_else(|| format!("os_hash_algo: '{algorithm}' is not supported."))?;
+            (algorithm, value, known.hex_digits())
+        }
+        _ => return Err("os_hash_algo and os_hash_value come together, as strings.".to_owned()),
+    };
+    if !value.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Err(format!(
+            "os_hash_value ({value}) is not a valid hexadecimal value"
+        ));
+    }
+    if value.len() != length {
+        return Err(format!(
+            "os_hash_value ({value}) must have {length} hexadecimal digits"
+        ));
+    }
+    Ok(Some((algorithm.clone(), value.to_ascii_lowercase())))
+}
+
+/// `DELETE /v2/stores/{store}/{id}`: removes the copy in that store, unless it is the last one.
+pub(crate) async fn remove_from_store(
+    app: &ApiState,
+    context: &Context,
+    store: &str,
+    id: &str,
+    headers: &HeaderMap,
+) -> Result<Response, ApiError> {
+    if app.stores.get(store).is_none() {
+        return Err(ApiError::conflict(format!(
+            "The selected store {store} is not available on this node."
+        )));
+    }
+    for _ in 0..images::ATTEMPTS {
+        let image = authorize::find_current(app, context, id).await?;
+        authorize::check(&app.policy, "get_image_location", context, &image)?;
+        authorize::check(&app.policy, "delete_image_location", context, &image)?;
+        precondition::hold(&app.registry, headers, &image)?;
+        if image.status != Status::Active {
+            return Err(ApiError::conflict(
+                "It's not allowed to remove image data from store if image status is not 'active'",
+            ));
+        }
+        let found = image
+            .locations
+            .iter()
+            .position(|location| location.store == store);
+        if image.locations.len() <= 1 {
+            return Err(ApiError::forbidden(
+                "Cannot delete image data from the only store containing it. Consider deleting the \
+                 image instead.",
+            ));
+        }
+        let Some(position) = found else {
+            return Err(ApiError::not_found(format!(
+                "Image {id} is not stored in store {store}."
+            )));
+        };
+        let mut data = ImageData::of(&image);
+        objects::refuse_cloned(app, &[data.locations.remove(position)]).await?;
+        let attributes = image.attributes.clone();
+        let set = app
+            .registry
+            .set_data(image.id, image.version, attributes, data, None);
+        match set.await {
+            Ok(_) => {
+                app.data.reaper_wake.send_replace(());
+                return Ok(responses::no_content());
+            }
+            Err(RegistryError::Rejected(Rejection::VersionConflict { .. })) => {}
+            Err(RegistryError::Rejected(Rejection::ImageNotFound)) => {
+                return Err(ApiError::no_image(id));
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Err(images::contended())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_location_has_a_url_and_both_hash_fields_or_none() {
+        let check = |body: Value| New::parse(body.as_object().unwrap()).is_ok();
+        let md5 = "d41d8cd98f00b204e9800998ecf8427e";
+        assert!(check(json!({"url": "http://x/y"})));
+        assert!(check(json!({"url": "x", "validation_data": {}})));
+        assert!(check(json!({"url": "x", "validation_data":
+            {"os_hash_algo": "md5", "os_hash_value": md5}})));
+        for bad in [
+            json!({}),
+            json!({"url": 1}),
+            json!({"url": "x", "validation_data": []}),
+            json!({"url": "x", "validation_data": {"os_hash_algo": "md5"}}),
+            json!({"url": "x", "validation_data": {"os_hash_value": md5}}),
+            json!({"url": "x", "validation_data": {"checksum": md5}}),
+            json!({"url": "x", "validation_data":
+                {"os_hash_algo": "sha1", "os_hash_value": md5}}),
+            json!({"url": "x", "validation_data":
+                {"os_hash_algo": "md5", "os_hash_value": "zz1d8cd98f00b204e9800998ecf8427e"}}),
+            json!({"url": "x", "validation_data":
+                {"os_hash_algo": "crc32", "os_hash_value": "00000000"}}),
+        ] {
+            assert!(!check(bad.clone()), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Handlers for `/v2/images/{id}/members`, the projects that an image is shared with.
+
+use std::sync::Arc;
+
+use axum::{body::Body, response::Response};
+use glimpse_auth::Context;
+use glimpse_host::timestamp;
+use glimpse_http::error::ApiError;
+use glimpse_protocol::attribute;
+use glimpse_registry::{
+    Error as RegistryError, View,
+    image::{Image, Member, MemberStatus, Visibility},
+    outcome::Rejection,
+};
+use http::{HeaderMap, Request, StatusCode};
+use serde_json::Value;
+
+use crate::{
+    authorize,
+    common::{body, precondition, responses},
+    images::image_view::{separated, string},
+    state::ApiState,
+};
+
+/// Maximum length of a member's project ID, in characters.
+const MEMBER_LENGTH: usize = 255;
+
+/// `GET .../members`
+pub(crate) async fn list(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> Result<Response, ApiError> {
+    let view = app.registry.read().await?;
+    let image = authorize::find(&view, context, id)?;
+    shared(app, context, &image)?;
+    authorize::check(&app.policy, "get_members", context, &image)?;
+    let members = view.members(image.id)?;
+    let mut out = Vec::with_capacity(64 + members.len() * 256);
+    out.extend_from_slice(b"{\"members\":[");
+    let visible = members
+        .iter()
+        .filter(|member| sees(app, context, &image, &member.member_id));
+    separated(&mut out, visible, write);
+    out.extend_from_slice(b"],\"schema\":\"/v2/schemas/members\"}");
+    responses::large(app.memory.room(), out)
+}
+
+/// `POST .../members`
+pub(crate) async fn create(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+    request: Request<Body>,
+) -> Result<Response, ApiError> {
+    let headers = request.headers().clone();
+    let member = text(
+        app,
+        request,
+        "member",
+        "Expected a member in the form: {\"member\": \"project_id\"}",
+    )
+    .await?;
+    if member.is_empty() {
+        return Err(ApiError::bad_request("Member can't be empty"));
+    }
+    if member.chars().count() > MEMBER_LENGTH {
+        return Err(ApiError::bad_request(format!(
+            "Member can't be longer than {MEMBER_LENGTH} characters"
+        )));
+    }
+    attribute::narrow(&member)?;
+    let image = authorize::find_current(app, context, id).await?;
+    shared(app, context, &image)?;
+    authorize::check(&app.policy, "add_member", context, &image)?;
+    let quota = app.config.limits.image_member_quota;
+    let added = precondition::hold(&app.registry, &headers, &image)?
+        .add_member(image.id, member.clone(), quota)
+        .await;
+    match added {
+        Err(RegistryError::Rejected(Rejection::MemberExists)) => Err(ApiError::conflict(format!(
+            "Member {member} is duplicated for image {id}"
+        ))),
+        Err(RegistryError::Rejected(Rejection::CountQuota {
+            attempted, limit, ..
+        })) => Err(ApiError::too_large(format!(
+            "Image member limit exceeded for image {id}: attempted: {attempted}, maximum: {limit}."
+        ))),
+        result => Ok(render(&result?)),
+    }
+}
+
+/// `GET .../members/{member}`. A denial is reported as 404 rather than 403.
+pub(crate) async fn show(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+    member: &str,
+) -> Result<Response, ApiError> {
+    let view = app.registry.read().await?;
+    let image = authorize::find(&view, context, id)?;
+    shared(app, context, &image)
+        .and_then(|()| look_up(app, context, &view, &image, member))
+        .map(|found| render(&found))
+        .map_err(|error| match error.status {
+            StatusCode::FORBIDDEN => ApiError::not_found(error.message),
+            _ => error,
+        })
+}
+
+/// `PUT .../members/{member}`
+pub(crate) async fn update(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+    member: &str,
+    request: Request<Body>,
+) -> Result<Response, ApiError> {
+    let headers = request.headers().clone();
+    let status = text(
+        app,
+        request,
+        "status",
+        "Expected a status in the form: {\"status\": \"status\"}",
+    )
+    .await?;
+    let image = existing(app, context, id, member).await?;
+    authorize::check_member(&app.policy, "modify_member", context, &image, member)?;
+    let status = MemberStatus::parse(&status).ok_or_else(|| {
+        ApiError::bad_request(
+            "Incorrect request: Status must be \"pending\", \"accepted\" or \"rejected\".",
+        )
+    })?;
+    let updated = precondition::hold(&app.registry, &headers, &image)?
+        .set_member_status(image.id, member.to_owned(), status)
+        .await?;
+    Ok(render(&updated))
+}
+
+/// `DELETE .../members/{member}`
+pub(crate) async fn delete(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+    member: &str,
+    headers: &HeaderMap,
+) -> Result<Response, ApiError> {
+    let image = existing(app, context, id, member).await?;
+    authorize::check_member(&app.policy, "delete_member", context, &image, member)?;
+    precondition::hold(&app.registry, headers, &image)?
+        .remove_member(image.id, member.to_owned())
+        .await?;
+    Ok(responses::no_content())
+}
+
+/// Looks up a shared image and checks that it has this member and that the caller may see the member.
+async fn existing(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+    member: &str,
+) -> Result<Arc<Image>, ApiError> {
+    let view = app.registry.read().await?;
+    let image = authorize::find(&view, context, id)?;
+    shared(app, context, &image)?;
+    // Like Glance, return 403 before looking up the member, so that the response does not reveal whether it exists.
+    authorize::check(&app.policy, "get_member", context, &image)?;
+    look_up(app, context, &view, &image, member)?;
+    Ok(image)
+}
+
+fn look_up(
+    app: &ApiState,
+    context: &Context,
+    view: &View,
+    image: &Image,
+    member: &str,
+) -> Result<Member, ApiError> {
+    let found = if sees(app, context, image, member) {
+        view.member(image.id, member)?
+    } else {
+        None
+    };
+    found.ok_or_else(|| {
+        ApiError::not_found(format!(
+            "{member} not found in the member list of the image {}.",
+            image.id
+        ))
+    })
+}
+
+/// Whether the caller sees a member. The owner and admins see all members, and any other project
+/// only itself. As in Glance, `get_member` can narrow this but not widen it.
+fn sees(app: &ApiState, context: &Context, image: &Image, member: &str) -> bool {
+    let is_involved = context.project_id.as_deref().is_some_and(|project| {
+        project == member || image.attributes.owner.as_deref() == Some(project)
+    });
+    (context.is_admin || is_involved)
+        && authorize::check_member(&app.policy, "get_member", context, image, member).is_ok()
+}
+
+/// Fails with 403 unless the image is shared. `get_image` is checked first, so that the error reveals nothing about an
+/// image that the caller may not see.
+fn shared(app: &ApiState, context: &Context, image: &Image) -> Result<(), ApiError> {
+    authorize::check(&app.policy, "get_image", context, image)?;
+    if image.attributes.visibility == Visibility::Shared {
+        Ok(())
+    } else {
+        Err(ApiError::forbidden("Only shared images have members."))
+    }
+}
+
+/// Reads a JSON object from the request body and returns its string field `name`.
+async fn text(
+    app: &ApiState,
+    request: Request<Body>,
+    name: &str,
+    expected: &str,
+) -> Result<String, ApiError> {
+    let (Value::Object(mut members), _) = body::json(request, app).await? else {
+        return Err(ApiError::bad_request(expected));
+    };
+    match members.remove(name) {
+        Some(Value::String(text)) => Ok(text),
+        Some(_) => Err(ApiError::bad_request(expected)),
+        None => Err(ApiError::bad_request(format!("{name} not specified"))),
+    }
+}
+
+fn render(member: &Member) -> Response {
+    let mut out = Vec::with_capacity(256);
+    write(&mut out, member);
+    responses::json(out)
+}
+
+fn write(out: &mut Vec<u8>, member: &Member) {
+    out.extend_from_slice(b"{\"member_id\":");
+    string(out, &member.member_id);
+    out.extend_from_slice(b",\"image_id\":\"");
+    out.extend_from_slice(member.image_id.to_string().as_bytes());
+    out.extend_from_slice(b"\",\"status\":\"");
+    out.extend_from_slice(member.status.as_str().as_bytes());
+    out.extend_from_slice(b"\",\"created_at\":\"");
+    timestamp::write(out, member.created_at);
+    out.extend_from_slice(b"\",\"updated_at\":\"");
+    timestamp::write(out, member.updated_at);
+    out.extend_from_slice(b"\",\"schema\":\"/v2/schemas/member\"}");
+}

@@ -1,0 +1,315 @@
+//! Parses the JSON patch of `PATCH /v2/images/{id}`, in either media type, and applies it to an image's attributes. It
+//! does no I/O and no authorization.
+
+use glimpse_http::error::ApiError;
+use glimpse_protocol::{
+    attribute::{self, Invalid, Kind},
+    image_format::ImageFormatConfig,
+};
+use glimpse_registry::{image::Attributes, status::Status};
+use http::{HeaderName, HeaderValue, StatusCode};
+use serde_json::Value;
+
+use crate::images::placement::{BadLocation, LocationChange};
+
+/// The media types of a PATCH body, as `Accept-Patch` lists them.
+pub(crate) const ACCEPT_PATCH: &str = "application/openstack-images-v2.0-json-patch, \
+     application/openstack-images-v2.1-json-patch";
+
+/// The reason a patch is rejected. No part of a rejected patch is applied.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BadPatch {
+    /// The `Content-Type` is not a supported patch type (415).
+    #[error("Image PATCH expects Content-Type one of: {ACCEPT_PATCH}")]
+    MediaType,
+    /// The document or one of its operations is malformed.
+    #[error("{0}")]
+    Malformed(String),
+    /// A change to `/locations` is invalid.
+    #[error(transparent)]
+    Location(#[from] BadLocation),
+    /// An operation violates the rules for its attribute.
+    #[error(transparent)]
+    Invalid(#[from] Invalid),
+}
+
+fn malformed(message: impl Into<String>) -> BadPatch {
+    BadPatch::Malformed(message.into())
+}
+
+/// The two supported patch formats.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MediaType {
+    /// `{"add": "/name", "value": "x"}`
+    V20,
+    /// `{"op": "add", "path": "/name", "value": "x"}`
+    V21,
+}
+
+impl MediaType {
+    /// Parses a `Content-Type`, ignoring its parameters.
+    pub(crate) fn parse(content_type: Option<&str>) -> Result<Self, BadPatch> {
+        let name = content_type
+            .and_then(|value| value.split(';').next())
+            .unwrap_or_default()
+            .trim();
+        if name.eq_ignore_ascii_case("application/openstack-images-v2.1-json-patch") {
+            Ok(Self::V21)
+        } else if name.eq_ignore_ascii_case("application/openstack-images-v2.0-json-patch") {
+            Ok(Self::V20)
+        } else {
+            Err(BadPatch::MediaType)
+        }
+    }
+}
+
+/// One operation on one attribute.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Change {
+    /// Creates or overwrites an attribute. If `fresh` is set (v2.0), the attribute must not exist yet.
+    Add {
+        name: String,
+        value: Value,
+        fresh: bool,
+    },
+    /// Overwrites an existing attribute.
+    Replace { name: String, value: Value },
+    /// Removes a custom property.
+    Remove { name: String },
+    /// Changes the image's locations.
+    Locations(LocationChange),
+}
+
+impl Change {
+    /// Returns the name of the attribute being changed.
+    pub(crate) fn name(&self) -> &str {
+        match self {
+            Self::Add { name, .. } | Self::Replace { name, .. } | Self::Remove { name } => name,
+            Self::Locations(_) => "locations",
+        }
+    }
+
+    /// Returns the new value, if the change sets an attribute.
+    pub(crate) fn value(&self) -> Option<&Value> {
+        match self {
+            Self::Add { value, .. } | Self::Replace { value, .. } => Some(value),
+            Self::Remove { .. } | Self::Locations(_) => None,
+        }
+    }
+}
+
+/// The `op` of a patch operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Operation {
+    Add,
+    Replace,
+    Remove,
+}
+
+const OPERATIONS: [(&str, Operation); 3] = [
+    ("add", Operation::Add),
+    ("remove", Operation::Remove),
+    ("replace", Operation::Replace),
+];
+
+/// Parses a patch and runs all checks that do not need the image: syntax, names and values.
+pub(crate) fn parse(
+    media: MediaType,
+    document: Value,
+    formats: &ImageFormatConfig,
+) -> Result<Vec<Change>, BadPatch> {
+    let Value::Array(operations) = document else {
+        return Err(malformed(
+            "Request body must be a JSON array of operation objects.",
+        ));
+    };
+    // Try each value on scratch attributes, so that any rejection here is due to the value itself.
+    let mut trial = attribute::defaults();
+    operations
+        .into_iter()
+        .map(|operation| parse_one(media, operation, &mut trial, formats))
+        .collect()
+}
+
+fn parse_one(
+    media: MediaType,
+    operation: Value,
+    trial: &mut Attributes,
+    formats: &ImageFormatConfig,
+) -> Result<Change, BadPatch> {
+    let Value::Object(mut members) = operation else {
+        return Err(malformed("Operations must be JSON objects."));
+    };
+    let (kind, pointer) = match media {
+        MediaType::V21 => {
+            let name = match members.get("op") {
+                Some(Value::String(name)) => name.as_str(),
+                Some(_) => "",
+                None => return Err(malformed("Unable to find 'op' in the operation.")),
+            };
+            let kind = OPERATIONS
+                .iter()
+                .find(|(known, _)| *known == name)
+                .ok_or_else(|| {
+                    malformed(format!(
+                        "Invalid operation: `{name:.32}`. It must be one of the following: \
+                         add, remove, replace."
+                    ))
+                })?
+                .1;
+            let pointer = members
+                .get("path")
+                .ok_or_else(|| malformed("Unable to find 'path' in the operation."))?;
+            (kind, pointer)
+        }
+        MediaType::V20 => {
+            let mut named = OPERATIONS
+                .iter()
+                .filter_map(|(name, kind)| Some((*kind, members.get(*name)?)));
+            match (named.next(), named.next()) {
+                (Some(one), None) => one,
+                _ => {
+                    return Err(malformed(
+                        "Operation objects must contain exactly one member named \"add\", \
+                         \"remove\", or \"replace\".",
+                    ));
+                }
+            }
+        }
+    };
+    let pointer = pointer
+        .as_str()
+        .ok_or_else(|| malformed("The path of an operation must be a string."))?;
+    let path = decode(pointer)?;
+    let (name, position) = match (path.as_slice(), kind) {
+        ([root], Operation::Replace) if root == "locations" => (root.clone(), None),
+        ([root, at], Operation::Add | Operation::Remove) if root == "locations" => {
+            (root.clone(), Some(at.as_str()))
+        }
+        ([root], _) if root != "locations" => (root.clone(), None),
+        _ => {
+            return Err(malformed(format!(
+                "Invalid JSON pointer for this resource: '/{:.64}'",
+                path.join("/")
+            )));
+        }
+    };
+    let change = match kind {
+        Operation::Remove if name == "locations" => {
+            Change::Locations(LocationChange::remove(position)?)
+        }
+        Operation::Remove => Change::Remove { name },
+        Operation::Add | Operation::Replace => {
+            let value = members
+                .remove("value")
+                .ok_or_else(|| malformed("The operation requires a member named \"value\"."))?;
+            if name == "locations" {
+                Change::Locations(LocationChange::write(position, &value)?)
+            } else if kind == Operation::Add {
+                let fresh = media == MediaType::V20;
+                Change::Add { name, value, fresh }
+            } else {
+                Change::Replace { name, value }
+            }
+        }
+    };
+    if change.name() != "locations" {
+        attribute::kind(change.name())?;
+        if let Some(value) = change.value() {
+            attribute::set(trial, change.name(), value, formats)?;
+        }
+    }
+    Ok(change)
+}
+
+/// Splits a JSON pointer into unescaped tokens. Whitespace around a token is trimmed, and empty tokens are rejected.
+fn decode(pointer: &str) -> Result<Vec<String>, BadPatch> {
+    let Some(path) = pointer.strip_prefix('/') else {
+        return Err(malformed(format!(
+            "Pointer `{pointer:.64}` does not start with \"/\"."
+        )));
+    };
+    path.split('/')
+        .map(|token| {
+            let token = token.trim();
+            if token.is_empty() {
+                return Err(malformed(format!(
+                    "Pointer `{pointer:.64}` contains an empty token."
+                )));
+            }
+            let mut plain = String::with_capacity(token.len());
+            let mut characters = token.chars();
+            while let Some(character) = characters.next() {
+                plain.push(match character {
+                    '~' => match characters.next() {
+                        Some('0') => '~',
+                        Some('1') => '/',
+                        _ => {
+                            return Err(malformed(format!(
+                                "Pointer `{pointer:.64}` contains \"~\" not part of a \
+                                 recognized escape sequence."
+                            )));
+                        }
+                    },
+                    other => other,
+                });
+            }
+            Ok(plain)
+        })
+        .collect()
+}
+
+/// Applies one operation to the attributes of an image whose status is `status`.
+pub(crate) fn apply(
+    change: &Change,
+    attributes: &mut Attributes,
+    status: Status,
+    formats: &ImageFormatConfig,
+) -> Result<(), BadPatch> {
+    let name = change.name();
+    let base = attribute::kind(name)? == Kind::Base;
+    let present = base || attributes.properties.contains_key(name);
+    match change {
+        Change::Remove { .. } if base => Err(Invalid::NotRemovable(name.to_owned()).into()),
+        Change::Remove { .. } | Change::Replace { .. } if !present => {
+            Err(Invalid::Absent(name.to_owned()).into())
+        }
+        Change::Add { fresh: true, .. } if present => Err(Invalid::Present(name.to_owned()).into()),
+        Change::Remove { .. } => {
+            attributes.properties.remove(name);
+            Ok(())
+        }
+        // Not reached, because `attribute::kind` above rejects `locations`. The `placement` module applies these
+        // changes.
+        Change::Locations(_) => Ok(()),
+        Change::Add { value, .. } | Change::Replace { value, .. } => {
+            let format = match name {
+                "disk_format" => Some(&attributes.disk_format),
+                "container_format" => Some(&attributes.container_format),
+                _ => None,
+            };
+            if format.is_some_and(|known| !status.takes_format(known.is_some())) {
+                return Err(Invalid::FormatsFrozen(name.to_owned()).into());
+            }
+            Ok(attribute::set(attributes, name, value, formats)?)
+        }
+    }
+}
+
+impl From<BadPatch> for ApiError {
+    fn from(bad: BadPatch) -> Self {
+        match bad {
+            BadPatch::Invalid(invalid) => invalid.into(),
+            BadPatch::MediaType => Self::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, bad.to_string())
+                .with_header(
+                    HeaderName::from_static("accept-patch"),
+                    HeaderValue::from_static(crate::images::patch::ACCEPT_PATCH),
+                ),
+            BadPatch::Malformed(_) => Self::bad_request(bad.to_string()),
+            BadPatch::Location(bad) => bad.into(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

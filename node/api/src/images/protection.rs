@@ -1,0 +1,76 @@
+//! Enforces property protections on create, PATCH and list filters. `image_view.rs` omits unreadable properties from
+//! responses.
+
+use glimpse_auth::{
+    Context,
+    policy::{Policy, protection::Action},
+};
+use glimpse_protocol::attribute::Invalid;
+use glimpse_registry::{image::Attributes, query::Filter};
+
+use crate::images::patch::Change;
+
+/// Checks that the caller may create these custom properties on a new image.
+///
+/// # Errors
+/// 403 naming the first property that is not allowed.
+pub(crate) fn check_create<'n>(
+    policy: &Policy,
+    context: &Context,
+    names: impl IntoIterator<Item = &'n String>,
+) -> Result<(), Invalid> {
+    let mut names = names.into_iter();
+    match names.find(|name| !policy.may(Action::Create, name, context)) {
+        None => Ok(()),
+        Some(name) => Err(Invalid::Reserved(name.clone())),
+    }
+}
+
+/// Checks that the caller may make this change, if it concerns a custom property. A property that the caller may not
+/// read is treated as absent.
+///
+/// # Errors
+/// 403 if the change is not allowed, or the same 409 as for a missing property.
+pub(crate) fn check_change(
+    policy: &Policy,
+    context: &Context,
+    attributes: &Attributes,
+    change: &Change,
+) -> Result<(), Invalid> {
+    let name = change.name();
+    // Protections apply only to custom properties, never to base attributes.
+    if !policy.rules().protects()
+        || glimpse_protocol::attribute::kind(name) != Ok(glimpse_protocol::attribute::Kind::Custom)
+    {
+        return Ok(());
+    }
+    let may = |action| policy.may(action, name, context);
+    let there = attributes.properties.contains_key(name);
+    let allowed = match change {
+        Change::Remove { .. } | Change::Replace { .. } if there && !may(Action::Read) => {
+            return Err(Invalid::Absent(name.to_owned()));
+        }
+        // A missing property is reported when the change is applied.
+        Change::Remove { .. } | Change::Replace { .. } if !there => true,
+        Change::Remove { .. } => may(Action::Delete),
+        Change::Replace { .. } => may(Action::Update),
+        Change::Add { .. } => policy.may_write(name, there, context),
+        Change::Locations(_) => true,
+    };
+    match allowed {
+        true => Ok(()),
+        false => Err(Invalid::Reserved(name.to_owned())),
+    }
+}
+
+/// Makes filters on properties that the caller may not read match nothing, so that the results do not reveal their
+/// values.
+pub(crate) fn blind(policy: &Policy, context: &Context, filters: &mut [Filter]) {
+    for filter in filters {
+        if let Filter::Property(name, _) = filter
+            && !policy.may(Action::Read, name, context)
+        {
+            *filter = Filter::Nothing;
+        }
+    }
+}

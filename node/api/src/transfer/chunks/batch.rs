@@ -1,0 +1,126 @@
+//! `GET .../chunks?at=3,4,9`: returns selected chunks of an image, one frame per chunk. `data/batch.rs` defines the
+//! format.
+
+use std::{collections::VecDeque, io, ops::Range, sync::Arc};
+
+use axum::{body::Body, response::Response};
+use bytes::Bytes;
+use futures_util::{TryStreamExt as _, stream};
+use glimpse_auth::Context;
+use glimpse_cache::CHUNK_SIZE;
+use glimpse_data::{
+    download::{
+        ChunkBody,
+        locations::Locations,
+        open::{SMALL_PART, download_slot, unreadable},
+    },
+    manifests::reading::Names,
+    stores::places::{Class, Reader},
+};
+use glimpse_http::{error::ApiError, serve::Client};
+use glimpse_protocol::{batch, chunk_use::ChunkUse};
+use http::{HeaderValue, header, request::Parts};
+use http_body_util::BodyExt as _;
+
+use super::{downloadable, edges::Edges};
+use crate::{common::responses, state::ApiState};
+
+const CHUNK: u64 = CHUNK_SIZE as u64;
+
+pub(crate) async fn batch(
+    app: &Arc<ApiState>,
+    edges: &Arc<Edges>,
+    context: &Context,
+    id: &str,
+    request: &Parts,
+) -> Result<Response, ApiError> {
+    let Some(image) = downloadable(app, context, id).await? else {
+        return Ok(responses::no_content());
+    };
+    let slot = download_slot(app, context)?;
+    let known = app.data.manifests.of(&image, app).await?;
+    let (count, length) = (known.manifest.chunk_count(), known.manifest.length());
+    let indexes = batch::indexes(request.uri.query(), count).ok_or_else(|| {
+        let most = batch::MOST;
+        ApiError::bad_request(format!("at must be 1 to {most} indexes below {count}"))
+    })?;
+    let reader = Reader {
+        class: match indexes.len() as u64 * CHUNK <= SMALL_PART {
+            true => Class::Part,
+            false => Class::Whole,
+        },
+        project: context.project_id.as_deref().map(Arc::from),
+        client: request.extensions.get::<Client>().map(Client::address),
+    };
+    let locations = Arc::new(Locations::of(&image, &app.stores, &[]).wanted_by(reader));
+    let used = request.extensions.get::<Arc<ChunkUse>>();
+    let used = used.cloned().unwrap_or_default();
+    let mut runs = runs(&indexes, length);
+    let (etag, run) = (known.etag.clone(), runs.pop_front().unwrap_or_default());
+    let (ours, names) = (Arc::clone(&app.plane), Names::Known(known));
+    let mut data = ChunkBody::from_plane(ours, names, locations, used, run.clone(), slot).of_part();
+    let begun = data.first().await;
+    begun.map_err(|error| unreadable(app, &error))?;
+    let frames = Frames {
+        edges: Arc::clone(edges),
+        data,
+        run,
+        runs,
+    };
+    let frames = stream::try_unfold(frames, |mut frames| async move {
+        let frame = frames.next().await?;
+        io::Result::Ok(frame.map(|parts| (stream::iter(parts.map(io::Result::Ok)), frames)))
+    });
+    let mut response = Response::new(Body::from_stream(frames.try_flatten()));
+    let media = HeaderValue::from_static("application/octet-stream");
+    response.headers_mut().insert(header::CONTENT_TYPE, media);
+    response.headers_mut().insert(header::ETAG, etag);
+    Ok(response)
+}
+
+/// Converts chunk indexes to byte ranges. Consecutive chunks are merged into one range, so that read-ahead applies to
+/// them.
+fn runs(indexes: &[u32], length: u64) -> VecDeque<Range<u64>> {
+    let runs = indexes.chunk_by(|index, next| index + 1 == *next);
+    let bytes = |run: &[u32]| {
+        let start = u64::from(*run.first()?) * CHUNK;
+        Some(start..length.min(start + run.len() as u64 * CHUNK))
+    };
+    runs.filter_map(bytes).collect()
+}
+
+struct Frames {
+    edges: Arc<Edges>,
+    data: ChunkBody,
+    /// The part of the current range that has not yet been read from `data`.
+    run: Range<u64>,
+    runs: VecDeque<Range<u64>>,
+}
+
+impl Frames {
+    async fn next(&mut self) -> io::Result<Option<[Bytes; 2]>> {
+        if self.run.is_empty() {
+            let Some(run) = self.runs.pop_front() else {
+                return Ok(None);
+            };
+            self.data.go_to(run.clone());
+            self.run = run;
+        }
+        let index = (self.run.start / CHUNK) as u32;
+        let len = CHUNK.min(self.run.end - self.run.start);
+        self.run.start += len;
+        let mut chunk = self.piece().await?;
+        while (chunk.len() as u64) < len {
+            chunk = [chunk, self.piece().await?].concat().into();
+        }
+        Ok(Some(self.edges.encoder.frame(index, chunk).await?))
+    }
+
+    /// Reads the next piece of data. A piece never crosses a chunk boundary.
+    async fn piece(&mut self) -> io::Result<Bytes> {
+        let frame = self.data.frame().await.transpose();
+        let piece = frame.map_err(io::Error::other)?;
+        let piece = piece.and_then(|frame| frame.into_data().ok());
+        piece.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    }
+}

@@ -1,0 +1,93 @@
+//! `/v2/images/{id}/glimpse/v1/`: chunk-level access to image data, under the same policies as `/file`.
+//!
+//! Knowing a chunk's digest never grants access to it. No endpoint looks up a chunk by digest alone: the caller must
+//! name an image that it may download. Edges use this API to fetch chunks (`batch`), share boot sets (`boots`), and
+//! learn when a cached authorization may have become invalid (`tickets`, `events`).
+
+mod batch;
+pub(crate) mod boots;
+pub(crate) mod edges;
+mod events;
+mod expansion;
+pub(crate) mod tickets;
+
+use std::sync::Arc;
+
+use axum::{body::Body, response::Response};
+use glimpse_auth::Context;
+use glimpse_data::{download::open::download_slot, stores::healing};
+use glimpse_http::error::ApiError;
+use glimpse_registry::{image::Image, status::Status};
+use http::{HeaderValue, Request, header};
+
+use crate::{
+    common::responses,
+    state::ApiState,
+    transfer::image_data::{self, Target},
+};
+
+pub(crate) use self::{batch::batch, events::events, expansion::Expansion};
+
+const SIZE: &str = "x-openstack-image-size";
+
+/// `GET .../manifest`: returns the encoded manifest. The `ETag` is the manifest's digest, which is also the `ETag` of
+/// the image data.
+pub(crate) async fn manifest(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+    query: Option<&str>,
+) -> Result<Response, ApiError> {
+    let waits = !query.is_some_and(|query| query.split('&').any(|pair| pair == "wait=false"));
+    let image = downloadable(app, context, id).await?;
+    let Some(image) = image.filter(|image| waits || image.manifest.is_some()) else {
+        return Ok(responses::no_content());
+    };
+    let _slot = download_slot(app, context)?;
+    let known = app.data.manifests.of(&image, app).await?;
+    let mut response = responses::large(app.memory.room(), known.manifest.encode().1)?;
+    let headers = response.headers_mut();
+    let media = HeaderValue::from_static("application/octet-stream");
+    headers.insert(header::CONTENT_TYPE, media);
+    headers.insert(header::ETAG, known.etag.clone());
+    Ok(response)
+}
+
+/// `PUT .../delta`: expands a delta (see `data/delta.rs`) and stores the result like a regular upload.
+pub(crate) async fn delta(
+    app: &Arc<ApiState>,
+    context: &Arc<Context>,
+    id: &str,
+    request: Request<Body>,
+) -> Result<Response, ApiError> {
+    let (parts, body) = request.into_parts();
+    let headers = parts.headers;
+    let expects_continue = headers.contains_key(header::EXPECT);
+    let size = image_data::byte_count(&headers, SIZE).and_then(|size| match size {
+        None => Err(ApiError::bad_request(format!("{SIZE} is needed"))),
+        size => Ok(size),
+    });
+    let accepted = image_data::accept_upload(app, context, id, &headers, size, Target::Store);
+    let accepted = match accepted.await {
+        Ok(accepted) => accepted,
+        Err(error) => return Err(image_data::unread(app, error, body, expects_continue)),
+    };
+    let size = accepted.declared.unwrap_or_default();
+    let expansion = Expansion::new(Arc::clone(app), Arc::clone(context), headers, body, 0..size);
+    let (data, mut refusal) = expansion.into_body();
+    let taken = image_data::take(app, id, accepted, data, expects_continue).await;
+    // The upload only knows that its body failed, so prefer the expansion's more specific error.
+    taken.map_err(|error| refusal.try_recv().map_or(error, responses::closing))
+}
+
+/// Looks up an image and checks that the caller may download it. Returns `None` if it has no data.
+async fn downloadable(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+) -> Result<Option<Arc<Image>>, ApiError> {
+    let image = image_data::find(app, context, id, &["download_image"]).await?;
+    image_data::check_not_withheld(context, &image)?;
+    let image = healing::heal(app, image).await;
+    Ok(Some(image).filter(|image| !image.locations.is_empty() && image.status != Status::Queued))
+}

@@ -1,0 +1,6 @@
+//! The endpoints that move image data: plain and resumable uploads, downloads, and the chunk API for edges.
+
+pub(crate) mod cache_status;
+pub(crate) mod chunks;
+pub mod image_data;
+pub(crate) mod resumable;

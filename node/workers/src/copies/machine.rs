@@ -1,0 +1,108 @@
+//! Builds the [`Holdings`] of a real node, as opposed to a simulated one.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use glimpse_cache::{ChunkName, ChunkRef, Manifest};
+use glimpse_data::{peers, services::Services};
+use glimpse_registry::image::Image;
+use glimpse_store::{
+    Store, StoreError,
+    file::{self, FileStore, Owner},
+};
+use tokio::{task::spawn_blocking, time::timeout};
+
+use crate::{
+    copies::holdings::{Holdings, Machine},
+    framework::{breaks, duty::Company},
+};
+
+/// The spool's directory, below `node.data_dir`.
+const SPOOL: &str = "spool";
+
+impl Holdings {
+    /// Creates the worker context for a node.
+    pub fn of(services: &Arc<Services>) -> Arc<Self> {
+        let config = &services.config;
+        Arc::new(Self {
+            registry: services.registry.clone(),
+            stores: services.stores.clone(),
+            staging: services.staging.named.clone(),
+            node: services.cluster.as_ref().map(|_| config.node.name.clone()),
+            company: Company::of(config),
+            config: config.workers.clone(),
+            placement: config.placement.clone(),
+            upload_lease: config.limits.upload_lease,
+            counters: services.data.counters.clone(),
+            metrics: Arc::clone(&services.metrics),
+            tidings: Arc::clone(&services.data.tidings),
+            machine: Box::new(Arc::clone(services)),
+        })
+    }
+}
+
+/// Computes the manifest entry for one chunk.
+pub(crate) fn name_of(chunk: &[Bytes]) -> ChunkRef {
+    let mut builder = glimpse_cache::ManifestBuilder::new();
+    chunk.iter().for_each(|piece| builder.update(piece));
+    builder.finish().chunk(0)
+}
+
+#[async_trait]
+impl Machine for Arc<Services> {
+    fn name(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
+        let naming = breaks::compute(move || name_of(&chunk));
+        Box::pin(async { naming.await.map_err(StoreError::unavailable) })
+    }
+
+    async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, String> {
+        let known = self.data.manifests.of(image, self).await;
+        Ok(known.map_err(|error| error.to_string())?.manifest.clone())
+    }
+
+    async fn held_manifest(&self, image: &Image) -> Option<Manifest> {
+        let known = self
+            .data
+            .manifests
+            .get(image.manifest.as_ref()?, &self.manifests);
+        Some(known.await.ok()?.manifest.clone())
+    }
+
+    async fn cached(&self, name: ChunkName, length: u32, nodes: &[u64]) -> Option<Vec<Bytes>> {
+        peers::chunks::held_anywhere(self, name, length, nodes).await
+    }
+
+    async fn disks(&self, store: &str) -> BTreeSet<String> {
+        let configured = self.config.stores.iter().filter(|one| one.name == store);
+        let paths = configured.flat_map(|one| one.places().map(|(path, _)| path.to_owned()));
+        let paths = Vec::from_iter(paths);
+        let reading = spawn_blocking(move || {
+            let disks = paths.iter().map(|path| Owner::directory_id(path).ok());
+            disks.collect::<Option<_>>()
+        });
+        match timeout(self.config.cluster.timeout, reading).await {
+            Ok(Ok(Some(disks))) => disks,
+            _ => BTreeSet::new(),
+        }
+    }
+
+    async fn has_torn_write(&self) -> bool {
+        let services = Arc::clone(self);
+        !matches!(spawn_blocking(move || services.torn_writes()).await, Ok(Ok(files)) if files.is_empty())
+    }
+
+    async fn spool(&self, is_needed: bool) -> Result<Option<Arc<dyn Store>>, StoreError> {
+        let config = file::Config {
+            file_mode: Some(0o600),
+            keep_free: self.config.node.keep_free,
+            ..file::Config::new(self.config.node.data_dir.join(SPOOL))
+        };
+        let opening = spawn_blocking(move || match is_needed || config.path.exists() {
+            true => Ok(Some(Arc::new(FileStore::open(config)?) as Arc<dyn Store>)),
+            false => Ok(None),
+        });
+        opening.await.map_err(StoreError::unavailable)?
+    }
+}

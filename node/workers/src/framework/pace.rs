@@ -1,0 +1,150 @@
+//! Rate limiting for workers: measures the work of each step and derives the delay before the next one from the
+//! worker's limits.
+
+use std::time::Duration;
+
+use glimpse_config::{Window, WorkersConfig};
+use serde::Serialize;
+use tokio::time::Instant;
+
+use crate::framework::notes::Settings;
+
+/// How much lost time a worker may catch up on. This is needed because timers are coarse and steps are uneven.
+const CATCH_UP: Duration = Duration::from_millis(250);
+
+/// Maximum delay that a single step can incur, however much work it reports.
+const LONGEST_DEBT: Duration = Duration::from_secs(86_400);
+
+/// The measured rate covers the last one to two periods of this length.
+const SPAN: Duration = Duration::from_secs(5);
+
+/// The amount of work done by a step.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub struct Work {
+    /// Bytes read or transferred.
+    pub bytes: u64,
+    /// Items in the worker's own unit, such as reads, records or objects.
+    pub items: u64,
+}
+
+/// The limits of a worker on one node. A limit of `None` means that the worker does not count that quantity, so
+/// `glimpse worker set` refuses to set it. `Some(0)` means that it is counted but unlimited.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct Pace {
+    /// Rate limit in bytes per second.
+    pub rate: Option<u64>,
+    /// Rate limit in items per second.
+    pub items_per_second: Option<u32>,
+    /// The time window in which the worker runs. Outside it, the worker runs only on an operator's request.
+    pub window: Window,
+}
+
+impl Pace {
+    /// Returns these limits with the operator's overrides applied.
+    pub fn with(&self, set: &Settings) -> Self {
+        Self {
+            rate: set.rate.or(self.rate),
+            items_per_second: set.items_per_second.or(self.items_per_second),
+            window: set.window.as_ref().unwrap_or(&self.window).clone(),
+        }
+    }
+
+    /// Returns the minimum time that `work` must take under these limits.
+    pub fn time_for(&self, work: Work) -> Duration {
+        let time = |done: u64, bound: Option<u64>| match bound {
+            None | Some(0) => 0.0,
+            Some(bound) => done as f64 / bound as f64,
+        };
+        let by_items = time(work.items, self.items_per_second.map(u64::from));
+        let seconds = time(work.bytes, self.rate).max(by_items);
+        Duration::from_secs_f64(seconds.min(LONGEST_DEBT.as_secs_f64()))
+    }
+}
+
+/// Returns the earliest time for the next step, after a step that started at `begun` and must take at least `time`.
+/// `before` is the previous result.
+pub(crate) fn paid_at(before: Instant, begun: Instant, time: Duration) -> Instant {
+    before.max(begun.checked_sub(CATCH_UP).unwrap_or(begun)) + time
+}
+
+/// Returns the delay that leaves capacity for clients, after a step that lasted `took`. `load` is the client load from
+/// 0 to 1. The delay is capped, so the worker always makes progress.
+pub(crate) fn rest(took: Duration, load: f64, config: &WorkersConfig) -> Duration {
+    let times = f64::from(config.rest) + f64::from(config.rest_under_load) * load;
+    let rest = Duration::try_from_secs_f64(took.as_secs_f64() * times);
+    rest.map_or(config.max_rest, |rest| rest.min(config.max_rest))
+}
+
+/// Measures a worker's total work and its recent rate.
+pub struct Meter {
+    pub(crate) total: Work,
+    /// The total at two earlier moments, the older first.
+    marks: [(Instant, Work); 2],
+}
+
+impl Meter {
+    pub(crate) fn new() -> Self {
+        Self {
+            total: Work::default(),
+            marks: [(Instant::now(), Work::default()); 2],
+        }
+    }
+
+    pub(crate) fn add(&mut self, work: Work) {
+        if self.marks[1].0.elapsed() >= SPAN {
+            self.marks = [self.marks[1], (Instant::now(), self.total)];
+        }
+        self.total.bytes = self.total.bytes.saturating_add(work.bytes);
+        self.total.items = self.total.items.saturating_add(work.items);
+    }
+
+    pub(crate) fn per_second(&mut self) -> Work {
+        self.add(Work::default());
+        let (then, before) = self.marks[0];
+        let seconds = then.elapsed().as_secs_f64().max(1.0);
+        let rate = |done: u64| (done as f64 / seconds).round() as u64;
+        Work {
+            bytes: rate(self.total.bytes - before.bytes),
+            items: rate(self.total.items - before.items),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn work_takes_the_time_of_the_tighter_bound() {
+        for (rate, items_per_second, millis) in [
+            (None, None, 0),
+            (Some(0), Some(0), 0),
+            (Some(2000), Some(100), 500),
+            (Some(2000), Some(5), 2000),
+        ] {
+            let pace = Pace {
+                rate,
+                items_per_second,
+                ..Pace::default()
+            };
+            let time = pace.time_for(Work {
+                bytes: 1000,
+                items: 10,
+            });
+            assert_eq!(time, Duration::from_millis(millis), "{pace:?}");
+        }
+    }
+
+    #[test]
+    fn the_rest_grows_with_the_load_up_to_its_bound() {
+        let (config, ms) = (WorkersConfig::default(), Duration::from_millis);
+        for (took, load, expected) in [
+            (125, 0.0, 0),
+            (125, 0.5, 1250),
+            (125, 1.0, 2500),
+            (u64::MAX, 1.0, 5000),
+        ] {
+            assert_eq!(rest(ms(took), load, &config), ms(expected), "{took} {load}");
+        }
+    }
+}

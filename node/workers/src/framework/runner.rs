@@ -1,0 +1,404 @@
+//! The loop that drives every worker: rate limits, backoff after failures, pausing, status and shutdown.
+
+use std::time::Duration;
+
+use glimpse_config::WorkersConfig;
+use glimpse_registry::image::Timestamp;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    Activity, Control, Progress, Settings, Status, StepError, Work, Worker,
+    framework::{
+        breaks::Breaks,
+        pace,
+        retries::{backoff, jittered},
+        status::report_of,
+    },
+};
+
+/// How often a paused or throttled worker checks whether it may continue. Not configurable, because the check only
+/// reads two rows.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// The inputs that determine whether a worker runs a step now, and how soon it runs the next.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Conditions {
+    pub(crate) is_paused: bool,
+    /// Whether the registry has moved to another backend. This node's state is then stale, so workers must not touch
+    /// any store.
+    pub(crate) is_closed: bool,
+    pub(crate) settings: Settings,
+    pub(crate) now: Timestamp,
+    /// The client load on the node, from 0 to 1.
+    pub(crate) load: f64,
+}
+
+/// Runs one worker until shutdown.
+pub(crate) async fn run<W: Worker>(
+    mut worker: W,
+    config: &WorkersConfig,
+    control: &Control,
+    conditions: impl Fn() -> Conditions,
+    breaks: &Breaks,
+    shutdown: &CancellationToken,
+) {
+    let mut hurried = control.hurried.subscribe();
+    // After an operator's `run` command, the time window is ignored until the worker has nothing left to do.
+    let mut is_on_order = false;
+    let (mut pace, mut paid_at) = (control.pace.clone(), Instant::now());
+    while !shutdown.is_cancelled() {
+        let found = conditions();
+        let wanted = control.pace.with(&found.settings);
+        if wanted != pace {
+            // The limits have changed, so discard any delay accrued under the old ones.
+            (pace, paid_at) = (wanted, Instant::now());
+        }
+        is_on_order |= *control.hurried.borrow();
+        let hindrance = match W::CAN_PAUSE {
+            _ if found.is_closed => Some(Activity::Paused),
+            true if found.is_paused => Some(Activity::Paused),
+            true if !is_on_order && !pace.window.is_open(found.now) => {
+                Some(Activity::OutsideWindow)
+            }
+            _ => None,
+        };
+        let look_again = Instant::now() + LOOK_EVERY;
+        if let Some(activity) = hindrance {
+            control.status.lock().activity = activity;
+            shutdown.run_until_cancelled(sleep_until(look_again)).await;
+            continue;
+        }
+        if paid_at > Instant::now() {
+            let until = paid_at.min(look_again);
+            shutdown.run_until_cancelled(sleep_until(until)).await;
+            continue;
+        }
+        if control.hurried.send_replace(false) {
+            is_on_order = true;
+            worker.hurry();
+        }
+        control.status.lock().activity = Activity::Working;
+        let begun = Instant::now();
+        let (result, held) = tokio::select! {
+            biased;
+            stepped = breaks.between(worker.step()) => stepped,
+            () = shutdown.cancelled(), if W::CAN_BE_BROKEN_OFF => break,
+        };
+        let work = match result {
+            Ok(Progress::Did(work)) => work,
+            Ok(Progress::Busy | Progress::Idle) | Err(_) => Work::default(),
+        };
+        control.meter.lock().add(work);
+        paid_at = pace::paid_at(paid_at, begun, pace.time_for(work));
+        is_on_order &= matches!(result, Ok(Progress::Busy | Progress::Did(_)));
+        // A worker that cannot be paused does not yield to client load either.
+        let load = if W::CAN_PAUSE { found.load } else { 0.0 };
+        let rest = pace::rest(begun.elapsed().saturating_sub(held), load, config);
+        control.status.lock().report = report_of(&worker);
+        let pause = note(&mut control.status.lock(), &result, rest, config);
+        if let Err(error) = &result {
+            tracing::warn!(worker = W::NAME, %error, "a step failed and will be tried again");
+        }
+        let wait = async {
+            match (pause, result) {
+                (None, _) => worker.wait().await,
+                // Yield instead of sleeping, because a timer would round the delay up to a millisecond.
+                (Some(Duration::ZERO), Ok(_)) => tokio::task::yield_now().await,
+                (Some(pause), Ok(_)) => sleep(pause).await,
+                (Some(pause), Err(_)) => {
+                    // Wait for a minimum backoff even if there is new work, because the next step repeats what failed.
+                    let woken = async {
+                        sleep(config.first_backoff).await;
+                        worker.woken().await;
+                    };
+                    // Add jitter, so that nodes that failed together do not retry together.
+                    drop(timeout(jittered(pause, &found.now), woken).await);
+                }
+            }
+        };
+        // Clients take priority, so the throttle delay also applies to an operator's request.
+        let rested = sleep(rest);
+        let ordered = async {
+            drop(hurried.wait_for(|is| *is).await);
+            rested.await;
+        };
+        tokio::select! {
+            biased;
+            () = shutdown.cancelled() => {}
+            () = ordered => {}
+            () = wait => {}
+        }
+    }
+    control.status.lock().activity = Activity::Stopped;
+}
+
+/// Records a step's outcome in `status` and returns the delay before the next step. `None` means to wait until there is
+/// work.
+fn note(
+    status: &mut Status,
+    result: &Result<Progress, StepError>,
+    rest: Duration,
+    config: &WorkersConfig,
+) -> Option<Duration> {
+    match result {
+        Ok(progress) => {
+            status.steps += 1;
+            status.failures_in_a_row = 0;
+            status.activity = Activity::Waiting;
+            (*progress != Progress::Idle).then_some(rest)
+        }
+        Err(error) => {
+            status.failures += 1;
+            status.activity = Activity::Failing;
+            status.last_error = Some(error.to_string());
+            let pause = backoff(
+                status.failures_in_a_row,
+                config.first_backoff,
+                config.max_backoff,
+            );
+            status.failures_in_a_row = status.failures_in_a_row.saturating_add(1);
+            Some(pause)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    };
+
+    use tokio::sync::Notify;
+
+    use super::*;
+    use crate::Pace;
+
+    #[test]
+    fn a_failure_is_noted_and_a_success_ends_the_row() {
+        let config = WorkersConfig::default();
+        let mut status = Status::default();
+        let failed = || {
+            Err(StepError::Store {
+                name: "a".to_owned(),
+                error: glimpse_store::StoreError::Full,
+            })
+        };
+        let took = Duration::from_millis(7);
+        let first = note(&mut status, &failed(), took, &config);
+        let second = note(&mut status, &failed(), took, &config);
+        assert_eq!(first, Some(config.first_backoff));
+        assert_eq!(second, Some(config.first_backoff * 2));
+        assert_eq!((status.failures, status.failures_in_a_row), (2, 2));
+        assert_eq!(status.activity, Activity::Failing);
+        assert_eq!(
+            status.last_error.as_deref(),
+            Some("store a: the store is full")
+        );
+
+        assert_eq!(
+            note(&mut status, &Ok(Progress::Busy), took, &config),
+            Some(took)
+        );
+        assert_eq!(note(&mut status, &Ok(Progress::Idle), took, &config), None);
+        assert_eq!((status.steps, status.failures_in_a_row), (2, 0));
+        assert_eq!(status.activity, Activity::Waiting);
+    }
+
+    /// A worker that does the given number of steps, each taking a millisecond and 100 bytes, with a limit of 40,000
+    /// bytes per second.
+    struct Steady(u32);
+
+    impl Worker for Steady {
+        const NAME: &'static str = "steady";
+        async fn step(&mut self) -> Result<Progress, StepError> {
+            let Some(left) = self.0.checked_sub(1) else {
+                return Ok(Progress::Idle);
+            };
+            self.0 = left;
+            sleep(Duration::from_millis(1)).await;
+            Ok(Progress::Did(Work {
+                bytes: 100,
+                items: 1,
+            }))
+        }
+        async fn wait(&mut self) {
+            self.0 = u32::MAX;
+            sleep(Duration::from_secs(1)).await;
+        }
+        fn pace(&self) -> Pace {
+            Pace {
+                rate: Some(40_000),
+                ..Pace::default()
+            }
+        }
+    }
+
+    /// Runs the worker for 20 seconds of simulated time and returns its status.
+    async fn after_a_while(
+        worker: Steady,
+        is_hurried: bool,
+        conditions: impl Fn() -> Conditions,
+    ) -> Status {
+        let (control, config) = (Control::of(&worker), WorkersConfig::default());
+        control.hurried.send_replace(is_hurried);
+        let (breaks, never) = (Breaks::none(), CancellationToken::new());
+        let running = run(worker, &config, &control, conditions, &breaks, &never);
+        assert!(timeout(Duration::from_secs(20), running).await.is_err());
+        control.status()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn short_steps_reach_the_bound_that_holds_and_give_way_to_clients_without_stopping() {
+        for (rate, items_per_second, load, expected) in [
+            (None, None, 0.0, 400),
+            (Some(30_000), None, 0.0, 300),
+            (None, Some(70), 0.0, 70),
+            (Some(0), None, 0.0, 1000),
+            (None, None, 1.0, 47),
+        ] {
+            let conditions = || Conditions {
+                settings: Settings {
+                    rate,
+                    items_per_second,
+                    ..Settings::default()
+                },
+                load,
+                ..Conditions::default()
+            };
+            let status = after_a_while(Steady(u32::MAX), false, conditions).await;
+            for measured in [status.done.items / 20, status.per_second.bytes / 100] {
+                assert!(
+                    measured.abs_diff(expected) <= 2,
+                    "{measured}, not {expected}"
+                );
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_order_to_run_does_not_cut_short_the_rest_that_clients_get() {
+        let (worker, config) = (Steady(u32::MAX), WorkersConfig::default());
+        let (control, never) = (Control::of(&worker), CancellationToken::new());
+        let loaded = || Conditions {
+            load: 1.0,
+            ..Conditions::default()
+        };
+        let orders = async {
+            for _ in 0..1000 {
+                control.hurry();
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        let breaks = Breaks::none();
+        tokio::select! {
+            () = run(worker, &config, &control, loaded, &breaks, &never) => {}
+            () = orders => {}
+        }
+        assert!(
+            (45..50).contains(&control.status().steps),
+            "{:?}",
+            control.status()
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_bound_that_was_too_tight_holds_nothing_up_once_it_is_lifted() {
+        let begun = Instant::now();
+        let conditions = || {
+            let mut conditions = Conditions::default();
+            conditions.settings.rate = (begun.elapsed().as_secs() < 10).then_some(1);
+            conditions
+        };
+        let status = after_a_while(Steady(u32::MAX), false, conditions).await;
+        assert!((3800..4100).contains(&status.done.items), "{status:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn outside_its_window_a_worker_does_only_what_an_operator_has_it_run() {
+        for (is_hurried, items) in [(false, 0), (true, 5)] {
+            let conditions = || {
+                let mut conditions = Conditions::default();
+                conditions.settings.window = Some("* 1 * * *".to_owned().try_into().unwrap());
+                conditions
+            };
+            let status = after_a_while(Steady(5), is_hurried, conditions).await;
+            assert_eq!(
+                (status.activity, status.done.items),
+                (Activity::OutsideWindow, items)
+            );
+        }
+    }
+
+    /// A worker that counts its steps and continues when `wake` is notified.
+    struct Counting {
+        steps: Arc<AtomicU32>,
+        wake: Arc<Notify>,
+        fails: bool,
+    }
+
+    impl Worker for Counting {
+        const NAME: &'static str = "counting";
+        async fn step(&mut self) -> Result<Progress, StepError> {
+            self.steps.fetch_add(1, Ordering::SeqCst);
+            match self.fails {
+                true => Err(StepError::Manifests("as told".to_owned())),
+                false => Ok(Progress::Idle),
+            }
+        }
+        async fn wait(&mut self) {
+            self.woken().await;
+        }
+        async fn woken(&mut self) {
+            self.wake.notified().await;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_worker_steps_when_woken_also_while_it_fails_and_ends_with_the_shutdown() {
+        for fails in [false, true] {
+            steps_when_woken(fails).await;
+        }
+    }
+
+    async fn steps_when_woken(fails: bool) {
+        let steps = Arc::new(AtomicU32::new(0));
+        let wake = Arc::new(Notify::new());
+        let shutdown = CancellationToken::new();
+        let config = WorkersConfig {
+            first_backoff: Duration::from_millis(1),
+            max_backoff: Duration::from_secs(3600),
+            ..WorkersConfig::default()
+        };
+        let worker = Counting {
+            steps: Arc::clone(&steps),
+            wake: Arc::clone(&wake),
+            fails,
+        };
+        let control = Arc::new(Control::of(&worker));
+        // Make the next backoff long.
+        control.status.lock().failures_in_a_row = 31;
+        let running = tokio::spawn({
+            let (control, shutdown) = (Arc::clone(&control), shutdown.clone());
+            let (conditions, breaks) = (Conditions::default, Breaks::none());
+            async move { run(worker, &config, &control, conditions, &breaks, &shutdown).await }
+        });
+        for round in 1..=3u32 {
+            tokio::time::timeout(Duration::from_secs(20), async {
+                while steps.load(Ordering::SeqCst) < round {
+                    tokio::task::yield_now().await;
+                }
+            })
+            .await
+            .expect("the worker did not step");
+            wake.notify_one();
+        }
+        shutdown.cancel();
+        tokio::time::timeout(Duration::from_secs(20), running)
+            .await
+            .expect("the worker did not end")
+            .unwrap();
+        assert_eq!(control.status().activity, Activity::Stopped);
+    }
+}

@@ -1,0 +1,109 @@
+//! The status of a running worker, and the handle through which an operator controls it.
+
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::sync::watch;
+
+use crate::{Pace, Report, Work, Worker, framework::pace::Meter};
+
+/// What a worker is currently doing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Activity {
+    /// The worker has not run a step yet.
+    #[default]
+    Starting,
+    /// The worker is running a step.
+    Working,
+    /// The worker is between steps.
+    Waiting,
+    /// The last step failed and will be retried.
+    Failing,
+    /// The worker is paused, and its last step has finished.
+    Paused,
+    /// The worker is waiting for its time window to open.
+    OutsideWindow,
+    /// The worker has stopped because of shutdown.
+    Stopped,
+}
+
+/// A worker's current state and statistics.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+pub struct Status {
+    /// What the worker is currently doing.
+    pub activity: Activity,
+    /// The number of successful steps.
+    pub steps: u64,
+    /// The number of failed steps.
+    pub failures: u64,
+    /// The number of failures since the last successful step.
+    pub failures_in_a_row: u32,
+    /// The error message of the last failure.
+    pub last_error: Option<String>,
+    /// The total work done since the process started.
+    pub done: Work,
+    /// The recent rate of work, per second.
+    pub per_second: Work,
+    /// The result of [`Worker::report`] after the last step.
+    pub report: Report,
+}
+
+/// A handle for observing and controlling one running worker.
+pub struct Control {
+    /// The value of [`Worker::NAME`].
+    pub name: &'static str,
+    /// The result of [`Worker::store`].
+    pub store: Option<String>,
+    /// The value of [`Worker::CAN_PAUSE`].
+    pub can_pause: bool,
+    /// The value of [`Worker::CAN_DRY_RUN`].
+    pub can_dry_run: bool,
+    /// The configured limits, from [`Worker::pace`].
+    pub pace: Pace,
+    /// Measures the rate of the worker's recent work.
+    pub meter: Mutex<Meter>,
+    /// The worker's current status, which the runner updates.
+    pub status: Mutex<Status>,
+    /// Whether there is a request to run now that the runner has not yet passed to the worker.
+    pub(crate) hurried: watch::Sender<bool>,
+}
+
+impl Control {
+    pub(crate) fn of<W: Worker>(worker: &W) -> Self {
+        Self {
+            name: W::NAME,
+            store: worker.store().map(str::to_owned),
+            can_pause: W::CAN_PAUSE,
+            can_dry_run: W::CAN_DRY_RUN,
+            pace: worker.pace(),
+            meter: Mutex::new(Meter::new()),
+            status: Mutex::new(Status {
+                report: report_of(worker),
+                ..Status::default()
+            }),
+            hurried: watch::Sender::default(),
+        }
+    }
+
+    /// Returns the worker's current status.
+    pub fn status(&self) -> Status {
+        let mut meter = self.meter.lock();
+        Status {
+            done: meter.total,
+            per_second: meter.per_second(),
+            ..self.status.lock().clone()
+        }
+    }
+
+    /// Asks the worker to do its scheduled work now.
+    pub fn hurry(&self) {
+        self.hurried.send_replace(true);
+    }
+}
+
+/// Returns the worker's report, with the number of findings capped.
+pub(crate) fn report_of(worker: &impl Worker) -> Report {
+    let mut report = worker.report();
+    report.findings.truncate(Report::MOST_FINDINGS);
+    report
+}
