@@ -9,15 +9,15 @@
 //! baseline did not run, the row does not pass (`holds` is null) and the exit code is 1.
 
 mod api;
-mod awake;
 mod etcd;
+mod glance;
 mod glimpse;
 mod harness;
+mod idle_poll;
 mod keystone;
 mod load;
 mod mariadb;
 mod process;
-mod reference;
 mod replay;
 mod row;
 mod rows;
@@ -119,7 +119,7 @@ fn main() -> ExitCode {
             Ok(code) => return code,
             Err(error) => Err(error),
         },
-        Table::Reference { command, dir } => match reference::beside(&dir, &command) {
+        Table::Reference { command, dir } => match glance::beside(&dir, &command) {
             Ok(code) => return code,
             Err(error) => Err(error),
         },

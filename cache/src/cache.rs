@@ -5,11 +5,11 @@
 //! returned.
 
 mod audit;
+mod fill_task;
 mod hot;
 mod source;
 mod stats;
 mod tiers;
-mod work;
 
 use std::{
     collections::HashSet,

@@ -209,7 +209,7 @@ impl Eviction {
 
 #[cfg(test)]
 mod tests {
-    use crate::{replay::Replay, tests::numbers::Numbers};
+    use crate::{replay::Replay, tests::split_mix::Numbers};
 
     #[test]
     fn a_scan_leaves_alone_what_is_read_often() {

@@ -2,17 +2,17 @@
 
 mod audit;
 mod checks;
+mod disk_faults;
 mod fills;
-mod media;
 mod memory;
 mod misses;
-pub(crate) mod numbers;
 mod readers;
 mod restart;
 #[cfg(feature = "shuttle")]
 mod schedules;
 mod size;
-mod week;
+mod soak;
+pub(crate) mod split_mix;
 
 use std::{
     fs,

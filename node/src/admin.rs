@@ -23,7 +23,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use glimpse_cluster::steward;
+use glimpse_cluster::membership_controller;
 use glimpse_config::Problem;
 use glimpse_host::data_dir::Identity;
 use glimpse_http::admin::{json, refusal, refuse_web_pages};
@@ -165,7 +165,7 @@ impl Admin {
             reasons.push(format!("the registry has no leader{missed}"));
         } else if self.app.cluster.is_some() {
             // A node that cannot keep up with its leader cannot serve reads.
-            let patience = self.app.config.registry.timeout + steward::FRESH * 2;
+            let patience = self.app.config.registry.timeout + membership_controller::FRESH * 2;
             let read = self.app.registry.last_read();
             if read.is_none_or(|read| read.elapsed() > patience) {
                 reasons.push("the registry does not answer on this node".to_owned());

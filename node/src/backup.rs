@@ -33,7 +33,7 @@ use glimpse_store::{
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 
-use crate::moving::{self, Scratch, export};
+use crate::migration::{self, Scratch, export};
 
 /// The name of the backup file that a running node writes to its data directory, from where `glimpse cluster` moves it.
 pub const MADE: &str = "SNAPSHOT";
@@ -281,7 +281,7 @@ pub async fn restore(
     };
     let mut restore =
         |dir: &Path| snapshot::restore(dir, raft_id, rand::random(), &mut from, &mut seen);
-    let failed = |error: moving::Error| BackupError::Database(error.in_full());
+    let failed = |error: migration::Error| BackupError::Database(error.in_full());
     let mut filled = None;
     let (made, spared) = match database {
         Some(database) => {
@@ -377,7 +377,7 @@ async fn fill<T>(
     database: &glimpse_sql::Config,
     cluster_id: &str,
     restore: impl FnOnce(&Path) -> Result<T, glimpse_registry::OpenError>,
-) -> moving::Result<(glimpse_sql::Export, T)> {
+) -> migration::Result<(glimpse_sql::Export, T)> {
     let (dir, memory) = scratch.place();
     let restored = restore(&dir)?;
     let tables = Mirror::open(&dir.join(glimpse_registry::TABLES), memory)?;

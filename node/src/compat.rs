@@ -150,7 +150,7 @@ pub mod data {
     }
 
     pub mod learn {
-        pub use glimpse_data::manifests::learn::{filter, size_at};
+        pub use glimpse_data::manifests::external::{filter, size_at};
     }
 
     pub mod locations {
@@ -180,11 +180,11 @@ pub mod data {
     }
 
     pub mod places {
-        pub use glimpse_data::stores::places::{Class, Place, Places, Reader};
+        pub use glimpse_data::stores::read_limiter::{Class, Place, Places, Reader};
     }
 
     pub mod reading {
-        pub use glimpse_data::manifests::reading::{Names, Reading};
+        pub use glimpse_data::manifests::pass_progress::{Names, Reading};
     }
 
     pub mod recents {
@@ -192,7 +192,7 @@ pub mod data {
     }
 
     pub mod said {
-        pub use glimpse_data::said::Said;
+        pub use glimpse_data::log_throttle::Said;
     }
 
     pub mod slots {
@@ -208,11 +208,11 @@ pub mod data {
     }
 
     pub mod straight {
-        pub use glimpse_data::download::straight::StraightBody;
+        pub use glimpse_data::download::trusted::StraightBody;
     }
 
     pub mod trails {
-        pub use glimpse_data::download::trails::{Trail, Trails};
+        pub use glimpse_data::download::sequential::{Trail, Trails};
     }
 
     pub mod upload {
@@ -229,7 +229,7 @@ pub mod data {
         }
 
         pub mod resolve {
-            pub use glimpse_data::upload::resolve::{Dead, Unresolved, resolve};
+            pub use glimpse_data::upload::dead_upload::{Dead, Unresolved, resolve};
         }
 
         pub mod resumable {

@@ -6,7 +6,7 @@ pub mod app;
 pub mod backup;
 pub mod cli;
 mod compat;
-mod moving;
+mod migration;
 pub mod node;
 pub mod readiness;
 pub mod reload;

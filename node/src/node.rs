@@ -1,10 +1,10 @@
 //! The lifecycle of a node. This file starts it: it locks the data directory, binds the listeners, has `components`
 //! open the rest, and begins to serve. `shutdown` stops everything in reverse order, and `signals` decides when.
 
+mod backend;
+mod bootstrap;
 mod components;
 mod error;
-mod founding;
-mod home;
 mod peers;
 mod shutdown;
 mod signals;
@@ -36,12 +36,12 @@ use glimpse_workers::WorkersHandle;
 use tokio::task::JoinHandle;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-use self::{components::build, home::Home};
+use self::{backend::Home, components::build};
 pub use self::{
     error::{RunError, StartError},
     signals::serve,
 };
-use crate::{admin::Admin, app::App, cli::surroundings, moving, readiness::Disks};
+use crate::{admin::Admin, app::App, cli::host_checks, migration, readiness::Disks};
 
 /// A running node.
 pub struct Node {
@@ -152,7 +152,7 @@ impl Node {
             let registry = home.open(&config, &data_dir, Some(cluster), clock)?;
             peers = hear_peers(&registry);
             let id = tokio::select! {
-                id = founding::cluster_id(cluster, &registry, &api, admin.as_ref()) => id?,
+                id = bootstrap::cluster_id(cluster, &registry, &api, admin.as_ref()) => id?,
                 () = stop => {
                     drop(registry.stop().await);
                     return Err(StartError::Stopped);
@@ -193,7 +193,7 @@ impl Node {
         }
         let peers = peers.or_else(|| hear_peers(&app.registry));
         let socket =
-            moving::socket::serve(Arc::clone(&app), data_dir.identity().cluster_id.clone());
+            migration::socket::serve(Arc::clone(&app), data_dir.identity().cluster_id.clone());
         let stopping = service.stopping();
         let workers = glimpse_workers::spawn_all(&app, &stopping);
         let admin = admin.map(|server| {
@@ -269,10 +269,10 @@ impl Node {
             tracing::warn!(key = warning.key, "{}", warning.message);
         }
         let pool = self.app.config.cache.size;
-        if let Some(message) = surroundings::size(self.data_dir.root(), pool) {
+        if let Some(message) = host_checks::size(self.data_dir.root(), pool) {
             tracing::warn!(key = "cache.size", "{message}");
         }
-        if let Some(message) = surroundings::memory(self.app.config.cache.memory) {
+        if let Some(message) = host_checks::memory(self.app.config.cache.memory) {
             tracing::warn!(key = "cache.memory", "{message}");
         }
     }

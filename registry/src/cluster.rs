@@ -18,14 +18,14 @@ pub(crate) const NOTES: u32 = 2;
 /// The level that adds [`crate::command::Command::Upkeep`] and [`crate::command::Command::Copies`].
 pub(crate) const UPKEEP: u32 = 3;
 
-/// The level that adds [`crate::upkeep::UpkeepCommand::Mend`].
+/// The level that adds [`crate::maintenance::UpkeepCommand::Mend`].
 pub(crate) const MENDING: u32 = 4;
 
 /// The level from which the state machine honors the [`crate::moving::CLOSED`] record.
 pub(crate) const CLOSING: u32 = 5;
 
 /// The level at which every version removes an image's [`crate::moving::REMAINS`] record on
-/// [`crate::upkeep::UpkeepCommand::Purge`]. Some versions at level 5 keep it.
+/// [`crate::maintenance::UpkeepCommand::Purge`]. Some versions at level 5 keep it.
 pub(crate) const PURGED_REMAINS: u32 = 6;
 
 /// The level that adds [`crate::command::CopyCommand::SetKept`].

@@ -8,10 +8,10 @@ mod cluster;
 mod copies;
 mod data;
 mod images;
+mod maintenance;
 mod members;
 mod metadefs;
 mod tasks;
-mod upkeep;
 mod uploads;
 
 use std::{

@@ -87,7 +87,7 @@ pub(crate) fn postings(state: &State, row: u32) -> Result<BTreeSet<Posting>, Fau
     Ok(own.into_iter().flatten().chain(members).collect())
 }
 
-/// Rebuilds a row's bitmap entries. See [`crate::upkeep::UpkeepCommand::Reindex`].
+/// Rebuilds a row's bitmap entries. See [`crate::maintenance::UpkeepCommand::Reindex`].
 pub(crate) fn reindex(state: &mut State, row: u32, stale: Option<&[u8]>) -> Result<(), Fault> {
     let (wanted, stale) = (postings(state, row)?, stale.and_then(Posting::of_key));
     for posting in wanted.iter().chain(&stale).filter(|one| !one.is_bit()) {

@@ -16,10 +16,9 @@ use crate::{
     changes::ALL,
     encoding::{decode, encode, fault, sealed, unsealed},
     image::{Image, ImageId, Member, PendingDelete},
-    mend,
     postings::Posting,
     query::Direction,
-    recount,
+    recount, repair,
     state::State,
     store::Store,
     tables::{
@@ -186,7 +185,7 @@ fn build_derived(copied: &State, state: &mut State) -> Result<(), Fault> {
     for table in [RECORDS, MEMBERS, UPLOADS, PENDING_DELETES, TASKS] {
         for entry in copied.rows(table, ALL, Direction::Ascending)? {
             let (key, value) = entry?;
-            for (index, key, value) in mend::lacking(state, table, &key, &value)? {
+            for (index, key, value) in repair::lacking(state, table, &key, &value)? {
                 state.put(index, &key, Some(value));
             }
             match table {

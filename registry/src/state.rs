@@ -12,9 +12,9 @@ use serde::de::DeserializeOwned;
 use crate::{
     base::Base,
     changes::{ALL, Changes, Key, Span},
+    dedup::Newest,
     encoding::{decode, encode},
     layers::{Layer, Layers, Set, Value},
-    memory::Newest,
     postings::{Kind, Posting, encode_rows},
     query::Direction,
     tables::{Definition, META, META_KEY, Meta, POSTINGS, REMEMBERED},

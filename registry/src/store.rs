@@ -29,12 +29,12 @@ use crate::{
     base::Base,
     changes::{ALL, Changes},
     checkpoint,
+    dedup::Memory,
     encoding::{decode_envelope, encode, fault},
     image::PendingDelete,
     image::{Image, ImageId, Timestamp},
     layers::Value,
     machine::{Change, decide},
-    memory::Memory,
     moving::{CLOSED, Touched},
     outcome::Outcome,
     read_cache::ReadCache,
@@ -46,7 +46,7 @@ use crate::{
     writer::{self, Present},
 };
 
-pub use crate::memory::Remember;
+pub use crate::dedup::Remember;
 
 /// The tables and the state machine that changes them. The Raft thread owns the store, and readers use a [`Reader`].
 pub struct Store {

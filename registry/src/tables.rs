@@ -85,7 +85,7 @@ pub(crate) const DELETES_BY_IMAGE: Definition =
 pub(crate) const TOMBSTONES: Definition = Definition::new(6, "tombstones", "reading a tombstone");
 /// [`owner_key`] → [`Usage`]. An owner whose counters are all zero has no row.
 pub(crate) const USAGE: Definition = Definition::new(7, "usage", "reading usage");
-/// The deduplication history: log index divided by [`crate::memory::GROUP`] → the commands of those entries.
+/// The deduplication history: log index divided by [`crate::dedup::GROUP`] → the commands of those entries.
 pub(crate) const REMEMBERED: Definition = Definition::new(8, "remembered", "remembering commands");
 /// Posting key ([`crate::postings`]) → serialized roaring bitmap of row numbers and a checksum.
 pub(crate) const POSTINGS: Definition = Definition::new(9, "postings", "reading an index");

@@ -12,7 +12,7 @@ mod fixture;
 mod golden;
 mod handle;
 mod listing;
-mod lost_answer;
+mod lost_response;
 mod metadefs;
 mod model;
 mod rescue;

@@ -8,15 +8,14 @@ use glimpse_replication::{Fault, LogIndex, planted::is_planted};
 use crate::{
     cluster::Cluster,
     command::CommandId,
+    dedup::Memory,
     encoding::{encode, sealed},
     image::{Image, ImageId, Member, PendingDelete, Timestamp},
     machine::{Change, MetadefView, StateView},
-    memory::Memory,
-    mend,
     moving::CLOSED,
     outcome::Remembered,
     postings::Posting,
-    recount,
+    recount, repair,
     state::State,
     tables::{self, Counters, UploadState, Usage},
     task::{Task, TaskId},
@@ -107,7 +106,7 @@ pub(crate) fn carry_out(
             state.put(tables::META, &tables::note_key(&key), note);
         }
         Change::Reindex(row, stale) => recount::reindex(state, row, stale.as_deref())?,
-        Change::Mend(table, key) => mend::mend(state, table, &key)?,
+        Change::Mend(table, key) => repair::mend(state, table, &key)?,
         Change::RemoveTombstone(id) => state.put(tables::TOMBSTONES, &id.0, None),
         Change::PutCounters(counters) => state.meta_mut().counters = counters,
         Change::Remember(id, remembered) => {

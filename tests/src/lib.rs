@@ -5,7 +5,6 @@
 //!
 //! `GLIMPSE_BIN` is the path of the binary under test. `cargo xtask test` builds the binary and sets the variable.
 
-mod answer;
 mod balancer;
 mod barbican;
 mod client;
@@ -14,14 +13,15 @@ mod data;
 mod database;
 mod disk;
 mod executable;
+mod fault_proxy;
 pub mod history;
 mod keystone;
-mod line;
 mod node;
 mod origin;
 mod persona;
 mod ports;
 mod raw;
+mod response;
 pub mod samples;
 mod script;
 pub mod sites;
@@ -31,7 +31,6 @@ mod wait;
 mod web;
 mod workers;
 
-pub use answer::Answer;
 pub use balancer::Balancer;
 pub use barbican::Barbican;
 pub use client::{Call, Client, PATCH_V20, PATCH_V21};
@@ -39,13 +38,14 @@ pub use command::{Output, command, glimpse, glimpse_into};
 pub use data::{Random, md5_hex, random_bytes, sha512_hex};
 pub use database::{Database, MariaDb};
 pub use disk::SmallDisk;
+pub use fault_proxy::{Fault, Line};
 pub use keystone::{Keystone, PASSWORD};
-pub use line::{Fault, Line};
 pub use node::{MARKER, Node, Refusal, Setup};
 pub use origin::Origin;
 pub use persona::Persona;
 pub use ports::free_port;
 pub use raw::{Raw, exchange};
+pub use response::Answer;
 pub use rustix::process::Signal;
 pub use script::Script;
 pub use swift::Swift;

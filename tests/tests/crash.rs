@@ -15,7 +15,7 @@
 #[path = "crash/imports.rs"]
 mod imports;
 #[path = "crash/parts.rs"]
-mod parts;
+mod resumable;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

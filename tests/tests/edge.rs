@@ -16,7 +16,7 @@ mod cloud;
 #[path = "edge/nginx.rs"]
 mod nginx;
 #[path = "edge/rights.rs"]
-mod rights;
+mod authorization;
 
 use std::path::PathBuf;
 

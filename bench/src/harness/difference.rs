@@ -161,7 +161,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::harness::times::Times;
+    use crate::harness::histogram::Times;
 
     /// Builds `slices` slices of 100 requests that take about one to two times `micros`. Each slice differs slightly.
     fn latency(micros: u64, seed: u64, slices: usize) -> Latency {

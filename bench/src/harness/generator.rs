@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use super::{
+    histogram::Times,
     outcome::{Generator, Latency, Sample},
-    times::Times,
 };
 
 /// A run is invalid if the p99 start delay exceeds this fraction of the lowest p99 latency that was measured.

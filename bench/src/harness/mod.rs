@@ -13,7 +13,9 @@ mod compare;
 mod content;
 mod difference;
 mod drive;
+mod faults;
 mod generator;
+mod histogram;
 mod options;
 mod origin;
 mod outcome;
@@ -30,8 +32,6 @@ mod self_check;
 mod summary;
 mod target;
 mod thresholds;
-mod times;
-mod trouble;
 mod usage;
 
 use std::{fs::File, path::Path, process::ExitCode, sync::Arc};

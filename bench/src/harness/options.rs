@@ -10,10 +10,10 @@ use glimpse_replication::random::Random;
 use super::{
     arrivals::{Arrivals, Pace},
     drive::Due,
+    faults::Commands,
     scenario::{Ask, Choice, Images, SCENARIOS, Scenario},
     target::{Address, shown},
     thresholds::Threshold,
-    trouble::Commands,
     usage::Source,
 };
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::Path};
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
-use super::times::Times;
+use super::histogram::Times;
 
 /// Version of the file format. Files with any other version are rejected.
 const FORMAT: u32 = 1;

@@ -16,9 +16,9 @@ use plotters::{
 };
 
 use super::{
+    histogram::Times,
     outcome::{Event, Latency},
     report::escape,
-    times::Times,
 };
 
 const SIZE: (u32, u32) = (900, 300);

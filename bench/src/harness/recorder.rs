@@ -9,9 +9,9 @@ use anyhow::Result;
 use parking_lot::Mutex;
 
 use super::{
+    histogram::Times,
     outcome::{Latency, Requests},
     request::{Failure, Watch},
-    times::Times,
 };
 
 /// Number of time slices into which a run is divided, for plots over time and for comparisons.

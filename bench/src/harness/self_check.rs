@@ -27,6 +27,7 @@ use super::{
     arrivals::{Arrivals, Pace},
     content::Content,
     drive::{Due, Load},
+    histogram::Times,
     origin::{self, Origin},
     population::Maker,
     recorder::Recorder,
@@ -34,7 +35,6 @@ use super::{
     scenario::Ask,
     summary::number,
     target::{Address, Target},
-    times::Times,
 };
 
 const DURATION: Duration = Duration::from_secs(6);

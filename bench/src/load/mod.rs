@@ -4,7 +4,7 @@
 //! Bodies are read with `recv(MSG_TRUNC)`, which makes the kernel discard the data without copying it. The client
 //! therefore uses little CPU, and the results reflect the server.
 
-pub(crate) mod once;
+pub(crate) mod cold_reads;
 
 use std::{
     collections::VecDeque,

@@ -4,9 +4,9 @@ use anyhow::Result;
 
 use crate::{
     Options,
+    glance::Reference,
     glimpse::Glimpse,
     load::{self, Ask},
-    reference::Reference,
     row::{Bar, Row},
 };
 

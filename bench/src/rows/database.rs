@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{fresh, moves, tell};
+use super::{fresh, migration, tell};
 use crate::{
     Options,
     api::Api,
+    glance::{ALL_ADMINS, Reference},
     glimpse,
     load::{self, Ask, Figures},
     process::{self, Process},
-    reference::{ALL_ADMINS, Reference},
     row::{Bar, Row},
 };
 
@@ -35,10 +35,18 @@ pub(crate) fn database(options: &Options) -> Result<Vec<Row>> {
         tell(&mut failed, "sqlite", on_sqlite(options, &mut rows));
     }
     if options.wants("import-1m") {
-        tell(&mut failed, "import-1m", moves::import(options, &mut rows));
+        tell(
+            &mut failed,
+            "import-1m",
+            migration::import(options, &mut rows),
+        );
     }
     if options.wants("cutover") {
-        tell(&mut failed, "cutover", moves::cutover(options, &mut rows));
+        tell(
+            &mut failed,
+            "cutover",
+            migration::cutover(options, &mut rows),
+        );
     }
     rows.extend(failed.into_iter().map(Row::broken));
     Ok(rows)

@@ -11,7 +11,7 @@ mod failover;
 mod large;
 mod list_flat;
 mod memory;
-mod moves;
+mod migration;
 mod nodes;
 mod restart;
 mod serve;
@@ -34,7 +34,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 
-use crate::{Options, api::Api, glimpse::Glimpse, reference::Reference, row::Row};
+use crate::{Options, api::Api, glance::Reference, glimpse::Glimpse, row::Row};
 
 /// The CPU that the server and the client share in the serving benchmarks. On loopback, two CPUs would contend for one
 /// socket, which can reverse the ranking.

@@ -6,9 +6,9 @@ use anyhow::Result;
 use super::side::Side;
 use crate::{
     Options,
+    glance::Reference,
     glimpse::Glimpse,
     process,
-    reference::Reference,
     row::{Bar, Row},
     web::Server,
 };

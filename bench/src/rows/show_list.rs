@@ -5,10 +5,10 @@ use anyhow::{Context, Result};
 
 use crate::{
     Options,
+    glance::Reference,
     glimpse::Glimpse,
     load::{self, Ask},
     process,
-    reference::Reference,
     row::{Bar, Row},
 };
 

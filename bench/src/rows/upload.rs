@@ -10,9 +10,9 @@ use sha2::Sha512;
 use crate::{
     Options,
     api::Api,
+    glance::Reference,
     glimpse::Glimpse,
     process,
-    reference::Reference,
     row::{Bar, Row},
 };
 

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{
+    checksum,
     index::Held,
     map::open_memory,
-    shelf::Shelf,
     slot::{Checks, Slot},
-    sum,
+    slot_table::Shelf,
 };
 use crate::{
     Reach,
@@ -58,7 +58,7 @@ impl Memory {
         }
         let slot = self
             .shelf
-            .insert(place, Held::of(name, pieces), sum::of(pieces), true);
+            .insert(place, Held::of(name, pieces), checksum::of(pieces), true);
         let bytes = slot.pin();
         Some((slot, bytes))
     }

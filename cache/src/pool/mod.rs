@@ -4,15 +4,15 @@
 //! chunk, and `slot` decides when a slot's bytes can be served without verifying them again. The memory tier (`memory`)
 //! is built from the same parts.
 
+mod checksum;
 mod index;
 mod layout;
 mod map;
 mod mappings;
 mod memory;
-mod shelf;
 mod shrink;
 mod slot;
-mod sum;
+mod slot_table;
 #[cfg(test)]
 mod tests;
 
@@ -35,8 +35,8 @@ use self::{
     index::{Held, Index},
     layout::Layout,
     map::{Place, open_segment},
-    shelf::Shelf,
     shrink::Surplus,
+    slot_table::Shelf,
 };
 pub use self::{
     layout::{POOL_FORMAT, SEGMENT_SIZE, check_pool},
@@ -183,7 +183,7 @@ impl Pool {
 
     /// Stores a verified chunk in a slot. Returns `Ok(None)` if every slot is pinned or still being sent from. Blocks.
     pub(crate) fn store(&self, name: ChunkName, pieces: &[Bytes]) -> io::Result<Option<Arc<Slot>>> {
-        self.fill(Held::of(name, pieces), sum::of(pieces), |place| {
+        self.fill(Held::of(name, pieces), checksum::of(pieces), |place| {
             place.write(pieces)?;
             Ok(true)
         })

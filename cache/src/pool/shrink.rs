@@ -16,11 +16,10 @@ use std::{
 };
 
 use super::{
-    Disk, Pool,
+    Disk, Pool, checksum,
     index::{Held, Said},
     layout::SEGMENT_SLOTS,
     map::{Place, open_segment},
-    sum,
 };
 use crate::chunk::{CHUNK_SIZE, ChunkName};
 
@@ -138,7 +137,7 @@ impl Pool {
         }
         from.populate(held.len)?;
         let bytes = from.bytes(held.len);
-        let sum = sum::of(&[bytes]);
+        let sum = checksum::of(&[bytes]);
         if ChunkName::of([bytes]) != held.name {
             return Ok(());
         }

@@ -526,7 +526,7 @@ fn a_slot_is_good_by_its_sum_or_by_its_name_and_wrong_by_neither() {
     let stored = pool.store(ChunkName::of([&data]), std::slice::from_ref(&data));
     let slot = stored.unwrap().unwrap();
     let sum = slot.sum();
-    assert_eq!(sum, sum::of(&[&data]));
+    assert_eq!(sum, checksum::of(&[&data]));
     // Simulate a checksum that was taken while another process wrote to the slot.
     slot.mark_proved(sum ^ 1);
     assert_eq!(pool.verify(&slot).unwrap(), data);

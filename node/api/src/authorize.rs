@@ -10,7 +10,7 @@ use glimpse_auth::{
         image::{self, Denied},
     },
 };
-use glimpse_data::stores::healing;
+use glimpse_data::stores::location_repair;
 use glimpse_http::error::ApiError;
 use glimpse_registry::{
     View,
@@ -57,7 +57,7 @@ pub(crate) async fn find_current(
         Some(image) => image,
         None => find(&app.registry.read_at(now)?, context, id)?,
     };
-    Ok(healing::heal(app, image).await)
+    Ok(location_repair::heal(app, image).await)
 }
 
 /// Returns this node's copy of an image if it is visible regardless of membership. Unlike taking a registry view, this

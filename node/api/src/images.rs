@@ -4,12 +4,12 @@ pub(crate) mod actions;
 pub(crate) mod deleted;
 pub(crate) mod image_view;
 pub(crate) mod import;
+pub(crate) mod location_access;
+pub(crate) mod location_patch;
 pub(crate) mod locations;
 pub(crate) mod members;
-pub(crate) mod namer;
 pub(crate) mod new_image;
 pub(crate) mod patch;
-pub(crate) mod placement;
 pub(crate) mod protection;
 pub(crate) mod stage_host;
 pub(crate) mod tags;
@@ -51,9 +51,9 @@ use crate::{
     create_rate::CreateRate,
     discovery::info,
     images::{
-        namer::Namer,
+        location_access::Namer,
+        location_patch::{LocationChange, Placement},
         patch::Change,
-        placement::{LocationChange, Placement},
     },
     memory::Room,
     service::Api,

@@ -117,9 +117,9 @@ async fn answer(
             let (request, _) = request.into_parts();
             Box::pin(chunks::batch(app, &api.edges, caller, id, &request)).await
         }
-        (R::BootSet(id), GET) => Box::pin(chunks::boots::show(app, caller, id)).await,
+        (R::BootSet(id), GET) => Box::pin(chunks::boot_sets::show(app, caller, id)).await,
         (R::BootSet(id), POST) => {
-            Box::pin(chunks::boots::add(app, &api.edges, caller, id, request)).await
+            Box::pin(chunks::boot_sets::add(app, &api.edges, caller, id, request)).await
         }
         (R::Events, POST) => Box::pin(chunks::events(app, &api.edges, request.into_body())).await,
         (R::Stage(id), PUT) => Box::pin(image_data::stage(app, caller, id, request)).await,

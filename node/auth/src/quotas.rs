@@ -9,7 +9,7 @@ use std::{
 };
 
 use glimpse_config::Config;
-use glimpse_host::flights::Flights;
+use glimpse_host::single_flight::Flights;
 use glimpse_registry::command::Bounds;
 
 use crate::{

@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::{
     login::{Keystone, Login},
     transfer::Broken,
-    wire::{Answer, Stalls, Wire, failed, read_answer},
+    transport::{Answer, Stalls, Wire, failed, read_answer},
 };
 
 /// The error message for a server whose response is not that of an Image API.

@@ -5,10 +5,10 @@ mod api;
 mod login;
 pub mod replicate;
 pub mod transfer;
-mod wire;
+mod transport;
 
 pub(crate) use api::items_of;
 pub use api::{Client, NO_IMAGE_API, NoClient, escape};
 pub use login::Login;
-pub(crate) use wire::Answer;
-pub use wire::{Stalls, failed, header_text, read_answer};
+pub(crate) use transport::Answer;
+pub use transport::{Stalls, failed, header_text, read_answer};

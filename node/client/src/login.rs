@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::{
     api::refusal,
-    wire::{Stalls, Wire},
+    transport::{Stalls, Wire},
 };
 
 /// How the client authenticates.

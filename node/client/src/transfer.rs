@@ -11,7 +11,7 @@ use tokio::{fs::File, io::AsyncReadExt as _, time::Instant};
 
 use crate::{
     api::refusal,
-    wire::{failed, read_answer},
+    transport::{failed, read_answer},
 };
 
 /// A transfer that moves no data for this long is aborted.

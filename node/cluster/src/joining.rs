@@ -16,7 +16,7 @@ use glimpse_replication::{Clock as _, Peer};
 
 use crate::{
     Cluster,
-    asking::{self, Question, ask},
+    admin::{self, Question, ask},
     connection::Proof,
     founders,
     members::{Kept, Member, new_mark},
@@ -71,7 +71,7 @@ pub(crate) async fn take_in(
         if !replaces {
             return Err(Rejection::NodeNameTaken.to_string());
         }
-        if asking::knows(cluster, other, node.raft_id).await.is_some() {
+        if admin::knows(cluster, other, node.raft_id).await.is_some() {
             return Err(format!(
                 "node {:?} works: stop it first, or remove it",
                 node.name

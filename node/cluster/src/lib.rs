@@ -8,20 +8,20 @@
 //! node needs to find its peers at startup. The leader's membership controller (`steward`) changes the Raft group to
 //! match the registry.
 
-mod asking;
-mod calls;
+mod admin;
 mod connection;
 mod founders;
 pub mod handler;
 mod joining;
-mod listening;
+mod listener;
 mod members;
+pub mod membership_controller;
 pub mod messages;
 pub(crate) mod owners;
+mod peer_client;
 mod plan;
-mod sending;
+mod raft_sender;
 mod snapshots;
-pub mod steward;
 pub mod wire;
 
 use std::{
@@ -39,22 +39,22 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    calls::Calls,
     handler::{HandlerSlot, PeerHandler},
     members::Members,
     owners::{Late, Silent},
-    sending::Peers,
+    peer_client::Calls,
+    raft_sender::Peers,
     snapshots::Incoming,
     wire::Greeting,
 };
 
-pub use asking::{ClusterStatus, Question, ask_own, ask_what_is_left};
-pub use calls::{Peer, Purpose};
+pub use admin::{ClusterStatus, Question, ask_own, ask_what_is_left};
 pub use joining::join;
-pub use listening::Listener;
+pub use listener::Listener;
 pub use members::MembersError;
 pub use members::founder;
 pub use messages::Messages;
+pub use peer_client::{Peer, Purpose};
 
 /// How long a connection attempt from another cluster counts as recent. Nodes reconnect continually, so one that has
 /// been quiet this long has stopped trying. Also the interval at which a repeated rejection is logged again.
@@ -133,8 +133,8 @@ impl Cluster {
         let registry = self.registry.get_or_init(|| registry).clone();
         tokio::join!(
             listener.run(Arc::clone(&self), registry.clone(), served),
-            steward::stay_fresh(registry.clone()),
-            steward::run(Arc::clone(&self), registry),
+            membership_controller::stay_fresh(registry.clone()),
+            membership_controller::run(Arc::clone(&self), registry),
         );
     }
 
@@ -157,7 +157,7 @@ impl Cluster {
     /// Registers this node in the database backend, so that the other nodes can find it before it stores any data. If
     /// this fails, the membership controller retries and logs the error.
     pub async fn introduce(self: &Arc<Self>, registry: &Registry) {
-        drop(steward::step(self, registry).await);
+        drop(membership_controller::step(self, registry).await);
     }
 
     /// Refreshes the member list from the local registry. Blocks on disk I/O in the rare case that the list has
@@ -229,7 +229,7 @@ impl Cluster {
         };
         let known = known.read_local().cluster().unwrap_or_default();
         let others = known.live().filter(|one| one.raft_id != self.members.own);
-        let told = join_all(others.map(|one| asking::knows(self, one, raft_id))).await;
+        let told = join_all(others.map(|one| admin::knows(self, one, raft_id))).await;
         let told: Vec<bool> = told.into_iter().flatten().collect();
         told.is_empty() || told.contains(&true)
     }

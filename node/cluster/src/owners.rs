@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use crate::{
     Cluster,
-    calls::{Peer, Purpose},
+    peer_client::{Peer, Purpose},
 };
 
 /// Peers that did not respond, and when each was last tried.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::{
-    asking::{ClusterStatus, Pace, Question},
+    admin::{ClusterStatus, Pace, Question},
     members::Member,
 };
 

@@ -48,7 +48,7 @@ pub use sections::keystone::KeystoneConfig;
 pub use sections::limits_keystone::LimitsKeystoneConfig;
 pub use sections::listener::{CorsConfig, Tls};
 pub use sections::remote::{RemoteConfig, RemoteContent};
-pub use sections::unbuilt::UriFilter;
+pub use sections::uri_filter::UriFilter;
 pub use sections::{
     AdminConfig, ApiConfig, AuthConfig, AuthMode, CacheConfig, CleanerConfig, ClusterConfig,
     ClusterTls, Limits, LocationsConfig, NodeConfig, OutboundConfig, Placement, PrefetcherConfig,

@@ -11,6 +11,7 @@ pub(crate) mod keystone;
 pub(crate) mod limits;
 pub(crate) mod limits_keystone;
 pub(crate) mod listener;
+mod maintenance;
 mod nbd;
 mod node;
 mod outbound;
@@ -19,8 +20,7 @@ mod registry;
 pub(crate) mod remote;
 pub(crate) mod sites;
 mod store;
-pub(crate) mod unbuilt;
-mod upkeep;
+pub(crate) mod uri_filter;
 mod workers;
 
 pub use api::{ApiConfig, EventsConfig, NameMatch};
@@ -31,6 +31,7 @@ pub use edge::{BootSetsConfig, EdgeConfig, EdgeSiteConfig, LinkConfig, Unverifie
 
 pub use limits::Limits;
 
+pub use maintenance::{PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
 pub use nbd::{NbdConfig, NbdLimits};
 pub use node::{AdminConfig, NodeConfig};
 pub use outbound::{LocationsConfig, OutboundConfig};
@@ -38,7 +39,6 @@ pub use placement::Placement;
 pub use registry::RegistryConfig;
 pub use sites::{SiteConfig, SiteReplicatorConfig};
 pub use store::{StoreCache, StoreConfig};
-pub use upkeep::{PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
 pub use workers::{
     CleanerConfig, PrefetcherConfig, ReaperConfig, ReplicatorConfig, StoreAuditorConfig,
     WorkersConfig,

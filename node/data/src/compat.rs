@@ -13,9 +13,9 @@ use crate::{
         ChunkBody,
         locations::{Locations, Place},
         source::ChunkSource,
-        straight::StraightBody,
+        trusted::StraightBody,
     },
-    manifests::reading::Names,
+    manifests::pass_progress::Names,
     plane::DataPlane,
 };
 

@@ -4,19 +4,19 @@
 //! a bounded number of later chunks are prefetched. If a chunk cannot be fetched or verified, the body ends with an
 //! error, which aborts the connection so that the client sees a failed transfer.
 
-pub(crate) mod ahead;
-pub(crate) mod borrow;
 pub(crate) mod gather;
 pub mod locations;
 pub mod open;
 pub(crate) mod outages;
+pub(crate) mod peer_manifests;
 mod prefetch;
 pub(crate) mod ranges;
+pub(crate) mod read_ahead;
 pub mod recents;
 pub(crate) mod runs;
+pub mod sequential;
 pub mod source;
-pub mod straight;
-pub mod trails;
+pub mod trusted;
 
 use std::{
     collections::VecDeque,
@@ -36,8 +36,8 @@ use http_body::{Body, Frame, SizeHint};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    download::{locations::Locations, recents::Recent, source::ChunkSource, trails::Trail},
-    manifests::reading::Names,
+    download::{locations::Locations, recents::Recent, sequential::Trail, source::ChunkSource},
+    manifests::pass_progress::Names,
     plane::DataPlane,
 };
 

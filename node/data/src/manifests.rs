@@ -1,10 +1,10 @@
 //! An in-memory LRU cache of decoded manifests, so that a range request does not have to load and verify its image's
 //! manifest again. `[cache] manifest_memory` limits its size in bytes.
 
-pub mod describe;
-pub mod learn;
+pub mod backfill;
+pub mod external;
 pub(crate) mod pass;
-pub mod reading;
+pub mod pass_progress;
 pub(crate) mod rebuild;
 mod rebuild_table;
 

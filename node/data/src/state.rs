@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    cached, counters::Counters, download, imports::Jobs, manifests, peers, said, stores,
+    cached, counters::Counters, download, imports::Jobs, log_throttle, manifests, peers, stores,
     worker_state::Tidings,
 };
 
@@ -27,7 +27,7 @@ pub struct DataState {
     /// Access statistics, pins and the prefetch queue of the cache.
     pub cached: cached::Cached,
     /// Limits concurrent verifications of cached chunks.
-    pub checks: Arc<stores::places::Places>,
+    pub checks: Arc<stores::read_limiter::Places>,
     /// The most recent downloads.
     pub recents: download::recents::Recents,
     /// Recent failures of external servers, for backoff.
@@ -35,13 +35,13 @@ pub struct DataState {
     /// Open store requests that span several chunks.
     pub(crate) runs: download::runs::Runs,
     /// Read-ahead state of clients that read images range by range.
-    pub trails: download::trails::Trails,
+    pub trails: download::sequential::Trails,
     /// Which chunks the peers have in their caches.
-    pub(crate) holders: peers::holders::Holders,
+    pub(crate) holders: peers::inventories::Holders,
     /// Counters exported as metrics.
     pub counters: Counters,
     /// Throttles log messages about corrupt data.
-    pub said: said::Said,
+    pub said: log_throttle::Said,
     /// Wakes the reapers after a deletion.
     pub reaper_wake: watch::Sender<()>,
     /// State shared between this node's workers.
@@ -65,14 +65,14 @@ impl DataState {
         Self {
             manifests: manifests::ManifestCache::new(config),
             cached: cached::Cached::open(dir, config),
-            checks: stores::places::Places::new(config.max_fills),
+            checks: stores::read_limiter::Places::new(config.max_fills),
             recents: download::recents::Recents::new(config.explained_downloads),
             outages: download::outages::Outages::new(config.outage_pause),
             runs: download::runs::Runs::default(),
-            trails: download::trails::Trails::default(),
-            holders: peers::holders::Holders::default(),
+            trails: download::sequential::Trails::default(),
+            holders: peers::inventories::Holders::default(),
             counters: Counters::default(),
-            said: said::Said::default(),
+            said: log_throttle::Said::default(),
             reaper_wake: watch::Sender::default(),
             tidings: Arc::default(),
             jobs: Jobs::default(),

@@ -4,17 +4,17 @@
 //! cached data, but does not report ready. Startup fails if data could get mixed up because a directory belongs to
 //! another store, or if a new store points at an unusable directory.
 
-pub mod elsewhere;
+pub mod clustered;
 pub mod fence;
-pub mod healing;
 pub mod health;
 pub mod http;
 pub mod late_deletes;
+pub mod location_repair;
 pub mod named;
 pub mod objects;
-pub mod places;
 pub mod projects;
 pub mod quarantine;
+pub mod read_limiter;
 pub mod references;
 pub mod server;
 mod shares;
@@ -25,7 +25,7 @@ use std::{
     sync::Arc,
 };
 
-use elsewhere::Elsewhere;
+use clustered::Elsewhere;
 use glimpse_cache::Keep;
 use glimpse_cluster::Cluster;
 use glimpse_config::{Config, StoreCache, StoreConfig};
@@ -39,7 +39,7 @@ use late_deletes::{LateDeletes, RegistrySlot};
 
 use crate::stores::{
     named::{NamedStore, Stores},
-    places::Places,
+    read_limiter::Places,
 };
 
 pub use health::Health;

@@ -181,8 +181,8 @@ pub fn named_store(name: &str, store: Arc<dyn Store>) -> NamedStore {
         shares: Default::default(),
         keep: glimpse_cache::Keep::Both,
         trusted: false,
-        reads: crate::stores::places::Places::new(4),
-        reads_elsewhere: crate::stores::places::Places::new(4),
+        reads: crate::stores::read_limiter::Places::new(4),
+        reads_elsewhere: crate::stores::read_limiter::Places::new(4),
         store,
         elsewhere: None,
     }

@@ -25,10 +25,10 @@ use http_body::{Frame, SizeHint};
 
 use crate::{
     Edge, Failure,
+    authorization::Right,
     caller::Caller,
     data::{Proof, Reader, Run, Witness},
     offline,
-    rights::Right,
     upstream::Priority,
 };
 

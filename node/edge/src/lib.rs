@@ -17,20 +17,20 @@
 //! | `keeper` | State that is persisted across restarts. |
 
 mod admin;
+mod authorization;
 mod boots;
 mod caller;
 mod clock;
 mod data;
 mod documents;
 mod download;
-mod failure;
-mod keeper;
+mod error;
 pub mod nbd;
 mod nbd_exports;
 mod offline;
+mod persistence;
 mod prefetch;
 mod proxy;
-mod rights;
 mod run;
 mod service;
 mod site;
@@ -43,7 +43,7 @@ use glimpse_config::Config;
 use glimpse_host::{metrics::Metrics, overload::Overload};
 use glimpse_http::slots::Slots;
 
-pub(crate) use self::failure::Failure;
+pub(crate) use self::error::Failure;
 pub use self::run::{Running, StartError};
 
 /// The shared state and components of an edge.
@@ -55,12 +55,12 @@ pub(crate) struct Edge {
     pseudonym: String,
     upstream: upstream::Upstream,
     site: Option<site::Site>,
-    rights: rights::Rights,
+    rights: authorization::Rights,
     images: data::Images,
     boots: boots::Boots,
     documents: documents::Documents,
     /// Verifies tokens locally while the edge is offline. Set only if `auth.mode` is `keystone`.
-    doorman: Option<rights::Doorman>,
+    doorman: Option<authorization::Doorman>,
     downloads: Arc<Slots>,
     encoder: glimpse_protocol::batch::Encoder,
     overload: Overload,

@@ -19,10 +19,10 @@ use tokio::{
 
 use crate::{
     Edge, Failure,
+    authorization::Right,
     caller::Caller,
     data::{Image, Reader},
     nbd::{Counters, Disk, Listener, Refusal, Server, spans},
-    rights::Right,
     upstream::{self, Priority},
 };
 

@@ -13,7 +13,9 @@ use glimpse_registry::{collation::names_equal, image::ImageId};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header, request::Parts};
 use serde_json::{Value, json};
 
-use crate::{Edge, Failure, caller::Caller, data::Image, proxy::links::Links, rights::Right};
+use crate::{
+    Edge, Failure, authorization::Right, caller::Caller, data::Image, proxy::links::Links,
+};
 
 /// Response header that marks a response as served offline. Its value is the number of seconds for which the upstream
 /// has been unreachable.

@@ -24,10 +24,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     Edge, Failure,
+    authorization::Right,
     caller::Caller,
     clock,
     data::{Reader, Run},
-    rights::Right,
     upstream::Priority,
 };
 

@@ -26,12 +26,13 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Edge, admin, boots, clock,
+    Edge, admin,
+    authorization::{self, Doorman, Rights},
+    boots, clock,
     data::Images,
     documents::Documents,
-    keeper::{self, Keeper},
     nbd_exports,
-    rights::{self, Doorman, Rights},
+    persistence::{self, Keeper},
     service::Api,
     site::{self, Peers, Site},
     upstream::{self, Endpoint, Upstream},
@@ -147,8 +148,8 @@ impl Running {
             tasks.spawn(watch(Arc::clone(&edge), Arc::clone(endpoint)));
         }
         tasks.spawn(site::watch(Arc::clone(&edge)));
-        tasks.spawn(rights::confirm(Arc::clone(&edge)));
-        tasks.spawn(rights::listen(Arc::clone(&edge)));
+        tasks.spawn(authorization::confirm(Arc::clone(&edge)));
+        tasks.spawn(authorization::listen(Arc::clone(&edge)));
         tasks.spawn(boots::watch(Arc::clone(&edge)));
         tasks.spawn(Arc::clone(&keeper).run(Arc::clone(&edge)));
         tasks.spawn(watch_load(Arc::clone(&edge), stopping.clone()));
@@ -212,7 +213,7 @@ fn build(
     data_dir: &DataDir,
 ) -> Result<(Arc<Edge>, Arc<Keeper>), StartError> {
     let pseudonym = crate::proxy::fields::pseudonym();
-    let folder = keeper::open(data_dir.root(), &config.edge.upstream);
+    let folder = persistence::open(data_dir.root(), &config.edge.upstream);
     let doorman = match config.auth.mode {
         AuthMode::Keystone => Some(Doorman {
             auth: Auth::new(&config.auth, &metrics)?,
@@ -224,9 +225,9 @@ fn build(
         upstream: Upstream::new(&config.edge, &pseudonym, &metrics)
             .map_err(StartError::Settings)?,
         cache: Cache::open(glimpse_config::cache_config(&config, data_dir))?,
-        rights: Rights::new(&config, keeper::read(&folder, keeper::RIGHTS)),
-        images: Images::open(&config, folder.join(keeper::IMAGES)),
-        documents: Documents::new(keeper::read(&folder, keeper::DOCUMENTS)),
+        rights: Rights::new(&config, persistence::read(&folder, persistence::RIGHTS)),
+        images: Images::open(&config, folder.join(persistence::IMAGES)),
+        documents: Documents::new(persistence::read(&folder, persistence::DOCUMENTS)),
         boots: boots::Boots::default(),
         downloads: Slots::for_edge(&config),
         encoder: Encoder::default(),

@@ -4,11 +4,11 @@
 
 pub mod clock;
 pub mod data_dir;
-pub mod flights;
+pub mod log_throttle;
 pub mod metrics;
+pub mod min_rate;
 pub mod overload;
-pub mod pace;
-pub mod sparse;
+pub mod single_flight;
 pub mod telemetry;
 pub mod terminal;
 pub mod timestamp;

@@ -11,7 +11,7 @@ use std::{
 
 use tokio_util::sync::CancellationToken;
 
-use crate::sparse::Sparse;
+use crate::log_throttle::Sparse;
 
 /// The interval between probes.
 const LOOK_EVERY: Duration = Duration::from_millis(100);

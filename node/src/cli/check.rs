@@ -11,7 +11,7 @@ use glimpse_config::{Config, ConfigError, Override, Problem};
 use glimpse_host::terminal::plain;
 use serde::Serialize;
 
-use super::surroundings;
+use super::host_checks;
 
 /// The output of `-o json`.
 #[derive(Serialize)]
@@ -41,7 +41,7 @@ pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCo
             Ok(policy) => warnings.extend(policy.warnings()),
             Err(error) => problems.push(Problem::new(error.key(), plain(&error.to_string()))),
         }
-        warnings.extend(surroundings::warnings(config));
+        warnings.extend(host_checks::warnings(config));
     }
     let report = Report {
         ok: problems.is_empty(),

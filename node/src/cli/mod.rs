@@ -5,11 +5,11 @@ mod backup;
 mod check;
 mod cluster;
 mod edge;
+pub(crate) mod host_checks;
 mod man;
 mod registry;
 mod serve;
 mod store;
-pub(crate) mod surroundings;
 #[cfg(test)]
 mod tests;
 

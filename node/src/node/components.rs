@@ -26,7 +26,7 @@ use glimpse_http::{
 use glimpse_registry::Registry;
 use parking_lot::Mutex;
 
-use super::{error::StartError, home::Home};
+use super::{backend::Home, error::StartError};
 use crate::app::App;
 
 /// A startup step that takes at least this long is logged.

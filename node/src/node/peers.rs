@@ -9,7 +9,7 @@ use glimpse_cluster::{
     handler::PeerHandler,
     wire::{Left, Relayed, SoleData},
 };
-use glimpse_data::peers::{answering, sole_data};
+use glimpse_data::peers::{peer_server, sole_data};
 use glimpse_http::serve::Service as _;
 use glimpse_workers::{copies::roster, replicator::draining};
 use http::Request;
@@ -33,7 +33,7 @@ impl PeerHandler for Handler {
             request.extensions_mut().insert(Relayed);
             return self.api.answer(request).await;
         }
-        answering::answer(&self.app, from, &request.into_parts().0).await
+        peer_server::answer(&self.app, from, &request.into_parts().0).await
     }
 
     async fn sole_data(&self, node: &str) -> Result<Option<SoleData>, String> {

@@ -125,7 +125,7 @@ async fn end_leaderless(app: Arc<App>) {
     let config = &app.config;
     let patience = || match app.data.is_busy() {
         true => config.limits.drain_timeout / 2,
-        false => app.registry.election() * 2 + glimpse_cluster::steward::FRESH,
+        false => app.registry.election() * 2 + glimpse_cluster::membership_controller::FRESH,
     };
     let mut heard = tokio::time::Instant::now();
     while heard.elapsed() < patience() {

@@ -11,7 +11,7 @@ use super::{
     Node,
     error::{RunError, StartError},
 };
-use crate::{moving, reload};
+use crate::{migration, reload};
 
 /// Serves until SIGTERM or SIGINT. A signal during startup takes effect once startup is complete, and a second signal
 /// exits immediately. SIGHUP reloads the configuration.
@@ -65,7 +65,7 @@ pub async fn serve(
     }
     tokio::select! {
         biased;
-        () = moving::import::ended(&config) => {}
+        () = migration::import::ended(&config) => {}
         () = &mut told => return Ok(()),
     }
     let node = match Node::start_unless(config, &mut told).await {

@@ -442,7 +442,7 @@ async fn how_far_the_log_leads_the_clock_is_shown() {
     {
         let now = glimpse_replication::Clock::wall(&Ahead);
         let data_dir = glimpse_host::data_dir::DataDir::open(&config.node.data_dir, now).unwrap();
-        let settings = super::home::settings(&config, &data_dir, Beginning::Over);
+        let settings = super::backend::settings(&config, &data_dir, Beginning::Over);
         let registry = glimpse_registry::Registry::open(settings, std::sync::Arc::new(Ahead));
         let registry = registry.unwrap();
         registry.data_reaped(Vec::new()).await.unwrap();

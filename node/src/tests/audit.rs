@@ -9,12 +9,13 @@ use glimpse_store::{
     testing::{Fault, Faults},
 };
 use glimpse_workers::{
-    Progress, Worker as _, copies::holdings::Holdings, spawn_all, store_auditor::StoreAuditor,
+    Progress, Worker as _, copies::storage_context::Holdings, spawn_all,
+    store_auditor::StoreAuditor,
 };
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::rig::{MIB, Rig, random};
+use super::harness::{MIB, Rig, random};
 
 fn hurried(rig: &Rig) -> StoreAuditor {
     let mut auditor = StoreAuditor::new(Holdings::of(&rig.app));

@@ -22,7 +22,7 @@ use glimpse_registry::{
 use glimpse_store::{Capabilities, Listed, Result, Stat, Store, StoreError, Stored, Write};
 use glimpse_workers::{Worker, reaper::Reaper};
 
-use super::rig::{MIB, Rig, bytes, member, random, refused};
+use super::harness::{MIB, Rig, bytes, member, random, refused};
 
 /// How many more times each kind of call fails.
 #[derive(Default)]
@@ -347,7 +347,7 @@ async fn an_upload_that_is_kept_out_by_what_is_no_file_ends_as_a_conflict_and_ho
 async fn an_upload_whose_lease_was_lost_is_abandoned() {
     let (rig, _) = faulty();
     let id = rig.image().await;
-    let (sender, body) = super::rig::open();
+    let (sender, body) = super::harness::open();
     let context = member("p");
     let feeding = async {
         sender.send(random(1, MIB)).await.unwrap();

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Source, Turn};
 use http_body_util::BodyExt as _;
 
-use super::rig::{MIB, Rig, bytes, random, refused};
+use super::harness::{MIB, Rig, bytes, random, refused};
 
 struct Given(Bytes);
 

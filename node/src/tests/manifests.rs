@@ -11,7 +11,7 @@ use glimpse_store::{Capabilities, Listed, Result, Stat, Store, Write};
 use glimpse_workers::{Worker, reaper::Reaper};
 use parking_lot::Mutex;
 
-use super::rig::{MIB, Rig, bytes, random, refused};
+use super::harness::{MIB, Rig, bytes, random, refused};
 
 /// Counts the reads of whole objects.
 struct Counted {

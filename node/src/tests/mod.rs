@@ -4,17 +4,17 @@
 
 mod audit;
 mod faults;
-mod healing;
+pub(crate) mod harness;
+mod location_repair;
 mod lost;
+mod maintenance;
 mod manifests;
+mod multi_store;
 mod pipeline;
 mod power_cut;
 mod quarantine;
 mod read_only;
 mod reaper;
-pub(crate) mod rig;
-mod several;
 mod transfers;
-mod turns;
-mod upkeep;
+mod verify_priority;
 mod wire;

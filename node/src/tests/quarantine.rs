@@ -17,7 +17,7 @@ use glimpse_store::{
 };
 use glimpse_workers::Worker as _;
 
-use super::rig::Rig;
+use super::harness::Rig;
 
 /// Returns a queued image with an object under its id.
 async fn with_leftover(rig: &Rig) -> ImageId {

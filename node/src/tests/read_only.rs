@@ -12,7 +12,7 @@ use glimpse_store::{Capabilities, Listed, Result, Stat, Store, Write};
 use http::{Request, header};
 use serde_json::Value;
 
-use super::rig::{Rig, bytes, refused};
+use super::harness::{Rig, bytes, refused};
 
 /// A read-only view of another store.
 struct ReadOnly(Arc<dyn Store>);

@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use glimpse_config::ReaperConfig;
-use glimpse_data::kept_boots::KeptBoots;
+use glimpse_data::stored_boots::KeptBoots;
 use glimpse_registry::{
     command::Command,
     image::{ImageId, Timestamp, UploadId},
@@ -23,7 +23,7 @@ use glimpse_workers::{Worker, framework::notes, reaper::Reaper};
 use http::StatusCode;
 use tokio::sync::Barrier;
 
-use super::rig::{MIB, Rig, bytes, open, random, refused};
+use super::harness::{MIB, Rig, bytes, open, random, refused};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_reaper_removes_deleted_data_and_what_a_dead_process_left() {

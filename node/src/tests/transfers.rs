@@ -15,7 +15,7 @@ use http::{Method, StatusCode, header};
 use http_body_util::BodyExt;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-use super::rig::{MIB, Rig, bytes, chunked, fed, member, open, random, refused};
+use super::harness::{MIB, Rig, bytes, chunked, fed, member, open, random, refused};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_uploaded_is_downloaded_whole_and_by_range() {

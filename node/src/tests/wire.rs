@@ -13,7 +13,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::rig::{MIB, Rig, random};
+use super::harness::{MIB, Rig, random};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 

@@ -2,8 +2,8 @@
 //!
 //! Each driver has its own directory, with the same file names in each. All drivers share one conformance suite.
 
+mod blocking_limiter;
 pub mod buffer;
-mod calls;
 mod errors;
 pub mod file;
 pub mod http;

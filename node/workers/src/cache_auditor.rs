@@ -17,7 +17,7 @@ use glimpse_data::services::Services;
 use glimpse_registry::image::Timestamp;
 use tokio::time::Instant;
 
-use crate::{Pace, Progress, Report, StepError, Work, Worker, framework::breaks};
+use crate::{Pace, Progress, Report, StepError, Work, Worker, framework::cpu_throttle};
 
 /// The minimum time between batches. All slots that become due in this time are audited together.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -79,7 +79,7 @@ impl CacheAuditor {
             Some(_) | None => Reach::Memory,
         };
         let most = self.rate as f64 * PAUSE.as_secs_f64();
-        let audited = breaks::compute(move || {
+        let audited = cpu_throttle::compute(move || {
             let (mut done, mut bytes) = (0, 0);
             while done < due.min(PLACES) && (bytes as f64) < most {
                 bytes += u64::from(cache.audit(first + done, reach(first + done)));

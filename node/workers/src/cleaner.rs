@@ -14,7 +14,7 @@ use glimpse_registry::image::ImageId;
 
 use crate::{
     Finding, Progress, Report, StepError, Worker,
-    framework::{notes, timetable::Timetable},
+    framework::{notes, pass_schedule::Timetable},
 };
 
 /// The worker that cleans and prunes the cache.

@@ -32,7 +32,7 @@ pub use self::{
     framework::{
         findings::{Finding, Report},
         notes::Settings,
-        pace::{Pace, Work},
+        rate_limit::{Pace, Work},
         retries::Retries,
         status::{Activity, Control, Status},
         worker::{Progress, StepError, Worker},

@@ -22,7 +22,7 @@ use glimpse_data::{
     download::{locations::Locations, source::ChunkSource},
     manifests::Known,
     services::Services,
-    stores::places::{Class, Reader},
+    stores::read_limiter::{Class, Reader},
 };
 use glimpse_registry::{
     image::{Image, ImageId, Timestamp},
@@ -32,7 +32,7 @@ use tokio::time::Instant;
 
 use crate::{
     Finding, Pace, Progress, Report, StepError, Work, Worker,
-    framework::{notes, timetable::Timetable},
+    framework::{notes, pass_schedule::Timetable},
 };
 
 /// Maximum number of chunks fetched in one step.

@@ -31,12 +31,12 @@
 //! (`is_apart`). The reapers of a node share its lease.
 
 mod cached;
-mod census;
 mod collector;
 pub(crate) mod decide;
 mod deletes;
 mod manifests;
 mod quarantined;
+mod store_scan;
 mod sweep;
 
 use std::{sync::Arc, time::Duration};
@@ -45,12 +45,12 @@ use glimpse_config::ReaperConfig;
 use glimpse_data::{
     services::Services,
     stores::late_deletes,
-    upload::resolve::{Dead, Unresolved, resolve},
+    upload::dead_upload::{Dead, Unresolved, resolve},
 };
 use tokio::{sync::watch, time::Instant};
 
 use self::decide::{Fate, Removal, Upload};
-use crate::{Pace, Progress, Report, StepError, Worker, copies::holdings::Holdings};
+use crate::{Pace, Progress, Report, StepError, Worker, copies::storage_context::Holdings};
 
 pub use self::sweep::examine;
 pub(crate) use self::{collector::Collector, sweep::Part};

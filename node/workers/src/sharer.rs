@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     Progress, Report, StepError, Worker,
-    framework::{duty::Duty, retries::backoff},
+    framework::{retries::backoff, singleton_lease::Duty},
 };
 
 /// Maximum number of concurrent requests to the stores.

@@ -8,9 +8,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     Control, Worker, cache_auditor, cleaner,
-    copies::{holdings, roster},
+    copies::{roster, storage_context},
     framework::{
-        breaks::Breaks,
+        cpu_throttle::Breaks,
         notes,
         runner::{self, Conditions},
     },
@@ -69,7 +69,7 @@ impl WorkersHandle {
 
 /// Runs a worker forever in the simulation, without client load or operator commands.
 #[cfg(test)]
-pub(crate) async fn simulate<W: Worker>(worker: W, holdings: Arc<holdings::Holdings>) {
+pub(crate) async fn simulate<W: Worker>(worker: W, holdings: Arc<storage_context::Holdings>) {
     let (control, shutdown) = (Control::of(&worker), CancellationToken::new());
     let conditions = || Conditions {
         now: holdings.registry.clock(),
@@ -110,7 +110,7 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
     if let Some(auditor) = cache_auditor::CacheAuditor::from_services(Arc::clone(services)) {
         handle.spawn(auditor, services, shutdown);
     }
-    let holdings = holdings::Holdings::of(services);
+    let holdings = storage_context::Holdings::of(services);
     let auditor = store_auditor::StoreAuditor::new(Arc::clone(&holdings));
     handle.spawn(auditor, services, shutdown);
     let scanner = store_auditor::StoreScanner::new(Arc::clone(&holdings));

@@ -19,11 +19,11 @@ use crate::{
     connection::Connection,
     error::{Error, Result},
     glance::{Changed, cache},
+    id_range::Share,
     ledger,
     migrate::{again, connect, identify, verify},
     schema::{CACHE_TABLES, GLANCE, IMAGE, METADEFS, OURS, TASK},
     session::Session,
-    share::Share,
 };
 
 /// The problems that a consistency check has found.

@@ -20,21 +20,21 @@ use glimpse_replication::Fault;
 
 use crate::{
     Config,
-    aside::Aside,
+    background::Aside,
     check::orphans,
     connection::Connection,
     error::Result,
     glance::{
         Changed, Loaded, Subjects,
         cache::{self, CACHED, Notes},
-        remains::lacking,
+        soft_deleted::lacking,
     },
+    id_range::Share,
+    id_scan::{Walk, Way, without_rows},
     ledger,
     migrate::{check_head, check_key, connect, names, verify_glance},
-    remains::{self, Keeper, Sweep},
     schema::{IMAGE, METADEFS, TASK},
-    share::Share,
-    walk::{Walk, Way, without_rows},
+    soft_deleted::{self, Keeper, Sweep},
 };
 
 /// Maximum number of findings of one kind that are reported.
@@ -271,12 +271,12 @@ pub async fn compare(
     }
     // Soft-deleted rows are compared in one direction only: a database also keeps rows for things that a registry has
     // deleted without a trace.
-    let mut page = remains::page(view, None, config.page)?;
+    let mut page = soft_deleted::page(view, None, config.page)?;
     while let Some((last, _)) = page.last() {
         let room = MOST.saturating_sub(findings.len());
         let lacks = lacking(&mut db, config.cipher.as_ref(), &page).await?;
         findings.extend(lacks.iter().take(room).map(|it| it.finding(names[1])));
-        page = remains::page(view, Some(last), config.page)?;
+        page = soft_deleted::page(view, Some(last), config.page)?;
     }
     db.close().await;
     Ok(findings)

@@ -20,19 +20,19 @@ use glimpse_replication::Clock;
 
 use crate::{
     Config, Finding,
+    backend::{anew, begin},
     compare::{MOST, Survey, cache_notes},
     connection::Sees,
     error::{Error, Result},
     fence,
     glance::{Changed, cache},
-    home::{anew, begin},
+    id_range::Share,
     import::IMPORTED_BY,
     ledger,
     migrate::{again, connect, key_print, migrate, names, verify_glance},
     put::{Put, note},
-    remains,
     session::Session,
-    share::Share,
+    soft_deleted,
     target::Place,
     value::cells,
     writes::insist,
@@ -238,14 +238,14 @@ impl Export {
 
     async fn copy_remains(&mut self, source: &View) -> Result<()> {
         let (session, guard, mut seen) = (&mut self.session, holding(&self.why), 0);
-        let mut page = remains::page(source, None, session.page)?;
+        let mut page = soft_deleted::page(source, None, session.page)?;
         while let Some((last, _)) = page.last() {
             let left = session.put_remains(&page, &guard).await?;
             (self.left_out).extend(left.iter().map(|it| it.finding("the database")));
             self.left_out.truncate(MOST);
             seen += page.len() as u64;
             (session.config.progress)("images and tasks given their deleted rows", seen);
-            page = remains::page(source, Some(last), session.page)?;
+            page = soft_deleted::page(source, Some(last), session.page)?;
         }
         Ok(())
     }

@@ -18,17 +18,17 @@ use tokio::time::Instant;
 
 use crate::{
     Config, Finding,
+    backend::begin,
     check::Checked,
     compare::{cache_changes, flaws},
     error::{Error, Result},
     export::FILLING,
     glance::cache,
-    home::begin,
     ledger,
     migrate::{connect, identify, require_trigger_privilege},
     put::note,
-    remains::{COUNTED_AS, Keeper, Sweep},
     session::{Batch, Session},
+    soft_deleted::{COUNTED_AS, Keeper, Sweep},
     target::Dialect,
     writes::insist,
 };

@@ -16,7 +16,8 @@
 //!
 //! [`Mirror`]: glimpse_registry::mirror::Mirror
 
-mod aside;
+mod backend;
+mod background;
 mod check;
 mod cipher;
 mod compare;
@@ -25,36 +26,35 @@ mod error;
 mod export;
 mod fence;
 mod glance;
-mod home;
+mod id_range;
+mod id_scan;
 mod import;
 mod ledger;
 mod migrate;
 mod put;
 mod reads;
-mod remains;
 mod schema;
 mod session;
-mod share;
+mod soft_deleted;
 mod target;
 mod times;
 mod value;
-mod walk;
 mod writes;
 
 use std::{sync::Arc, time::Duration};
 
 pub use crate::{
+    backend::{MIRROR, open},
     check::{check, stats},
     cipher::Cipher,
     compare::{Finding, compare, differences, read},
     error::Error,
     export::{Export, Readiness},
-    home::{MIRROR, open},
     import::{Import, reopen},
     migrate::{
         Migrated, closed, identify, migrate, remove, require_glance, require_trigger_privilege,
     },
-    remains::counts,
+    soft_deleted::counts,
     target::{Dialect, Target},
 };
 

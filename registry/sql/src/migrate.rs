@@ -9,11 +9,11 @@ use crate::{
     connection::Connection,
     error::{Error, Result},
     fence,
+    id_scan::{Walk, Way},
     ledger::{self, Head},
     schema::{CACHE_TABLES, EARLIER_REVISIONS, GLANCE, GLANCE_REVISION, METADEFS, OURS, REVISION},
     target::{Dialect, Place},
     value::cells,
-    walk::{Walk, Way},
 };
 
 const MIGRATE: &str = "run `glimpse registry migrate`";

@@ -13,12 +13,12 @@ use crate::{
     fence,
     glance::{
         Changed, Subjects,
-        remains::{Lack, Remains},
+        soft_deleted::{Lack, Remains},
     },
     ledger,
     migrate::again,
-    remains,
     session::Session,
+    soft_deleted,
     target::Dialect,
     writes::insist,
 };
@@ -103,7 +103,7 @@ impl Session {
             let view = it.mirror.view();
             guard(&view)?;
             let last_touch = it.pass_fence().await?;
-            let left = remains::restore(&mut it.db, it.config.cipher.as_ref(), kept).await?;
+            let left = soft_deleted::restore(&mut it.db, it.config.cipher.as_ref(), kept).await?;
             it.leave_fence(last_touch, &view).await?;
             it.db.commit().await.map(|()| left)
         };

@@ -13,7 +13,9 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{Config, connection::Connection, error::Result, home::Shared, ledger, writes::Errand};
+use crate::{
+    Config, backend::Shared, connection::Connection, error::Result, ledger, writes::Errand,
+};
 
 /// A read that is waiting for confirmation that the mirror is up to date.
 pub(crate) struct Read {

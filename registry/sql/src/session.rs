@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use crate::{
     Config,
-    aside::Aside,
+    background::Aside,
     connection::{Connection, Sees},
     error::{Error, Result},
     glance::{Changed, Loaded, Subjects},

@@ -11,8 +11,8 @@ use tokio::{
 };
 
 use crate::{
+    backend::Shared,
     error::{Error, Result},
-    home::Shared,
     reads::Read,
     session::{Batch, Session},
 };

@@ -6,7 +6,7 @@ use super::{Audit, Flaw, Remedy};
 use crate::{
     encoding::fault,
     image::ImageId,
-    mend, recount,
+    recount, repair,
     tables::{self, Definition},
     upkeep::UpkeepCommand,
 };
@@ -58,7 +58,7 @@ impl Audit {
 
     /// Returns true, and reports an inconsistency, if the index entry points to something that no longer exists.
     fn is_dead(&mut self, index: Definition, key: &[u8], value: &[u8]) -> Result<bool, Fault> {
-        let is_dead = mend::is_dead(&self.state, index, key, value)?;
+        let is_dead = repair::is_dead(&self.state, index, key, value)?;
         if is_dead {
             let (subject, wrong) = (format!("table {}", index.name()), "an entry leads nowhere");
             self.misleads(&subject, wrong, mending(index, key))?;

@@ -7,7 +7,7 @@ use crate::{
     cluster::Cluster,
     encoding::{decode, fault},
     image::{Image, ImageId, Location, Member, PendingDelete},
-    mend, recount,
+    recount, repair,
     status::Status,
     tables::{self, UploadState},
     task::{Task, TaskId},
@@ -53,7 +53,7 @@ impl Audit {
     pub(super) fn image(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let image: Image = decode(tables::RECORDS.reading(), value)?;
         let (id, subject) = (image.id, format!("image {}", image.id));
-        if mend::lacking_id(&self.state, key, &image)?.is_some() {
+        if repair::lacking_id(&self.state, key, &image)?.is_some() {
             self.lacks_entry(&subject, tables::RECORDS, key)?;
         } else if self.row_of(id)? != Some(image.row) || key != tables::row_key(image.row) {
             self.damaged(&subject, "its id does not lead to its record");
@@ -103,7 +103,7 @@ impl Audit {
 
     pub(super) fn member(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let member: Member = decode(tables::MEMBERS.reading(), value)?;
-        let remedy = if mend::is_dead(&self.state, tables::MEMBERS, key, value)? {
+        let remedy = if repair::is_dead(&self.state, tables::MEMBERS, key, value)? {
             // This repair is also safe in a cluster, because the state machine never reads the members of a deleted
             // image.
             mending(tables::MEMBERS, key)
@@ -126,7 +126,7 @@ impl Audit {
     pub(super) fn task(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let task: Task = decode(tables::TASKS.reading(), value)?;
         let subject = format!("task {}", task.id);
-        if !mend::lacking(&self.state, tables::TASKS, key, value)?.is_empty() {
+        if !repair::lacking(&self.state, tables::TASKS, key, value)?.is_empty() {
             self.lacks_entry(&subject, tables::TASKS, key)?;
         }
         if task.is_foreign() {
@@ -145,7 +145,7 @@ impl Audit {
     pub(super) fn pending_delete(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let pending: PendingDelete = decode(tables::PENDING_DELETES.reading(), value)?;
         let (id, table) = (pending.image_id, tables::PENDING_DELETES);
-        if !mend::lacking(&self.state, table, key, value)?.is_empty() {
+        if !repair::lacking(&self.state, table, key, value)?.is_empty() {
             self.lacks_entry(&format!("pending delete of image {id}"), table, key)?;
         }
         self.was_known(id, "a pending delete")

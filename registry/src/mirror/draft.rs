@@ -8,10 +8,10 @@ use super::{Halfway, Mark};
 use crate::{
     View,
     command::Envelope,
+    dedup::Memory,
     encoding::{encode, fault},
     image::Timestamp,
     machine::{Change, decide},
-    memory::Memory,
     outcome::Outcome,
     postings::seconds,
     record::{ImageRecord, Key, Record},

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::{
     cluster::{leader, start},
-    moves::{eager, swept},
+    moved_directories::{eager, swept},
 };
 
 async fn snapshot(node: &Node, words: &[&str]) -> String {

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use crate::{
     cluster::{self, patient, start_each},
-    healing::{placing, rot},
-    moves::{eager, swept},
+    moved_directories::{eager, swept},
+    repair::{placing, rot},
 };
 
 /// Returns the configuration for a node that uses the embedded registry, even in test stages that use a database.

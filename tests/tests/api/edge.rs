@@ -1,15 +1,15 @@
 //! Tests for an edge in front of a Glimpse node or a misbehaving upstream. The `edge` stage covers real third-party
 //! servers.
 
-mod boots;
-mod cut_off;
+mod authorization;
+mod boot_sets;
 mod data;
-mod liar;
 mod link;
+mod mock_upstream;
+mod offline;
 mod proxy;
-mod rights;
 mod site;
-mod strangers;
+mod third_party_upstreams;
 
 use bytes::Bytes;
 use glimpse_tests::{Client, Fault, Line, Node, Persona, Setup, eventually, random_bytes};

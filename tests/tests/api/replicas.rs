@@ -8,8 +8,8 @@ use serde_json::json;
 
 use crate::{
     cluster::{self, patient, start_each},
-    healing::{brisk, holds, placing, rot},
     membership::{join, member, named},
+    repair::{brisk, holds, placing, rot},
 };
 
 const MIB: usize = 1 << 20;

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use glimpse_tests::{Database, MariaDb, Setup, SmallDisk, TestAuthority, eventually};
 use serde_json::json;
 
-use crate::{assert_sound, cutter::Cutter, id, new_image, readiness, started};
+use crate::{assert_sound, id, new_image, readiness, sql_fault_proxy::Cutter, started};
 
 /// Returns the configuration for a node with a short database timeout.
 fn impatient(database: &Database) -> Setup {

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use glimpse_tests::{Database, Node, Setup, eventually};
 use serde_json::json;
 
-use crate::{assert_sound, cutter::Cutter};
+use crate::{assert_sound, sql_fault_proxy::Cutter};
 
 fn at(database: &Database, port: u16) -> Setup {
     let setup = Setup::new().on(database).set("registry.timeout", "60s");

@@ -3,17 +3,17 @@
 //! The `database` stage installs Glance and starts a MariaDB server. It also starts a three-node Galera cluster for the
 //! tests in `nodes` and `galera`.
 
-mod beside;
-mod cutter;
+mod alongside_glance;
 mod faults;
 mod galera;
 mod kills;
-mod moves;
+mod migration;
+mod migration_under_load;
 mod nodes;
-mod remains;
 mod rows;
 mod schema;
-mod under_fire;
+mod soft_deleted;
+mod sql_fault_proxy;
 
 use glimpse_tests::{Database, Node, Setup, eventually};
 

@@ -3,7 +3,7 @@
 use glimpse_tests::{Database, MariaDb, Node, Setup};
 use serde_json::json;
 
-use crate::{assert_sound, id, moves::registry, new_image, on_both, started};
+use crate::{assert_sound, id, migration::registry, new_image, on_both, started};
 
 on_both!(
     the_doctor_finds_a_trigger_that_is_gone,

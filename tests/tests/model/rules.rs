@@ -3,8 +3,8 @@
 //! When a request breaks several rules at once, it is not always specified which error wins, so an expectation is a set
 //! of statuses. [`Rules::apply`] prepares a change, and [`Rules::learn`] commits it once the node reports success.
 
-mod answers;
-mod end;
+mod responses;
+mod final_check;
 mod listing;
 
 use std::collections::{BTreeMap, BTreeSet};

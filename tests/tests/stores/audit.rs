@@ -5,8 +5,8 @@ use glimpse_tests::{Fault, free_port, random_bytes};
 use serde_json::{Value, json};
 
 use crate::{
-    place::Place,
-    rig::{MIB, is_up, large, setup, to},
+    backend::Place,
+    helpers::{MIB, is_up, large, setup, to},
 };
 
 #[tokio::test]

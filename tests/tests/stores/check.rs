@@ -4,8 +4,8 @@ use glimpse_tests::Output;
 use tempfile::NamedTempFile;
 
 use crate::{
-    place::{Place, Server, run, tool, variable},
-    rig::{is_up, setup},
+    backend::{Place, Server, run, tool, variable},
+    helpers::{is_up, setup},
 };
 
 async fn check(place: &Place) -> Output {

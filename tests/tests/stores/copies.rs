@@ -4,8 +4,8 @@ use glimpse_tests::{Client, Fault};
 use serde_json::json;
 
 use crate::{
-    place::Place,
-    rig::{chill, everywhere, import, large, serves, setup, small, was_read_once},
+    backend::Place,
+    helpers::{chill, everywhere, import, large, serves, setup, small, was_read_once},
 };
 
 async fn stores_of(client: &Client, id: &str) -> Vec<String> {

@@ -5,8 +5,8 @@ use glimpse_tests::eventually;
 use serde_json::json;
 
 use crate::{
-    place::Place,
-    rig::{add, chill, is_up, large, post, serves, setup, small, to},
+    backend::Place,
+    helpers::{add, chill, is_up, large, post, serves, setup, small, to},
 };
 
 #[tokio::test]
@@ -149,7 +149,7 @@ async fn an_object_that_an_older_registry_does_not_know_is_quarantined_and_can_b
     node.stop().await;
     let [registry, older] = [node.data().join("registry"), node.folder().join("older")]
         .map(|path| path.display().to_string());
-    crate::place::run("cp", &["-a", &registry, &older]).await;
+    crate::backend::run("cp", &["-a", &registry, &older]).await;
     node.restart().await;
     for (place, id) in places.iter().zip(&ids) {
         to(&node.client(), place.kind)

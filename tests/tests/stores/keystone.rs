@@ -6,8 +6,8 @@ use serde_json::json;
 use tokio::sync::OnceCell;
 
 use crate::{
-    place::Place,
-    rig::{MIB, begin, chill, finish, is_up, large, serves, setup, small, to},
+    backend::Place,
+    helpers::{MIB, begin, chill, finish, is_up, large, serves, setup, small, to},
 };
 
 /// Returns the Swift shared by tests that do not disrupt it, because starting one takes seconds. It stops when this

@@ -6,8 +6,8 @@ use glimpse_tests::{Fault, Node, eventually};
 use serde_json::json;
 
 use crate::{
-    place::Place,
-    rig::{A_PART, begin, chill, finish, large, serves, setup, small, to},
+    backend::Place,
+    helpers::{A_PART, begin, chill, finish, large, serves, setup, small, to},
 };
 
 /// Starts a node that scans its stores constantly and removes orphans immediately.

@@ -6,8 +6,8 @@ use glimpse_tests::{Persona, free_port, random_bytes, sha512_hex};
 use serde_json::{Value, json};
 
 use crate::{
-    place::{Place, tool},
-    rig::{MIB, add, chill, everywhere, location, post, read_from, serves, setup, small, to},
+    backend::{Place, tool},
+    helpers::{MIB, add, chill, everywhere, location, post, read_from, serves, setup, small, to},
 };
 
 #[tokio::test]

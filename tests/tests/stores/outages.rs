@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use crate::{
-    place::{Place, tool, variable},
-    rig::{MIB, chill, everywhere, is_up, large, read_from, serves, setup, small, to},
+    backend::{Place, tool, variable},
+    helpers::{MIB, chill, everywhere, is_up, large, read_from, serves, setup, small, to},
 };
 
 /// Injects a fault into the connection to the first store during a download, which must continue from the second.

@@ -5,8 +5,8 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 
 use crate::{
-    place::{Place, tool},
-    rig::{add, chill, everywhere, import, is_up, post, setup, small, to},
+    backend::{Place, tool},
+    helpers::{add, chill, everywhere, import, is_up, post, setup, small, to},
 };
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{
     keystone::shared,
-    rig::{MIB, add, chill, everywhere, is_up, location, serves, small, to},
+    helpers::{MIB, add, chill, everywhere, is_up, location, serves, small, to},
 };
 
 /// A user who has logged in to a project.

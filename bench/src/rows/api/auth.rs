@@ -8,11 +8,11 @@ use anyhow::Result;
 use crate::{
     Options,
     api::Api,
+    glance::Reference,
     glimpse::Glimpse,
     keystone::Keystone,
     load::{self, Ask},
     process,
-    reference::Reference,
     row::{Bar, Row},
 };
 

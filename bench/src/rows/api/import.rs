@@ -8,10 +8,10 @@ use anyhow::Result;
 use crate::{
     Options,
     api::Api,
+    glance::Reference,
     glimpse::Glimpse,
     keystone::Keystone,
     process,
-    reference::Reference,
     row::{Bar, Row},
     web::Server,
 };

@@ -4,10 +4,10 @@
 //! servers and with other caches in front of the same origin. Servers and clients share one CPU, and the origin uses
 //! the other. Further benchmarks cover the cost of keeping chunks, caching across several nodes, and eviction.
 
+mod cluster;
 mod cold;
 mod eviction;
-mod held;
-mod together;
+mod overhead;
 mod warm;
 
 use std::path::Path;
@@ -36,8 +36,8 @@ pub(crate) fn cache(options: &Options) -> Result<Vec<Row>> {
     process::pin(std::process::id(), None)?;
     let origin = stage.origin;
     drop(stage.node);
-    told("held", held::run(options, &origin, &mut rows));
-    told("cluster", together::run(options, &origin, &mut rows));
+    told("held", overhead::run(options, &origin, &mut rows));
+    told("cluster", cluster::run(options, &origin, &mut rows));
     rows.extend(failed.into_iter().map(Row::broken));
     Ok(rows)
 }

@@ -6,13 +6,13 @@
 
 mod boot;
 mod client;
-mod cut;
+mod invalidation;
 mod nbd;
 mod network;
 mod nodes;
+mod offline;
 mod overload;
 mod site;
-mod told;
 mod trace;
 mod upload;
 mod warm;
@@ -53,8 +53,8 @@ pub(crate) fn edge(options: &Options) -> Result<Vec<Row>> {
         (&["upload"], upload::run),
         (&["nbd"], nbd::run),
         (&["overload"], overload::run),
-        (&["cut"], cut::run),
-        (&["told"], told::run),
+        (&["cut"], offline::run),
+        (&["told"], invalidation::run),
     ];
     for row in &options.row {
         let is_known = all.iter().any(|(ids, _)| ids.contains(&row.as_str()));

@@ -4,18 +4,18 @@
 //! Nothing is pinned to a CPU. "Cold" refers only to the node's cache; the storage servers' caches are equally warm for
 //! every side.
 
-mod down;
+mod download;
+mod fixture;
 mod ranges;
 mod rounds;
 mod servers;
-mod stage;
 mod store;
-mod up;
+mod upload;
 
 use anyhow::{Result, ensure};
 
 use self::{
-    stage::Stage,
+    fixture::Stage,
     store::Store::{self, Http, Rbd, S3, Swift, Thin},
 };
 use crate::{Options, row::Row};
@@ -25,26 +25,26 @@ type Measure = fn(&Stage, &'static str, Store) -> Result<Vec<Row>>;
 /// For each benchmark: its ID, its function, the stores that it needs (starting with the one under test), and whether
 /// it needs Glance.
 const ROWS: [(&str, Measure, &[Store], bool); 21] = [
-    ("up-swift", up::whole, &[Swift], true),
-    ("down-swift", down::rate, &[Swift], true),
-    ("cpu-swift", down::cpu, &[Swift], true),
+    ("up-swift", upload::whole, &[Swift], true),
+    ("down-swift", download::rate, &[Swift], true),
+    ("cpu-swift", download::cpu, &[Swift], true),
     ("range-swift", ranges::rate, &[Swift], false),
     ("first-byte-swift", ranges::first_byte, &[Swift], false),
-    ("up-rbd", up::whole, &[Rbd], true),
-    ("down-rbd", down::rate, &[Rbd], true),
-    ("cpu-rbd", down::cpu, &[Rbd], true),
+    ("up-rbd", upload::whole, &[Rbd], true),
+    ("down-rbd", download::rate, &[Rbd], true),
+    ("cpu-rbd", download::cpu, &[Rbd], true),
     ("range-rbd", ranges::rate, &[Rbd], false),
     ("first-byte-rbd", ranges::first_byte, &[Rbd], false),
-    ("up-s3", up::whole, &[S3], true),
-    ("down-s3", down::rate, &[S3], true),
-    ("cpu-s3", down::cpu, &[S3], true),
+    ("up-s3", upload::whole, &[S3], true),
+    ("down-s3", download::rate, &[S3], true),
+    ("cpu-s3", download::cpu, &[S3], true),
     ("range-s3", ranges::rate, &[S3], false),
     ("first-byte-s3", ranges::first_byte, &[S3], false),
-    ("down-http", down::rate, &[Http], true),
-    ("cpu-http", down::cpu, &[Http], true),
+    ("down-http", download::rate, &[Http], true),
+    ("cpu-http", download::cpu, &[Http], true),
     ("range-http", ranges::rate, &[Http], false),
     ("first-byte-http", ranges::first_byte, &[Http], false),
-    ("thin-rbd", up::thin, &[Thin], true),
+    ("thin-rbd", upload::thin, &[Thin], true),
     ("isolate", ranges::isolate, &[S3, Http], false),
 ];
 

@@ -5,14 +5,14 @@ use anyhow::{Context, Result, ensure};
 use reqwest::Url;
 
 use super::{
+    fixture::{Stage, until},
     rounds::{Cost, OURS, Rounds},
-    stage::{Stage, until},
     store::Store,
 };
 use crate::{
     api::Api,
     load::{
-        once::{self, RANGE, Times},
+        cold_reads::{self, RANGE, Times},
         percentile,
     },
     row::{Bar, Row},
@@ -71,10 +71,10 @@ pub(super) fn isolate(stage: &Stage, id: &'static str, store: Store) -> Result<V
         std::thread::scope(|scope| {
             origin.paused(|| {
                 // It does not matter whether these requests eventually succeed or time out.
-                scope.spawn(|| once::ranges(api, &other.path, &starts[..MANY], MANY, None));
+                scope.spawn(|| cold_reads::ranges(api, &other.path, &starts[..MANY], MANY, None));
                 let hangs = || Ok(stage.reading(Store::Http)? > 0.0);
                 until("the origin is asked", hangs)?;
-                let times = once::ranges(api, &healthy.path, &starts, MANY, Some(rate))?;
+                let times = cold_reads::ranges(api, &healthy.path, &starts, MANY, Some(rate))?;
                 ensure!(hangs()?, "nobody waited for the origin to the end");
                 Ok(times)
             })
@@ -117,7 +117,7 @@ fn ours(
 ) -> Result<(Times, Cost)> {
     let api = stage.node.api;
     let path = stage.image(api, store)?.path;
-    let read = || once::ranges(api, &path, starts, clients, rate);
+    let read = || cold_reads::ranges(api, &path, starts, clients, rate);
     stage.cold(starts.len() as u64 * RANGE, read)
 }
 
@@ -139,6 +139,6 @@ fn own(stage: &Stage, store: Store, starts: &[u64], clients: usize) -> Result<(V
     let api = Api::at(parsed.port().context("no port")?).with(headers);
     let path = url.trim_start_matches(&parsed.origin().ascii_serialization());
     Cost::of(std::process::id(), || {
-        Ok(once::ranges(api, path, starts, clients, None)?.last)
+        Ok(cold_reads::ranges(api, path, starts, clients, None)?.last)
     })
 }

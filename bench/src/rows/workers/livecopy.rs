@@ -18,9 +18,9 @@ use anyhow::{Result, ensure};
 use crate::{
     Options,
     api::Api,
+    glance::Reference,
     glimpse::Glimpse,
     process,
-    reference::Reference,
     row::{Bar, Row},
     rows::fresh,
 };

@@ -14,8 +14,8 @@ use anyhow::{Result, anyhow, ensure};
 use super::{STORE_AUDITOR, Worker, pausable, until, uploaded};
 use crate::{
     Options,
-    awake::Awake,
     glimpse::Glimpse,
+    idle_poll::Awake,
     load::{self, Ask},
     row::{Bar, Row, median},
     rows::{IMAGES, fresh, object},

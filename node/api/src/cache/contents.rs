@@ -11,7 +11,7 @@ use glimpse_registry::image::ImageId;
 use http::{Method, request::Parts};
 use serde::{Deserialize, Serialize};
 
-use super::everywhere::Others;
+use super::fan_out::Others;
 use crate::{common::concurrency, state::ApiState};
 
 /// The response body of `GET /v2/cache?detail=true`.

@@ -14,7 +14,7 @@ use glimpse_registry::image::ImageId;
 use http::{Method, request::Parts};
 use serde::{Deserialize, Serialize};
 
-use super::{check, contents::seconds, everywhere::Others};
+use super::{check, contents::seconds, fan_out::Others};
 use crate::{authorize, common::concurrency, resource::Resource, state::ApiState};
 
 /// Maximum number of chunk runs reported for one image.

@@ -12,7 +12,7 @@ use super::{
     check_active, clear_pool,
     contents::{self, Contents},
     enqueue,
-    everywhere::Others,
+    fan_out::Others,
     forget, save,
 };
 use crate::{authorize, common::responses, state::ApiState};

@@ -6,8 +6,8 @@
 //! lists. Those are returned only on request, because the `glance` command treats every unknown list as queued images.
 
 mod contents;
-mod everywhere;
 mod explain;
+mod fan_out;
 mod legacy;
 
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use glimpse_registry::{
 use http::{HeaderMap, Method, StatusCode, request::Parts};
 use serde_json::json;
 
-use self::everywhere::Others;
+use self::fan_out::Others;
 use crate::{
     authorize,
     common::{concurrency, responses},

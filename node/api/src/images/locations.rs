@@ -3,7 +3,7 @@
 use axum::{body::Body, response::Response};
 use glimpse_auth::Context;
 use glimpse_data::{
-    manifests::learn,
+    manifests::external,
     stores::{objects, references},
 };
 use glimpse_http::{error::ApiError, outbound::without_credentials};
@@ -26,8 +26,8 @@ use crate::{
         self,
         image_view::{self, separated},
         import,
-        namer::Namer,
-        placement::BadLocation,
+        location_access::Namer,
+        location_patch::BadLocation,
     },
     state::ApiState,
 };
@@ -85,7 +85,7 @@ pub(crate) async fn add(
         return Err(BadLocation::InUse.into());
     }
     attribute::check_locations(0, 1, &app.config.limits)?;
-    learn::filter(app, store, &url)
+    external::filter(app, store, &url)
         .await
         .map_err(|refused| ApiError {
             cause: refused.to_string(),

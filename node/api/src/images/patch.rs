@@ -10,7 +10,7 @@ use glimpse_registry::{image::Attributes, status::Status};
 use http::{HeaderName, HeaderValue, StatusCode};
 use serde_json::Value;
 
-use crate::images::placement::{BadLocation, LocationChange};
+use crate::images::location_patch::{BadLocation, LocationChange};
 
 /// The media types of a PATCH body, as `Accept-Patch` lists them.
 pub(crate) const ACCEPT_PATCH: &str = "application/openstack-images-v2.0-json-patch, \

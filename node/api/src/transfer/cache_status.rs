@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use glimpse_cache::{CHUNK_SIZE, ChunkRef};
-use glimpse_data::{download::locations::Locations, manifests::reading::Names};
+use glimpse_data::{download::locations::Locations, manifests::pass_progress::Names};
 use http::HeaderValue;
 
 use crate::state::ApiState;

@@ -13,7 +13,7 @@ use glimpse_auth::{
 };
 use glimpse_data::{
     download::open::DownloadOptions,
-    stores::{healing, named::NamedStore, projects::entrust},
+    stores::{location_repair, named::NamedStore, projects::entrust},
     upload::{self, Job, pipeline::Broken},
 };
 use glimpse_http::{
@@ -287,7 +287,7 @@ async fn authorize_download(
         Some(issuer) => issuer?.header(image.id)?,
         None => None,
     };
-    let image = healing::heal(app, image).await;
+    let image = location_repair::heal(app, image).await;
     check_not_withheld(context, &image)?;
     if let Some(unknown) = prefer.iter().find(|name| app.stores.get(name).is_none()) {
         return Err(ApiError::new(

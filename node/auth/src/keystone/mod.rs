@@ -16,7 +16,7 @@ use std::{
 };
 
 use glimpse_config::KeystoneConfig;
-use glimpse_host::flights::NoAnswer;
+use glimpse_host::single_flight::NoAnswer;
 use http::{HeaderName, HeaderValue, StatusCode};
 use own_token::OwnToken;
 use reqwest::Method;

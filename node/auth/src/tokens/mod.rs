@@ -14,7 +14,7 @@ use std::{
 
 use cache::{Cache, Key};
 use glimpse_config::KeystoneConfig;
-use glimpse_host::{flights::Flights, metrics::Metrics};
+use glimpse_host::{metrics::Metrics, single_flight::Flights};
 use http::{HeaderMap, HeaderValue};
 
 use crate::{

@@ -1,6 +1,6 @@
 //! The commands that talk to a running edge.
 
 pub mod boot_sets;
-pub(crate) mod choice;
 pub mod prefetch;
+pub(crate) mod selection;
 pub mod status;

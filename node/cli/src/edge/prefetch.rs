@@ -21,7 +21,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use super::{
-    choice::Choice,
+    selection::Choice,
     status::{count, text},
 };
 use crate::{

@@ -1,10 +1,10 @@
 //! Converts Glance's Keystone service accounts, `[keystone_authtoken]` and `[oslo_limit]`.
 
 use super::{
+    converters,
     draft::{Draft, Said, option},
     ini::{DEFAULT, folded},
     options::Options,
-    write,
 };
 
 /// The option group of the account that validates tokens.
@@ -74,7 +74,7 @@ pub(super) fn add_limits(options: &Options, draft: &mut Draft) {
             "endpoint_id" | "cafile" | "certfile" | "keyfile" => {
                 draft.set(&format!("limits.keystone.{name}"), value, &source);
             }
-            "insecure" => match write::boolean(&value) {
+            "insecure" => match converters::boolean(&value) {
                 Ok(value) => draft.set("limits.keystone.insecure", value, &source),
                 Err(why) => draft.say(Said::Lost, source, why),
             },

@@ -2,13 +2,14 @@
 //! and why. `table.rs` defines how each option is handled.
 
 mod account;
+mod combined;
 mod configparser;
+mod converters;
 mod database;
 mod draft;
 mod environment;
 mod files;
 mod ini;
-mod joint;
 mod options;
 mod paste;
 mod store_table;
@@ -19,7 +20,6 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod types;
-mod write;
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -84,7 +84,7 @@ fn convert(options: &mut Options, files: &Files, arguments: &Arguments, draft: &
         Vec::new()
     });
     add_single_options(options, &stores, draft);
-    joint::add(options, files, pipeline, draft);
+    combined::add(options, files, pipeline, draft);
     account::add_limits(options, draft);
     database::add(options, arguments, draft);
     stores::add(options, &stores, files, draft);

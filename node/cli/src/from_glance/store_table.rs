@@ -2,11 +2,11 @@
 //! common to all types, and the target key belongs to `[[stores]]`.
 
 use super::{
+    converters::{boolean, integer, interface, list, mebibytes, mode, seconds_or_never, text},
     table::{
         Fate::{self, Dropped, Joint, Key, Lost},
         Row, row,
     },
-    write::{boolean, integer, interface, list, mebibytes, mode, seconds_or_never, text},
 };
 
 const LISTED: Fate = Lost("stores of this type are not known");

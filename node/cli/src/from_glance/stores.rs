@@ -6,6 +6,7 @@ use std::path::Path;
 use toml::Value;
 
 use super::{
+    converters::with_scheme,
     draft::{Draft, Said, option},
     files::Files,
     ini::{self, DEFAULT},
@@ -13,7 +14,6 @@ use super::{
     store_table, swift,
     table::{self, Row},
     types,
-    write::with_scheme,
 };
 
 /// Glance's default directory for a `file` store.

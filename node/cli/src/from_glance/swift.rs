@@ -5,11 +5,11 @@ use std::{collections::BTreeSet, path::PathBuf};
 
 use super::{
     configparser::Sections,
+    converters::with_scheme,
     draft::{Draft, Said, option},
     files::Files,
     options::Options,
     types,
-    write::with_scheme,
 };
 
 const FILE: &str = "swift_store_config_file";

@@ -3,12 +3,12 @@
 use toml::Value;
 
 use super::{
-    draft::{Draft, Said},
-    store_table, types,
-    write::{
+    converters::{
         Write, assignments, boolean, bracketed, bytes, hours, integer, list, opposite, ports,
         quota, seconds, storage_quota, text,
     },
+    draft::{Draft, Said},
+    store_table, types,
 };
 
 /// How a Glance option is converted.

@@ -6,11 +6,11 @@ mod download;
 pub mod find;
 mod import;
 pub(crate) mod list;
-mod marker;
 mod record;
 mod resume;
 mod source;
 mod upload;
+mod upload_state;
 
 use std::process::ExitCode;
 

@@ -18,10 +18,10 @@ use serde_json::Value;
 use super::{
     data::{Patience, verify},
     find::{find, id},
-    marker::Marker,
     record::Record,
     resume::Resumable,
     source::{Source, is_stdin},
+    upload_state::Marker,
 };
 use crate::{output::Failure, progress};
 

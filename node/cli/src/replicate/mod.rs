@@ -18,7 +18,7 @@ use glimpse_client::{
         dump::Proof,
         endpoint::Endpoint,
         plan::Choices,
-        tries::{Manner, Tries},
+        retry::{Manner, Tries},
     },
     transfer::Broken,
 };

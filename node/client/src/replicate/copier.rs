@@ -13,8 +13,8 @@ use super::{
     plan::{Choices, Obstacle, Step, decide, may_go_on},
     record::Record,
     report::{Line, Outcome},
+    retry::{Manner, Tries},
     send::Transfer,
-    tries::{Manner, Tries},
 };
 use crate::transfer::Broken;
 

@@ -24,7 +24,7 @@ use super::{
     plan::Obstacle,
     record::Record,
     report::{Line, Outcome},
-    tries::{Manner, Tries},
+    retry::{Manner, Tries},
 };
 use crate::transfer::{Broken, Hashes, piece};
 

@@ -9,13 +9,13 @@ pub mod copier;
 pub mod dump;
 pub mod endpoint;
 pub mod meter;
-mod parts;
 pub mod plan;
-mod reading;
+mod range_reader;
 pub mod record;
 pub mod report;
+mod resumable;
+pub mod retry;
 mod send;
-pub mod tries;
 
 use async_trait::async_trait;
 use bytes::Bytes;

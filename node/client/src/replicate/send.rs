@@ -23,10 +23,10 @@ use super::{
     Source,
     endpoint::{Endpoint, path},
     meter::Meter,
-    parts::{CURRENT, is_open},
-    reading::Reading,
+    range_reader::Reading,
     record::Record,
-    tries::Manner,
+    resumable::{CURRENT, is_open},
+    retry::Manner,
 };
 use crate::transfer::{Broken, Hashes, STALL};
 

@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use glimpse_host::values::{self, strings};
 use serde::{Deserialize, Serialize};
 
-use crate::sections::unbuilt::UriFilter;
+use crate::sections::uri_filter::UriFilter;
 
 /// The supported import methods.
 pub(crate) const METHODS: [&str; 4] = [

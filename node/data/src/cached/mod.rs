@@ -6,7 +6,7 @@
 //! disk. An unreadable file is replaced by an empty state, since it holds no image data.
 
 mod contents;
-mod near;
+mod local_copies;
 mod pins;
 mod saving;
 #[cfg(test)]
@@ -29,7 +29,7 @@ use tokio::sync::{Notify, Semaphore};
 
 pub use self::{
     contents::{CachedImage, Survey, forget, gone, survey, with_data},
-    near::whole_near,
+    local_copies::whole_near,
     pins::apply_pins,
     saving::{keep_saved, save},
 };

@@ -13,7 +13,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::stores::{
     Health,
     named::{NamedStore, Stores},
-    places::{self, Places, Reader},
+    read_limiter::{self, Places, Reader},
 };
 
 /// One location of an image, with the store that serves it.
@@ -159,7 +159,7 @@ impl Locations {
     }
 
     /// Waits for a permit to read one chunk from the first location's store.
-    pub async fn place(&self) -> Option<places::Place> {
+    pub async fn place(&self) -> Option<read_limiter::Place> {
         let (places, _) = self.places.as_ref()?;
         Some(places.take(&self.reader).await)
     }

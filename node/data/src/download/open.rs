@@ -14,11 +14,11 @@ use glimpse_protocol::chunk_use::ChunkUse;
 use glimpse_registry::{image::Image, status::Status};
 use http::HeaderValue;
 
-use super::{ChunkBody, locations::Locations, straight::StraightBody};
+use super::{ChunkBody, locations::Locations, trusted::StraightBody};
 use crate::{
-    manifests::reading::Names,
+    manifests::pass_progress::Names,
     services::Services,
-    stores::places::{Class, Reader},
+    stores::read_limiter::{Class, Reader},
 };
 
 /// Range requests up to this many bytes are treated as latency-sensitive reads. Larger ones are treated as bulk copies.

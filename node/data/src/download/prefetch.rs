@@ -4,7 +4,7 @@ use std::{ops::Range, sync::Arc, time::Instant};
 
 use glimpse_cache::{CHUNK_SIZE, ChunkRef, Turn, chunk_len};
 
-use super::{locations::Locations, source::ChunkSource, trails::Trail};
+use super::{locations::Locations, sequential::Trail, source::ChunkSource};
 use crate::{manifests::Known, plane::DataPlane};
 
 impl Trail {

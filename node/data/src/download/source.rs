@@ -34,9 +34,9 @@ use super::{
     outages::{Asked, Outages},
 };
 use crate::{
-    peers::{chunks, line::Line},
+    peers::{chunks, hedge::Line},
     plane::DataPlane,
-    stores::places::{Class, Reader},
+    stores::read_limiter::{Class, Reader},
     worker_state::Doubt,
 };
 

@@ -23,13 +23,12 @@ use glimpse_registry::{
 use glimpse_store::{Stat, StoreError};
 use tokio::time::Instant;
 
-use super::{Known, ManifestError, learn, reading::Reading};
+use super::{Known, ManifestError, external, pass_progress::Reading};
 use crate::{
     download::{
-        borrow,
         gather::Gather,
         locations::{Locations, Place},
-        ranges,
+        peer_manifests, ranges,
     },
     peers,
     plane::DataPlane,
@@ -64,7 +63,7 @@ impl Pass {
         let locations = Locations::of(image, &plane.stores, &[]);
         if reference.is_none()
             && !locations.are_near()
-            && let Some(known) = peers::readings::follow(plane, image, reading).await
+            && let Some(known) = peers::digest_stream::follow(plane, image, reading).await
         {
             keep_manifest(plane, image, &known.manifest).await;
             return Ok(known);
@@ -80,7 +79,7 @@ impl Pass {
             return known;
         }
         if let Some(reference) = *reference
-            && let Some(manifest) = borrow::from_others(plane, image, reference).await
+            && let Some(manifest) = peer_manifests::from_others(plane, image, reference).await
         {
             drop(permit);
             return Ok(manifests.insert(ManifestName(reference.name), manifest));
@@ -120,7 +119,7 @@ impl Pass {
                     // otherwise read all the data again.
                     keep_manifest(plane, image, &digests.manifest).await;
                     if reference.is_none() {
-                        learn::record(plane, image, url, &digests, algorithm).await?;
+                        external::record(plane, image, url, &digests, algorithm).await?;
                     }
                     let (name, _) = digests.manifest.encode();
                     return Ok(manifests.insert(name, digests.manifest));

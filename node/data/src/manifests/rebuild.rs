@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{
     Known, ManifestCache, ManifestError,
     pass::Pass,
-    reading::{Names, Reading},
+    pass_progress::{Names, Reading},
     rebuild_table::{Key, Rebuild, Rebuilds},
 };
 use crate::plane::DataPlane;

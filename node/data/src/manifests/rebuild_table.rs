@@ -7,7 +7,7 @@ use glimpse_registry::image::{Image, ImageId};
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::reading::Reading;
+use super::pass_progress::Reading;
 
 /// Identifies a pass by the manifest's digest (`None` if not yet known) and the image. The image is included because
 /// identical images share a manifest, and one of them may have lost its object.

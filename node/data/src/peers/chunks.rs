@@ -18,9 +18,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     download::{locations::Locations, source::ChunkSource},
-    peers::line::Line,
+    peers::hedge::Line,
     plane::DataPlane,
-    stores::places::{Class, Places, Reader},
+    stores::read_limiter::{Class, Places, Reader},
 };
 
 /// Response header with the ID of the node to ask instead.

@@ -10,7 +10,7 @@ use glimpse_cluster::{Peer, Purpose};
 use http::Request;
 use tokio::{task::spawn_blocking, time::timeout};
 
-use super::holders::{Filter, Holders};
+use super::inventories::{Filter, Holders};
 use crate::plane::DataPlane;
 
 /// Maximum size of a peer's filter in bytes. No real node sends a larger one.

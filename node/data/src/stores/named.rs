@@ -8,8 +8,8 @@ use glimpse_store::{Store, layers::Meter};
 
 use crate::stores::{
     Health, Shares,
-    elsewhere::Elsewhere,
-    places::{Class, Place, Places, Reader},
+    clustered::Elsewhere,
+    read_limiter::{Class, Place, Places, Reader},
 };
 
 /// A configured image store and its runtime state.

@@ -16,12 +16,12 @@
 //! uploads that will never finish.
 
 mod cleanup;
+pub mod commit_outcome;
+pub mod dead_upload;
 mod lease;
 pub mod parts;
 pub mod pipeline;
-pub mod resolve;
 pub mod resumable;
-pub mod settle;
 pub mod staging;
 mod task;
 

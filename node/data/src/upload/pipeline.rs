@@ -9,7 +9,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 use bytes::Bytes;
 use glimpse_auth::signatures::Signature;
 use glimpse_format::{Inspector, Refused, Verdict};
-use glimpse_host::pace::Pace;
+use glimpse_host::min_rate::Pace;
 use glimpse_protocol::hashes::{Algorithm, Digests, Hashers};
 use glimpse_store::{
     StoreError, Write,

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use glimpse_auth::signatures::Signature;
-use glimpse_host::pace::Pace;
+use glimpse_host::min_rate::Pace;
 use glimpse_http::slots::Slot;
 use glimpse_protocol::expected::Expected;
 use glimpse_registry::{
@@ -29,9 +29,10 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Job, UploadError, drain,
+    Job, UploadError,
+    dead_upload::{Dead, Unresolved, resolve},
+    drain,
     lease::Lease,
-    resolve::{Dead, Unresolved, resolve},
     task::Task,
 };
 use crate::{

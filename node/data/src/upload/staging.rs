@@ -27,7 +27,7 @@ use glimpse_store::{
 use parking_lot::Mutex;
 
 use super::parts::Parts;
-use crate::stores::{Shares, named::NamedStore, places::Places, quarantine::Quarantined};
+use crate::stores::{Shares, named::NamedStore, quarantine::Quarantined, read_limiter::Places};
 
 /// This node's staging area.
 #[derive(Clone)]

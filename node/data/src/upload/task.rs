@@ -23,8 +23,8 @@ use tokio::sync::oneshot;
 use super::{
     Job, UploadError,
     cleanup::{RETRY_FIRST, RETRY_MOST},
+    commit_outcome::{Settled, settled},
     lease::Lease,
-    settle::{Settled, settled},
 };
 use crate::{
     plane::DataPlane,

@@ -15,7 +15,7 @@ use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{proof::Proving, sweep::Sweep};
+use super::{sweep::Sweep, verification::Proving};
 use crate::{Failure, clock, upstream::Priority};
 
 /// Distinguishes an image's data from that of any earlier or later image with the same id. All edges derive the same

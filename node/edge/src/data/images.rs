@@ -13,14 +13,14 @@ use std::{
 use bytes::Bytes;
 use glimpse_cache::{CHUNK_SIZE, ChunkRef, Manifest, ManifestName};
 use glimpse_config::Config;
-use glimpse_host::flights::Flights;
+use glimpse_host::single_flight::Flights;
 use glimpse_registry::image::ImageId;
 use http::{HeaderMap, Method, header};
 use parking_lot::RwLock;
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::image::{Facts, Image, Proof, Tag, Way};
-use crate::{Edge, Failure, caller::Caller, download::VERIFIED, keeper};
+use crate::{Edge, Failure, caller::Caller, download::VERIFIED, persistence};
 
 /// Maximum number of times that the backoff after a hash mismatch is doubled.
 const DOUBLINGS: u32 = 7;
@@ -54,7 +54,7 @@ impl Images {
     /// Loads the images that are saved in `folder`. Blocks on disk I/O.
     pub(crate) fn open(config: &Config, folder: PathBuf) -> Self {
         let saved =
-            names_in(&folder).filter_map(|name| Image::restore(keeper::read(&folder, &name)?));
+            names_in(&folder).filter_map(|name| Image::restore(persistence::read(&folder, &name)?));
         Self {
             all: RwLock::new(saved.map(|image| (image.id, Arc::new(image))).collect()),
             most: config.edge.max_images,
@@ -82,7 +82,7 @@ impl Images {
         self.all()
             .iter()
             .try_for_each(|image| match image.to_save() {
-                Some(saved) => keeper::write(&self.folder, &image.id.to_string(), &saved)
+                Some(saved) => persistence::write(&self.folder, &image.id.to_string(), &saved)
                     .inspect_err(|_| image.changed()),
                 None => Ok(()),
             })

@@ -4,21 +4,21 @@
 //! upstream, each chunk's digest is computed as it arrives, and the complete image is then verified against the hash in
 //! its record (see `proof`).
 
-mod cutter;
 mod image;
 mod images;
 mod origin;
-mod proof;
 mod read_ahead;
 mod reader;
+mod splitter;
 mod sweep;
 mod tee;
+mod verification;
 
 pub(crate) use self::{image::Image, reader::Reader};
 pub(crate) use self::{
     image::{Proof, Tag, Way},
     images::{Images, Offer, meet},
-    proof::Witness,
     read_ahead::Run,
     tee::Tee,
+    verification::Witness,
 };

@@ -10,7 +10,7 @@ use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::timeout};
 
-use super::{Image, Reader, cutter::Cutter, origin};
+use super::{Image, Reader, origin, splitter::Cutter};
 use crate::{Edge, Failure, upstream::Priority};
 
 type Waiting = HashMap<u32, Vec<oneshot::Sender<Result<Bytes, Failure>>>>;

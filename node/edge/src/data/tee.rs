@@ -11,7 +11,7 @@ use glimpse_registry::image::ImageId;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Proof, Reader, cutter::Cutter};
+use super::{Proof, Reader, splitter::Cutter};
 use crate::{Edge, caller::Caller, upstream::Priority};
 
 /// Maximum number of upload buffers that wait to be hashed and cached.

@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{
     Disk, Refusal,
-    answer::{ALLOCATION_ID, Export},
+    reply::{ALLOCATION_ID, Export},
     shortened,
 };
 

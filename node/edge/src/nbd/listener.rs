@@ -9,7 +9,7 @@ use std::{
 
 use glimpse_cache::Mappings;
 use glimpse_config::NbdLimits;
-use glimpse_host::sparse::Sparse;
+use glimpse_host::log_throttle::Sparse;
 use glimpse_http::serve::{self, ACCEPT_PAUSE, Counted, LOCAL, SAY_EVERY, SocketFile};
 use glimpse_registry::image::ImageId;
 use prometheus_client::metrics::counter::Counter;

@@ -4,10 +4,10 @@
 //!
 //! NBD carries no client identity, so anyone who can connect reads with the credentials that the listener was given.
 
-mod answer;
 mod handshake;
 mod listener;
 mod remote;
+mod reply;
 mod requests;
 mod transmission;
 

@@ -18,7 +18,7 @@ use tokio::io::AsyncWrite as _;
 
 use super::{
     Counters, Disk,
-    answer::Export,
+    reply::Export,
     requests::{Command, Request, Requests},
 };
 

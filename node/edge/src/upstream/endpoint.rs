@@ -242,7 +242,7 @@ impl Endpoint {
                 cause: Failure::unreachable(&error),
                 unsent: error.is_connect(),
             })?,
-            () = connections.given_up.cancelled() => return Err(sent(super::answer::given_up())),
+            () = connections.given_up.cancelled() => return Err(sent(super::response_body::given_up())),
             () = silence => return Err(sent(Failure::Silent)),
         };
         let (endpoint, given_up) = (Arc::clone(self), connections.given_up.clone());

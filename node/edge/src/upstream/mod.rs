@@ -1,9 +1,9 @@
 //! The edge's connection to its upstream. Each request goes to the first reachable address. If no address is reachable,
 //! the edge is offline.
 
-mod answer;
 mod endpoint;
 mod link;
+mod response_body;
 
 use std::sync::Arc;
 
@@ -18,9 +18,9 @@ use crate::Failure;
 
 pub(crate) use self::link::Priority;
 pub(crate) use self::{
-    answer::Answer,
     endpoint::{Endpoint, Lane, Progress},
     link::{Link, Turn},
+    response_body::Answer,
 };
 
 /// Whether the upstream is reachable, and when that changed.

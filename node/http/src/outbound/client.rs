@@ -21,7 +21,7 @@ use super::{
     error::{FetchError, chain},
     fetch::{Fetch, Source},
     filter::{Filter, Refused},
-    pauses::Pauses,
+    retry_delays::Pauses,
 };
 
 /// Maximum number of idle connections that are kept per host.

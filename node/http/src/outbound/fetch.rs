@@ -4,7 +4,7 @@
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use glimpse_host::pace::Pace;
+use glimpse_host::min_rate::Pace;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use reqwest::Response;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::{
     client::{Follow, Head, Outbound, length, succeeded, validator},
     error::{FetchError, chain},
-    pauses::retry_after,
+    retry_delays::retry_after,
 };
 
 /// Delay before the first attempt to resume. It doubles with each further attempt.

@@ -11,7 +11,7 @@ mod dns;
 mod error;
 mod fetch;
 mod filter;
-mod pauses;
+mod retry_delays;
 #[cfg(test)]
 mod tests;
 

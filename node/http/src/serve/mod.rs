@@ -13,7 +13,7 @@ mod connection;
 mod file_reads;
 pub mod open_files;
 mod peers;
-mod refuse;
+mod reject;
 mod send;
 mod service;
 mod socket;
@@ -33,7 +33,7 @@ use std::{
 
 use glimpse_cache::Mappings;
 use glimpse_config::{AdminConfig, Limits};
-use glimpse_host::{metrics::Metrics, sparse::Sparse, tls::Certificate};
+use glimpse_host::{log_throttle::Sparse, metrics::Metrics, tls::Certificate};
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
@@ -260,7 +260,7 @@ impl Server {
             tls,
         ));
         let mut connections = JoinSet::new();
-        let mut refusals = refuse::Refusals::default();
+        let mut refusals = reject::Refusals::default();
         let mut unreadable = Sparse::new(SAY_UNREADABLE_EVERY);
         let peers = peers::Peers::new(settings.connections_per_peer);
         let (mut closing, mut last, mut in_a_row) = (false, 0, 0);

@@ -24,7 +24,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::authority::{self, PUBLIC, draft, of};
-use crate::cli::{serve::serve, surroundings};
+use crate::cli::{host_checks, serve::serve};
 
 const HEADING: &str = "# Written by `glimpse edge up`. All keys are in glimpse.example.toml.\n\n";
 
@@ -264,7 +264,7 @@ async fn offers_chunks(upstream: &Client) -> bool {
 
 /// Returns the problems that would keep the edge from starting on this machine.
 fn obstacles(config: &Config) -> Vec<String> {
-    let mut found = surroundings::warnings(config);
+    let mut found = host_checks::warnings(config);
     found.retain(|problem| problem.key == "node.data_dir" || problem.key.ends_with(".listen"));
     found.iter().map(Problem::to_string).collect()
 }

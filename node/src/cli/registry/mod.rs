@@ -1,7 +1,7 @@
 //! `glimpse registry`: checks, backs up, compares and migrates the metadata as a whole, with either metadata backend.
 
-mod looks;
-mod moves;
+mod inspection;
+mod migrate;
 
 use std::{io::IsTerminal as _, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 
@@ -18,7 +18,7 @@ use indicatif::ProgressBar;
 use serde_json::{Map, Value, json};
 
 use super::backup;
-use crate::moving::{Error, Result, socket::Client};
+use crate::migration::{Error, Result, socket::Client};
 
 #[derive(Debug, Args)]
 pub(super) struct RegistryCommand {
@@ -66,11 +66,11 @@ enum Action {
     ///
     /// It migrates the database, copies all into this node's data directory, compares it with every row, and says when to stop
     /// Glance. Each run goes on from the one before. A node that is started meanwhile waits for the cut-over.
-    Import(moves::ImportArgs),
+    Import(migrate::ImportArgs),
     /// Move from the replicated registry of this running node to an empty database, or to the one that it came from
     ///
     /// The database is closed to nodes and to Glance until the cut-over. Each run writes only what differs.
-    Export(moves::ExportArgs),
+    Export(migrate::ExportArgs),
     /// Open the registry of this configuration again, from which an import or an export has moved it away
     ///
     /// It is as it was then: what was written to the other home since is not in it. Stop all that use the other home first, since
@@ -229,17 +229,17 @@ async fn act(action: &Action, scene: &Scene) -> Result<Said> {
             glimpse_sql::remove(&database()?).await?;
             Ok(Said::Thing(json!({"removed": true})))
         }
-        Action::Import(args) => moves::import(scene, args).await,
-        Action::Export(args) => moves::export(scene, args).await,
-        Action::Reopen { .. } => moves::reopen(scene).await,
-        Action::Compare { a, b, secrets } => looks::compare(scene, [a, b], secrets).await,
-        Action::Backup { file } => looks::backup(scene, file).await,
+        Action::Import(args) => migrate::import(scene, args).await,
+        Action::Export(args) => migrate::export(scene, args).await,
+        Action::Reopen { .. } => migrate::reopen(scene).await,
+        Action::Compare { a, b, secrets } => inspection::compare(scene, [a, b], secrets).await,
+        Action::Backup { file } => inspection::backup(scene, file).await,
         Action::Restore { file } => {
             let restored = backup::restore(&scene.config, scene.own()?.as_ref(), file).await;
             restored.map(|()| Said::Nothing).map_err(Error::Refused)
         }
-        Action::Check => looks::check(scene).await,
-        Action::Stats => looks::stats(scene).await,
+        Action::Check => inspection::check(scene).await,
+        Action::Stats => inspection::stats(scene).await,
     }
 }
 

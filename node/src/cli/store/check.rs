@@ -13,7 +13,7 @@ use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use super::{place::Place, probe::Probe, step::Step};
+use super::{opened_store::Place, probe::Probe, step::Step};
 
 /// The size of the small test object, and of the last part of the large one, in bytes.
 const SMALL: usize = 1000;

@@ -3,7 +3,7 @@
 
 mod check;
 mod get;
-mod place;
+mod opened_store;
 mod probe;
 mod step;
 
@@ -19,7 +19,7 @@ use glimpse_store::{Capabilities, Store, StoreError};
 use serde::Serialize;
 use serde_json::json;
 
-use self::place::Place;
+use self::opened_store::Place;
 
 #[derive(Debug, Args)]
 pub(super) struct StoreCommand {

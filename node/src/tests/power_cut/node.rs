@@ -22,7 +22,7 @@ use http_body_util::BodyExt;
 use tempfile::TempDir;
 
 use super::{
-    super::rig::{Rig, fed, open},
+    super::harness::{Rig, fed, open},
     Machine,
     power::{self, Power},
     script::{Action, Data, Fact, Known, Script},

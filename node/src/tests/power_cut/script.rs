@@ -10,7 +10,7 @@ use glimpse_registry::{
 use md5::{Digest as _, Md5};
 use rand::{RngExt as _, SeedableRng, rngs::StdRng};
 
-use super::super::rig::random;
+use super::super::harness::random;
 
 /// The seed and length from which an image's data is generated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

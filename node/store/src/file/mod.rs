@@ -6,9 +6,9 @@
 
 mod config;
 pub mod disk;
+mod free_space;
 mod location;
 mod owner;
-mod room;
 mod spread;
 #[cfg(test)]
 mod tests;
@@ -31,12 +31,13 @@ use futures_util::{
 
 use self::{
     disk::{Disk, Entries, File, Lock, RealDisk, make_folder},
+    free_space::{Room, Seldom},
     location::Locations,
-    room::{Room, Seldom},
     write::FileWrite,
 };
 use crate::{
-    Capabilities, Listed, Result, Stat, Store, StoreError, Write, calls::Calls, key::is_key,
+    Capabilities, Listed, Result, Stat, Store, StoreError, Write, blocking_limiter::Calls,
+    key::is_key,
 };
 
 pub use config::Config;

@@ -18,12 +18,12 @@ use tokio::{runtime::Handle, task::JoinHandle};
 use super::{
     Config, TEMPORARY,
     disk::{Disk, File},
-    room::Room,
+    free_space::Room,
 };
 use crate::{
     Result, StoreError, Stored, Write,
+    blocking_limiter::Calls,
     buffer::{BLOCK, Block, DIRECT_ALIGNMENT},
-    calls::Calls,
 };
 
 /// With thin provisioning, zero blocks of this many bytes become holes.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::{Call, Layer, Open, Operation};
-use crate::{Pieces, Result, StoreError, buffer::BLOCK, remote::web::is_throttled};
+use crate::{Pieces, Result, StoreError, buffer::BLOCK, remote::http_client::is_throttled};
 
 /// Maximum number of times that the backoff doubles.
 const DOUBLINGS: u32 = 6;

@@ -21,8 +21,8 @@ use super::{
 };
 use crate::{
     Result, StoreError,
-    calls::Calls,
-    remote::{Settings, recent::Recent},
+    blocking_limiter::Calls,
+    remote::{Settings, ttl_cache::Recent},
 };
 
 /// Minimum time before a connection, or a failed attempt to connect, is replaced. Each connection starts about a dozen

@@ -1,11 +1,11 @@
 //! Code shared by the drivers for remote servers (`rbd`, `s3`, `swift`).
 
+pub(crate) mod http_client;
 pub(crate) mod mark;
 pub(crate) mod pages;
 pub(crate) mod parts;
 pub(crate) mod range;
-pub(crate) mod recent;
-pub(crate) mod web;
+pub(crate) mod ttl_cache;
 
 use std::{path::PathBuf, time::Duration};
 

@@ -15,8 +15,9 @@ use tokio::{
 };
 
 use super::{
-    Count, Settings, mark, undo_aside, warn_of_rest,
-    web::{self, Request},
+    Count, Settings,
+    http_client::{self, Request},
+    mark, undo_aside, warn_of_rest,
 };
 use crate::{
     Attempt, Result, Stat, Store, StoreError, Stored, Write, buffer::BLOCK, errors::Found as _,
@@ -66,9 +67,9 @@ impl Head {
     /// Parses a HEAD response. The second argument names the header that holds the ownership [`mark`].
     pub(crate) fn of(answer: &Response, mark: &str) -> Result<Self> {
         Ok(Self {
-            size: web::length(answer).ok_or_else(web::unreadable)?,
-            etag: web::etag(answer).map(str::to_owned),
-            mark: web::header(answer, mark).map(str::to_owned),
+            size: http_client::length(answer).ok_or_else(http_client::unreadable)?,
+            etag: http_client::etag(answer).map(str::to_owned),
+            mark: http_client::header(answer, mark).map(str::to_owned),
         })
     }
 
@@ -289,7 +290,9 @@ impl<S: Server> PartWrite<S> {
             let part = target.part(blocks).await?;
             let put = || target.server.put_part(&attempt, number, &part);
             let answer = target.insist(put).await?;
-            let etag = web::etag(&answer).ok_or_else(web::unreadable)?.to_owned();
+            let etag = http_client::etag(&answer)
+                .ok_or_else(http_client::unreadable)?
+                .to_owned();
             Ok(Sent { number, size, etag })
         });
         self.wait(beside).await

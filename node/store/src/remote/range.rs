@@ -9,7 +9,7 @@ use futures_util::{StreamExt as _, stream};
 use http::StatusCode;
 use reqwest::Response;
 
-use super::web::{self, Request};
+use super::http_client::{self, Request};
 use crate::{Pieces, Result, StoreError};
 
 /// Adds the `Range` header for a non-empty range.
@@ -20,14 +20,14 @@ pub(crate) fn ask(request: Request, range: &Range<u64>) -> Request {
 /// Validates a successful response to [`ask`] and streams exactly the requested bytes. If `etag` is given, the response
 /// must be for that version of the object.
 pub(crate) fn pieces(answer: Response, range: &Range<u64>, etag: Option<&str>) -> Result<Pieces> {
-    let told = web::header(&answer, "content-range");
-    check(answer.status(), told, web::length(&answer), range)?;
-    if etag.is_some_and(|etag| web::etag(&answer) != Some(etag)) {
+    let told = http_client::header(&answer, "content-range");
+    check(answer.status(), told, http_client::length(&answer), range)?;
+    if etag.is_some_and(|etag| http_client::etag(&answer) != Some(etag)) {
         return Err(StoreError::changed());
     }
     let reading = (answer, range.end - range.start);
     let pieces = stream::try_unfold(reading, |(mut answer, left)| async move {
-        match answer.chunk().await.map_err(web::failed)? {
+        match answer.chunk().await.map_err(http_client::failed)? {
             None if left == 0 => Ok(None),
             None => Err(StoreError::unavailable("its answer ends early")),
             Some(piece) => match left.checked_sub(piece.len() as u64) {

@@ -19,8 +19,9 @@ use super::Config;
 use crate::{
     Result, StoreError,
     remote::{
-        Settings, read_text,
-        web::{Request, Web},
+        Settings,
+        http_client::{Request, Web},
+        read_text,
     },
 };
 

@@ -14,7 +14,7 @@ use crate::{
     Result, StoreError,
     remote::{
         Settings,
-        web::{self, Request, Web},
+        http_client::{self, Request, Web},
     },
 };
 
@@ -97,7 +97,7 @@ impl Client {
         if status == StatusCode::BAD_REQUEST && body.is_empty() {
             self.auth.renew();
         }
-        Err(refusal(status, &body).unwrap_or_else(|| web::refusal(status, None)))
+        Err(refusal(status, &body).unwrap_or_else(|| http_client::refusal(status, None)))
     }
 
     async fn send_by(&self, route: &Route, request: &Request) -> Result<Response> {
@@ -108,7 +108,7 @@ impl Client {
 
     /// Returns the region that an error response names, if any, and the response's body.
     async fn read_refusal(&self, answer: Response) -> (Option<String>, Vec<u8>) {
-        let header = web::header(&answer, "x-amz-bucket-region").map(str::to_owned);
+        let header = http_client::header(&answer, "x-amz-bucket-region").map(str::to_owned);
         let body = self.web.document(answer).await.unwrap_or_default();
         (region::named(header, &body), body)
     }
@@ -142,7 +142,7 @@ impl Client {
     /// Sends a request and parses its XML response.
     pub(super) async fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
         let body = self.body(self.send(request).await?).await?;
-        quick_xml::de::from_reader(body.as_slice()).map_err(|_| web::unreadable())
+        quick_xml::de::from_reader(body.as_slice()).map_err(|_| http_client::unreadable())
     }
 }
 
@@ -158,9 +158,11 @@ fn refusal(status: StatusCode, body: &[u8]) -> Option<StoreError> {
     Some(match code.as_str() {
         "QuotaExceeded" | "EntityTooLarge" | "XMinioAdminBucketQuotaExceeded" => StoreError::Full,
         "BucketAlreadyOwnedByYou" => StoreError::Exists,
-        "ExpiredToken" => web::refusal(StatusCode::FORBIDDEN, told),
+        "ExpiredToken" => http_client::refusal(StatusCode::FORBIDDEN, told),
         // CompleteMultipartUpload sends its status before it knows the result.
-        "SlowDown" if status.is_success() => web::refusal(StatusCode::SERVICE_UNAVAILABLE, told),
-        _ => web::refusal(status, told),
+        "SlowDown" if status.is_success() => {
+            http_client::refusal(StatusCode::SERVICE_UNAVAILABLE, told)
+        }
+        _ => http_client::refusal(status, told),
     })
 }

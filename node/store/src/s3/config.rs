@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Secret,
-    remote::{Problem, problems, web::is_endpoint},
+    remote::{Problem, http_client::is_endpoint, problems},
 };
 
 /// The bucket that a store uses, and how to access it.

@@ -9,7 +9,7 @@ use crate::{
     Attempt, Listed, Result,
     errors::Found as _,
     key::is_key,
-    remote::{pages::Page, web::Request},
+    remote::{http_client::Request, pages::Page},
 };
 
 /// One page of a ListObjects or ListMultipartUploads response.

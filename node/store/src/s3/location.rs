@@ -3,7 +3,7 @@
 //! A URL only identifies an object in the configured bucket. Its scheme and credentials are never used for requests.
 
 use super::Config;
-use crate::{Result, StoreError, key::is_name, remote::web::without_scheme};
+use crate::{Result, StoreError, key::is_name, remote::http_client::without_scheme};
 
 /// Returns the location URL of an object, in the form that Glance writes.
 pub(super) fn url(config: &Config, name: &str) -> String {

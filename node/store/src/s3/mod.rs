@@ -26,10 +26,11 @@ use crate::{
     errors::Found as _,
     key,
     remote::{
-        Settings, pages,
+        Settings,
+        http_client::Request,
+        pages,
         parts::{Server as _, Uploads},
         range,
-        web::Request,
     },
 };
 

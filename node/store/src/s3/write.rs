@@ -12,8 +12,8 @@ use crate::{
     Attempt, Result, StoreError,
     errors::Found as _,
     remote::{
+        http_client::Request,
         parts::{Head, Part, Sent, Server},
-        web::Request,
     },
 };
 

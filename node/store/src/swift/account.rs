@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use super::{client::Client, tenants::Project};
 use crate::{
     Result,
-    remote::web::{self, Request},
+    remote::http_client::{self, Request},
 };
 
 #[derive(Clone)]
@@ -32,7 +32,7 @@ impl Account {
     /// Sends a request and parses its response as a JSON list. An empty response is an empty list.
     pub(super) async fn list<T: DeserializeOwned>(&self, request: &Request) -> Result<Vec<T>> {
         let answer = self.send(request).await?;
-        if answer.status() == StatusCode::NO_CONTENT || web::length(&answer) == Some(0) {
+        if answer.status() == StatusCode::NO_CONTENT || http_client::length(&answer) == Some(0) {
             return Ok(Vec::new());
         }
         self.own.json(answer).await

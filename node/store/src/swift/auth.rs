@@ -11,8 +11,8 @@ use super::Config;
 use crate::{
     Result, StoreError,
     remote::{
+        http_client::{self, Request, Web},
         read_text,
-        web::{self, Request, Web},
     },
 };
 
@@ -64,7 +64,7 @@ impl Asking<'_> {
             .header("x-auth-user", &self.config.user)
             .header("x-auth-key", &self.key);
         let answer = self.send(request).await?;
-        let told = |name| web::header(&answer, name);
+        let told = |name| http_client::header(&answer, name);
         let lasts = told("x-auth-token-expires").and_then(|seconds| seconds.parse().ok());
         let (project, _) = self.config.user.split_once(':').unwrap_or_default();
         let lasts = lasts.map(Duration::from_secs);
@@ -121,8 +121,8 @@ impl Asking<'_> {
         let lasts = until(&told["token"]["expires_at"]);
         let id = |of: &str| told["token"][of]["id"].as_str().map(str::to_owned);
         Ok(Login {
-            user: id("user").ok_or_else(web::unreadable)?,
-            project: id("project").ok_or_else(web::unreadable)?,
+            user: id("user").ok_or_else(http_client::unreadable)?,
+            project: id("project").ok_or_else(http_client::unreadable)?,
             ..self.login(token.as_deref(), lasts, accounts)?
         })
     }
@@ -148,7 +148,7 @@ impl Asking<'_> {
         accounts: impl IntoIterator<Item = &'a str>,
     ) -> Result<Login> {
         let token = token.and_then(|token| HeaderValue::from_str(token).ok());
-        let mut token = token.ok_or_else(web::unreadable)?;
+        let mut token = token.ok_or_else(http_client::unreadable)?;
         token.set_sensitive(true);
         let mut accounts = Vec::from_iter(accounts);
         accounts.dedup();
@@ -179,9 +179,9 @@ impl Asking<'_> {
             .header("content-type", "application/json")
             .body(vec![json!({"auth": auth}).to_string().into()]);
         let answer = self.send(request).await?;
-        let token = web::header(&answer, "x-subject-token").map(str::to_owned);
+        let token = http_client::header(&answer, "x-subject-token").map(str::to_owned);
         let body = serde_json::from_slice(&self.web.document(answer).await?);
-        Ok((token, body.map_err(|_| web::unreadable())?))
+        Ok((token, body.map_err(|_| http_client::unreadable())?))
     }
 
     async fn send(&self, request: Request) -> Result<Response> {

@@ -18,7 +18,7 @@ use crate::{
     Result, StoreError,
     remote::{
         Settings,
-        web::{self, Request, Web},
+        http_client::{self, Request, Web},
     },
 };
 
@@ -71,13 +71,14 @@ impl Client {
             match answer.status() {
                 StatusCode::UNAUTHORIZED if refused.is_none() => refused = Some(login),
                 status if status.is_success() => return Ok(answer),
-                status => return Err(web::refusal(status, None)),
+                status => return Err(http_client::refusal(status, None)),
             }
         }
     }
 
     pub(super) async fn json<T: DeserializeOwned>(&self, answer: Response) -> Result<T> {
-        serde_json::from_slice(&self.web.document(answer).await?).map_err(|_| web::unreadable())
+        serde_json::from_slice(&self.web.document(answer).await?)
+            .map_err(|_| http_client::unreadable())
     }
 
     /// Returns a valid login other than `refused`, logging in again if necessary.

@@ -6,7 +6,7 @@ use super::location::is_project;
 use crate::{
     Secret,
     key::is_name,
-    remote::{Problem, problems, web::is_endpoint},
+    remote::{Problem, http_client::is_endpoint, problems},
 };
 
 /// The containers that a store uses, in one account or in the accounts of all projects, and how to access them.

@@ -18,7 +18,7 @@ use crate::{
     Attempt, Listed, Result, Store as _,
     errors::Found as _,
     key::is_key,
-    remote::{pages, web::Request},
+    remote::{http_client::Request, pages},
 };
 
 /// Maximum number of names in a listing of a project's account, where users can create any number of objects. It is

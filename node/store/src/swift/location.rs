@@ -11,7 +11,7 @@ use super::Config;
 use crate::{
     Result, StoreError,
     key::is_name,
-    remote::web::{Request, without_scheme},
+    remote::http_client::{Request, without_scheme},
 };
 
 /// An object in the account: an image or one of its segments.

@@ -26,9 +26,9 @@ use crate::{
     Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, Write, key,
     remote::{
         Settings,
+        http_client::Request,
         parts::{Head, Uploads},
-        recent::Recent,
-        web::Request,
+        ttl_cache::Recent,
     },
 };
 

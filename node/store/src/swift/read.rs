@@ -18,7 +18,7 @@ use reqwest::Response;
 use super::{SwiftStore, list::Entry, location::Object, segments::Manifest};
 use crate::{
     Pieces, Result, StoreError,
-    remote::{range, web},
+    remote::{http_client, range},
 };
 
 /// How long a layout is cached. It is not configurable: segments are checked against their ETags, so a stale layout
@@ -114,7 +114,7 @@ impl SwiftStore {
             }
         }
         let answer = self.ask(&object, &range).await?;
-        if let (Some(manifest), Some(etag)) = (Manifest::of(&answer), web::etag(&answer)) {
+        if let (Some(manifest), Some(etag)) = (Manifest::of(&answer), http_client::etag(&answer)) {
             let learn = || self.learn(object, manifest, etag.to_owned(), Arc::clone(&known));
             known.asked.call_once(learn);
         }

@@ -10,7 +10,7 @@ use percent_encoding::percent_decode_str;
 use reqwest::Response;
 
 use super::{MARK, SwiftStore, list::Entry, location::Object};
-use crate::{Attempt, Result, errors::Found as _, key::is_key, remote::web};
+use crate::{Attempt, Result, errors::Found as _, key::is_key, remote::http_client};
 
 /// Maximum size of a manifest in bytes, which is Swift's default limit.
 pub(super) const MOST_MANIFEST: u64 = 8 << 20;
@@ -31,11 +31,11 @@ pub(super) enum Manifest {
 impl Manifest {
     /// Reads the manifest kind from a response's headers. Returns `None` for a plain object.
     pub(super) fn of(answer: &Response) -> Option<Self> {
-        let is_static = web::header(answer, "x-static-large-object");
+        let is_static = http_client::header(answer, "x-static-large-object");
         if is_static.is_some_and(|told| told.eq_ignore_ascii_case("true")) {
             return Some(Self::Static);
         }
-        let prefix = percent_decode_str(web::header(answer, "x-object-manifest")?);
+        let prefix = percent_decode_str(http_client::header(answer, "x-object-manifest")?);
         Object::of_path(&prefix.decode_utf8().ok()?).map(Self::Dynamic)
     }
 }
@@ -113,7 +113,9 @@ impl SwiftStore {
             Some(Manifest::Dynamic(told)) => told == prefix,
             Some(Manifest::Static) => {
                 let segments = self.segments(&object, &Manifest::Static).await?;
-                let mark = head.as_ref().and_then(|head| web::header(head, MARK));
+                let mark = head
+                    .as_ref()
+                    .and_then(|head| http_client::header(head, MARK));
                 match segments.as_slice() {
                     // If the mark is missing, assume that the upload finished, since any user may have removed the
                     // mark.

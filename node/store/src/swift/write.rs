@@ -16,9 +16,9 @@ use crate::{
     errors::Found as _,
     key::encode,
     remote::{
+        http_client::Request,
         mark,
         parts::{Head, Part, Sent, Server},
-        web::Request,
     },
 };
 

@@ -15,10 +15,11 @@ use tokio::sync::Barrier;
 
 use crate::{
     MIB, assert_has,
-    place::{Driver, GATEWAY, Place, SWIFT},
+    http_server::{self, Reply, Request},
     pool::{PIECE, Pool},
-    round_trip, upload,
-    web::{self, Reply, Request},
+    round_trip,
+    test_container::{Driver, GATEWAY, Place, SWIFT},
+    upload,
 };
 
 #[tokio::test]
@@ -96,9 +97,11 @@ async fn parts_go_side_by_side() {
             if request.body().len() >= part {
                 both.wait().await;
             }
-            Reply::Close(web::forward(&origin, request).await)
+            Reply::Close(http_server::forward(&origin, request).await)
         };
-        let store = place.behind(&web::serve(None, in_pairs).await).store();
+        let store = place
+            .behind(&http_server::serve(None, in_pairs).await)
+            .store();
         let url = upload(&*store, "pair", &sample(2 * part, 0)).await.unwrap();
         store.delete(&url).await.unwrap();
         place.end().await;

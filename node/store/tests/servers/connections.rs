@@ -8,9 +8,10 @@ use http::Method;
 
 use crate::{
     MIB,
-    place::{Driver, GATEWAY, Place, SWIFT, Server, send},
-    round_trip, upload,
-    web::{self, Reply},
+    http_server::{self, Reply},
+    round_trip,
+    test_container::{Driver, GATEWAY, Place, SWIFT, Server, send},
+    upload,
 };
 
 const BOTH: [(Server, Driver); 2] = [(GATEWAY, Driver::S3), (SWIFT, Driver::Swift)];
@@ -54,8 +55,9 @@ async fn a_certificate_is_taken_only_where_it_is_trusted_or_any_will_do() {
     for (server, driver) in BOTH {
         let plain = Place::new(server, driver).await;
         let origin = plain.origin();
-        let forward = |request| async move { Reply::Close(web::forward(&origin, request).await) };
-        let mut place = plain.behind(&web::serve(Some(&certificate), forward).await);
+        let forward =
+            |request| async move { Reply::Close(http_server::forward(&origin, request).await) };
+        let mut place = plain.behind(&http_server::serve(Some(&certificate), forward).await);
         all_calls_fail(&place, &["unavailable", "certificate"]).await;
         place.settings.ca_file = Some(TestCertificate::generate().write(folder.path()).0);
         all_calls_fail(&place, &["unavailable", "certificate"]).await;

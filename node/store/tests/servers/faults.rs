@@ -12,10 +12,10 @@ use tokio::time::Instant;
 
 use crate::{
     assert_has, clock,
-    place::{Driver, GATEWAY, Place, SWIFT},
+    http_server::Request,
     proxy::{Aim, Fault, Proxy},
+    test_container::{Driver, GATEWAY, Place, SWIFT},
     upload,
-    web::Request,
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -20,7 +20,7 @@ mod clock;
 mod conformance;
 mod connections;
 mod faults;
-mod place;
+mod http_server;
 mod pool;
 mod proxy;
 mod rbd;
@@ -28,7 +28,7 @@ mod rbd_faults;
 mod s3;
 mod s3_mock;
 mod swift;
-mod web;
+mod test_container;
 
 use std::{process::Stdio, sync::Arc, time::Duration};
 

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::{
     clock,
-    web::{self, Reply, Request, Response},
+    http_server::{self, Reply, Request, Response},
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,7 +76,7 @@ impl Proxy {
         let proxy = Self { server, state };
         (
             proxy.clone(),
-            web::serve(None, |request| clock::stands_for(proxy.reply(request))).await,
+            http_server::serve(None, |request| clock::stands_for(proxy.reply(request))).await,
         )
     }
 
@@ -107,7 +107,7 @@ impl Proxy {
 
     async fn reply(self, request: Request) -> Reply {
         match self.fault_of(&request) {
-            None => Reply::Close(web::forward(&self.server, request).await),
+            None => Reply::Close(http_server::forward(&self.server, request).await),
             Some(fault @ (Fault::Stall | Fault::StallInBody)) => {
                 Reply::Stall(self.spoiled(fault, request).await)
             }
@@ -116,19 +116,19 @@ impl Proxy {
     }
 
     async fn spoiled(&self, fault: Fault, request: Request) -> Option<Response> {
-        let real = || web::forward(&self.server, request.clone());
+        let real = || http_server::forward(&self.server, request.clone());
         let half = |body: Bytes| body.slice(..body.len() / 2);
         let longer = |body: Bytes| Bytes::from([&body[..], b"more"].concat());
         let zeros = |len| Bytes::from(vec![0; len]);
         Some(match fault {
             Fault::Status(status) => {
                 let quoted = format!("<Error><Code>{:?}</Code></Error>", request.headers());
-                web::response(status, quoted)
+                http_server::response(status, quoted)
             }
-            Fault::RetryAfter => with(web::response(503, ""), "retry-after", 1),
+            Fault::RetryAfter => with(http_server::response(503, ""), "retry-after", 1),
             Fault::Dropped | Fault::Stall => return None,
             Fault::CutRequest => {
-                web::send_half(&self.server, &request).await;
+                http_server::send_half(&self.server, &request).await;
                 return None;
             }
             Fault::LostAnswer => return real().await.and(None),
@@ -148,7 +148,7 @@ impl Proxy {
                 let size = told.to_str().ok()?.rsplit('/').next()?.parse().ok()?;
                 if fault == Fault::IgnoredRange {
                     let etag = answer.headers().get("etag")?.to_str().ok()?;
-                    return Some(with(web::response(200, zeros(size)), "etag", etag));
+                    return Some(with(http_server::response(200, zeros(size)), "etag", etag));
                 }
                 let other = format!("bytes 0-{}/{size}", answer.body().len() - 1);
                 with(answer, "content-range", other).map(|body| zeros(body.len()))
@@ -156,9 +156,13 @@ impl Proxy {
             Fault::FlippedBit => {
                 let mut body = request.body().to_vec();
                 body.iter_mut().take(1).for_each(|byte| *byte ^= 1);
-                web::forward(&self.server, request.map(|_| body.into())).await?
+                http_server::forward(&self.server, request.map(|_| body.into())).await?
             }
-            Fault::LostData => with(web::response(200, ""), "etag", md5_hex(request.body())),
+            Fault::LostData => with(
+                http_server::response(200, ""),
+                "etag",
+                md5_hex(request.body()),
+            ),
             Fault::RepeatedPage if request.uri().to_string().contains("marker=") => {
                 self.state.lock().first_page.clone()?
             }

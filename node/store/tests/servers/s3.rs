@@ -10,10 +10,9 @@ use serde_json::json;
 use tokio::process::Command;
 
 use crate::{
-    output,
-    place::{Driver, GATEWAY, Place, send},
-    round_trip,
-    web::{self, Reply, Request},
+    http_server::{self, Reply, Request},
+    output, round_trip,
+    test_container::{Driver, GATEWAY, Place, send},
 };
 
 /// Returns a test bucket whose configuration has no keys, and the removed access key and secret key.
@@ -88,16 +87,16 @@ async fn instance_metadata(access: &str, secret: &str) -> String {
     let reply = |request: Request| async move {
         let has_token = request.headers().contains_key("x-aws-ec2-metadata-token");
         Reply::Close(Some(match request.uri().path() {
-            "/latest/api/token" if request.method() == "PUT" => web::response(200, "token"),
-            _ if !has_token => web::response(401, ""),
-            "/latest/meta-data/iam/security-credentials/" => web::response(200, "role"),
+            "/latest/api/token" if request.method() == "PUT" => http_server::response(200, "token"),
+            _ if !has_token => http_server::response(401, ""),
+            "/latest/meta-data/iam/security-credentials/" => http_server::response(200, "role"),
             "/latest/meta-data/iam/security-credentials/role" => {
-                web::response(200, role.to_string())
+                http_server::response(200, role.to_string())
             }
-            _ => web::response(404, ""),
+            _ => http_server::response(404, ""),
         }))
     };
-    web::serve(None, reply).await
+    http_server::serve(None, reply).await
 }
 
 #[tokio::test]

@@ -12,8 +12,9 @@ use glimpse_store::{
 use parking_lot::Mutex;
 
 use crate::{
-    MIB, guarded, settings, upload,
-    web::{self, Reply, Request, Response},
+    MIB, guarded,
+    http_server::{self, Reply, Request, Response},
+    settings, upload,
 };
 
 /// Size of the object that [`Mock::upload`] sends in two parts.
@@ -51,7 +52,7 @@ impl Mock {
             state.requests.push(line);
             Reply::Close(Some(response))
         };
-        let origin = web::serve(None, reply).await;
+        let origin = http_server::serve(None, reply).await;
         Self { origin, state }
     }
 
@@ -78,22 +79,26 @@ fn answer(request: &Request, state: &mut State) -> Response {
     let query = request.uri().query().unwrap_or_default();
     match request.method().as_str() {
         _ if request.uri().path() == "/images" => {
-            web::response(200, "<Result><IsTruncated>false</IsTruncated></Result>")
+            http_server::response(200, "<Result><IsTruncated>false</IsTruncated></Result>")
         }
         "HEAD" if state.is_complete => {
-            let found = with(web::response(200, ""), MARK, state.mark.as_ref().unwrap());
+            let found = with(
+                http_server::response(200, ""),
+                MARK,
+                state.mark.as_ref().unwrap(),
+            );
             with(found, "content-length", &SIZE.to_string())
         }
-        "HEAD" => web::response(404, ""),
+        "HEAD" => http_server::response(404, ""),
         "POST" if query.starts_with("uploads") => {
             state.mark = Some(header(request, MARK).to_owned());
-            web::response(200, "<Result><UploadId>u</UploadId></Result>")
+            http_server::response(200, "<Result><UploadId>u</UploadId></Result>")
         }
         "POST" => {
             state.is_complete = true;
-            web::response(200, "<Result/>")
+            http_server::response(200, "<Result/>")
         }
-        _ => with(web::response(200, ""), "etag", "part"),
+        _ => with(http_server::response(200, ""), "etag", "part"),
     }
 }
 
@@ -108,7 +113,7 @@ fn header<'a>(request: &'a Request, name: &str) -> &'a str {
 }
 
 fn refusal(status: u16, code: &str) -> Response {
-    web::response(status, format!("<Error><Code>{code}</Code></Error>"))
+    http_server::response(status, format!("<Error><Code>{code}</Code></Error>"))
 }
 
 fn count(requests: &[String], words: &str) -> usize {
@@ -129,7 +134,7 @@ async fn requests_follow_the_region_that_a_header_or_a_body_names() {
         },
         |request, _| {
             let body = "<Error><Code>AuthorizationHeaderMalformed</Code><Region>eu-west-1</Region></Error>";
-            (!is_signed_for_ireland(request)).then(|| web::response(400, body))
+            (!is_signed_for_ireland(request)).then(|| http_server::response(400, body))
         },
     ];
     for quirk in quirks {
@@ -207,7 +212,7 @@ async fn an_aborted_upload_does_not_create_the_bucket() {
 async fn s3_and_swift_send_their_requests_through_the_proxy() {
     let proxy = Mock::start(|request, _| {
         let has_password = header(request, "proxy-authorization") == "Basic dXNlcjpwYXNz";
-        (!has_password).then(|| web::response(407, ""))
+        (!has_password).then(|| http_server::response(407, ""))
     });
     let (proxy, target) = (proxy.await, Mock::start(|_, _| None).await);
     let settings = Settings {

@@ -13,10 +13,11 @@ use serde_json::{Value, json};
 
 use crate::{
     MIB, assert_has, env,
-    place::{Driver, GATEWAY, Place, SWIFT, send},
+    http_server::{self, Reply, Request},
     proxy::{Aim, Fault, Proxy},
-    round_trip, upload,
-    web::{self, Reply, Request},
+    round_trip,
+    test_container::{Driver, GATEWAY, Place, SWIFT, send},
+    upload,
 };
 
 /// Uploads the segments `image-00001` to `image-00003`, named as Glance names them, and returns their data.
@@ -185,12 +186,12 @@ async fn a_login_of_version_2_finds_its_endpoint_by_service_region_and_interface
         let told: Value = serde_json::from_slice(request.body()).unwrap();
         Reply::Close(Some(
             match request.uri() == "/v2.0/tokens" && told == expected {
-                true => web::response(200, access.to_string()),
-                false => web::response(401, ""),
+                true => http_server::response(200, access.to_string()),
+                false => http_server::response(401, ""),
             },
         ))
     };
-    place.swift.auth_url = web::serve(None, login).await + "/v2.0/";
+    place.swift.auth_url = http_server::serve(None, login).await + "/v2.0/";
     place.swift.auth_version = 2;
     place.swift.interface = "internal".to_owned();
     let error = round_trip(&*place.store()).await.unwrap_err();

@@ -15,8 +15,8 @@ use glimpse_store::{
 use tokio::{task::spawn_blocking, time::timeout};
 
 use crate::{
-    copies::holdings::{Holdings, Machine},
-    framework::{breaks, duty::Company},
+    copies::storage_context::{Holdings, Machine},
+    framework::{cpu_throttle, singleton_lease::Company},
 };
 
 /// The spool's directory, below `node.data_dir`.
@@ -53,7 +53,7 @@ pub(crate) fn name_of(chunk: &[Bytes]) -> ChunkRef {
 #[async_trait]
 impl Machine for Arc<Services> {
     fn name(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
-        let naming = breaks::compute(move || name_of(&chunk));
+        let naming = cpu_throttle::compute(move || name_of(&chunk));
         Box::pin(async { naming.await.map_err(StoreError::unavailable) })
     }
 

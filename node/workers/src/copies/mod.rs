@@ -1,8 +1,8 @@
 //! What the workers that maintain stored copies share: their context, their view of the cluster's nodes, the placement
 //! requirements, and the verification of a copy.
 
-pub mod holdings;
-pub(crate) mod look;
+pub(crate) mod copy_verifier;
 pub(crate) mod machine;
+pub(crate) mod placement_requirements;
 pub mod roster;
-pub(crate) mod wants;
+pub mod storage_context;

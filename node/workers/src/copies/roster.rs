@@ -19,7 +19,9 @@ use glimpse_registry::{
 use glimpse_replication::planted::is_planted;
 use serde::{Deserialize, Serialize};
 
-use crate::{Progress, Report, StepError, Worker, copies::holdings::Holdings, framework::notes};
+use crate::{
+    Progress, Report, StepError, Worker, copies::storage_context::Holdings, framework::notes,
+};
 
 /// The number of heartbeats that a node writes per `workers.absence`.
 const BEATS: u32 = 4;

@@ -10,8 +10,8 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     Activity, Control, Progress, Settings, Status, StepError, Work, Worker,
     framework::{
-        breaks::Breaks,
-        pace,
+        cpu_throttle::Breaks,
+        rate_limit,
         retries::{backoff, jittered},
         status::report_of,
     },
@@ -90,11 +90,11 @@ pub(crate) async fn run<W: Worker>(
             Ok(Progress::Busy | Progress::Idle) | Err(_) => Work::default(),
         };
         control.meter.lock().add(work);
-        paid_at = pace::paid_at(paid_at, begun, pace.time_for(work));
+        paid_at = rate_limit::paid_at(paid_at, begun, pace.time_for(work));
         is_on_order &= matches!(result, Ok(Progress::Busy | Progress::Did(_)));
         // A worker that cannot be paused does not yield to client load either.
         let load = if W::CAN_PAUSE { found.load } else { 0.0 };
-        let rest = pace::rest(begun.elapsed().saturating_sub(held), load, config);
+        let rest = rate_limit::rest(begun.elapsed().saturating_sub(held), load, config);
         control.status.lock().report = report_of(&worker);
         let pause = note(&mut control.status.lock(), &result, rest, config);
         if let Err(error) = &result {

@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::watch;
 
-use crate::{Pace, Report, Work, Worker, framework::pace::Meter};
+use crate::{Pace, Report, Work, Worker, framework::rate_limit::Meter};
 
 /// What a worker is currently doing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
@@ -58,7 +58,7 @@ pub struct Control {
     pub can_pause: bool,
     /// The value of [`Worker::CAN_DRY_RUN`].
     pub can_dry_run: bool,
-    /// The configured limits, from [`Worker::pace`].
+    /// The configured limits, from [`Worker::rate_limit`].
     pub pace: Pace,
     /// Measures the rate of the worker's recent work.
     pub meter: Mutex<Meter>,

@@ -4,7 +4,7 @@
 //! that hash. Otherwise it becomes active immediately, and any hashes are computed afterwards. Hashing uses the same
 //! read that builds a missing manifest (`data/rebuild.rs`), so a concurrent download shares it.
 
-use glimpse_data::manifests::{ManifestError, learn};
+use glimpse_data::manifests::{ManifestError, external};
 use glimpse_registry::{
     command::ImageData,
     image::Location,
@@ -49,7 +49,7 @@ impl Job {
         status: Status,
     ) -> Result<(), Failure> {
         let size = match self.services.stores.get(&location.store) {
-            Some(store) => learn::size_at(&self.services, store, &location.url).await,
+            Some(store) => external::size_at(&self.services, store, &location.url).await,
             None => None,
         };
         let Some(size) = size else {

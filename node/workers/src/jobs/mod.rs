@@ -23,7 +23,7 @@ mod plugins;
 mod put;
 mod region;
 pub(crate) mod remote_image;
-mod undo;
+mod rollback;
 mod work;
 
 use std::{

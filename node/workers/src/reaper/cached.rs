@@ -8,7 +8,7 @@ use std::sync::Arc;
 use glimpse_data::cached;
 
 use super::Reaper;
-use crate::{StepError, framework::breaks};
+use crate::{StepError, framework::cpu_throttle};
 
 impl Reaper {
     /// Evicts the chunks of deleted images, except those that other images use.
@@ -16,7 +16,7 @@ impl Reaper {
         let services = &self.services;
         let looking = Arc::clone(services);
         // This reads hundreds of records, so keep it off the threads that serve requests.
-        let missing = breaks::compute(move || {
+        let missing = cpu_throttle::compute(move || {
             // List the cached images before reading the registry, so that the view includes every one that still
             // exists.
             let accounts = looking.data.cached.accounts().into_iter();

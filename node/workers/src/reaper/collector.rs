@@ -18,11 +18,11 @@ use glimpse_store::StoreError;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Reaper, census::Census};
+use super::{Reaper, store_scan::Census};
 use crate::{
     Progress, Report, Retries, StepError, Work, Worker as _,
-    copies::holdings::Holdings,
-    framework::{duty::Duty, notes},
+    copies::storage_context::Holdings,
+    framework::{notes, singleton_lease::Duty},
 };
 
 /// The state with which one reaper removes queued deletions and orphans from its stores.

@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use glimpse_data::{
-    kept_boots,
-    stores::{healing, named::NamedStore, objects, references::References},
+    stored_boots,
+    stores::{location_repair, named::NamedStore, objects, references::References},
 };
 use glimpse_http::outbound::shown;
 use glimpse_registry::{
@@ -17,7 +17,7 @@ use glimpse_store::StoreError;
 use tokio::time::Instant;
 
 use super::{Collector, Reaper};
-use crate::{Finding, Report, StepError, Worker as _, copies::holdings::Holdings};
+use crate::{Finding, Report, StepError, Worker as _, copies::storage_context::Holdings};
 
 /// The action to take for an entry of the deletion queue.
 enum Errand<'a> {
@@ -40,15 +40,16 @@ impl<'a> Errand<'a> {
             .flat_map(|image| image.copies())
             .filter(|at| at.defect().is_none());
         // The record may list the same location without its credentials, or under another name for its store.
-        let clean = |url: &str| healing::cleaned(url).unwrap_or_else(|| url.to_owned());
+        let clean = |url: &str| location_repair::cleaned(url).unwrap_or_else(|| url.to_owned());
         let (same, holder) = (clean(url), pending.location.holder());
         let is_kept = kept.any(|at| clean(&at.url) == same && at.holder() == holder);
-        if is_kept || healing::has_no_driver(url) {
+        if is_kept || location_repair::has_no_driver(url) {
             return Ok(Self::Forget);
         }
         // Match a renamed store only if the image is gone. An existing image may have a new copy under the store's new
         // name.
-        let renamed = || healing::store_at(&holdings.stores, url).filter(|_| image.is_none());
+        let renamed =
+            || location_repair::store_at(&holdings.stores, url).filter(|_| image.is_none());
         Ok(holdings
             .place(store)
             .or_else(renamed)
@@ -152,7 +153,7 @@ impl Collector {
                 match removed {
                     Ok(()) => {
                         let forgotten =
-                            kept_boots::forget_if_gone(&holdings.registry, pending.image_id);
+                            stored_boots::forget_if_gone(&holdings.registry, pending.image_id);
                         // A full registry rejects this write, and that must not block the removal of data.
                         if let Err(error) = forgotten.await {
                             tracing::warn!(image.id = %pending.image_id, %error, "the boot set of a deleted image stays");

@@ -14,11 +14,11 @@ use tokio::time::Instant;
 
 use super::{
     Collector,
-    census::{Census, Suspect, Thing},
     decide::{self, Object, OrphanFate},
     quarantined,
+    store_scan::{Census, Suspect, Thing},
 };
-use crate::{Finding, StepError, copies::holdings::Holdings};
+use crate::{Finding, StepError, copies::storage_context::Holdings};
 
 /// Selects which stores a sweep covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

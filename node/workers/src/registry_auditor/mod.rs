@@ -126,7 +126,7 @@ async fn advance(services: &Services, look: Look) -> Result<Result<Vec<Flaw>, Au
         terms(services),
         services.config.workers.registry_auditor.slice,
     );
-    let advanced = crate::framework::breaks::compute(move || {
+    let advanced = crate::framework::cpu_throttle::compute(move || {
         let mut audit = match look {
             Look::Held(audit) => *audit,
             Look::At(view, bookmark) => {

@@ -8,8 +8,8 @@ use glimpse_registry::image::{ImageId, Location};
 use glimpse_replication::planted::is_planted;
 
 use crate::copies::{
+    placement_requirements::{self, Choice, Want},
     roster::{Member, Roster},
-    wants::{self, Choice, Want},
 };
 
 /// The inputs to the decision about one image in one store.
@@ -169,7 +169,7 @@ pub(super) fn choice<'a>(facts: &'a Facts) -> Choice<'a> {
         let is_full = |one: &Member| one.full.contains(facts.store);
         roster.member(node).is_some_and(is_full) && !facts.copies.iter().any(has_it)
     });
-    wants::choose(&facts.wanted, &best)
+    placement_requirements::choose(&facts.wanted, &best)
 }
 
 #[cfg(test)]

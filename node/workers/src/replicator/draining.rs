@@ -9,7 +9,7 @@ use glimpse_registry::{Error, image::Location};
 
 use crate::{
     Worker as _,
-    copies::{holdings::Holdings, roster::spooled_at, wants},
+    copies::{placement_requirements, roster::spooled_at, storage_context::Holdings},
     framework::notes,
     replicator::Replicator,
 };
@@ -45,7 +45,10 @@ async fn count(holdings: &Holdings, node: &str) -> Result<Left, Error> {
             left.images += 1;
             left.bytes += image.size.unwrap_or(0);
             let (id, wanted) = (image.id, holdings.wanted(image).remove(store.as_str()));
-            let choice = wants::choose(&wanted.unwrap_or_default(), &roster.candidates(id, &store));
+            let choice = placement_requirements::choose(
+                &wanted.unwrap_or_default(),
+                &roster.candidates(id, &store),
+            );
             let (takers, wanted) = (choice.holders.len(), choice.holders.len() + choice.missing);
             if is_held_back {
                 left.obstacle = Some("the replicator is paused, or runs dry".to_owned());

@@ -14,8 +14,8 @@ use glimpse_cache::{CHUNK_SIZE, Cache, ChunkRef, Manifest};
 use glimpse_registry::image::Location;
 use glimpse_store::{Store, Write};
 
-use super::act::{Act, Failure};
-use crate::{copies::look::Chunks, framework::breaks};
+use super::execute::{Act, Failure};
+use crate::{copies::copy_verifier::Chunks, framework::cpu_throttle};
 
 /// Maximum number of concurrent chunk reads.
 const FETCHED_AT_ONCE: usize = 4;
@@ -102,7 +102,7 @@ impl Sources<'_> {
     async fn write_to(&self, writer: &mut dyn Write) -> Result<(), Failure> {
         let mut left = 0..self.manifest.chunk_count();
         while !left.is_empty() {
-            let slice = breaks::slice(self.act.holdings.config.replicator.slice);
+            let slice = cpu_throttle::slice(self.act.holdings.config.replicator.slice);
             let slice = usize::try_from(slice.div_ceil(CHUNK_SIZE.into())).unwrap_or(usize::MAX);
             // Finish all reads within the slice, because the job may be suspended for a long time between slices.
             let (mut asked, mut bytes) = (left.by_ref().take(slice), 0);

@@ -4,16 +4,16 @@
 //! Each node manages its own disks. In a store that is the same for all nodes, each node handles its share of the
 //! images, and writes only while it holds that share's lease.
 
-mod act;
 mod decide;
+mod deficits;
 pub mod draining;
+mod execute;
 mod fetch;
-mod job;
-mod lacks;
 mod pick;
-mod proofs;
 mod spool;
+mod stepped_task;
 mod survey;
+mod verify;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -32,19 +32,19 @@ use serde_json::json;
 use tokio::time::{Instant, timeout};
 
 use self::{
-    act::{Act, Done, Failure},
     decide::{Errand, Facts},
-    job::Job,
-    lacks::Lacks,
+    deficits::Lacks,
+    execute::{Act, Done, Failure},
     pick::Picker,
+    stepped_task::Job,
 };
 use crate::{
     Finding, Pace, Progress, Report, Retries, StepError, Work, Worker,
     copies::{
-        holdings::Holdings,
         roster::{Roster, share_of},
+        storage_context::Holdings,
     },
-    framework::{duty::Duty, notes},
+    framework::{notes, singleton_lease::Duty},
 };
 
 pub use self::survey::examine;

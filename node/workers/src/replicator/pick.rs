@@ -11,7 +11,7 @@ use glimpse_replication::planted::is_planted;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::{Report, copies::holdings::Holdings, framework::checkpoint::Checkpoint};
+use crate::{Report, copies::storage_context::Holdings, framework::checkpoint::Checkpoint};
 
 /// The number of records read per step, both for recent changes and for the pass.
 const PAGE: usize = 32;

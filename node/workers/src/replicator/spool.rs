@@ -12,8 +12,8 @@ use glimpse_replication::planted::is_planted;
 use glimpse_store::{Store, StoreError};
 use tokio::time::Instant;
 
-use super::act::{Act, Done, Failure};
-use crate::copies::holdings::Holdings;
+use super::execute::{Act, Done, Failure};
+use crate::copies::storage_context::Holdings;
 
 impl Holdings {
     /// Discovers the images that an earlier process spooled, and removes unfinished spool files.

@@ -2,16 +2,16 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use glimpse_data::{services::Services, stores::healing::store_at};
+use glimpse_data::{services::Services, stores::location_repair::store_at};
 use glimpse_registry::image::{Image, Location};
 
 use super::decide::{self, Errand, Facts};
 use crate::{
     Finding, Report, StepError,
     copies::{
-        holdings::Holdings,
+        placement_requirements::{self, Want},
         roster::Roster,
-        wants::{self, Want},
+        storage_context::Holdings,
     },
 };
 
@@ -105,7 +105,7 @@ pub(super) fn shortfall(facts: &Facts) -> Option<(String, &'static str)> {
             |copy: &&Location| !has_parts || copy.holder().is_none_or(|at| want.admits(at));
         sound.clone().filter(counts).count()
     };
-    let want = wants::or_one(&facts.wanted)
+    let want = placement_requirements::or_one(&facts.wanted)
         .iter()
         .find(|want| count(want) < want.copies)?;
     let (sound, wanted) = (count(want), want.copies);

@@ -21,7 +21,7 @@ use glimpse_replication::{
 use rand::{Rng as _, RngExt as _, rngs::StdRng};
 use tokio::{task::JoinSet, time::Instant};
 
-use super::{healing, uploads, workers, world::Shared};
+use super::{repair, uploads, workers, world::Shared};
 
 /// How long an upload lease or a duty lease lasts without renewal.
 pub(super) const LEASE: Duration = Duration::from_secs(1);
@@ -147,7 +147,7 @@ impl Host {
         let mut tasks = JoinSet::new();
         tasks.spawn(workers::steward(registry.clone(), self.node.clone()));
         if let Some(estate) = &shared.estate {
-            healing::start(&mut tasks, shared, estate, &registry, &self.node.name);
+            repair::start(&mut tasks, shared, estate, &registry, &self.node.name);
         } else {
             tasks.spawn(workers::reaper(registry.clone(), Arc::clone(shared)));
             let uploader = uploads::Uploader::new(registry.clone(), Arc::clone(shared), rng);

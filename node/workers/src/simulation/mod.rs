@@ -10,11 +10,11 @@
 
 mod clients;
 mod faults;
-mod healing;
+mod final_checks;
 mod host;
 mod network;
+mod repair;
 mod uploads;
-mod verdict;
 mod workers;
 mod world;
 
@@ -50,7 +50,7 @@ fn simulate(seed: u64) -> Summary {
         let mut world = World::with(seed, None);
         world.run().await;
         world.settle().await;
-        verdict::judge(&mut world)
+        final_checks::judge(&mut world)
     })
 }
 

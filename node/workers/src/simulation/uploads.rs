@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use glimpse_data::upload::settle::{Settled, settled};
+use glimpse_data::upload::commit_outcome::{Settled, settled};
 use glimpse_registry::{
     Error, Registry,
     command::{Command, UploadedData},

@@ -3,8 +3,8 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use glimpse_cluster::steward::tend;
-use glimpse_data::upload::resolve::{self, Dead};
+use glimpse_cluster::membership_controller::tend;
+use glimpse_data::upload::dead_upload::{self, Dead};
 use glimpse_registry::{Error, Registry, cluster::Node, image::ImageId, outcome::Rejection};
 use parking_lot::Mutex;
 
@@ -13,7 +13,7 @@ use super::{
     world::Shared,
 };
 use crate::{
-    framework::duty::Duty,
+    framework::singleton_lease::Duty,
     reaper::decide::{self, Fate, Removal},
 };
 
@@ -95,7 +95,7 @@ pub(super) async fn reaper(registry: Registry, shared: Arc<Shared>) {
                 break;
             }
             let remove = remove(&registry, &shared, &dead);
-            drop(resolve::end(&registry, &dead, duty.until(), remove).await);
+            drop(dead_upload::end(&registry, &dead, duty.until(), remove).await);
         }
         let queue = registry.read_local().pending_deletes(0, 20).unwrap();
         for pending in queue {

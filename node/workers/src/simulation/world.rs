@@ -26,9 +26,9 @@ use tokio::{
 use super::{
     clients,
     faults::Faults,
-    healing::Estate,
     host::Host,
     network::Network,
+    repair::Estate,
     uploads::{Live, Objects},
     workers::{self, Acting},
 };

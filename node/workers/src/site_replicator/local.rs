@@ -11,9 +11,9 @@ use glimpse_client::{
 };
 use glimpse_data::{
     download::{ChunkBody, locations::Locations},
-    manifests::{Known, reading::Names},
+    manifests::{Known, pass_progress::Names},
     services::Services,
-    stores::places::{Class, Reader},
+    stores::read_limiter::{Class, Reader},
 };
 use glimpse_registry::image::{Image, Member};
 use http_body_util::BodyExt as _;

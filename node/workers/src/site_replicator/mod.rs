@@ -4,8 +4,8 @@
 //! this for the whole cluster. The pending work is derived from the registry alone (`survey.rs`, `ledger.rs`), never
 //! from a listing of the site.
 
-mod act;
 mod decide;
+mod image_sync;
 mod ledger;
 mod local;
 mod survey;
@@ -31,13 +31,13 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use self::{
-    act::Act,
     decide::Due,
+    image_sync::Act,
     survey::{Owed, subject, survey},
 };
 use crate::{
     Finding, Pace, Progress, Report, Retries, StepError, Work, Worker,
-    framework::{duty::Duty, notes},
+    framework::{notes, singleton_lease::Duty},
 };
 
 /// The worker that replicates images to one site.

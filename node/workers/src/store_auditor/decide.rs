@@ -3,7 +3,7 @@
 use glimpse_replication::planted::is_planted;
 use serde::{Deserialize, Serialize};
 
-use crate::copies::look::Defect;
+use crate::copies::copy_verifier::Defect;
 
 /// How certain it is that a copy is defective.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::decide::{self, Certainty};
 use crate::{
     Report,
-    copies::look::{Defect, Look, Seen},
+    copies::copy_verifier::{Defect, Look, Seen},
 };
 
 /// The persisted state of a store auditor on one node.

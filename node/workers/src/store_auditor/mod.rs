@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use glimpse_config::StoreAuditorConfig;
 use glimpse_data::{
     services::Services,
-    stores::{healing::has_no_driver, named::NamedStore},
+    stores::{location_repair::has_no_driver, named::NamedStore},
 };
 use glimpse_registry::{
     Error, View,
@@ -30,9 +30,9 @@ use self::{
 use crate::{
     Finding, Pace, Progress, Report, StepError, Work, Worker,
     copies::{
-        holdings::Holdings,
-        look::{Defect, Look, Seen},
+        copy_verifier::{Defect, Look, Seen},
         roster::Roster,
+        storage_context::Holdings,
     },
     framework::{checkpoint::Checkpoint, notes},
 };

@@ -10,9 +10,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use glimpse_config::UpdaterConfig;
 use glimpse_data::{
-    manifests::describe::{self, Describing},
+    manifests::backfill::{self, Describing},
     services::Services,
-    stores::healing,
+    stores::location_repair,
 };
 use glimpse_registry::{
     Error,
@@ -25,7 +25,7 @@ use tokio::time::sleep;
 use self::decide::{Errand, Facts};
 use crate::{
     Finding, Pace, Progress, Report, Retries, StepError, Work, Worker,
-    framework::{checkpoint::Checkpoint, duty::Duty, notes},
+    framework::{checkpoint::Checkpoint, notes, singleton_lease::Duty},
 };
 
 /// Maximum number of records that one step examines.
@@ -91,8 +91,9 @@ impl Updater {
         let mut places = image.locations.iter().map(|at| stores.get(&at.store));
         decide::errand(Facts {
             is_settled: image.is_at_rest(),
-            has_stale_location: healing::healed(stores, image)
-                .is_some_and(|healed| healing::is_to_be_saved(&self.services, image, &healed)),
+            has_stale_location: location_repair::healed(stores, image).is_some_and(|healed| {
+                location_repair::is_to_be_saved(&self.services, image, &healed)
+            }),
             is_undescribed: image.manifest.is_none()
                 || lacks_hash && self.services.config.locations.do_secure_hash,
             is_readable: image.size.is_some() && places.any(|store| store.is_some()),
@@ -163,7 +164,7 @@ impl Updater {
     async fn advance(&mut self) -> Result<Work, Error> {
         let (services, slice) = (
             Arc::clone(&self.services),
-            crate::framework::breaks::slice(self.config.slice),
+            crate::framework::cpu_throttle::slice(self.config.slice),
         );
         let reading = self.reading.take();
         let (image, errand) = match &reading {
@@ -182,9 +183,9 @@ impl Updater {
         }
         let act = async {
             if errand == Errand::HealLocations {
-                let healed = healing::heal(&services, Arc::clone(&image)).await;
+                let healed = location_repair::heal(&services, Arc::clone(&image)).await;
                 let is_saved = healed.version != image.version;
-                return is_saved.then_some(None).ok_or(describe::Error::Changed);
+                return is_saved.then_some(None).ok_or(backfill::Error::Changed);
             }
             let mut reading = match reading {
                 Some(reading) => reading,
@@ -227,9 +228,9 @@ impl Updater {
         }
     }
 
-    fn failed(&mut self, image: &Image, error: &describe::Error) {
+    fn failed(&mut self, image: &Image, error: &backfill::Error) {
         tracing::warn!(image.id = %image.id, %error, "a record is not brought up to date");
-        let is_final = matches!(error, describe::Error::Refused(_));
+        let is_final = matches!(error, backfill::Error::Refused(_));
         if let Some(waiting) = self.waiting.get_mut(&image.id) {
             waiting.refused = is_final.then_some(image.version);
             waiting.finding.wrong = format!("it cannot be brought up to date: {error}");

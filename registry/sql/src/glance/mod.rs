@@ -12,7 +12,7 @@
 pub(crate) mod cache;
 mod images;
 mod metadefs;
-pub(crate) mod remains;
+pub(crate) mod soft_deleted;
 mod tasks;
 
 use std::collections::{BTreeMap, HashSet};
@@ -78,7 +78,7 @@ impl Subjects {
         Self::named(ids.iter().map(|id| (kind, id.as_str())))
     }
 
-    /// Returns the subjects for one page of consecutive IDs, as produced by [`crate::walk::Way::ById`].
+    /// Returns the subjects for one page of consecutive IDs, as produced by [`crate::id_scan::Way::ById`].
     pub(crate) fn neighbours(kind: &str, ids: &[String]) -> Self {
         Self {
             are_neighbours: true,

@@ -7,8 +7,8 @@ use redb::backends::InMemoryBackend;
 use super::{add_member, delete, update};
 use crate::{
     command::Command,
+    dedup::GROUP,
     image::{MemberStatus, Timestamp},
-    memory::GROUP,
     outcome::{Outcome, Rejection},
     query::Scope,
     store::Remember,

@@ -1,11 +1,11 @@
 //! Raft's safety invariants, one per file. They are checked after every turn of every node.
 
-mod calm;
 mod election_safety;
 mod leader_append_only;
 mod leader_completeness;
 mod log_matching;
 mod one_vote;
+mod pre_vote;
 mod state_machine_safety;
 
 use std::collections::BTreeMap;
@@ -17,9 +17,9 @@ use raft::{
 };
 
 use self::{
-    calm::Calm, election_safety::ElectionSafety, leader_append_only::LeaderAppendOnly,
+    election_safety::ElectionSafety, leader_append_only::LeaderAppendOnly,
     leader_completeness::LeaderCompleteness, log_matching::LogMatching, one_vote::OneVote,
-    state_machine_safety::StateMachineSafety,
+    pre_vote::Calm, state_machine_safety::StateMachineSafety,
 };
 use crate::{Committed, LogIndex, StateMachine, core::Core, log::state::State};
 

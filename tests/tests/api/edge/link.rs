@@ -10,7 +10,7 @@ use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 
 use super::{
     MIB, edge_of, is_offline,
-    liar::{Liar, answer, honest, range, record},
+    mock_upstream::{Liar, answer, honest, range, record},
     site::{sees, site_of},
     start_of, status,
 };

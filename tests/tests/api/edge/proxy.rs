@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{
     Centre, edge_of, is_offline,
-    liar::{Liar, answer},
+    mock_upstream::{Liar, answer},
     owner, status, url,
 };
 

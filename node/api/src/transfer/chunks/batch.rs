@@ -14,8 +14,8 @@ use glimpse_data::{
         locations::Locations,
         open::{SMALL_PART, download_slot, unreadable},
     },
-    manifests::reading::Names,
-    stores::places::{Class, Reader},
+    manifests::pass_progress::Names,
+    stores::read_limiter::{Class, Reader},
 };
 use glimpse_http::{error::ApiError, serve::Client};
 use glimpse_protocol::{batch, chunk_use::ChunkUse};

@@ -10,10 +10,10 @@ use glimpse_auth::Context;
 use glimpse_cache::{CHUNK_SIZE, Cache, ChunkName, ChunkRef};
 use glimpse_data::{
     download::{ChunkBody, locations::Locations, open::download_slot},
-    manifests::{Known, reading::Names},
+    manifests::{Known, pass_progress::Names},
     stores::{
-        places::{Class, Reader},
         projects::entrust_holders,
+        read_limiter::{Class, Reader},
     },
     upload::drain,
 };

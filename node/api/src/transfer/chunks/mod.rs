@@ -5,7 +5,7 @@
 //! learn when a cached authorization may have become invalid (`tickets`, `events`).
 
 mod batch;
-pub(crate) mod boots;
+pub(crate) mod boot_sets;
 pub(crate) mod edges;
 mod events;
 mod expansion;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use axum::{body::Body, response::Response};
 use glimpse_auth::Context;
-use glimpse_data::{download::open::download_slot, stores::healing};
+use glimpse_data::{download::open::download_slot, stores::location_repair};
 use glimpse_http::error::ApiError;
 use glimpse_registry::{image::Image, status::Status};
 use http::{HeaderValue, Request, header};
@@ -88,6 +88,6 @@ async fn downloadable(
 ) -> Result<Option<Arc<Image>>, ApiError> {
     let image = image_data::find(app, context, id, &["download_image"]).await?;
     image_data::check_not_withheld(context, &image)?;
-    let image = healing::heal(app, image).await;
+    let image = location_repair::heal(app, image).await;
     Ok(Some(image).filter(|image| !image.locations.is_empty() && image.status != Status::Queued))
 }

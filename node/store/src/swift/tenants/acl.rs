@@ -4,7 +4,7 @@ use http::Method;
 
 use crate::{
     projects::Readers,
-    remote::web::Request,
+    remote::http_client::Request,
     swift::{Config, location::is_project},
 };
 

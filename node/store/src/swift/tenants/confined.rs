@@ -14,8 +14,8 @@ use crate::{
     errors::Found as _,
     projects::Readers,
     remote::{
+        http_client::{self, Request},
         range,
-        web::{self, Request},
     },
     swift::{
         SwiftStore,
@@ -52,12 +52,14 @@ impl SwiftStore {
     /// Fetches an object's segment layout. A plain object is treated as its own single segment.
     async fn layout(&self, object: &Object) -> Result<Layout> {
         let head = self.newest(object).await?;
-        let etag = web::etag(&head).ok_or_else(web::unreadable)?.to_owned();
+        let etag = http_client::etag(&head)
+            .ok_or_else(http_client::unreadable)?
+            .to_owned();
         let Some(manifest) = Manifest::of(&head) else {
             let segments = vec![Segment {
                 object: object.clone(),
                 etag: etag.clone(),
-                range: 0..web::length(&head).ok_or_else(web::unreadable)?,
+                range: 0..http_client::length(&head).ok_or_else(http_client::unreadable)?,
             }];
             return Ok(Layout { etag, segments });
         };
@@ -109,7 +111,7 @@ impl SwiftStore {
                 let answer = account.send(&request).await?;
                 // Check the ETag first, so that an odd response caused by a user's replacement is not taken for a
                 // server fault.
-                match web::etag(&answer) == Some(&etag) {
+                match http_client::etag(&answer) == Some(&etag) {
                     true => range::pieces(answer, &within, None),
                     false => Err(StoreError::changed()),
                 }

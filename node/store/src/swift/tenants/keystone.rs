@@ -15,7 +15,7 @@ use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
 use crate::{
     Result, StoreError,
     projects::User,
-    remote::web::{self, Request},
+    remote::http_client::{self, Request},
     swift::client::Client,
 };
 
@@ -96,7 +96,7 @@ async fn send_as(own: &Client, user: &User<'_>, request: Request) -> Result<Resp
     let answer = own.web.send(head, &request).await?;
     match answer.status() {
         status if status.is_success() => Ok(answer),
-        status => Err(web::refusal(status, Some("to a new trust"))),
+        status => Err(http_client::refusal(status, Some("to a new trust"))),
     }
 }
 
@@ -110,7 +110,7 @@ async fn read(mut answer: Response) -> Result<Vec<Given>> {
     {}
     drop(sender);
     let parsed = parsing.await.map_err(StoreError::unavailable)?;
-    let Listing { trusts } = parsed.map_err(|_| web::unreadable())?;
+    let Listing { trusts } = parsed.map_err(|_| http_client::unreadable())?;
     Ok(trusts)
 }
 

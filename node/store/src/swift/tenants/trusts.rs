@@ -22,7 +22,7 @@ use super::keystone::{self, Given};
 use crate::{
     Result, StoreError,
     projects::User,
-    remote::{recent::Recent, web::Request},
+    remote::{http_client::Request, ttl_cache::Recent},
     swift::client::Client,
 };
 

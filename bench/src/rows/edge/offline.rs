@@ -1,0 +1,105 @@
+//! The `cut` benchmark compares the latency of cached range reads on a connected edge and on an offline edge.
+//!
+//! Requests arrive at a fixed rate, half of the peak. The offline edge's cached authorization has expired, so it
+//! responds under the offline rules. A second series on the connected edge is a control that shows the noise on this
+//! machine.
+//!
+//! The edges use one CPU and the clients the other. A run consists of short intervals in which the sides take turns.
+//! Disturbances on a shared machine last longer than one interval, so they affect all sides. Requests are sent once per
+//! millisecond, and that delay is included in every latency.
+
+use anyhow::{Result, ensure};
+
+use super::{
+    FAR, LINK, MIB, NEAR, each,
+    network::Network,
+    nodes::{Node, OPEN},
+    on_cpu, until,
+};
+use crate::{
+    Options,
+    idle_poll::Awake,
+    load::{self, Ask},
+    row::{Bar, Row},
+};
+
+const CONNECTIONS: usize = 32;
+const RANGE: u64 = 64 << 10;
+
+/// Length of one interval in seconds. `SPELLS` is the number of intervals for each second that other benchmarks
+/// measure.
+const SPELL: f64 = 0.2;
+const SPELLS: f64 = 10.0;
+
+/// An authorization TTL that is shorter than the time an edge needs to notice that it is offline.
+const SHORT_RIGHTS: &str = "right_ttl = \"2s\"\n";
+
+pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
+    let size = if options.quick { 16 * MIB } else { 64 * MIB };
+    let network = Network::new()?;
+    let upstream = Node::upstream(options, network.host()?, OPEN)?;
+    let (image, origin) = (upstream.image(size)?, upstream.address());
+    let (near, far) = (network.site(LINK)?, network.site(LINK)?);
+    let start =
+        |name, host, settings| on_cpu(NEAR, || Node::edge(options, name, host, origin, settings));
+    let connected = start("connected", near.host(None)?, "")?;
+    let cut_off = start("cut-off", far.host(None)?, SHORT_RIGHTS)?;
+    let check = |edge: &Node| edge.client()?.download(&image);
+    check(&cut_off)?;
+    far.cut()?;
+    check(&connected)?;
+    until("the edge to notice the cut", || cut_off.is_cut_off())?;
+    let ask = Ask::Ranges {
+        path: image.path(),
+        len: RANGE,
+        size,
+    };
+    let _awake = Awake::new()?;
+    let peak = |edge: &Node| {
+        let load = || load::load(edge.pid(), edge.api, CONNECTIONS, 1.0, &ask);
+        anyhow::Ok(on_cpu(FAR, || edge.host.enter(load))?.requests_per_second())
+    };
+    // Give both edges the same load. Take the best of several tries, because the host may steal CPU time during any of
+    // them.
+    let mut rate = 0.0_f64;
+    for _ in 0..3 {
+        peak(&cut_off)?;
+        rate = rate.max(peak(&connected)? / 2.0);
+    }
+    let sides = [(&cut_off, true), (&connected, false), (&connected, false)];
+    let run = || {
+        let mut took = [const { Vec::new() }; 3];
+        for (edge, is_cut_off) in sides {
+            let head = edge.client()?.range(&image, 0, &mut [0; 1])?;
+            let says_so = head.contains("\nglimpse-offline:");
+            ensure!(says_so == is_cut_off, "an edge errs about its link: {head}");
+        }
+        for spell in 0..(options.seconds() * SPELLS) as usize {
+            // Alternate the order so that no side always follows the same one.
+            for side in [[0, 1, 2], [0, 2, 1]][spell % 2] {
+                let (edge, took) = (sides[side].0, &mut took[side]);
+                let server = [(edge.pid(), edge.api)];
+                let times = edge
+                    .host
+                    .enter(|| load::paced_times(&server, CONNECTIONS, rate, SPELL, &ask))?;
+                // Drop the first quarter of the samples, which reflect the cost of new connections.
+                took.extend_from_slice(&times[times.len() / 4..]);
+            }
+        }
+        Ok(took.map(|mut took| load::percentile(&mut took, 99)))
+    };
+    let runs = (0..options.rounds).map(|_| on_cpu(FAR, run));
+    let runs = runs.collect::<Result<Vec<_>>>()?;
+    let [ours, peer, control] = [0, 1, 2].map(|side| each(&runs, |run| run[side]));
+    println!("p99 in ms, cut off: {ours:.2?}; connected: {peer:.2?}, and {control:.2?}");
+    check(&cut_off)?;
+    check(&connected)?;
+    let row = |how, ours: &[f64], bar| {
+        let what = format!("p99, {rate:.0} ranges/s: {how} / connected");
+        Row::new("cut", what, "ms", ours, &peer, bar)
+    };
+    Ok(vec![
+        row("cut off", &ours, Bar::AtMost(1.1)),
+        row("connected", &control, Bar::Shown),
+    ])
+}

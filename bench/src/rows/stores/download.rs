@@ -1,0 +1,74 @@
+//! The `down-*` and `cpu-*` benchmarks, in which one client downloads a whole image. Glance runs without a cache, so it
+//! reads from its store every time.
+
+use anyhow::{Result, ensure};
+
+use super::{
+    fixture::Stage,
+    rounds::{Cost, OURS, REFERENCE, Rounds},
+    store::Store,
+};
+use crate::{
+    load::cold_reads,
+    row::{Bar, Row},
+    rows::side::Side,
+};
+
+pub(super) fn rate(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<Row>> {
+    let size = stage.options.object_bytes();
+    let image = stage.image(stage.node.api, store)?;
+    let words = ["download", &image.object, &size.to_string()];
+    let mut rounds = Rounds::new(id, size);
+    for _ in 0..stage.options.rounds {
+        both(stage, store, &mut rounds)?;
+        rounds.add_clients(stage.places.client(store, &words)?);
+    }
+    rounds.rates("cold download")
+}
+
+pub(super) fn cpu(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<Row>> {
+    let Stage { options, node, .. } = stage;
+    let ours = Side::of(
+        "glimpse, warm",
+        &node.process,
+        node.api,
+        &stage.image(node.api, store)?.path,
+    );
+    let (mut rounds, mut warm) = (Rounds::new(id, options.object_bytes()), Vec::new());
+    for _ in 0..options.rounds {
+        both(stage, store, &mut rounds)?;
+        let before = stage.filled()?;
+        // Download repeatedly, because a single download takes only a few ticks of the CPU clock.
+        let got = ours.whole(1, options.seconds())?;
+        ensure!(stage.filled()? == before, "not warm: the store was read");
+        rounds.print(
+            ours.name,
+            got.gigabytes_per_second() * 1e3,
+            got.cpu_per_gib(),
+        );
+        warm.push(got.cpu_per_gib());
+    }
+    let [cold, they] =
+        [OURS, REFERENCE].map(|side| rounds.all(side, |cost| rounds.cpu_per_gib(cost)));
+    let row = |how, we, bar| {
+        let what = format!("server CPU, {how}, reference without a cache");
+        Row::new(id, what, "s/GiB", we, &they, Bar::AtMost(bar))
+    };
+    Ok(vec![
+        row("cold with the fill", &cold, 0.5),
+        row("warm", &warm, 0.1),
+    ])
+}
+
+/// Measures one cold download from each service, of an image that the service itself stored.
+fn both(stage: &Stage, store: Store, rounds: &mut Rounds) -> Result<()> {
+    let (node, reference) = (&stage.node, stage.reference()?);
+    let size = stage.options.object_bytes();
+    let ours = stage.image(node.api, store)?;
+    let theirs = stage.image(reference.api, store)?;
+    let ((), cost) = stage.cold(size, || cold_reads::whole(node.api, &ours.path, size))?;
+    rounds.add(OURS, cost);
+    let download = || cold_reads::whole(reference.api, &theirs.path, size);
+    rounds.add(REFERENCE, Cost::of(reference.process.pid(), download)?.1);
+    Ok(())
+}

@@ -1,0 +1,235 @@
+//! The fixture of the store benchmarks: the storage servers, with a node, Glance and the native clients in front of
+//! them.
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use serde::de::DeserializeOwned;
+
+use super::{rounds::Cost, servers::Servers, store::Store};
+use crate::{
+    Options,
+    api::Api,
+    glance::{self, Reference},
+    glimpse::Glimpse,
+    process,
+    rows::{cache::located, fresh, random_file},
+    web::Server,
+};
+
+/// A pool, bucket or container in each selected store. Each starts empty and is removed on drop.
+pub(super) struct Places {
+    stores: BTreeSet<Store>,
+    python: PathBuf,
+    origin: Option<Server>,
+    servers: Servers,
+}
+
+impl Places {
+    fn make(options: &Options, stores: BTreeSet<Store>) -> Result<Self> {
+        let dir = &options.dir;
+        let has = |driver| stores.iter().any(|store| store.driver() == driver);
+        let mut servers = Servers::new(dir);
+        process::install("curl", &["curl"])?;
+        // Share Glance's virtual environment, because its drivers need the same libraries as the native clients.
+        let venv = process::venv(dir, glance::VENV, "swift", &["boto3", "python-swiftclient"])?;
+        if has("rbd") || has("s3") {
+            servers.ceph(has("s3"))?;
+            // Ceph's Python bindings are not on PyPI; they are installed with its command-line tools.
+            process::install("rbd", &["ceph-common"])?;
+            let link =
+                "ln -sf /usr/lib/python3/dist-packages/{rados,rbd}.*.so lib/python3*/site-packages";
+            process::run(Command::new("bash").args(["-c", link]).current_dir(&venv))?;
+        }
+        if has("swift") {
+            servers.swift(dir)?;
+        }
+        let origin = has("http").then(|| Server::nginx(dir, &dir.join("www")));
+        let places = Self {
+            python: venv.join("bin/python"),
+            origin: origin.transpose()?,
+            stores,
+            servers,
+        };
+        for &store in &places.stores {
+            places.client::<()>(store, &["clear"])?;
+            places.client::<()>(store, &["make"])?;
+        }
+        Ok(places)
+    }
+
+    pub(super) fn origin(&self) -> Result<&Server> {
+        self.origin.as_ref().context("no origin runs")
+    }
+
+    /// Runs a subcommand of `clients.py` against a store and parses its JSON output.
+    pub(super) fn client<T: DeserializeOwned>(&self, store: Store, words: &[&str]) -> Result<T> {
+        let place = match store == Store::Http {
+            true => format!("http://127.0.0.1:{}", self.origin()?.api.port),
+            false => store.place(),
+        };
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/src/rows/stores/clients.py");
+        let mut command = Command::new(&self.python);
+        command.args([script, store.driver(), &place]).args(words);
+        let answer = process::output(command.envs(&self.servers.variables))?;
+        Ok(serde_json::from_str(&answer)?)
+    }
+}
+
+impl Drop for Places {
+    fn drop(&mut self) {
+        for &store in &self.stores {
+            if let Err(error) = self.client::<()>(store, &["clear"]) {
+                eprintln!("{} is left: {error:#}", store.place());
+            }
+        }
+    }
+}
+
+/// An image with data.
+#[derive(Clone)]
+pub(super) struct Image {
+    /// The download path in the service's API.
+    pub(super) path: String,
+    /// The name of the object in the store.
+    pub(super) object: String,
+}
+
+/// Everything that the store benchmarks run on. The field order ensures that the services stop before their stores.
+pub(super) struct Stage<'a> {
+    pub(super) options: &'a Options,
+    pub(super) node: Glimpse,
+    pub(super) reference: Option<Reference>,
+    pub(super) places: Places,
+    /// The images created so far, keyed by the service's port and the store.
+    images: RefCell<BTreeMap<(u16, Store), Image>>,
+}
+
+impl<'a> Stage<'a> {
+    pub(super) fn set(
+        options: &'a Options,
+        stores: BTreeSet<Store>,
+        with_reference: bool,
+    ) -> Result<Self> {
+        let places = Places::make(options, stores)?;
+        let each = places
+            .stores
+            .iter()
+            .map(|store| store.settings(&places.servers));
+        let (ours, theirs): (String, String) = each.collect::<Result<_>>()?;
+        let ours = format!(
+            "show_multiple_locations = true\n[[stores]]\nname = \"local\"\ntype = \"file\"\ndefault = true\n{ours}"
+        );
+        let mut theirs =
+            theirs + "[DEFAULT]\nshow_multiple_locations = true\nenabled_backends = local:file";
+        for store in &places.stores {
+            theirs += &format!(",{}:{}", store.name(), store.driver());
+        }
+        let node = Glimpse::start_with(options, &fresh(options, "glimpse-stores")?, &ours)?;
+        let start = || Reference::start_with(&options.dir, &theirs, glance::ALL_ADMINS);
+        Ok(Self {
+            options,
+            node,
+            reference: with_reference.then(start).transpose()?,
+            places,
+            images: RefCell::default(),
+        })
+    }
+
+    pub(super) fn reference(&self) -> Result<&Reference> {
+        self.reference.as_ref().context("no reference runs")
+    }
+
+    /// Returns the test image of a service in a store, creating it on first use.
+    pub(super) fn image(&self, api: Api, store: Store) -> Result<Image> {
+        if let Some(image) = self.images.borrow().get(&(api.port, store)) {
+            return Ok(image.clone());
+        }
+        // The origin is read alongside another store, so it needs different content. The cache would otherwise serve
+        // the same chunks for both.
+        let name = if store == Store::Http {
+            "other"
+        } else {
+            "object"
+        };
+        let file = random_file(self.options, name)?;
+        let (id, object) = if store == Store::Http {
+            (located(api, self.places.origin()?, name)?, name.to_owned())
+        } else {
+            let id = api.create(name)?;
+            store.named_to(api).upload(&id, &file)?;
+            (id.clone(), id)
+        };
+        let path = format!("/v2/images/{id}/file");
+        // Read the image once. The node computes the chunk digests of data that it did not write, and no side later
+        // pays for the first read from the server's disk.
+        let (head, data) = api.exchange("GET", &path, "", b"")?;
+        ensure!(
+            data == std::fs::read(file)?,
+            "other bytes came back: {head}"
+        );
+        let image = Image { path, object };
+        self.images
+            .borrow_mut()
+            .insert((api.port, store), image.clone());
+        Ok(image)
+    }
+
+    /// Clears the node's cache, runs `read` and returns its result and cost. Fails unless at least `bytes` bytes came
+    /// from the store. The CPU time includes writing them to the disk cache.
+    pub(super) fn cold<T>(
+        &self,
+        bytes: u64,
+        read: impl FnOnce() -> Result<T>,
+    ) -> Result<(T, Cost)> {
+        self.settle()?;
+        self.node.api.exchange("DELETE", "/v2/cache", "", b"")?;
+        let pid = self.node.process.pid();
+        let (before, cpu) = (self.filled()?, process::cpu_seconds(pid));
+        let (result, mut cost) = Cost::of(pid, read)?;
+        self.settle()?;
+        cost.cpu = process::cpu_seconds(pid) - cpu;
+        let filled = self.filled()? - before;
+        ensure!(
+            filled >= bytes as f64,
+            "not cold: {filled} of {bytes} bytes came from the store"
+        );
+        Ok((result, cost))
+    }
+
+    /// Returns the total bytes that the node has read from stores into its cache.
+    pub(super) fn filled(&self) -> Result<f64> {
+        self.node.admin.metric("cache_fill_bytes_total")
+    }
+
+    /// Returns the number of chunks that the node is currently reading from `store`.
+    pub(super) fn reading(&self, store: Store) -> Result<f64> {
+        self.node
+            .admin
+            .metric(&format!("store_reads{{store={:?}}}", store.name()))
+    }
+
+    /// Waits until the node has no read-ahead or background cache writes in progress.
+    pub(super) fn settle(&self) -> Result<()> {
+        for &store in &self.places.stores {
+            until("reads end", || Ok(self.reading(store)? == 0.0))?;
+        }
+        let behind = || self.node.admin.metric("cache_behind_chunks");
+        until("the pool is written", || Ok(behind()? == 0.0))
+    }
+}
+
+pub(super) fn until(what: &str, holds: impl Fn() -> Result<bool>) -> Result<()> {
+    let end = Instant::now() + Duration::from_secs(60);
+    while !holds()? {
+        ensure!(Instant::now() < end, "waited in vain until {what}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    Ok(())
+}

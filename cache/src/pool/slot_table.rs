@@ -1,0 +1,412 @@
+//! The slot table used by both tiers. It maps digests to slots and drives eviction, regardless of what backs the slots.
+//!
+//! A slot is free, being filled, or holding a chunk, and only its single [`Place`] can write to it. When the slot is
+//! not being filled, that handle is either in the free list or in a [`Slot`] shared by all readers of the chunk. The
+//! last owner to drop the slot, whether the table or a reader, returns the handle to the free list.
+
+use std::{
+    collections::{HashMap, HashSet, hash_map::Entry},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use bytes::Bytes;
+
+use super::{
+    checksum,
+    index::{Held, KEPT, Said},
+    map::{Place, Residency},
+    slot::{Checks, FreeList, Slot},
+};
+use crate::{
+    Reach,
+    chunk::ChunkName,
+    eviction::{Candidate, Eviction, Ticket},
+    sync::RwLock,
+};
+
+/// The slot table of one tier.
+pub(super) struct Shelf {
+    free: Arc<FreeList>,
+    state: RwLock<State>,
+    evictions: AtomicU64,
+    checks: Checks,
+}
+
+struct State {
+    by_name: HashMap<ChunkName, u32>,
+    /// The slots indexed by number, up to the highest number used so far.
+    by_number: Vec<Option<Arc<Slot>>>,
+    eviction: Eviction,
+    /// Short digests of the pinned chunks, which are never evicted.
+    kept: HashSet<u64>,
+    stays: u32,
+}
+
+/// Generation number of the chunks restored at startup. Later generations start at 1.
+const RESTORED: u32 = 0;
+
+impl Shelf {
+    /// Creates a table for at most `slots` slots, from the existing slot handles and the contents that the index
+    /// recorded for them.
+    pub(super) fn new(slots: u32, checks: Checks, places: Vec<(Place, Option<Said>)>) -> Self {
+        let numbers = places.iter().map(|(place, _)| place.number() as usize + 1);
+        let numbers = numbers.max().unwrap_or(0);
+        let said = places.iter().filter_map(|(_, said)| said.as_ref());
+        let kept = said.clone().filter(|said| said.worth == KEPT);
+        let mut state = State {
+            by_name: HashMap::with_capacity(said.clone().count()),
+            by_number: Vec::new(),
+            eviction: Eviction::new(slots),
+            kept: kept.map(|said| said.held.name.short()).collect(),
+            stays: RESTORED,
+        };
+        state.by_number.resize_with(numbers, Option::default);
+        let free = Arc::new(FreeList::new(slots));
+        for (place, said) in places {
+            let left = match said {
+                Some(said) => state.restore(place, said, &free),
+                None => Some(place),
+            };
+            if let Some(place) = left {
+                free.lock().push_front(place);
+            }
+        }
+        Self {
+            free,
+            state: RwLock::new(state),
+            evictions: AtomicU64::new(0),
+            checks,
+        }
+    }
+
+    /// Returns the slot recorded as holding the chunk, which may not have been verified yet. Counts as a read for
+    /// eviction.
+    pub(super) fn find(&self, name: ChunkName) -> Option<Arc<Slot>> {
+        let slot = {
+            let state = self.state.read();
+            let number = *state.by_name.get(&name)?;
+            Arc::clone(state.at(number)?)
+        };
+        slot.uses().count();
+        Some(slot)
+    }
+
+    /// Returns the chunk as a slice that pins the slot, or `None` if it must be verified first.
+    pub(super) fn bytes(&self, slot: &Arc<Slot>) -> Option<Bytes> {
+        slot.is_good(&self.checks).then(|| slot.pin())
+    }
+
+    /// Reads a whole slot, verifies it against its digest and returns its bytes if they are intact. Blocks.
+    pub(super) fn verify(&self, slot: &Arc<Slot>) -> Option<Bytes> {
+        // Keep other readers from trusting the pages that this brings into memory before they are verified.
+        slot.mark_unverified();
+        holds_its_name(slot).then(|| {
+            slot.mark_verified(self.checks.now());
+            slot.pin()
+        })
+    }
+
+    /// Returns the slot with this number if it holds a chunk. Does not affect eviction order.
+    pub(super) fn slot(&self, number: u32) -> Option<Arc<Slot>> {
+        self.state.read().at(number).cloned()
+    }
+
+    /// Returns the exclusive upper bound of the slot numbers used so far.
+    pub(super) fn numbers(&self) -> u32 {
+        u32::try_from(self.state.read().by_number.len()).unwrap_or(u32::MAX)
+    }
+
+    /// Verifies a slot for an audit and returns whether it is intact, or `None` if `reach` excludes it. Concurrent
+    /// readers do not wait for the audit, and no more of the chunk stays in memory than before. Blocks.
+    pub(super) fn audit(&self, slot: &Arc<Slot>, reach: Reach) -> Option<bool> {
+        let all = match slot.residency() {
+            Residency::None if reach == Reach::Memory => return None,
+            Residency::None | Residency::Part => false,
+            Residency::All => true,
+        };
+        if !all {
+            // Keep readers from trusting the pages that this brings into memory before they are verified.
+            slot.mark_unverified();
+        }
+        let good = holds_its_name(slot);
+        if !good {
+            slot.mark_unverified();
+        } else if all {
+            slot.mark_verified(self.checks.now());
+        } else if !slot.is_verified() {
+            // No reader needed the chunk in the meantime, so drop its pages. A failure to do so is harmless.
+            let _ = slot.drop_pages();
+        }
+        Some(good)
+    }
+
+    /// Registers a newly written slot as holding a chunk with checksum `sum`. `in_memory` means that the verified bytes
+    /// are resident and need not be read from disk. If another slot already holds the chunk, frees `place` and returns
+    /// that slot.
+    pub(super) fn insert(&self, place: Place, held: Held, sum: u64, in_memory: bool) -> Arc<Slot> {
+        let slot = {
+            let mut state = self.state.write();
+            let other = state.by_name.get(&held.name).copied();
+            if let Some(slot) = other.and_then(|number| state.at(number)) {
+                let slot = Arc::clone(slot);
+                drop(state);
+                self.free.lock().push_back(place);
+                return slot;
+            }
+            state.insert(place, held, &self.free)
+        };
+        slot.mark_proved(sum);
+        if in_memory {
+            slot.mark_verified(self.checks.now());
+        }
+        slot
+    }
+
+    /// Drops the chunk in `slot` and returns the slot's number, if that is still the chunk's current slot.
+    pub(super) fn remove(&self, slot: &Arc<Slot>) -> Option<u32> {
+        let removed = {
+            let mut state = self.state.write();
+            let number = state.number_of(slot)?;
+            state.remove(number)?
+        };
+        Some(removed.number())
+    }
+
+    /// Returns true if `slot` is still the current slot of its chunk.
+    pub(super) fn holds(&self, slot: &Arc<Slot>) -> bool {
+        self.state.read().number_of(slot).is_some()
+    }
+
+    /// Drops a chunk and returns its slot number and length, if it was cached. Current readers can continue to read it.
+    pub(super) fn forget(&self, name: ChunkName) -> Option<(u32, u32)> {
+        let removed = {
+            let mut state = self.state.write();
+            let number = *state.by_name.get(&name)?;
+            state.remove(number)?
+        };
+        Some((removed.number(), removed.held().len))
+    }
+
+    /// Evicts the least valuable chunk and returns its slot number. Returns `None` if all chunks are pinned.
+    pub(super) fn evict(&self) -> Option<u32> {
+        let removed = {
+            let mut state = self.state.write();
+            let State {
+                eviction,
+                by_number,
+                kept,
+                ..
+            } = &mut *state;
+            let chosen = eviction.choose(|ticket| {
+                let candidate = by_ticket(by_number, ticket)?;
+                let kept = kept.contains(&candidate.key);
+                Some(Candidate { kept, ..candidate })
+            });
+            state.remove(chosen?.slot)?
+        };
+        self.evictions.fetch_add(1, Ordering::Relaxed);
+        Some(removed.number())
+    }
+
+    /// Replaces the set of pinned chunks, which are never evicted. The chunks are given by their short digests
+    /// ([`ChunkName::short`]).
+    pub(super) fn keep(&self, kept: HashSet<u64>) {
+        self.state.write().kept = kept;
+    }
+
+    /// Takes a free slot, calling `make_room` until there is one. Returns `None` if `make_room` gives up and no slot is
+    /// free.
+    pub(super) fn take(&self, make_room: impl Fn() -> bool) -> Option<Place> {
+        let free = || self.free.take();
+        loop {
+            let place = free();
+            if place.is_some() {
+                return place;
+            }
+            if !make_room() {
+                // A reader may have released a slot in the meantime.
+                return free();
+            }
+        }
+    }
+
+    /// Returns true if the free list is not empty.
+    pub(super) fn has_free(&self) -> bool {
+        !self.free.lock().is_empty()
+    }
+
+    /// Adds slots to the free list. They are used in the given order, before the slots already there.
+    pub(super) fn add_free(&self, places: Vec<Place>) {
+        self.free.lock().extend(places.into_iter().rev());
+    }
+
+    /// Returns a slot that could not be used to the free list, where it is tried last.
+    pub(super) fn put_off(&self, place: Place) {
+        self.free.lock().push_front(place);
+    }
+
+    /// Returns the digest and length of the chunk in the slot with this number.
+    pub(super) fn held(&self, number: u32) -> Option<Held> {
+        let state = self.state.read();
+        state.at(number).map(|slot| slot.held())
+    }
+
+    /// Returns the eviction priority of each slot's chunk, as stored in [`Said`], indexed by slot number.
+    pub(super) fn worths(&self) -> Vec<u8> {
+        let state = self.state.read();
+        let worth = |slot: &Arc<Slot>| match state.kept.contains(&slot.name().short()) {
+            true => KEPT,
+            false => slot.uses().get(),
+        };
+        let slots = state.by_number.iter();
+        slots.map(|slot| slot.as_ref().map_or(0, worth)).collect()
+    }
+
+    /// Returns the digests in `names` that are not in this tier, keeping duplicates.
+    pub(super) fn missing(&self, names: &[ChunkName]) -> Vec<ChunkName> {
+        let state = self.state.read();
+        let missing = names
+            .iter()
+            .filter(|name| !state.by_name.contains_key(name));
+        missing.copied().collect()
+    }
+
+    /// Returns the digests of all chunks in this tier.
+    pub(super) fn names(&self) -> Vec<ChunkName> {
+        self.state.read().by_name.keys().copied().collect()
+    }
+
+    /// Returns true if the chunk has not been seen recently, and records it as recently evicted.
+    pub(super) fn is_first_sight(&self, name: ChunkName) -> bool {
+        self.state.write().eviction.is_first_sight(name.short())
+    }
+
+    /// Returns true if the chunk is recorded as recently evicted.
+    pub(super) fn remembers(&self, name: ChunkName) -> bool {
+        self.state.read().eviction.remembers(name.short())
+    }
+
+    /// Returns the number of occupied slots.
+    pub(super) fn used(&self) -> u64 {
+        self.state.read().by_name.len() as u64
+    }
+
+    /// Returns the number of slots that are quarantined because their contents became corrupt.
+    pub(super) fn aside(&self) -> u64 {
+        self.free.count_aside() as u64
+    }
+
+    /// Returns the number of evictions so far.
+    pub(super) fn evictions(&self) -> u64 {
+        self.evictions.load(Ordering::Relaxed)
+    }
+
+    #[cfg(test)]
+    pub(super) fn tickets(&self) -> usize {
+        self.state.read().eviction.len()
+    }
+}
+
+/// Reads a whole slot and returns true if it matches its digest, or the checksum of bytes that matched the digest
+/// earlier. A slot whose verified contents have changed is quarantined once it is free.
+fn holds_its_name(slot: &Slot) -> bool {
+    let compare = || {
+        let bytes = slot.bytes();
+        // Compute the checksum first. If the bytes change between the two steps, this order never records a checksum
+        // of bytes that did not match the digest.
+        let sum = checksum::of(&[bytes]);
+        let good = sum == slot.sum() || ChunkName::of([bytes]) == slot.held().name;
+        if good {
+            slot.mark_proved(sum);
+        }
+        good
+    };
+    // An unreadable slot counts as corrupt.
+    let good = slot.populate().is_ok() && compare();
+    if !good {
+        slot.mark_wrong();
+    }
+    good
+}
+
+/// Returns the eviction candidate for a queue entry, or `None` if the entry is stale.
+fn by_ticket(by_number: &[Option<Arc<Slot>>], ticket: Ticket) -> Option<Candidate<'_>> {
+    let slot = by_number.get(ticket.slot as usize)?.as_ref()?;
+    (slot.stay() == ticket.stay).then(|| Candidate {
+        uses: slot.uses(),
+        // No other handle can be taken while we hold the lock.
+        read: Arc::strong_count(slot) > 1,
+        kept: false,
+        key: slot.held().name.short(),
+    })
+}
+
+impl State {
+    fn at(&self, number: u32) -> Option<&Arc<Slot>> {
+        self.by_number.get(number as usize)?.as_ref()
+    }
+
+    fn insert(&mut self, place: Place, held: Held, free: &Arc<FreeList>) -> Arc<Slot> {
+        let number = place.number();
+        self.stays = self.stays.wrapping_add(1);
+        let stay = self.stays;
+        let slot = Arc::new(Slot::new(place, Arc::clone(free), held, stay));
+        self.by_name.insert(held.name, number);
+        let at = number as usize;
+        if at >= self.by_number.len() {
+            self.by_number.resize_with(at + 1, Option::default);
+        }
+        self.by_number[at] = Some(Arc::clone(&slot));
+        let ticket = Ticket { slot: number, stay };
+        self.eviction.insert(ticket, held.name.short());
+        // Chunks that were dropped rather than evicted leave stale queue entries behind.
+        if self.eviction.len() > 2 * self.by_number.len() {
+            let Self {
+                eviction,
+                by_number,
+                ..
+            } = self;
+            eviction.sweep(|ticket| by_ticket(by_number, ticket).is_some());
+        }
+        slot
+    }
+
+    /// Restores a slot from its index entry. If another slot already holds the same chunk, returns `place` so that it
+    /// can be freed.
+    fn restore(&mut self, place: Place, said: Said, free: &Arc<FreeList>) -> Option<Place> {
+        let Said { held, worth } = said;
+        let number = place.number();
+        let Some(at) = self.by_number.get_mut(number as usize) else {
+            return Some(place);
+        };
+        match self.by_name.entry(held.name) {
+            Entry::Occupied(_) => return Some(place),
+            Entry::Vacant(vacant) => vacant.insert(number),
+        };
+        let slot = Slot::new(place, Arc::clone(free), held, RESTORED);
+        slot.uses().set(worth);
+        *at = Some(Arc::new(slot));
+        self.eviction.restore(Ticket {
+            slot: number,
+            stay: RESTORED,
+        });
+        None
+    }
+
+    /// Returns the number of `slot`, if that is still the current slot of its chunk.
+    fn number_of(&self, slot: &Arc<Slot>) -> Option<u32> {
+        let number = *self.by_name.get(&slot.held().name)?;
+        self.at(number).filter(|at| Arc::ptr_eq(at, slot))?;
+        Some(number)
+    }
+
+    /// Removes a slot from the table. It becomes free when its last owner drops it.
+    fn remove(&mut self, number: u32) -> Option<Arc<Slot>> {
+        let slot = self.by_number.get_mut(number as usize)?.take()?;
+        self.by_name.remove(&slot.held().name);
+        Some(slot)
+    }
+}

@@ -1,0 +1,403 @@
+//! Applies PATCH operations on `/locations`, and validates each new location before accepting it.
+//!
+//! Ordinary users may add only locations in `http` stores. Admins and services may also add objects in the node's own
+//! stores, as Nova does for snapshots. The schemes `file`, `filesystem` and `swift+config` are rejected however they
+//! are spelled (OSSA-2014-041, OSSA-2015-002). Before a URL is accepted, its size is queried through the outbound
+//! request filter, and every failure of that query gives the same message (OSSN-0078).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use glimpse_data::{
+    manifests::external,
+    stores::{objects, references},
+};
+use glimpse_http::{error::ApiError, outbound::without_credentials};
+use glimpse_protocol::{attribute, hashes::Algorithm};
+use glimpse_registry::{command::ImageData, copies::is_internal, image::Location, status::Status};
+use http::StatusCode;
+use serde_json::{Map, Value};
+
+use crate::{images::location_access::Namer, state::ApiState};
+
+/// The reason a location change is rejected. The messages never contain a URL.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BadLocation {
+    /// The value does not match the schema.
+    #[error("Provided object does not match schema 'image': locations: {0}")]
+    Form(&'static str),
+    /// No store accepts the URL, it may not be fetched, or its data is missing or of the wrong size.
+    #[error("Invalid location")]
+    Invalid,
+    /// The list index is invalid.
+    #[error("Invalid position for a location.")]
+    Position,
+    /// The image already has this location.
+    #[error("The location already exists.")]
+    Duplicate,
+    /// A replacement list has different URLs from the current list.
+    #[error("Original locations is not empty: only their metadata can be replaced.")]
+    NotTheSame,
+    /// `api.show_multiple_locations` is off.
+    #[error("It's not allowed to change locations if locations are invisible.")]
+    Hidden,
+    /// The replacement list is empty.
+    #[error("Cannot set locations to empty list.")]
+    Empty,
+    /// The data has clones, belongs to another image, or is about to be deleted.
+    #[error("The data at the location is in use.")]
+    InUse,
+    /// The image's only location cannot be removed.
+    #[error("Cannot remove last location in the image.")]
+    Last,
+    /// The image's status does not allow the change.
+    #[error("It's not allowed to {what} locations if image status is {}.", status.as_str())]
+    Status {
+        /// `add`, `replace` or `remove`.
+        what: &'static str,
+        /// The image's status.
+        status: Status,
+    },
+    /// The hashes in `validation_data` are invalid or conflict with the image's.
+    #[error("{0}")]
+    Validation(String),
+}
+
+/// A location as submitted by a client.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Wanted {
+    url: String,
+    metadata: BTreeMap<String, String>,
+    /// Whichever of `checksum`, `os_hash_algo` and `os_hash_value` the client supplied.
+    validation: BTreeMap<String, String>,
+}
+
+/// One patch operation on an image's location list.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum LocationChange {
+    /// Inserts a location at an index, or appends it if the index is `None`.
+    Add(Option<usize>, Wanted),
+    /// Replaces the whole list.
+    Replace(Vec<Wanted>),
+    /// Removes the location at an index, or the last one if the index is `None`.
+    Remove(Option<usize>),
+}
+
+impl LocationChange {
+    /// Parses an `add` at `position`, or a `replace` if there is no position.
+    pub(crate) fn write(position: Option<&str>, value: &Value) -> Result<Self, BadLocation> {
+        if let Some(position) = position {
+            return Ok(Self::Add(index(position)?, Wanted::parse(value)?));
+        }
+        let values = value
+            .as_array()
+            .ok_or(BadLocation::Form("must be an array"))?;
+        if values.is_empty() {
+            return Err(BadLocation::Empty);
+        }
+        let wanted = values.iter().map(Wanted::parse).collect::<Result<_, _>>()?;
+        Ok(Self::Replace(wanted))
+    }
+
+    /// Parses a `remove` at `position`.
+    pub(crate) fn remove(position: Option<&str>) -> Result<Self, BadLocation> {
+        Ok(Self::Remove(index(position.unwrap_or_default())?))
+    }
+
+    /// Returns the number of locations after this change, given that there are `now` before it.
+    pub(crate) fn count(&self, now: usize) -> usize {
+        match self {
+            Self::Add(..) => now.saturating_add(1),
+            Self::Replace(wanted) => wanted.len(),
+            Self::Remove(_) => now.saturating_sub(1),
+        }
+    }
+
+    fn verb(&self) -> &'static str {
+        match self {
+            Self::Add(..) => "add",
+            Self::Replace(_) => "replace",
+            Self::Remove(_) => "remove",
+        }
+    }
+}
+
+fn index(position: &str) -> Result<Option<usize>, BadLocation> {
+    match position {
+        "-" => Ok(None),
+        // An index that overflows is simply past the end of the list.
+        digits if !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()) => {
+            Ok(Some(digits.parse().unwrap_or(usize::MAX)))
+        }
+        _ => Err(BadLocation::Position),
+    }
+}
+
+impl Wanted {
+    fn parse(value: &Value) -> Result<Self, BadLocation> {
+        let form = |what| BadLocation::Form(what);
+        let members = value.as_object().ok_or(form("each must be an object"))?;
+        let url = members.get("url").and_then(Value::as_str);
+        let url = url.ok_or(form("'url' must be a string"))?;
+        if url.chars().count() > 255 || attribute::narrow(url).is_err() {
+            return Err(form("'url' is too long or has characters above U+FFFF"));
+        }
+        let metadata = members.get("metadata").and_then(Value::as_object);
+        let metadata = metadata.ok_or(form("'metadata' must be an object"))?;
+        let metadata = texts(metadata).ok_or(form("values of 'metadata' must be strings"))?;
+        let validation = match members.get("validation_data") {
+            None => BTreeMap::new(),
+            Some(value) => {
+                let known = |key: &String| {
+                    matches!(key.as_str(), "checksum" | "os_hash_algo" | "os_hash_value")
+                };
+                let data = value.as_object().and_then(texts);
+                let data = data.ok_or(form("'validation_data' must be an object of strings"))?;
+                if !data.keys().all(known)
+                    || !data.contains_key("os_hash_algo")
+                    || !data.contains_key("os_hash_value")
+                {
+                    return Err(form(
+                        "'validation_data' needs os_hash_algo and os_hash_value",
+                    ));
+                }
+                data
+            }
+        };
+        Ok(Self {
+            url: url.to_owned(),
+            metadata,
+            validation,
+        })
+    }
+}
+
+fn texts(members: &Map<String, Value>) -> Option<BTreeMap<String, String>> {
+    let text = |(key, value): (&String, &Value)| {
+        attribute::narrow(key).ok()?;
+        let value = value
+            .as_str()
+            .filter(|text| attribute::narrow(text).is_ok())?;
+        Some((key.clone(), value.to_owned()))
+    };
+    members.iter().map(text).collect()
+}
+
+/// Applies the location changes of one request. It remembers the size of each URL, so that a retry does not query it
+/// again.
+#[derive(Default)]
+pub(crate) struct Placement {
+    sizes: BTreeMap<String, u64>,
+}
+
+impl Placement {
+    /// Applies one location change to the metadata of an image's data.
+    pub(crate) async fn apply(
+        &mut self,
+        app: &ApiState,
+        namer: Namer<'_>,
+        change: &LocationChange,
+        data: &mut ImageData,
+    ) -> Result<(), BadLocation> {
+        if !app.config.api.show_multiple_locations {
+            return Err(BadLocation::Hidden);
+        }
+        let fit = match change {
+            LocationChange::Remove(_) => data.status == Status::Active,
+            LocationChange::Add(..) | LocationChange::Replace(_) => {
+                matches!(data.status, Status::Active | Status::Queued)
+            }
+        };
+        if !fit {
+            let (what, status) = (change.verb(), data.status);
+            return Err(BadLocation::Status { what, status });
+        }
+        let algorithm = app.config.api.hashing_algorithm;
+        match change {
+            LocationChange::Remove(at) => {
+                let last = match data.locations.len() {
+                    0 | 1 => return Err(BadLocation::Last),
+                    count => count - 1,
+                };
+                let at = at.unwrap_or(last);
+                // Reject an index past the end, so that a client with a stale list does not remove a different copy.
+                if at > last {
+                    return Err(BadLocation::Position);
+                }
+                let removed = [data.locations.remove(at)];
+                objects::refuse_cloned(app, &removed)
+                    .await
+                    .map_err(|_| BadLocation::InUse)?;
+            }
+            LocationChange::Add(at, wanted) => {
+                validate(data, std::slice::from_ref(wanted), algorithm)?;
+                let location = self.admit(app, namer, wanted, data).await?;
+                let end = data.locations.len();
+                data.locations
+                    .insert(at.map_or(end, |at| at.min(end)), location);
+            }
+            LocationChange::Replace(wanted) => {
+                validate(data, wanted, algorithm)?;
+                if data.locations.is_empty() {
+                    for wanted in wanted {
+                        let location = self.admit(app, namer, wanted, data).await?;
+                        data.locations.push(location);
+                    }
+                } else {
+                    data.locations = restated(&data.locations, wanted)?;
+                }
+            }
+        }
+        data.status = Status::Active;
+        Ok(())
+    }
+
+    /// Validates a new location. It must not be a duplicate or in use, and its data must match the image's size.
+    async fn admit(
+        &mut self,
+        app: &ApiState,
+        namer: Namer<'_>,
+        wanted: &Wanted,
+        data: &mut ImageData,
+    ) -> Result<Location, BadLocation> {
+        let found = namer.find(app, &wanted.url, wanted.metadata.get("store"));
+        let url = found.as_ref().map_or(&wanted.url, |(_, url)| url);
+        if data.locations.iter().any(|location| location.url == *url) {
+            return Err(BadLocation::Duplicate);
+        }
+        let (store, _) = found.as_ref().ok_or(BadLocation::Invalid)?;
+        // Allow only one location per writable store. Different URLs can name the same object, and removing either
+        // would delete it.
+        let is_there = Location::any_in(&data.locations, &store.name);
+        if is_there && store.store.capabilities().writable {
+            return Err(BadLocation::Duplicate);
+        }
+        let view = app.registry.read_local();
+        let is_taken = references::is_taken(&view, store, url, namer.image_id()).await;
+        drop(view);
+        if is_taken.map_err(|_| BadLocation::Invalid)? {
+            return Err(BadLocation::InUse);
+        }
+        let size = match self.sizes.get(url) {
+            Some(size) => *size,
+            None => external::size_at(app, store, url)
+                .await
+                .ok_or(BadLocation::Invalid)?,
+        };
+        self.sizes.insert(url.clone(), size);
+        if data.size.is_some_and(|known| known != size) {
+            return Err(BadLocation::Invalid);
+        }
+        data.size = Some(size);
+        let mut metadata = wanted.metadata.clone();
+        metadata.insert("store".to_owned(), store.name.clone());
+        metadata.retain(|key, _| !is_internal(key));
+        Ok(Location {
+            url: url.clone(),
+            store: store.name.clone(),
+            metadata,
+        })
+    }
+}
+
+/// Builds a replacement list that may change only the order and metadata of the locations. A URL matches with or
+/// without its credentials, and each location keeps its store.
+fn restated(before: &[Location], wanted: &[Wanted]) -> Result<Vec<Location>, BadLocation> {
+    let new: BTreeSet<&str> = wanted.iter().map(|wanted| wanted.url.as_str()).collect();
+    if new.len() != wanted.len() {
+        return Err(BadLocation::Duplicate);
+    }
+    if wanted.len() != before.len() {
+        return Err(BadLocation::NotTheSame);
+    }
+    let mut left = Vec::from_iter(before);
+    let restate = |wanted: &Wanted| {
+        let is_it =
+            |at: &&Location| at.url == wanted.url || without_credentials(&at.url) == wanted.url;
+        let location = left.swap_remove(left.iter().position(is_it)?);
+        let mut metadata = wanted.metadata.clone();
+        metadata.insert("store".to_owned(), location.store.clone());
+        metadata.retain(|key, _| !is_internal(key));
+        let own = location.metadata.clone().into_iter();
+        metadata.extend(own.filter(|(key, _)| is_internal(key)));
+        Some(Location {
+            metadata,
+            ..location.clone()
+        })
+    };
+    let all: Option<_> = wanted.iter().map(restate).collect();
+    all.ok_or(BadLocation::NotTheSame)
+}
+
+/// Applies the hashes in `validation_data`. Values equal to the image's are always accepted, but new ones only while
+/// the image is queued.
+fn validate(
+    data: &mut ImageData,
+    wanted: &[Wanted],
+    algorithm: Algorithm,
+) -> Result<(), BadLocation> {
+    let bad = |text: String| Err(BadLocation::Validation(text));
+    let mut new = BTreeMap::new();
+    for (key, value) in wanted.iter().flat_map(|wanted| &wanted.validation) {
+        if new.get(key).is_some_and(|other| *other != value) {
+            return bad(format!("Conflicting values for {key}"));
+        }
+        new.insert(key, value);
+    }
+    let current = |data: &ImageData, key: &str| match key {
+        "checksum" => data.checksum.clone(),
+        "os_hash_algo" => data.os_hash_algo.clone(),
+        _ => data.os_hash_value.clone(),
+    };
+    let same = |now: &Option<String>, value: &str| {
+        now.as_deref()
+            .is_some_and(|now| now.eq_ignore_ascii_case(value))
+    };
+    new.retain(|key, value| !same(&current(data, key), value));
+    if new.is_empty() {
+        return Ok(());
+    }
+    if let Some(key) = new.keys().find(|key| current(data, key).is_some()) {
+        return bad(format!("{key} is already set with a different value"));
+    }
+    if data.status != Status::Queued {
+        return bad("New hashes may only be provided when image status is 'queued'".to_owned());
+    }
+    let named = new
+        .get(&"os_hash_algo".to_owned())
+        .map(|name| name.as_str());
+    if named != Some(algorithm.as_str()) {
+        return bad(format!("os_hash_algo must be {}", algorithm.as_str()));
+    }
+    for (key, digits) in [("checksum", 32), ("os_hash_value", algorithm.hex_digits())] {
+        let Some(value) = new.get(&key.to_owned()) else {
+            continue;
+        };
+        if value.len() != digits || !value.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return bad(format!("{key} must be {digits} hexadecimal digits"));
+        }
+        let value = Some(value.to_ascii_lowercase());
+        match key {
+            "checksum" => data.checksum = value,
+            _ => data.os_hash_value = value,
+        }
+    }
+    data.os_hash_algo = named.map(str::to_owned);
+    Ok(())
+}
+
+impl From<BadLocation> for ApiError {
+    fn from(bad: BadLocation) -> Self {
+        let status = match &bad {
+            BadLocation::Form(_)
+            | BadLocation::Invalid
+            | BadLocation::Position
+            | BadLocation::Duplicate
+            | BadLocation::NotTheSame => StatusCode::BAD_REQUEST,
+            BadLocation::Hidden | BadLocation::Empty | BadLocation::Last => StatusCode::FORBIDDEN,
+            BadLocation::InUse | BadLocation::Status { .. } | BadLocation::Validation(_) => {
+                StatusCode::CONFLICT
+            }
+        };
+        Self::new(status, bad.to_string())
+    }
+}

@@ -1,0 +1,69 @@
+//! Reads a range of the source's data, resuming at the same byte after an interruption. The target only sees a pause.
+
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+
+use super::{
+    Pieces, Source,
+    record::Record,
+    retry::{Manner, Tries},
+};
+use crate::transfer::Broken;
+
+pub(super) struct Reading<'a> {
+    source: &'a dyn Source,
+    image: &'a Record,
+    tries: Tries,
+    /// Offset of the next byte to fetch from the source.
+    at: u64,
+    end: Option<u64>,
+    pieces: Option<Pieces>,
+    /// Data that has been received but not yet returned.
+    unread: Bytes,
+}
+
+impl<'a> Reading<'a> {
+    /// Creates a reader that starts at offset `at`. Data from `end` onwards is not needed.
+    pub(super) fn new(
+        source: &'a dyn Source,
+        image: &'a Record,
+        manner: Manner,
+        at: u64,
+        end: Option<u64>,
+    ) -> Self {
+        Self {
+            source,
+            image,
+            tries: Tries::new(manner, format!("reading image {}", image.id)),
+            at,
+            end,
+            pieces: None,
+            unread: Bytes::new(),
+        }
+    }
+
+    /// Returns between one and `most` bytes, or `None` at the end of the data.
+    pub(super) async fn next(&mut self, most: u64) -> Result<Option<Bytes>, Broken> {
+        while self.unread.is_empty() {
+            match self.attempt().await {
+                Ok(Some(piece)) => self.unread = piece,
+                Ok(None) => return Ok(None),
+                Err(broken) => self.tries.again(broken).await?,
+            }
+        }
+        let length = most.min(self.unread.len() as u64);
+        Ok(Some(self.unread.split_to(length as usize)))
+    }
+
+    async fn attempt(&mut self) -> Result<Option<Bytes>, Broken> {
+        let mut pieces = match self.pieces.take() {
+            Some(pieces) => pieces,
+            None => self.source.read(self.image, self.at, self.end).await?,
+        };
+        let piece = pieces.try_next().await?;
+        self.at += piece.as_ref().map_or(0, Bytes::len) as u64;
+        self.tries.reached(self.at);
+        self.pieces = Some(pieces);
+        Ok(piece)
+    }
+}

@@ -1,0 +1,247 @@
+//! Sends HTTP/1.1 requests to other nodes over pooled connections, which are separate from the Raft connections. The
+//! requests fetch data that this node lacks (`stores/elsewhere.rs`, manifests), fetch data that one node reads on
+//! behalf of the whole cluster (`data/once`), and forward client requests that only another node can handle.
+
+use std::{
+    collections::HashMap,
+    io,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use axum::{body::Body, response::Response};
+use bytes::Bytes;
+use http::{Request, header};
+use http_body::{Body as _, Frame, SizeHint};
+use hyper::{
+    body::Incoming,
+    client::conn::http1::{self, SendRequest},
+};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::timeout,
+};
+
+use crate::{Cluster, members::Member, raft_sender, wire::Wants};
+
+/// The purpose of a request to a peer. Each purpose has its own concurrency limit, so that one cannot starve another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Purpose {
+    /// Fetches data that this node lacks.
+    Data,
+    /// Forwards a client's request, which may be a slow upload.
+    Client,
+    /// Sends a snapshot of the registry.
+    Snapshot,
+    /// Fetches a chunk that the peer reads on behalf of the cluster. The peer may in turn need data from other nodes.
+    Chunk,
+    /// Follows an image that the peer reads on behalf of the cluster.
+    Reading,
+}
+
+impl Purpose {
+    /// The number of variants.
+    pub(crate) const COUNT: usize = 5;
+
+    /// Returns true if the peer sends the response headers immediately, however long the body takes.
+    fn is_prompt(self) -> bool {
+        matches!(self, Self::Chunk | Self::Reading)
+    }
+}
+
+/// The connection pools, one for each peer and purpose. Each has idle connections and permits that limit concurrent
+/// requests.
+#[derive(Default)]
+pub(crate) struct Calls(Mutex<HashMap<(u64, Purpose), Arc<Line>>>);
+
+struct Line {
+    places: Arc<Semaphore>,
+    idle: Mutex<Vec<SendRequest<Body>>>,
+}
+
+impl Calls {
+    fn line(&self, node: u64, purpose: Purpose, at_once: usize) -> Arc<Line> {
+        let mut lines = self.0.lock();
+        let line = lines.entry((node, purpose));
+        let new = || {
+            Arc::new(Line {
+                places: Arc::new(Semaphore::new(at_once)),
+                idle: Mutex::default(),
+            })
+        };
+        Arc::clone(line.or_insert_with(new))
+    }
+}
+
+impl Cluster {
+    /// Returns the other members, with the one named `first` at the front.
+    pub fn others(&self, first: Option<&str>) -> Vec<Peer> {
+        let mut others = self.members.all();
+        if first.is_some_and(|first| others.iter().all(|member| member.name != first)) {
+            // With a database backend, a node can hold data right after its first start, before the membership
+            // controller has seen it.
+            self.catch_up();
+            others = self.members.all();
+        }
+        others.retain(|member| member.raft_id != self.members.own);
+        others.sort_by_key(|member| Some(member.name.as_str()) != first);
+        let peer = |Member { raft_id, name, .. }| Peer { raft_id, name };
+        others.into_iter().map(peer).collect()
+    }
+
+    /// Returns how long a peer may take to start its response (`cluster.timeout`).
+    pub fn patience(&self) -> Duration {
+        self.config.timeout
+    }
+
+    /// Returns how long a peer may stay silent while it reads on behalf of the cluster (`cache.peer_timeout`).
+    pub fn peer_timeout(&self) -> Duration {
+        self.peer_timeout
+    }
+
+    /// Sends a request to another node. The caller is responsible for the overall timeout. The connection is reused
+    /// only if the response body is read to its end.
+    pub async fn call(
+        self: &Arc<Self>,
+        node: u64,
+        purpose: Purpose,
+        mut request: Request<Body>,
+    ) -> io::Result<Response> {
+        let line = self.calls.line(node, purpose, self.config.requests);
+        let place = Arc::clone(&line.places).acquire_owned();
+        let place = timeout(self.config.timeout, place).await;
+        let place = place.map_err(|_| io::ErrorKind::ResourceBusy)?;
+        let place = place.map_err(io::Error::other)?;
+        let patience = match purpose.is_prompt() {
+            true => self.peer_timeout,
+            false => self.config.timeout,
+        };
+        loop {
+            let kept = line.idle.lock().pop();
+            let is_new = kept.is_none();
+            let mut sender = match kept {
+                Some(sender) => sender,
+                None => timeout(patience, self.connect(node)).await??,
+            };
+            // If a pooled connection has closed in the meantime, nothing was sent on it, so it is safe to try another.
+            let ready = timeout(patience, sender.ready()).await;
+            if !matches!(ready, Ok(Ok(()))) && !is_new {
+                continue;
+            }
+            let sent = sender.try_send_request(request);
+            let answer = match purpose.is_prompt() {
+                true => timeout(patience, sent).await?,
+                false => sent.await,
+            };
+            match answer {
+                Ok(answer) => {
+                    return Ok(answer.map(|body| {
+                        Body::new(Answer {
+                            body,
+                            ended: false,
+                            sender: Some(sender),
+                            line,
+                            _place: place,
+                        })
+                    }));
+                }
+                Err(mut error) => match error.take_message() {
+                    Some(unsent) if !is_new => request = unsent,
+                    _ => return Err(io::Error::other(error.into_error())),
+                },
+            }
+        }
+    }
+
+    /// Forwards a client's request to the node that can handle it.
+    pub async fn relay(
+        self: &Arc<Self>,
+        node: u64,
+        mut request: Request<Body>,
+    ) -> io::Result<Response> {
+        let headers = request.headers_mut();
+        // Remove hop-by-hop headers (RFC 9110 7.6.1). This node answers `Expect: 100-continue` itself.
+        for name in [
+            header::CONNECTION,
+            header::TRANSFER_ENCODING,
+            header::UPGRADE,
+            header::EXPECT,
+        ] {
+            headers.remove(name);
+        }
+        let mut answer = self.call(node, Purpose::Client, request).await?;
+        for name in [header::CONNECTION, header::TRANSFER_ENCODING] {
+            answer.headers_mut().remove(name);
+        }
+        Ok(answer)
+    }
+
+    async fn connect(self: &Arc<Self>, node: u64) -> io::Result<SendRequest<Body>> {
+        let peer = self.members.get(node).ok_or(io::ErrorKind::NotFound)?;
+        let stream = raft_sender::open(&peer, self, Wants::Call).await?;
+        let (sender, connection) = http1::handshake(TokioIo::new(stream))
+            .await
+            .map_err(io::Error::other)?;
+        // The task ends when the sender is dropped.
+        tokio::spawn(async move {
+            if let Err(error) = connection.await {
+                tracing::debug!(peer.name, %error, "a connection for requests to a node broke");
+            }
+        });
+        Ok(sender)
+    }
+}
+
+/// Another node of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Peer {
+    /// The node's Raft id.
+    pub raft_id: u64,
+    /// The node's `node.name`.
+    pub name: String,
+}
+
+/// The body of a peer's response. If it has been read to its end, dropping it returns the connection to the pool.
+struct Answer {
+    pub body: Incoming,
+    ended: bool,
+    sender: Option<SendRequest<Body>>,
+    line: Arc<Line>,
+    _place: OwnedSemaphorePermit,
+}
+
+impl http_body::Body for Answer {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        let frame = Pin::new(&mut self.body).poll_frame(context);
+        self.ended |= matches!(frame, Poll::Ready(None));
+        frame
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for Answer {
+    fn drop(&mut self) {
+        if (self.ended || self.body.is_end_stream())
+            && let Some(sender) = self.sender.take()
+        {
+            self.line.idle.lock().push(sender);
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Detects clients that read an image sequentially in separate range requests, as a booting machine does.
+//!
+//! A sequence of adjacent ranges from one client, on any connection, is called a trail. Once a client is following a
+//! trail, the next chunks are prefetched before it requests them. Random reads trigger no prefetching.
+
+use std::{
+    collections::{HashMap, hash_map::RandomState},
+    hash::BuildHasher as _,
+    net::IpAddr,
+    ops::Range,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use glimpse_registry::image::ImageId;
+use parking_lot::Mutex;
+
+use super::read_ahead::Ahead;
+
+/// Maximum number of tracked readers, each a pair of client and image. This limit and the next are not configurable: an
+/// entry takes a few hundred bytes, and an evicted reader merely waits once more.
+const MOST_READERS: usize = 1024;
+/// Maximum number of sequential streams per reader, which may be reading several files inside the image at once.
+const MOST_TRAILS: usize = 8;
+/// Number of shards. Every range request updates one, so sharding keeps clients from contending for a lock.
+const TABLES: usize = 16;
+
+/// The sequential streams of recent readers.
+#[derive(Default)]
+pub struct Trails {
+    tables: [Mutex<HashMap<Key, Recent>>; TABLES],
+    hasher: RandomState,
+}
+
+type Key = (ImageId, Option<IpAddr>);
+
+struct Recent {
+    at: Instant,
+    /// Each stream with its last range, most recently used last.
+    trails: Vec<(Range<u64>, Arc<Trail>)>,
+}
+
+/// The read-ahead state of one sequential stream.
+#[derive(Default)]
+pub struct Trail(pub(super) Mutex<State>);
+
+#[derive(Default)]
+pub(super) struct State {
+    ahead: Ahead,
+    /// All chunks before this index were prefetched or already cached.
+    pub(super) reach: u32,
+}
+
+impl Trails {
+    /// Returns the stream for a client's non-empty `range`, and whether the range continues an existing stream.
+    pub fn of(
+        &self,
+        image: ImageId,
+        client: Option<IpAddr>,
+        range: &Range<u64>,
+    ) -> (Arc<Trail>, bool) {
+        let (key, now) = ((image, client), Instant::now());
+        let mut readers = self.table(&key).lock();
+        if readers.len() >= MOST_READERS / TABLES && !readers.contains_key(&key) {
+            forget_older_half(&mut readers);
+        }
+        let recent = readers.entry(key).or_insert(Recent {
+            at: now,
+            trails: Vec::new(),
+        });
+        recent.at = now;
+        let trails = &mut recent.trails;
+        let before = trails.iter().rposition(|(last, _)| goes_on(last, range));
+        let trail = match before {
+            Some(at) => trails.remove(at).1,
+            None => Arc::default(),
+        };
+        if trails.len() >= MOST_TRAILS {
+            trails.remove(0);
+        }
+        trails.push((range.clone(), Arc::clone(&trail)));
+        (trail, before.is_some())
+    }
+
+    fn table(&self, key: &Key) -> &Mutex<HashMap<Key, Recent>> {
+        let hash = self.hasher.hash_one(key) as usize;
+        &self.tables[hash % TABLES]
+    }
+}
+
+fn forget_older_half(readers: &mut HashMap<Key, Recent>) {
+    let mut times: Vec<_> = readers.values().map(|recent| recent.at).collect();
+    let half = times.len() / 2;
+    let (_, median, _) = times.select_nth_unstable(half);
+    let median = *median;
+    readers.retain(|_, recent| recent.at > median);
+}
+
+/// Returns whether `next` continues `last`. Some overlap is allowed, because QEMU requests the end of a range again
+/// when its guest wants those bytes together with the following ones.
+fn goes_on(last: &Range<u64>, next: &Range<u64>) -> bool {
+    let again = (last.end - last.start) / 2;
+    (last.end - again..=last.end).contains(&next.start) && next.end > last.end
+}
+
+impl Trail {
+    /// Returns how many chunks to fetch beyond the one being sent.
+    pub(crate) fn ahead(&self) -> usize {
+        self.0.lock().ahead.chunks()
+    }
+
+    /// Grows the read-ahead window, up to `most` chunks, because the reader has to wait.
+    pub fn wait(&self, most: usize) {
+        self.0.lock().ahead.wait(most);
+    }
+
+    /// Records how long a chunk took to fetch.
+    pub(crate) fn come(&self, after: Duration) {
+        self.0.lock().ahead.come(after);
+    }
+
+    /// Records that the reader has requested another range.
+    pub fn begin(&self) {
+        self.0.lock().ahead.begin(Instant::now());
+    }
+
+    /// Records that the reader is ready for more data.
+    pub fn ask(&self) {
+        self.0.lock().ahead.ask(Instant::now());
+    }
+
+    /// Records that `bytes` were handed to the reader.
+    pub(crate) fn give(&self, bytes: usize) {
+        self.0.lock().ahead.give(bytes, Instant::now());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const IMAGE: ImageId = ImageId([1; 16]);
+
+    fn follows(trails: &Trails, range: Range<u64>) -> bool {
+        trails.of(IMAGE, None, &range).1
+    }
+
+    #[test]
+    fn who_goes_on_where_he_left_off_is_known_and_who_jumps_is_not() {
+        let trails = Trails::default();
+        assert!(!follows(&trails, 0..100));
+        assert!(follows(&trails, 100..200));
+        assert!(follows(&trails, 190..290), "with its last bytes again");
+        for elsewhere in [500..600, 700..800, 601..650, 0..100, 100..200] {
+            let expected = elsewhere == (100..200);
+            assert_eq!(follows(&trails, elsewhere), expected);
+        }
+        // The original stream survives the other reads, and a read of another image does not continue it.
+        let other = ImageId([2; 16]);
+        assert!(!trails.of(other, None, &(290..300)).1);
+        assert!(follows(&trails, 290..300));
+        assert!(!follows(&trails, 290..300), "the same again");
+    }
+
+    #[test]
+    fn no_more_readers_and_trails_are_remembered_than_fit_and_the_latest_are() {
+        let trails = Trails::default();
+        for number in 0..3 * MOST_READERS as u128 {
+            let image = ImageId(number.to_be_bytes());
+            trails.of(image, None, &(0..10));
+            assert!(trails.of(image, None, &(10..20)).1);
+        }
+        let remembered = trails.tables.iter().map(|table| table.lock().len());
+        assert!((1..=MOST_READERS).contains(&remembered.sum::<usize>()));
+        for number in 0..3 * MOST_TRAILS as u64 {
+            assert!(!follows(&trails, number * 1000..number * 1000 + 10));
+        }
+        let kept = trails.table(&(IMAGE, None)).lock()[&(IMAGE, None)]
+            .trails
+            .len();
+        assert_eq!(kept, MOST_TRAILS);
+    }
+}

@@ -1,0 +1,113 @@
+//! Answers the requests of other nodes for chunks, manifests and the objects in this node's stores.
+
+use std::sync::Arc;
+
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use glimpse_cache::ManifestName;
+use glimpse_store::StoreError;
+use http::{Method, header, request::Parts};
+use percent_encoding::percent_decode_str;
+
+use crate::{
+    peers,
+    plane::DataPlane,
+    stores::{
+        clustered::{FOREIGN, SIZE, status},
+        named::NamedStore,
+        objects,
+    },
+};
+
+async fn data(plane: &Arc<DataPlane>, from: u64, asked: &Parts) -> Result<Response, StoreError> {
+    let mut parts = asked.uri.path().trim_start_matches('/').split('/');
+    let mut next = || {
+        let part = percent_decode_str(parts.next()?).decode_utf8().ok()?;
+        Some(part.into_owned())
+    };
+    let kind = next().ok_or_else(unknown)?;
+    if kind == "chunks" {
+        let wanted = peers::chunks::Wanted::parse(std::iter::from_fn(next));
+        let wanted = wanted.ok_or_else(unknown)?;
+        return Ok(peers::chunks::answer(plane, wanted, from));
+    }
+    if kind == "holdings" {
+        return Ok(Response::new(plane.data.holders.own(plane).await.into()));
+    }
+    let name = next().ok_or_else(unknown)?;
+    match kind.as_str() {
+        "manifests" => return manifest(plane, &name).await,
+        "readings" => {
+            let image = name.parse().map_err(|_| unknown())?;
+            return Ok(Response::new(peers::digest_stream::answer(plane, image)));
+        }
+        _ => {}
+    }
+    let named = plane.stores.get(&name).ok_or(StoreError::NotFound)?;
+    let what = next().ok_or_else(unknown)?;
+    if let ("keys", Ok(id)) = (kind.as_str(), what.parse())
+        && !plane.quarantine(named, id).await?
+    {
+        return Err(StoreError::InUse);
+    }
+    answer_for_store(named, &kind, &what, asked).await
+}
+
+fn unknown() -> StoreError {
+    StoreError::Unsupported("there is no such request between nodes")
+}
+
+/// Handles a request to `/{kind}/{store}/{what}` against this node's own part of a store.
+pub async fn answer_for_store(
+    named: &NamedStore,
+    kind: &str,
+    what: &str,
+    asked: &Parts,
+) -> Result<Response, StoreError> {
+    let store = named.own();
+    let mut response = Response::new(Body::empty());
+    let headers = response.headers_mut();
+    match (kind, &asked.method) {
+        ("objects", &Method::GET) => {
+            let range = asked.uri.query().and_then(|query| {
+                let (from, to) = query.split_once('-')?;
+                Some(from.parse::<u64>().ok()?..to.parse::<u64>().ok()?)
+            });
+            let range = range.ok_or_else(unknown)?;
+            let length = range.end.saturating_sub(range.start);
+            headers.insert(header::CONTENT_LENGTH, length.into());
+            *response.body_mut() = Body::from_stream(store.get(what, range).await?);
+        }
+        ("objects", &Method::HEAD) => {
+            let stat = store.stat(what).await?;
+            headers.insert(SIZE, stat.size.into());
+            headers.insert(FOREIGN, u64::from(stat.foreign).into());
+        }
+        ("objects", &Method::DELETE) => store.delete(what).await?,
+        ("keys", &Method::DELETE) => drop(objects::remove_key(named, what).await?),
+        _ => return Err(unknown()),
+    }
+    Ok(response)
+}
+
+async fn manifest(plane: &DataPlane, name: &str) -> Result<Response, StoreError> {
+    let name = blake3::Hash::from_hex(name).map_err(|_| StoreError::NotFound)?;
+    let name = ManifestName(*name.as_bytes());
+    let manifests = Arc::clone(&plane.manifests);
+    let read = tokio::task::spawn_blocking(move || manifests.get(name)).await;
+    match read {
+        Ok(Ok(Some(manifest))) => Ok(Response::new(Body::from(manifest.encode().1))),
+        Ok(Ok(None) | Err(_)) => Err(StoreError::NotFound),
+        Err(error) => Err(StoreError::Unavailable(error.to_string())),
+    }
+}
+
+/// Answers a request from the node with the Raft id `from`.
+pub async fn answer(plane: &Arc<DataPlane>, from: u64, request: &Parts) -> Response {
+    data(plane, from, request).await.unwrap_or_else(|error| {
+        tracing::debug!(%error, "another node does not get what it asked for");
+        status(&error).into_response()
+    })
+}

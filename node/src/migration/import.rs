@@ -1,0 +1,235 @@
+//! Imports the registry from a database into a replicated registry, with this node as the first voter.
+//!
+//! The cluster keeps its identity, stores and members. The other members keep serving the data on their disks until
+//! they join. The copy is built in the data directory, where `glimpse serve` may already be waiting for it.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use glimpse_cluster::{Cluster, membership_controller};
+use glimpse_config::{Config, StoreConfig};
+use glimpse_host::{
+    clock::SystemClock,
+    data_dir::{DataDir, Founder},
+};
+use glimpse_registry::{TABLES, View, mirror::Mirror};
+use glimpse_replication::Clock as _;
+use glimpse_sql::{Finding, Import, MIRROR};
+use glimpse_store::file::Owner;
+use serde::{Deserialize, Serialize};
+
+use super::{Error, Result, unless};
+
+/// How often a waiting node checks whether the import has ended. Not configurable, and short because all writers are
+/// blocked during this time.
+const LOOK: Duration = Duration::from_millis(5);
+
+/// The persisted state of an unfinished import.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Kept {
+    /// A random ID that identifies the import in the database.
+    name: u32,
+    /// Whether all rows have been compared with the copy once and found equal.
+    is_compared: bool,
+}
+
+/// Options for an import run.
+#[derive(Clone, Copy)]
+pub(crate) struct Wishes {
+    pub(crate) cut_over: bool,
+    pub(crate) accept_flaws: bool,
+}
+
+/// The result of an import run.
+#[derive(Default)]
+pub(crate) struct Imported {
+    /// The number of records of each kind.
+    pub(crate) counts: Vec<(&'static str, u64)>,
+    /// Rows that cannot be imported unchanged.
+    pub(crate) flaws: Vec<Finding>,
+    /// The duration of each step.
+    pub(crate) times: Vec<(&'static str, Duration)>,
+    /// Whether the cut-over is complete, so that the data directory holds the live registry.
+    pub(crate) is_over: bool,
+}
+
+/// Copies whatever the data directory is missing, and cuts over if requested. Blocks the thread on disk I/O.
+pub(crate) async fn run(
+    config: &Config,
+    from: &glimpse_sql::Config,
+    wishes: Wishes,
+) -> Result<Imported> {
+    let (begun, mut done) = (Instant::now(), Imported::default());
+    let (data_dir, mut kept) = prepare(config, from).await?;
+    // Use only part of the cache budget. The disk never keeps up with an import, so the buffer of unwritten changes is
+    // always full.
+    let (name, memory) = (kept.name.to_string(), config.registry.table_cache / 3 * 2);
+    let raft_id = data_dir.identity().raft_id;
+    // Detect problems that would prevent the node from starting before the cut-over, not after it.
+    let myself = Cluster::open(config, &data_dir)?
+        .as_ref()
+        .and_then(membership_controller::myself);
+    let [mirror, tables] = [MIRROR, TABLES].map(|file| data_dir.registry().join(file));
+    let has_closed = Import::has_closed(from, &name).await?;
+    if has_closed && tables.exists() {
+        // An earlier run was interrupted in its final step.
+        let whole = Mirror::open(&tables, memory)?;
+        done.counts = glimpse_sql::counts(&whole.view())?;
+        whole.stand_alone(&tables, raft_id, rand::random())?;
+        data_dir.end_import()?;
+        done.is_over = true;
+        return Ok(done);
+    }
+    data_dir.keep_database()?;
+    if tables.exists() {
+        // Remove the stale tables, which must never be mistaken for the result of this import.
+        fs::remove_file(&tables)?;
+        fs::File::open(data_dir.registry())?.sync_all()?;
+    }
+    let clock = Arc::new(SystemClock::default());
+    let mut import = Import::begin(from, &name, (&mirror, memory), clock).await?;
+    import.catch_up().await?;
+    done.times.push(("copying", begun.elapsed()));
+    done.flaws = import.flaws()?;
+    if !kept.is_compared {
+        let (begun, [differences, flaws]) = (Instant::now(), import.compare().await?);
+        unless(
+            differences,
+            "the copy is not as the rows; nothing was closed",
+        )?;
+        kept.is_compared = true;
+        DataDir::keep_import(data_dir.root(), &kept)?;
+        import.catch_up().await?;
+        done.flaws = flaws;
+        done.times.push(("comparing", begun.elapsed()));
+    }
+    let unreached = unreached(config, &import.view())?;
+    done.flaws.extend(unreached.clone());
+    done.counts = import.counts()?;
+    if myself.is_none() && import.view().cluster()?.live().next().is_some() {
+        let why = "the nodes on this database know each other: this one needs node.name and cluster.listen to reach them";
+        return Err(Error::Refused(why.to_owned()));
+    }
+    if !wishes.cut_over && !has_closed {
+        return Ok(done);
+    }
+    if !wishes.accept_flaws && !has_closed {
+        let advice = "the new registry would not serve these as they are: put them right, or say --accept-flaws";
+        unless([import.flaws()?, unreached].concat(), advice)?;
+    }
+    if let Some(myself) = myself.filter(|_| !has_closed) {
+        import.introduce(myself).await?;
+    }
+    let why = format!(
+        "the registry has moved from the database to node {:?}: make this one replicated, and have it join that (ops/DATABASE.md)",
+        config.node.name
+    );
+    let begun = Instant::now();
+    import.close(&why).await?;
+    done.counts = import.counts()?;
+    let whole = import.into_mirror();
+    whole.stand_alone(&mirror, raft_id, rand::random())?;
+    data_dir.end_import()?;
+    done.times.push(("cutting_over", begun.elapsed()));
+    done.is_over = true;
+    Ok(done)
+}
+
+/// Reports file stores in which this node finds none of the files of the oldest images. Locations that name another
+/// node as their holder are ignored.
+pub(crate) fn unreached(config: &Config, view: &View) -> Result<Vec<Finding>> {
+    let images = view.images_from(0, config.registry.page)?;
+    let mut is_found = BTreeMap::new();
+    for location in images.iter().flat_map(|image| &image.locations) {
+        let Some(path) = location
+            .url
+            .strip_prefix("file://")
+            .filter(|_| location.holder().is_none())
+        else {
+            continue;
+        };
+        let name = Path::new(path).file_name().unwrap_or_default();
+        let is_its =
+            |store: &&StoreConfig| location.store.is_empty() || store.name == location.store;
+        let mut places = config
+            .stores
+            .iter()
+            .filter(is_its)
+            .flat_map(StoreConfig::places);
+        *is_found.entry(&location.store).or_insert(false) |=
+            places.any(|(place, _)| place.join(name).exists());
+    }
+    let wrong = "this node has none of its files: give it the same directory";
+    let lacking = is_found.into_iter().filter(|(_, is_found)| !is_found);
+    Ok(Vec::from_iter(lacking.map(|(store, _)| {
+        Finding::new(format!("store {store:?}"), wrong)
+    })))
+}
+
+/// Installs the triggers in the database and opens the data directory, which must be new or belong to a node that uses
+/// this database.
+async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir, Kept)> {
+    let (root, now) = (&config.node.data_dir, SystemClock::default().wall());
+    let refused = |what| {
+        Error::Refused(format!(
+            "{} is the data directory of {what}: take a new node.data_dir",
+            root.display()
+        ))
+    };
+    let there = DataDir::look(root)?
+        .map(|_| DataDir::open(root, now))
+        .transpose()?;
+    let kept: Option<Kept> = there.as_ref().map(DataDir::import).transpose()?.flatten();
+    if kept.is_none() && there.as_ref().is_some_and(DataDir::has_registry) {
+        return Err(refused(
+            "a replicated registry already; if that is of an import, it has ended. For another one",
+        ));
+    }
+    glimpse_sql::require_glance(from).await?;
+    glimpse_sql::migrate(from, false).await?;
+    let cluster_id = glimpse_sql::identify(from).await?;
+    if there
+        .as_ref()
+        .is_some_and(|it| it.identity().cluster_id != cluster_id)
+    {
+        return Err(refused("another cluster than that of this database"));
+    }
+    for store in &config.stores {
+        let owner = Owner {
+            cluster: cluster_id.clone(),
+            store: store.name.clone(),
+        };
+        for (place, _) in store.places() {
+            owner.claimable(place, false)?;
+        }
+    }
+    let kept = kept.unwrap_or_else(|| Kept {
+        name: rand::random(),
+        is_compared: false,
+    });
+    DataDir::keep_import(root, &kept)?;
+    match there {
+        Some(data_dir) => Ok((data_dir, kept)),
+        None => Ok((
+            DataDir::open_as(root, now, Some(Founder::in_cluster(cluster_id)))?,
+            kept,
+        )),
+    }
+}
+
+/// Waits until no import into the data directory is in progress.
+pub(crate) async fn ended(config: &Config) {
+    let is_under_way =
+        || !config.registry.is_database() && DataDir::is_importing(&config.node.data_dir);
+    if is_under_way() {
+        tracing::info!("waiting for `glimpse registry import --cut-over` to end");
+    }
+    while is_under_way() {
+        tokio::time::sleep(LOOK).await;
+    }
+}

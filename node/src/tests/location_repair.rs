@@ -1,0 +1,137 @@
+//! Tests the repair of locations written under another configuration or by another service.
+
+use std::sync::Arc;
+
+use glimpse_data::{stores::location_repair::heal, testing::named_store};
+use glimpse_http::outbound::shown;
+use glimpse_registry::image::ImageId;
+use glimpse_store::{
+    rbd::{self, RbdStore},
+    remote::Settings,
+    s3::{self, S3Store},
+};
+use glimpse_workers::{Worker, reaper::Reaper};
+
+use super::harness::{Rig, bytes};
+
+const VSPHERE: &str = "vsphere://root:1/hunter2@host/folder/x?dsName=a";
+
+/// Uploads an image and returns its ID and location URL.
+async fn uploaded(rig: &Rig) -> (ImageId, String) {
+    let id = rig.image().await;
+    rig.put(id, "data").await.unwrap();
+    (id, rig.record(id).locations[0].url.clone())
+}
+
+fn assert_at(rig: &Rig, id: ImageId, expected: &[(&str, &str)]) {
+    let image = rig.record(id);
+    let saved = image.locations.iter().map(|at| (&*at.store, &*at.url));
+    assert_eq!(saved.collect::<Vec<_>>(), expected);
+}
+
+async fn reap(rig: &Rig) {
+    for mut reaper in Reaper::all(&rig.app) {
+        // The orphan scan fails for a server that does not exist.
+        drop(reaper.step().await);
+    }
+}
+
+#[tokio::test]
+async fn the_first_read_saves_the_store_that_a_url_leads_into_and_keeps_what_leads_nowhere() {
+    let rig = Rig::new();
+    for name in ["", "before"] {
+        let (id, url) = uploaded(&rig).await;
+        let far = ("edge", &*format!("file:///elsewhere/{id}"));
+        rig.locate(id, &[far, (name, &url)]).await;
+        assert_eq!(bytes(rig.get(id, &[]).await.unwrap()).await, "data");
+        assert_at(&rig, id, &[far, ("local", &url)]);
+        let version = rig.record(id).version;
+        rig.get(id, &[]).await.unwrap();
+        assert_eq!((rig.record(id).version, rig.queued_deletes()), (version, 0));
+    }
+}
+
+#[tokio::test]
+async fn no_store_gets_a_second_location_or_one_that_may_be_another_clusters() {
+    let ceph = RbdStore::open(rbd::Config::default(), Settings::default());
+    let rig = Rig::new().and(named_store("ceph", Arc::new(ceph)));
+    let (id, url) = uploaded(&rig).await;
+    let all = [
+        ("a", &*url),
+        ("local", &url),
+        ("b", "rbd://x"),
+        ("c", "rbd://fsid/images/x/snap"),
+    ];
+    rig.locate(id, &all).await;
+    heal(&rig.app, rig.record(id)).await;
+    assert_at(&rig, id, &all);
+}
+
+#[tokio::test]
+async fn a_url_of_s3_loses_its_credentials_and_keeps_its_object() {
+    let config = s3::Config {
+        endpoint: "http://127.0.0.1:1".to_owned(),
+        bucket: "b".to_owned(),
+        access_key: glimpse_store::Secret::new("key"),
+        secret_key: glimpse_store::Secret::new("secret"),
+        ..s3::Config::default()
+    };
+    let mut settings = Settings::default();
+    settings.retry.retries = 0;
+    let rig = Rig::new().and(named_store(
+        "s3",
+        Arc::new(S3Store::open(config, settings).unwrap()),
+    ));
+    for name in ["s3", ""] {
+        let id = rig.image().await;
+        rig.locate(id, &[(name, "s3://key:se/cret@127.0.0.1:1/b/x")])
+            .await;
+        heal(&rig.app, rig.record(id)).await;
+        assert_at(&rig, id, &[("s3", "s3://127.0.0.1:1/b/x")]);
+        // No server is listening, so an attempted delete would still be queued.
+        reap(&rig).await;
+        assert_eq!(rig.queued_deletes(), 0);
+    }
+}
+
+#[tokio::test]
+async fn locations_of_cinder_and_vmware_are_kept_skipped_and_forgotten_with_their_image() {
+    let rig = Rig::new();
+    let (id, url) = uploaded(&rig).await;
+    let all = [
+        ("volumes", "cinder://volumes/1"),
+        ("", VSPHERE),
+        ("local", &url),
+    ];
+    rig.locate(id, &all).await;
+    assert_eq!(bytes(rig.get(id, &[]).await.unwrap()).await, "data");
+    assert_at(&rig, id, &all);
+    rig.app.registry.delete_image(id, None).await.unwrap();
+    reap(&rig).await;
+    assert_eq!((rig.files().len(), rig.queued_deletes()), (0, 0));
+    assert_eq!(shown(VSPHERE), "vsphere://host/folder/x");
+}
+
+#[tokio::test]
+async fn a_delete_that_was_queued_under_an_old_name_waits_for_the_end_of_its_image() {
+    let rig = Rig::new();
+    let (id, url) = uploaded(&rig).await;
+    rig.locate(id, &[("before", &url)]).await;
+    rig.locate(id, &[("", VSPHERE)]).await;
+    reap(&rig).await;
+    assert_eq!((rig.files().len(), rig.queued_deletes()), (1, 1));
+    rig.app.registry.delete_image(id, None).await.unwrap();
+    reap(&rig).await;
+    assert_eq!((rig.files().len(), rig.queued_deletes()), (0, 0));
+}
+
+#[tokio::test]
+async fn a_queued_delete_spares_what_its_image_has_again_under_another_name_of_the_store() {
+    let rig = Rig::new();
+    let (id, url) = uploaded(&rig).await;
+    rig.locate(id, &[("", VSPHERE)]).await;
+    rig.locate(id, &[("", VSPHERE), ("renamed", &url)]).await;
+    assert_eq!(rig.queued_deletes(), 1);
+    reap(&rig).await;
+    assert_eq!((rig.files().len(), rig.queued_deletes()), (1, 0));
+}

@@ -1,0 +1,301 @@
+//! Step-by-step tests of the registry auditor, the updater and the purger.
+
+use std::{
+    sync::{Arc, atomic::Ordering::SeqCst},
+    time::Duration,
+};
+
+use glimpse_registry::{
+    command::ImageData, image::ImageId, testing::cluster_node, upkeep::UpkeepCommand,
+};
+use glimpse_store::{
+    StoreError,
+    layers::{Operation, around},
+    testing::{Fault, Faults},
+};
+use glimpse_workers::{
+    Progress, Report, Settings, Worker,
+    framework::notes,
+    purger::Purger,
+    registry_auditor::{RegistryAuditor, Suspects, examine},
+    updater::Updater,
+};
+
+use super::harness::{MIB, Rig, bytes, random};
+
+const DAY: u64 = 86_400;
+
+async fn run(worker: &mut impl Worker) -> Report {
+    worker.hurry();
+    while worker.step().await.unwrap() != Progress::Idle {}
+    worker.report()
+}
+
+async fn set_dry_run(rig: &Rig, worker: &str, dry_run: bool) {
+    let settings = Settings {
+        dry_run,
+        ..Settings::default()
+    };
+    let set = notes::set(&rig.app.registry, worker, &settings);
+    set.await.unwrap();
+}
+
+/// Uploads an image with `data` and then applies `change` to its record.
+async fn stored(rig: &Rig, data: &[u8], change: impl FnOnce(&mut ImageData)) -> ImageId {
+    stored_as(rig, "docker", data, change).await
+}
+
+async fn stored_as(
+    rig: &Rig,
+    container: &str,
+    data: &[u8],
+    change: impl FnOnce(&mut ImageData),
+) -> ImageId {
+    let (registry, queued) = (&rig.app.registry, rig.record(rig.image().await));
+    let (id, mut attributes) = (queued.id, queued.attributes.clone());
+    attributes.container_format = Some(container.to_owned());
+    registry
+        .update_image(id, queued.version, attributes)
+        .await
+        .unwrap();
+    rig.put(id, data.to_vec()).await.unwrap();
+    let image = rig.record(id);
+    let (attributes, mut data) = (image.attributes.clone(), ImageData::of(&image));
+    change(&mut data);
+    let set = registry.set_data(id, image.version, attributes, data, None);
+    set.await.unwrap();
+    id
+}
+
+fn bare(data: &mut ImageData) {
+    (data.checksum, data.os_hash_algo, data.os_hash_value) = (None, None, None);
+    data.manifest = None;
+}
+
+async fn miscount(rig: &Rig, id: ImageId) {
+    let (owner, bytes) = (rig.record(id).attributes.owner.clone(), 7);
+    let wrong = UpkeepCommand::Miscount { owner, bytes };
+    rig.app.registry.upkeep(wrong).await.unwrap();
+}
+
+#[tokio::test]
+async fn wrong_usage_metadata_dead_leases_and_notes_of_removed_nodes_are_repaired() {
+    let rig = Rig::with(|config| {
+        config.workers.duty_lease = Duration::from_millis(1);
+        config.workers.registry_auditor.second_look = Duration::from_millis(1);
+        config.workers.registry_auditor.slice = 3;
+    });
+    let registry = &rig.app.registry;
+    let misnamed = |data: &mut ImageData| {
+        let metadata = &mut data.locations[0].metadata;
+        metadata.insert("store".to_owned(), "other".to_owned());
+    };
+    miscount(&rig, stored(&rig, b"data", misnamed).await).await;
+    for raft_id in [1, 2] {
+        registry
+            .put_node(cluster_node(raft_id), false)
+            .await
+            .unwrap();
+        let (key, note) = (format!("any/{raft_id}"), Some("{}".to_owned()));
+        registry.put_note(&key, note).await.unwrap();
+    }
+    let lease = registry.take_duty("any", Duration::ZERO, None);
+    lease.await.unwrap();
+    registry.remove_node(2).await.unwrap();
+
+    let mut auditor = RegistryAuditor::from_services(Arc::clone(&rig.app));
+    set_dry_run(&rig, RegistryAuditor::NAME, true).await;
+    rig.until("all is confirmed", async || {
+        run(&mut auditor).await.found == 4
+    })
+    .await;
+    // The expired lease and the stale key-value record do not count as health problems.
+    let (ills, all) = (examine(&rig.app).await.unwrap(), auditor.report().findings);
+    assert!(
+        ills.len() == 2 && ills.iter().all(|ill| all.contains(ill)),
+        "{ills:?}"
+    );
+    set_dry_run(&rig, RegistryAuditor::NAME, false).await;
+    rig.until("all is healed", async || {
+        run(&mut auditor).await.healed == 4
+    })
+    .await;
+    assert_eq!(examine(&rig.app).await.unwrap(), []);
+    let notes = registry.read_local().notes_under("any/", 9).unwrap();
+    assert_eq!(notes, [("1".to_owned(), "{}".to_owned())]);
+}
+
+#[tokio::test]
+async fn the_next_process_goes_on_with_a_look_and_knows_what_it_has_found() {
+    let rig = Rig::with(|config| {
+        config.workers.registry_auditor.slice = 1;
+        config.workers.registry_auditor.checkpoint_interval = Duration::ZERO;
+    });
+    stored(&rig, b"data", |data| {
+        data.locations[0].store = "old".to_owned()
+    })
+    .await;
+    rig.image().await;
+    let process = || RegistryAuditor::from_services(Arc::clone(&rig.app));
+    for row in 0..2 {
+        let mut auditor = process();
+        auditor.hurry();
+        auditor.step().await.unwrap();
+        let cursor = format!("records after 0000000{row}");
+        assert_eq!(auditor.report().cursor, Some(cursor));
+    }
+    let report = run(&mut process()).await;
+    let told = format!("{:?}", report.findings);
+    assert!(told.contains("not configured"), "{told}");
+    let notes = rig
+        .app
+        .registry
+        .read_local()
+        .notes_under(RegistryAuditor::NAME, 1);
+    assert_eq!((report.cursor, notes.unwrap()), (None, vec![]));
+}
+
+#[tokio::test]
+async fn looks_that_follow_each_other_at_once_repair_nothing() {
+    let rig = Rig::new();
+    miscount(&rig, rig.image().await).await;
+    let (registry, mut suspects) = (&rig.app.registry, Suspects::new(&rig.app.config.workers));
+    let applied = registry.read_local().applied_index();
+    for _ in 0..3 {
+        suspects.look(registry, &["local"]).await.unwrap();
+    }
+    let report = suspects.report(registry.clock());
+    assert_eq!((report.backlog, report.found), (1, 0));
+    assert_eq!(registry.read_local().applied_index(), applied);
+}
+
+#[tokio::test]
+async fn records_get_store_ids_and_when_they_are_old_hashes_and_manifests() {
+    let rig = Rig::with(|config| config.workers.updater.slice = MIB as u64);
+    let data = random(1, 3 * MIB);
+    let whole = rig.record(stored(&rig, &data, |_| {}).await);
+    let undescribed = stored(&rig, &data, bare).await;
+    let renamed = |data: &mut ImageData| data.locations[0].store = "before".to_owned();
+    let renamed = stored(&rig, b"data", renamed).await;
+    let mut updater = Updater::from_services(Arc::clone(&rig.app));
+    assert_eq!(updater.step().await.unwrap(), Progress::Idle);
+    assert_eq!(run(&mut updater).await.healed, 1);
+    assert_eq!(rig.record(renamed).locations[0].store, "local");
+
+    rig.jump.store(2 * DAY, SeqCst);
+    set_dry_run(&rig, Updater::NAME, true).await;
+    assert_eq!(run(&mut updater).await.findings.len(), 1);
+    assert_eq!(rig.record(undescribed).manifest, None);
+    set_dry_run(&rig, Updater::NAME, false).await;
+    let report = run(&mut updater).await;
+    assert_eq!((report.healed, report.backlog), (2, 0));
+    let expected = ImageData {
+        locations: rig.record(undescribed).locations.clone(),
+        ..ImageData::of(&whole)
+    };
+    assert_eq!(ImageData::of(&rig.record(undescribed)), expected);
+    assert!(bytes(rig.get(undescribed, &[]).await.unwrap()).await == data);
+}
+
+#[tokio::test]
+async fn data_that_is_away_unsafe_or_not_the_images_is_told_and_holds_up_no_other() {
+    let faults = Arc::<Faults>::default();
+    let rig = Rig::over(|store| around(store, Arc::clone(&faults)), |_| {});
+    let away = stored(&rig, b"data", bare).await;
+    let other = stored(&rig, b"data", |data| data.manifest = None).await;
+    let mut qcow2 = vec![0; 1024];
+    qcow2[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
+    let hostile = stored_as(&rig, "bare", &qcow2, bare).await;
+    let sound = stored(&rig, b"data", bare).await;
+    // A backing file makes the image unsafe.
+    qcow2[14] = 2;
+    for (id, data) in [(other, &b"date"[..]), (hostile, &qcow2)] {
+        let mut files = rig.files().into_iter();
+        let file = files.find(|file| file.ends_with(id.to_string()));
+        std::fs::write(file.unwrap(), data).unwrap();
+    }
+    faults.plan(Operation::Get, [Fault::Fails(StoreError::NotFound)]);
+    rig.jump.store(2 * DAY, SeqCst);
+    let mut updater = Updater::from_services(Arc::clone(&rig.app));
+    assert_eq!(run(&mut updater).await.found, 4);
+    let report = run(&mut updater).await;
+    let told = format!("{:?}", report.findings);
+    assert!(
+        told.contains("unsafe") && told.contains("not what"),
+        "{told}"
+    );
+    let described = [away, other, hostile, sound].map(|id| rig.record(id).manifest.is_some());
+    assert_eq!((described, report.backlog), ([true, false, false, true], 2));
+    rig.app.registry.delete_image(other, None).await.unwrap();
+    updater.step().await.unwrap();
+    assert_eq!(updater.report().backlog, 1);
+}
+
+#[tokio::test]
+async fn a_pass_comes_by_itself_and_the_next_process_goes_on_with_it() {
+    let rig = Rig::with(|config| config.workers.updater.checkpoint_interval = Duration::ZERO);
+    stored(&rig, b"one", bare).await;
+    let second = stored(&rig, b"two", bare).await;
+    rig.jump.store(2 * DAY, SeqCst);
+    Updater::from_services(Arc::clone(&rig.app))
+        .step()
+        .await
+        .unwrap();
+    // Reset the clock so that no new pass is due.
+    rig.jump.store(0, SeqCst);
+    let mut next = Updater::from_services(Arc::clone(&rig.app));
+    next.step().await.unwrap();
+    assert_eq!(next.report().cursor.as_deref(), Some("row 2"));
+    assert_eq!(rig.record(second).manifest, None);
+}
+
+#[tokio::test]
+async fn ids_of_deleted_images_are_freed_only_by_choice_and_when_they_are_old() {
+    for keep in [0, 30] {
+        let rig = Rig::with(|config| {
+            config.workers.purger.keep_ids = Duration::from_secs(keep * DAY);
+            config.workers.reaper.batch = 1;
+        });
+        let registry = &rig.app.registry;
+        let leaving = stored(&rig, b"data", |_| {}).await;
+        let (old, young) = (rig.image().await, rig.image().await);
+        for (id, day) in [(leaving, 0), (old, 0), (young, 2)] {
+            rig.jump.store(day * DAY, SeqCst);
+            registry.delete_image(id, None).await.unwrap();
+        }
+        rig.jump.store(31 * DAY, SeqCst);
+        let mut purger = Purger::from_services(Arc::clone(&rig.app));
+        for dry_run in [true, false] {
+            set_dry_run(&rig, Purger::NAME, dry_run).await;
+            run(&mut purger).await;
+            let taken = [leaving, old, young].map(|id| registry.read_local().id_taken(id).unwrap());
+            assert_eq!(taken, [true, dry_run || keep == 0, true]);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_purge_waits_until_no_node_has_a_program_that_would_keep_the_deleted_rows() {
+    use glimpse_registry::{Error, cluster, outcome::Rejection, upkeep::UpkeepCommand};
+    let rig = Rig::new();
+    let registry = &rig.app.registry;
+    for (features, is_refused) in [(5, true), (cluster::FEATURES, false)] {
+        let node = cluster::Node {
+            raft_id: 7,
+            name: "other".to_owned(),
+            address: "a:1".to_owned(),
+            disk: "disk".to_owned(),
+            version: String::new(),
+            removed: false,
+            features,
+        };
+        registry.put_node(node, false).await.unwrap();
+        let (ids, before) = (Vec::new(), registry.clock());
+        let purged = registry.upkeep(UpkeepCommand::Purge { ids, before }).await;
+        assert_eq!(
+            matches!(purged, Err(Error::Rejected(Rejection::NodeTooOld))),
+            is_refused
+        );
+        assert_eq!(registry.can_change_kept_copies().unwrap(), !is_refused);
+    }
+}

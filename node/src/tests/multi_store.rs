@@ -1,0 +1,128 @@
+//! Tests with two stores, one of which hangs.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use glimpse_cache::{ChunkName, Damage, Source as _};
+use glimpse_data::{
+    download::{locations::Locations, source::ChunkSource},
+    stores::health::watch,
+    testing::named_store,
+};
+use glimpse_registry::{
+    command::Command,
+    image::{Timestamp, UploadId},
+    status::Status,
+};
+use glimpse_store::{
+    StoreError,
+    file::{self, FileStore},
+    layers::{Operation, around},
+    testing::{Fault, Faults, put},
+};
+use glimpse_workers::spawn_all;
+use tokio_util::sync::CancellationToken;
+
+use super::harness::Rig;
+
+/// Adds a store named `slow` whose first call of `operation` never returns.
+fn hanging(rig: Rig, operation: Operation) -> (Rig, Arc<Faults>) {
+    let files = FileStore::open(file::Config::new(rig.dir.path().join("slow"))).unwrap();
+    let faults = Arc::<Faults>::default();
+    faults.plan(operation, [Fault::Hangs]);
+    let mut slow = named_store("slow", around(Arc::new(files), Arc::clone(&faults)));
+    Arc::get_mut(&mut slow.health).unwrap().hedge_after = Some(Duration::from_millis(1));
+    (rig.and(slow), faults)
+}
+
+#[tokio::test]
+async fn a_store_that_hangs_keeps_nothing_of_another_from_being_reaped() {
+    let (rig, faults) = hanging(Rig::new(), Operation::Delete);
+    let dead_upload = async |store: &str| {
+        let (id, named) = (rig.image().await, rig.app.stores.get(store).unwrap());
+        put(
+            &*named.store,
+            &id.to_string(),
+            None,
+            &Bytes::from("left"),
+            4,
+        )
+        .await
+        .unwrap();
+        let begin = Command::BeginUpload {
+            id,
+            upload: UploadId(rand::random()),
+            node: 1,
+            incarnation: 99,
+            store: store.to_owned(),
+            reserve: 4,
+            quota: None,
+            lease_until: Timestamp(u64::MAX),
+        };
+        rig.app.registry.propose(begin).await.unwrap();
+        id
+    };
+    let stuck = dead_upload("slow").await;
+    let _workers = spawn_all(&rig.app, &CancellationToken::new());
+    rig.until("it hangs", async || faults.left() == 0).await;
+
+    let deleted = rig.image().await;
+    rig.put(deleted, "data").await.unwrap();
+    rig.app.registry.delete_image(deleted, None).await.unwrap();
+    dead_upload("local").await;
+    rig.until("both are gone", async || rig.files().is_empty())
+        .await;
+    assert_eq!(rig.status(stuck).await, Some(Status::Saving));
+}
+
+#[tokio::test]
+async fn a_damaged_copy_is_not_asked_beside_one_that_is_late() {
+    let damaged = Arc::<Faults>::default();
+    let rig = Rig::over(|store| around(store, Arc::clone(&damaged)), |_| {});
+    let (rig, late) = hanging(rig, Operation::Get);
+    let id = rig.image().await;
+    rig.put(id, "evil").await.unwrap();
+    let url = rig.record(id).locations[0].url.clone();
+    rig.locate(id, &[("local", &url), ("slow", "any")]).await;
+    let locations = Arc::new(Locations::of(&rig.record(id), &rig.app.stores, &[]));
+    let source =
+        ChunkSource::from_plane(Arc::clone(&rig.app), locations, ChunkName::of(["good"]), 0);
+    source.read(4).await.unwrap();
+    source.damaged(Damage::Source);
+
+    damaged.plan(Operation::Get, [Fault::Hangs]);
+    tokio::time::pause();
+    tokio::time::timeout(Duration::from_secs(1), source.read(4))
+        .await
+        .unwrap_err();
+    assert_eq!((late.left(), damaged.left()), (0, 1));
+}
+
+#[tokio::test]
+async fn a_store_whose_probe_has_failed_is_asked_last_also_by_downloads_that_have_begun() {
+    let (rig, faults) = hanging(Rig::new(), Operation::Get);
+    let id = rig.image().await;
+    rig.put(id, "data").await.unwrap();
+    let url = rig.record(id).locations[0].url.clone();
+    rig.locate(id, &[("slow", "any"), ("local", &url)]).await;
+    let locations = || Arc::new(Locations::of(&rig.record(id), &rig.app.stores, &[]));
+    assert_eq!(locations().list[0].name, "slow");
+    let begun = ChunkSource::from_plane(
+        Arc::clone(&rig.app),
+        locations(),
+        ChunkName::of(["data"]),
+        0,
+    );
+
+    let slow = rig.app.stores.get("slow").unwrap();
+    // Run a single probe, which fails immediately.
+    faults.plan(
+        Operation::Stat,
+        [Fault::Fails(StoreError::Unavailable("away".to_owned()))],
+    );
+    watch(slow.clone()).now_or_never();
+    assert_eq!(locations().list[0].name, "local");
+    begun.read(4).await.unwrap();
+    assert_eq!(faults.left(), 1);
+}

@@ -1,0 +1,79 @@
+//! Tests the priority order for verifying chunks in the disk cache.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::FutureExt as _;
+use glimpse_cache::{CHUNK_SIZE, ChunkName, Turn};
+use glimpse_data::{
+    download::{locations::Locations, source::ChunkSource},
+    stores::read_limiter::Reader,
+};
+use tokio::time::timeout;
+
+use super::harness::{MIB, Rig, bytes, random};
+
+/// Number of chunks that the full download is waiting for.
+const WHOLE: usize = 6;
+
+#[tokio::test]
+async fn a_range_is_verified_before_the_rest_of_a_copy_that_came_earlier() {
+    let rig = Rig::with(|config| {
+        config.cache.memory = 0;
+        config.cache.max_fills = 1;
+        // Verify the chunk on every read.
+        config.cache.audit_interval = Duration::ZERO;
+    });
+    let id = rig.image().await;
+    let data = random(1, (WHOLE + 1) * MIB);
+    rig.put(id, data.clone()).await.unwrap();
+    assert!(bytes(rig.get(id, &[]).await.unwrap()).await == data);
+    let app = &rig.app;
+    let (checks, filled) = (&app.data.checks, app.cache.stats().misses);
+    let image = app.registry.read().await.unwrap().image(id).unwrap();
+    let locations = Locations::of(&image.unwrap(), &app.stores, &[]);
+    let locations = Arc::new(locations.wanted_by(Reader::default()));
+    // Hold the only permit until all readers are queued.
+    let copier = Reader::default();
+    let busy = checks.take(&copier).await;
+    // The full download's first waiter keeps its permit once granted, so the range request completes only if it goes
+    // first.
+    let mut first = Box::pin(checks.take(&copier));
+    assert!(first.as_mut().now_or_never().is_none());
+    let mut copy = Vec::new();
+    for number in 0..WHOLE {
+        let offset = number * MIB;
+        let name = ChunkName::of([&data[offset..][..MIB]]);
+        let (app, locations) = (Arc::clone(app), Arc::clone(&locations));
+        let source = ChunkSource::from_plane(Arc::clone(&app), locations, name, offset as u64);
+        copy.push(tokio::spawn(async move {
+            let chunk = app
+                .cache
+                .chunk(name, CHUNK_SIZE, Arc::new(source), Turn::Due);
+            chunk.await.unwrap();
+        }));
+    }
+    rig.until("the copy waits", async || checks.waiting() == WHOLE + 1)
+        .await;
+    let range = format!("bytes={}-", WHOLE * MIB);
+    let boot = async {
+        let range = rig.get(id, &[("range", &range)]).await.unwrap();
+        assert!(bytes(range).await == data[WHOLE * MIB..]);
+    };
+    let go = async {
+        rig.until("the range waits", async || checks.waiting() == WHOLE + 2)
+            .await;
+        drop(busy);
+    };
+    let (booted, ()) = tokio::join!(timeout(Duration::from_secs(60), boot), go);
+    booted.expect("the range waits behind the copy");
+    assert!(!copy.iter().any(|chunk| chunk.is_finished()));
+    drop(first);
+    for chunk in copy {
+        chunk.await.unwrap();
+    }
+    assert_eq!(
+        app.cache.stats().misses,
+        filled,
+        "the store was read, nothing verified"
+    );
+}

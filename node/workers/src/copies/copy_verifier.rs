@@ -1,0 +1,276 @@
+//! Verifies one stored copy, a slice at a time. Reads bypass the cache, which would otherwise hide the store's real
+//! content.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use glimpse_cache::{CHUNK_SIZE, Manifest};
+use glimpse_protocol::hashes::{Algorithm, Hashers};
+use glimpse_registry::image::{Image, Location};
+use glimpse_store::{Pieces, Stat, Store, StoreError};
+use serde::{Deserialize, Serialize};
+
+use crate::{copies::storage_context::Holdings, framework::cpu_throttle};
+
+/// Maximum number of chunks being hashed while the next one is read.
+const NAMED_AT_ONCE: usize = 2;
+
+/// What is wrong with a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Defect {
+    /// The store has no such object, or the location is not valid for the store.
+    Missing,
+    /// The object is shorter or longer than the image.
+    WrongSize,
+    /// The object has the right size but the wrong content.
+    Corrupt,
+    /// The store responds, but fails or refuses to return this object.
+    Unreadable,
+}
+
+impl Defect {
+    /// Returns the name used in records and reports, and shown to image owners.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Missing => "missing",
+            Self::WrongSize => "wrong_size",
+            Self::Corrupt => "corrupt",
+            Self::Unreadable => "unreadable",
+        }
+    }
+}
+
+/// The result of verifying a copy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Seen {
+    /// Everything that was checked matches the record.
+    Sound,
+    /// The copy is defective. The string describes the defect for the log.
+    Defect(Defect, String),
+}
+
+/// A verification of one copy in progress.
+pub(crate) struct Look {
+    pub(crate) image: Arc<Image>,
+    pub(crate) copy: Location,
+    /// The number of bytes read so far.
+    pub(crate) offset: u64,
+    store: Arc<dyn Store>,
+    /// The object's metadata and the running digest, set once the first slice has been read.
+    reading: Option<(Stat, Proof)>,
+}
+
+/// The running digest of the data read so far.
+enum Proof {
+    /// A manifest built from the data. Its digest verifies every byte at a tenth of the cost of the Image API's hashes.
+    Chunks(Manifest),
+    /// The best available Image API hash and its expected value, for an image without a manifest.
+    Hash(Hashers, String),
+}
+
+impl Look {
+    /// Prepares to verify the object that `store` has at the copy's URL.
+    pub(crate) fn new(image: Arc<Image>, copy: Location, store: Arc<dyn Store>) -> Self {
+        Self {
+            image,
+            copy,
+            offset: 0,
+            store,
+            reading: None,
+        }
+    }
+
+    /// Checks only that the object exists and has the right size.
+    pub(crate) async fn glance(&self) -> Seen {
+        match self.store.stat(&self.copy.url).await {
+            Ok(stat) => self.wrong_size(&stat).unwrap_or(Seen::Sound),
+            Err(error) => failed(&error),
+        }
+    }
+
+    /// Reads and hashes about `slice` more bytes. Returns the result, or `None` if there is more to read.
+    pub(crate) async fn advance(&mut self, holdings: &Holdings, slice: u64) -> Option<Seen> {
+        let _turn = holdings.turn_at(&self.copy).await;
+        let read = self.read(
+            holdings,
+            cpu_throttle::slice(slice).next_multiple_of(CHUNK_SIZE.into()),
+        );
+        read.await.unwrap_or_else(|error| Some(failed(&error)))
+    }
+
+    fn wrong_size(&self, stat: &Stat) -> Option<Seen> {
+        let size = self.image.size.filter(|size| *size != stat.size)?;
+        let words = format!("{} bytes instead of {size}", stat.size);
+        Some(Seen::Defect(Defect::WrongSize, words))
+    }
+
+    async fn read(&mut self, holdings: &Holdings, slice: u64) -> Result<Option<Seen>, StoreError> {
+        let (stat, mut proof) = match self.reading.take() {
+            Some(reading) => reading,
+            None => {
+                let stat = self.store.stat(&self.copy.url).await?;
+                if let Some(seen) = self.wrong_size(&stat) {
+                    return Ok(Some(seen));
+                }
+                let Some(proof) = Proof::of(&self.image)? else {
+                    return Ok(Some(Seen::Sound));
+                };
+                (stat, proof)
+            }
+        };
+        let (url, end) = (
+            &self.copy.url,
+            stat.size.min(self.offset.saturating_add(slice)),
+        );
+        let pieces = match &stat.parts {
+            Some(data) => self.store.get_part(url, self.offset..end, data).await?,
+            None => self.store.get(url, self.offset..end).await?,
+        };
+        self.offset += proof.take(holdings, pieces).await?;
+        if self.offset != end {
+            // This is a store failure, not a defect of the object, whose size was correct.
+            return Err(StoreError::unavailable(
+                "an answer of another length than was asked for",
+            ));
+        }
+        if end < stat.size {
+            self.reading = Some((stat, proof));
+            return Ok(None);
+        }
+        let wrong = proof.judge(holdings, &self.image).await?;
+        let corrupt = |words| Seen::Defect(Defect::Corrupt, words);
+        Ok(Some(wrong.map_or(Seen::Sound, corrupt)))
+    }
+}
+
+fn failed(error: &StoreError) -> Seen {
+    let defect = match error {
+        StoreError::NotFound | StoreError::BadLocation => Defect::Missing,
+        StoreError::Damaged(_) => Defect::Corrupt,
+        StoreError::Unavailable(_)
+        | StoreError::Denied(_)
+        | StoreError::Unsupported(_)
+        | StoreError::Exists
+        | StoreError::InUse
+        | StoreError::Full
+        | StoreError::KeptFree => Defect::Unreadable,
+    };
+    Seen::Defect(defect, error.to_string())
+}
+
+impl Proof {
+    /// Chooses how to verify the image's data. Returns `None` if the record has neither a manifest nor a hash.
+    fn of(image: &Image) -> Result<Option<Self>, StoreError> {
+        if image.manifest.is_some() {
+            return Ok(Some(Self::Chunks(Manifest::default())));
+        }
+        let algorithm = image.os_hash_algo.as_deref().and_then(Algorithm::parse);
+        let md5 = image.checksum.clone().map(|md5| (Algorithm::Md5, md5));
+        let Some((algorithm, hash)) = algorithm.zip(image.os_hash_value.clone()).or(md5) else {
+            return Ok(None);
+        };
+        let hashers = Hashers::start(Some(algorithm), None).map_err(StoreError::unavailable)?;
+        Ok(Some(Self::Hash(hashers, hash)))
+    }
+
+    /// Hashes the next part of the data, which must start at a chunk boundary. Returns its length in bytes.
+    async fn take(&mut self, holdings: &Holdings, pieces: Pieces) -> Result<u64, StoreError> {
+        let (mut chunks, mut naming, mut taken) = (Chunks::of(pieces), VecDeque::new(), 0);
+        loop {
+            let (chunk, length) = chunks.next().await?;
+            taken += u64::from(length);
+            match self {
+                Self::Hash(hashers, _) => {
+                    for piece in &chunk {
+                        hashers
+                            .update(piece)
+                            .await
+                            .map_err(StoreError::unavailable)?;
+                    }
+                }
+                Self::Chunks(manifest) => {
+                    naming.extend((length > 0).then(|| (holdings.machine.name(chunk), length)));
+                    while (length == 0 || naming.len() > NAMED_AT_ONCE)
+                        && let Some((name, length)) = naming.pop_front()
+                    {
+                        let counted = manifest.append(name.await?, length);
+                        counted.ok_or(StoreError::Unsupported("too many chunks"))?;
+                    }
+                }
+            }
+            if length == 0 {
+                return Ok(taken);
+            }
+        }
+    }
+
+    /// Compares the final digest with the record. Returns a description of the mismatch, if any.
+    async fn judge(self, holdings: &Holdings, image: &Image) -> Result<Option<String>, StoreError> {
+        let what = match self {
+            Self::Chunks(found) => {
+                if image.manifest.map(|reference| reference.name) == Some(found.encode().0.0) {
+                    return Ok(None);
+                }
+                let right = holdings.machine.held_manifest(image).await;
+                let chunks = right.and_then(|right| wrong_chunks(&found, &right));
+                chunks.unwrap_or_else(|| "manifest".to_owned())
+            }
+            Self::Hash(hashers, hash) => {
+                let digests = hashers.finish().await.map_err(StoreError::unavailable)?;
+                if hash.eq_ignore_ascii_case(&digests.hash) {
+                    return Ok(None);
+                }
+                "hash".to_owned()
+            }
+        };
+        Ok(Some(format!(
+            "its bytes do not agree with the image's {what}"
+        )))
+    }
+}
+
+fn wrong_chunks(found: &Manifest, right: &Manifest) -> Option<String> {
+    let count = found.chunk_count().min(right.chunk_count());
+    let mut wrong = (0..count).filter(|index| found.chunk(*index) != right.chunk(*index));
+    let offset = u64::from(wrong.next()?) * u64::from(CHUNK_SIZE);
+    let wrong = wrong.count() + 1;
+    Some(format!(
+        "manifest in {wrong} of {count} chunks, the first at byte {offset}"
+    ))
+}
+
+/// Regroups a stream of arbitrarily sized pieces into chunks.
+pub(crate) struct Chunks {
+    pieces: Option<Pieces>,
+    rest: Bytes,
+}
+
+impl Chunks {
+    pub(crate) fn of(pieces: Pieces) -> Self {
+        let (pieces, rest) = (Some(pieces), Bytes::new());
+        Self { pieces, rest }
+    }
+
+    /// Returns the next chunk and its length. The length is 0 at the end of the data.
+    pub(crate) async fn next(&mut self) -> Result<(Vec<Bytes>, u32), StoreError> {
+        let (mut chunk, mut length) = (Vec::new(), 0);
+        while length < CHUNK_SIZE {
+            if !self.rest.is_empty() {
+                let room = (CHUNK_SIZE - length) as usize;
+                let piece = self.rest.split_to(room.min(self.rest.len()));
+                length += piece.len() as u32;
+                chunk.push(piece);
+            } else if let Some(pieces) = &mut self.pieces {
+                match pieces.try_next().await? {
+                    Some(piece) => self.rest = piece,
+                    None => self.pieces = None,
+                }
+            } else {
+                break;
+            }
+        }
+        Ok((chunk, length))
+    }
+}

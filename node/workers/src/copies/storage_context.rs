@@ -1,0 +1,159 @@
+//! The shared context of the workers that maintain stored copies: the auditors, the replicator, and the reaper's
+//! deletions.
+//!
+//! It is deliberately a small part of a node, so that the simulation can run the real workers on simulated stores and
+//! disks.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use glimpse_cache::{ChunkName, ChunkRef, Manifest};
+use glimpse_config::{Placement, WorkersConfig};
+use glimpse_data::{
+    Counters,
+    stores::{
+        named::{NamedStore, Stores},
+        read_limiter::Place,
+    },
+    worker_state::Tidings,
+};
+use glimpse_host::metrics::Metrics;
+use glimpse_registry::{
+    Error, Registry, View,
+    image::{Image, Location},
+};
+use glimpse_store::{Store, StoreError};
+
+use crate::{
+    copies::{
+        placement_requirements::Want,
+        roster::{Member, Roster},
+    },
+    framework::singleton_lease::{Company, Duty},
+};
+
+/// The registry, stores, configuration and shared state used by the workers that maintain stored copies.
+pub struct Holdings {
+    /// The registry of image records.
+    pub registry: Registry,
+    /// The configured stores.
+    pub stores: Stores,
+    /// The store that holds staged data until it is imported.
+    pub staging: NamedStore,
+    /// The value of `node.name`, or `None` on a standalone node.
+    pub node: Option<String>,
+    pub(crate) company: Company,
+    /// The `[workers]` settings.
+    pub config: WorkersConfig,
+    pub(crate) placement: Vec<Placement>,
+    /// The value of `limits.upload_lease`.
+    pub upload_lease: Duration,
+    /// The data plane's counters.
+    pub counters: Counters,
+    /// The node's metrics.
+    pub metrics: Arc<Metrics>,
+    /// The state that the workers of this node share.
+    pub tidings: Arc<Tidings>,
+    pub(crate) machine: Box<dyn Machine>,
+}
+
+/// The workers' access to the node's threads, cache and disks. The simulation provides its own implementation.
+#[async_trait]
+pub(crate) trait Machine: Send + Sync {
+    /// Computes a chunk's digest. The work starts when this is called, not when it is awaited.
+    fn name(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>>;
+    /// Returns the image's manifest from any available source. If the image's record has no manifest yet, this adds it.
+    async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, String>;
+    /// Returns the image's manifest if this node already has it.
+    async fn held_manifest(&self, image: &Image) -> Option<Manifest>;
+    /// Fetches a chunk from the cache of this node or of one of `nodes`. The data is not verified.
+    async fn cached(&self, name: ChunkName, length: u32, nodes: &[u64]) -> Option<Vec<Bytes>>;
+    /// Returns the unique IDs of this node's directories for a store. The set is empty while any of them is
+    /// unavailable.
+    async fn disks(&self, store: &str) -> BTreeSet<String>;
+    /// Whether this node's log has a saved torn write, or cannot be listed.
+    async fn has_torn_write(&self) -> bool {
+        false
+    }
+    /// Opens the spool, which holds an image while its only copy is being replaced. Returns `None` if the spool does
+    /// not exist yet and `is_needed` is false.
+    async fn spool(&self, is_needed: bool) -> Result<Option<Arc<dyn Store>>, StoreError>;
+}
+
+impl Holdings {
+    /// Returns the cluster's members according to `view`.
+    pub(crate) fn roster(&self, view: &View) -> Result<Roster, Error> {
+        let silences = self.tidings.silences.lock().clone();
+        let mut roster = Roster::read(view, self.node.as_deref(), &silences)?;
+        // A replaced node that is still running must not be mistaken for the new node with the same name.
+        let is_anothers =
+            |one: &Member| roster.is_me(Some(&one.name)) && one.raft_id != self.registry.node();
+        if roster.members.iter().any(is_anothers) {
+            roster.me = None;
+        }
+        Ok(roster)
+    }
+
+    /// Returns whether the log of any node has a saved torn write, so that the registry may lack an acknowledged change.
+    pub(crate) async fn has_torn_write(&self) -> Result<bool, Error> {
+        let roster = self.roster(&self.registry.read_local())?;
+        let mut others = roster
+            .members
+            .iter()
+            .filter(|one| !roster.is_me(Some(&one.name)));
+        Ok(others.any(|one| one.has_torn_write) || self.machine.has_torn_write().await)
+    }
+
+    /// Returns true if the copies of soft-deleted images are marked, repaired and moved like any others. Without
+    /// `keep_deleted`, such images belong to Glance's scrubber or are about to be removed.
+    pub(crate) fn maintains_kept_images(&self) -> bool {
+        !self.config.reaper.keep_deleted.is_zero()
+            && self.registry.can_change_kept_copies().unwrap_or(false)
+    }
+
+    /// Creates this node's handle on the lease of a singleton task.
+    pub(crate) fn duty(&self, name: impl Into<String>) -> Duty {
+        Duty::among(name, self.company, self.config.duty_lease)
+    }
+
+    /// Looks up a store by name, including the staging store.
+    pub fn place(&self, name: &str) -> Option<&NamedStore> {
+        match name == self.staging.name {
+            true => Some(&self.staging),
+            false => self.stores.get(name),
+        }
+    }
+
+    /// Returns the named store if it is writable, which means that this service maintains its copies.
+    pub fn writable(&self, name: &str) -> Option<&NamedStore> {
+        let named = self.stores.get(name);
+        named.filter(|named| named.store.capabilities().writable)
+    }
+
+    /// Returns what the placement rules require for the image, by store.
+    pub(crate) fn wanted(&self, image: &Image) -> BTreeMap<&str, Vec<Want<'_>>> {
+        let (mut wanted, now) = (BTreeMap::<_, Vec<_>>::new(), self.registry.clock());
+        for rule in &self.placement {
+            // A deleted image keeps its copies, but is not copied to additional stores.
+            let may_enter = !image.is_deleted() || image.is_in(&rule.store);
+            if !rule.store.is_empty() && may_enter && rule.selects(image, now) {
+                wanted.entry(rule.store.as_str()).or_default().push(Want {
+                    copies: rule.copies,
+                    among: &rule.nodes,
+                });
+            }
+        }
+        wanted
+    }
+
+    /// Acquires a read permit for the copy's store, at lower priority than all clients.
+    pub(crate) async fn turn_at(&self, copy: &Location) -> Option<Place> {
+        Some(self.stores.get(&copy.store)?.turn_after_clients().await)
+    }
+}

@@ -1,0 +1,359 @@
+//! Lists everything in a store and checks it against the records, which is the reverse of the store audit.
+//!
+//! The census changes nothing, and its memory use does not grow with the size of the store.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use glimpse_config::ReaperConfig;
+use glimpse_data::stores::{named::NamedStore, quarantine::Quarantined};
+use glimpse_registry::{Error, View, image::ImageId, status::Status};
+use glimpse_replication::planted::is_planted;
+use glimpse_store::{Attempt, Listed};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::{
+    decide::{self, Object, OrphanFate},
+    quarantined,
+};
+use crate::{
+    Finding, Report, StepError,
+    copies::{roster::Roster, storage_context::Holdings},
+};
+
+/// An object or an unfinished upload found in a store.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Thing {
+    Object {
+        key: String,
+        url: String,
+    },
+    /// An unfinished upload: multipart parts, segments, or an RBD image without its snapshot.
+    Attempt(Attempt),
+}
+
+impl Thing {
+    pub(super) fn key(&self) -> &str {
+        match self {
+            Self::Object { key, .. } | Self::Attempt(Attempt { key, .. }) => key,
+        }
+    }
+
+    /// Classifies this item according to the registry. An unfinished upload of an image with data is never treated as
+    /// an unrecorded copy, because a lagging server may not know that it belongs to that data.
+    pub(super) fn about(&self, view: &View, roster: &Roster, store: &str) -> Result<Object, Error> {
+        let is_object = matches!(self, Self::Object { .. });
+        if !is_object && is_planted("parts are discarded whatever their upload") {
+            return Ok(Object::Leftover);
+        }
+        object(view, is_object.then_some(roster), store, self.key())
+    }
+}
+
+/// The state of a suspected orphan.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Suspect {
+    /// When it was first seen.
+    pub(super) since: Instant,
+    /// Whether it is ready for removal: it was seen again after the grace period, and no removal has been tried since.
+    pub(super) is_ripe: bool,
+}
+
+/// The result of one scan of one store.
+#[derive(Debug, Default)]
+pub(super) struct Census {
+    pub(super) objects: u64,
+    pub(super) orphans: u64,
+    /// The keys of the orphans that are unfinished uploads.
+    attempted: BTreeSet<String>,
+    /// The number of additional orphans under those keys. A project can create many, so they do not count towards the
+    /// safety limit.
+    repeated: u64,
+    /// How many of the counted objects are a [`Thing::Attempt`].
+    unfinished: u64,
+    /// The number of temporary objects that the store uses for writes in progress.
+    temporary: u64,
+    /// The number of objects classified as [`Object::Unknown`].
+    unknown: u64,
+    /// The unknown objects whose key has the form of an image ID.
+    foreign: Tally,
+    /// The objects classified as [`Object::Unrecorded`].
+    unrecorded: Tally,
+    /// The keys and URLs of up to [`Report::MOST_FINDINGS`] of the objects counted in `foreign`.
+    unknown_images: Vec<(String, String)>,
+    /// Up to `max_suspects` quarantined objects. No other field counts them.
+    pub(super) quarantined: Vec<Listed>,
+    /// Up to `max_suspects` suspected orphans.
+    pub(super) suspects: BTreeMap<Thing, Suspect>,
+}
+
+/// A count of objects, and the key of the first as an example.
+#[derive(Debug, Default)]
+struct Tally(u64, String);
+
+impl Tally {
+    fn add(&mut self, key: &str) {
+        if self.0 == 0 {
+            key.clone_into(&mut self.1);
+        }
+        self.0 += 1;
+    }
+}
+
+impl Census {
+    /// Scans this node's part of a store. `before` is the result of the previous scan.
+    pub(super) async fn take(
+        holdings: &Holdings,
+        named: &NamedStore,
+        before: Option<&Self>,
+        config: &ReaperConfig,
+    ) -> Result<Self, StepError> {
+        let failed = |error| StepError::store(&named.name, error);
+        let roster = holdings.roster(&holdings.registry.read_local())?;
+        let mut census = Self::default();
+        let attempts = named.own().attempts(None).await.unwrap_or_else(|error| {
+            // Do not fail the scan, because the permission to list them may be missing permanently.
+            tracing::warn!(store = named.name, %error, "unfinished uploads cannot be listed");
+            before.map(Self::suspected_attempts).unwrap_or_default()
+        });
+        census.unfinished = attempts.len() as u64;
+        let attempts = stream::iter(attempts).map(|attempt| Ok(Thing::Attempt(attempt)));
+        let objects = named.own().list().await.map_err(failed)?;
+        let mut quarantined = Vec::new();
+        let objects = objects.try_filter(|object| {
+            let is_quarantined = Quarantined::from_key(&object.key).is_some();
+            if is_quarantined && quarantined.len() < config.max_suspects {
+                quarantined.push(object.clone());
+            }
+            std::future::ready(!is_quarantined)
+        });
+        let objects = objects.map_ok(|Listed { key, url, .. }| Thing::Object { key, url });
+        let mut things = attempts.chain(objects);
+        while let Some(thing) = things.try_next().await.map_err(failed)? {
+            if thing.key().is_empty() {
+                census.temporary += 1;
+                continue;
+            }
+            let about = thing.about(&holdings.registry.read_local(), &roster, &named.name)?;
+            let since = before.and_then(|before| Some(before.suspects.get(&thing)?.since));
+            census.count(thing, about, since, config);
+            tokio::task::coop::consume_budget().await;
+        }
+        drop(things);
+        census.quarantined = quarantined;
+        // If the orphans suddenly drop below the safety limit, the listing may be incomplete, so restart the grace
+        // period.
+        if before.is_some_and(|before| before.is_too_much(config))
+            && !census.is_too_much(config)
+            && !is_planted("a listing is trusted when it is empty")
+        {
+            let anew = Suspect {
+                since: Instant::now(),
+                is_ripe: false,
+            };
+            census.suspects.values_mut().for_each(|one| *one = anew);
+        }
+        Ok(census)
+    }
+
+    /// Counts one item. `since` is when it was first suspected, if an earlier scan found it.
+    fn count(
+        &mut self,
+        thing: Thing,
+        about: Object,
+        since: Option<Instant>,
+        config: &ReaperConfig,
+    ) {
+        self.objects += 1;
+        let seen = since.map(|since| since.elapsed());
+        match decide::orphan(&about, seen, config.orphan_grace) {
+            OrphanFate::Keep if about == Object::Unknown => {
+                self.unknown += 1;
+                if thing.key().parse::<ImageId>().is_ok() {
+                    self.foreign.add(thing.key());
+                    if let Thing::Object { key, url } = thing
+                        && self.unknown_images.len() < Report::MOST_FINDINGS
+                    {
+                        self.unknown_images.push((key, url));
+                    }
+                }
+            }
+            // Count only complete objects as unrecorded, because an unfinished upload may be the replicator's.
+            OrphanFate::Keep => {
+                if about == Object::Unrecorded && matches!(thing, Thing::Object { .. }) {
+                    self.unrecorded.add(thing.key());
+                }
+            }
+            fate @ (OrphanFate::Suspect | OrphanFate::Remove) => {
+                self.orphans += 1;
+                self.repeated += u64::from(match &thing {
+                    Thing::Attempt(attempt) => !self.attempted.insert(attempt.key.clone()),
+                    Thing::Object { key, .. } => self.attempted.contains(key),
+                });
+                let suspect = Suspect {
+                    since: since.unwrap_or_else(Instant::now),
+                    is_ripe: fate == OrphanFate::Remove,
+                };
+                let has_room = self.suspects.len() < config.max_suspects;
+                self.suspects.extend(has_room.then_some((thing, suspect)));
+            }
+        }
+    }
+
+    fn suspected_attempts(&self) -> Vec<Attempt> {
+        let attempt = |thing: &Thing| match thing {
+            Thing::Attempt(attempt) => Some(attempt.clone()),
+            Thing::Object { .. } => None,
+        };
+        self.suspects.keys().filter_map(attempt).collect()
+    }
+
+    /// Drops a suspected orphan from the results after it has been dealt with.
+    pub(super) fn strike(&mut self, thing: &Thing) {
+        if self.suspects.remove(thing).is_some() {
+            (self.orphans, self.objects) = (self.orphans - 1, self.objects - 1);
+            self.unfinished -= u64::from(matches!(thing, Thing::Attempt(_)));
+        }
+    }
+
+    pub(super) fn is_too_much(&self, config: &ReaperConfig) -> bool {
+        decide::is_too_much(
+            self.orphans.saturating_sub(self.repeated),
+            self.objects,
+            config,
+        )
+    }
+
+    pub(super) fn counts(&self) -> Value {
+        json!({
+            "objects": self.objects,
+            "orphans": self.orphans,
+            "unfinished": self.unfinished,
+            "temporary": self.temporary,
+            "unknown": self.unknown,
+            "unrecorded": self.unrecorded.0,
+            "quarantined": self.quarantined.len(),
+        })
+    }
+
+    pub(super) fn findings(&self, store: &str, config: &ReaperConfig) -> Vec<Finding> {
+        let (mut findings, subject) = (Vec::new(), format!("store {store}"));
+        let mut remedy = "after workers.reaper.orphan_grace the reaper removes it. If it is complete and its image exists, the reaper quarantines it or leaves it in place";
+        if self.is_too_much(config) {
+            findings.push(Finding::new(
+                &subject,
+                format!("too much looks orphaned: {} of {} objects", self.orphans, self.objects),
+                "make sure that it is the right directory, bucket or pool; then `glimpse worker confirm reaper`",
+            ));
+            remedy = "it stays until that is confirmed";
+        }
+        if let Tally(count @ 1.., key) = &self.unrecorded {
+            findings.push(Finding::new(
+                &subject,
+                format!("{count} objects, such as {key}, are of images whose record names other stores only"),
+                "they stay, since one place may have two names: if this one has not, remove them by hand",
+            ));
+        }
+        let Tally(count, key) = &self.foreign;
+        if decide::is_too_much(*count, self.objects, config) {
+            findings.push(Finding::new(
+                &subject,
+                format!("{count} objects, such as {key}, are of images that this registry has never had"),
+                "they stay: unless another service shares the store, it is the wrong one, or newer than the registry",
+            ));
+        }
+        findings.extend(self.unknown_images.iter().map(|(key, url)| {
+            Finding::new(
+                format!("object {key} in store {store}"),
+                "the registry has no image of that id",
+                format!("it is never deleted. Unless it is another service's, recover it: `glimpse store get {url} FILE`, move the object out of the store, then `openstack image create --id {key} --file FILE NAME` with the image's former formats, project and visibility"),
+            )
+        }));
+        let orphan = |thing: &Thing| {
+            let (what, remedy) = match thing {
+                Thing::Object { key, url } => (
+                    "object",
+                    format!(
+                        "{remedy}. To recover it: `glimpse store get {url} FILE`, move the object out of the store, then `glimpse image upload FILE --image {key}`"
+                    ),
+                ),
+                Thing::Attempt(_) => ("unfinished upload", remedy.to_owned()),
+            };
+            Finding::new(
+                format!("{what} {} in store {store}", thing.key()),
+                "an orphan: no record owns it",
+                remedy,
+            )
+        };
+        let quarantined = self.quarantined.iter().take(Report::MOST_FINDINGS);
+        findings
+            .extend(quarantined.filter_map(|object| quarantined::finding(store, object, config)));
+        findings.extend(self.suspects.keys().take(Report::MOST_FINDINGS).map(orphan));
+        findings
+    }
+}
+
+/// Classifies an object according to the registry. Without a roster, the result is never `Object::Stray`.
+fn object(view: &View, roster: Option<&Roster>, store: &str, key: &str) -> Result<Object, Error> {
+    let Ok(id) = key.parse::<ImageId>() else {
+        return Ok(Object::Unknown);
+    };
+    let uploading = || {
+        let before = ImageId((u128::from_be_bytes(id.0).wrapping_sub(1)).to_be_bytes());
+        let after = (id.0 != [0; 16]).then_some(before);
+        view.uploads(after, 1)
+            .map(|rows| rows.first().is_some_and(|row| row.image_id == id))
+    };
+    Ok(match view.image(id)? {
+        // A running import may have written objects that the image does not list yet.
+        Some(image) if image.import.as_ref().is_some_and(|i| i.task.is_some()) => Object::Uploading,
+        Some(image) if image.is_in(store) => {
+            let is_others = |roster: &Roster| {
+                let mut here = image.copies().filter(|copy| copy.store == store);
+                here.all(|copy| copy.holder().is_some() && !roster.is_me(copy.holder()))
+                    && roster.has_parts(store)
+            };
+            match roster.is_some_and(is_others) && !image.is_deleted() {
+                true => Object::Stray,
+                false => Object::OfData,
+            }
+        }
+        // The store may have been renamed or moved, in which case this object is the only copy, recorded under the old
+        // name.
+        Some(image) if !image.locations.is_empty() => match view.is_leaving(id, store)? {
+            true => Object::OfData,
+            false => Object::Unrecorded,
+        },
+        _ if uploading()? => Object::Uploading,
+        // Another service on the same database is uploading the data.
+        Some(image) if image.status == Status::Saving => Object::Uploading,
+        Some(_) => Object::Leftover,
+        // The object is already in the deletion queue.
+        None if view.is_leaving(id, store)? => Object::OfData,
+        None if view.id_taken(id)? => Object::Leftover,
+        None => Object::Unknown,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unfinished_uploads_count_for_the_brake_but_each_key_once() {
+        let config = ReaperConfig::default();
+        for (keys, is_too_much) in [(config.max_orphans, false), (config.max_orphans + 1, true)] {
+            let mut census = Census::default();
+            for number in 0..3 * keys {
+                let (key, id) = ((number % keys).to_string(), number.to_string());
+                let thing = match number < 2 * keys {
+                    true => Thing::Attempt(Attempt { key, id }),
+                    false => Thing::Object { key, url: id },
+                };
+                census.count(thing, Object::Leftover, None, &config);
+            }
+            assert_eq!(census.is_too_much(&config), is_too_much);
+        }
+    }
+}

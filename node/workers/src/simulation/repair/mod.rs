@@ -1,0 +1,186 @@
+//! Runs the real workers that maintain stored copies inside the simulated cluster.
+//!
+//! Stores fail and give wrong responses, clients come and go, nodes fail, and a saboteur introduces inconsistencies
+//! between stores and records. The simulation checks that:
+//!
+//! - No healthy copy is deleted or marked as defective (`oracle`).
+//! - No image is lost if each of its chunks survived somewhere.
+//! - Every inconsistency is repaired within the time that SEMANTICS.md states (`bound`).
+
+mod clients;
+mod node;
+mod oracle;
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "most kinds of divergence need nothing special"
+)]
+mod saboteur;
+mod sim_storage;
+mod store;
+mod time_limits;
+
+use std::{
+    collections::BTreeMap,
+    panic::{AssertUnwindSafe, catch_unwind},
+    time::{Duration, Instant},
+};
+
+use glimpse_replication::testing::number_from;
+
+use self::saboteur::Divergence;
+pub(super) use self::{node::start, sim_storage::Estate};
+use super::{
+    Summary, final_checks, find_planted, on_paused_time, seeds, with_each,
+    world::{PATIENCE, World},
+};
+
+/// How long the clients, the faults and the saboteur run, in milliseconds.
+const RUN: u64 = 6_000;
+
+/// The statistics of one run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Healed {
+    summary: Summary,
+    divergences: BTreeMap<Divergence, u64>,
+    /// The longest repair time, measured from the inconsistency or from the last fault, whichever is later.
+    slowest: Duration,
+}
+
+/// Simulates one cluster. Panics if a guarantee is violated.
+fn simulate(seed: u64) -> Healed {
+    on_paused_time(async {
+        let estate = Estate::new(seed);
+        let mut world = World::with(seed, Some(estate.clone()));
+        // One run in four has no faults, so the time limit applies to each inconsistency from the moment it occurs.
+        if seed.is_multiple_of(4) {
+            world.faults.end();
+            estate.calm_down();
+        }
+        for _ in 0..4 {
+            world
+                .clients
+                .spawn(saboteur::run(world.shared.clone(), estate.clone()));
+        }
+        while world.now < RUN {
+            world.trouble();
+            step(&mut world, &estate).await;
+        }
+        world.end_faults();
+        estate.lock().is_faulty = false;
+        while !world.is_whole() || !is_on_time(&world) {
+            assert!(world.now < RUN + 3 * PATIENCE, "no cluster again");
+            step(&mut world, &estate).await;
+            world.revive();
+            world.let_go();
+        }
+        estate.calm_down();
+        let end = tokio::time::Instant::now();
+        while !estate.is_all_right(&world, end) {
+            for _ in 0..50 {
+                step(&mut world, &estate).await;
+            }
+            estate.confirm_orphans();
+        }
+        world.settle().await;
+        let summary = final_checks::judge(&mut world);
+        let state = estate.lock();
+        Healed {
+            summary,
+            divergences: state.divergences.clone(),
+            slowest: state.slowest,
+        }
+    })
+}
+
+/// Returns true if some node's clock has caught up with the log's time, which stands still after a clock is set back.
+fn is_on_time(world: &World) -> bool {
+    let doors = world.shared.doors.lock();
+    doors
+        .values()
+        .any(|registry| registry.clock() >= registry.time())
+}
+
+async fn step(world: &mut World, estate: &Estate) {
+    estate.lock().cut.clone_from(&world.network.cut);
+    world.step().await;
+    estate.lock().carry_out_late_deletes();
+    if world.now.is_multiple_of(20) {
+        estate.inspect(&world.shared, world.now.is_multiple_of(200));
+    }
+}
+
+fn keeps_its_promises(seed: u64) -> Option<Healed> {
+    catch_unwind(AssertUnwindSafe(|| simulate(seed))).ok()
+}
+
+#[test]
+fn every_divergence_is_healed_in_time_and_nothing_healthy_is_deleted() {
+    let (seeds, began) = (seeds(2), Instant::now());
+    let runs = with_each(&seeds, |seed| (*seed, keeps_its_promises(*seed)));
+    let (mut all, mut slowest, mut failed) = (BTreeMap::new(), Duration::ZERO, Vec::new());
+    for (seed, run) in runs {
+        let Some(run) = run else {
+            failed.push(seed);
+            continue;
+        };
+        slowest = slowest.max(run.slowest);
+        for (kind, count) in run.divergences {
+            *all.entry(kind).or_insert(0) += count;
+        }
+    }
+    let count: u64 = all.values().sum();
+    println!(
+        "{} clusters in {:.0?}: {count} divergences, the slowest healed in {slowest:?} of {:?}\n{all:?}",
+        seeds.len(),
+        began.elapsed(),
+        time_limits::whole(),
+    );
+    assert!(
+        failed.is_empty(),
+        "these seeds fail, and GLIMPSE_SEED repeats one: {failed:?}"
+    );
+    let least = number_from("GLIMPSE_DIVERGENCES");
+    assert!(count >= least.unwrap_or(0), "too few divergences");
+    assert!(
+        least.is_none() || all.len() == Divergence::ALL.len(),
+        "not every kind"
+    );
+}
+
+#[test]
+fn the_same_seed_gives_the_same_healing() {
+    let seed = number_from("GLIMPSE_SEED").unwrap_or(7);
+    assert_eq!(simulate(seed), simulate(seed));
+}
+
+/// Bugs that are injected into the workers to check that the simulation detects them. CONTRIBUTING.md says how quickly
+/// each one is found.
+const BUGS: &[&str] = &[
+    "a removal outlasts its lease",
+    "a copy is made where one is still to be removed",
+    "one look instead of two",
+    "the cursor skips an image",
+    "the grace is ignored",
+    "any number of orphans is believed",
+    "only what has changed is placed",
+    "other copies are trusted unread",
+    "a copy is given up before the others are made",
+    "a new copy is not read back",
+    "a defective copy goes before its chunks are saved",
+    "copies change whatever the version",
+    "one node's copy is taken for another's",
+    "a shared disk counts twice",
+    "a listing is trusted when it is empty",
+    "the spool is listed only once",
+    "the spool is not kept",
+    "parts are discarded whatever their upload",
+];
+
+/// Seeds that are known to expose the rarest of the injected bugs.
+const LIKELY: &[u64] = &[154_817, 182_539, 408_741, 1_018_878, 915_371, 764_657];
+
+#[test]
+#[ignore = "takes minutes: cargo xtask test --stage simulation"]
+fn every_planted_bug_of_the_workers_is_found() {
+    find_planted(BUGS, LIKELY, |seed| keeps_its_promises(seed).is_some());
+}

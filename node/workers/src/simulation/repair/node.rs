@@ -1,0 +1,298 @@
+//! Runs one simulated node's workers under the real worker runner, with a simulated machine and simulated peers.
+
+use std::{collections::BTreeSet, future::ready, io, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use glimpse_cache::{ChunkName, ChunkRef, Manifest};
+use glimpse_cluster::Peer;
+use glimpse_data::{
+    peers::peer_server::answer_for_store,
+    stores::{
+        clustered::{self, Elsewhere, Peers},
+        named::{NamedStore, Stores},
+        objects,
+    },
+    testing::named_store,
+    upload::{dead_upload, staging},
+};
+use glimpse_registry::{Registry, image::Image, task::STAGING};
+use glimpse_store::{Store, StoreError};
+use http::Request;
+use percent_encoding::percent_decode_str;
+use tokio::{task::JoinSet, time::sleep};
+
+use super::{
+    clients::Clients,
+    saboteur::placement,
+    sim_storage::{Disk, Estate, LOCAL, MOUNTED, SERVER},
+    store::SimStore,
+    time_limits,
+};
+use crate::{
+    Progress, StepError, Worker,
+    copies::{
+        machine::name_of,
+        roster::Presence,
+        storage_context::{Holdings, Machine},
+    },
+    reaper::{Collector, Part, Reaper},
+    registry_auditor::Suspects,
+    replicator::Replicator,
+    simulation::{
+        host::{LEASE, TIMEOUT},
+        workers::dead_uploads,
+        world::Shared,
+    },
+    store_auditor::{StoreAuditor, StoreScanner},
+};
+
+/// Starts a node's workers and clients.
+pub(crate) fn start(
+    tasks: &mut JoinSet<()>,
+    shared: &Arc<Shared>,
+    estate: &Estate,
+    registry: &Registry,
+    name: &str,
+) {
+    let node = Node {
+        shared: Arc::clone(shared),
+        estate: estate.clone(),
+        registry: registry.clone(),
+        name: name.to_owned(),
+    };
+    let stores = [LOCAL, MOUNTED, SERVER].map(|store| (store.to_owned(), node.whole(store)));
+    let holdings = Arc::new(Holdings {
+        registry: registry.clone(),
+        stores: Stores {
+            by_name: stores.into(),
+            default: LOCAL.to_owned(),
+        },
+        staging: node.part(STAGING, registry.node()),
+        node: Some(name.to_owned()),
+        config: time_limits::config(),
+        placement: placement(),
+        company: crate::framework::singleton_lease::Company::Cluster,
+        upload_lease: LEASE,
+        counters: Default::default(),
+        metrics: Arc::default(),
+        tidings: Arc::default(),
+        machine: Box::new(node),
+    });
+    estate
+        .lock()
+        .tidings
+        .push(Arc::downgrade(&holdings.tidings));
+    let own = || Arc::clone(&holdings);
+    tasks.spawn(crate::spawn::simulate(Presence::new(own()).unwrap(), own()));
+    tasks.spawn(crate::spawn::simulate(StoreAuditor::new(own()), own()));
+    tasks.spawn(crate::spawn::simulate(StoreScanner::new(own()), own()));
+    tasks.spawn(crate::spawn::simulate(Replicator::new(own()), own()));
+    tasks.spawn(audit_registry(own()));
+    tasks.spawn(sweep_staging(own()));
+    for collector in Collector::all(&holdings) {
+        let reaper = SimReaper(collector, own(), Arc::clone(shared));
+        tasks.spawn(crate::spawn::simulate(reaper, own()));
+    }
+    let clients = Clients {
+        shared: Arc::clone(shared),
+        estate: estate.clone(),
+        holdings,
+    };
+    tasks.spawn(clients.clone().import());
+    tasks.spawn(clients.run());
+}
+
+/// Runs the registry auditor's checks without its threads.
+async fn audit_registry(holdings: Arc<Holdings>) {
+    let mut suspects = Suspects::new(&holdings.config);
+    loop {
+        sleep(holdings.config.first_backoff).await;
+        if suspects.is_due() {
+            drop(
+                suspects
+                    .look(&holdings.registry, &[LOCAL, MOUNTED, SERVER])
+                    .await,
+            );
+        }
+    }
+}
+
+/// Runs the importer's sweep of staged files.
+async fn sweep_staging(holdings: Arc<Holdings>) {
+    let (registry, store) = (&holdings.registry, holdings.staging.store.as_ref());
+    let mut suspects = Vec::new();
+    loop {
+        sleep(holdings.config.reaper.sweep_interval).await;
+        if registry.read().await.is_ok() {
+            drop(staging::remove_unwanted(store, || registry.read_local(), &mut suspects).await);
+        }
+    }
+}
+
+/// The reaper, without the parts that need a cache or a data directory.
+struct SimReaper(Collector, Arc<Holdings>, Arc<Shared>);
+
+impl Worker for SimReaper {
+    const NAME: &'static str = Reaper::NAME;
+
+    async fn step(&mut self) -> Result<Progress, StepError> {
+        let Self(collector, holdings, shared) = self;
+        collector.end_step();
+        let own = collector.sweep(Part::Own).await;
+        if collector.duty.take(&holdings.registry).await? {
+            for dead in dead_uploads(&holdings.registry, shared) {
+                let named = holdings.stores.get(&dead.store).unwrap();
+                let remove = async {
+                    objects::remove_key_everywhere(named, &dead.image.to_string())
+                        .await
+                        .map(drop)
+                };
+                if collector.sees_to(&dead.store) {
+                    drop(
+                        dead_upload::end(&holdings.registry, &dead, collector.duty.until(), remove)
+                            .await,
+                    );
+                }
+            }
+            collector
+                .deletes()
+                .await
+                .and(collector.sweep(Part::All).await)?;
+        }
+        own.map(|()| Progress::Idle)
+    }
+
+    async fn wait(&mut self) {
+        sleep(self.1.config.reaper.interval).await;
+    }
+}
+
+#[derive(Clone)]
+struct Node {
+    shared: Arc<Shared>,
+    estate: Estate,
+    registry: Registry,
+    name: String,
+}
+
+impl Node {
+    fn on(&self, disk: Disk) -> Arc<dyn Store> {
+        let (shared, estate) = (Arc::clone(&self.shared), self.estate.clone());
+        Arc::new(SimStore {
+            shared,
+            estate,
+            disk,
+        })
+    }
+
+    /// Returns the part of a store that `node` can access directly.
+    fn part(&self, store: &str, node: u64) -> NamedStore {
+        named_store(store, self.on(Disk::of(store, node)))
+    }
+
+    /// Returns the whole store, including the parts that are reached through other nodes.
+    fn whole(&self, store: &str) -> NamedStore {
+        let mut named = self.part(store, self.registry.node());
+        if store != SERVER {
+            let all = Elsewhere::new(
+                store,
+                named.store,
+                Arc::new(self.clone()),
+                Some(3 * TIMEOUT),
+                TIMEOUT,
+            );
+            let all = Arc::new(all);
+            (named.store, named.elsewhere) = (all.clone(), Some(all));
+        }
+        named
+    }
+}
+
+#[async_trait]
+impl Peers for Node {
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+
+    fn others(&self, first: Option<&str>) -> Vec<Peer> {
+        let known = self.registry.read_local().cluster().unwrap_or_default();
+        let others = known
+            .live()
+            .filter(|node| node.raft_id != self.registry.node());
+        let mut others = Vec::from_iter(others.map(|node| Peer {
+            raft_id: node.raft_id,
+            name: node.name.clone(),
+        }));
+        // Founding nodes know each other before the registry lists them.
+        let is_unknown = |id: &u64| {
+            *id != self.registry.node() && known.nodes.iter().all(|node| node.raft_id != *id)
+        };
+        others.extend((1..=3).filter(is_unknown).map(|raft_id| Peer {
+            raft_id,
+            name: format!("node-{raft_id}"),
+        }));
+        others.sort_by_key(|peer| Some(peer.name.as_str()) != first);
+        others
+    }
+
+    fn answers(&self, _: &Peer) -> bool {
+        true
+    }
+
+    async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response> {
+        sleep(Duration::from_millis(1)).await;
+        let ways = [(self.registry.node(), node), (node, self.registry.node())];
+        if ways.iter().any(|way| self.estate.lock().cut.contains(way)) {
+            sleep(Duration::from_millis(100)).await;
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        if !self.shared.doors.lock().contains_key(&node) {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+        let (asked, _) = request.into_parts();
+        let path = Vec::from_iter(
+            asked
+                .uri
+                .path()
+                .split('/')
+                .map(|part| percent_decode_str(part).decode_utf8_lossy()),
+        );
+        let answer = answer_for_store(&self.part(&path[2], node), &path[1], &path[3], &asked).await;
+        Ok(answer.unwrap_or_else(|error| clustered::status(&error).into_response()))
+    }
+}
+
+#[async_trait]
+impl Machine for Node {
+    fn name(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
+        Box::pin(ready(Ok(name_of(&chunk))))
+    }
+
+    async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, String> {
+        Ok(self.estate.lock().truths[&image.id].manifest.clone())
+    }
+
+    async fn held_manifest(&self, _: &Image) -> Option<Manifest> {
+        None
+    }
+
+    async fn cached(&self, name: ChunkName, _: u32, _: &[u64]) -> Option<Vec<Bytes>> {
+        Some(vec![self.estate.lock().cached.get(&name.0)?.clone()])
+    }
+
+    async fn disks(&self, store: &str) -> BTreeSet<String> {
+        [format!("{:?}", Disk::of(store, self.registry.node()))].into()
+    }
+
+    async fn spool(&self, is_needed: bool) -> Result<Option<Arc<dyn Store>>, StoreError> {
+        let disk = Disk::Spool(self.registry.node());
+        let is_used = self.estate.lock().objects.keys().any(|(_, at)| *at == disk);
+        Ok((is_needed || is_used).then(|| self.on(disk)))
+    }
+}

@@ -1,0 +1,317 @@
+//! Checks the invariants of the simulated storage at every deletion, at every record change, and at the end of a run.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use glimpse_registry::{
+    Registry, View,
+    image::{Image, ImageId, Location},
+    testing::image_id,
+};
+use glimpse_store::Attempt;
+use tokio::time::Instant;
+
+use super::{
+    saboteur::{OWNERS, placement},
+    sim_storage::{Disk, Estate, LOCAL, State},
+    time_limits,
+};
+use crate::{
+    copies::roster::Roster,
+    simulation::world::{Shared, World},
+};
+
+/// The newest registry state on any running node, and the cluster's members according to it.
+pub(super) struct Known {
+    pub(super) view: View,
+    pub(super) roster: Roster,
+}
+
+impl Known {
+    pub(super) fn now(shared: &Shared) -> Option<Self> {
+        let views = Vec::from_iter(shared.doors.lock().values().map(Registry::read_local));
+        let view = views.into_iter().max_by_key(View::applied_index)?;
+        let roster = Roster::read(&view, Some(""), &BTreeMap::new()).ok()?;
+        Some(Self { view, roster })
+    }
+
+    /// Returns the disk that holds a copy, or `None` if its node has left the cluster.
+    pub(super) fn disk_of(&self, copy: &Location) -> Option<Disk> {
+        match copy.store == LOCAL {
+            true => Some(Disk::Local(self.roster.member(copy.holder()?)?.raft_id)),
+            false => Some(Disk::of(&copy.store, 0)),
+        }
+    }
+
+    /// Returns true if each owner's recorded usage matches its images.
+    fn is_counted_right(&self) -> bool {
+        let images = self.view.images_from(0, usize::MAX).unwrap();
+        OWNERS.iter().all(|(owner, _)| {
+            let own = images.iter().filter(|image| {
+                image.attributes.owner.as_deref() == Some(owner) && !image.is_deleted()
+            });
+            let bytes = own.map(|image| image.size.unwrap_or(0) * image.locations.len() as u64);
+            self.view.usage(owner).unwrap() == (bytes.sum(), 0)
+        })
+    }
+
+    /// Returns true if the image is stored where the placement rules require, and not on any draining node.
+    fn is_placed(&self, image: &Image) -> bool {
+        let here = image.copies().filter(|copy| copy.store == LOCAL);
+        let holders = BTreeSet::from_iter(here.filter_map(|copy| copy.holder().map(str::to_owned)));
+        let takers = self.roster.candidates(image.id, LOCAL);
+        let mut rules = placement()
+            .into_iter()
+            .filter(|rule| rule.selects(image, self.view.time()));
+        holders.iter().all(|node| takers.contains(&node.as_str()))
+            && rules.all(|rule| match rule.store == LOCAL {
+                true => {
+                    holders
+                        == takers
+                            .iter()
+                            .take(rule.copies)
+                            .map(|&node| node.to_owned())
+                            .collect()
+                }
+                false => image.is_in(&rule.store),
+            })
+    }
+}
+
+fn is_imported(image: &Image) -> bool {
+    image.import.as_ref().is_some_and(|it| it.task.is_some())
+}
+
+impl State {
+    /// Returns true if the image has exactly the objects that its record lists, all are healthy, and no operation is in
+    /// progress.
+    pub(super) fn is_settled(&self, known: &Known, image: &Image) -> bool {
+        let is_sound = |copy: Location| {
+            let disk = known
+                .disk_of(&copy)
+                .filter(|disk| self.is_healthy(image.id, *disk))?;
+            (copy.defect().is_none() && copy.url == self.url(disk, &image.id.to_string()))
+                .then_some(disk)
+        };
+        let disks: Option<BTreeSet<_>> = image.copies().map(is_sound).collect();
+        disks == Some(self.disks_of(image.id))
+            && image.copies().count() == self.disks_of(image.id).len()
+            && image.upload.is_none()
+            && !is_imported(image)
+            && !self.late_deletes.contains_key(&image.id)
+            // Unfinished uploads are left alone if the image has data.
+            && !(image.locations.is_empty() && self.has_attempts(image.id))
+            && known
+                .view
+                .leaving(image.id)
+                .is_ok_and(|leaving| leaving.is_empty())
+            && (image.locations.is_empty() || known.is_placed(image))
+    }
+
+    fn is_right(&self, known: &Known, id: ImageId) -> bool {
+        match known.view.image(id) {
+            // A soft-deleted image is only repaired once it is restored.
+            Ok(Some(image)) if image.is_deleted() => true,
+            Ok(Some(image)) if image.is_lost() && self.truths[&id].may_be_lost => true,
+            Ok(Some(image)) => self.is_settled(known, &image),
+            // A replicator's probe object for telling two stores apart, keyed by its node's ID, may remain.
+            Ok(None) => {
+                self.disks_of(id).is_empty() && !self.has_attempts(id) || id < image_id(1 << 32)
+            }
+            Err(_) => false,
+        }
+    }
+
+    /// Checks that, unless a node was lost, a copy leaves a record only through the reaper and only if the placement
+    /// rule can spare it.
+    fn follow_holders(&mut self, known: &Known, image: &Image) {
+        let (id, here) = (image.id, image.copies().filter(|copy| copy.store == LOCAL));
+        let now = BTreeSet::from_iter(here.filter_map(|copy| known.disk_of(&copy)));
+        let before = self.recorded.insert(id, now.clone()).unwrap_or_default();
+        let leaving = known.view.leaving(id).unwrap_or_default();
+        for disk in before.difference(&now).filter(|_| !self.was_replaced) {
+            let is_queued = leaving
+                .iter()
+                .any(|copy| known.disk_of(copy) == Some(*disk));
+            // A stale location is deleted under a different key.
+            let is_gone = self.deleted.contains(&(id, *disk)) || self.truths[&id].was_hit;
+            assert!(
+                is_queued || is_gone,
+                "the copy of {id} on {disk:?} is forgotten"
+            );
+            let mut rules = placement().into_iter().filter(|rule| rule.store == LOCAL);
+            let is_short =
+                rules.any(|rule| rule.selects(image, image.updated_at) && now.len() < rule.copies);
+            assert!(!is_short, "{id} gives up a copy that it needs");
+        }
+    }
+
+    /// Records how long an image has been inconsistent since faults stopped, and panics if that exceeds the time limit.
+    fn has_waited(&mut self, known: &Known, id: ImageId, since: Instant) {
+        let Some(calm) = self.calm_since else {
+            return;
+        };
+        let waited = since.max(calm).elapsed();
+        self.slowest = self.slowest.max(waited);
+        if waited > time_limits::whole() {
+            let copies = known.view.image(id).unwrap().map(|image| {
+                let told = |copy: Location| (copy.url, copy.metadata);
+                (
+                    image.attributes.owner.clone(),
+                    Vec::from_iter(image.copies().map(told)),
+                )
+            });
+            let disks = Vec::from_iter(
+                self.disks_of(id)
+                    .into_iter()
+                    .map(|disk| (disk, self.is_healthy(id, disk))),
+            );
+            let (leaving, takers) = (known.view.leaving(id), known.roster.candidates(id, LOCAL));
+            panic!(
+                "image {id} is not right after {waited:?}: {copies:?}\non {disks:?}\nleaving {leaving:?}\nfor {takers:?}"
+            );
+        }
+    }
+}
+
+impl Estate {
+    /// Panics if the object that is about to be deleted must be kept.
+    pub(super) fn allow_deletion(&self, shared: &Shared, id: ImageId, disk: Disk) {
+        let (known, mut state) = (Known::now(shared).unwrap(), self.lock());
+        state.deleted.insert((id, disk));
+        let Some(object) = state.objects.get(&(id, disk)) else {
+            return;
+        };
+        assert!(
+            !state.precious.contains(&id),
+            "{id} of another cloud is deleted"
+        );
+        let is_early = object
+            .spared_until
+            .is_some_and(|until| Instant::now() < until);
+        assert!(!is_early, "{id} is deleted before its grace is over");
+        let image = known.view.image(id).ok().flatten();
+        assert!(
+            !image.as_deref().is_some_and(is_imported),
+            "what the import of {id} has put is deleted"
+        );
+        let mut sound = image
+            .iter()
+            .flat_map(|image| image.copies())
+            .filter(|copy| copy.defect().is_none());
+        let is_owned = sound.any(|copy| known.disk_of(&copy) == Some(disk));
+        assert!(
+            !is_owned || !state.is_healthy(id, disk),
+            "the healthy copy of {id} on {disk:?} is deleted"
+        );
+    }
+
+    /// Panics if the unfinished upload that is about to be discarded belongs to another cloud.
+    pub(super) fn allow_discard(&self, attempt: &Attempt) {
+        let is_precious = |id| self.lock().precious.contains(&id);
+        assert!(
+            !attempt.key.parse().is_ok_and(is_precious),
+            "parts of another cloud's upload are discarded"
+        );
+    }
+
+    /// Checks the records that have changed. If `at_open` is set, also checks the inconsistencies that are still
+    /// unrepaired.
+    pub(super) fn inspect(&self, shared: &Shared, at_open: bool) {
+        let (Some(known), mut state) = (Known::now(shared), self.lock()) else {
+            return;
+        };
+        for image in known
+            .view
+            .changed_after(state.inspected, usize::MAX)
+            .unwrap_or_default()
+        {
+            state.inspected = image.updated_at;
+            state.follow_holders(&known, &image);
+            let is_marked = image.copies().any(|copy| copy.defect().is_some());
+            // A node that is replaced may still record a copy on the disk that leaves with it.
+            let may_be = state.was_replaced
+                || state
+                    .truths
+                    .get(&image.id)
+                    .is_some_and(|truth| truth.was_hit);
+            assert!(
+                !is_marked || may_be,
+                "a copy of {} is defective, and nothing was done to it: {:?} on {:?}",
+                image.id,
+                Vec::from_iter(image.copies().map(|copy| (copy.url, copy.metadata))),
+                state.disks_of(image.id)
+            );
+        }
+        if at_open && let Some(since) = state.miscounted.take() {
+            let is_right = known.is_counted_right();
+            let is_in_time = |calm: Instant| calm.max(since).elapsed() <= time_limits::whole();
+            assert!(
+                is_right || state.calm_since.is_none_or(is_in_time),
+                "an owner's usage stays wrong"
+            );
+            state.miscounted = (!is_right).then_some(since);
+        }
+        for (id, since) in state.open.clone().into_iter().filter(|_| at_open) {
+            match state.is_right(&known, id) {
+                true => drop(state.open.remove(&id)),
+                false => state.has_waited(&known, id, since),
+            }
+        }
+    }
+
+    /// Returns true if nothing is left to repair. No inconsistency may have been introduced after `end`.
+    pub(super) fn is_all_right(&self, world: &World, end: Instant) -> bool {
+        let (Some(known), mut state) = (Known::now(&world.shared), self.lock()) else {
+            return false;
+        };
+        let ids = BTreeSet::from_iter(
+            state
+                .truths
+                .keys()
+                .chain(state.objects.keys().map(|(id, _)| id))
+                .copied(),
+        );
+        let wrong = Vec::from_iter(ids.into_iter().filter(|id| !state.is_right(&known, *id)));
+        for id in &wrong {
+            state.has_waited(&known, *id, end);
+        }
+        let is_counted_right = known.is_counted_right();
+        let is_in_time = state
+            .calm_since
+            .is_none_or(|calm| calm.max(end).elapsed() <= time_limits::whole());
+        assert!(
+            is_counted_right || is_in_time,
+            "an owner's usage stays wrong"
+        );
+        wrong.is_empty() && is_counted_right
+    }
+
+    /// Records that a node's disks are about to leave the cluster. If `are_gone` is set, also removes their objects.
+    pub(crate) fn lose(&self, shared: &Shared, node: u64, are_gone: bool) {
+        let (known, mut state) = (Known::now(shared), self.lock());
+        state.was_replaced = true;
+        let is_its = |disk: &Disk| {
+            [Disk::Local(node), Disk::Spool(node), Disk::Staging(node)].contains(disk)
+        };
+        let held = Vec::from_iter(
+            state
+                .objects
+                .keys()
+                .filter(|(_, disk)| is_its(disk))
+                .copied(),
+        );
+        for (id, disk) in held {
+            let is_settled = known.as_ref().is_some_and(|known| {
+                let image = known.view.image(id).ok().flatten();
+                image.is_some_and(|image| state.is_settled(known, &image))
+            });
+            let survives = is_settled && state.disks_of(id).len() > 1;
+            if let Some(truth) = state.truths.get_mut(&id) {
+                truth.may_be_lost |= !survives;
+            }
+            if are_gone {
+                state.objects.remove(&(id, disk));
+            }
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Pages through the IDs of all images and tasks that have rows, and optionally those that have only a record.
+
+use std::collections::BTreeSet;
+
+use crate::{
+    connection::Connection,
+    error::Result,
+    glance::among,
+    id_range::Share,
+    schema::{IMAGE, TASK},
+    value::cells,
+};
+
+/// The phases of the scan, in order: the inbox kind, the table, and whether the phase reads records instead of rows.
+const LEGS: [(&str, &str, bool); 4] = [
+    (IMAGE, "images", false),
+    (IMAGE, "images", true),
+    (TASK, "tasks", false),
+    (TASK, "tasks", true),
+];
+
+/// A cursor value that sorts before every time, both as text and as a MySQL date.
+const NEVER: &str = "0000-00-00 00:00:00";
+
+/// Which IDs a scan returns, and in what order.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) enum Way {
+    /// The IDs of the rows in one ID range, in the server's sort order.
+    ById(Share),
+    /// The IDs of all rows by creation time, which is the order in which a registry must receive them.
+    OldestFirst,
+    /// The IDs of all rows by creation time, followed by those of records that have no row. Requires Glimpse's own
+    /// tables.
+    WithRecords,
+}
+
+pub(crate) struct Walk {
+    way: Way,
+    page: usize,
+    leg: usize,
+    /// The cursor: creation time and ID of the last item returned.
+    after: (String, String),
+}
+
+impl Walk {
+    pub(crate) fn new(way: Way, page: usize) -> Self {
+        Self {
+            way,
+            page,
+            leg: 0,
+            after: (NEVER.to_owned(), String::new()),
+        }
+    }
+
+    /// Returns the next page of IDs with their inbox kind, or `None` at the end.
+    pub(crate) async fn next(
+        &mut self,
+        db: &mut Connection,
+    ) -> Result<Option<(&'static str, Vec<String>)>> {
+        while let Some((kind, table, of_records)) = LEGS.get(self.leg) {
+            let ids = match of_records {
+                false => self.rows(db, table).await?,
+                true if self.way == Way::WithRecords => self.records(db, kind, table).await?,
+                true => None,
+            };
+            if let Some(ids) = ids {
+                return Ok(Some((kind, ids)));
+            }
+            (self.leg, self.after) = (self.leg + 1, (NEVER.to_owned(), String::new()));
+        }
+        Ok(None)
+    }
+
+    async fn rows(&mut self, db: &mut Connection, table: &str) -> Result<Option<Vec<String>>> {
+        let ((time, id), most) = (self.after.clone(), self.page as u64);
+        let is_text = db.id_is_no_blob();
+        let (sql, values) = match &self.way {
+            Way::ById(share) => {
+                // The first page has no lower bound: an ID may be empty, and MySQL sorts some strings before the empty
+                // one.
+                let (behind, values) = match time == NEVER {
+                    true => ("", cells![most]),
+                    false => ("AND id > ?", cells![&*id, most]),
+                };
+                let within = share.of("id");
+                let sql = format!(
+                    "SELECT NULL, id FROM {table} WHERE {within} AND {is_text} {behind} ORDER BY id LIMIT ?"
+                );
+                (sql, values)
+            }
+            Way::OldestFirst | Way::WithRecords => (
+                format!(
+                    "SELECT CAST(created_at AS CHAR), id FROM {table} WHERE created_at >= ? AND (created_at > ? OR id > ?) \
+                     AND {is_text} ORDER BY created_at, id LIMIT ?"
+                ),
+                cells![&*time, &*time, &*id, most],
+            ),
+        };
+        let mut ids = Vec::new();
+        for mut row in db.query(&sql, &values).await? {
+            self.after = (row.word(), row.word());
+            ids.push(self.after.1.clone());
+        }
+        // Stop if the cursor has not moved. It may never get past text that is not valid UTF-8.
+        Ok((self.after != (time, id)).then_some(ids))
+    }
+
+    async fn records(
+        &mut self,
+        db: &mut Connection,
+        kind: &str,
+        table: &str,
+    ) -> Result<Option<Vec<String>>> {
+        let sql = "SELECT name FROM glimpse_records WHERE name > ? AND name < ? AND record IS NOT NULL ORDER BY name LIMIT ?";
+        // `0` is the character after `/`, so this range covers all names with the prefix.
+        let values = cells![
+            format!("{kind}/{}", self.after.1),
+            format!("{kind}0"),
+            self.page as u64
+        ];
+        let names = db.query(sql, &values).await?.into_iter();
+        let ids: Vec<_> = names
+            .filter_map(|mut row| Some(row.word().split_once('/')?.1.to_owned()))
+            .collect();
+        let Some(last) = ids.last() else {
+            return Ok(None);
+        };
+        self.after.1.clone_from(last);
+        without_rows(db, table, ids).await.map(Some)
+    }
+}
+
+/// Returns those of `ids` that have no row in `table`.
+pub(crate) async fn without_rows(
+    db: &mut Connection,
+    table: &str,
+    mut ids: Vec<String>,
+) -> Result<Vec<String>> {
+    if !ids.is_empty() {
+        let (list, values) = among(db, &ids);
+        let sql = format!("SELECT id FROM {table} WHERE id {list}");
+        let rows = db.query(&sql, &values).await?.into_iter();
+        let there = BTreeSet::from_iter(rows.map(|mut row| row.word().to_ascii_lowercase()));
+        ids.retain(|id| !there.contains(id));
+    }
+    Ok(ids)
+}

@@ -1,0 +1,237 @@
+//! Carries soft-deleted rows (`glance::remains`) out of a database during an import, and back during an export.
+//!
+//! An imported registry keeps them in one internal key-value record per image or task. These records are never stored
+//! in a database, which has the rows themselves.
+
+use std::collections::BTreeSet;
+
+use glimpse_registry::{
+    View,
+    mirror::Mirror,
+    moving::{REMAINS, remains_of},
+    record::Key,
+};
+use glimpse_replication::Fault;
+
+use crate::{
+    Config, Finding,
+    cipher::Cipher,
+    connection::Connection,
+    error::Result,
+    glance::soft_deleted::{self, BEFORE_ALL, Lack, Remains, TABLES},
+    ledger::{self, Place},
+};
+
+/// The label under which the number of soft-deleted rows is reported.
+pub(crate) const COUNTED_AS: &str = "deleted_rows";
+
+/// A page ends once its records exceed this many bytes. This is not configurable, because it only shortens pages of
+/// `registry.page` entries when rows are huge.
+const PAGE_BYTES: usize = 4 << 20;
+
+/// Returns the registry's object counts by kind, plus the number of preserved soft-deleted rows. Reads all of those
+/// rows.
+pub fn counts(view: &View) -> Result<Vec<(&'static str, u64)>> {
+    Ok([view.counts()?, vec![(COUNTED_AS, count(view)?)]].concat())
+}
+
+fn count(view: &View) -> Result<u64> {
+    let notes = view.notes(REMAINS, "")?;
+    notes.map(|it| Ok(rows_in(&decode(&it?.1)?))).sum()
+}
+
+fn rows_in(remains: &Remains) -> u64 {
+    remains.values().map(|rows| rows.len() as u64).sum()
+}
+
+fn decode(note: &str) -> Result<Remains, Fault> {
+    // Discard the parser's message, because it may quote stored values.
+    serde_json::from_str(note).map_err(|_| Fault {
+        what: "reading deleted rows",
+        cause: "their note is of another form".to_owned(),
+    })
+}
+
+/// Returns the preserved soft-deleted rows of up to `most` images or tasks after the key `after`. The result is empty
+/// at the end.
+pub(crate) fn page(view: &View, after: Option<&Key>, most: usize) -> Result<Vec<(Key, Remains)>> {
+    let from = after.map(|key| format!("{key}\0")).unwrap_or_default();
+    let (mut page, mut bytes) = (Vec::new(), 0);
+    for note in view.notes(REMAINS, &from)?.take(most) {
+        let (owner, note) = note?;
+        page.push((owner.parse()?, decode(&note)?));
+        bytes += note.len();
+        if bytes > PAGE_BYTES {
+            break;
+        }
+    }
+    Ok(page)
+}
+
+/// The position of a full scan of the soft-deleted rows.
+#[derive(Clone)]
+pub(crate) enum Sweep {
+    /// Rechecking the rows already preserved, after the image or task with this key.
+    Notes(Option<Key>),
+    /// Searching for rows whose image or task has none preserved yet. Holds an index into [`TABLES`] and the last row
+    /// ID seen.
+    Rows(usize, String),
+}
+
+impl Sweep {
+    pub(crate) const START: Option<Self> = Some(Self::Notes(None));
+
+    fn of_table(number: usize) -> Self {
+        Self::Rows(number, BEFORE_ALL.to_owned())
+    }
+}
+
+/// Keeps a mirror's copy of the soft-deleted rows in sync with the database. Every call can be retried after an error.
+pub(crate) struct Keeper {
+    config: Config,
+    /// The cursor up to which changed records have been processed.
+    pub(crate) place: Place,
+    /// Total number of preserved rows.
+    pub(crate) rows: u64,
+    /// Number of images and tasks that full scans have visited.
+    seen: u64,
+}
+
+impl Keeper {
+    /// Creates an instance that follows changes after the mirror's current version.
+    pub(crate) fn of(mirror: &Mirror, config: &Config) -> Result<Self> {
+        Ok(Self {
+            config: config.clone(),
+            place: (mirror.applied() + 1, String::new()),
+            rows: count(&mirror.view())?,
+            seen: 0,
+        })
+    }
+
+    /// Updates the soft-deleted rows of every record that has changed, up to the mirror's version.
+    ///
+    /// This finds everything that nodes delete. Glance can also purge rows, or create and delete a row between two
+    /// reads of the inbox. Only a full scan finds those changes.
+    pub(crate) async fn follow(
+        &mut self,
+        db: &mut Connection,
+        mirror: &mut Mirror,
+        most: usize,
+    ) -> Result<()> {
+        while self.place.0 <= mirror.applied() {
+            let mut place = self.place.clone();
+            let keys = ledger::changed_keys(db, &mut place, most).await?;
+            self.keep(db, mirror, &keys).await?;
+            self.place = place;
+            if keys.len() < most {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Processes one page of a full scan, which does not need Glimpse's own tables. Returns the next position, or
+    /// `None` when the scan is complete.
+    pub(crate) async fn sweep(
+        &mut self,
+        db: &mut Connection,
+        mirror: &mut Mirror,
+        at: &Sweep,
+        most: usize,
+    ) -> Result<Option<Sweep>> {
+        let (view, mut owners) = (mirror.view(), Vec::new());
+        let next = match at.clone() {
+            Sweep::Notes(after) => {
+                owners.extend(
+                    page(&view, after.as_ref(), most)?
+                        .into_iter()
+                        .map(|it| it.0),
+                );
+                match owners.last() {
+                    Some(last) => Sweep::Notes(Some(Key::clone(last))),
+                    None => Sweep::of_table(0),
+                }
+            }
+            Sweep::Rows(number, mut after) => {
+                let Some(table) = TABLES.get(number) else {
+                    return Ok(None);
+                };
+                let Some(found) = table.owners(db, &mut after, most).await? else {
+                    return Ok(Some(Sweep::of_table(number + 1)));
+                };
+                for owner in BTreeSet::from_iter(found) {
+                    let is_new = view.note(&remains_of(&owner))?.is_none();
+                    owners.extend(is_new.then_some(owner));
+                }
+                Sweep::Rows(number, after)
+            }
+        };
+        self.keep(db, mirror, &owners).await?;
+        self.seen += owners.len() as u64;
+        (self.config.progress)("images and tasks with deleted rows looked at", self.seen);
+        Ok(Some(next))
+    }
+
+    /// Updates the mirror's copy of the soft-deleted rows of the given images and tasks.
+    async fn keep(
+        &mut self,
+        db: &mut Connection,
+        mirror: &mut Mirror,
+        owners: &[Key],
+    ) -> Result<()> {
+        let found = soft_deleted::load(db, self.config.cipher.as_ref(), owners).await?;
+        let (view, mut notes) = (mirror.view(), Vec::new());
+        for owner in owners {
+            let (key, after) = (remains_of(owner), found.get(owner));
+            let before = view.note(&key)?.as_deref().map(decode).transpose()?;
+            if before.as_ref() != after {
+                self.rows += after.map_or(0, rows_in);
+                self.rows -= before.as_ref().map_or(0, rows_in);
+                notes.push((key, after.map(|it| serde_json::json!(it).to_string())));
+            }
+        }
+        Ok(mirror.put_own_notes(notes)?)
+    }
+}
+
+/// Writes the rows in `kept` that the database lacks, and returns those still missing afterwards. A rejected row is not
+/// an error, because the operator has no way to change it.
+pub(crate) async fn restore<'r>(
+    db: &mut Connection,
+    cipher: Option<&Cipher>,
+    kept: &'r [(Key, Remains)],
+) -> Result<Vec<Lack<'r>>> {
+    let lacks = soft_deleted::lacking(db, cipher, kept).await?;
+    if lacks.is_empty() {
+        return Ok(lacks);
+    }
+    if !takes(db, cipher, &lacks).await? {
+        // If a task's row is rejected, skip its `task_info` row, which depends on it.
+        let mut refused_tasks = BTreeSet::<&Key>::new();
+        for lack in soft_deleted::lacking(db, cipher, kept).await? {
+            let owner = lack.owner;
+            if !refused_tasks.contains(owner) && !takes(db, cipher, &[lack]).await? {
+                refused_tasks.extend(matches!(owner, Key::Task(_)).then_some(owner));
+            }
+        }
+    }
+    soft_deleted::lacking(db, cipher, kept).await
+}
+
+async fn takes(db: &mut Connection, cipher: Option<&Cipher>, rows: &[Lack<'_>]) -> Result<bool> {
+    match soft_deleted::store(db, cipher, rows).await {
+        Err(error) if error.is_of_values() => Ok(false),
+        stored => stored.map(|()| true),
+    }
+}
+
+impl Lack<'_> {
+    /// Describes the missing row for the operator. `database` is the label of the database that lacks it.
+    pub(crate) fn finding(&self, database: &str) -> Finding {
+        let wrong = format!(
+            "a deleted row of {} is missing or differs in {database}",
+            self.table.name
+        );
+        Finding::new(self.owner.to_string(), wrong)
+    }
+}

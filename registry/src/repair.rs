@@ -1,0 +1,123 @@
+//! Detects and repairs missing lookup index entries for images, tasks and pending deletes, and rows whose parent record
+//! is gone.
+//!
+//! The audit and the repair use the same checks, so a repair does nothing if the problem has disappeared since the
+//! audit.
+
+use glimpse_replication::Fault;
+
+use crate::{
+    encoding::{decode, encode, sealed},
+    image::{Image, Member, PendingDelete},
+    postings::{Posting, chunk_of},
+    recount,
+    state::State,
+    tables::{
+        self, DELETES_BY_IMAGE, Definition, IDS, MEMBERS, PENDING_DELETES, RECORDS, TASK_INDEX,
+        TASKS, TOMBSTONES,
+    },
+    task::Task,
+};
+
+/// An index entry: the index table, the key and the value.
+type Entry = (Definition, Vec<u8>, Vec<u8>);
+
+/// Returns the id index entry that an image record is missing. Returns `None` if the id points to another row or has a
+/// tombstone, because there is no way to tell which is right.
+pub(crate) fn lacking_id(state: &State, key: &[u8], image: &Image) -> Result<Option<Entry>, Fault> {
+    let id = image.id.0;
+    let is_lacking = key == tables::row_key(image.row)
+        && state.row(IDS, &id)?.is_none()
+        && state.row(TOMBSTONES, &id)?.is_none();
+    Ok(is_lacking.then(|| (IDS, id.to_vec(), sealed(key.to_vec()))))
+}
+
+/// Returns the index entries that should point to a row but are missing or wrong.
+pub(crate) fn lacking(
+    state: &State,
+    table: Definition,
+    key: &[u8],
+    value: &[u8],
+) -> Result<Vec<Entry>, Fault> {
+    let what = table.reading();
+    let wanted = match table {
+        RECORDS => Vec::from_iter(lacking_id(state, key, &decode(what, value)?)?),
+        TASKS => {
+            let task: Task = decode(what, value)?;
+            let sequence = encode(&task.sequence)?;
+            let entry = |key| (TASK_INDEX, key, sequence.clone());
+            tables::task_keys(&task).map(entry).into()
+        }
+        PENDING_DELETES => {
+            let pending: PendingDelete = decode(what, value)?;
+            let key = tables::delete_key(pending.image_id, pending.sequence);
+            vec![(DELETES_BY_IMAGE, key, Vec::new())]
+        }
+        _ => Vec::new(),
+    };
+    let mut lacking = Vec::new();
+    for (index, key, value) in wanted {
+        if state.row(index, &key)?.as_deref() != Some(&*value) {
+            lacking.push((index, key, value));
+        }
+    }
+    Ok(lacking)
+}
+
+/// Returns true if a row is orphaned. A row that belongs to an image is orphaned only if the image has a tombstone;
+/// without one, the image record itself may have been lost.
+pub(crate) fn is_dead(
+    state: &State,
+    table: Definition,
+    key: &[u8],
+    value: &[u8],
+) -> Result<bool, Fault> {
+    let what = table.reading();
+    let is_deleted = |id: &[u8], row| {
+        Ok::<_, Fault>(
+            state.row(TOMBSTONES, id)?.is_some()
+                && recount::record(state, row)?.is_none_or(|image| image.id.0 != *id),
+        )
+    };
+    Ok(match table {
+        IDS => is_deleted(key, tables::row_in(value)?)?,
+        MEMBERS => {
+            let member: Member = decode(what, value)?;
+            is_deleted(&member.image_id.0, tables::member_row(key)?)?
+        }
+        TASK_INDEX => {
+            let sequence: u64 = decode(what, value)?;
+            let task: Option<Task> = state.get(TASKS, &sequence.to_be_bytes())?;
+            task.is_none_or(|task| !tables::task_keys(&task).iter().any(|own| own == key))
+        }
+        DELETES_BY_IMAGE => {
+            let sequence = key.last_chunk().copied().unwrap_or([0; 8]);
+            let pending: Option<PendingDelete> = state.get(PENDING_DELETES, &sequence)?;
+            pending.is_none_or(|it| tables::delete_key(it.image_id, it.sequence) != key)
+        }
+        _ => false,
+    })
+}
+
+/// Repairs one table row. See [`crate::maintenance::UpkeepCommand::Mend`].
+pub(crate) fn mend(state: &mut State, table: usize, key: &[u8]) -> Result<(), Fault> {
+    let Some(&table) = tables::ALL.get(table) else {
+        return Ok(());
+    };
+    let Some(value) = state.row(table, key)? else {
+        return Ok(());
+    };
+    for (index, key, value) in lacking(state, table, key, &value)? {
+        state.put(index, &key, Some(value));
+    }
+    if is_dead(state, table, key, &value)? {
+        state.put(table, key, None);
+        if table == MEMBERS {
+            let member: Member = decode(table.reading(), &value)?;
+            let row = tables::member_row(key)?;
+            let set = Posting::member(&member.member_id, member.status).chunk(chunk_of(row));
+            recount::reindex(state, row, Some(&set))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,233 @@
+//! Tests that the upstream decides which callers may download an image, even if the edge has it cached.
+
+use futures_util::future::join_all;
+use glimpse_tests::{Persona, eventually, random_bytes};
+use serde_json::json;
+
+use super::{
+    Centre, comes_to, edge_of,
+    mock_upstream::{Liar, answer, honest, record},
+    owner,
+};
+
+#[tokio::test]
+async fn a_held_image_is_refused_as_the_upstream_refuses_it() {
+    for centre in [Centre::start().await, Centre::stranger().await] {
+        let edge = centre.edge().start().await;
+        let (id, _) = centre.image(1000, 1).await;
+        owner(&edge).download(&id).await.expect(200);
+        for (who, status) in [
+            (Some(Persona::member("other")), 404),
+            (Some(Persona::reader("owner")), 403),
+            (None, 401),
+        ] {
+            let client = |node: &glimpse_tests::Node| {
+                who.as_ref()
+                    .map_or(node.client(), |who| node.client_of(who))
+            };
+            let theirs = client(&centre.node).download(&id).await.expect(status);
+            for _ in 0..2 {
+                assert_eq!(
+                    client(&edge).download(&id).await.expect(status).body,
+                    theirs.body
+                );
+            }
+            for (method, rest) in [
+                ("HEAD", "file"),
+                ("GET", "glimpse/v1/manifest"),
+                ("GET", "glimpse/v1/chunks?at=0"),
+                ("POST", "glimpse/v1/prefetch"),
+            ] {
+                let answer = client(&edge)
+                    .call(method, &format!("/v2/images/{id}/{rest}"))
+                    .send()
+                    .await;
+                assert!(
+                    [status, 404].contains(&answer.status),
+                    "{rest}: {}",
+                    answer.status
+                );
+            }
+        }
+        // A cached denial does not block a caller who has since been granted access.
+        owner(&centre.node).share(&id, "other").await.expect(200);
+        edge.client_of(&Persona::member("other"))
+            .download(&id)
+            .await
+            .expect(200);
+    }
+}
+
+#[tokio::test]
+async fn one_question_serves_all_requests_of_a_token_and_no_token_is_written_down() {
+    let data = random_bytes(1000, 2);
+    let liar = Liar::start(move |head| match head.contains("x-auth-token: a-secret") {
+        true => honest(head, &record(&data), &data),
+        false => answer(401, "", b""),
+    })
+    .await;
+    let mut edge = edge_of(&liar.url).set("log.level", "debug").start().await;
+    let (client, id) = (
+        edge.client().with("x-auth-token", "a-secret"),
+        uuid::Uuid::new_v4().to_string(),
+    );
+    for _ in 0..2 {
+        for answer in join_all((0..16).map(|_| client.download(&id))).await {
+            answer.expect(200);
+        }
+    }
+    assert_eq!(
+        liar.seen()
+            .iter()
+            .filter(|head| head.contains("bytes=0-0"))
+            .count(),
+        1
+    );
+    edge.client()
+        .with("x-auth-token", "another")
+        .download(&id)
+        .await
+        .expect(401);
+    client
+        .with("connection", "x-auth-token")
+        .download(&id)
+        .await
+        .expect(401);
+    assert_eq!(edge.metric("edge_right_bound_seconds").await, 600.0);
+    edge.stop().await;
+    let saved = std::fs::read_to_string(edge.data().join("edge/RIGHTS")).unwrap();
+    assert!(
+        saved.contains("caller") && !saved.contains("a-secret") && !edge.log().contains("a-secret")
+    );
+}
+
+/// Revokes access in every possible way, directly at the upstream, and checks that each revocation takes effect at the
+/// edge.
+async fn revocations_reach(centre: &Centre, edge: &glimpse_tests::Node) {
+    let (member, admin) = (edge.client_of(&Persona::member("member")), centre.admin());
+    for (how, status) in [
+        ("deactivate", 403),
+        ("delete", 404),
+        ("unshare", 404),
+        ("hide", 404),
+    ] {
+        let (id, _) = centre.image(1000, 3).await;
+        admin.share(&id, "member").await.expect(200);
+        member.download(&id).await.expect(200);
+        let done = match how {
+            "deactivate" => admin.act(&id, how).await,
+            "delete" => admin.remove(&id).await,
+            "unshare" => {
+                admin
+                    .delete(&format!("/v2/images/{id}/members/member"))
+                    .await
+            }
+            _ => admin.replace(&id, "visibility", json!("private")).await,
+        };
+        assert!(done.status < 300);
+        comes_to(&member, &id, status).await;
+    }
+}
+
+#[tokio::test]
+async fn a_revocation_takes_effect_when_the_upstreams_word_is_too_old() {
+    let centre = Centre::stranger().await;
+    revocations_reach(
+        &centre,
+        &centre.edge().set("edge.right_ttl", "200ms").start().await,
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn a_glimpse_upstream_tells_of_a_revocation_long_before_that() {
+    let centre = Centre::start().await;
+    let edge = centre.edge().start().await;
+    revocations_reach(&centre, &edge).await;
+    assert!(edge.metric("edge_invalidations_total").await >= 4.0);
+}
+
+#[tokio::test]
+async fn a_revocation_through_the_edge_takes_effect_at_once_in_any_spelling() {
+    let centre = Centre::stranger().await;
+    let edge = centre.edge().start().await;
+    let (id, _) = centre.image(1000, 4).await;
+    owner(&edge).download(&id).await.expect(200);
+    let path = format!(
+        "/v2.1/images/{}/actions/deactivate",
+        id.to_uppercase().replace('-', "%2D")
+    );
+    edge.client_of(&Persona::admin())
+        .call("POST", &path)
+        .send()
+        .await
+        .expect(204);
+    owner(&edge).download(&id).await.expect(403);
+}
+
+#[tokio::test]
+async fn an_id_that_is_used_again_never_gives_the_bytes_of_before() {
+    let (old, new) = (random_bytes(1000, 5), random_bytes(1000, 6));
+    let (first, second) = (old.clone(), new.clone());
+    let liar = Liar::start(move |head| {
+        // The second owner's image even claims the first image's hash.
+        let mut record = record(&first);
+        let is_second = head.contains("x-auth-token: second");
+        record["created_at"] = if is_second { "2026" } else { "2020" }.into();
+        honest(head, &record, if is_second { &second } else { &first })
+    })
+    .await;
+    let edge = edge_of(&liar.url).start().await;
+    let id = uuid::Uuid::new_v4().to_string();
+    assert_eq!(edge.client().download(&id).await.body, old);
+    edge.client()
+        .with("x-auth-token", "second")
+        .download(&id)
+        .await
+        .expect(502);
+    eventually("a mismatch", || async {
+        (edge.metric("edge_mismatches_total").await == 1.0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn to_name_anothers_image_in_a_write_does_not_end_the_rights_to_it() {
+    let centre = Centre::stranger().await;
+    let edge = centre.edge().start().await;
+    let ((id, _), other) = (
+        centre.image(1000, 7).await,
+        edge.client_of(&Persona::member("other")),
+    );
+    owner(&edge).download(&id).await.expect(200);
+    other
+        .tag(&other.created(json!({})).await, &id)
+        .await
+        .expect(204);
+    owner(&edge).download(&id).await.expect(200);
+    assert_eq!(edge.metric("edge_right_questions_total").await, 1.0);
+}
+
+#[tokio::test]
+async fn what_an_edge_asks_for_all_has_nothing_of_a_caller_that_a_server_would_stumble_over() {
+    let data = random_bytes(1000, 8);
+    let liar = Liar::start(move |head| honest(head, &record(&data), &data)).await;
+    let edge = edge_of(&liar.url).start().await;
+    let (id, long) = (uuid::Uuid::new_v4().to_string(), "x".repeat(5000));
+    for name in ["via", "x-openstack-request-id", "x-service-token"] {
+        edge.client()
+            .with(name, &long)
+            .download(&id)
+            .await
+            .expect(200);
+    }
+    let own: Vec<_> = liar
+        .seen()
+        .into_iter()
+        .filter(|head| head.contains("glimpse-edge"))
+        .collect();
+    assert!(
+        !own.is_empty() && own.iter().all(|head| head.len() < 500),
+        "{own:?}"
+    );
+}

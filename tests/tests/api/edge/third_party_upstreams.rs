@@ -1,0 +1,451 @@
+//! Tests an edge against upstreams that have no manifests, including upstreams that send bad responses.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use glimpse_tests::{Client, Node, Random, eventually, random_bytes};
+use parking_lot::Mutex;
+use serde_json::Value;
+
+use super::{
+    MIB, edge_of,
+    mock_upstream::{Liar, answer, honest, range, record},
+    start_of,
+};
+
+const ID: &str = "11111111-1111-1111-1111-111111111111";
+
+/// Downloads the whole image. Returns `None` if the edge refused the request or aborted the transfer.
+async fn whole(client: &Client, id: &str) -> Option<Bytes> {
+    let answer = client
+        .call("GET", &format!("/v2/images/{id}/file"))
+        .attempt()
+        .await
+        .ok()?;
+    (answer.status == 200).then_some(answer.body)
+}
+
+/// Starts a mock upstream that serves `record` and `data`. Also returns a handle for replacing the data that it sends.
+async fn serving(record: Value, data: &Bytes) -> (Liar, Arc<Mutex<Bytes>>) {
+    let sent = Arc::new(Mutex::new(data.clone()));
+    let now = Arc::clone(&sent);
+    (
+        Liar::start(move |head| honest(head, &record, &now.lock())).await,
+        sent,
+    )
+}
+
+fn spoiled(data: &Bytes, at: usize) -> Bytes {
+    let mut data = data.to_vec();
+    data[at] ^= 1;
+    data.into()
+}
+
+async fn verified(edge: &Node, chunk: usize) -> String {
+    let answer = edge.client().range(ID, &start_of(chunk)).await.expect(206);
+    answer.header("glimpse-verified").unwrap().to_owned()
+}
+
+#[tokio::test]
+async fn parts_are_marked_until_all_have_come_and_a_checksum_counts_as_weaker() {
+    let data = random_bytes(3 * MIB, 1);
+    for (proof, without) in [("hash", "checksum"), ("checksum", "os_hash_value")] {
+        let mut record = record(&data);
+        record[without] = Value::Null;
+        let (liar, _) = serving(record, &data).await;
+        let mut edge = edge_of(&liar.url).start().await;
+        assert_eq!(
+            [verified(&edge, 2).await, verified(&edge, 0).await],
+            ["no", "no"]
+        );
+        // The chunks fetched so far survive a restart.
+        edge.stop().await;
+        edge.restart().await;
+        verified(&edge, 1).await;
+        eventually("the proof", || async {
+            (verified(&edge, 0).await == proof).then_some(())
+        })
+        .await;
+        let chunks = liar
+            .seen()
+            .into_iter()
+            .filter_map(|head| range(&head))
+            .filter(|(_, last)| *last > 0);
+        assert_eq!(chunks.count(), 3);
+    }
+}
+
+#[tokio::test]
+async fn wrong_data_breaks_the_transfer_is_thrown_away_and_is_not_asked_for_again_at_once() {
+    let data = random_bytes(3 * MIB, 2);
+    let (liar, sent) = serving(record(&data), &spoiled(&data, MIB)).await;
+    let mut edge = edge_of(&liar.url)
+        .set("edge.mismatch_pause", "1h")
+        .start()
+        .await;
+    assert_eq!(whole(&edge.client(), ID).await, None);
+    let asked = liar.seen().len();
+    let refused = edge.client().range(ID, &start_of(1)).await.expect(502);
+    assert!(
+        refused
+            .header("retry-after")
+            .unwrap()
+            .parse::<u32>()
+            .unwrap()
+            > 3000
+    );
+    assert_eq!(
+        (
+            liar.seen().len(),
+            edge.metric("edge_mismatches_total").await
+        ),
+        (asked, 1.0)
+    );
+    eventually("the chunks are gone", || async {
+        (edge.metric("cache_used_memory_slots").await == 0.0).then_some(())
+    })
+    .await;
+    edge.stop().await;
+    edge.configure("edge.mismatch_pause", "1ms");
+    edge.restart().await;
+    assert_eq!(whole(&edge.client(), ID).await, None);
+    *sent.lock() = data.clone();
+    let client = edge.client();
+    assert!(eventually("the right data", || whole(&client, ID)).await == data);
+}
+
+#[tokio::test]
+async fn wrong_data_of_an_image_larger_than_the_cache_breaks_the_transfer_too() {
+    let data = random_bytes(9 * MIB, 9);
+    let (liar, _) = serving(record(&data), &spoiled(&data, 5)).await;
+    let edge = edge_of(&liar.url).set("cache.size", "8MiB").start().await;
+    assert_eq!(whole(&edge.client(), ID).await, None);
+    assert_eq!(edge.metric("edge_mismatches_total").await, 1.0);
+}
+
+#[tokio::test]
+async fn an_edge_that_holds_back_serves_no_byte_before_the_proof() {
+    let data = random_bytes(3 * MIB, 3);
+    let (liar, sent) = serving(record(&data), &spoiled(&data, 3 * MIB - 1)).await;
+    let setup = edge_of(&liar.url)
+        .set("edge.unverified", "hold")
+        .set("edge.mismatch_pause", "1ms");
+    let edge = setup.start().await;
+    edge.client().range(ID, &start_of(0)).await.expect(502);
+    *sent.lock() = data;
+    let client = edge.client();
+    let first = eventually("an answer", || async {
+        Some(client.range(ID, &start_of(0)).await).filter(|one| one.status == 206)
+    });
+    assert_eq!(first.await.header("glimpse-verified"), Some("hash"));
+}
+
+#[tokio::test]
+async fn bytes_that_change_after_the_proof_are_never_served() {
+    let data = random_bytes(2 * MIB, 4);
+    let (liar, sent) = serving(record(&data), &data).await;
+    let mut edge = edge_of(&liar.url).start().await;
+    assert!(whole(&edge.client(), ID).await.unwrap() == data);
+    *sent.lock() = spoiled(&data, MIB + 1);
+    assert!(whole(&edge.client(), ID).await.unwrap() == data);
+    edge.stop().await;
+    std::fs::remove_dir_all(edge.data().join("cache")).unwrap();
+    edge.restart().await;
+    edge.client().range(ID, &start_of(0)).await.expect(206);
+    edge.client().range(ID, &start_of(1)).await.expect(502);
+}
+
+#[tokio::test]
+async fn an_upstream_without_ranges_is_read_once_and_its_clients_get_ranges() {
+    let data = random_bytes(5 * MIB + 3, 5);
+    for refuses in [true, false] {
+        let (record, sent) = (record(&data), data.clone());
+        let liar = Liar::start(move |head| match range(head) {
+            Some(_) if refuses => answer(400, "", b"no random access"),
+            Some(_) => answer(200, "", &sent),
+            None => honest(head, &record, &sent),
+        })
+        .await;
+        let edge = edge_of(&liar.url).start().await;
+        let (client, ranges) = (edge.client(), [4, 1, 3, 1].map(start_of));
+        let parts = join_all(ranges.iter().map(|range| client.range(ID, range))).await;
+        for (part, chunk) in parts.into_iter().zip([4, 1, 3, 1]) {
+            assert_eq!(part.expect(206).body, data[chunk * MIB..][..100]);
+        }
+        assert!(whole(&client, ID).await.unwrap() == data);
+        let seen = liar.seen();
+        let passes = seen
+            .iter()
+            .filter(|head| head.contains("/file ") && !head.contains("glimpse-ticket"));
+        assert_eq!(passes.count(), 1, "{seen:#?}");
+    }
+}
+
+#[tokio::test]
+async fn what_nothing_can_vouch_for_is_passed_through_and_never_held() {
+    let data = random_bytes(1000, 6);
+    let (liar, _) = serving(serde_json::json!({"size": 1000}), &data).await;
+    let edge = edge_of(&liar.url).start().await;
+    let answer = edge.client().download(ID).await.expect(200);
+    assert_eq!(
+        (answer.header("cache-status"), &answer.body),
+        (Some("edge; fwd=bypass"), &data)
+    );
+    assert_eq!(answer.header("glimpse-verified"), Some("no"));
+    assert_eq!(super::status(&edge).await["images"], 0);
+}
+
+#[tokio::test]
+async fn an_edge_that_holds_back_passes_no_data_through_either() {
+    let (liar, _) = serving(serde_json::json!({"size": 1000}), &random_bytes(1000, 6)).await;
+    let edge = edge_of(&liar.url)
+        .set("edge.unverified", "hold")
+        .start()
+        .await;
+    let file = format!("/v2/images/{ID}/file");
+    for (client, path) in [
+        (edge.client(), file.clone()),
+        (edge.client(), format!("{file}?any")),
+        (edge.client(), format!("/v2//images/{ID}/%66ile")),
+        (edge.client().with("origin", "https://example.org"), file),
+    ] {
+        assert!(
+            client
+                .get(&path)
+                .await
+                .expect(502)
+                .text()
+                .contains("edge.unverified")
+        );
+    }
+    edge.client().show(ID).await.expect(200);
+}
+
+#[tokio::test]
+async fn one_stray_answer_to_a_range_does_not_count_for_ever() {
+    let data = random_bytes(9 * MIB, 10);
+    let (record, sent, strays) = (record(&data), data.clone(), Mutex::new(true));
+    let liar = Liar::start(move |head| match range(head) {
+        Some((MIB, _)) if std::mem::take(&mut *strays.lock()) => answer(400, "", b""),
+        Some(_) | None => honest(head, &record, &sent),
+    })
+    .await;
+    let edge = edge_of(&liar.url)
+        .set("cache.size", "8MiB")
+        .set("edge.right_ttl", "1ms");
+    let edge = edge.start().await;
+    let status = async || {
+        let part = edge.client().range(ID, &start_of(1)).await.expect(206);
+        assert_eq!(part.body, data[MIB..][..100]);
+        part.header("cache-status").unwrap().to_owned()
+    };
+    assert_eq!(status().await, "edge; fwd=bypass");
+    eventually("ranges again", || async {
+        (status().await == "edge; hit").then_some(())
+    })
+    .await;
+}
+
+/// Corrupts a response in a randomly chosen way.
+fn garble(mut answer: Vec<u8>, random: &mut Random) -> Vec<u8> {
+    let head = answer
+        .windows(4)
+        .position(|four| four == b"\r\n\r\n")
+        .unwrap();
+    let in_field = |name: &[u8], answer: &[u8]| {
+        answer[..head]
+            .windows(name.len())
+            .position(|part| part == name)
+            .map(|at| at + name.len())
+    };
+    match random.below(9) {
+        0 => answer.truncate(random.below(answer.len())),
+        1 => {
+            let at = random.below(answer.len());
+            answer[at] ^= 1 << random.below(8);
+        }
+        2 => answer[random.below(head)] = random.below(256) as u8,
+        3 => answer[9..12].copy_from_slice(
+            random
+                .pick(&[
+                    "101", "200", "204", "206", "302", "401", "403", "404", "500", "503",
+                ])
+                .as_bytes(),
+        ),
+        4 | 5 => {
+            let name: &[u8] = if random.one_in(2) {
+                b"content-length: "
+            } else {
+                b"bytes "
+            };
+            if let Some(at) = in_field(name, &answer) {
+                answer.splice(
+                    at..=at,
+                    random
+                        .pick(&["0", "2", "9", "99999999999999999999"])
+                        .bytes(),
+                );
+            }
+        }
+        6 => {
+            let field = [
+                "\r\ntransfer-encoding: chunked",
+                "\r\ncontent-encoding: gzip",
+                "\r\nage: 18446744073709551615",
+                "\r\nglimpse-ticket: a",
+            ];
+            answer.splice(head..head, random.pick(&field).bytes());
+        }
+        7 => answer[head + 4..].reverse(),
+        _ => answer = random.bytes(200).to_vec(),
+    }
+    answer
+}
+
+#[tokio::test]
+async fn whatever_an_upstream_answers_no_wrong_byte_is_called_right_and_nothing_panics() {
+    let data = random_bytes(MIB + 1000, 7);
+    let random = Arc::new(Mutex::new(Some(Random::from_env("GLIMPSE_EDGE_SEED"))));
+    let (lies, record, sent) = (Arc::clone(&random), record(&data), data.clone());
+    let liar = Liar::start(move |head| {
+        let answer = honest(head, &record, &sent);
+        // Corrupt only responses to the edge's own requests. Proxied responses are passed through unchecked.
+        match lies
+            .lock()
+            .as_mut()
+            .filter(|_| head.contains("glimpse-edge"))
+        {
+            Some(random) => {
+                if random.one_in(3) {
+                    garble(answer, random)
+                } else {
+                    answer
+                }
+            }
+            None => answer,
+        }
+    })
+    .await;
+    let setup = edge_of(&liar.url)
+        .set("edge.mismatch_pause", "1ms")
+        .set("edge.right_ttl", "200ms");
+    let edge = setup.set("edge.link.patience", "0s").start().await;
+    let client = edge.client();
+    let ids: Vec<_> = (0..120).map(|_| uuid::Uuid::new_v4().to_string()).collect();
+    let mut served = 0;
+    for some in ids.chunks(8) {
+        for got in join_all(some.iter().map(|id| whole(&client, id)))
+            .await
+            .into_iter()
+            .flatten()
+        {
+            assert!(got == data);
+            served += 1;
+        }
+    }
+    assert!((20..ids.len()).contains(&served), "{served}");
+    *random.lock() = None;
+    for id in &ids {
+        assert!(eventually("an honest upstream is believed", || whole(&client, id)).await == data);
+    }
+    assert!(!edge.log().contains("panicked"));
+}
+
+#[tokio::test]
+async fn a_refusal_in_the_middle_breaks_the_transfer_and_a_failure_that_passes_does_not() {
+    let data = random_bytes(4 * MIB, 8);
+    for (status, times) in [
+        (401, usize::MAX),
+        (403, usize::MAX),
+        (404, usize::MAX),
+        (500, 4),
+        (503, 4),
+    ] {
+        let (record, sent, left) = (record(&data), data.clone(), Mutex::new(times));
+        let liar = Liar::start(move |head| {
+            let mut left = left.lock();
+            if *left > 0 && range(head).is_some_and(|(first, _)| first == 2 * MIB) {
+                *left -= 1;
+                return answer(status, "", b"no");
+            }
+            honest(head, &record, &sent)
+        })
+        .await;
+        let edge = edge_of(&liar.url).start().await;
+        assert!(
+            whole(&edge.client(), ID).await == (status >= 500).then(|| data.clone()),
+            "{status}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_upstream_that_is_there_and_does_not_answer_is_a_504_and_no_cut() {
+    let (liar, _unanswered) = Liar::by_hand().await;
+    let edge = edge_of(&liar.url)
+        .set("edge.answer_timeout", "2s")
+        .start()
+        .await;
+    let client = edge.client();
+    let (download, list) = tokio::join!(client.download(ID), client.list(""));
+    assert_eq!([download.status, list.status], [504, 504]);
+}
+
+#[tokio::test]
+async fn whatever_becomes_of_manifests_frames_and_events_no_wrong_byte_is_served() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    let (node, (liar, mut connections)) = (Node::start().await, Liar::by_hand().await);
+    let (address, mut random) = (node.address(), Random::from_env("GLIMPSE_EDGE_SEED"));
+    let mut images = Vec::new();
+    for seed in 0..40 {
+        // Alternate between incompressible and compressible data.
+        let data = random_bytes(5000, seed).repeat(1 + seed as usize % 2 * 50);
+        images.push((
+            node.client()
+                .active(serde_json::json!({}), data.clone())
+                .await,
+            data,
+        ));
+    }
+    let garbling = tokio::spawn(async move {
+        while let Some((head, mut edge)) = connections.recv().await {
+            let mut said = answer(200, "", &random.bytes(300));
+            if !head.starts_with("POST") {
+                let mut real = tokio::net::TcpStream::connect(&address).await.unwrap();
+                let head = head.replacen("\r\n", "\r\nconnection: close\r\n", 1);
+                real.write_all(head.as_bytes()).await.unwrap();
+                said.clear();
+                real.read_to_end(&mut said).await.unwrap();
+            }
+            if head.contains("/glimpse/v1/") && random.one_in(2) {
+                said = garble(said, &mut random);
+            }
+            tokio::spawn(async move {
+                edge.write_all(&said).await?;
+                edge.shutdown().await?;
+                edge.read_to_end(&mut Vec::new()).await
+            });
+        }
+    });
+    let edge = edge_of(&liar.url)
+        .set("edge.link.patience", "0s")
+        .start()
+        .await;
+    let client = edge.client();
+    for some in images.chunks(8) {
+        join_all(some.iter().map(async |(id, data)| {
+            assert!(eventually("a try that gets through", || whole(&client, id)).await == data);
+        }))
+        .await;
+    }
+    assert!(!garbling.is_finished() && !edge.log().contains("panicked"));
+    assert!(
+        liar.seen()
+            .iter()
+            .filter(|head| head.contains("/chunks?"))
+            .count()
+            > images.len() / 2
+    );
+    garbling.abort();
+}

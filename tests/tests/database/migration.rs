@@ -1,0 +1,676 @@
+//! Tests for migrating from a database to the replicated registry and back, and for other operations on a whole
+//! registry.
+
+use glimpse_tests::{Client, Database, Node, Output, Setup, command, eventually, free_port};
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+
+use crate::{
+    assert_sound, findings, id, new_image, on_both, readiness, sql_fault_proxy::Cutter, started,
+};
+
+on_both!(
+    all_comes_along_there_and_back_and_only_one_home_answers,
+    a_database_that_was_closed_can_be_opened_again_as_it_was,
+    of_two_imports_at_once_one_gets_the_registry,
+    a_backup_of_either_home_begins_either,
+    compare_names_what_differs_and_no_value,
+    compare_passes_over_no_row_wherever_its_pages_end,
+    rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted,
+    an_export_touches_no_database_that_has_another_registry,
+);
+
+const NAMESPACES: &str = "/v2/metadefs/namespaces";
+
+/// Runs a `glimpse registry` command that must succeed, and returns its JSON output.
+pub(crate) async fn registry(node: &Node, words: &[&str]) -> Value {
+    let output = node
+        .command(&[&["registry", "-o", "json"], words].concat())
+        .await;
+    assert_eq!(output.code, Some(0), "{words:?}: {output:?}");
+    serde_json::from_str(&output.stdout).unwrap_or_default()
+}
+
+/// Runs a `glimpse registry` command that must fail with `said` in its error message.
+async fn refused(node: &Node, words: &[&str], said: &str) -> Output {
+    let output = node.command(&[&["registry"], words].concat()).await;
+    assert!(
+        output.code == Some(1) && output.stderr.contains(said),
+        "{words:?}: {output:?}"
+    );
+    output
+}
+
+pub(crate) async fn assert_equal(node: &Node, a: &str, b: &str) {
+    assert_eq!(
+        registry(node, &["compare", a, b]).await,
+        json!({"differences": []})
+    );
+}
+
+/// Returns the configuration for a node that shares the store of `node`.
+fn beside(node: &Node) -> Setup {
+    Setup::new().store("path", node.images().to_str().unwrap())
+}
+
+async fn assert_closed(node: &Node, said: &str) {
+    node.client().create(json!({})).await.expect(503);
+    node.client().list("").await.expect(503);
+    let ready = node.admin().get("/ready").await.expect(503).text();
+    assert!(ready.contains(said), "{ready}");
+}
+
+/// Creates one record of every kind. Returns the IDs of an image with data and of a deleted image.
+async fn furnish(client: &Client, name: &str) -> [String; 2] {
+    let kept = client
+        .active(json!({"os": "\u{e4}", "tags": ["a", "b"]}), "data")
+        .await;
+    client.share(&kept, "other").await.expect(200);
+    let imported = client.created(json!({})).await;
+    client.stage(&imported, "imported").await.expect(204);
+    (client
+        .import(&imported, json!({"method": {"name": "glance-direct"}}))
+        .await)
+        .expect(202);
+    client.task_ends(&imported).await;
+    let gone = client.created(json!({})).await;
+    client.remove(&gone).await.expect(204);
+    let namespace = json!({
+        "namespace": name, "tags": [{"name": "t"}], "properties": {"p": {"type": "string", "title": "t"}},
+        "objects": [{"name": "o"}], "resource_type_associations": [{"name": format!("OS::{name}")}],
+    });
+    client.post(NAMESPACES, namespace).await.expect(201);
+    [kept, gone]
+}
+
+/// Returns everything that a client can read, including the images' `ETag`s.
+async fn all(client: &Client) -> Vec<Value> {
+    let mut paths =
+        Vec::from(["/v2/images", "/v2/tasks", "/v2/metadefs/resource_types"].map(str::to_owned));
+    for id in client.list_all("").await {
+        paths.extend(["", "/members", "/tasks"].map(|part| format!("/v2/images/{id}{part}")));
+    }
+    let namespaces = client.get(NAMESPACES).await.json()["namespaces"].take();
+    paths.extend(
+        namespaces
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|it| it["self"].as_str().unwrap().to_owned()),
+    );
+    let mut all = Vec::new();
+    for path in paths {
+        let answer = client.get(&path).await;
+        assert!(matches!(answer.status, 200 | 403), "{}", answer.text());
+        let tag = answer
+            .header("etag")
+            .filter(|_| answer.json()["id"].is_string());
+        all.push(json!([answer.json(), tag]));
+    }
+    all
+}
+
+const CACHED: &str = "SELECT image_id, hits, size, node_reference_url FROM cached_images JOIN node_reference USING (node_reference_id)";
+
+/// Asserts that the database is fenced, so that Glance's next write would fail.
+fn assert_fenced(database: &Database) {
+    let said = database.refusal(&new_image(&id(9), "queued", "2020-01-01 00:00:00"));
+    assert!(said.contains("registry has moved"), "{said}");
+}
+
+async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Database) {
+    let (mut old, database) = started(database).await;
+    let [kept, gone] = furnish(&old.client(), "A").await;
+    database.sql(&format!(
+        "INSERT INTO node_reference (node_reference_url) VALUES ('http://worker'); \
+         INSERT INTO cached_images (image_id, last_accessed, last_modified, size, hits, node_reference_id) \
+         VALUES ('{kept}', '2020-01-01 00:00:00', '2020-01-01 00:00:00', 4, 7, 1);"
+    ));
+    let (mut new, url) = (beside(&old).prepare(), database.url());
+
+    let seen = registry(&new, &["import", "--from", &url, "--dry-run"]).await;
+    assert_eq!(
+        [
+            &seen["carried"]["images"],
+            &seen["carried"]["deleted_images"]
+        ],
+        [2, 1]
+    );
+    assert!(!new.data().exists());
+    let copied = registry(&new, &["import", "--from", &url]).await;
+    assert!(copied["next"].as_str().unwrap().contains("STOP GLANCE NOW"));
+    new.spawn();
+    new.logs("waiting for").await;
+    old.client().tag(&kept, "late").await.expect(204);
+    database.sql(&new_image(&id(1), "queued", "2020-01-01 00:00:00"));
+    let before = all(&old.client()).await;
+    registry(&new, &["import", "--from", &url, "--cut-over"]).await;
+    readiness(&new, 200).await;
+
+    assert_closed(&old, "has moved").await;
+    refused(&old, &["backup", "stale"], "has moved").await;
+    assert!(findings(&old).await.contains("it is closed"));
+    assert_fenced(&database);
+    assert_equal(&new, "this", &url).await;
+    assert_sound(&new).await;
+    let client = new.client();
+    assert_eq!(all(&client).await, before);
+    assert_eq!(client.download(&kept).await.expect(200).text(), "data");
+    client.create(json!({"id": gone})).await.expect(409);
+    refused(
+        &beside(&old).prepare(),
+        &["import", "--from", &url],
+        "not by this import",
+    )
+    .await;
+
+    // Rename a namespace and give its old name to a new one.
+    (client
+        .put(&format!("{NAMESPACES}/A"), json!({"namespace": "B"}))
+        .await)
+        .expect(200);
+    let [second, _] = furnish(&client, "A").await;
+    client.remove(&id(1)).await.expect(204);
+    let rows = || {
+        database.sql("SELECT id, status FROM images ORDER BY 1; SELECT version FROM glimpse_head")
+    };
+    let untouched = rows();
+    registry(&new, &["export", "--to", &url, "--dry-run"]).await;
+    assert_eq!(rows(), untouched);
+    assert_eq!(
+        registry(&new, &["export", "--to", &url]).await["cut_over"],
+        false
+    );
+    assert_ne!(rows(), untouched);
+    assert_closed(&old, "has not ended").await;
+    refused(&old, &["reopen", "--yes"], "only a part").await;
+    assert_fenced(&database);
+    client.tag(&second, "late").await.expect(204);
+    let before = all(&client).await;
+    for _ in 0..2 {
+        assert_eq!(
+            registry(&new, &["export", "--to", &url, "--cut-over"]).await["cut_over"],
+            true
+        );
+    }
+
+    assert_closed(&new, "has moved").await;
+    refused(&new, &["backup", "stale"], "has moved").await;
+    assert!(findings(&new).await.contains("it is closed"));
+    assert_equal(&new, &url, "this").await;
+    assert_eq!(all(&old.client()).await, before);
+    assert_eq!(
+        old.client().download(&second).await.expect(200).text(),
+        "data"
+    );
+    assert_sound(&old).await;
+    let elsewhere = Database::sqlite();
+    refused(&new, &["export", "--to", &elsewhere.url()], "has moved").await;
+    new.kill();
+    new.restart_until(503).await;
+    assert_closed(&new, "has moved").await;
+
+    // Act as if the move back had been a mistake.
+    old.stop().await;
+    database.sql(&new_image(&id(9), "queued", "2020-01-01 00:00:00"));
+    registry(&new, &["reopen", "--yes"]).await;
+    refused(&new, &["export", "--to", &url], "it is in use").await;
+    let empty = if database.kind() == "mysql" {
+        Database::mysql()
+    } else {
+        elsewhere
+    };
+    registry(&new, &["export", "--to", &empty.url(), "--cut-over"]).await;
+    assert_eq!(empty.sql(CACHED), format!("{kept}|7|4|http://worker"));
+    assert_equal(&new, "this", &empty.url()).await;
+    new.stop().await;
+    new.configure("registry.type", empty.kind());
+    new.configure("registry.url", empty.url());
+    new.restart().await;
+    assert_eq!(all(&new.client()).await, before);
+    new.client().tag(&kept, "goes on").await.expect(204);
+    assert_sound(&new).await;
+}
+
+async fn a_database_that_was_closed_can_be_opened_again_as_it_was(database: Database) {
+    let (old, database) = started(database).await;
+    let kept = old.client().created(json!({})).await;
+    old.client().upload(&kept, "data").await.expect(204);
+    let import = ["import", "--from", &database.url(), "--cut-over"];
+    let foreseen = registry(
+        &Setup::new().prepare(),
+        &[&import[..3], &["--dry-run"]].concat(),
+    )
+    .await;
+    assert!(
+        foreseen["flaws"].to_string().contains("none of its files"),
+        "{foreseen}"
+    );
+    let elsewhere = refused(&Setup::new().prepare(), &import, "--accept-flaws").await;
+    assert!(
+        elsewhere.stdout.contains("none of its files"),
+        "{elsewhere:?}"
+    );
+    let mut new = beside(&old).prepare();
+    registry(&new, &import).await;
+    assert_closed(&old, "has moved").await;
+    refused(
+        &new,
+        &["import", "--from", &database.url()],
+        "replicated registry already",
+    )
+    .await;
+    // The node must not abandon its replicated log for a database that is closed.
+    new.configure("registry.type", database.kind());
+    new.configure("registry.url", database.url());
+    new.spawn();
+    assert_eq!(new.wait_for_exit().await.code(), Some(1));
+    new.logs("data directory of a replicated registry").await;
+
+    registry(&old, &["reopen", "--yes"]).await;
+
+    old.client().tag(&kept, "again").await.expect(204);
+    database.sql(&new_image(&id(1), "queued", "2020-01-01 00:00:00"));
+    assert_eq!(old.client().list_all("").await.len(), 2);
+    readiness(&old, 200).await;
+}
+
+async fn of_two_imports_at_once_one_gets_the_registry(database: Database) {
+    let database = database.migrated();
+    let (nodes, url) = (
+        [Setup::new().prepare(), Setup::new().prepare()],
+        database.url(),
+    );
+    for node in &nodes {
+        registry(node, &["import", "--from", &url]).await;
+    }
+    let words = ["registry", "import", "--from", &url, "--cut-over"];
+
+    let (one, other) = tokio::join!(nodes[0].command(&words), nodes[1].command(&words));
+
+    let mut codes = [one.code, other.code];
+    codes.sort();
+    assert_eq!(codes, [Some(0), Some(1)], "{one:?} {other:?}");
+}
+
+async fn a_backup_of_either_home_begins_either(database: Database) {
+    let mut first = Node::start().await;
+    let [kept, _] = furnish(&first.client(), "A").await;
+    let (before, file) = (all(&first.client()).await, first.folder().join("one"));
+    let file = file.to_str().unwrap();
+    assert_eq!(registry(&first, &["backup", file]).await["images"], 2);
+    refused(&first, &["backup", file], "exists already").await;
+    assert_eq!(registry(&first, &["stats"]).await["tasks"], 1);
+    assert_equal(&first, "this", file).await;
+    first.stop().await;
+    refused(&first, &["check"], "no node runs").await;
+
+    let mut second = beside(&first).on(&database).prepare();
+    registry(&second, &["restore", file]).await;
+    assert_equal(&second, file, "this").await;
+    refused(
+        &Setup::new().on(&database).prepare(),
+        &["restore", file],
+        "it is in use",
+    )
+    .await;
+    second.restart().await;
+    assert_eq!(all(&second.client()).await, before);
+    assert_eq!(
+        second.client().download(&kept).await.expect(200).text(),
+        "data"
+    );
+    second.stop().await;
+    // Make a change that no node has seen.
+    database.sql(&format!(
+        "UPDATE images SET name = 'theirs' WHERE id = '{kept}'"
+    ));
+    let file = format!("{file}.2");
+    registry(&second, &["backup", &file]).await;
+
+    let mut third = beside(&first).prepare();
+    registry(&third, &["restore", &file]).await;
+    third.restart().await;
+    assert_equal(&third, "this", &database.url()).await;
+    assert_eq!(third.client().show(&kept).await.json()["name"], "theirs");
+    assert_eq!(
+        third.client().download(&kept).await.expect(200).text(),
+        "data"
+    );
+    assert_sound(&third).await;
+}
+
+async fn compare_names_what_differs_and_no_value(database: Database) {
+    let (node, database) = started(database).await;
+    let [kept, gone] = furnish(&node.client(), "A").await;
+    registry(&node, &["backup", "before"]).await;
+    database.sql(&format!(
+        "UPDATE image_properties SET value = 'secret' WHERE name = 'os'; UPDATE image_members SET status = 'accepted'; \
+         DELETE FROM images WHERE id = '{gone}'; UPDATE tasks SET status = 'failure'; DELETE FROM metadef_tags; {}",
+        new_image(&id(1), "queued", "2020-01-01 00:00:00")
+    ));
+    registry(&node, &["backup", "after"]).await;
+    let expected = [
+        format!("image/{kept}: differs in members, properties"),
+        format!("image/{gone}: only in A"),
+        format!("image/{}: only in B", id(1)),
+        "namespace/A: differs".to_owned(),
+    ];
+
+    for (other, count) in [(&*database.url(), 5), ("after", 4)] {
+        let output = node
+            .command(&["registry", "compare", "before", other])
+            .await;
+        let said = &output.stdout;
+        assert!(
+            expected
+                .iter()
+                .all(|line| said.lines().any(|it| it == line)),
+            "{output:?}"
+        );
+        assert!(
+            said.ends_with(&format!("{count} differences\n")) && !said.contains("secret"),
+            "{output:?}"
+        );
+        assert_eq!(output.code, Some(1));
+    }
+}
+
+async fn compare_passes_over_no_row_wherever_its_pages_end(database: Database) {
+    let database = database.migrated();
+    let node = Setup::new()
+        .on(&database)
+        .set("registry.page", 3)
+        .start()
+        .await;
+    let mut expected = vec![r#"images, id """#.to_owned()];
+    for _ in 0..10 {
+        let id = node
+            .client()
+            .created(json!({"os": "a", "tags": ["t"]}))
+            .await;
+        expected.push(format!("image/{id}: differs in tags, properties"));
+    }
+    registry(&node, &["backup", "before"]).await;
+
+    database.sql("UPDATE image_properties SET value = 'b'; UPDATE image_tags SET value = 'u'");
+    database.sql(&new_image("", "queued", "2020-01-01 00:00:00"));
+    // SQLite treats these IDs as blobs, which sort after all text.
+    for bytes in ["X'2d'", "X'2e'", "X'2f'", "X'7a'"] {
+        database.sql(&new_image("odd", "queued", "2020-01-01 00:00:00").replace("'odd'", bytes));
+    }
+    // MySQL sorts this ID before the empty string.
+    database.sql(&new_image("\t", "queued", "2020-01-01 00:00:00"));
+    expected.push(r#"images, id "\t""#.to_owned());
+
+    let said = node
+        .command(&["registry", "compare", "before", "this"])
+        .await
+        .stdout;
+    assert!(expected.iter().all(|it| said.contains(it)), "{said}");
+}
+
+async fn rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted(database: Database) {
+    let (mut node, url) = (Setup::new().prepare(), database.url());
+    refused(&node, &["import", "--from", &url], "the database").await;
+    let database = database.migrated();
+    registry(
+        &Setup::new().on(&database).prepare(),
+        &["unmigrate", "--yes"],
+    )
+    .await;
+    database.sql(&new_image(&id(1), "odd", "2020-01-01 00:00:00"));
+    let seen = registry(&node, &["import", "--from", &url, "--dry-run"]).await;
+    assert!(
+        seen["flaws"][0].as_str().unwrap().contains(&id(1)),
+        "{seen}"
+    );
+    database.refusal("SELECT * FROM glimpse_head");
+
+    let output = refused(
+        &node,
+        &["import", "--from", &url, "--cut-over"],
+        "--accept-flaws",
+    )
+    .await;
+    assert!(output.stdout.contains(&id(1)), "{output:?}");
+    database.sql(&new_image(&id(2), "queued", "2020-01-01 00:00:00"));
+    registry(
+        &node,
+        &["import", "--from", &url, "--cut-over", "--accept-flaws"],
+    )
+    .await;
+
+    node.restart().await;
+    assert_eq!(registry(&node, &["stats"]).await["images"], 2);
+    let compared = node.command(&["registry", "compare", "this", &url]).await;
+    assert!(compared.stdout.contains("breaks the rules"), "{compared:?}");
+    assert_sound(&node).await;
+}
+
+async fn an_export_touches_no_database_that_has_another_registry(database: Database) {
+    let (node, (mut other, database)) = (Node::start().await, started(database).await);
+    let (theirs, export) = (
+        other.client().created(json!({})).await,
+        ["export", "--to", &database.url(), "--cut-over"],
+    );
+
+    refused(&node, &export, "another cluster").await;
+    other.stop().await;
+    registry(&other, &["unmigrate", "--yes"]).await;
+    refused(&node, &export, "has not come from there").await;
+
+    assert_eq!(database.sql("SELECT id FROM images"), theirs);
+    database.refusal("SELECT * FROM glimpse_head");
+    node.client().created(json!({})).await;
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn what_the_database_does_not_take_is_named_and_the_registry_goes_on() {
+    let (node, database) = (Node::start().await, Database::mysql());
+    let (client, export) = (
+        node.client(),
+        ["export", "--to", &database.url(), "--cut-over"],
+    );
+    client.created(json!({})).await;
+    let twins = client.created(json!({"key": "a", "KEY": "b"})).await;
+    client.created(json!({})).await;
+
+    let output = refused(&node, &export, "does not take these").await;
+
+    registry(&node, &["backup", "twins"]).await;
+    let (file, other) = (node.folder().join("twins"), Database::mysql());
+    let restore = ["restore", file.to_str().unwrap()];
+    refused(&Setup::new().on(&other).prepare(), &restore, "made anew").await;
+    refused(
+        &node,
+        &["export", "--to", &other.url()],
+        "restore has not ended",
+    )
+    .await;
+    assert!(
+        output.stdout.starts_with(&format!("image/{twins}: "))
+            && output.stdout.ends_with("\n1 findings\n"),
+        "{output:?}"
+    );
+    (client
+        .patch(&twins, json!([{"op": "remove", "path": "/KEY"}]))
+        .await)
+        .expect(200);
+    assert_eq!(registry(&node, &export).await["records_written"], 1);
+    assert_eq!(database.sql("SELECT COUNT(*) FROM images"), "3");
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_where_it_was_killed()
+{
+    let (database, secrets) = (Database::mysql(), tempfile::tempdir().unwrap());
+    let [key, password] = ["a key of 16 byte", "imagepass"].map(|secret| {
+        let file = secrets.path().join(secret.len().to_string());
+        std::fs::write(&file, secret).unwrap();
+        file.to_str().unwrap().to_owned()
+    });
+    let mut old = Setup::new()
+        .on(&database)
+        .set("registry.encryption_key_file", &*key)
+        .prepare();
+    registry(&old, &["migrate"]).await;
+    old.restart().await;
+    let kept = old.client().active(json!({}), "data").await;
+    old.stop().await;
+    database.sql(
+        "INSERT INTO images (id, status, created_at, deleted, min_disk, min_ram, visibility) \
+         SELECT UUID(), 'queued', '2024-01-01', 0, 0, 0, 'public' FROM seq_1_to_300",
+    );
+    let line = Cutter::to(database.ports()[0]).await;
+    let url = database.url_at(line.port).replace(":imagepass", "");
+    let import = [
+        "import",
+        "--from",
+        &url,
+        "--password-file",
+        &password,
+        "--encryption-key-file",
+        &key,
+    ];
+    let mut new = beside(&old).set("registry.page", 1).prepare();
+    refused(&new, &import[..3], "--password-file").await;
+    refused(&new, &import[..5], "another key").await;
+    let mut messages = line.messages();
+    let mut more_messages = || line.messages() - std::mem::replace(&mut messages, line.messages());
+
+    let words = [&["registry", "--config", "glimpse.toml"], &import[..]].concat();
+    database.sql("CREATE TRIGGER slowly AFTER DELETE ON glimpse_inbox FOR EACH ROW DO SLEEP(0.03)");
+    let mut killed = command(new.folder(), &words, &[]).spawn().unwrap();
+    let mut said = BufReader::new(killed.stderr.take().unwrap()).lines();
+    while !said
+        .next_line()
+        .await
+        .unwrap()
+        .expect("progress")
+        .ends_with(" images taken over")
+    {}
+    killed.kill().await.unwrap();
+    let taken_over =
+        || database.sql("SELECT name, version FROM glimpse_records WHERE name LIKE 'image/%'");
+    let before = taken_over();
+    assert!((2..301).contains(&before.lines().count()), "{before}");
+    database.sql("DROP TRIGGER slowly");
+    registry(&new, &import).await;
+    let whole = more_messages();
+    registry(&new, &[&import[..], &["--cut-over"]].concat()).await;
+
+    let (after, rest) = (taken_over(), more_messages());
+    assert!(
+        before
+            .lines()
+            .all(|it| after.lines().any(|line| line == it))
+    );
+    assert!(rest < whole / 4, "{rest} after {whole}");
+    new.restart().await;
+    assert_eq!(new.client().list_all("").await.len(), 301);
+    assert_eq!(
+        new.client().download(&kept).await.expect(200).text(),
+        "data"
+    );
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
+    let (database, ports) = (Database::mysql().migrated(), [(); 3].map(|()| free_port()));
+    let (mut nodes, mut ids, url) = (Vec::new(), Vec::new(), database.url());
+    for (number, port) in ports.iter().enumerate() {
+        let setup = Setup::new()
+            .on(&database)
+            .set("node.name", format!("node-{number}"));
+        let node = setup
+            .set("cluster.listen", format!("127.0.0.1:{port}"))
+            .start()
+            .await;
+        ids.push(node.client().active(json!({}), "data").await);
+        nodes.push(node);
+    }
+    let rehome = async |node: &mut Node, kind: &str, url: &str| {
+        node.stop().await;
+        node.configure("registry.type", kind);
+        node.configure("registry.url", url);
+    };
+    let all_serve_all = async |nodes: &[Node], ids: &mut Vec<String>| {
+        for node in nodes {
+            ids.push(node.client().active(json!({}), "data").await);
+        }
+        for (node, id) in nodes
+            .iter()
+            .flat_map(|node| ids.iter().map(move |id| (node, id)))
+        {
+            eventually("the data", async || {
+                (node.client().download(id).await.text() == "data").then_some(())
+            })
+            .await;
+        }
+    };
+
+    let staged = nodes[1].client().created(json!({})).await;
+    nodes[1].client().stage(&staged, "data").await.expect(204);
+    let import = ["import", "--from", &url, "--cut-over"];
+    refused(&Setup::new().prepare(), &import, "cluster.listen").await;
+    let member = format!("127.0.0.1:{}", free_port());
+    let namesake = Setup::new()
+        .set("node.name", "node-0")
+        .set("cluster.listen", &*member);
+    refused(&namesake.prepare(), &import, "another node.name").await;
+    let mut new = Setup::new()
+        .set("node.name", "new")
+        .set("cluster.listen", &*member)
+        .prepare();
+    registry(&new, &import).await;
+    new.restart().await;
+    // The data is reachable even before the other nodes have joined.
+    for id in &ids {
+        eventually("the data", async || {
+            (new.client().download(id).await.text() == "data").then_some(())
+        })
+        .await;
+    }
+    let join = async |node: &mut Node, through: &str| {
+        rehome(node, "replicated", "").await;
+        let joined = node.command(&["cluster", "join", through]).await;
+        assert_eq!(joined.code, Some(0), "{joined:?}");
+        node.restart().await;
+    };
+    for node in &mut nodes {
+        join(node, &format!("new@{member}")).await;
+    }
+    (new.client()
+        .import(&staged, json!({"method": {"name": "glance-direct"}}))
+        .await)
+        .expect(202);
+    new.client().reaches(&staged, "active").await;
+    nodes.push(new);
+    all_serve_all(&nodes, &mut ids).await;
+    nodes[2].kill();
+    nodes[2].restart().await;
+
+    registry(&nodes[1], &["export", "--to", &url, "--cut-over"]).await;
+    for node in &nodes {
+        assert_closed(node, "has moved").await;
+    }
+    for node in &mut nodes {
+        rehome(node, "mysql", &url).await;
+        node.restart().await;
+    }
+    all_serve_all(&nodes, &mut ids).await;
+    assert_sound(&nodes[0]).await;
+
+    // Repeat the migration, with one of the existing nodes as the first member.
+    rehome(&mut nodes[0], "replicated", "").await;
+    registry(&nodes[0], &import).await;
+    nodes[0].restart().await;
+    for node in &mut nodes[1..] {
+        join(node, &format!("node-0@127.0.0.1:{}", ports[0])).await;
+    }
+    all_serve_all(&nodes, &mut ids).await;
+}

@@ -1,0 +1,260 @@
+//! Tests for soft-deleted rows that have not been purged. Clients never see them, but they are migrated with the
+//! registry.
+
+use glimpse_tests::{Database, Node, Setup};
+use serde_json::json;
+
+use crate::{
+    assert_sound, id,
+    migration::{assert_equal, registry},
+    new_image, on_both,
+};
+
+on_both!(
+    deleted_rows_reach_an_empty_database_column_by_column,
+    the_database_of_before_gets_no_deleted_row_twice,
+    what_is_purged_before_the_cut_over_stays_behind_and_a_later_purge_is_a_difference,
+);
+
+const TIMES: &str = "created_at, updated_at, deleted_at, deleted";
+const GONE: &str = "'2020-01-01 01:02:03', '2020-02-02 00:00:00', '2020-03-03 00:00:00', 1";
+
+/// The number of soft-deleted rows that [`with_a_past`] creates.
+const ROWS: usize = 18;
+
+/// Fills the database with soft-deleted rows. Image 1 is deleted, image 2 is live and image 3 is pending deletion. Each
+/// has soft-deleted rows in every child table. Task 4 is deleted.
+fn with_a_past(database: Database) -> Database {
+    let (database, [gone, living, pending, task]) = (database.migrated(), [1, 2, 3, 4].map(id));
+    database.sql(&format!(
+        "INSERT INTO images (id, name, status, visibility, protected, os_hidden, owner, disk_format, container_format, min_disk, min_ram, \
+         size, virtual_size, checksum, os_hash_algo, os_hash_value, {TIMES}) \
+         VALUES ('{gone}', 'w\u{e4}s', 'deleted', 'community', 1, 1, 'p', 'raw', 'bare', 2, 3, 9007199254740993, 5, 'c', 'a', 'h', {GONE}); \
+         {} {} \
+         INSERT INTO image_properties (image_id, name, value, {TIMES}) SELECT id, 'os', NULL, {GONE} FROM images; \
+         INSERT INTO image_tags (image_id, value, {TIMES}) SELECT id, 'twice', {GONE} FROM images; \
+         INSERT INTO image_tags (image_id, value, {TIMES}) SELECT id, 'twice', {GONE} FROM images; \
+         INSERT INTO image_members (image_id, `member`, can_share, status, {TIMES}) SELECT id, 'm', 1, 'accepted', {GONE} FROM images; \
+         INSERT INTO image_locations (image_id, value, meta_data, status, {TIMES}) \
+         SELECT id, 'swift://user:secret@host/object', 'no JSON', 'deleted', {GONE} FROM images; \
+         UPDATE images SET visibility = 'shared' WHERE id = '{living}'; \
+         UPDATE images SET deleted = 1, deleted_at = created_at WHERE id = '{pending}'; \
+         INSERT INTO image_tags (image_id, value, {TIMES}) \
+         SELECT id, 'went with it', created_at, NULL, created_at, 1 FROM images WHERE id = '{pending}'; \
+         INSERT INTO tasks (id, type, status, owner, image_id, request_id, user_id, expires_at, {TIMES}) \
+         VALUES ('{task}', 'import', 'failure', 'p', '{gone}', 'r', 'u', '2020-02-04 00:00:00', {GONE}); \
+         INSERT INTO task_info VALUES ('{task}', '{{}}', NULL, 'why')",
+        new_image(&living, "queued", "2020-01-01 00:00:00"),
+        new_image(&pending, "pending_delete", "2021-01-01 00:00:00"),
+    ));
+    database
+}
+
+/// Returns all columns of the soft-deleted rows except their serial IDs, in a form that is the same for both SQL
+/// dialects.
+fn past(database: &Database) -> Vec<String> {
+    let old = "WHERE deleted_at < '2021-01-01'";
+    let own = format!("SELECT * FROM images {old}; SELECT * FROM tasks; SELECT * FROM task_info");
+    let children = ["properties", "tags", "members", "locations"]
+        .map(|table| format!("SELECT * FROM image_{table} {old};"));
+    let (own, children) = (database.sql(&own), database.sql(&children.concat()));
+    let children = children.lines().map(|row| row.split_once('|').unwrap().1);
+    let rows = own.lines().chain(children);
+    let mut rows = Vec::from_iter(rows.map(|row| row.replace(".000000", "")));
+    rows.sort();
+    rows
+}
+
+/// Prepares a node with a replicated registry and a small page size. Its retention period keeps image 3 pending
+/// deletion.
+fn replicated() -> Node {
+    let setup = Setup::new().set("workers.reaper.keep_deleted", "36500d");
+    setup.set("registry.page", 2).prepare()
+}
+
+/// Imports the database with a cut-over, starts the node, and returns the number of soft-deleted rows imported.
+async fn import(node: &mut Node, from: &Database) -> usize {
+    let said = registry(node, &["import", "--from", &from.url(), "--cut-over"]).await;
+    node.restart().await;
+    let count = &said["carried"]["deleted_rows"];
+    assert_eq!(registry(node, &["stats"]).await["deleted_rows"], *count);
+    count.as_u64().unwrap() as usize
+}
+
+async fn export(node: &Node, to: &Database) {
+    let said = registry(node, &["export", "--to", &to.url()]).await;
+    assert_eq!(said["left_out"], json!([]));
+    assert_equal(node, "this", &to.url()).await;
+}
+
+async fn deleted_rows_reach_an_empty_database_column_by_column(database: Database) {
+    let (database, mut node) = (with_a_past(database), replicated());
+    let (before, old) = (past(&database), Setup::new().on(&database).prepare());
+    assert_eq!(before.len(), ROWS);
+    assert_eq!(
+        registry(&old, &["backup", "all"]).await["deleted_rows"],
+        ROWS
+    );
+    assert_eq!(import(&mut node, &database).await, ROWS);
+    assert_sound(&node).await;
+
+    for empty in [Database::sqlite(), Database::mysql()] {
+        for _ in 0..2 {
+            export(&node, &empty).await;
+            assert_eq!(past(&empty), before);
+        }
+        assert_eq!(empty.sql("SELECT COUNT(*) FROM image_tags"), "7");
+    }
+
+    let (restored, file) = (Database::sqlite(), old.folder().join("all"));
+    let other = Setup::new().on(&restored).prepare();
+    registry(&other, &["restore", file.to_str().unwrap()]).await;
+    assert_eq!(past(&restored), before);
+    assert_sound(&other).await;
+}
+
+async fn the_database_of_before_gets_no_deleted_row_twice(database: Database) {
+    let (database, mut node, living) = (with_a_past(database), replicated(), id(2));
+    import(&mut node, &database).await;
+    let revival = json!([{"op": "add", "path": "/os", "value": "again"}]);
+    node.client().patch(&living, revival).await.expect(200);
+    node.client().share(&living, "m").await.expect(200);
+
+    for to in [database, Database::sqlite()] {
+        export(&node, &to).await;
+
+        assert_eq!(past(&to).len(), ROWS - 2);
+        for table in ["image_properties", "image_members"] {
+            let sql = format!("SELECT deleted FROM {table} WHERE image_id = '{living}'");
+            assert_eq!(to.sql(&sql), "0");
+        }
+    }
+}
+
+async fn what_is_purged_before_the_cut_over_stays_behind_and_a_later_purge_is_a_difference(
+    database: Database,
+) {
+    let (database, mut node) = (with_a_past(database), replicated());
+    registry(&node, &["import", "--from", &database.url()]).await;
+    database.sql("DELETE FROM image_members; DELETE FROM task_info; DELETE FROM tasks");
+    assert_eq!(import(&mut node, &database).await, ROWS - 5);
+    registry(&node, &["export", "--to", &database.url(), "--cut-over"]).await;
+    assert_eq!(past(&database).len(), ROWS - 5);
+
+    let [gone, living] = [1, 2].map(id);
+    database.sql(&format!(
+        "UPDATE images SET name = 'other' WHERE id = '{gone}'; DELETE FROM image_locations WHERE image_id = '{living}'"
+    ));
+    let words = ["registry", "compare", "this", &database.url()];
+    assert_eq!(
+        node.command(&words).await.stdout,
+        format!(
+            "image/{gone}: a deleted row of images is missing or differs in B\n\
+             image/{living}: a deleted row of image_locations is missing or differs in B\n2 differences\n"
+        )
+    );
+}
+
+#[tokio::test]
+#[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
+async fn what_is_deleted_at_the_last_moment_of_the_cut_over_comes_along() {
+    let database = with_a_past(Database::sqlite());
+    database.sql(&format!(
+        "CREATE TRIGGER last AFTER INSERT ON glimpse_records WHEN NEW.name = 'note/closed' BEGIN \
+         UPDATE images SET status = 'deleted', deleted = 1 WHERE id = '{living}'; \
+         UPDATE glimpse_records SET version = NEW.version WHERE name = 'image/{living}'; END",
+        living = id(2)
+    ));
+
+    assert_eq!(import(&mut replicated(), &database).await, ROWS + 1);
+}
+
+#[tokio::test]
+#[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
+async fn rows_under_another_spelling_of_an_id_do_not_become_that_images() {
+    let database = with_a_past(Database::sqlite());
+    database.sql(&new_image(
+        &id(1).to_uppercase(),
+        "deleted",
+        "2022-01-01 00:00:00",
+    ));
+
+    let said = registry(
+        &replicated(),
+        &["import", "--from", &database.url(), "--dry-run"],
+    )
+    .await;
+
+    assert_eq!(said["carried"]["deleted_rows"], ROWS);
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn deleted_rows_that_a_database_does_not_take_are_named_and_stop_nothing() {
+    let (from, to) = (with_a_past(Database::sqlite()), Database::mysql());
+    let (mut node, [gone, task]) = (replicated(), [1, 4].map(id));
+    from.sql(&format!(
+        "UPDATE tasks SET owner = '\u{1f600}'; INSERT INTO image_properties (image_id, name, {TIMES}) VALUES ('{gone}', 'OS', {GONE})"
+    ));
+    import(&mut node, &from).await;
+
+    let said = registry(&node, &["export", "--to", &to.url(), "--cut-over"]).await;
+
+    let expected = [
+        format!(
+            "image/{gone}: a deleted row of image_properties is missing or differs in the database"
+        ),
+        format!("task/{task}: a deleted row of tasks is missing or differs in the database"),
+        format!("task/{task}: a deleted row of task_info is missing or differs in the database"),
+    ];
+    assert_eq!(said["left_out"], json!(expected));
+    assert_eq!(said["cut_over"], true);
+    assert_eq!(past(&to).len(), ROWS - 2);
+}
+
+#[tokio::test]
+#[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
+async fn deleted_locations_are_encrypted_where_the_database_has_a_key() {
+    let (from, to) = (with_a_past(Database::sqlite()), Database::sqlite());
+    let (mut node, url) = (replicated(), to.url());
+    let earlier = "under an earlier key";
+    from.sql(&format!(
+        "UPDATE image_locations SET value = '{earlier}' WHERE id = 1"
+    ));
+    import(&mut node, &from).await;
+    std::fs::write(node.folder().join("key"), "a key of 16 byte").unwrap();
+
+    let words = ["export", "--to", &url, "--encryption-key-file", "key"];
+    assert_eq!(registry(&node, &words).await["left_out"], json!([]));
+
+    let stored = to.sql("SELECT value FROM image_locations");
+    assert_eq!(stored.lines().count(), 3);
+    assert!(
+        !stored.contains("secret") && stored.contains(earlier),
+        "{stored}"
+    );
+    // With the key, the encrypted locations compare equal to the plain ones.
+    let words = ["compare", "this", &url, "--encryption-key-file", "key"];
+    assert_eq!(registry(&node, &words).await, json!({"differences": []}));
+}
+
+#[tokio::test]
+#[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
+async fn the_rows_of_an_image_go_when_its_id_is_freed() {
+    let (from, to) = (with_a_past(Database::sqlite()), Database::sqlite());
+    let mut node = replicated();
+    import(&mut node, &from).await;
+    node.stop().await;
+    node.configure("workers.purger.keep_ids", "30d");
+    node.restart().await;
+
+    glimpse_tests::eventually("a free id", async || {
+        (node.client().create(json!({"id": id(1)})).await.status == 201).then_some(())
+    })
+    .await;
+
+    export(&node, &to).await;
+    let mut expected = past(&from);
+    expected.retain(|row| !row.starts_with(&id(1)));
+    assert_eq!(past(&to), expected);
+}

@@ -1,0 +1,175 @@
+//! Tests a node and Glance on the same RBD pool, S3 bucket and Swift container. Each must serve and delete what the
+//! other has written.
+//!
+//! The `exchange` stage installs Glance and sets `GLIMPSE_REFERENCE` to its Python environment.
+
+use std::{path::Path, process::Command};
+
+use bytes::Bytes;
+use futures_util::{future::join_all, stream};
+use glimpse_tests::{Client, Persona, Script};
+use serde_json::json;
+
+use crate::{
+    keystone::{Tenant, shared},
+    backend::{Place, variable},
+    helpers::{MIB, add, large, location, serves, setup, small, to},
+    tenants::{User, segmented},
+};
+
+/// Starts Glance with stores of the same names as the node's, configured so that [`large`] data spans several parts
+/// there too.
+async fn reference(folder: &Path, [rbd, s3, swift]: &[Place; 3]) -> (Script, Client) {
+    let [url, user, key, container] =
+        ["auth_url", "user", "key", "container"].map(|key| swift.key(key));
+    let login = format!("[ref1]\nauth_address = {url}\nuser = {user}\nkey = {key}\n");
+    let logins = folder.join("swift.conf").display().to_string();
+    std::fs::write(&logins, login).unwrap();
+    let [ceph_conf, user, pool] = ["ceph_conf", "user", "pool"].map(|key| rbd.key(key));
+    let [host, access, secret, bucket] =
+        ["endpoint", "access_key", "secret_key", "bucket"].map(|key| s3.key(key));
+    let stores = format!(
+        "
+[DEFAULT]
+enabled_backends = store1:file,rbd:rbd,s3:s3,swift:swift
+[rbd]
+rbd_store_ceph_conf = {ceph_conf}
+rbd_store_user = {user}
+rbd_store_pool = {pool}
+[s3]
+s3_store_host = {host}
+s3_store_access_key = {access}
+s3_store_secret_key = {secret}
+s3_store_bucket = {bucket}
+s3_store_bucket_url_format = path
+s3_store_large_object_size = 5
+s3_store_large_object_chunk_size = 5
+[swift]
+default_swift_reference = ref1
+swift_store_config_file = {logins}
+swift_store_container = {container}
+swift_store_large_object_size = 5
+swift_store_large_object_chunk_size = 5
+"
+    );
+    serve(folder, &stores).await
+}
+
+/// Starts Glance with `stores` appended to its configuration.
+async fn serve(folder: &Path, stores: &str) -> (Script, Client) {
+    let mut serve = Command::new("python3");
+    serve
+        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("differential/serve.py"))
+        .arg(variable("GLIMPSE_REFERENCE"))
+        .arg(folder)
+        .arg(stores);
+    let (script, url) = Script::start(&mut serve).await;
+    (script, Client::new(&url))
+}
+
+/// Splits data into small pieces, because Glance's HTTP server does not accept large chunks.
+fn pieces(data: &Bytes) -> Vec<Bytes> {
+    data.chunks(64 << 10).map(Bytes::copy_from_slice).collect()
+}
+
+async fn upload(writer: &Client, id: &str, kind: &str, data: &Bytes) {
+    // Use a chunked upload here. When Glance knows the size, it declares the last Swift segment as full-sized, however
+    // short that segment is.
+    let answer = match kind == "swift" && data.len() > MIB {
+        true => writer.upload_chunked(id, stream::iter(pieces(data))).await,
+        false => writer.upload(id, data.clone()).await,
+    };
+    answer.expect(204);
+}
+
+/// Uploads an image through `writer`, then registers it with `reader` by location, under the same ID.
+async fn hand_over(writer: &Client, reader: &Client, place: &Place, data: &Bytes) -> String {
+    let (writer, id) = (to(writer, place.kind), writer.created(json!({})).await);
+    upload(&writer, &id, place.kind, data).await;
+    place.has(&id, true).await;
+    let url = match place.kind {
+        // Neither service accepts a `swift+config` URL from a client.
+        "swift" => place.url(&id).await,
+        _ => location(&writer, &id).await,
+    };
+    reader.created(json!({"id": id})).await;
+    let image = add(reader, &id, place.kind, &url).await.expect(200);
+    assert_eq!(image.json()["size"], data.len(), "{url}");
+    id
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph, Swift and the reference: cargo xtask test --stage exchange"]
+async fn each_serves_and_deletes_what_the_other_has_written() {
+    // Glance can log in to Swift only through Keystone.
+    let swift = async { Tenant::new(shared().await, "exchange").await.place().await };
+    let places: [Place; 3] = tokio::join!(Place::rbd(), Place::s3(), swift).into();
+    let node = setup(&places).start().await;
+    let (_script, theirs) = reference(node.folder(), &places).await;
+    let (ours, theirs) = (node.client(), theirs.as_persona(&Persona::admin()));
+    let both_ways = async |place| {
+        for make in [small, large] {
+            let data = make();
+            let id = hand_over(&theirs, &ours, place, &data).await;
+            let spelling = location(&theirs, &id).await;
+            assert_eq!(location(&ours, &id).await, spelling);
+            serves(&ours, &id, &data).await;
+            ours.remove(&id).await.expect(204);
+            place.empties().await;
+
+            let next = hand_over(&ours, &theirs, place, &data).await;
+            assert_eq!(location(&ours, &next).await, spelling.replace(&id, &next));
+            // Glance does not support range requests for these stores.
+            assert!(theirs.download(&next).await.expect(200).body == data);
+            theirs.remove(&next).await.expect(204);
+            place.empties().await;
+        }
+    };
+    join_all(places.iter().map(both_ways)).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph, Swift and the reference: cargo xtask test --stage exchange"]
+async fn so_they_do_in_the_account_of_a_project() {
+    let service = User::new("exchanger", &["member"]).await;
+    let owner = User::new("exchanging", &["admin"]).await;
+    let node = service.setup(json!({})).await.start().await;
+    let stores = "
+[DEFAULT]
+enabled_backends = store1:file,swift:swift
+[swift]
+swift_store_multi_tenant = true
+swift_store_container = glance
+swift_store_use_trusts = false
+swift_store_create_container_on_put = true
+swift_store_large_object_size = 1
+swift_store_large_object_chunk_size = 1
+";
+    let (_script, theirs) = serve(node.folder(), stores).await;
+    let catalog = json!([{"type": "object-store", "endpoints": [{"publicURL": owner.url}]}]);
+    let theirs = to(&theirs, "swift")
+        .as_persona(&Persona::new(
+            &owner.project,
+            &["admin", "member", "reader"],
+        ))
+        .with("x-auth-token", &owner.token)
+        .with("x-service-catalog", &catalog.to_string());
+    let ours = owner.at(&node);
+    for (writer, reader, has_ranges) in [(&ours, &theirs, false), (&theirs, &ours, true)] {
+        for data in [small(), segmented()] {
+            let id = writer.created(json!({"visibility": "community"})).await;
+            upload(writer, &id, "swift", &data).await;
+            owner.grants(&id, "read", "*:*").await;
+            let url = location(writer, &id).await;
+            assert_eq!(url, owner.location(&id));
+            reader.created(json!({"id": id})).await;
+            add(reader, &id, "swift", &url).await.expect(200);
+            match has_ranges {
+                true => serves(reader, &id, &data).await,
+                false => assert!(reader.download(&id).await.expect(200).body == data),
+            }
+            reader.remove(&id).await.expect(204);
+            owner.loses(&id).await;
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Tests the life cycle of an image in one store, from upload to deletion.
+
+use futures_util::stream;
+use glimpse_tests::{Origin, md5_hex, random_bytes};
+use serde_json::json;
+
+use crate::{
+    backend::{Place, run, tool},
+    helpers::{MIB, add, chill, large, read_from, serves, setup, small, to, was_read_once},
+};
+
+async fn life(place: Place) {
+    let mut node = setup([&place]).start().await;
+    let client = to(&node.client(), place.kind);
+    let mut images = Vec::new();
+    for make in [small, large] {
+        let (sized, chunked) = (make(), make());
+        images.push((client.active(json!({}), sized.clone()).await, sized));
+        let (id, pieces) = (
+            client.created(json!({})).await,
+            stream::iter([chunked.clone()]),
+        );
+        client.upload_chunked(&id, pieces).await.expect(204);
+        images.push((id, chunked));
+    }
+    let total: usize = images.iter().map(|(_, data)| data.len()).sum();
+    let written = node
+        .metric_of("store_bytes_total", &[place.kind, "write"])
+        .await;
+    assert_eq!(written as usize, total);
+
+    let client = chill(&mut node).await;
+    for (id, data) in &images {
+        let image = client.show(id).await;
+        assert_eq!(image.field("stores"), place.kind);
+        assert_eq!(image.field("checksum"), md5_hex(data));
+        place.has(id, true).await;
+        serves(&client, id, data).await;
+        client.remove(id).await.expect(204);
+    }
+    was_read_once(&node, place.kind, total).await;
+    place.empties().await;
+    assert_eq!(node.metric("store_failures_total").await, 0.0);
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn an_image_in_rbd_is_served_cold_and_deleted_without_a_rest() {
+    life(Place::rbd().await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn an_image_in_s3_is_served_cold_and_deleted_without_a_rest() {
+    life(Place::s3().await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn an_image_in_swift_is_served_cold_and_deleted_without_a_rest() {
+    life(Place::swift().await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn qemu_reads_a_cold_image_from_each_store() {
+    let places = Place::all().await;
+    let mut node = setup(&places).http_store("web").start().await;
+    let [raw, qcow2] = ["raw", "qcow2"].map(|name| node.folder().join(name).display().to_string());
+    std::fs::write(&raw, random_bytes(6 * MIB, 1)).unwrap();
+    run("qemu-img", &["convert", "-O", "qcow2", &raw, &qcow2]).await;
+    let (origin, data) = (Origin::start().await, std::fs::read(&qcow2).unwrap());
+    origin.put("image", &data);
+    for kind in ["rbd", "s3", "swift", "local", "web"] {
+        let client = to(&node.client(), kind);
+        let id = client.created(json!({"disk_format": "qcow2"})).await;
+        match kind {
+            "web" => add(&client, &id, kind, &origin.url("image"))
+                .await
+                .expect(200),
+            _ => client.upload(&id, data.clone()).await.expect(204),
+        };
+        chill(&mut node).await;
+        let url = format!("http://{}/v2/images/{id}/file", node.address());
+        run("qemu-img", &["compare", "-f", "qcow2", &url, &raw]).await;
+        assert!(read_from(&node, kind).await >= 6 * MIB, "{kind}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn the_details_of_the_stores_say_where_they_are() {
+    let places = Place::all().await;
+    let [rbd, _, swift] = &places;
+    let node = setup(&places).start().await;
+    // The node learns the Ceph cluster's ID only after it has connected.
+    to(&node.client(), "rbd").active(json!({}), small()).await;
+    let all = node.client().get("/v2/info/stores/detail").await.json();
+    let of = |kind: &str| {
+        let mut stores = all["stores"].as_array().unwrap().iter();
+        &stores.find(|store| store["type"] == kind).unwrap()["properties"]
+    };
+    assert_eq!(of("rbd")["fsid"], tool("ceph-conf fsid").await);
+    assert_eq!(of("rbd")["pool"], rbd.name);
+    assert_eq!(of("rbd")["chunk_size"], 4 * MIB);
+    assert_eq!(of("s3")["s3_store_large_object_chunk_size"], 5 * MIB);
+    assert_eq!(of("swift")["container"], swift.name);
+}

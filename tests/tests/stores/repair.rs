@@ -1,0 +1,241 @@
+//! Tests that a cluster creates, audits and repairs copies on real storage servers while its nodes are being killed.
+
+use std::{fs, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use glimpse_tests::{Node, eventually, free_port, random_bytes};
+use serde_json::{Value, json};
+
+use crate::{
+    backend::{Place, tool, variable},
+    helpers::{A_PART, MIB, begin, everywhere, large, setup, small, to},
+};
+
+/// Runs a full audit on every node and returns whether it finds exactly `copies` copies, all intact.
+async fn are_sound(nodes: &[Node], copies: u64) -> bool {
+    let mut sound = 0;
+    for node in nodes {
+        let passes = |status: &Value| status["report"]["passes"].as_u64();
+        let before = passes(&node.worker("store-auditor", |_| true).await);
+        node.admin()
+            .call("POST", "/workers/store-auditor/run")
+            .send()
+            .await
+            .expect(200);
+        let status = node
+            .worker("store-auditor", |status| passes(status) > before)
+            .await;
+        let pass = &status["report"]["details"]["last_pass"];
+        let doctor = node.admin().call("POST", "/doctor/copies").send().await;
+        if pass["defective"] != 0 || doctor.json()["well"] != true {
+            return false;
+        }
+        sound += pass["sound"].as_u64().unwrap();
+    }
+    sound == copies
+}
+
+/// Kills and restarts random nodes at random moments, `times` times.
+async fn kill_at_random(nodes: &mut [Node], times: usize) {
+    for _ in 0..times {
+        let (node, after) = (
+            rand::random_range(0..nodes.len()),
+            rand::random_range(0..700),
+        );
+        println!("node {node} is killed after {after} ms");
+        tokio::time::sleep(Duration::from_millis(after)).await;
+        nodes[node].kill();
+        nodes[node].restart().await;
+    }
+}
+
+async fn becomes_sound(nodes: &[Node], copies: u64) {
+    // Wait for each step separately, so that each gets a full timeout. The storage servers share this machine.
+    for node in nodes {
+        node.worker("replicator", |status| status["report"]["backlog"] == 0)
+            .await;
+    }
+    eventually("all copies are sound", async || {
+        are_sound(nodes, copies).await.then_some(())
+    })
+    .await;
+}
+
+/// Deletes an image and pauses the reaper. On each server, it then restores the image's object as an orphan and leaves
+/// a partial upload by killing the node. Returns the image IDs of those uploads.
+async fn leave_behind(node: &mut Node, places: &[Place], id: &str) -> Vec<String> {
+    join_all(places.iter().map(|place| place.copy(id, "aside"))).await;
+    node.client().remove(id).await.expect(204);
+    join_all(places.iter().map(|place| place.has(id, false))).await;
+    node.command(&["worker", "pause", "reaper"]).await;
+    let data = large();
+    let uploads = join_all(places.iter().map(async |place| {
+        let upload = begin(node, place.kind, &data, A_PART).await;
+        place.has(&upload.0, true).await;
+        place.copy("aside", id).await;
+        place.remove("aside").await;
+        upload
+    }))
+    .await;
+    node.kill();
+    node.restart().await;
+    uploads.into_iter().map(|(id, _)| id).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
+    let (places, ports) = (Place::all().await, [free_port(), free_port(), free_port()]);
+    let stores = places.iter().map(|place| place.kind).chain(["local"]);
+    let rules = Value::from_iter(stores.map(|store| json!({"store": store})));
+    let start = |number| {
+        setup(&places)
+            .set("placement", toml::Value::try_from(&rules).unwrap())
+            .set("registry.election_ticks", 30)
+            // An upload that a killed node was receiving stays locked until this lease expires.
+            .set("limits.upload_lease", "15s")
+            .set("workers.duty_lease", "4s")
+            .set("workers.quarantine", "1s")
+            // A node that is killed during a delete never learns the outcome of that delete.
+            .set("workers.reaper.late_delete_window", "5s")
+            .set("workers.reaper.sweep_interval", "2s")
+            .set("workers.reaper.orphan_grace", "1s")
+            .set("workers.replicator.poll", "100ms")
+            .set("workers.store_auditor.reads_per_second", 1000)
+            .set("workers.store_auditor.second_look", "100ms")
+            .set("workers.store_auditor.checkpoint_interval", "100ms")
+            .member(&ports, number)
+            .start()
+    };
+    let mut nodes = join_all([0, 1, 2].map(start)).await;
+    let mut images = Vec::new();
+    for data in [
+        large(),
+        small(),
+        random_bytes(MIB + 1, 1),
+        small(),
+        Bytes::new(),
+    ] {
+        images.push((
+            nodes[0].client().active(json!({}), data.clone()).await,
+            data,
+        ));
+    }
+    let deleted = nodes[0].client().active(json!({}), small()).await;
+    kill_at_random(&mut nodes, 2).await;
+    becomes_sound(&nodes, 4 * 6).await;
+    let mut leftovers = leave_behind(&mut nodes[0], &places, &deleted).await;
+    leftovers.push(deleted.clone());
+
+    // Each of four images keeps one intact copy, in a different store for each image. Its other copies are lost,
+    // truncated and corrupted.
+    let spoiled = |number: usize, store: usize| {
+        let data = &images[number].1;
+        match (number + store) % 4 {
+            0 => Some(data.clone()),
+            1 => None,
+            2 => Some(data.slice(1..)),
+            _ => Some(random_bytes(data.len(), 2)),
+        }
+    };
+    nodes[0].command(&["worker", "pause", "replicator"]).await;
+    for (number, (id, data)) in images.iter().enumerate().take(4) {
+        for (store, place) in places.iter().enumerate() {
+            let left = spoiled(number, store);
+            if left.as_ref() != Some(data) {
+                place.remove(id).await;
+                if let Some(left) = left {
+                    place.put(id, &left).await;
+                }
+            }
+        }
+        let mut files = nodes.iter().map(|node| node.images().join(id));
+        let file = files.find(|file| file.exists()).unwrap();
+        match spoiled(number, 3) {
+            Some(left) => fs::write(file, left).unwrap(),
+            None => fs::remove_file(file).unwrap(),
+        }
+    }
+    let orphan = nodes[1].images().join(&deleted);
+    let staged = nodes[2].data().join("staging").join(&images[0].0);
+    for file in [&orphan, &staged] {
+        fs::write(file, "left").unwrap();
+    }
+    let mut found = 0;
+    for node in &nodes {
+        node.audit().await;
+        found += node.metric("audit_defective_copies").await as usize;
+    }
+    assert_eq!(found, 4 * 3);
+
+    for worker in ["replicator", "reaper"] {
+        nodes[0].command(&["worker", "resume", worker]).await;
+    }
+    kill_at_random(&mut nodes, 4).await;
+    becomes_sound(&nodes, 4 * 5).await;
+    eventually("the orphan and the staged file are gone", async || {
+        (!orphan.exists() && !staged.exists()).then_some(())
+    })
+    .await;
+    for id in &leftovers {
+        join_all(places.iter().map(|place| place.has(id, false))).await;
+    }
+    for (id, data) in &images {
+        assert!(nodes[2].client().download(id).await.expect(200).body == *data);
+        nodes[2].client().remove(id).await.expect(204);
+    }
+    // Nothing remains of the operations that the kills interrupted.
+    join_all(places.iter().map(Place::empties)).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn one_bucket_under_two_names_is_not_taken_for_two_copies() {
+    let place = Place::s3().await;
+    let mut alias = place.store.clone();
+    alias["name"] = json!("alias");
+    alias["s3"]["endpoint"] = json!(variable("RGW_S3_ENDPOINT"));
+    let node = setup([&place])
+        .with_store(toml::Table::try_from(alias).unwrap())
+        .set(
+            "placement",
+            toml::Value::try_from(json!([{"store": "alias"}])).unwrap(),
+        )
+        .start()
+        .await;
+    let id = to(&node.client(), "s3").active(json!({}), small()).await;
+    node.logs("is in the way").await;
+    assert_eq!(node.client().show(&id).await.field("stores"), "s3");
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn a_defective_image_in_ceph_is_not_given_up_while_it_has_clones() {
+    let place = Place::rbd().await;
+    let node = setup([&place])
+        .set("workers.quarantine", "1s")
+        .set("workers.replicator.poll", "100ms")
+        .set("workers.store_auditor.second_look", "100ms")
+        .set("workers.store_auditor.checkpoint_interval", "100ms")
+        .start()
+        .await;
+    let (data, pool) = (small(), &place.name);
+    let id = everywhere(&node.client(), &data).await;
+    node.command(&["worker", "pause", "replicator"]).await;
+    place.remove(&id).await;
+    place.put(&id, &small()).await;
+    tool(&format!("rbd clone {pool}/{id}@snap {pool}/disk")).await;
+    assert_eq!(node.audit().await, json!({&id: "corrupt"}));
+
+    node.command(&["worker", "resume", "replicator"]).await;
+    let is_held_up = |status: &Value| status["report"].to_string().contains("the data is in use");
+    node.worker("replicator", is_held_up).await;
+    // No deletion may be queued. The driver would refuse it, but the copy would stay marked for deletion permanently.
+    assert_eq!(node.metric("reaper_pending_deletes").await, 0.0);
+
+    tool(&format!("rbd rm {pool}/disk")).await;
+    node.worker("replicator", |status| status["report"]["healed"] == 1)
+        .await;
+    assert_eq!(node.audit().await, json!({}));
+}
