@@ -23,7 +23,7 @@ pub(crate) struct Api {
 
 impl Api {
     /// Returns the endpoint on `port`, without credentials.
-    pub(crate) const fn at(port: u16) -> Self {
+    pub(crate) const fn from_port(port: u16) -> Self {
         Self { port, headers: "" }
     }
 
@@ -33,7 +33,7 @@ impl Api {
 
     /// Returns a copy of this endpoint that sends `headers` with every request. The string is leaked, which is
     /// acceptable because there are few of them.
-    pub(crate) fn with(self, headers: String) -> Self {
+    pub(crate) fn with_headers(self, headers: String) -> Self {
         Self {
             headers: headers.leak(),
             ..self
@@ -95,7 +95,7 @@ impl Api {
             self.port, self.headers
         )?;
         std::io::copy(&mut file, &mut stream)?;
-        answer(stream).map(drop)
+        read_response(stream).map(drop)
     }
 
     /// Starts a `web-download` import from `url` and waits until the image is active.
@@ -151,11 +151,11 @@ impl Api {
         }
         stream.write_all(format!("{head}\r\n").as_bytes())?;
         stream.write_all(body)?;
-        answer(stream).with_context(|| format!("{method} {path}"))
+        read_response(stream).with_context(|| format!("{method} {path}"))
     }
 }
 
-fn answer(mut stream: TcpStream) -> Result<(String, Vec<u8>)> {
+fn read_response(mut stream: TcpStream) -> Result<(String, Vec<u8>)> {
     let mut all = Vec::new();
     stream.read_to_end(&mut all)?;
     let end = all

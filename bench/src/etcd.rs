@@ -15,16 +15,16 @@ use serde_json::Value;
 use tokio::{net::TcpStream, task::JoinSet};
 
 use crate::{
-    load::{Figures, percentile},
+    load::{LoadStats, percentile},
     process::{self, Process},
 };
 
 /// Maximum number of connections. Additional clients share them.
-const CONNECTIONS: usize = 16;
+const MAX_CONNECTIONS: usize = 16;
 
 /// The kind of request to send to etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ask {
+pub(crate) enum EtcdRequest {
     /// A put of a random key.
     Put,
     /// A linearizable read of a random key.
@@ -39,7 +39,7 @@ pub(crate) struct Etcd {
     dir: PathBuf,
     ports: Vec<u16>,
     keys: u64,
-    value: usize,
+    value_bytes: usize,
 }
 
 impl Etcd {
@@ -89,7 +89,7 @@ impl Etcd {
             dir,
             ports: ports.into_iter().map(|(client, _)| client).collect(),
             keys,
-            value,
+            value_bytes: value,
         };
         etcd.fill()?;
         Ok(etcd)
@@ -97,9 +97,9 @@ impl Etcd {
 
     #[tokio::main(flavor = "current_thread")]
     async fn fill(&self) -> Result<()> {
-        let mut connections = self.connect(CONNECTIONS).await?;
+        let mut connections = self.connect(MAX_CONNECTIONS).await?;
         // The first puts may have to wait for a leader election.
-        let value = Bytes::from(vec![b'v'; self.value]);
+        let value = Bytes::from(vec![b'v'; self.value_bytes]);
         let mut running = JoinSet::new();
         for key in 0..self.keys {
             if running.len() >= 256 {
@@ -107,7 +107,7 @@ impl Etcd {
             }
             let count = connections.len() as u64;
             let connection = &mut connections[usize::try_from(key % count)?];
-            let (connection, body) = (connection.clone(), put(key, &value));
+            let (connection, body) = (connection.clone(), encode_put(key, &value));
             running.spawn(call(connection, "Put", body));
         }
         while let Some(done) = running.join_next().await {
@@ -174,7 +174,7 @@ impl Etcd {
     }
 
     /// Restarts a member that was killed.
-    pub(crate) fn revive(&mut self, number: usize) -> Result<()> {
+    pub(crate) fn restart_member(&mut self, number: usize) -> Result<()> {
         let mut command = Command::new("etcd");
         command.args(&self.arguments[number]);
         let log = self.dir.join(format!("{number}.log"));
@@ -190,17 +190,17 @@ impl Etcd {
         stream.set_nodelay(true)?;
         let (connection, runs) = handshake(stream).await?;
         tokio::spawn(runs);
-        let call = call(connection, "Put", put(0, b"failover"));
+        let call = call(connection, "Put", encode_put(0, b"failover"));
         tokio::time::timeout(Duration::from_millis(200), call).await?
     }
 
     /// Sends puts at a fixed rate without waiting for responses. Each latency is measured from the time the put was
     /// due.
     #[tokio::main(flavor = "current_thread")]
-    pub(crate) async fn paced(&self, rate: f64, seconds: f64) -> Result<Figures> {
-        let connections = self.connect(CONNECTIONS).await?;
-        let (cpu, begin) = (self.cpu(), Instant::now());
-        let value = Bytes::from(vec![b'v'; self.value]);
+    pub(crate) async fn load_at_rate(&self, rate: f64, seconds: f64) -> Result<LoadStats> {
+        let connections = self.connect(MAX_CONNECTIONS).await?;
+        let (cpu, begin) = (self.cpu_seconds(), Instant::now());
+        let value = Bytes::from(vec![b'v'; self.value_bytes]);
         let mut running = JoinSet::new();
         let all = (rate * seconds) as u64;
         let mut next = 0;
@@ -212,7 +212,7 @@ impl Etcd {
                     next.wrapping_mul(0x9E37_79B9_7F4A_7C15) % self.keys,
                     due(next),
                 );
-                let body = put(key, &value);
+                let body = encode_put(key, &value);
                 running.spawn(async move {
                     call(connection, "Put", body).await?;
                     anyhow::Ok(asked.elapsed().as_secs_f64() * 1e3)
@@ -225,16 +225,16 @@ impl Etcd {
         while let Some(done) = running.join_next().await {
             took.push(done??);
         }
-        Ok(Figures {
+        Ok(LoadStats {
             seconds: begin.elapsed().as_secs_f64(),
-            server_cpu: self.cpu() - cpu,
+            server_cpu: self.cpu_seconds() - cpu,
             requests: took.len() as u64,
             bytes: 0,
             p99: percentile(&mut took, 99),
         })
     }
 
-    fn cpu(&self) -> f64 {
+    fn cpu_seconds(&self) -> f64 {
         let members = self.members.iter();
         members.map(|one| process::cpu_seconds(one.pid())).sum()
     }
@@ -242,11 +242,16 @@ impl Etcd {
     /// Runs `clients` concurrent clients for `seconds`. Each sends its next request as soon as the previous one
     /// completes.
     #[tokio::main(flavor = "current_thread")]
-    pub(crate) async fn load(&self, ask: Ask, clients: usize, seconds: f64) -> Result<Figures> {
-        let connections = self.connect(clients.min(CONNECTIONS)).await?;
-        let (cpu, begin) = (self.cpu(), Instant::now());
+    pub(crate) async fn load(
+        &self,
+        ask: EtcdRequest,
+        clients: usize,
+        seconds: f64,
+    ) -> Result<LoadStats> {
+        let connections = self.connect(clients.min(MAX_CONNECTIONS)).await?;
+        let (cpu, begin) = (self.cpu_seconds(), Instant::now());
         let end = begin + Duration::from_secs_f64(seconds);
-        let value = Bytes::from(vec![b'v'; self.value]);
+        let value = Bytes::from(vec![b'v'; self.value_bytes]);
         let mut running = JoinSet::new();
         for client in 0..clients {
             let connection = connections[client % connections.len()].clone();
@@ -260,8 +265,8 @@ impl Etcd {
                     state ^= state << 17;
                     let asked = Instant::now();
                     let (method, body) = match ask {
-                        Ask::Put => ("Put", put(state % keys, &value)),
-                        Ask::Get => ("Range", get(state % keys)),
+                        EtcdRequest::Put => ("Put", encode_put(state % keys, &value)),
+                        EtcdRequest::Get => ("Range", encode_get(state % keys)),
                     };
                     call(connection.clone(), method, body).await?;
                     took.push(asked.elapsed().as_secs_f64() * 1e3);
@@ -273,9 +278,9 @@ impl Etcd {
         while let Some(done) = running.join_next().await {
             took.extend(done??);
         }
-        Ok(Figures {
+        Ok(LoadStats {
             seconds: begin.elapsed().as_secs_f64(),
-            server_cpu: self.cpu() - cpu,
+            server_cpu: self.cpu_seconds() - cpu,
             requests: took.len() as u64,
             bytes: 0,
             p99: percentile(&mut took, 99),
@@ -284,17 +289,17 @@ impl Etcd {
 }
 
 /// Encodes a `PutRequest`. Field 1 is the key and field 2 the value.
-fn put(key: u64, value: &[u8]) -> Bytes {
-    message(&[(1, format!("image/{key:016}").as_bytes()), (2, value)])
+fn encode_put(key: u64, value: &[u8]) -> Bytes {
+    encode_message(&[(1, format!("image/{key:016}").as_bytes()), (2, value)])
 }
 
 /// Encodes a `RangeRequest`. Field 1 is the key.
-fn get(key: u64) -> Bytes {
-    message(&[(1, format!("image/{key:016}").as_bytes())])
+fn encode_get(key: u64) -> Bytes {
+    encode_message(&[(1, format!("image/{key:016}").as_bytes())])
 }
 
 /// Encodes length-delimited protobuf fields as one framed gRPC message.
-fn message(fields: &[(u8, &[u8])]) -> Bytes {
+fn encode_message(fields: &[(u8, &[u8])]) -> Bytes {
     let mut body = BytesMut::new();
     for (number, value) in fields {
         body.put_u8(number << 3 | 2);

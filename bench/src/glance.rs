@@ -11,7 +11,7 @@ use anyhow::Result;
 
 use crate::{
     api::Api,
-    harness::interrupted,
+    harness::wait_for_interrupt,
     mariadb::MariaDb,
     process::{self, Process},
 };
@@ -31,7 +31,7 @@ pub(crate) const VENV: &str = "venv-reference";
 pub(crate) const ALL_ADMINS: &str = "\"context_is_admin\": \"@\"\n";
 
 /// A running Glance service and its database.
-pub(crate) struct Reference {
+pub(crate) struct Glance {
     pub(crate) process: Process,
     pub(crate) api: Api,
     pub(crate) database: MariaDb,
@@ -39,9 +39,9 @@ pub(crate) struct Reference {
 
 /// Runs a shell command while Glance is running, and returns the command's exit code.
 #[tokio::main]
-pub(crate) async fn beside(dir: &Path, command: &str) -> Result<ExitCode> {
+pub(crate) async fn run_with_glance(dir: &Path, command: &str) -> Result<ExitCode> {
     std::fs::create_dir_all(dir)?;
-    let reference = Reference::start(&dir.canonicalize()?)?;
+    let reference = Glance::start(&dir.canonicalize()?)?;
     let options = format!(
         "--endpoint http://127.0.0.1:{} --pid {} --pid {}",
         reference.api.port,
@@ -52,13 +52,13 @@ pub(crate) async fn beside(dir: &Path, command: &str) -> Result<ExitCode> {
     shell.args(["-c", command]).env("REFERENCE", options);
     let code = tokio::select! {
         status = shell.kill_on_drop(true).status() => status?.code(),
-        () = interrupted() => None,
+        () = wait_for_interrupt() => None,
     };
     let code = code.and_then(|code| u8::try_from(code).ok());
     Ok(ExitCode::from(code.unwrap_or(1)))
 }
 
-impl Reference {
+impl Glance {
     /// Installs Glance and its database if necessary, and starts them with fresh state and no authentication.
     pub(crate) fn start(dir: &Path) -> Result<Self> {
         Self::start_with(dir, "", ALL_ADMINS)
@@ -137,7 +137,7 @@ impl Reference {
             .arg(&venv);
         let mut process = Process::start(command, &dir.join("uwsgi.log"))?;
         process.wait_port(port, Duration::from_secs(60))?;
-        let api = Api::at(port);
+        let api = Api::from_port(port);
         let end = std::time::Instant::now() + Duration::from_secs(60);
         while api.get("/versions").is_err() && std::time::Instant::now() < end {
             std::thread::sleep(Duration::from_millis(200));

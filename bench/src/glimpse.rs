@@ -42,13 +42,13 @@ impl Glimpse {
 
     /// Starts a node on the directory `data`, with `settings` appended to its configuration file.
     pub(crate) fn start_with(options: &Options, data: &Path, settings: &str) -> Result<Self> {
-        let glimpse = Self::listening(options, data, Ipv4Addr::LOCALHOST, settings)?;
+        let glimpse = Self::start_on_address(options, data, Ipv4Addr::LOCALHOST, settings)?;
         glimpse.api.get("/versions")?;
         Ok(glimpse)
     }
 
     /// Starts a node whose API listens on `listen`, and returns as soon as it accepts connections.
-    pub(crate) fn listening(
+    pub(crate) fn start_on_address(
         options: &Options,
         data: &Path,
         listen: Ipv4Addr,
@@ -57,8 +57,8 @@ impl Glimpse {
         let ports @ [port, admin] = process::free_ports()?;
         let mut glimpse = Self {
             process: spawn(options, data, listen, ports, settings)?,
-            api: Api::at(port),
-            admin: Api::at(admin),
+            api: Api::from_port(port),
+            admin: Api::from_port(admin),
             listen,
             settings: settings.to_owned(),
         };
@@ -68,7 +68,7 @@ impl Glimpse {
     }
 
     /// Restarts a killed node with the same ports and settings.
-    pub(crate) fn revive(&mut self, options: &Options, data: &Path) -> Result<()> {
+    pub(crate) fn respawn(&mut self, options: &Options, data: &Path) -> Result<()> {
         self.process = spawn(options, data, self.listen, self.ports(), &self.settings)?;
         self.process
             .wait_port(self.api.port, Duration::from_secs(120))
@@ -80,7 +80,7 @@ impl Glimpse {
 
     /// Kills and restarts the node, and returns the seconds from the restart to the first response. Fails unless `GET
     /// path` returns `expected`.
-    pub(crate) fn restart(
+    pub(crate) fn measure_restart(
         &mut self,
         options: &Options,
         data: &Path,
@@ -147,8 +147,8 @@ fn spawn(
 
 /// Returns a data directory with `count` images, creating it unless an earlier run already has. The images are written
 /// through the registry itself, so the log and tables are the same as those of a running node.
-pub(crate) fn filled(options: &Options, count: usize) -> Result<PathBuf> {
-    filled_as(options, "glimpse", count, OWNERS)
+pub(crate) fn filled_data_dir(options: &Options, count: usize) -> Result<PathBuf> {
+    named_filled_dir(options, "glimpse", count, OWNERS)
 }
 
 /// The default number of projects that own the images of a filled registry.
@@ -156,7 +156,7 @@ pub(crate) const OWNERS: usize = 100;
 
 /// Returns a filled data directory with its own `name`, for a benchmark that modifies it or needs a different number of
 /// `owners`.
-pub(crate) fn filled_as(
+pub(crate) fn named_filled_dir(
     options: &Options,
     name: &str,
     count: usize,
@@ -183,7 +183,7 @@ pub(crate) fn filled_as(
 }
 
 /// Number of concurrent writers that fill a registry, so that many writes share each group commit.
-const FILLERS: usize = 256;
+const FILL_WRITERS: usize = 256;
 
 /// Opens the registry of a stopped node and calls `make` `count` times, with a new image ID and the image's index.
 #[tokio::main(flavor = "multi_thread", worker_threads = 1)]
@@ -221,7 +221,7 @@ pub(crate) async fn fill<F: Future<Output = Result<()>> + Send + 'static>(
     let registry = Registry::open(config, Arc::new(clock))?;
     let mut running = JoinSet::new();
     for i in 0..count {
-        if running.len() >= FILLERS {
+        if running.len() >= FILL_WRITERS {
             running.join_next().await.context("no filler")???;
         }
         let id = ImageId(*uuid::Uuid::new_v4().as_bytes());
@@ -235,12 +235,13 @@ pub(crate) async fn fill<F: Future<Output = Result<()>> + Send + 'static>(
 }
 
 /// Number of images that match all three filters of the `list-flat` benchmark.
-pub(crate) const ALL_THREE: usize = 30;
+pub(crate) const IMAGES_MATCHING_ALL_FILTERS: usize = 30;
 
 /// Returns the attributes of image `i` of `count`. Each of the three filters matches about one image in 90, and
-/// [`ALL_THREE`] images match all of them.
+/// [`IMAGES_MATCHING_ALL_FILTERS`] images match all of them.
 fn attributes(i: usize, count: usize, owners: usize) -> Attributes {
-    let all = i.is_multiple_of(count / ALL_THREE) && i / (count / ALL_THREE) < ALL_THREE;
+    let all = i.is_multiple_of(count / IMAGES_MATCHING_ALL_FILTERS)
+        && i / (count / IMAGES_MATCHING_ALL_FILTERS) < IMAGES_MATCHING_ALL_FILTERS;
     let marked = |rest: usize| all || i % 90 == rest;
     let mut properties = BTreeMap::from([("architecture".to_owned(), Some("x86_64".to_owned()))]);
     if marked(1) {

@@ -19,9 +19,9 @@ use rustix::thread::{CpuSet, gettid, sched_getaffinity, sched_setaffinity};
 use crate::process;
 
 /// A guard that keeps the CPUs from halting until it is dropped.
-pub(crate) struct Awake(Arc<AtomicBool>);
+pub(crate) struct IdlePollGuard(Arc<AtomicBool>);
 
-impl Awake {
+impl IdlePollGuard {
     pub(crate) fn new() -> Result<Self> {
         let (awake, allowed) = (Self(Arc::new(true.into())), sched_getaffinity(None)?);
         for cpu in (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)) {
@@ -43,7 +43,7 @@ impl Awake {
     }
 }
 
-impl Drop for Awake {
+impl Drop for IdlePollGuard {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Relaxed);
     }

@@ -86,7 +86,7 @@ impl Keystone {
         process.wait_port(port, Duration::from_secs(60))?;
         let keystone = Self {
             _process: process,
-            api: Api::at(port),
+            api: Api::from_port(port),
         };
         keystone.token()?;
         Ok(keystone)
@@ -114,13 +114,13 @@ impl Keystone {
     }
 
     /// Returns a copy of `api` that authenticates with a new admin token.
-    pub(crate) fn asked(&self, api: Api) -> Result<Api> {
-        Ok(api.with(format!("X-Auth-Token: {}\r\n", self.token()?)))
+    pub(crate) fn with_admin_token(&self, api: Api) -> Result<Api> {
+        Ok(api.with_headers(format!("X-Auth-Token: {}\r\n", self.token()?)))
     }
 
     /// Registers a service of type `kind` in the catalog, with `url` as its public endpoint.
-    pub(crate) fn announce(&self, kind: &str, url: &str) -> Result<()> {
-        let api = self.asked(self.api)?;
+    pub(crate) fn register_service(&self, kind: &str, url: &str) -> Result<()> {
+        let api = self.with_admin_token(self.api)?;
         let post = |path, body: Value| {
             api.exchange(
                 "POST",
@@ -136,7 +136,7 @@ impl Keystone {
     }
 
     /// Returns the Glimpse settings for authenticating against this Keystone.
-    pub(crate) fn of_glimpse(&self) -> String {
+    pub(crate) fn glimpse_settings(&self) -> String {
         format!(
             "[auth]\nmode = \"keystone\"\n[auth.keystone]\nauth_url = \"http://127.0.0.1:{}/v3\"
 username = \"admin\"\npassword = \"{PASSWORD}\"\nproject_name = \"admin\"\n",
@@ -145,7 +145,7 @@ username = \"admin\"\npassword = \"{PASSWORD}\"\nproject_name = \"admin\"\n",
     }
 
     /// Returns the Glance settings for authenticating against this Keystone.
-    pub(crate) fn of_reference(&self) -> String {
+    pub(crate) fn glance_settings(&self) -> String {
         let url = format!("http://127.0.0.1:{}", self.api.port);
         format!(
             "[paste_deploy]\nflavor = keystone\n[keystone_authtoken]\nwww_authenticate_uri = {url}

@@ -99,7 +99,7 @@ impl Options {
     }
 
     /// Returns the number of images in the large registry.
-    fn many(&self) -> usize {
+    fn large_image_count(&self) -> usize {
         if self.quick { 100_000 } else { 1_000_000 }
     }
 
@@ -119,7 +119,7 @@ fn main() -> ExitCode {
             Ok(code) => return code,
             Err(error) => Err(error),
         },
-        Table::Reference { command, dir } => match glance::beside(&dir, &command) {
+        Table::Reference { command, dir } => match glance::run_with_glance(&dir, &command) {
             Ok(code) => return code,
             Err(error) => Err(error),
         },

@@ -73,7 +73,7 @@ impl Process {
     }
 
     /// Suspends the process group while `meanwhile` runs.
-    pub(crate) fn paused<T>(&self, meanwhile: impl FnOnce() -> T) -> T {
+    pub(crate) fn while_paused<T>(&self, meanwhile: impl FnOnce() -> T) -> T {
         self.signal(Signal::STOP);
         let result = meanwhile();
         self.signal(Signal::CONT);
@@ -127,11 +127,11 @@ fn stat_field(pid: u32, field: usize) -> Option<u64> {
 
 /// Returns the user and system CPU seconds of a process and its descendants, as accounted by the scheduler.
 pub(crate) fn cpu_seconds(root: u32) -> f64 {
-    tree(root).into_iter().map(cpu_seconds_alone).sum()
+    tree(root).into_iter().map(own_cpu_seconds).sum()
 }
 
 /// Returns the user and system CPU seconds of a process, excluding its descendants.
-pub(crate) fn cpu_seconds_alone(pid: u32) -> f64 {
+pub(crate) fn own_cpu_seconds(pid: u32) -> f64 {
     let ticks = stat_field(pid, 11).unwrap_or(0) + stat_field(pid, 12).unwrap_or(0);
     ticks as f64 / rustix::param::clock_ticks_per_second() as f64
 }

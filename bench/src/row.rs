@@ -8,7 +8,7 @@ use serde::Serialize;
 
 /// The target that a row must meet to pass.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Bar {
+pub(crate) enum PassCriterion {
     /// `ours / peer` must be at least this ratio.
     AtLeast(f64),
     /// `ours / peer` must be at most this ratio.
@@ -16,7 +16,7 @@ pub(crate) enum Bar {
     /// `ours` must be below this value, in the row's unit. The baseline must still have run.
     Below(f64),
     /// The row is informational. Any ratio passes, but the baseline must have run.
-    Shown,
+    Informational,
 }
 
 /// One result of Glimpse, compared with that of a baseline (`peer`).
@@ -40,15 +40,15 @@ impl Row {
         unit: &'static str,
         ours: &[f64],
         peer: &[f64],
-        bar: Bar,
+        bar: PassCriterion,
     ) -> Self {
         let (ours, peer) = (median(ours), median(peer));
         let ratio = ours.zip(peer).map(|(o, p)| o / p);
         let (bar, holds) = match bar {
-            Bar::AtLeast(x) => (format!(">= {x} x"), ratio.map(|r| r >= x)),
-            Bar::AtMost(x) => (format!("<= {x} x"), ratio.map(|r| r <= x)),
-            Bar::Below(x) => (format!("< {x}"), ratio.and(ours).map(|o| o < x)),
-            Bar::Shown => ("-".to_owned(), ratio.map(|_| true)),
+            PassCriterion::AtLeast(x) => (format!(">= {x} x"), ratio.map(|r| r >= x)),
+            PassCriterion::AtMost(x) => (format!("<= {x} x"), ratio.map(|r| r <= x)),
+            PassCriterion::Below(x) => (format!("< {x}"), ratio.and(ours).map(|o| o < x)),
+            PassCriterion::Informational => ("-".to_owned(), ratio.map(|_| true)),
         };
         Self {
             id,
@@ -63,8 +63,15 @@ impl Row {
     }
 
     /// Returns a failing row for a benchmark that ended with an error.
-    pub(crate) fn broken(id: &'static str) -> Self {
-        Self::new(id, "broken off; see above", "", &[], &[], Bar::Shown)
+    pub(crate) fn from_error(id: &'static str) -> Self {
+        Self::new(
+            id,
+            "broken off; see above",
+            "",
+            &[],
+            &[],
+            PassCriterion::Informational,
+        )
     }
 }
 
@@ -86,10 +93,10 @@ pub(crate) fn report(rows: &[Row], file: &Path) -> Result<bool> {
             "{:<16} {:<62} {:>12} {:>12} {:<12} {:>9} {:>11}  {}",
             row.id,
             row.what,
-            number(row.ours),
-            number(row.peer),
+            format_number(row.ours),
+            format_number(row.peer),
             row.unit,
-            number(row.ratio),
+            format_number(row.ratio),
             row.bar,
             match row.holds {
                 Some(true) => "yes",
@@ -103,7 +110,7 @@ pub(crate) fn report(rows: &[Row], file: &Path) -> Result<bool> {
     Ok(rows.iter().all(|r| r.holds == Some(true)))
 }
 
-fn number(value: Option<f64>) -> String {
+fn format_number(value: Option<f64>) -> String {
     match value {
         None => "-".to_owned(),
         Some(v) if v.abs() >= 100.0 => format!("{v:.0}"),

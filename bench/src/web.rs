@@ -17,24 +17,25 @@ use crate::{
 };
 
 /// Per-connection rate limit of the origin's `/slow/` path, in bytes per second.
-const SLOW: u32 = 200_000_000;
+const SLOW_BYTES_PER_SECOND: u32 = 200_000_000;
 
 /// The nginx slice size. `NO_SLICES` makes nginx cache whole objects instead.
 pub(crate) const SLICE: &str = "4m";
 pub(crate) const NO_SLICES: &str = "0";
 
 /// The nginx directives that proxy requests to the upstream `o` over keep-alive connections.
-const PASS: &str = "proxy_http_version 1.1; proxy_set_header Connection ''; proxy_pass http://o;";
+const PROXY_PASS: &str =
+    "proxy_http_version 1.1; proxy_set_header Connection ''; proxy_pass http://o;";
 
 /// A running HTTP server.
-pub(crate) struct Server {
+pub(crate) struct HttpServer {
     pub(crate) process: Process,
     pub(crate) api: Api,
     /// The access log, which has one line per response with the size of its body. Only an origin writes it.
     log: PathBuf,
 }
 
-impl Server {
+impl HttpServer {
     /// Starts nginx serving the files in `root` with `sendfile`.
     pub(crate) fn nginx(dir: &Path, root: &Path) -> Result<Self> {
         let server = format!("sendfile on; root {};", root.display());
@@ -48,13 +49,13 @@ impl Server {
         start_nginx(dir, "nginx-buffered", &server, "")
     }
 
-    /// Starts nginx as an origin that logs the bytes it sends. Under `/slow/`, each connection is limited to [`SLOW`]
+    /// Starts nginx as an origin that logs the bytes it sends. Under `/slow/`, each connection is limited to [`SLOW_BYTES_PER_SECOND`]
     /// bytes per second.
     pub(crate) fn origin(dir: &Path, root: &Path) -> Result<Self> {
         let (log, root) = (log_of(dir, "origin"), root.display());
         let server = format!(
             "sendfile on; root {root}; access_log {} bytes;
-  location /slow/ {{ limit_rate {SLOW}; alias {root}/; }}",
+  location /slow/ {{ limit_rate {SLOW_BYTES_PER_SECOND}; alias {root}/; }}",
             log.display()
         );
         start_nginx(dir, "origin", &server, "")
@@ -73,7 +74,7 @@ impl Server {
         let server = format!(
             "sendfile on; tcp_nopush off; location / {{ slice {slice}; proxy_cache c; proxy_cache_key $uri$is_args$args$slice_range;
     proxy_set_header Range $slice_range; proxy_cache_valid 200 206 1h; proxy_ignore_headers Cache-Control Vary;
-    proxy_cache_lock on; proxy_cache_lock_timeout 120s; proxy_cache_lock_age 120s; {PASS} }}"
+    proxy_cache_lock on; proxy_cache_lock_timeout 120s; proxy_cache_lock_age 120s; {PROXY_PASS} }}"
         );
         start_nginx(dir, &name, &server, &http)
     }
@@ -86,7 +87,7 @@ impl Server {
         start_nginx(
             dir,
             "nginx-proxy",
-            &format!("location / {{ {PASS} }}"),
+            &format!("location / {{ {PROXY_PASS} }}"),
             &http,
         )
     }
@@ -126,7 +127,7 @@ server.feature-flags = (\"server.h2proto\" => \"disable\")\nmimetype.assign = (\
     }
 
     /// Returns the body bytes that the server has sent since it started. Fails unless the server is an origin.
-    pub(crate) fn sent(&self) -> Result<u64> {
+    pub(crate) fn bytes_sent(&self) -> Result<u64> {
         let log = fs::read_to_string(&self.log).context("only an origin counts")?;
         let bytes = log.lines().map(str::parse::<u64>);
         Ok(bytes.sum::<Result<u64, _>>()?)
@@ -148,7 +149,7 @@ pub(crate) fn install_varnish() -> Result<()> {
 }
 
 /// Starts nginx with `server` and `http` as extra directives in the blocks of those names.
-fn start_nginx(dir: &Path, name: &str, server: &str, http: &str) -> Result<Server> {
+fn start_nginx(dir: &Path, name: &str, server: &str, http: &str) -> Result<HttpServer> {
     install_nginx()?;
     let own = dir.join(name);
     let _ = fs::remove_dir_all(&own);
@@ -170,12 +171,12 @@ http {{ access_log off; tcp_nopush on; default_type application/octet-stream; ke
     start(dir, name, command, port)
 }
 
-fn start(dir: &Path, name: &str, command: Command, port: u16) -> Result<Server> {
+fn start(dir: &Path, name: &str, command: Command, port: u16) -> Result<HttpServer> {
     let mut process = Process::start(command, &dir.join(format!("{name}.log")))?;
     process.wait_port(port, Duration::from_secs(10))?;
-    Ok(Server {
+    Ok(HttpServer {
         process,
-        api: Api::at(port),
+        api: Api::from_port(port),
         log: log_of(dir, name),
     })
 }

@@ -10,7 +10,7 @@
 
 use std::{path::Path, process::Stdio};
 
-use glimpse_tests::{Fault, Line, Node, Setup, Signal, eventually, free_port};
+use glimpse_tests::{Fault, FaultProxy, Node, Setup, Signal, eventually, free_port};
 use serde_json::Value;
 use tokio::process::{Child, Command};
 
@@ -18,7 +18,7 @@ use tokio::process::{Child, Command};
 const ATTEMPTS: usize = 15;
 
 /// The exit code and combined output of one run of the program.
-struct Ran {
+struct RunOutput {
     code: Option<i32>,
     output: String,
 }
@@ -29,18 +29,18 @@ fn program(words: &[&str]) -> Command {
     command
 }
 
-async fn ran(words: &[&str]) -> Ran {
+async fn run_program(words: &[&str]) -> RunOutput {
     let output = program(words).output().await.expect("the program starts");
     let text = [output.stdout, output.stderr].concat();
-    Ran {
+    RunOutput {
         code: output.status.code(),
         output: String::from_utf8_lossy(&text).into_owned(),
     }
 }
 
-impl Ran {
+impl RunOutput {
     /// Asserts that the run succeeded, allowing for the exit code that reports a busy machine.
-    fn well(self) -> Self {
+    fn assert_success(self) -> Self {
         assert!(
             matches!(self.code, Some(0 | 4)),
             "{:?}: {}",
@@ -118,7 +118,7 @@ async fn a_run_says_what_clients_saw_and_leaves_nothing() {
         "--html",
         &files[1],
     ];
-    ran(&words).await.well();
+    run_program(&words).await.assert_success();
     let found = json(&outcome);
     let due = found["requests"]["due"].as_u64().unwrap();
     // The expected count is 200, with a standard deviation of 14.
@@ -141,13 +141,13 @@ async fn a_run_says_what_clients_saw_and_leaves_nothing() {
     // The same seed produces the same requests, so that runs can be compared.
     let again = folder.join("again.json").display().to_string();
     let words = words.map(|word| if word == files[0] { &again } else { word });
-    ran(&words).await.well();
+    run_program(&words).await.assert_success();
     assert_eq!(json(Path::new(&again))["requests"]["due"], due);
     let page = folder.join("compared.html");
     let pages = page.display().to_string();
-    let compared = ran(&["compare", &files[0], &again, "--html", &pages])
+    let compared = run_program(&["compare", &files[0], &again, "--html", &pages])
         .await
-        .well();
+        .assert_success();
     assert!(std::fs::read_to_string(page).unwrap().contains("<svg"));
     assert!(
         compared.output.contains("range.first-byte.p99"),
@@ -178,7 +178,7 @@ async fn a_trace_says_when_requests_come() {
         "--json",
         &file,
     ];
-    ran(&words).await.well();
+    run_program(&words).await.assert_success();
     let found = json(&outcome);
     assert_eq!(found["requests"]["due"], 4);
     let latencies = found["latencies"].as_object().unwrap().values();
@@ -217,7 +217,7 @@ async fn every_scenario_of_one_endpoint_runs() {
             "--size",
             "2MiB",
         ];
-        let ran = ran(&words).await.well();
+        let ran = run_program(&words).await.assert_success();
         assert!(ran.output.contains(" 0 failed"), "{}", ran.output);
     }
     assert!(is_empty(&node).await);
@@ -228,9 +228,9 @@ async fn one_wrong_bit_fails_a_run() {
     let node = Node::start().await;
     // Flip a bit in the middle of a later download, after the upload and the first read of the only image. Downloads
     // run one at a time, so that one connection carries several.
-    let line = Line::start(node.address(), Fault::Flip, 9 << 20, 1).await;
+    let line = FaultProxy::start(node.address(), Fault::Flip, 9 << 20, 1).await;
     let outcome = node.folder().join("run.json").display().to_string();
-    let ran = ran(&[
+    let ran = run_program(&[
         "run",
         "cache-full",
         "--endpoint",
@@ -247,7 +247,12 @@ async fn one_wrong_bit_fails_a_run() {
         &outcome,
     ])
     .await;
-    assert_eq!(line.left(), 0, "nothing was turned: {}", ran.output);
+    assert_eq!(
+        line.faults_remaining(),
+        0,
+        "nothing was turned: {}",
+        ran.output
+    );
     assert_eq!(ran.code, Some(1), "{}", ran.output);
     let found = json(Path::new(&outcome));
     assert_eq!(found["wrong_bytes"], 1);
@@ -271,12 +276,12 @@ async fn thresholds_set_the_exit_code() {
             "--fail",
             threshold,
         ];
-        ran(&words).await
+        run_program(&words).await
     };
     let crossed = run("completion.max > 1us").await;
     assert!(matches!(crossed.code, Some(3 | 4)), "{}", crossed.output);
     assert!(crossed.output.contains("CROSSED"), "{}", crossed.output);
-    let held = run("completion.p50 > 1h").await.well();
+    let held = run("completion.p50 > 1h").await.assert_success();
     assert!(held.output.contains("not crossed"), "{}", held.output);
     let unknown = run("completion.p50 > often").await;
     assert_eq!(unknown.code, Some(2), "{}", unknown.output);
@@ -290,7 +295,7 @@ async fn a_store_that_counts_tells_the_amplification() {
     let config = blocks.find(|block| block.starts_with("[api]"));
     let config = config.expect("a configuration");
     let folder = tempfile::tempdir().expect("a folder");
-    let node = Setup::of_file(folder, &config.replace("192.0.2.7", "127.0.0.1"))
+    let node = Setup::from_toml(folder, &config.replace("192.0.2.7", "127.0.0.1"))
         .set("cache.size", "64MiB")
         .set("outbound.idle_timeout", "1m");
     let node = node.start().await;
@@ -315,7 +320,7 @@ async fn a_store_that_counts_tells_the_amplification() {
         "--json",
         &outcome,
     ];
-    ran(&words).await.well();
+    run_program(&words).await.assert_success();
     let found = json(Path::new(&outcome));
     // There are two bursts of eight requests, and each burst reads its own image.
     assert_eq!(found["store"]["distinct_bytes"], 2 * (3 << 20));
@@ -357,7 +362,7 @@ async fn a_killed_node_is_a_silence_and_other_nodes_are_asked() {
         "--json",
         &outcome,
     ];
-    let (ran, ()) = tokio::join!(ran(&words), async {
+    let (ran, ()) = tokio::join!(run_program(&words), async {
         eventually("the wish for a start", async || {
             Path::new(&wanted).exists().then_some(())
         })
@@ -366,7 +371,7 @@ async fn a_killed_node_is_a_silence_and_other_nodes_are_asked() {
         first.restart().await;
         std::fs::write(&started, "").expect("a file");
     });
-    ran.well();
+    ran.assert_success();
     let found = json(Path::new(&outcome));
     assert_eq!(found["events"][0]["what"], "stop 1");
     assert_eq!(found["events"][1]["what"], "start 1");
@@ -403,7 +408,7 @@ async fn a_rolling_restart_stops_one_node_after_the_other_and_fails_no_request()
     ]);
     words.extend(["--stop", &stop, "--start", &start]);
     words.extend(endpoints.iter().flat_map(|url| ["--endpoint", url]));
-    let (ran, ()) = tokio::join!(ran(&words), async {
+    let (ran, ()) = tokio::join!(run_program(&words), async {
         for (number, node) in (1..).zip(&mut nodes) {
             let wanted = format!("{wanted}{number}");
             let exists = async || Path::new(&wanted).exists().then_some(());
@@ -421,7 +426,7 @@ async fn a_rolling_restart_stops_one_node_after_the_other_and_fails_no_request()
             std::fs::write(format!("{started}{number}"), "").expect("a file");
         }
     });
-    ran.well();
+    ran.assert_success();
     let found = json(Path::new(&outcome));
     let events = found["events"].as_array().unwrap().iter();
     let events: Vec<&str> = events.filter_map(|event| event["what"].as_str()).collect();
@@ -456,7 +461,7 @@ async fn a_run_whose_images_cannot_be_removed_is_told_all_the_same() {
     let start = format!("kill -9 {}", node.pid());
     let mut words = node_kill(&endpoint, "3s", "true", &start);
     words.extend(["--json", &outcome, "--html", &report]);
-    let ran = ran(&words).await;
+    let ran = run_program(&words).await;
     node.kill();
     assert_eq!(ran.code, Some(1), "{}", ran.output);
     assert!(ran.output.contains("may be left: "), "{}", ran.output);
@@ -481,7 +486,7 @@ async fn what_would_spoil_a_run_is_said_before_images_are_made() {
     ] {
         let words = ["run", "metadata", "--endpoint", &endpoint, option, value];
         // Creating this many images would take very long, so the error must come first.
-        let ran = ran(&[&words[..], &["--images", "1000000"]].concat()).await;
+        let ran = run_program(&[&words[..], &["--images", "1000000"]].concat()).await;
         assert_eq!(ran.code, Some(1), "{}", ran.output);
         assert!(ran.output.contains(why), "{}", ran.output);
     }
@@ -533,7 +538,7 @@ async fn an_interrupted_run_removes_its_images_and_clean_those_of_a_killed_one()
         assert_eq!(status.code(), (signal == Signal::TERM).then_some(1));
         assert_eq!(is_empty(&node).await, signal == Signal::TERM);
     }
-    let cleaned = ran(&["clean", "--endpoint", &endpoint]).await;
+    let cleaned = run_program(&["clean", "--endpoint", &endpoint]).await;
     assert_eq!(cleaned.code, Some(0), "{}", cleaned.output);
     assert!(is_empty(&node).await);
 }
@@ -541,7 +546,7 @@ async fn an_interrupted_run_removes_its_images_and_clean_those_of_a_killed_one()
 #[tokio::test]
 async fn a_server_that_stops_for_a_moment_is_seen() {
     for _ in 0..ATTEMPTS {
-        let ran = ran(&["self-check"]).await;
+        let ran = run_program(&["self-check"]).await;
         // The machine added its own delays, so this attempt is inconclusive.
         if ran.code == Some(4) {
             continue;

@@ -23,7 +23,7 @@ use std::{
 use bytes::Bytes;
 use tokio::sync::{Semaphore, oneshot};
 
-use self::stats::{Counters, count};
+use self::stats::{Counters, add_to_counter};
 pub use self::{
     audit::Reach,
     source::{Damage, Keep, Permit, Source, Work},
@@ -33,12 +33,12 @@ use crate::{
     chunk::{CHUNK_SIZE, ChunkName, ChunkRef, ZEROS},
     errors::Error,
     fill::{Fills, Joined},
-    pool::{Checks, Mappings, Memory, Pool, Settings},
+    pool::{Mappings, Memory, Pool, Settings, VerifyIntervals},
     sync::{Mutex, spawn, spawn_blocking},
 };
 
 /// Maximum number of chunks looked up per lock acquisition.
-const LOOKUPS_AT_ONCE: usize = 4096;
+const LOOKUP_BATCH_SIZE: usize = 4096;
 
 /// Configuration of the cache.
 #[derive(Debug, Clone)]
@@ -60,7 +60,7 @@ pub struct Config {
     /// most traffic is unencrypted.
     pub hot_on_disk: bool,
     /// Concurrency limit for writes from memory to disk and for chunks passed to [`Cache::keep`]. It also limits slot
-    /// verifications and fills for sources that have no permits of their own ([`Source::permit`]).
+    /// verifications and fills for sources that have no permits of their own ([`Source::acquire_permit`]).
     pub max_fills: usize,
     /// A read verifies a chunk again if its last verification is older than this. Zero verifies on every read.
     pub audit_interval: Duration,
@@ -134,9 +134,9 @@ pub struct Cache {
     memory: Memory,
     pool: Arc<Pool>,
     /// The error that prevented the disk tier from opening, if any.
-    no_pool: Option<Error>,
+    disk_tier_error: Option<Error>,
     /// Chunks in the memory tier that are waiting to be written to disk.
-    behind: Mutex<HashSet<ChunkName>>,
+    pending_writes: Mutex<HashSet<ChunkName>>,
     fills: Arc<Fills>,
     /// Permits for [`Cache::keep`] and for fills from sources that have no permits of their own.
     fill_permits: Arc<Semaphore>,
@@ -145,7 +145,7 @@ pub struct Cache {
     /// Permits for writing chunks from the memory tier to disk.
     write_permits: Arc<Semaphore>,
     /// Remaining budget, in bytes, for chunks held outside both tiers.
-    unpooled: Arc<Semaphore>,
+    unpooled_budget: Arc<Semaphore>,
     unpooled_wait: Duration,
     hot_on_disk: bool,
     counters: Counters,
@@ -175,7 +175,7 @@ impl Cache {
             let thread = thread.spawn(move || work(&pool));
             thread.map_err(|error| Error::disk(name, &error))
         };
-        let indexer = start("cache-index", Pool::keep_index)?;
+        let indexer = start("cache-index", Pool::run_index_writer)?;
         let too_large = cache.pool.is_too_large();
         let shrinker = too_large.then(|| start("cache-shrink", Pool::shrink));
         cache.indexer = Some(indexer);
@@ -185,17 +185,17 @@ impl Cache {
 
     /// Opens a cache without the index thread, so that only [`Cache::checkpoint`] writes the index.
     pub(crate) fn without_indexer(config: Config) -> Result<Self, Error> {
-        let checks = || Checks::new(config.audit_interval, config.residency_interval);
+        let checks = || VerifyIntervals::new(config.audit_interval, config.residency_interval);
         let opened = Pool::open(Settings {
             dir: config.dir,
             size: config.size,
             keep_free: config.keep_free,
             sendfile: config.sendfile,
-            checks: checks(),
+            intervals: checks(),
         });
         let (pool, no_pool) = match opened {
             Ok(pool) => (pool, None),
-            Err(error) if error.is_of_disk() => {
+            Err(error) if error.is_disk_fault() => {
                 tracing::error!(%error, "the cache has no pool until the next start: its disk cannot be used");
                 (Pool::without_disk(checks()), Some(error))
             }
@@ -207,16 +207,16 @@ impl Cache {
         let unpooled = unpooled.unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
         let permits = config.max_fills.clamp(1, Semaphore::MAX_PERMITS);
         Ok(Self {
-            hot_on_disk: config.hot_on_disk && pool.can_be_sent_from(),
+            hot_on_disk: config.hot_on_disk && pool.supports_sendfile(),
             memory,
             pool,
-            no_pool,
-            behind: Mutex::default(),
+            disk_tier_error: no_pool,
+            pending_writes: Mutex::default(),
             fills: Arc::default(),
             fill_permits: Arc::new(Semaphore::new(permits)),
             check_permits: Arc::new(Semaphore::new(permits)),
             write_permits: Arc::new(Semaphore::new(permits)),
-            unpooled: Arc::new(Semaphore::new(unpooled)),
+            unpooled_budget: Arc::new(Semaphore::new(unpooled)),
             unpooled_wait: config.unpooled_wait,
             counters: Counters::default(),
             shrinker: None,
@@ -239,7 +239,7 @@ impl Cache {
                 cause: Cause::Hit,
                 pooled: true,
             };
-            fitting(found, len, turn)
+            check_result(found, len, turn)
         };
         if let Some(bytes) = self.get(name) {
             return hit(bytes);
@@ -250,18 +250,18 @@ impl Cache {
         let mut shared = 0;
         loop {
             match self.fills.join(name, turn, || self.get(name)) {
-                Joined::Held(bytes) => return hit(bytes),
-                Joined::Begun(waiting, fill) => {
-                    spawn(Arc::clone(self).work(fill, name, len, source));
-                    return fitting(waiting.outcome().await?, len, turn);
+                Joined::Cached(bytes) => return hit(bytes),
+                Joined::Started(waiting, fill) => {
+                    spawn(Arc::clone(self).run_fill(fill, name, len, source));
+                    return check_result(waiting.outcome().await?, len, turn);
                 }
                 Joined::Shared(waiting) => {
-                    count(&self.counters.shared_fills, 1);
+                    add_to_counter(&self.counters.shared_fills, 1);
                     shared += 1;
                     match waiting.outcome().await {
                         Ok(found) => {
                             let cause = Cause::Shared;
-                            return fitting(Found { cause, ..found }, len, turn);
+                            return check_result(Found { cause, ..found }, len, turn);
                         }
                         Err(Error::NoRoom) if turn == Turn::Ahead => return Err(Error::NoRoom),
                         // The failed fill used another reader's source. Retry once, since ours may work.
@@ -287,9 +287,9 @@ impl Cache {
         let from_disk = on_disk.as_ref().and_then(|slot| self.pool.bytes(slot));
         let found = match from_disk {
             Some(bytes) => (bytes, Whereabouts::Disk),
-            None => (self.from_memory(name, on_disk)?, Whereabouts::Memory),
+            None => (self.read_from_memory(name, on_disk)?, Whereabouts::Memory),
         };
-        count(&self.counters.hits, 1);
+        add_to_counter(&self.counters.hits, 1);
         Some(found)
     }
 
@@ -305,7 +305,7 @@ impl Cache {
         spawn(async move {
             let permit = cache.fill_permits.acquire().await;
             let taking = Arc::clone(&cache);
-            let taken = spawn_blocking(move || taking.name_and_take_in(pieces, keep));
+            let taken = spawn_blocking(move || taking.digest_and_admit(pieces, keep));
             let Ok((chunk, behind)) = taken.await else {
                 return;
             };
@@ -324,7 +324,7 @@ impl Cache {
 
     /// Returns the disk error that prevented the disk tier from opening at startup, if any.
     pub fn no_pool(&self) -> Option<&Error> {
-        self.no_pool.as_ref()
+        self.disk_tier_error.as_ref()
     }
 
     /// Returns the files that the disk tier is mapped from. None of them may be used with `sendfile` if the file system
@@ -337,7 +337,7 @@ impl Cache {
     /// affect eviction order.
     pub fn count_held(&self, names: &[ChunkName]) -> usize {
         // Look up in batches to keep lock hold times short.
-        let missing = names.chunks(LOOKUPS_AT_ONCE).map(|piece| {
+        let missing = names.chunks(LOOKUP_BATCH_SIZE).map(|piece| {
             let missing = self.pool.missing(piece);
             self.memory.missing(&missing).len()
         });
@@ -361,7 +361,7 @@ impl Cache {
     /// room for unpinned chunks.
     pub fn pin(&self, names: impl IntoIterator<Item = ChunkName>) {
         self.pool
-            .keep(names.into_iter().map(ChunkName::short).collect());
+            .set_pinned(names.into_iter().map(ChunkName::short_digest).collect());
     }
 
     /// Drops these chunks and returns the number of bytes dropped. A chunk that is being sent stays readable until the
@@ -385,7 +385,7 @@ impl Cache {
 
     /// Returns true if the chunk is cached or a fill for it is in progress.
     pub fn has_or_gets(&self, name: ChunkName) -> bool {
-        self.fills.has(name) || self.count_held(&[name]) > 0
+        self.fills.contains(name) || self.count_held(&[name]) > 0
     }
 
     /// Drops every chunk that is currently cached and returns the number of bytes dropped.
@@ -400,8 +400,8 @@ impl Cache {
 
     /// Silently corrupts a chunk in the memory tier.
     #[cfg(test)]
-    pub(crate) fn spoil_memory(&self, name: ChunkName) {
-        self.memory.find(name).unwrap().spoil();
+    pub(crate) fn corrupt_in_memory(&self, name: ChunkName) {
+        self.memory.find(name).unwrap().corrupt();
     }
 
     /// Evicts the pages of a chunk in the disk tier from memory.
@@ -412,17 +412,17 @@ impl Cache {
 
     /// Silently corrupts a chunk in the disk tier.
     #[cfg(test)]
-    pub(crate) fn spoil_on_disk(&self, name: ChunkName) {
-        self.pool.find(name).unwrap().spoil();
+    pub(crate) fn corrupt_on_disk(&self, name: ChunkName) {
+        self.pool.find(name).unwrap().corrupt();
     }
 
     /// Prepares for a clean shutdown: writes the chunks that are waiting to go to disk, then writes the index durably.
     /// Blocks.
     pub fn checkpoint(&self) -> Result<(), Error> {
-        let behind: Vec<_> = self.behind.lock().iter().copied().collect();
+        let behind: Vec<_> = self.pending_writes.lock().iter().copied().collect();
         for name in behind {
             if let Some(slot) = self.memory.find(name) {
-                self.write(&slot);
+                self.write_to_disk(&slot);
             }
         }
         self.pool.checkpoint()
@@ -442,7 +442,7 @@ impl Drop for Cache {
 
 /// Checks a result before it is returned to a reader. A length mismatch means that the digest does not describe the
 /// requested chunk. A prefetch never gets bytes held outside the tiers, even from a fill that other readers needed.
-fn fitting(found: Found, len: u32, turn: Turn) -> Result<Found, Error> {
+fn check_result(found: Found, len: u32, turn: Turn) -> Result<Found, Error> {
     if turn == Turn::Ahead && !found.pooled {
         return Err(Error::NoRoom);
     }

@@ -27,7 +27,7 @@ pub struct ChunkName(pub [u8; 32]);
 impl Hash for ChunkName {
     /// Hashes only a prefix: the digest is already uniformly distributed.
     fn hash<H: Hasher>(&self, state: &mut H) {
-        state.write_u64(self.short());
+        state.write_u64(self.short_digest());
     }
 }
 
@@ -51,7 +51,7 @@ impl ChunkName {
     }
 
     /// Returns the first 64 bits of the digest, for uses where a collision is harmless.
-    pub(crate) fn short(self) -> u64 {
+    pub(crate) fn short_digest(self) -> u64 {
         self.0
             .first_chunk()
             .map_or(0, |bytes| u64::from_le_bytes(*bytes))
@@ -60,7 +60,7 @@ impl ChunkName {
 
 impl ChunkRef {
     /// Computes the manifest entry for the chunk made of `pieces`.
-    pub(crate) fn of(pieces: &[Bytes]) -> Self {
+    pub(crate) fn from_pieces(pieces: &[Bytes]) -> Self {
         match pieces.iter().all(|piece| is_zero(piece)) {
             true => Self::Zero,
             false => Self::Data(ChunkName::of(pieces)),

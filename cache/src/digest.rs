@@ -27,7 +27,7 @@ impl ManifestBuilder {
         while !data.is_empty() {
             let room = ZEROS.len() - self.filled;
             let (piece, rest) = data.split_at(room.min(data.len()));
-            self.take(piece);
+            self.append_piece(piece);
             if self.filled == ZEROS.len() {
                 self.end_chunk();
             }
@@ -43,7 +43,7 @@ impl ManifestBuilder {
         self.manifest
     }
 
-    fn take(&mut self, piece: &[u8]) {
+    fn append_piece(&mut self, piece: &[u8]) {
         match &mut self.hasher {
             Some(hasher) => drop(hasher.update(piece)),
             None if is_zero(piece) => {}
@@ -79,13 +79,13 @@ mod tests {
     use super::*;
 
     /// Runs only `least` cases, because each hashes megabytes, unless `PROPTEST_CASES` asks for more.
-    fn cases(least: u32) -> ProptestConfig {
+    fn proptest_config(least: u32) -> ProptestConfig {
         let asked = std::env::var("PROPTEST_CASES").unwrap_or_default();
         ProptestConfig::with_cases(asked.parse().unwrap_or(0).max(least))
     }
 
     proptest! {
-        #![proptest_config(cases(24))]
+        #![proptest_config(proptest_config(24))]
 
         #[test]
         fn the_manifest_does_not_depend_on_the_pieces(

@@ -58,14 +58,14 @@ impl Error {
 
     /// Returns true if the disk is at fault rather than the configuration. The cache can then run without its disk
     /// tier.
-    pub(crate) fn is_of_disk(&self) -> bool {
+    pub(crate) fn is_disk_fault(&self) -> bool {
         matches!(self, Self::Disk(_) | Self::Full(_) | Self::ReadOnly(_))
     }
 }
 
 /// Returns true for a transient error, such as a resource shortage in the process or on the disk, which says nothing
 /// about the file itself.
-pub(crate) fn passes(error: &io::Error) -> bool {
+pub(crate) fn is_transient(error: &io::Error) -> bool {
     matches!(
         Errno::from_io_error(error),
         Some(
@@ -92,13 +92,13 @@ mod tests {
         }
         for denied in [Errno::ACCESS, Errno::PERM] {
             assert!(matches!(of(denied), Error::Denied(_)));
-            assert!(!of(denied).is_of_disk());
+            assert!(!of(denied).is_disk_fault());
         }
         for broken in [Errno::IO, Errno::NOENT, Errno::NOTDIR] {
             assert!(matches!(of(broken), Error::Disk(_)));
         }
         for errno in [Errno::IO, Errno::NOSPC, Errno::ROFS] {
-            assert!(of(errno).is_of_disk());
+            assert!(of(errno).is_disk_fault());
         }
     }
 }

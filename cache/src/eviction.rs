@@ -21,22 +21,22 @@ const MAX_USES: u8 = 15;
 /// Reads that an entry needs while in the small queue to be promoted to the main queue.
 const PROMOTE_USES: u8 = 1;
 /// The small queue's target size is the number of slots divided by this.
-const SMALL_PART: usize = 50;
+const SMALL_QUEUE_DIVISOR: usize = 50;
 
 /// A queue entry: a slot number and a generation (`stay`), which changes with each new chunk in the slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Ticket {
+pub(crate) struct QueueEntry {
     pub(crate) slot: u32,
-    pub(crate) stay: u32,
+    pub(crate) generation: u32,
 }
 
 /// The state of an eviction candidate, as reported by the owner of the slots.
 pub(crate) struct Candidate<'a> {
     pub(crate) uses: &'a Uses,
     /// The slot has readers and cannot be evicted now.
-    pub(crate) read: bool,
+    pub(crate) has_readers: bool,
     /// The chunk is pinned and must not be evicted.
-    pub(crate) kept: bool,
+    pub(crate) is_pinned: bool,
     /// A short form of the chunk's digest.
     pub(crate) key: u64,
 }
@@ -47,7 +47,7 @@ pub(crate) struct Uses(AtomicU8);
 
 impl Uses {
     /// Records one read.
-    pub(crate) fn count(&self) {
+    pub(crate) fn increment(&self) {
         let uses = self.0.load(Ordering::Relaxed);
         if uses < MAX_USES {
             // A concurrent increment may be lost. That is fine, since the count is only a hint.
@@ -66,8 +66,8 @@ impl Uses {
 
 /// The S3-FIFO state: the small, main and ghost queues.
 pub(crate) struct Eviction {
-    small: VecDeque<Ticket>,
-    main: VecDeque<Ticket>,
+    small: VecDeque<QueueEntry>,
+    main: VecDeque<QueueEntry>,
     ghosts: VecDeque<u64>,
     ghost_keys: HashSet<u64>,
     /// Once the small queue has this many entries, victims are taken from it first.
@@ -85,13 +85,13 @@ impl Eviction {
             main: VecDeque::new(),
             ghosts: VecDeque::new(),
             ghost_keys: HashSet::new(),
-            small_target: (slots / SMALL_PART).max(1),
+            small_target: (slots / SMALL_QUEUE_DIVISOR).max(1),
             max_ghosts: slots,
         }
     }
 
     /// Inserts a new entry: into the main queue if it is a ghost, otherwise into the small queue.
-    pub(crate) fn insert(&mut self, ticket: Ticket, key: u64) {
+    pub(crate) fn insert(&mut self, ticket: QueueEntry, key: u64) {
         if self.ghost_keys.remove(&key) {
             // Its entry in the ghost queue remains until it reaches the front.
             self.main.push_back(ticket);
@@ -101,21 +101,21 @@ impl Eviction {
     }
 
     /// Returns true if `key` is a ghost, that is, it was recently evicted from the small queue.
-    pub(crate) fn remembers(&self, key: u64) -> bool {
+    pub(crate) fn is_ghost(&self, key: u64) -> bool {
         self.ghost_keys.contains(&key)
     }
 
     /// Returns true if `key` is not a ghost yet, and records it as one.
-    pub(crate) fn is_first_sight(&mut self, key: u64) -> bool {
-        let first = !self.remembers(key);
+    pub(crate) fn insert_ghost_if_new(&mut self, key: u64) -> bool {
+        let first = !self.is_ghost(key);
         if first {
-            self.remember(key);
+            self.add_ghost(key);
         }
         first
     }
 
     /// Inserts an entry that was cached before a restart into the main queue.
-    pub(crate) fn restore(&mut self, ticket: Ticket) {
+    pub(crate) fn restore(&mut self, ticket: QueueEntry) {
         self.main.push_back(ticket);
     }
 
@@ -125,17 +125,17 @@ impl Eviction {
     }
 
     /// Drops stale entries, which are those for which `stays` returns false.
-    pub(crate) fn sweep(&mut self, stays: impl Fn(Ticket) -> bool) {
+    pub(crate) fn remove_stale(&mut self, stays: impl Fn(QueueEntry) -> bool) {
         self.small.retain(|ticket| stays(*ticket));
         self.main.retain(|ticket| stays(*ticket));
     }
 
     /// Chooses a victim, or returns `None` if all entries are pinned. `look` returns `None` for a stale entry. No reads
     /// may be counted during the call.
-    pub(crate) fn choose<'a>(
+    pub(crate) fn choose_victim<'a>(
         &mut self,
-        look: impl Fn(Ticket) -> Option<Candidate<'a>>,
-    ) -> Option<Ticket> {
+        look: impl Fn(QueueEntry) -> Option<Candidate<'a>>,
+    ) -> Option<QueueEntry> {
         // Count the pinned entries seen in each queue since it last changed otherwise. Once the count reaches the
         // queue's length, the queue has no victim. The loop ends because every other step consumes an entry, a
         // promotion or a counted read.
@@ -158,11 +158,11 @@ impl Eviction {
                 continue;
             };
             let uses = candidate.uses.get();
-            if from_small && candidate.kept {
+            if from_small && candidate.is_pinned {
                 // Move it out of the small queue, where it would take up the room for new entries.
                 self.main.push_back(ticket);
                 pinned_main += 1;
-            } else if candidate.read || candidate.kept {
+            } else if candidate.has_readers || candidate.is_pinned {
                 queue.push_back(ticket);
                 let pinned = if from_small {
                     &mut pinned_small
@@ -171,7 +171,7 @@ impl Eviction {
                 };
                 *pinned += 1;
             } else if from_small && uses < PROMOTE_USES {
-                self.remember(candidate.key);
+                self.add_ghost(candidate.key);
                 return Some(ticket);
             } else if !from_small && uses == 0 {
                 return Some(ticket);
@@ -186,12 +186,12 @@ impl Eviction {
 
     /// Returns the length of the ghost queue.
     #[cfg(test)]
-    pub(crate) fn remembered(&self) -> usize {
+    pub(crate) fn ghost_count(&self) -> usize {
         self.ghosts.len()
     }
 
     /// Records `key` as a ghost, dropping the oldest ghost if the queue is full.
-    fn remember(&mut self, key: u64) {
+    fn add_ghost(&mut self, key: u64) {
         if self.max_ghosts == 0 {
             // The pool has no slots when the cache runs without a disk.
             return;
@@ -209,7 +209,7 @@ impl Eviction {
 
 #[cfg(test)]
 mod tests {
-    use crate::{replay::Replay, tests::split_mix::Numbers};
+    use crate::{replay::Replay, tests::split_mix::SplitMix64};
 
     #[test]
     fn a_scan_leaves_alone_what_is_read_often() {
@@ -222,7 +222,7 @@ mod tests {
         for name in 1_000..3_000 {
             pool.read(name);
         }
-        let kept = (0..50).filter(|name| pool.holds(*name)).count();
+        let kept = (0..50).filter(|name| pool.contains(*name)).count();
         assert!(kept >= 45, "{kept} of 50");
     }
 
@@ -232,13 +232,13 @@ mod tests {
         for name in 0..21 {
             pool.read(name);
         }
-        assert!(!pool.holds(0));
+        assert!(!pool.contains(0));
         pool.read(0);
         for name in 100..110 {
             pool.read(name);
         }
-        assert!(pool.holds(0));
-        assert!(!pool.holds(1));
+        assert!(pool.contains(0));
+        assert!(!pool.contains(1));
     }
 
     #[test]
@@ -246,15 +246,15 @@ mod tests {
         let mut pool = Replay::new(10);
         for name in 0..10 {
             pool.read(name);
-            pool.pin(name, true);
+            pool.set_has_readers(name, true);
         }
         for name in 10..13 {
             assert!(!pool.read(name));
-            assert!(!pool.holds(name));
+            assert!(!pool.contains(name));
         }
-        pool.pin(4, false);
+        pool.set_has_readers(4, false);
         assert!(!pool.read(20));
-        assert!(pool.holds(20) && !pool.holds(4));
+        assert!(pool.contains(20) && !pool.contains(4));
     }
 
     #[test]
@@ -262,7 +262,7 @@ mod tests {
         let mut pool = Replay::new(200);
         for name in 0..100 {
             pool.read(name);
-            pool.keep(name);
+            pool.set_pinned(name);
         }
         // The unpinned chunks are read often.
         for _ in 0..4 {
@@ -273,14 +273,14 @@ mod tests {
         for name in 1_000..1_400 {
             pool.read(name);
             // The previous chunk stays long enough to be read again.
-            assert!(name < 1_010 || pool.holds(name - 1), "{name}");
+            assert!(name < 1_010 || pool.contains(name - 1), "{name}");
         }
-        assert!((0..100).all(|name| pool.holds(name)));
+        assert!((0..100).all(|name| pool.contains(name)));
     }
 
     #[test]
     fn whatever_happens_the_one_that_is_not_pinned_is_found() {
-        let mut numbers = Numbers(1);
+        let mut numbers = SplitMix64(1);
         for _ in 0..300 {
             let slots = 1 + numbers.below(40);
             let mut pool = Replay::new(slots as u32);
@@ -290,20 +290,20 @@ mod tests {
                     // This leaves a stale queue entry.
                     pool.forget(numbers.below(80));
                 }
-                let held: Vec<u64> = (0..2_000).filter(|name| pool.holds(*name)).collect();
+                let held: Vec<u64> = (0..2_000).filter(|name| pool.contains(*name)).collect();
                 let mut can = false;
                 for name in &held {
                     let pinned = numbers.below(3) == 0;
-                    pool.pin(*name, pinned);
+                    pool.set_has_readers(*name, pinned);
                     can |= !pinned;
                 }
                 let name = 1_000 + numbers.below(1_000);
-                if held.len() as u64 == slots && !pool.holds(name) {
+                if held.len() as u64 == slots && !pool.contains(name) {
                     pool.read(name);
-                    assert_eq!(pool.holds(name), can);
+                    assert_eq!(pool.contains(name), can);
                 }
             }
-            assert!(pool.remembered() <= slots as usize);
+            assert!(pool.ghost_count() <= slots as usize);
         }
     }
 }

@@ -24,13 +24,13 @@ pub(crate) struct Fills {
     table: Mutex<Table>,
 }
 
-type Table = HashMap<ChunkName, Arc<Shared>>;
+type Table = HashMap<ChunkName, Arc<FillState>>;
 
 /// The state that a fill shares with its waiters.
-struct Shared {
+struct FillState {
     sender: watch::Sender<Outcome>,
     /// Whether a waiter needs the chunk now, rather than as a prefetch. Set while the table is locked.
-    due: AtomicBool,
+    is_urgent: AtomicBool,
     /// Notified when another reader joins the fill.
     joined: Notify,
 }
@@ -38,21 +38,21 @@ struct Shared {
 /// The result of [`Fills::join`].
 pub(crate) enum Joined {
     /// The chunk has been cached in the meantime, so there is no need to wait.
-    Held(Bytes),
+    Cached(Bytes),
     /// Another reader has already started the fill.
-    Shared(Waiting),
+    Shared(FillWaiter),
     /// A new fill was registered, and the caller must run it.
-    Begun(Waiting, Fill),
+    Started(FillWaiter, Fill),
 }
 
 /// A handle for awaiting the outcome of a fill.
-pub(crate) struct Waiting(watch::Receiver<Outcome>);
+pub(crate) struct FillWaiter(watch::Receiver<Outcome>);
 
 /// A handle for completing a fill. Dropping it without an outcome makes the waiters fail.
 pub(crate) struct Fill {
     fills: Arc<Fills>,
     name: ChunkName,
-    shared: Arc<Shared>,
+    shared: Arc<FillState>,
 }
 
 impl Fills {
@@ -70,17 +70,17 @@ impl Fills {
         let mut table = self.table.lock();
         let due = turn == Turn::Due;
         if let Some(shared) = table.get(&name) {
-            shared.due.fetch_or(due, Ordering::Relaxed);
+            shared.is_urgent.fetch_or(due, Ordering::Relaxed);
             shared.joined.notify_one();
-            return Joined::Shared(Waiting(shared.sender.subscribe()));
+            return Joined::Shared(FillWaiter(shared.sender.subscribe()));
         }
         if let Some(bytes) = look() {
-            return Joined::Held(bytes);
+            return Joined::Cached(bytes);
         }
         let (sender, receiver) = watch::channel(None);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(FillState {
             sender,
-            due: AtomicBool::new(due),
+            is_urgent: AtomicBool::new(due),
             joined: Notify::new(),
         });
         table.insert(name, Arc::clone(&shared));
@@ -90,7 +90,7 @@ impl Fills {
             name,
             shared,
         };
-        Joined::Begun(Waiting(receiver), fill)
+        Joined::Started(FillWaiter(receiver), fill)
     }
 
     /// Returns true if no fill is in progress.
@@ -99,12 +99,12 @@ impl Fills {
     }
 
     /// Returns true if a fill of `name` is in progress.
-    pub(crate) fn has(&self, name: ChunkName) -> bool {
+    pub(crate) fn contains(&self, name: ChunkName) -> bool {
         self.table.lock().contains_key(&name)
     }
 }
 
-impl Waiting {
+impl FillWaiter {
     /// Waits for the fill to end and returns its outcome.
     pub(crate) async fn outcome(mut self) -> Result<Found, Error> {
         let ended = || Error::Source("the fill ended without an outcome".into());
@@ -125,7 +125,7 @@ impl Fill {
             self.shared.sender.closed().await;
             let mut table = self.fills.table.lock();
             if self.shared.sender.receiver_count() == 0 {
-                self.leave(&mut table);
+                self.unregister(&mut table);
                 return;
             }
         }
@@ -138,21 +138,21 @@ impl Fill {
 
     /// Returns true if all waiters are prefetching. In that case, also removes the fill from the table, so that no
     /// urgent reader can join it afterwards.
-    pub(crate) fn is_ahead(&self) -> bool {
+    pub(crate) fn close_if_prefetch_only(&self) -> bool {
         let mut table = self.fills.table.lock();
-        let ahead = !self.shared.due.load(Ordering::Relaxed);
+        let ahead = !self.shared.is_urgent.load(Ordering::Relaxed);
         if ahead {
-            self.leave(&mut table);
+            self.unregister(&mut table);
         }
         ahead
     }
 
     /// Ends the fill and sends its outcome to the waiters.
-    pub(crate) fn end(self, outcome: Result<Found, Error>) {
+    pub(crate) fn finish(self, outcome: Result<Found, Error>) {
         self.shared.sender.send_replace(Some(outcome));
     }
 
-    fn leave(&self, table: &mut Table) {
+    fn unregister(&self, table: &mut Table) {
         let ours = table
             .get(&self.name)
             .is_some_and(|shared| Arc::ptr_eq(shared, &self.shared));
@@ -164,6 +164,6 @@ impl Fill {
 
 impl Drop for Fill {
     fn drop(&mut self) {
-        self.leave(&mut self.fills.table.lock());
+        self.unregister(&mut self.fills.table.lock());
     }
 }

@@ -25,7 +25,7 @@ use crate::{
 pub struct ManifestName(pub [u8; 32]);
 
 /// BLAKE3 context for manifest digests, so that a chunk can never be mistaken for a manifest.
-const CONTEXT: &str = "glimpse 2026 manifest v1";
+const DIGEST_CONTEXT: &str = "glimpse 2026 manifest v1";
 const MAGIC: [u8; 4] = *b"GLMF";
 /// The manifest format version that this build writes, and the only one it reads.
 pub const MANIFEST_FORMAT: u8 = 1;
@@ -113,13 +113,13 @@ impl Manifest {
                 body.extend(name.0);
             }
         }
-        (ManifestName::of(&body), body)
+        (ManifestName::from_body(&body), body)
     }
 
     /// Decodes a manifest body. Fails if the body does not match the digest `name` or is malformed. Memory use is at
     /// most a small multiple of the body's size, whatever counts it contains.
     pub fn decode(name: ManifestName, body: &[u8]) -> Result<Self, Error> {
-        if ManifestName::of(body) != name {
+        if ManifestName::from_body(body) != name {
             return Err(Error::BadManifest);
         }
         Self::parse(body).ok_or(Error::BadManifest)
@@ -127,27 +127,27 @@ impl Manifest {
 
     fn parse(body: &[u8]) -> Option<Self> {
         let mut rest = body;
-        let head = take(&mut rest)? == MAGIC
-            && take(&mut rest)? == [MANIFEST_FORMAT]
-            && take(&mut rest)? == CHUNK_SIZE.to_le_bytes();
+        let head = take_array(&mut rest)? == MAGIC
+            && take_array(&mut rest)? == [MANIFEST_FORMAT]
+            && take_array(&mut rest)? == CHUNK_SIZE.to_le_bytes();
         if !head {
             return None;
         }
         let mut manifest = Self::default();
-        let length = u64::from_le_bytes(take(&mut rest)?);
+        let length = u64::from_le_bytes(take_array(&mut rest)?);
         while !rest.is_empty() {
-            let [tag] = take(&mut rest)?;
-            let count = u32::from_le_bytes(take(&mut rest)?);
+            let [tag] = take_array(&mut rest)?;
+            let count = u32::from_le_bytes(take_array(&mut rest)?);
             match tag {
                 ZERO_RUN => manifest.push(ChunkRef::Zero, count)?,
                 EACH_RUN => {
                     for _ in 0..count {
-                        let name = ChunkName(take(&mut rest)?);
+                        let name = ChunkName(take_array(&mut rest)?);
                         manifest.push(ChunkRef::Data(name), 1)?;
                     }
                 }
                 REPEAT_RUN => {
-                    let name = ChunkName(take(&mut rest)?);
+                    let name = ChunkName(take_array(&mut rest)?);
                     manifest.push(ChunkRef::Data(name), count)?;
                 }
                 _ => return None,
@@ -233,8 +233,8 @@ impl Manifest {
 }
 
 impl ManifestName {
-    fn of(body: &[u8]) -> Self {
-        let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
+    fn from_body(body: &[u8]) -> Self {
+        let mut hasher = blake3::Hasher::new_derive_key(DIGEST_CONTEXT);
         hasher.update(body);
         Self(*hasher.finalize().as_bytes())
     }
@@ -246,7 +246,7 @@ impl fmt::Debug for ManifestName {
     }
 }
 
-fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
+fn take_array<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     let (taken, after) = rest.split_first_chunk()?;
     *rest = after;
     Some(*taken)
@@ -310,7 +310,7 @@ mod tests {
             let mut body = b"GLMF\x01\x00\x00\x10\x00".to_vec();
             body.extend(length.to_le_bytes());
             body.extend(tail);
-            if let Ok(manifest) = Manifest::decode(ManifestName::of(&body), &body) {
+            if let Ok(manifest) = Manifest::decode(ManifestName::from_body(&body), &body) {
                 prop_assert_eq!(manifest.encode().1, body);
             }
         }
@@ -346,7 +346,7 @@ mod tests {
                 body.push(ZERO_RUN);
                 body.extend(count.to_le_bytes());
             }
-            Manifest::decode(ManifestName::of(&body), &body)
+            Manifest::decode(ManifestName::from_body(&body), &body)
         };
         assert!(zeros(&[2]).is_ok());
         for counts in [&[1, 1][..], &[2, 0], &[0, 2], &[1], &[3], &[u32::MAX, 3]] {

@@ -14,12 +14,12 @@ use std::{
 use parking_lot::Mutex;
 
 use crate::{
-    errors::{Error, passes},
+    errors::{Error, is_transient},
     manifest::{Manifest, ManifestName},
 };
 
 /// File name prefix of temporary files.
-const TEMPORARY: &str = "tmp-";
+const TEMP_PREFIX: &str = "tmp-";
 
 /// A directory that stores manifests durably, keyed by digest.
 pub struct Manifests {
@@ -27,7 +27,7 @@ pub struct Manifests {
     next_temporary: AtomicU64,
     /// Held while a file is renamed into place or removed, so that a manifest that was just rewritten is not removed as
     /// old.
-    naming: Mutex<()>,
+    rename_lock: Mutex<()>,
 }
 
 impl Manifests {
@@ -38,7 +38,7 @@ impl Manifests {
             for entry in fs::read_dir(&dir)? {
                 let entry = entry?;
                 // Remove temporary files left behind by a crash.
-                if entry.file_name().to_string_lossy().starts_with(TEMPORARY) {
+                if entry.file_name().to_string_lossy().starts_with(TEMP_PREFIX) {
                     fs::remove_file(entry.path())?;
                 }
             }
@@ -49,7 +49,7 @@ impl Manifests {
         Ok(Self {
             dir,
             next_temporary,
-            naming: Mutex::default(),
+            rename_lock: Mutex::default(),
         })
     }
 
@@ -66,11 +66,11 @@ impl Manifests {
     /// Reads and verifies a manifest. Returns `None` if it is not stored. An entry that is permanently unreadable,
     /// because of a disk fault or because it is not a file, is reported as a bad manifest. Blocks.
     pub fn get(&self, name: ManifestName) -> Result<Option<Manifest>, Error> {
-        let (shelf, file) = self.place(name);
+        let (shelf, file) = self.dir_and_file_name(name);
         match fs::read(shelf.join(file)) {
             Ok(body) => Manifest::decode(name, &body).map(Some),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) if passes(&error) => Err(Error::disk("manifest", &error)),
+            Err(error) if is_transient(&error) => Err(Error::disk("manifest", &error)),
             Err(error) => {
                 tracing::warn!(manifest = ?name, %error, "a manifest cannot be read");
                 Err(Error::BadManifest)
@@ -89,7 +89,7 @@ impl Manifests {
             let mut found = Vec::new();
             let first = after.map_or(0, |name| name.0[0]);
             for shelf in first..=u8::MAX {
-                let mut names = self.shelf_names(shelf)?;
+                let mut names = self.list_subdirectory(shelf)?;
                 names.retain(|name| after.is_none_or(|after| *name > after));
                 names.sort_unstable();
                 for name in names {
@@ -106,9 +106,9 @@ impl Manifests {
 
     /// Removes a manifest if it was last stored at least `age` ago, and returns whether it did. Blocks.
     pub fn remove_older(&self, name: ManifestName, age: Duration) -> Result<bool, Error> {
-        let (shelf, file) = self.place(name);
+        let (shelf, file) = self.dir_and_file_name(name);
         let remove = || {
-            let naming = self.naming.lock();
+            let naming = self.rename_lock.lock();
             if self.age(name)?.is_none_or(|found| found < age) {
                 return Ok(false);
             }
@@ -120,7 +120,7 @@ impl Manifests {
         remove().map_err(|error| Error::disk("manifest", &error))
     }
 
-    fn shelf_names(&self, shelf: u8) -> io::Result<Vec<ManifestName>> {
+    fn list_subdirectory(&self, shelf: u8) -> io::Result<Vec<ManifestName>> {
         let entries = match fs::read_dir(self.dir.join(format!("{shelf:02x}"))) {
             Ok(entries) => entries,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -141,7 +141,7 @@ impl Manifests {
 
     /// Returns the time since the manifest was last stored, or `None` if it is not stored.
     fn age(&self, name: ManifestName) -> io::Result<Option<Duration>> {
-        let (shelf, file) = self.place(name);
+        let (shelf, file) = self.dir_and_file_name(name);
         match fs::metadata(shelf.join(file)).and_then(|found| found.modified()) {
             Ok(put) => Ok(Some(
                 SystemTime::now().duration_since(put).unwrap_or_default(),
@@ -152,9 +152,9 @@ impl Manifests {
     }
 
     fn write(&self, name: ManifestName, body: &[u8]) -> io::Result<()> {
-        let (shelf, file) = self.place(name);
+        let (shelf, file) = self.dir_and_file_name(name);
         let number = self.next_temporary.fetch_add(1, Ordering::Relaxed);
-        let temporary = self.dir.join(format!("{TEMPORARY}{number}"));
+        let temporary = self.dir.join(format!("{TEMP_PREFIX}{number}"));
         let write = || {
             let mut out = File::create(&temporary)?;
             out.write_all(body)?;
@@ -164,7 +164,7 @@ impl Manifests {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(error),
             }
-            let naming = self.naming.lock();
+            let naming = self.rename_lock.lock();
             fs::rename(&temporary, shelf.join(file))?;
             drop(naming);
             sync_dir(&shelf)?;
@@ -175,7 +175,7 @@ impl Manifests {
     }
 
     /// Returns the subdirectory and file name of a manifest.
-    fn place(&self, name: ManifestName) -> (PathBuf, String) {
+    fn dir_and_file_name(&self, name: ManifestName) -> (PathBuf, String) {
         let hex = format!("{name:?}");
         let shelf = self.dir.join(hex.get(..2).unwrap_or_default());
         (shelf, hex)
@@ -236,7 +236,7 @@ mod tests {
         let hour = Duration::from_secs(3600);
         let old = SystemTime::now() - hour;
         let again = manifest(&7_u32.to_le_bytes());
-        let (shelf, file) = manifests.place(manifests.put(&again).unwrap());
+        let (shelf, file) = manifests.dir_and_file_name(manifests.put(&again).unwrap());
         let file = File::options().write(true).open(shelf.join(file)).unwrap();
         file.set_modified(old).unwrap();
         let (name, _) = again.encode();
@@ -257,7 +257,7 @@ mod tests {
         let manifests = Manifests::open(dir.path().to_owned()).unwrap();
         let one = manifest(b"one");
         let name = manifests.put(&one).unwrap();
-        let (shelf, file) = manifests.place(name);
+        let (shelf, file) = manifests.dir_and_file_name(name);
         let path = shelf.join(file);
         let body = fs::read(&path).unwrap();
         for damaged in [&body[..body.len() - 1], b"", &[&body[..], b"x"].concat()] {

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::eviction::{Candidate, Eviction, Ticket, Uses};
+use crate::eviction::{Candidate, Eviction, QueueEntry, Uses};
 
 /// A simulated pool that tracks chunk identifiers but holds no data.
 pub struct Replay {
@@ -10,15 +10,15 @@ pub struct Replay {
     slots: Vec<Option<Entry>>,
     by_name: HashMap<u64, u32>,
     free: Vec<u32>,
-    stays: u32,
+    last_generation: u32,
 }
 
 struct Entry {
-    stay: u32,
+    generation: u32,
     name: u64,
     uses: Uses,
-    read: bool,
-    kept: bool,
+    has_readers: bool,
+    is_pinned: bool,
 }
 
 impl Replay {
@@ -29,7 +29,7 @@ impl Replay {
             slots: (0..slots).map(|_| None).collect(),
             by_name: HashMap::new(),
             free: (0..slots).rev().collect(),
-            stays: 0,
+            last_generation: 0,
         }
     }
 
@@ -45,12 +45,12 @@ impl Replay {
     /// Counts a read and returns true if the chunk is cached. Does not insert on a miss.
     pub fn find(&mut self, name: u64) -> bool {
         let found = self.entry(name);
-        found.inspect(|entry| entry.uses.count()).is_some()
+        found.inspect(|entry| entry.uses.increment()).is_some()
     }
 
     /// Returns true if an uncached chunk has not been seen recently, and records it as seen.
     pub fn is_first_sight(&mut self, name: u64) -> bool {
-        self.eviction.is_first_sight(name)
+        self.eviction.insert_ghost_if_new(name)
     }
 
     /// Inserts an uncached chunk, if a slot is available.
@@ -58,40 +58,46 @@ impl Replay {
         let Some(slot) = self.free.pop().or_else(|| self.evict()) else {
             return;
         };
-        self.stays += 1;
-        let stay = self.stays;
+        self.last_generation += 1;
+        let stay = self.last_generation;
         if let Some(place) = self.slots.get_mut(slot as usize) {
             *place = Some(Entry {
-                stay,
+                generation: stay,
                 name,
                 uses: Uses::default(),
-                read: false,
-                kept: false,
+                has_readers: false,
+                is_pinned: false,
             });
         }
         self.by_name.insert(name, slot);
-        self.eviction.insert(Ticket { slot, stay }, name);
+        self.eviction.insert(
+            QueueEntry {
+                slot,
+                generation: stay,
+            },
+            name,
+        );
     }
 
     /// Returns true if the chunk is cached.
     #[cfg(test)]
-    pub(crate) fn holds(&self, name: u64) -> bool {
+    pub(crate) fn contains(&self, name: u64) -> bool {
         self.by_name.contains_key(&name)
     }
 
     /// Sets whether a cached chunk has readers, which prevents its eviction.
     #[cfg(test)]
-    pub(crate) fn pin(&mut self, name: u64, pinned: bool) {
+    pub(crate) fn set_has_readers(&mut self, name: u64, pinned: bool) {
         if let Some(entry) = self.entry(name) {
-            entry.read = pinned;
+            entry.has_readers = pinned;
         }
     }
 
     /// Pins a cached chunk, so that it is never evicted.
     #[cfg(test)]
-    pub(crate) fn keep(&mut self, name: u64) {
+    pub(crate) fn set_pinned(&mut self, name: u64) {
         if let Some(entry) = self.entry(name) {
-            entry.kept = true;
+            entry.is_pinned = true;
         }
     }
 
@@ -113,12 +119,12 @@ impl Replay {
 
     fn evict(&mut self) -> Option<u32> {
         let slots = &self.slots;
-        let ticket = self.eviction.choose(|ticket| {
+        let ticket = self.eviction.choose_victim(|ticket| {
             let entry = slots.get(ticket.slot as usize)?.as_ref()?;
-            (entry.stay == ticket.stay).then_some(Candidate {
+            (entry.generation == ticket.generation).then_some(Candidate {
                 uses: &entry.uses,
-                read: entry.read,
-                kept: entry.kept,
+                has_readers: entry.has_readers,
+                is_pinned: entry.is_pinned,
                 key: entry.name,
             })
         })?;
@@ -128,7 +134,7 @@ impl Replay {
     }
 
     #[cfg(test)]
-    pub(crate) fn remembered(&self) -> usize {
-        self.eviction.remembered()
+    pub(crate) fn ghost_count(&self) -> usize {
+        self.eviction.ghost_count()
     }
 }

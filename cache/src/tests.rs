@@ -32,7 +32,7 @@ use tokio::sync::Semaphore;
 use crate::{CHUNK_SIZE, Cache, ChunkName, Config, Error, Source, Turn};
 
 const MIB: usize = CHUNK_SIZE as usize;
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns `len` pseudo-random bytes that are unique to `number`.
 fn data(number: u64, len: usize) -> Bytes {
@@ -44,20 +44,20 @@ fn data(number: u64, len: usize) -> Bytes {
     out.into()
 }
 
-fn whole(number: u64) -> (ChunkName, Bytes) {
+fn full_chunk(number: u64) -> (ChunkName, Bytes) {
     let data = data(number, MIB);
     (ChunkName::of([&data]), data)
 }
 
 /// A source of one chunk that counts its reads.
-struct Held {
+struct CountingSource {
     data: Bytes,
     reads: AtomicU32,
     /// One permit for each read that may proceed.
     gate: Semaphore,
 }
 
-impl Held {
+impl CountingSource {
     fn new(data: Bytes) -> Arc<Self> {
         Self::gated(data, 1_000)
     }
@@ -75,7 +75,7 @@ impl Held {
     }
 }
 
-impl Source for Held {
+impl Source for CountingSource {
     async fn read(&self, _len: u32) -> Result<Vec<Bytes>, String> {
         self.reads.fetch_add(1, Ordering::SeqCst);
         self.gate.acquire().await.unwrap().forget();
@@ -111,9 +111,9 @@ impl Read for Arc<Cache> {
 }
 
 /// A source that always fails, for reads that must be served from the cache.
-struct Nothing;
+struct FailingSource;
 
-impl Source for Nothing {
+impl Source for FailingSource {
     async fn read(&self, _len: u32) -> Result<Vec<Bytes>, String> {
         Err("asked the source".into())
     }
@@ -142,17 +142,17 @@ fn config(dir: &Path, slots: u64) -> Config {
 }
 
 async fn fill(cache: &Arc<Cache>, number: u64) -> Bytes {
-    let (name, data) = whole(number);
+    let (name, data) = full_chunk(number);
     let bytes = cache
-        .read(name, CHUNK_SIZE, Held::new(data.clone()))
+        .read(name, CHUNK_SIZE, CountingSource::new(data.clone()))
         .await
         .unwrap();
     assert!(bytes == data);
     bytes
 }
 
-async fn until(what: &str, holds: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+async fn wait_until(what: &str, holds: impl Fn() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
     while !holds() {
         assert!(Instant::now() < deadline, "never: {what}");
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -168,7 +168,7 @@ fn copy_as_if_killed(from: &Path, to: &Path) {
 }
 
 /// Flips one bit of a chunk directly in the segment file.
-fn flip(dir: &Path, data: &[u8]) {
+fn flip_bit(dir: &Path, data: &[u8]) {
     let file = fs::OpenOptions::new()
         .read(true)
         .write(true)

@@ -26,8 +26,8 @@ use axum::{
 use glimpse_cluster::membership_controller;
 use glimpse_config::Problem;
 use glimpse_host::data_dir::Identity;
-use glimpse_http::admin::{json, refusal, refuse_web_pages};
-use glimpse_workers::Control;
+use glimpse_http::admin::{error_response, json, reject_browser_requests};
+use glimpse_workers::WorkerControl;
 use http::{StatusCode, header::CONTENT_TYPE};
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -40,7 +40,7 @@ use crate::{
 
 /// How long a node reports itself as not ready after a handler panics. It is long enough to be noticed, but short
 /// enough that a request which panics on every node does not take them all out of service permanently.
-const PANIC_MEMORY: Duration = Duration::from_secs(60);
+const NOT_READY_AFTER_PANIC: Duration = Duration::from_secs(60);
 
 /// State shared by the admin handlers.
 pub struct Admin {
@@ -63,7 +63,7 @@ pub struct Admin {
     /// Limits how many `/doctor` checks run at the same time.
     pub examining: tokio::sync::Semaphore,
     /// Control handles for this node's workers.
-    pub workers: Vec<Arc<Control>>,
+    pub workers: Vec<Arc<WorkerControl>>,
 }
 
 /// The response of `/status`, which `glimpse status` displays.
@@ -150,7 +150,7 @@ pub struct Load {
 
 impl Admin {
     /// Returns the reasons why the node must not receive requests, appended to the `reasons` from the disk checks.
-    fn not_ready(&self, mut reasons: Vec<String>) -> Vec<String> {
+    fn not_ready_reasons(&self, mut reasons: Vec<String>) -> Vec<String> {
         if self.stopping.is_cancelled() {
             reasons.push("the node is stopping".to_owned());
         }
@@ -160,12 +160,17 @@ impl Admin {
         } else if let Some(cause) = registry.away {
             reasons.push(cause.to_string());
         } else if registry.leader == 0 {
-            let missed = self.app.cluster.as_ref().and_then(|one| one.missed());
+            let missed = self
+                .app
+                .cluster
+                .as_ref()
+                .and_then(|one| one.last_connect_error());
             let missed = missed.map_or(String::new(), |cause| format!("; last, {cause}"));
             reasons.push(format!("the registry has no leader{missed}"));
         } else if self.app.cluster.is_some() {
             // A node that cannot keep up with its leader cannot serve reads.
-            let patience = self.app.config.registry.timeout + membership_controller::FRESH * 2;
+            let patience =
+                self.app.config.registry.timeout + membership_controller::FRESHNESS_INTERVAL * 2;
             let read = self.app.registry.last_read();
             if read.is_none_or(|read| read.elapsed() > patience) {
                 reasons.push("the registry does not answer on this node".to_owned());
@@ -177,12 +182,12 @@ impl Admin {
             reasons.push("this node was removed from its cluster".to_owned());
         }
         let cluster = self.app.cluster.as_ref();
-        if cluster.is_some_and(|cluster| cluster.is_stray()) {
+        if cluster.is_some_and(|cluster| cluster.has_lost_data_dir()) {
             let text = "nodes of another cluster look for this one, which began without images: if its data directory \
                         was lost, remove what is there and join them again (`glimpse cluster join --replace`)";
             reasons.push(text.to_owned());
         }
-        if self.app.metrics.panicked_lately(PANIC_MEMORY) {
+        if self.app.metrics.panicked_lately(NOT_READY_AFTER_PANIC) {
             reasons.push("a handler panicked less than a minute ago; see the log".to_owned());
         }
         reasons
@@ -255,18 +260,18 @@ impl Admin {
             .route("/reload", post(reload))
             .route("/snapshot", post(snapshot))
             .route("/doctor", get(doctor::list))
-            .route("/doctor/{check}", post(doctor::examine))
+            .route("/doctor/{check}", post(doctor::run_check))
             .route("/workers", get(workers::list))
             .route("/workers/{name}", get(workers::show))
-            .route("/workers/{name}/{order}", post(workers::order))
-            .layer(middleware::from_fn(refuse_web_pages))
+            .route("/workers/{name}/{order}", post(workers::run_command))
+            .layer(middleware::from_fn(reject_browser_requests))
             .with_state(Arc::new(self))
     }
 }
 
 async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
     let Found { reasons, warnings } = admin.disks.look().await;
-    let ready = admin.not_ready(reasons).is_empty();
+    let ready = admin.not_ready_reasons(reasons).is_empty();
     admin.app.metrics.node_ready.set(ready.into());
     let pool_lost = !admin.pool_problems(warnings).is_empty();
     admin.app.metrics.cache_pool_lost.set(pool_lost.into());
@@ -296,7 +301,7 @@ async fn ready(State(admin): State<Arc<Admin>>) -> Response {
         #[serde(skip_serializing_if = "Vec::is_empty")]
         degraded: Vec<String>,
     }
-    let reasons = admin.not_ready(admin.disks.look().await.reasons);
+    let reasons = admin.not_ready_reasons(admin.disks.look().await.reasons);
     let ready = reasons.is_empty();
     let status = if ready {
         StatusCode::OK
@@ -316,7 +321,10 @@ async fn ready(State(admin): State<Arc<Admin>>) -> Response {
 
 async fn status(State(admin): State<Arc<Admin>>) -> Response {
     let Found { reasons, warnings } = admin.disks.look().await;
-    let (not_ready, warnings) = (admin.not_ready(reasons), admin.pool_problems(warnings));
+    let (not_ready, warnings) = (
+        admin.not_ready_reasons(reasons),
+        admin.pool_problems(warnings),
+    );
     match tokio::task::spawn_blocking(move || admin.status(not_ready, warnings)).await {
         Ok(status) => json(StatusCode::OK, &status),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
@@ -326,7 +334,7 @@ async fn status(State(admin): State<Arc<Admin>>) -> Response {
 async fn reload(State(admin): State<Arc<Admin>>) -> Response {
     match tokio::task::spawn_blocking(move || crate::reload::reload(&admin.app)).await {
         Ok(Ok(done)) => json(StatusCode::OK, &done),
-        Ok(Err(cause)) => refusal(StatusCode::BAD_REQUEST, cause),
+        Ok(Err(cause)) => error_response(StatusCode::BAD_REQUEST, cause),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }
@@ -334,7 +342,7 @@ async fn reload(State(admin): State<Arc<Admin>>) -> Response {
 /// Writes a backup of the registry to the data directory, readable only by the node's user. Only one backup is written
 /// at a time, and it replaces the previous one.
 async fn snapshot(State(admin): State<Arc<Admin>>) -> Response {
-    let refused = |error: String| refusal(StatusCode::SERVICE_UNAVAILABLE, error);
+    let refused = |error: String| error_response(StatusCode::SERVICE_UNAVAILABLE, error);
     let Ok(_one) = admin.saving.try_lock() else {
         return refused("another snapshot is being written".to_owned());
     };

@@ -19,7 +19,7 @@ use std::{
 
 use glimpse_config::Config;
 use glimpse_data::stores::{fence, server};
-use glimpse_host::data_dir::{DataDir, DataDirError, Founder, StoreRoots};
+use glimpse_host::data_dir::{DataDir, DataDirError, InitialIdentity, StoreRoots};
 use glimpse_registry::{
     image::{Location, PendingDelete},
     mirror::Mirror,
@@ -33,16 +33,16 @@ use glimpse_store::{
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 
-use crate::migration::{self, Scratch, export};
+use crate::migration::{self, ScratchDir, export};
 
 /// The name of the backup file that a running node writes to its data directory, from where `glimpse cluster` moves it.
 pub const MADE: &str = "SNAPSHOT";
 /// The format version of the header line.
 const VERSION: u32 = 1;
 /// The maximum length of the header line, in bytes.
-const LINE: u64 = 1 << 20;
+const MAX_HEADER_BYTES: u64 = 1 << 20;
 /// The size of the read and write buffers, in bytes.
-const BUFFER: usize = 1 << 20;
+const BUFFER_BYTES: usize = 1 << 20;
 
 /// The header line of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,7 +128,7 @@ pub enum BackupError {
     Store(#[from] glimpse_store::file::NotOurs),
 }
 
-fn at(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
+fn io_error_at(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
     let path = path.to_owned();
     move |cause| BackupError::Io { path, cause }
 }
@@ -156,9 +156,9 @@ pub fn write(
     let mut options = OpenOptions::new();
     // Locations may hold secrets.
     options.write(true).create_new(true).mode(0o600);
-    let file = options.open(path).map_err(at(path))?;
+    let file = options.open(path).map_err(io_error_at(path))?;
     let write = || {
-        let mut out = BufWriter::with_capacity(BUFFER, file);
+        let mut out = BufWriter::with_capacity(BUFFER_BYTES, file);
         serde_json::to_writer(&mut out, &head)?;
         out.write_all(b"\n")?;
         io::copy(&mut *registry.read()?, &mut out)?;
@@ -168,18 +168,19 @@ pub fn write(
     };
     write().map_err(|cause| {
         drop(fs::remove_file(path));
-        at(path)(cause)
+        io_error_at(path)(cause)
     })
 }
 
 /// Opens a backup and returns its header and a reader for the snapshot that follows.
 pub(crate) fn open(path: &Path) -> Result<(Head, impl Read + use<>), BackupError> {
-    let mut from = BufReader::with_capacity(BUFFER, File::open(path).map_err(at(path))?);
+    let mut from =
+        BufReader::with_capacity(BUFFER_BYTES, File::open(path).map_err(io_error_at(path))?);
     let mut line = Vec::new();
     (&mut from)
-        .take(LINE)
+        .take(MAX_HEADER_BYTES)
         .read_until(b'\n', &mut line)
-        .map_err(at(path))?;
+        .map_err(io_error_at(path))?;
     let head: Option<Head> = serde_json::from_slice(&line).ok();
     let head = head.filter(|head| head.glimpse_backup == VERSION);
     let unknown = || BackupError::Unknown {
@@ -240,9 +241,11 @@ pub async fn restore(
                 format!("{} {} {}", head.cluster_id, head.taken_at, database.target).as_bytes(),
             );
             let id = of.as_bytes().first_chunk().copied().unwrap_or_default();
-            Founder::in_cluster(uuid::Builder::from_custom_bytes(id).into_uuid().to_string())
+            InitialIdentity::in_cluster(
+                uuid::Builder::from_custom_bytes(id).into_uuid().to_string(),
+            )
         }
-        None => Founder::of_new_cluster(),
+        None => InitialIdentity::of_new_cluster(),
     };
     if there.is_some_and(|cluster_id| cluster_id != founder.cluster_id) {
         return Err(BackupError::There { path: root.clone() });
@@ -266,7 +269,7 @@ pub async fn restore(
     }
     let raft_id = founder.raft_id;
     let cluster_id = founder.cluster_id.clone();
-    let servers = reach_servers(config, &head.cluster_id, &cluster_id).await?;
+    let servers = open_remote_stores(config, &head.cluster_id, &cluster_id).await?;
     // Each node may have used different store directories, so also collect them from the locations.
     let mut roots = head.stores.clone();
     let mut seen = |location: &Location| {
@@ -281,12 +284,12 @@ pub async fn restore(
     };
     let mut restore =
         |dir: &Path| snapshot::restore(dir, raft_id, rand::random(), &mut from, &mut seen);
-    let failed = |error: migration::Error| BackupError::Database(error.in_full());
+    let failed = |error: migration::Error| BackupError::Database(error.with_findings());
     let mut filled = None;
     let (made, spared) = match database {
         Some(database) => {
-            let scratch = Scratch::new(config).map_err(|cause| failed(cause.into()))?;
-            let (export, spared) = fill(&scratch, database, &cluster_id, restore)
+            let scratch = ScratchDir::new(config).map_err(|cause| failed(cause.into()))?;
+            let (export, spared) = fill_database(&scratch, database, &cluster_id, restore)
                 .await
                 .map_err(failed)?;
             filled = Some((export, scratch));
@@ -305,7 +308,7 @@ pub async fn restore(
     };
     made.keep_store_roots(&roots)?;
     // Fence last, because this locks out the old cluster.
-    let unfenced = fence_servers(&servers, &head.cluster_id, &cluster_id).await?;
+    let unfenced = fence_remote_stores(&servers, &head.cluster_id, &cluster_id).await?;
     for (store, place) in &places {
         owner(&head.cluster_id, store).pass_on(place, &owner(&cluster_id, store))?;
     }
@@ -322,7 +325,7 @@ pub async fn restore(
 }
 
 /// Opens the remote stores for the cluster `new`, and fails if any of them does not respond. Changes nothing.
-async fn reach_servers(
+async fn open_remote_stores(
     config: &Config,
     old: &str,
     new: &str,
@@ -347,14 +350,14 @@ async fn reach_servers(
 
 /// Fences the stores against the cluster `old`. Returns those that deny the write, as they do in a drill with read-only
 /// credentials.
-async fn fence_servers(
+async fn fence_remote_stores(
     servers: &[(String, Arc<dyn Store>)],
     old: &str,
     new: &str,
 ) -> Result<Vec<String>, BackupError> {
     let (mut fenced, mut unfenced) = (Vec::new(), Vec::new());
     for (name, driver) in servers {
-        match fence::place(driver.as_ref(), old, new).await {
+        match fence::write_fence(driver.as_ref(), old, new).await {
             Ok(()) => fenced.push(name.clone()),
             Err(StoreError::Denied(_)) => unfenced.push(name.clone()),
             Err(cause) => {
@@ -372,17 +375,18 @@ async fn fence_servers(
 
 /// Copies the registry that `restore` builds in a scratch directory into an empty database. The database stays closed
 /// to nodes until the caller opens the returned export.
-async fn fill<T>(
-    scratch: &Scratch,
+async fn fill_database<T>(
+    scratch: &ScratchDir,
     database: &glimpse_sql::Config,
     cluster_id: &str,
     restore: impl FnOnce(&Path) -> Result<T, glimpse_registry::OpenError>,
 ) -> migration::Result<(glimpse_sql::Export, T)> {
-    let (dir, memory) = scratch.place();
+    let (dir, memory) = scratch.allocate_path();
     let restored = restore(&dir)?;
     let tables = Mirror::open(&dir.join(glimpse_registry::TABLES), memory)?;
     let if_refused = "the database does not take these, and has to be made anew: restore to a replicated registry, change them there, and export that";
-    let export = export::copied(database, cluster_id, &tables.view(), scratch, if_refused).await?;
+    let export =
+        export::copy_and_verify(database, cluster_id, &tables.view(), scratch, if_refused).await?;
     Ok((export, restored))
 }
 
@@ -401,7 +405,7 @@ pub fn salvage_damaged(
     config: &Config,
     path: &Path,
     now: Duration,
-) -> Result<snapshot::LeftOut, BackupError> {
+) -> Result<snapshot::RescueLosses, BackupError> {
     salvage_with(config, path, now, snapshot::salvage_damaged).map(|(_, left_out)| left_out)
 }
 
@@ -416,14 +420,14 @@ fn salvage_with<T>(
     let root = &config.node.data_dir;
     if DataDir::look(root)?.is_none() {
         let cause = io::Error::other("there is no data directory");
-        return Err(at(root)(cause));
+        return Err(io_error_at(root)(cause));
     }
     let data_dir = DataDir::open(root, now)?;
     let mut scratch = path.as_os_str().to_owned();
     scratch.push(format!(".{:016x}", rand::random::<u64>()));
     let scratch = PathBuf::from(scratch);
     let made = fs::DirBuilder::new().mode(0o700).create(&scratch);
-    made.map_err(at(&scratch))?;
+    made.map_err(io_error_at(&scratch))?;
     let opened = open(&data_dir.registry(), &scratch).map_err(BackupError::from);
     let written = opened.and_then(|(view, more)| {
         let (cluster, stores) = (&data_dir.identity().cluster_id, data_dir.store_roots()?);

@@ -34,7 +34,7 @@ pub mod api {
     pub use glimpse_api::ImageApi;
 
     pub mod create_rate {
-        pub use glimpse_api::create_rate::CreateRate;
+        pub use glimpse_api::create_rate::CreateRateLimiter as CreateRate;
     }
 
     pub mod error {
@@ -42,7 +42,7 @@ pub mod api {
     }
 
     pub mod memory {
-        pub use glimpse_api::memory::Memory;
+        pub use glimpse_api::memory::MemoryBudget as Memory;
     }
 
     pub mod properties {
@@ -51,15 +51,15 @@ pub mod api {
 }
 
 pub mod auth {
-    pub use glimpse_auth::{Auth, AuthError, Call, Context, Unauthorized, token};
+    pub use glimpse_auth::{Auth, AuthError, AuthRequest as Call, Context, Unauthorized, token};
 
     pub mod keystone {
-        pub use glimpse_auth::tokens::Tokens;
+        pub use glimpse_auth::tokens::TokenValidator as Tokens;
     }
 }
 
 pub mod clock {
-    pub use glimpse_host::clock::{SystemClock, behind, watch};
+    pub use glimpse_host::clock::{SystemClock, clock_lag as behind, watch};
 }
 
 pub mod cluster {
@@ -68,21 +68,23 @@ pub mod cluster {
 
 pub mod config {
     pub use glimpse_config::{
-        AdminConfig, ApiConfig, AuthConfig, AuthMode, BootSetsConfig, CacheConfig, CleanerConfig,
-        ClusterConfig, ClusterTls, Config, ConfigError, ConversionConfig, CorsConfig, EdgeConfig,
-        EdgeSiteConfig, EventsConfig, ImportConfig, KeyManagerConfig, KeystoneConfig, Limits,
-        LinkConfig, Live, LocationsConfig, NbdConfig, NbdLimits, NodeConfig, OutboundConfig,
-        Override, Placement, PrefetcherConfig, Problem, PurgerConfig, ReaperConfig,
-        RegistryAuditorConfig, RegistryConfig, RemoteConfig, RemoteContent, ReplicatorConfig,
-        Schedule, SiteConfig, SiteReplicatorConfig, StoreAuditorConfig, StoreCache, StoreConfig,
-        Tls, Unverified, UpdaterConfig, UriFilter, Window, WorkersConfig,
+        AdminConfig, ApiConfig, ApiTls as Tls, AuthConfig, AuthMode, BootSetsConfig, CacheConfig,
+        CleanerConfig, ClusterConfig, ClusterTls, Config, ConfigError, ConversionConfig,
+        CorsConfig, EdgeConfig, EdgeSiteConfig, EventsConfig, ImportConfig, KeyManagerConfig,
+        KeystoneConfig, Limits, LinkConfig, LiveConfig as Live, LocationsConfig, NbdConfig,
+        NbdLimits, NodeConfig, OutboundConfig, Override, Placement, PrefetcherConfig, Problem,
+        PurgerConfig, ReaperConfig, RegistryAuditorConfig, RegistryConfig, RemoteConfig,
+        RemoteContent, ReplicatorConfig, Schedule, SiteConfig, SiteReplicatorConfig,
+        StoreAuditorConfig, StoreCache, StoreConfig, Unverified, UpdaterConfig, UriFilter, Window,
+        WorkersConfig,
     };
     pub use glimpse_host::telemetry::config::{LogConfig, LogFormat};
     pub use glimpse_protocol::image_format::ImageFormatConfig;
 
     pub mod values {
         pub use glimpse_host::values::{
-            Secret, parse_duration, parse_size, show_duration, show_size,
+            Secret, format_duration as show_duration, format_size as show_size, parse_duration,
+            parse_size,
         };
 
         pub mod duration {
@@ -127,18 +129,20 @@ pub mod data {
         use std::sync::Arc;
 
         pub use glimpse_data::cached::{
-            Account, Cached, CachedImage, Failure, Survey, apply_pins, forget, gone, save, survey,
-            whole_near, with_data,
+            AccessStats as Account, CacheSurvey as Survey, CachedImage,
+            CachedImageTracker as Cached, PrefetchFailure as Failure, apply_pins,
+            evict_images as forget, image_with_data as with_data, save, survey,
+            unreadable_images as gone, verified_local_images as whole_near,
         };
 
         #[deprecated = "use the function in `glimpse_data`"]
         pub async fn keep_saved(app: Arc<App>) {
-            glimpse_data::cached::keep_saved(Arc::clone(&app.plane)).await
+            glimpse_data::cached::save_periodically(Arc::clone(&app.plane)).await
         }
     }
 
     pub mod chunk_use {
-        pub use glimpse_protocol::chunk_use::{ChunkUse, Run};
+        pub use glimpse_protocol::chunk_use::{ChunkRun as Run, ChunkUse};
     }
 
     pub mod download {
@@ -146,57 +150,69 @@ pub mod data {
     }
 
     pub mod hashes {
-        pub use glimpse_protocol::hashes::{Algorithm, Digests, Hashers, Stopped};
+        pub use glimpse_protocol::hashes::{
+            Algorithm, Digests, HashThreadDied as Stopped, Hashers,
+        };
     }
 
     pub mod learn {
-        pub use glimpse_data::manifests::external::{filter, size_at};
+        pub use glimpse_data::manifests::external::{check_outbound_filter as filter, size_at};
     }
 
     pub mod locations {
-        pub use glimpse_data::download::locations::{Locations, Place};
+        pub use glimpse_data::download::locations::{Locations, ReadLocation as Place};
     }
 
     pub mod manifests {
-        pub use glimpse_data::manifests::{Known, ManifestCache, ManifestError};
+        pub use glimpse_data::manifests::{LoadedManifest as Known, ManifestCache, ManifestError};
     }
 
     pub mod objects {
         pub use glimpse_data::stores::objects::{
-            Left, Unfinished, finish, refuse_cloned, remove, remove_key, remove_key_everywhere,
-            remove_put,
+            CommitFailure as Unfinished, CommitLeftover as Left, finish, refuse_cloned, remove,
+            remove_key, remove_key_everywhere, remove_uploaded as remove_put,
         };
     }
 
     pub mod parts {
-        pub use glimpse_data::upload::parts::{Part, Parts, State, Told};
+        pub use glimpse_data::upload::parts::{
+            FinalResponse as Told, ResumableState as State, ResumableUpload as Part,
+            ResumableUploads as Parts,
+        };
     }
 
     pub mod pipeline {
-        pub use glimpse_config::WINDOW;
+        pub use glimpse_config::DEFAULT_UPLOAD_WINDOW as WINDOW;
         pub use glimpse_data::upload::pipeline::{
-            Bounds, Broken, PIECE, Received, Room, TooSlow, receive,
+            PIECE_BYTES as PIECE, QuotaReservation as Room, Received, TooSlow,
+            TransferError as Broken, UploadLimits as Bounds, receive,
         };
     }
 
     pub mod places {
-        pub use glimpse_data::stores::read_limiter::{Class, Place, Places, Reader};
+        pub use glimpse_data::stores::read_limiter::{
+            ReadLimiter as Places, ReadPermit as Place, ReadPriority as Class, Reader,
+        };
     }
 
     pub mod reading {
-        pub use glimpse_data::manifests::pass_progress::{Names, Reading};
+        pub use glimpse_data::manifests::pass_progress::{
+            ChunkDigests as Names, PassProgress as Reading,
+        };
     }
 
     pub mod recents {
-        pub use glimpse_data::download::recents::{Recent, Recents};
+        pub use glimpse_data::download::recents::{
+            RecentDownload as Recent, RecentDownloads as Recents,
+        };
     }
 
     pub mod said {
-        pub use glimpse_data::log_throttle::Said;
+        pub use glimpse_data::log_throttle::LogThrottle as Said;
     }
 
     pub mod slots {
-        pub use glimpse_http::slots::{Slot, Slots, Taken};
+        pub use glimpse_http::slots::{Slot, Slots, SlotsExhausted as Taken};
     }
 
     pub mod source {
@@ -204,15 +220,19 @@ pub mod data {
     }
 
     pub mod staging {
-        pub use glimpse_data::upload::staging::{FOLDER, Space, Staging};
+        pub use glimpse_data::upload::staging::{
+            Staging, StagingSpace as Space, WORK_DIR_PREFIX as FOLDER,
+        };
     }
 
     pub mod straight {
-        pub use glimpse_data::download::trusted::StraightBody;
+        pub use glimpse_data::download::trusted::TrustedBody as StraightBody;
     }
 
     pub mod trails {
-        pub use glimpse_data::download::sequential::{Trail, Trails};
+        pub use glimpse_data::download::sequential::{
+            SequentialReadDetector as Trails, SequentialStream as Trail,
+        };
     }
 
     pub mod upload {
@@ -220,8 +240,8 @@ pub mod data {
         use glimpse_http::slots::Slot;
         use std::sync::Arc;
 
-        pub use glimpse_data::upload::{Job, UploadError, drain};
-        pub use glimpse_protocol::expected::Expected;
+        pub use glimpse_data::upload::{UploadError, UploadJob as Job, drain};
+        pub use glimpse_protocol::expected::ExpectedHashes as Expected;
 
         #[deprecated = "use the function in `glimpse_data`"]
         pub async fn run(app: Arc<App>, job: Job, slot: Slot) -> Result<(), UploadError> {
@@ -229,25 +249,28 @@ pub mod data {
         }
 
         pub mod resolve {
-            pub use glimpse_data::upload::dead_upload::{Dead, Unresolved, resolve};
+            pub use glimpse_data::upload::dead_upload::{
+                CleanupError as Unresolved, DeadUpload as Dead, clean_up_upload as resolve,
+            };
         }
 
         pub mod resumable {
             use crate::app::App;
             use axum::body::Body;
-            use glimpse_data::upload::{UploadError, parts::Part};
+            use glimpse_data::upload::{UploadError, parts::ResumableUpload};
             use glimpse_http::slots::Slot;
             use glimpse_registry::{Registry, image::Image};
             use std::sync::Arc;
 
             pub use glimpse_data::upload::resumable::{
-                Append, Found, Outcome, again, cancel, find, look, node_of,
+                AppendOutcome as Outcome, AppendRequest as Append, FoundUpload as Found, cancel,
+                current_state as look, find, node_of, outcome_for_retry as again,
             };
 
             #[deprecated = "use the function in `glimpse_data`"]
             pub async fn append(
                 app: Arc<App>,
-                part: Arc<Part>,
+                part: Arc<ResumableUpload>,
                 append: Append,
                 body: Body,
                 slot: Slot,
@@ -269,7 +292,7 @@ pub mod data {
                 image: Arc<Image>,
                 store: String,
                 length: Option<u64>,
-            ) -> Result<Arc<Part>, UploadError> {
+            ) -> Result<Arc<ResumableUpload>, UploadError> {
                 glimpse_data::upload::resumable::begin(
                     Arc::clone(&app.plane),
                     registry,
@@ -285,19 +308,23 @@ pub mod data {
 
 pub mod data_dir {
     pub use glimpse_host::data_dir::{
-        DataDir, DataDirError, FORMAT_VERSION, Formats, Founder, Identity, StoreRoots, new_raft_id,
+        DataDir, DataDirError, FORMAT_VERSION, Formats, Identity, InitialIdentity as Founder,
+        StoreRoots, new_raft_id,
     };
 }
 
 pub mod format {
-    pub use glimpse_format::{GPT_CHECKS, Inspector, Refused, Rules, VMDK_TYPES, Verdict};
+    pub use glimpse_format::{
+        FormatError as Refused, GPT_CHECKS, Inspection as Verdict, InspectionRules as Rules,
+        Inspector, VMDK_TYPES,
+    };
 }
 
 pub mod http {
 
     pub mod conditional {
         pub use glimpse_http::conditional::{
-            Condition, evaluate, if_match_holds, if_range_holds, is_plain,
+            Condition, evaluate, if_match_holds, if_range_holds, is_unconditional as is_plain,
         };
     }
 
@@ -307,13 +334,14 @@ pub mod http {
 
     pub mod range {
         pub use glimpse_http::range::{
-            RangeError, Wanted, content_range, unsatisfied_range, wanted,
+            RangeError, RequestedRange as Wanted, content_range, requested_range as wanted,
+            unsatisfied_range,
         };
     }
 }
 
 pub mod jobs {
-    pub use glimpse_data::imports::{Caller, Jobs};
+    pub use glimpse_data::imports::{Caller, ImportJobs as Jobs};
 }
 
 pub mod key_manager {
@@ -334,14 +362,16 @@ pub mod metrics {
 
 pub mod outbound {
     pub use glimpse_http::outbound::{
-        Dns, Fetch, FetchError, Filter, Follow, Head, Outbound, Refused, SystemDns, Tls, shown,
+        Dns, Fetch, FetchError, Outbound, RedirectPolicy as Follow, SourceInfo as Head, SystemDns,
+        TlsVerification as Tls, UrlFilter as Filter, UrlRejected as Refused, redact_url as shown,
         without_credentials,
     };
 }
 
 pub mod policy {
     pub use glimpse_auth::policy::{
-        Policy, PolicyError, Remote, Reread, Rule, Rules, Sources, SyntaxError, Target,
+        Policy, PolicyError, ReloadOutcome as Reread, RemoteChecker as Remote, Rule, Rules,
+        Sources, SyntaxError, Target,
     };
 
     pub mod defaults {
@@ -349,18 +379,20 @@ pub mod policy {
     }
 
     pub mod explain {
-        pub use glimpse_auth::policy::explain::Explained;
+        pub use glimpse_auth::policy::explain::Explanation as Explained;
     }
 
     pub mod image {
         pub use glimpse_auth::policy::image::{
             Denied, allows, check, check_create, check_member, check_project, check_visibility,
-            is_visible, sees,
+            is_listed as sees, is_visible,
         };
     }
 
     pub mod metadef {
-        pub use glimpse_auth::policy::metadef::{check, check_project, is_visible, sees};
+        pub use glimpse_auth::policy::metadef::{
+            check, check_project, is_listed as sees, is_visible,
+        };
     }
 
     pub mod protection {
@@ -371,31 +403,37 @@ pub mod policy {
 
 pub mod quotas {
     pub use glimpse_auth::quotas::{
-        Allowed, COUNT_TOTAL, COUNT_UPLOADING, Quotas, SIZE_TOTAL, STAGE_TOTAL,
+        COUNT_TOTAL, COUNT_UPLOADING, OwnerQuota as Allowed, Quotas, SIZE_TOTAL, STAGE_TOTAL,
     };
 }
 
 pub mod serve {
-    pub use glimpse_http::serve::{Client, Counters, Drained, Server, Service, Settings};
+    pub use glimpse_http::serve::{
+        Client, Counters, DrainOutcome as Drained, Server, Service, Settings,
+    };
 
     pub mod open_files {
-        pub use glimpse_http::serve::open_files::fit;
+        pub use glimpse_http::serve::open_files::fit_connection_limits as fit;
     }
 }
 
 pub mod signatures {
     pub use glimpse_auth::signatures::{
-        Error, Signature, Unusable, is_signed, of_image, secret_id,
+        Error, InvalidSignature as Unusable, Signature, from_image as of_image, is_signed,
+        secret_id,
     };
 }
 
 pub mod stores {
-    pub use glimpse_data::stores::{Health, Shares, StoreRefused, metadata_problem};
+    pub use glimpse_data::stores::{
+        Health, Shares, StoreOpenError as StoreRefused, metadata_problem,
+    };
 }
 
 pub mod telemetry {
     pub use glimpse_host::telemetry::{
-        ACCESS, Access, AccessLog, Guard, access_log, change, dropped_lines, parse_level, start,
+        ACCESS, Access, AccessLog, FlushGuard as Guard, access_log, dropped_lines, parse_level,
+        start, update_filter as change,
     };
 }
 
@@ -405,8 +443,9 @@ pub mod tls {
 
 pub mod workers {
     pub use glimpse_workers::{
-        Activity, Control, Finding, Pace, Progress, Report, Retries, Settings, Status, StepError,
-        Work, Worker, WorkersHandle, leave, spawn_all,
+        Activity, Finding, Progress, RateLimit as Pace, Report, RetryTable as Retries, Settings,
+        Status, StepError, Work, Worker, WorkerControl as Control, WorkersHandle,
+        release_leases as leave, spawn_all,
     };
 
     pub mod cache_auditor {
@@ -438,7 +477,9 @@ pub mod workers {
     }
 
     pub mod registry_auditor {
-        pub use glimpse_workers::registry_auditor::{RegistryAuditor, Suspects, examine};
+        pub use glimpse_workers::registry_auditor::{
+            InconsistencyTracker as Suspects, RegistryAuditor, diagnose_registry as examine,
+        };
     }
 
     pub mod sharer {
@@ -446,7 +487,7 @@ pub mod workers {
     }
 
     pub mod site_replicator {
-        pub use glimpse_workers::site_replicator::{SiteReplicator, examine};
+        pub use glimpse_workers::site_replicator::{SiteReplicator, diagnose_sites as examine};
     }
 
     pub mod updater {

@@ -29,14 +29,14 @@ use glimpse_host::{
     overload,
     tls::Certificate,
 };
-use glimpse_http::serve::{self, Counters, Drained, Server, Settings, bind};
+use glimpse_http::serve::{self, Counters, DrainOutcome, Server, Settings, bind};
 use glimpse_registry::Registry;
 use glimpse_replication::Clock as _;
 use glimpse_workers::WorkersHandle;
 use tokio::task::JoinHandle;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-use self::{backend::Home, components::build};
+use self::{backend::MetadataBackend, components::build};
 pub use self::{
     error::{RunError, StartError},
     signals::serve,
@@ -46,8 +46,8 @@ use crate::{admin::Admin, app::App, cli::host_checks, migration, readiness::Disk
 /// A running node.
 pub struct Node {
     app: Arc<App>,
-    api: Running,
-    admin: Option<Running>,
+    api: RunningListener,
+    admin: Option<RunningListener>,
     workers: WorkersHandle,
     stopping: CancellationToken,
     /// The task that serves peers. It runs until the registry has stopped.
@@ -59,13 +59,13 @@ pub struct Node {
 }
 
 /// A running listener.
-struct Running {
+struct RunningListener {
     address: SocketAddr,
     stop: CancellationToken,
-    task: JoinHandle<Drained>,
+    task: JoinHandle<DrainOutcome>,
 }
 
-impl Running {
+impl RunningListener {
     fn start(
         server: Server,
         service: impl serve::Service,
@@ -87,19 +87,19 @@ impl Node {
         Self::start_unless(config, std::future::pending()).await
     }
 
-    /// Like [`Node::start`], but fails with [`StartError::Stopped`] if `stop` resolves while the node waits for a quorum.
+    /// Like [`Node::start`], but fails with [`StartError::HashThreadDied`] if `stop` resolves while the node waits for a quorum.
     async fn start_unless(
         config: Config,
         stop: impl Future<Output = ()>,
     ) -> Result<Self, StartError> {
         let started = Instant::now();
         let clock = SystemClock::default();
-        let home = Home::of(&config).await?;
+        let home = MetadataBackend::from_config(&config).await?;
         // Take the lock first, so that a second instance reports which process holds the directory rather than a port
         // in use.
         let founder = home.founder(&config)?;
         let mut data_dir = DataDir::open_as(&config.node.data_dir, clock.wall(), founder)?;
-        home.claim(&data_dir).await?;
+        home.check_data_dir(&data_dir).await?;
         let cluster = Cluster::open(&config, &data_dir)?.map(Arc::new);
         // Bind the addresses before opening a potentially large registry. Connections queue in the kernel until the
         // node serves.
@@ -158,7 +158,7 @@ impl Node {
                     return Err(StartError::Stopped);
                 }
             };
-            data_dir.keep_cluster_id(id)?;
+            data_dir.save_cluster_id(id)?;
             cluster.set_cluster_id(&data_dir.identity().cluster_id);
             opened = Some(registry);
         }
@@ -181,11 +181,11 @@ impl Node {
             .as_ref()
             .filter(|_| app.config.registry.is_database())
         {
-            cluster.introduce(&app.registry).await;
+            cluster.register_in_database(&app.registry).await;
         }
         let service = Arc::new(ImageApi::from_state(Arc::clone(&app)));
         if let Some(cluster) = &cluster {
-            let handler = peers::Handler {
+            let handler = peers::NodePeerHandler {
                 app: Arc::clone(&app),
                 api: Arc::clone(&service),
             };
@@ -206,10 +206,10 @@ impl Node {
                 stopping: stopping.clone(),
                 disks: Disks::of(&app.config).and(&app.stores),
                 saving: tokio::sync::Mutex::default(),
-                examining: crate::admin::doctor::places(),
+                examining: crate::admin::doctor::check_semaphore(),
                 workers: workers.controls(),
             };
-            Running::start(
+            RunningListener::start(
                 server,
                 routes.router(),
                 Mappings::default(),
@@ -223,7 +223,7 @@ impl Node {
             tokio::spawn(certificate.watch(interval, stopping.clone()));
         }
         let mappings = app.cache.mappings().clone();
-        let api = Running::start(api, service, mappings, stopping.clone());
+        let api = RunningListener::start(api, service, mappings, stopping.clone());
 
         let node = Self {
             socket: AbortOnDropHandle::new(tokio::spawn(socket)),
@@ -235,7 +235,7 @@ impl Node {
             _peers: peers,
             data_dir,
         };
-        node.announce(started.elapsed());
+        node.log_startup(started.elapsed());
         Ok(node)
     }
 
@@ -250,7 +250,7 @@ impl Node {
     }
 
     /// Logs the listen addresses, the data directory, the environment overrides and any warnings.
-    fn announce(&self, took: Duration) {
+    fn log_startup(&self, took: Duration) {
         let identity = self.data_dir.identity();
         tracing::info!(
             api = %self.api.address,
@@ -269,10 +269,10 @@ impl Node {
             tracing::warn!(key = warning.key, "{}", warning.message);
         }
         let pool = self.app.config.cache.size;
-        if let Some(message) = host_checks::size(self.data_dir.root(), pool) {
+        if let Some(message) = host_checks::check_disk_size(self.data_dir.root(), pool) {
             tracing::warn!(key = "cache.size", "{message}");
         }
-        if let Some(message) = host_checks::memory(self.app.config.cache.memory) {
+        if let Some(message) = host_checks::check_memory(self.app.config.cache.memory) {
             tracing::warn!(key = "cache.memory", "{message}");
         }
     }

@@ -9,24 +9,24 @@ use rustix::fs::{Access, StatVfsMountFlags};
 use tokio::sync::Semaphore;
 
 /// The node is not ready if the disk checks take longer than this.
-const PATIENCE: Duration = Duration::from_secs(1);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The directories that a node writes to.
 pub struct Disks {
-    watched: Arc<[Watched]>,
+    watched: Arc<[WatchedDir]>,
     /// The stores, which may report that they are closed.
     stores: Stores,
     /// Allows one check at a time, so that a hung disk blocks one thread rather than one per request.
-    looking: Arc<Semaphore>,
+    check_limiter: Arc<Semaphore>,
 }
 
-struct Watched {
-    what: String,
+struct WatchedDir {
+    label: String,
     path: PathBuf,
     /// Bytes that must be free in the directory, for the replicated log.
-    least_free: u64,
+    min_free_bytes: u64,
     /// Whether the node cannot serve without this directory.
-    needed: bool,
+    is_required: bool,
 }
 
 /// The problems found by the disk checks.
@@ -62,25 +62,25 @@ impl Disks {
             ("the pool of the cache", data_dir.join("cache"), 0, false),
         ]
         .into_iter()
-        .map(|(what, path, least_free, needed)| Watched {
-            what: what.to_owned(),
+        .map(|(what, path, least_free, needed)| WatchedDir {
+            label: what.to_owned(),
             path,
-            least_free,
-            needed,
+            min_free_bytes: least_free,
+            is_required: needed,
         })
         .collect();
         for store in &config.stores {
-            watched.extend(store.places().map(|(path, _)| Watched {
-                what: format!("store {:?}", store.name),
+            watched.extend(store.places().map(|(path, _)| WatchedDir {
+                label: format!("store {:?}", store.name),
                 path: path.to_owned(),
-                least_free: 0,
-                needed: true,
+                min_free_bytes: 0,
+                is_required: true,
             }));
         }
         Self {
             watched: watched.into(),
             stores: Stores::default(),
-            looking: Arc::new(Semaphore::new(1)),
+            check_limiter: Arc::new(Semaphore::new(1)),
         }
     }
 
@@ -94,7 +94,7 @@ impl Disks {
     /// Checks all directories. A hung disk makes the node not ready even if the directory is optional, because it
     /// stalls requests.
     pub async fn look(&self) -> Found {
-        let (watched, looking) = (Arc::clone(&self.watched), Arc::clone(&self.looking));
+        let (watched, looking) = (Arc::clone(&self.watched), Arc::clone(&self.check_limiter));
         let stores = self.stores.clone();
         let look = async move {
             // The semaphore is never closed.
@@ -106,7 +106,7 @@ impl Disks {
                 });
                 let mut found = Found::default();
                 for watched in watched.iter() {
-                    let list = match watched.needed {
+                    let list = match watched.is_required {
                         true => &mut found.reasons,
                         false => &mut found.warnings,
                     };
@@ -118,7 +118,7 @@ impl Disks {
             });
             look.await.ok()
         };
-        match tokio::time::timeout(PATIENCE, look).await {
+        match tokio::time::timeout(CHECK_TIMEOUT, look).await {
             Ok(Some(found)) => found,
             Ok(None) | Err(_) => {
                 let silent = vec!["the disks do not answer".to_owned()];
@@ -131,12 +131,12 @@ impl Disks {
     }
 }
 
-impl Watched {
+impl WatchedDir {
     fn reason(&self) -> Option<String> {
         let Self {
-            what,
+            label: what,
             path,
-            least_free,
+            min_free_bytes: least_free,
             ..
         } = self;
         let system = match rustix::fs::statvfs(path) {
@@ -211,7 +211,7 @@ mod tests {
     #[tokio::test]
     async fn a_disk_that_hangs_is_a_reason_and_is_not_asked_again_meanwhile() {
         let disks = Disks::of(&Config::default());
-        let _hung = disks.looking.acquire().await.unwrap();
+        let _hung = disks.check_limiter.acquire().await.unwrap();
         assert_eq!(disks.look().await.reasons, ["the disks do not answer"]);
     }
 }

@@ -49,7 +49,7 @@ pub enum ReloadError {
 pub fn reload(app: &App) -> Result<Reloaded, ReloadError> {
     // Allow only one reload at a time.
     let _reloading = app.reloading.lock();
-    let done = attempt(app);
+    let done = try_reload(app);
     app.metrics.config_stale.set(done.is_err().into());
     match &done {
         Ok(Reloaded {
@@ -72,9 +72,9 @@ pub fn reload(app: &App) -> Result<Reloaded, ReloadError> {
     done
 }
 
-fn attempt(app: &App) -> Result<Reloaded, ReloadError> {
+fn try_reload(app: &App) -> Result<Reloaded, ReloadError> {
     let mut new = Config::load(app.config.file.as_deref(), std::env::vars_os())?;
-    open_files::fit(&mut new);
+    open_files::fit_connection_limits(&mut new);
     let changed = changed_keys(&app.config, &new);
     let next = app.config.with_live_keys_of(&new);
     if let Some(problem) = next.problems().into_iter().next() {
@@ -93,7 +93,7 @@ fn attempt(app: &App) -> Result<Reloaded, ReloadError> {
     // The policy is reloaded even if no key has changed.
     app.policy.replace(sources)?;
     app.metrics.policy_reloads.inc();
-    telemetry::change(&app.config.log);
+    telemetry::update_filter(&app.config.log);
     // An unusable certificate or key was already rejected by the validation above.
     if let Some(certificate) = &app.certificate {
         certificate.reload_and_say();

@@ -18,60 +18,60 @@ use parking_lot::Mutex;
 use redb::{BackendError, StorageBackend};
 
 /// Number of bytes flushed to disk at once. It is small so that a log sync queued behind the flush is barely delayed.
-const PIECE: u64 = 256 << 10;
+const FLUSH_BYTES: u64 = 256 << 10;
 
 /// Number of unflushed bytes that triggers a flush.
-const MOST_WAITING: usize = 32 << 20;
+const MAX_UNFLUSHED_BYTES: usize = 32 << 20;
 
 /// The pause after flushing a piece, as a multiple of the time the flush took. The pauses leave the disk free for the
 /// log.
-const PAUSES: u32 = 4;
-const LONGEST_PAUSE: Duration = Duration::from_millis(50);
+const PAUSE_FACTOR: u32 = 4;
+const MAX_PAUSE: Duration = Duration::from_millis(50);
 
 /// A backend that flushes dirty pages in file order, in small pieces with pauses between them. File order lets adjacent
 /// pages be written together. Flushing everything at once would block the log's syncs until the flush ends.
 ///
 /// redb itself writes pages in the order of its locks, in which adjacent pages never follow each other.
 #[derive(Debug)]
-pub(crate) struct InPieces<B> {
+pub(crate) struct PacedBackend<B> {
     backend: B,
     /// A separately opened handle to the same file. The kernel reports a write error once per open file, and the error
     /// must reach the syncs of `backend`, because redb carries on if an early flush fails.
     file: File,
-    waiting: Mutex<Waiting>,
-    hurry: Arc<AtomicBool>,
+    unflushed: Mutex<Unflushed>,
+    is_urgent: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct Unflushed {
     bytes: usize,
     pieces: BTreeSet<u64>,
 }
 
-impl<B> InPieces<B> {
+impl<B> PacedBackend<B> {
     /// Wraps `backend`. `file` is a second handle to the backend's file. Pauses are skipped while `hurry` is set.
     pub(crate) fn new(backend: B, file: File, hurry: Arc<AtomicBool>) -> Self {
         Self {
             backend,
             file,
-            waiting: Mutex::default(),
-            hurry,
+            unflushed: Mutex::default(),
+            is_urgent: hurry,
         }
     }
 
-    fn write_out(&self) {
-        let pieces = std::mem::take(&mut *self.waiting.lock()).pieces;
+    fn flush_paced(&self) {
+        let pieces = std::mem::take(&mut *self.unflushed.lock()).pieces;
         for piece in pieces {
             let begun = Instant::now();
-            write_range(&self.file, piece * PIECE, PIECE);
-            if !self.hurry.load(Ordering::Relaxed) {
-                std::thread::sleep((begun.elapsed() * PAUSES).min(LONGEST_PAUSE));
+            write_range(&self.file, piece * FLUSH_BYTES, FLUSH_BYTES);
+            if !self.is_urgent.load(Ordering::Relaxed) {
+                std::thread::sleep((begun.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE));
             }
         }
     }
 }
 
-impl<B: StorageBackend> StorageBackend for InPieces<B> {
+impl<B: StorageBackend> StorageBackend for PacedBackend<B> {
     fn len(&self) -> io::Result<u64> {
         self.backend.len()
     }
@@ -85,20 +85,22 @@ impl<B: StorageBackend> StorageBackend for InPieces<B> {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.write_out();
+        self.flush_paced();
         self.backend.sync_data()
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.backend.write(offset, data)?;
-        let mut waiting = self.waiting.lock();
+        let mut waiting = self.unflushed.lock();
         let end = offset + data.len() as u64;
-        waiting.pieces.extend(offset / PIECE..end.div_ceil(PIECE));
+        waiting
+            .pieces
+            .extend(offset / FLUSH_BYTES..end.div_ceil(FLUSH_BYTES));
         waiting.bytes += data.len();
-        let is_much = waiting.bytes >= MOST_WAITING;
+        let is_much = waiting.bytes >= MAX_UNFLUSHED_BYTES;
         drop(waiting);
         if is_much {
-            self.write_out();
+            self.flush_paced();
         }
         Ok(())
     }
@@ -129,21 +131,21 @@ fn write_range(file: &File, offset: u64, bytes: u64) {
 
 /// A backend on a [`glimpse_replication::disk`] file, so that one simulated disk holds both the log and the tables and
 /// a power cut affects both. Reads are serialized.
-pub(crate) struct OnFile(Mutex<Box<dyn disk::File>>);
+pub(crate) struct SimulatedBackend(Mutex<Box<dyn disk::File>>);
 
-impl OnFile {
+impl SimulatedBackend {
     pub(crate) fn new(file: Box<dyn disk::File>) -> Self {
         Self(Mutex::new(file))
     }
 }
 
-impl std::fmt::Debug for OnFile {
+impl std::fmt::Debug for SimulatedBackend {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("OnFile").finish_non_exhaustive()
     }
 }
 
-impl StorageBackend for OnFile {
+impl StorageBackend for SimulatedBackend {
     fn len(&self) -> io::Result<u64> {
         self.0.lock().len()
     }

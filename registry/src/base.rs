@@ -6,13 +6,13 @@ use glimpse_replication::{Fault, LogIndex};
 use redb::{Database, ReadOnlyTable, ReadableDatabase as _, ReadableTableMetadata as _};
 
 use crate::{
-    changes::Span,
+    changes::KeyRange,
     encoding::{decode, fault},
     image::{Image, ImageId},
     layers::{Layer, Value},
     query::Direction,
-    read_cache::{MAX_RECORD, ReadCache},
-    tables::{self, Definition, IDS, META, META_KEY, Meta, RECORDS},
+    read_cache::{MAX_RECORD_BYTES, ReadCache},
+    tables::{self, IDS, META, META_KEY, Meta, RECORDS, TableSpec},
 };
 
 type Table = ReadOnlyTable<&'static [u8], &'static [u8]>;
@@ -31,7 +31,7 @@ impl Base {
         const WHAT: &str = "opening the tables";
         let transaction = database.begin_read().map_err(fault(WHAT))?;
         let tables = tables::ALL.iter();
-        let tables = tables.map(|table| transaction.open_table(table.stored()));
+        let tables = tables.map(|table| transaction.open_table(table.redb_definition()));
         let mut base = Self {
             tables: tables.collect::<Result<_, _>>().map_err(fault(WHAT))?,
             meta: Meta::default(),
@@ -53,34 +53,36 @@ impl Base {
         self.meta.applied
     }
 
-    pub(crate) fn row(&self, table: Definition, key: &[u8]) -> Result<Option<Value>, Fault> {
+    pub(crate) fn row(&self, table: TableSpec, key: &[u8]) -> Result<Option<Value>, Fault> {
         let found = self.table(table)?.get(key);
-        let found = found.map_err(fault(table.reading()))?;
-        Ok(found.map(Value::Written))
+        let found = found.map_err(fault(table.read_context()))?;
+        Ok(found.map(Value::Checkpointed))
     }
 
     /// Iterates over a key range of a table in the given direction.
     pub(crate) fn rows(
         &self,
-        table: Definition,
-        span: Span<'_>,
+        table: TableSpec,
+        span: KeyRange<'_>,
         direction: Direction,
     ) -> Result<Layer<'static, Value>, Fault> {
         let found = self.table(table)?.range::<&[u8]>(span);
-        let found = found.map_err(fault(table.reading()))?;
+        let found = found.map_err(fault(table.read_context()))?;
         let entries: Box<dyn Iterator<Item = _>> = match direction {
             Direction::Ascending => Box::new(found),
             Direction::Descending => Box::new(found.rev()),
         };
         Ok(Box::new(entries.map(move |entry| {
-            let (key, value) = entry.map_err(fault(table.reading()))?;
-            Ok((Value::Written(key), Value::Written(value)))
+            let (key, value) = entry.map_err(fault(table.read_context()))?;
+            Ok((Value::Checkpointed(key), Value::Checkpointed(value)))
         })))
     }
 
     /// Returns the number of rows in a table.
-    pub(crate) fn count(&self, table: Definition) -> Result<u64, Fault> {
-        self.table(table)?.len().map_err(fault(table.reading()))
+    pub(crate) fn count(&self, table: TableSpec) -> Result<u64, Fault> {
+        self.table(table)?
+            .len()
+            .map_err(fault(table.read_context()))
     }
 
     /// Returns an image's row number, using the read cache.
@@ -91,8 +93,8 @@ impl Base {
         let Some(value) = self.row(IDS, &id.0)? else {
             return Ok(None);
         };
-        let row = tables::row_in(&value)?;
-        self.cache.keep_row(self.applied(), id, row);
+        let row = tables::decode_id_entry(&value)?;
+        self.cache.insert_row(self.applied(), id, row);
         Ok(Some(row))
     }
 
@@ -101,7 +103,7 @@ impl Base {
         let decode = || tables::decode_record(record);
         match record {
             Value::Changed(bytes) => self.cache.changed_record(row, bytes, decode),
-            Value::Written(_) | Value::Key(_) => decode(),
+            Value::Checkpointed(_) | Value::Key(_) => decode(),
         }
     }
 
@@ -114,14 +116,14 @@ impl Base {
             return Ok(None);
         };
         let image = tables::decode_record(&value)?;
-        if value.len() <= MAX_RECORD {
-            self.cache.keep_record(self.applied(), &image);
+        if value.len() <= MAX_RECORD_BYTES {
+            self.cache.insert_record(self.applied(), &image);
         }
         Ok(Some(image))
     }
 
-    fn table(&self, table: Definition) -> Result<&Table, Fault> {
+    fn table(&self, table: TableSpec) -> Result<&Table, Fault> {
         let found = self.tables.get(table.number());
-        found.ok_or_else(|| fault(table.reading())("there is no such table"))
+        found.ok_or_else(|| fault(table.read_context())("there is no such table"))
     }
 }

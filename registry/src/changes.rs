@@ -10,15 +10,15 @@ use roaring::RoaringBitmap;
 use smallvec::SmallVec;
 
 use crate::{
-    postings::{Kind, PRESENT, Posting, SHORTEST_CUT, chunk_of, chunk_rows},
-    tables::{Definition, TABLES},
+    postings::{Kind, MIN_TRUNCATED_KEY_BYTES, PRESENT_BIT, Posting, chunk_of, chunk_rows},
+    tables::{TABLE_COUNT, TableSpec},
 };
 
 /// A range of keys.
-pub(crate) type Span<'k> = (Bound<&'k [u8]>, Bound<&'k [u8]>);
+pub(crate) type KeyRange<'k> = (Bound<&'k [u8]>, Bound<&'k [u8]>);
 
 /// The range that covers all keys.
-pub(crate) const ALL: Span<'static> = (Bound::Unbounded, Bound::Unbounded);
+pub(crate) const ALL: KeyRange<'static> = (Bound::Unbounded, Bound::Unbounded);
 
 type Bytes = Arc<[u8]>;
 
@@ -26,15 +26,15 @@ type Bytes = Arc<[u8]>;
 pub(crate) type Key = SmallVec<[u8; 36]>;
 
 /// Approximate memory overhead of a map entry in bytes, excluding its key and value.
-const ENTRY: usize = 72;
+const ENTRY_OVERHEAD_BYTES: usize = 72;
 
 /// A set of changes that has not been written to the tables yet.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Changes {
     /// The changed rows of each table. `None` marks a deleted row.
-    rows: [OrdMap<Key, Option<Bytes>>; TABLES],
+    rows: [OrdMap<Key, Option<Bytes>>; TABLE_COUNT],
     /// The changes to each bitmap, by posting key. Bit slices are tracked separately, in `numbers`.
-    moves: OrdMap<Key, Moves>,
+    deltas: OrdMap<Key, BitmapDelta>,
     /// The current value of each changed number that is indexed as bit slices, by kind and row.
     numbers: OrdMap<(Kind, u32), u128>,
     bytes: usize,
@@ -48,23 +48,23 @@ impl Changes {
 
     /// Returns the number of changed rows and bitmaps.
     pub(crate) fn count(&self) -> usize {
-        self.rows.iter().map(OrdMap::len).sum::<usize>() + self.moves.len()
+        self.rows.iter().map(OrdMap::len).sum::<usize>() + self.deltas.len()
     }
 
     /// Inserts or replaces a row, or deletes it if `value` is `None`.
-    pub(crate) fn put(&mut self, table: Definition, key: &[u8], value: Option<Vec<u8>>) {
+    pub(crate) fn put(&mut self, table: TableSpec, key: &[u8], value: Option<Vec<u8>>) {
         let Some(rows) = self.rows.get_mut(table.number()) else {
             return;
         };
         self.bytes += value.as_ref().map_or(0, Vec::len);
         match rows.insert(Key::from_slice(key), value.map(Bytes::from)) {
             Some(before) => self.bytes -= before.map_or(0, |before| before.len()),
-            None => self.bytes += ENTRY + key.len(),
+            None => self.bytes += ENTRY_OVERHEAD_BYTES + key.len(),
         }
     }
 
     /// Returns the change to a row: `None` if it is unchanged, `Some(None)` if it was deleted.
-    pub(crate) fn row(&self, table: Definition, key: &[u8]) -> Option<Option<&Bytes>> {
+    pub(crate) fn row(&self, table: TableSpec, key: &[u8]) -> Option<Option<&Bytes>> {
         let row = self.rows.get(table.number())?.get(key)?;
         Some(row.as_ref())
     }
@@ -72,8 +72,8 @@ impl Changes {
     /// Iterates over the changed rows in a key range of a table.
     pub(crate) fn rows<'s>(
         &'s self,
-        table: Definition,
-        span: Span<'_>,
+        table: TableSpec,
+        span: KeyRange<'_>,
     ) -> impl DoubleEndedIterator<Item = (&'s Key, &'s Option<Bytes>)> + use<'s> {
         let rows = self.rows.get(table.number());
         let rows = rows.map(|rows| rows.range::<_, [u8]>(span));
@@ -81,21 +81,23 @@ impl Changes {
     }
 
     /// Adds a row to a posting's bitmap that does not contain it yet, or removes it if `is_in` is false.
-    pub(crate) fn post(&mut self, posting: &Posting, row: u32, is_in: bool) {
-        let key = posting.chunk(chunk_of(row));
+    pub(crate) fn update_posting(&mut self, posting: &Posting, row: u32, is_in: bool) {
+        let key = posting.chunk_key(chunk_of(row));
         // Two long values may share a key, and a row may keep one of them while it loses the other.
-        let is_exact = key.len() < SHORTEST_CUT;
-        match self.moves.get_mut(&key) {
+        let is_exact = key.len() < MIN_TRUNCATED_KEY_BYTES;
+        match self.deltas.get_mut(&key) {
             // Most changed bitmaps have only one changed row.
             None => {
-                self.bytes += ENTRY + key.len();
-                self.moves.insert(key, Moves::One(row, is_in));
+                self.bytes += ENTRY_OVERHEAD_BYTES + key.len();
+                self.deltas.insert(key, BitmapDelta::One(row, is_in));
             }
-            Some(Moves::One(same, was_in)) if is_exact && *same == row && *was_in != is_in => {
+            Some(BitmapDelta::One(same, was_in))
+                if is_exact && *same == row && *was_in != is_in =>
+            {
                 // The two changes cancel out, so a frequently updated image leaves no entries for its intermediate
                 // states.
-                self.moves.remove(&key);
-                self.bytes -= ENTRY + key.len();
+                self.deltas.remove(&key);
+                self.bytes -= ENTRY_OVERHEAD_BYTES + key.len();
             }
             Some(moves) => {
                 moves.push(row, is_in);
@@ -105,22 +107,22 @@ impl Changes {
     }
 
     /// Returns the changes to the bitmap with this posting key.
-    pub(crate) fn moves_of(&self, key: &[u8]) -> Option<&Moves> {
-        self.moves.get(key)
+    pub(crate) fn delta_for(&self, key: &[u8]) -> Option<&BitmapDelta> {
+        self.deltas.get(key)
     }
 
     /// Iterates over the changed bitmaps in a key range, excluding bit slices.
-    pub(crate) fn moves<'s>(
+    pub(crate) fn deltas<'s>(
         &'s self,
-        span: Span<'_>,
-    ) -> impl DoubleEndedIterator<Item = (&'s Key, &'s Moves)> + use<'s> {
-        self.moves.range::<_, [u8]>(span)
+        span: KeyRange<'_>,
+    ) -> impl DoubleEndedIterator<Item = (&'s Key, &'s BitmapDelta)> + use<'s> {
+        self.deltas.range::<_, [u8]>(span)
     }
 
     /// Records the new value of an image's number that is indexed as bit slices.
     pub(crate) fn put_number(&mut self, kind: Kind, row: u32, number: u128) {
         if self.numbers.insert((kind, row), number).is_none() {
-            self.bytes += ENTRY;
+            self.bytes += ENTRY_OVERHEAD_BYTES;
         }
     }
 
@@ -134,7 +136,7 @@ impl Changes {
 
     /// Returns a copy in which changed numbers are expanded into ordinary changes to their bit slices. A number's
     /// previous bits are unknown here, so its row is added to or removed from every slice of its kind.
-    pub(crate) fn with_bits(&self) -> Self {
+    pub(crate) fn with_bit_slices(&self) -> Self {
         let mut all = self.clone();
         let numbers: Vec<_> = self.numbers.iter().collect();
         let place = |((kind, row), _): &(&(Kind, u32), &u128)| (*kind, chunk_of(*row));
@@ -143,7 +145,7 @@ impl Changes {
                 continue;
             };
             let mut changed = Vec::with_capacity(numbers.len());
-            let mut ones = vec![Vec::new(); usize::from(PRESENT) + 1];
+            let mut ones = vec![Vec::new(); usize::from(PRESENT_BIT) + 1];
             for ((_, row), number) in numbers {
                 changed.push(*row);
                 let mut rest = **number;
@@ -159,9 +161,12 @@ impl Changes {
             for (bit, rows) in (0..).zip(ones) {
                 let into = set(rows);
                 let out = &changed - &into;
-                let key = Posting::bit(kind, bit).chunk(chunk);
-                let moves = Moves::Many(Arc::new(Moved { into, out }));
-                all.moves.insert(key, moves);
+                let key = Posting::bit(kind, bit).chunk_key(chunk);
+                let moves = BitmapDelta::Many(Arc::new(AddedAndRemoved {
+                    added: into,
+                    removed: out,
+                }));
+                all.deltas.insert(key, moves);
             }
         }
         all.numbers = OrdMap::new();
@@ -171,26 +176,26 @@ impl Changes {
 
 /// The changes to one bitmap: rows that must end up in it or out of it, whatever it contained before.
 #[derive(Debug, Clone)]
-pub(crate) enum Moves {
+pub(crate) enum BitmapDelta {
     /// One row was added (`true`) or removed (`false`).
     One(u32, bool),
     /// Several rows were added or removed.
-    Many(Arc<Moved>),
+    Many(Arc<AddedAndRemoved>),
 }
 
 /// The rows added to a bitmap and the rows removed from it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Moved {
-    into: RoaringBitmap,
-    out: RoaringBitmap,
+pub(crate) struct AddedAndRemoved {
+    added: RoaringBitmap,
+    removed: RoaringBitmap,
 }
 
-impl Moves {
+impl BitmapDelta {
     fn push(&mut self, row: u32, is_in: bool) {
         match self {
             Self::One(first, was_in) if *first == row => *was_in = is_in,
             Self::One(first, was_in) => {
-                let mut moved = Moved::default();
+                let mut moved = AddedAndRemoved::default();
                 moved.push(*first, *was_in);
                 moved.push(row, is_in);
                 *self = Self::Many(Arc::new(moved));
@@ -205,18 +210,18 @@ impl Moves {
             Self::One(row, true) => drop(rows.insert(*row)),
             Self::One(row, false) => drop(rows.remove(*row)),
             Self::Many(moved) => {
-                *rows -= &moved.out;
-                *rows |= &moved.into;
+                *rows -= &moved.removed;
+                *rows |= &moved.added;
             }
         }
     }
 }
 
-impl Moved {
+impl AddedAndRemoved {
     fn push(&mut self, row: u32, is_in: bool) {
         let (there, gone) = match is_in {
-            true => (&mut self.into, &mut self.out),
-            false => (&mut self.out, &mut self.into),
+            true => (&mut self.added, &mut self.removed),
+            false => (&mut self.removed, &mut self.added),
         };
         gone.remove(row);
         there.insert(row);

@@ -28,7 +28,7 @@ pub(crate) fn write(database: &Database, changes: &Changes) -> Result<(), Fault>
         }
     }
     let mut stored = open(&transaction, POSTINGS)?;
-    for (key, moves) in changes.with_bits().moves(ALL) {
+    for (key, moves) in changes.with_bit_slices().deltas(ALL) {
         let before = stored.get(&**key).map_err(fault(WRITING))?;
         let before = before.map(|rows| decode_rows(rows.value())).transpose()?;
         let before = before.unwrap_or_default();
@@ -43,8 +43,8 @@ pub(crate) fn write(database: &Database, changes: &Changes) -> Result<(), Fault>
     commit(transaction)
 }
 
-fn open(transaction: &WriteTransaction, table: tables::Definition) -> Result<Table<'_>, Fault> {
-    let stored = transaction.open_table(table.stored());
+fn open(transaction: &WriteTransaction, table: tables::TableSpec) -> Result<Table<'_>, Fault> {
+    let stored = transaction.open_table(table.redb_definition());
     stored.map_err(fault("opening a table"))
 }
 

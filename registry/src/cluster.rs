@@ -10,26 +10,26 @@ use crate::image::Timestamp;
 ///
 /// Nodes are upgraded one at a time, so a new feature may be proposed only once [`Cluster::features`] shows that all
 /// nodes support it.
-pub const FEATURES: u32 = KEPT_COPIES;
+pub const FEATURES: u32 = LEVEL_KEPT_COPIES;
 
 /// The [`FEATURES`] level that adds [`ClusterCommand::PutNote`].
-pub(crate) const NOTES: u32 = 2;
+pub(crate) const LEVEL_NOTES: u32 = 2;
 
 /// The level that adds [`crate::command::Command::Upkeep`] and [`crate::command::Command::Copies`].
-pub(crate) const UPKEEP: u32 = 3;
+pub(crate) const LEVEL_MAINTENANCE: u32 = 3;
 
-/// The level that adds [`crate::maintenance::UpkeepCommand::Mend`].
-pub(crate) const MENDING: u32 = 4;
+/// The level that adds [`crate::upkeep::UpkeepCommand::Mend`].
+pub(crate) const LEVEL_REPAIR: u32 = 4;
 
 /// The level from which the state machine honors the [`crate::moving::CLOSED`] record.
-pub(crate) const CLOSING: u32 = 5;
+pub(crate) const LEVEL_CLOSING: u32 = 5;
 
 /// The level at which every version removes an image's [`crate::moving::REMAINS`] record on
-/// [`crate::maintenance::UpkeepCommand::Purge`]. Some versions at level 5 keep it.
-pub(crate) const PURGED_REMAINS: u32 = 6;
+/// [`crate::upkeep::UpkeepCommand::Purge`]. Some versions at level 5 keep it.
+pub(crate) const LEVEL_PURGE_SOFT_DELETED: u32 = 6;
 
 /// The level that adds [`crate::command::CopyCommand::SetKept`].
-pub(crate) const KEPT_COPIES: u32 = 6;
+pub(crate) const LEVEL_KEPT_COPIES: u32 = 6;
 
 /// A current or former node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

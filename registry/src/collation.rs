@@ -63,14 +63,14 @@ pub(crate) fn postings(view: &View, wanted: &str) -> Result<Vec<Posting>> {
     let mut found = Vec::new();
     let mut next = Some(String::new());
     while let Some(from) = next {
-        let start = Posting::text(TextColumn::Name, &from).chunk(0);
+        let start = Posting::text(TextColumn::Name, &from).chunk_key(0);
         let span = (Bound::Included(&start[..]), Bound::Excluded(&end[..]));
-        let mut sets = view.state().sets(span, Direction::Ascending)?;
+        let mut sets = view.state().bitmaps(span, Direction::Ascending)?;
         let Some((key, _)) = sets.next().transpose()? else {
             break;
         };
         // A damaged key that sorts before `from` would make the scan loop forever.
-        let name = Posting::text_in(&key).filter(|name| *name >= from);
+        let name = Posting::text_from_key(&key).filter(|name| *name >= from);
         let name = name.ok_or_else(|| fault("reading a key of an index")("it holds no name"))?;
         if names_equal(&name, wanted) {
             found.push(Posting::text(TextColumn::Name, &name));

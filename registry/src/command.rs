@@ -268,7 +268,7 @@ pub enum CopyCommand {
         /// The [`crate::image::PendingDelete::sequence`] of each completed delete.
         sequences: Vec<u64>,
     },
-    /// [`CopyCommand::Set`] for an image that is deleted but can still be restored. Its time of deletion does not change.
+    /// [`CopyCommand::LayeredBitmap`] for an image that is deleted but can still be restored. Its time of deletion does not change.
     SetKept {
         /// The image.
         id: ImageId,
@@ -286,7 +286,7 @@ impl Command {
     /// disk is nearly full, so that images can still be deleted and running uploads can end.
     pub const fn grows(&self) -> bool {
         match self {
-            Self::Metadef(command) => command.grows(),
+            Self::Metadef(command) => command.uses_more_space(),
             Self::CreateImage { .. }
             | Self::UpdateImage { .. }
             | Self::AddTag { .. }

@@ -8,24 +8,24 @@ use std::collections::BTreeMap;
 
 use crate::{
     Registry, Result,
-    cluster::{KEPT_COPIES, UPKEEP},
+    cluster::{LEVEL_KEPT_COPIES, LEVEL_MAINTENANCE},
     command::{Command, CopyCommand},
     image::{Image, Location},
     status::Status,
 };
 
 /// Prefix of the metadata keys that are reserved for the service.
-const INTERNAL: &str = "os_glance_";
+const INTERNAL_PREFIX: &str = "os_glance_";
 /// Metadata key for the name of the node that holds the data at the location's URL.
 pub const HOLDER: &str = "os_glance_node";
 /// Metadata key for the defect of the copy at the location's URL.
-const DEFECT: &str = "os_glance_defect";
+const DEFECT_KEY: &str = "os_glance_defect";
 /// Key prefix for the URL of an additional copy. The holder's name follows the prefix.
-const URL_AT: &str = "os_glance_url@";
+const COPY_URL_PREFIX: &str = "os_glance_url@";
 /// Key prefix for the defect of an additional copy. The holder's name follows the prefix.
-const DEFECT_AT: &str = "os_glance_defect@";
+const COPY_DEFECT_PREFIX: &str = "os_glance_defect@";
 /// Metadata key that restricts a location to the holder's copy, even if other nodes have a copy at the same URL.
-const EXACT: &str = "os_glance_exact";
+const EXACT_KEY: &str = "os_glance_exact";
 
 /// Key of an internal record that changes whenever the copies of a deleted image change. It is needed because such
 /// changes do not advance `updated_at`.
@@ -33,7 +33,7 @@ pub const KEPT_COPIES_CHANGED: &str = "kept-copies-changed";
 
 /// Whether a key of a location's metadata is hidden from clients.
 pub fn is_internal(key: &str) -> bool {
-    key.starts_with(INTERNAL)
+    key.starts_with(INTERNAL_PREFIX)
 }
 
 impl Location {
@@ -45,25 +45,25 @@ impl Location {
 
     /// Returns the defect of this copy, if two checks have found one.
     pub fn defect(&self) -> Option<&str> {
-        self.metadata.get(DEFECT).map(String::as_str)
+        self.metadata.get(DEFECT_KEY).map(String::as_str)
     }
 
     /// Sets or clears the defect of this copy.
     pub fn with_defect(mut self, defect: Option<&str>) -> Self {
-        self.metadata.remove(DEFECT);
-        let defect = defect.map(|defect| (DEFECT.to_owned(), defect.to_owned()));
+        self.metadata.remove(DEFECT_KEY);
+        let defect = defect.map(|defect| (DEFECT_KEY.to_owned(), defect.to_owned()));
         self.metadata.extend(defect);
         self
     }
 
     /// Returns true if the location refers only to the copy on the holder's own disk.
     pub fn is_exact(&self) -> bool {
-        self.metadata.contains_key(EXACT)
+        self.metadata.contains_key(EXACT_KEY)
     }
 
     /// Restricts the location to the holder's copy, so that no other node's copy may be used instead.
     pub fn exact(mut self) -> Self {
-        self.metadata.insert(EXACT.to_owned(), String::new());
+        self.metadata.insert(EXACT_KEY.to_owned(), String::new());
         self
     }
 
@@ -74,7 +74,10 @@ impl Location {
 
     /// Returns true if the location has no copies besides the one at its URL.
     pub fn is_one_copy(&self) -> bool {
-        !self.metadata.keys().any(|key| key.starts_with(URL_AT))
+        !self
+            .metadata
+            .keys()
+            .any(|key| key.starts_with(COPY_URL_PREFIX))
     }
 
     /// Returns one location per copy, starting with the copy at this location's URL. If there are several, each is
@@ -84,16 +87,17 @@ impl Location {
             return vec![self.clone()];
         }
         let further = self.metadata.iter();
-        let further = further.filter_map(|(key, url)| Some((key.strip_prefix(URL_AT)?, url)));
+        let further =
+            further.filter_map(|(key, url)| Some((key.strip_prefix(COPY_URL_PREFIX)?, url)));
         let mut first = self.clone().exact();
-        first
-            .metadata
-            .retain(|key, _| !key.starts_with(URL_AT) && !key.starts_with(DEFECT_AT));
+        first.metadata.retain(|key, _| {
+            !key.starts_with(COPY_URL_PREFIX) && !key.starts_with(COPY_DEFECT_PREFIX)
+        });
         let copy = |(holder, url): (&str, &String)| {
             let mut copy = first.clone();
             copy.url.clone_from(url);
             copy.metadata.insert(HOLDER.to_owned(), holder.to_owned());
-            let defect = self.metadata.get(&format!("{DEFECT_AT}{holder}"));
+            let defect = self.metadata.get(&format!("{COPY_DEFECT_PREFIX}{holder}"));
             copy.with_defect(defect.map(String::as_str))
         };
         let further: Vec<_> = further.map(copy).collect();
@@ -105,12 +109,12 @@ impl Location {
     pub fn of_copies(copies: &[Self]) -> Option<Self> {
         let (first, further) = copies.split_first()?;
         let mut metadata: BTreeMap<_, _> = first.metadata.clone();
-        metadata.remove(EXACT);
+        metadata.remove(EXACT_KEY);
         for copy in further {
             let holder = copy.holder()?;
-            metadata.insert(format!("{URL_AT}{holder}"), copy.url.clone());
+            metadata.insert(format!("{COPY_URL_PREFIX}{holder}"), copy.url.clone());
             let defect = copy.defect().map(str::to_owned);
-            metadata.extend(defect.map(|defect| (format!("{DEFECT_AT}{holder}"), defect)));
+            metadata.extend(defect.map(|defect| (format!("{COPY_DEFECT_PREFIX}{holder}"), defect)));
         }
         Some(Self {
             metadata,
@@ -169,15 +173,15 @@ impl Image {
 impl Registry {
     /// Returns true if all nodes support [`CopyCommand`], according to this node's local state.
     pub fn has_upkeep(&self) -> Result<bool> {
-        Ok(self.all_know(UPKEEP, &self.read_local().cluster()?))
+        Ok(self.all_nodes_support(LEVEL_MAINTENANCE, &self.read_local().cluster()?))
     }
 
     /// Returns true if all nodes support [`CopyCommand::SetKept`], according to this node's local state.
     pub fn can_change_kept_copies(&self) -> Result<bool> {
-        Ok(self.all_know(KEPT_COPIES, &self.read_local().cluster()?))
+        Ok(self.all_nodes_support(LEVEL_KEPT_COPIES, &self.read_local().cluster()?))
     }
 
-    /// Replaces the locations of an image, if it is still at the version of `image`. See [`CopyCommand::Set`].
+    /// Replaces the locations of an image, if it is still at the version of `image`. See [`CopyCommand::LayeredBitmap`].
     pub async fn set_copies(
         &self,
         image: &Image,
@@ -186,7 +190,7 @@ impl Registry {
     ) -> Result<()> {
         let (id, expected, discarded) = (image.id, image.version, Vec::from_iter(discarded));
         if !image.is_deleted() {
-            self.require(UPKEEP).await?;
+            self.require_level(LEVEL_MAINTENANCE).await?;
             let set = CopyCommand::Set {
                 id,
                 expected,
@@ -195,7 +199,7 @@ impl Registry {
             };
             return self.propose(Command::Copies(set)).await.map(drop);
         }
-        self.require(KEPT_COPIES).await?;
+        self.require_level(LEVEL_KEPT_COPIES).await?;
         let set = CopyCommand::SetKept {
             id,
             expected,
@@ -214,7 +218,7 @@ impl Registry {
     /// if the process no longer holds the lease.
     pub async fn data_reaped_on_duty(&self, duty: &str, sequences: Vec<u64>) -> Result<()> {
         // Below this feature level no copies are rebuilt either, so the lease check is not needed.
-        if self.read_local().cluster()?.features < UPKEEP {
+        if self.read_local().cluster()?.features < LEVEL_MAINTENANCE {
             return self.data_reaped(sequences).await;
         }
         let reaped = CopyCommand::Reaped {

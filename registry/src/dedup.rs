@@ -1,7 +1,7 @@
 //! Deduplicates commands. The outcomes of recently applied commands are kept, so that a repeated command gets a
 //! response without being applied again.
 //!
-//! The commands of [`GROUP`] consecutive log entries share one table row, because a row per command would cost as much
+//! The commands of [`ENTRIES_PER_GROUP`] consecutive log entries share one table row, because a row per command would cost as much
 //! as all the rest of a small change. Whole groups are evicted, oldest first. The newest group, and a map from each
 //! command to its group, are kept in memory.
 
@@ -17,13 +17,13 @@ use crate::{
     outcome::Remembered,
     query::Direction,
     state::State,
-    tables::REMEMBERED,
+    tables::DEDUP_HISTORY,
 };
 
 /// Number of log entries per group.
-pub(crate) const GROUP: u64 = 64;
+pub(crate) const ENTRIES_PER_GROUP: u64 = 64;
 
-const WHAT: &str = "remembering commands";
+const FAULT_CONTEXT: &str = "remembering commands";
 
 /// Limits on the deduplication history. The oldest commands are evicted first.
 ///
@@ -46,43 +46,43 @@ impl Remember {
 }
 
 /// One row of the deduplication table: commands and their outcomes, in log order.
-pub(crate) type Group = Vec<(CommandId, Remembered)>;
+pub(crate) type DedupGroup = Vec<(CommandId, Remembered)>;
 
 /// The newest group, which is still being filled in memory. It does not count toward the limits.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Newest {
+pub(crate) struct OpenDedupGroup {
     /// The group's number, which is its key in the table.
-    pub(crate) place: u64,
-    pub(crate) commands: Group,
+    pub(crate) group_number: u64,
+    pub(crate) commands: DedupGroup,
 }
 
 /// The in-memory index of the deduplication history.
 #[derive(Debug, Clone)]
-pub(crate) struct Memory {
-    bounds: Remember,
+pub(crate) struct DedupIndex {
+    limits: Remember,
     /// The group number of each command in the history.
     groups: HashMap<CommandId, u64>,
     /// All groups before this one have been evicted.
     oldest: u64,
 }
 
-impl Memory {
+impl DedupIndex {
     /// Builds the index from the tables, and loads the newest group into `state`.
     pub(crate) fn load(state: &mut State, bounds: Remember) -> Result<Self, Fault> {
         let mut groups = HashMap::new();
-        let mut newest = Newest::default();
-        for entry in state.rows(REMEMBERED, ALL, Direction::Ascending)? {
+        let mut newest = OpenDedupGroup::default();
+        for entry in state.rows(DEDUP_HISTORY, ALL, Direction::Ascending)? {
             let (key, value) = entry?;
-            newest = Newest {
-                place: number(&key)?,
-                commands: decode(WHAT, &value)?,
+            newest = OpenDedupGroup {
+                group_number: decode_group_number(&key)?,
+                commands: decode(FAULT_CONTEXT, &value)?,
             };
             let ids = newest.commands.iter();
-            groups.extend(ids.map(|(id, _)| (*id, newest.place)));
+            groups.extend(ids.map(|(id, _)| (*id, newest.group_number)));
         }
-        *state.newest_commands_mut() = newest;
+        *state.open_dedup_group_mut() = newest;
         Ok(Self {
-            bounds,
+            limits: bounds,
             groups,
             oldest: 0,
         })
@@ -91,15 +91,15 @@ impl Memory {
     /// Returns an empty history.
     pub(crate) fn empty() -> Self {
         Self {
-            bounds: Remember::STANDARD,
+            limits: Remember::STANDARD,
             groups: HashMap::new(),
             oldest: 0,
         }
     }
 
     /// Returns the limits on the history.
-    pub(crate) const fn bounds(&self) -> Remember {
-        self.bounds
+    pub(crate) const fn limits(&self) -> Remember {
+        self.limits
     }
 
     /// Returns a command's recorded outcome, if it is still in the history.
@@ -107,14 +107,14 @@ impl Memory {
         let Some(place) = self.groups.get(&id) else {
             return Ok(None);
         };
-        let in_group = |group: &Group| {
+        let in_group = |group: &DedupGroup| {
             let mut group = group.iter();
             group.find(|one| one.0 == id).map(|(_, of)| of.clone())
         };
-        if *place == state.newest_commands().place {
-            return Ok(in_group(&state.newest_commands().commands));
+        if *place == state.open_dedup_group().group_number {
+            return Ok(in_group(&state.open_dedup_group().commands));
         }
-        let group: Option<Group> = state.get(REMEMBERED, &place.to_be_bytes())?;
+        let group: Option<DedupGroup> = state.get(DEDUP_HISTORY, &place.to_be_bytes())?;
         Ok(group.as_ref().and_then(in_group))
     }
 
@@ -125,39 +125,46 @@ impl Memory {
         index: LogIndex,
         (id, remembered): (CommandId, Remembered),
     ) -> Result<(), Fault> {
-        let place = index / GROUP;
-        if place != state.newest_commands().place && !state.newest_commands().commands.is_empty() {
-            self.close(state)?;
+        let place = index / ENTRIES_PER_GROUP;
+        if place != state.open_dedup_group().group_number
+            && !state.open_dedup_group().commands.is_empty()
+        {
+            self.close_group(state)?;
         }
         self.groups.insert(id, place);
-        let newest = state.newest_commands_mut();
-        newest.place = place;
+        let newest = state.open_dedup_group_mut();
+        newest.group_number = place;
         newest.commands.push((id, remembered));
         Ok(())
     }
 
     /// Stores the completed newest group as a row, then evicts the oldest groups until the history is within its
     /// limits.
-    fn close(&mut self, state: &mut State) -> Result<(), Fault> {
-        let newest = std::mem::take(state.newest_commands_mut());
+    fn close_group(&mut self, state: &mut State) -> Result<(), Fault> {
+        let newest = std::mem::take(state.open_dedup_group_mut());
         let value = encode(&newest.commands)?;
         let meta = state.meta_mut();
         meta.remembered += newest.commands.len() as u64;
         meta.remembered_bytes += row_bytes(&value);
-        state.put(REMEMBERED, &newest.place.to_be_bytes(), Some(value));
-        while state.meta().remembered > self.bounds.entries
-            || state.meta().remembered_bytes > self.bounds.bytes
+        state.put(
+            DEDUP_HISTORY,
+            &newest.group_number.to_be_bytes(),
+            Some(value),
+        );
+        while state.meta().remembered > self.limits.entries
+            || state.meta().remembered_bytes > self.limits.bytes
         {
             let Some((key, value)) = first_from(state, self.oldest)? else {
                 break;
             };
-            let (place, group): (_, Group) = (number(&key)?, decode(WHAT, &value)?);
+            let (place, group): (_, DedupGroup) =
+                (decode_group_number(&key)?, decode(FAULT_CONTEXT, &value)?);
             for (id, _) in &group {
                 if self.groups.get(id) == Some(&place) {
                     self.groups.remove(id);
                 }
             }
-            state.put(REMEMBERED, &key, None);
+            state.put(DEDUP_HISTORY, &key, None);
             self.oldest = place + 1;
             let meta = state.meta_mut();
             meta.remembered = meta.remembered.saturating_sub(group.len() as u64);
@@ -171,12 +178,14 @@ impl Memory {
 fn first_from(state: &State, place: u64) -> Result<Option<(Value, Value)>, Fault> {
     let place = place.to_be_bytes();
     let span = (Bound::Included(place.as_slice()), Bound::Unbounded);
-    let mut rows = state.rows(REMEMBERED, span, Direction::Ascending)?;
+    let mut rows = state.rows(DEDUP_HISTORY, span, Direction::Ascending)?;
     rows.next().transpose()
 }
 
-fn number(key: &[u8]) -> Result<u64, Fault> {
-    key.try_into().map(u64::from_be_bytes).map_err(fault(WHAT))
+fn decode_group_number(key: &[u8]) -> Result<u64, Fault> {
+    key.try_into()
+        .map(u64::from_be_bytes)
+        .map_err(fault(FAULT_CONTEXT))
 }
 
 fn row_bytes(value: &[u8]) -> u64 {

@@ -18,7 +18,7 @@ pub const RECORD_FORMAT: u8 = 1;
 
 /// Padding that stands in for fields appended to a type since its first version. Older values end before those fields,
 /// which then decode as zero, `None` or empty.
-const APPENDED: [u8; 2] = [0; 2];
+const APPENDED_FIELD_PADDING: [u8; 2] = [0; 2];
 
 /// Returns a closure that converts an error into a fault: `.map_err(fault("what was being done"))`.
 pub(crate) fn fault<E: Display>(what: &'static str) -> impl Fn(E) -> Fault {
@@ -30,23 +30,23 @@ pub(crate) fn fault<E: Display>(what: &'static str) -> impl Fn(E) -> Fault {
 
 /// Encodes a table value, with a version byte and a checksum.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, Fault> {
-    versioned(RECORD_FORMAT, value).map(sealed)
+    encode_versioned(RECORD_FORMAT, value).map(append_checksum)
 }
 
 /// Verifies and decodes a table value.
 pub(crate) fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, Fault> {
-    unversioned(RECORD_FORMAT, what, unsealed(what, bytes)?)
+    decode_versioned(RECORD_FORMAT, what, verify_checksum(what, bytes)?)
 }
 
 /// Appends a CRC-32 to a value.
-pub(crate) fn sealed(mut value: Vec<u8>) -> Vec<u8> {
+pub(crate) fn append_checksum(mut value: Vec<u8>) -> Vec<u8> {
     let sum = crc32fast::hash(&value);
     value.extend_from_slice(&sum.to_le_bytes());
     value
 }
 
 /// Verifies a value's CRC-32 and returns the value without it.
-pub(crate) fn unsealed<'a>(what: &'static str, bytes: &'a [u8]) -> Result<&'a [u8], Fault> {
+pub(crate) fn verify_checksum<'a>(what: &'static str, bytes: &'a [u8]) -> Result<&'a [u8], Fault> {
     let damaged = || fault(what)("the value in the tables is damaged");
     let (value, sum) = bytes.split_last_chunk().ok_or_else(damaged)?;
     match crc32fast::hash(value) == u32::from_le_bytes(*sum) {
@@ -57,19 +57,19 @@ pub(crate) fn unsealed<'a>(what: &'static str, bytes: &'a [u8]) -> Result<&'a [u
 
 /// Encodes a command for the log.
 pub(crate) fn encode_envelope(envelope: &Envelope) -> Result<Vec<u8>, Fault> {
-    versioned(COMMAND_FORMAT, envelope)
+    encode_versioned(COMMAND_FORMAT, envelope)
 }
 
 /// Decodes a command from the log.
 pub(crate) fn decode_envelope(bytes: &[u8]) -> Result<Envelope, Fault> {
-    unversioned(COMMAND_FORMAT, "decoding a command of the log", bytes)
+    decode_versioned(COMMAND_FORMAT, "decoding a command of the log", bytes)
 }
 
-fn versioned<T: Serialize>(version: u8, value: &T) -> Result<Vec<u8>, Fault> {
+fn encode_versioned<T: Serialize>(version: u8, value: &T) -> Result<Vec<u8>, Fault> {
     postcard::to_extend(value, vec![version]).map_err(fault("encoding"))
 }
 
-fn unversioned<T: DeserializeOwned>(
+fn decode_versioned<T: DeserializeOwned>(
     known: u8,
     what: &'static str,
     bytes: &[u8],
@@ -85,7 +85,7 @@ fn unversioned<T: DeserializeOwned>(
     let (value, rest) = match postcard::take_from_bytes::<T>(body) {
         // Checksums have already ruled out truncation, so this value predates the appended fields.
         Err(postcard::Error::DeserializeUnexpectedEnd) => {
-            let longer = [body, &APPENDED].concat();
+            let longer = [body, &APPENDED_FIELD_PADDING].concat();
             return postcard::from_bytes(&longer).map_err(fault(what));
         }
         read => read.map_err(fault(what))?,

@@ -9,7 +9,7 @@ use glimpse_replication::Fault;
 use roaring::RoaringBitmap;
 
 use crate::{
-    postings::{Kind, PRESENT, Posting, chunk_of},
+    postings::{Kind, PRESENT_BIT, Posting, chunk_of},
     view::View,
 };
 
@@ -60,7 +60,7 @@ impl Expr {
             return Ok(RoaringBitmap::new());
         }
         match self {
-            Self::Posting(posting) => Ok(view.state().set(posting, chunk)?.rows()? & within),
+            Self::Posting(posting) => Ok(view.state().bitmap(posting, chunk)?.rows()? & within),
             Self::And(all) => {
                 let mut rows = within.clone();
                 for each in all {
@@ -116,9 +116,9 @@ fn between(
     if low > high {
         return Ok(RoaringBitmap::new());
     }
-    let slice = |bit| view.state().set(&Posting::bit(kind, bit), chunk)?.rows();
+    let slice = |bit| view.state().bitmap(&Posting::bit(kind, bit), chunk)?.rows();
     let present = if nullable {
-        slice(PRESENT)? & within
+        slice(PRESENT_BIT)? & within
     } else {
         within.clone()
     };
@@ -163,7 +163,7 @@ fn between(
     }
     // Numbers that changed since the last checkpoint are checked individually.
     for (row, number) in view.state().numbers(kind, chunk) {
-        let is_present = !nullable || number >> PRESENT & 1 == 1;
+        let is_present = !nullable || number >> PRESENT_BIT & 1 == 1;
         match is_present && (low..=high).contains(&(number as u64)) {
             true => rows.insert(row),
             false => rows.remove(row),
@@ -176,7 +176,7 @@ fn between(
 pub(crate) struct Candidates<'v> {
     view: &'v View,
     expr: Expr,
-    known: RefCell<HashMap<u16, Rc<RoaringBitmap>>>,
+    cached: RefCell<HashMap<u16, Rc<RoaringBitmap>>>,
 }
 
 impl<'v> Candidates<'v> {
@@ -184,7 +184,7 @@ impl<'v> Candidates<'v> {
         Self {
             view,
             expr,
-            known: RefCell::default(),
+            cached: RefCell::default(),
         }
     }
 
@@ -196,21 +196,21 @@ impl<'v> Candidates<'v> {
 
     /// Returns the matching rows in one chunk.
     pub(crate) fn chunk(&self, chunk: u16) -> Result<Rc<RoaringBitmap>, Fault> {
-        if let Some(rows) = self.known.borrow().get(&chunk) {
+        if let Some(rows) = self.cached.borrow().get(&chunk) {
             return Ok(Rc::clone(rows));
         }
         let all = self
             .view
             .state()
-            .set(&Posting::of(Kind::All), chunk)?
+            .bitmap(&Posting::from_kind(Kind::All), chunk)?
             .rows()?;
         let rows = Rc::new(self.expr.eval(self.view, chunk, &all)?);
-        self.known.borrow_mut().insert(chunk, Rc::clone(&rows));
+        self.cached.borrow_mut().insert(chunk, Rc::clone(&rows));
         Ok(rows)
     }
 
     /// Returns true if the row matches the expression.
-    pub(crate) fn contain(&self, row: u32) -> Result<bool, Fault> {
+    pub(crate) fn contains(&self, row: u32) -> Result<bool, Fault> {
         Ok(self.chunk(chunk_of(row))?.contains(row))
     }
 }

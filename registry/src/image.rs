@@ -246,7 +246,7 @@ pub struct Image {
 
 impl Image {
     /// Returns a copy of the image with different attributes.
-    pub(crate) fn with(&self, attributes: Attributes) -> Self {
+    pub(crate) fn with_attributes(&self, attributes: Attributes) -> Self {
         // Fields are copied one by one, because cloning the old attributes would cost more than all the rest.
         Self {
             id: self.id,

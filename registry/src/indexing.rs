@@ -3,21 +3,21 @@
 use crate::{
     changes::Changes,
     image::Image,
-    postings::{Kind, PRESENT, Posting, seconds, sort_posting},
+    postings::{Kind, PRESENT_BIT, Posting, seconds, sort_posting},
     query::TextColumn,
     status::Status,
 };
 
 impl Changes {
     /// Removes an image's row from the bitmaps that no longer apply and adds it to the new ones.
-    pub(crate) fn index(&mut self, before: Option<&Image>, after: Option<&Image>) {
+    pub(crate) fn update_indexes(&mut self, before: Option<&Image>, after: Option<&Image>) {
         let Some(row) = after.or(before).map(|image| image.row) else {
             return;
         };
         for (image, other, is_in) in [(before, after, false), (after, before, true)] {
             let postings = image.map(|image| postings(image, other));
             for posting in postings.unwrap_or_default() {
-                self.post(&posting, row, is_in);
+                self.update_posting(&posting, row, is_in);
             }
         }
         for ((kind, before), (_, after)) in numbers(before).into_iter().zip(numbers(after)) {
@@ -32,7 +32,7 @@ impl Changes {
 pub(crate) fn all_postings(image: &Image) -> Vec<Posting> {
     let mut all = postings(image, None);
     for (kind, number) in numbers(Some(image)) {
-        let ones = (0..=PRESENT).filter(|bit| number >> bit & 1 == 1);
+        let ones = (0..=PRESENT_BIT).filter(|bit| number >> bit & 1 == 1);
         all.extend(ones.map(|bit| Posting::bit(kind, bit)));
     }
     all
@@ -46,7 +46,7 @@ fn postings(image: &Image, other: Option<&Image>) -> Vec<Posting> {
     let listed = |image: &Image| !matches!(image.status, Status::Killed | Status::PendingDelete);
     let mut all = Vec::new();
     if listed(image) && !other.is_some_and(listed) {
-        all.push(Posting::of(Kind::All));
+        all.push(Posting::from_kind(Kind::All));
     }
     if b.is_none_or(|b| b.owner != a.owner) {
         all.push(Posting::owner(a.owner.as_deref()));
@@ -55,10 +55,10 @@ fn postings(image: &Image, other: Option<&Image>) -> Vec<Posting> {
         all.push(Posting::visibility(a.visibility));
     }
     if a.os_hidden && !b.is_some_and(|b| b.os_hidden) {
-        all.push(Posting::of(Kind::Hidden));
+        all.push(Posting::from_kind(Kind::Hidden));
     }
     if a.protected && !b.is_some_and(|b| b.protected) {
-        all.push(Posting::of(Kind::Protected));
+        all.push(Posting::from_kind(Kind::Protected));
     }
     for (kind, differs) in [
         (
@@ -125,13 +125,13 @@ fn postings(image: &Image, other: Option<&Image>) -> Vec<Posting> {
     all
 }
 
-/// Returns the image's numbers that are indexed as bit slices. Bit [`PRESENT`] is set for a nullable number that is not
+/// Returns the image's numbers that are indexed as bit slices. Bit [`PRESENT_BIT`] is set for a nullable number that is not
 /// null.
 pub(crate) fn numbers(image: Option<&Image>) -> [(Kind, u128); 5] {
     let always = |number: fn(&Image) -> u64| image.map_or(0, |image| number(image).into());
     let nullable = |number: fn(&Image) -> Option<u64>| {
         let number = image.and_then(number);
-        number.map_or(0, |number| u128::from(number) | 1 << PRESENT)
+        number.map_or(0, |number| u128::from(number) | 1 << PRESENT_BIT)
     };
     [
         (Kind::SizeBits, nullable(|image| image.size)),

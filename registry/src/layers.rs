@@ -8,7 +8,7 @@ use redb::AccessGuard;
 use roaring::RoaringBitmap;
 
 use crate::{
-    changes::{Key, Moves},
+    changes::{BitmapDelta, Key},
     postings::decode_rows,
     query::Direction,
 };
@@ -16,7 +16,7 @@ use crate::{
 /// The bytes of a key or value from any layer of a table.
 pub(crate) enum Value {
     /// Bytes read from the checkpointed tables.
-    Written(AccessGuard<'static, &'static [u8]>),
+    Checkpointed(AccessGuard<'static, &'static [u8]>),
     /// A changed value that has not been checkpointed yet.
     Changed(Arc<[u8]>),
     /// The key of a changed row or bitmap.
@@ -28,7 +28,7 @@ impl Deref for Value {
 
     fn deref(&self) -> &[u8] {
         match self {
-            Self::Written(bytes) => bytes.value(),
+            Self::Checkpointed(bytes) => bytes.value(),
             Self::Changed(bytes) => bytes,
             Self::Key(key) => key,
         }
@@ -106,27 +106,27 @@ impl<T> Iterator for Layers<'_, T> {
 
 /// One index bitmap: its checkpointed contents plus the changes since.
 #[derive(Default)]
-pub(crate) struct Set<'v> {
-    pub(crate) written: Option<Value>,
+pub(crate) struct LayeredBitmap<'v> {
+    pub(crate) checkpointed: Option<Value>,
     /// The changes since the checkpoint, older layer first.
-    pub(crate) moves: [Option<&'v Moves>; 2],
+    pub(crate) deltas: [Option<&'v BitmapDelta>; 2],
 }
 
-impl Set<'_> {
+impl LayeredBitmap<'_> {
     /// Combines what two layers hold for the same bitmap.
     pub(crate) fn join(older: Self, newer: Self) -> Self {
-        let ([first, second], [third, fourth]) = (older.moves, newer.moves);
+        let ([first, second], [third, fourth]) = (older.deltas, newer.deltas);
         Self {
-            written: older.written.or(newer.written),
-            moves: [first.or(third), second.or(fourth)],
+            checkpointed: older.checkpointed.or(newer.checkpointed),
+            deltas: [first.or(third), second.or(fourth)],
         }
     }
 
     /// Returns the bitmap's current rows, which may be empty.
     pub(crate) fn rows(&self) -> Result<RoaringBitmap, Fault> {
-        let written = self.written.as_deref().map(decode_rows).transpose()?;
+        let written = self.checkpointed.as_deref().map(decode_rows).transpose()?;
         let mut rows = written.unwrap_or_default();
-        for moves in self.moves.iter().flatten() {
+        for moves in self.deltas.iter().flatten() {
             moves.apply(&mut rows);
         }
         Ok(rows)

@@ -18,12 +18,12 @@ use crate::{
     plan::plan,
     postings::{Kind, Posting, chunk_of, sort_kind, sort_posting},
     query::{Direction, ListQuery, SortKey},
-    tables::{IDS, row_in},
+    tables::{IDS, decode_id_entry},
     view::View,
 };
 
 /// Pairs of `sort_key` and `sort_dir`, most significant first.
-type Keys = [(SortKey, Direction)];
+type SortKeys = [(SortKey, Direction)];
 
 impl View {
     /// Returns one page of images. Fails with `Rejected(ImageNotFound)` if the marker is unknown or not visible to the
@@ -40,11 +40,11 @@ impl View {
             view: self,
             query,
             images: Vec::new(),
-            weight: 0,
+            memory_bytes: 0,
         };
         if query.limit > 0 {
             let candidates = Candidates::new(self, plan(self, query)?);
-            let all = Posting::of(Kind::All);
+            let all = Posting::from_kind(Kind::All);
             page.fill(&query.sort, &candidates, &all, marker.as_deref())?;
         }
         Ok(page.images)
@@ -56,36 +56,36 @@ struct Page<'v> {
     query: &'v ListQuery,
     images: Vec<Arc<Image>>,
     /// Approximate memory used by `images`, in bytes.
-    weight: usize,
+    memory_bytes: usize,
 }
 
 /// Memory limit for the candidates that are sorted in memory, as a multiple of a page's size limit.
-const SORTED_PAGES: usize = 4;
+const MAX_SORTED_PAGES: usize = 4;
 
 impl Page<'_> {
     /// Returns the maximum number of candidates to sort in memory. Sorting costs one record read per candidate.
     /// Scanning the index costs about a quarter of a read for each image between two candidates, until the page is
     /// full. The result is the point where both cost the same.
-    fn few(&self) -> u64 {
+    fn max_sorted_candidates(&self) -> u64 {
         let limit = self.query.limit as u64;
         let images = self.view.image_count();
         limit.max((limit.saturating_mul(images) / 4).isqrt())
     }
 
-    fn full(&self) -> bool {
+    fn is_full(&self) -> bool {
         self.images.len() >= self.query.limit
-            || (self.weight >= self.query.weight && !self.images.is_empty())
+            || (self.memory_bytes >= self.query.weight && !self.images.is_empty())
     }
 
     fn push(&mut self, image: Arc<Image>) {
-        self.weight = self.weight.saturating_add(image.weight());
+        self.memory_bytes = self.memory_bytes.saturating_add(image.weight());
         self.images.push(image);
     }
 
     /// Fills the page with the candidates that have the posting `driver` and come after the marker, ordered by `keys`.
     fn fill(
         &mut self,
-        keys: &Keys,
+        keys: &SortKeys,
         candidates: &Candidates<'_>,
         driver: &Posting,
         marker: Option<&Image>,
@@ -96,12 +96,12 @@ impl Page<'_> {
         if *key == SortKey::CreatedAt {
             return self.fill_by_row(*direction, candidates, driver, marker);
         }
-        if let Some(few) = self.gather(candidates, driver)? {
+        if let Some(few) = self.load_candidates(candidates, driver)? {
             self.fill_sorted(keys, few, marker);
             return Ok(());
         }
         let narrowed;
-        let candidates = if *driver == Posting::of(Kind::All) {
+        let candidates = if *driver == Posting::from_kind(Kind::All) {
             candidates
         } else {
             narrowed = candidates.narrowed(driver);
@@ -133,9 +133,9 @@ impl Page<'_> {
             }
         }
         let chunks = chunk_of(from)..=chunk_of(to);
-        let whole = *driver == Posting::of(Kind::All);
+        let whole = *driver == Posting::from_kind(Kind::All);
         for chunk in self.view.state().chunks(driver, chunks, direction)? {
-            if self.full() {
+            if self.is_full() {
                 break;
             }
             let (key, set) = chunk?;
@@ -150,7 +150,7 @@ impl Page<'_> {
             let mut rows = rows.iter();
             rows.advance_to(from);
             rows.advance_back_to(to);
-            while !self.full() {
+            while !self.is_full() {
                 let row = match direction {
                     Direction::Ascending => rows.next(),
                     Direction::Descending => rows.next_back(),
@@ -176,11 +176,11 @@ impl Page<'_> {
             Direction::Descending => (Bound::Unbounded, marker),
         };
         for entry in self.view.state().rows(IDS, span, direction)? {
-            if self.full() {
+            if self.is_full() {
                 break;
             }
-            let row = row_in(&entry?.1)?;
-            if candidates.contain(row)? {
+            let row = decode_id_entry(&entry?.1)?;
+            if candidates.contains(row)? {
                 self.push(self.view.record(row)?);
             }
         }
@@ -192,7 +192,7 @@ impl Page<'_> {
         &mut self,
         kind: Kind,
         direction: Direction,
-        rest: &Keys,
+        rest: &SortKeys,
         candidates: &Candidates<'_>,
         marker: Option<&Image>,
     ) -> Result<()> {
@@ -203,15 +203,15 @@ impl Page<'_> {
         let mut last = Key::from_slice(&[kind as u8 + 1]);
         match (&at, direction) {
             (None, _) => {}
-            (Some(at), Direction::Ascending) => first = at.chunk(0),
+            (Some(at), Direction::Ascending) => first = at.chunk_key(0),
             (Some(at), Direction::Descending) => {
-                last = at.chunk(u16::MAX);
+                last = at.chunk_key(u16::MAX);
                 last.push(0);
             }
         }
         loop {
             let span = (Bound::Included(&*first), Bound::Excluded(&*last));
-            let mut entries = self.view.state().sets(span, direction)?;
+            let mut entries = self.view.state().bitmaps(span, direction)?;
             // Skip values that have no candidate, then process all rows of the first value that has one.
             let value = loop {
                 let Some((key, set)) = entries.next().transpose()? else {
@@ -219,20 +219,20 @@ impl Page<'_> {
                 };
                 let chunk = candidates.chunk(chunk_in(&key)?)?;
                 if !set.rows()?.is_disjoint(&chunk) {
-                    break Posting::of_key(&key).ok_or_else(|| bad_key("no chunk"))?;
+                    break Posting::from_key(&key).ok_or_else(|| bad_key("no chunk"))?;
                 }
             };
             let within = marker.filter(|_| at.as_ref() == Some(&value));
             self.fill(rest, candidates, &value, within)?;
-            if self.full() {
+            if self.is_full() {
                 return Ok(());
             }
             match direction {
                 Direction::Ascending => {
-                    first = value.chunk(u16::MAX);
+                    first = value.chunk_key(u16::MAX);
                     first.push(0);
                 }
-                Direction::Descending => last = value.chunk(0),
+                Direction::Descending => last = value.chunk_key(0),
             }
             if first >= last {
                 return Ok(());
@@ -242,12 +242,12 @@ impl Page<'_> {
 
     /// Loads all candidates that have the posting `driver`, or returns `None` if they are too many or too large to sort
     /// in memory.
-    fn gather(
+    fn load_candidates(
         &self,
         candidates: &Candidates<'_>,
         driver: &Posting,
     ) -> Result<Option<Vec<Arc<Image>>>> {
-        let few = self.few();
+        let few = self.max_sorted_candidates();
         let mut found = Vec::new();
         let state = self.view.state();
         for entry in state.chunks(driver, 0..=u16::MAX, Direction::Ascending)? {
@@ -258,7 +258,7 @@ impl Page<'_> {
             }
             found.extend(rows);
         }
-        let mut room = self.query.weight.saturating_mul(SORTED_PAGES);
+        let mut room = self.query.weight.saturating_mul(MAX_SORTED_PAGES);
         let mut images = Vec::with_capacity(found.len());
         for row in found {
             let image = self.view.record(row)?;
@@ -272,13 +272,18 @@ impl Page<'_> {
         Ok(Some(images))
     }
 
-    fn fill_sorted(&mut self, keys: &Keys, mut images: Vec<Arc<Image>>, marker: Option<&Image>) {
+    fn fill_sorted(
+        &mut self,
+        keys: &SortKeys,
+        mut images: Vec<Arc<Image>>,
+        marker: Option<&Image>,
+    ) {
         if let Some(marker) = marker {
             images.retain(|image| compare(keys, image, marker) == Ordering::Greater);
         }
         images.sort_unstable_by(|a, b| compare(keys, a, b));
         for image in images {
-            if self.full() {
+            if self.is_full() {
                 break;
             }
             self.push(image);
@@ -287,7 +292,7 @@ impl Page<'_> {
 }
 
 /// Compares two images by `keys`. Null sorts before every value, as `None` does.
-fn compare(keys: &Keys, a: &Image, b: &Image) -> Ordering {
+fn compare(keys: &SortKeys, a: &Image, b: &Image) -> Ordering {
     keys.iter()
         .map(|(key, direction)| {
             let ascending = match key {

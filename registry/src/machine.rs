@@ -154,13 +154,13 @@ pub fn decide(
     if let Some(remembered) = view.remembered(envelope.id)?
         && !is_planted("a command is applied as often as it comes")
     {
-        return Ok((Vec::new(), again(view, remembered)?));
+        return Ok((Vec::new(), repeated_outcome(view, remembered)?));
     }
     let mut counters = view.counters();
     counters.time = envelope
         .time
         .max(Timestamp(counters.time.0.saturating_add(1)));
-    let mut draft = Draft {
+    let mut draft = CommandContext {
         view,
         index,
         now: counters.time,
@@ -171,28 +171,29 @@ pub fn decide(
     let held = match envelope.only_at {
         _ if view
             .closed()
-            .is_some_and(|why| !passes(&envelope.command, why)) =>
+            .is_some_and(|why| !is_allowed_when_closed(&envelope.command, why)) =>
         {
             Err(Rejection::Closed.into())
         }
-        Some((image, version)) => draft.at_version(image, version).map(drop),
+        Some((image, version)) => draft.image_at_version(image, version).map(drop),
         None => Ok(()),
     };
     let done = held.and_then(|()| draft.run(&envelope.command));
-    let outcome = match done.and_then(|outcome| draft.within(envelope.bounds).map(|()| outcome)) {
-        Ok(outcome) => outcome,
-        Err(Refusal::Rejected(rejection)) => {
-            draft.changes.clear();
-            draft.usages.clear();
-            draft.counters = Counters {
-                time: draft.now,
-                ..view.counters()
-            };
-            Outcome::Rejected(rejection)
-        }
-        Err(Refusal::Fault(fault)) => return Err(fault),
-    };
-    let Draft {
+    let outcome =
+        match done.and_then(|outcome| draft.check_limits(envelope.bounds).map(|()| outcome)) {
+            Ok(outcome) => outcome,
+            Err(CommandError::Rejected(rejection)) => {
+                draft.changes.clear();
+                draft.usages.clear();
+                draft.counters = Counters {
+                    time: draft.now,
+                    ..view.counters()
+                };
+                Outcome::Rejected(rejection)
+            }
+            Err(CommandError::Fault(fault)) => return Err(fault),
+        };
+    let CommandContext {
         mut changes,
         counters,
         usages,
@@ -210,7 +211,7 @@ pub fn decide(
 
 /// Returns true if a command is allowed while the registry is closed for the reason `why`. It must reopen the registry
 /// or close it again for the same reason.
-fn passes(command: &Command, why: &str) -> bool {
+fn is_allowed_when_closed(command: &Command, why: &str) -> bool {
     let Command::Cluster(ClusterCommand::PutNote { key, note }) = command else {
         return false;
     };
@@ -218,7 +219,7 @@ fn passes(command: &Command, why: &str) -> bool {
 }
 
 /// Builds the outcome that returns an image together with its upload.
-fn shown(image: Arc<Image>, upload: Option<Upload>) -> Outcome {
+fn image_outcome(image: Arc<Image>, upload: Option<Upload>) -> Outcome {
     Outcome::Image(match upload {
         None => image,
         upload => Arc::new(Image {
@@ -229,7 +230,7 @@ fn shown(image: Arc<Image>, upload: Option<Upload>) -> Outcome {
 }
 
 /// Builds the outcome of a repeated command: the current state of the item that the first attempt changed.
-fn again(view: &impl StateView, remembered: Remembered) -> Result<Outcome, Fault> {
+fn repeated_outcome(view: &impl StateView, remembered: Remembered) -> Result<Outcome, Fault> {
     Ok(match remembered {
         Remembered::Image(id) => match view.image(id)? {
             Some(image) => {
@@ -269,27 +270,27 @@ fn again(view: &impl StateView, remembered: Remembered) -> Result<Outcome, Fault
 }
 
 /// The reason why a command stopped early.
-enum Refusal {
+enum CommandError {
     Rejected(Rejection),
     Fault(Fault),
 }
 
-impl From<Rejection> for Refusal {
+impl From<Rejection> for CommandError {
     fn from(rejection: Rejection) -> Self {
         Self::Rejected(rejection)
     }
 }
 
-impl From<Fault> for Refusal {
+impl From<Fault> for CommandError {
     fn from(fault: Fault) -> Self {
         Self::Fault(fault)
     }
 }
 
-type Step<T = Outcome> = Result<T, Refusal>;
+type Step<T = Outcome> = Result<T, CommandError>;
 
 /// The working state of one command, including the changes it has produced so far.
-struct Draft<'v, V> {
+struct CommandContext<'v, V> {
     view: &'v V,
     index: LogIndex,
     now: Timestamp,
@@ -299,7 +300,7 @@ struct Draft<'v, V> {
     usages: BTreeMap<Option<String>, (Usage, Usage)>,
 }
 
-impl<V: StateView> Draft<'_, V> {
+impl<V: StateView> CommandContext<'_, V> {
     fn run(&mut self, command: &Command) -> Step {
         match command {
             Command::CreateImage { id, attributes } => self.create_image(*id, attributes),
@@ -358,8 +359,8 @@ impl<V: StateView> Draft<'_, V> {
                 id,
                 upload,
                 lease_seen,
-            } => self.condemn_upload(*id, *upload, *lease_seen),
-            Command::Metadef(command) => self.metadef(command),
+            } => self.revoke_upload(*id, *upload, *lease_seen),
+            Command::Metadef(command) => self.apply_metadef(command),
             Command::SetData {
                 id,
                 expected,
@@ -375,10 +376,10 @@ impl<V: StateView> Draft<'_, V> {
                 );
                 Ok(Outcome::Done)
             }
-            Command::Task { id, command } => self.task(*id, command),
-            Command::Cluster(command) => self.cluster(command),
-            Command::Upkeep(command) => self.upkeep(command),
-            Command::Copies(command) => self.copies(command),
+            Command::Task { id, command } => self.apply_task(*id, command),
+            Command::Cluster(command) => self.apply_cluster(command),
+            Command::Upkeep(command) => self.apply_maintenance(command),
+            Command::Copies(command) => self.apply_copies(command),
         }
     }
 
@@ -438,9 +439,14 @@ impl<V: StateView> Draft<'_, V> {
     /// owner, status or staged size.
     fn recount(&mut self, before: Option<&Image>, after: Option<&Image>) -> Step<()> {
         let counted = |image: &Image| {
-            let transfers = u64::from(image.status.transfers() || is_copied(image));
-            (!image.is_deleted())
-                .then(|| (image.attributes.owner.clone(), transfers, staged(image)))
+            let transfers = u64::from(image.status.transfers() || is_being_copied(image));
+            (!image.is_deleted()).then(|| {
+                (
+                    image.attributes.owner.clone(),
+                    transfers,
+                    staged_bytes(image),
+                )
+            })
         };
         let (before, after) = (before.and_then(counted), after.and_then(counted));
         if before == after {
@@ -465,7 +471,7 @@ impl<V: StateView> Draft<'_, V> {
 
     /// Rejects the command if it raises an owner's usage and the result exceeds `bounds`. Existing usage above a limit
     /// is tolerated, and images without an owner are exempt.
-    fn within(&self, bounds: Bounds) -> Step<()> {
+    fn check_limits(&self, bounds: Bounds) -> Step<()> {
         let owners = self.usages.iter().filter(|(owner, _)| owner.is_some());
         for (_, (before, after)) in owners {
             for (what, before, after, bound) in [
@@ -504,24 +510,24 @@ impl<V: StateView> Draft<'_, V> {
 
 /// Returns the bytes of an image that count as staged: data passing through staging or being copied between stores.
 /// Adding a location moves no data and does not count; such a task has no progress record.
-fn staged(image: &Image) -> u64 {
+fn staged_bytes(image: &Image) -> u64 {
     let comes = matches!(image.status, Status::Uploading | Status::Importing);
     let passes = comes && image.locations.is_empty();
-    match passes || is_copied(image) {
+    match passes || is_being_copied(image) {
         true => image.size.unwrap_or(0),
         false => 0,
     }
 }
 
 /// Returns true if a running task is transferring the image's data.
-fn is_copied(image: &Image) -> bool {
+fn is_being_copied(image: &Image) -> bool {
     let copies = |import: &Import| import.task.is_some() && import.progress.is_some();
     image.import.as_deref().is_some_and(copies)
 }
 
 /// Returns the bytes that an image counts against its owner's quota: its size once per location, or zero in
 /// `pending_delete`.
-fn charged(image: &Image) -> u64 {
+fn charged_bytes(image: &Image) -> u64 {
     if image.is_deleted() {
         return 0;
     }

@@ -213,8 +213,8 @@ pub enum MetadefCommand {
 }
 
 impl MetadefCommand {
-    /// Returns true if the command uses more disk space. See [`crate::command::Command::grows`].
-    pub(crate) const fn grows(&self) -> bool {
+    /// Returns true if the command uses more disk space. See [`crate::command::Command::uses_more_space`].
+    pub(crate) const fn uses_more_space(&self) -> bool {
         match self {
             Self::CreateNamespace { .. }
             | Self::UpdateNamespace { .. }

@@ -3,7 +3,7 @@
 use glimpse_replication::Fault;
 
 use crate::{
-    encoding::{encode, fault, sealed, unsealed},
+    encoding::{append_checksum, encode, fault, verify_checksum},
     machine::{MetadefChange, MetadefView},
     metadef::{Definition, Kind, Namespace, NamespaceId, ResourceType},
     state::State,
@@ -13,23 +13,23 @@ use crate::{
 const READING: &str = "reading metadata definitions";
 
 /// Namespace name → namespace id (16 bytes) and a checksum.
-pub(crate) const NAMES: tables::Definition = tables::Definition::new(10, "metadef_names", READING);
+pub(crate) const NAMES: tables::TableSpec = tables::TableSpec::new(10, "metadef_names", READING);
 /// Namespace id → [`Namespace`].
-pub(crate) const NAMESPACES: tables::Definition =
-    tables::Definition::new(11, "metadef_namespaces", READING);
-/// Namespace id, kind, name → [`Definition`].
-pub(crate) const DEFINITIONS: tables::Definition =
-    tables::Definition::new(12, "metadef_definitions", READING);
+pub(crate) const NAMESPACES: tables::TableSpec =
+    tables::TableSpec::new(11, "metadef_namespaces", READING);
+/// Namespace id, kind, name → [`TableSpec`].
+pub(crate) const DEFINITIONS: tables::TableSpec =
+    tables::TableSpec::new(12, "metadef_definitions", READING);
 /// Resource type name → [`ResourceType`].
-pub(crate) const RESOURCE_TYPES: tables::Definition =
-    tables::Definition::new(13, "metadef_resource_types", READING);
+pub(crate) const RESOURCE_TYPES: tables::TableSpec =
+    tables::TableSpec::new(13, "metadef_resource_types", READING);
 
 impl MetadefView for State {
     fn namespace_named(&self, name: &str) -> Result<Option<NamespaceId>, Fault> {
         let Some(value) = self.row(NAMES, name.as_bytes())? else {
             return Ok(None);
         };
-        let id = unsealed(READING, &value)?;
+        let id = verify_checksum(READING, &value)?;
         let id = id.try_into().map_err(fault(READING))?;
         Ok(Some(NamespaceId(u128::from_be_bytes(id))))
     }
@@ -52,7 +52,7 @@ impl MetadefView for State {
     }
 
     fn definitions(&self, id: NamespaceId, kind: Kind) -> Result<Vec<Definition>, Fault> {
-        self.beginning(DEFINITIONS, &definition_key(id, kind, ""))
+        self.scan_prefix(DEFINITIONS, &definition_key(id, kind, ""))
     }
 
     fn resource_type(&self, name: &str) -> Result<Option<ResourceType>, Fault> {
@@ -66,7 +66,7 @@ impl MetadefView for State {
 
 impl State {
     /// Applies a change to the metadata definition tables.
-    pub(crate) fn carry_out_metadef(&mut self, change: MetadefChange) -> Result<(), Fault> {
+    pub(crate) fn apply_metadef_change(&mut self, change: MetadefChange) -> Result<(), Fault> {
         match change {
             MetadefChange::PutNamespace { renamed, after } => {
                 if let Some(name) = renamed {
@@ -74,7 +74,7 @@ impl State {
                 }
                 let id = after.id.0.to_be_bytes();
                 let name = after.attributes.name.as_bytes();
-                self.put(NAMES, name, Some(sealed(id.to_vec())));
+                self.put(NAMES, name, Some(append_checksum(id.to_vec())));
                 self.put(NAMESPACES, &id, Some(encode(&*after)?));
             }
             MetadefChange::RemoveNamespace(namespace) => {

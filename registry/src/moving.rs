@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Registry, Result, View,
     changes::ALL,
-    cluster::{CLOSING, ClusterCommand},
+    cluster::{ClusterCommand, LEVEL_CLOSING},
     command::Command,
     encoding::{decode, encode, fault},
     image::ImageId,
@@ -24,7 +24,7 @@ use crate::{
     query::Direction,
     record::{Key, Record},
     store::Reader,
-    tables::{self, Definition},
+    tables::{self, TableSpec},
     task::TaskId,
 };
 
@@ -67,18 +67,18 @@ impl Records {
 }
 
 /// Tracks the records that have changed and have not been fetched by the follower yet.
-pub(crate) struct Touched {
+pub(crate) struct ChangedKeys {
     /// The changed keys, or `None` if there were too many or all tables were replaced.
     pub(crate) keys: Option<BTreeSet<Key>>,
-    most: usize,
+    max_keys: usize,
 }
 
-impl Touched {
-    pub(crate) fn note(&mut self, keys: impl Iterator<Item = Key>) {
+impl ChangedKeys {
+    pub(crate) fn record(&mut self, keys: impl Iterator<Item = Key>) {
         if let Some(all) = &mut self.keys {
             all.extend(keys);
         }
-        self.keys.take_if(|all| all.len() > self.most);
+        self.keys.take_if(|all| all.len() > self.max_keys);
     }
 
     /// Takes up to `most` keys, and returns whether more remain. Keys of metadata definitions are always taken all at
@@ -100,7 +100,9 @@ impl Follower {
     /// # Errors
     /// Fails permanently once the follower has fallen too far behind.
     pub fn next(&self, most: usize) -> Result<Records, Fault> {
-        let (view, taken) = self.0.touched(|touched| touched.as_mut()?.take(most));
+        let (view, taken) = self
+            .0
+            .with_changed_keys(|touched| touched.as_mut()?.take(most));
         let (keys, more) = taken.ok_or_else(|| fault(FOLLOWING)("too much has changed"))?;
         Ok(Records {
             more,
@@ -111,7 +113,7 @@ impl Follower {
 
 impl Drop for Follower {
     fn drop(&mut self) {
-        self.0.touched(Option::take);
+        self.0.with_changed_keys(Option::take);
     }
 }
 
@@ -124,7 +126,7 @@ impl Registry {
     /// Closes the registry with the given reason, or reopens it if `why` is `None`. Fails if it is already closed for a
     /// different reason. Fails with `NodeTooOld` while any node is too old to honor the closure.
     pub async fn set_closed(&self, why: Option<String>) -> Result<()> {
-        if !self.all_know(CLOSING, &self.read_last().await?.cluster()?) {
+        if !self.all_nodes_support(LEVEL_CLOSING, &self.read_last().await?.cluster()?) {
             return Err(Rejection::NodeTooOld.into());
         }
         let note = ClusterCommand::PutNote {
@@ -134,19 +136,22 @@ impl Registry {
         self.propose(Command::Cluster(note)).await.map(drop)
     }
 
-    /// Like [`Registry::read`], but also works when the registry is closed.
+    /// Like [`Registry::read_intact_rows`], but also works when the registry is closed.
     pub async fn read_last(&self) -> Result<View> {
-        self.home.read_index().await?;
+        self.backend.read_index().await?;
         Ok(self.reader.view())
     }
 
     /// Starts tracking changes to a replicated registry. The follower may fall at most `most` records behind. Returns
     /// `None` if there is already a follower.
     pub fn follow(&self, most: usize) -> Option<Follower> {
-        let (_, is_free) = self.reader.touched(|touched| {
+        let (_, is_free) = self.reader.with_changed_keys(|touched| {
             let is_free = touched.is_none();
             let keys = Some(BTreeSet::new());
-            touched.get_or_insert(Touched { keys, most });
+            touched.get_or_insert(ChangedKeys {
+                keys,
+                max_keys: most,
+            });
             is_free
         });
         is_free.then(|| Follower(self.reader.clone()))
@@ -154,7 +159,7 @@ impl Registry {
 }
 
 /// Returns the error that callers of a closed registry receive.
-pub(crate) fn refusal(why: Option<Arc<str>>) -> Unavailable {
+pub(crate) fn closed_error(why: Option<Arc<str>>) -> Unavailable {
     Unavailable::Away(why.unwrap_or_else(|| Rejection::Closed.to_string().into()))
 }
 
@@ -208,7 +213,7 @@ impl View {
     pub fn keys(&self) -> impl Iterator<Item = Result<Key, Fault>> + '_ {
         type Naming = fn(&[u8]) -> Option<Key>;
         let image: Naming = |key| Some(Key::Image(ImageId(key.try_into().ok()?)));
-        let tables: [(Definition, Naming); 8] = [
+        let tables: [(TableSpec, Naming); 8] = [
             (RESOURCE_TYPES, |key| Some(Key::ResourceType(text(key)))),
             (NAMESPACES, |key| {
                 let id = u128::from_be_bytes(key.try_into().ok()?);

@@ -20,15 +20,15 @@ use crate::{
 pub(crate) fn plan(view: &View, query: &ListQuery) -> Result<Expr> {
     let mut all = Vec::with_capacity(query.filters.len() + 2);
     for filter in &query.filters {
-        all.push(filtered(view, filter)?);
+        all.push(filter_expr(view, filter)?);
     }
     all.push(flag(Kind::Hidden, query.hidden));
-    all.extend(scoped(&query.scope, query.visibility, query.member));
+    all.extend(scope_expr(&query.scope, query.visibility, query.member));
     Ok(Expr::And(all))
 }
 
 /// Returns the rows that the scope and the visibility filters select, or `None` if they select every row.
-fn scoped(scope: &Scope, wanted: VisibilityFilter, member: MemberFilter) -> Option<Expr> {
+fn scope_expr(scope: &Scope, wanted: VisibilityFilter, member: MemberFilter) -> Option<Expr> {
     let visibility = |v| Expr::Posting(Posting::visibility(v));
     let community = || visibility(Visibility::Community);
     let (own, shared) = match scope {
@@ -89,17 +89,17 @@ fn membership(project: &str, filter: MemberFilter) -> Expr {
 }
 
 fn flag(kind: Kind, set: bool) -> Expr {
-    let posting = Expr::Posting(Posting::of(kind));
+    let posting = Expr::Posting(Posting::from_kind(kind));
     if set { posting } else { posting.not() }
 }
 
-fn any(postings: impl Iterator<Item = Posting>) -> Expr {
+fn any_of(postings: impl Iterator<Item = Posting>) -> Expr {
     Expr::Or(postings.map(Expr::Posting).collect())
 }
 
-fn filtered(view: &View, filter: &Filter) -> Result<Expr> {
+fn filter_expr(view: &View, filter: &Filter) -> Result<Expr> {
     Ok(match filter {
-        Filter::Text(column, values) => any(values.iter().map(|v| Posting::text(*column, v))),
+        Filter::Text(column, values) => any_of(values.iter().map(|v| Posting::text(*column, v))),
         Filter::Number(column, low, high) => {
             let (kind, nullable) = number_kind(*column);
             Expr::Between {
@@ -110,13 +110,13 @@ fn filtered(view: &View, filter: &Filter) -> Result<Expr> {
             }
         }
         Filter::Time(TimeColumn::CreatedAt, comparison, time) => {
-            created(view, *comparison, seconds(*time))?
+            created_at_expr(view, *comparison, seconds(*time))?
         }
         Filter::Time(TimeColumn::UpdatedAt, comparison, time) => {
-            updated(*comparison, seconds(*time))
+            updated_at_expr(*comparison, seconds(*time))
         }
         Filter::Id(ids) => Expr::Set(rows_of(view, ids)?),
-        Filter::Status(statuses) => any(statuses.iter().map(|s| Posting::status(*s))),
+        Filter::Status(statuses) => any_of(statuses.iter().map(|s| Posting::status(*s))),
         Filter::Protected(set) => flag(Kind::Protected, *set),
         Filter::Tag(tag) => Expr::Posting(Posting::tag(tag)),
         Filter::Property(name, value) => Expr::Posting(Posting::property(name, value)),
@@ -126,7 +126,7 @@ fn filtered(view: &View, filter: &Filter) -> Result<Expr> {
             for name in collation::distinct(names) {
                 postings.extend(collation::postings(view, &name)?);
             }
-            any(postings.into_iter())
+            any_of(postings.into_iter())
         }
     })
 }
@@ -139,7 +139,7 @@ fn rows_of(view: &View, ids: &[ImageId]) -> Result<RoaringBitmap> {
     Ok(rows)
 }
 
-fn updated(comparison: Comparison, second: u64) -> Expr {
+fn updated_at_expr(comparison: Comparison, second: u64) -> Expr {
     let between = |low, high| Expr::Between {
         kind: Kind::UpdatedAtBits,
         nullable: false,
@@ -162,7 +162,7 @@ fn updated(comparison: Comparison, second: u64) -> Expr {
 
 /// Returns the rows whose creation time satisfies the comparison. Creation times increase with the row number, so the
 /// result is a row range, corrected for images that another service created out of order.
-fn created(view: &View, comparison: Comparison, second: u64) -> Result<Expr> {
+fn created_at_expr(view: &View, comparison: Comparison, second: u64) -> Result<Expr> {
     let odd = view.state().out_of_order(|_| true)?;
     let this = first_row_from(view, second, &odd)?;
     let next = first_row_from(view, second.saturating_add(1), &odd)?;

@@ -16,7 +16,7 @@ use roaring::RoaringBitmap;
 
 use crate::{
     changes::Key,
-    encoding::{fault, sealed, unsealed},
+    encoding::{append_checksum, fault, verify_checksum},
     image::{Image, MemberStatus, Visibility},
     query::{NumberColumn, SortKey, TextColumn},
     status::Status,
@@ -50,7 +50,7 @@ pub(crate) enum Kind {
     Size = 15,
     /// Keyed by the update time in microseconds, for sorting.
     UpdatedAt = 16,
-    /// Bit slices of the size. Bit [`PRESENT`] marks values that are not null.
+    /// Bit slices of the size. Bit [`PRESENT_BIT`] marks values that are not null.
     SizeBits = 17,
     VirtualSizeBits = 18,
     MinDiskBits = 19,
@@ -60,7 +60,7 @@ pub(crate) enum Kind {
 }
 
 /// The bit slice that contains the rows whose number is not null.
-pub(crate) const PRESENT: u8 = 64;
+pub(crate) const PRESENT_BIT: u8 = 64;
 
 /// Rows per chunk.
 const CHUNK_ROWS: u32 = 1 << 16;
@@ -68,11 +68,11 @@ const CHUNK_ROWS: u32 = 1 << 16;
 /// Maximum length in bytes of a value that is stored in full in a posting key. Longer values are truncated and given a
 /// hash, which loses their order. Names are never truncated, because they are the only sortable text that is not
 /// validated here.
-const WHOLE_VALUE: usize = 255;
+const MAX_UNTRUNCATED_VALUE_BYTES: usize = 255;
 /// Number of leading bytes of a truncated value that are kept before its hash.
-const HEAD: usize = WHOLE_VALUE / 2;
+const TRUNCATED_PREFIX_BYTES: usize = MAX_UNTRUNCATED_VALUE_BYTES / 2;
 /// Keys shorter than this contain no truncated value, so two different values never share such a key.
-pub(crate) const SHORTEST_CUT: usize = HEAD + blake3::OUT_LEN;
+pub(crate) const MIN_TRUNCATED_KEY_BYTES: usize = TRUNCATED_PREFIX_BYTES + blake3::OUT_LEN;
 
 /// A posting key without its chunk number.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,13 +80,13 @@ pub(crate) struct Posting(Key);
 
 impl Posting {
     /// Returns the posting for a kind that has no value.
-    pub(crate) fn of(kind: Kind) -> Self {
+    pub(crate) fn from_kind(kind: Kind) -> Self {
         Self(Key::from_slice(&[kind as u8]))
     }
 
     /// Returns the posting for a value, which may be text, a big-endian number or empty.
     pub(crate) fn value(kind: Kind, value: &[u8]) -> Self {
-        Self::of(kind).part(value)
+        Self::from_kind(kind).append_part(value)
     }
 
     /// Returns the posting for a nullable value. Null sorts first.
@@ -95,30 +95,30 @@ impl Posting {
             || Self::value(kind, &[]),
             |value| {
                 // This marker byte distinguishes a value from null, which has none.
-                let mut marked = Self::of(kind);
+                let mut marked = Self::from_kind(kind);
                 marked.0.push(1);
-                marked.part(value)
+                marked.append_part(value)
             },
         )
     }
 
     /// Returns the posting for a custom property with this value.
     pub(crate) fn property(name: &str, value: &str) -> Self {
-        Self::of(Kind::Property)
-            .bounded(name.as_bytes())
-            .bounded(value.as_bytes())
+        Self::from_kind(Kind::Property)
+            .append_truncated(name.as_bytes())
+            .append_truncated(value.as_bytes())
     }
 
     /// Returns the posting for a member project with this status.
     pub(crate) fn member(project: &str, status: MemberStatus) -> Self {
-        Self::of(Kind::Member)
-            .bounded(project.as_bytes())
-            .part(status.as_str().as_bytes())
+        Self::from_kind(Kind::Member)
+            .append_truncated(project.as_bytes())
+            .append_part(status.as_str().as_bytes())
     }
 
     /// Returns the posting for a tag.
     pub(crate) fn tag(tag: &str) -> Self {
-        Self::of(Kind::Tag).bounded(tag.as_bytes())
+        Self::from_kind(Kind::Tag).append_truncated(tag.as_bytes())
     }
 
     /// Returns the posting for one bit slice of a number.
@@ -153,13 +153,13 @@ impl Posting {
     }
 
     /// Extracts the posting from a full key by removing the chunk number.
-    pub(crate) fn of_key(key: &[u8]) -> Option<Self> {
+    pub(crate) fn from_key(key: &[u8]) -> Option<Self> {
         key.split_last_chunk::<2>()
             .map(|(posting, _)| Self(Key::from_slice(posting)))
     }
 
     /// Extracts the text from the full key of a text column: the inverse of [`Posting::text`].
-    pub(crate) fn text_in(key: &[u8]) -> Option<String> {
+    pub(crate) fn text_from_key(key: &[u8]) -> Option<String> {
         let (posting, _chunk) = key.split_last_chunk::<2>()?;
         let [_kind, 1, escaped @ .., 0, 0] = posting else {
             return None;
@@ -170,7 +170,7 @@ impl Posting {
     }
 
     /// Returns the full key of this posting's bitmap for one chunk.
-    pub(crate) fn chunk(&self, chunk: u16) -> Key {
+    pub(crate) fn chunk_key(&self, chunk: u16) -> Key {
         let mut key = self.0.clone();
         key.extend_from_slice(&chunk.to_be_bytes());
         key
@@ -178,7 +178,7 @@ impl Posting {
 
     /// Appends a value and a terminator. Zero bytes in the value are escaped, so that no encoded value is a prefix of
     /// another and byte order matches value order.
-    fn part(mut self, value: &[u8]) -> Self {
+    fn append_part(mut self, value: &[u8]) -> Self {
         for (place, part) in value.split(|byte| *byte == 0).enumerate() {
             if place > 0 {
                 self.0.extend_from_slice(&[0, 0xff]);
@@ -189,12 +189,12 @@ impl Posting {
         self
     }
 
-    fn bounded(self, value: &[u8]) -> Self {
-        if value.len() <= WHOLE_VALUE {
-            return self.part(value);
+    fn append_truncated(self, value: &[u8]) -> Self {
+        if value.len() <= MAX_UNTRUNCATED_VALUE_BYTES {
+            return self.append_part(value);
         }
-        let (head, _) = value.split_at(HEAD);
-        self.part(&[head, blake3::hash(value).as_bytes().as_slice()].concat())
+        let (head, _) = value.split_at(TRUNCATED_PREFIX_BYTES);
+        self.append_part(&[head, blake3::hash(value).as_bytes().as_slice()].concat())
     }
 }
 
@@ -274,7 +274,7 @@ pub(crate) const fn chunk_rows(chunk: u16) -> RangeInclusive<u32> {
 /// Verifies and decodes a stored bitmap.
 pub(crate) fn decode_rows(bytes: &[u8]) -> Result<RoaringBitmap, Fault> {
     const WHAT: &str = "decoding an index";
-    RoaringBitmap::deserialize_from(unsealed(WHAT, bytes)?).map_err(fault(WHAT))
+    RoaringBitmap::deserialize_from(verify_checksum(WHAT, bytes)?).map_err(fault(WHAT))
 }
 
 /// Encodes a bitmap canonically: equal sets produce equal bytes, however they were built.
@@ -284,5 +284,5 @@ pub(crate) fn encode_rows(mut rows: RoaringBitmap) -> Result<Vec<u8>, Fault> {
     let mut encoded = Vec::with_capacity(rows.serialized_size() + size_of::<u32>());
     rows.serialize_into(&mut encoded)
         .map_err(fault("encoding an index"))?;
-    Ok(sealed(encoded))
+    Ok(append_checksum(encoded))
 }

@@ -21,12 +21,12 @@ use crate::image::{Image, ImageId};
 const MEMORY_PER_RECORD: usize = 64 << 10;
 const MEMORY_PER_ROW: usize = 512;
 /// Maximum encoded size of a cached record, in bytes. A decoded record takes about three times as much.
-pub(crate) const MAX_RECORD: usize = 4 << 10;
+pub(crate) const MAX_RECORD_BYTES: usize = 4 << 10;
 
 /// Fixed-size caches of decoded image records and of the row number for each image id.
 pub(crate) struct ReadCache {
     /// The applied index of the checkpoint that the cached entries belong to.
-    newest: AtomicU64,
+    checkpoint_index: AtomicU64,
     records: Slots<u32, Arc<Image>>,
     /// Records changed since the checkpoint, each with the bytes it was decoded from.
     changed: Slots<u32, (Arc<[u8]>, Arc<Image>)>,
@@ -35,9 +35,9 @@ pub(crate) struct ReadCache {
 
 impl ReadCache {
     /// Creates a cache sized for tables with a budget of `memory` bytes.
-    pub(crate) fn beside(memory: usize) -> Self {
+    pub(crate) fn for_memory_budget(memory: usize) -> Self {
         Self {
-            newest: AtomicU64::new(0),
+            checkpoint_index: AtomicU64::new(0),
             records: Slots::new(memory / MEMORY_PER_RECORD),
             changed: Slots::new(memory / MEMORY_PER_RECORD / 4),
             rows: Slots::new(memory / MEMORY_PER_ROW),
@@ -46,13 +46,14 @@ impl ReadCache {
 
     /// Returns the cached record of a row, if it is valid for the checkpoint at `index`.
     pub(crate) fn record(&self, index: LogIndex, row: u32) -> Option<Arc<Image>> {
-        self.records.get(&row, || self.is_newest(index))
+        self.records.get(&row, || self.is_current(index))
     }
 
     /// Caches a record read from the checkpoint at `index`, if that is still the latest.
-    pub(crate) fn keep_record(&self, index: LogIndex, image: &Arc<Image>) {
+    pub(crate) fn insert_record(&self, index: LogIndex, image: &Arc<Image>) {
         let image = Arc::clone(image);
-        self.records.put(image.row, image, || self.is_newest(index));
+        self.records
+            .put(image.row, image, || self.is_current(index));
     }
 
     /// Decodes `bytes`, a record that has not been checkpointed yet. The result is reused for the same allocation until
@@ -68,7 +69,7 @@ impl ReadCache {
             return Ok(image);
         }
         let image = decode()?;
-        if bytes.len() <= MAX_RECORD {
+        if bytes.len() <= MAX_RECORD_BYTES {
             let value = (Arc::clone(bytes), Arc::clone(&image));
             self.changed.put(row, value, || true);
         }
@@ -77,12 +78,12 @@ impl ReadCache {
 
     /// Returns the cached row number of an image, if it is valid for the checkpoint at `index`.
     pub(crate) fn row(&self, index: LogIndex, id: ImageId) -> Option<u32> {
-        self.rows.get(&id, || self.is_newest(index))
+        self.rows.get(&id, || self.is_current(index))
     }
 
     /// Caches a row number read from the checkpoint at `index`, if that is still the latest.
-    pub(crate) fn keep_row(&self, index: LogIndex, id: ImageId, row: u32) {
-        self.rows.put(id, row, || self.is_newest(index));
+    pub(crate) fn insert_row(&self, index: LogIndex, id: ImageId, row: u32) {
+        self.rows.put(id, row, || self.is_current(index));
     }
 
     /// Advances to the checkpoint at `index`, and invalidates the records and ids that it changed. Must be called
@@ -93,43 +94,43 @@ impl ReadCache {
         records: impl IntoIterator<Item = u32>,
         ids: impl IntoIterator<Item = ImageId>,
     ) {
-        self.newest.store(index, Ordering::Release);
+        self.checkpoint_index.store(index, Ordering::Release);
         for row in records {
-            self.records.empty(&row);
-            self.changed.empty(&row);
+            self.records.invalidate(&row);
+            self.changed.invalidate(&row);
         }
         for id in ids {
-            self.rows.empty(&id);
+            self.rows.invalidate(&id);
         }
     }
 
     /// Empties the cache and switches to an unrelated state at `index`.
     pub(crate) fn clear(&self, index: LogIndex) {
-        self.newest.store(index, Ordering::Release);
+        self.checkpoint_index.store(index, Ordering::Release);
         self.records.clear();
         self.changed.clear();
         self.rows.clear();
     }
 
-    fn is_newest(&self, index: LogIndex) -> bool {
-        self.newest.load(Ordering::Acquire) == index
+    fn is_current(&self, index: LogIndex) -> bool {
+        self.checkpoint_index.load(Ordering::Acquire) == index
     }
 }
 
 /// A cache key that can be mapped to a slot.
-trait Place: Eq {
+trait SlotKey: Eq {
     /// Returns an evenly distributed number that selects the slot.
-    fn place(&self) -> usize;
+    fn slot_hash(&self) -> usize;
 }
 
-impl Place for u32 {
-    fn place(&self) -> usize {
+impl SlotKey for u32 {
+    fn slot_hash(&self) -> usize {
         *self as usize
     }
 }
 
-impl Place for ImageId {
-    fn place(&self) -> usize {
+impl SlotKey for ImageId {
+    fn slot_hash(&self) -> usize {
         // The last bits of an id are random.
         let last = self.0.last_chunk().copied();
         usize::from_be_bytes(last.unwrap_or_default())
@@ -140,7 +141,7 @@ type Slot<K, V> = Mutex<Option<(K, V)>>;
 
 struct Slots<K, V>(Box<[Slot<K, V>]>);
 
-impl<K: Place, V: Clone> Slots<K, V> {
+impl<K: SlotKey, V: Clone> Slots<K, V> {
     fn new(count: usize) -> Self {
         Self((0..count.max(1)).map(|_| Mutex::new(None)).collect())
     }
@@ -162,7 +163,7 @@ impl<K: Place, V: Clone> Slots<K, V> {
         }
     }
 
-    fn empty(&self, key: &K) {
+    fn invalidate(&self, key: &K) {
         if let Some(slot) = self.slot(key) {
             *slot.lock() = None;
         }
@@ -175,6 +176,6 @@ impl<K: Place, V: Clone> Slots<K, V> {
     }
 
     fn slot(&self, key: &K) -> Option<&Slot<K, V>> {
-        self.0.get(key.place() % self.0.len().max(1))
+        self.0.get(key.slot_hash() % self.0.len().max(1))
     }
 }

@@ -233,7 +233,7 @@ impl State {
         let span = (Bound::Included(&*first), Bound::Included(&*last));
         let mut rows = RoaringBitmap::new();
         for entry in self.rows(tables::META, span, Direction::Ascending)? {
-            let (row, created_at): (u32, _) = decode(tables::META.reading(), &entry?.1)?;
+            let (row, created_at): (u32, _) = decode(tables::META.read_context(), &entry?.1)?;
             rows.extend(wanted(created_at).then_some(row));
         }
         Ok(rows)

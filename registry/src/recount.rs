@@ -13,7 +13,7 @@ use crate::{
     postings::{Posting, chunk_of},
     query::Direction,
     state::State,
-    tables::{self, Counters, Definition, UploadState, Usage},
+    tables::{self, Counters, TableSpec, UploadState, Usage},
     task::Task,
 };
 
@@ -39,7 +39,7 @@ pub(crate) fn usage(state: &State, owner: Option<&str>, most: u64) -> Result<Opt
             usage.add_image(&image);
         }
     }
-    for upload in state.beginning::<UploadState>(tables::UPLOADS, &[])? {
+    for upload in state.scan_prefix::<UploadState>(tables::UPLOADS, &[])? {
         if upload.owner.as_deref() == owner {
             usage.add_upload(&upload.upload);
         }
@@ -55,7 +55,7 @@ pub(crate) fn usage(state: &State, owner: Option<&str>, most: u64) -> Result<Opt
 }
 
 fn open_tasks(state: &State) -> Result<Vec<u64>, Fault> {
-    state.beginning(tables::TASK_INDEX, &[tables::TASK_OPEN])
+    state.scan_prefix(tables::TASK_INDEX, &[tables::TASK_OPEN])
 }
 
 /// Recomputes the global counters from the tables.
@@ -73,10 +73,10 @@ pub(crate) fn totals(state: &State) -> Result<Counters, Fault> {
     })
 }
 
-fn last_key<const N: usize>(state: &State, table: Definition) -> Result<Option<[u8; N]>, Fault> {
+fn last_key<const N: usize>(state: &State, table: TableSpec) -> Result<Option<[u8; N]>, Fault> {
     let last = state.rows(table, ALL, Direction::Descending)?.next();
     let last = last.transpose()?.map(|(key, _)| <[u8; N]>::try_from(&*key));
-    last.transpose().map_err(fault(table.reading()))
+    last.transpose().map_err(fault(table.read_context()))
 }
 
 /// Returns the postings that a row should have, based on its image and members.
@@ -87,14 +87,14 @@ pub(crate) fn postings(state: &State, row: u32) -> Result<BTreeSet<Posting>, Fau
     Ok(own.into_iter().flatten().chain(members).collect())
 }
 
-/// Rebuilds a row's bitmap entries. See [`crate::maintenance::UpkeepCommand::Reindex`].
+/// Rebuilds a row's bitmap entries. See [`crate::upkeep::UpkeepCommand::Reindex`].
 pub(crate) fn reindex(state: &mut State, row: u32, stale: Option<&[u8]>) -> Result<(), Fault> {
-    let (wanted, stale) = (postings(state, row)?, stale.and_then(Posting::of_key));
+    let (wanted, stale) = (postings(state, row)?, stale.and_then(Posting::from_key));
     for posting in wanted.iter().chain(&stale).filter(|one| !one.is_bit()) {
         let belongs = wanted.contains(posting);
         // Record only real changes: a redundant one would cancel out the next opposite change.
-        if state.set(posting, chunk_of(row))?.rows()?.contains(row) != belongs {
-            state.changes_mut().post(posting, row, belongs);
+        if state.bitmap(posting, chunk_of(row))?.rows()?.contains(row) != belongs {
+            state.changes_mut().update_posting(posting, row, belongs);
         }
     }
     for (kind, number) in indexing::numbers(record(state, row)?.as_ref()) {
@@ -118,6 +118,6 @@ pub(crate) fn may_purge(state: &State, id: ImageId, before: Timestamp) -> Result
         && tables::deletes_of(state, id)?.is_empty()
         && state.row(tables::UPLOADS, &id.0)?.is_none()
         && state
-            .beginning::<u64>(tables::TASK_INDEX, &tasks)?
+            .scan_prefix::<u64>(tables::TASK_INDEX, &tasks)?
             .is_empty())
 }

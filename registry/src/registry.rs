@@ -34,25 +34,25 @@ use crate::{
 /// A handle to the registry. Cheap to clone.
 #[derive(Clone)]
 pub struct Registry {
-    pub(crate) home: Arc<dyn Home>,
+    pub(crate) backend: Arc<dyn Home>,
     /// The Raft group, if that is the backend. Used for operations that only Raft supports.
     group: Option<Handle<Outcome>>,
     pub(crate) reader: Reader,
     confirmed: Arc<Mutex<Option<Confirmed>>>,
     syncs: Arc<Syncs>,
     proposer: Arc<Proposer>,
-    bounds: Bounds,
-    only_at: Option<(ImageId, Version)>,
+    limits: Bounds,
+    expected_version: Option<(ImageId, Version)>,
     lease: Duration,
     /// How long a leader may be silent before a new election starts.
-    election: Duration,
+    election_timeout: Duration,
 }
 
 /// A confirmed read position: every write acknowledged before `asked` is at or below `index` in the log, and this node
 /// has applied it.
 #[derive(Debug, Clone, Copy)]
 pub struct Confirmed {
-    asked: Instant,
+    requested_at: Instant,
     index: LogIndex,
 }
 
@@ -74,17 +74,17 @@ impl Registry {
 
     /// Shuts down gracefully: responds to pending requests, writes a checkpoint and stops the thread.
     pub async fn stop(&self) -> Result<()> {
-        self.home.stop().await
+        self.backend.stop().await
     }
 
     /// Resolves with the reason once the registry has stopped because of a fault.
     pub async fn faulted(&self) -> String {
-        self.home.faulted().await
+        self.backend.faulted().await
     }
 
     /// Returns the backend's status. A closed or damaged registry is reported as unavailable.
     pub fn status(&self) -> glimpse_replication::Status {
-        let mut status = self.home.status();
+        let mut status = self.backend.status();
         status.away = self.closed().or(status.away).or(self.reader.damage());
         status
     }
@@ -105,13 +105,13 @@ impl Registry {
             proposer: proposer.raft_id,
             time: proposer.now(),
             command,
-            bounds: self.bounds,
-            only_at: self.only_at,
+            bounds: self.limits,
+            only_at: self.expected_version,
         };
-        let outcome = self.home.apply(envelope).await?;
+        let outcome = self.backend.apply(envelope).await?;
         if let Outcome::Rejected(rejection) = outcome {
             return Err(match rejection == Rejection::Closed {
-                true => moving::refusal(self.closed()).into(),
+                true => moving::closed_error(self.closed()).into(),
                 false => rejection.into(),
             });
         }
@@ -121,7 +121,7 @@ impl Registry {
     /// Returns a handle whose commands are rejected if they would raise an owner's usage above `bounds`.
     pub fn within(&self, bounds: Bounds) -> Self {
         Self {
-            bounds,
+            limits: bounds,
             ..self.clone()
         }
     }
@@ -129,7 +129,7 @@ impl Registry {
     /// Returns a handle whose commands are rejected unless `image` is still at `version`.
     pub fn while_at(&self, image: ImageId, version: Version) -> Self {
         Self {
-            only_at: Some((image, version)),
+            expected_version: Some((image, version)),
             ..self.clone()
         }
     }
@@ -165,7 +165,7 @@ impl Registry {
 
     /// Returns how long a leader may be silent before a new one is elected.
     pub fn election(&self) -> Duration {
-        self.election
+        self.election_timeout
     }
 
     /// Returns the Raft id of this node.

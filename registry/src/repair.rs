@@ -7,41 +7,45 @@
 use glimpse_replication::Fault;
 
 use crate::{
-    encoding::{decode, encode, sealed},
+    encoding::{append_checksum, decode, encode},
     image::{Image, Member, PendingDelete},
     postings::{Posting, chunk_of},
     recount,
     state::State,
     tables::{
-        self, DELETES_BY_IMAGE, Definition, IDS, MEMBERS, PENDING_DELETES, RECORDS, TASK_INDEX,
-        TASKS, TOMBSTONES,
+        self, DELETES_BY_IMAGE, IDS, MEMBERS, PENDING_DELETES, RECORDS, TASK_INDEX, TASKS,
+        TOMBSTONES, TableSpec,
     },
     task::Task,
 };
 
 /// An index entry: the index table, the key and the value.
-type Entry = (Definition, Vec<u8>, Vec<u8>);
+type IndexEntry = (TableSpec, Vec<u8>, Vec<u8>);
 
 /// Returns the id index entry that an image record is missing. Returns `None` if the id points to another row or has a
 /// tombstone, because there is no way to tell which is right.
-pub(crate) fn lacking_id(state: &State, key: &[u8], image: &Image) -> Result<Option<Entry>, Fault> {
+pub(crate) fn missing_id_entry(
+    state: &State,
+    key: &[u8],
+    image: &Image,
+) -> Result<Option<IndexEntry>, Fault> {
     let id = image.id.0;
     let is_lacking = key == tables::row_key(image.row)
         && state.row(IDS, &id)?.is_none()
         && state.row(TOMBSTONES, &id)?.is_none();
-    Ok(is_lacking.then(|| (IDS, id.to_vec(), sealed(key.to_vec()))))
+    Ok(is_lacking.then(|| (IDS, id.to_vec(), append_checksum(key.to_vec()))))
 }
 
 /// Returns the index entries that should point to a row but are missing or wrong.
-pub(crate) fn lacking(
+pub(crate) fn missing_index_entries(
     state: &State,
-    table: Definition,
+    table: TableSpec,
     key: &[u8],
     value: &[u8],
-) -> Result<Vec<Entry>, Fault> {
-    let what = table.reading();
+) -> Result<Vec<IndexEntry>, Fault> {
+    let what = table.read_context();
     let wanted = match table {
-        RECORDS => Vec::from_iter(lacking_id(state, key, &decode(what, value)?)?),
+        RECORDS => Vec::from_iter(missing_id_entry(state, key, &decode(what, value)?)?),
         TASKS => {
             let task: Task = decode(what, value)?;
             let sequence = encode(&task.sequence)?;
@@ -66,13 +70,13 @@ pub(crate) fn lacking(
 
 /// Returns true if a row is orphaned. A row that belongs to an image is orphaned only if the image has a tombstone;
 /// without one, the image record itself may have been lost.
-pub(crate) fn is_dead(
+pub(crate) fn is_orphaned(
     state: &State,
-    table: Definition,
+    table: TableSpec,
     key: &[u8],
     value: &[u8],
 ) -> Result<bool, Fault> {
-    let what = table.reading();
+    let what = table.read_context();
     let is_deleted = |id: &[u8], row| {
         Ok::<_, Fault>(
             state.row(TOMBSTONES, id)?.is_some()
@@ -80,7 +84,7 @@ pub(crate) fn is_dead(
         )
     };
     Ok(match table {
-        IDS => is_deleted(key, tables::row_in(value)?)?,
+        IDS => is_deleted(key, tables::decode_id_entry(value)?)?,
         MEMBERS => {
             let member: Member = decode(what, value)?;
             is_deleted(&member.image_id.0, tables::member_row(key)?)?
@@ -99,23 +103,23 @@ pub(crate) fn is_dead(
     })
 }
 
-/// Repairs one table row. See [`crate::maintenance::UpkeepCommand::Mend`].
-pub(crate) fn mend(state: &mut State, table: usize, key: &[u8]) -> Result<(), Fault> {
+/// Repairs one table row. See [`crate::upkeep::UpkeepCommand::Mend`].
+pub(crate) fn repair_row(state: &mut State, table: usize, key: &[u8]) -> Result<(), Fault> {
     let Some(&table) = tables::ALL.get(table) else {
         return Ok(());
     };
     let Some(value) = state.row(table, key)? else {
         return Ok(());
     };
-    for (index, key, value) in lacking(state, table, key, &value)? {
+    for (index, key, value) in missing_index_entries(state, table, key, &value)? {
         state.put(index, &key, Some(value));
     }
-    if is_dead(state, table, key, &value)? {
+    if is_orphaned(state, table, key, &value)? {
         state.put(table, key, None);
         if table == MEMBERS {
-            let member: Member = decode(table.reading(), &value)?;
+            let member: Member = decode(table.read_context(), &value)?;
             let row = tables::member_row(key)?;
-            let set = Posting::member(&member.member_id, member.status).chunk(chunk_of(row));
+            let set = Posting::member(&member.member_id, member.status).chunk_key(chunk_of(row));
             recount::reindex(state, row, Some(&set))?;
         }
     }

@@ -11,20 +11,20 @@ use tokio::time::Instant;
 use crate::{Result, command::Envelope, encoding::encode_envelope, home::Home, outcome::Outcome};
 
 /// Delay before retrying a proposal that was not accepted.
-const SOON: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A Raft group whose state machine is a [`crate::store::Store`].
-pub(crate) struct Replicated {
+pub(crate) struct RaftBackend {
     pub(crate) group: Handle<Outcome>,
     pub(crate) timeout: Duration,
     /// How long a leader may be silent before a new election starts.
-    pub(crate) election: Duration,
+    pub(crate) election_timeout: Duration,
 }
 
-impl Replicated {
+impl RaftBackend {
     /// Proposes a command, with retries. An attempt that timed out or lost its leader may still be applied. All
     /// attempts carry the same id, so the command is applied only once, whichever attempt gets the response.
-    async fn insist(&self, command: Bytes) -> Result<Outcome, Unavailable> {
+    async fn propose_with_retries(&self, command: Bytes) -> Result<Outcome, Unavailable> {
         let leader = self.group.leader();
         let begun = Instant::now();
         // `open`: an unanswered attempt may still be applied. `again`: a retry after a timeout is still worthwhile.
@@ -40,7 +40,7 @@ impl Replicated {
                 }
                 // The proposal may have been lost in transit. Retry only once per leader, because it may also just be
                 // slow.
-                () = tokio::time::sleep(self.election * 2), if again && before.raft_id != 0 => {
+                () = tokio::time::sleep(self.election_timeout * 2), if again && before.raft_id != 0 => {
                     (open, again) = (true, false);
                     continue;
                 }
@@ -51,9 +51,11 @@ impl Replicated {
                 // A leader accepts no proposals while it transfers leadership, and the next leader will be ready soon.
                 Err(Unavailable::NoLeader) if in_time => {
                     let next = self.group.another_leader(before);
-                    let _ = tokio::time::timeout(SOON, next).await;
+                    let _ = tokio::time::timeout(RETRY_DELAY, next).await;
                 }
-                Err(Unavailable::Overloaded) if open && in_time => tokio::time::sleep(SOON).await,
+                Err(Unavailable::Overloaded) if open && in_time => {
+                    tokio::time::sleep(RETRY_DELAY).await
+                }
                 // Only the last attempt was refused. An earlier one may still be applied, so report a timeout.
                 Err(Unavailable::NoLeader | Unavailable::Overloaded) if open => {
                     return Err(Unavailable::Timeout);
@@ -65,12 +67,14 @@ impl Replicated {
 }
 
 #[async_trait]
-impl Home for Replicated {
+impl Home for RaftBackend {
     async fn apply(&self, envelope: Envelope) -> Result<Outcome> {
         if envelope.command.grows() && self.group.status().tight {
             return Err(Unavailable::Full.into());
         }
-        Ok(self.insist(encode_envelope(&envelope)?.into()).await?)
+        Ok(self
+            .propose_with_retries(encode_envelope(&envelope)?.into())
+            .await?)
     }
 
     async fn read_index(&self) -> Result<LogIndex, Unavailable> {

@@ -14,7 +14,7 @@ use redb::{Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMet
 
 use crate::{
     changes::ALL,
-    encoding::{decode, encode, fault, sealed, unsealed},
+    encoding::{append_checksum, decode, encode, fault, verify_checksum},
     image::{Image, ImageId, Member, PendingDelete},
     postings::Posting,
     query::Direction,
@@ -22,24 +22,23 @@ use crate::{
     state::State,
     store::Store,
     tables::{
-        self, DELETES_BY_IMAGE, Definition, FORMAT_KEY, IDS, MEMBERS, META, META_KEY,
-        PENDING_DELETES, POSTINGS, RECORDS, TASK_INDEX, TASKS, TOMBSTONES, UPLOADS, USAGE,
-        UploadState,
+        self, DELETES_BY_IMAGE, FORMAT_KEY, IDS, MEMBERS, META, META_KEY, PENDING_DELETES,
+        POSTINGS, RECORDS, TASK_INDEX, TASKS, TOMBSTONES, TableSpec, UPLOADS, USAGE, UploadState,
     },
     task::Task,
 };
 
-const WHAT: &str = "copying the intact rows";
+const FAULT_CONTEXT: &str = "copying the intact rows";
 
 /// The tables that are rebuilt from the others.
-const DERIVED: [Definition; 5] = [IDS, POSTINGS, USAGE, TASK_INDEX, DELETES_BY_IMAGE];
+const DERIVED_TABLES: [TableSpec; 5] = [IDS, POSTINGS, USAGE, TASK_INDEX, DELETES_BY_IMAGE];
 
 /// The keys and values read from a table. This is not a map, because a damaged key may equal another key.
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// What a rescue could not copy.
 #[derive(Debug, Default)]
-pub struct LeftOut {
+pub struct RescueLosses {
     /// The images that appear in the id index but have no intact record.
     pub images: Vec<ImageId>,
     /// The tables that lost rows, each with the number of rows lost. `None` means that the table could not be opened.
@@ -51,46 +50,54 @@ pub struct LeftOut {
 ///
 /// The ids of lost images stay reserved until [`release_ids`]. Otherwise, replaying the log would apply a create or
 /// delete of such an id that was originally rejected.
-pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<LeftOut, Fault> {
+pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<RescueLosses, Fault> {
     let open = || {
         Database::builder()
             .set_check_integrity_on_open(false)
             .open(damaged)
     };
-    let database = unwinding(open)
-        .ok_or_else(|| fault(WHAT)("the file cannot be opened"))?
-        .map_err(fault(WHAT))?;
-    let mut left_out = LeftOut::default();
+    let database = catch_panic(open)
+        .ok_or_else(|| fault(FAULT_CONTEXT)("the file cannot be opened"))?
+        .map_err(fault(FAULT_CONTEXT))?;
+    let mut left_out = RescueLosses::default();
     let copied = store.replace(|transaction| {
         let mut rows_by_id = BTreeMap::new();
-        for table in tables::ALL.into_iter().filter(|it| !DERIVED.contains(it)) {
-            let (rows, expected) = read(&database, table);
+        for table in tables::ALL
+            .into_iter()
+            .filter(|it| !DERIVED_TABLES.contains(it))
+        {
+            let (rows, expected) = read_intact_rows(&database, table);
             if table == META && !rows.iter().any(|(key, _)| key == META_KEY) {
-                return Err(fault(WHAT)("the position in the log is damaged too"));
+                return Err(fault(FAULT_CONTEXT)(
+                    "the position in the log is damaged too",
+                ));
             }
             let mut stored = transaction
-                .open_table(table.stored())
-                .map_err(fault(WHAT))?;
+                .open_table(table.redb_definition())
+                .map_err(fault(FAULT_CONTEXT))?;
             for (key, value) in rows {
-                if let Some(key) = true_key(table, key, &value, &mut rows_by_id) {
-                    stored.insert(&*key, &*value).map_err(fault(WHAT))?;
+                if let Some(key) = expected_key(table, key, &value, &mut rows_by_id) {
+                    stored
+                        .insert(&*key, &*value)
+                        .map_err(fault(FAULT_CONTEXT))?;
                 }
             }
-            let found = stored.len().map_err(fault(WHAT))?;
+            let found = stored.len().map_err(fault(FAULT_CONTEXT))?;
             let lost = expected.map(|expected| expected.saturating_sub(found));
             left_out
                 .tables
                 .extend((lost != Some(0)).then_some((table.name(), lost)));
         }
-        let (ids, _) = read(&database, IDS);
+        let (ids, _) = read_intact_rows(&database, IDS);
         let copied = BTreeSet::from_iter(rows_by_id.into_values());
-        let is_lost = |row: &[u8]| tables::row_in(row).is_ok_and(|row| !copied.contains(&row));
+        let is_lost =
+            |row: &[u8]| tables::decode_id_entry(row).is_ok_and(|row| !copied.contains(&row));
         let lost = ids.into_iter().filter(|(_, row)| is_lost(row));
         left_out.images =
             Vec::from_iter(lost.filter_map(|(id, _)| id.try_into().ok().map(ImageId)));
         Ok(())
     });
-    unwinding(|| drop(database));
+    catch_panic(|| drop(database));
     copied?;
     let view = store.reader().view();
     let mut rebuilt = view.state().clone();
@@ -99,31 +106,31 @@ pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<LeftOut, Fault
     for id in &left_out.images {
         rebuilt.put(TOMBSTONES, &id.0, Some(u64::MAX.to_be_bytes().into()));
     }
-    store.take_over(rebuilt);
+    store.adopt_changes(rebuilt);
     Ok(left_out)
 }
 
 /// Frees the ids of the lost images, so that the operator can create them again and the reaper leaves their objects alone.
-pub(crate) fn release_ids(store: &mut Store, left_out: &LeftOut) {
+pub(crate) fn release_ids(store: &mut Store, left_out: &RescueLosses) {
     let mut state = store.reader().view().state().clone();
     for id in &left_out.images {
         state.put(TOMBSTONES, &id.0, None);
     }
-    store.take_over(state);
+    store.adopt_changes(state);
 }
 
 /// Runs `call` and returns `None` if it panics. redb may panic on a damaged page that it has not verified.
-fn unwinding<T>(call: impl FnOnce() -> T) -> Option<T> {
+fn catch_panic<T>(call: impl FnOnce() -> T) -> Option<T> {
     catch_unwind(AssertUnwindSafe(call)).ok()
 }
 
 /// Returns the rows with an intact value, and how many rows the table should have. A damaged page ends an iteration, so the
 /// table is then read from its other end as well.
-fn read(database: &Database, table: Definition) -> (Rows, Option<u64>) {
+fn read_intact_rows(database: &Database, table: TableSpec) -> (Rows, Option<u64>) {
     let (mut rows, mut expected) = (Rows::new(), None);
     for is_backwards in [false, true] {
         let pass = || -> Result<bool, redb::Error> {
-            let stored = database.begin_read()?.open_table(table.stored())?;
+            let stored = database.begin_read()?.open_table(table.redb_definition())?;
             let count = *expected.insert(stored.len()?);
             let mut entries = stored.iter()?;
             for _ in 0..count {
@@ -137,13 +144,15 @@ fn read(database: &Database, table: Definition) -> (Rows, Option<u64>) {
                 let (key, value) = (key.value(), value.value());
                 // Tombstones have no checksum. The format row is skipped because the new tables already have one.
                 let is_format = table == META && key == FORMAT_KEY;
-                if table == TOMBSTONES || (!is_format && unsealed(WHAT, value).is_ok()) {
+                if table == TOMBSTONES
+                    || (!is_format && verify_checksum(FAULT_CONTEXT, value).is_ok())
+                {
                     rows.push((key.to_vec(), value.to_vec()));
                 }
             }
             Ok(true)
         };
-        if matches!(unwinding(pass), Some(Ok(true))) {
+        if matches!(catch_panic(pass), Some(Ok(true))) {
             break;
         }
     }
@@ -151,60 +160,60 @@ fn read(database: &Database, table: Definition) -> (Rows, Option<u64>) {
 }
 
 /// Returns the key that `value` belongs under, or `None` if it does not decode or belongs to a lost image.
-fn true_key(
-    table: Definition,
+fn expected_key(
+    table: TableSpec,
     key: Vec<u8>,
     value: &[u8],
     rows_by_id: &mut BTreeMap<ImageId, u32>,
 ) -> Option<Vec<u8>> {
     Some(match table {
         RECORDS => {
-            let image: Image = decode(WHAT, value).ok()?;
+            let image: Image = decode(FAULT_CONTEXT, value).ok()?;
             rows_by_id.insert(image.id, image.row);
             tables::row_key(image.row).into()
         }
         MEMBERS => {
-            let member: Member = decode(WHAT, value).ok()?;
+            let member: Member = decode(FAULT_CONTEXT, value).ok()?;
             tables::member_key(*rows_by_id.get(&member.image_id)?, &member.member_id)
         }
         PENDING_DELETES => {
-            let pending: PendingDelete = decode(WHAT, value).ok()?;
+            let pending: PendingDelete = decode(FAULT_CONTEXT, value).ok()?;
             pending.sequence.to_be_bytes().into()
         }
         TASKS => {
-            let task: Task = decode(WHAT, value).ok()?;
+            let task: Task = decode(FAULT_CONTEXT, value).ok()?;
             task.sequence.to_be_bytes().into()
         }
         _ => key,
     })
 }
 
-/// Adds the [`DERIVED`] tables of `copied` to `state`, and corrects its counters.
+/// Adds the [`DERIVED_TABLES`] tables of `copied` to `state`, and corrects its counters.
 fn build_derived(copied: &State, state: &mut State) -> Result<(), Fault> {
     let mut owners = BTreeSet::new();
     for table in [RECORDS, MEMBERS, UPLOADS, PENDING_DELETES, TASKS] {
         for entry in copied.rows(table, ALL, Direction::Ascending)? {
             let (key, value) = entry?;
-            for (index, key, value) in repair::lacking(state, table, &key, &value)? {
+            for (index, key, value) in repair::missing_index_entries(state, table, &key, &value)? {
                 state.put(index, &key, Some(value));
             }
             match table {
                 RECORDS => {
-                    let image: Image = decode(WHAT, &value)?;
-                    state.put(IDS, &image.id.0, Some(sealed(key.to_vec())));
+                    let image: Image = decode(FAULT_CONTEXT, &value)?;
+                    state.put(IDS, &image.id.0, Some(append_checksum(key.to_vec())));
                     // An intact record takes precedence over a tombstone, which has no checksum.
                     state.put(TOMBSTONES, &image.id.0, None);
-                    state.changes_mut().index(None, Some(&image));
+                    state.changes_mut().update_indexes(None, Some(&image));
                     owners.insert(image.attributes.owner);
                 }
                 MEMBERS => {
-                    let member: Member = decode(WHAT, &value)?;
+                    let member: Member = decode(FAULT_CONTEXT, &value)?;
                     let set = Posting::member(&member.member_id, member.status);
                     let row = tables::member_row(&key)?;
-                    state.changes_mut().post(&set, row, true);
+                    state.changes_mut().update_posting(&set, row, true);
                 }
-                UPLOADS => drop(owners.insert(decode::<UploadState>(WHAT, &value)?.owner)),
-                TASKS => drop(owners.insert(decode::<Task>(WHAT, &value)?.run.owner)),
+                UPLOADS => drop(owners.insert(decode::<UploadState>(FAULT_CONTEXT, &value)?.owner)),
+                TASKS => drop(owners.insert(decode::<Task>(FAULT_CONTEXT, &value)?.run.owner)),
                 _ => {}
             }
         }

@@ -16,7 +16,7 @@ use glimpse_replication::{
 };
 use redb::{ReadableTable as _, WriteTransaction};
 
-pub use crate::rescue::LeftOut;
+pub use crate::rescue::RescueLosses;
 use crate::{
     OpenError,
     cluster::Cluster,
@@ -29,8 +29,8 @@ use crate::{
     state::State,
     store::{Remember, Store},
     tables::{
-        ALL, CLUSTER_KEY, DELETES_BY_IMAGE, Definition, MARK_KEY, META, META_KEY, Meta,
-        PENDING_DELETES, TABLE_FORMAT, note_key,
+        ALL, CLUSTER_KEY, DELETES_BY_IMAGE, MARK_KEY, META, META_KEY, Meta, PENDING_DELETES,
+        TABLE_FORMAT, TableSpec, note_key,
     },
     view::View,
 };
@@ -41,9 +41,9 @@ const SNAPSHOT_FORMAT: u32 = 1;
 const EXPORT: &str = "making a snapshot";
 const IMPORT: &str = "reading a snapshot";
 /// Target size of a piece in bytes. A piece may exceed it by one row.
-const PIECE: usize = 1 << 20;
+const PIECE_BYTES: usize = 1 << 20;
 /// Size of a piece's header in bytes.
-const HEAD: usize = 8;
+const PIECE_HEADER_BYTES: usize = 8;
 
 impl Snapshot for View {
     fn read(&self) -> io::Result<Box<dyn io::Read + Send + '_>> {
@@ -56,29 +56,29 @@ impl Snapshot for View {
             next: None,
             out,
             at: 0,
-            ended: false,
+            is_finished: false,
         }))
     }
 }
 
 /// A table and the key of the last row exported from it.
-type Place = (Definition, Bound<Vec<u8>>);
+type ExportCursor = (TableSpec, Bound<Vec<u8>>);
 
 /// A reader that produces a snapshot one piece at a time.
 struct Export {
     state: State,
-    tables: std::slice::Iter<'static, Definition>,
-    next: Option<Place>,
+    tables: std::slice::Iter<'static, TableSpec>,
+    next: Option<ExportCursor>,
     out: Vec<u8>,
     at: usize,
-    ended: bool,
+    is_finished: bool,
 }
 
 impl Export {
     fn next_piece(&mut self) -> Result<(), Fault> {
         self.out.clear();
-        self.out.extend([0; HEAD]);
-        while self.out.len() < PIECE && !self.ended {
+        self.out.extend([0; PIECE_HEADER_BYTES]);
+        while self.out.len() < PIECE_BYTES && !self.is_finished {
             match self.next.take() {
                 Some((table, after)) => self.next = self.put_rows(table, after)?,
                 None => match self.tables.next() {
@@ -90,20 +90,20 @@ impl Export {
                         self.out.extend(self.state.count(*table)?.to_le_bytes());
                         self.next = Some((*table, Bound::Unbounded));
                     }
-                    None => self.ended = true,
+                    None => self.is_finished = true,
                 },
             }
         }
         let out = &mut self.out;
-        let content = out.get(HEAD..).unwrap_or_default();
+        let content = out.get(PIECE_HEADER_BYTES..).unwrap_or_default();
         let length = u32::try_from(content.len()).map_err(fault(EXPORT))?;
         let sum = crc32fast::hash(content);
         let head = [length.to_le_bytes(), sum.to_le_bytes()].concat();
         for (place, byte) in out.iter_mut().zip(head) {
             *place = byte;
         }
-        if self.ended && length > 0 {
-            out.extend([0; HEAD]);
+        if self.is_finished && length > 0 {
+            out.extend([0; PIECE_HEADER_BYTES]);
         }
         Ok(())
     }
@@ -112,9 +112,9 @@ impl Export {
     /// `None` at the end of the table.
     fn put_rows(
         &mut self,
-        table: Definition,
+        table: TableSpec,
         after: Bound<Vec<u8>>,
-    ) -> Result<Option<Place>, Fault> {
+    ) -> Result<Option<ExportCursor>, Fault> {
         let span = (after.as_ref().map(Vec::as_slice), Bound::Unbounded);
         for entry in self.state.rows(table, span, Direction::Ascending)? {
             let (key, value) = entry?;
@@ -124,7 +124,7 @@ impl Export {
             }
             self.out.extend_from_slice(&key);
             self.out.extend_from_slice(&value);
-            if self.out.len() >= PIECE {
+            if self.out.len() >= PIECE_BYTES {
                 return Ok(Some((table, Bound::Excluded(key.to_vec()))));
             }
         }
@@ -135,7 +135,7 @@ impl Export {
 impl io::Read for Export {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         if self.at == self.out.len() {
-            if self.ended {
+            if self.is_finished {
                 return Ok(0);
             }
             self.at = 0;
@@ -152,13 +152,13 @@ impl io::Read for Export {
 }
 
 /// Reads a snapshot one piece at a time and verifies each piece's checksum.
-struct Pieces<'r> {
+struct PieceReader<'r> {
     from: &'r mut dyn io::Read,
     piece: Vec<u8>,
     at: usize,
 }
 
-impl<'r> Pieces<'r> {
+impl<'r> PieceReader<'r> {
     /// Reads and validates the snapshot's header.
     fn new(from: &'r mut dyn io::Read) -> Result<Self, Fault> {
         let mut head = [0; 16];
@@ -181,7 +181,7 @@ impl<'r> Pieces<'r> {
     }
 
     /// Reads the next piece. Returns false at the end marker.
-    fn next(&mut self) -> Result<bool, Fault> {
+    fn read_piece(&mut self) -> Result<bool, Fault> {
         let mut word = || {
             let mut word = [0; 4];
             self.from.read_exact(&mut word).map_err(fault(IMPORT))?;
@@ -203,7 +203,7 @@ impl<'r> Pieces<'r> {
     }
 
     fn take(&mut self, count: usize) -> Result<&[u8], Fault> {
-        if self.at == self.piece.len() && !self.next()? {
+        if self.at == self.piece.len() && !self.read_piece()? {
             return Err(fault(IMPORT)("it ends too soon"));
         }
         let end = self.at.saturating_add(count);
@@ -217,7 +217,7 @@ impl<'r> Pieces<'r> {
     }
 
     /// Reads the next table's header, which must match `definition`, and returns its row count.
-    fn table(&mut self, definition: &Definition) -> Result<u64, Fault> {
+    fn table(&mut self, definition: &TableSpec) -> Result<u64, Fault> {
         let [length] = self.array()?;
         if self.take(usize::from(length))? != definition.name().as_bytes() {
             return Err(fault(IMPORT)(format!("no table {}", definition.name())));
@@ -235,8 +235,8 @@ impl<'r> Pieces<'r> {
     }
 
     /// Verifies that no data follows the last table.
-    fn end(mut self) -> Result<(), Fault> {
-        match self.at < self.piece.len() || self.next()? {
+    fn expect_end(mut self) -> Result<(), Fault> {
+        match self.at < self.piece.len() || self.read_piece()? {
             true => Err(fault(IMPORT)("there is more than the tables")),
             false => Ok(()),
         }
@@ -250,10 +250,10 @@ pub(crate) fn import(
     index: Option<LogIndex>,
     from: &mut dyn io::Read,
 ) -> Result<(), Fault> {
-    let mut pieces = Pieces::new(from)?;
+    let mut pieces = PieceReader::new(from)?;
     for definition in ALL {
         let rows = pieces.table(&definition)?;
-        let stored = definition.stored();
+        let stored = definition.redb_definition();
         transaction.delete_table(stored).map_err(fault(IMPORT))?;
         let mut table = transaction.open_table(stored).map_err(fault(IMPORT))?;
         // Rows arrive in key order, so appending builds each page only once.
@@ -265,9 +265,9 @@ pub(crate) fn import(
         }
         end.close().map_err(fault(IMPORT))?;
     }
-    pieces.end()?;
+    pieces.expect_end()?;
     let mut table = transaction
-        .open_table(META.stored())
+        .open_table(META.redb_definition())
         .map_err(fault(IMPORT))?;
     let mut meta: Meta = {
         let value = table.get(META_KEY).map_err(fault(IMPORT))?;
@@ -290,9 +290,9 @@ pub(crate) fn import(
 
 /// Removes the state that ties a registry to its previous backend: the mirror's mark and reports of invalid rows, the
 /// closed marker and all singleton task leases. Unless `stay` is true, also marks all nodes as removed.
-pub(crate) fn leave_home(transaction: &WriteTransaction, stay: bool) -> Result<(), Fault> {
+pub(crate) fn detach_from_backend(transaction: &WriteTransaction, stay: bool) -> Result<(), Fault> {
     let mut table = transaction
-        .open_table(META.stored())
+        .open_table(META.redb_definition())
         .map_err(fault(IMPORT))?;
     let known: Option<Cluster> = {
         let value = table.get(CLUSTER_KEY).map_err(fault(IMPORT))?;
@@ -320,9 +320,9 @@ pub(crate) fn leave_home(transaction: &WriteTransaction, stay: bool) -> Result<(
 /// Empties the queue of pending deletes and returns them. The old cluster kept running after the snapshot was taken, so
 /// these locations may hold new data by now.
 pub(crate) fn take_deletes(transaction: &WriteTransaction) -> Result<Vec<PendingDelete>, Fault> {
-    let open = |table: Definition| {
+    let open = |table: TableSpec| {
         transaction
-            .open_table(table.stored())
+            .open_table(table.redb_definition())
             .map_err(fault(IMPORT))
     };
     open(DELETES_BY_IMAGE)?
@@ -348,7 +348,7 @@ pub struct Summary {
 
 /// Reads and verifies a whole snapshot, and returns its summary. Blocks.
 pub fn inspect(from: &mut dyn io::Read) -> Result<Summary, Fault> {
-    let mut pieces = Pieces::new(from)?;
+    let mut pieces = PieceReader::new(from)?;
     let mut meta = None;
     let mut tables = Vec::new();
     for definition in &ALL {
@@ -361,7 +361,7 @@ pub fn inspect(from: &mut dyn io::Read) -> Result<Summary, Fault> {
         }
         tables.push((definition.name(), rows));
     }
-    pieces.end()?;
+    pieces.expect_end()?;
     if from.read(&mut [0]).map_err(fault(IMPORT))? != 0 {
         return Err(fault(IMPORT)("something follows it"));
     }
@@ -374,10 +374,10 @@ pub fn inspect(from: &mut dyn io::Read) -> Result<Summary, Fault> {
 }
 
 /// Number of images read per batch.
-const PAGE: usize = 1000;
+const IMAGES_PER_BATCH: usize = 1000;
 
 /// Memory budget in bytes for tables that are created or read offline.
-const CACHE: usize = 64 << 20;
+const OFFLINE_CACHE_BYTES: usize = 64 << 20;
 
 /// Restores a snapshot into `dir` as the registry of a new cluster whose only node is `raft_id`. Blocks.
 ///
@@ -403,8 +403,8 @@ pub fn restore(
         return Err(failed(io::ErrorKind::AlreadyExists.into()));
     }
     std::fs::create_dir_all(dir).map_err(failed)?;
-    let mut store = Store::open(&path, CACHE, Remember::STANDARD)?;
-    let begun = store.begin_with(from);
+    let mut store = Store::open(&path, OFFLINE_CACHE_BYTES, Remember::STANDARD)?;
+    let begun = store.restore_as_new_cluster(from);
     let (index, deletes) = begun.map_err(|fault| OpenError::Tables(fault.to_string()))?;
     each_location(&store.reader().view(), seen)
         .map_err(|error| OpenError::Tables(error.to_string()))?;
@@ -415,7 +415,7 @@ pub fn restore(
 }
 
 fn each_location(view: &View, seen: &mut dyn FnMut(&Location)) -> Result<(), crate::Error> {
-    for page in view.pages(PAGE) {
+    for page in view.pages(IMAGES_PER_BATCH) {
         for image in page? {
             image.locations.iter().for_each(&mut *seen);
         }
@@ -430,17 +430,21 @@ fn each_location(view: &View, seen: &mut dyn FnMut(&Location)) -> Result<(), cra
 /// acknowledged.
 pub fn salvage(dir: &Path, copy: &Path) -> Result<Salvaged, OpenError> {
     copy_tables(dir, copy)?;
-    let mut store = Store::open(copy, CACHE, Remember::STANDARD)?;
+    let mut store = Store::open(copy, OFFLINE_CACHE_BYTES, Remember::STANDARD)?;
     replay(dir, &mut store)?;
     Salvaged::new(store)
 }
 
 /// Like [`salvage`], but accepts damaged tables and leaves out the rows that are not intact. `scratch` is an empty private
 /// directory for two copies of the tables. Blocks.
-pub fn salvage_damaged(dir: &Path, scratch: &Path) -> Result<(Salvaged, LeftOut), OpenError> {
+pub fn salvage_damaged(dir: &Path, scratch: &Path) -> Result<(Salvaged, RescueLosses), OpenError> {
     let damaged = scratch.join("damaged");
     copy_tables(dir, &damaged)?;
-    let mut store = Store::open(&scratch.join(crate::TABLES), CACHE, Remember::STANDARD)?;
+    let mut store = Store::open(
+        &scratch.join(crate::TABLES),
+        OFFLINE_CACHE_BYTES,
+        Remember::STANDARD,
+    )?;
     let left_out = rescue::rescue(&damaged, &mut store)
         .map_err(|fault| OpenError::Tables(fault.to_string()))?;
     replay(dir, &mut store)?;

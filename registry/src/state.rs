@@ -11,13 +11,13 @@ use serde::de::DeserializeOwned;
 
 use crate::{
     base::Base,
-    changes::{ALL, Changes, Key, Span},
-    dedup::Newest,
+    changes::{ALL, Changes, Key, KeyRange},
+    dedup::OpenDedupGroup,
     encoding::{decode, encode},
-    layers::{Layer, Layers, Set, Value},
+    layers::{Layer, LayeredBitmap, Layers, Value},
     postings::{Kind, Posting, encode_rows},
     query::Direction,
-    tables::{Definition, META, META_KEY, Meta, POSTINGS, REMEMBERED},
+    tables::{DEDUP_HISTORY, META, META_KEY, Meta, POSTINGS, TableSpec},
 };
 
 /// The tables at one moment. Cloning is nearly free, but makes the next changes slightly more expensive (copy on
@@ -30,7 +30,7 @@ pub(crate) struct State {
     /// The changes made since the last checkpoint began.
     changes: Arc<Changes>,
     meta: Meta,
-    newest: Arc<Newest>,
+    open_dedup_group: Arc<OpenDedupGroup>,
     /// The value of the [`crate::moving::CLOSED`] record, cached because every command and read checks it.
     pub(crate) closed: Option<Arc<str>>,
 }
@@ -43,7 +43,7 @@ impl State {
             base,
             frozen: Arc::default(),
             changes: Arc::default(),
-            newest: Arc::default(),
+            open_dedup_group: Arc::default(),
             closed: None,
         }
     }
@@ -64,13 +64,13 @@ impl State {
     }
 
     /// Returns the newest group of the deduplication history.
-    pub(crate) fn newest_commands(&self) -> &Newest {
-        &self.newest
+    pub(crate) fn open_dedup_group(&self) -> &OpenDedupGroup {
+        &self.open_dedup_group
     }
 
     /// Returns the newest group of the deduplication history for modification.
-    pub(crate) fn newest_commands_mut(&mut self) -> &mut Newest {
-        Arc::make_mut(&mut self.newest)
+    pub(crate) fn open_dedup_group_mut(&mut self) -> &mut OpenDedupGroup {
+        Arc::make_mut(&mut self.open_dedup_group)
     }
 
     /// Returns the top layer of changes, which no checkpoint is writing yet, for modification.
@@ -79,7 +79,7 @@ impl State {
     }
 
     /// Returns the approximate size in bytes of the frozen changes and of the newer changes.
-    pub(crate) fn unwritten(&self) -> (usize, usize) {
+    pub(crate) fn unwritten_bytes(&self) -> (usize, usize) {
         (self.frozen.bytes(), self.changes.bytes())
     }
 
@@ -97,14 +97,14 @@ impl State {
     }
 
     /// Switches to the finished checkpoint `base`. Returns the old base and the frozen changes for the caller to drop.
-    pub(crate) fn thaw(&mut self, base: Arc<Base>) -> (Arc<Base>, Arc<Changes>) {
+    pub(crate) fn finish_checkpoint(&mut self, base: Arc<Base>) -> (Arc<Base>, Arc<Changes>) {
         let frozen = std::mem::take(&mut self.frozen);
         (std::mem::replace(&mut self.base, base), frozen)
     }
 
     /// Adopts the changes made in a clone of this state. A checkpoint that was running when the clone was made may have
     /// finished since. Returns the leftover state for the caller to drop.
-    pub(crate) fn take_over(&mut self, mut copy: Self) -> Self {
+    pub(crate) fn adopt_changes(&mut self, mut copy: Self) -> Self {
         std::mem::swap(&mut self.changes, &mut copy.changes);
         self.meta = copy.meta;
         self.closed = copy.closed.take();
@@ -112,7 +112,7 @@ impl State {
     }
 
     /// Records a change to a row. `None` deletes the row.
-    pub(crate) fn put(&mut self, table: Definition, key: &[u8], value: Option<Vec<u8>>) {
+    pub(crate) fn put(&mut self, table: TableSpec, key: &[u8], value: Option<Vec<u8>>) {
         self.changes_mut().put(table, key, value);
     }
 
@@ -121,10 +121,14 @@ impl State {
     fn put_meta(&mut self) -> Result<(), Fault> {
         let meta = encode(&self.meta)?;
         self.put(META, META_KEY, Some(meta));
-        let newest = Arc::clone(&self.newest);
+        let newest = Arc::clone(&self.open_dedup_group);
         if !newest.commands.is_empty() {
             let commands = encode(&newest.commands)?;
-            self.put(REMEMBERED, &newest.place.to_be_bytes(), Some(commands));
+            self.put(
+                DEDUP_HISTORY,
+                &newest.group_number.to_be_bytes(),
+                Some(commands),
+            );
         }
         Ok(())
     }
@@ -134,11 +138,11 @@ impl State {
     pub(crate) fn as_written(&self) -> Result<Self, Fault> {
         let mut all = self.clone();
         all.put_meta()?;
-        let layers = [&self.frozen, &self.changes].map(|changes| changes.with_bits());
-        let changed = moves(layers.each_ref(), ALL, Direction::Ascending);
-        for entry in Layers::new(changed, Direction::Ascending, Set::join) {
+        let layers = [&self.frozen, &self.changes].map(|changes| changes.with_bit_slices());
+        let changed = delta_layers(layers.each_ref(), ALL, Direction::Ascending);
+        for entry in Layers::new(changed, Direction::Ascending, LayeredBitmap::join) {
             let (key, mut set) = entry?;
-            set.written = self.base.row(POSTINGS, &key)?;
+            set.checkpointed = self.base.row(POSTINGS, &key)?;
             let rows = set.rows()?;
             let rows = (!rows.is_empty()).then(|| encode_rows(rows));
             all.put(POSTINGS, &key, rows.transpose()?);
@@ -147,24 +151,24 @@ impl State {
     }
 
     /// Returns a copy in which changed numbers are expanded into ordinary changes to their bit slices.
-    pub(crate) fn with_bits(&self) -> Self {
+    pub(crate) fn with_bit_slices(&self) -> Self {
         Self {
-            frozen: Arc::new(self.frozen.with_bits()),
-            changes: Arc::new(self.changes.with_bits()),
+            frozen: Arc::new(self.frozen.with_bit_slices()),
+            changes: Arc::new(self.changes.with_bit_slices()),
             ..self.clone()
         }
     }
 
     /// Returns the change to a row since the last checkpoint: `None` if it is unchanged, `Some(None)` if it was
     /// deleted.
-    pub(crate) fn changed(&self, table: Definition, key: &[u8]) -> Option<Option<Value>> {
+    pub(crate) fn changed(&self, table: TableSpec, key: &[u8]) -> Option<Option<Value>> {
         let newest_first = [&self.changes, &self.frozen];
         let row = newest_first.iter().find_map(|layer| layer.row(table, key));
         row.map(|row| row.map(|row| Value::Changed(Arc::clone(row))))
     }
 
     /// Returns the current bytes of a row.
-    pub(crate) fn row(&self, table: Definition, key: &[u8]) -> Result<Option<Value>, Fault> {
+    pub(crate) fn row(&self, table: TableSpec, key: &[u8]) -> Result<Option<Value>, Fault> {
         match self.changed(table, key) {
             Some(row) => Ok(row),
             None => self.base.row(table, key),
@@ -174,18 +178,19 @@ impl State {
     /// Reads and decodes a row.
     pub(crate) fn get<T: DeserializeOwned>(
         &self,
-        table: Definition,
+        table: TableSpec,
         key: &[u8],
     ) -> Result<Option<T>, Fault> {
         let row = self.row(table, key)?;
-        row.map(|row| decode(table.reading(), &row)).transpose()
+        row.map(|row| decode(table.read_context(), &row))
+            .transpose()
     }
 
     /// Iterates over the current rows in a key range, in the given direction.
     pub(crate) fn rows<'s>(
         &'s self,
-        table: Definition,
-        span: Span<'_>,
+        table: TableSpec,
+        span: KeyRange<'_>,
         direction: Direction,
     ) -> Result<impl Iterator<Item = Result<(Value, Value), Fault>> + use<'s>, Fault> {
         let written = self.base.rows(table, span, direction)?;
@@ -206,9 +211,9 @@ impl State {
     }
 
     /// Returns the decoded rows whose keys start with `prefix`, in key order.
-    pub(crate) fn beginning<T: DeserializeOwned>(
+    pub(crate) fn scan_prefix<T: DeserializeOwned>(
         &self,
-        table: Definition,
+        table: TableSpec,
         prefix: &[u8],
     ) -> Result<Vec<T>, Fault> {
         let span = (Bound::Included(prefix), Bound::Unbounded);
@@ -218,13 +223,13 @@ impl State {
             if !key.starts_with(prefix) {
                 break;
             }
-            found.push(decode(table.reading(), &value)?);
+            found.push(decode(table.read_context(), &value)?);
         }
         Ok(found)
     }
 
     /// Returns the current number of rows in a table.
-    pub(crate) fn count(&self, table: Definition) -> Result<u64, Fault> {
+    pub(crate) fn count(&self, table: TableSpec) -> Result<u64, Fault> {
         let mut count = self.base.count(table)?;
         let changed = [&self.frozen, &self.changes].map(|changes| {
             let rows = changes.rows(table, ALL);
@@ -243,11 +248,11 @@ impl State {
 
     /// Returns one chunk of a posting's bitmap. Bit slices reflect only the last checkpoint; see [`State::numbers`] for
     /// later changes.
-    pub(crate) fn set(&self, posting: &Posting, chunk: u16) -> Result<Set<'_>, Fault> {
-        let key = posting.chunk(chunk);
-        Ok(Set {
-            written: self.base.row(POSTINGS, &key)?,
-            moves: [self.frozen.moves_of(&key), self.changes.moves_of(&key)],
+    pub(crate) fn bitmap(&self, posting: &Posting, chunk: u16) -> Result<LayeredBitmap<'_>, Fault> {
+        let key = posting.chunk_key(chunk);
+        Ok(LayeredBitmap {
+            checkpointed: self.base.row(POSTINGS, &key)?,
+            deltas: [self.frozen.delta_for(&key), self.changes.delta_for(&key)],
         })
     }
 
@@ -257,32 +262,35 @@ impl State {
         posting: &Posting,
         chunks: RangeInclusive<u16>,
         direction: Direction,
-    ) -> Result<Layers<'_, Set<'_>>, Fault> {
-        let (first, last) = (posting.chunk(*chunks.start()), posting.chunk(*chunks.end()));
-        self.sets((Bound::Included(&first), Bound::Included(&last)), direction)
+    ) -> Result<Layers<'_, LayeredBitmap<'_>>, Fault> {
+        let (first, last) = (
+            posting.chunk_key(*chunks.start()),
+            posting.chunk_key(*chunks.end()),
+        );
+        self.bitmaps((Bound::Included(&first), Bound::Included(&last)), direction)
     }
 
     /// Iterates over the bitmaps in a key range, with their keys. Some bitmaps may be empty.
-    pub(crate) fn sets(
+    pub(crate) fn bitmaps(
         &self,
-        span: Span<'_>,
+        span: KeyRange<'_>,
         direction: Direction,
-    ) -> Result<Layers<'_, Set<'_>>, Fault> {
+    ) -> Result<Layers<'_, LayeredBitmap<'_>>, Fault> {
         let written = self.base.rows(POSTINGS, span, direction)?;
-        let written: Layer<'_, Set<'_>> = Box::new(written.map(|entry| {
+        let written: Layer<'_, LayeredBitmap<'_>> = Box::new(written.map(|entry| {
             entry.map(|(key, value)| {
-                let set = Set {
-                    written: Some(value),
-                    ..Set::default()
+                let set = LayeredBitmap {
+                    checkpointed: Some(value),
+                    ..LayeredBitmap::default()
                 };
                 (key, set)
             })
         }));
-        let [frozen, changed] = moves([&self.frozen, &self.changes], span, direction);
+        let [frozen, changed] = delta_layers([&self.frozen, &self.changes], span, direction);
         Ok(Layers::new(
             [written, frozen, changed],
             direction,
-            Set::join,
+            LayeredBitmap::join,
         ))
     }
 
@@ -295,15 +303,17 @@ impl State {
 }
 
 /// Returns the bitmap changes in a key range as two layers, older first.
-fn moves<'s>(
+fn delta_layers<'s>(
     [older, newer]: [&'s Changes; 2],
-    span: Span<'_>,
+    span: KeyRange<'_>,
     direction: Direction,
-) -> [Layer<'s, Set<'s>>; 2] {
+) -> [Layer<'s, LayeredBitmap<'s>>; 2] {
     let of = |changes: &'s Changes, set: fn(&'s _) -> [Option<&'s _>; 2]| {
-        layer(changes.moves(span), direction, move |moves| Set {
-            written: None,
-            moves: set(moves),
+        layer(changes.deltas(span), direction, move |moves| {
+            LayeredBitmap {
+                checkpointed: None,
+                deltas: set(moves),
+            }
         })
     };
     [

@@ -25,25 +25,25 @@ use redb::{
 
 use crate::{
     OpenError,
-    backend::{InPieces, OnFile},
+    backend::{PacedBackend, SimulatedBackend},
     base::Base,
     changes::{ALL, Changes},
     checkpoint,
-    dedup::Memory,
+    dedup::DedupIndex,
     encoding::{decode_envelope, encode, fault},
     image::PendingDelete,
     image::{Image, ImageId, Timestamp},
     layers::Value,
     machine::{Change, decide},
-    moving::{CLOSED, Touched},
+    moving::{CLOSED, ChangedKeys},
     outcome::Outcome,
     read_cache::ReadCache,
     snapshot,
     state::State,
     tables::{self, FORMAT_KEY, IDS, META, META_KEY, Meta, RECORDS, TABLE_FORMAT},
-    verified::{Damage, Verified},
+    verified::{Damage, VerifyingBackend},
     view::View,
-    writer::{self, Present},
+    writer::{self, MachineState},
 };
 
 pub use crate::dedup::Remember;
@@ -51,27 +51,27 @@ pub use crate::dedup::Remember;
 /// The tables and the state machine that changes them. The Raft thread owns the store, and readers use a [`Reader`].
 pub struct Store {
     shared: Arc<Shared>,
-    memory: Memory,
+    dedup: DedupIndex,
     /// The checkpoint thread, until it is joined. After a checkpoint has failed, this holds the fault and no further
     /// checkpoint starts.
-    writing: Result<Option<JoinHandle<Result<(), Fault>>>, Fault>,
+    checkpoint_thread: Result<Option<JoinHandle<Result<(), Fault>>>, Fault>,
     /// If true, checkpoints run synchronously, which keeps simulations deterministic.
-    waits: bool,
+    is_synchronous: bool,
     /// Set while something is waiting for the tables, which disables write pacing. Clear while only a background
     /// checkpoint uses them.
-    hurry: Arc<AtomicBool>,
+    is_urgent: Arc<AtomicBool>,
     /// Size of the in-memory changes, in bytes, that triggers a checkpoint.
-    enough: usize,
+    checkpoint_threshold: usize,
     /// The path of the tables, if they are in a real file.
     path: Option<PathBuf>,
 }
 
 /// Maximum pause after a batch of commands while checkpoints are behind. It is short enough that followers still hear
 /// from a throttled leader.
-const MOST_PAUSE: Duration = Duration::from_millis(50);
+const MAX_THROTTLE_DELAY: Duration = Duration::from_millis(50);
 
 /// Worst-case disk space for one change, in bytes: one table page.
-const PAGE: u64 = 4 << 10;
+const PAGE_BYTES: u64 = 4 << 10;
 
 /// A handle for reading the current state of the tables. Cheap to clone.
 #[derive(Clone)]
@@ -79,9 +79,9 @@ pub struct Reader(Arc<Shared>);
 
 struct Shared {
     /// The current state. It is declared before the database so that its transactions are dropped first.
-    now: RwLock<State>,
+    current: RwLock<State>,
     /// The changed keys, tracked while there is a follower. Lock this only while holding the lock on `now`.
-    touched: Mutex<Option<Touched>>,
+    changed_keys: Mutex<Option<ChangedKeys>>,
     cache: Arc<ReadCache>,
     damage: Damage,
     database: Database,
@@ -89,7 +89,7 @@ struct Shared {
 
 impl Shared {
     /// Writes a checkpoint of `changes` and switches readers over to it.
-    fn write(&self, changes: &Changes) -> Result<(), Fault> {
+    fn write_checkpoint(&self, changes: &Changes) -> Result<(), Fault> {
         checkpoint::write(&self.database, changes)?;
         let base = Arc::new(Base::open(&self.database, &self.cache)?);
         let rows = changes.rows(RECORDS, ALL);
@@ -97,7 +97,7 @@ impl Shared {
         let ids = changes.rows(IDS, ALL);
         let ids = ids.filter_map(|(key, _)| key.as_slice().try_into().ok().map(ImageId));
         self.cache.advance(base.applied(), rows, ids);
-        let gone = self.now.write().thaw(base);
+        let gone = self.current.write().finish_checkpoint(base);
         // The old state may be large, so drop it outside the lock.
         drop(gone);
         Ok(())
@@ -105,8 +105,8 @@ impl Shared {
 
     /// Returns the in-memory change to a row, and the checkpoint to read if there is none. The caller reads the
     /// checkpoint after the lock is released, because holding the lock would block the thread that applies commands.
-    fn changed(&self, table: tables::Definition, key: &[u8]) -> (Option<Option<Value>>, Arc<Base>) {
-        let now = self.now.read();
+    fn changed(&self, table: tables::TableSpec, key: &[u8]) -> (Option<Option<Value>>, Arc<Base>) {
+        let now = self.current.read();
         (now.changed(table, key), Arc::clone(now.base()))
     }
 }
@@ -114,22 +114,22 @@ impl Shared {
 impl Reader {
     /// Returns a view of everything applied so far.
     pub fn view(&self) -> View {
-        View::new(self.0.now.read().clone())
+        View::new(self.0.current.read().clone())
     }
 
     /// Returns the state machine time.
     pub fn time(&self) -> Timestamp {
-        self.0.now.read().meta().counters.time
+        self.0.current.read().meta().counters.time
     }
 
     /// Returns the index of the last applied log entry.
     pub fn applied_index(&self) -> LogIndex {
-        self.0.now.read().meta().applied
+        self.0.current.read().meta().applied
     }
 
     /// Returns the reason if the registry is closed. See [`crate::Registry::closed`].
     pub(crate) fn closed(&self) -> Option<Arc<str>> {
-        self.0.now.read().closed.clone()
+        self.0.current.read().closed.clone()
     }
 
     /// Describes damage that a read has found in the file of the tables.
@@ -138,9 +138,15 @@ impl Reader {
     }
 
     /// Returns the current view and the result of calling `look` on the changed keys, both taken at the same moment.
-    pub(crate) fn touched<T>(&self, look: impl FnOnce(&mut Option<Touched>) -> T) -> (View, T) {
-        let now = self.0.now.read();
-        (View::new(now.clone()), look(&mut self.0.touched.lock()))
+    pub(crate) fn with_changed_keys<T>(
+        &self,
+        look: impl FnOnce(&mut Option<ChangedKeys>) -> T,
+    ) -> (View, T) {
+        let now = self.0.current.read();
+        (
+            View::new(now.clone()),
+            look(&mut self.0.changed_keys.lock()),
+        )
     }
 
     /// Returns true if an internal key-value record exists under `key`. As cheap as [`Reader::image`].
@@ -156,7 +162,7 @@ impl Reader {
     /// expensive.
     pub fn image(&self, id: ImageId) -> Result<Option<Arc<Image>>, crate::Error> {
         let row = match self.0.changed(IDS, &id.0) {
-            (Some(row), _) => row.map(|row| tables::row_in(&row)).transpose()?,
+            (Some(row), _) => row.map(|row| tables::decode_id_entry(&row)).transpose()?,
             (None, base) => base.row_of(id)?,
         };
         let Some(row) = row else {
@@ -195,8 +201,8 @@ impl Store {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
                 Err(_) | Ok(()) => {}
             }
-            let database = Database::create(&new).map_err(unopened)?;
-            make(&database).map_err(unread)?;
+            let database = Database::create(&new).map_err(open_error)?;
+            create_tables(&database).map_err(read_error)?;
             drop(database);
             fs::rename(&new, path).map_err(failed)?;
             let directory = path.parent().unwrap_or_else(|| Path::new("."));
@@ -207,13 +213,13 @@ impl Store {
         let open = || {
             let mut options = fs::OpenOptions::new();
             let file = options.read(true).write(true).open(path).map_err(failed)?;
-            let backend = FileBackend::new(file).map_err(unopened)?;
+            let backend = FileBackend::new(file).map_err(open_error)?;
             let again = options.open(path).map_err(failed)?;
             let hurry = Arc::new(AtomicBool::new(true));
-            let backend = InPieces::new(backend, again, Arc::clone(&hurry));
+            let backend = PacedBackend::new(backend, again, Arc::clone(&hurry));
             let mut store = Self::open_with(backend, memory_bytes, remember, false)?;
             store.path = Some(path.to_owned());
-            store.hurry = hurry;
+            store.is_urgent = hurry;
             Ok(store)
         };
         // The integrity check invalidates redb's allocator state. Without that state redb opens only a file that is intact,
@@ -252,7 +258,7 @@ impl Store {
         if !exists {
             file.set_len(0).map_err(failed)?;
         }
-        let store = Self::open_with(OnFile::new(file), memory_bytes, remember, true)?;
+        let store = Self::open_with(SimulatedBackend::new(file), memory_bytes, remember, true)?;
         if !exists {
             disk.rename(&new, name).map_err(failed)?;
             disk.sync_dir().map_err(failed)?;
@@ -274,9 +280,9 @@ impl Store {
         // Values have checksums of their own, but a damaged key or branch would make a record look absent.
         builder.set_check_integrity_on_open(true);
         let damage = Damage::default();
-        let backend = Verified::new(backend, Arc::clone(&damage));
-        let database = builder.create_with_backend(backend).map_err(unopened)?;
-        match found(&database).map_err(unread)? {
+        let backend = VerifyingBackend::new(backend, Arc::clone(&damage));
+        let database = builder.create_with_backend(backend).map_err(open_error)?;
+        match stored_format(&database).map_err(read_error)? {
             Some(TABLE_FORMAT) => {}
             Some(found) => {
                 return Err(OpenError::Format {
@@ -284,26 +290,26 @@ impl Store {
                     known: TABLE_FORMAT,
                 });
             }
-            None => make(&database).map_err(unread)?,
+            None => create_tables(&database).map_err(read_error)?,
         }
-        let cache = Arc::new(ReadCache::beside(memory_bytes));
-        let mut state = open_state(&database, &cache).map_err(unread)?;
+        let cache = Arc::new(ReadCache::for_memory_budget(memory_bytes));
+        let mut state = open_state(&database, &cache).map_err(read_error)?;
         if is_planted("an entry is skipped after a restart") && state.meta().applied > 0 {
             state.meta_mut().applied += 1;
         }
         Ok(Self {
-            memory: Memory::load(&mut state, remember).map_err(unread)?,
+            dedup: DedupIndex::load(&mut state, remember).map_err(read_error)?,
             shared: Arc::new(Shared {
-                now: RwLock::new(state),
-                touched: Mutex::default(),
+                current: RwLock::new(state),
+                changed_keys: Mutex::default(),
                 cache,
                 damage,
                 database,
             }),
-            writing: Ok(None),
-            waits,
-            hurry: Arc::default(),
-            enough: memory_bytes / 8 * 3,
+            checkpoint_thread: Ok(None),
+            is_synchronous: waits,
+            is_urgent: Arc::default(),
+            checkpoint_threshold: memory_bytes / 8 * 3,
             path: None,
         })
     }
@@ -315,26 +321,26 @@ impl Store {
 
     /// Adopts the changes made in a clone of the state. Nothing may have been applied or frozen since the clone was
     /// made.
-    pub(crate) fn take_over(&mut self, draft: State) {
-        let gone = self.shared.now.write().take_over(draft);
+    pub(crate) fn adopt_changes(&mut self, draft: State) {
+        let gone = self.shared.current.write().adopt_changes(draft);
         drop(gone);
     }
 
     /// Skips row numbers, to simulate many deleted images.
     #[cfg(test)]
     pub(crate) fn skip_rows(&mut self, rows: u32) {
-        self.shared.now.write().meta_mut().counters.next_row += rows;
+        self.shared.current.write().meta_mut().counters.next_row += rows;
     }
 
     /// Changes the tables directly, bypassing the state machine.
     #[cfg(test)]
     pub(crate) fn damage(&mut self, change: impl FnOnce(&mut State)) {
-        change(&mut self.shared.now.write());
+        change(&mut self.shared.current.write());
     }
 
     /// Loads a snapshot of a former cluster. Returns its applied index and the pending deletes, which are dropped from
     /// the queue.
-    pub(crate) fn begin_with(
+    pub(crate) fn restore_as_new_cluster(
         &mut self,
         from: &mut dyn io::Read,
     ) -> Result<(LogIndex, Vec<PendingDelete>), Fault> {
@@ -342,7 +348,7 @@ impl Store {
         self.replace(|transaction| {
             snapshot::import(transaction, None, from)?;
             deletes = snapshot::take_deletes(transaction)?;
-            snapshot::leave_home(transaction, false)
+            snapshot::detach_from_backend(transaction, false)
         })?;
         Ok((self.durable_index(), deletes))
     }
@@ -352,12 +358,12 @@ impl Store {
         &mut self,
         import: impl FnOnce(&WriteTransaction) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
-        self.wait()?;
+        self.wait_for_checkpoint()?;
         let database = &self.shared.database;
         if is_planted("a snapshot is installed in two steps") {
             let transaction = checkpoint::begin(database)?;
             for table in tables::ALL {
-                let deleted = transaction.delete_table(table.stored());
+                let deleted = transaction.delete_table(table.redb_definition());
                 deleted.map_err(fault("replacing the tables"))?;
             }
             checkpoint::commit(transaction)?;
@@ -366,9 +372,9 @@ impl Store {
         import(&transaction)?;
         checkpoint::commit(transaction)?;
         let mut state = open_state(database, &self.shared.cache)?;
-        self.memory = Memory::load(&mut state, self.memory.bounds())?;
-        let mut now = self.shared.now.write();
-        if let Some(touched) = &mut *self.shared.touched.lock() {
+        self.dedup = DedupIndex::load(&mut state, self.dedup.limits())?;
+        let mut now = self.shared.current.write();
+        if let Some(touched) = &mut *self.shared.changed_keys.lock() {
             touched.keys = None;
         }
         let gone = std::mem::replace(&mut *now, state);
@@ -378,15 +384,20 @@ impl Store {
     }
 
     /// Waits for the running checkpoint, if any.
-    fn wait(&mut self) -> Result<(), Fault> {
+    fn wait_for_checkpoint(&mut self) -> Result<(), Fault> {
         const WHAT: &str = "writing the tables";
-        let Some(thread) = self.writing.as_mut().map_err(|fault| fault.clone())?.take() else {
+        let Some(thread) = self
+            .checkpoint_thread
+            .as_mut()
+            .map_err(|fault| fault.clone())?
+            .take()
+        else {
             return Ok(());
         };
-        self.hurry.store(true, Ordering::Relaxed);
+        self.is_urgent.store(true, Ordering::Relaxed);
         let written = thread.join();
         let written = written.unwrap_or_else(|_| Err(fault(WHAT)("their thread has panicked")));
-        written.inspect_err(|fault| self.writing = Err(fault.clone()))
+        written.inspect_err(|fault| self.checkpoint_thread = Err(fault.clone()))
     }
 }
 
@@ -394,7 +405,7 @@ impl Drop for Store {
     fn drop(&mut self) {
         // Let the checkpoint finish before the tables can be opened again. If it fails, the changes are still in the
         // log.
-        let _ = self.wait();
+        let _ = self.wait_for_checkpoint();
     }
 }
 
@@ -420,22 +431,22 @@ impl StateMachine for Store {
         let mut outcomes = Vec::with_capacity(entries.len());
         // Readers are blocked only while a command's changes are applied, not between commands or during a command's
         // disk reads.
-        let mut now = self.shared.now.upgradable_read();
+        let mut now = self.shared.current.upgradable_read();
         for (index, envelope) in commands {
             let (mut changes, mut outcome) = (Vec::new(), Outcome::Done);
             if let Some(envelope) = envelope {
-                let present = Present {
+                let present = MachineState {
                     state: &now,
-                    memory: &self.memory,
+                    dedup: &self.dedup,
                 };
                 (changes, outcome) = decide(&present, index, &envelope)?;
             }
             now.with_upgraded(|now| {
-                if let Some(touched) = &mut *self.shared.touched.lock() {
-                    touched.note(changes.iter().filter_map(Change::key));
+                if let Some(touched) = &mut *self.shared.changed_keys.lock() {
+                    touched.record(changes.iter().filter_map(Change::key));
                 }
                 for change in changes {
-                    writer::carry_out(now, &mut self.memory, index, change)?;
+                    writer::apply_change(now, &mut self.dedup, index, change)?;
                 }
                 now.meta_mut().applied = index;
                 Ok(())
@@ -446,18 +457,18 @@ impl StateMachine for Store {
     }
 
     fn settle(&mut self) -> Result<(), Fault> {
-        let (frozen, changed) = self.shared.now.read().unwritten();
-        let Some(over) = changed.checked_sub(self.enough) else {
+        let (frozen, changed) = self.shared.current.read().unwritten_bytes();
+        let Some(over) = changed.checked_sub(self.checkpoint_threshold) else {
             return Ok(());
         };
         if frozen > 0 {
-            self.hurry.store(true, Ordering::Relaxed);
+            self.is_urgent.store(true, Ordering::Relaxed);
             // Throttle in proportion to the backlog, and wait for the checkpoint once the backlog is 50% over the
             // threshold.
-            let most = self.enough / 2;
+            let most = self.checkpoint_threshold / 2;
             match over < most {
-                true => std::thread::sleep(MOST_PAUSE.mul_f64(over as f64 / most as f64)),
-                false => self.wait()?,
+                true => std::thread::sleep(MAX_THROTTLE_DELAY.mul_f64(over as f64 / most as f64)),
+                false => self.wait_for_checkpoint()?,
             }
         }
         self.begin_checkpoint()
@@ -466,27 +477,27 @@ impl StateMachine for Store {
     fn room(&self) -> u64 {
         // Every page may change, and the old pages stay allocated until the new ones are committed.
         let file = self.path.as_ref().and_then(|path| fs::metadata(path).ok());
-        let changes = self.shared.now.read().count_unwritten() as u64;
-        file.map_or(0, |file| file.len()).min(changes * PAGE)
+        let changes = self.shared.current.read().count_unwritten() as u64;
+        file.map_or(0, |file| file.len()).min(changes * PAGE_BYTES)
     }
 
     fn applied_index(&self) -> LogIndex {
-        self.shared.now.read().meta().applied
+        self.shared.current.read().meta().applied
     }
 
     fn durable_index(&self) -> LogIndex {
-        self.shared.now.read().base().applied()
+        self.shared.current.read().base().applied()
     }
 
     fn begin_checkpoint(&mut self) -> Result<(), Fault> {
-        let writing = self.writing.as_ref().map_err(Fault::clone)?;
+        let writing = self.checkpoint_thread.as_ref().map_err(Fault::clone)?;
         if writing.as_ref().is_some_and(|thread| !thread.is_finished()) {
             // The log cannot be truncated until the running checkpoint ends, so stop pacing it.
-            self.hurry.store(true, Ordering::Relaxed);
+            self.is_urgent.store(true, Ordering::Relaxed);
             return Ok(());
         }
-        self.wait()?;
-        let mut now = self.shared.now.write();
+        self.wait_for_checkpoint()?;
+        let mut now = self.shared.current.write();
         // A mirror can have changes without a new version.
         if now.meta().applied == now.base().applied() && now.count_unwritten() == 0 {
             return Ok(());
@@ -494,22 +505,25 @@ impl StateMachine for Store {
         let changes = now.freeze()?;
         drop(now);
         let shared = Arc::clone(&self.shared);
-        let write = move || shared.write(&changes);
-        self.writing = if self.waits {
+        let write = move || shared.write_checkpoint(&changes);
+        self.checkpoint_thread = if self.is_synchronous {
             write().map(|()| None)
         } else {
-            self.hurry.store(false, Ordering::Relaxed);
+            self.is_urgent.store(false, Ordering::Relaxed);
             let thread = std::thread::Builder::new().name("tables".to_owned());
             let thread = thread.spawn(write).map(Some);
             thread.map_err(fault("starting a thread"))
         };
-        self.writing.as_ref().map(drop).map_err(Fault::clone)
+        self.checkpoint_thread
+            .as_ref()
+            .map(drop)
+            .map_err(Fault::clone)
     }
 
     fn checkpoint(&mut self) -> Result<LogIndex, Fault> {
-        self.wait()?;
+        self.wait_for_checkpoint()?;
         self.begin_checkpoint()?;
-        self.wait()?;
+        self.wait_for_checkpoint()?;
         Ok(self.durable_index())
     }
 
@@ -532,19 +546,19 @@ fn open_state(database: &Database, cache: &Arc<ReadCache>) -> Result<State, Faul
     Ok(state)
 }
 
-fn unopened(error: redb::DatabaseError) -> OpenError {
+fn open_error(error: redb::DatabaseError) -> OpenError {
     OpenError::Tables(error.to_string())
 }
 
-fn unread(fault: Fault) -> OpenError {
+fn read_error(fault: Fault) -> OpenError {
     OpenError::Tables(fault.to_string())
 }
 
 /// Returns the format version of the tables, or `None` if the database has no tables yet.
-fn found(database: &Database) -> Result<Option<u32>, Fault> {
+fn stored_format(database: &Database) -> Result<Option<u32>, Fault> {
     const WHAT: &str = "reading the table format";
     let transaction = database.begin_read().map_err(fault(WHAT))?;
-    let table = match transaction.open_table(META.stored()) {
+    let table = match transaction.open_table(META.redb_definition()) {
         Ok(table) => table,
         Err(redb::TableError::TableDoesNotExist(_)) => return Ok(None),
         Err(error) => return Err(fault(WHAT)(error)),
@@ -555,15 +569,17 @@ fn found(database: &Database) -> Result<Option<u32>, Fault> {
 }
 
 /// Creates empty tables and commits them durably.
-fn make(database: &Database) -> Result<(), Fault> {
+fn create_tables(database: &Database) -> Result<(), Fault> {
     const WHAT: &str = "making the tables";
     let transaction = checkpoint::begin(database)?;
     for table in tables::ALL {
-        let made = transaction.open_table(table.stored());
+        let made = transaction.open_table(table.redb_definition());
         made.map_err(fault(WHAT))?;
     }
     {
-        let mut table = transaction.open_table(META.stored()).map_err(fault(WHAT))?;
+        let mut table = transaction
+            .open_table(META.redb_definition())
+            .map_err(fault(WHAT))?;
         table
             .insert(FORMAT_KEY, TABLE_FORMAT.to_be_bytes().as_slice())
             .map_err(fault(WHAT))?;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     cluster::Cluster,
-    encoding::{decode, fault, unsealed},
+    encoding::{decode, fault, verify_checksum},
     image::{Image, ImageId, Member, Timestamp, Upload},
     metadef_tables::{DEFINITIONS, NAMES, NAMESPACES, RESOURCE_TYPES},
     query::Direction,
@@ -21,19 +21,19 @@ use crate::{
 
 /// Identifies a table that maps byte keys to byte values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Definition {
+pub(crate) struct TableSpec {
     /// The table's position in [`ALL`].
     number: u8,
     name: &'static str,
-    reading: &'static str,
+    read_context: &'static str,
 }
 
-impl Definition {
+impl TableSpec {
     pub(crate) const fn new(number: u8, name: &'static str, reading: &'static str) -> Self {
         Self {
             number,
             name,
-            reading,
+            read_context: reading,
         }
     }
 
@@ -42,8 +42,8 @@ impl Definition {
     }
 
     /// Returns a description of reading this table, for fault messages.
-    pub(crate) const fn reading(self) -> &'static str {
-        self.reading
+    pub(crate) const fn read_context(self) -> &'static str {
+        self.read_context
     }
 
     pub(crate) const fn number(self) -> usize {
@@ -51,7 +51,9 @@ impl Definition {
     }
 
     /// Returns the redb definition of the table.
-    pub(crate) const fn stored(self) -> TableDefinition<'static, &'static [u8], &'static [u8]> {
+    pub(crate) const fn redb_definition(
+        self,
+    ) -> TableDefinition<'static, &'static [u8], &'static [u8]> {
         TableDefinition::new(self.name)
     }
 }
@@ -66,40 +68,40 @@ pub const TABLE_FORMAT: u32 = 2;
 /// - [`note_key`] → text
 ///
 /// A mirror also has [`MARK_KEY`] or [`HALFWAY_KEY`], and [`out_of_order_key`] → the row number and its creation time.
-pub(crate) const META: Definition = Definition::new(0, "meta", "reading the state");
+pub(crate) const META: TableSpec = TableSpec::new(0, "meta", "reading the state");
 /// Image id → row number (4 bytes) and a checksum.
-pub(crate) const IDS: Definition = Definition::new(1, "ids", "reading an image id");
+pub(crate) const IDS: TableSpec = TableSpec::new(1, "ids", "reading an image id");
 /// Row number → [`Image`], without its upload.
-pub(crate) const RECORDS: Definition = Definition::new(2, "records", "reading an image record");
+pub(crate) const RECORDS: TableSpec = TableSpec::new(2, "records", "reading an image record");
 /// Row number, member id → [`Member`].
-pub(crate) const MEMBERS: Definition = Definition::new(3, "members", "reading members");
+pub(crate) const MEMBERS: TableSpec = TableSpec::new(3, "members", "reading members");
 /// Image id → [`UploadState`]. If the image is deleted, the entry remains until the upload is aborted.
-pub(crate) const UPLOADS: Definition = Definition::new(4, "uploads", "reading uploads");
+pub(crate) const UPLOADS: TableSpec = TableSpec::new(4, "uploads", "reading uploads");
 /// Sequence number → [`crate::image::PendingDelete`].
-pub(crate) const PENDING_DELETES: Definition =
-    Definition::new(5, "pending_deletes", "reading the queue of deletes");
+pub(crate) const PENDING_DELETES: TableSpec =
+    TableSpec::new(5, "pending_deletes", "reading the queue of deletes");
 /// Image id, sequence number → empty value. Indexes the pending deletes by image.
-pub(crate) const DELETES_BY_IMAGE: Definition =
-    Definition::new(16, "deletes_by_image", "reading the deletes of an image");
+pub(crate) const DELETES_BY_IMAGE: TableSpec =
+    TableSpec::new(16, "deletes_by_image", "reading the deletes of an image");
 /// Id of a deleted image → time of deletion (8 bytes). The id stays reserved until it is purged.
-pub(crate) const TOMBSTONES: Definition = Definition::new(6, "tombstones", "reading a tombstone");
+pub(crate) const TOMBSTONES: TableSpec = TableSpec::new(6, "tombstones", "reading a tombstone");
 /// [`owner_key`] → [`Usage`]. An owner whose counters are all zero has no row.
-pub(crate) const USAGE: Definition = Definition::new(7, "usage", "reading usage");
-/// The deduplication history: log index divided by [`crate::dedup::GROUP`] → the commands of those entries.
-pub(crate) const REMEMBERED: Definition = Definition::new(8, "remembered", "remembering commands");
+pub(crate) const USAGE: TableSpec = TableSpec::new(7, "usage", "reading usage");
+/// The deduplication history: log index divided by [`crate::dedup::ENTRIES_PER_GROUP`] → the commands of those entries.
+pub(crate) const DEDUP_HISTORY: TableSpec = TableSpec::new(8, "remembered", "remembering commands");
 /// Posting key ([`crate::postings`]) → serialized roaring bitmap of row numbers and a checksum.
-pub(crate) const POSTINGS: Definition = Definition::new(9, "postings", "reading an index");
+pub(crate) const POSTINGS: TableSpec = TableSpec::new(9, "postings", "reading an index");
 
 /// Sequence number → [`Task`].
-pub(crate) const TASKS: Definition = Definition::new(14, "tasks", "reading tasks");
+pub(crate) const TASKS: TableSpec = TableSpec::new(14, "tasks", "reading tasks");
 /// [`task_keys`] → the task's sequence number.
-pub(crate) const TASK_INDEX: Definition = Definition::new(15, "task_index", "reading tasks");
+pub(crate) const TASK_INDEX: TableSpec = TableSpec::new(15, "task_index", "reading tasks");
 
 /// The number of tables.
-pub(crate) const TABLES: usize = 17;
+pub(crate) const TABLE_COUNT: usize = 17;
 
 /// All tables, in the order in which a snapshot stores them.
-pub(crate) const ALL: [Definition; TABLES] = [
+pub(crate) const ALL: [TableSpec; TABLE_COUNT] = [
     META,
     IDS,
     RECORDS,
@@ -108,7 +110,7 @@ pub(crate) const ALL: [Definition; TABLES] = [
     PENDING_DELETES,
     TOMBSTONES,
     USAGE,
-    REMEMBERED,
+    DEDUP_HISTORY,
     POSTINGS,
     NAMES,
     NAMESPACES,
@@ -149,7 +151,7 @@ pub(crate) struct Meta {
     pub applied: LogIndex,
     /// The state machine's global counters.
     pub counters: Counters,
-    /// Number of commands in [`REMEMBERED`], excluding its last row.
+    /// Number of commands in [`DEDUP_HISTORY`], excluding its last row.
     pub remembered: u64,
     /// Size of the deduplication history in bytes, excluding its last row.
     pub remembered_bytes: u64,
@@ -270,14 +272,14 @@ pub(crate) fn cluster(state: &State) -> Result<Cluster, Fault> {
 /// Returns an image's row number.
 pub(crate) fn row_of(state: &State, id: ImageId) -> Result<Option<u32>, Fault> {
     match state.changed(IDS, &id.0) {
-        Some(row) => row.map(|row| row_in(&row)).transpose(),
+        Some(row) => row.map(|row| decode_id_entry(&row)).transpose(),
         None => state.base().row_of(id),
     }
 }
 
 /// Decodes the row number in a value of [`IDS`].
-pub(crate) fn row_in(value: &[u8]) -> Result<u32, Fault> {
-    decode_row(unsealed(IDS.reading(), value)?)
+pub(crate) fn decode_id_entry(value: &[u8]) -> Result<u32, Fault> {
+    decode_row(verify_checksum(IDS.read_context(), value)?)
 }
 
 /// Decodes a row number as it is stored in keys.
@@ -290,7 +292,7 @@ pub(crate) fn decode_row(bytes: &[u8]) -> Result<u32, Fault> {
 
 /// Decodes a value of [`RECORDS`].
 pub(crate) fn decode_record(record: &[u8]) -> Result<Arc<Image>, Fault> {
-    decode(RECORDS.reading(), record).map(Arc::new)
+    decode(RECORDS.read_context(), record).map(Arc::new)
 }
 
 /// Returns the image in a row, without its upload. The row must exist.
@@ -300,12 +302,12 @@ pub(crate) fn record(state: &State, row: u32) -> Result<Arc<Image>, Fault> {
         None => state.base().record(row).transpose(),
     };
     // If an index points to a row that has no record, the tables are damaged.
-    found.ok_or_else(|| fault(RECORDS.reading())(format!("row {row} has no record")))?
+    found.ok_or_else(|| fault(RECORDS.read_context())(format!("row {row} has no record")))?
 }
 
 /// Returns all members of the image in a row, ordered by member id.
 pub(crate) fn members(state: &State, row: u32) -> Result<Vec<Member>, Fault> {
-    state.beginning(MEMBERS, &row_key(row))
+    state.scan_prefix(MEMBERS, &row_key(row))
 }
 
 /// Returns the sequence numbers of an image's pending deletes.
@@ -316,17 +318,17 @@ pub(crate) fn deletes_of(state: &State, id: ImageId) -> Result<Vec<u64>, Fault> 
     rows.map(|entry| {
         let (key, _) = entry?;
         let sequence = key.last_chunk().copied().map(u64::from_be_bytes);
-        sequence.ok_or_else(|| fault(DELETES_BY_IMAGE.reading())("a key is too short"))
+        sequence.ok_or_else(|| fault(DELETES_BY_IMAGE.read_context())("a key is too short"))
     })
     .collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{ALL, TABLES};
+    use super::{ALL, TABLE_COUNT};
 
     #[test]
     fn the_number_of_a_table_is_its_place() {
-        assert!(ALL.iter().map(|table| table.number()).eq(0..TABLES));
+        assert!(ALL.iter().map(|table| table.number()).eq(0..TABLE_COUNT));
     }
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Registry, Result, View,
-    cluster::{Duty, MENDING, PURGED_REMAINS, UPKEEP},
+    cluster::{Duty, LEVEL_MAINTENANCE, LEVEL_PURGE_SOFT_DELETED, LEVEL_REPAIR},
     command::Command,
     encoding::{decode, fault},
     image::{ImageId, Timestamp},
@@ -69,13 +69,13 @@ impl Registry {
     /// Proposes a maintenance command. Fails with `NodeTooOld` while any node does not support it.
     pub async fn upkeep(&self, command: UpkeepCommand) -> Result<()> {
         let level = if matches!(command, UpkeepCommand::Purge { .. }) {
-            PURGED_REMAINS
+            LEVEL_PURGE_SOFT_DELETED
         } else if matches!(command, UpkeepCommand::Mend { .. }) {
-            MENDING
+            LEVEL_REPAIR
         } else {
-            UPKEEP
+            LEVEL_MAINTENANCE
         };
-        self.require(level).await?;
+        self.require_level(level).await?;
         self.propose(Command::Upkeep(command)).await.map(drop)
     }
 
@@ -101,7 +101,11 @@ impl View {
         let rows = state.rows(table, (from, Bound::Unbounded), Direction::Ascending)?;
         rows.take(limit)
             .map(|entry| {
-                let id = ImageId((*entry?.0).try_into().map_err(fault(table.reading()))?);
+                let id = ImageId(
+                    (*entry?.0)
+                        .try_into()
+                        .map_err(fault(table.read_context()))?,
+                );
                 Ok((id, recount::may_purge(state, id, before)?))
             })
             .collect()
@@ -137,7 +141,7 @@ impl View {
         Ok(rows.map(move |entry| {
             let (key, note) = entry?;
             let rest = String::from_utf8_lossy(key.strip_prefix(&*prefix).unwrap_or(&key));
-            Ok((rest.into_owned(), decode(table.reading(), &note)?))
+            Ok((rest.into_owned(), decode(table.read_context(), &note)?))
         }))
     }
 }

@@ -21,14 +21,14 @@ pub(crate) type Damage = Arc<OnceLock<Arc<str>>>;
 
 /// A backend whose reads are compared with earlier reads and writes.
 #[derive(Debug)]
-pub(crate) struct Verified<B> {
+pub(crate) struct VerifyingBackend<B> {
     backend: B,
     /// The checksum of each page by its number; `None` for a page that has not been seen.
     checksums: Mutex<Vec<Option<u32>>>,
     damage: Damage,
 }
 
-impl<B> Verified<B> {
+impl<B> VerifyingBackend<B> {
     pub(crate) fn new(backend: B, damage: Damage) -> Self {
         Self {
             backend,
@@ -73,7 +73,7 @@ impl<B> Verified<B> {
     }
 }
 
-impl<B: StorageBackend> StorageBackend for Verified<B> {
+impl<B: StorageBackend> StorageBackend for VerifyingBackend<B> {
     fn len(&self) -> io::Result<u64> {
         self.backend.len()
     }

@@ -6,7 +6,7 @@ use glimpse_replication::{Fault, LogIndex};
 
 use crate::{
     Result,
-    changes::{ALL, Span},
+    changes::{ALL, KeyRange},
     cluster::Cluster,
     encoding::{decode, fault},
     image::{Image, ImageId, Location, Member, PendingDelete, Timestamp, UploadRow, Visibility},
@@ -126,12 +126,12 @@ impl View {
     pub fn pending_deletes(&self, after: u64, limit: usize) -> Result<Vec<PendingDelete>> {
         let after = after.to_be_bytes();
         let span = (Bound::Excluded(after.as_slice()), Bound::Unbounded);
-        self.some(tables::PENDING_DELETES, span, Direction::Ascending, limit)
+        self.read_range(tables::PENDING_DELETES, span, Direction::Ascending, limit)
     }
 
     /// Returns true if data of the image is still queued for deletion from `store`.
     pub fn is_leaving(&self, id: ImageId, store: &str) -> Result<bool> {
-        Ok(crate::writer::is_leaving(&self.0, id, store)?)
+        Ok(crate::writer::has_pending_delete(&self.0, id, store)?)
     }
 
     /// Returns the image's copies that are still queued for deletion.
@@ -153,10 +153,10 @@ impl View {
             postings::Kind::UpdatedAt,
             &time.0.saturating_add(1).to_be_bytes(),
         );
-        let (first, end) = (first.chunk(0), [postings::Kind::UpdatedAt as u8 + 1]);
+        let (first, end) = (first.chunk_key(0), [postings::Kind::UpdatedAt as u8 + 1]);
         let span = (Bound::Included(&*first), Bound::Excluded(end.as_slice()));
         let mut images = Vec::new();
-        for entry in self.0.sets(span, Direction::Ascending)? {
+        for entry in self.0.bitmaps(span, Direction::Ascending)? {
             if images.len() >= limit {
                 break;
             }
@@ -197,7 +197,7 @@ impl View {
     pub fn image_tasks(&self, id: ImageId, limit: usize) -> Result<Vec<Task>> {
         let prefix = [&[tables::TASK_BY_IMAGE], &id.0[..]].concat();
         let end = [prefix.as_slice(), &[0xff; 32]].concat();
-        let mut tasks = self.named_tasks(&prefix, &end, Direction::Descending, limit)?;
+        let mut tasks = self.tasks_in_range(&prefix, &end, Direction::Descending, limit)?;
         tasks.reverse();
         Ok(tasks)
     }
@@ -205,14 +205,14 @@ impl View {
     /// Returns the tasks that have not ended, oldest first. Their number is limited when tasks are created.
     pub fn open_tasks(&self) -> Result<Vec<Task>> {
         let end = [&[tables::TASK_OPEN], &[0xff; 32][..]].concat();
-        self.named_tasks(&[tables::TASK_OPEN], &end, Direction::Ascending, usize::MAX)
+        self.tasks_in_range(&[tables::TASK_OPEN], &end, Direction::Ascending, usize::MAX)
     }
 
     /// Returns up to `limit` tasks whose records have expired by `now`, earliest expiry first.
     pub fn expired_tasks(&self, now: Timestamp, limit: usize) -> Result<Vec<Task>> {
         let end = now.0.saturating_add(1).to_be_bytes();
         let end = [&[tables::TASK_EXPIRY], &end[..]].concat();
-        self.named_tasks(&[tables::TASK_EXPIRY], &end, Direction::Ascending, limit)
+        self.tasks_in_range(&[tables::TASK_EXPIRY], &end, Direction::Ascending, limit)
     }
 
     /// Returns up to `limit` tasks that satisfy `wanted`, in creation order or its reverse. If `from` is set, starts
@@ -237,7 +237,7 @@ impl View {
                 break;
             }
             let (_, value) = entry?;
-            let task: Task = decode(tables::TASKS.reading(), &value)?;
+            let task: Task = decode(tables::TASKS.read_context(), &value)?;
             if wanted(&task) {
                 found.push(task);
             }
@@ -246,7 +246,7 @@ impl View {
     }
 
     /// Returns the tasks in a key range of the task index.
-    fn named_tasks(
+    fn tasks_in_range(
         &self,
         from: &[u8],
         to: &[u8],
@@ -254,7 +254,7 @@ impl View {
         limit: usize,
     ) -> Result<Vec<Task>> {
         let span = (Bound::Included(from), Bound::Excluded(to));
-        let sequences: Vec<u64> = self.some(tables::TASK_INDEX, span, direction, limit)?;
+        let sequences: Vec<u64> = self.read_range(tables::TASK_INDEX, span, direction, limit)?;
         let tasks = sequences.iter().map(|sequence| sequence.to_be_bytes());
         let tasks = tasks.filter_map(|key| self.0.get(tables::TASKS, &key).transpose());
         Ok(tasks.collect::<Result<_, Fault>>()?)
@@ -275,8 +275,11 @@ impl View {
     pub fn images_from(&self, row: u32, limit: usize) -> Result<Vec<Arc<Image>>> {
         let from = tables::row_key(row);
         let span = (Bound::Included(from.as_slice()), Bound::Unbounded);
-        let images = self.some(tables::RECORDS, span, Direction::Ascending, limit)?;
-        images.into_iter().map(|image| self.whole(image)).collect()
+        let images = self.read_range(tables::RECORDS, span, Direction::Ascending, limit)?;
+        images
+            .into_iter()
+            .map(|image| self.with_upload(image))
+            .collect()
     }
 
     /// Returns the metadata definition namespace with this name.
@@ -289,7 +292,7 @@ impl View {
 
     /// Returns all namespaces, in no particular order.
     pub fn namespaces(&self) -> Result<Vec<Namespace>> {
-        self.some(NAMESPACES, ALL, Direction::Ascending, usize::MAX)
+        self.read_range(NAMESPACES, ALL, Direction::Ascending, usize::MAX)
     }
 
     /// Returns the definition with this kind and name in a namespace.
@@ -312,7 +315,7 @@ impl View {
     /// Returns all resource types, in creation order.
     pub fn resource_types(&self) -> Result<Vec<ResourceType>> {
         let mut found: Vec<ResourceType> =
-            self.some(RESOURCE_TYPES, ALL, Direction::Ascending, usize::MAX)?;
+            self.read_range(RESOURCE_TYPES, ALL, Direction::Ascending, usize::MAX)?;
         found.sort_by_key(|resource_type| resource_type.created_at);
         Ok(found)
     }
@@ -349,7 +352,7 @@ impl View {
 
     /// Returns the image in a row that an index points to, including its upload.
     pub(crate) fn record(&self, row: u32) -> Result<Arc<Image>> {
-        self.whole(tables::record(&self.0, row)?)
+        self.with_upload(tables::record(&self.0, row)?)
     }
 
     fn member_of_row(&self, row: u32, member: &str) -> Result<Option<Member>> {
@@ -358,7 +361,7 @@ impl View {
     }
 
     /// Attaches the image's upload, which is stored separately from its record.
-    fn whole(&self, mut image: Arc<Image>) -> Result<Arc<Image>> {
+    fn with_upload(&self, mut image: Arc<Image>) -> Result<Arc<Image>> {
         if image.status.has_upload() {
             let state: Option<UploadState> = self.0.get(tables::UPLOADS, &image.id.0)?;
             Arc::make_mut(&mut image).upload = state.map(|state| state.upload);
@@ -367,15 +370,15 @@ impl View {
     }
 
     /// Returns up to `limit` decoded rows from a key range of a table.
-    fn some<T: serde::de::DeserializeOwned>(
+    fn read_range<T: serde::de::DeserializeOwned>(
         &self,
-        table: tables::Definition,
-        span: Span<'_>,
+        table: tables::TableSpec,
+        span: KeyRange<'_>,
         direction: Direction,
         limit: usize,
     ) -> Result<Vec<T>> {
         let rows = self.0.rows(table, span, direction)?.take(limit);
-        let rows = rows.map(|entry| decode(table.reading(), &entry?.1));
+        let rows = rows.map(|entry| decode(table.read_context(), &entry?.1));
         Ok(rows.collect::<Result<_, Fault>>()?)
     }
 }

@@ -8,8 +8,8 @@ use glimpse_replication::{Fault, LogIndex, planted::is_planted};
 use crate::{
     cluster::Cluster,
     command::CommandId,
-    dedup::Memory,
-    encoding::{encode, sealed},
+    dedup::DedupIndex,
+    encoding::{append_checksum, encode},
     image::{Image, ImageId, Member, PendingDelete, Timestamp},
     machine::{Change, MetadefView, StateView},
     moving::CLOSED,
@@ -22,9 +22,9 @@ use crate::{
 };
 
 /// Applies one change produced by the log entry at `index`.
-pub(crate) fn carry_out(
+pub(crate) fn apply_change(
     state: &mut State,
-    memory: &mut Memory,
+    memory: &mut DedupIndex,
     index: LogIndex,
     change: Change,
 ) -> Result<(), Fault> {
@@ -33,9 +33,15 @@ pub(crate) fn carry_out(
             let key = tables::row_key(after.row);
             state.put(tables::RECORDS, &key, Some(encode(&*after)?));
             if before.is_none() {
-                state.put(tables::IDS, &after.id.0, Some(sealed(key.to_vec())));
+                state.put(
+                    tables::IDS,
+                    &after.id.0,
+                    Some(append_checksum(key.to_vec())),
+                );
             }
-            state.changes_mut().index(before.as_deref(), Some(&after));
+            state
+                .changes_mut()
+                .update_indexes(before.as_deref(), Some(&after));
         }
         Change::RemoveImage { image, members, at } => {
             for member in &members {
@@ -46,16 +52,16 @@ pub(crate) fn carry_out(
             let at = at.0.to_be_bytes().to_vec();
             state.put(tables::TOMBSTONES, &image.id.0, Some(at));
             if !is_planted("indexes keep what was deleted") {
-                state.changes_mut().index(Some(&image), None);
+                state.changes_mut().update_indexes(Some(&image), None);
             }
         }
         Change::PutMember { row, before, after } => {
             if let Some(before) = before {
                 let posting = Posting::member(&before.member_id, before.status);
-                state.changes_mut().post(&posting, row, false);
+                state.changes_mut().update_posting(&posting, row, false);
             }
             let posting = Posting::member(&after.member_id, after.status);
-            state.changes_mut().post(&posting, row, true);
+            state.changes_mut().update_posting(&posting, row, true);
             let key = tables::member_key(row, &after.member_id);
             state.put(tables::MEMBERS, &key, Some(encode(&after)?));
         }
@@ -94,7 +100,7 @@ pub(crate) fn carry_out(
                 state.put(tables::PENDING_DELETES, &sequence.to_be_bytes(), None);
             }
         }
-        Change::Metadef(change) => state.carry_out_metadef(change)?,
+        Change::Metadef(change) => state.apply_metadef_change(change)?,
         Change::PutCluster(cluster) => {
             state.put(tables::META, tables::CLUSTER_KEY, Some(encode(&cluster)?));
         }
@@ -106,7 +112,7 @@ pub(crate) fn carry_out(
             state.put(tables::META, &tables::note_key(&key), note);
         }
         Change::Reindex(row, stale) => recount::reindex(state, row, stale.as_deref())?,
-        Change::Mend(table, key) => repair::mend(state, table, &key)?,
+        Change::Mend(table, key) => repair::repair_row(state, table, &key)?,
         Change::RemoveTombstone(id) => state.put(tables::TOMBSTONES, &id.0, None),
         Change::PutCounters(counters) => state.meta_mut().counters = counters,
         Change::Remember(id, remembered) => {
@@ -121,7 +127,7 @@ fn pending_delete(state: &State, sequence: u64) -> Result<Option<PendingDelete>,
 }
 
 /// Returns true if data of the image is still queued for deletion from `store`.
-pub(crate) fn is_leaving(state: &State, id: ImageId, store: &str) -> Result<bool, Fault> {
+pub(crate) fn has_pending_delete(state: &State, id: ImageId, store: &str) -> Result<bool, Fault> {
     for sequence in tables::deletes_of(state, id)? {
         let pending = pending_delete(state, sequence)?;
         if pending.is_some_and(|pending| pending.location.store == store) {
@@ -133,7 +139,7 @@ pub(crate) fn is_leaving(state: &State, id: ImageId, store: &str) -> Result<bool
 
 fn remove_member(state: &mut State, row: u32, member: &Member) {
     let posting = Posting::member(&member.member_id, member.status);
-    state.changes_mut().post(&posting, row, false);
+    state.changes_mut().update_posting(&posting, row, false);
     let key = tables::member_key(row, &member.member_id);
     state.put(tables::MEMBERS, &key, None);
 }
@@ -146,12 +152,12 @@ fn remove_task(state: &mut State, task: &Task) {
 }
 
 /// Everything that the state machine reads: the tables and the deduplication history.
-pub(crate) struct Present<'s> {
+pub(crate) struct MachineState<'s> {
     pub(crate) state: &'s State,
-    pub(crate) memory: &'s Memory,
+    pub(crate) dedup: &'s DedupIndex,
 }
 
-impl StateView for Present<'_> {
+impl StateView for MachineState<'_> {
     fn counters(&self) -> Counters {
         self.state.meta().counters
     }
@@ -161,7 +167,7 @@ impl StateView for Present<'_> {
     }
 
     fn remembered(&self, id: CommandId) -> Result<Option<Remembered>, Fault> {
-        self.memory.find(self.state, id)
+        self.dedup.find(self.state, id)
     }
 
     fn image(&self, id: ImageId) -> Result<Option<Arc<Image>>, Fault> {
@@ -187,7 +193,7 @@ impl StateView for Present<'_> {
     }
 
     fn is_leaving(&self, id: ImageId, store: &str) -> Result<bool, Fault> {
-        is_leaving(self.state, id, store)
+        has_pending_delete(self.state, id, store)
     }
 
     fn task(&self, id: TaskId) -> Result<Option<Task>, Fault> {

@@ -31,10 +31,10 @@ use raft::{
 use crate::{
     Config, Fault, LogIndex, MemberChange, Peer, StateMachine, Status, Unavailable,
     disk::Disk,
-    election::Timeouts,
+    election::ElectionTimeouts,
     log::Log,
     members,
-    proposals::{Answer, Proposal, Proposals},
+    proposals::{Proposal, Proposals, Responder},
     read::Reads,
     transport::{self, Attached, Snapshot, Transport},
 };
@@ -42,10 +42,10 @@ use crate::{
 /// Maximum bytes of entries in one append message to a lagging follower. A single larger entry is still sent. The limit
 /// is small because Raft resends the same entries after every heartbeat response until it knows the follower's
 /// position, and every read round sends a heartbeat.
-const MAX_APPEND: u64 = 64 << 10;
+const MAX_APPEND_BYTES: u64 = 64 << 10;
 /// The largest accepted jump in the term, that is, the number of elections that a member may miss. A bogus term would
 /// spread to every member, and the maximum value would leave no term for the next election.
-const MOST_TERMS: u64 = 1 << 32;
+const MAX_TERM_JUMP: u64 = 1 << 32;
 
 /// One member of a Raft group, driven by its caller.
 pub struct Core<M: StateMachine> {
@@ -58,39 +58,39 @@ pub struct Core<M: StateMachine> {
     /// Proposals forwarded by followers that are not in the log yet.
     forwarded: Vec<Message>,
     /// The last commit index that was sent to followers.
-    told: LogIndex,
-    timeouts: Timeouts,
+    broadcast_commit_index: LogIndex,
+    timeouts: ElectionTimeouts,
     /// Ticks since startup.
     now: u64,
     checkpoint: Checkpoint,
-    /// Whether the disk is almost full. See [`Status::tight`].
-    tight: bool,
+    /// Whether the disk is almost full. See [`Status::is_disk_low`].
+    is_disk_low: bool,
     /// Whether a check of free disk space is due. Each tick sets this, and starting a new segment also causes a check.
-    look: bool,
+    is_disk_check_due: bool,
     /// The snapshot that is ready to be sent: its log index, its data and the tick at which it was created.
-    snapshot_made: Option<(LogIndex, Arc<dyn Snapshot>, u64)>,
+    prepared_snapshot: Option<(LogIndex, Arc<dyn Snapshot>, u64)>,
     /// The snapshots recently sent, by peer.
-    snapshots_sent: BTreeMap<u64, Sent>,
+    snapshots_sent: BTreeMap<u64, SentSnapshot>,
     /// The log index and data of a received snapshot that Raft is about to install.
-    pub(crate) received: Option<(LogIndex, Attached)>,
+    pub(crate) received_snapshot: Option<(LogIndex, Attached)>,
     /// The tick at which the last message from each peer arrived.
-    heard: BTreeMap<u64, u64>,
+    last_heard: BTreeMap<u64, u64>,
     /// The last leader whose process was reported to have exited: its Raft ID, its term and the tick of the report.
-    gone: Option<(u64, u64, u64)>,
+    exited_leader: Option<(u64, u64, u64)>,
     /// The group's members as of the last tick.
     members: Arc<[Peer]>,
-    changing: bool,
-    /// The value that [`Core::applied_alone`] returns.
-    applied_alone: Arc<AtomicU64>,
+    is_changing_members: bool,
+    /// The value that [`Core::standalone_applied`] returns.
+    standalone_applied: Arc<AtomicU64>,
 }
 
 /// Tracks a snapshot that was sent to one member.
-struct Sent {
+struct SentSnapshot {
     /// The snapshot's log index. The entries after it must be kept for that member.
     index: LogIndex,
-    under_way: Weak<()>,
+    transfer: Weak<()>,
     /// The last tick at which the transfer was still in progress.
-    last: u64,
+    last_active_tick: u64,
 }
 
 /// Tracks when the last checkpoint began and when the next one is due.
@@ -131,46 +131,46 @@ impl<M: StateMachine> Core<M> {
     ///
     /// After [`Unavailable::NoLeader`] the command will never be applied. After [`Unavailable::Timeout`] it may have
     /// been applied, or may be applied later.
-    pub fn propose(&mut self, command: Bytes, answer: Answer<M::Outcome>) {
-        self.take(Proposal::Command(command), answer);
+    pub fn propose(&mut self, command: Bytes, answer: Responder<M::Outcome>) {
+        self.enqueue_proposal(Proposal::Command(command), answer);
     }
 
     /// Queues a membership change, and responds as for a command. The change is refused while another one is in
     /// progress, which the caller may see only as a timeout.
-    pub fn change_members(&mut self, change: &MemberChange, answer: Answer<M::Outcome>) {
-        self.take(Proposal::Members(members::encode(change)), answer);
+    pub fn change_members(&mut self, change: &MemberChange, answer: Responder<M::Outcome>) {
+        self.enqueue_proposal(Proposal::Members(members::encode(change)), answer);
     }
 
-    pub(crate) fn take(&mut self, proposal: Proposal, answer: Answer<M::Outcome>) {
+    pub(crate) fn enqueue_proposal(&mut self, proposal: Proposal, answer: Responder<M::Outcome>) {
         let deadline = self.deadline();
-        self.proposals.hold(proposal, answer, deadline);
+        self.proposals.enqueue(proposal, answer, deadline);
     }
 
     /// Publishes the applied index for reads on a single-member group. Must be called before a write is acknowledged
     /// and before any message is sent to another member.
-    pub(crate) fn tell_applied(&self) {
+    pub(crate) fn publish_applied_index(&self) {
         let applied = self.machine.applied_index();
         let raft = &self.raw.raft;
         // A node that has just become the only member may lag behind writes that others have acknowledged.
         let has_all = || raft.commit_to_current_term() && applied == raft.raft_log.committed;
-        let applied = match self.is_alone() && self.leads() && has_all() {
+        let applied = match self.is_sole_member() && self.is_leader() && has_all() {
             true => applied,
             false => 0,
         };
-        self.applied_alone.store(applied, Ordering::Release);
+        self.standalone_applied.store(applied, Ordering::Release);
     }
 
     /// Returns the shared applied index while this node is the only member, or 0 otherwise. No acknowledged write is
     /// above a non-zero value, so a read needs no quorum round.
-    pub(crate) fn applied_alone(&self) -> &Arc<AtomicU64> {
-        &self.applied_alone
+    pub(crate) fn standalone_applied(&self) -> &Arc<AtomicU64> {
+        &self.standalone_applied
     }
 
     /// Queues a linearizable read. The response is an index that is applied on this node and covers every write
     /// acknowledged before this call.
-    pub fn read(&mut self, answer: Answer<LogIndex>) {
+    pub fn read(&mut self, answer: Responder<LogIndex>) {
         let deadline = self.deadline();
-        self.reads.hold(answer, deadline);
+        self.reads.enqueue(answer, deadline);
     }
 
     /// Returns the number of proposals and reads that are waiting for a response.
@@ -191,7 +191,7 @@ impl<M: StateMachine> Core<M> {
             tracing::warn!(peer.id = message.from, "dropped a message for another node");
             return;
         }
-        if parsed.term > self.raw.raft.term.saturating_add(MOST_TERMS) {
+        if parsed.term > self.raw.raft.term.saturating_add(MAX_TERM_JUMP) {
             tracing::warn!(
                 peer.id = message.from,
                 "dropped a message of a term that cannot be"
@@ -208,11 +208,11 @@ impl<M: StateMachine> Core<M> {
         let is_late = |(peer, term, since): (u64, u64, u64)| {
             (peer, term) == (parsed.from, parsed.term) && self.now - since <= patience
         };
-        if leads && self.gone.is_some_and(is_late) {
+        if leads && self.exited_leader.is_some_and(is_late) {
             return;
         }
-        self.heard.insert(message.from, self.now);
-        if parsed.get_msg_type() == MessageType::MsgPropose && self.leads() {
+        self.last_heard.insert(message.from, self.now);
+        if parsed.get_msg_type() == MessageType::MsgPropose && self.is_leader() {
             self.forwarded.push(parsed);
             return;
         }
@@ -232,14 +232,14 @@ impl<M: StateMachine> Core<M> {
         if let Some(attached) = &message.snapshot
             && wanted.is_some_and(|wanted| wanted.get_metadata().index == snapshot)
         {
-            self.received = Some((snapshot, attached.clone()));
+            self.received_snapshot = Some((snapshot, attached.clone()));
         }
     }
 
     /// Advances time by one tick.
     pub fn tick(&mut self) {
         self.now += 1;
-        self.look = true;
+        self.is_disk_check_due = true;
         self.timeouts.set(&mut self.raw.raft);
         self.raw.tick();
         self.proposals.expire(self.now);
@@ -251,14 +251,14 @@ impl<M: StateMachine> Core<M> {
         let patience = self.config.heartbeat_ticks.saturating_mul(2) as u64;
         self.reads.tick(self.now, patience, &why);
         self.tick_snapshots();
-        self.look_at_members();
+        self.refresh_members();
     }
 
     fn leader(&self) -> u64 {
         self.raw.raft.leader_id
     }
 
-    fn leads(&self) -> bool {
+    fn is_leader(&self) -> bool {
         self.raw.raft.state == StateRole::Leader
     }
 
@@ -266,22 +266,22 @@ impl<M: StateMachine> Core<M> {
     /// pending requests.
     pub fn step(&mut self) -> Result<(), Fault> {
         loop {
-            self.offer();
+            self.submit_queued();
             if !self.raw.has_ready() {
                 break;
             }
             self.handle_ready()?;
             self.make_snapshot()?;
         }
-        self.reads.applied(self.machine.applied_index());
+        self.reads.complete_up_to(self.machine.applied_index());
         self.maybe_checkpoint()?;
-        self.look_at_disk()
+        self.check_disk_space()
     }
 
     /// Fails all pending proposals and reads with `why`.
     pub fn fail(&mut self, why: &Unavailable) {
-        self.proposals.fail(why);
-        self.reads.fail(why);
+        self.proposals.fail_all(why);
+        self.reads.fail_all(why);
     }
 
     /// Returns the group's status as this member sees it.
@@ -290,20 +290,19 @@ impl<M: StateMachine> Core<M> {
         Status {
             term: raft.term,
             leader: raft.leader_id,
-            leads: self.leads(),
+            leads: self.is_leader(),
             members: Arc::clone(&self.members),
-            changing: self.changing,
-            run: self.raw.store().run(),
+            changing: self.is_changing_members,
+            run: self.raw.store().run_id(),
             committed: raft.raft_log.committed,
             applied: self.machine.applied_index(),
             durable: self.machine.durable_index(),
             first: self.raw.store().state().base.index + 1,
-            tight: self.tight,
+            tight: self.is_disk_low,
             waiting: self.waiting(),
             snapshots: {
                 let sent = self.snapshots_sent.values();
-                sent.filter(|sent| sent.under_way.strong_count() > 0)
-                    .count()
+                sent.filter(|sent| sent.transfer.strong_count() > 0).count()
             },
             away: None,
             stopped: None,

@@ -111,7 +111,7 @@ impl Disk for RealDisk {
         Ok(Box::new(RealFile {
             file: Arc::new(file),
             syncs: self.syncs(),
-            filling: Mutex::default(),
+            zero_filler: Mutex::default(),
         }))
     }
 
@@ -147,13 +147,13 @@ impl Disk for RealDisk {
 struct RealFile {
     file: Arc<fs::File>,
     syncs: Arc<Syncs>,
-    filling: Mutex<Option<Filling>>,
+    zero_filler: Mutex<Option<ZeroFiller>>,
 }
 
 /// The background thread that writes zeros into a preallocated file.
-struct Filling {
+struct ZeroFiller {
     thread: JoinHandle<io::Result<()>>,
-    is_over: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
 }
 
 /// The zeros that are written and synced in one step. The block is small, so that it does not delay another file's sync
@@ -162,9 +162,9 @@ const ZEROS: &[u8] = &[0; 256 << 10];
 
 /// Magic numbers of the file systems that overwrite in place: ext4 and XFS. Others would need new space for data
 /// written over the zeros.
-const IN_PLACE: [u64; 2] = [0xef53, 0x5846_5342];
+const IN_PLACE_FS_MAGICS: [u64; 2] = [0xef53, 0x5846_5342];
 
-fn fill(file: &fs::File, len: u64, is_over: &AtomicBool) -> io::Result<()> {
+fn write_zeros(file: &fs::File, len: u64, is_over: &AtomicBool) -> io::Result<()> {
     let mut at = 0;
     while at < len && !is_over.load(Relaxed) {
         let piece = usize::try_from(len - at).unwrap_or(usize::MAX);
@@ -178,11 +178,11 @@ fn fill(file: &fs::File, len: u64, is_over: &AtomicBool) -> io::Result<()> {
 
 impl RealFile {
     /// Stops the thread that writes zeros. The space that it did not reach is still usable, only slower to sync.
-    fn end_filling(&self) -> io::Result<()> {
-        let Some(filling) = self.filling.lock().take() else {
+    fn stop_zero_filler(&self) -> io::Result<()> {
+        let Some(filling) = self.zero_filler.lock().take() else {
             return Ok(());
         };
-        filling.is_over.store(true, Relaxed);
+        filling.should_stop.store(true, Relaxed);
         let filled = filling.thread.join();
         filled.map_err(|_| io::Error::other("the thread that writes zeros has panicked"))?
     }
@@ -191,7 +191,7 @@ impl RealFile {
 impl Drop for RealFile {
     fn drop(&mut self) {
         // Stop the thread, so that removing the file frees its space at once.
-        let _ = self.end_filling();
+        let _ = self.stop_zero_filler();
     }
 }
 
@@ -205,7 +205,7 @@ impl File for RealFile {
     }
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.end_filling()?;
+        self.stop_zero_filler()?;
         self.file.write_all_at(data, offset)
     }
 
@@ -220,15 +220,18 @@ impl File for RealFile {
 
     fn prefill(&self, len: u64) {
         let kind = rustix::fs::fstatfs(&self.file).map(|found| found.f_type as u64);
-        if !kind.is_ok_and(|kind| IN_PLACE.contains(&kind)) {
+        if !kind.is_ok_and(|kind| IN_PLACE_FS_MAGICS.contains(&kind)) {
             return;
         }
         let (file, is_over) = (Arc::clone(&self.file), Arc::new(AtomicBool::new(false)));
         let until = Arc::clone(&is_over);
         let thread = std::thread::Builder::new().name("prefill".to_owned());
-        let thread = thread.spawn(move || fill(&file, len, &until));
+        let thread = thread.spawn(move || write_zeros(&file, len, &until));
         // If the thread cannot be started, syncs are merely slower.
-        *self.filling.lock() = thread.ok().map(|thread| Filling { thread, is_over });
+        *self.zero_filler.lock() = thread.ok().map(|thread| ZeroFiller {
+            thread,
+            should_stop: is_over,
+        });
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

@@ -30,7 +30,7 @@ impl<M: StateMachine> Driver<M> {
     }
 
     /// Returns the time until the next tick.
-    pub(crate) fn idle(&self) -> Duration {
+    pub(crate) fn time_until_tick(&self) -> Duration {
         let passed = self.clock.monotonic().saturating_sub(self.last_tick);
         self.tick().saturating_sub(passed)
     }
@@ -48,24 +48,24 @@ impl<M: StateMachine> Driver<M> {
             core.receive(message);
         }
         for (proposal, answer) in input.proposals {
-            core.take(proposal, answer);
+            core.enqueue_proposal(proposal, answer);
         }
-        if let Some(successor) = input.successor {
+        if let Some(successor) = input.transfer_target {
             core.hand_over(successor);
         }
-        if let Some(peer) = input.gone {
+        if let Some(peer) = input.exited_peer {
             core.gone(peer);
         }
         for answer in input.reads {
             core.read(answer);
         }
-        self.let_time_pass();
+        self.advance_ticks();
         self.core.step()?;
         shared.publish(self.core.status());
         Ok(!stop)
     }
 
-    fn let_time_pass(&mut self) {
+    fn advance_ticks(&mut self) {
         // A stalled disk delays this thread. Counting all missed ticks at once would start an election although the
         // leader's messages are waiting in the inbox.
         let most_ticks = u32::try_from(self.core.config.election_ticks / 2)
@@ -91,7 +91,7 @@ pub(crate) fn run<M: StateMachine>(
     shared: &Shared<M::Outcome>,
 ) -> Result<(), Fault> {
     let result = loop {
-        match driver.turn(shared, driver.idle()) {
+        match driver.turn(shared, driver.time_until_tick()) {
             Ok(true) => {}
             Ok(false) => break Ok(()),
             Err(fault) => break Err(fault),
@@ -105,14 +105,14 @@ pub(crate) fn run<M: StateMachine>(
     let left = shared.inbox.close(why.clone());
     let why = Unavailable::Stopped(why);
     core.fail(&why);
-    refuse(left, &why);
+    reject_input(left, &why);
     // Skip the checkpoint after a fault, because it might make a corrupt state durable.
     let result = result.and_then(|()| core.checkpoint());
     shared.publish(core.status());
     result
 }
 
-fn refuse<O>(input: Input<O>, why: &Unavailable) {
+fn reject_input<O>(input: Input<O>, why: &Unavailable) {
     for (_, answer) in input.proposals {
         // The caller may have stopped waiting.
         let _ = answer.send(Err(why.clone()));

@@ -6,13 +6,13 @@ use raft::{Raft, StateRole};
 use crate::{log::Log, random::Random};
 
 /// Draws a new election timeout whenever the term, the role or the leader changes.
-pub(crate) struct Timeouts {
+pub(crate) struct ElectionTimeouts {
     random: Random,
     drawn_for: Option<(u64, StateRole, u64)>,
     ticks: usize,
 }
 
-impl Timeouts {
+impl ElectionTimeouts {
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             random: Random::new(seed),
@@ -22,7 +22,7 @@ impl Timeouts {
     }
 
     /// Makes this node campaign soon. `turn` is its position in the order of candidates, starting at 0.
-    pub(crate) fn hurry(&mut self, raft: &mut Raft<Log>, turn: usize) {
+    pub(crate) fn campaign_soon(&mut self, raft: &mut Raft<Log>, turn: usize) {
         /// Ticks allowed for each candidate's campaign.
         const TURN: usize = 2;
         let base = raft.election_timeout();

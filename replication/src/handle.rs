@@ -28,8 +28,8 @@ use crate::{
 /// State shared between the Raft thread and the handles.
 pub(crate) struct Shared<O> {
     pub(crate) inbox: Inbox<O>,
-    /// The applied index while this node is the only member, or 0. See [`Core::applied_alone`].
-    applied_alone: Arc<AtomicU64>,
+    /// The applied index while this node is the only member, or 0. See [`Core::standalone_applied`].
+    standalone_applied: Arc<AtomicU64>,
     status: Mutex<Status>,
     leader: watch::Sender<Leader>,
     /// Signals a change of leader. Unlike a `watch`, it wakes waiters in order, which keeps simulations deterministic.
@@ -63,7 +63,7 @@ impl<O> Shared<O> {
                 fault.to_string()
             }
         };
-        self.applied_alone.store(0, Ordering::Release);
+        self.standalone_applied.store(0, Ordering::Release);
         // After a panic the inbox is still open.
         self.inbox.close(why.as_str().into());
         self.status.lock().stopped = Some(why);
@@ -72,21 +72,21 @@ impl<O> Shared<O> {
 }
 
 /// Stops the Raft thread when the last handle is dropped.
-struct Owner<O> {
+struct ThreadGuard<O> {
     shared: Arc<Shared<O>>,
     thread: Mutex<Option<JoinHandle<()>>>,
     timeout: Duration,
     max_command_bytes: usize,
 }
 
-impl<O> Drop for Owner<O> {
+impl<O> Drop for ThreadGuard<O> {
     fn drop(&mut self) {
         self.shared.inbox.stop();
     }
 }
 
 /// A handle on a running group; cheap to clone. When the last one is dropped the group stops.
-pub struct Handle<O>(Arc<Owner<O>>);
+pub struct Handle<O>(Arc<ThreadGuard<O>>);
 
 impl<O> Clone for Handle<O> {
     fn clone(&self) -> Self {
@@ -136,14 +136,14 @@ pub(crate) fn assemble<M: StateMachine>(
     })?;
     let shared = Arc::new(Shared {
         inbox,
-        applied_alone: Arc::clone(core.applied_alone()),
+        standalone_applied: Arc::clone(core.standalone_applied()),
         status: Mutex::new(Status::default()),
         leader: watch::Sender::default(),
         leader_changed: Notify::new(),
         ended: watch::Sender::new(None),
     });
     shared.publish(core.status());
-    let handle = Handle(Arc::new(Owner {
+    let handle = Handle(Arc::new(ThreadGuard {
         shared,
         thread: Mutex::default(),
         timeout,
@@ -173,17 +173,17 @@ impl<O: Send + 'static> Handle<O> {
         if size > limit {
             return Err(Unavailable::TooLarge { size, limit });
         }
-        self.take(Proposal::Command(command)).await
+        self.submit(Proposal::Command(command)).await
     }
 
     /// Proposes a membership change and waits until it is applied on this node. See
     /// [`crate::core::Core::change_members`].
     pub async fn change_members(&self, change: &MemberChange) -> Result<(), Unavailable> {
         let change = Proposal::Members(members::encode(change));
-        self.take(change).await.map(drop)
+        self.submit(change).await.map(drop)
     }
 
-    async fn take(&self, proposal: Proposal) -> Result<O, Unavailable> {
+    async fn submit(&self, proposal: Proposal) -> Result<O, Unavailable> {
         let (answer, answered) = oneshot::channel();
         if self.0.shared.inbox.propose(proposal, answer)? {
             self.wake_soon();
@@ -196,7 +196,7 @@ impl<O: Send + 'static> Handle<O> {
     pub async fn hand_over(&self, to: Option<u64>, patience: Duration) -> bool {
         let mut leader = self.leader();
         let before = leader.borrow_and_update().raft_id;
-        self.0.shared.inbox.hand_over(to);
+        self.0.shared.inbox.transfer_leadership(to);
         let other = |now: &Leader| now.raft_id != 0 && now.raft_id != before;
         let changed = tokio::time::timeout(patience, leader.wait_for(other)).await;
         matches!(changed, Ok(Ok(_)))
@@ -204,7 +204,7 @@ impl<O: Send + 'static> Handle<O> {
 
     /// Reports that a peer's process has exited. If it was the leader, an election starts at once.
     pub fn gone(&self, peer: u64) {
-        self.0.shared.inbox.gone(peer);
+        self.0.shared.inbox.report_peer_exit(peer);
     }
 
     /// Returns a receiver that holds the current leader and is notified of every change.
@@ -230,7 +230,7 @@ impl<O: Send + 'static> Handle<O> {
     /// This uses Raft's ReadIndex, with one round shared by all waiting reads. It returns at once if this node is the
     /// only member.
     pub async fn read_index(&self) -> Result<LogIndex, Unavailable> {
-        match self.0.shared.applied_alone.load(Ordering::Acquire) {
+        match self.0.shared.standalone_applied.load(Ordering::Acquire) {
             0 => {}
             applied => {
                 // Yield occasionally, so that a loop of reads does not starve other tasks.

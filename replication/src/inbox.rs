@@ -8,7 +8,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::{
     LogIndex, Unavailable,
-    proposals::{Answer, Proposal},
+    proposals::{Proposal, Responder},
     transport::Message,
 };
 
@@ -19,14 +19,14 @@ const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
 /// The input that the Raft thread takes in one turn.
 pub(crate) struct Input<O> {
-    pub(crate) proposals: Vec<(Proposal, Answer<O>)>,
-    pub(crate) reads: Vec<Answer<LogIndex>>,
+    pub(crate) proposals: Vec<(Proposal, Responder<O>)>,
+    pub(crate) reads: Vec<Responder<LogIndex>>,
     pub(crate) messages: Vec<Message>,
     message_bytes: usize,
     /// A requested leadership transfer. The inner value is the target, or `None` for the best candidate.
-    pub(crate) successor: Option<Option<u64>>,
+    pub(crate) transfer_target: Option<Option<u64>>,
     /// A peer whose process has exited.
-    pub(crate) gone: Option<u64>,
+    pub(crate) exited_peer: Option<u64>,
     pub(crate) stop: bool,
 }
 
@@ -37,8 +37,8 @@ impl<O> Default for Input<O> {
             reads: Vec::new(),
             messages: Vec::new(),
             message_bytes: 0,
-            successor: None,
-            gone: None,
+            transfer_target: None,
+            exited_peer: None,
             stop: false,
         }
     }
@@ -46,14 +46,14 @@ impl<O> Default for Input<O> {
 
 impl<O> Input<O> {
     fn is_empty(&self) -> bool {
-        self.waiting() == 0
+        self.request_count() == 0
             && self.messages.is_empty()
-            && self.successor.is_none()
-            && self.gone.is_none()
+            && self.transfer_target.is_none()
+            && self.exited_peer.is_none()
             && !self.stop
     }
 
-    fn waiting(&self) -> usize {
+    fn request_count(&self) -> usize {
         self.proposals.len() + self.reads.len()
     }
 }
@@ -61,7 +61,7 @@ impl<O> Input<O> {
 struct State<O> {
     input: Input<O>,
     /// Number of proposals and reads that the thread has taken but not completed, as of its last turn.
-    inside: usize,
+    in_flight: usize,
     /// Why the inbox is closed. It is set when the thread stops taking input.
     closed: Option<Arc<str>>,
 }
@@ -69,8 +69,8 @@ struct State<O> {
 /// A bounded queue for all input of the Raft thread, which drains it completely in each turn.
 pub(crate) struct Inbox<O> {
     state: Mutex<State<O>>,
-    filled: Condvar,
-    bound: usize,
+    not_empty: Condvar,
+    capacity: usize,
 }
 
 impl<O> Inbox<O> {
@@ -79,11 +79,11 @@ impl<O> Inbox<O> {
         Self {
             state: Mutex::new(State {
                 input: Input::default(),
-                inside: 0,
+                in_flight: 0,
                 closed: None,
             }),
-            filled: Condvar::new(),
-            bound,
+            not_empty: Condvar::new(),
+            capacity: bound,
         }
     }
 
@@ -93,7 +93,7 @@ impl<O> Inbox<O> {
         if let Some(why) = &state.closed {
             return Err(Unavailable::Stopped(why.clone()));
         }
-        if state.input.waiting().saturating_add(state.inside) >= self.bound {
+        if state.input.request_count().saturating_add(state.in_flight) >= self.capacity {
             return Err(Unavailable::Overloaded);
         }
         Ok(put(&mut state.input))
@@ -104,7 +104,7 @@ impl<O> Inbox<O> {
     pub(crate) fn propose(
         &self,
         proposal: Proposal,
-        answer: Answer<O>,
+        answer: Responder<O>,
     ) -> Result<bool, Unavailable> {
         self.put(|input| {
             input.proposals.push((proposal, answer));
@@ -114,7 +114,7 @@ impl<O> Inbox<O> {
 
     /// Queues a read without waking the thread. Returns true if it is the only queued read, in which case the caller
     /// must wake the thread.
-    pub(crate) fn read(&self, answer: Answer<LogIndex>) -> Result<bool, Unavailable> {
+    pub(crate) fn read(&self, answer: Responder<LogIndex>) -> Result<bool, Unavailable> {
         self.put(|input| {
             input.reads.push(answer);
             input.reads.len() == 1
@@ -123,7 +123,7 @@ impl<O> Inbox<O> {
 
     /// Wakes the Raft thread so that it takes the queued input.
     pub(crate) fn wake(&self) {
-        self.filled.notify_one();
+        self.not_empty.notify_one();
     }
 
     /// Queues a peer's message, or drops it if the inbox is closed or full.
@@ -139,39 +139,39 @@ impl<O> Inbox<O> {
             input.message_bytes += message.body.len();
             input.messages.push(message);
             drop(state);
-            self.filled.notify_one();
+            self.not_empty.notify_one();
         }
     }
 
-    /// Requests a leadership transfer. See [`crate::core::Core::hand_over`].
-    pub(crate) fn hand_over(&self, to: Option<u64>) {
-        self.state.lock().input.successor = Some(to);
-        self.filled.notify_one();
+    /// Requests a leadership transfer. See [`crate::core::Core::transfer_leadership`].
+    pub(crate) fn transfer_leadership(&self, to: Option<u64>) {
+        self.state.lock().input.transfer_target = Some(to);
+        self.not_empty.notify_one();
     }
 
     /// Reports that a peer's process has exited.
-    pub(crate) fn gone(&self, peer: u64) {
-        self.state.lock().input.gone = Some(peer);
-        self.filled.notify_one();
+    pub(crate) fn report_peer_exit(&self, peer: u64) {
+        self.state.lock().input.exited_peer = Some(peer);
+        self.not_empty.notify_one();
     }
 
     /// Asks the Raft thread to stop.
     pub(crate) fn stop(&self) {
         self.state.lock().input.stop = true;
-        self.filled.notify_one();
+        self.not_empty.notify_one();
     }
 
     /// Takes all queued input, waiting up to `wait` if there is none. `inside` is the number of proposals and reads
     /// still pending in the thread.
     pub(crate) fn take(&self, wait: Duration, inside: usize) -> Input<O> {
         let mut state = self.state.lock();
-        state.inside = inside;
+        state.in_flight = inside;
         if state.input.is_empty() {
             // A spurious wake-up is harmless: it only starts a turn early.
-            self.filled.wait_for(&mut state, wait);
+            self.not_empty.wait_for(&mut state, wait);
         }
         let input = mem::take(&mut state.input);
-        state.inside = inside + input.waiting();
+        state.in_flight = inside + input.request_count();
         input
     }
 

@@ -38,7 +38,7 @@ pub mod transport;
 
 pub use crate::{
     handle::{Handle, start},
-    log::{LOG_FORMAT, SYNC_MARKER, found_format as found_log_format, torn_writes},
+    log::{LOG_FORMAT, SYNC_MARKER, stored_format as found_log_format, torn_writes},
     offline::{begin_at, salvage},
     syncs::Syncs,
 };

@@ -6,10 +6,10 @@ use slog::{Drain, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
 
 /// Returns a logger for raft-rs. Its info level maps to debug, because one election logs a dozen lines.
 pub(crate) fn logger() -> Logger {
-    Logger::root(Bridge, slog::o!())
+    Logger::root(TracingDrain, slog::o!())
 }
 
-struct Bridge;
+struct TracingDrain;
 
 /// Appends slog fields to the message as ` key=value`.
 struct Fields(String);
@@ -37,7 +37,7 @@ fn line(record: &Record<'_>, values: &OwnedKVList) -> String {
     fields.0
 }
 
-impl Drain for Bridge {
+impl Drain for TracingDrain {
     type Ok = ();
     type Err = Never;
 

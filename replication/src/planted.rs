@@ -8,7 +8,7 @@ thread_local! {
 
 /// Enables the named bug on the current thread. `None` disables it.
 #[cfg(any(test, feature = "testing"))]
-pub fn plant(bug: Option<&'static str>) {
+pub fn inject_bug(bug: Option<&'static str>) {
     PLANTED.set(bug);
 }
 

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use crate::Unavailable;
 
 /// The channel for a request's response. A caller that stops waiting drops the receiver, which is harmless.
-pub(crate) type Answer<T> = oneshot::Sender<Result<T, Unavailable>>;
+pub(crate) type Responder<T> = oneshot::Sender<Result<T, Unavailable>>;
 
 /// Uniquely identifies one run of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,19 +22,19 @@ pub(crate) struct Origin {
 }
 
 /// Size of a ticket in bytes: Raft ID, run and number, 8 bytes each.
-const TICKET: usize = 24;
+const TICKET_BYTES: usize = 24;
 
 impl Origin {
     /// Appends the ticket for `number` to `out`.
-    pub(crate) fn write(self, number: u64, out: &mut impl Extend<u8>) {
+    pub(crate) fn write_ticket(self, number: u64, out: &mut impl Extend<u8>) {
         for part in [self.raft_id, self.run, number] {
             out.extend(part.to_le_bytes());
         }
     }
 
     /// Returns the number in `ticket`, or `None` if the ticket belongs to another node or run.
-    pub(crate) fn read(self, ticket: &[u8]) -> Option<u64> {
-        let ticket: &[u8; TICKET] = ticket.try_into().ok()?;
+    pub(crate) fn parse_ticket(self, ticket: &[u8]) -> Option<u64> {
+        let ticket: &[u8; TICKET_BYTES] = ticket.try_into().ok()?;
         let (parts, _) = ticket.as_chunks::<8>();
         match *parts {
             [raft_id, run, number]
@@ -56,8 +56,8 @@ pub(crate) enum Proposal {
     Members(Bytes),
 }
 
-struct Waiting<O> {
-    answer: Answer<O>,
+struct PendingProposal<O> {
+    responder: Responder<O>,
     /// The tick at which the proposal times out.
     deadline: u64,
 }
@@ -67,11 +67,11 @@ pub(crate) struct Proposals<O> {
     origin: Origin,
     next: u64,
     /// Proposals not yet passed to Raft, with their ticket numbers.
-    held: VecDeque<(u64, Proposal)>,
+    queued: VecDeque<(u64, Proposal)>,
     /// The waiting callers by ticket number, which is also the order of their deadlines.
-    waiting: BTreeMap<u64, Waiting<O>>,
+    waiting: BTreeMap<u64, PendingProposal<O>>,
     /// The ticket number at each index of the local log. An entry may be replaced until it is committed.
-    placed: BTreeMap<u64, u64>,
+    tickets_by_index: BTreeMap<u64, u64>,
 }
 
 impl<O> Proposals<O> {
@@ -79,9 +79,9 @@ impl<O> Proposals<O> {
         Self {
             origin,
             next: 0,
-            held: VecDeque::new(),
+            queued: VecDeque::new(),
             waiting: BTreeMap::new(),
-            placed: BTreeMap::new(),
+            tickets_by_index: BTreeMap::new(),
         }
     }
 
@@ -90,26 +90,32 @@ impl<O> Proposals<O> {
     }
 
     /// Returns the number of proposals not yet passed to Raft.
-    pub(crate) fn held(&self) -> usize {
-        self.held.len()
+    pub(crate) fn queued_len(&self) -> usize {
+        self.queued.len()
     }
 
     /// Queues a proposal that times out at the tick `deadline`.
-    pub(crate) fn hold(&mut self, proposal: Proposal, answer: Answer<O>, deadline: u64) {
+    pub(crate) fn enqueue(&mut self, proposal: Proposal, answer: Responder<O>, deadline: u64) {
         let ticket = self.next;
         self.next += 1;
-        self.waiting.insert(ticket, Waiting { answer, deadline });
-        self.held.push_back((ticket, proposal));
+        self.waiting.insert(
+            ticket,
+            PendingProposal {
+                responder: answer,
+                deadline,
+            },
+        );
+        self.queued.push_back((ticket, proposal));
     }
 
     /// Takes the next entries to propose, up to `max` entries and `max_bytes` bytes. The first entry is taken
     /// regardless of its size.
-    pub(crate) fn batch(&mut self, max: usize, max_bytes: usize) -> Vec<Entry> {
-        let mut tickets = BytesMut::with_capacity(self.held.len().min(max) * TICKET);
-        let mut entries = Vec::with_capacity(self.held.len().min(max));
+    pub(crate) fn take_batch(&mut self, max: usize, max_bytes: usize) -> Vec<Entry> {
+        let mut tickets = BytesMut::with_capacity(self.queued.len().min(max) * TICKET_BYTES);
+        let mut entries = Vec::with_capacity(self.queued.len().min(max));
         let mut size = 0;
         while let Some((ticket, Proposal::Command(data) | Proposal::Members(data))) =
-            self.held.front()
+            self.queued.front()
             && entries.len() < max
         {
             size += data.len();
@@ -117,21 +123,21 @@ impl<O> Proposals<O> {
                 break;
             }
             let ticket = *ticket;
-            let (entry_type, data) = match self.held.pop_front() {
+            let (entry_type, data) = match self.queued.pop_front() {
                 Some((_, Proposal::Command(data))) => (EntryType::EntryNormal, data),
                 Some((_, Proposal::Members(data))) => (EntryType::EntryConfChangeV2, data),
                 None => break,
             };
             // Skip a command whose caller has already stopped waiting.
             match self.waiting.get(&ticket) {
-                Some(waiting) if !waiting.answer.is_closed() => {}
+                Some(waiting) if !waiting.responder.is_closed() => {}
                 Some(_) => {
                     self.waiting.remove(&ticket);
                     continue;
                 }
                 None => continue,
             }
-            self.origin.write(ticket, &mut tickets);
+            self.origin.write_ticket(ticket, &mut tickets);
             entries.push(Entry {
                 entry_type,
                 data,
@@ -143,41 +149,41 @@ impl<O> Proposals<O> {
     }
 
     /// Fails the proposals with these contexts, which Raft has dropped. They are in no log.
-    pub(crate) fn refused(&mut self, contexts: impl IntoIterator<Item = Bytes>) {
+    pub(crate) fn fail_dropped(&mut self, contexts: impl IntoIterator<Item = Bytes>) {
         for context in contexts {
-            self.answer(&context, || Err(Unavailable::NoLeader));
+            self.respond(&context, || Err(Unavailable::NoLeader));
         }
     }
 
     /// Records the log index of the entry with this context, if this node proposed it.
-    pub(crate) fn placed(&mut self, index: u64, context: &[u8]) {
-        if let Some(ticket) = self.origin.read(context) {
-            self.placed.insert(index, ticket);
+    pub(crate) fn record_index(&mut self, index: u64, context: &[u8]) {
+        if let Some(ticket) = self.origin.parse_ticket(context) {
+            self.tickets_by_index.insert(index, ticket);
         }
     }
 
     /// Responds to the proposal with this context, if this node proposed it and it is still pending.
-    pub(crate) fn answer(
+    pub(crate) fn respond(
         &mut self,
         context: &[u8],
         answer: impl FnOnce() -> Result<O, Unavailable>,
     ) {
-        if let Some(ticket) = self.origin.read(context)
+        if let Some(ticket) = self.origin.parse_ticket(context)
             && let Some(waiting) = self.waiting.remove(&ticket)
         {
             // The caller may have stopped waiting.
-            let _ = waiting.answer.send(answer());
+            let _ = waiting.responder.send(answer());
         }
     }
 
     /// Fails the pending proposals at indexes up to `index`, which is now applied. Another leader's entries have
     /// replaced them, so they will never be applied. If a snapshot was installed instead, they may have been.
-    pub(crate) fn passed(&mut self, index: u64, why: &Unavailable) {
-        while let Some(first) = self.placed.first_entry()
+    pub(crate) fn fail_up_to(&mut self, index: u64, why: &Unavailable) {
+        while let Some(first) = self.tickets_by_index.first_entry()
             && *first.key() <= index
         {
             if let Some(waiting) = self.waiting.remove(&first.remove()) {
-                let _ = waiting.answer.send(Err(why.clone()));
+                let _ = waiting.responder.send(Err(why.clone()));
             }
         }
     }
@@ -185,7 +191,7 @@ impl<O> Proposals<O> {
     /// Fails the proposals whose deadline has passed: with `NoLeader` if they were never passed to Raft, and otherwise
     /// with `Timeout`.
     pub(crate) fn expire(&mut self, now: u64) {
-        let first_held = self.held.front().map_or(u64::MAX, |(ticket, _)| *ticket);
+        let first_held = self.queued.front().map_or(u64::MAX, |(ticket, _)| *ticket);
         while let Some(first) = self.waiting.first_entry()
             && first.get().deadline <= now
         {
@@ -194,30 +200,30 @@ impl<O> Proposals<O> {
             } else {
                 Unavailable::NoLeader
             };
-            let _ = first.remove().answer.send(Err(why));
+            let _ = first.remove().responder.send(Err(why));
         }
-        while let Some((ticket, _)) = self.held.front()
+        while let Some((ticket, _)) = self.queued.front()
             && !self.waiting.contains_key(ticket)
         {
-            self.held.pop_front();
+            self.queued.pop_front();
         }
     }
 
     /// Fails the proposals not yet passed to Raft.
-    pub(crate) fn refuse_held(&mut self, why: &Unavailable) {
-        for (ticket, _) in self.held.drain(..) {
+    pub(crate) fn fail_queued(&mut self, why: &Unavailable) {
+        for (ticket, _) in self.queued.drain(..) {
             if let Some(waiting) = self.waiting.remove(&ticket) {
-                let _ = waiting.answer.send(Err(why.clone()));
+                let _ = waiting.responder.send(Err(why.clone()));
             }
         }
     }
 
     /// Fails all pending proposals.
-    pub(crate) fn fail(&mut self, why: &Unavailable) {
-        self.held.clear();
-        self.placed.clear();
+    pub(crate) fn fail_all(&mut self, why: &Unavailable) {
+        self.queued.clear();
+        self.tickets_by_index.clear();
         while let Some((_, waiting)) = self.waiting.pop_first() {
-            let _ = waiting.answer.send(Err(why.clone()));
+            let _ = waiting.responder.send(Err(why.clone()));
         }
     }
 }

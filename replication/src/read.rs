@@ -7,11 +7,11 @@ use std::mem;
 
 use crate::{
     LogIndex, Unavailable,
-    proposals::{Answer, Origin},
+    proposals::{Origin, Responder},
 };
 
-struct Waiting {
-    answer: Answer<LogIndex>,
+struct PendingRead {
+    responder: Responder<LogIndex>,
     /// The tick at which the read times out.
     deadline: u64,
 }
@@ -19,18 +19,18 @@ struct Waiting {
 struct Round {
     number: u64,
     /// The tick at which the round began.
-    begun: u64,
-    readers: Vec<Waiting>,
+    started_at: u64,
+    readers: Vec<PendingRead>,
 }
 
 /// This node's reads that are waiting for a response.
 pub(crate) struct Reads {
     origin: Origin,
     rounds: u64,
-    waiting: Vec<Waiting>,
+    waiting: Vec<PendingRead>,
     round: Option<Round>,
     /// Finished rounds whose index this node has not applied yet.
-    behind: Vec<(LogIndex, Vec<Waiting>)>,
+    awaiting_apply: Vec<(LogIndex, Vec<PendingRead>)>,
 }
 
 impl Reads {
@@ -40,51 +40,61 @@ impl Reads {
             rounds: 0,
             waiting: Vec::new(),
             round: None,
-            behind: Vec::new(),
+            awaiting_apply: Vec::new(),
         }
     }
 
     pub(crate) fn len(&self) -> usize {
-        let behind: usize = self.behind.iter().map(|(_, readers)| readers.len()).sum();
+        let behind: usize = self
+            .awaiting_apply
+            .iter()
+            .map(|(_, readers)| readers.len())
+            .sum();
         let round = self.round.as_ref().map_or(0, |round| round.readers.len());
         self.waiting.len() + round + behind
     }
 
     /// Queues a read that times out at the tick `deadline`.
-    pub(crate) fn hold(&mut self, answer: Answer<LogIndex>, deadline: u64) {
-        self.waiting.push(Waiting { answer, deadline });
+    pub(crate) fn enqueue(&mut self, answer: Responder<LogIndex>, deadline: u64) {
+        self.waiting.push(PendingRead {
+            responder: answer,
+            deadline,
+        });
     }
 
     /// Begins a round if reads are waiting and no round is in progress. Returns the round's context for Raft.
-    pub(crate) fn begin(&mut self, now: u64) -> Option<Vec<u8>> {
+    pub(crate) fn begin_round(&mut self, now: u64) -> Option<Vec<u8>> {
         if self.waiting.is_empty() || self.round.is_some() {
             return None;
         }
         self.rounds += 1;
         let mut context = Vec::new();
-        self.origin.write(self.rounds, &mut context);
+        self.origin.write_ticket(self.rounds, &mut context);
         self.round = Some(Round {
             number: self.rounds,
-            begun: now,
+            started_at: now,
             readers: mem::take(&mut self.waiting),
         });
         Some(context)
     }
 
     /// Finishes the round with this context. Its reads complete once `index` is applied.
-    pub(crate) fn ended(&mut self, context: &[u8], index: LogIndex) {
-        let number = self.origin.read(context);
+    pub(crate) fn finish_round(&mut self, context: &[u8], index: LogIndex) {
+        let number = self.origin.parse_ticket(context);
         if let Some(round) = self.round.take_if(|round| Some(round.number) == number) {
-            self.behind.push((index, round.readers));
+            self.awaiting_apply.push((index, round.readers));
         }
     }
 
     /// Completes the reads whose index is at most `applied`.
-    pub(crate) fn applied(&mut self, applied: LogIndex) {
-        for (_, readers) in self.behind.extract_if(.., |(index, _)| *index <= applied) {
+    pub(crate) fn complete_up_to(&mut self, applied: LogIndex) {
+        for (_, readers) in self
+            .awaiting_apply
+            .extract_if(.., |(index, _)| *index <= applied)
+        {
             for reader in readers {
                 // The caller may have stopped waiting.
-                let _ = reader.answer.send(Ok(applied));
+                let _ = reader.responder.send(Ok(applied));
             }
         }
     }
@@ -102,27 +112,30 @@ impl Reads {
         if self
             .round
             .as_ref()
-            .is_some_and(|round| now.saturating_sub(round.begun) >= patience)
+            .is_some_and(|round| now.saturating_sub(round.started_at) >= patience)
         {
             self.restart();
         }
         let late = self.waiting.extract_if(.., |reader| reader.deadline <= now);
         let late = late.chain(
-            self.behind
+            self.awaiting_apply
                 .iter_mut()
                 .flat_map(|(_, readers)| readers.extract_if(.., |reader| reader.deadline <= now)),
         );
         for reader in late {
-            let _ = reader.answer.send(Err(why.clone()));
+            let _ = reader.responder.send(Err(why.clone()));
         }
     }
 
     /// Fails all pending reads.
-    pub(crate) fn fail(&mut self, why: &Unavailable) {
+    pub(crate) fn fail_all(&mut self, why: &Unavailable) {
         self.restart();
-        let behind = self.behind.drain(..).flat_map(|(_, readers)| readers);
+        let behind = self
+            .awaiting_apply
+            .drain(..)
+            .flat_map(|(_, readers)| readers);
         for reader in self.waiting.drain(..).chain(behind) {
-            let _ = reader.answer.send(Err(why.clone()));
+            let _ = reader.responder.send(Err(why.clone()));
         }
     }
 }

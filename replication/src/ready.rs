@@ -51,7 +51,7 @@ impl<M: StateMachine> Core<M> {
             self.reads.restart();
         }
         for state in ready.take_read_states() {
-            self.reads.ended(&state.request_ctx, state.index);
+            self.reads.finish_round(&state.request_ctx, state.index);
         }
         let messages = ready.take_persisted_messages();
         self.send(messages)?;
@@ -59,7 +59,7 @@ impl<M: StateMachine> Core<M> {
         let mut committed = ready.take_committed_entries();
         let mut light = self.raw.advance_append(ready);
         if let Some(commit) = light.commit_index() {
-            self.raw.mut_store().note_commit(commit);
+            self.raw.mut_store().set_commit(commit);
         }
         let messages = light.take_messages();
         self.send(messages)?;
@@ -77,15 +77,15 @@ impl<M: StateMachine> Core<M> {
         } else {
             let snapshot = snapshot.clone();
             self.install(&snapshot)?;
-            Some(Log::installed(&snapshot))
+            Some(Log::installed_record(&snapshot))
         };
         let entries = ready.take_entries();
         for entry in &entries {
-            self.proposals.placed(entry.index, &entry.context);
+            self.proposals.record_index(entry.index, &entry.context);
         }
         let log = self.raw.mut_store();
         if let Some(hard) = ready.hs() {
-            log.note(hard.clone());
+            log.set_hard_state(hard.clone());
         }
         if ready.must_sync() {
             log.append(installed.into_iter().chain(Log::entries(entries)).collect())?;
@@ -98,14 +98,14 @@ impl<M: StateMachine> Core<M> {
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), Fault> {
         let index = snapshot.get_metadata().index;
         tracing::info!(raft.index = index, "installing a snapshot");
-        let received = self.received.take().filter(|(of, _)| *of == index);
+        let received = self.received_snapshot.take().filter(|(of, _)| *of == index);
         let (_, data) = received.ok_or_else(|| fault("installing a snapshot", "it has no data"))?;
         if !is_planted("the log does not know that a snapshot is being installed") {
             self.raw.mut_store().begin_install(snapshot)?;
         }
         self.machine.restore(index, data.snapshot.as_ref())?;
         // The snapshot may include these proposals, but their outcomes are unknown.
-        self.proposals.passed(index, &Unavailable::Timeout);
+        self.proposals.fail_up_to(index, &Unavailable::Timeout);
         Ok(())
     }
 
@@ -148,11 +148,11 @@ impl<M: StateMachine> Core<M> {
                 ),
             ));
         }
-        self.tell_applied();
+        self.publish_applied_index();
         for (ticket, outcome) in tickets.iter().zip(outcomes) {
-            self.proposals.answer(ticket, || Ok(outcome));
+            self.proposals.respond(ticket, || Ok(outcome));
         }
-        self.proposals.passed(last, &Unavailable::NoLeader);
+        self.proposals.fail_up_to(last, &Unavailable::NoLeader);
         self.machine.settle()
     }
 
@@ -170,7 +170,7 @@ impl<M: StateMachine> Core<M> {
                 {
                     raft.become_follower(raft.term, 0);
                 }
-                self.look_at_members();
+                self.refresh_members();
                 if is_planted("a change of the members is not written") {
                     return Ok(());
                 }
@@ -192,7 +192,7 @@ impl<M: StateMachine> Core<M> {
         let mut encoded = Vec::with_capacity(messages.len());
         for message in messages {
             let snapshot = match message.get_msg_type() == MessageType::MsgSnapshot {
-                true => self.attach(&message),
+                true => self.attach_snapshot(&message),
                 false => None,
             };
             encoded.push(transport::Message {

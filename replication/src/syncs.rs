@@ -22,26 +22,26 @@ pub struct Syncs {
 #[derive(Debug, Default)]
 struct Slowest {
     since: Option<Instant>,
-    now: Duration,
-    before: Duration,
+    current: Duration,
+    previous: Duration,
 }
 
 impl Slowest {
     /// Starts a new window if the current one has ended.
-    fn turn(&mut self, now: Instant) {
+    fn rotate_window(&mut self, now: Instant) {
         let since = *self.since.get_or_insert(now);
         let age = now.saturating_duration_since(since);
         if age >= WINDOW {
             // If a whole further window has passed without writes, discard the old maximum too.
             let last = if age < 2 * WINDOW {
-                self.now
+                self.current
             } else {
                 Duration::ZERO
             };
             *self = Self {
                 since: Some(now),
-                now: Duration::ZERO,
-                before: last,
+                current: Duration::ZERO,
+                previous: last,
             };
         }
     }
@@ -52,18 +52,18 @@ impl Syncs {
     pub(crate) fn time<T>(&self, sync: impl FnOnce() -> T) -> T {
         let begun = Instant::now();
         let done = sync();
-        self.note(begun, Instant::now());
+        self.record(begun, Instant::now());
         done
     }
 
-    fn note(&self, begun: Instant, ended: Instant) {
+    fn record(&self, begun: Instant, ended: Instant) {
         let took = ended.saturating_duration_since(begun);
         self.count.fetch_add(1, Relaxed);
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         self.micros.fetch_add(micros, Relaxed);
         let mut slowest = self.slowest.lock();
-        slowest.turn(ended);
-        slowest.now = slowest.now.max(took);
+        slowest.rotate_window(ended);
+        slowest.current = slowest.current.max(took);
     }
 
     /// Returns the number of fsyncs so far.
@@ -79,8 +79,8 @@ impl Syncs {
     /// Returns the duration of the slowest fsync in the current and the previous window.
     pub fn slowest(&self) -> Duration {
         let mut slowest = self.slowest.lock();
-        slowest.turn(Instant::now());
-        slowest.now.max(slowest.before)
+        slowest.rotate_window(Instant::now());
+        slowest.current.max(slowest.previous)
     }
 }
 
@@ -94,9 +94,9 @@ mod tests {
         let begun = Instant::now();
         let note = |after: Duration, took_ms: u64| {
             let begun = begun + after;
-            syncs.note(begun, begun + Duration::from_millis(took_ms));
+            syncs.record(begun, begun + Duration::from_millis(took_ms));
             let slowest = syncs.slowest.lock();
-            slowest.now.max(slowest.before).as_millis()
+            slowest.current.max(slowest.previous).as_millis()
         };
         assert_eq!(note(Duration::ZERO, 300), 300);
         assert_eq!(note(WINDOW + Duration::from_secs(1), 2), 300);

@@ -23,7 +23,7 @@ impl Snapshot for Vec<u8> {
 pub struct Attached {
     /// The snapshot's data.
     pub snapshot: Arc<dyn Snapshot>,
-    under_way: Arc<()>,
+    transfer: Arc<()>,
 }
 
 impl Attached {
@@ -31,13 +31,13 @@ impl Attached {
     pub fn new(snapshot: Arc<dyn Snapshot>) -> Self {
         Self {
             snapshot,
-            under_way: Arc::default(),
+            transfer: Arc::default(),
         }
     }
 
     /// Returns a weak reference that stays alive while this value or a clone of it exists.
     pub(crate) fn watch(&self) -> Weak<()> {
-        Arc::downgrade(&self.under_way)
+        Arc::downgrade(&self.transfer)
     }
 }
 

@@ -15,7 +15,7 @@ const COMMAND: u64 = 10_000;
 const CHECKPOINT: u64 = 50_000;
 const SEGMENT: u64 = 60_000;
 
-fn small(raft_id: u64) -> Config {
+fn small_config(raft_id: u64) -> Config {
     Config {
         checkpoint_bytes: CHECKPOINT,
         segment_bytes: SEGMENT,
@@ -33,7 +33,7 @@ fn command(number: u64) -> Bytes {
 fn a_node_that_is_alone_keeps_nothing_below_the_durable_index() {
     let disk = SimDisk::default();
     let mut core = Core::new(Parts {
-        config: small(1),
+        config: small_config(1),
         disk: Arc::new(disk.clone()),
         transport: Box::new(NoPeers),
         machine: ListMachine::open(&Durable::default()),
@@ -59,7 +59,7 @@ fn a_node_that_is_alone_keeps_nothing_below_the_durable_index() {
 fn what_is_kept_for_followers_is_bounded_by_bytes() {
     let durable: Vec<_> = (0..3).map(|_| Durable::default()).collect();
     let open = move |id: u64| ListMachine::open(&durable[id as usize - 1]);
-    let mut cluster = Cluster::new(3, 3, small, open).unwrap();
+    let mut cluster = Cluster::new(3, 3, small_config, open).unwrap();
     let mut kept = 0;
     for number in 0..100 {
         let mut answered = loop {

@@ -18,7 +18,7 @@ use glimpse_replication::{
 
 use tokio::{sync::Mutex, task::JoinHandle};
 
-fn seams(directory: &tempfile::TempDir) -> Seams {
+fn test_dependencies(directory: &tempfile::TempDir) -> Seams {
     Seams {
         clock: Arc::new(HostClock::default()),
         seed: 1,
@@ -32,7 +32,11 @@ fn begin(
     directory: &tempfile::TempDir,
     durable: &Durable,
 ) -> Result<Handle<LogIndex>, StartError> {
-    start(config, seams(directory), ListMachine::open(durable))
+    start(
+        config,
+        test_dependencies(directory),
+        ListMachine::open(durable),
+    )
 }
 
 #[tokio::test]
@@ -60,13 +64,13 @@ async fn a_proposal_is_applied_and_read_back_after_a_restart() {
 }
 
 /// A list state machine that blocks in `apply` while the gate is locked, and can then fail.
-struct Gated {
+struct GatedMachine {
     list: ListMachine,
     gate: Arc<Mutex<()>>,
     breaks: Option<fn() -> Fault>,
 }
 
-impl StateMachine for Gated {
+impl StateMachine for GatedMachine {
     type Outcome = LogIndex;
 
     fn apply(&mut self, entries: &[Committed]) -> Result<Vec<LogIndex>, Fault> {
@@ -111,13 +115,13 @@ fn gated(config: Config, breaks: Option<fn() -> Fault>) -> Gate {
     let directory = tempfile::tempdir().unwrap();
     let durable = Durable::default();
     let gate = Arc::new(Mutex::new(()));
-    let machine = Gated {
+    let machine = GatedMachine {
         list: ListMachine::open(&durable),
         gate: gate.clone(),
         breaks,
     };
     Gate {
-        group: start(config, seams(&directory), machine).unwrap(),
+        group: start(config, test_dependencies(&directory), machine).unwrap(),
         gate,
         durable,
         _directory: directory,

@@ -17,7 +17,7 @@ use glimpse_replication::{
 use tokio::sync::oneshot;
 
 /// The storage of a single-member group, and every command ever proposed to it.
-struct Bench {
+struct Fixture {
     disk: SimDisk,
     durable: Durable,
     /// All commands in the order in which they were proposed.
@@ -27,7 +27,7 @@ struct Bench {
     random: Random,
 }
 
-fn small() -> Config {
+fn small_config() -> Config {
     Config {
         checkpoint_bytes: 6000,
         keep_entries: 2,
@@ -37,7 +37,7 @@ fn small() -> Config {
     }
 }
 
-impl Bench {
+impl Fixture {
     fn new(seed: u64) -> Self {
         Self {
             disk: SimDisk::default(),
@@ -50,7 +50,7 @@ impl Bench {
 
     fn open(&mut self) -> Result<Core<ListMachine>, StartError> {
         Core::new(Parts {
-            config: small(),
+            config: small_config(),
             disk: Arc::new(self.disk.clone()),
             transport: Box::new(NoPeers),
             machine: ListMachine::open(&self.durable),
@@ -143,7 +143,7 @@ const ROUNDS: u64 = 30;
 
 /// Runs the script with a power failure at operation `cut`. Returns false if the script ends before that operation.
 fn scripted(seed: u64, cut: u64) -> bool {
-    let mut bench = Bench::new(seed);
+    let mut bench = Fixture::new(seed);
     bench.disk.cut_at(cut);
     let survived = match bench.open() {
         Ok(mut core) => bench.rounds(&mut core, ROUNDS),
@@ -183,7 +183,7 @@ fn cuts_again_and_again_lose_nothing_acknowledged() {
     for _ in 0..crash_points(300) / 10 {
         let seed = seeds.next_u64() >> 16;
         println!("GLIMPSE_SEED={seed}");
-        let mut bench = Bench::new(seed);
+        let mut bench = Fixture::new(seed);
         let mut core = bench.open().unwrap();
         for _ in 0..10 {
             let soon = bench.disk.operations() + bench.random.below(60);
@@ -205,7 +205,7 @@ fn cuts_again_and_again_lose_nothing_acknowledged() {
 fn after_a_failed_write_or_fsync_nothing_more_is_acknowledged() {
     let mut failed = 0;
     for at in 0..150 {
-        let mut bench = Bench::new(5);
+        let mut bench = Fixture::new(5);
         bench.disk.fail_at(at);
         let Ok(mut core) = bench.open() else { continue };
         for _ in 0..ROUNDS {
@@ -238,7 +238,7 @@ fn a_full_disk_refuses_writes_and_is_read_and_started_again() {
                 max_batch_bytes: 500,
                 segment_bytes: 64 << 10,
                 checkpoint_bytes: 1 << 20,
-                ..small()
+                ..small_config()
             },
             disk: Arc::new(disk.clone()),
             transport: Box::new(NoPeers),

@@ -8,13 +8,15 @@ use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 use bytes::Bytes;
 use glimpse_replication::{
     Config, LogIndex, MemberChange, Unavailable,
-    testing::{Answered, Cluster, Durable, ListMachine, Random, config, crash_points, seed},
+    testing::{
+        Cluster, Durable, ListMachine, Random, ResponseReceiver, config, crash_points, seed,
+    },
 };
 use tokio::sync::oneshot::error::TryRecvError;
 
 /// What the client knows about a command's result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum CommandStatus {
     Waiting,
     Acknowledged(LogIndex),
     /// The client was told that the command will never be applied.
@@ -24,20 +26,20 @@ enum Fate {
 
 struct Client {
     cluster: Cluster<ListMachine>,
-    fates: Vec<Fate>,
-    proposals: Vec<(usize, Answered<LogIndex>)>,
+    fates: Vec<CommandStatus>,
+    proposals: Vec<(usize, ResponseReceiver<LogIndex>)>,
     /// Pending reads, each with the highest index acknowledged before it began.
-    reads: Vec<(LogIndex, Answered<LogIndex>)>,
+    reads: Vec<(LogIndex, ResponseReceiver<LogIndex>)>,
     acknowledged: LogIndex,
     reads_answered: usize,
     /// Whether the run includes membership changes.
     moves: bool,
     /// Pending membership changes. Their results are checked only at the end, but the receivers must be kept: a
     /// proposal whose receiver was dropped is skipped.
-    changes: Vec<Answered<LogIndex>>,
+    changes: Vec<ResponseReceiver<LogIndex>>,
 }
 
-fn small(id: u64) -> Config {
+fn small_config(id: u64) -> Config {
     Config {
         checkpoint_bytes: 20_000,
         keep_entries: 8,
@@ -52,7 +54,7 @@ impl Client {
         let durables: Rc<RefCell<BTreeMap<u64, Durable>>> = Rc::default();
         let open = move |id| ListMachine::open(durables.borrow_mut().entry(id).or_default());
         Self {
-            cluster: Cluster::new(seed, size, small, open).unwrap(),
+            cluster: Cluster::new(seed, size, small_config, open).unwrap(),
             fates: Vec::new(),
             proposals: Vec::new(),
             reads: Vec::new(),
@@ -64,7 +66,7 @@ impl Client {
     }
 
     /// Makes a random node a voter or a learner, removes it, or transfers leadership to it.
-    fn move_members(&mut self) {
+    fn change_random_member(&mut self) {
         let size = self.cluster.members.len() as u64;
         let [at, id, other] = [(); 3].map(|()| 1 + self.cluster.random.below(size));
         let mut change = MemberChange::default();
@@ -88,7 +90,7 @@ impl Client {
     }
 
     /// Returns true if all nodes are voters and no membership change is pending.
-    fn is_whole(&mut self) -> bool {
+    fn are_all_voters(&mut self) -> bool {
         self.changes
             .retain_mut(|answered| matches!(answered.try_recv(), Err(TryRecvError::Empty)));
         let size = self.cluster.members.len();
@@ -100,13 +102,13 @@ impl Client {
         self.changes.is_empty() && !status.changing && voters == size
     }
 
-    fn make_whole(&mut self) {
+    fn promote_all(&mut self) {
         let all = MemberChange {
             voters: self.cluster.members.keys().copied().collect(),
             ..MemberChange::default()
         };
         for step in 0..6000 {
-            if self.is_whole() {
+            if self.are_all_voters() {
                 return;
             }
             if step % 100 == 0
@@ -127,7 +129,7 @@ impl Client {
         let number = self.fates.len();
         let command = format!("{number}:").repeat(1 + number % 50);
         if let Some(answered) = self.cluster.propose(id, Bytes::from(command)) {
-            self.fates.push(Fate::Waiting);
+            self.fates.push(CommandStatus::Waiting);
             self.proposals.push((number, answered));
         }
     }
@@ -154,10 +156,10 @@ impl Client {
             fates[*number] = match answered.try_recv() {
                 Ok(Ok(index)) => {
                     *acknowledged = (*acknowledged).max(index);
-                    Fate::Acknowledged(index)
+                    CommandStatus::Acknowledged(index)
                 }
-                Ok(Err(Unavailable::NoLeader)) => Fate::Refused,
-                Ok(Err(_)) | Err(TryRecvError::Closed) => Fate::Unknown,
+                Ok(Err(Unavailable::NoLeader)) => CommandStatus::Refused,
+                Ok(Err(_)) | Err(TryRecvError::Closed) => CommandStatus::Unknown,
                 Err(TryRecvError::Empty) => return true,
             };
             false
@@ -179,20 +181,20 @@ impl Client {
     }
 
     /// Injects or removes one random fault, or changes the membership.
-    fn trouble(&mut self) {
+    fn inject_random_fault(&mut self) {
         let size = self.cluster.members.len() as u64;
         let id = 1 + self.cluster.random.below(size);
         if self.moves && self.cluster.random.below(3) == 0 {
-            return self.move_members();
+            return self.change_random_member();
         }
         match self.cluster.random.below(9) {
             0 => self.cluster.isolate(id),
             1 => {
                 let other = 1 + self.cluster.random.below(size);
-                self.cluster.cut.insert((id, other));
+                self.cluster.blocked_links.insert((id, other));
             }
-            2 => self.cluster.loss = self.cluster.random.below(30),
-            3 => self.cluster.delay = 1 + self.cluster.random.below(8),
+            2 => self.cluster.loss_percent = self.cluster.random.below(30),
+            3 => self.cluster.max_delay = 1 + self.cluster.random.below(8),
             4 | 5 => self.cluster.heal(),
             6 => {
                 // Cut the power during one of the disk's next operations.
@@ -200,11 +202,11 @@ impl Client {
                 let disk = &self.cluster.members[&id].disk;
                 disk.cut_at(disk.operations() + soon);
             }
-            _ => self.revive(),
+            _ => self.restart_down_nodes(),
         }
     }
 
-    fn revive(&mut self) {
+    fn restart_down_nodes(&mut self) {
         for id in 1..=self.cluster.members.len() as u64 {
             while self.cluster.core(id).is_none() {
                 if let Err(error) = self.cluster.start(id) {
@@ -228,7 +230,7 @@ impl Client {
                 self.read(id);
             }
             if self.cluster.random.below(12) == 0 {
-                self.trouble();
+                self.inject_random_fault();
             }
             self.step();
         }
@@ -240,13 +242,13 @@ impl Client {
         for member in self.cluster.members.values() {
             member.disk.cut_at(u64::MAX);
         }
-        self.revive();
+        self.restart_down_nodes();
         if self.moves {
-            self.make_whole();
+            self.promote_all();
         }
         let size = self.cluster.members.len() as u64;
         let mut patience = 3000;
-        while !self.agree() || !self.proposals.is_empty() || !self.reads.is_empty() {
+        while !self.nodes_agree() || !self.proposals.is_empty() || !self.reads.is_empty() {
             self.step();
             patience -= 1;
             assert!(patience > 0, "the cluster does not heal");
@@ -254,7 +256,7 @@ impl Client {
         let id = 1 + self.cluster.random.below(size);
         self.propose(id);
         let last = self.fates.len() - 1;
-        while !matches!(self.fates[last], Fate::Acknowledged(_)) || !self.agree() {
+        while !matches!(self.fates[last], CommandStatus::Acknowledged(_)) || !self.nodes_agree() {
             self.step();
             patience -= 1;
             assert!(patience > 0, "the cluster takes no proposals");
@@ -268,7 +270,7 @@ impl Client {
         commands
     }
 
-    fn agree(&self) -> bool {
+    fn nodes_agree(&self) -> bool {
         let mut indexes = self.cluster.members.values().map(|member| {
             let status = member.core.as_ref().map(|core| core.status());
             status.map(|status| (status.applied, status.committed))
@@ -293,13 +295,13 @@ impl Client {
         }
         for (number, fate) in self.fates.iter().enumerate() {
             match fate {
-                Fate::Acknowledged(index) => {
+                CommandStatus::Acknowledged(index) => {
                     assert_eq!(found.get(&number), Some(index), "command {number} was lost");
                 }
-                Fate::Refused => {
+                CommandStatus::Refused => {
                     assert_eq!(found.get(&number), None, "command {number} was refused");
                 }
-                Fate::Waiting | Fate::Unknown => {}
+                CommandStatus::Waiting | CommandStatus::Unknown => {}
             }
         }
     }
@@ -320,7 +322,7 @@ fn keeps_what_it_acknowledged(size: u64) {
         let client = run(seeds.next_u64() >> 16, size, 500);
         let fates = client.fates.iter();
         acknowledged += fates
-            .filter(|fate| matches!(fate, Fate::Acknowledged(_)))
+            .filter(|fate| matches!(fate, CommandStatus::Acknowledged(_)))
             .count();
         reads += client.reads_answered;
     }
@@ -353,7 +355,7 @@ fn members_that_come_and_go_lose_nothing_that_was_acknowledged() {
         client.settle();
         let fates = client.fates.iter();
         acknowledged += fates
-            .filter(|fate| matches!(fate, Fate::Acknowledged(_)))
+            .filter(|fate| matches!(fate, CommandStatus::Acknowledged(_)))
             .count();
     }
     assert!(acknowledged > 200, "{acknowledged} commands");
@@ -429,7 +431,7 @@ fn a_follower_that_is_too_far_behind_is_given_a_snapshot() {
         client
             .fates
             .iter()
-            .all(|fate| matches!(fate, Fate::Acknowledged(_)))
+            .all(|fate| matches!(fate, CommandStatus::Acknowledged(_)))
     );
 }
 
@@ -451,8 +453,8 @@ fn a_leader_cut_off_acknowledges_nothing_and_the_others_go_on() {
     for _ in 0..50 {
         client.step();
     }
-    assert!(!matches!(client.fates[0], Fate::Acknowledged(_)));
+    assert!(!matches!(client.fates[0], CommandStatus::Acknowledged(_)));
     assert_eq!(client.reads_answered, 0);
-    assert!(matches!(client.fates[1], Fate::Acknowledged(_)));
+    assert!(matches!(client.fates[1], CommandStatus::Acknowledged(_)));
     client.settle();
 }

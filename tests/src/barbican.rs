@@ -11,7 +11,7 @@ use std::{
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::{Answer, Client, Keystone, eventually, free_port, keystone::variable};
+use crate::{Client, Keystone, TestResponse, eventually, free_port, keystone::variable};
 
 /// A running Barbican. It is killed when dropped, and exits on its own if the test process dies.
 pub struct Barbican {
@@ -25,9 +25,9 @@ impl Barbican {
     pub async fn start(keystone: &Keystone) -> Self {
         let dir = tempfile::tempdir().expect("a folder");
         let url = format!("http://127.0.0.1:{}", free_port());
-        keystone.offer("key-manager", &url).await;
+        keystone.add_service("key-manager", &url).await;
         // Barbican's token validation looks up the identity endpoint in the catalog.
-        keystone.offer("identity", &keystone.url()).await;
+        keystone.add_service("identity", &keystone.url()).await;
         let log = File::create(dir.path().join("output")).expect("a log");
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("keystone/serve_barbican.py");
         let child = Command::new(variable("GLIMPSE_KEYSTONE"))
@@ -47,20 +47,20 @@ impl Barbican {
         };
         eventually("Barbican answers", async || {
             let call = barbican.client.call("GET", "/");
-            call.attempt().await.ok().map(drop)
+            call.try_send().await.ok().map(drop)
         })
         .await;
         barbican
     }
 
     /// Stores a secret of the given type and returns its ID.
-    pub async fn keep(&self, token: &str, kind: &str, payload: &str) -> String {
+    pub async fn store_secret(&self, token: &str, kind: &str, payload: &str) -> String {
         let body = json!({
             "secret_type": kind,
             "payload": payload,
             "payload_content_type": "text/plain",
         });
-        let client = self.client.with("x-auth-token", token);
+        let client = self.client.with_header("x-auth-token", token);
         let made = client.post("/v1/secrets", body).await.expect(201);
         let secret = made.field("secret_ref");
         let id = secret.rsplit('/').next().unwrap_or_default();
@@ -68,8 +68,8 @@ impl Barbican {
     }
 
     /// Requests a secret's metadata and returns Barbican's response.
-    pub async fn secret(&self, token: &str, id: &str) -> Answer {
-        let client = self.client.with("x-auth-token", token);
+    pub async fn secret(&self, token: &str, id: &str) -> TestResponse {
+        let client = self.client.with_header("x-auth-token", token);
         client.get(&format!("/v1/secrets/{id}")).await
     }
 }

@@ -10,7 +10,7 @@ use reqwest::{
 };
 use serde_json::{Value, json};
 
-use crate::{Answer, Persona, TestCertificate, TlsVersion, eventually, tls::use_ring};
+use crate::{Persona, TestCertificate, TestResponse, TlsVersion, eventually, tls::use_ring};
 
 /// Media type of JSON-patch documents with `op`, `path`, `value`.
 pub const PATCH_V21: &str = "application/openstack-images-v2.1-json-patch";
@@ -29,21 +29,21 @@ impl Client {
     /// Creates an anonymous client for the server at `base` (`http://host:port`).
     pub fn new(base: &str) -> Self {
         // By default reqwest would parse the system's CA certificates for each client.
-        Self::built(base, |builder| builder.tls_certs_only([]))
+        Self::from_builder(base, |builder| builder.tls_certs_only([]))
     }
 
     /// Creates a client for the server at `base` (`https://host:port`) that trusts only the given certificate.
     pub fn secure(base: &str, trusted: &TestCertificate, version: Option<TlsVersion>) -> Self {
-        Self::built(base, |builder| {
+        Self::from_builder(base, |builder| {
             let builder = trusted.trust(builder);
             match version {
-                Some(version) => version.hold(builder),
+                Some(version) => version.restrict(builder),
                 None => builder,
             }
         })
     }
 
-    fn built(base: &str, with: impl Fn(ClientBuilder) -> ClientBuilder) -> Self {
+    fn from_builder(base: &str, with: impl Fn(ClientBuilder) -> ClientBuilder) -> Self {
         use_ring();
         let builder = reqwest::Client::builder()
             .redirect(reqwest::redirect::Policy::none())
@@ -53,7 +53,7 @@ impl Client {
             base: base.to_owned(),
             headers: HeaderMap::new(),
         }
-        .with("accept", "application/json")
+        .with_header("accept", "application/json")
     }
 
     /// Returns a copy of this client that identifies itself as `persona`.
@@ -62,12 +62,12 @@ impl Client {
             .headers()
             .into_iter()
             .fold(self.clone(), |client, (name, value)| {
-                client.with(name, &value)
+                client.with_header(name, &value)
             })
     }
 
     /// Returns a copy of this client that sends the given header with every request.
-    pub fn with(&self, name: &str, value: &str) -> Self {
+    pub fn with_header(&self, name: &str, value: &str) -> Self {
         let mut client = self.clone();
         let name = HeaderName::from_bytes(name.as_bytes()).expect("a header name");
         client
@@ -77,62 +77,65 @@ impl Client {
     }
 
     /// Starts building a request. `path` may include a query string.
-    pub fn call(&self, method: &str, path: &str) -> Call {
+    pub fn call(&self, method: &str, path: &str) -> TestRequest {
         let method = Method::from_bytes(method.as_bytes()).expect("a method");
         let asked = format!("{method} {path}");
         let request = self
             .http
             .request(method, format!("{}{path}", self.base))
             .headers(self.headers.clone());
-        Call { asked, request }
+        TestRequest {
+            request_line: asked,
+            request,
+        }
     }
 
     /// Sends a `GET` request.
-    pub async fn get(&self, path: &str) -> Answer {
+    pub async fn get(&self, path: &str) -> TestResponse {
         self.call("GET", path).send().await
     }
 
     /// Sends a `DELETE` request.
-    pub async fn delete(&self, path: &str) -> Answer {
+    pub async fn delete(&self, path: &str) -> TestResponse {
         self.call("DELETE", path).send().await
     }
 
     /// Sends a `POST` request with a JSON body.
-    pub async fn post(&self, path: &str, body: Value) -> Answer {
+    pub async fn post(&self, path: &str, body: Value) -> TestResponse {
         self.call("POST", path).json(&body).send().await
     }
 
     /// Sends a `PUT` request with a JSON body.
-    pub async fn put(&self, path: &str, body: Value) -> Answer {
+    pub async fn put(&self, path: &str, body: Value) -> TestResponse {
         self.call("PUT", path).json(&body).send().await
     }
 
     /// `POST /v2/images`
-    pub async fn create(&self, body: Value) -> Answer {
+    pub async fn create(&self, body: Value) -> TestResponse {
         self.post("/v2/images", body).await
     }
 
     /// Creates an image (`raw` and `bare` by default) with the given extra attributes and returns its ID.
-    pub async fn created(&self, attributes: Value) -> String {
+    pub async fn create_queued(&self, attributes: Value) -> String {
         let mut body = json!({"name": "image", "disk_format": "raw", "container_format": "bare"});
         merge(&mut body, attributes);
         self.create(body).await.expect(201).field("id")
     }
 
     /// Creates an image, uploads `data` and returns its id.
-    pub async fn active(&self, attributes: Value, data: impl Into<Bytes>) -> String {
-        let id = self.created(attributes).await;
+    pub async fn create_active(&self, attributes: Value, data: impl Into<Bytes>) -> String {
+        let id = self.create_queued(attributes).await;
         self.upload(&id, data).await.expect(204);
         id
     }
 
     /// `GET /v2/images/{id}`
-    pub async fn show(&self, id: &str) -> Answer {
+    pub async fn show(&self, id: &str) -> TestResponse {
         self.get(&format!("/v2/images/{id}")).await
     }
 
     /// Waits until the image has the given status.
-    pub async fn reaches(&self, id: &str, status: &str) {
+    pub async fn wait_for_status(&self, id: &str, status: &str) {
         eventually(status, async || {
             (self.show(id).await.expect(200).field("status") == status).then_some(())
         })
@@ -140,7 +143,7 @@ impl Client {
     }
 
     /// `GET /v2/images` with a query (without the question mark)
-    pub async fn list(&self, query: &str) -> Answer {
+    pub async fn list(&self, query: &str) -> TestResponse {
         self.get(&format!("/v2/images?{query}")).await
     }
 
@@ -160,12 +163,12 @@ impl Client {
     }
 
     /// `PATCH /v2/images/{id}` with v2.1 operations
-    pub async fn patch(&self, id: &str, operations: Value) -> Answer {
+    pub async fn patch(&self, id: &str, operations: Value) -> TestResponse {
         self.patch_as(PATCH_V21, id, operations).await
     }
 
     /// `PATCH /v2/images/{id}` with any media type
-    pub async fn patch_as(&self, media_type: &str, id: &str, operations: Value) -> Answer {
+    pub async fn patch_as(&self, media_type: &str, id: &str, operations: Value) -> TestResponse {
         self.call("PATCH", &format!("/v2/images/{id}"))
             .header("content-type", media_type)
             .body(operations.to_string())
@@ -174,7 +177,7 @@ impl Client {
     }
 
     /// Replaces one attribute.
-    pub async fn replace(&self, id: &str, attribute: &str, value: Value) -> Answer {
+    pub async fn replace(&self, id: &str, attribute: &str, value: Value) -> TestResponse {
         self.patch(
             id,
             json!([{"op": "replace", "path": format!("/{attribute}"), "value": value}]),
@@ -183,12 +186,12 @@ impl Client {
     }
 
     /// `DELETE /v2/images/{id}`
-    pub async fn remove(&self, id: &str) -> Answer {
+    pub async fn remove(&self, id: &str) -> TestResponse {
         self.delete(&format!("/v2/images/{id}")).await
     }
 
     /// `PUT /v2/images/{id}/file` with a Content-Length
-    pub async fn upload(&self, id: &str, data: impl Into<Bytes>) -> Answer {
+    pub async fn upload(&self, id: &str, data: impl Into<Bytes>) -> TestResponse {
         self.file(id).body(data.into()).send().await
     }
 
@@ -197,12 +200,12 @@ impl Client {
         &self,
         id: &str,
         pieces: impl Stream<Item = Bytes> + Send + 'static,
-    ) -> Answer {
+    ) -> TestResponse {
         self.file(id).stream(pieces).send().await
     }
 
     /// `PUT /v2/images/{id}/stage`
-    pub async fn stage(&self, id: &str, data: impl Into<Bytes>) -> Answer {
+    pub async fn stage(&self, id: &str, data: impl Into<Bytes>) -> TestResponse {
         self.call("PUT", &format!("/v2/images/{id}/stage"))
             .header("content-type", "application/octet-stream")
             .body(data.into())
@@ -211,7 +214,7 @@ impl Client {
     }
 
     /// `POST /v2/images/{id}/import`
-    pub async fn import(&self, id: &str, body: Value) -> Answer {
+    pub async fn import(&self, id: &str, body: Value) -> TestResponse {
         self.post(&format!("/v2/images/{id}/import"), body).await
     }
 
@@ -223,7 +226,7 @@ impl Client {
     }
 
     /// Waits until the image's newest task has succeeded or failed, and returns that task.
-    pub async fn task_ends(&self, id: &str) -> Value {
+    pub async fn wait_for_task(&self, id: &str) -> Value {
         eventually("the end of a task", async || {
             let task = self.tasks_of(id).await.pop()?;
             let ended = task["status"] == "success" || task["status"] == "failure";
@@ -233,18 +236,18 @@ impl Client {
     }
 
     /// Starts building a `PUT /v2/images/{id}/file` request.
-    pub fn file(&self, id: &str) -> Call {
+    pub fn file(&self, id: &str) -> TestRequest {
         self.call("PUT", &format!("/v2/images/{id}/file"))
             .header("content-type", "application/octet-stream")
     }
 
     /// `GET /v2/images/{id}/file`
-    pub async fn download(&self, id: &str) -> Answer {
+    pub async fn download(&self, id: &str) -> TestResponse {
         self.get(&format!("/v2/images/{id}/file")).await
     }
 
     /// `GET /v2/images/{id}/file` with a `Range`
-    pub async fn range(&self, id: &str, range: &str) -> Answer {
+    pub async fn range(&self, id: &str, range: &str) -> TestResponse {
         self.call("GET", &format!("/v2/images/{id}/file"))
             .header("range", range)
             .send()
@@ -252,14 +255,14 @@ impl Client {
     }
 
     /// `PUT /v2/images/{id}/tags/{tag}`
-    pub async fn tag(&self, id: &str, tag: &str) -> Answer {
+    pub async fn tag(&self, id: &str, tag: &str) -> TestResponse {
         self.call("PUT", &format!("/v2/images/{id}/tags/{tag}"))
             .send()
             .await
     }
 
     /// `POST /v2/images/{id}/members`
-    pub async fn share(&self, id: &str, project: &str) -> Answer {
+    pub async fn share(&self, id: &str, project: &str) -> TestResponse {
         self.post(
             &format!("/v2/images/{id}/members"),
             json!({"member": project}),
@@ -268,7 +271,7 @@ impl Client {
     }
 
     /// `PUT /v2/images/{id}/members/{project}`
-    pub async fn decide(&self, id: &str, project: &str, status: &str) -> Answer {
+    pub async fn set_member_status(&self, id: &str, project: &str, status: &str) -> TestResponse {
         self.put(
             &format!("/v2/images/{id}/members/{project}"),
             json!({"status": status}),
@@ -277,7 +280,7 @@ impl Client {
     }
 
     /// `POST /v2/images/{id}/actions/{action}`
-    pub async fn act(&self, id: &str, action: &str) -> Answer {
+    pub async fn post_action(&self, id: &str, action: &str) -> TestResponse {
         self.call("POST", &format!("/v2/images/{id}/actions/{action}"))
             .send()
             .await
@@ -285,12 +288,12 @@ impl Client {
 }
 
 /// A builder for a request.
-pub struct Call {
-    asked: String,
+pub struct TestRequest {
+    request_line: String,
     request: reqwest::RequestBuilder,
 }
 
-impl Call {
+impl TestRequest {
     /// Adds a header.
     pub fn header(mut self, name: &str, value: &str) -> Self {
         self.request = self.request.header(name, value);
@@ -320,21 +323,21 @@ impl Call {
     }
 
     /// Sends the request and reads the whole response. A transport error fails the test.
-    pub async fn send(self) -> Answer {
-        let asked = self.asked.clone();
-        match self.attempt().await {
+    pub async fn send(self) -> TestResponse {
+        let asked = self.request_line.clone();
+        match self.try_send().await {
             Ok(answer) => answer,
             Err(error) => panic!("{asked}: {error:?}"),
         }
     }
 
     /// Sends the request and reads the whole response, or returns the transport error.
-    pub async fn attempt(self) -> Result<Answer, reqwest::Error> {
+    pub async fn try_send(self) -> Result<TestResponse, reqwest::Error> {
         let response = self.request.send().await?;
         let (status, headers) = (response.status().as_u16(), response.headers().clone());
         let body = response.bytes().await?;
-        Ok(Answer {
-            asked: self.asked,
+        Ok(TestResponse {
+            request_line: self.request_line,
             status,
             headers,
             body,
@@ -345,7 +348,7 @@ impl Call {
     pub async fn open(self) -> reqwest::Response {
         match self.request.send().await {
             Ok(response) => response,
-            Err(error) => panic!("{}: {error:?}", self.asked),
+            Err(error) => panic!("{}: {error:?}", self.request_line),
         }
     }
 }

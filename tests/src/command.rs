@@ -4,7 +4,7 @@ use std::{path::Path, process::Stdio};
 
 use tokio::process::Command;
 
-use crate::executable::{binary, clean};
+use crate::executable::{binary, clean_environment};
 
 /// The output and exit status of a command.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub async fn glimpse_into(
 
 /// Builds a `glimpse` command without starting it. Once spawned, the process is killed when its handle is dropped.
 pub fn command(folder: &Path, words: &[&str], environment: &[(&str, &str)]) -> Command {
-    let mut command = Command::from(clean(std::process::Command::new(binary())));
+    let mut command = Command::from(clean_environment(std::process::Command::new(binary())));
     command
         .args(words)
         .envs(environment.iter().copied())

@@ -12,14 +12,14 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::{
-    executable::{binary, clean},
+    executable::{binary, clean_environment},
     ports::free_ports,
 };
 
 /// An initially empty database that is deleted when dropped.
-pub struct Database(Place);
+pub struct Database(DatabaseBackend);
 
-enum Place {
+enum DatabaseBackend {
     Sqlite(TempDir),
     /// The database name and the ports of the servers that host it.
     MySql(String, Vec<u16>),
@@ -33,13 +33,15 @@ impl Database {
 
     /// Returns a SQLite database in a temporary directory under `folder`. The file does not exist yet.
     pub fn sqlite_in(folder: &Path) -> Self {
-        Self(Place::Sqlite(TempDir::new_in(folder).expect("a folder")))
+        Self(DatabaseBackend::Sqlite(
+            TempDir::new_in(folder).expect("a folder"),
+        ))
     }
 
     /// Creates a database on the test stage's MariaDB servers, whose ports are listed in `MARIADB_PORTS`.
     pub fn mysql() -> Self {
         let ports = std::env::var("MARIADB_PORTS").expect("MARIADB_PORTS is set");
-        Self::at(
+        Self::from_ports(
             ports
                 .split(' ')
                 .map(|port| port.parse().expect("a port"))
@@ -47,11 +49,11 @@ impl Database {
         )
     }
 
-    fn at(ports: Vec<u16>) -> Self {
-        Self::named(format!("image_{:016x}", rand::random::<u64>()), ports)
+    fn from_ports(ports: Vec<u16>) -> Self {
+        Self::from_name(format!("image_{:016x}", rand::random::<u64>()), ports)
     }
 
-    fn named(name: String, ports: Vec<u16>) -> Self {
+    fn from_name(name: String, ports: Vec<u16>) -> Self {
         run(
             &mut client("mariadb", ports[0]),
             &format!("CREATE DATABASE {name}"),
@@ -63,22 +65,24 @@ impl Database {
                 "SET wsrep_sync_wait = 1; SELECT 1",
             );
         }
-        Self(Place::MySql(name, ports))
+        Self(DatabaseBackend::MySql(name, ports))
     }
 
     /// Returns the value of `registry.type` for this database.
     pub fn kind(&self) -> &'static str {
         match self.0 {
-            Place::Sqlite(_) => "sqlite",
-            Place::MySql(..) => "mysql",
+            DatabaseBackend::Sqlite(_) => "sqlite",
+            DatabaseBackend::MySql(..) => "mysql",
         }
     }
 
     /// Returns a connection URL that both Glance and a node accept. If there are several servers, picks one at random.
     pub fn url(&self) -> String {
         match &self.0 {
-            Place::Sqlite(_) => format!("sqlite:///{}", self.file().display()),
-            Place::MySql(_, ports) => self.url_at(ports[rand::random_range(0..ports.len())]),
+            DatabaseBackend::Sqlite(_) => format!("sqlite:///{}", self.file().display()),
+            DatabaseBackend::MySql(_, ports) => {
+                self.url_at(ports[rand::random_range(0..ports.len())])
+            }
         }
     }
 
@@ -97,21 +101,21 @@ impl Database {
 
     fn server(&self) -> (&str, &[u16]) {
         match &self.0 {
-            Place::MySql(name, ports) => (name, ports),
-            Place::Sqlite(_) => panic!("SQLite has no server"),
+            DatabaseBackend::MySql(name, ports) => (name, ports),
+            DatabaseBackend::Sqlite(_) => panic!("SQLite has no server"),
         }
     }
 
     fn file(&self) -> PathBuf {
         match &self.0 {
-            Place::Sqlite(folder) => folder.path().join("glance.db"),
-            Place::MySql(..) => panic!("MySQL has no file"),
+            DatabaseBackend::Sqlite(folder) => folder.path().join("glance.db"),
+            DatabaseBackend::MySql(..) => panic!("MySQL has no file"),
         }
     }
 
     /// Runs `glimpse registry migrate` on the database and returns it.
     pub fn migrated(self) -> Self {
-        let mut migrate = clean(Command::new(binary()));
+        let mut migrate = clean_environment(Command::new(binary()));
         migrate
             .args(["registry", "migrate"])
             .env("GLIMPSE_REGISTRY__TYPE", self.kind())
@@ -128,26 +132,26 @@ impl Database {
     }
 
     /// Runs SQL statements that are expected to fail and returns the error message.
-    pub fn refusal(&self, statements: &str) -> String {
-        let refusal = self.refusal_if_any(statements);
+    pub fn sql_error(&self, statements: &str) -> String {
+        let refusal = self.try_sql_error(statements);
         refusal.unwrap_or_else(|| panic!("not refused: {statements}"))
     }
 
     /// Runs SQL statements and returns the error message if they fail.
-    pub fn refusal_if_any(&self, statements: &str) -> Option<String> {
+    pub fn try_sql_error(&self, statements: &str) -> Option<String> {
         let output = output(&mut self.shell(), statements);
         (!output.status.success()).then(|| String::from_utf8_lossy(&output.stderr).into_owned())
     }
 
     fn shell(&self) -> Command {
         match &self.0 {
-            Place::Sqlite(_) => {
+            DatabaseBackend::Sqlite(_) => {
                 let mut sqlite = Command::new("sqlite3");
                 sqlite.args(["-bail", "-nullvalue", "NULL", "-cmd", ".timeout 60000"]);
                 sqlite.arg(self.file());
                 sqlite
             }
-            Place::MySql(name, ports) => {
+            DatabaseBackend::MySql(name, ports) => {
                 let mut mariadb = client("mariadb", ports[0]);
                 mariadb.args([
                     "-N",
@@ -180,7 +184,7 @@ impl Database {
 
 impl Drop for Database {
     fn drop(&mut self) {
-        if let Place::MySql(name, ports) = &self.0 {
+        if let DatabaseBackend::MySql(name, ports) = &self.0 {
             let mut drop = client("mariadb", ports[0]);
             drop.args(["-e", &format!("DROP DATABASE {name}")]);
             // Ignore errors, because the server may have been killed.
@@ -229,7 +233,7 @@ pub struct MariaDb {
     script: Child,
     folder: TempDir,
     port: u16,
-    more: String,
+    extra_config: String,
 }
 
 impl MariaDb {
@@ -256,18 +260,18 @@ impl MariaDb {
             script,
             folder,
             port,
-            more: more.to_owned(),
+            extra_config: more.to_owned(),
         }
     }
 
     /// Creates an empty database on this server.
     pub fn database(&self) -> Database {
-        Database::at(vec![self.port])
+        Database::from_ports(vec![self.port])
     }
 
     /// Creates an empty database on this server with the same name as `other`, which is on another server.
-    pub fn namesake_of(&self, other: &Database) -> Database {
-        Database::named(other.server().0.to_owned(), vec![self.port])
+    pub fn database_named_like(&self, other: &Database) -> Database {
+        Database::from_name(other.server().0.to_owned(), vec![self.port])
     }
 
     /// Kills the server with `SIGKILL` and waits until its port is closed.
@@ -283,7 +287,7 @@ impl MariaDb {
 
     /// Restarts the server on its existing data and waits until it responds.
     pub async fn restart(&self) {
-        let up = script("up", self.folder.path(), self.port, &self.more);
+        let up = script("up", self.folder.path(), self.port, &self.extra_config);
         let status = tokio::process::Command::from(up).status().await;
         assert!(status.expect("bash").success(), "MariaDB has not started");
     }

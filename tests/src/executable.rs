@@ -20,7 +20,7 @@ pub(crate) fn binary() -> PathBuf {
 
 /// Removes `GLIMPSE_*` and `OS_*` variables from a command's environment. `glimpse` would reject the harness's
 /// variables as unknown configuration overrides, and would use OpenStack credentials to log in to a real cloud.
-pub(crate) fn clean(mut command: Command) -> Command {
+pub(crate) fn clean_environment(mut command: Command) -> Command {
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("GLIMPSE_") || text.starts_with("OS_") {

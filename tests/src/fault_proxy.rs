@@ -21,7 +21,7 @@ pub enum Fault {
     /// The connection is closed abruptly.
     Cut,
     /// The connection stays open but silently stops forwarding in one direction.
-    Stand,
+    Stall,
     /// One bit of the data is flipped.
     Flip,
     /// The server appears not to support the `OPTIONS` method. This fault ignores the byte threshold and the fault
@@ -30,32 +30,32 @@ pub enum Fault {
 }
 
 /// A fault-injecting TCP proxy on loopback. It stops when dropped.
-pub struct Line {
+pub struct FaultProxy {
     port: u16,
-    state: Arc<State>,
+    state: Arc<ProxyState>,
     task: JoinHandle<()>,
 }
 
-struct State {
+struct ProxyState {
     fault: Fault,
     after: u64,
-    left: AtomicUsize,
-    moved: AtomicU64,
+    faults_remaining: AtomicUsize,
+    bytes_forwarded: AtomicU64,
     /// A fault for all connections, and the total number of forwarded bytes at which it starts.
     outage: Mutex<Option<(Fault, u64)>>,
 }
 
-impl Line {
+impl FaultProxy {
     /// Starts a proxy to the server at `address`. It injects the fault `times` times, each time on a connection that
     /// has carried more than `after` bytes in one direction.
     pub async fn start(address: String, fault: Fault, after: u64, times: usize) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("an address").port();
-        let state = Arc::new(State {
+        let state = Arc::new(ProxyState {
             fault,
             after,
-            left: AtomicUsize::new(times),
-            moved: AtomicU64::new(0),
+            faults_remaining: AtomicUsize::new(times),
+            bytes_forwarded: AtomicU64::new(0),
             outage: Mutex::default(),
         });
         let shared = Arc::clone(&state);
@@ -70,8 +70,8 @@ impl Line {
                     let (mut from_server, mut to_server) = server.into_split();
                     // The first error in either direction closes both connections.
                     let both = tokio::try_join!(
-                        state.pass(&mut from_client, &mut to_server),
-                        state.pass(&mut from_server, &mut to_client),
+                        state.forward(&mut from_client, &mut to_server),
+                        state.forward(&mut from_server, &mut to_client),
                     );
                     drop(both);
                 });
@@ -86,34 +86,34 @@ impl Line {
     }
 
     /// Returns the total number of bytes forwarded in both directions.
-    pub fn moved(&self) -> u64 {
-        self.state.moved.load(Ordering::SeqCst)
+    pub fn bytes_forwarded(&self) -> u64 {
+        self.state.bytes_forwarded.load(Ordering::SeqCst)
     }
 
-    /// Forwards `bytes` more bytes, then injects the fault on every connection until [`Line::mend`] is called.
+    /// Forwards `bytes` more bytes, then injects the fault on every connection until [`FaultProxy::end_outage`] is called.
     pub fn fail_after(&self, fault: Fault, bytes: u64) {
-        *self.state.outage.lock() = Some((fault, self.moved() + bytes));
+        *self.state.outage.lock() = Some((fault, self.bytes_forwarded() + bytes));
     }
 
     /// Ends the outage. Connections that have already failed do not recover.
-    pub fn mend(&self) {
+    pub fn end_outage(&self) {
         *self.state.outage.lock() = None;
     }
 
     /// Returns the number of faults that have yet to be injected.
-    pub fn left(&self) -> usize {
-        self.state.left.load(Ordering::SeqCst)
+    pub fn faults_remaining(&self) -> usize {
+        self.state.faults_remaining.load(Ordering::SeqCst)
     }
 }
 
-impl Drop for Line {
+impl Drop for FaultProxy {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl State {
-    async fn pass(
+impl ProxyState {
+    async fn forward(
         &self,
         from: &mut (impl AsyncRead + Unpin),
         to: &mut (impl AsyncWrite + Unpin),
@@ -131,23 +131,24 @@ impl State {
             }
             let fails = own > self.after
                 && self
-                    .left
+                    .faults_remaining
                     .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
                         left.checked_sub(1)
                     })
                     .is_ok();
             let fate = match *self.outage.lock() {
-                Some((fault, from)) => (self.moved.load(Ordering::SeqCst) >= from, fault),
+                Some((fault, from)) => (self.bytes_forwarded.load(Ordering::SeqCst) >= from, fault),
                 None => (fails, self.fault),
             };
             match fate {
                 (true, Fault::Cut) => return Err(Error::from(ErrorKind::ConnectionAborted)),
-                (true, Fault::Stand) => std::future::pending().await,
+                (true, Fault::Stall) => std::future::pending().await,
                 (true, Fault::Flip) => buffer[0] ^= 1,
                 (false, _) | (true, Fault::NoOptions) => {}
             }
             to.write_all(&buffer[..count]).await?;
-            self.moved.fetch_add(count as u64, Ordering::SeqCst);
+            self.bytes_forwarded
+                .fetch_add(count as u64, Ordering::SeqCst);
         }
     }
 }

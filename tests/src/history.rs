@@ -39,7 +39,7 @@ pub enum Operation {
 
 /// An operation with the logical times of its request and its response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Asked {
+struct TimedOperation {
     operation: Operation,
     from: usize,
     /// The logical time of the response, or `usize::MAX` if none arrived.
@@ -49,36 +49,36 @@ struct Asked {
 /// The recorded operations on all images.
 #[derive(Default)]
 pub struct History {
-    images: BTreeMap<u128, Vec<Asked>>,
-    moments: usize,
+    images: BTreeMap<u128, Vec<TimedOperation>>,
+    clock: usize,
     /// The number of operations that received a response.
-    pub answers: u64,
+    pub responses: u64,
 }
 
 /// A handle to a recorded operation that is still waiting for its response.
 #[derive(Clone, Copy)]
-pub struct Call(u128, usize);
+pub struct PendingCall(u128, usize);
 
 impl History {
     /// Records a request. `operation` is what stays in the history if no response ever arrives.
-    pub fn ask(&mut self, image: u128, operation: Operation) -> Call {
-        self.moments += 1;
+    pub fn record_request(&mut self, image: u128, operation: Operation) -> PendingCall {
+        self.clock += 1;
         let calls = self.images.entry(image).or_default();
-        calls.push(Asked {
+        calls.push(TimedOperation {
             operation,
-            from: self.moments,
+            from: self.clock,
             until: usize::MAX,
         });
-        Call(image, calls.len() - 1)
+        PendingCall(image, calls.len() - 1)
     }
 
     /// Records the response to a request, together with the operation's outcome.
-    pub fn answer(&mut self, Call(image, call): Call, operation: Operation) {
-        self.moments += 1;
-        self.answers += 1;
+    pub fn record_response(&mut self, PendingCall(image, call): PendingCall, operation: Operation) {
+        self.clock += 1;
+        self.responses += 1;
         let calls = self.images.entry(image).or_default();
         calls[call].operation = operation;
-        calls[call].until = self.moments;
+        calls[call].until = self.clock;
     }
 
     /// Panics unless the history of every image is linearizable.
@@ -97,7 +97,7 @@ impl History {
     }
 }
 
-fn is_linearizable(calls: &[Asked], names: Option<&BTreeSet<Name>>) -> bool {
+fn is_linearizable(calls: &[TimedOperation], names: Option<&BTreeSet<Name>>) -> bool {
     let mut chains = Vec::new();
     let seen = calls.iter().filter_map(|call| match call.operation {
         Operation::Read(name) if call.until < usize::MAX => name,
@@ -115,12 +115,12 @@ fn is_linearizable(calls: &[Asked], names: Option<&BTreeSet<Name>>) -> bool {
         all_known: names.is_some(),
     }
     .extend(&mut Vec::new(), &mut chains);
-    chains.iter().any(|chain| fits(calls, chain))
+    chains.iter().any(|chain| matches_responses(calls, chain))
 }
 
 /// A search for every chain of writes that may have taken effect.
 struct Search<'h> {
-    calls: &'h [Asked],
+    calls: &'h [TimedOperation],
     /// Names that the image is known to have had.
     seen: BTreeSet<Name>,
     /// Whether `seen` contains every name that the image had.
@@ -129,7 +129,7 @@ struct Search<'h> {
 
 impl Search<'_> {
     /// Returns whether a write took effect, or `None` if that is unknown.
-    fn happened(&self, operation: &Operation) -> Option<bool> {
+    fn took_effect(&self, operation: &Operation) -> Option<bool> {
         let (name, done) = match operation {
             Operation::Read(_) => return Some(false),
             Operation::Create { name, done } | Operation::Update { name, done, .. } => {
@@ -159,7 +159,7 @@ impl Search<'_> {
         };
         let next = self.calls.iter().enumerate();
         let next = next.filter(|(_, call)| follows(&call.operation));
-        let next = next.map(|(number, call)| (number, self.happened(&call.operation)));
+        let next = next.map(|(number, call)| (number, self.took_effect(&call.operation)));
         let next: Vec<_> = next
             .filter(|(_, happened)| *happened != Some(false))
             .collect();
@@ -175,7 +175,7 @@ impl Search<'_> {
                 chain.pop();
             }
             None => {
-                if self.is_whole(chain) {
+                if self.is_complete(chain) {
                     chains.push(chain.clone());
                 }
                 for (number, _) in next {
@@ -188,10 +188,10 @@ impl Search<'_> {
     }
 
     /// Returns whether the chain contains every write that is known to have taken effect.
-    fn is_whole(&self, chain: &[usize]) -> bool {
+    fn is_complete(&self, chain: &[usize]) -> bool {
         let mut calls = self.calls.iter().enumerate();
         calls.all(|(number, call)| {
-            self.happened(&call.operation) != Some(true) || chain.contains(&number)
+            self.took_effect(&call.operation) != Some(true) || chain.contains(&number)
         })
     }
 }
@@ -209,7 +209,7 @@ fn name_after(operation: &Operation) -> Option<Name> {
 /// State `n` begins with the `n`th write, and state 0 is the time before the image existed. Each state starts as early
 /// as possible and is delayed only as far as some response requires. If that pushes a write past its own response, no
 /// valid assignment exists.
-fn fits(calls: &[Asked], chain: &[usize]) -> bool {
+fn matches_responses(calls: &[TimedOperation], chain: &[usize]) -> bool {
     let last = chain.len();
     let names = chain
         .iter()
@@ -282,8 +282,8 @@ mod tests {
     use super::*;
     use crate::Random;
 
-    fn asked(operation: Operation, from: usize, until: usize) -> Asked {
-        Asked {
+    fn timed_operation(operation: Operation, from: usize, until: usize) -> TimedOperation {
+        TimedOperation {
             operation,
             from,
             until,
@@ -300,14 +300,14 @@ mod tests {
             name: 1,
             done: Some(true),
         };
-        let made = asked(made, 1, 2);
-        let read = |name, from| asked(Operation::Read(Some(name)), from, from + 1);
-        let judge = |calls: &[Asked]| is_linearizable(calls, None);
-        let written = asked(update(1, 2, Some(true)), 3, 4);
+        let made = timed_operation(made, 1, 2);
+        let read = |name, from| timed_operation(Operation::Read(Some(name)), from, from + 1);
+        let judge = |calls: &[TimedOperation]| is_linearizable(calls, None);
+        let written = timed_operation(update(1, 2, Some(true)), 3, 4);
         assert!(judge(&[made.clone(), written.clone(), read(2, 5)]));
         assert!(!judge(&[made.clone(), written, read(1, 5)]));
         // A write without a response may have taken effect before the read, after it, or not at all.
-        let open = asked(update(1, 2, None), 3, usize::MAX);
+        let open = timed_operation(update(1, 2, None), 3, usize::MAX);
         for name in [1, 2] {
             assert!(judge(&[made.clone(), open.clone(), read(name, 5)]));
         }
@@ -336,14 +336,15 @@ mod tests {
     }
 
     /// Checks linearizability by brute force, trying every order of the remaining operations.
-    fn can_end(left: &[Asked], state: (bool, Option<Name>)) -> bool {
+    fn is_linearizable_brute_force(left: &[TimedOperation], state: (bool, Option<Name>)) -> bool {
         let first_answer = left.iter().map(|call| call.until).min().unwrap_or(0);
         left.iter().all(|call| call.until == usize::MAX)
             || (0..left.len()).any(|next| {
                 let mut rest = left.to_vec();
                 let call = rest.remove(next);
                 let mut states = apply(&call.operation, state).into_iter();
-                call.from < first_answer && states.any(|state| can_end(&rest, state))
+                call.from < first_answer
+                    && states.any(|state| is_linearizable_brute_force(&rest, state))
             })
     }
 
@@ -354,7 +355,7 @@ mod tests {
         for _ in 0..20_000 {
             let count = 2 + random.below(5);
             let mut moments: Vec<usize> = (1..=2 * count).collect();
-            let calls: Vec<Asked> = (0..count)
+            let calls: Vec<TimedOperation> = (0..count)
                 .map(|number| {
                     let mut moment = || moments.remove(random.below(moments.len()));
                     let (one, other) = (moment(), moment());
@@ -370,7 +371,7 @@ mod tests {
                         0 if done.is_none() => usize::MAX,
                         _ => one.max(other),
                     };
-                    asked(operation, one.min(other), until)
+                    timed_operation(operation, one.min(other), until)
                 })
                 .collect();
             // Clients replace only names that they have seen.
@@ -385,7 +386,7 @@ mod tests {
             if !is_real {
                 continue;
             }
-            let expected = can_end(&calls, (false, None));
+            let expected = is_linearizable_brute_force(&calls, (false, None));
             verdicts[usize::from(expected)] += 1;
             assert_eq!(is_linearizable(&calls, None), expected, "{calls:#?}");
         }

@@ -42,11 +42,11 @@ pub(crate) fn variable(name: &str) -> PathBuf {
 impl Keystone {
     /// Starts a Keystone whose tokens last an hour. It has the service user `glance` in the project `service`.
     pub async fn start() -> Self {
-        Self::with_tokens_of(3600).await
+        Self::with_token_lifetime(3600).await
     }
 
     /// Starts a Keystone whose tokens expire after `token_seconds`.
-    pub async fn with_tokens_of(token_seconds: u32) -> Self {
+    pub async fn with_token_lifetime(token_seconds: u32) -> Self {
         let dir = tempfile::tempdir().expect("a folder");
         copy(&variable("GLIMPSE_KEYSTONE_FOLDER"), dir.path());
         // Creating a test client installs the TLS crypto provider that reqwest needs.
@@ -119,7 +119,7 @@ impl Keystone {
     }
 
     /// Invalidates all issued tokens by changing the Fernet keys. Call this while Keystone is stopped.
-    pub fn forget_tokens(&self) {
+    pub fn invalidate_tokens(&self) {
         *self.admin.lock().expect("a lock") = None;
         for key in std::fs::read_dir(self.dir.path().join("fernet")).expect("keys") {
             let path = key.expect("a key").path();
@@ -172,7 +172,7 @@ impl Keystone {
         (headers, serde_json::from_str(&text).unwrap_or_default())
     }
 
-    async fn made(&self, body: Value) -> String {
+    async fn issue_token(&self, body: Value) -> String {
         let (headers, _) = self
             .call("", Method::POST, "/auth/tokens", &[], json!({"auth": body}))
             .await;
@@ -181,7 +181,7 @@ impl Keystone {
     }
 
     /// Returns a token for the administrator, scoped to the `admin` project.
-    pub async fn admin(&self) -> String {
+    pub async fn admin_token(&self) -> String {
         let age = Duration::from_secs(self.token_seconds.into()) / 3;
         if let Some((made, token)) = &*self.admin.lock().expect("a lock")
             && made.elapsed() < age
@@ -195,7 +195,7 @@ impl Keystone {
             "identity": {"methods": ["password"], "password": {"user": user}},
             "scope": {"project": project},
         });
-        let token = self.made(request).await;
+        let token = self.issue_token(request).await;
         *self.admin.lock().expect("a lock") = Some((made, token.clone()));
         token
     }
@@ -209,7 +209,7 @@ impl Keystone {
         } else {
             scope
         };
-        self.made(json!({"identity": identity, "scope": scope}))
+        self.issue_token(json!({"identity": identity, "scope": scope}))
             .await
     }
 
@@ -221,7 +221,7 @@ impl Keystone {
 
     /// Returns a token obtained with an application credential.
     pub async fn token_of_credential(&self, id: &str, secret: &str) -> String {
-        self.made(json!({"identity": {
+        self.issue_token(json!({"identity": {
             "methods": ["application_credential"],
             "application_credential": {"id": id, "secret": secret},
         }}))
@@ -237,7 +237,7 @@ impl Keystone {
 
     /// Returns the ID of the named resource in a collection such as `projects`, creating the resource if it does not
     /// exist.
-    pub async fn thing(&self, admin: &str, kind: &str, name: &str, more: Value) -> String {
+    pub async fn find_or_create(&self, admin: &str, kind: &str, name: &str, more: Value) -> String {
         let path = format!("/{kind}?name={name}");
         let (_, found) = self.call(admin, Method::GET, &path, &[], Value::Null).await;
         if let Some(id) = found[kind][0]["id"].as_str() {
@@ -254,14 +254,14 @@ impl Keystone {
 
     /// Creates a user and a project, grants the user the roles in that project, and returns both IDs.
     pub async fn user(&self, name: &str, project: &str, roles: &[&str]) -> (String, String) {
-        let admin = self.admin().await;
+        let admin = self.admin_token().await;
         let domain = json!({"domain_id": "default"});
         let project = self
-            .thing(&admin, "projects", project, domain.clone())
+            .find_or_create(&admin, "projects", project, domain.clone())
             .await;
         let mut account = domain;
         account["password"] = json!(PASSWORD);
-        let user = self.thing(&admin, "users", name, account).await;
+        let user = self.find_or_create(&admin, "users", name, account).await;
         self.grant(&format!("/projects/{project}"), &user, roles)
             .await;
         (user, project)
@@ -269,11 +269,11 @@ impl Keystone {
 
     /// Registers the `image` service with default limits for all projects (`registered`) and overrides for one project
     /// (`own`).
-    pub async fn limit(&self, registered: &[(&str, i64)], project: &str, own: &[(&str, i64)]) {
-        let admin = self.system().await;
+    pub async fn set_limits(&self, registered: &[(&str, i64)], project: &str, own: &[(&str, i64)]) {
+        let admin = self.system_token().await;
         let service = self.image_service(&admin).await;
         // The catalog lists only services that have an endpoint.
-        self.publish("public", "RegionOne", "http://127.0.0.1:1")
+        self.add_image_endpoint("public", "RegionOne", "http://127.0.0.1:1")
             .await;
         let list: Vec<Value> = registered
             .iter()
@@ -297,31 +297,33 @@ impl Keystone {
     /// Returns the ID of the `image` service, creating the service if it does not exist.
     async fn image_service(&self, admin: &str) -> String {
         let image = json!({"type": "image"});
-        self.thing(admin, "services", "glance", image).await
+        self.find_or_create(admin, "services", "glance", image)
+            .await
     }
 
     /// Adds a service of the given type to the catalog, with a public endpoint in `RegionOne`.
-    pub async fn offer(&self, kind: &str, url: &str) {
-        self.offer_as(kind, "public", "RegionOne", url).await;
+    pub async fn add_service(&self, kind: &str, url: &str) {
+        self.add_service_endpoint(kind, "public", "RegionOne", url)
+            .await;
     }
 
     /// Adds a service of the given type to the catalog, with an endpoint for the given interface and region.
-    pub async fn offer_as(&self, kind: &str, interface: &str, region: &str, url: &str) {
-        let admin = self.admin().await;
+    pub async fn add_service_endpoint(&self, kind: &str, interface: &str, region: &str, url: &str) {
+        let admin = self.admin_token().await;
         let typed = json!({"type": kind});
-        let service = self.thing(&admin, "services", kind, typed).await;
+        let service = self.find_or_create(&admin, "services", kind, typed).await;
         self.endpoint(&service, interface, region, url).await;
     }
 
     /// Adds an Image API endpoint to the catalog.
-    pub async fn publish(&self, interface: &str, region: &str, url: &str) {
-        let admin = self.admin().await;
+    pub async fn add_image_endpoint(&self, interface: &str, region: &str, url: &str) {
+        let admin = self.admin_token().await;
         let service = self.image_service(&admin).await;
         self.endpoint(&service, interface, region, url).await;
     }
 
     async fn endpoint(&self, service: &str, interface: &str, region: &str, url: &str) {
-        let admin = self.admin().await;
+        let admin = self.admin_token().await;
         let endpoint = json!({"endpoint": {
             "service_id": service, "interface": interface, "url": url, "region": region,
         }});
@@ -330,9 +332,9 @@ impl Keystone {
     }
 
     /// Returns a system-scoped token for the administrator.
-    async fn system(&self) -> String {
+    async fn system_token(&self) -> String {
         let user = json!({"name": "admin", "domain": {"id": "default"}, "password": "adminpw"});
-        self.made(json!({
+        self.issue_token(json!({
             "identity": {"methods": ["password"], "password": {"user": user}},
             "scope": {"system": {"all": true}},
         }))
@@ -341,9 +343,9 @@ impl Keystone {
 
     /// Grants a user roles on a target such as `/projects/{id}`, `/domains/default` or `/system`.
     pub async fn grant(&self, target: &str, user: &str, roles: &[&str]) {
-        let admin = self.admin().await;
+        let admin = self.admin_token().await;
         for role in roles {
-            let role = self.thing(&admin, "roles", role, json!({})).await;
+            let role = self.find_or_create(&admin, "roles", role, json!({})).await;
             let path = format!("{target}/users/{user}/roles/{role}");
             self.call(&admin, Method::PUT, &path, &[], Value::Null)
                 .await;

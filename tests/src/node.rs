@@ -19,12 +19,12 @@ use toml::Value;
 use self::setup::{command, write_config};
 pub use self::{
     files::MARKER,
-    setup::{Refusal, Setup},
+    setup::{Setup, StartFailure},
 };
 use crate::{
     command::{Output, glimpse},
     free_port,
-    wait::PATIENCE,
+    wait::WAIT_TIMEOUT,
 };
 
 /// A node process that can be stopped and restarted. It is killed when dropped, and its log is printed if the test
@@ -70,19 +70,19 @@ impl Node {
     }
 
     /// Selects the `glimpse` binary for later starts. `None` selects the binary under test.
-    pub fn runs(&mut self, binary: Option<&Path>) {
+    pub fn set_binary(&mut self, binary: Option<&Path>) {
         self.setup.binary = binary.map(Path::to_owned);
     }
 
     /// Writes the current configuration to the node's configuration file, so that a reload picks it up.
-    pub fn rewrite(&self) {
+    pub fn write_config_file(&self) {
         let path = self.folder().join("glimpse.toml");
         write_config(&path, &self.setup, self.api, self.admin);
     }
 
     /// Runs `glimpse` with the given arguments and this node's configuration.
     pub async fn command(&self, words: &[&str]) -> Output {
-        self.rewrite();
+        self.write_config_file();
         let config = ["--config", "glimpse.toml"];
         glimpse(self.folder(), &[words, &config].concat(), &[]).await
     }
@@ -99,7 +99,7 @@ impl Node {
 
     /// Restarts the node on its existing data and waits until `/ready` returns the given status.
     pub async fn restart_until(&mut self, status: u16) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         self.spawn();
         let admin = self.admin();
         loop {
@@ -108,7 +108,7 @@ impl Node {
             {
                 panic!("the node ended at start with {status}:\n{}", self.log());
             }
-            let ready = admin.call("GET", "/ready").attempt().await;
+            let ready = admin.call("GET", "/ready").try_send().await;
             if ready.is_ok_and(|answer| answer.status == status) {
                 return;
             }
@@ -122,7 +122,7 @@ impl Node {
     }
 
     /// Starts the node and kills it after the given time, however far its startup has progressed.
-    pub async fn restart_cut_short(&mut self, after: Duration) {
+    pub async fn restart_and_kill(&mut self, after: Duration) {
         self.spawn();
         sleep(after).await;
         self.kill();
@@ -158,7 +158,7 @@ impl Node {
 
     /// Waits for the process to exit on its own.
     pub async fn wait_for_exit(&mut self) -> ExitStatus {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             // The child stays in `self` while it runs, so that `drop` kills it if this future is cancelled.
             let child = self.process.as_mut().expect("a started node");
@@ -189,7 +189,7 @@ impl Node {
     }
 
     /// Waits until the log contains `text`. Log lines are written slightly after the events they describe.
-    pub async fn logs(&self, text: &str) {
+    pub async fn wait_for_log(&self, text: &str) {
         crate::eventually(text, async || self.log().contains(text).then_some(())).await;
     }
 
@@ -202,7 +202,7 @@ impl Node {
             .spawn()
             .expect("the node starts");
         let mut second = ChildGuard(child);
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             if let Some(status) = second.0.try_wait().expect("wait") {
                 return (

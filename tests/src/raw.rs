@@ -10,15 +10,15 @@ use tokio::{
 };
 
 /// How long to wait for the server to send data or close the connection.
-const PATIENCE: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A raw TCP connection to an HTTP server.
-pub struct Raw {
+pub struct RawConnection {
     stream: TcpStream,
     received: Vec<u8>,
 }
 
-impl Raw {
+impl RawConnection {
     /// Connects to `host:port`.
     pub async fn connect(address: &str) -> Self {
         let stream = TcpStream::connect(address).await.expect("a connection");
@@ -34,7 +34,7 @@ impl Raw {
     }
 
     /// Shuts down the sending half of the connection.
-    pub async fn end(&mut self) {
+    pub async fn shutdown_write(&mut self) {
         // The server may already have closed the connection.
         self.stream.shutdown().await.ok();
     }
@@ -67,28 +67,28 @@ impl Raw {
     }
 
     /// Reads until the server closes the connection and returns all bytes not yet consumed.
-    pub async fn rest(&mut self) -> Vec<u8> {
+    pub async fn read_to_end(&mut self) -> Vec<u8> {
         while self.read_some().await {}
         std::mem::take(&mut self.received)
     }
 
     /// Waits for the server to close the connection and returns true. Panics if a read times out.
-    pub async fn closes(&mut self) -> bool {
+    pub async fn wait_for_close(&mut self) -> bool {
         while self.read_some().await {}
         true
     }
 
     /// Pauses briefly and then reads a little, like a slow but well-behaved client. Returns false once the server has
     /// closed the connection.
-    pub async fn some(&mut self) -> bool {
+    pub async fn read_slowly(&mut self) -> bool {
         tokio::time::sleep(Duration::from_millis(50)).await;
         self.read_some().await
     }
 
     async fn read_some(&mut self) -> bool {
         let mut buffer = [0; 16 * 1024];
-        match timeout(PATIENCE, self.stream.read(&mut buffer)).await {
-            Err(_) => panic!("the server neither answered nor closed within {PATIENCE:?}"),
+        match timeout(READ_TIMEOUT, self.stream.read(&mut buffer)).await {
+            Err(_) => panic!("the server neither answered nor closed within {READ_TIMEOUT:?}"),
             Ok(Ok(0) | Err(_)) => false,
             Ok(Ok(count)) => {
                 self.received.extend_from_slice(&buffer[..count]);
@@ -101,7 +101,7 @@ impl Raw {
 /// Sends `request` verbatim and reads until the server closes the connection. Returns the status code, the lower-cased
 /// status line and headers, and the body.
 pub async fn exchange(address: &str, request: &str) -> (u16, String, Vec<u8>) {
-    let mut connection = Raw::connect(address).await;
+    let mut connection = RawConnection::connect(address).await;
     connection.send(request).await;
     let head = connection.head().await.expect("an answer");
     let status = head
@@ -109,5 +109,5 @@ pub async fn exchange(address: &str, request: &str) -> (u16, String, Vec<u8>) {
         .nth(1)
         .and_then(|word| word.parse().ok())
         .expect("a status");
-    (status, head.to_lowercase(), connection.rest().await)
+    (status, head.to_lowercase(), connection.read_to_end().await)
 }

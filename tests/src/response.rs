@@ -6,9 +6,9 @@ use serde_json::Value;
 
 /// The status, headers and body of an HTTP response.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct TestResponse {
     /// The request's method and path, shown in failure messages.
-    pub asked: String,
+    pub request_line: String,
     /// The status code.
     pub status: u16,
     /// The headers.
@@ -17,7 +17,7 @@ pub struct Answer {
     pub body: Bytes,
 }
 
-impl Answer {
+impl TestResponse {
     /// Returns the response if it has the given status. Otherwise fails the test and prints the body.
     #[track_caller]
     pub fn expect(self, status: u16) -> Self {
@@ -25,7 +25,7 @@ impl Answer {
             self.status,
             status,
             "{} answered {}: {}",
-            self.asked,
+            self.request_line,
             self.status,
             self.text()
         );
@@ -37,7 +37,7 @@ impl Answer {
     pub fn json(&self) -> Value {
         match serde_json::from_slice(&self.body) {
             Ok(value) => value,
-            Err(error) => panic!("{}: not JSON ({error}): {}", self.asked, self.text()),
+            Err(error) => panic!("{}: not JSON ({error}): {}", self.request_line, self.text()),
         }
     }
 
@@ -56,7 +56,7 @@ impl Answer {
     pub fn field(&self, key: &str) -> String {
         match self.json().get(key).and_then(Value::as_str) {
             Some(text) => text.to_owned(),
-            None => panic!("{}: no string {key} in {}", self.asked, self.text()),
+            None => panic!("{}: no string {key} in {}", self.request_line, self.text()),
         }
     }
 
@@ -65,7 +65,7 @@ impl Answer {
     pub fn ids(&self, key: &str) -> Vec<String> {
         let json = self.json();
         let Some(rows) = json.get(key).and_then(Value::as_array) else {
-            panic!("{}: no array {key} in {}", self.asked, self.text());
+            panic!("{}: no array {key} in {}", self.request_line, self.text());
         };
         rows.iter()
             .map(|row| row["id"].as_str().unwrap_or_default().to_owned())

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 
 use crate::{
-    Client, Fault, Line, Node, Setup, command, eventually, glimpse, random_bytes, samples,
+    Client, Fault, FaultProxy, Node, Setup, command, eventually, glimpse, random_bytes, samples,
 };
 
 const MIB: usize = 1 << 20;
@@ -16,7 +16,7 @@ const MIB: usize = 1 << 20;
 pub const WORKER: &str = "site-replicator";
 
 /// Site-specific attributes, which may differ between an image and its copy.
-const OF_THE_SITE: [&str; 5] = [
+const SITE_SPECIFIC_ATTRIBUTES: [&str; 5] = [
     "created_at",
     "updated_at",
     "stores",
@@ -25,12 +25,12 @@ const OF_THE_SITE: [&str; 5] = [
 ];
 
 /// A varied set of images, as pairs of ID and data.
-pub struct Mixed(pub Vec<(String, Option<Bytes>)>);
+pub struct MixedImages(pub Vec<(String, Option<Bytes>)>);
 
-impl Mixed {
+impl MixedImages {
     /// Creates `count` images through an admin client. Twenty images cover every variation. The certificate that the
     /// signed images refer to does not exist.
-    pub async fn make(site: &Client, count: usize) -> Self {
+    pub async fn create(site: &Client, count: usize) -> Self {
         let mut images = Vec::new();
         for number in 0..count {
             let visibility = ["public", "shared", "private", "community"][number % 4];
@@ -62,18 +62,20 @@ impl Mixed {
                 13 => attributes["disk_format"] = Value::Null,
                 _ => {}
             }
-            let id = site.created(attributes).await;
+            let id = site.create_queued(attributes).await;
             if let Some(data) = &data {
                 site.upload(&id, data.clone()).await.expect(204);
             }
             if visibility == "shared" {
                 for status in ["pending", "accepted", "rejected"] {
                     site.share(&id, status).await.expect(200);
-                    site.decide(&id, status, status).await.expect(200);
+                    site.set_member_status(&id, status, status)
+                        .await
+                        .expect(200);
                 }
             }
             match number % 20 {
-                8 | 9 => drop(site.act(&id, "deactivate").await.expect(204)),
+                8 | 9 => drop(site.post_action(&id, "deactivate").await.expect(204)),
                 7 => drop(site.patch(&id, signature()).await.expect(200)),
                 _ => {}
             }
@@ -89,9 +91,12 @@ impl Mixed {
     }
 
     /// Asserts that both sites have all the images, with the same metadata, members and data.
-    pub async fn are_equal(&self, source: &Client, target: &Client) {
+    pub async fn assert_replicated(&self, source: &Client, target: &Client) {
         for (id, data) in &self.0 {
-            assert_eq!(seen(target, id).await, seen(source, id).await);
+            assert_eq!(
+                comparable_image(target, id).await,
+                comparable_image(source, id).await
+            );
             if let Some(data) = data {
                 assert!(target.download(id).await.expect(200).body == data, "{id}");
             }
@@ -101,7 +106,7 @@ impl Mixed {
     /// Runs `livecopy` and kills it mid-transfer `times` times, each time at a different byte. Then lets one run finish
     /// and checks that a further run has nothing to do. `target` is `host:port`.
     pub async fn copy_interrupted(&self, source: &str, target: String, times: u64) {
-        let line = Line::start(target, Fault::Cut, 0, 0).await;
+        let line = FaultProxy::start(target, Fault::Cut, 0, 0).await;
         let url = line.url();
         let words = [
             "livecopy",
@@ -114,19 +119,19 @@ impl Mixed {
         let at_least = self.bytes() - (self.0.len().div_ceil(10) * MIB) as u64;
         let step = at_least / (times + 1);
         for _ in 0..times {
-            let until = line.moved() + step;
+            let until = line.bytes_forwarded() + step;
             line.fail_after(Fault::Cut, step);
             let all = [&["replicate"], &words[..]].concat();
             let mut running = command(Path::new("."), &all, &[])
                 .spawn()
                 .expect("it starts");
             eventually("data to cross", async || {
-                (line.moved() >= until).then_some(())
+                (line.bytes_forwarded() >= until).then_some(())
             })
             .await;
             running.kill().await.expect("it is killed");
             assert_eq!(running.wait().await.expect("it has ended").code(), None);
-            line.mend();
+            line.end_outage();
         }
         assert!(replicate(&words, 0).await["counts"]["copied"].as_u64() > Some(0));
         let nothing = json!({"counts": {"equal": self.0.len()}, "bytes_moved": 0, "images": []});
@@ -149,16 +154,16 @@ fn signature() -> Value {
 }
 
 /// Starts a resumable upload with the given bytes, without declaring the total length.
-pub async fn begin_parts(site: &Client, id: &str, first: &[u8]) {
+pub async fn begin_resumable_upload(site: &Client, id: &str, first: &[u8]) {
     let begin = site.file(id).header("upload-complete", "?0");
     begin.body(first.to_vec()).send().await.expect(201);
 }
 
 /// Returns an image and its members as JSON, without the site-specific attributes.
-pub async fn seen(site: &Client, id: &str) -> Value {
+pub async fn comparable_image(site: &Client, id: &str) -> Value {
     let mut image = site.show(id).await.expect(200).json();
     let attributes = image.as_object_mut().expect("an image");
-    attributes.retain(|name, _| !OF_THE_SITE.contains(&name.as_str()));
+    attributes.retain(|name, _| !SITE_SPECIFIC_ATTRIBUTES.contains(&name.as_str()));
     let tags = image["tags"].as_array_mut().expect("tags");
     tags.sort_by_key(Value::to_string);
     if image["visibility"] == "shared" {
@@ -202,7 +207,7 @@ pub fn to_site(setup: Setup, url: &str, more: &str) -> Setup {
 
 /// Waits for a replicator pass that starts after this call and leaves a backlog of `owed` images. Returns the worker's
 /// report.
-pub async fn settles(node: &Node, owed: u64) -> Value {
+pub async fn wait_for_backlog(node: &Node, owed: u64) -> Value {
     let passes = |status: &Value| status["report"]["passes"].as_u64().unwrap();
     let before = passes(&node.worker(WORKER, |_| true).await);
     let is_done =

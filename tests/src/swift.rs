@@ -15,9 +15,9 @@ pub struct Swift {
 
 impl Swift {
     /// Starts a Swift that validates tokens with the given Keystone and caches each result for two seconds.
-    pub async fn behind(keystone: Keystone) -> Self {
+    pub async fn start_with_keystone(keystone: Keystone) -> Self {
         // Swift looks up the identity endpoint in the catalog.
-        keystone.offer("identity", &keystone.url()).await;
+        keystone.add_service("identity", &keystone.url()).await;
         let port = free_ports(5);
         // The temporary directory may be a tmpfs, which lacks the extended attributes that Swift needs.
         let program = std::env::current_exe().expect("a program");
@@ -37,7 +37,7 @@ impl Swift {
             _script: Script::start(&mut script).await.0,
         };
         let any = swift.url("$(project_id)s");
-        swift.keystone.offer("object-store", &any).await;
+        swift.keystone.add_service("object-store", &any).await;
         swift
     }
 
@@ -48,6 +48,6 @@ impl Swift {
 
     /// Returns a client for the project's account.
     pub fn account(&self, project: &str, token: &str) -> Client {
-        Client::new(&self.url(project)).with("x-auth-token", token)
+        Client::new(&self.url(project)).with_header("x-auth-token", token)
     }
 }

@@ -96,7 +96,7 @@ pub enum TlsVersion {
 }
 
 impl TlsVersion {
-    pub(crate) fn hold(self, builder: reqwest::ClientBuilder) -> reqwest::ClientBuilder {
+    pub(crate) fn restrict(self, builder: reqwest::ClientBuilder) -> reqwest::ClientBuilder {
         let version = match self {
             Self::V12 => Version::TLS_1_2,
             Self::V13 => Version::TLS_1_3,

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 /// The timeout for anything that a test waits for. It is generous because only failing tests reach it.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Polls `check` until it returns `Some`. On timeout, fails the test with `what` in the message.
 pub async fn eventually<T, F, C>(what: &str, mut check: C) -> T
@@ -13,14 +13,14 @@ where
     C: FnMut() -> F,
     F: Future<Output = Option<T>>,
 {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         if let Some(value) = check().await {
             return value;
         }
         assert!(
             Instant::now() < deadline,
-            "did not come to pass within {PATIENCE:?}: {what}"
+            "did not come to pass within {WAIT_TIMEOUT:?}: {what}"
         );
         sleep(Duration::from_millis(20)).await;
     }

@@ -14,11 +14,11 @@ use tokio::{
 
 /// Describes how the server responds.
 #[derive(Clone)]
-pub struct Page {
+pub struct WebPage {
     /// The data served at every path.
     pub data: Bytes,
     /// Whether to send a `Content-Length`. If false, the response is chunked.
-    pub length: bool,
+    pub sends_length: bool,
     /// How many of the first responses are cut off halfway.
     pub cuts: usize,
     /// An error status to return instead of the data.
@@ -27,12 +27,12 @@ pub struct Page {
     pub redirect: Option<String>,
 }
 
-impl Page {
+impl WebPage {
     /// Returns a page that serves `data` with a `Content-Length` and no faults.
     pub fn new(data: impl Into<Bytes>) -> Self {
         Self {
             data: data.into(),
-            length: true,
+            sends_length: true,
             cuts: 0,
             status: None,
             redirect: None,
@@ -41,16 +41,16 @@ impl Page {
 }
 
 /// A running web server on loopback. It stops when dropped.
-pub struct Web {
+pub struct WebServer {
     /// The port that the server listens on.
     pub port: u16,
-    asked: Arc<AtomicUsize>,
+    connection_count: Arc<AtomicUsize>,
     task: JoinHandle<()>,
 }
 
-impl Web {
+impl WebServer {
     /// Starts a server for the given page.
-    pub async fn serve(page: Page) -> Self {
+    pub async fn serve(page: WebPage) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("an address").port();
         let asked = Arc::new(AtomicUsize::new(0));
@@ -60,10 +60,14 @@ impl Web {
                 let number = counter.fetch_add(1, Ordering::SeqCst);
                 let page = page.clone();
                 // Ignore errors, which only mean that the client disconnected.
-                tokio::spawn(async move { drop(answer(connection, page, number).await) });
+                tokio::spawn(async move { drop(serve_connection(connection, page, number).await) });
             }
         });
-        Self { port, asked, task }
+        Self {
+            port,
+            connection_count: asked,
+            task,
+        }
     }
 
     /// Returns a URL on this server.
@@ -72,18 +76,22 @@ impl Web {
     }
 
     /// Returns the number of connections accepted so far.
-    pub fn asked(&self) -> usize {
-        self.asked.load(Ordering::SeqCst)
+    pub fn connection_count(&self) -> usize {
+        self.connection_count.load(Ordering::SeqCst)
     }
 }
 
-impl Drop for Web {
+impl Drop for WebServer {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-async fn answer(mut connection: TcpStream, page: Page, number: usize) -> std::io::Result<()> {
+async fn serve_connection(
+    mut connection: TcpStream,
+    page: WebPage,
+    number: usize,
+) -> std::io::Result<()> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(connection.read_u8().await?);
@@ -120,7 +128,7 @@ async fn answer(mut connection: TcpStream, page: Page, number: usize) -> std::io
         out.push_str(&format!("content-range: bytes {from}-{last}/{total}\r\n"));
     }
     out.push_str("etag: \"one\"\r\nconnection: close\r\n");
-    match page.length {
+    match page.sends_length {
         true => out.push_str(&format!("content-length: {}\r\n\r\n", data.len())),
         false => out.push_str("transfer-encoding: chunked\r\n\r\n"),
     }
@@ -131,16 +139,16 @@ async fn answer(mut connection: TcpStream, page: Page, number: usize) -> std::io
         false => data,
     };
     for piece in sent.chunks(64 << 10) {
-        if !page.length {
+        if !page.sends_length {
             let size = format!("{:x}\r\n", piece.len());
             connection.write_all(size.as_bytes()).await?;
         }
         connection.write_all(piece).await?;
-        if !page.length {
+        if !page.sends_length {
             connection.write_all(b"\r\n").await?;
         }
     }
-    if !page.length && !cut {
+    if !page.sends_length && !cut {
         connection.write_all(b"0\r\n\r\n").await?;
     }
     connection.shutdown().await

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_tests::{Fault, Line, Node, Setup, command, eventually};
+use glimpse_tests::{Fault, FaultProxy, Node, Setup, command, eventually};
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
@@ -19,7 +19,7 @@ use tokio::{
 const MIB: u64 = 1 << 20;
 
 /// The timeout for external programs. It is generous because only failing tests reach it.
-const PATIENCE: Duration = Duration::from_secs(180);
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(180);
 
 fn prepared(name: &str) -> String {
     let folder = std::env::var("GLIMPSE_BOOT");
@@ -33,7 +33,7 @@ async fn run(words: &str, more: &[&str]) -> String {
     let mut program = Command::new(prepared("run"));
     program.args(words.split_whitespace()).args(more);
     let output = program.stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = tokio::time::timeout(PATIENCE, output).await;
+    let output = tokio::time::timeout(PROGRAM_TIMEOUT, output).await;
     let output = output
         .unwrap_or_else(|_| panic!("{words} does not end"))
         .unwrap();
@@ -50,12 +50,12 @@ async fn upload(origin: &Node, path: &str, format: &str) -> String {
     let data = std::fs::read(path).unwrap();
     origin
         .client()
-        .active(json!({"disk_format": format}), data)
+        .create_active(json!({"disk_format": format}), data)
         .await
 }
 
 /// Starts an edge with an empty cache.
-async fn edge_of(upstream: String) -> Node {
+async fn start_edge(upstream: String) -> Node {
     let setup = Setup::on_disk().set("edge.upstream", upstream);
     let socket = std::env::temp_dir().join(setup.folder().file_name().unwrap());
     let socket = socket.to_str().unwrap();
@@ -104,13 +104,13 @@ async fn status(edge: &Node) -> Value {
 }
 
 /// Returns the number of bytes that the edge has served as cache misses.
-async fn missed(edge: &Node) -> u64 {
+async fn missed_bytes(edge: &Node) -> u64 {
     let status = status(edge).await;
     status["served_bytes"].as_u64().unwrap() - status["hit_bytes"].as_u64().unwrap()
 }
 
 /// Waits until the edge has cached every chunk of its only boot set, and returns those chunks.
-async fn held_set(edge: &Node) -> Vec<Value> {
+async fn cached_boot_set(edge: &Node) -> Vec<Value> {
     eventually("a boot set is held", async || {
         let sets = edge.admin().get("/boot-sets").await.expect(200).json();
         let set = &sets["boot_sets"][0];
@@ -120,15 +120,15 @@ async fn held_set(edge: &Node) -> Vec<Value> {
     .await
 }
 
-async fn boots_cold_warm_by_its_set_and_cut_off(disk: fn(&Node, &str) -> String) {
+async fn check_boot_scenarios(disk: fn(&Node, &str) -> String) {
     let origin = Node::start().await;
     let id = upload(&origin, &prepared("disk.raw"), "raw").await;
-    let line = Line::start(origin.address(), Fault::Cut, 0, 0).await;
+    let line = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
 
-    let first = edge_of(line.url()).await;
+    let first = start_edge(line.url()).await;
     boot("cold", &disk(&first, &id), "raw").await;
     first.admin().post("/boot-sets/learn", json!({})).await;
-    let set = held_set(&first).await;
+    let set = cached_boot_set(&first).await;
     let cold = status(&first).await["link"]["bytes"].as_u64().unwrap();
     println!(
         "{cold} bytes crossed the link; the set has {} chunks",
@@ -137,10 +137,10 @@ async fn boots_cold_warm_by_its_set_and_cut_off(disk: fn(&Node, &str) -> String)
     // The kernel alone is 13 MiB, and nothing past 112 MiB is ever read.
     assert!(cold > 10 * MIB && set.len() > 13, "{cold} {set:?}");
     assert!(!set.contains(&json!(115)), "{set:?}");
-    let before = missed(&first).await;
+    let before = missed_bytes(&first).await;
     assert!(before > 0);
     boot("warm", &disk(&first, &id), "raw").await;
-    assert_eq!(missed(&first).await, before);
+    assert_eq!(missed_bytes(&first).await, before);
 
     // A second edge fetches the boot set when the image is first accessed, and then has everything that a boot needs.
     let path = format!("/v2/images/{id}/glimpse/v1/bootset");
@@ -150,12 +150,12 @@ async fn boots_cold_warm_by_its_set_and_cut_off(disk: fn(&Node, &str) -> String)
             .map(drop)
     })
     .await;
-    let second = edge_of(line.url()).await;
+    let second = start_edge(line.url()).await;
     run("qemu-io -r -f raw -c", &["read 0 512", &disk(&second, &id)]).await;
-    assert_eq!(held_set(&second).await, set);
-    let before = missed(&second).await;
+    assert_eq!(cached_boot_set(&second).await, set);
+    let before = missed_bytes(&second).await;
     boot("by its set", &disk(&second, &id), "raw").await;
-    assert_eq!(missed(&second).await, before);
+    assert_eq!(missed_bytes(&second).await, before);
 
     line.fail_after(Fault::Cut, 0);
     eventually("the edge is cut off", async || {
@@ -171,13 +171,13 @@ async fn boots_cold_warm_by_its_set_and_cut_off(disk: fn(&Node, &str) -> String)
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs QEMU: cargo xtask test --stage boot"]
 async fn linux_boots_by_http_cold_warm_by_its_set_and_cut_off() {
-    boots_cold_warm_by_its_set_and_cut_off(by_http).await;
+    check_boot_scenarios(by_http).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs QEMU: cargo xtask test --stage boot"]
 async fn linux_boots_by_nbd_cold_warm_by_its_set_and_cut_off() {
-    boots_cold_warm_by_its_set_and_cut_off(by_nbd).await;
+    check_boot_scenarios(by_nbd).await;
 }
 
 /// Returns the indexes of the 1 MiB chunks that a `qemu-img` or `nbdinfo` map reports as zeros.
@@ -194,7 +194,7 @@ fn zeros_in(map: &str, start: &str, is_zero: fn(&Value) -> bool) -> Vec<u64> {
         .collect()
 }
 
-async fn tools_agree(uri: &str, folder: &Path) {
+async fn assert_tools_agree(uri: &str, folder: &Path) {
     let raw = prepared("disk.raw");
     let data = std::fs::read(&raw).unwrap();
     let info: Value = serde_json::from_str(&run("nbdinfo --json", &[uri]).await).unwrap();
@@ -246,14 +246,14 @@ async fn tools_agree(uri: &str, folder: &Path) {
 async fn the_tools_of_qemu_and_libnbd_agree_with_the_listener_and_with_the_command() {
     let origin = Node::start().await;
     let id = upload(&origin, &prepared("disk.raw"), "raw").await;
-    let mut edge = edge_of(format!("http://{}", origin.address())).await;
-    tools_agree(&by_nbd(&edge, &id), edge.folder()).await;
+    let mut edge = start_edge(format!("http://{}", origin.address())).await;
+    assert_tools_agree(&by_nbd(&edge, &id), edge.folder()).await;
 
     let endpoint = format!("--endpoint=http://{}", edge.address());
     let words = ["edge", "export", &id, "--listen=127.0.0.1:0", &endpoint];
     let mut export = command(edge.folder(), &words, &[]).spawn().unwrap();
     let mut lines = BufReader::new(export.stdout.take().unwrap()).lines();
-    tools_agree(&lines.next_line().await.unwrap().unwrap(), edge.folder()).await;
+    assert_tools_agree(&lines.next_line().await.unwrap().unwrap(), edge.folder()).await;
     edge.stop().await;
 }
 
@@ -265,7 +265,7 @@ async fn a_qcow2_is_exported_as_its_bytes_and_an_overlay_takes_the_writes() {
     let (qcow2, overlay) = (file("disk.qcow2"), file("overlay.qcow2"));
     run("qemu-img convert -f raw -O qcow2", &[&raw, &qcow2]).await;
     let id = upload(&origin, &qcow2, "qcow2").await;
-    let mut edge = edge_of(format!("http://{}", origin.address())).await;
+    let mut edge = start_edge(format!("http://{}", origin.address())).await;
     let uri = by_nbd(&edge, &id);
 
     run("qemu-img create -f qcow2 -F qcow2 -b", &[&uri, &overlay]).await;

@@ -63,7 +63,7 @@ async fn nothing_is_lost_and_no_answer_wrong_whatever_happens_to_five_nodes() {
 
     for node in &nodes {
         eventually("a node that is ready", async || {
-            let ready = node.admin().call("GET", "/ready").attempt().await;
+            let ready = node.admin().call("GET", "/ready").try_send().await;
             ready.is_ok_and(|answer| answer.status == 200).then_some(())
         })
         .await;
@@ -87,12 +87,12 @@ async fn nothing_is_lost_and_no_answer_wrong_whatever_happens_to_five_nodes() {
     let history = std::mem::take(&mut *shared.history.lock());
     println!(
         "{} answers, {} uploads, {}",
-        history.answers,
+        history.responses,
         acknowledged.len(),
-        faults.told()
+        faults.summary()
     );
     assert!(
-        history.answers > 100 && !acknowledged.is_empty(),
+        history.responses > 100 && !acknowledged.is_empty(),
         "too little happened"
     );
     history.check(None);
@@ -106,5 +106,5 @@ fn setup(ports: &[u16], number: usize) -> Setup {
         .set("registry.segment_size", "4MiB")
         .set("registry.checkpoint_size", "1MiB")
         .set("registry.timeout", "2s")
-        .below(&["setpriv", &group, "--clear-groups"])
+        .wrapped_in(&["setpriv", &group, "--clear-groups"])
 }

@@ -51,10 +51,10 @@ fn run(command: &mut Command) -> String {
 
 /// Runs a script against a node with two file stores and an HTTP store. The script gets the URL of a file at an HTTP
 /// origin.
-async fn walk(name: &str, setup: Setup) {
+async fn run_scenario(name: &str, setup: Setup) {
     let node = setup
         .set("cache.size", "1GiB")
-        .more_stores("second")
+        .add_file_store("second")
         .http_store("web")
         .set("api.show_multiple_locations", true)
         .start()
@@ -90,25 +90,25 @@ async fn script(node: &Node, name: &str, words: &[&str], source: &[u8]) {
 #[tokio::test]
 #[ignore = "needs the openstack command: cargo xtask test --stage clients"]
 async fn the_openstack_command_takes_an_image_through_its_life() {
-    walk("openstack_cli.py", Setup::new()).await;
+    run_scenario("openstack_cli.py", Setup::new()).await;
 }
 
 #[tokio::test]
 #[ignore = "needs the glance command: cargo xtask test --stage clients"]
 async fn the_glance_command_takes_an_image_through_its_life() {
-    walk("glance_cli.py", Setup::new()).await;
+    run_scenario("glance_cli.py", Setup::new()).await;
 }
 
 #[tokio::test]
 #[ignore = "needs openstacksdk: cargo xtask test --stage clients"]
 async fn openstacksdk_takes_an_image_through_its_life() {
-    walk("sdk.py", Setup::new()).await;
+    run_scenario("sdk.py", Setup::new()).await;
 }
 
 #[tokio::test]
 #[ignore = "needs openstacksdk and glanceclient: cargo xtask test --stage clients"]
 async fn two_projects_share_an_image_each_by_its_own_client() {
-    walk("sharing.py", Setup::trusted()).await;
+    run_scenario("sharing.py", Setup::trusted()).await;
 }
 
 /// Uses QEMU to create a 64 MiB qcow2 with byte patterns at known offsets.
@@ -128,9 +128,9 @@ fn make_qcow2(path: &Path) {
     ]));
 }
 
-async fn uploaded(node: &Node, path: &Path, format: &str) -> String {
+async fn upload_image(node: &Node, path: &Path, format: &str) -> String {
     let client = node.client();
-    let id = client.created(json!({"disk_format": format})).await;
+    let id = client.create_queued(json!({"disk_format": format})).await;
     client
         .upload(&id, std::fs::read(path).unwrap())
         .await
@@ -149,8 +149,8 @@ async fn qemu_reads_an_image_straight_from_the_url() {
     make_qcow2(&qcow2);
     let convert = ["convert", "-f", "qcow2", "-O", "raw"];
     run(program("qemu-img").args(convert).arg(&qcow2).arg(&raw));
-    let raw_url = uploaded(&node, &raw, "raw").await;
-    let qcow2_url = uploaded(&node, &qcow2, "qcow2").await;
+    let raw_url = upload_image(&node, &raw, "raw").await;
+    let qcow2_url = upload_image(&node, &qcow2, "qcow2").await;
 
     let info = run(program("qemu-img").args(["info", "--output=json", &qcow2_url]));
     let info: Value = serde_json::from_str(&info).unwrap();

@@ -14,7 +14,7 @@
 
 #[path = "crash/imports.rs"]
 mod imports;
-#[path = "crash/parts.rs"]
+#[path = "crash/resumable.rs"]
 mod resumable;
 
 use std::{
@@ -23,13 +23,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_tests::{Answer, Call, Client, Node, Random, Raw, Setup, eventually, md5_hex};
+use glimpse_tests::{
+    Client, Node, Random, RawConnection, Setup, TestRequest, TestResponse, eventually, md5_hex,
+};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
 const TASKS: usize = 4;
 /// The maximum number of images per task.
-const KEPT: usize = 12;
+const MAX_IMAGES_PER_TASK: usize = 12;
 /// The storage quota of the project that owns all the images, in bytes. The tasks never reach it.
 const QUOTA: usize = 512 << 20;
 const TAGS: [&str; 3] = ["red", "green", "blue"];
@@ -37,7 +39,7 @@ const PROJECTS: [&str; 3] = ["alpha", "beta", "gamma"];
 
 /// The acknowledged state of one image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Known {
+struct AcknowledgedImage {
     name: String,
     tags: BTreeSet<String>,
     /// The member projects and their membership statuses.
@@ -48,7 +50,7 @@ struct Known {
 
 /// The request that was in flight when the node died.
 #[derive(Debug, Clone)]
-enum UnderWay {
+enum InFlight {
     Create {
         id: String,
         name: String,
@@ -56,7 +58,7 @@ enum UnderWay {
     /// A change to anything but the image's data.
     Change {
         id: String,
-        after: Known,
+        after: AcknowledgedImage,
     },
     Upload {
         id: String,
@@ -70,14 +72,14 @@ enum UnderWay {
 /// The state of one task and its images.
 struct Owner {
     random: Random,
-    images: BTreeMap<String, Known>,
+    images: BTreeMap<String, AcknowledgedImage>,
     deleted: Vec<String>,
-    under_way: Option<UnderWay>,
+    under_way: Option<InFlight>,
     acknowledged: usize,
 }
 
 /// An error indicating that the node has died.
-struct Died;
+struct NodeDied;
 
 impl Owner {
     fn new(seed: u64) -> Self {
@@ -98,14 +100,16 @@ impl Owner {
         self
     }
 
-    async fn step(&mut self, client: &Client) -> Result<(), Died> {
-        let any = self.any(|_| true);
+    async fn step(&mut self, client: &Client) -> Result<(), NodeDied> {
+        let any = self.random_image(|_| true);
         match (self.random.below(16), any) {
-            (_, None) | (0..=1, _) if self.images.len() < KEPT => self.create(client).await,
+            (_, None) | (0..=1, _) if self.images.len() < MAX_IMAGES_PER_TASK => {
+                self.create(client).await
+            }
             (_, None) => Ok(()),
             (0..=2, Some(id)) => self.delete(client, id).await,
             (3..=10, Some(id)) => self.change(client, id).await,
-            (11..=13, Some(id)) => match self.any(|image| image.data.is_none()) {
+            (11..=13, Some(id)) => match self.random_image(|image| image.data.is_none()) {
                 Some(queued) => self.upload(client, queued).await,
                 None => self.read(client, id).await,
             },
@@ -114,7 +118,7 @@ impl Owner {
     }
 
     /// Returns the ID of a random image that satisfies the predicate.
-    fn any(&mut self, holds: impl Fn(&Known) -> bool) -> Option<String> {
+    fn random_image(&mut self, holds: impl Fn(&AcknowledgedImage) -> bool) -> Option<String> {
         let all: Vec<&String> = self
             .images
             .iter()
@@ -128,17 +132,17 @@ impl Owner {
         format!("name-{}", self.random.below(1_000_000))
     }
 
-    async fn create(&mut self, client: &Client) -> Result<(), Died> {
+    async fn create(&mut self, client: &Client) -> Result<(), NodeDied> {
         let id = uuid::Builder::from_random_bytes(rand_bytes(&mut self.random)).into_uuid();
         let (id, name) = (id.to_string(), self.word());
-        self.under_way = Some(UnderWay::Create {
+        self.under_way = Some(InFlight::Create {
             id: id.clone(),
             name: name.clone(),
         });
         create(client, &id, &name).await?.expect(201);
-        let known = Known {
+        let known = AcknowledgedImage {
             name,
-            ..Known::default()
+            ..AcknowledgedImage::default()
         };
         self.images.insert(id, known);
         self.under_way = None;
@@ -146,12 +150,12 @@ impl Owner {
     }
 
     /// Makes one random change to an image's metadata or members, with a single request.
-    async fn change(&mut self, client: &Client, id: String) -> Result<(), Died> {
+    async fn change(&mut self, client: &Client, id: String) -> Result<(), NodeDied> {
         let path = format!("/v2/images/{id}");
         let mut after = self.images[&id].clone();
         let tag = (*self.random.pick(&TAGS)).to_owned();
         let project = (*self.random.pick(&PROJECTS)).to_owned();
-        let (call, status): (Call, u16) = match self.random.below(8) {
+        let (call, status): (TestRequest, u16) = match self.random.below(8) {
             0..=2 => {
                 after.name = self.word();
                 let document = json!([{"op": "replace", "path": "/name", "value": after.name}]);
@@ -204,17 +208,17 @@ impl Owner {
                 }
             }
         };
-        self.under_way = Some(UnderWay::Change {
+        self.under_way = Some(InFlight::Change {
             id: id.clone(),
             after: after.clone(),
         });
-        call.attempt().await.map_err(|_| Died)?.expect(status);
+        call.try_send().await.map_err(|_| NodeDied)?.expect(status);
         self.images.insert(id, after);
         self.under_way = None;
         Ok(())
     }
 
-    async fn upload(&mut self, client: &Client, id: String) -> Result<(), Died> {
+    async fn upload(&mut self, client: &Client, id: String) -> Result<(), NodeDied> {
         let largest = if self.random.one_in(8) {
             4 << 20
         } else {
@@ -222,26 +226,26 @@ impl Owner {
         };
         let length = self.random.below(largest);
         let data = self.random.bytes(length);
-        self.under_way = Some(UnderWay::Upload {
+        self.under_way = Some(InFlight::Upload {
             id: id.clone(),
             data: data.clone(),
         });
         client
             .file(&id)
             .body(data.clone())
-            .attempt()
+            .try_send()
             .await
-            .map_err(|_| Died)?
+            .map_err(|_| NodeDied)?
             .expect(204);
         self.images.get_mut(&id).unwrap().data = Some(data);
         self.under_way = None;
         Ok(())
     }
 
-    async fn delete(&mut self, client: &Client, id: String) -> Result<(), Died> {
-        self.under_way = Some(UnderWay::Delete { id: id.clone() });
+    async fn delete(&mut self, client: &Client, id: String) -> Result<(), NodeDied> {
+        self.under_way = Some(InFlight::Delete { id: id.clone() });
         let call = client.call("DELETE", &format!("/v2/images/{id}"));
-        call.attempt().await.map_err(|_| Died)?.expect(204);
+        call.try_send().await.map_err(|_| NodeDied)?.expect(204);
         self.images.remove(&id);
         self.deleted.push(id);
         self.under_way = None;
@@ -249,10 +253,10 @@ impl Owner {
     }
 
     /// Downloads the whole image or a random range, and checks the bytes.
-    async fn read(&mut self, client: &Client, id: String) -> Result<(), Died> {
+    async fn read(&mut self, client: &Client, id: String) -> Result<(), NodeDied> {
         let mut call = client.call("GET", &format!("/v2/images/{id}/file"));
         let Some(data) = &self.images[&id].data else {
-            call.attempt().await.map_err(|_| Died)?.expect(204);
+            call.try_send().await.map_err(|_| NodeDied)?.expect(204);
             return Ok(());
         };
         let (mut status, mut wanted) = (200, data.clone());
@@ -262,7 +266,7 @@ impl Owner {
             call = call.header("range", &format!("bytes={from}-{to}"));
             (status, wanted) = (206, data.slice(from..=to));
         }
-        let answer = call.attempt().await.map_err(|_| Died)?;
+        let answer = call.try_send().await.map_err(|_| NodeDied)?;
         assert!(answer.expect(status).body == wanted, "{id}: other bytes");
         Ok(())
     }
@@ -270,12 +274,12 @@ impl Owner {
     /// After a restart, determines the outcome of the in-flight request and then checks every image.
     async fn check(&mut self, client: &Client) {
         if let Some(call) = self.under_way.take() {
-            self.settle(client, call).await;
+            self.resolve_in_flight(client, call).await;
         }
         for (id, known) in &self.images {
-            same(client, id, known).await;
+            assert_same_state(client, id, known).await;
         }
-        if let Some(id) = self.any(|image| image.data.is_some()) {
+        if let Some(id) = self.random_image(|image| image.data.is_some()) {
             let data = self.images[&id].data.clone();
             assert!(
                 Some(client.download(&id).await.expect(200).body) == data,
@@ -293,9 +297,9 @@ impl Owner {
         }
     }
 
-    async fn settle(&mut self, client: &Client, call: UnderWay) {
+    async fn resolve_in_flight(&mut self, client: &Client, call: InFlight) {
         match call {
-            UnderWay::Create { id, name } => {
+            InFlight::Create { id, name } => {
                 if client.show(&id).await.status == 404 {
                     create(client, &id, &name)
                         .await
@@ -303,13 +307,13 @@ impl Owner {
                         .expect("an answer")
                         .expect(201);
                 }
-                let known = Known {
+                let known = AcknowledgedImage {
                     name,
-                    ..Known::default()
+                    ..AcknowledgedImage::default()
                 };
                 self.images.insert(id, known);
             }
-            UnderWay::Change { id, after } => {
+            InFlight::Change { id, after } => {
                 let before = &self.images[&id];
                 let shown = observed(client, &id, before).await;
                 assert!(
@@ -318,21 +322,21 @@ impl Owner {
                 );
                 self.images.insert(id, shown);
             }
-            UnderWay::Delete { id } => match client.show(&id).await.status {
+            InFlight::Delete { id } => match client.show(&id).await.status {
                 404 => {
                     self.images.remove(&id);
                     self.deleted.push(id);
                 }
                 status => assert_eq!(status, 200),
             },
-            UnderWay::Upload { id, data } => {
+            InFlight::Upload { id, data } => {
                 let status = eventually("the cut upload to be settled", async || {
                     let status = client.show(&id).await.expect(200).field("status");
                     (status != "saving").then_some(status)
                 })
                 .await;
                 if status == "queued" {
-                    same(client, &id, &self.images[&id]).await;
+                    assert_same_state(client, &id, &self.images[&id]).await;
                     client.download(&id).await.expect(204);
                     client.upload(&id, data.clone()).await.expect(204);
                 }
@@ -346,18 +350,18 @@ impl Owner {
     }
 }
 
-async fn create(client: &Client, id: &str, name: &str) -> Result<Answer, Died> {
+async fn create(client: &Client, id: &str, name: &str) -> Result<TestResponse, NodeDied> {
     let body = json!({"id": id, "name": name, "disk_format": "ami", "container_format": "bare"});
     client
         .call("POST", "/v2/images")
         .json(&body)
-        .attempt()
+        .try_send()
         .await
-        .map_err(|_| Died)
+        .map_err(|_| NodeDied)
 }
 
 /// Returns the image's current state from the API. Asserts that its size and checksum match the data in `known`.
-async fn observed(client: &Client, id: &str, known: &Known) -> Known {
+async fn observed(client: &Client, id: &str, known: &AcknowledgedImage) -> AcknowledgedImage {
     let image = client.show(id).await.expect(200).json();
     let (status, size, checksum) = match &known.data {
         Some(data) => ("active", json!(data.len()), json!(md5_hex(data))),
@@ -376,7 +380,7 @@ async fn observed(client: &Client, id: &str, known: &Known) -> Known {
     let members = members.expect(200).json();
     let text = |value: &Value| value.as_str().expect("a text").to_owned();
     let rows = members["members"].as_array().expect("members").iter();
-    Known {
+    AcknowledgedImage {
         name: text(&image["name"]),
         tags: image["tags"]
             .as_array()
@@ -393,7 +397,7 @@ async fn observed(client: &Client, id: &str, known: &Known) -> Known {
 }
 
 /// Asserts that the image shows exactly the acknowledged state.
-async fn same(client: &Client, id: &str, known: &Known) {
+async fn assert_same_state(client: &Client, id: &str, known: &AcknowledgedImage) {
     assert_eq!(observed(client, id, known).await, *known, "{id}");
 }
 
@@ -413,8 +417,8 @@ async fn check_quota(node: &Node, owners: &[Owner]) {
 /// Starts an upload of `length` bytes to a temporary image. Returns the status that the image reached and the node's
 /// first response.
 async fn declared_upload(node: &Node, client: &Client, length: usize) -> (String, String) {
-    let id = client.created(json!({})).await;
-    let mut upload = Raw::connect(&node.address()).await;
+    let id = client.create_queued(json!({})).await;
+    let mut upload = RawConnection::connect(&node.address()).await;
     upload
         .send(format!(
             "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\n\
@@ -425,7 +429,7 @@ async fn declared_upload(node: &Node, client: &Client, length: usize) -> (String
     let head = upload.head().await.expect("an answer");
     let status = client.show(&id).await.expect(200).field("status");
     drop(upload);
-    client.reaches(&id, "queued").await;
+    client.wait_for_status(&id, "queued").await;
     client.remove(&id).await.expect(204);
     (status, head)
 }
@@ -435,7 +439,7 @@ fn rand_bytes(random: &mut Random) -> [u8; 16] {
 }
 
 /// Asserts that the listing and the store contain exactly the expected images.
-async fn check_whole(node: &Node, owners: &[Owner]) {
+async fn check_listing_and_store(node: &Node, owners: &[Owner]) {
     let all = || owners.iter().flat_map(|owner| &owner.images);
     let mut ids: Vec<String> = all().map(|(id, _)| id.clone()).collect();
     ids.sort();
@@ -484,7 +488,7 @@ async fn nothing_acknowledged_is_lost_to_kills_at_random_points() {
         }
         if random.one_in(10) {
             let after = Duration::from_micros(random.below(100_000) as u64);
-            node.restart_cut_short(after).await;
+            node.restart_and_kill(after).await;
         }
         let start = Instant::now();
         node.restart().await;
@@ -495,7 +499,7 @@ async fn nothing_acknowledged_is_lost_to_kills_at_random_points() {
         }
         if round % 10 == 9 || round + 1 == rounds {
             check_quota(&node, &owners).await;
-            check_whole(&node, &owners).await;
+            check_listing_and_store(&node, &owners).await;
         }
     }
     let acknowledged: usize = owners.iter().map(|owner| owner.acknowledged).sum();

@@ -62,7 +62,7 @@ async fn run(
             }
         };
         for (node, copy) in service.nodes.iter().zip(&copies) {
-            copy.put_back(node);
+            copy.restore(node);
         }
         damage.apply(&service.nodes[0]);
         let context = format!("{nodes} nodes, killed: {is_killed}, round {round}: {damage:?}");

@@ -7,6 +7,8 @@
 //! - `GLIMPSE_CLIENTS`: the directory of the client programs.
 //! - `GLIMPSE_FAKETIME`: the path of libfaketime.
 
+#[path = "edge/authorization.rs"]
+mod authorization;
 #[path = "edge/clients.rs"]
 mod clients;
 #[path = "edge/clock.rs"]
@@ -15,13 +17,11 @@ mod clock;
 mod cloud;
 #[path = "edge/nginx.rs"]
 mod nginx;
-#[path = "edge/rights.rs"]
-mod authorization;
 
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use glimpse_tests::{Answer, Client, Node, Setup, eventually, random_bytes};
+use glimpse_tests::{Client, Node, Setup, TestResponse, eventually, random_bytes};
 use serde_json::Value;
 
 /// The size of each test image in bytes: several full chunks and a partial one.
@@ -41,7 +41,7 @@ fn fresh_data() -> Bytes {
 
 /// Configures an edge for the upstream at `url`. The long health timeout makes it go offline only when connections
 /// break, not when the machine is busy.
-fn edge_of(setup: Setup, url: &str) -> Setup {
+fn edge_setup(setup: Setup, url: &str) -> Setup {
     setup
         .set("edge.upstream", url)
         .set("edge.health_interval", "500ms")
@@ -54,21 +54,21 @@ async fn status(edge: &Node) -> Value {
 }
 
 /// Downloads the whole image and asserts that it equals `data`.
-async fn gets(client: &Client, id: &str, data: &Bytes) -> Answer {
+async fn assert_downloads(client: &Client, id: &str, data: &Bytes) -> TestResponse {
     let answer = client.download(id).await.expect(200);
     assert!(answer.body == data, "other bytes than those of {id}");
     answer
 }
 
-fn is_hit(answer: &Answer) -> bool {
+fn is_hit(answer: &TestResponse) -> bool {
     let caches = answer.header("cache-status");
     caches.is_some_and(|caches| caches.ends_with("edge; hit"))
 }
 
 /// Downloads the image until the edge has cached and verified all of it. Returns the verification method.
-async fn warms(client: &Client, id: &str, data: &Bytes) -> String {
+async fn warm_cache(client: &Client, id: &str, data: &Bytes) -> String {
     eventually("the edge holds the image", async || {
-        let answer = gets(client, id, data).await;
+        let answer = assert_downloads(client, id, data).await;
         let proof = answer.header("glimpse-verified")?;
         (is_hit(&answer) && proof != "no").then(|| proof.to_owned())
     })

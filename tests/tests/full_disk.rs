@@ -14,15 +14,17 @@ async fn a_full_store_answers_413_and_takes_data_again_when_there_is_room() {
     let disk = SmallDisk::mount(setup.folder().join("images"), "16m");
     let node = setup.start().await;
     let client = node.client();
-    let first = client.active(json!({}), random_bytes(8 * MIB, 1)).await;
-    let id = client.created(json!({})).await;
+    let first = client
+        .create_active(json!({}), random_bytes(8 * MIB, 1))
+        .await;
+    let id = client.create_queued(json!({})).await;
     for _ in 0..3 {
         client
             .upload(&id, random_bytes(12 * MIB, 2))
             .await
             .expect(413);
         assert_eq!(client.show(&id).await.expect(200).field("status"), "queued");
-        node.keeps(1).await;
+        node.wait_for_file_count(1).await;
     }
     assert!(client.download(&first).await.expect(200).body == random_bytes(8 * MIB, 1));
     client
@@ -30,8 +32,10 @@ async fn a_full_store_answers_413_and_takes_data_again_when_there_is_room() {
         .await
         .expect(204);
     client.remove(&first).await.expect(204);
-    node.keeps(1).await;
-    let more = client.active(json!({}), random_bytes(10 * MIB, 4)).await;
+    node.wait_for_file_count(1).await;
+    let more = client
+        .create_active(json!({}), random_bytes(10 * MIB, 4))
+        .await;
     assert!(client.download(&more).await.expect(200).body == random_bytes(10 * MIB, 4));
     drop(node);
     drop(disk);
@@ -47,7 +51,7 @@ async fn what_was_acknowledged_before_the_data_directory_was_full_is_there_after
     let disk = SmallDisk::mount(setup.folder().join("data"), "40m");
     let mut node = setup.start().await;
     let client = node.client();
-    let first = client.created(json!({"name": "before"})).await;
+    let first = client.create_queued(json!({"name": "before"})).await;
     disk.fill();
     let mut acknowledged = vec![first];
     let mut refused = false;
@@ -56,7 +60,7 @@ async fn what_was_acknowledged_before_the_data_directory_was_full_is_there_after
         match client
             .call("POST", "/v2/images")
             .json(&body)
-            .attempt()
+            .try_send()
             .await
         {
             Ok(answer) if answer.status == 201 => acknowledged.push(answer.field("id")),
@@ -80,7 +84,7 @@ async fn what_was_acknowledged_before_the_data_directory_was_full_is_there_after
     for id in acknowledged {
         client.show(&id).await.expect(200);
     }
-    client.created(json!({"name": "after"})).await;
+    client.create_queued(json!({"name": "after"})).await;
     drop(node);
     drop(disk);
 }
@@ -100,7 +104,7 @@ async fn downloads_are_right_whatever_a_full_disk_does_to_the_pool() {
     let mut node = setup.start().await;
     let client = node.client();
     let data = random_bytes(6 * MIB + 5, 1);
-    let id = client.active(json!({}), data.clone()).await;
+    let id = client.create_active(json!({}), data.clone()).await;
     let right = async || {
         for _ in 0..3 {
             assert!(client.download(&id).await.expect(200).body == data);
@@ -148,14 +152,14 @@ async fn an_edge_on_a_full_disk_serves_and_no_right_that_has_ended_comes_back() 
         .start()
         .await;
     let (gone, data) = (
-        node.client().active(json!({}), "gone").await,
+        node.client().create_active(json!({}), "gone").await,
         random_bytes(30 * MIB, 1),
     );
     edge.client().download(&gone).await.expect(200);
     edge.stop().await;
     edge.restart().await;
     disk.fill();
-    let id = node.client().active(json!({}), data.clone()).await;
+    let id = node.client().create_active(json!({}), data.clone()).await;
     assert!(edge.client().download(&id).await.expect(200).body == data);
     edge.client().remove(&gone).await.expect(204);
     edge.stop().await;

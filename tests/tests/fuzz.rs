@@ -5,11 +5,13 @@
 
 use std::time::{Duration, Instant};
 
-use glimpse_tests::{Client, Node, PATCH_V20, PATCH_V21, Random, Raw, random_bytes, samples};
+use glimpse_tests::{
+    Client, Node, PATCH_V20, PATCH_V21, Random, RawConnection, random_bytes, samples,
+};
 use serde_json::{Value, json};
 
 /// The maximum growth of anonymous memory during a fuzz run, in bytes.
-const GROWTH: u64 = 128 << 20;
+const MAX_MEMORY_GROWTH_BYTES: u64 = 128 << 20;
 
 struct Budget {
     until: Instant,
@@ -32,7 +34,7 @@ impl Budget {
 }
 
 /// Builds a string from meaningful fragments, mixed with random numbers and characters.
-fn bent(random: &mut Random, pieces: &[&str]) -> String {
+fn random_text(random: &mut Random, pieces: &[&str]) -> String {
     let mut text = String::new();
     for _ in 0..=random.below(6) {
         match random.below(12) {
@@ -58,7 +60,7 @@ async fn fuzz_of_ranges_and_preconditions() {
     let client = node.client();
     let size = 3_000_000;
     let data = random_bytes(size, 1);
-    let id = client.active(json!({}), data.clone()).await;
+    let id = client.create_active(json!({}), data.clone()).await;
     let path = format!("/v2/images/{id}/file");
     let etag = client
         .download(&id)
@@ -98,7 +100,7 @@ async fn fuzz_of_ranges_and_preconditions() {
             "content-range",
         ] {
             if budget.random.one_in(2) {
-                call = call.header(name, &bent(&mut budget.random, &pieces));
+                call = call.header(name, &random_text(&mut budget.random, &pieces));
             }
         }
         let answer = call.send().await;
@@ -126,7 +128,7 @@ async fn fuzz_of_list_queries() {
     for number in 0..30 {
         let name = ["a", "b,c", "d\"e", "in:f", "ü"][number % 5];
         let body = json!({"name": name, "tags": ["t", "u"], "color": "red", "min_ram": number});
-        ids.push(client.created(body).await);
+        ids.push(client.create_queued(body).await);
     }
     let keys = [
         "name",
@@ -199,7 +201,7 @@ async fn fuzz_of_list_queries() {
         let mut query = Vec::new();
         for _ in 0..=budget.random.below(5) {
             let key = escaped(keys[budget.random.below(keys.len())]);
-            let value = bent(&mut budget.random, &values);
+            let value = random_text(&mut budget.random, &values);
             query.push(match budget.random.below(20) {
                 0 => key,
                 1 => format!("{key}=%zz%"),
@@ -230,7 +232,7 @@ async fn fuzz_of_list_queries() {
         }
     }
     assert!(node.is_running());
-    assert!(node.anonymous_memory() < before + GROWTH);
+    assert!(node.anonymous_memory() < before + MAX_MEMORY_GROWTH_BYTES);
 }
 
 fn any_value(random: &mut Random, depth: usize) -> Value {
@@ -240,7 +242,7 @@ fn any_value(random: &mut Random, depth: usize) -> Value {
         2 => json!(random.below(usize::MAX)),
         3 => json!(-1.5e300),
         4 => json!("x".repeat(random.below(600))),
-        5 => json!(bent(
+        5 => json!(random_text(
             random,
             &[
                 "raw",
@@ -260,7 +262,7 @@ fn any_value(random: &mut Random, depth: usize) -> Value {
         _ => {
             let mut object = serde_json::Map::new();
             for _ in 0..random.below(5) {
-                let key = bent(random, &["name", "op", "path", "value", "id", "tags", ""]);
+                let key = random_text(random, &["name", "op", "path", "value", "id", "tags", ""]);
                 object.insert(key, any_value(random, depth - 1));
             }
             Value::Object(object)
@@ -272,7 +274,9 @@ fn any_value(random: &mut Random, depth: usize) -> Value {
 async fn fuzz_of_patches_and_creates() {
     let mut node = Node::start().await;
     let client = node.client();
-    let mut id = client.created(json!({"color": "red", "tags": ["t"]})).await;
+    let mut id = client
+        .create_queued(json!({"color": "red", "tags": ["t"]}))
+        .await;
     let paths = [
         "/name",
         "/color",
@@ -357,7 +361,7 @@ async fn fuzz_of_patches_and_creates() {
         }
     }
     assert!(node.is_running());
-    assert!(node.anonymous_memory() < before + GROWTH);
+    assert!(node.anonymous_memory() < before + MAX_MEMORY_GROWTH_BYTES);
 }
 
 fn floor(text: &str, at: usize) -> usize {
@@ -391,7 +395,7 @@ async fn fuzz_of_disk_images() {
     while budget.is_left() {
         let (format, original) = originals[budget.random.below(originals.len())].clone();
         let data = mutated(&mut budget.random, original);
-        let id = client.created(json!({"disk_format": format})).await;
+        let id = client.create_queued(json!({"disk_format": format})).await;
         let answer = client.upload(&id, data.clone()).await;
         assert!(
             matches!(answer.status, 204 | 415),
@@ -409,7 +413,10 @@ async fn fuzz_of_disk_images() {
     }
     assert!(node.is_running());
     let grown = node.anonymous_memory().saturating_sub(before);
-    assert!(grown < GROWTH, "{grown} bytes more than before");
+    assert!(
+        grown < MAX_MEMORY_GROWTH_BYTES,
+        "{grown} bytes more than before"
+    );
 }
 
 /// Randomly corrupts bytes or fields of a disk image or truncates it, mostly within its first sectors.
@@ -445,7 +452,7 @@ fn mutated(random: &mut Random, mut data: Vec<u8>) -> Vec<u8> {
 async fn fuzz_of_the_wire() {
     let mut node = Node::start().await;
     let client = node.client();
-    let id = client.active(json!({}), "data").await;
+    let id = client.create_active(json!({}), "data").await;
     let pieces = [
         "GET ",
         "PUT ",
@@ -478,7 +485,7 @@ async fn fuzz_of_the_wire() {
     let mut budget = Budget::new();
     let mut heard = 0;
     while budget.is_left() {
-        let mut connection = Raw::connect(&node.address()).await;
+        let mut connection = RawConnection::connect(&node.address()).await;
         let mut request = if budget.random.one_in(2) {
             format!("GET /v2/images/{id} HTTP/1.1\r\nhost: a\r\n")
         } else {
@@ -492,8 +499,8 @@ async fn fuzz_of_the_wire() {
         if budget.random.one_in(4) {
             continue;
         }
-        connection.end().await;
-        let answers = connection.rest().await;
+        connection.shutdown_write().await;
+        let answers = connection.read_to_end().await;
         let text = String::from_utf8_lossy(&answers);
         assert!(
             answers.is_empty() || text.starts_with("HTTP/1."),
@@ -504,12 +511,12 @@ async fn fuzz_of_the_wire() {
         assert!(!failed, "{request:?}: {text:?}");
         heard += usize::from(!answers.is_empty());
     }
-    well(&client, &id).await;
+    assert_healthy(&client, &id).await;
     assert!(node.is_running());
     assert!(heard > 10, "hardly any request was answered");
 }
 
-async fn well(client: &Client, id: &str) {
+async fn assert_healthy(client: &Client, id: &str) {
     assert_eq!(client.download(id).await.expect(200).text(), "data");
     client.list("").await.expect(200);
 }

@@ -23,7 +23,7 @@ async fn shared() -> &'static Keystone {
 }
 
 fn with_token(node: &Node, token: &str) -> Client {
-    node.client().with("x-auth-token", token)
+    node.client().with_header("x-auth-token", token)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -45,11 +45,11 @@ async fn a_token_is_what_keystone_says_and_a_made_up_one_is_401() {
 
     let token = keystone.token("demo", "demo").await;
     let demo = with_token(&node, &token);
-    let id = demo.active(json!({}), "data").await;
+    let id = demo.create_active(json!({}), "data").await;
     let image = demo.show(&id).await.expect(200);
     assert_eq!(image.field("owner"), project);
     assert_eq!(demo.download(&id).await.expect(200).text(), "data");
-    let stored = node.client().with("x-storage-token", &token);
+    let stored = node.client().with_header("x-storage-token", &token);
     stored.show(&id).await.expect(200);
 
     let looker = with_token(&node, &keystone.token("looker", "demo").await);
@@ -58,10 +58,10 @@ async fn a_token_is_what_keystone_says_and_a_made_up_one_is_401() {
     looker.create(json!({"name": "x"})).await.expect(403);
     // The identity comes from the token. Identity headers sent by the client are ignored.
     let forged = looker
-        .with("x-roles", "admin")
-        .with("x-identity-status", "Confirmed")
-        .with("x-project-id", "other")
-        .with("x-user-id", &user);
+        .with_header("x-roles", "admin")
+        .with_header("x-identity-status", "Confirmed")
+        .with_header("x-project-id", "other")
+        .with_header("x-user-id", &user);
     forged.show(&id).await.expect(200);
     forged.create(json!({"name": "x"})).await.expect(403);
     let boss = with_token(&node, &keystone.token("boss", "operators").await);
@@ -73,7 +73,7 @@ async fn a_token_is_what_keystone_says_and_a_made_up_one_is_401() {
         with_token(&node, "made up"),
         with_token(&node, ""),
         with_token(&node, &token[1..]),
-        node.client().with("x-service-token", &token),
+        node.client().with_header("x-service-token", &token),
     ] {
         let answer = client.show(&id).await.expect(401);
         let wanted = "Keystone uri=\"https://identity.example.org\"";
@@ -122,7 +122,7 @@ async fn requests_with_one_new_token_share_one_validation_and_later_ones_ask_nob
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
 async fn an_expired_token_counts_with_the_token_of_a_service_only() {
-    let keystone = Keystone::with_tokens_of(15).await;
+    let keystone = Keystone::with_token_lifetime(15).await;
     keystone.user("demo", "demo", &["member"]).await;
     keystone.user("nova", "service", &["service"]).await;
     // The token cache's TTL is longer than the token's lifetime.
@@ -132,7 +132,7 @@ async fn an_expired_token_counts_with_the_token_of_a_service_only() {
         .start()
         .await;
     let demo = with_token(&node, &keystone.token("demo", "demo").await);
-    let id = demo.created(json!({})).await;
+    let id = demo.create_queued(json!({})).await;
     eventually("the token expires", async || {
         (demo.show(&id).await.status == 401).then_some(())
     })
@@ -140,18 +140,18 @@ async fn an_expired_token_counts_with_the_token_of_a_service_only() {
 
     // Any earlier token has expired too, so get a new service token for each request.
     let served = async |user: &str| {
-        demo.with(
+        demo.with_header(
             "x-service-token",
             &keystone.token(user, user_project(user)).await,
         )
     };
     served("nova").await.upload(&id, "late").await.expect(204);
     served("demo").await.show(&id).await.expect(401);
-    let made_up = demo.with("x-service-token", "made-up");
+    let made_up = demo.with_header("x-service-token", "made-up");
     made_up.show(&id).await.expect(401);
     // An invalid service token does not invalidate a valid user token.
     let fresh = with_token(&node, &keystone.token("demo", "demo").await);
-    let with_junk = fresh.with("x-service-token", "made-up");
+    let with_junk = fresh.with_header("x-service-token", "made-up");
     assert_eq!(with_junk.download(&id).await.expect(200).text(), "late");
 }
 
@@ -162,7 +162,7 @@ fn user_project(user: &str) -> &str {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
 async fn an_upload_whose_token_expires_goes_on_and_one_that_is_deleted_meanwhile_leaves_nothing() {
-    let keystone = Keystone::with_tokens_of(15).await;
+    let keystone = Keystone::with_token_lifetime(15).await;
     keystone.user("demo", "demo", &["member"]).await;
     let node = keystone
         .setup()
@@ -171,8 +171,8 @@ async fn an_upload_whose_token_expires_goes_on_and_one_that_is_deleted_meanwhile
         .await;
     let early = with_token(&node, &keystone.token("demo", "demo").await);
     let (kept, doomed) = (
-        early.created(json!({})).await,
-        early.created(json!({})).await,
+        early.create_queued(json!({})).await,
+        early.create_queued(json!({})).await,
     );
     let piece = || bytes::Bytes::from(vec![7; 1 << 20]);
     let upload = |id: &str| {
@@ -192,8 +192,8 @@ async fn an_upload_whose_token_expires_goes_on_and_one_that_is_deleted_meanwhile
     for more in [&first, &second] {
         more.send(piece()).await.unwrap();
     }
-    early.reaches(&kept, "saving").await;
-    early.reaches(&doomed, "saving").await;
+    early.wait_for_status(&kept, "saving").await;
+    early.wait_for_status(&doomed, "saving").await;
     eventually("the token expires", async || {
         (early.show(&kept).await.status == 401).then_some(())
     })
@@ -213,9 +213,9 @@ async fn an_upload_whose_token_expires_goes_on_and_one_that_is_deleted_meanwhile
         "active"
     );
     fresh.show(&doomed).await.expect(404);
-    node.keeps(1).await;
+    node.wait_for_file_count(1).await;
     // The deleted upload uses no quota: 62 of the 64 MiB are free.
-    let rest = fresh.created(json!({})).await;
+    let rest = fresh.create_queued(json!({})).await;
     fresh.upload(&rest, vec![0; 62 << 20]).await.expect(204);
 }
 
@@ -251,7 +251,7 @@ async fn an_application_credential_may_be_used_for_what_its_rules_say() {
 
     let (id, secret) = credential("demo", &user, "demo", Value::Null).await;
     let free = with_token(&node, &keystone.token_of_credential(&id, &secret).await);
-    let image = free.active(json!({}), "data").await;
+    let image = free.create_active(json!({}), "data").await;
 
     let rule = |method: &str, service: &str, path: &str| json!({"method": method, "service": service, "path": path});
     let rules = json!([
@@ -271,10 +271,10 @@ async fn an_application_credential_may_be_used_for_what_its_rules_say() {
     bound.get(&path).await.expect(401);
     // A valid service token bypasses the access rules. An invalid token or an ordinary user's token does not.
     let nova = keystone.token("glance", "service").await;
-    let served = bound.with("x-service-token", &nova);
+    let served = bound.with_header("x-service-token", &nova);
     assert_eq!(served.download(&image).await.expect(200).text(), "data");
     for junk in ["made-up", &keystone.token("demo", "demo").await] {
-        let served = bound.with("x-service-token", junk);
+        let served = bound.with_header("x-service-token", junk);
         served.download(&image).await.expect(401);
     }
 }
@@ -329,7 +329,9 @@ async fn tokens_of_the_system_or_a_domain_are_403_and_unscoped_ones_have_no_role
     keystone.grant("/system", &user, &["admin"]).await;
     let node = keystone.setup().start().await;
     let boss = with_token(&node, &keystone.token("boss", "operators").await);
-    let id = boss.active(json!({"visibility": "public"}), "data").await;
+    let id = boss
+        .create_active(json!({"visibility": "public"}), "data")
+        .await;
     for scope in [
         json!({"system": {"all": true}}),
         json!({"domain": {"id": "default"}}),
@@ -346,7 +348,11 @@ async fn tokens_of_the_system_or_a_domain_are_403_and_unscoped_ones_have_no_role
         ] {
             // An unscoped token has no role, so the image may be hidden (404) instead of forbidden.
             let unseen = scope.is_null() && answer.status == 404;
-            assert!(unseen || answer.status == 403, "{scope} {}", answer.asked);
+            assert!(
+                unseen || answer.status == 403,
+                "{scope} {}",
+                answer.request_line
+            );
         }
     }
     boss.show(&id).await.expect(200);
@@ -397,11 +403,12 @@ async fn while_keystone_is_slow_or_down_known_tokens_go_on_and_others_are_503() 
 
     // With new Fernet keys, every issued token is invalid, including the node's own.
     keystone.kill();
-    keystone.forget_tokens();
+    keystone.invalidate_tokens();
     keystone.restart().await;
     let new = with_token(&node, &keystone.token("demo", "demo").await);
     new.create(json!({"name": "x"})).await.expect(201);
-    node.logs("the identity service answers again").await;
+    node.wait_for_log("the identity service answers again")
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -415,8 +422,10 @@ async fn the_anonymous_may_read_what_is_public_and_change_nothing() {
         .start()
         .await;
     let boss = with_token(&node, &keystone.token("boss", "operators").await);
-    let public = boss.active(json!({"visibility": "public"}), "data").await;
-    let private = boss.active(json!({}), "data").await;
+    let public = boss
+        .create_active(json!({"visibility": "public"}), "data")
+        .await;
+    let private = boss.create_active(json!({}), "data").await;
     for client in [node.client(), with_token(&node, "made-up")] {
         assert_eq!(client.list_all("").await, [public.as_str()]);
         client.show(&public).await.expect(200);
@@ -453,7 +462,7 @@ async fn unified_limits_hold_to_the_last_image_and_byte_whoever_comes_together()
         ("image_size_total", 5),
     ];
     let own = [("image_count_total", 4), ("image_size_total", 2)];
-    keystone.limit(&registered, &project, &own).await;
+    keystone.set_limits(&registered, &project, &own).await;
     let node = setup.start().await;
     let demo = with_token(&node, &keystone.token("demo", "demo").await);
     let other = with_token(&node, &keystone.token("other", "other").await);
@@ -491,7 +500,7 @@ async fn unified_limits_hold_to_the_last_image_and_byte_whoever_comes_together()
     let call = demo.file(&ids[0]).stream(pieces.boxed());
     let first = tokio::spawn(call.send());
     more.send(vec![1; 1 << 20].into()).await.unwrap();
-    demo.reaches(&ids[0], "saving").await;
+    demo.wait_for_status(&ids[0], "saving").await;
     demo.upload(&ids[1], "x").await.expect(413);
     let shown = demo.get("/v2/info/usage").await.expect(200).json();
     assert_eq!(shown["usage"]["image_count_uploading"]["usage"], 1);
@@ -508,7 +517,7 @@ async fn unified_limits_hold_to_the_last_image_and_byte_whoever_comes_together()
     // Deleting an image frees its quota.
     demo.remove(&ids[1]).await.expect(204);
     demo.upload(&ids[2], vec![0; 1 << 20]).await.expect(204);
-    demo.created(json!({})).await;
+    demo.create_queued(json!({})).await;
     demo.create(json!({"name": "x"})).await.expect(413);
 }
 
@@ -526,9 +535,9 @@ async fn signed_images_and_encryption_keys_with_a_real_key_manager() {
         serde_json::from_str(include_str!("../signatures/vectors.json")).expect("JSON");
     let vector = &vectors["good"][0];
     let pem = vector["certificate"].as_str().expect("a certificate");
-    let certificate = barbican.keep(&token, "certificate", pem).await;
+    let certificate = barbican.store_secret(&token, "certificate", pem).await;
     let signed = demo
-        .created(json!({
+        .create_queued(json!({
             "img_signature": vector["signatures"]["SHA-256"],
             "img_signature_hash_method": "SHA-256",
             "img_signature_key_type": "RSA-PSS",
@@ -539,12 +548,12 @@ async fn signed_images_and_encryption_keys_with_a_real_key_manager() {
     assert!(refused.text().contains("Signature verification failed"));
     let data = vectors["data"].as_str().expect("data").to_owned();
     demo.upload(&signed, data).await.expect(204);
-    demo.reaches(&signed, "active").await;
+    demo.wait_for_status(&signed, "active").await;
 
-    let key = barbican.keep(&token, "passphrase", "a key").await;
+    let key = barbican.store_secret(&token, "passphrase", "a key").await;
     barbican.secret(&token, &key).await.expect(200);
     let volume = demo
-        .created(json!({
+        .create_queued(json!({
             "cinder_encryption_key_id": key,
             "cinder_encryption_key_deletion_policy": "on_image_deletion",
         }))
@@ -566,25 +575,22 @@ async fn signed_images_and_encryption_keys_with_a_real_key_manager() {
         (operator, helper, 200),
         (&token, helper, 404),
     ] {
-        let key = barbican.keep(maker, "passphrase", "a key").await;
+        let key = barbican.store_secret(maker, "passphrase", "a key").await;
         let properties = json!({
             "cinder_encryption_key_id": key,
             "cinder_encryption_key_deletion_policy": "on_image_deletion",
         });
-        let image = demo.created(properties).await;
+        let image = demo.create_queued(properties).await;
         with_token(&node, admin).remove(&image).await.expect(204);
         barbican.secret(maker, &key).await.expect(status);
     }
     drop(node);
-    the_service_stands_in_only_for_who_could_have_deleted_a_key(&keystone, &barbican).await;
+    check_service_key_deletion(&keystone, &barbican).await;
 }
 
 /// Checks that the service account deletes a key only on behalf of a user who could have deleted it. Images are deleted
 /// both while the key manager is up and while it is down, and each time a kill makes the node lose the users' tokens.
-async fn the_service_stands_in_only_for_who_could_have_deleted_a_key(
-    keystone: &Keystone,
-    barbican: &Barbican,
-) {
+async fn check_service_key_deletion(keystone: &Keystone, barbican: &Barbican) {
     keystone.user("glance", "service", &["admin"]).await;
     keystone
         .user("fellow", "demo", &["member", "creator"])
@@ -606,13 +612,13 @@ async fn the_service_stands_in_only_for_who_could_have_deleted_a_key(
     let mut keys = Vec::new();
     for (entitled, next_endpoint) in [(&fellow, "http://127.0.0.1:1"), (&owner, "")] {
         for (token, status) in [(entitled, 404), (&stranger, 200)] {
-            let key = barbican.keep(&owner, "passphrase", "a key").await;
+            let key = barbican.store_secret(&owner, "passphrase", "a key").await;
             let properties = json!({
                 "cinder_encryption_key_id": key,
                 "cinder_encryption_key_deletion_policy": "on_image_deletion",
             });
             let client = with_token(&node, token);
-            let image = client.active(properties, "data").await;
+            let image = client.create_active(properties, "data").await;
             client.remove(&image).await.expect(204);
             barbican.secret(&owner, &key).await.expect(200);
             keys.push((key, status));
@@ -647,7 +653,7 @@ async fn a_location_that_is_added_counts_against_unified_limits() {
         ("image_size_total", 9),
     ];
     let own = [("image_size_total", 1)];
-    keystone.limit(&registered, &project, &own).await;
+    keystone.set_limits(&registered, &project, &own).await;
     let node = keystone
         .setup()
         .http_store("web")
@@ -670,16 +676,16 @@ async fn a_location_that_is_added_counts_against_unified_limits() {
         let path = format!("/v2/images/{id}/locations");
         let body = json!({"url": origin.url(name)});
         demo.post(&path, body).await.expect(202);
-        demo.task_ends(id).await["status"].clone()
+        demo.wait_for_task(id).await["status"].clone()
     };
-    let id = demo.created(json!({})).await;
+    let id = demo.create_queued(json!({})).await;
     patch(&id, "more").await.expect(413);
     assert_eq!(post(&id, "more").await, "failure");
     patch(&id, "fits").await.expect(200);
     demo.remove(&id).await.expect(204);
-    let id = demo.created(json!({})).await;
+    let id = demo.create_queued(json!({})).await;
     assert_eq!(post(&id, "fits").await, "success");
-    let other = demo.created(json!({})).await;
+    let other = demo.create_queued(json!({})).await;
     patch(&other, "fits").await.expect(413);
 }
 
@@ -699,26 +705,26 @@ async fn an_image_is_fetched_from_the_region_that_the_catalog_names_as_who_asks(
         .await;
     for (region, node) in [("RegionOne", &node), ("RegionTwo", &remote)] {
         let url = format!("http://{}", node.address());
-        keystone.publish("public", region, &url).await;
+        keystone.add_image_endpoint("public", region, &url).await;
     }
     let token = keystone.token("demo", "demo").await;
     let source = with_token(&remote, &token)
-        .active(json!({"os_distro": "debian"}), "data")
+        .create_active(json!({"os_distro": "debian"}), "data")
         .await;
     let import = json!({"method": {
         "name": "glance-download", "glance_region": "RegionTwo", "glance_image_id": source,
     }});
     let demo = with_token(&node, &token);
-    let id = demo.created(json!({})).await;
+    let id = demo.create_queued(json!({})).await;
     demo.import(&id, import.clone()).await.expect(202);
-    assert_eq!(demo.task_ends(&id).await["status"], "success");
+    assert_eq!(demo.wait_for_task(&id).await["status"], "success");
     assert_eq!(demo.show(&id).await.field("os_distro"), "debian");
     assert_eq!(demo.download(&id).await.expect(200).text(), "data");
     // The remote image is not visible to another project.
     let other = with_token(&node, &keystone.token("other", "other").await);
-    let id = other.created(json!({})).await;
+    let id = other.create_queued(json!({})).await;
     other.import(&id, import).await.expect(202);
-    let task = other.task_ends(&id).await;
+    let task = other.wait_for_task(&id).await;
     assert_eq!(task["status"], "failure");
     assert_eq!(task["message"], "The source answered with status 404.");
 }

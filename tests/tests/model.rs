@@ -12,7 +12,7 @@ mod rules;
 mod step;
 
 use glimpse_tests::{Client, Node, Persona, Random, Setup, eventually};
-use rules::Rules;
+use rules::Model;
 use step::Step;
 
 /// The projects in the test. There are few, so that steps often interact.
@@ -39,11 +39,11 @@ async fn random_calls_answer_as_the_model_says() {
     // Count the conditional (`If-Match`) changes that succeeded and that were rejected.
     let (mut done, mut prevented) = (0, 0);
     for round in 0..rounds {
-        let setup = Rules::limit(Setup::trusted(), STORAGE_QUOTA);
+        let setup = Model::apply_limits(Setup::trusted(), STORAGE_QUOTA);
         let mut node = setup.start().await;
         let clients: Vec<Client> = personas.iter().map(|who| node.client_of(who)).collect();
         let projects = PROJECTS.map(str::to_owned).to_vec();
-        let mut rules = Rules::new(projects, STORAGE_QUOTA);
+        let mut rules = Model::new(projects, STORAGE_QUOTA);
         let mut trace: Vec<String> = Vec::new();
         for number in 0..steps {
             if random.one_in(150) {
@@ -55,7 +55,7 @@ async fn random_calls_answer_as_the_model_says() {
             trace.push(format!("{number} {} {step:?}", personas[who].user));
             let wanted = rules.apply(&personas[who], &step);
             let answer = step.call(&clients[who]).await;
-            rules.learn(&step, &answer);
+            rules.commit(&step, &answer);
             if let Step::Patch { tag: Some(_), .. } = &step {
                 done += usize::from(answer.status == 200);
                 prevented += usize::from(answer.status == 412);

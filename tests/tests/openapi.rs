@@ -75,7 +75,7 @@ async fn no_request_that_is_made_of_the_description_is_a_failure_of_the_node() {
         .await;
     let client = node.client();
     // Give the fuzzer an image to find and modify.
-    let id = client.active(json!({}), "data").await;
+    let id = client.create_active(json!({}), "data").await;
     client.share(&id, "someone").await.expect(200);
     let folder = node.folder().to_owned();
     std::fs::write(folder.join("schemathesis.toml"), CONFIG).unwrap();

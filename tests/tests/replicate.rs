@@ -6,11 +6,11 @@
 use std::{path::Path, process::Command};
 
 use glimpse_tests::{
-    Client, Fault, Line, Node, Script, Setup,
-    sites::{Mixed, replicate, seen, settles, to_site},
+    Client, Fault, FaultProxy, Node, Script, Setup,
+    sites::{MixedImages, comparable_image, replicate, to_site, wait_for_backlog},
 };
 
-async fn reference(folder: &Path) -> (Script, String) {
+async fn start_glance(folder: &Path) -> (Script, String) {
     let venv = std::env::var("GLIMPSE_REFERENCE").expect("GLIMPSE_REFERENCE is set");
     let mut serve = Command::new("python3");
     serve
@@ -29,20 +29,22 @@ async fn mixed_images_come_from_the_reference_and_go_back_to_one_though_each_way
     let node = Node::start().await;
     let folders = ["first", "second"].map(|name| node.folder().join(name));
     let ((_first, first), (_second, second)) =
-        tokio::join!(reference(&folders[0]), reference(&folders[1]));
+        tokio::join!(start_glance(&folders[0]), start_glance(&folders[1]));
     let (origin, ours) = (Client::new(&first), format!("http://{}", node.address()));
-    let images = Mixed::make(&origin, count).await;
+    let images = MixedImages::create(&origin, count).await;
 
     images.copy_interrupted(&first, node.address(), 10).await;
-    images.are_equal(&origin, &node.client()).await;
+    images.assert_replicated(&origin, &node.client()).await;
     images
         .copy_interrupted(&ours, second.replace("http://", ""), 10)
         .await;
-    images.are_equal(&origin, &Client::new(&second)).await;
+    images
+        .assert_replicated(&origin, &Client::new(&second))
+        .await;
     replicate(&["compare", &ours, &first, "--members"], 0).await;
 
     // An interrupted download from Glance resumes at the exact byte.
-    let cuts = Line::start(first.replace("http://", ""), Fault::Cut, 1 << 20, 1).await;
+    let cuts = FaultProxy::start(first.replace("http://", ""), Fault::Cut, 1 << 20, 1).await;
     let (dump, (large, data)) = (node.folder().join("dump"), &images.0[10]);
     let report = replicate(
         &[
@@ -55,7 +57,7 @@ async fn mixed_images_come_from_the_reference_and_go_back_to_one_though_each_way
         0,
     )
     .await;
-    assert_eq!(cuts.left(), 0);
+    assert_eq!(cuts.faults_remaining(), 0);
     assert_eq!(report["bytes_moved"], data.as_ref().unwrap().len());
 
     // Later changes are replicated too, including to Glance.
@@ -72,7 +74,7 @@ async fn mixed_images_come_from_the_reference_and_go_back_to_one_though_each_way
         .delete(&format!("/v2/images/{}/members/accepted", id(1)))
         .await
         .expect(204);
-    client.act(id(8), "reactivate").await.expect(204);
+    client.post_action(id(8), "reactivate").await.expect(204);
     let report = replicate(&["livecopy", &ours, &first, "--members"], 0).await;
     assert_eq!(
         (&report["counts"]["updated"], &report["bytes_moved"]),
@@ -80,26 +82,26 @@ async fn mixed_images_come_from_the_reference_and_go_back_to_one_though_each_way
     );
     for number in [0, 1, 8] {
         assert_eq!(
-            seen(&origin, id(number)).await,
-            seen(&client, id(number)).await
+            comparable_image(&origin, id(number)).await,
+            comparable_image(&client, id(number)).await
         );
     }
 
-    the_worker_keeps_images_at(&second).await;
+    check_site_replicator(&second).await;
 }
 
 /// Checks the worker against a running Glance. This is part of the test above because Glance is slow to start.
-async fn the_worker_keeps_images_at(reference: &str) {
+async fn check_site_replicator(reference: &str) {
     let setup = to_site(Setup::new(), reference, ", unchecked_signatures = true");
     // The worker must not use a resumable upload even at this threshold, because Glance would mistake the empty first
     // request for the whole image.
     let setup = setup.set("workers.site_replicator.resumable_size", "1B");
     let node = setup.start().await;
     let (here, there) = (node.client(), Client::new(reference));
-    let mut images = Mixed::make(&here, 10).await;
+    let mut images = MixedImages::create(&here, 10).await;
     let (queued, _) = images.0.remove(3);
-    settles(&node, 0).await;
-    images.are_equal(&here, &there).await;
+    wait_for_backlog(&node, 0).await;
+    images.assert_replicated(&here, &there).await;
     there.show(&queued).await.expect(404);
 
     let (protected, _) = images.0.remove(1);
@@ -108,7 +110,7 @@ async fn the_worker_keeps_images_at(reference: &str) {
     here.remove(&protected).await.expect(204);
     let renamed = here.replace(&images.0[0].0, "name", "new".into()).await;
     renamed.expect(200);
-    settles(&node, 0).await;
+    wait_for_backlog(&node, 0).await;
     there.show(&protected).await.expect(404);
-    images.are_equal(&here, &there).await;
+    images.assert_replicated(&here, &there).await;
 }

@@ -26,17 +26,17 @@ use futures_util::{FutureExt as _, future::join_all};
 use glimpse_tests::{Keystone, Random, eventually};
 use tokio::time::sleep;
 
-use caller::{CACHED_SECONDS, TOKEN_SECONDS, World};
-use rules::Rules;
+use caller::{CACHED_SECONDS, SoakState, TOKEN_SECONDS};
+use rules::Model;
 
 /// The number of projects whose requests the model checks. Each has a partner project to share images with.
 const MODELLED: u64 = 3;
 /// The number of projects that transfer larger data.
-const CARRIERS: u64 = 2;
+const BULK_PROJECTS: u64 = 2;
 /// The storage quota of each project, in bytes. No project reaches it.
 const STORAGE_QUOTA: usize = 1 << 30;
 /// How many bytes the node's anonymous memory may grow between the end of the first third of the run and the end.
-const GROWTH: u64 = 16 << 20;
+const MAX_MEMORY_GROWTH_BYTES: u64 = 16 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage soak"]
@@ -44,8 +44,8 @@ async fn mixed_calls_are_answered_right_while_tokens_policy_and_keystone_come_an
     let seed = Random::from_env("GLIMPSE_SOAK_SEED").seed;
     let random = |number: u64| Random::new(seed.wrapping_add(number));
     let seconds = std::env::var("GLIMPSE_SOAK_SECONDS").map_or(60, |text| text.parse().unwrap());
-    let keystone = Keystone::with_tokens_of(TOKEN_SECONDS).await;
-    let node = Rules::limit(keystone.setup(), STORAGE_QUOTA)
+    let keystone = Keystone::with_token_lifetime(TOKEN_SECONDS).await;
+    let node = Model::apply_limits(keystone.setup(), STORAGE_QUOTA)
         .set(
             "auth.keystone.token_cache_time",
             format!("{CACHED_SECONDS}s"),
@@ -55,15 +55,15 @@ async fn mixed_calls_are_answered_right_while_tokens_policy_and_keystone_come_an
         .set("auth.policy_file", "policy.yaml")
         .set("log.level", "warn");
     std::fs::write(node.folder().join("policy.yaml"), "{}\n").unwrap();
-    let world = World::new(node.start().await, keystone);
+    let world = SoakState::new(node.start().await, keystone);
 
     let mut lanes = Vec::new();
     for number in 0..MODELLED {
         lanes.push(calls::Lane::new(&world, number, random(number)).await);
     }
     let mut carriers = Vec::new();
-    for number in 0..CARRIERS {
-        carriers.push(calls::Carrier::new(&world, number, random(100 + number)).await);
+    for number in 0..BULK_PROJECTS {
+        carriers.push(calls::BulkClient::new(&world, number, random(100 + number)).await);
     }
     let mut faults = faults::Faults::new(&world, random(200)).await;
     world.begin(Duration::from_secs(seconds));
@@ -83,7 +83,7 @@ async fn mixed_calls_are_answered_right_while_tokens_policy_and_keystone_come_an
         files += lane.compare_all().await;
     }
     for carrier in &mut carriers {
-        files += carrier.kept();
+        files += carrier.image_count();
     }
     let stored = || world.node.stored_files().len();
     eventually("data of live images alone", async || {
@@ -95,7 +95,7 @@ async fn mixed_calls_are_answered_right_while_tokens_policy_and_keystone_come_an
     for (name, count) in world.counts.all() {
         assert!(count.load(Relaxed) > 0, "nothing came about of: {name}");
     }
-    let (early, late) = grown(&memory);
+    let (early, late) = early_and_late_medians(&memory);
     let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     println!(
         "memory: {:.1} MiB after a third, {:.1} MiB at the end",
@@ -103,16 +103,16 @@ async fn mixed_calls_are_answered_right_while_tokens_policy_and_keystone_come_an
         mib(late)
     );
     assert!(
-        late <= early + GROWTH,
+        late <= early + MAX_MEMORY_GROWTH_BYTES,
         "memory has grown by more than {} MiB",
-        GROWTH >> 20
+        MAX_MEMORY_GROWTH_BYTES >> 20
     );
 }
 
 /// Samples the node's anonymous memory until the load ends.
-async fn memory(world: &World) -> Vec<u64> {
+async fn memory(world: &SoakState) -> Vec<u64> {
     let mut samples = Vec::new();
-    while world.goes_on() {
+    while world.is_running() {
         samples.push(world.node.anonymous_memory());
         sleep(Duration::from_millis(200)).await;
     }
@@ -120,7 +120,7 @@ async fn memory(world: &World) -> Vec<u64> {
 }
 
 /// Returns the median memory use just before the end of the first third of the run, and just before the end.
-fn grown(samples: &[u64]) -> (u64, u64) {
+fn early_and_late_medians(samples: &[u64]) -> (u64, u64) {
     let median = |to: usize| {
         let mut part = samples[to - samples.len() / 8..to].to_vec();
         part.sort_unstable();

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use glimpse_replication::random::Random;
 
 /// Maximum number of requests in one run. The whole schedule is held in memory.
-const MOST: f64 = 10e6;
+const MAX_REQUESTS: f64 = 10e6;
 
 /// The arrival pattern of requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl std::fmt::Display for Arrivals {
 
 /// The request rate and the duration of a run.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Pace {
+pub(crate) struct ArrivalRate {
     /// Average number of requests per second.
     pub(crate) rate: f64,
     /// Number of requests in each burst.
@@ -66,12 +66,16 @@ pub(crate) struct Arrival {
 
 impl Arrivals {
     /// Generates all arrivals of a run, in time order.
-    pub(crate) fn draw(&self, pace: &Pace, numbers: &mut Random) -> Result<Vec<Arrival>> {
+    pub(crate) fn generate(
+        &self,
+        pace: &ArrivalRate,
+        numbers: &mut Random,
+    ) -> Result<Vec<Arrival>> {
         let seconds = pace.duration.as_secs_f64();
         if !matches!(self, Self::Trace(_)) {
             ensure!(
-                pace.rate > 0.0 && pace.rate * seconds <= MOST,
-                "a run has between 1 and {MOST} requests; {} a second for {seconds} s are not",
+                pace.rate > 0.0 && pace.rate * seconds <= MAX_REQUESTS,
+                "a run has between 1 and {MAX_REQUESTS} requests; {} a second for {seconds} s are not",
                 pace.rate
             );
         }
@@ -80,7 +84,7 @@ impl Arrivals {
             Self::Poisson => {
                 let mut at = 0.0;
                 loop {
-                    at -= (1.0 - part(numbers)).ln() / pace.rate;
+                    at -= (1.0 - random_fraction(numbers)).ln() / pace.rate;
                     if at >= seconds {
                         break;
                     }
@@ -124,14 +128,17 @@ fn parse_trace(text: &str) -> Result<Vec<f64>> {
         let at: Option<f64> = line.parse().ok();
         let at = at.filter(|at| at.is_finite() && *at >= 0.0);
         all.push(at.with_context(|| format!("line {}: {line:?} is no time", number + 1))?);
-        ensure!(all.len() as f64 <= MOST, "more than {MOST} requests");
+        ensure!(
+            all.len() as f64 <= MAX_REQUESTS,
+            "more than {MAX_REQUESTS} requests"
+        );
     }
     all.sort_by(f64::total_cmp);
     Ok(all)
 }
 
 /// Returns a random number that is at least 0 and less than 1.
-pub(crate) fn part(numbers: &mut Random) -> f64 {
+pub(crate) fn random_fraction(numbers: &mut Random) -> f64 {
     (numbers.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
 }
 
@@ -139,9 +146,9 @@ pub(crate) fn part(numbers: &mut Random) -> f64 {
 mod tests {
     use super::*;
 
-    fn pace(rate: f64, burst: u32, seconds: u64) -> Pace {
+    fn pace(rate: f64, burst: u32, seconds: u64) -> ArrivalRate {
         let duration = Duration::from_secs(seconds);
-        Pace {
+        ArrivalRate {
             rate,
             burst,
             duration,
@@ -150,7 +157,7 @@ mod tests {
 
     #[test]
     fn poisson_arrivals_have_their_rate_and_spread_and_follow_from_the_seed() {
-        let draw = |seed| Arrivals::Poisson.draw(&pace(1000.0, 1, 100), &mut Random::new(seed));
+        let draw = |seed| Arrivals::Poisson.generate(&pace(1000.0, 1, 100), &mut Random::new(seed));
         let all = draw(1).unwrap();
         // The expected count is 100,000, with a standard deviation of 316.
         assert!((98_000..102_000).contains(&all.len()), "{}", all.len());
@@ -167,7 +174,7 @@ mod tests {
     #[test]
     fn bursts_come_at_once_and_in_even_distances() {
         let all = Arrivals::Burst
-            .draw(&pace(8.0, 16, 5), &mut Random::new(1))
+            .generate(&pace(8.0, 16, 5), &mut Random::new(1))
             .unwrap();
         let times: Vec<(u64, u32)> = all.iter().map(|a| (a.due.as_secs(), a.burst)).collect();
         let expected = [(0, 0), (2, 1), (4, 2)];

@@ -5,12 +5,12 @@ use std::{collections::BTreeSet, path::PathBuf, str::FromStr};
 use anyhow::{Context, Result, ensure};
 
 use super::{
-    BOTTLENECK, CROSSED,
-    difference::{Row, alone, compare},
+    EXIT_BOTTLENECK, EXIT_THRESHOLD,
+    difference::{ComparisonRow, compare, unmatched_statistics},
     outcome::Outcome,
     plot::{Axis, Plot, by_percentile},
     report::{self, escape},
-    summary::{figures, number},
+    summary::{format_number, summary_lines},
 };
 
 /// Which runs, and what may not come of it.
@@ -32,7 +32,7 @@ pub(crate) struct Options {
 /// The maximum percentage by which a statistic may grow.
 #[derive(Debug, Clone, PartialEq)]
 struct Limit {
-    figure: String,
+    statistic: String,
     percent: f64,
 }
 
@@ -43,7 +43,10 @@ impl FromStr for Limit {
         let parts = text.split_once('>').and_then(|(figure, percent)| {
             let percent: f64 = percent.trim().strip_suffix('%')?.trim().parse().ok()?;
             let figure = figure.trim().to_owned();
-            percent.is_finite().then_some(Self { figure, percent })
+            percent.is_finite().then_some(Self {
+                statistic: figure,
+                percent,
+            })
         });
         parts.ok_or_else(|| "write it as \"first-byte.p99 > 10%\"".to_owned())
     }
@@ -52,24 +55,24 @@ impl FromStr for Limit {
 impl Limit {
     /// Returns a message for each statistic that exceeds this limit. `alone` names the statistics that only one run
     /// has. They count as violations, because their growth is unknown.
-    fn crossed(&self, rows: &[Row], alone: &[String]) -> Result<Vec<String>> {
-        let suffix = format!(".{}", self.figure);
-        let named = |figure: &str| figure == self.figure || figure.ends_with(&suffix);
+    fn violations(&self, rows: &[ComparisonRow], alone: &[String]) -> Result<Vec<String>> {
+        let suffix = format!(".{}", self.statistic);
+        let named = |figure: &str| figure == self.statistic || figure.ends_with(&suffix);
         let all: Vec<&str> = rows
             .iter()
-            .map(|row| &row.figure)
+            .map(|row| &row.statistic)
             .chain(alone)
             .map(String::as_str)
             .collect();
         ensure!(
             all.iter().any(|figure| named(figure)),
             "there is no figure {:?}; there are {}",
-            self.figure,
+            self.statistic,
             all.join(", ")
         );
         let mut crossed = Vec::new();
-        for row in rows.iter().filter(|row| named(&row.figure)) {
-            let figure = &row.figure;
+        for row in rows.iter().filter(|row| named(&row.statistic)) {
+            let figure = &row.statistic;
             let unknown = || format!("too little was measured to say how much {figure} grew");
             let (low, _) = row.interval.with_context(unknown)?;
             // Fail only if even the lower end of the confidence interval exceeds the limit.
@@ -88,8 +91,8 @@ impl Options {
     pub(crate) fn run(&self) -> Result<u8> {
         let (before, after) = (Outcome::read(&self.before)?, Outcome::read(&self.after)?);
         let rows = compare(&before.latencies, &after.latencies)?;
-        let alone = alone(&before.latencies, &after.latencies);
-        let remarks = remarks(&before, &after);
+        let alone = unmatched_statistics(&before.latencies, &after.latencies);
+        let remarks = comparison_warnings(&before, &after);
         for remark in &remarks {
             println!("{remark}");
         }
@@ -98,15 +101,15 @@ impl Options {
             "", "before", "after", "change"
         );
         for row in &rows {
-            let (before, after) = (number(row.before), number(row.after));
-            let (figure, change) = (&row.figure, row.change);
+            let (before, after) = (format_number(row.before), format_number(row.after));
+            let (figure, change) = (&row.statistic, row.change);
             let (interval, verdict) = (interval(row), row.verdict());
             println!(
                 "{figure:<30} {before:>9} {after:>9} {change:>+8.1}%   {interval:<20} {verdict}"
             );
         }
         println!("\n{:<22} {:<50} after", "", "before");
-        for [name, before, after] in beside(&before, &after) {
+        for [name, before, after] in point_statistics(&before, &after) {
             println!("{name:<22} {before:<50} {after}");
         }
         let runs = [&before, &after];
@@ -127,18 +130,18 @@ impl Options {
                 &body,
             )?;
         }
-        let mut code = if spoilt { BOTTLENECK } else { 0 };
+        let mut code = if spoilt { EXIT_BOTTLENECK } else { 0 };
         for limit in &self.fail {
-            for crossed in limit.crossed(&rows, &alone)? {
+            for crossed in limit.violations(&rows, &alone)? {
                 println!("{crossed}");
-                code = code.max(CROSSED);
+                code = code.max(EXIT_THRESHOLD);
             }
         }
         Ok(code)
     }
 }
 
-fn interval(row: &Row) -> String {
+fn interval(row: &ComparisonRow) -> String {
     match row.interval {
         Some((low, high)) => format!("{low:+.1}% to {high:+.1}%"),
         None => "-".to_owned(),
@@ -146,7 +149,7 @@ fn interval(row: &Row) -> String {
 }
 
 /// Summarizes the comparison in one sentence.
-fn verdict(rows: &[Row]) -> String {
+fn verdict(rows: &[ComparisonRow]) -> String {
     let count = |verdict: &str| rows.iter().filter(|row| row.verdict() == verdict).count();
     let all = rows.len();
     match (count("slower"), count("faster"), count("too short to tell")) {
@@ -161,8 +164,8 @@ fn verdict(rows: &[Row]) -> String {
 }
 
 /// Returns the name, earlier value and later value of each statistic that has no confidence interval.
-fn beside(before: &Outcome, after: &Outcome) -> Vec<[String; 3]> {
-    let (one, other) = (figures(before), figures(after));
+fn point_statistics(before: &Outcome, after: &Outcome) -> Vec<[String; 3]> {
+    let (one, other) = (summary_lines(before), summary_lines(after));
     let mut names: Vec<&str> = Vec::new();
     for (name, _) in one.iter().chain(&other) {
         if !names.contains(name) {
@@ -184,7 +187,7 @@ fn beside(before: &Outcome, after: &Outcome) -> Vec<[String; 3]> {
 }
 
 /// Returns warnings about anything that makes the comparison less meaningful.
-fn remarks(before: &Outcome, after: &Outcome) -> Vec<String> {
+fn comparison_warnings(before: &Outcome, after: &Outcome) -> Vec<String> {
     let mut all = Vec::new();
     if before.scenario != after.scenario {
         all.push(format!(
@@ -228,7 +231,7 @@ fn remarks(before: &Outcome, after: &Outcome) -> Vec<String> {
 fn html(
     before: &Outcome,
     after: &Outcome,
-    rows: &[Row],
+    rows: &[ComparisonRow],
     remarks: &[String],
     verdict: &str,
 ) -> Result<String> {
@@ -251,9 +254,9 @@ fn html(
         html += &format!(
             "<tr><td>{}</td><td class=\"n\">{}</td><td class=\"n\">{}</td><td class=\"n\">{:+.1} %</td><td>{}</td>\
              <td class=\"{class}\">{}</td></tr>\n",
-            row.figure,
-            number(row.before),
-            number(row.after),
+            row.statistic,
+            format_number(row.before),
+            format_number(row.after),
             row.change,
             interval(row),
             row.verdict()
@@ -261,7 +264,7 @@ fn html(
     }
     html += "</table></div>\n";
     html += "<h2>Other figures</h2>\n<div class=\"scroll\"><table><tr><th></th><th>before</th><th>after</th></tr>\n";
-    for row in beside(before, after) {
+    for row in point_statistics(before, after) {
         let [name, before, after] = row.map(|text| escape(&text));
         html += &format!("<tr><th>{name}</th><td>{before}</td><td>{after}</td></tr>\n");
     }
@@ -276,7 +279,7 @@ fn html(
         ];
         html += &Plot {
             title: &format!("{name}: milliseconds in which so many requests were served"),
-            x: Axis::Share,
+            x: Axis::Percentile,
             logarithmic: true,
             lines,
             marks: &[],
@@ -294,7 +297,7 @@ mod tests {
     fn limits_are_percentages() {
         let limit: Limit = "range.completion.p99 > 10 %".parse().unwrap();
         assert_eq!(
-            (limit.figure.as_str(), limit.percent),
+            (limit.statistic.as_str(), limit.percent),
             ("range.completion.p99", 10.0)
         );
         for wrong in ["10ms", "nan%", "inf%", "%"] {
@@ -305,8 +308,8 @@ mod tests {
 
     #[test]
     fn a_limit_is_crossed_by_what_grew_for_sure_and_by_what_only_one_run_has() {
-        let row = |figure: &str, low| Row {
-            figure: figure.to_owned(),
+        let row = |figure: &str, low| ComparisonRow {
+            statistic: figure.to_owned(),
             before: 1.0,
             after: 1.2,
             change: 20.0,
@@ -317,7 +320,7 @@ mod tests {
             row("list.completion.p99", 5.0),
         ];
         let alone = ["upload.completion.p99".to_owned()];
-        let crossed = |limit: &str| limit.parse::<Limit>().unwrap().crossed(&rows, &alone);
+        let crossed = |limit: &str| limit.parse::<Limit>().unwrap().violations(&rows, &alone);
         assert_eq!(
             crossed("completion.p99 > 10%").unwrap(),
             [

@@ -20,10 +20,10 @@ use http_body::{Body, Frame, SizeHint};
 const STEP: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// Number of bytes compared at a time, small enough to stay in a core's L1 cache.
-const PIECE: usize = 4 << 10;
+const COMPARE_BYTES: usize = 4 << 10;
 
 /// Maximum size of one HTTP body frame, in bytes.
-const FRAME: u64 = 256 << 10;
+const MAX_FRAME_BYTES: u64 = 256 << 10;
 
 /// An endless byte stream determined by a key: a pseudorandom sequence of 64-bit numbers in little-endian order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,9 +51,9 @@ impl Content {
     }
 
     /// Counts the bytes of `data` that differ from the content that starts at `offset`.
-    pub(crate) fn wrong(self, offset: u64, data: &[u8]) -> u64 {
-        let (mut expected, mut at, mut wrong) = ([0; PIECE], offset, 0);
-        for piece in data.chunks(PIECE) {
+    pub(crate) fn count_mismatches(self, offset: u64, data: &[u8]) -> u64 {
+        let (mut expected, mut at, mut wrong) = ([0; COMPARE_BYTES], offset, 0);
+        for piece in data.chunks(COMPARE_BYTES) {
             let expected = &mut expected[..piece.len()];
             self.fill(at, expected);
             if expected != piece {
@@ -65,8 +65,8 @@ impl Content {
     }
 
     /// Returns a range of the content as a request or response body. The number of bytes sent is added to `sent`.
-    pub(crate) fn body(self, part: std::ops::Range<u64>, sent: Arc<AtomicU64>) -> Sending {
-        Sending {
+    pub(crate) fn body(self, part: std::ops::Range<u64>, sent: Arc<AtomicU64>) -> ContentBody {
+        ContentBody {
             content: self,
             part,
             sent,
@@ -75,13 +75,13 @@ impl Content {
 }
 
 /// An HTTP body that generates its data as it is sent. Created by [`Content::body`].
-pub(crate) struct Sending {
+pub(crate) struct ContentBody {
     content: Content,
     part: std::ops::Range<u64>,
     sent: Arc<AtomicU64>,
 }
 
-impl Body for Sending {
+impl Body for ContentBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -89,7 +89,7 @@ impl Body for Sending {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let length = (self.part.end - self.part.start).min(FRAME);
+        let length = (self.part.end - self.part.start).min(MAX_FRAME_BYTES);
         if length == 0 {
             return Poll::Ready(None);
         }
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn any_part_is_that_part_of_the_whole() {
-        let mut whole = vec![0; 3 * PIECE + 5];
+        let mut whole = vec![0; 3 * COMPARE_BYTES + 5];
         Content(7).fill(0, &mut whole);
         for (from, to) in [
             (0, 0),
@@ -129,20 +129,23 @@ mod tests {
             let mut part = vec![0; to - from];
             Content(7).fill(from as u64, &mut part);
             assert_eq!(part, whole[from..to], "{from}..{to}");
-            assert_eq!(Content(7).wrong(from as u64, &whole[from..to]), 0);
+            assert_eq!(
+                Content(7).count_mismatches(from as u64, &whole[from..to]),
+                0
+            );
         }
     }
 
     #[test]
     fn each_wrong_byte_counts() {
-        let mut data = vec![0; 3 * PIECE];
+        let mut data = vec![0; 3 * COMPARE_BYTES];
         Content(7).fill(11, &mut data);
-        for at in [0, 1, PIECE, 3 * PIECE - 1] {
+        for at in [0, 1, COMPARE_BYTES, 3 * COMPARE_BYTES - 1] {
             data[at] ^= 0x10;
         }
-        assert_eq!(Content(7).wrong(11, &data), 4);
+        assert_eq!(Content(7).count_mismatches(11, &data), 4);
         // With the wrong key or offset, only about one byte in 256 matches by chance.
-        assert!(Content(8).wrong(11, &data) > 12_000);
-        assert!(Content(7).wrong(12, &data) > 12_000);
+        assert!(Content(8).count_mismatches(11, &data) > 12_000);
+        assert!(Content(7).count_mismatches(12, &data) > 12_000);
     }
 }

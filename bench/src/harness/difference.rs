@@ -14,21 +14,21 @@ use super::outcome::Latency;
 /// Number of bootstrap rounds.
 const ROUNDS: usize = 1000;
 /// Number of consecutive slices in one bootstrap block.
-const ROW: usize = 3;
+const BLOCK_SLICES: usize = 3;
 /// Minimum number of slices needed to estimate the variability of a run.
-const SLICES: usize = 8;
+const MIN_SLICES: usize = 8;
 /// Minimum number of requests beyond a percentile for that percentile to get a confidence interval.
-const PAST: f64 = 5.0;
+const MIN_TAIL_REQUESTS: f64 = 5.0;
 /// Differences up to this percentage are too small to notice and are treated as no difference.
-const LEAST: f64 = 1.0;
+const MIN_CHANGE_PERCENT: f64 = 1.0;
 /// The percentiles that are compared for each histogram.
 const PERCENTILES: [f64; 3] = [50.0, 90.0, 99.0];
 
 /// One statistic, compared between two runs.
 #[derive(Debug)]
-pub(crate) struct Row {
+pub(crate) struct ComparisonRow {
     /// The name of the statistic, such as `download.first-byte.p99`.
-    pub(crate) figure: String,
+    pub(crate) statistic: String,
     pub(crate) before: f64,
     pub(crate) after: f64,
     /// The increase in percent. `interval` is its 95% confidence interval, or `None` if there are too few measurements.
@@ -36,13 +36,13 @@ pub(crate) struct Row {
     pub(crate) interval: Option<(f64, f64)>,
 }
 
-impl Row {
+impl ComparisonRow {
     /// Returns a short label that says whether the later run is slower or faster.
     pub(crate) fn verdict(&self) -> &'static str {
         match self.interval {
             None => "too short to tell",
-            Some((low, _)) if low > LEAST => "slower",
-            Some((_, high)) if high < -LEAST => "faster",
+            Some((low, _)) if low > MIN_CHANGE_PERCENT => "slower",
+            Some((_, high)) if high < -MIN_CHANGE_PERCENT => "faster",
             Some(_) => "no difference seen",
         }
     }
@@ -52,34 +52,34 @@ impl Row {
 type Latencies = BTreeMap<String, Latency>;
 
 /// Compares every statistic that both runs have. Fails if they have none in common.
-pub(crate) fn compare(before: &Latencies, after: &Latencies) -> Result<Vec<Row>> {
+pub(crate) fn compare(before: &Latencies, after: &Latencies) -> Result<Vec<ComparisonRow>> {
     let mut rows = Vec::new();
     for (name, earlier) in before {
         let Some(later) = after.get(name) else {
             continue;
         };
-        let (one, other) = (Slices::of(earlier), Slices::of(later));
-        let enough = one.count.min(other.count) >= SLICES;
+        let (one, other) = (Slices::from_latency(earlier), Slices::from_latency(later));
+        let enough = one.count.min(other.count) >= MIN_SLICES;
         let mut numbers = Random::new(1);
         let mut changes = [const { Vec::new() }; PERCENTILES.len()];
         for _ in 0..if enough { ROUNDS } else { 0 } {
-            let (one, other) = (one.drawn(&mut numbers), other.drawn(&mut numbers));
+            let (one, other) = (one.resample(&mut numbers), other.resample(&mut numbers));
             for ((changes, before), after) in changes.iter_mut().zip(one).zip(other) {
-                changes.push(change(before, after));
+                changes.push(percent_change(before, after));
             }
         }
         for (percent, mut changes) in PERCENTILES.into_iter().zip(changes) {
             changes.sort_by(f64::total_cmp);
             let at = |part: usize| changes.get(changes.len() * part / 1000).copied();
             let past = earlier.count.min(later.count) as f64 * (1.0 - percent / 100.0);
-            let interval = at(25).zip(at(975)).filter(|_| past >= PAST);
+            let interval = at(25).zip(at(975)).filter(|_| past >= MIN_TAIL_REQUESTS);
             let before = earlier.histogram.percentile(percent);
             let after = later.histogram.percentile(percent);
-            rows.push(Row {
-                figure: figure(name, percent),
+            rows.push(ComparisonRow {
+                statistic: statistic_name(name, percent),
                 before,
                 after,
-                change: change(before, after),
+                change: percent_change(before, after),
                 interval,
             });
         }
@@ -93,20 +93,20 @@ pub(crate) fn compare(before: &Latencies, after: &Latencies) -> Result<Vec<Row>>
 
 /// Returns the names of the statistics that only one run has. In the other run, all requests of that kind may have
 /// failed.
-pub(crate) fn alone(before: &Latencies, after: &Latencies) -> Vec<String> {
+pub(crate) fn unmatched_statistics(before: &Latencies, after: &Latencies) -> Vec<String> {
     let both = before.keys().chain(after.keys());
     let alone = both.filter(|name| before.contains_key(*name) != after.contains_key(*name));
     alone
-        .flat_map(|name| PERCENTILES.map(|percent| figure(name, percent)))
+        .flat_map(|name| PERCENTILES.map(|percent| statistic_name(name, percent)))
         .collect()
 }
 
-fn figure(name: &str, percent: f64) -> String {
+fn statistic_name(name: &str, percent: f64) -> String {
     format!("{name}.p{percent}")
 }
 
 /// Returns the change from `before` to `after` in percent.
-fn change(before: f64, after: f64) -> f64 {
+fn percent_change(before: f64, after: f64) -> f64 {
     (after / before.max(1e-3) - 1.0) * 100.0
 }
 
@@ -119,7 +119,7 @@ struct Slices {
 }
 
 impl Slices {
-    fn of(latency: &Latency) -> Self {
+    fn from_latency(latency: &Latency) -> Self {
         let slices = latency.slices.iter().filter(|slice| slice.count() > 0);
         let (mut count, mut values) = (0, Vec::new());
         for slice in slices {
@@ -132,11 +132,11 @@ impl Slices {
     }
 
     /// Resamples the run from randomly drawn blocks of slices and returns its percentiles.
-    fn drawn(&self, numbers: &mut Random) -> [f64; PERCENTILES.len()] {
+    fn resample(&self, numbers: &mut Random) -> [f64; PERCENTILES.len()] {
         let mut times = vec![0.0; self.count];
-        for _ in 0..self.count.div_ceil(ROW) {
+        for _ in 0..self.count.div_ceil(BLOCK_SLICES) {
             let first = numbers.below(self.count as u64) as usize;
-            (first..first + ROW).for_each(|slice| times[slice % self.count] += 1.0);
+            (first..first + BLOCK_SLICES).for_each(|slice| times[slice % self.count] += 1.0);
         }
         let all: f64 = self
             .values
@@ -161,13 +161,16 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::harness::histogram::Times;
+    use crate::harness::histogram::LatencyHistogram;
 
     /// Builds `slices` slices of 100 requests that take about one to two times `micros`. Each slice differs slightly.
     fn latency(micros: u64, seed: u64, slices: usize) -> Latency {
         let mut numbers = Random::new(seed);
         let slices = (0..slices).map(|_| {
-            let (mut times, base) = (Times::new().unwrap(), micros + numbers.below(micros / 10));
+            let (mut times, base) = (
+                LatencyHistogram::new().unwrap(),
+                micros + numbers.below(micros / 10),
+            );
             for _ in 0..100 {
                 let time = base + numbers.below(micros);
                 times.add(Duration::from_micros(time));
@@ -180,7 +183,7 @@ mod tests {
     fn verdicts(before: Latency, after: Latency) -> Vec<&'static str> {
         let all = |latency| [("range.completion".to_owned(), latency)].into();
         let rows = compare(&all(before), &all(after)).unwrap();
-        rows.iter().map(Row::verdict).collect()
+        rows.iter().map(ComparisonRow::verdict).collect()
     }
 
     #[test]

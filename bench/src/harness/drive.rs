@@ -19,23 +19,23 @@ use tokio::{
 
 use super::{
     boot,
-    population::{Maker, TAG},
+    population::{ImageFactory, TAG},
     recorder::Recorder,
-    request::{Failure, Image, Watch},
-    scenario::Ask,
+    request::{Failure, Image, RequestTimings},
+    scenario::Operation,
     target::Target,
 };
 
 /// The longest that the scheduling thread sleeps before it checks whether the run was stopped.
-const LOOK: Duration = Duration::from_millis(100);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request and its due time, relative to the start of the run.
-pub(crate) type Due = (Duration, Ask);
+pub(crate) type ScheduledRequest = (Duration, Operation);
 
 /// The state shared by all requests of a run.
 pub(crate) struct Load {
     pub(crate) target: Arc<Target>,
-    pub(crate) maker: Maker,
+    pub(crate) image_factory: ImageFactory,
     pub(crate) images: Vec<Image>,
     pub(crate) boot: Vec<boot::Read>,
     /// How long a request may take, measured from its due time.
@@ -45,18 +45,23 @@ pub(crate) struct Load {
     pub(crate) stopped: AtomicBool,
     /// One permit for each request that may be in flight. To wait for all requests to finish, acquire the permits one
     /// at a time.
-    pub(crate) slots: Arc<Semaphore>,
+    pub(crate) permits: Arc<Semaphore>,
     /// Number of requests in flight.
-    pub(crate) running: AtomicU64,
+    pub(crate) in_flight: AtomicU64,
     /// Whether to record the ranges that clients read, for comparison with the bytes that the service reads from the
     /// origin.
-    pub(crate) counted: bool,
+    pub(crate) records_reads: bool,
 }
 
 impl Load {
     /// Starts every request of `plan` when it is due, and returns once the last one has started. Call this on a
     /// dedicated thread: it uses blocking sleeps, because the runtime's timers have only millisecond resolution.
-    pub(crate) fn begin(self: &Arc<Self>, plan: &[Due], begin: Instant, runtime: &Handle) {
+    pub(crate) fn run_schedule(
+        self: &Arc<Self>,
+        plan: &[ScheduledRequest],
+        begin: Instant,
+        runtime: &Handle,
+    ) {
         // The last time at which all permits were in use. A request that was due before then counts as held back by
         // other requests, even if it gets a permit immediately.
         let mut full_until = begin;
@@ -66,14 +71,14 @@ impl Load {
                 && !left.is_zero()
                 && !self.stopped.load(Relaxed)
             {
-                std::thread::sleep(left.min(LOOK));
+                std::thread::sleep(left.min(STOP_POLL_INTERVAL));
             }
             if self.stopped.load(Relaxed) {
                 return;
             }
-            let free = Arc::clone(&self.slots).try_acquire_owned().ok();
+            let free = Arc::clone(&self.permits).try_acquire_owned().ok();
             let slot = free.or_else(|| {
-                let next = Arc::clone(&self.slots).acquire_owned();
+                let next = Arc::clone(&self.permits).acquire_owned();
                 let next = async { timeout_at((due + self.timeout).into(), next).await };
                 let next = runtime.block_on(next);
                 full_until = Instant::now();
@@ -85,7 +90,7 @@ impl Load {
                     let request = Arc::clone(self).run(number, *ask, due, held, slot);
                     runtime.spawn(request);
                 }
-                None => self.recorder.not_started(ask.name(), due),
+                None => self.recorder.record_not_started(ask.name(), due),
             }
         }
     }
@@ -93,14 +98,14 @@ impl Load {
     async fn run(
         self: Arc<Self>,
         number: usize,
-        ask: Ask,
+        ask: Operation,
         due: Instant,
         held: bool,
         slot: OwnedSemaphorePermit,
     ) {
-        self.recorder.began(due, held);
-        self.running.fetch_add(1, Relaxed);
-        let mut watch = Watch::since(due);
+        self.recorder.record_start(due, held);
+        self.in_flight.fetch_add(1, Relaxed);
+        let mut watch = RequestTimings::from_due_time(due);
         let end = due + self.timeout;
         let done = timeout_at(end.into(), self.perform(number, ask, &mut watch)).await;
         let took = due.elapsed();
@@ -110,14 +115,14 @@ impl Load {
             Err(failure) => (Err(failure), None),
         };
         self.recorder
-            .ended(ask.name(), &watch, outcome, &self.reads(ask));
+            .record_end(ask.name(), &watch, outcome, &self.reads(ask));
         if let Some(image) = made {
             // This deletion is not measured. If it fails, the cleanup at the end of the run removes the image.
             let path = format!("/v2/images/{}", image.id);
             let gone = self.target.call(Method::DELETE, &path, None);
             drop(tokio::time::timeout(self.timeout, gone).await);
         }
-        self.running.fetch_sub(1, Relaxed);
+        self.in_flight.fetch_sub(1, Relaxed);
         drop(slot);
     }
 
@@ -125,41 +130,43 @@ impl Load {
     async fn perform(
         &self,
         number: usize,
-        ask: Ask,
-        watch: &mut Watch,
+        ask: Operation,
+        watch: &mut RequestTimings,
     ) -> Result<Option<Image>, Failure> {
         let image = |number: u32| &self.images[number as usize];
         let target = &self.target;
         match ask {
-            Ask::Download(of) | Ask::Scan(of) => target.read(image(of), None, watch).await?,
-            Ask::Range(of, offset, length) => {
+            Operation::Download(of) | Operation::Scan(of) => {
+                target.read(image(of), None, watch).await?
+            }
+            Operation::Range(of, offset, length) => {
                 target
                     .read(image(of), Some((offset, length)), watch)
                     .await?;
             }
-            Ask::Boot(of) => {
+            Operation::Boot(of) => {
                 for part in &self.boot {
                     target.read(image(of), Some(*part), watch).await?;
                 }
             }
-            Ask::Upload | Ask::Create => {
+            Operation::Upload | Operation::Create => {
                 let number = (self.images.len() + number) as u64;
                 let size = self.images.first().map_or(0, |image| image.size);
-                let image = self.maker.create(number, size).await?;
-                if ask == Ask::Upload {
+                let image = self.image_factory.create(number, size).await?;
+                if ask == Operation::Upload {
                     target.upload(&image).await?;
                 }
                 return Ok(Some(image));
             }
-            Ask::List => {
+            Operation::List => {
                 let path = format!("/v2/images?tag={TAG}&limit=25");
                 target.call(Method::GET, &path, None).await?;
             }
-            Ask::Show(of) => {
+            Operation::Show(of) => {
                 let path = format!("/v2/images/{}", image(of).id);
                 target.call(Method::GET, &path, None).await?;
             }
-            Ask::Update(of) => {
+            Operation::Update(of) => {
                 let path = format!("/v2/images/{}", image(of).id);
                 let value = format!("{number}");
                 let change = json!([{"op": "add", "path": "/glimpse_bench", "value": value}]);
@@ -171,17 +178,23 @@ impl Load {
 
     /// Returns the image index, offset and length of each range that the request reads, or nothing if reads are not
     /// being recorded.
-    fn reads(&self, ask: Ask) -> Vec<(u32, u64, u64)> {
+    fn reads(&self, ask: Operation) -> Vec<(u32, u64, u64)> {
         match ask {
-            _ if !self.counted => Vec::new(),
-            Ask::Download(of) | Ask::Scan(of) => vec![(of, 0, self.images[of as usize].size)],
-            Ask::Range(of, offset, length) => vec![(of, offset, length)],
-            Ask::Boot(of) => self
+            _ if !self.records_reads => Vec::new(),
+            Operation::Download(of) | Operation::Scan(of) => {
+                vec![(of, 0, self.images[of as usize].size)]
+            }
+            Operation::Range(of, offset, length) => vec![(of, offset, length)],
+            Operation::Boot(of) => self
                 .boot
                 .iter()
                 .map(|(at, length)| (of, *at, *length))
                 .collect(),
-            Ask::Upload | Ask::List | Ask::Show(_) | Ask::Update(_) | Ask::Create => Vec::new(),
+            Operation::Upload
+            | Operation::List
+            | Operation::Show(_)
+            | Operation::Update(_)
+            | Operation::Create => Vec::new(),
         }
     }
 }
@@ -195,32 +208,33 @@ mod tests {
     async fn what_was_due_while_all_slots_were_taken_was_held_back_by_others() {
         const SLOTS: u32 = 4;
         // Nothing listens on this port, so requests fail quickly.
-        let nobody = Address::of("http://127.0.0.1:1".to_owned());
+        let nobody = Address::from_endpoint("http://127.0.0.1:1".to_owned());
         let target = Arc::new(Target::new(&nobody).unwrap());
         let begin = Instant::now();
         let load = Arc::new(Load {
-            maker: Maker::new(&target, 1),
+            image_factory: ImageFactory::new(&target, 1),
             target,
             images: Vec::new(),
             boot: Vec::new(),
             timeout: Duration::from_secs(60),
             recorder: Recorder::new(begin, Duration::from_secs(1)).unwrap(),
             stopped: AtomicBool::new(false),
-            slots: Arc::new(Semaphore::new(SLOTS as usize)),
-            running: AtomicU64::new(0),
-            counted: false,
+            permits: Arc::new(Semaphore::new(SLOTS as usize)),
+            in_flight: AtomicU64::new(0),
+            records_reads: false,
         });
-        let others = Arc::clone(&load.slots).acquire_many_owned(SLOTS);
+        let others = Arc::clone(&load.permits).acquire_many_owned(SLOTS);
         let others = others.await.unwrap();
-        let plan = [(Duration::ZERO, Ask::List); SLOTS as usize];
+        let plan = [(Duration::ZERO, Operation::List); SLOTS as usize];
         let (runtime, driven) = (Handle::current(), Arc::clone(&load));
-        let driver = tokio::task::spawn_blocking(move || driven.begin(&plan, begin, &runtime));
+        let driver =
+            tokio::task::spawn_blocking(move || driven.run_schedule(&plan, begin, &runtime));
         // A request that is waiting for a permit holds a third reference to the semaphore, in addition to those of
         // `load` and `others`.
-        let waits = async || (Arc::strong_count(&load.slots) >= 3).then_some(());
+        let waits = async || (Arc::strong_count(&load.permits) >= 3).then_some(());
         glimpse_tests::eventually("a request that waits", waits).await;
         assert_eq!(
-            load.running.load(Relaxed),
+            load.in_flight.load(Relaxed),
             0,
             "what has a slot need not run"
         );
@@ -228,7 +242,7 @@ mod tests {
         tokio::time::sleep(Duration::from_millis(20)).await;
         drop(others);
         driver.await.unwrap();
-        drop(load.slots.acquire_many(SLOTS).await.unwrap());
+        drop(load.permits.acquire_many(SLOTS).await.unwrap());
         let (found, _) = load.recorder.take().unwrap();
         assert_eq!((found.requests.held, found.lag.count()), (SLOTS.into(), 0));
     }

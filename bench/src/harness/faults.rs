@@ -9,10 +9,10 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use tokio::time::{sleep, sleep_until, timeout};
 
-use super::{outcome::Event, scenario::Trouble, target::Target};
+use super::{outcome::Event, scenario::Fault, target::Target};
 
 /// Timeout for a command to finish, or for a restarted server to respond.
-const PATIENCE: Duration = Duration::from_secs(120);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The operator's commands; `{n}` stands for the number of the endpoint, from 1 on.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -28,9 +28,9 @@ pub(crate) struct Commands {
 
 impl Commands {
     /// Injects a scenario's faults during the `duration` that follows `begin`, and returns a timeline of the events.
-    pub(crate) async fn make(
+    pub(crate) async fn inject(
         &self,
-        trouble: Trouble,
+        trouble: Fault,
         target: &Target,
         begin: Instant,
         duration: Duration,
@@ -41,20 +41,20 @@ impl Commands {
         };
         let at = |part: f64| sleep_until((begin + duration.mul_f64(part)).into());
         match trouble {
-            Trouble::None => {}
-            Trouble::Kill => {
+            Fault::None => {}
+            Fault::Kill => {
                 at(1.0 / 3.0).await;
                 self.outage(0, at(2.0 / 3.0), &mut events).await?;
             }
-            Trouble::Rolling => {
+            Fault::Rolling => {
                 let count = target.endpoints();
                 for endpoint in 0..count {
                     at((endpoint as f64 + 0.5) / (count as f64 + 0.5)).await;
                     self.outage(endpoint, ready(()), &mut events).await?;
                     let asked = Instant::now();
-                    while !target.answers(endpoint).await {
+                    while !target.is_responding(endpoint).await {
                         ensure!(
-                            asked.elapsed() < PATIENCE,
+                            asked.elapsed() < COMMAND_TIMEOUT,
                             "endpoint {} does not answer after its start",
                             endpoint + 1
                         );
@@ -68,8 +68,8 @@ impl Commands {
     }
 
     /// Checks before a run that the scenario has the endpoints and commands that it needs.
-    pub(crate) fn check(&self, trouble: Trouble, endpoints: usize) -> Result<()> {
-        if trouble != Trouble::None {
+    pub(crate) fn check(&self, trouble: Fault, endpoints: usize) -> Result<()> {
+        if trouble != Fault::None {
             ensure!(
                 endpoints > 1,
                 "this scenario needs several endpoints (--endpoint)"
@@ -93,7 +93,7 @@ impl Commands {
             let command = command.as_deref().unwrap_or_default();
             command.replace("{n}", &number)
         };
-        let mut down = Down(Some(of(&self.start)));
+        let mut down = RestartGuard(Some(of(&self.start)));
         events.add(format!("stop {number}"));
         run(&of(&self.stop)).await?;
         pause.await;
@@ -113,7 +113,7 @@ async fn run(command: &str) -> Result<()> {
         .stdout(Stdio::null())
         .kill_on_drop(true)
         .status();
-    let status = timeout(PATIENCE, child).await;
+    let status = timeout(COMMAND_TIMEOUT, child).await;
     let status = status.with_context(|| format!("{command:?} does not end"))??;
     ensure!(status.success(), "{command:?}: {status}");
     Ok(())
@@ -121,9 +121,9 @@ async fn run(command: &str) -> Result<()> {
 
 /// A guard that holds the start command of a stopped server and runs it on drop, so that a run never leaves a server
 /// stopped.
-struct Down(Option<String>);
+struct RestartGuard(Option<String>);
 
-impl Drop for Down {
+impl Drop for RestartGuard {
     fn drop(&mut self) {
         let Some(command) = self.0.take() else { return };
         eprintln!("starting what was stopped: {command}");

@@ -4,21 +4,21 @@
 use std::collections::BTreeMap;
 
 use super::{
-    histogram::Times,
+    histogram::LatencyHistogram,
     outcome::{Generator, Latency, Sample},
 };
 
 /// A run is invalid if the p99 start delay exceeds this fraction of the lowest p99 latency that was measured.
-const SPOILT: f64 = 0.1;
+const MAX_LAG_FRACTION: f64 = 0.1;
 /// Start delays up to this many milliseconds are normal for any scheduler and never invalidate a run.
-const USUAL: f64 = 2.0;
+const TOLERATED_LAG_MS: f64 = 2.0;
 /// If the harness uses more than this fraction of all cores, responses are assumed to be waiting for it.
-const BUSY: f64 = 0.9;
+const MAX_CPU_FRACTION: f64 = 0.9;
 
 /// Decides whether the load generator was the bottleneck, based on how late requests started and on the harness's CPU
 /// use during the first `seconds` seconds, when requests were due.
-pub(crate) fn judge(
-    lag: &Times,
+pub(crate) fn detect_bottleneck(
+    lag: &LatencyHistogram,
     latencies: &BTreeMap<String, Latency>,
     samples: &[Sample],
     seconds: f64,
@@ -40,11 +40,13 @@ pub(crate) fn judge(
     let late = generator.lag_p99;
     let end = Sample::nearest(samples, seconds);
     let busy = end.generator_cpu_seconds / (end.seconds.max(1e-3) * cores as f64);
-    if late > USUAL && quickest.is_some_and(|quickest| late > quickest * SPOILT) {
+    if late > TOLERATED_LAG_MS
+        && quickest.is_some_and(|quickest| late > quickest * MAX_LAG_FRACTION)
+    {
         generator.bottleneck = Some(format!(
             "1 of 100 requests began {late:.1} ms or more after it was due"
         ));
-    } else if busy > BUSY {
+    } else if busy > MAX_CPU_FRACTION {
         let busy = busy * 100.0;
         generator.bottleneck = Some(format!("it took {busy:.0} % of the {cores} cores here"));
     }
@@ -57,9 +59,9 @@ mod tests {
 
     use super::*;
 
-    fn judged(lag: u64, latency: u64, cpu_seconds: f64) -> Option<String> {
+    fn bottleneck_for(lag: u64, latency: u64, cpu_seconds: f64) -> Option<String> {
         let times = |millis| {
-            let mut times = Times::new().unwrap();
+            let mut times = LatencyHistogram::new().unwrap();
             times.add(Duration::from_millis(millis));
             times
         };
@@ -72,14 +74,14 @@ mod tests {
         // The second sample simulates a last request that hung until it timed out.
         let samples = [sample(9.9), sample(1e6)];
         let latencies = [("range.first-byte".to_owned(), latency)].into();
-        judge(&times(lag), &latencies, &samples, 10.0).bottleneck
+        detect_bottleneck(&times(lag), &latencies, &samples, 10.0).bottleneck
     }
 
     #[test]
     fn a_late_or_busy_generator_is_the_bottleneck() {
-        assert_eq!(judged(1, 2, 0.1), None);
-        assert_eq!(judged(15, 200, 0.1), None);
-        assert!(judged(25, 200, 0.1).unwrap().contains("25.0 ms"));
-        assert!(judged(1, 2, 1e4).unwrap().contains("cores"));
+        assert_eq!(bottleneck_for(1, 2, 0.1), None);
+        assert_eq!(bottleneck_for(15, 200, 0.1), None);
+        assert!(bottleneck_for(25, 200, 0.1).unwrap().contains("25.0 ms"));
+        assert!(bottleneck_for(1, 2, 1e4).unwrap().contains("cores"));
     }
 }

@@ -11,9 +11,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
 /// A histogram of durations, stored in microseconds.
 #[derive(Debug, Clone)]
-pub(crate) struct Times(Histogram<u32>);
+pub(crate) struct LatencyHistogram(Histogram<u32>);
 
-impl Times {
+impl LatencyHistogram {
     /// Creates an empty histogram that grows as values are added.
     pub(crate) fn new() -> Result<Self> {
         Ok(Self(Histogram::new(3)?))
@@ -59,14 +59,14 @@ impl Times {
     }
 }
 
-impl Serialize for Times {
+impl Serialize for LatencyHistogram {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let values = self.0.iter_recorded();
         serializer.collect_seq(values.map(|v| (v.value_iterated_to(), v.count_at_value())))
     }
 }
 
-impl<'de> Deserialize<'de> for Times {
+impl<'de> Deserialize<'de> for LatencyHistogram {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut times = Self::new().map_err(D::Error::custom)?;
         for (micros, count) in Vec::<(u64, u32)>::deserialize(deserializer)? {
@@ -82,12 +82,12 @@ mod tests {
 
     #[test]
     fn percentiles_are_right_to_three_digits_and_survive_json() {
-        let mut times = Times::new().unwrap();
+        let mut times = LatencyHistogram::new().unwrap();
         for millis in 1..=1000 {
             times.add(Duration::from_millis(millis));
         }
         let text = serde_json::to_string(&times).unwrap();
-        let read: Times = serde_json::from_str(&text).unwrap();
+        let read: LatencyHistogram = serde_json::from_str(&text).unwrap();
         for times in [&times, &read] {
             assert_eq!(times.count(), 1000);
             for (percent, expected) in [(50.0, 500.0), (99.0, 990.0), (100.0, 1000.0)] {

@@ -40,16 +40,16 @@ use anyhow::{Context, Result};
 use clap::Subcommand;
 
 pub(crate) use content::Content;
-pub(crate) use run::interrupted;
+pub(crate) use run::wait_for_interrupt;
 use target::{Address, Target};
 
 /// Exit code: the load generator was the bottleneck, so the results measure the generator itself.
-const BOTTLENECK: u8 = 4;
+const EXIT_BOTTLENECK: u8 = 4;
 /// Exit code: a threshold was crossed.
-const CROSSED: u8 = 3;
+const EXIT_THRESHOLD: u8 = 3;
 /// Exit code: the service returned wrong bytes, the run produced no result, or writing the result or cleaning up
 /// failed.
-const FAILED: u8 = 1;
+const EXIT_FAILED: u8 = 1;
 
 /// What an operator can ask for.
 #[derive(Subcommand)]
@@ -87,11 +87,11 @@ impl Command {
                 let json = options.json.iter().map(|file| outcome.write(file));
                 let html = options.html.iter();
                 let html = html.map(|file| report::write(&outcome, file));
-                let mut code = code(&outcome);
+                let mut code = exit_code(&outcome);
                 // A failure in one of these steps does not prevent the others.
                 for error in json.chain(html).chain([removed]).filter_map(Result::err) {
                     eprintln!("bench: {error:#}");
-                    code = FAILED;
+                    code = EXIT_FAILED;
                 }
                 Ok(ExitCode::from(code))
             }
@@ -123,13 +123,13 @@ fn check_writable(file: &Path) -> Result<()> {
 }
 
 /// Returns the exit code for a run. If several apply, the most serious one wins.
-fn code(outcome: &outcome::Outcome) -> u8 {
+fn exit_code(outcome: &outcome::Outcome) -> u8 {
     if outcome.wrong_bytes > 0 || outcome.requests.succeeded == 0 {
-        FAILED
+        EXIT_FAILED
     } else if outcome.generator.bottleneck.is_some() {
-        BOTTLENECK
+        EXIT_BOTTLENECK
     } else if outcome.thresholds.iter().any(|one| one.crossed) {
-        CROSSED
+        EXIT_THRESHOLD
     } else {
         0
     }

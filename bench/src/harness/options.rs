@@ -4,15 +4,15 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc, time
 
 use anyhow::{Context, Result, ensure};
 use clap::builder::PossibleValuesParser;
-use glimpse_host::values::{parse_duration, parse_size, show_size};
+use glimpse_host::values::{format_size, parse_duration, parse_size};
 use glimpse_replication::random::Random;
 
 use super::{
-    arrivals::{Arrivals, Pace},
-    drive::Due,
+    arrivals::{ArrivalRate, Arrivals},
+    drive::ScheduledRequest,
     faults::Commands,
-    scenario::{Ask, Choice, Images, SCENARIOS, Scenario},
-    target::{Address, shown},
+    scenario::{ChoiceInputs, Images, Operation, SCENARIOS, Scenario},
+    target::{Address, redact_url},
     thresholds::Threshold,
     usage::Source,
 };
@@ -84,22 +84,22 @@ pub(crate) struct Options {
 }
 
 /// A scenario with every parameter resolved from the command line or the scenario's defaults.
-pub(crate) struct Settled {
+pub(crate) struct ResolvedScenario {
     pub(crate) scenario: &'static Scenario,
     pub(crate) arrivals: Arrivals,
-    pub(crate) pace: Pace,
+    pub(crate) arrival_rate: ArrivalRate,
     pub(crate) images: u32,
     /// Size of each image in bytes, or 0 if the images have only metadata.
     pub(crate) size: u64,
-    pub(crate) plan: Arc<[Due]>,
+    pub(crate) plan: Arc<[ScheduledRequest]>,
 }
 
 impl Options {
     /// Validates the options, applies the defaults and generates the request schedule.
-    pub(crate) fn settle(&self) -> Result<Settled> {
+    pub(crate) fn resolve(&self) -> Result<ResolvedScenario> {
         let scenario = Scenario::find(&self.scenario).context("no such scenario")?;
         self.commands
-            .check(scenario.trouble, self.address.endpoints.len())?;
+            .check(scenario.fault, self.address.endpoints.len())?;
         ensure!(
             self.size > 0,
             "images without data are those of the scenario metadata"
@@ -112,17 +112,17 @@ impl Options {
             self.burst.is_none() || arrivals == Arrivals::Burst,
             "--burst is for requests that come in bursts (--arrivals burst)"
         );
-        let pace = Pace {
+        let pace = ArrivalRate {
             rate: self.rate.unwrap_or(scenario.rate),
             burst: self.burst.unwrap_or(scenario.burst),
             duration: self.duration + self.warm_up.unwrap_or_default(),
         };
         let mut numbers = Random::new(self.seed);
-        let come = arrivals.draw(&pace, &mut numbers)?;
+        let come = arrivals.generate(&pace, &mut numbers)?;
         let bursts = come.last().map_or(0, |last| last.burst + 1);
         let (images, size) = match scenario.images {
-            Images::Some(count) => (self.images.unwrap_or(count), self.size),
-            Images::Records(count) => (self.images.unwrap_or(count), 0),
+            Images::WithData(count) => (self.images.unwrap_or(count), self.size),
+            Images::MetadataOnly(count) => (self.images.unwrap_or(count), 0),
             Images::OneForEachBurst => {
                 let count = self.images.unwrap_or(bursts);
                 let enough = count >= bursts;
@@ -139,27 +139,27 @@ impl Options {
             "this scenario reads no data: it needs no --origin"
         );
         let choose = come.into_iter().map(|arrival| {
-            let ask = scenario.ask(&mut Choice {
+            let ask = scenario.next_operation(&mut ChoiceInputs {
                 arrival,
                 images,
                 size: size.max(1),
-                numbers: &mut numbers,
+                rng: &mut numbers,
             });
             (arrival.due, ask)
         });
-        let mut plan: Vec<Due> = choose.collect();
+        let mut plan: Vec<ScheduledRequest> = choose.collect();
         if scenario.scan {
             let third = self.duration / 3;
             let begin = self.warm_up.unwrap_or_default() + third;
             plan.extend(
-                (0..images).map(|image| (begin + third * image / images, Ask::Scan(image))),
+                (0..images).map(|image| (begin + third * image / images, Operation::Scan(image))),
             );
             plan.sort_by_key(|(due, _)| *due);
         }
-        Ok(Settled {
+        Ok(ResolvedScenario {
             scenario,
             arrivals,
-            pace,
+            arrival_rate: pace,
             images,
             size,
             plan: plan.into(),
@@ -176,18 +176,18 @@ impl Options {
 
     /// Returns the settings to show in the report, keyed by command-line option. They never include a token or
     /// password.
-    pub(crate) fn settings(&self, settled: &Settled) -> BTreeMap<String, String> {
+    pub(crate) fn settings(&self, settled: &ResolvedScenario) -> BTreeMap<String, String> {
         let mut all = BTreeMap::new();
         let mut add = |name: &str, value: String| drop(all.insert(name.to_owned(), value));
         let endpoints = self.address.endpoints.iter();
-        let endpoints: Vec<String> = endpoints.map(|url| shown(url)).collect();
+        let endpoints: Vec<String> = endpoints.map(|url| redact_url(url)).collect();
         add("endpoint", endpoints.join(" "));
         add("arrivals", settled.arrivals.to_string());
         if !matches!(settled.arrivals, Arrivals::Trace(_)) {
-            add("rate", settled.pace.rate.to_string());
+            add("rate", settled.arrival_rate.rate.to_string());
         }
         if settled.arrivals == Arrivals::Burst {
-            add("burst", settled.pace.burst.to_string());
+            add("burst", settled.arrival_rate.burst.to_string());
         }
         add("duration", format!("{}s", self.duration.as_secs_f64()));
         if let Some(time) = self.warm_up {
@@ -195,7 +195,7 @@ impl Options {
         }
         add("images", settled.images.to_string());
         if settled.size > 0 {
-            add("size", show_size(settled.size));
+            add("size", format_size(settled.size));
         }
         add("in-flight", self.in_flight.to_string());
         add("timeout", format!("{}s", self.timeout.as_secs_f64()));
@@ -222,19 +222,19 @@ mod tests {
         options: Options,
     }
 
-    fn settled(words: &str) -> Result<Settled> {
+    fn resolve_args(words: &str) -> Result<ResolvedScenario> {
         let words = ["run"].into_iter().chain(words.split(' '));
         let program = Program::try_parse_from(words.chain(["--endpoint", "http://image"]))?;
-        program.options.settle()
+        program.options.resolve()
     }
 
     #[test]
     fn a_scan_comes_in_the_second_third_of_what_counts() {
-        let settled = settled("mixed --warm-up 60s --duration 30s").unwrap();
+        let settled = resolve_args("mixed --warm-up 60s --duration 30s").unwrap();
         let scans = settled
             .plan
             .iter()
-            .filter(|(_, ask)| matches!(ask, Ask::Scan(_)));
+            .filter(|(_, ask)| matches!(ask, Operation::Scan(_)));
         let seconds: Vec<u64> = scans.map(|(due, _)| due.as_secs()).collect();
         assert_eq!((seconds.len(), seconds[0]), (settled.images as usize, 70));
         assert!(seconds.iter().all(|second| (70..80).contains(second)));
@@ -242,8 +242,8 @@ mod tests {
 
     #[test]
     fn a_burst_is_refused_where_requests_come_alone() {
-        assert!(settled("ranges --burst 50").is_err());
-        assert!(settled("ranges --burst 50 --arrivals burst").is_ok());
-        assert!(settled("warm-storm --burst 50").is_ok());
+        assert!(resolve_args("ranges --burst 50").is_err());
+        assert!(resolve_args("ranges --burst 50 --arrivals burst").is_ok());
+        assert!(resolve_args("warm-storm --burst 50").is_ok());
     }
 }

@@ -23,7 +23,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{net::TcpListener, sync::RwLock};
 
 use super::{
-    content::{Content, Sending},
+    content::{Content, ContentBody},
     request::Image,
 };
 
@@ -61,7 +61,7 @@ impl Origin {
                 };
                 let (sent, gate) = (Arc::clone(&sent), Arc::clone(&gate));
                 let service = service_fn(move |request| {
-                    let (answer, gate) = (answer(&request, &sent), Arc::clone(&gate));
+                    let (answer, gate) = (serve_content(&request, &sent), Arc::clone(&gate));
                     async move {
                         drop(gate.read().await);
                         Ok::<_, Infallible>(answer)
@@ -84,7 +84,7 @@ impl Origin {
     }
 
     /// Returns the total number of body bytes sent.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes_sent(&self) -> u64 {
         self.sent.load(Relaxed)
     }
 }
@@ -94,10 +94,10 @@ pub(crate) fn id(content: Content, size: u64) -> String {
     format!("{:016x}-{size}", content.0)
 }
 
-fn answer(request: &Request<Incoming>, sent: &Arc<AtomicU64>) -> Response<Sending> {
+fn serve_content(request: &Request<Incoming>, sent: &Arc<AtomicU64>) -> Response<ContentBody> {
     let nothing = Content(0).body(0..0, Arc::clone(sent));
     let mut answer = Response::new(nothing);
-    let Some((content, size)) = named(request.uri().path()) else {
+    let Some((content, size)) = parse_path(request.uri().path()) else {
         *answer.status_mut() = StatusCode::NOT_FOUND;
         return answer;
     };
@@ -105,7 +105,7 @@ fn answer(request: &Request<Incoming>, sent: &Arc<AtomicU64>) -> Response<Sendin
         .headers()
         .get(RANGE)
         .and_then(|text| text.to_str().ok());
-    let range = range.and_then(|text| part(text, size));
+    let range = range.and_then(|text| parse_range(text, size));
     let served = range.clone().unwrap_or(0..size);
     let length = served.end - served.start;
     if *request.method() != Method::HEAD {
@@ -131,7 +131,7 @@ fn answer(request: &Request<Incoming>, sent: &Arc<AtomicU64>) -> Response<Sendin
 }
 
 /// Extracts the content key and size from a request path.
-fn named(path: &str) -> Option<(Content, u64)> {
+fn parse_path(path: &str) -> Option<(Content, u64)> {
     let id = path.strip_prefix("/v2/images/")?.strip_suffix("/file")?;
     let (key, size) = id.split_once('-')?;
     Some((
@@ -142,7 +142,7 @@ fn named(path: &str) -> Option<(Content, u64)> {
 
 /// Parses a `Range` header with a single satisfiable range. Returns `None` for anything else, and the whole file is
 /// then served.
-fn part(text: &str, size: u64) -> Option<std::ops::Range<u64>> {
+fn parse_range(text: &str, size: u64) -> Option<std::ops::Range<u64>> {
     let (first, last) = text.strip_prefix("bytes=")?.split_once('-')?;
     let range = match (first, last) {
         ("", last) => size.saturating_sub(last.parse().ok()?)..size,
@@ -154,7 +154,7 @@ fn part(text: &str, size: u64) -> Option<std::ops::Range<u64>> {
 
 /// Counts the distinct image bytes that `reads` cover. An ideal cache that starts empty would read exactly this much
 /// from the store.
-pub(crate) fn distinct(mut reads: Vec<(u32, u64, u64)>) -> u64 {
+pub(crate) fn distinct_bytes(mut reads: Vec<(u32, u64, u64)>) -> u64 {
     reads.sort_unstable();
     let (mut sum, mut image, mut end) = (0, u32::MAX, 0);
     for (of, offset, length) in reads {
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn what_was_read_twice_counts_once() {
-        assert_eq!(distinct(Vec::new()), 0);
+        assert_eq!(distinct_bytes(Vec::new()), 0);
         let reads = vec![
             (1, 0, 10),
             (0, 5, 10),
@@ -183,16 +183,16 @@ mod tests {
             (0, 20, 1),
             (1, 0, 10),
         ];
-        assert_eq!(distinct(reads), 15 + 1 + 10);
+        assert_eq!(distinct_bytes(reads), 15 + 1 + 10);
     }
 
     #[test]
     fn ranges_are_understood() {
-        assert_eq!(part("bytes=2-5", 10), Some(2..6));
-        assert_eq!(part("bytes=2-50", 10), Some(2..10));
-        assert_eq!(part("bytes=2-", 10), Some(2..10));
-        assert_eq!(part("bytes=-3", 10), Some(7..10));
-        assert_eq!(part("bytes=10-", 10), None);
-        assert_eq!(part("chunks=1-2", 10), None);
+        assert_eq!(parse_range("bytes=2-5", 10), Some(2..6));
+        assert_eq!(parse_range("bytes=2-50", 10), Some(2..10));
+        assert_eq!(parse_range("bytes=2-", 10), Some(2..10));
+        assert_eq!(parse_range("bytes=-3", 10), Some(7..10));
+        assert_eq!(parse_range("bytes=10-", 10), None);
+        assert_eq!(parse_range("chunks=1-2", 10), None);
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::Path};
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
-use super::histogram::Times;
+use super::histogram::LatencyHistogram;
 
 /// Version of the file format. Files with any other version are rejected.
 const FORMAT: u32 = 1;
@@ -36,7 +36,7 @@ pub(crate) struct Outcome {
     pub(crate) server: Server,
     pub(crate) store: Option<Store>,
     pub(crate) generator: Generator,
-    pub(crate) thresholds: Vec<Judged>,
+    pub(crate) thresholds: Vec<ThresholdResult>,
 }
 
 /// The request counts of a run.
@@ -66,15 +66,15 @@ pub(crate) struct Latency {
     pub(crate) p99_9: f64,
     pub(crate) max: f64,
     /// The histogram of the whole run, serialized as `[microseconds, count]` pairs.
-    pub(crate) histogram: Times,
+    pub(crate) histogram: LatencyHistogram,
     /// One histogram for each time slice. A request belongs to the slice in which it was due.
-    pub(crate) slices: Vec<Times>,
+    pub(crate) slices: Vec<LatencyHistogram>,
 }
 
 impl Latency {
     /// Computes the statistics of a run from the histograms of its time slices.
-    pub(crate) fn new(slices: Vec<Times>) -> Result<Self> {
-        let mut all = Times::new()?;
+    pub(crate) fn new(slices: Vec<LatencyHistogram>) -> Result<Self> {
+        let mut all = LatencyHistogram::new()?;
         slices.iter().for_each(|slice| all.merge(slice));
         Ok(Self {
             count: all.count(),
@@ -173,7 +173,7 @@ pub(crate) struct Generator {
 
 /// A threshold and the result of checking it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Judged {
+pub(crate) struct ThresholdResult {
     /// The threshold as the user wrote it.
     pub(crate) rule: String,
     /// The measured value, or null if there is none. A threshold without a value counts as crossed.
@@ -204,8 +204,8 @@ impl Outcome {
 
     /// Returns the histogram of a phase, either across all operations (`first-byte`) or for one
     /// (`download.first-byte`). Returns `None` if it would be empty.
-    pub(crate) fn times(&self, name: &str) -> Result<Option<Times>> {
-        let mut all = Times::new()?;
+    pub(crate) fn histogram(&self, name: &str) -> Result<Option<LatencyHistogram>> {
+        let mut all = LatencyHistogram::new()?;
         for (key, latency) in &self.latencies {
             if key == name || key.split_once('.').is_some_and(|(_, phase)| phase == name) {
                 all.merge(&latency.histogram);

@@ -16,7 +16,7 @@ use plotters::{
 };
 
 use super::{
-    histogram::Times,
+    histogram::LatencyHistogram,
     outcome::{Event, Latency},
     report::escape,
 };
@@ -35,18 +35,18 @@ const COLORS: [RGBColor; 8] = [
     RGBColor(150, 100, 60),
 ];
 
-/// Number of rows of event labels above a plot. `ROW` is the height of each in pixels.
-const ROWS: i32 = 3;
-const ROW: i32 = 14;
+/// Number of rows of event labels above a plot. `LABEL_ROW_HEIGHT` is the height of each in pixels.
+const LABEL_ROWS: i32 = 3;
+const LABEL_ROW_HEIGHT: i32 = 14;
 
 /// A line with at most this many points also gets a marker at each point.
-const FEW: usize = 20;
+const MAX_MARKED_POINTS: usize = 20;
 
 /// Percentiles are drawn up to 99.999.
-const NINES: f64 = 5.0;
+const MAX_NINES: f64 = 5.0;
 
 /// One data series of a plot.
-pub(crate) struct Line {
+pub(crate) struct PlotSeries {
     pub(crate) name: String,
     /// The points, sorted by x.
     pub(crate) points: Vec<(f64, f64)>,
@@ -58,7 +58,7 @@ pub(crate) struct Plot<'a> {
     pub(crate) x: Axis,
     /// Whether the y axis is logarithmic.
     pub(crate) logarithmic: bool,
-    pub(crate) lines: Vec<Line>,
+    pub(crate) lines: Vec<PlotSeries>,
     /// Events to mark on the plot. Only meaningful if the x axis is time.
     pub(crate) marks: &'a [Event],
 }
@@ -68,11 +68,11 @@ pub(crate) struct Plot<'a> {
 pub(crate) enum Axis {
     Seconds,
     /// The percentile, scaled by its number of nines so that the slowest requests are not squeezed into the last pixel.
-    Share,
+    Percentile,
 }
 
 /// Positions and labels of the ticks on a percentile axis.
-const SHARES: [(f64, &str); 7] = [
+const PERCENTILE_TICKS: [(f64, &str); 7] = [
     (0.0, "0 %"),
     (std::f64::consts::LOG10_2, "50 %"),
     (1.0, "90 %"),
@@ -86,7 +86,7 @@ impl Axis {
     fn name(self) -> &'static str {
         match self {
             Self::Seconds => "seconds",
-            Self::Share => "share of the requests",
+            Self::Percentile => "share of the requests",
         }
     }
 }
@@ -107,19 +107,19 @@ impl Ranged for Scale {
     }
 
     fn key_points<Hint: KeyPointHint>(&self, hint: Hint) -> Vec<f64> {
-        let shares = SHARES.iter().map(|(x, _)| *x);
+        let shares = PERCENTILE_TICKS.iter().map(|(x, _)| *x);
         match self.0 {
             Axis::Seconds => self.1.key_points(hint),
-            Axis::Share => shares.filter(|x| *x <= self.range().end).collect(),
+            Axis::Percentile => shares.filter(|x| *x <= self.range().end).collect(),
         }
     }
 }
 
 impl ValueFormatter<f64> for Scale {
     fn format_ext(&self, value: &f64) -> String {
-        let share = SHARES.iter().find(|(x, _)| x == value);
+        let share = PERCENTILE_TICKS.iter().find(|(x, _)| x == value);
         match (self.0, share) {
-            (Axis::Share, Some((_, label))) => (*label).to_owned(),
+            (Axis::Percentile, Some((_, label))) => (*label).to_owned(),
             _ => plain_label(*value),
         }
     }
@@ -131,23 +131,23 @@ fn plain_label(x: f64) -> String {
 }
 
 /// Converts a histogram into a line of latency against percentile.
-pub(crate) fn by_percentile(name: &str, times: &Times) -> Line {
+pub(crate) fn by_percentile(name: &str, times: &LatencyHistogram) -> PlotSeries {
     // Stop where less than one request would remain above the percentile.
-    let most = (times.count() as f64).log10().clamp(1.0, NINES);
+    let most = (times.count() as f64).log10().clamp(1.0, MAX_NINES);
     let steps = (0..=100).map(|step| f64::from(step) / 100.0 * most);
     let points = steps.map(|x| (x, times.percentile(100.0 - 100.0 / 10_f64.powf(x))));
-    Line {
+    PlotSeries {
         name: name.to_owned(),
         points: points.collect(),
     }
 }
 
 /// Returns a line that shows the given latency percentile for each time slice.
-pub(crate) fn over_time(name: String, latency: &Latency, slice: f64, percent: f64) -> Line {
+pub(crate) fn over_time(name: String, latency: &Latency, slice: f64, percent: f64) -> PlotSeries {
     let slices = latency.slices.iter().enumerate();
     let points = slices.filter(|(_, times)| times.count() > 0);
     let points = points.map(|(at, times)| ((at as f64 + 0.5) * slice, times.percentile(percent)));
-    Line {
+    PlotSeries {
         name,
         points: points.collect(),
     }
@@ -206,7 +206,7 @@ impl Plot<'_> {
             .margin_top(if self.marks.is_empty() {
                 10
             } else {
-                14 + ROWS * ROW
+                14 + LABEL_ROWS * LABEL_ROW_HEIGHT
             })
             // Leave room for the right half of the last label.
             .margin_right(30)
@@ -233,13 +233,17 @@ impl Plot<'_> {
             let line = PathElement::new([(at, bottom), (at, top)], RGBColor(128, 128, 128));
             // Put the labels above the plot, where no line crosses them. Stagger them in rows, because related events
             // are close in time.
-            let row = number as i32 % ROWS;
+            let row = number as i32 % LABEL_ROWS;
             let side = match at < right * 0.9 {
                 true => HPos::Left,
                 false => HPos::Right,
             };
             let style = TextStyle::from(("sans-serif", 12)).pos(Pos::new(side, VPos::Top));
-            let text = Text::new(mark.what.clone(), (0, (row - ROWS) * ROW - 2), style);
+            let text = Text::new(
+                mark.what.clone(),
+                (0, (row - LABEL_ROWS) * LABEL_ROW_HEIGHT - 2),
+                style,
+            );
             let text = EmptyElement::at((at, top)) + text;
             let line = chart.draw_series([line]).map(drop);
             line.map_err(|error| told(&error))?;
@@ -248,7 +252,7 @@ impl Plot<'_> {
         for (line, color) in self.lines.iter().zip(COLORS.iter().cycle()) {
             let points = line.points.iter().copied();
             let mut series = LineSeries::new(points, color.stroke_width(2));
-            if line.points.len() <= FEW {
+            if line.points.len() <= MAX_MARKED_POINTS {
                 series = series.point_size(3);
             }
             chart.draw_series(series).map_err(|error| told(&error))?;

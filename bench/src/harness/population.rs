@@ -15,7 +15,7 @@ use super::{
     content::Content,
     origin::Origin,
     progress,
-    request::{Failure, Image, Watch},
+    request::{Failure, Image, RequestTimings},
     target::Target,
 };
 
@@ -23,24 +23,24 @@ use super::{
 pub(crate) const TAG: &str = "glimpse-bench";
 
 /// Number of images that are created, read or removed concurrently.
-const AT_ONCE: usize = 4;
+const CONCURRENCY: usize = 4;
 
 /// Minimum speed of a setup upload or download, in bytes per second. Slower transfers time out.
-const SLOWEST: u64 = 1 << 20;
+const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
 
 /// Timeout for a short request, and the base timeout for a transfer.
-const CALL: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates images that carry the tags of one run.
 #[derive(Clone)]
-pub(crate) struct Maker {
+pub(crate) struct ImageFactory {
     /// The tag that is unique to this run.
     pub(crate) tag: String,
     seed: u64,
     target: Arc<Target>,
 }
 
-impl Maker {
+impl ImageFactory {
     pub(crate) fn new(target: &Arc<Target>, seed: u64) -> Self {
         // The tag selects the images to remove, so it must differ between runs even if the seed is the same.
         let run = uuid::Uuid::new_v4().simple().to_string();
@@ -84,15 +84,17 @@ impl Maker {
         size: u64,
         origin: Option<&Arc<Origin>>,
     ) -> Result<Vec<Image>> {
-        let bar = progress::steps("making images", count.into());
-        let all = each(0..count, |number| {
+        let bar = progress::step_bar("making images", count.into());
+        let all = run_concurrently(0..count, |number| {
             let (maker, origin, bar) = (self.clone(), origin.cloned(), bar.clone());
             async move {
-                let image = timeout(CALL, maker.create(number.into(), size)).await??;
+                let image = timeout(REQUEST_TIMEOUT, maker.create(number.into(), size)).await??;
                 match origin {
                     _ if size == 0 => {}
-                    Some(origin) => locate(&maker.target, &image, &origin.url(&image)).await?,
-                    None => timeout(patience(size), maker.target.upload(&image)).await??,
+                    Some(origin) => {
+                        add_location(&maker.target, &image, &origin.url(&image)).await?
+                    }
+                    None => timeout(transfer_timeout(size), maker.target.upload(&image)).await??,
                 }
                 bar.inc(1);
                 anyhow::Ok((number, image))
@@ -112,12 +114,16 @@ impl Maker {
 
 /// Reads and verifies every image once.
 pub(crate) async fn read_all(target: &Arc<Target>, images: &[Image]) -> Result<()> {
-    let bar = progress::steps("reading them once", images.len() as u64);
-    each(images.to_vec(), |image| {
+    let bar = progress::step_bar("reading them once", images.len() as u64);
+    run_concurrently(images.to_vec(), |image| {
         let (target, bar) = (Arc::clone(target), bar.clone());
         async move {
-            let mut watch = Watch::since(Instant::now());
-            timeout(patience(image.size), target.read(&image, None, &mut watch)).await??;
+            let mut watch = RequestTimings::from_due_time(Instant::now());
+            timeout(
+                transfer_timeout(image.size),
+                target.read(&image, None, &mut watch),
+            )
+            .await??;
             bar.inc(1);
             anyhow::Ok(())
         }
@@ -129,8 +135,8 @@ pub(crate) async fn read_all(target: &Arc<Target>, images: &[Image]) -> Result<(
 }
 
 /// Counts the existing images that the harness created, up to one page of 1000.
-pub(crate) async fn left(target: &Target) -> Result<usize> {
-    Ok(listed(target, TAG).await?.len())
+pub(crate) async fn count_leftovers(target: &Target) -> Result<usize> {
+    Ok(list_tagged(target, TAG).await?.len())
 }
 
 /// Removes all images with `tag` and returns how many were removed.
@@ -138,16 +144,17 @@ pub(crate) async fn remove(target: &Arc<Target>, tag: &str) -> Result<usize> {
     let mut removed = 0;
     // Always fetch the first page: deleting its images makes room for the next ones.
     loop {
-        let ids = listed(target, tag).await?;
+        let ids = list_tagged(target, tag).await?;
         if ids.is_empty() {
             return Ok(removed);
         }
-        let bar = progress::steps("removing images", ids.len() as u64);
-        let outcomes = each(ids, |id| {
+        let bar = progress::step_bar("removing images", ids.len() as u64);
+        let outcomes = run_concurrently(ids, |id| {
             let (target, bar) = (Arc::clone(target), bar.clone());
             async move {
                 let path = format!("/v2/images/{id}");
-                let done = timeout(CALL, target.call(Method::DELETE, &path, None)).await?;
+                let done =
+                    timeout(REQUEST_TIMEOUT, target.call(Method::DELETE, &path, None)).await?;
                 bar.inc(1);
                 // An image that is already gone counts as removed.
                 anyhow::Ok(done.err().filter(|failure| failure.kind != "status 404"))
@@ -167,9 +174,9 @@ pub(crate) async fn remove(target: &Arc<Target>, tag: &str) -> Result<usize> {
     }
 }
 
-async fn listed(target: &Target, tag: &str) -> Result<Vec<String>> {
+async fn list_tagged(target: &Target, tag: &str) -> Result<Vec<String>> {
     let path = format!("/v2/images?tag={tag}&limit=1000");
-    let page = timeout(CALL, target.call(Method::GET, &path, None)).await??;
+    let page = timeout(REQUEST_TIMEOUT, target.call(Method::GET, &path, None)).await??;
     let images = page["images"].as_array().context("a list without images")?;
     let ids = images.iter().filter_map(|image| image["id"].as_str());
     Ok(ids.map(str::to_owned).collect())
@@ -177,22 +184,30 @@ async fn listed(target: &Target, tag: &str) -> Result<Vec<String>> {
 
 /// Adds `url` as the image's location and waits until the image is active. Tries the older `PATCH` call first and falls
 /// back to the newer `POST` to `locations`.
-async fn locate(target: &Target, image: &Image, url: &str) -> Result<()> {
+async fn add_location(target: &Target, image: &Image, url: &str) -> Result<()> {
     let path = format!("/v2/images/{}", image.id);
     let value = json!({"url": url, "metadata": {}});
     let older = json!([{"op": "add", "path": "/locations/-", "value": value}]);
-    let done = timeout(CALL, target.call(Method::PATCH, &path, Some(&older))).await?;
+    let done = timeout(
+        REQUEST_TIMEOUT,
+        target.call(Method::PATCH, &path, Some(&older)),
+    )
+    .await?;
     if let Err(refused) = done {
         let newer = json!({"url": url});
         let path = format!("{path}/locations");
-        let done = timeout(CALL, target.call(Method::POST, &path, Some(&newer))).await?;
+        let done = timeout(
+            REQUEST_TIMEOUT,
+            target.call(Method::POST, &path, Some(&newer)),
+        )
+        .await?;
         done.with_context(|| {
             format!("the service takes no location {url}: PATCH: {refused}; POST")
         })?;
     }
-    let end = Instant::now() + patience(image.size);
+    let end = Instant::now() + transfer_timeout(image.size);
     loop {
-        let record = timeout(CALL, target.call(Method::GET, &path, None)).await??;
+        let record = timeout(REQUEST_TIMEOUT, target.call(Method::GET, &path, None)).await??;
         match record["status"].as_str() {
             Some("active") if record["size"] == image.size => return Ok(()),
             Some("active") => bail!("the service sees another size of {url}"),
@@ -202,19 +217,22 @@ async fn locate(target: &Target, image: &Image, url: &str) -> Result<()> {
     }
 }
 
-fn patience(size: u64) -> Duration {
-    CALL + Duration::from_secs(size / SLOWEST)
+fn transfer_timeout(size: u64) -> Duration {
+    REQUEST_TIMEOUT + Duration::from_secs(size / MIN_BYTES_PER_SECOND)
 }
 
 /// Runs `work` on every item with limited concurrency, and stops at the first error.
-async fn each<I, T, F>(items: impl IntoIterator<Item = I>, work: impl Fn(I) -> F) -> Result<Vec<T>>
+async fn run_concurrently<I, T, F>(
+    items: impl IntoIterator<Item = I>,
+    work: impl Fn(I) -> F,
+) -> Result<Vec<T>>
 where
     T: Send + 'static,
     F: Future<Output = Result<T>> + Send + 'static,
 {
     let (mut running, mut done) = (JoinSet::new(), Vec::new());
     for item in items {
-        if running.len() >= AT_ONCE
+        if running.len() >= CONCURRENCY
             && let Some(one) = running.join_next().await
         {
             done.push(one??);

@@ -5,13 +5,13 @@ use std::{borrow::Cow, time::Duration};
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// Returns a progress bar for `count` steps.
-pub(crate) fn steps(what: impl Into<Cow<'static, str>>, count: u64) -> ProgressBar {
+pub(crate) fn step_bar(what: impl Into<Cow<'static, str>>, count: u64) -> ProgressBar {
     let bar = ProgressBar::new(count).with_message(what);
     styled(bar, "{msg} [{bar:30}] {pos} of {len}, {eta} left")
 }
 
 /// Returns a progress bar that shows the elapsed time of a run and a status message.
-pub(crate) fn run(duration: Duration) -> ProgressBar {
+pub(crate) fn elapsed_bar(duration: Duration) -> ProgressBar {
     styled(
         ProgressBar::new(duration.as_secs()),
         "{elapsed} [{bar:20}] {len} s  {wide_msg}",

@@ -9,15 +9,15 @@ use anyhow::Result;
 use parking_lot::Mutex;
 
 use super::{
-    histogram::Times,
+    histogram::LatencyHistogram,
     outcome::{Latency, Requests},
-    request::{Failure, Watch},
+    request::{Failure, RequestTimings},
 };
 
 /// Number of time slices into which a run is divided, for plots over time and for comparisons.
 const SLICES: u32 = 60;
 /// Minimum length of a time slice.
-const SHORTEST: Duration = Duration::from_millis(500);
+const MIN_SLICE: Duration = Duration::from_millis(500);
 
 /// The phases of a request whose latency is measured.
 pub(crate) const PHASES: [&str; 3] = ["first-byte", "first-mib", "completion"];
@@ -30,20 +30,20 @@ pub(crate) struct Recorder {
     /// Length of one time slice.
     pub(crate) slice: Duration,
     slices: usize,
-    none: Times,
-    found: Mutex<Found>,
+    empty_histogram: LatencyHistogram,
+    measurements: Mutex<Measurements>,
 }
 
 /// The measurements collected so far.
-pub(crate) struct Found {
-    times: BTreeMap<(&'static str, &'static str), Vec<Times>>,
+pub(crate) struct Measurements {
+    times: BTreeMap<(&'static str, &'static str), Vec<LatencyHistogram>>,
     pub(crate) requests: Requests,
     pub(crate) failures: BTreeMap<String, u64>,
     /// When a request last succeeded. `silence` is the longest gap between two successes.
-    last: Duration,
-    pub(crate) silence: Duration,
+    last_success: Duration,
+    pub(crate) longest_gap: Duration,
     /// The start delays of requests that were not held back by the in-flight limit.
-    pub(crate) lag: Times,
+    pub(crate) lag: LatencyHistogram,
     /// Image index, offset and length of each range that was read.
     pub(crate) reads: Vec<(u32, u64, u64)>,
 }
@@ -51,23 +51,23 @@ pub(crate) struct Found {
 impl Recorder {
     /// Creates a recorder for the requests that are due within `duration` after `begin`.
     pub(crate) fn new(begin: Instant, duration: Duration) -> Result<Self> {
-        let slice = (duration / SLICES).max(SHORTEST);
+        let slice = (duration / SLICES).max(MIN_SLICE);
         let slices = duration.as_micros().div_ceil(slice.as_micros());
         Ok(Self {
             begin,
             duration,
             slice,
             slices: usize::try_from(slices)?,
-            none: Times::new()?,
-            found: Mutex::new(Found::new()?),
+            empty_histogram: LatencyHistogram::new()?,
+            measurements: Mutex::new(Measurements::new()?),
         })
     }
 
     /// Records the start of a request. `held` is true if it had to wait for other requests to finish.
-    pub(crate) fn began(&self, due: Instant, held: bool) {
+    pub(crate) fn record_start(&self, due: Instant, held: bool) {
         let late = due.elapsed();
         if due >= self.begin {
-            let mut found = self.found.lock();
+            let mut found = self.measurements.lock();
             match held {
                 true => found.requests.held += 1,
                 false => found.lag.add(late),
@@ -76,30 +76,33 @@ impl Recorder {
     }
 
     /// Records the result of a finished request.
-    pub(crate) fn ended(
+    pub(crate) fn record_end(
         &self,
         operation: &'static str,
-        watch: &Watch,
+        watch: &RequestTimings,
         outcome: Result<Duration, Failure>,
         reads: &[(u32, u64, u64)],
     ) {
         let Some(due) = watch.due.checked_duration_since(self.begin) else {
             return;
         };
-        let mut found = self.found.lock();
+        let mut found = self.measurements.lock();
         match outcome {
             Ok(took) => {
                 found.requests.succeeded += 1;
                 found.reads.extend_from_slice(reads);
                 let now = due + took;
-                found.silence = found.silence.max(now.saturating_sub(found.last));
-                found.last = found.last.max(now);
+                found.longest_gap = found
+                    .longest_gap
+                    .max(now.saturating_sub(found.last_success));
+                found.last_success = found.last_success.max(now);
                 let times = [watch.first_byte, watch.first_mib, Some(took)];
                 let slice = (due.as_micros() / self.slice.as_micros()) as usize;
                 for (phase, time) in PHASES.into_iter().zip(times) {
                     let Some(time) = time else { continue };
                     let slices = found.times.entry((operation, phase));
-                    let slices = slices.or_insert_with(|| vec![self.none.clone(); self.slices]);
+                    let slices =
+                        slices.or_insert_with(|| vec![self.empty_histogram.clone(); self.slices]);
                     if let Some(times) = slices.get_mut(slice) {
                         times.add(time);
                     }
@@ -113,25 +116,32 @@ impl Recorder {
     }
 
     /// Records a request that timed out before it could start.
-    pub(crate) fn not_started(&self, operation: &'static str, due: Instant) {
+    pub(crate) fn record_not_started(&self, operation: &'static str, due: Instant) {
         if due >= self.begin {
-            self.found.lock().requests.not_started += 1;
+            self.measurements.lock().requests.not_started += 1;
         }
         let failure = Failure::new("not started in time");
-        self.ended(operation, &Watch::since(due), Err(failure), &[]);
+        self.record_end(
+            operation,
+            &RequestTimings::from_due_time(due),
+            Err(failure),
+            &[],
+        );
     }
 
     /// Returns the numbers of successful and failed requests so far.
-    pub(crate) fn so_far(&self) -> (u64, u64) {
-        let found = self.found.lock();
+    pub(crate) fn counts(&self) -> (u64, u64) {
+        let found = self.measurements.lock();
         (found.requests.succeeded, found.requests.failed)
     }
 
     /// Takes all measurements out of the recorder. Call this after every request has finished.
-    pub(crate) fn take(&self) -> Result<(Found, BTreeMap<String, Latency>)> {
-        let mut found = std::mem::replace(&mut *self.found.lock(), Found::new()?);
+    pub(crate) fn take(&self) -> Result<(Measurements, BTreeMap<String, Latency>)> {
+        let mut found = std::mem::replace(&mut *self.measurements.lock(), Measurements::new()?);
         // If the service never recovered, the gap lasts until the end of the run.
-        found.silence = found.silence.max(self.duration.saturating_sub(found.last));
+        found.longest_gap = found
+            .longest_gap
+            .max(self.duration.saturating_sub(found.last_success));
         let latencies = std::mem::take(&mut found.times).into_iter();
         let latencies = latencies.map(|((operation, phase), slices)| {
             Ok((format!("{operation}.{phase}"), Latency::new(slices)?))
@@ -141,15 +151,15 @@ impl Recorder {
     }
 }
 
-impl Found {
+impl Measurements {
     fn new() -> Result<Self> {
         Ok(Self {
             times: BTreeMap::new(),
             requests: Requests::default(),
             failures: BTreeMap::new(),
-            last: Duration::ZERO,
-            silence: Duration::ZERO,
-            lag: Times::new()?,
+            last_success: Duration::ZERO,
+            longest_gap: Duration::ZERO,
+            lag: LatencyHistogram::new()?,
             reads: Vec::new(),
         })
     }

@@ -6,12 +6,12 @@ use anyhow::{Context, Result};
 
 use super::{
     outcome::{Latency, Outcome, Sample},
-    plot::{Axis, Line, Plot, by_percentile, over_time},
-    summary::{figures, number},
+    plot::{Axis, Plot, PlotSeries, by_percentile, over_time},
+    summary::{format_number, summary_lines},
 };
 
 /// Maximum number of lines that a reader can tell apart in one plot.
-const LINES: usize = 6;
+const MAX_PLOT_LINES: usize = 6;
 
 const STYLE: &str = "
 :root { color-scheme: light dark; --ink: #1a1a1a; --paper: #fff; --line: #8884; --good: #06724e; --bad: #b3261e; }
@@ -44,7 +44,7 @@ pub(crate) fn write(outcome: &Outcome, file: &Path) -> Result<()> {
     latencies(&mut body, outcome)?;
     plots(&mut body, outcome)?;
     body.push_str("<h2>Figures</h2>\n");
-    let rows = figures(outcome).into_iter();
+    let rows = summary_lines(outcome).into_iter();
     table(
         &mut body,
         rows.map(|(name, value)| (name.to_owned(), value)),
@@ -104,7 +104,9 @@ fn verdict(outcome: &Outcome) -> Result<String> {
         )?,
     }
     for judged in &outcome.thresholds {
-        let value = judged.value.map_or("not measured".to_owned(), number);
+        let value = judged
+            .value
+            .map_or("not measured".to_owned(), format_number);
         let verdict = if judged.crossed {
             "crossed"
         } else {
@@ -131,7 +133,7 @@ fn latencies(html: &mut String, outcome: &Outcome) -> Result<()> {
             one.count
         )?;
         for value in [one.mean, one.p50, one.p90, one.p99, one.p99_9, one.max] {
-            write!(html, "<td class=\"n\">{}</td>", number(value))?;
+            write!(html, "<td class=\"n\">{}</td>", format_number(value))?;
         }
         html.push_str("</tr>\n");
     }
@@ -142,7 +144,7 @@ fn latencies(html: &mut String, outcome: &Outcome) -> Result<()> {
 fn plots(html: &mut String, outcome: &Outcome) -> Result<()> {
     // If there are too many lines, plot only the completion times.
     let all = outcome.latencies.iter();
-    let few = outcome.latencies.len() <= LINES;
+    let few = outcome.latencies.len() <= MAX_PLOT_LINES;
     let chosen: Vec<(&String, &Latency)> = all
         .filter(|(name, _)| few || name.ends_with(".completion"))
         .collect();
@@ -159,7 +161,7 @@ fn plots(html: &mut String, outcome: &Outcome) -> Result<()> {
     };
     plot(Plot {
         title: "Milliseconds in which so many requests were served",
-        x: Axis::Share,
+        x: Axis::Percentile,
         logarithmic: true,
         lines: chosen
             .iter()
@@ -186,7 +188,7 @@ fn plots(html: &mut String, outcome: &Outcome) -> Result<()> {
         lines: lines.collect(),
         ..seconds()
     })?;
-    let course = |name: &str, value: fn(&Sample) -> Option<f64>| Line {
+    let course = |name: &str, value: fn(&Sample) -> Option<f64>| PlotSeries {
         name: name.to_owned(),
         points: outcome
             .samples
@@ -203,7 +205,7 @@ fn plots(html: &mut String, outcome: &Outcome) -> Result<()> {
             let change = value(&pair[1])? - value(&pair[0])?;
             (time > outcome.slice_seconds / 2.0).then(|| (pair[1].seconds, change / time))
         });
-        Line {
+        PlotSeries {
             name: name.to_owned(),
             points: points.collect(),
         }

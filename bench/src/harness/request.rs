@@ -8,7 +8,7 @@ use std::{
 use super::content::Content;
 
 /// The number of bytes that must have arrived to complete the `first-mib` phase.
-const FIRST_PART: u64 = 1 << 20;
+const FIRST_MIB_BYTES: u64 = 1 << 20;
 
 /// An image whose content the harness generates and can verify.
 #[derive(Debug, Clone)]
@@ -24,29 +24,29 @@ pub(crate) struct Failure {
     /// A short description that is always the same for the same cause. Failures are counted by it.
     pub(crate) kind: String,
     /// Whether the request may succeed at another endpoint.
-    pub(crate) elsewhere: bool,
+    pub(crate) is_retryable: bool,
 }
 
 impl Failure {
     pub(crate) fn new(kind: impl Into<String>) -> Self {
         Self {
             kind: kind.into(),
-            elsewhere: false,
+            is_retryable: false,
         }
     }
 
     /// Creates a failure after which the request may be retried at another endpoint.
-    pub(crate) fn elsewhere(kind: impl Into<String>) -> Self {
+    pub(crate) fn retryable(kind: impl Into<String>) -> Self {
         Self {
             kind: kind.into(),
-            elsewhere: true,
+            is_retryable: true,
         }
     }
 }
 
 impl From<reqwest::Error> for Failure {
     fn from(error: reqwest::Error) -> Self {
-        Self::elsewhere(match error.is_connect() {
+        Self::retryable(match error.is_connect() {
             true => "no connection",
             false => "connection cut",
         })
@@ -63,15 +63,15 @@ impl std::error::Error for Failure {}
 
 /// The timings of one request, measured from its due time.
 #[derive(Debug)]
-pub(crate) struct Watch {
+pub(crate) struct RequestTimings {
     pub(crate) due: Instant,
     pub(crate) first_byte: Option<Duration>,
-    /// Time until the first [`FIRST_PART`] bytes had arrived.
+    /// Time until the first [`FIRST_MIB_BYTES`] bytes had arrived.
     pub(crate) first_mib: Option<Duration>,
 }
 
-impl Watch {
-    pub(crate) fn since(due: Instant) -> Self {
+impl RequestTimings {
+    pub(crate) fn from_due_time(due: Instant) -> Self {
         Self {
             due,
             first_byte: None,
@@ -80,11 +80,11 @@ impl Watch {
     }
 
     /// Updates the timings, given that `bytes` bytes have arrived in total.
-    pub(crate) fn saw(&mut self, bytes: u64) {
+    pub(crate) fn record_progress(&mut self, bytes: u64) {
         if bytes > 0 && self.first_byte.is_none() {
             self.first_byte = Some(self.due.elapsed());
         }
-        if bytes >= FIRST_PART && self.first_mib.is_none() {
+        if bytes >= FIRST_MIB_BYTES && self.first_mib.is_none() {
             self.first_mib = Some(self.due.elapsed());
         }
     }
@@ -98,7 +98,7 @@ pub(crate) struct Traffic {
     /// Bytes of image data sent.
     pub(crate) sent: Arc<AtomicU64>,
     /// Received bytes that did not match the image's content.
-    pub(crate) wrong: AtomicU64,
+    pub(crate) corrupt_bytes: AtomicU64,
     /// Number of times a request was retried at another endpoint after a failure.
     pub(crate) retries: AtomicU64,
 }

@@ -22,10 +22,10 @@ use super::{
     boot,
     drive::Load,
     generator,
-    options::{Options, Settled},
+    options::{Options, ResolvedScenario},
     origin::{self, Origin},
     outcome::{Event, Outcome, Requests, Sample, Server, Store, Volume},
-    population::{self, Maker, TAG},
+    population::{self, ImageFactory, TAG},
     progress,
     recorder::Recorder,
     sampler::Sampler,
@@ -36,10 +36,10 @@ use super::{
 
 /// Delay between the end of the setup and the first request. Without a warm-up, sampling starts halfway through this
 /// delay.
-const READY: Duration = Duration::from_millis(100);
+const START_DELAY: Duration = Duration::from_millis(100);
 
 /// The observations of a run other than the results of its requests.
-struct Seen {
+struct Observations {
     events: Vec<Event>,
     samples: Vec<Sample>,
     /// Bytes that the origin server sent, or `None` if the run had no origin.
@@ -50,26 +50,26 @@ impl Options {
     /// Creates the images, applies the load and removes the images. Returns the result of the run and, separately, the
     /// result of the cleanup.
     pub(crate) async fn run(&self) -> Result<(Outcome, Result<()>)> {
-        let settled = self.settle()?;
+        let settled = self.resolve()?;
         let target = Arc::new(Target::new(&self.address)?);
-        target.greet().await?;
-        let left = population::left(&target).await?;
+        target.check_endpoints().await?;
+        let left = population::count_leftovers(&target).await?;
         if left > 0 {
             eprintln!(
                 "{left} images tagged {TAG} are there already; `glimpse-bench clean` removes them"
             );
         }
-        let maker = Maker::new(&target, self.seed);
+        let maker = ImageFactory::new(&target, self.seed);
         let measured = tokio::select! {
             outcome = self.measure(&settled, &target, &maker) => outcome,
-            () = interrupted() => Err(anyhow!("interrupted")),
+            () = wait_for_interrupt() => Err(anyhow!("interrupted")),
         };
         let mut removed = Ok(());
         if !self.keep {
             // A second signal aborts the cleanup. Wait a second first, because some senders deliver one signal twice.
             let again = async {
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                interrupted().await;
+                wait_for_interrupt().await;
             };
             removed = tokio::select! {
                 removed = maker.remove_all() => removed,
@@ -88,9 +88,9 @@ impl Options {
 
     async fn measure(
         &self,
-        settled: &Settled,
+        settled: &ResolvedScenario,
         target: &Arc<Target>,
-        maker: &Maker,
+        maker: &ImageFactory,
     ) -> Result<Outcome> {
         let origin = match self.origin {
             Some(address) => Some(Origin::start(address).await?),
@@ -98,10 +98,10 @@ impl Options {
         };
         // Validate the boot trace and the usage sources before any image is created.
         let boot = match &self.boot_trace {
-            Some(file) => boot::recorded(file, self.size)?,
-            None => boot::built_in(self.size),
+            Some(file) => boot::load_reads(file, self.size)?,
+            None => boot::synthetic_reads(self.size),
         };
-        let usage = Usage::of(self.sources(), &self.address).await?;
+        let usage = Usage::from_sources(self.sources(), &self.address).await?;
         let (count, size) = (settled.images, settled.size);
         let images = maker.populate(count, size, origin.as_ref()).await?;
         if settled.scenario.warm {
@@ -109,75 +109,83 @@ impl Options {
         }
         let sampler = Sampler::new(usage, origin.clone());
         let began = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
-        let start = Instant::now() + READY;
+        let start = Instant::now() + START_DELAY;
         let load = Arc::new(Load {
             target: Arc::clone(target),
-            maker: maker.clone(),
+            image_factory: maker.clone(),
             images,
             boot,
             timeout: self.timeout,
             recorder: Recorder::new(start + self.warm_up.unwrap_or_default(), self.duration)?,
             stopped: AtomicBool::new(false),
-            slots: Arc::new(Semaphore::new(self.in_flight as usize)),
-            running: AtomicU64::new(0),
-            counted: origin.is_some(),
+            permits: Arc::new(Semaphore::new(self.in_flight as usize)),
+            in_flight: AtomicU64::new(0),
+            records_reads: origin.is_some(),
         });
         let _stop = StopOnDrop(Arc::clone(&load));
-        let seen = self.watch(settled, &load, start, sampler).await?;
-        self.conclude(settled, &load, began, seen)
+        let seen = self
+            .drive_and_sample(settled, &load, start, sampler)
+            .await?;
+        self.build_outcome(settled, &load, began, seen)
     }
 
     /// Applies the load and takes samples until the last request has finished.
-    async fn watch(
+    async fn drive_and_sample(
         &self,
-        settled: &Settled,
+        settled: &ResolvedScenario,
         load: &Arc<Load>,
         start: Instant,
         mut sampler: Sampler,
-    ) -> Result<Seen> {
+    ) -> Result<Observations> {
         let begin = load.recorder.begin;
         let (commands, target) = (self.commands.clone(), Arc::clone(&load.target));
-        let (trouble, duration) = (settled.scenario.trouble, self.duration);
+        let (trouble, duration) = (settled.scenario.fault, self.duration);
         // Dropping the set aborts the task, so it never outlives this function.
         let mut troubles = JoinSet::new();
-        troubles.spawn(async move { commands.make(trouble, &target, begin, duration).await });
+        troubles.spawn(async move { commands.inject(trouble, &target, begin, duration).await });
         let (runtime, plan, driven) = (
             Handle::current(),
             Arc::clone(&settled.plan),
             Arc::clone(load),
         );
-        let driver = spawn_blocking(move || driven.begin(&plan, start, &runtime));
+        let driver = spawn_blocking(move || driven.run_schedule(&plan, start, &runtime));
         let requests = async {
             driver.await?;
             // Once all permits are free, every request has finished or timed out.
-            drop(load.slots.acquire_many(self.in_flight).await?);
+            drop(load.permits.acquire_many(self.in_flight).await?);
             anyhow::Ok(())
         };
         let events = async { troubles.join_next().await.context("no troubles")?? };
         let mut both = pin!(async { tokio::try_join!(requests, events) });
-        let bar = progress::run(self.duration);
-        let mut ticks = interval_at((begin - READY / 2).into(), load.recorder.slice);
+        let bar = progress::elapsed_bar(self.duration);
+        let mut ticks = interval_at((begin - START_DELAY / 2).into(), load.recorder.slice);
         let ((), events) = loop {
             tokio::select! {
                 ended = &mut both => break ended?,
                 _ = ticks.tick() => {
                     let sample = sampler.take(load, begin).await;
                     bar.set_position(sample.seconds as u64);
-                    bar.set_message(sampler.say());
+                    bar.set_message(sampler.status_line());
                 }
             }
         };
         sampler.take(load, begin).await;
         bar.finish_and_clear();
-        let (samples, sent) = sampler.since_the_first();
-        Ok(Seen {
+        let (samples, sent) = sampler.relative_samples();
+        Ok(Observations {
             events,
             samples,
             sent,
         })
     }
 
-    fn conclude(&self, settled: &Settled, load: &Load, began: u64, seen: Seen) -> Result<Outcome> {
+    fn build_outcome(
+        &self,
+        settled: &ResolvedScenario,
+        load: &Load,
+        began: u64,
+        seen: Observations,
+    ) -> Result<Outcome> {
         let (found, latencies) = load.recorder.take()?;
         let seconds = self.duration.as_secs_f64();
         let last = seen.samples.last().copied().unwrap_or_default();
@@ -189,7 +197,7 @@ impl Options {
             .iter()
             .filter_map(|one| one.server_resident_bytes);
         let store = seen.sent.map(|sent| {
-            let distinct = origin::distinct(found.reads);
+            let distinct = origin::distinct_bytes(found.reads);
             Store {
                 read_bytes: sent,
                 distinct_bytes: distinct,
@@ -211,9 +219,9 @@ impl Options {
                 ..found.requests
             },
             failures: found.failures,
-            wrong_bytes: traffic.wrong.load(Relaxed),
-            longest_silence_ms: found.silence.as_secs_f64() * 1e3,
-            generator: generator::judge(&found.lag, &latencies, &seen.samples, seconds),
+            wrong_bytes: traffic.corrupt_bytes.load(Relaxed),
+            longest_silence_ms: found.longest_gap.as_secs_f64() * 1e3,
+            generator: generator::detect_bottleneck(&found.lag, &latencies, &seen.samples, seconds),
             latencies,
             slice_seconds: load.recorder.slice.as_secs_f64(),
             traffic: Volume {
@@ -231,7 +239,7 @@ impl Options {
             store,
             thresholds: Vec::new(),
         };
-        outcome.thresholds = thresholds::judge(&self.fail, &outcome)?;
+        outcome.thresholds = thresholds::check_thresholds(&self.fail, &outcome)?;
         Ok(outcome)
     }
 }
@@ -242,12 +250,12 @@ struct StopOnDrop(Arc<Load>);
 impl Drop for StopOnDrop {
     fn drop(&mut self) {
         self.0.stopped.store(true, Relaxed);
-        self.0.slots.close();
+        self.0.permits.close();
     }
 }
 
 /// Waits for Ctrl-C or SIGTERM.
-pub(crate) async fn interrupted() {
+pub(crate) async fn wait_for_interrupt() {
     let Ok(mut ended) = signal(SignalKind::terminate()) else {
         return std::future::pending().await;
     };

@@ -29,33 +29,33 @@ impl Sampler {
 
     /// Takes a sample. The first sample is the baseline for the others.
     pub(crate) async fn take(&mut self, load: &Load, begin: Instant) -> Sample {
-        self.usage.look().await;
+        self.usage.refresh().await;
         if self.samples.is_empty() {
             self.sent_before = self.sent();
         }
         let traffic = &load.target.traffic;
-        let (succeeded, failed) = load.recorder.so_far();
+        let (succeeded, failed) = load.recorder.counts();
         let sample = Sample {
             seconds: begin.elapsed().as_secs_f64(),
             succeeded,
             failed,
             received_bytes: traffic.received.load(Relaxed),
             sent_bytes: traffic.sent.load(Relaxed),
-            in_flight: load.running.load(Relaxed),
+            in_flight: load.in_flight.load(Relaxed),
             server_cpu_seconds: self.usage.cpu_seconds,
             server_resident_bytes: self.usage.resident_bytes,
-            generator_cpu_seconds: process::cpu_seconds_alone(std::process::id()),
+            generator_cpu_seconds: process::own_cpu_seconds(std::process::id()),
         };
         self.samples.push(sample);
         sample
     }
 
     fn sent(&self) -> u64 {
-        self.origin.as_ref().map_or(0, |origin| origin.bytes())
+        self.origin.as_ref().map_or(0, |origin| origin.bytes_sent())
     }
 
     /// Returns a one-line status for the progress bar.
-    pub(crate) fn say(&self) -> String {
+    pub(crate) fn status_line(&self) -> String {
         let speed = match self.samples.as_slice() {
             [.., before, now] => {
                 (now.mib() - before.mib()) / (now.seconds - before.seconds).max(1e-3)
@@ -73,7 +73,7 @@ impl Sampler {
 
     /// Returns all samples, with byte and CPU counters relative to the first one, and the bytes that the origin has
     /// sent since then.
-    pub(crate) fn since_the_first(self) -> (Vec<Sample>, Option<u64>) {
+    pub(crate) fn relative_samples(self) -> (Vec<Sample>, Option<u64>) {
         let sent = self.origin.as_ref().map(|_| self.sent() - self.sent_before);
         let first = self.samples.first().copied().unwrap_or_default();
         let since = |sample: Sample| Sample {

@@ -2,11 +2,11 @@
 
 use glimpse_replication::random::Random;
 
-use super::arrivals::{Arrival, part};
+use super::arrivals::{Arrival, random_fraction};
 
 /// One operation to perform. A `u32` field is the index of an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ask {
+pub(crate) enum Operation {
     /// Downloads a whole image.
     Download(u32),
     /// Downloads a whole image as part of a scan that reads every image once.
@@ -27,7 +27,7 @@ pub(crate) enum Ask {
     Create,
 }
 
-impl Ask {
+impl Operation {
     /// Returns the name under which this operation's latencies are recorded.
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -51,7 +51,7 @@ impl Ask {
 
 /// The fault that is injected during a run, using the operator's stop and start commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Trouble {
+pub(crate) enum Fault {
     None,
     /// The first server is stopped after one third of the run and restarted after two thirds.
     Kill,
@@ -63,18 +63,18 @@ pub(crate) enum Trouble {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Images {
     /// The given number of images with data.
-    Some(u32),
+    WithData(u32),
     /// One image per burst, so that every burst reads an image that the service has not cached.
     OneForEachBurst,
     /// The given number of images without data.
-    Records(u32),
+    MetadataOnly(u32),
 }
 
 /// A named workload and its default parameters.
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
     /// The description that `glimpse-bench scenarios` prints.
-    pub(crate) what: &'static str,
+    pub(crate) description: &'static str,
     /// Whether requests arrive in bursts instead of independently.
     pub(crate) bursts: bool,
     pub(crate) rate: f64,
@@ -84,45 +84,45 @@ pub(crate) struct Scenario {
     pub(crate) warm: bool,
     /// Whether a scan also reads every image once, in order, during the middle third of the run.
     pub(crate) scan: bool,
-    pub(crate) trouble: Trouble,
-    ask: fn(&mut Choice<'_>) -> Ask,
+    pub(crate) fault: Fault,
+    choose: fn(&mut ChoiceInputs<'_>) -> Operation,
 }
 
 /// The inputs from which a scenario chooses a request.
-pub(crate) struct Choice<'a> {
+pub(crate) struct ChoiceInputs<'a> {
     pub(crate) arrival: Arrival,
     pub(crate) images: u32,
     /// Size of each image in bytes.
     pub(crate) size: u64,
-    pub(crate) numbers: &'a mut Random,
+    pub(crate) rng: &'a mut Random,
 }
 
-impl Choice<'_> {
+impl ChoiceInputs<'_> {
     /// Picks an image uniformly at random.
-    fn any(&mut self) -> u32 {
-        self.numbers.below(self.images.into()) as u32
+    fn uniform_image(&mut self) -> u32 {
+        self.rng.below(self.images.into()) as u32
     }
 
     /// Picks an image by Zipf's law with exponent 1, so that a few images get most requests. Uses the inverse of the
     /// continuous distribution function.
-    fn popular(&mut self) -> u32 {
+    fn zipf_image(&mut self) -> u32 {
         let all = f64::from(self.images) + 1.0;
-        (all.powf(part(self.numbers)) - 1.0) as u32 % self.images
+        (all.powf(random_fraction(self.rng)) - 1.0) as u32 % self.images
     }
 
     /// Picks a range of a random image. It is `length` bytes long, or the whole image if that is shorter, and is
     /// aligned to its length.
-    fn range(&mut self, length: u64) -> Ask {
+    fn range(&mut self, length: u64) -> Operation {
         let length = length.min(self.size);
-        let offset = self.numbers.below(self.size / length) * length;
-        Ask::Range(self.any(), offset, length)
+        let offset = self.rng.below(self.size / length) * length;
+        Operation::Range(self.uniform_image(), offset, length)
     }
 }
 
 impl Scenario {
     /// Chooses the next request.
-    pub(crate) fn ask(&self, choice: &mut Choice<'_>) -> Ask {
-        (self.ask)(choice)
+    pub(crate) fn next_operation(&self, choice: &mut ChoiceInputs<'_>) -> Operation {
+        (self.choose)(choice)
     }
 
     /// Looks up a scenario by name.
@@ -133,110 +133,110 @@ impl Scenario {
 
 const RANGES: Scenario = Scenario {
     name: "ranges",
-    what: "Random ranges of 64 KiB of images that were read before: what block devices over HTTP ask for.",
+    description: "Random ranges of 64 KiB of images that were read before: what block devices over HTTP ask for.",
     bursts: false,
     rate: 200.0,
     burst: 1,
-    images: Images::Some(8),
+    images: Images::WithData(8),
     warm: true,
     scan: false,
-    trouble: Trouble::None,
-    ask: |choice| choice.range(64 << 10),
+    fault: Fault::None,
+    choose: |choice| choice.range(64 << 10),
 };
 
 /// All scenarios.
 pub(crate) const SCENARIOS: [Scenario; 10] = [
     Scenario {
         name: "cold-storm",
-        what: "Many machines are started at once of an image that nobody has read yet; each burst is for a new one. \
+        description: "Many machines are started at once of an image that nobody has read yet; each burst is for a new one. \
                With --origin the images lie at a store that counts what is read from it.",
         bursts: true,
         rate: 4.0,
         burst: 16,
         images: Images::OneForEachBurst,
         warm: false,
-        ask: |choice| Ask::Download(choice.arrival.burst % choice.images),
+        choose: |choice| Operation::Download(choice.arrival.burst % choice.images),
         ..RANGES
     },
     Scenario {
         name: "warm-storm",
-        what: "The same, of images that were read before.",
+        description: "The same, of images that were read before.",
         bursts: true,
         rate: 8.0,
         burst: 16,
-        images: Images::Some(4),
-        ask: |choice| Ask::Download(choice.arrival.burst % choice.images),
+        images: Images::WithData(4),
+        choose: |choice| Operation::Download(choice.arrival.burst % choice.images),
         ..RANGES
     },
     Scenario {
         name: "mixed",
-        what: "Downloads as in a usual day: few images often, most seldom (Zipf), and in the second third of the time \
+        description: "Downloads as in a usual day: few images often, most seldom (Zipf), and in the second third of the time \
                a nightly scan that reads every image once and should not hurt the others.",
         rate: 5.0,
-        images: Images::Some(24),
+        images: Images::WithData(24),
         scan: true,
-        ask: |choice| Ask::Download(choice.popular()),
+        choose: |choice| Operation::Download(choice.zipf_image()),
         ..RANGES
     },
     Scenario {
         name: "boot",
-        what: "Boots replayed: each reads the parts that a guest reads, one after the other (or those of --boot-trace).",
+        description: "Boots replayed: each reads the parts that a guest reads, one after the other (or those of --boot-trace).",
         rate: 2.0,
-        images: Images::Some(4),
-        ask: |choice| Ask::Boot(choice.popular()),
+        images: Images::WithData(4),
+        choose: |choice| Operation::Boot(choice.zipf_image()),
         ..RANGES
     },
     Scenario {
         name: "upload-download",
-        what: "Half of the requests upload a new image, which is deleted after that; half download one.",
+        description: "Half of the requests upload a new image, which is deleted after that; half download one.",
         rate: 4.0,
-        images: Images::Some(4),
-        ask: |choice| match choice.numbers.below(2) {
-            0 => Ask::Upload,
-            _ => Ask::Download(choice.any()),
+        images: Images::WithData(4),
+        choose: |choice| match choice.rng.below(2) {
+            0 => Operation::Upload,
+            _ => Operation::Download(choice.uniform_image()),
         },
         ..RANGES
     },
     RANGES,
     Scenario {
         name: "metadata",
-        what: "No data, only records: of 100 requests 60 show an image, 20 list a page, 10 change a property, 10 \
+        description: "No data, only records: of 100 requests 60 show an image, 20 list a page, 10 change a property, 10 \
                create an image and delete it.",
         rate: 100.0,
-        images: Images::Records(200),
+        images: Images::MetadataOnly(200),
         warm: false,
-        ask: |choice| match choice.numbers.below(100) {
-            0..60 => Ask::Show(choice.any()),
-            60..80 => Ask::List,
-            80..90 => Ask::Update(choice.any()),
-            _ => Ask::Create,
+        choose: |choice| match choice.rng.below(100) {
+            0..60 => Operation::Show(choice.uniform_image()),
+            60..80 => Operation::List,
+            80..90 => Operation::Update(choice.uniform_image()),
+            _ => Operation::Create,
         },
         ..RANGES
     },
     Scenario {
         name: "node-kill",
-        what: "Ranges of 1 MiB from several endpoints, of which the first is stopped after a third of the time and \
+        description: "Ranges of 1 MiB from several endpoints, of which the first is stopped after a third of the time and \
                started after two, by --stop and --start. The longest silence is what clients saw of it.",
         rate: 50.0,
-        trouble: Trouble::Kill,
-        ask: |choice| choice.range(1 << 20),
+        fault: Fault::Kill,
+        choose: |choice| choice.range(1 << 20),
         ..RANGES
     },
     Scenario {
         name: "rolling-restart",
-        what: "The same, but each endpoint is stopped and started in its turn, once the one before answers again.",
+        description: "The same, but each endpoint is stopped and started in its turn, once the one before answers again.",
         rate: 50.0,
-        trouble: Trouble::Rolling,
-        ask: |choice| choice.range(1 << 20),
+        fault: Fault::Rolling,
+        choose: |choice| choice.range(1 << 20),
         ..RANGES
     },
     Scenario {
         name: "cache-full",
-        what: "Downloads of all images alike. Let them be more than the service's cache holds (--images, --size): it \
+        description: "Downloads of all images alike. Let them be more than the service's cache holds (--images, --size): it \
                has to throw out what is wanted again.",
         rate: 4.0,
-        images: Images::Some(48),
-        ask: |choice| Ask::Download(choice.any()),
+        images: Images::WithData(48),
+        choose: |choice| Operation::Download(choice.uniform_image()),
         ..RANGES
     },
 ];
@@ -255,23 +255,23 @@ mod tests {
                 for burst in 0..200 {
                     let due = Duration::ZERO;
                     let arrival = Arrival { due, burst };
-                    let ask = scenario.ask(&mut Choice {
+                    let ask = scenario.next_operation(&mut ChoiceInputs {
                         arrival,
                         images,
                         size,
-                        numbers: &mut numbers,
+                        rng: &mut numbers,
                     });
-                    assert!(Ask::NAMES.contains(&ask.name()));
+                    assert!(Operation::NAMES.contains(&ask.name()));
                     match ask {
-                        Ask::Range(image, offset, length) => {
+                        Operation::Range(image, offset, length) => {
                             assert!(image < images && length > 0 && offset + length <= size);
                         }
-                        Ask::Download(image)
-                        | Ask::Scan(image)
-                        | Ask::Boot(image)
-                        | Ask::Show(image)
-                        | Ask::Update(image) => assert!(image < images),
-                        Ask::Upload | Ask::List | Ask::Create => {}
+                        Operation::Download(image)
+                        | Operation::Scan(image)
+                        | Operation::Boot(image)
+                        | Operation::Show(image)
+                        | Operation::Update(image) => assert!(image < images),
+                        Operation::Upload | Operation::List | Operation::Create => {}
                     }
                 }
             }
@@ -282,14 +282,14 @@ mod tests {
     fn popular_images_are_read_by_the_law_of_zipf() {
         let mut numbers = Random::new(1);
         let due = Duration::ZERO;
-        let mut choice = Choice {
+        let mut choice = ChoiceInputs {
             arrival: Arrival { due, burst: 0 },
             images: 100,
             size: 1,
-            numbers: &mut numbers,
+            rng: &mut numbers,
         };
         let mut counts = [0_u32; 100];
-        (0..100_000).for_each(|_| counts[choice.popular() as usize] += 1);
+        (0..100_000).for_each(|_| counts[choice.zipf_image() as usize] += 1);
         // The expected shares are ln 2 / ln 101 and ln (11 / 10) / ln 101.
         assert!((14_500..15_500).contains(&counts[0]), "{}", counts[0]);
         assert!((1_900..2_230).contains(&counts[9]), "{}", counts[9]);

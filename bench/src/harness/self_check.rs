@@ -23,122 +23,130 @@ use tokio::{
 };
 
 use super::{
-    BOTTLENECK, FAILED,
-    arrivals::{Arrivals, Pace},
+    EXIT_BOTTLENECK, EXIT_FAILED,
+    arrivals::{ArrivalRate, Arrivals},
     content::Content,
-    drive::{Due, Load},
-    histogram::Times,
+    drive::{Load, ScheduledRequest},
+    histogram::LatencyHistogram,
     origin::{self, Origin},
-    population::Maker,
+    population::ImageFactory,
     recorder::Recorder,
-    request::{Image, Watch},
-    scenario::Ask,
-    summary::number,
+    request::{Image, RequestTimings},
+    scenario::Operation,
+    summary::format_number,
     target::{Address, Target},
 };
 
 const DURATION: Duration = Duration::from_secs(6);
 const STALL: Duration = Duration::from_millis(200);
 /// Time from the start of one stall to the start of the next.
-const APART: Duration = Duration::from_secs(1);
+const STALL_INTERVAL: Duration = Duration::from_secs(1);
 const RATE: f64 = 300.0;
 /// The relative error allowed between the open loop's p99 and the true p99.
 const TOLERANCE: f64 = 0.05;
 /// Pause between the closed-loop client's requests. Without it, that client would starve the other tasks of CPU.
-const REST: Duration = Duration::from_millis(1);
+const CLOSED_LOOP_PAUSE: Duration = Duration::from_millis(1);
 
 /// Runs the self-check, prints the result and returns the exit code.
 pub(crate) async fn run() -> Result<ExitCode> {
     let origin = Origin::start(([127, 0, 0, 1], 0).into()).await?;
-    let target = Arc::new(Target::new(&Address::of(origin.root.clone()))?);
+    let target = Arc::new(Target::new(&Address::from_endpoint(origin.root.clone()))?);
     let (content, size) = (Content(1), 1 << 20);
     let image = Image {
         id: origin::id(content, size),
         size,
         content,
     };
-    let pace = Pace {
+    let pace = ArrivalRate {
         rate: RATE,
         burst: 1,
         duration: DURATION,
     };
-    let arrivals = Arrivals::Poisson.draw(&pace, &mut Random::new(1))?;
-    let plan = arrivals.iter().map(|one| (one.due, Ask::Range(0, 0, 1024)));
-    let plan: Vec<Due> = plan.collect();
+    let arrivals = Arrivals::Poisson.generate(&pace, &mut Random::new(1))?;
+    let plan = arrivals
+        .iter()
+        .map(|one| (one.due, Operation::Range(0, 0, 1024)));
+    let plan: Vec<ScheduledRequest> = plan.collect();
 
     let begin = Instant::now() + Duration::from_millis(50);
     let load = Arc::new(Load {
         target: Arc::clone(&target),
-        maker: Maker::new(&target, 1),
+        image_factory: ImageFactory::new(&target, 1),
         images: vec![image.clone()],
         boot: Vec::new(),
         timeout: Duration::from_secs(10),
         recorder: Recorder::new(begin, DURATION)?,
         stopped: AtomicBool::new(false),
-        running: AtomicU64::new(0),
-        counted: false,
-        slots: Arc::new(Semaphore::new(1000)),
+        in_flight: AtomicU64::new(0),
+        records_reads: false,
+        permits: Arc::new(Semaphore::new(1000)),
     });
     println!("asking a server that stops for {STALL:?} in each second, for {DURATION:?}");
     let (runtime, planned, driven) = (Handle::current(), plan.clone(), Arc::clone(&load));
-    let open = spawn_blocking(move || driven.begin(&planned, begin, &runtime));
-    let (stalls, closed) = tokio::join!(stall(&origin, begin), closed(&target, &image, begin));
+    let open = spawn_blocking(move || driven.run_schedule(&planned, begin, &runtime));
+    let (stalls, closed) = tokio::join!(
+        stall(&origin, begin),
+        run_closed_loop(&target, &image, begin)
+    );
     open.await?;
-    drop(load.slots.acquire_many(1000).await?);
+    drop(load.permits.acquire_many(1000).await?);
 
     let (found, latencies) = load.recorder.take()?;
     let open = latencies
         .get("range.first-byte")
         .context("nothing was answered")?;
-    let mut truth = Times::new()?;
+    let mut truth = LatencyHistogram::new()?;
     for (due, _) in &plan {
-        truth.add(waited(begin + *due, &stalls));
+        truth.add(stall_delay(begin + *due, &stalls));
     }
     let (truth, open, closed) = (truth.percentile(99.0), open.p99, closed?.percentile(99.0));
     let late = found.lag.percentile(99.0);
-    println!("\np99 of the truth      {:>7} ms", number(truth));
-    println!("p99 of the open loop  {:>7} ms", number(open));
-    println!("p99 of a closed loop  {:>7} ms", number(closed));
-    println!("requests began late   {:>7} ms (p99)\n", number(late));
-    Ok(match judge(truth, open, closed) {
-        Verdict::Proven => {
+    println!("\np99 of the truth      {:>7} ms", format_number(truth));
+    println!("p99 of the open loop  {:>7} ms", format_number(open));
+    println!("p99 of a closed loop  {:>7} ms", format_number(closed));
+    println!(
+        "requests began late   {:>7} ms (p99)\n",
+        format_number(late)
+    );
+    Ok(match compare_p99(truth, open, closed) {
+        Verdict::Passed => {
             println!("The open loop says what happened; the closed loop hides it.");
             ExitCode::SUCCESS
         }
-        Verdict::Busy => {
+        Verdict::MachineBusy => {
             println!("This machine is too busy: its own delays are among the times.");
-            ExitCode::from(BOTTLENECK)
+            ExitCode::from(EXIT_BOTTLENECK)
         }
-        Verdict::Hidden => {
+        Verdict::StallsHidden => {
             println!("THE HARNESS HIDES WHAT HAPPENED. Do not trust its figures.");
-            ExitCode::from(FAILED)
+            ExitCode::from(EXIT_FAILED)
         }
     })
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
-    Proven,
-    Busy,
-    Hidden,
+    Passed,
+    MachineBusy,
+    StallsHidden,
 }
 
 /// Compares the three p99 values. A busy machine can only increase latencies, so a value that is too low means that the
 /// harness hides stalls.
-fn judge(truth: f64, open: f64, closed: f64) -> Verdict {
+fn compare_p99(truth: f64, open: f64, closed: f64) -> Verdict {
     if open < truth * (1.0 - TOLERANCE) {
-        Verdict::Hidden
+        Verdict::StallsHidden
     } else if open > truth * (1.0 + TOLERANCE) || closed > truth / 2.0 {
-        Verdict::Busy
+        Verdict::MachineBusy
     } else {
-        Verdict::Proven
+        Verdict::Passed
     }
 }
 
 /// Stalls the server periodically and returns the actual start and end of each stall.
 async fn stall(origin: &Origin, begin: Instant) -> Vec<(Instant, Instant)> {
     let mut stalls = Vec::new();
-    let mut next = begin + APART / 2;
+    let mut next = begin + STALL_INTERVAL / 2;
     while next < begin + DURATION {
         sleep_until(next.into()).await;
         let held = origin.gate.write().await;
@@ -146,26 +154,30 @@ async fn stall(origin: &Origin, begin: Instant) -> Vec<(Instant, Instant)> {
         sleep(STALL).await;
         stalls.push((from, Instant::now()));
         drop(held);
-        next += APART;
+        next += STALL_INTERVAL;
     }
     stalls
 }
 
 /// Returns how long a request that is due at `due` must wait for a stall to end.
-fn waited(due: Instant, stalls: &[(Instant, Instant)]) -> Duration {
+fn stall_delay(due: Instant, stalls: &[(Instant, Instant)]) -> Duration {
     let stall = stalls.iter().find(|(from, to)| (*from..*to).contains(&due));
     stall.map_or(Duration::ZERO, |(_, to)| *to - due)
 }
 
 /// Runs the closed-loop client, which measures each latency from the moment it sends the request.
-async fn closed(target: &Target, image: &Image, begin: Instant) -> Result<Times> {
-    let mut times = Times::new()?;
+async fn run_closed_loop(
+    target: &Target,
+    image: &Image,
+    begin: Instant,
+) -> Result<LatencyHistogram> {
+    let mut times = LatencyHistogram::new()?;
     sleep_until(begin.into()).await;
     while begin.elapsed() < DURATION {
-        let mut watch = Watch::since(Instant::now());
+        let mut watch = RequestTimings::from_due_time(Instant::now());
         target.read(image, Some((0, 1024)), &mut watch).await?;
         times.add(watch.due.elapsed());
-        sleep(REST).await;
+        sleep(CLOSED_LOOP_PAUSE).await;
     }
     Ok(times)
 }
@@ -180,14 +192,14 @@ mod tests {
         let at = |millis| begin + Duration::from_millis(millis);
         let stalls = [(at(100), at(300)), (at(1100), at(1300))];
         for (due, wait) in [(0, 0), (100, 200), (250, 50), (300, 0), (1299, 1)] {
-            assert_eq!(waited(at(due), &stalls), Duration::from_millis(wait));
+            assert_eq!(stall_delay(at(due), &stalls), Duration::from_millis(wait));
         }
     }
 
     #[test]
     fn delays_of_the_machine_are_not_taken_for_hidden_stalls() {
-        assert_eq!(judge(190.0, 192.0, 3.0), Verdict::Proven);
-        assert_eq!(judge(190.0, 230.0, 3.0), Verdict::Busy);
-        assert_eq!(judge(190.0, 3.0, 3.0), Verdict::Hidden);
+        assert_eq!(compare_p99(190.0, 192.0, 3.0), Verdict::Passed);
+        assert_eq!(compare_p99(190.0, 230.0, 3.0), Verdict::MachineBusy);
+        assert_eq!(compare_p99(190.0, 3.0, 3.0), Verdict::StallsHidden);
     }
 }

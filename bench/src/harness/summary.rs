@@ -24,16 +24,18 @@ pub(crate) fn print(outcome: &Outcome) {
             latency.p99_9,
             latency.max,
         ]
-        .map(number);
+        .map(format_number);
         let count = latency.count;
         println!("{name:<24} {count:>8} {p50:>9} {p90:>9} {p99:>9} {p99_9:>9} {max:>9}");
     }
     println!();
-    for (name, value) in figures(outcome) {
+    for (name, value) in summary_lines(outcome) {
         println!("{name:<24} {value}");
     }
     for judged in &outcome.thresholds {
-        let value = judged.value.map_or("not measured".to_owned(), number);
+        let value = judged
+            .value
+            .map_or("not measured".to_owned(), format_number);
         let verdict = if judged.crossed {
             "CROSSED"
         } else {
@@ -44,7 +46,7 @@ pub(crate) fn print(outcome: &Outcome) {
 }
 
 /// Returns the labelled one-line results that both the terminal summary and the HTML report show.
-pub(crate) fn figures(outcome: &Outcome) -> Vec<(&'static str, String)> {
+pub(crate) fn summary_lines(outcome: &Outcome) -> Vec<(&'static str, String)> {
     let unknown = || "unknown".to_owned();
     let mut all = vec![(
         "wrong bytes",
@@ -67,11 +69,11 @@ pub(crate) fn figures(outcome: &Outcome) -> Vec<(&'static str, String)> {
         );
         all.push(("held back", held));
     }
-    let silence = format!("{} ms", number(outcome.longest_silence_ms));
+    let silence = format!("{} ms", format_number(outcome.longest_silence_ms));
     all.push(("longest silence", silence));
     let traffic = &outcome.traffic;
     if traffic.received_bytes + traffic.sent_bytes > 0 {
-        let speed = format!("{} MiB/s", number(traffic.mib_per_second));
+        let speed = format!("{} MiB/s", format_number(traffic.mib_per_second));
         all.push(("image data", speed));
         let store = outcome.store.map(|store| {
             let [read, distinct] =
@@ -85,7 +87,7 @@ pub(crate) fn figures(outcome: &Outcome) -> Vec<(&'static str, String)> {
     let cpu = server
         .cpu_seconds
         .map(|cpu| match server.cpu_seconds_per_gib {
-            Some(gib) => format!("{cpu:.2} s, {} s/GiB", number(gib)),
+            Some(gib) => format!("{cpu:.2} s, {} s/GiB", format_number(gib)),
             None => format!("{cpu:.2} s"),
         });
     all.push(("server CPU", cpu.unwrap_or_else(unknown)));
@@ -96,7 +98,7 @@ pub(crate) fn figures(outcome: &Outcome) -> Vec<(&'static str, String)> {
     let generator = &outcome.generator;
     let late = format!(
         "requests began {} ms late (p99), {:.1} s of CPU",
-        number(generator.lag_p99),
+        format_number(generator.lag_p99),
         generator.cpu_seconds
     );
     all.push(("this machine", late));
@@ -110,7 +112,7 @@ pub(crate) fn figures(outcome: &Outcome) -> Vec<(&'static str, String)> {
 }
 
 /// Formats a number with about three significant digits, always keeping the whole integer part.
-pub(crate) fn number(value: f64) -> String {
+pub(crate) fn format_number(value: f64) -> String {
     match value.abs() {
         0.0 => "0".to_owned(),
         size if size >= 100.0 => format!("{value:.0}"),
@@ -128,11 +130,11 @@ pub(crate) fn print_scenarios() {
             false => "at random".to_owned(),
         };
         let images = match scenario.images {
-            Images::Some(count) => format!("{count} images"),
-            Images::Records(count) => format!("{count} records"),
+            Images::WithData(count) => format!("{count} images"),
+            Images::MetadataOnly(count) => format!("{count} records"),
             Images::OneForEachBurst => "an image for each burst".to_owned(),
         };
-        println!("{}\n    {}", scenario.name, scenario.what);
+        println!("{}\n    {}", scenario.name, scenario.description);
         println!(
             "    By default {} requests a second, {come}; {images}.\n",
             scenario.rate

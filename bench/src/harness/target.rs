@@ -17,10 +17,10 @@ use reqwest::{
 };
 use serde_json::Value;
 
-use super::request::{Failure, Image, Traffic, Watch};
+use super::request::{Failure, Image, RequestTimings, Traffic};
 
 /// Maximum size of a JSON response body, in bytes.
-const ANSWER: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// Where the service is, and who asks it.
 #[derive(Debug, Clone, clap::Args)]
@@ -38,7 +38,7 @@ pub(crate) struct Address {
 
 impl Address {
     /// Returns the address of a single endpoint that needs no token.
-    pub(crate) fn of(endpoint: String) -> Self {
+    pub(crate) fn from_endpoint(endpoint: String) -> Self {
         Self {
             endpoints: vec![endpoint],
             token: Some(String::new()),
@@ -70,7 +70,7 @@ impl Address {
 }
 
 /// Formats a URL for display, without any user name or password.
-pub(crate) fn shown(url: &str) -> String {
+pub(crate) fn redact_url(url: &str) -> String {
     let Ok(mut url) = Url::parse(url) else {
         return "no URL".to_owned();
     };
@@ -84,7 +84,7 @@ pub(crate) fn shown(url: &str) -> String {
 pub(crate) struct Target {
     client: Client,
     endpoints: Vec<String>,
-    turn: AtomicUsize,
+    next_endpoint: AtomicUsize,
     pub(crate) traffic: Traffic,
 }
 
@@ -109,7 +109,7 @@ impl Target {
         Ok(Self {
             client: client.build()?,
             endpoints,
-            turn: AtomicUsize::new(0),
+            next_endpoint: AtomicUsize::new(0),
             traffic: Traffic::default(),
         })
     }
@@ -120,7 +120,7 @@ impl Target {
     }
 
     /// Returns whether the given endpoint responds to an image list request with status 200.
-    pub(crate) async fn answers(&self, endpoint: usize) -> bool {
+    pub(crate) async fn is_responding(&self, endpoint: usize) -> bool {
         let url = format!("{}/v2/images?limit=1", self.endpoints[endpoint]);
         let answer = self.client.get(url).timeout(Duration::from_secs(5));
         answer
@@ -130,11 +130,11 @@ impl Target {
     }
 
     /// Returns the endpoints to try for one request, starting with the next one in round-robin order.
-    fn turns(&self) -> Turns<'_> {
-        Turns {
+    fn rotation(&self) -> EndpointRotation<'_> {
+        EndpointRotation {
             target: self,
-            next: self.turn.fetch_add(1, Relaxed),
-            left: self.endpoints.len(),
+            next: self.next_endpoint.fetch_add(1, Relaxed),
+            remaining: self.endpoints.len(),
         }
     }
 
@@ -145,11 +145,11 @@ impl Target {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Value, Failure> {
-        let mut turns = self.turns();
+        let mut turns = self.rotation();
         loop {
             let url = format!("{}{path}", turns.endpoint());
             let done = self.call_at(method.clone(), url, body).await;
-            if !turns.go_on(&done) {
+            if !turns.should_retry(&done) {
                 return done;
             }
         }
@@ -173,7 +173,7 @@ impl Target {
         let mut text = Vec::new();
         while let Some(piece) = answer.chunk().await? {
             text.extend_from_slice(&piece);
-            if text.len() > ANSWER {
+            if text.len() > MAX_RESPONSE_BYTES {
                 return Err(Failure::new("endless answer"));
             }
         }
@@ -185,7 +185,7 @@ impl Target {
 
     /// Uploads an image's content.
     pub(crate) async fn upload(&self, image: &Image) -> Result<(), Failure> {
-        let mut turns = self.turns();
+        let mut turns = self.rotation();
         loop {
             let url = format!("{}/v2/images/{}/file", turns.endpoint(), image.id);
             let sent = Arc::clone(&self.traffic.sent);
@@ -193,7 +193,7 @@ impl Target {
             let request = self.client.put(url).body(Body::wrap(body));
             let request = request.header(CONTENT_TYPE, "application/octet-stream");
             let done = send(request).await;
-            if !turns.go_on(&done) {
+            if !turns.should_retry(&done) {
                 return done.map(drop);
             }
         }
@@ -205,13 +205,13 @@ impl Target {
         &self,
         image: &Image,
         part: Option<(u64, u64)>,
-        watch: &mut Watch,
+        watch: &mut RequestTimings,
     ) -> Result<(), Failure> {
-        let mut turns = self.turns();
+        let mut turns = self.rotation();
         loop {
             let url = format!("{}/v2/images/{}/file", turns.endpoint(), image.id);
             let done = self.read_at(url, image, part, watch).await;
-            if !turns.go_on(&done) {
+            if !turns.should_retry(&done) {
                 return done;
             }
         }
@@ -222,7 +222,7 @@ impl Target {
         url: String,
         image: &Image,
         part: Option<(u64, u64)>,
-        watch: &mut Watch,
+        watch: &mut RequestTimings,
     ) -> Result<(), Failure> {
         let (offset, length) = part.unwrap_or((0, image.size));
         let mut request = self.client.get(url);
@@ -235,9 +235,9 @@ impl Target {
         }
         let (mut got, mut wrong) = (0, 0);
         while let Some(piece) = answer.chunk().await? {
-            wrong += image.content.wrong(offset + got, &piece);
+            wrong += image.content.count_mismatches(offset + got, &piece);
             got += piece.len() as u64;
-            watch.saw(got);
+            watch.record_progress(got);
             self.traffic.received.fetch_add(piece.len() as u64, Relaxed);
             // Surplus bytes also count as wrong.
             if got > length {
@@ -245,16 +245,16 @@ impl Target {
                 break;
             }
         }
-        self.traffic.wrong.fetch_add(wrong, Relaxed);
+        self.traffic.corrupt_bytes.fetch_add(wrong, Relaxed);
         match (wrong, got < length) {
             (0, false) => Ok(()),
-            (0, true) => Err(Failure::elsewhere("short answer")),
+            (0, true) => Err(Failure::retryable("short answer")),
             _ => Err(Failure::new("wrong bytes")),
         }
     }
 
     /// Checks that every endpoint serves the Image API, so that a bad address is reported before the run starts.
-    pub(crate) async fn greet(&self) -> Result<()> {
+    pub(crate) async fn check_endpoints(&self) -> Result<()> {
         for (number, endpoint) in self.endpoints.iter().enumerate() {
             let answer = self.client.get(format!("{endpoint}/v2/images?limit=1"));
             let answer = answer.timeout(Duration::from_secs(20)).send().await;
@@ -262,32 +262,32 @@ impl Target {
                 .with_context(|| format!("endpoint {}", number + 1))?
                 .status();
             if status != StatusCode::OK {
-                bail!("{}/v2/images answers {status}", shown(endpoint));
+                bail!("{}/v2/images answers {status}", redact_url(endpoint));
             }
         }
         Ok(())
     }
 }
 
-/// The endpoints that one request has not tried yet. Created by [`Target::turns`].
-struct Turns<'a> {
+/// The endpoints that one request has not tried yet. Created by [`Target::rotation`].
+struct EndpointRotation<'a> {
     target: &'a Target,
     next: usize,
-    left: usize,
+    remaining: usize,
 }
 
-impl<'a> Turns<'a> {
+impl<'a> EndpointRotation<'a> {
     fn endpoint(&mut self) -> &'a str {
         let endpoints = &self.target.endpoints;
         let endpoint = &endpoints[self.next % endpoints.len()];
         self.next = self.next.wrapping_add(1);
-        self.left -= 1;
+        self.remaining -= 1;
         endpoint
     }
 
     /// Returns whether the request should be retried at the next endpoint, and counts the retry if so.
-    fn go_on<T>(&self, done: &Result<T, Failure>) -> bool {
-        let again = self.left > 0 && done.as_ref().is_err_and(|failure| failure.elsewhere);
+    fn should_retry<T>(&self, done: &Result<T, Failure>) -> bool {
+        let again = self.remaining > 0 && done.as_ref().is_err_and(|failure| failure.is_retryable);
         if again {
             self.target.traffic.retries.fetch_add(1, Relaxed);
         }
@@ -301,7 +301,7 @@ async fn send(request: RequestBuilder) -> Result<Response, Failure> {
     let status = answer.status();
     match status.as_u16() {
         200..=299 => Ok(answer),
-        502..=504 => Err(Failure::elsewhere(format!("status {}", status.as_u16()))),
+        502..=504 => Err(Failure::retryable(format!("status {}", status.as_u16()))),
         code => Err(Failure::new(format!("status {code}"))),
     }
 }
@@ -317,9 +317,11 @@ mod tests {
             ("https://operator:secret@image/v2/", "https://image/v2"),
             ("http://operator:secret@image:many", "no URL"),
         ] {
-            assert_eq!(shown(url), expected);
+            assert_eq!(redact_url(url), expected);
         }
-        let wrong = Target::new(&Address::of("http://operator:secret@image:many".to_owned()));
+        let wrong = Target::new(&Address::from_endpoint(
+            "http://operator:secret@image:many".to_owned(),
+        ));
         let error = format!("{:#}", wrong.err().unwrap());
         assert_eq!(error, "endpoint 1: invalid port number");
     }

@@ -6,16 +6,16 @@ use anyhow::Result;
 use glimpse_host::values::{parse_duration, parse_size};
 
 use super::{
-    outcome::{Judged, Outcome},
+    outcome::{Outcome, ThresholdResult},
     recorder::PHASES,
-    scenario::Ask,
+    scenario::Operation,
 };
 
 /// A statistic's name, its unit and the function that reads it from a result.
-type Figure = (&'static str, Unit, fn(&Outcome) -> Option<f64>);
+type NamedStatistic = (&'static str, Unit, fn(&Outcome) -> Option<f64>);
 
 /// The statistics that a threshold can refer to, apart from latencies.
-const FIGURES: [Figure; 9] = [
+const STATISTICS: [NamedStatistic; 9] = [
     ("failed", Unit::Number, |o| Some(o.requests.failed as f64)),
     ("failed-share", Unit::Number, |o| {
         Some(o.requests.failed as f64 / o.requests.due.max(1) as f64)
@@ -53,9 +53,9 @@ enum Unit {
 pub(crate) struct Threshold {
     /// The threshold as the user wrote it.
     rule: String,
-    figure: String,
+    statistic_name: String,
     above: bool,
-    bound: f64,
+    limit: f64,
 }
 
 impl FromStr for Threshold {
@@ -68,8 +68,8 @@ impl FromStr for Threshold {
             .ok_or("a threshold is a figure, > or <, and a bound: \"first-byte.p99 > 50ms\"")?;
         let (figure, bound) = (figure.trim(), bound.trim());
         let unit = unit(figure).ok_or_else(|| {
-            let names = FIGURES.map(|(name, ..)| name).join(", ");
-            let (operations, phases) = (Ask::NAMES.join(", "), PHASES.join(", "));
+            let names = STATISTICS.map(|(name, ..)| name).join(", ");
+            let (operations, phases) = (Operation::NAMES.join(", "), PHASES.join(", "));
             format!(
                 "there is no figure {figure:?}; there are {names}, and [OPERATION.]PHASE.STATISTIC with {operations}; \
                  {phases}; mean, max, p50, p99.9 or any other percentile"
@@ -83,9 +83,9 @@ impl FromStr for Threshold {
         };
         Ok(Self {
             rule: rule.to_owned(),
-            figure: figure.to_owned(),
+            statistic_name: figure.to_owned(),
             above,
-            bound,
+            limit: bound,
         })
     }
 }
@@ -102,14 +102,15 @@ fn milliseconds(text: &str) -> Result<f64, String> {
 }
 
 fn unit(figure: &str) -> Option<Unit> {
-    if let Some((_, unit, _)) = FIGURES.iter().find(|(name, ..)| *name == figure) {
+    if let Some((_, unit, _)) = STATISTICS.iter().find(|(name, ..)| *name == figure) {
         return Some(*unit);
     }
-    let (name, _) = statistic(figure)?;
+    let (name, _) = parse_statistic(figure)?;
     let (operation, phase) = name
         .split_once('.')
         .map_or((None, name), |(o, p)| (Some(o), p));
-    let known = PHASES.contains(&phase) && operation.is_none_or(|one| Ask::NAMES.contains(&one));
+    let known =
+        PHASES.contains(&phase) && operation.is_none_or(|one| Operation::NAMES.contains(&one));
     known.then_some(Unit::Time)
 }
 
@@ -120,7 +121,7 @@ enum Statistic {
 }
 
 /// Splits a name such as `first-byte.p99` into the histogram's name and the statistic.
-fn statistic(figure: &str) -> Option<(&str, Statistic)> {
+fn parse_statistic(figure: &str) -> Option<(&str, Statistic)> {
     if let Some(name) = figure.strip_suffix(".mean") {
         return Some((name, Statistic::Mean));
     }
@@ -137,13 +138,16 @@ fn statistic(figure: &str) -> Option<(&str, Statistic)> {
 
 impl Threshold {
     fn value(&self, outcome: &Outcome) -> Result<Option<f64>> {
-        if let Some((_, _, figure)) = FIGURES.iter().find(|(name, ..)| *name == self.figure) {
+        if let Some((_, _, figure)) = STATISTICS
+            .iter()
+            .find(|(name, ..)| *name == self.statistic_name)
+        {
             return Ok(figure(outcome));
         }
-        let Some((name, statistic)) = statistic(&self.figure) else {
+        let Some((name, statistic)) = parse_statistic(&self.statistic_name) else {
             return Ok(None);
         };
-        let times = outcome.times(name)?;
+        let times = outcome.histogram(name)?;
         Ok(times.map(|times| match statistic {
             Statistic::Mean => times.mean(),
             Statistic::Percentile(percent) => times.percentile(percent),
@@ -152,14 +156,17 @@ impl Threshold {
 }
 
 /// Checks each threshold against the result of a run. A threshold whose value was not measured counts as crossed.
-pub(crate) fn judge(thresholds: &[Threshold], outcome: &Outcome) -> Result<Vec<Judged>> {
+pub(crate) fn check_thresholds(
+    thresholds: &[Threshold],
+    outcome: &Outcome,
+) -> Result<Vec<ThresholdResult>> {
     let judged = thresholds.iter().map(|threshold| {
         let value = threshold.value(outcome)?;
         let crossed = value.is_none_or(|value| match threshold.above {
-            true => value > threshold.bound,
-            false => value < threshold.bound,
+            true => value > threshold.limit,
+            false => value < threshold.limit,
         });
-        Ok(Judged {
+        Ok(ThresholdResult {
             rule: threshold.rule.clone(),
             value,
             crossed,
@@ -197,7 +204,7 @@ mod tests {
             ("mib-per-second < 100", "mib-per-second", false, 100.0),
         ] {
             let read: Threshold = rule.parse().unwrap();
-            let read = (read.figure.as_str(), read.above, read.bound);
+            let read = (read.statistic_name.as_str(), read.above, read.limit);
             assert_eq!(read, (figure, above, bound));
         }
         for wrong in [

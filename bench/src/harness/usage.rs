@@ -4,7 +4,7 @@ use std::{path::Path, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 
-use super::target::{Address, shown};
+use super::target::{Address, redact_url};
 use crate::process;
 
 /// Where one server's CPU and memory use is read from.
@@ -17,8 +17,8 @@ pub(crate) enum Source {
 }
 
 /// The metric names to look for, with the standard name first.
-const CPU: [&str; 1] = ["process_cpu_seconds_total"];
-const RESIDENT: [&str; 2] = ["process_resident_memory_bytes", "process_resident_bytes"];
+const CPU_METRICS: [&str; 1] = ["process_cpu_seconds_total"];
+const RSS_METRICS: [&str; 2] = ["process_resident_memory_bytes", "process_resident_bytes"];
 
 /// Tracks the combined CPU and memory use of the servers.
 pub(crate) struct Usage {
@@ -33,7 +33,7 @@ pub(crate) struct Usage {
 
 impl Usage {
     /// Takes a first reading, and fails if any source cannot be read. `address` supplies the trusted CA certificates.
-    pub(crate) async fn of(sources: Vec<Source>, address: &Address) -> Result<Self> {
+    pub(crate) async fn from_sources(sources: Vec<Source>, address: &Address) -> Result<Self> {
         let urls = sources.iter().filter_map(|source| match source {
             Source::Metrics(url) => Some(url.clone()),
             Source::Process(_) => None,
@@ -51,12 +51,12 @@ impl Usage {
             let read = source.read(&usage.client).await;
             read.with_context(|| source.to_string())?;
         }
-        usage.look().await;
+        usage.refresh().await;
         Ok(usage)
     }
 
     /// Takes a new reading. If a CPU counter has decreased, the server is assumed to have restarted from 0.
-    pub(crate) async fn look(&mut self) {
+    pub(crate) async fn refresh(&mut self) {
         let mut resident = None;
         for (source, last) in self.sources.iter().zip(&mut self.last) {
             // The server may be down temporarily.
@@ -88,8 +88,8 @@ impl Source {
             Self::Metrics(url) => {
                 let answer = client.get(url).send().await?.error_for_status()?;
                 let text = answer.text().await?;
-                let found = (metric(&text, &CPU), metric(&text, &RESIDENT));
-                let (cpu, resident) = (CPU[0], RESIDENT[0]);
+                let found = (metric(&text, &CPU_METRICS), metric(&text, &RSS_METRICS));
+                let (cpu, resident) = (CPU_METRICS[0], RSS_METRICS[0]);
                 ensure!(
                     found != (None, None),
                     "there is neither {cpu} nor {resident}"
@@ -104,7 +104,7 @@ impl std::fmt::Display for Source {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Process(name) => write!(f, "--pid {name}"),
-            Self::Metrics(url) => write!(f, "--metrics {}", shown(url)),
+            Self::Metrics(url) => write!(f, "--metrics {}", redact_url(url)),
         }
     }
 }
@@ -140,8 +140,8 @@ mod tests {
     fn metrics_are_found_by_their_whole_name() {
         let text = "# TYPE process_resident_bytes gauge\nprocess_resident_bytes_x 1\nprocess_resident_bytes 42\n\
                     process_cpu_seconds_total 1.5 1700000000\n";
-        assert_eq!(metric(text, &RESIDENT), Some(42.0));
-        assert_eq!(metric(text, &CPU), Some(1.5));
-        assert_eq!(metric("", &CPU), None);
+        assert_eq!(metric(text, &RSS_METRICS), Some(42.0));
+        assert_eq!(metric(text, &CPU_METRICS), Some(1.5));
+        assert_eq!(metric("", &CPU_METRICS), None);
     }
 }

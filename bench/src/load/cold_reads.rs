@@ -17,34 +17,34 @@ use crate::api::Api;
 /// Length of each range request, in bytes.
 pub(crate) const RANGE: u64 = 1 << 20;
 /// Timeout for one response.
-const DEADLINE: Duration = Duration::from_secs(300);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Milliseconds until the first byte and until the last byte of each response body.
-pub(crate) struct Times {
+pub(crate) struct ResponseTimes {
     pub(crate) first: Vec<f64>,
     pub(crate) last: Vec<f64>,
 }
 
 /// Downloads `path` and checks that it is `size` bytes long.
-pub(crate) fn whole(api: Api, path: &str, size: u64) -> Result<()> {
-    Client::open(api)?
+pub(crate) fn download_whole(api: Api, path: &str, size: u64) -> Result<()> {
+    ColdClient::open(api)?
         .get(path, "", size, Instant::now())
         .map(drop)
 }
 
 /// Reads the ranges that begin at `starts`. Without a `rate`, requests are sent as fast as possible. With one, each
 /// latency is measured from the time the request was due.
-pub(crate) fn ranges(
+pub(crate) fn read_ranges(
     api: Api,
     path: &str,
     starts: &[u64],
     connections: usize,
     rate: Option<f64>,
-) -> Result<Times> {
-    let clients = (0..connections).map(|_| Client::open(api));
+) -> Result<ResponseTimes> {
+    let clients = (0..connections).map(|_| ColdClient::open(api));
     let clients = clients.collect::<Result<Vec<_>>>()?;
     let (next, begin) = (AtomicUsize::new(0), Instant::now());
-    let ask = |mut client: Client| -> Result<Vec<(f64, f64)>> {
+    let ask = |mut client: ColdClient| -> Result<Vec<(f64, f64)>> {
         let mut times = Vec::new();
         loop {
             let number = next.fetch_add(1, Ordering::Relaxed);
@@ -68,20 +68,20 @@ pub(crate) fn ranges(
             times.extend(thread.join().map_err(|_| anyhow!("a client panicked"))??);
         }
         let (first, last) = times.into_iter().unzip();
-        Ok(Times { first, last })
+        Ok(ResponseTimes { first, last })
     })
 }
 
-struct Client {
+struct ColdClient {
     api: Api,
     connection: Connection,
     scratch: Vec<u8>,
 }
 
-impl Client {
+impl ColdClient {
     fn open(api: Api) -> Result<Self> {
-        let connection = Connection::to(api, 0)?;
-        connection.stream.set_read_timeout(Some(DEADLINE))?;
+        let connection = Connection::open(api, 0)?;
+        connection.stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         Ok(Self {
             api,
             connection,
@@ -94,12 +94,12 @@ impl Client {
     fn get(&mut self, path: &str, range: &str, length: u64, due: Instant) -> Result<(f64, f64)> {
         let Api { port, headers } = self.api;
         let head = format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n{headers}{range}\r\n");
-        self.connection.left = None;
+        self.connection.remaining_bytes = None;
         self.connection.stream.write_all(head.as_bytes())?;
         let since = || due.elapsed().as_secs_f64() * 1e3;
         let (mut bytes, mut first) = (0, 0.0);
-        while self.connection.left != Some(0) {
-            ensure!(due.elapsed() < DEADLINE, "{path} takes too long");
+        while self.connection.remaining_bytes != Some(0) {
+            ensure!(due.elapsed() < RESPONSE_TIMEOUT, "{path} takes too long");
             let took = advance(&mut self.connection, &mut self.scratch)?;
             if bytes == 0 {
                 first = since();

@@ -19,7 +19,7 @@ use rustix::{event::epoll, net::RecvFlags};
 use crate::{api::Api, process};
 
 /// The request that a load sends repeatedly.
-pub(crate) enum Ask {
+pub(crate) enum RequestPattern {
     /// `GET` of the same path every time.
     Same(String),
     /// `GET` of random aligned ranges of `len` bytes within `size`.
@@ -34,7 +34,7 @@ pub(crate) enum Ask {
 
 /// The measurements from one load.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Figures {
+pub(crate) struct LoadStats {
     /// CPU seconds that the servers used.
     pub(crate) server_cpu: f64,
     pub(crate) requests: u64,
@@ -44,7 +44,7 @@ pub(crate) struct Figures {
     pub(crate) p99: f64,
 }
 
-impl Figures {
+impl LoadStats {
     pub(crate) fn requests_per_second(&self) -> f64 {
         self.requests as f64 / self.seconds
     }
@@ -66,21 +66,21 @@ struct Connection {
     stream: TcpStream,
     /// Index of the server at the other end.
     server: usize,
-    asked: Instant,
+    sent_at: Instant,
     /// Body bytes still expected, or `None` until the response headers have arrived.
-    left: Option<u64>,
+    remaining_bytes: Option<u64>,
     closes: bool,
 }
 
 impl Connection {
-    fn to(api: Api, server: usize) -> Result<Self> {
+    fn open(api: Api, server: usize) -> Result<Self> {
         let stream = TcpStream::connect(("127.0.0.1", api.port))?;
         stream.set_nodelay(true)?;
         Ok(Self {
             stream,
             server,
-            asked: Instant::now(),
-            left: None,
+            sent_at: Instant::now(),
+            remaining_bytes: None,
             closes: false,
         })
     }
@@ -93,41 +93,41 @@ pub(crate) fn load(
     api: Api,
     connections: usize,
     seconds: f64,
-    ask: &Ask,
-) -> Result<Figures> {
-    spread(&[(server, api)], connections, seconds, ask)
+    ask: &RequestPattern,
+) -> Result<LoadStats> {
+    load_servers(&[(server, api)], connections, seconds, ask)
 }
 
 /// Sends requests at a fixed `rate`, regardless of how fast the servers respond. Each latency is measured from the time
 /// the request was due.
-pub(crate) fn paced(
+pub(crate) fn load_at_rate(
     servers: &[(u32, Api)],
     connections: usize,
     rate: f64,
     seconds: f64,
-    ask: &Ask,
-) -> Result<Figures> {
+    ask: &RequestPattern,
+) -> Result<LoadStats> {
     Ok(run(servers, connections, seconds, ask, Some(rate))?.0)
 }
 
 /// Sends requests at a fixed `rate` and returns each latency in milliseconds, in order of completion.
-pub(crate) fn paced_times(
+pub(crate) fn latencies_at_rate(
     servers: &[(u32, Api)],
     connections: usize,
     rate: f64,
     seconds: f64,
-    ask: &Ask,
+    ask: &RequestPattern,
 ) -> Result<Vec<f64>> {
     Ok(run(servers, connections, seconds, ask, Some(rate))?.1)
 }
 
 /// Sends requests back to back for `seconds`, with the connections spread over several servers.
-pub(crate) fn spread(
+pub(crate) fn load_servers(
     servers: &[(u32, Api)],
     connections: usize,
     seconds: f64,
-    ask: &Ask,
-) -> Result<Figures> {
+    ask: &RequestPattern,
+) -> Result<LoadStats> {
     Ok(run(servers, connections, seconds, ask, None)?.0)
 }
 
@@ -135,12 +135,12 @@ fn run(
     servers: &[(u32, Api)],
     connections: usize,
     seconds: f64,
-    ask: &Ask,
+    ask: &RequestPattern,
     rate: Option<f64>,
-) -> Result<(Figures, Vec<f64>)> {
+) -> Result<(LoadStats, Vec<f64>)> {
     let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-    let mut asker = Asker {
-        ask,
+    let mut asker = RequestGenerator {
+        pattern: ask,
         apis: servers.iter().map(|(_, api)| *api).collect(),
         // Use a new seed for each load, because an update that writes the existing value is cheaper.
         state: uuid::Uuid::new_v4().as_u64_pair().0 | 1,
@@ -178,7 +178,7 @@ fn run(
                 bytes += got.bytes;
                 if got.finished {
                     requests += 1;
-                    took.push(connection.asked.elapsed().as_secs_f64() * 1e3);
+                    took.push(connection.sent_at.elapsed().as_secs_f64() * 1e3);
                     if connection.closes {
                         *connection = open(&poll, index, &asker)?;
                     }
@@ -201,7 +201,7 @@ fn run(
         }
     }
     let seconds = begin.elapsed().as_secs_f64();
-    let figures = Figures {
+    let figures = LoadStats {
         server_cpu: cpu_of_all(servers) - cpu,
         requests,
         bytes,
@@ -230,9 +230,9 @@ pub(crate) fn fan_in(
     deadline: Duration,
 ) -> Result<FanIn> {
     let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-    let ask = Ask::Same(path.to_owned());
-    let mut asker = Asker {
-        ask: &ask,
+    let ask = RequestPattern::Same(path.to_owned());
+    let mut asker = RequestGenerator {
+        pattern: &ask,
         apis: servers.iter().map(|(_, api)| *api).collect(),
         state: 1,
     };
@@ -278,15 +278,15 @@ pub(crate) fn fan_in(
 }
 
 /// Runs `meanwhile` while `clients` clients have requested `path` but read nothing of the response.
-pub(crate) fn stalled<T>(
+pub(crate) fn with_stalled_clients<T>(
     api: Api,
     clients: usize,
     path: &str,
     meanwhile: impl FnOnce() -> T,
 ) -> Result<T> {
-    let ask = Ask::Same(path.to_owned());
-    let mut asker = Asker {
-        ask: &ask,
+    let ask = RequestPattern::Same(path.to_owned());
+    let mut asker = RequestGenerator {
+        pattern: &ask,
         apis: vec![api],
         state: 1,
     };
@@ -312,9 +312,9 @@ fn no_events() -> Vec<epoll::Event> {
     vec![none; 256]
 }
 
-fn send(connection: &mut Connection, asker: &mut Asker<'_>, due: Instant) -> Result<()> {
-    connection.left = None;
-    connection.asked = due;
+fn send(connection: &mut Connection, asker: &mut RequestGenerator<'_>, due: Instant) -> Result<()> {
+    connection.remaining_bytes = None;
+    connection.sent_at = due;
     let request = asker.next(connection.server);
     Ok(connection.stream.write_all(request.as_bytes())?)
 }
@@ -326,9 +326,13 @@ pub(crate) fn percentile(values: &mut [f64], percent: usize) -> f64 {
     values.get(at).copied().unwrap_or(0.0)
 }
 
-fn open(poll: &impl std::os::fd::AsFd, index: usize, asker: &Asker<'_>) -> Result<Connection> {
+fn open(
+    poll: &impl std::os::fd::AsFd,
+    index: usize,
+    asker: &RequestGenerator<'_>,
+) -> Result<Connection> {
     let server = index % asker.apis.len();
-    let connection = Connection::to(asker.apis[server], server)?;
+    let connection = Connection::open(asker.apis[server], server)?;
     connection.stream.set_nonblocking(true)?;
     epoll::add(
         poll,
@@ -339,14 +343,14 @@ fn open(poll: &impl std::os::fd::AsFd, index: usize, asker: &Asker<'_>) -> Resul
     Ok(connection)
 }
 
-struct Took {
+struct ReadProgress {
     bytes: u64,
     finished: bool,
 }
 
 /// Consumes response data that has arrived. Returns `None` if the headers are not complete yet.
-fn advance(connection: &mut Connection, scratch: &mut [u8]) -> Result<Option<Took>> {
-    let mut left = match connection.left {
+fn advance(connection: &mut Connection, scratch: &mut [u8]) -> Result<Option<ReadProgress>> {
+    let mut left = match connection.remaining_bytes {
         Some(left) => left,
         None => {
             // Peek first, so that only the headers are consumed and the body is left for `MSG_TRUNC`.
@@ -389,42 +393,42 @@ fn advance(connection: &mut Connection, scratch: &mut [u8]) -> Result<Option<Too
         }
         left -= bytes;
     }
-    connection.left = Some(left);
-    Ok(Some(Took {
+    connection.remaining_bytes = Some(left);
+    Ok(Some(ReadProgress {
         bytes,
         finished: left == 0,
     }))
 }
 
-struct Asker<'a> {
-    ask: &'a Ask,
+struct RequestGenerator<'a> {
+    pattern: &'a RequestPattern,
     apis: Vec<Api>,
     state: u64,
 }
 
-impl Asker<'_> {
+impl RequestGenerator<'_> {
     fn next(&mut self, server: usize) -> String {
         // xorshift
         self.state ^= self.state << 13;
         self.state ^= self.state >> 7;
         self.state ^= self.state << 17;
         let Api { port, headers } = self.apis[server];
-        match self.ask {
-            Ask::Same(path) => {
+        match self.pattern {
+            RequestPattern::Same(path) => {
                 format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n{headers}\r\n")
             }
-            Ask::Ranges { path, len, size } => {
+            RequestPattern::Ranges { path, len, size } => {
                 let start = self.state % (size / len) * len;
                 format!(
                     "GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n{headers}Range: bytes={start}-{}\r\n\r\n",
                     start + len - 1
                 )
             }
-            Ask::Paths(paths) => {
+            RequestPattern::Paths(paths) => {
                 let path = &paths[usize::try_from(self.state % paths.len() as u64).unwrap_or(0)];
                 format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n{headers}\r\n")
             }
-            Ask::Patch(paths) => {
+            RequestPattern::Patch(paths) => {
                 let path = &paths[usize::try_from(self.state % paths.len() as u64).unwrap_or(0)];
                 let body = format!(
                     r#"[{{"op": "add", "path": "/bench", "value": "{:020}"}}]"#,
@@ -435,7 +439,7 @@ impl Asker<'_> {
                     body.len()
                 )
             }
-            Ask::Post { path, body } => format!(
+            RequestPattern::Post { path, body } => format!(
                 "POST {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n{headers}Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
                 body.len()
             ),

@@ -6,7 +6,7 @@ use glimpse_cache::Replay;
 use super::{SLOTS, Trace};
 
 /// Capacity of the memory cache in chunks. Its ratio to the disk cache is the same as in the default configuration.
-const MEMORY: u32 = SLOTS / 40;
+const MEMORY_CHUNKS: u32 = SLOTS / 40;
 
 /// An admission rule. It decides whether a chunk that was read from the store is written to the disk cache.
 type Rule = fn(&mut Replay, u64) -> bool;
@@ -22,7 +22,7 @@ pub(crate) const RULES: [(&str, Rule); 3] = [
 
 /// Disk traffic, counted in chunks.
 #[derive(Default)]
-pub(crate) struct Traffic {
+pub(crate) struct DiskTraffic {
     /// Chunks read from the store's disk.
     pub(crate) store: usize,
     /// Chunks read from the disk cache.
@@ -32,11 +32,11 @@ pub(crate) struct Traffic {
 }
 
 /// Replays a trace through the memory cache and the disk cache, following a node's read path.
-pub(crate) fn traffic(trace: &Trace, takes_in: Rule) -> Traffic {
-    let (mut memory, mut pool) = (Replay::new(MEMORY), Replay::new(SLOTS));
-    let mut traffic = Traffic::default();
+pub(crate) fn traffic(trace: &Trace, takes_in: Rule) -> DiskTraffic {
+    let (mut memory, mut pool) = (Replay::new(MEMORY_CHUNKS), Replay::new(SLOTS));
+    let mut traffic = DiskTraffic::default();
     for read in &trace.reads {
-        let name = read.name();
+        let name = read.digest();
         let in_pool = pool.find(name);
         if memory.find(name) {
             continue;

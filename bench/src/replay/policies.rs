@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 
 use glimpse_cache::Replay;
 
-use super::{Read, SLOTS, Trace};
+use super::{ChunkRead, SLOTS, Trace};
 
 /// A function that replays a trace and returns the number of cache misses.
 type Policy = fn(&Trace) -> usize;
 
 /// The policies by name. The first is the one that Glimpse uses.
 pub(crate) const POLICIES: [(&str, Policy); 6] = [
-    ("Glimpse", ours),
+    ("Glimpse", glimpse_policy),
     ("LRU by image", lru_images),
     ("LRU", lru),
     ("FIFO", fifo),
@@ -20,13 +20,13 @@ pub(crate) const POLICIES: [(&str, Policy); 6] = [
     ("LFU", lfu),
 ];
 
-fn misses(trace: &Trace, mut read: impl FnMut(Read) -> bool) -> usize {
+fn misses(trace: &Trace, mut read: impl FnMut(ChunkRead) -> bool) -> usize {
     trace.reads.iter().filter(|one| !read(**one)).count()
 }
 
-fn ours(trace: &Trace) -> usize {
+fn glimpse_policy(trace: &Trace) -> usize {
     let mut pool = Replay::new(SLOTS);
-    misses(trace, |read| pool.read(read.name()))
+    misses(trace, |read| pool.read(read.digest()))
 }
 
 /// Evicts the least recently used chunk.
@@ -34,8 +34,8 @@ fn lru(trace: &Trace) -> usize {
     let (mut times, mut by_time, mut now) = (HashMap::new(), BTreeMap::new(), 0_u64);
     misses(trace, |read| {
         now += 1;
-        let last = times.insert(read.name(), now);
-        by_time.insert(now, read.name());
+        let last = times.insert(read.digest(), now);
+        by_time.insert(now, read.digest());
         if let Some(last) = last {
             by_time.remove(&last);
         } else if times.len() > SLOTS as usize
@@ -99,9 +99,9 @@ fn replay_images(trace: &Trace) -> (usize, usize) {
 fn fifo(trace: &Trace) -> usize {
     let (mut held, mut queue) = (HashSet::new(), VecDeque::new());
     misses(trace, |read| {
-        let is_new = held.insert(read.name());
+        let is_new = held.insert(read.digest());
         if is_new {
-            queue.push_back(read.name());
+            queue.push_back(read.digest());
             if queue.len() > SLOTS as usize
                 && let Some(gone) = queue.pop_front()
             {
@@ -118,7 +118,7 @@ fn sieve(trace: &Trace) -> usize {
     let mut visited: HashMap<u64, bool> = HashMap::new();
     let (mut queue, mut hand, mut now) = (BTreeMap::new(), 0_u64, 0_u64);
     misses(trace, |read| {
-        if let Some(visited) = visited.get_mut(&read.name()) {
+        if let Some(visited) = visited.get_mut(&read.digest()) {
             *visited = true;
             return true;
         }
@@ -137,8 +137,8 @@ fn sieve(trace: &Trace) -> usize {
             }
         }
         now += 1;
-        visited.insert(read.name(), false);
-        queue.insert(now, read.name());
+        visited.insert(read.digest(), false);
+        queue.insert(now, read.digest());
         false
     })
 }
@@ -155,12 +155,12 @@ fn lfu(trace: &Trace) -> usize {
 
 /// The optimal policy, which needs to know the future: it evicts the chunk whose next read is furthest away (Belady,
 /// 1966).
-pub(crate) fn offline(trace: &Trace) -> usize {
+pub(crate) fn belady_optimal(trace: &Trace) -> usize {
     let mut again = vec![0; trace.reads.len()];
     let mut seen = HashMap::new();
     for (at, read) in trace.reads.iter().enumerate().rev() {
         // A later next read gets a lower rank, and a chunk that is never read again gets 0.
-        let next = seen.insert(read.name(), at);
+        let next = seen.insert(read.digest(), at);
         again[at] = next.map_or(0, |next| (trace.reads.len() - next) as u64);
     }
     by_rank(trace, |at, _| (again[at], 0))
@@ -171,7 +171,7 @@ pub(crate) fn offline(trace: &Trace) -> usize {
 fn by_rank(trace: &Trace, mut rank: impl FnMut(usize, Option<(u64, u64)>) -> (u64, u64)) -> usize {
     let (mut held, mut order, mut numbers) = (HashMap::new(), BTreeSet::new(), 0..);
     misses(trace, |read| {
-        let name = read.name();
+        let name = read.digest();
         let before: Option<(u64, u64)> = held.get(&name).copied();
         if let Some(before) = before {
             order.remove(&(before, name));

@@ -3,19 +3,19 @@
 
 use glimpse_replication::random::Random;
 
-use super::Read;
+use super::ChunkRead;
 
 /// Capacity of the simulated cache in chunks.
 pub(crate) const SLOTS: u32 = 4_000;
 /// Number of concurrent clients. They take turns reading one chunk each.
-const AT_ONCE: usize = 8;
+const CONCURRENT_CLIENTS: usize = 8;
 /// Percentage of image reads that are boots. A boot always reads the same quarter of the image; every other read covers
 /// the whole image.
-const BOOTS: u64 = 70;
+const BOOT_PERCENT: u64 = 70;
 const BOOT_SHARE: u32 = 4;
 
 /// The parameters of one synthetic workload.
-pub(crate) struct Shape {
+pub(crate) struct Workload {
     pub(crate) name: &'static str,
     images: u32,
     /// Minimum and maximum image size in chunks. Sizes are distributed log-uniformly.
@@ -31,8 +31,8 @@ pub(crate) struct Shape {
 }
 
 /// The workloads that are replayed.
-pub(crate) const SHAPES: [Shape; 4] = [
-    Shape {
+pub(crate) const WORKLOADS: [Workload; 4] = [
+    Workload {
         name: "boots",
         images: 200,
         size: (50.0, 1000.0),
@@ -41,7 +41,7 @@ pub(crate) const SHAPES: [Shape; 4] = [
         scan: 0,
         release: 0,
     },
-    Shape {
+    Workload {
         name: "nightly scan",
         images: 200,
         size: (50.0, 1000.0),
@@ -50,7 +50,7 @@ pub(crate) const SHAPES: [Shape; 4] = [
         scan: 2_000,
         release: 0,
     },
-    Shape {
+    Workload {
         name: "release days",
         images: 200,
         size: (50.0, 1000.0),
@@ -59,7 +59,7 @@ pub(crate) const SHAPES: [Shape; 4] = [
         scan: 0,
         release: 400,
     },
-    Shape {
+    Workload {
         name: "many tenants",
         images: 2_000,
         size: (20.0, 400.0),
@@ -72,13 +72,13 @@ pub(crate) const SHAPES: [Shape; 4] = [
 
 /// A sequence of chunk reads.
 pub(crate) struct Trace {
-    pub(crate) reads: Vec<Read>,
+    pub(crate) reads: Vec<ChunkRead>,
     /// Size of each image in chunks.
     pub(crate) sizes: Vec<u32>,
 }
 
 /// A simulated client that reads every `step`th chunk in `chunks`.
-struct Client {
+struct SimulatedClient {
     number: u32,
     image: u32,
     chunks: std::ops::Range<u32>,
@@ -86,15 +86,16 @@ struct Client {
 }
 
 /// Returns a random number that is at least 0 and less than 1.
-fn part(numbers: &mut Random) -> f64 {
+fn random_fraction(numbers: &mut Random) -> f64 {
     (numbers.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
 }
 
 impl Trace {
-    pub(crate) fn of(shape: &Shape) -> Self {
+    pub(crate) fn from_workload(shape: &Workload) -> Self {
         let mut numbers = Random::new(shape.name.len() as u64);
         let (least, most) = shape.size;
-        let size = |numbers: &mut Random| (least * (most / least).powf(part(numbers))) as u32;
+        let size =
+            |numbers: &mut Random| (least * (most / least).powf(random_fraction(numbers))) as u32;
         let mut sizes: Vec<u32> = (0..shape.images).map(|_| size(&mut numbers)).collect();
         // The images in order of popularity, most popular first.
         let mut ranks: Vec<u32> = (0..shape.images).collect();
@@ -107,9 +108,9 @@ impl Trace {
             })
             .collect();
         let mut reads = Vec::new();
-        let mut at_work: Vec<Client> = Vec::new();
+        let mut at_work: Vec<SimulatedClient> = Vec::new();
         let mut clients = 0..;
-        let mut client = |image: u32, size: u32, step| Client {
+        let mut client = |image: u32, size: u32, step| SimulatedClient {
             number: clients.next().unwrap_or_default(),
             image,
             chunks: 0..size,
@@ -126,31 +127,31 @@ impl Trace {
                     at_work.push(client(*image, sizes[*image as usize], 1));
                 }
             }
-            let wanted = part(&mut numbers) * sum;
+            let wanted = random_fraction(&mut numbers) * sum;
             let rank = sums
                 .partition_point(|sum| *sum < wanted)
                 .min(ranks.len() - 1);
             let image = ranks[rank];
-            let step = match numbers.below(100) < BOOTS {
+            let step = match numbers.below(100) < BOOT_PERCENT {
                 true => BOOT_SHARE,
                 false => 1,
             };
             at_work.push(client(image, sizes[image as usize], step));
-            while at_work.len() >= AT_ONCE {
-                turn(&mut at_work, &mut reads);
+            while at_work.len() >= CONCURRENT_CLIENTS {
+                advance_clients(&mut at_work, &mut reads);
             }
         }
         while !at_work.is_empty() {
-            turn(&mut at_work, &mut reads);
+            advance_clients(&mut at_work, &mut reads);
         }
         Self { reads, sizes }
     }
 }
 
 /// Lets each active client at the front of the queue read one chunk, and removes the clients that have finished.
-fn turn(at_work: &mut Vec<Client>, reads: &mut Vec<Read>) {
-    for client in at_work.iter_mut().take(AT_ONCE) {
-        reads.push(Read {
+fn advance_clients(at_work: &mut Vec<SimulatedClient>, reads: &mut Vec<ChunkRead>) {
+    for client in at_work.iter_mut().take(CONCURRENT_CLIENTS) {
+        reads.push(ChunkRead {
             image: client.image,
             chunk: client.chunks.start,
             client: client.number,

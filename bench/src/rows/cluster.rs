@@ -7,8 +7,8 @@ use crate::{
     Options,
     api::Api,
     etcd::{self, Etcd},
-    load::{Ask, Figures, paced, spread},
-    row::{Bar, Row},
+    load::{LoadStats, RequestPattern, load_at_rate, load_servers},
+    row::{PassCriterion, Row},
 };
 
 use super::{failover, large, nodes::Nodes};
@@ -60,29 +60,29 @@ fn small(options: &Options) -> Result<Vec<Row>> {
             };
             let (ask, theirs, what) = match id == put {
                 true => (
-                    Ask::Patch(paths.clone()),
-                    etcd::Ask::Put,
+                    RequestPattern::Patch(paths.clone()),
+                    etcd::EtcdRequest::Put,
                     "changes of one property",
                 ),
                 false => (
-                    Ask::Paths(paths.clone()),
-                    etcd::Ask::Get,
+                    RequestPattern::Paths(paths.clone()),
+                    etcd::EtcdRequest::Get,
                     "linearizable image shows",
                 ),
             };
             let (mut ours, mut peer) = (Vec::new(), Vec::new());
             for _ in 0..options.rounds {
-                let figures = spread(&servers, clients, options.seconds(), &ask)?;
-                ours.push(told(id, "glimpse", figures));
+                let figures = load_servers(&servers, clients, options.seconds(), &ask)?;
+                ours.push(print_stats(id, "glimpse", figures));
                 if let Some(etcd) = &etcd {
                     let figures = etcd.load(theirs, clients, options.seconds())?;
-                    peer.push(told(id, "etcd", figures));
+                    peer.push(print_stats(id, "etcd", figures));
                 }
             }
             if id == "put-64" {
                 costs = (ours.clone(), peer.clone());
             }
-            let rate = |all: &[Figures]| -> Vec<f64> {
+            let rate = |all: &[LoadStats]| -> Vec<f64> {
                 all.iter().map(|one| one.requests_per_second()).collect()
             };
             let what = format!("{what}, {clients} clients, 3 nodes; etcd, 3 members");
@@ -92,7 +92,7 @@ fn small(options: &Options) -> Result<Vec<Row>> {
                 "1/s",
                 &rate(&ours),
                 &rate(&peer),
-                Bar::AtLeast(bar),
+                PassCriterion::AtLeast(bar),
             ));
         }
     }
@@ -100,18 +100,25 @@ fn small(options: &Options) -> Result<Vec<Row>> {
         rows.push(p99(options, &servers, &paths, etcd.as_ref())?);
     }
     if options.wants("put-64") {
-        let cost = |all: &[Figures]| -> Vec<f64> {
+        let cost = |all: &[LoadStats]| -> Vec<f64> {
             all.iter().map(|one| one.cpu_per_request() * 1e5).collect()
         };
         let what = "CPU of all nodes for 100,000 writes (put-64); etcd";
         let (ours, peer) = (cost(&costs.0), cost(&costs.1));
-        rows.push(Row::new("cost", what, "s", &ours, &peer, Bar::AtMost(1.0)));
+        rows.push(Row::new(
+            "cost",
+            what,
+            "s",
+            &ours,
+            &peer,
+            PassCriterion::AtMost(1.0),
+        ));
     }
     if options.wants("failover") {
         rows.extend(failover::run(
             options,
             &mut nodes.all,
-            &nodes.datas,
+            &nodes.data_dirs,
             etcd.as_mut(),
         )?);
     }
@@ -120,10 +127,10 @@ fn small(options: &Options) -> Result<Vec<Row>> {
 
 /// Makes at least as many writes as there are images, because etcd has already had one write per key.
 fn write_all(servers: &[(u32, Api)], paths: &[String]) -> Result<()> {
-    let ask = Ask::Patch(paths.to_vec());
+    let ask = RequestPattern::Patch(paths.to_vec());
     let mut written = 0;
     while written < paths.len() as u64 {
-        written += spread(servers, 256, 1.0, &ask)?.requests;
+        written += load_servers(servers, 256, 1.0, &ask)?.requests;
     }
     Ok(())
 }
@@ -135,26 +142,40 @@ fn p99(
     paths: &[String],
     etcd: Option<&Etcd>,
 ) -> Result<Row> {
-    let ask = Ask::Patch(paths.to_vec());
+    let ask = RequestPattern::Patch(paths.to_vec());
     let seconds = options.seconds();
-    let most = |figures: Figures| figures.requests_per_second();
-    let mut peak = most(spread(servers, 64, seconds, &ask)?);
+    let most = |figures: LoadStats| figures.requests_per_second();
+    let mut peak = most(load_servers(servers, 64, seconds, &ask)?);
     if let Some(etcd) = etcd {
-        peak = peak.min(most(etcd.load(etcd::Ask::Put, 64, seconds)?));
+        peak = peak.min(most(etcd.load(etcd::EtcdRequest::Put, 64, seconds)?));
     }
     let rate = peak / 2.0;
     let (mut ours, mut peer) = (Vec::new(), Vec::new());
     for _ in 0..options.rounds {
-        ours.push(told("p99", "glimpse", paced(servers, 256, rate, seconds, &ask)?).p99);
+        ours.push(
+            print_stats(
+                "p99",
+                "glimpse",
+                load_at_rate(servers, 256, rate, seconds, &ask)?,
+            )
+            .p99,
+        );
         if let Some(etcd) = etcd {
-            peer.push(told("p99", "etcd", etcd.paced(rate, seconds)?).p99);
+            peer.push(print_stats("p99", "etcd", etcd.load_at_rate(rate, seconds)?).p99);
         }
     }
     let what = format!("p99 of writes that come at {rate:.0}/s; etcd at the same rate");
-    Ok(Row::new("p99", what, "ms", &ours, &peer, Bar::AtMost(1.0)))
+    Ok(Row::new(
+        "p99",
+        what,
+        "ms",
+        &ours,
+        &peer,
+        PassCriterion::AtMost(1.0),
+    ))
 }
 
-pub(super) fn told(id: &str, side: &str, figures: Figures) -> Figures {
+pub(super) fn print_stats(id: &str, side: &str, figures: LoadStats) -> LoadStats {
     println!(
         "{id:<9} {side:<8} {:>9.0}/s  p99 {:>7.2} ms  {:>6.1} us of CPU",
         figures.requests_per_second(),

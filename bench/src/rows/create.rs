@@ -4,22 +4,22 @@ use anyhow::Result;
 
 use crate::{
     Options,
-    glance::Reference,
+    glance::Glance,
     glimpse::Glimpse,
-    load::{self, Ask},
-    row::{Bar, Row},
+    load::{self, RequestPattern},
+    row::{PassCriterion, Row},
 };
 
 pub(super) fn run(
     options: &Options,
     ours: &Glimpse,
-    reference: Option<&Reference>,
+    reference: Option<&Glance>,
     rows: &mut Vec<Row>,
 ) -> Result<()> {
     if !options.wants("create") {
         return Ok(());
     }
-    let ask = Ask::Post {
+    let ask = RequestPattern::Post {
         path: "/v2/images".to_owned(),
         body: r#"{"name":"bench","disk_format":"raw","container_format":"bare"}"#.to_owned(),
     };
@@ -55,7 +55,7 @@ pub(super) fn run(
             "1/s",
             &we,
             &they,
-            Bar::AtLeast(bar),
+            PassCriterion::AtLeast(bar),
         ));
     }
     Ok(())

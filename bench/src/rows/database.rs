@@ -5,22 +5,22 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{fresh, migration, tell};
+use super::{fresh_data_dir, migration, record_failure};
 use crate::{
     Options,
     api::Api,
-    glance::{ALL_ADMINS, Reference},
+    glance::{ALL_ADMINS, Glance},
     glimpse,
-    load::{self, Ask, Figures},
+    load::{self, LoadStats, RequestPattern},
     process::{self, Process},
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
 };
 
 const CONNECTIONS: usize = 8;
-/// Minimum number of responses per client for a round to count. `LONGEST` is the round length, in seconds, at which the
+/// Minimum number of responses per client for a round to count. `MAX_ROUND_SECONDS` is the round length, in seconds, at which the
 /// benchmark gives up on reaching it.
-const FEWEST: u64 = 3;
-const LONGEST: f64 = 100.0;
+const MIN_RESPONSES: u64 = 3;
+const MAX_ROUND_SECONDS: f64 = 100.0;
 const PAGE: &str = "/v2/images?limit=25";
 
 pub(crate) fn database(options: &Options) -> Result<Vec<Row>> {
@@ -29,32 +29,32 @@ pub(crate) fn database(options: &Options) -> Result<Vec<Row>> {
         .iter()
         .any(|row| options.wants(row))
     {
-        tell(&mut failed, "show-sql", on_mariadb(options, &mut rows));
+        record_failure(&mut failed, "show-sql", on_mariadb(options, &mut rows));
     }
     if options.wants("sqlite") {
-        tell(&mut failed, "sqlite", on_sqlite(options, &mut rows));
+        record_failure(&mut failed, "sqlite", on_sqlite(options, &mut rows));
     }
     if options.wants("import-1m") {
-        tell(
+        record_failure(
             &mut failed,
             "import-1m",
             migration::import(options, &mut rows),
         );
     }
     if options.wants("cutover") {
-        tell(
+        record_failure(
             &mut failed,
             "cutover",
             migration::cutover(options, &mut rows),
         );
     }
-    rows.extend(failed.into_iter().map(Row::broken));
+    rows.extend(failed.into_iter().map(Row::from_error));
     Ok(rows)
 }
 
 /// Migrates the database at `url` and starts a node on it.
 fn node(options: &Options, kind: &str, url: &str) -> Result<(Process, Api)> {
-    let data = fresh(options, &format!("glimpse-{kind}"))?;
+    let data = fresh_data_dir(options, &format!("glimpse-{kind}"))?;
     let settings = format!("[registry]\ntype = {kind:?}\nurl = {url:?}\n");
     let ports = process::free_ports()?;
     let config = glimpse::configure(&data, ports, &settings)?;
@@ -68,7 +68,7 @@ fn node(options: &Options, kind: &str, url: &str) -> Result<(Process, Api)> {
     let serve = glimpse::command(options, &["serve"], &config);
     let (mut process, api) = (
         Process::start(serve, &data.with_extension("log"))?,
-        Api::at(ports[0]),
+        Api::from_port(ports[0]),
     );
     process.wait_port(api.port, Duration::from_secs(60))?;
     // The node accepts connections while it takes over the existing images, but responds only afterwards.
@@ -87,12 +87,12 @@ fn node(options: &Options, kind: &str, url: &str) -> Result<(Process, Api)> {
 }
 
 /// Measures Glimpse and Glance in interleaved rounds.
-fn both(
+fn measure_both(
     options: &Options,
     sides: [(u32, Api); 2],
     clients: usize,
-    ask: &Ask,
-) -> Result<[Vec<Figures>; 2]> {
+    ask: &RequestPattern,
+) -> Result<[Vec<LoadStats>; 2]> {
     let mut all = [Vec::new(), Vec::new()];
     for _ in 0..options.rounds {
         for ((pid, api), rounds) in sides.iter().zip(&mut all) {
@@ -101,10 +101,13 @@ fn both(
             // responses.
             let figures = loop {
                 let figures = load::load(*pid, *api, clients, seconds, ask)?;
-                if figures.requests >= FEWEST * clients as u64 {
+                if figures.requests >= MIN_RESPONSES * clients as u64 {
                     break figures;
                 }
-                ensure!(seconds < LONGEST, "hardly any answer in {seconds} s");
+                ensure!(
+                    seconds < MAX_ROUND_SECONDS,
+                    "hardly any answer in {seconds} s"
+                );
                 seconds *= 4.0;
             };
             // Wait for leftover requests to finish, or they would slow the next round.
@@ -115,7 +118,10 @@ fn both(
     Ok(all)
 }
 
-fn of(rounds: &[Vec<Figures>; 2], figure: impl Fn(&Figures) -> f64) -> [Vec<f64>; 2] {
+fn stat_per_round(
+    rounds: &[Vec<LoadStats>; 2],
+    figure: impl Fn(&LoadStats) -> f64,
+) -> [Vec<f64>; 2] {
     rounds
         .each_ref()
         .map(|side| side.iter().map(&figure).collect())
@@ -123,7 +129,7 @@ fn of(rounds: &[Vec<Figures>; 2], figure: impl Fn(&Figures) -> f64) -> [Vec<f64>
 
 /// Inserts `count` images into Glance's database, with creation times one minute apart. Each has three properties and
 /// one tag.
-fn fill(reference: &Reference, count: usize) -> Result<()> {
+fn fill(reference: &Glance, count: usize) -> Result<()> {
     let statements = format!(
         "INSERT INTO images (id, name, status, created_at, updated_at, deleted, min_disk, min_ram, visibility, owner, disk_format, \
          container_format) SELECT UUID(), CONCAT('image-', seq), 'queued', '2024-01-01' + INTERVAL seq MINUTE, \
@@ -137,7 +143,10 @@ fn fill(reference: &Reference, count: usize) -> Result<()> {
 }
 
 fn on_mariadb(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
-    let (reference, count) = (Reference::start(&options.dir)?, options.many() / 10);
+    let (reference, count) = (
+        Glance::start(&options.dir)?,
+        options.large_image_count() / 10,
+    );
     fill(&reference, count)?;
     let (ours, api) = node(options, "mysql", &reference.database.url())?;
     let page = api.get(PAGE)?;
@@ -160,17 +169,36 @@ fn on_mariadb(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
                 "",
                 &[we?],
                 &[they?],
-                Bar::Below(most),
+                PassCriterion::Below(most),
             ));
         }
         if options.wants(id) {
-            let rounds = both(options, sides, CONNECTIONS, &Ask::Same(path.to_owned()))?;
-            let [we, they] = of(&rounds, |it| it.cpu_per_request() * 1e6);
+            let rounds = measure_both(
+                options,
+                sides,
+                CONNECTIONS,
+                &RequestPattern::Same(path.to_owned()),
+            )?;
+            let [we, they] = stat_per_round(&rounds, |it| it.cpu_per_request() * 1e6);
             let text = format!("{what} among {count}, CPU without the database's, reference");
-            rows.push(Row::new(id, text, "us", &we, &they, Bar::AtMost(0.05)));
-            let [we, they] = of(&rounds, Figures::requests_per_second);
+            rows.push(Row::new(
+                id,
+                text,
+                "us",
+                &we,
+                &they,
+                PassCriterion::AtMost(0.05),
+            ));
+            let [we, they] = stat_per_round(&rounds, LoadStats::requests_per_second);
             let text = format!("{what} among {count}, requests, reference");
-            rows.push(Row::new(id, text, "1/s", &we, &they, Bar::AtLeast(3.0)));
+            rows.push(Row::new(
+                id,
+                text,
+                "1/s",
+                &we,
+                &they,
+                PassCriterion::AtLeast(3.0),
+            ));
         }
     }
     Ok(())
@@ -178,7 +206,7 @@ fn on_mariadb(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
 
 /// Returns the average number of SQL statements per request from a single client, as counted by the database. This
 /// includes the background queries of an idle node.
-fn statements(reference: &Reference, api: Api, path: &str) -> Result<f64> {
+fn statements(reference: &Glance, api: Api, path: &str) -> Result<f64> {
     const REQUESTS: u32 = 20;
     let count = || -> Result<f64> {
         let said = reference
@@ -199,24 +227,24 @@ fn statements(reference: &Reference, api: Api, path: &str) -> Result<f64> {
 }
 
 fn on_sqlite(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
-    let folder = fresh(options, "sqlite")?;
+    let folder = fresh_data_dir(options, "sqlite")?;
     std::fs::create_dir(&folder)?;
     let url = |name: &str| format!("sqlite:///{}", folder.join(name).display());
     let theirs = format!(
         "[database]\nconnection = {}?timeout=60\n",
         url("reference.db")
     );
-    let reference = Reference::start_with(&options.dir, &theirs, ALL_ADMINS)?;
+    let reference = Glance::start_with(&options.dir, &theirs, ALL_ADMINS)?;
     let (ours, api) = node(options, "sqlite", &url("glimpse.db"))?;
-    let ask = Ask::Post {
+    let ask = RequestPattern::Post {
         path: "/v2/images".to_owned(),
         body: r#"{"name":"bench","disk_format":"raw","container_format":"bare"}"#.to_owned(),
     };
     let sides = [(ours.pid(), api), (reference.process.pid(), reference.api)];
     for clients in [1, 16] {
-        let [we, they] = of(
-            &both(options, sides, clients, &ask)?,
-            Figures::requests_per_second,
+        let [we, they] = stat_per_round(
+            &measure_both(options, sides, clients, &ask)?,
+            LoadStats::requests_per_second,
         );
         let text = format!("durable creates on SQLite, {clients} clients, reference");
         rows.push(Row::new(
@@ -225,7 +253,7 @@ fn on_sqlite(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
             "1/s",
             &we,
             &they,
-            Bar::AtLeast(3.0),
+            PassCriterion::AtLeast(3.0),
         ));
     }
     Ok(())

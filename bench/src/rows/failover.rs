@@ -12,11 +12,11 @@ use crate::{
     Options,
     etcd::Etcd,
     glimpse::Glimpse,
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
 };
 
 /// Failover counts as failed if no write succeeds within this time.
-const PATIENCE: Duration = Duration::from_secs(60);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Kills the leaders of Glimpse and etcd alternately, and reports the median and worst failover times.
 pub(super) fn run(
@@ -29,16 +29,16 @@ pub(super) fn run(
     let (mut ours, mut peer) = (Vec::new(), Vec::new());
     let mut etcd = etcd;
     for _ in 0..rounds {
-        let leader = settled(options, &datas[0])?;
+        let leader = wait_until_caught_up(options, &datas[0])?;
         nodes[leader].process.kill();
         let api = nodes[(leader + 1) % nodes.len()].api;
-        ours.push(until(|| api.create("failover").map(drop))?);
-        nodes[leader].revive(options, &datas[leader])?;
+        ours.push(time_until_write(|| api.create("failover").map(drop))?);
+        nodes[leader].respawn(options, &datas[leader])?;
         if let Some(etcd) = &mut etcd {
             let leader = etcd.leader()?;
             etcd.kill(leader);
-            peer.push(until(|| etcd.write((leader + 1) % 3))?);
-            etcd.revive(leader)?;
+            peer.push(time_until_write(|| etcd.write((leader + 1) % 3))?);
+            etcd.restart_member(leader)?;
         }
     }
     println!("failover  glimpse  {ours:.0?} ms\nfailover  etcd     {peer:.0?} ms");
@@ -46,22 +46,29 @@ pub(super) fn run(
         |all: &[f64]| -> Vec<f64> { all.iter().copied().reduce(f64::max).into_iter().collect() };
     let what = "until the next write after the leader's kill -9, median of all; etcd";
     Ok(vec![
-        Row::new("failover", what, "ms", &ours, &peer, Bar::AtMost(1.0)),
+        Row::new(
+            "failover",
+            what,
+            "ms",
+            &ours,
+            &peer,
+            PassCriterion::AtMost(1.0),
+        ),
         Row::new(
             "worst",
             "the same, the worst of all",
             "ms",
             &worst(&ours),
             &worst(&peer),
-            Bar::AtMost(1.0),
+            PassCriterion::AtMost(1.0),
         ),
     ])
 }
 
 /// Retries `write` until it succeeds and returns the milliseconds taken.
-fn until(write: impl Fn() -> Result<()>) -> Result<f64> {
+fn time_until_write(write: impl Fn() -> Result<()>) -> Result<f64> {
     let begun = Instant::now();
-    while begun.elapsed() < PATIENCE {
+    while begun.elapsed() < FAILOVER_TIMEOUT {
         if write().is_ok() {
             return Ok(begun.elapsed().as_secs_f64() * 1e3);
         }
@@ -71,9 +78,9 @@ fn until(write: impl Fn() -> Result<()>) -> Result<f64> {
 }
 
 /// Waits until every node is reachable and has caught up with the log, then returns the index of the leader.
-fn settled(options: &Options, data: &Path) -> Result<usize> {
+fn wait_until_caught_up(options: &Options, data: &Path) -> Result<usize> {
     let begun = Instant::now();
-    while begun.elapsed() < PATIENCE {
+    while begun.elapsed() < FAILOVER_TIMEOUT {
         let told = status(options, data);
         let nodes = told.as_ref().ok().and_then(|told| told["nodes"].as_array());
         let well = |nodes: &Vec<serde_json::Value>| {

@@ -6,31 +6,31 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 
 use super::{
-    cluster::told,
+    cluster::print_stats,
     nodes::{Nodes, voters},
 };
 use crate::{
     Options,
     etcd::{self, Etcd},
     glimpse::{self, Glimpse},
-    load::{Ask, paced, spread},
+    load::{RequestPattern, load_at_rate, load_servers},
     process,
-    row::{Bar, Row, median},
+    row::{PassCriterion, Row, median},
 };
 
 /// Maximum time for a replacement node to catch up and become a voter.
-const PATIENCE: Duration = Duration::from_secs(600);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Number of baseline measurements before each node loss. At this write rate, the tables are being written to disk
 /// about half of the time, for some 15 s at a stretch. Six measurements of 3 s include about the same share of that as
 /// those taken during the catch-up.
-const BEFORE: u32 = 6;
+const BASELINE_ROUNDS: u32 = 6;
 
 /// Runs both benchmarks on a dedicated cluster. `value` is the size of an etcd value in bytes.
 pub(super) fn run(options: &Options, value: usize) -> Result<Vec<Row>> {
-    let count = options.many();
+    let count = options.large_image_count();
     let mut nodes = Nodes::filled(options, count)?;
-    let ask = Ask::Patch(nodes.images(count)?);
+    let ask = RequestPattern::Patch(nodes.images(count)?);
     let mut rows = Vec::new();
     if options.wants("memory") {
         let etcd = Etcd::start(&options.dir, count as u64, value)
@@ -38,19 +38,24 @@ pub(super) fn run(options: &Options, value: usize) -> Result<Vec<Row>> {
             .ok();
         let (mut ours, mut peer) = (Vec::new(), Vec::new());
         for _ in 0..options.rounds {
-            told(
+            print_stats(
                 "memory",
                 "glimpse",
-                spread(&nodes.servers(), 64, options.seconds(), &ask)?,
+                load_servers(&nodes.servers(), 64, options.seconds(), &ask)?,
             );
-            ours.extend(nodes.servers().iter().map(|(pid, _)| anonymous(*pid)));
+            ours.extend(
+                nodes
+                    .servers()
+                    .iter()
+                    .map(|(pid, _)| anonymous_memory(*pid)),
+            );
             if let Some(etcd) = &etcd {
-                told(
+                print_stats(
                     "memory",
                     "etcd",
-                    etcd.load(etcd::Ask::Put, 64, options.seconds())?,
+                    etcd.load(etcd::EtcdRequest::Put, 64, options.seconds())?,
                 );
-                peer.extend(etcd.pids().map(anonymous));
+                peer.extend(etcd.pids().map(anonymous_memory));
             }
         }
         let what =
@@ -61,7 +66,7 @@ pub(super) fn run(options: &Options, value: usize) -> Result<Vec<Row>> {
             "MB",
             &ours,
             &peer,
-            Bar::AtMost(0.5),
+            PassCriterion::AtMost(0.5),
         ));
     }
     if options.wants("catch-up") {
@@ -70,36 +75,36 @@ pub(super) fn run(options: &Options, value: usize) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-fn anonymous(pid: u32) -> f64 {
+fn anonymous_memory(pid: u32) -> f64 {
     process::rss_anon(pid) as f64 / 1e6
 }
 
 /// Repeatedly replaces the last node as if it had been lost with its disk. Measures the time to catch up and the write
 /// latency during that time.
-fn catch_up(options: &Options, nodes: &mut Nodes, ask: &Ask) -> Result<Vec<Row>> {
+fn catch_up(options: &Options, nodes: &mut Nodes, ask: &RequestPattern) -> Result<Vec<Row>> {
     let seconds = options.seconds();
     let left = nodes.servers()[..2].to_vec();
     let peaks = (0..options.rounds)
-        .map(|_| Ok(spread(&left, 64, seconds, ask)?.requests_per_second()))
+        .map(|_| Ok(load_servers(&left, 64, seconds, ask)?.requests_per_second()))
         .collect::<Result<Vec<_>>>()?;
     let rate = median(&peaks).unwrap_or(0.0) / 2.0;
     let p99 = || -> Result<f64> {
-        Ok(told(
+        Ok(print_stats(
             "catch-up",
             "glimpse",
-            paced(&left, 256, rate, seconds, ask)?,
+            load_at_rate(&left, 256, rate, seconds, ask)?,
         )
         .p99)
     };
     let (mut took, mut before, mut meanwhile) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..options.rounds {
-        for _ in 0..BEFORE {
+        for _ in 0..BASELINE_ROUNDS {
             before.push(p99()?);
         }
         let begun = replace_last(options, nodes, round)?;
         let mut now = Vec::new();
-        while voters(options, &nodes.datas[0])? < 3 {
-            if begun.elapsed() > PATIENCE {
+        while voters(options, &nodes.data_dirs[0])? < 3 {
+            if begun.elapsed() > CATCH_UP_TIMEOUT {
                 bail!("the new node does not vote in time");
             }
             now.push(p99()?);
@@ -112,11 +117,14 @@ fn catch_up(options: &Options, nodes: &mut Nodes, ask: &Ask) -> Result<Vec<Row>>
     Ok(vec![
         Row::new(
             "catch-up",
-            format!("until a new node votes with {} images", options.many()),
+            format!(
+                "until a new node votes with {} images",
+                options.large_image_count()
+            ),
             "s",
             &took,
             &[60.0],
-            Bar::AtMost(1.0),
+            PassCriterion::AtMost(1.0),
         ),
         Row::new(
             "catch-up",
@@ -124,21 +132,21 @@ fn catch_up(options: &Options, nodes: &mut Nodes, ask: &Ask) -> Result<Vec<Row>>
             "ms",
             &meanwhile,
             &before,
-            Bar::AtMost(2.0),
+            PassCriterion::AtMost(2.0),
         ),
     ])
 }
 
 /// Kills the last node and starts an empty replacement. Returns the time at which the replacement began.
 fn replace_last(options: &Options, nodes: &mut Nodes, round: usize) -> Result<Instant> {
-    let data = nodes.datas[2].clone();
+    let data = nodes.data_dirs[2].clone();
     nodes.all[2].process.kill();
     // Rename the directory instead of deleting it. Deletion would load the disk, which these nodes share and real
     // nodes do not.
     std::fs::rename(&data, data.with_extension(format!("lost-{round}")))?;
     let begun = Instant::now();
     let config = glimpse::configure(&data, process::free_ports()?, &nodes.settings[2])?;
-    let join = ["cluster", "join", &nodes.first, "--replace"];
+    let join = ["cluster", "join", &nodes.join_address, "--replace"];
     process::run(&mut glimpse::command(options, &join, &config))?;
     nodes.all[2] = Glimpse::start_with(options, &data, &nodes.settings[2])?;
     Ok(begun)

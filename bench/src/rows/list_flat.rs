@@ -5,33 +5,33 @@ use anyhow::Result;
 use crate::{
     Options,
     glimpse::{self, Glimpse},
-    load::{self, Ask},
+    load::{self, RequestPattern},
     process,
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
 };
 
-const FEW: usize = 1000;
+const SMALL_IMAGE_COUNT: usize = 1000;
 
 pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     if !options.wants("list-flat") {
         return Ok(());
     }
     let (few, many) = (
-        glimpse::filled(options, FEW)?,
-        glimpse::filled(options, options.many())?,
+        glimpse::filled_data_dir(options, SMALL_IMAGE_COUNT)?,
+        glimpse::filled_data_dir(options, options.large_image_count())?,
     );
-    process::pin(std::process::id(), super::PINNED)?;
+    process::pin(std::process::id(), super::PINNED_CPU)?;
     let (few, many) = (
         Glimpse::start(options, &few)?,
         Glimpse::start(options, &many)?,
     );
-    let first = Ask::Same("/v2/images?limit=25".to_owned());
-    let markers = Ask::Paths(random_markers(&many)?);
-    let three = Ask::Same(glimpse::THREE_PREDICATES.to_owned());
+    let first = RequestPattern::Same("/v2/images?limit=25".to_owned());
+    let markers = RequestPattern::Paths(random_markers(&many)?);
+    let three = RequestPattern::Same(glimpse::THREE_PREDICATES.to_owned());
     let all = glimpse::THREE_PREDICATES.replace("limit=25", "limit=1000");
     let found = many.api.get(&all)?["images"].as_array().map(Vec::len);
     anyhow::ensure!(
-        found == Some(glimpse::ALL_THREE),
+        found == Some(glimpse::IMAGES_MATCHING_ALL_FILTERS),
         "the filter finds {found:?} images"
     );
     let mut rates = [const { Vec::new() }; 4];
@@ -49,7 +49,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         }
     }
     process::pin(std::process::id(), None)?;
-    let count = options.many();
+    let count = options.large_image_count();
     let [few, first, markers, three] = rates;
     rows.push(Row::new(
         "list-flat",
@@ -57,7 +57,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         "1/s",
         &first,
         &few,
-        Bar::AtLeast(0.7),
+        PassCriterion::AtLeast(0.7),
     ));
     rows.push(Row::new(
         "list-flat",
@@ -65,7 +65,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         "1/s",
         &markers,
         &few,
-        Bar::AtLeast(0.25),
+        PassCriterion::AtLeast(0.25),
     ));
     rows.push(Row::new(
         "list-flat",
@@ -73,7 +73,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         "1/s",
         &three,
         &few,
-        Bar::AtLeast(0.1),
+        PassCriterion::AtLeast(0.1),
     ));
     Ok(())
 }

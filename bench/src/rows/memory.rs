@@ -7,25 +7,28 @@ use crate::{
     api::Api,
     glimpse::{self, Glimpse},
     process,
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
 };
 
 pub(super) fn run(options: &Options, reference: &[f64], rows: &mut Vec<Row>) -> Result<()> {
     if !options.wants("memory") {
         return Ok(());
     }
-    let many = Glimpse::start(options, &glimpse::filled(options, options.many())?)?;
-    let ours = after_listing(many.api, many.process.pid(), options.many())?;
+    let many = Glimpse::start(
+        options,
+        &glimpse::filled_data_dir(options, options.large_image_count())?,
+    )?;
+    let ours = after_listing(many.api, many.process.pid(), options.large_image_count())?;
     rows.push(Row::new(
         "memory",
         format!(
             "RssAnon with {} images, reference with 1,000",
-            options.many()
+            options.large_image_count()
         ),
         "MB",
         &ours,
         reference,
-        Bar::AtMost(0.5),
+        PassCriterion::AtMost(0.5),
     ));
     Ok(())
 }
@@ -34,14 +37,14 @@ pub(super) fn run(options: &Options, reference: &[f64], rows: &mut Vec<Row>) -> 
 pub(super) fn after_listing(api: Api, pid: u32, expected: usize) -> Result<Vec<f64>> {
     let mut samples = Vec::new();
     for _ in 0..3 {
-        let listed = walk(api)?;
+        let listed = list_all_pages(api)?;
         anyhow::ensure!(listed >= expected, "the listing gave {listed} images");
         samples.push(process::rss_anon(pid) as f64 / 1e6);
     }
     Ok(samples)
 }
 
-fn walk(api: Api) -> Result<usize> {
+fn list_all_pages(api: Api) -> Result<usize> {
     let mut path = "/v2/images?limit=1000".to_owned();
     let mut count = 0;
     loop {

@@ -10,41 +10,41 @@ use std::{
 use anyhow::{Result, ensure};
 use serde_json::Value;
 
-use super::fresh;
+use super::fresh_data_dir;
 use crate::{
     Options,
     api::Api,
     glimpse,
     mariadb::MariaDb,
     process::{self, Process},
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
 };
 
 const PROPERTIES: usize = 10;
 const WRITE_EVERY: Duration = Duration::from_millis(10);
 const SAMPLE_EVERY: Duration = Duration::from_millis(100);
-const PATIENCE: Duration = Duration::from_secs(1800);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// The configuration and endpoints of a node, which may or may not be running.
-struct Site<'o> {
+struct NodeSetup<'o> {
     options: &'o Options,
     config: PathBuf,
     api: Api,
     admin: Api,
 }
 
-impl<'o> Site<'o> {
+impl<'o> NodeSetup<'o> {
     fn new(options: &'o Options, name: &str, settings: &str) -> Result<Self> {
         let ports = process::free_ports()?;
         Ok(Self {
             options,
-            config: glimpse::configure(&fresh(options, name)?, ports, settings)?,
-            api: Api::at(ports[0]),
-            admin: Api::at(ports[1]),
+            config: glimpse::configure(&fresh_data_dir(options, name)?, ports, settings)?,
+            api: Api::from_port(ports[0]),
+            admin: Api::from_port(ports[1]),
         })
     }
 
-    fn on(options: &'o Options, database: &MariaDb) -> Result<Self> {
+    fn from_database(options: &'o Options, database: &MariaDb) -> Result<Self> {
         let settings = format!("[registry]\ntype = \"mysql\"\nurl = {:?}\n", database.url());
         Self::new(options, "move-sql", &settings)
     }
@@ -65,7 +65,7 @@ impl<'o> Site<'o> {
     }
 
     /// Waits until the node is ready and has at least `images` images.
-    fn has(&self, images: usize) -> Result<()> {
+    fn wait_for_images(&self, images: usize) -> Result<()> {
         let begun = Instant::now();
         let is_there = |status: Value| {
             status["not_ready"] == Value::Array(Vec::new())
@@ -73,7 +73,7 @@ impl<'o> Site<'o> {
         };
         while !self.admin.get("/status").is_ok_and(is_there) {
             ensure!(
-                begun.elapsed() < PATIENCE,
+                begun.elapsed() < WAIT_TIMEOUT,
                 "{} is not ready",
                 self.config.display()
             );
@@ -85,11 +85,11 @@ impl<'o> Site<'o> {
 
 /// Starts a MariaDB with a Glance database that no node has used. It holds `count` images with properties, pseudorandom
 /// IDs and creation times one minute apart.
-fn filled(options: &Options, count: usize) -> Result<MariaDb> {
-    let dir = fresh(options, "move-database")?;
+fn filled_database(options: &Options, count: usize) -> Result<MariaDb> {
+    let dir = fresh_data_dir(options, "move-database")?;
     std::fs::create_dir(&dir)?;
     let database = MariaDb::start(&dir, "4G")?;
-    let site = Site::on(options, &database)?;
+    let site = NodeSetup::from_database(options, &database)?;
     site.registry(&["migrate"])?;
     site.registry(&["unmigrate", "--yes"])?;
     let id =
@@ -109,7 +109,7 @@ fn filled(options: &Options, count: usize) -> Result<MariaDb> {
 }
 
 /// Runs `work` while another thread calls `beside` in a loop.
-fn meanwhile<T>(mut beside: impl FnMut() + Send, work: impl FnOnce() -> T) -> T {
+fn with_background_loop<T>(mut beside: impl FnMut() + Send, work: impl FnOnce() -> T) -> T {
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -124,15 +124,15 @@ fn meanwhile<T>(mut beside: impl FnMut() + Send, work: impl FnOnce() -> T) -> T 
 }
 
 pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
-    let count = options.many();
-    let database = filled(options, count)?;
+    let count = options.large_image_count();
+    let database = filled_database(options, count)?;
     let begun = Instant::now();
     database.dump()?;
     let dump = begun.elapsed().as_secs_f64();
     let idle = {
-        let site = Site::new(options, "move-idle", "")?;
+        let site = NodeSetup::new(options, "move-idle", "")?;
         let process = site.serve()?;
-        site.has(0)?;
+        site.wait_for_images(0)?;
         process::rss_anon(process.pid()) as f64 / f64::from(1 << 20)
     };
     // The first import also adds Glimpse's records to the database. The second finds them there, as in a database that
@@ -144,7 +144,7 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     ] {
         let port = process::free_port()?;
         let member = |name, port| {
-            Site::new(
+            NodeSetup::new(
                 options,
                 name,
                 &format!("[cluster]\nlisten = \"127.0.0.1:{port}\"\n"),
@@ -163,11 +163,11 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
             most.fetch_max(import, Ordering::Relaxed);
             std::thread::sleep(SAMPLE_EVERY);
         };
-        let steps = meanwhile(sample, || {
+        let steps = with_background_loop(sample, || {
             first.registry(&["import", "--from", &database.url(), "--cut-over"])
         })?;
         let (imported, mut running) = (begun.elapsed(), vec![first.serve()?]);
-        first.has(count)?;
+        first.wait_for_images(count)?;
         for other in &others {
             process::run(&mut other.command(&[
                 "cluster",
@@ -184,8 +184,10 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
             }
             std::thread::sleep(SAMPLE_EVERY);
         };
-        meanwhile(sample, || {
-            others.iter().try_for_each(|other| other.has(count))
+        with_background_loop(sample, || {
+            others
+                .iter()
+                .try_for_each(|other| other.wait_for_images(count))
         })?;
         let took = begun.elapsed();
         println!("import: {steps}; two more nodes in {:.1?}", took - imported);
@@ -198,7 +200,7 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
             "s",
             &[took.as_secs_f64()],
             &[dump],
-            Bar::Below(180.0),
+            PassCriterion::Below(180.0),
         ));
         for (who, most) in [
             ("that import", most),
@@ -212,11 +214,11 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
                 "MiB",
                 &[beyond],
                 &[idle],
-                Bar::Below(256.0),
+                PassCriterion::Below(256.0),
             ));
         }
         drop(running);
-        Site::on(options, &database)?.registry(&["reopen", "--yes"])?;
+        NodeSetup::from_database(options, &database)?.registry(&["reopen", "--yes"])?;
     }
     Ok(())
 }
@@ -232,7 +234,7 @@ fn longest_gap(sides: [Api; 2], work: impl FnOnce() -> Result<()>) -> Result<f64
         }
         std::thread::sleep(WRITE_EVERY.saturating_sub(begun.elapsed()));
     };
-    meanwhile(write, || {
+    with_background_loop(write, || {
         work()?;
         std::thread::sleep(Duration::from_secs(1));
         anyhow::Ok(())
@@ -241,15 +243,18 @@ fn longest_gap(sides: [Api; 2], work: impl FnOnce() -> Result<()>) -> Result<f64
 }
 
 pub(super) fn cutover(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
-    let count = options.many() / 10;
-    let database = filled(options, count)?;
-    let (old, url) = (Site::on(options, &database)?, database.url());
+    let count = options.large_image_count() / 10;
+    let database = filled_database(options, count)?;
+    let (old, url) = (
+        NodeSetup::from_database(options, &database)?,
+        database.url(),
+    );
     old.registry(&["migrate"])?;
     let _old = old.serve()?;
     let (mut calm, mut there, mut back) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..options.rounds {
-        old.has(count)?;
-        let new = Site::new(options, "move-0", "")?;
+        old.wait_for_images(count)?;
+        let new = NodeSetup::new(options, "move-0", "")?;
         let sides = [old.api, new.api];
         calm.push(longest_gap(sides, || Ok(()))?);
         new.registry(&["import", "--from", &url])?;
@@ -259,14 +264,14 @@ pub(super) fn cutover(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
                 "import: {}",
                 new.registry(&["import", "--from", &url, "--cut-over"])?
             );
-            new.has(count)
+            new.wait_for_images(count)
         })?);
         back.push(longest_gap(sides, || {
             println!(
                 "export: {}",
                 new.registry(&["export", "--to", &url, "--cut-over"])?
             );
-            old.has(count)
+            old.wait_for_images(count)
         })?);
     }
     for (what, gaps) in [("import", there), ("export", back)] {
@@ -279,7 +284,7 @@ pub(super) fn cutover(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
             "s",
             &gaps,
             &calm,
-            Bar::Below(1.0),
+            PassCriterion::Below(1.0),
         ));
     }
     Ok(())

@@ -34,11 +34,11 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 
-use crate::{Options, api::Api, glance::Reference, glimpse::Glimpse, row::Row};
+use crate::{Options, api::Api, glance::Glance, glimpse::Glimpse, row::Row};
 
 /// The CPU that the server and the client share in the serving benchmarks. On loopback, two CPUs would contend for one
 /// socket, which can reverse the ranking.
-const PINNED: Option<usize> = Some(0);
+const PINNED_CPU: Option<usize> = Some(0);
 
 /// Runs the `node` suite and returns its rows.
 pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
@@ -47,7 +47,7 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
         .iter()
         .any(|r| options.wants(r));
     let reference = if needs_reference {
-        Reference::start(&options.dir)
+        Glance::start(&options.dir)
             .inspect_err(|e| eprintln!("the reference service did not start: {e:#}"))
             .ok()
     } else {
@@ -67,24 +67,24 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
         .iter()
         .any(|r| options.wants(r))
     {
-        let data = fresh(options, "glimpse-node")?;
+        let data = fresh_data_dir(options, "glimpse-node")?;
         let ours = Glimpse::start(options, &data)?;
         fill(ours.api)?;
         show_list::run(options, &ours, reference, &mut rows)?;
         create::run(options, &ours, reference, &mut rows)?;
         upload::run(options, &ours, reference, &mut rows)?;
     }
-    let mut told = |id, result| tell(&mut failed, id, result);
+    let mut told = |id, result| record_failure(&mut failed, id, result);
     told("download", serve::run(options, reference, &mut rows));
     told("list-flat", list_flat::run(options, &mut rows));
     told("memory", memory::run(options, &reference_memory, &mut rows));
     told("restart", restart::run(options, &mut rows));
-    rows.extend(failed.into_iter().map(Row::broken));
+    rows.extend(failed.into_iter().map(Row::from_error));
     Ok(rows)
 }
 
 /// Prints and records a benchmark's error, so that the other benchmarks can still run.
-fn tell(failed: &mut Vec<&'static str>, id: &'static str, result: Result<()>) {
+fn record_failure(failed: &mut Vec<&'static str>, id: &'static str, result: Result<()>) {
     if let Err(error) = result {
         eprintln!("{id}: {error:#}");
         failed.push(id);
@@ -102,14 +102,14 @@ fn fill(api: Api) -> Result<()> {
 }
 
 /// Returns the path for a new data directory, after deleting anything already there.
-fn fresh(options: &Options, name: &str) -> Result<PathBuf> {
+fn fresh_data_dir(options: &Options, name: &str) -> Result<PathBuf> {
     let data = options.dir.join(name);
     let _ = std::fs::remove_dir_all(&data);
     Ok(data)
 }
 
 /// Returns the path of the standard file of random bytes, which is used for uploads and served by nginx.
-fn object(options: &Options) -> Result<PathBuf> {
+fn object_file(options: &Options) -> Result<PathBuf> {
     random_file(options, "object")
 }
 

@@ -18,17 +18,17 @@ use crate::{
 /// A running cluster in which every node is a voter.
 pub(super) struct Nodes {
     pub(super) all: Vec<Glimpse>,
-    pub(super) datas: Vec<PathBuf>,
+    pub(super) data_dirs: Vec<PathBuf>,
     /// The extra settings in each node's configuration.
     pub(super) settings: Vec<String>,
     /// The first node's `name@address`, which other nodes use to join.
-    pub(super) first: String,
+    pub(super) join_address: String,
 }
 
 impl Nodes {
     /// Starts three nodes that share one store and have `images` images in their registry.
     pub(super) fn filled(options: &Options, images: usize) -> Result<Self> {
-        let filled = glimpse::filled(options, images)?;
+        let filled = glimpse::filled_data_dir(options, images)?;
         let settings = format!(
             "[cache]\nsize = \"64MiB\"\n[log]\naccess = false\n[[stores]]\npath = {:?}\n",
             options.dir.join("cluster").join("images")
@@ -59,18 +59,18 @@ impl Nodes {
         }
         let mut nodes = Self {
             all: Vec::new(),
-            datas,
+            data_dirs: datas,
             settings: Vec::new(),
-            first: String::new(),
+            join_address: String::new(),
         };
-        for data in &nodes.datas {
+        for data in &nodes.data_dirs {
             let listen = format!("127.0.0.1:{}", process::free_port()?);
             let settings = format!("{settings}[cluster]\nlisten = {listen:?}\n");
-            if nodes.first.is_empty() {
-                nodes.first = format!("node-1@{listen}");
+            if nodes.join_address.is_empty() {
+                nodes.join_address = format!("node-1@{listen}");
             } else {
                 let config = glimpse::configure(data, process::free_ports()?, &settings)?;
-                let join = ["cluster", "join", &nodes.first];
+                let join = ["cluster", "join", &nodes.join_address];
                 process::run(&mut glimpse::command(options, &join, &config))?;
             }
             nodes
@@ -79,7 +79,7 @@ impl Nodes {
             nodes.settings.push(settings);
         }
         let deadline = Instant::now() + Duration::from_secs(600);
-        while voters(options, &nodes.datas[0])? < nodes.all.len() {
+        while voters(options, &nodes.data_dirs[0])? < nodes.all.len() {
             if Instant::now() > deadline {
                 bail!("not all nodes vote in time");
             }

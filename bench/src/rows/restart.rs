@@ -23,8 +23,8 @@ use redb::{Database, Durability, TableDefinition};
 use crate::{
     Options,
     glimpse::{self, Glimpse},
-    load::{self, Ask},
-    row::{Bar, Row},
+    load::{self, RequestPattern},
+    row::{PassCriterion, Row},
 };
 
 /// Number of images with data. At `CHUNK` bytes each, they take 10 GiB of the disk cache.
@@ -33,7 +33,7 @@ const CHUNK: usize = 1 << 20;
 
 /// Number of entries in the disk cache's index, including those of the images. The rest are tiny chunks in sparse
 /// segments, so they do not occupy the 100 GiB that they represent.
-const POOL: u64 = 100_000;
+const POOL_ENTRIES: u64 = 100_000;
 const SMALL: usize = 64;
 /// Number of segment files in the disk cache.
 const SEGMENTS: u64 = 400;
@@ -47,11 +47,20 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     if !options.wants("restart") {
         return Ok(());
     }
-    let data = glimpse::filled_as(options, "restart", options.many(), glimpse::OWNERS)?;
+    let data = glimpse::named_filled_dir(
+        options,
+        "restart",
+        options.large_image_count(),
+        glimpse::OWNERS,
+    )?;
     let mut node = Glimpse::start_with(options, &data, SETTINGS)?;
-    with_data(options, &node, &data.with_extension("data"))?;
+    create_cached_images(options, &node, &data.with_extension("data"))?;
     node.process.stop();
-    let entries = if options.quick { POOL / 10 } else { POOL };
+    let entries = if options.quick {
+        POOL_ENTRIES / 10
+    } else {
+        POOL_ENTRIES
+    };
     let opened = DataDir::open(&data, SystemClock::default().wall())?;
     fill_pool(&opened.cache(), entries)?.checkpoint()?;
     drop(opened);
@@ -66,7 +75,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     let copy = options.dir.join("tables-without-quick-repair.redb");
     for _ in 0..options.rounds {
         node.api.create("before the crash")?;
-        ours.push(node.restart(options, &data, &path, &expected)?);
+        ours.push(node.measure_restart(options, &data, &path, &expected)?);
         node.process.stop();
         std::fs::copy(data.join("registry/tables.redb"), &copy)?;
         node = Glimpse::start_with(options, &data, SETTINGS)?;
@@ -78,25 +87,25 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     std::fs::remove_file(&copy)?;
     // Also measure a restart that must replay the log from a few seconds of image creations.
     let mut busy = Vec::new();
-    let post = Ask::Post {
+    let post = RequestPattern::Post {
         path: "/v2/images".to_owned(),
         body: r#"{"name":"before the crash"}"#.to_owned(),
     };
     for _ in 0..options.rounds.min(3) {
         let (pid, api) = (node.process.pid(), node.api);
         load::load(pid, api, 64, options.seconds(), &post)?;
-        busy.push(node.restart(options, &data, &path, &expected)?);
+        busy.push(node.measure_restart(options, &data, &path, &expected)?);
     }
     rows.push(Row::new(
         "restart",
         format!(
             "kill -9 with {} images and {entries} chunks to the first answer, plain redb open",
-            options.many()
+            options.large_image_count()
         ),
         "s",
         &ours,
         &peer,
-        Bar::AtMost(0.25),
+        PassCriterion::AtMost(0.25),
     ));
     rows.push(Row::new(
         "restart",
@@ -104,7 +113,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         "s",
         &ours,
         &peer,
-        Bar::Below(1.0),
+        PassCriterion::Below(1.0),
     ));
     rows.push(Row::new(
         "restart",
@@ -112,14 +121,14 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         "s",
         &busy,
         &peer,
-        Bar::Below(1.0),
+        PassCriterion::Below(1.0),
     ));
     Ok(())
 }
 
 /// Creates images with one unique chunk each, and reads each once so that all are in the disk cache. Does nothing if
 /// the marker file `done` exists.
-fn with_data(options: &Options, node: &Glimpse, done: &Path) -> Result<()> {
+fn create_cached_images(options: &Options, node: &Glimpse, done: &Path) -> Result<()> {
     if done.exists() {
         return Ok(());
     }
@@ -185,7 +194,7 @@ pub(super) async fn fill_pool(dir: &Path, entries: u64) -> Result<Arc<Cache>> {
             .chunk(
                 name,
                 SMALL as u32,
-                Arc::new(Small(chunk)),
+                Arc::new(MemorySource(chunk)),
                 glimpse_cache::Turn::Due,
             )
             .await?;
@@ -194,9 +203,9 @@ pub(super) async fn fill_pool(dir: &Path, entries: u64) -> Result<Arc<Cache>> {
 }
 
 /// A chunk source that returns bytes from memory.
-struct Small(Bytes);
+struct MemorySource(Bytes);
 
-impl Source for Small {
+impl Source for MemorySource {
     async fn read(&self, _len: u32) -> Result<Vec<Bytes>, String> {
         Ok(vec![self.0.clone()])
     }

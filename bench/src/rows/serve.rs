@@ -6,11 +6,11 @@ use anyhow::Result;
 use super::side::Side;
 use crate::{
     Options,
-    glance::Reference,
+    glance::Glance,
     glimpse::Glimpse,
     process,
-    row::{Bar, Row},
-    web::Server,
+    row::{PassCriterion, Row},
+    web::HttpServer,
 };
 
 const RANGE: u64 = 64 << 10;
@@ -18,59 +18,68 @@ const RANGE_CONNECTIONS: usize = 32;
 
 pub(super) fn run(
     options: &Options,
-    reference: Option<&Reference>,
+    reference: Option<&Glance>,
     rows: &mut Vec<Row>,
 ) -> Result<()> {
     if !options.wants("download") && !options.wants("ranges") {
         return Ok(());
     }
-    let file = super::object(options)?;
-    let data = super::fresh(options, "glimpse-serve")?;
+    let file = super::object_file(options)?;
+    let data = super::fresh_data_dir(options, "glimpse-serve")?;
     // Pin before starting the servers, so that each sizes its thread pools for one CPU.
-    process::pin(std::process::id(), super::PINNED)?;
+    process::pin(std::process::id(), super::PINNED_CPU)?;
     let node = Glimpse::start(options, &data)?;
     let id = node.api.create("object")?;
     node.api.upload(&id, &file)?;
-    let ours = Side::of(
+    let ours = Side::from_process(
         "glimpse",
         &node.process,
         node.api,
         &format!("/v2/images/{id}/file"),
     );
-    let nginx = Server::nginx(&options.dir, &options.dir.join("www"))
+    let nginx = HttpServer::nginx(&options.dir, &options.dir.join("www"))
         .inspect_err(|e| eprintln!("nginx did not start: {e:#}"))
         .ok();
     let nginx = nginx
         .as_ref()
-        .map(|n| Side::of("nginx", &n.process, n.api, "/object"));
+        .map(|n| Side::from_process("nginx", &n.process, n.api, "/object"));
     let peer = match reference {
         Some(r) if options.wants("download") => {
             let id = r.api.create("object")?;
             r.api.upload(&id, &file)?;
             let path = format!("/v2/images/{id}/file");
-            Some(Side::of("reference", &r.process, r.api, &path))
+            Some(Side::from_process("reference", &r.process, r.api, &path))
         }
         _ => None,
     };
-    process::pin(std::process::id(), super::PINNED)?;
+    process::pin(std::process::id(), super::PINNED_CPU)?;
     for side in [Some(&ours), nginx.as_ref(), peer.as_ref()]
         .into_iter()
         .flatten()
     {
-        process::pin(side.pid, super::PINNED)?;
-        side.whole(1, 2.0)?;
-        side.whole(1, 2.0)?;
+        process::pin(side.pid, super::PINNED_CPU)?;
+        side.download_whole(1, 2.0)?;
+        side.download_whole(1, 2.0)?;
     }
     if options.wants("download") {
         for connections in [1, 8] {
             let (mut we, mut they, mut reference) = (Vec::new(), Vec::new(), Vec::new());
             for _ in 0..options.rounds {
-                we.push(ours.whole(connections, options.seconds())?.cpu_per_gib());
+                we.push(
+                    ours.download_whole(connections, options.seconds())?
+                        .cpu_per_gib(),
+                );
                 if let Some(side) = &nginx {
-                    they.push(side.whole(connections, options.seconds())?.cpu_per_gib());
+                    they.push(
+                        side.download_whole(connections, options.seconds())?
+                            .cpu_per_gib(),
+                    );
                 }
                 if let Some(side) = &peer {
-                    reference.push(side.whole(connections, options.seconds())?.cpu_per_gib());
+                    reference.push(
+                        side.download_whole(connections, options.seconds())?
+                            .cpu_per_gib(),
+                    );
                 }
             }
             let what = format!("warm download, {connections} connections, server CPU");
@@ -80,7 +89,7 @@ pub(super) fn run(
                 "s/GiB",
                 &we,
                 &reference,
-                Bar::AtMost(0.1),
+                PassCriterion::AtMost(0.1),
             ));
             rows.push(Row::new(
                 "download",
@@ -88,7 +97,7 @@ pub(super) fn run(
                 "s/GiB",
                 &we,
                 &they,
-                Bar::AtMost(1.1),
+                PassCriterion::AtMost(1.1),
             ));
         }
     }
@@ -110,7 +119,7 @@ pub(super) fn run(
             "1/s",
             &we,
             &they,
-            Bar::AtLeast(1.2),
+            PassCriterion::AtLeast(1.2),
         ));
     }
     process::pin(std::process::id(), None)?;

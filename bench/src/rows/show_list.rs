@@ -5,11 +5,11 @@ use anyhow::{Context, Result};
 
 use crate::{
     Options,
-    glance::Reference,
+    glance::Glance,
     glimpse::Glimpse,
-    load::{self, Ask},
+    load::{self, RequestPattern},
     process,
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
 };
 
 const CONNECTIONS: usize = 8;
@@ -17,7 +17,7 @@ const CONNECTIONS: usize = 8;
 pub(super) fn run(
     options: &Options,
     ours: &Glimpse,
-    reference: Option<&Reference>,
+    reference: Option<&Glance>,
     rows: &mut Vec<Row>,
 ) -> Result<()> {
     let wanted: Vec<_> = ["show", "list"]
@@ -35,9 +35,9 @@ pub(super) fn run(
         let id = page["images"][0]["id"].as_str().context("no image")?;
         shown.push(id.to_owned());
     }
-    process::pin(std::process::id(), super::PINNED)?;
+    process::pin(std::process::id(), super::PINNED_CPU)?;
     for &(pid, _) in &sides {
-        process::pin(pid, super::PINNED)?;
+        process::pin(pid, super::PINNED_CPU)?;
     }
     for row in wanted {
         let mut cpu = vec![Vec::new(); sides.len()];
@@ -49,8 +49,13 @@ pub(super) fn run(
                 } else {
                     "/v2/images?limit=25".to_owned()
                 };
-                let figures =
-                    load::load(pid, api, CONNECTIONS, options.seconds(), &Ask::Same(path))?;
+                let figures = load::load(
+                    pid,
+                    api,
+                    CONNECTIONS,
+                    options.seconds(),
+                    &RequestPattern::Same(path),
+                )?;
                 cpu[side].push(figures.cpu_per_request() * 1e6);
                 rate[side].push(figures.requests_per_second());
             }
@@ -67,7 +72,7 @@ pub(super) fn run(
             "us",
             &cpu[0],
             cpu.get(1).unwrap_or(&none),
-            Bar::AtMost(0.01),
+            PassCriterion::AtMost(0.01),
         ));
         rows.push(Row::new(
             id,
@@ -75,7 +80,7 @@ pub(super) fn run(
             "1/s",
             &rate[0],
             rate.get(1).unwrap_or(&none),
-            Bar::AtLeast(60.0),
+            PassCriterion::AtLeast(60.0),
         ));
     }
     process::pin(std::process::id(), None)?;

@@ -5,7 +5,7 @@ use anyhow::Result;
 use crate::{
     Options,
     api::Api,
-    load::{self, Ask, Figures},
+    load::{self, LoadStats, RequestPattern},
     process::Process,
 };
 
@@ -18,7 +18,12 @@ pub(super) struct Side {
 }
 
 impl Side {
-    pub(super) fn of(name: &'static str, process: &Process, api: Api, path: &str) -> Self {
+    pub(super) fn from_process(
+        name: &'static str,
+        process: &Process,
+        api: Api,
+        path: &str,
+    ) -> Self {
         Self {
             name,
             pid: process.pid(),
@@ -28,8 +33,8 @@ impl Side {
     }
 
     /// Downloads the whole object repeatedly for `seconds`.
-    pub(super) fn whole(&self, connections: usize, seconds: f64) -> Result<Figures> {
-        let ask = Ask::Same(self.path.clone());
+    pub(super) fn download_whole(&self, connections: usize, seconds: f64) -> Result<LoadStats> {
+        let ask = RequestPattern::Same(self.path.clone());
         load::load(self.pid, self.api, connections, seconds, &ask)
     }
 
@@ -39,8 +44,8 @@ impl Side {
         len: u64,
         options: &Options,
         connections: usize,
-    ) -> Result<Figures> {
-        let ask = Ask::Ranges {
+    ) -> Result<LoadStats> {
+        let ask = RequestPattern::Ranges {
             path: self.path.clone(),
             len,
             size: options.object_bytes(),

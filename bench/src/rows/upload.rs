@@ -10,22 +10,22 @@ use sha2::Sha512;
 use crate::{
     Options,
     api::Api,
-    glance::Reference,
+    glance::Glance,
     glimpse::Glimpse,
     process,
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
 };
 
 pub(super) fn run(
     options: &Options,
     ours: &Glimpse,
-    reference: Option<&Reference>,
+    reference: Option<&Glance>,
     rows: &mut Vec<Row>,
 ) -> Result<()> {
     if !options.wants("upload") {
         return Ok(());
     }
-    let file = super::object(options)?;
+    let file = super::object_file(options)?;
     let data = std::fs::read(&file)?;
     let mib = data.len() as f64 / 1e6;
     let gib = data.len() as f64 / f64::from(1u32 << 30);
@@ -61,7 +61,7 @@ pub(super) fn run(
         "MB/s",
         &rate(&we),
         &rate(&they),
-        Bar::AtLeast(3.0),
+        PassCriterion::AtLeast(3.0),
     ));
     rows.push(Row::new(
         "upload",
@@ -69,7 +69,7 @@ pub(super) fn run(
         "s/GiB",
         &cpu(&we),
         &cpu(&they),
-        Bar::Shown,
+        PassCriterion::Informational,
     ));
     rows.push(Row::new(
         "upload",
@@ -77,7 +77,7 @@ pub(super) fn run(
         "MB/s",
         &rate(&we),
         &hashes,
-        Bar::AtLeast(0.75),
+        PassCriterion::AtLeast(0.75),
     ));
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Background verification of cached chunks against their digests, independent of reads. The caller iterates over the
 //! slots and sets the pace.
 
-use super::{Cache, Tier, count};
+use super::{Cache, Tier, add_to_counter};
 use crate::pool::Pool;
 
 /// Whether an audit reads chunks from disk.
@@ -19,7 +19,7 @@ impl Cache {
     pub fn places(&self) -> u32 {
         let (_, in_memory) = self.memory.usage();
         let in_memory = u32::try_from(in_memory).unwrap_or(u32::MAX);
-        in_memory.saturating_add(self.pool.numbers())
+        in_memory.saturating_add(self.pool.slot_number_bound())
     }
 
     /// Returns true if any fill is in progress.
@@ -48,17 +48,17 @@ impl Cache {
             Tier::Disk => self.pool.audit(&slot, reach),
         };
         let Some(good) = good else { return 0 };
-        count(&self.counters.audits, 1);
+        add_to_counter(&self.counters.audits, 1);
         if !good && stale {
-            count(&self.counters.stale_slots, 1);
+            add_to_counter(&self.counters.stale_slots, 1);
         } else if !good {
-            count(&self.counters.corrupt_slots, 1);
+            add_to_counter(&self.counters.corrupt_slots, 1);
             match tier {
                 Tier::Memory => {
                     tracing::error!(chunk = ?slot.name(), "the audit found a cached chunk damaged in memory")
                 }
                 Tier::Disk => {
-                    let (segment, number) = Pool::place_of(&slot);
+                    let (segment, number) = Pool::locate_slot(&slot);
                     tracing::warn!(
                         chunk = ?slot.name(),
                         segment,

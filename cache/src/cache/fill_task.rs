@@ -6,7 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{Cache, Cause, Damage, Found, Permit, Source, Tier, Work, stats::count, tiers::Filled};
+use super::{
+    Cache, Cause, Damage, Found, Permit, Source, Tier, Work, stats::add_to_counter, tiers::Filled,
+};
 use crate::{
     chunk::ChunkName,
     errors::Error,
@@ -16,11 +18,11 @@ use crate::{
 };
 
 /// Maximum number of reads from a source that keeps returning corrupt data.
-const READS: u32 = 3;
+const MAX_SOURCE_READS: u32 = 3;
 
 impl Cache {
     /// Runs a fill to completion. The caller that started it may have been cancelled.
-    pub(super) async fn work<S: Source>(
+    pub(super) async fn run_fill<S: Source>(
         self: Arc<Self>,
         fill: Fill,
         name: ChunkName,
@@ -37,12 +39,12 @@ impl Cache {
                 Tier::Disk => self.pool.find(name),
             };
             let Some(slot) = slot else { continue };
-            let Some(permit) = self.permit(&fill, &*source, Work::Check).await else {
+            let Some(permit) = self.acquire_permit(&fill, &*source, Work::Check).await else {
                 return;
             };
-            match self.check(tier, slot, &*source).await {
+            match self.verify_slot(tier, slot, &*source).await {
                 Ok(bytes) => {
-                    return fill.end(Ok(Found {
+                    return fill.finish(Ok(Found {
                         bytes,
                         cause: Cause::Check,
                         pooled: true,
@@ -52,21 +54,23 @@ impl Cache {
             }
             drop(permit);
         }
-        count(&self.counters.misses, 1);
+        add_to_counter(&self.counters.misses, 1);
         let mut room = None;
         let mut waited = false;
         let filled = loop {
-            let Some(permit) = self.permit(&fill, &*source, Work::Read).await else {
+            let Some(permit) = self.acquire_permit(&fill, &*source, Work::Read).await else {
                 return;
             };
-            let filled = self.fill(name, len, &*source, room, &fill).await;
+            let filled = self
+                .fill_from_source(name, len, &*source, room, &fill)
+                .await;
             drop(permit);
-            if waited || !matches!(filled, Err(Error::NoRoom)) || fill.is_ahead() {
+            if waited || !matches!(filled, Err(Error::NoRoom)) || fill.close_if_prefetch_only() {
                 break filled;
             }
             // Wait for room without holding the chunk's bytes or a fill permit.
             waited = true;
-            let unpooled = Arc::clone(&self.unpooled).acquire_many_owned(len);
+            let unpooled = Arc::clone(&self.unpooled_budget).acquire_many_owned(len);
             room = tokio::select! {
                 biased;
                 got = timeout(self.unpooled_wait, unpooled) => {
@@ -75,12 +79,12 @@ impl Cache {
                 () = fill.abandoned() => return,
             };
         };
-        if matches!(filled, Err(Error::NoRoom)) && !fill.is_ahead() {
-            count(&self.counters.refused_unpooled, 1);
+        if matches!(filled, Err(Error::NoRoom)) && !fill.close_if_prefetch_only() {
+            add_to_counter(&self.counters.refused_unpooled, 1);
         }
         let mut behind = None;
-        fill.end(filled.map(|filled| {
-            behind = filled.behind;
+        fill.finish(filled.map(|filled| {
+            behind = filled.unwritten_slot;
             Found {
                 bytes: filled.bytes,
                 cause,
@@ -93,7 +97,12 @@ impl Cache {
     }
 
     /// Waits for a permit to do `work`. Returns `None` if no reader is waiting for the fill any more.
-    async fn permit<S: Source>(&self, fill: &Fill, source: &S, work: Work) -> Option<Permit> {
+    async fn acquire_permit<S: Source>(
+        &self,
+        fill: &Fill,
+        source: &S,
+        work: Work,
+    ) -> Option<Permit> {
         let permit = async {
             if let Some(permit) = source.permit(work).await {
                 return permit;
@@ -119,7 +128,7 @@ impl Cache {
     }
 
     /// Verifies a slot against its digest and returns its bytes. On a mismatch, drops the chunk and returns the cause.
-    async fn check<S: Source>(
+    async fn verify_slot<S: Source>(
         self: &Arc<Self>,
         tier: Tier,
         slot: Arc<Slot>,
@@ -127,19 +136,19 @@ impl Cache {
     ) -> Result<Bytes, Cause> {
         let cache = Arc::clone(self);
         let stale = matches!(tier, Tier::Disk) && self.pool.may_be_stale(&slot);
-        let (segment, number) = Pool::place_of(&slot);
+        let (segment, number) = Pool::locate_slot(&slot);
         let checked = spawn_blocking(move || match tier {
             Tier::Memory => cache.memory.verify(&slot),
             Tier::Disk => cache.verify_on_disk(&slot),
         });
-        count(&self.counters.checks, 1);
+        add_to_counter(&self.counters.checks, 1);
         match checked.await.ok().flatten() {
             Some(bytes) => {
-                count(&self.counters.hits, 1);
+                add_to_counter(&self.counters.hits, 1);
                 Ok(bytes)
             }
             None if stale => {
-                count(&self.counters.stale_slots, 1);
+                add_to_counter(&self.counters.stale_slots, 1);
                 tracing::debug!(
                     segment,
                     slot = number,
@@ -148,7 +157,7 @@ impl Cache {
                 Err(Cause::Stale)
             }
             None => {
-                count(&self.counters.corrupt_slots, 1);
+                add_to_counter(&self.counters.corrupt_slots, 1);
                 source.damaged(match tier {
                     Tier::Memory => Damage::Memory,
                     Tier::Disk => Damage::Slot {
@@ -163,7 +172,7 @@ impl Cache {
 
     /// Reads a chunk from its source, verifies it and stores it. If neither tier stores it, the bytes count against the
     /// unpooled budget, using `room` if that was reserved in advance.
-    async fn fill<S: Source>(
+    async fn fill_from_source<S: Source>(
         self: &Arc<Self>,
         name: ChunkName,
         len: u32,
@@ -172,9 +181,9 @@ impl Cache {
         fill: &Fill,
     ) -> Result<Filled, Error> {
         // Retry on a mismatch: the bytes may have been corrupted in transit, or another location may have a good copy.
-        for _ in 0..READS {
+        for _ in 0..MAX_SOURCE_READS {
             let failed = |text| {
-                count(&self.counters.failed_sources, 1);
+                add_to_counter(&self.counters.failed_sources, 1);
                 Error::Source(text)
             };
             let pieces = source.read(len).await.map_err(failed)?;
@@ -184,33 +193,33 @@ impl Cache {
             }
             let (cache, keep) = (Arc::clone(self), source.keep());
             let stored = spawn_blocking(move || {
-                (ChunkName::of(&pieces) == name).then(|| cache.take_in(name, pieces, keep))
+                (ChunkName::of(&pieces) == name).then(|| cache.admit(name, pieces, keep))
             });
             let stored = stored
                 .await
                 .map_err(|_| Error::Disk("a fill did not end".into()))?;
             let Some(stored) = stored else {
-                count(&self.counters.corrupt_sources, 1);
+                add_to_counter(&self.counters.corrupt_sources, 1);
                 source.damaged(Damage::Source);
                 continue;
             };
             let filled = match stored {
                 Ok(filled) => filled,
-                Err(_) if fill.is_ahead() => return Err(Error::NoRoom),
+                Err(_) if fill.close_if_prefetch_only() => return Err(Error::NoRoom),
                 Err(pieces) => Filled {
-                    bytes: self.outside(pieces, len, room)?,
+                    bytes: self.wrap_unpooled(pieces, len, room)?,
                     pooled: false,
-                    behind: None,
+                    unwritten_slot: None,
                 },
             };
-            count(&self.counters.fill_bytes, len.into());
+            add_to_counter(&self.counters.fill_bytes, len.into());
             return Ok(filled);
         }
         Err(Error::Damaged)
     }
 
     /// Wraps bytes that neither tier stored, charging them to the unpooled budget. Fails if the budget is exhausted.
-    fn outside(
+    fn wrap_unpooled(
         &self,
         pieces: Vec<Bytes>,
         len: u32,
@@ -218,23 +227,26 @@ impl Cache {
     ) -> Result<Bytes, Error> {
         let room = match room {
             Some(room) => room,
-            None => Arc::clone(&self.unpooled)
+            None => Arc::clone(&self.unpooled_budget)
                 .try_acquire_many_owned(len)
                 .map_err(|_| Error::NoRoom)?,
         };
-        count(&self.counters.unpooled, 1);
+        add_to_counter(&self.counters.unpooled, 1);
         let bytes = match pieces.as_slice() {
             [only] => only.clone(),
             several => several.concat().into(),
         };
-        Ok(Bytes::from_owner(Unpooled { bytes, _room: room }))
+        Ok(Bytes::from_owner(Unpooled {
+            bytes,
+            _permit: room,
+        }))
     }
 }
 
 /// Bytes held outside both tiers, with the permit that charges them to the unpooled budget.
 struct Unpooled {
     bytes: Bytes,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl AsRef<[u8]> for Unpooled {

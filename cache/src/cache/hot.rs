@@ -8,17 +8,17 @@ use std::{slice, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{Cache, stats::count};
+use super::{Cache, stats::add_to_counter};
 use crate::{chunk::ChunkName, pool::Slot, sync::spawn_blocking};
 
 /// Number of reads after which a chunk is hot. Rewriting a chunk costs about as much as this many reads save, so a
 /// burst of a few dozen clients does not pay for a rewrite.
-const HOT: u8 = 64;
+const HOT_READ_THRESHOLD: u8 = 64;
 
 impl Cache {
     /// Returns the chunk from the memory tier, and starts moving it to disk if it has become hot. `on_disk` is the disk
     /// tier's slot for the same chunk, if any.
-    pub(super) fn from_memory(
+    pub(super) fn read_from_memory(
         self: &Arc<Self>,
         name: ChunkName,
         on_disk: Option<Arc<Slot>>,
@@ -26,7 +26,7 @@ impl Cache {
         let slot = self.memory.find(name)?;
         let bytes = self.memory.bytes(&slot)?;
         if let Some(on_disk) = on_disk.filter(|_| self.hot_on_disk)
-            && slot.count_read(HOT)
+            && slot.count_read(HOT_READ_THRESHOLD)
         {
             self.move_to_disk(slot, on_disk);
         }
@@ -37,7 +37,7 @@ impl Cache {
     fn move_to_disk(self: &Arc<Self>, slot: Arc<Slot>, on_disk: Arc<Slot>) {
         let Ok(permit) = Arc::clone(&self.write_permits).try_acquire_owned() else {
             // The next read tries again.
-            return slot.set_reads(HOT - 1);
+            return slot.set_reads(HOT_READ_THRESHOLD - 1);
         };
         let cache = Arc::clone(self);
         // A panic in the task is reported where it occurs.
@@ -46,18 +46,18 @@ impl Cache {
             // Verify first, so that corrupt data is never written.
             let Some(bytes) = cache.memory.verify(&slot) else {
                 tracing::error!(chunk = ?slot.name(), "a cached chunk was damaged in memory");
-                return count(&cache.counters.corrupt_slots, 1);
+                return add_to_counter(&cache.counters.corrupt_slots, 1);
             };
             // Rewrite the chunk through the page cache. Merely reading it in would give small folios.
             cache.pool.remove(&on_disk);
             match cache.pool.store(slot.name(), slice::from_ref(&bytes)) {
                 // The chunk was dropped concurrently (memory first, then disk), so remove the new copy too.
-                Ok(Some(on_disk)) if !cache.memory.holds(&slot) => cache.pool.remove(&on_disk),
+                Ok(Some(on_disk)) if !cache.memory.is_current(&slot) => cache.pool.remove(&on_disk),
                 Ok(Some(on_disk)) => {
-                    on_disk.set_reads(HOT);
+                    on_disk.set_reads(HOT_READ_THRESHOLD);
                     cache.memory.forget(slot.name());
                 }
-                Ok(None) | Err(_) => cache.write(&slot),
+                Ok(None) | Err(_) => cache.write_to_disk(&slot),
             }
         }));
     }
@@ -65,11 +65,11 @@ impl Cache {
     /// Verifies a slot of the disk tier and returns its bytes if they are intact. A hot chunk whose pages had left
     /// memory is copied back to the memory tier, where its pages are locked. Blocks.
     pub(super) fn verify_on_disk(&self, slot: &Arc<Slot>) -> Option<Bytes> {
-        let had_left = slot.is_hot(HOT) && !slot.is_in_memory();
+        let had_left = slot.is_hot(HOT_READ_THRESHOLD) && !slot.is_in_memory();
         let bytes = self.pool.verify(slot)?;
         if had_left && let Some((kept, _)) = self.memory.store(slot.name(), slice::from_ref(&bytes))
         {
-            kept.set_reads(HOT);
+            kept.set_reads(HOT_READ_THRESHOLD);
         }
         Some(bytes)
     }

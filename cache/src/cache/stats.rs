@@ -74,7 +74,7 @@ pub(super) struct Counters {
     pub(super) refused_unpooled: AtomicU64,
 }
 
-pub(super) fn count(counter: &AtomicU64, by: u64) {
+pub(super) fn add_to_counter(counter: &AtomicU64, by: u64) {
     counter.fetch_add(by, Ordering::Relaxed);
 }
 
@@ -91,7 +91,7 @@ impl Cache {
             fill_bytes: read(&self.counters.fill_bytes),
             unpooled: read(&self.counters.unpooled),
             unwritten: read(&self.counters.unwritten),
-            behind: self.behind.lock().len() as u64,
+            behind: self.pending_writes.lock().len() as u64,
             checks: read(&self.counters.checks),
             audits: read(&self.counters.audits),
             corrupt_slots: read(&self.counters.corrupt_slots),
@@ -105,7 +105,7 @@ impl Cache {
             busy_slots: self.pool.busy_slots(),
             used_slots,
             slots,
-            aside_slots: self.pool.aside(),
+            aside_slots: self.pool.quarantined_count(),
             used_memory_slots,
             memory_slots,
         }

@@ -4,7 +4,7 @@ use std::{io, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{Cache, Keep, stats::count};
+use super::{Cache, Keep, stats::add_to_counter};
 use crate::{
     chunk::{ChunkName, ChunkRef},
     pool::Slot,
@@ -16,18 +16,18 @@ pub(super) struct Filled {
     pub(super) bytes: Bytes,
     pub(super) pooled: bool,
     /// The chunk's memory slot, if it still has to be written to disk.
-    pub(super) behind: Option<Arc<Slot>>,
+    pub(super) unwritten_slot: Option<Arc<Slot>>,
 }
 
 impl Cache {
     /// Computes a chunk's digest and caches the chunk unless it is all zeros or already cached. Also returns its memory
     /// slot if it still has to be written to disk. Blocks.
-    pub(super) fn name_and_take_in(
+    pub(super) fn digest_and_admit(
         &self,
         pieces: Vec<Bytes>,
         keep: Keep,
     ) -> (ChunkRef, Option<Arc<Slot>>) {
-        let chunk = ChunkRef::of(&pieces);
+        let chunk = ChunkRef::from_pieces(&pieces);
         let ChunkRef::Data(name) = chunk else {
             return (chunk, None);
         };
@@ -35,17 +35,17 @@ impl Cache {
             return (chunk, None);
         }
         let bytes: usize = pieces.iter().map(Bytes::len).sum();
-        let Ok(filled) = self.take_in(name, pieces, keep) else {
+        let Ok(filled) = self.admit(name, pieces, keep) else {
             return (chunk, None);
         };
-        count(&self.counters.misses, 1);
-        count(&self.counters.fill_bytes, bytes as u64);
-        (chunk, filled.behind)
+        add_to_counter(&self.counters.misses, 1);
+        add_to_counter(&self.counters.fill_bytes, bytes as u64);
+        (chunk, filled.unwritten_slot)
     }
 
     /// Stores verified bytes in the memory tier, falling back to the disk tier. Returns the pieces as the error if
     /// neither tier stores them. Blocks.
-    pub(super) fn take_in(
+    pub(super) fn admit(
         &self,
         name: ChunkName,
         pieces: Vec<Bytes>,
@@ -54,16 +54,16 @@ impl Cache {
         if let Some((slot, bytes)) = self.memory.store(name, &pieces) {
             let for_disk = match keep {
                 Keep::Both => true,
-                Keep::Again => !self.pool.is_first_sight(name),
+                Keep::Again => !self.pool.insert_ghost_if_new(name),
                 Keep::Memory => false,
             };
             if for_disk {
-                self.behind.lock().insert(name);
+                self.pending_writes.lock().insert(name);
             }
             return Ok(Filled {
                 bytes,
                 pooled: true,
-                behind: for_disk.then_some(slot),
+                unwritten_slot: for_disk.then_some(slot),
             });
         }
         if keep == Keep::Memory {
@@ -75,12 +75,12 @@ impl Cache {
                     return Ok(Filled {
                         bytes,
                         pooled: true,
-                        behind: None,
+                        unwritten_slot: None,
                     });
                 }
             }
             Ok(None) => {}
-            Err(error) => not_written(&error),
+            Err(error) => record_write_failure(&error),
         }
         Err(pieces)
     }
@@ -91,25 +91,25 @@ impl Cache {
         let cache = Arc::clone(self);
         let _permit = self.write_permits.acquire().await;
         // A panic in the task has already been reported.
-        drop(spawn_blocking(move || cache.write(&slot)).await);
+        drop(spawn_blocking(move || cache.write_to_disk(&slot)).await);
     }
 
     /// Copies a slot of the memory tier to the disk tier. Blocks.
-    pub(super) fn write(&self, slot: &Arc<Slot>) {
+    pub(super) fn write_to_disk(&self, slot: &Arc<Slot>) {
         match self.pool.store_copy(slot) {
             // The chunk was dropped concurrently (memory first, then disk), so remove the new copy too.
-            Ok(Some(copy)) if !self.memory.holds(slot) => self.pool.remove(&copy),
+            Ok(Some(copy)) if !self.memory.is_current(slot) => self.pool.remove(&copy),
             Ok(Some(_)) => {}
-            Ok(None) => count(&self.counters.unwritten, 1),
+            Ok(None) => add_to_counter(&self.counters.unwritten, 1),
             Err(error) => {
-                count(&self.counters.unwritten, 1);
-                not_written(&error);
+                add_to_counter(&self.counters.unwritten, 1);
+                record_write_failure(&error);
             }
         }
-        self.behind.lock().remove(&slot.name());
+        self.pending_writes.lock().remove(&slot.name());
     }
 }
 
-fn not_written(error: &io::Error) {
+fn record_write_failure(error: &io::Error) {
     tracing::warn!(%error, "a chunk could not be written to the cache");
 }

@@ -13,7 +13,7 @@ use twox_hash::XxHash3_64;
 static SEED: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(()));
 
 /// Computes the checksum of `pieces`. Never returns 0, which means "no checksum".
-pub(super) fn of<T: AsRef<[u8]>>(pieces: &[T]) -> u64 {
+pub(super) fn compute_checksum<T: AsRef<[u8]>>(pieces: &[T]) -> u64 {
     let mut sum = XxHash3_64::with_seed(*SEED);
     for piece in pieces {
         sum.write(piece.as_ref());
@@ -29,9 +29,9 @@ mod tests {
     fn a_sum_is_of_the_bytes_and_not_of_their_pieces() {
         let data: Vec<u8> = (0..100_000_u32).flat_map(u32::to_le_bytes).collect();
         let pieces: Vec<&[u8]> = data.chunks(7_777).collect();
-        assert_eq!(of(&[&data]), of(&pieces));
+        assert_eq!(compute_checksum(&[&data]), compute_checksum(&pieces));
         let mut other = data.clone();
         other[200_000] ^= 1;
-        assert_ne!(of(&[&data]), of(&[&other]));
+        assert_ne!(compute_checksum(&[&data]), compute_checksum(&[&other]));
     }
 }

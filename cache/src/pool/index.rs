@@ -20,33 +20,33 @@ use redb::{Database, ReadableDatabase as _, ReadableTable as _, TableDefinition}
 
 use crate::{
     chunk::{CHUNK_SIZE, ChunkName},
-    errors::{Error, passes},
+    errors::{Error, is_transient},
 };
 
-/// Maps a group number to [`GROUP`] entries, each a digest and a length (u32, little-endian; 0 means an empty slot).
+/// Maps a group number to [`SLOTS_PER_GROUP`] entries, each a digest and a length (u32, little-endian; 0 means an empty slot).
 const GROUPS: TableDefinition<u32, &[u8]> = TableDefinition::new("groups");
 /// Whether the last process to write the index shut down cleanly. A missing value means that it did not.
-const CLEAN: TableDefinition<(), bool> = TableDefinition::new("clean");
-/// The eviction priority ([`Said::worth`]) of each slot's chunk at the last clean shutdown, indexed by slot number.
-const WORTHS: TableDefinition<(), &[u8]> = TableDefinition::new("worths");
+const CLEAN_SHUTDOWN: TableDefinition<(), bool> = TableDefinition::new("clean");
+/// The eviction priority ([`IndexEntry::priority`]) of each slot's chunk at the last clean shutdown, indexed by slot number.
+const PRIORITIES: TableDefinition<(), &[u8]> = TableDefinition::new("worths");
 /// Number of slots per row of the index.
-pub(super) const GROUP: u32 = 64;
-const ENTRY: usize = 32 + 4;
+pub(super) const SLOTS_PER_GROUP: u32 = 64;
+const ENTRY_BYTES: usize = 32 + 4;
 /// How long changes are batched before they are written. A crash can lose this window's changes, which costs misses.
-const GATHER: Duration = Duration::from_secs(1);
+const BATCH_DELAY: Duration = Duration::from_secs(1);
 /// Size of redb's own cache, in bytes.
 const REDB_CACHE: usize = 2 << 20;
 
 /// The digest and length of the chunk that a slot is recorded to hold.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Held {
+pub(super) struct SlotContents {
     pub(super) name: ChunkName,
     pub(super) len: u32,
 }
 
-impl Held {
+impl SlotContents {
     /// Describes the chunk with digest `name` that is made of `pieces`.
-    pub(super) fn of(name: ChunkName, pieces: &[Bytes]) -> Self {
+    pub(super) fn from_pieces(name: ChunkName, pieces: &[Bytes]) -> Self {
         let len = pieces.iter().map(Bytes::len).sum::<usize>();
         let len = u32::try_from(len).unwrap_or(u32::MAX);
         Self { name, len }
@@ -55,15 +55,15 @@ impl Held {
 
 /// The index entry of an occupied slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Said {
-    pub(super) held: Held,
-    /// The chunk's read count, or [`KEPT`] if it is pinned. After a crash, this may belong to the slot's previous
+pub(super) struct IndexEntry {
+    pub(super) contents: SlotContents,
+    /// The chunk's read count, or [`PINNED_PRIORITY`] if it is pinned. After a crash, this may belong to the slot's previous
     /// chunk.
-    pub(super) worth: u8,
+    pub(super) priority: u8,
 }
 
 /// The eviction priority that marks a pinned chunk.
-pub(super) const KEPT: u8 = u8::MAX;
+pub(super) const PINNED_PRIORITY: u8 = u8::MAX;
 
 /// The index file, and the groups that have changed since it was last written.
 pub(super) struct Index {
@@ -82,11 +82,13 @@ struct Changes {
 
 impl Index {
     /// Opens the index and reads all of it. Also returns the recorded contents of at most the first `slots` slots.
-    pub(super) fn open(path: &Path, slots: u32) -> Result<(Self, Vec<Option<Said>>), Error> {
+    pub(super) fn open(path: &Path, slots: u32) -> Result<(Self, Vec<Option<IndexEntry>>), Error> {
         let (db, said, was_clean) = match open_and_load(path, slots) {
             Ok(opened) => opened,
             Err(redb::Error::DatabaseAlreadyOpen) => return Err(Error::InUse),
-            Err(error) if is_short_of(&error) => return Err(Error::Disk(error.to_string())),
+            Err(error) if is_transient_shortage(&error) => {
+                return Err(Error::Disk(error.to_string()));
+            }
             Err(error) => {
                 tracing::warn!(%error, "the cache's index is unreadable; starting with an empty one");
                 match fs::remove_file(path) {
@@ -119,14 +121,14 @@ impl Index {
     }
 
     /// Marks a slot as changed, so that its row is written again.
-    pub(super) fn touch(&self, slot: u32) {
-        if self.changes.lock().groups.insert(slot / GROUP) {
+    pub(super) fn mark_dirty(&self, slot: u32) {
+        if self.changes.lock().groups.insert(slot / SLOTS_PER_GROUP) {
             self.changed.notify_one();
         }
     }
 
     /// Writes the changed rows durably. `held` returns a slot's current contents.
-    pub(super) fn write(&self, held: impl Fn(u32) -> Option<Held>) -> Result<(), Error> {
+    pub(super) fn write(&self, held: impl Fn(u32) -> Option<SlotContents>) -> Result<(), Error> {
         self.write_and_mark(held, None)
     }
 
@@ -134,7 +136,7 @@ impl Index {
     /// priorities and marks the shutdown as clean.
     fn write_and_mark(
         &self,
-        held: impl Fn(u32) -> Option<Held>,
+        held: impl Fn(u32) -> Option<SlotContents>,
         worths: Option<&[u8]>,
     ) -> Result<(), Error> {
         let groups = std::mem::take(&mut self.changes.lock().groups);
@@ -151,13 +153,17 @@ impl Index {
 
     /// Writes changes in batches until [`Index::stop`] is called. `worths` returns the eviction priority of each slot's
     /// chunk.
-    pub(super) fn run(&self, held: impl Fn(u32) -> Option<Held>, worths: impl Fn() -> Vec<u8>) {
+    pub(super) fn run(
+        &self,
+        held: impl Fn(u32) -> Option<SlotContents>,
+        worths: impl Fn() -> Vec<u8>,
+    ) {
         loop {
             let mut changes = self.changes.lock();
             self.changed
                 .wait_while(&mut changes, |c| c.groups.is_empty() && !c.stop);
             self.changed
-                .wait_while_for(&mut changes, |c| !c.stop, GATHER);
+                .wait_while_for(&mut changes, |c| !c.stop, BATCH_DELAY);
             let stop = changes.stop;
             drop(changes);
             let worths = stop.then(&worths);
@@ -179,29 +185,29 @@ impl Index {
     fn write_groups(
         &self,
         groups: &BTreeSet<u32>,
-        held: impl Fn(u32) -> Option<Held>,
+        held: impl Fn(u32) -> Option<SlotContents>,
         worths: Option<&[u8]>,
     ) -> Result<(), redb::Error> {
         let mut transaction = self.db.begin_write()?;
         transaction.set_quick_repair(true);
         if let Some(worths) = worths {
-            let mut table = transaction.open_table(WORTHS)?;
+            let mut table = transaction.open_table(PRIORITIES)?;
             let mut all = worths.to_vec();
             // A pool that is still shrinking has slots beyond those in `worths`. Keep their values.
             if let Some(before) = table.get(())? {
                 all.extend(before.value().iter().skip(worths.len()));
             }
             table.insert((), all.as_slice())?;
-            transaction.open_table(CLEAN)?.insert((), true)?;
+            transaction.open_table(CLEAN_SHUTDOWN)?.insert((), true)?;
         }
         {
             let mut table = transaction.open_table(GROUPS)?;
-            let mut row = Vec::with_capacity(GROUP as usize * ENTRY);
+            let mut row = Vec::with_capacity(SLOTS_PER_GROUP as usize * ENTRY_BYTES);
             for group in groups {
                 row.clear();
-                let first = group.saturating_mul(GROUP);
-                for slot in first..first.saturating_add(GROUP) {
-                    let Held { name, len } = held(slot).unwrap_or(Held {
+                let first = group.saturating_mul(SLOTS_PER_GROUP);
+                for slot in first..first.saturating_add(SLOTS_PER_GROUP) {
+                    let SlotContents { name, len } = held(slot).unwrap_or(SlotContents {
                         name: ChunkName([0; 32]),
                         len: 0,
                     });
@@ -215,7 +221,7 @@ impl Index {
     }
 }
 
-type Loaded = (Database, Vec<Option<Said>>, bool);
+type Loaded = (Database, Vec<Option<IndexEntry>>, bool);
 
 fn open_and_load(path: &Path, slots: u32) -> Result<Loaded, redb::Error> {
     let db = Database::builder()
@@ -228,37 +234,40 @@ fn open_and_load(path: &Path, slots: u32) -> Result<Loaded, redb::Error> {
     if was_clean {
         let mut transaction = db.begin_write()?;
         transaction.set_quick_repair(true);
-        transaction.open_table(CLEAN)?.insert((), false)?;
+        transaction.open_table(CLEAN_SHUTDOWN)?.insert((), false)?;
         transaction.commit()?;
     }
     Ok((db, said, was_clean))
 }
 
-fn load(db: &Database, slots: u32) -> Result<(Vec<Option<Said>>, bool), redb::Error> {
+fn load(db: &Database, slots: u32) -> Result<(Vec<Option<IndexEntry>>, bool), redb::Error> {
     let transaction = db.begin_read()?;
-    let worths = match existing(transaction.open_table(WORTHS))? {
+    let worths = match table_if_exists(transaction.open_table(PRIORITIES))? {
         Some(table) => table.get(())?.map(|worths| worths.value().to_vec()),
         None => None,
     };
     let worths = worths.unwrap_or_default();
     let slots = slots as usize;
     let mut said = Vec::new();
-    if let Some(table) = existing(transaction.open_table(GROUPS))? {
+    if let Some(table) = table_if_exists(transaction.open_table(GROUPS))? {
         for row in table.iter()? {
             let (group, row) = row?;
-            let first = group.value().saturating_mul(GROUP) as usize;
-            let end = first.saturating_add(GROUP as usize).min(slots);
+            let first = group.value().saturating_mul(SLOTS_PER_GROUP) as usize;
+            let end = first.saturating_add(SLOTS_PER_GROUP as usize).min(slots);
             // Rows are sorted by group number.
             said.resize(end.max(said.len()), None);
-            let (entries, _) = row.value().as_chunks::<ENTRY>();
+            let (entries, _) = row.value().as_chunks::<ENTRY_BYTES>();
             let slots = said.iter_mut().enumerate().skip(first);
             for ((number, slot), entry) in slots.zip(entries) {
                 let worth = worths.get(number).copied().unwrap_or(0);
-                *slot = read_entry(entry).map(|held| Said { held, worth });
+                *slot = read_entry(entry).map(|held| IndexEntry {
+                    contents: held,
+                    priority: worth,
+                });
             }
         }
     }
-    let was_clean = match existing(transaction.open_table(CLEAN))? {
+    let was_clean = match table_if_exists(transaction.open_table(CLEAN_SHUTDOWN))? {
         Some(table) => table.get(())?.is_some_and(|clean| clean.value()),
         None => false,
     };
@@ -266,24 +275,24 @@ fn load(db: &Database, slots: u32) -> Result<(Vec<Option<Said>>, bool), redb::Er
 }
 
 /// Maps a missing table, as in a new index, to `None`.
-fn existing<T>(opened: Result<T, redb::TableError>) -> Result<Option<T>, redb::Error> {
+fn table_if_exists<T>(opened: Result<T, redb::TableError>) -> Result<Option<T>, redb::Error> {
     match opened {
         Err(redb::TableError::TableDoesNotExist(_)) => Ok(None),
         other => Ok(Some(other?)),
     }
 }
 
-fn read_entry(entry: &[u8; ENTRY]) -> Option<Held> {
+fn read_entry(entry: &[u8; ENTRY_BYTES]) -> Option<SlotContents> {
     let name = ChunkName(*entry.first_chunk()?);
     let len = u32::from_le_bytes(*entry.last_chunk()?);
     (1..=CHUNK_SIZE)
         .contains(&len)
-        .then_some(Held { name, len })
+        .then_some(SlotContents { name, len })
 }
 
 /// Returns true for a transient resource shortage. A full disk does not count, because deleting the old index makes
 /// room for a new one.
-fn is_short_of(error: &redb::Error) -> bool {
+fn is_transient_shortage(error: &redb::Error) -> bool {
     let redb::Error::Io(error) = error else {
         return false;
     };
@@ -291,5 +300,5 @@ fn is_short_of(error: &redb::Error) -> bool {
         error.kind(),
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded
     );
-    passes(error) && !full
+    is_transient(error) && !full
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::{
-    map::{Shared, lets_go},
+    map::{SegmentContext, can_drop_pages},
     mappings::Mappings,
 };
 use crate::{chunk::CHUNK_SIZE, errors::Error};
@@ -20,9 +20,9 @@ pub const POOL_FORMAT: u32 = 1;
 const FORMAT_LINE: &str = "glimpse cache pool ";
 /// File name prefix for segments that could not be opened. They are kept for diagnosis until the next start. An entry
 /// that is not a regular file is never removed, since it uses none of the pool's space.
-const SET_ASIDE: &str = "lost-";
+const QUARANTINE_PREFIX: &str = "lost-";
 /// Name of the temporary file used to test the file system for `sendfile`.
-const PROBE: &str = "probe";
+const PROBE_FILE: &str = "probe";
 /// Slots per segment file. Space is thus reserved 256 MiB at a time.
 pub(super) const SEGMENT_SLOTS: u32 = 256;
 /// Size in bytes of every segment file except the last. Each segment is kept open.
@@ -36,7 +36,7 @@ pub(super) struct Layout {
     slots: u32,
     /// Bytes that must remain free on the file system when the pool grows.
     keep_free: u64,
-    shared: Shared,
+    shared: SegmentContext,
 }
 
 impl Layout {
@@ -52,13 +52,13 @@ impl Layout {
         sendfile: bool,
     ) -> Result<Self, Error> {
         let disk = |error: io::Error| Error::disk("pool", &error);
-        let known = match known_format(&dir)? {
-            Found::Damaged => {
+        let known = match check_format(&dir)? {
+            DirContents::Damaged => {
                 tracing::warn!(pool = %dir.display(), "the cache's FORMAT is damaged; starting with an empty pool");
                 false
             }
-            Found::Version(_) => true,
-            Found::Nothing | Found::SomethingElse => false,
+            DirContents::Version(_) => true,
+            DirContents::Empty | DirContents::Foreign => false,
         };
         fs::create_dir_all(dir.join("segments")).map_err(disk)?;
         let lock = lock(&dir.join("LOCK"))?;
@@ -66,17 +66,17 @@ impl Layout {
             clear(&dir).map_err(disk)?;
             write_format(&dir).map_err(disk)?;
         }
-        if let Err(error) = remove_set_aside(&dir) {
+        if let Err(error) = remove_quarantined(&dir) {
             tracing::warn!(%error, "segments that were set aside cannot be removed");
         }
         let slots = u32::try_from(size / u64::from(CHUNK_SIZE)).unwrap_or(u32::MAX);
-        let mut shared = Shared {
+        let mut shared = SegmentContext {
             _lock: Arc::new(lock),
             sendfile,
             mappings: Mappings::default(),
         };
         if sendfile {
-            shared.sendfile = can_send_from(&dir.join("segments"), &shared);
+            shared.sendfile = supports_sendfile(&dir.join("segments"), &shared);
         }
         Ok(Self {
             dir,
@@ -92,14 +92,14 @@ impl Layout {
     }
 
     /// Returns the number of slots in the given segment, or 0 for a segment beyond the size limit.
-    pub(super) fn slots_of(&self, segment: u32) -> u32 {
+    pub(super) fn segment_slots(&self, segment: u32) -> u32 {
         let before = segment.saturating_mul(SEGMENT_SLOTS);
         self.slots.saturating_sub(before).min(SEGMENT_SLOTS)
     }
 
     /// Returns the size of a segment's file, or `None` if it does not exist.
-    pub(super) fn bytes_of(&self, segment: u32) -> io::Result<Option<u64>> {
-        match fs::metadata(self.segment(segment)) {
+    pub(super) fn segment_file_size(&self, segment: u32) -> io::Result<Option<u64>> {
+        match fs::metadata(self.segment_path(segment)) {
             Ok(found) => Ok(Some(found.len())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
@@ -109,7 +109,7 @@ impl Layout {
     /// Returns how many slots the segment can have now, given that its file has `found` bytes. This is its full number,
     /// unless growing would use space that must stay free. In that case it is the number that the file already has.
     pub(super) fn slots_that_fit(&self, segment: u32, found: Option<u64>) -> io::Result<u32> {
-        let slots = self.slots_of(segment);
+        let slots = self.segment_slots(segment);
         let found = found.unwrap_or(0);
         let more = (u64::from(slots) * u64::from(CHUNK_SIZE)).saturating_sub(found);
         if more == 0 {
@@ -125,51 +125,54 @@ impl Layout {
     }
 
     /// Returns the shared state needed to open a segment.
-    pub(super) fn shared(&self) -> &Shared {
+    pub(super) fn shared(&self) -> &SegmentContext {
         &self.shared
     }
 
-    pub(super) fn index(&self) -> PathBuf {
+    pub(super) fn index_path(&self) -> PathBuf {
         self.dir.join("index.redb")
     }
 
-    pub(super) fn segment(&self, number: u32) -> PathBuf {
+    pub(super) fn segment_path(&self, number: u32) -> PathBuf {
         self.dir.join("segments").join(format!("{number:08}"))
     }
 
     /// Renames whatever is at a segment's path, so that the segment can be created again.
-    pub(super) fn set_aside(&self, segment: u32) -> io::Result<()> {
-        fs::rename(self.segment(segment), self.aside(segment))
+    pub(super) fn quarantine(&self, segment: u32) -> io::Result<()> {
+        fs::rename(self.segment_path(segment), self.quarantine_path(segment))
     }
 
-    /// Undoes [`Layout::set_aside`], ignoring errors.
-    pub(super) fn put_back(&self, segment: u32) {
-        let _ = fs::rename(self.aside(segment), self.segment(segment));
+    /// Undoes [`Layout::quarantine`], ignoring errors.
+    pub(super) fn undo_quarantine(&self, segment: u32) {
+        let _ = fs::rename(self.quarantine_path(segment), self.segment_path(segment));
     }
 
-    fn aside(&self, segment: u32) -> PathBuf {
-        self.dir.join(format!("{SET_ASIDE}{segment:08}"))
+    fn quarantine_path(&self, segment: u32) -> PathBuf {
+        self.dir.join(format!("{QUARANTINE_PREFIX}{segment:08}"))
     }
 
     /// Returns the segments that exceed the size limit: the segment that contains the limit, if its file is too long,
     /// and all later ones up to the first missing file.
-    pub(super) fn too_large(&self) -> io::Result<Range<u32>> {
+    pub(super) fn excess_segments(&self) -> io::Result<Range<u32>> {
         let mut first = self.slots / SEGMENT_SLOTS;
-        let may = u64::from(self.slots_of(first)) * u64::from(CHUNK_SIZE);
-        if self.bytes_of(first)?.is_some_and(|found| found <= may) {
+        let may = u64::from(self.segment_slots(first)) * u64::from(CHUNK_SIZE);
+        if self
+            .segment_file_size(first)?
+            .is_some_and(|found| found <= may)
+        {
             first += 1;
         }
         let mut end = first;
-        while self.bytes_of(end)?.is_some() {
+        while self.segment_file_size(end)?.is_some() {
             end += 1;
         }
         Ok(first..end)
     }
 
     /// Truncates or removes a segment file to fit the size limit. The part that is removed must not be mapped.
-    pub(super) fn cut(&self, segment: u32) -> io::Result<()> {
-        let path = self.segment(segment);
-        match self.slots_of(segment) {
+    pub(super) fn truncate_segment(&self, segment: u32) -> io::Result<()> {
+        let path = self.segment_path(segment);
+        match self.segment_slots(segment) {
             0 => fs::remove_file(path),
             slots => {
                 let file = OpenOptions::new().write(true).open(path)?;
@@ -197,35 +200,35 @@ impl Layout {
 /// Fails if [`crate::Cache::open`] would reject `dir` because it holds a pool of another format or something else.
 /// Changes nothing, so a caller can check this before it opens other resources.
 pub fn check_pool(dir: &Path) -> Result<(), Error> {
-    match known_format(dir) {
-        Err(error) if !error.is_of_disk() => Err(error),
+    match check_format(dir) {
+        Err(error) if !error.is_disk_fault() => Err(error),
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
 /// Inspects the pool directory and fails if it cannot be used as a pool.
-fn known_format(dir: &Path) -> Result<Found, Error> {
+fn check_format(dir: &Path) -> Result<DirContents, Error> {
     let known = POOL_FORMAT;
-    match found_format(dir).map_err(|error| Error::disk("pool", &error))? {
-        Found::Version(found) if found != known => Err(Error::Format { found, known }),
-        Found::SomethingElse => Err(Error::Format { found: 0, known }),
-        fine @ (Found::Version(_) | Found::Damaged | Found::Nothing) => Ok(fine),
+    match inspect_dir(dir).map_err(|error| Error::disk("pool", &error))? {
+        DirContents::Version(found) if found != known => Err(Error::Format { found, known }),
+        DirContents::Foreign => Err(Error::Format { found: 0, known }),
+        fine @ (DirContents::Version(_) | DirContents::Damaged | DirContents::Empty) => Ok(fine),
     }
 }
 
 /// What the pool directory contains.
-enum Found {
+enum DirContents {
     /// A pool whose `FORMAT` file gives this version.
     Version(u32),
     /// The files of a pool, but with a `FORMAT` file that cannot be parsed.
     Damaged,
     /// Nothing, or only the leftovers of an interrupted first start.
-    Nothing,
+    Empty,
     /// Files that do not belong to a pool.
-    SomethingElse,
+    Foreign,
 }
 
-fn found_format(dir: &Path) -> io::Result<Found> {
+fn inspect_dir(dir: &Path) -> io::Result<DirContents> {
     let named = match fs::read(dir.join("FORMAT")) {
         Ok(bytes) => Some(bytes),
         Err(error) if error.kind() == ErrorKind::NotFound => None,
@@ -236,11 +239,11 @@ fn found_format(dir: &Path) -> io::Result<Found> {
         .and_then(|bytes| std::str::from_utf8(bytes).ok()?.strip_prefix(FORMAT_LINE))
         .and_then(|number| number.trim_end().parse().ok());
     if let Some(version) = version {
-        return Ok(Found::Version(version));
+        return Ok(DirContents::Version(version));
     }
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Found::Nothing),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(DirContents::Empty),
         Err(error) => return Err(error),
     };
     // Without a `FORMAT` file, accept only what an interrupted first start can leave behind.
@@ -250,29 +253,29 @@ fn found_format(dir: &Path) -> io::Result<Found> {
         let ours = match entry.file_name().to_str() {
             Some("LOCK" | "FORMAT.tmp" | "lost+found") => true,
             Some("FORMAT" | "index.redb") => damaged,
-            Some("segments") => only_segments(&entry.path(), damaged)?,
-            Some(name) if damaged => name.starts_with(SET_ASIDE),
+            Some("segments") => has_only_segments(&entry.path(), damaged)?,
+            Some(name) if damaged => name.starts_with(QUARANTINE_PREFIX),
             _ => false,
         };
         if !ours {
-            return Ok(Found::SomethingElse);
+            return Ok(DirContents::Foreign);
         }
     }
     Ok(if damaged {
-        Found::Damaged
+        DirContents::Damaged
     } else {
-        Found::Nothing
+        DirContents::Empty
     })
 }
 
 /// Returns true if the directory contains nothing but the probe file and, if `any` is set, files named as
-/// [`Layout::segment`] names them.
-fn only_segments(dir: &Path, any: bool) -> io::Result<bool> {
+/// [`Layout::segment_path`] names them.
+fn has_only_segments(dir: &Path, any: bool) -> io::Result<bool> {
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();
         let name = name.as_encoded_bytes();
         let segment = name.len() == 8 && name.iter().all(u8::is_ascii_digit);
-        if !(any && segment || name == PROBE.as_bytes()) {
+        if !(any && segment || name == PROBE_FILE.as_bytes()) {
             return Ok(false);
         }
     }
@@ -292,10 +295,13 @@ fn clear(dir: &Path) -> io::Result<()> {
 }
 
 /// Removes the files that an earlier start set aside, since they use space beyond the size limit.
-fn remove_set_aside(dir: &Path) -> io::Result<()> {
+fn remove_quarantined(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        let aside = entry.file_name().to_string_lossy().starts_with(SET_ASIDE);
+        let aside = entry
+            .file_name()
+            .to_string_lossy()
+            .starts_with(QUARANTINE_PREFIX);
         if aside && entry.file_type()?.is_file() {
             fs::remove_file(entry.path())?;
         }
@@ -304,8 +310,8 @@ fn remove_set_aside(dir: &Path) -> io::Result<()> {
 }
 
 /// Returns true if `sendfile` can safely be used on files in this directory. Logs a warning otherwise.
-fn can_send_from(segments: &Path, shared: &Shared) -> bool {
-    let cause = match lets_go(&segments.join(PROBE), shared) {
+fn supports_sendfile(segments: &Path, shared: &SegmentContext) -> bool {
+    let cause = match can_drop_pages(&segments.join(PROBE_FILE), shared) {
         Ok(true) => return true,
         Ok(false) => None,
         Err(error) => Some(error),

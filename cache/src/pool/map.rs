@@ -4,7 +4,7 @@
 //! A segment is a file of slots that is mapped read-only and written with pwrite. The memory tier's segment is also
 //! written through its mapping.
 //!
-//! A [`Place`] is the exclusive handle to one slot. It is created once, cannot be cloned, reads through `&self` and
+//! A [`SlotHandle`] is the exclusive handle to one slot. It is created once, cannot be cloned, reads through `&self` and
 //! writes through `&mut self`. The borrow checker therefore guarantees that no slot is written while a slice of it
 //! exists, as if the handle owned the bytes.
 #![expect(
@@ -36,13 +36,13 @@ use super::mappings::Mappings;
 use crate::chunk::CHUNK_SIZE;
 
 /// Size of one slot, in bytes.
-const SLOT: usize = CHUNK_SIZE as usize;
+const SLOT_BYTES: usize = CHUNK_SIZE as usize;
 
 /// Alignment of the start and end of direct writes, in bytes.
-const BLOCK: u32 = 4 << 10;
+const DIRECT_IO_ALIGNMENT: u32 = 4 << 10;
 
 /// The smallest page size on any machine, in bytes.
-const SMALLEST_PAGE: usize = 4 << 10;
+const MIN_PAGE_BYTES: usize = 4 << 10;
 
 /// One mapped file of slots. The file is never truncated while this value exists: this crate does not do so, and the
 /// segment holds the pool's lock, which keeps other processes out.
@@ -53,12 +53,12 @@ struct Segment {
     direct: Option<File>,
     /// Whether this is the memory tier's segment, whose mapping is writable.
     is_memory: bool,
-    shared: Shared,
+    shared: SegmentContext,
 }
 
 /// State shared by all segments of a pool.
 #[derive(Clone)]
-pub(super) struct Shared {
+pub(super) struct SegmentContext {
     /// The lock file that keeps other Glimpse processes out of the pool.
     pub(super) _lock: Arc<File>,
     /// Whether `sendfile` may be used on the segment files.
@@ -68,10 +68,10 @@ pub(super) struct Shared {
 }
 
 /// The exclusive handle to one slot of a segment.
-pub(super) struct Place {
+pub(super) struct SlotHandle {
     segment: Arc<Segment>,
     /// The slot's index in its segment. Always less than the segment's number of slots.
-    at: u32,
+    index: u32,
     /// The slot's number in the whole pool.
     number: u32,
 }
@@ -94,8 +94,8 @@ pub(super) fn open_segment(
     new: bool,
     first: u32,
     slots: u32,
-    shared: &Shared,
-) -> io::Result<Vec<Place>> {
+    shared: &SegmentContext,
+) -> io::Result<Vec<SlotHandle>> {
     let open = || {
         let file = OpenOptions::new()
             .read(true)
@@ -108,13 +108,13 @@ pub(super) fn open_segment(
         if found < len {
             reserve(&file, len)?;
         }
-        // A slot whose pages may stay in the page cache must be written through the page cache. See `Place::let_go`.
+        // A slot whose pages may stay in the page cache must be written through the page cache. See `SlotHandle::let_go`.
         let direct = shared.sendfile.then(|| {
             let mut options = OpenOptions::new();
             options.write(true).custom_flags(libc::O_DIRECT).open(path)
         });
         let segment = Arc::new(Segment {
-            map: mapping(slots).map_raw_read_only(&file)?,
+            map: mmap_options(slots).map_raw_read_only(&file)?,
             file: Arc::new(file),
             direct: direct.and_then(Result::ok),
             is_memory: false,
@@ -124,7 +124,7 @@ pub(super) fn open_segment(
         shared
             .mappings
             .insert(segment.memory(), file, shared.sendfile);
-        Ok(places(&segment, first, slots))
+        Ok(slot_handles(&segment, first, slots))
     };
     open().inspect_err(|_| {
         if new {
@@ -137,17 +137,17 @@ pub(super) fn open_segment(
 /// the process's limit allows it.
 ///
 /// Its bytes are copied into sockets. With pages this small, `sendfile` would save nothing, and every fill would need
-/// new pages (see [`Place::let_go`]), which cost six times as much as the fill itself.
-pub(super) fn open_memory(slots: u32) -> io::Result<Vec<Place>> {
+/// new pages (see [`SlotHandle::prepare_overwrite`]), which cost six times as much as the fill itself.
+pub(super) fn open_memory(slots: u32) -> io::Result<Vec<SlotHandle>> {
     let file: File = memfd_create("glimpse-cache", MemfdFlags::CLOEXEC)?.into();
     file.set_len(u64::from(slots) * u64::from(CHUNK_SIZE))?;
-    let shared = Shared {
+    let shared = SegmentContext {
         _lock: Arc::new(file.try_clone()?),
         sendfile: false,
         mappings: Mappings::default(),
     };
     let segment = Arc::new(Segment {
-        map: mapping(slots).map_raw(&file)?,
+        map: mmap_options(slots).map_raw(&file)?,
         file: Arc::new(file),
         direct: None,
         is_memory: true,
@@ -163,19 +163,19 @@ pub(super) fn open_memory(slots: u32) -> io::Result<Vec<Place>> {
         let error = io::Error::last_os_error();
         tracing::info!(%error, "the cache's memory is not locked (RLIMIT_MEMLOCK): where there is swap, it may go there");
     }
-    Ok(places(&segment, 0, slots))
+    Ok(slot_handles(&segment, 0, slots))
 }
 
 /// Returns the options for mapping a file of `slots` slots.
-fn mapping(slots: u32) -> MmapOptions {
-    MmapOptions::new().len(slots as usize * SLOT).clone()
+fn mmap_options(slots: u32) -> MmapOptions {
+    MmapOptions::new().len(slots as usize * SLOT_BYTES).clone()
 }
 
 /// Creates exactly one handle for each slot of a new segment.
-fn places(segment: &Arc<Segment>, first: u32, slots: u32) -> Vec<Place> {
-    let place = |at: u32| Place {
+fn slot_handles(segment: &Arc<Segment>, first: u32, slots: u32) -> Vec<SlotHandle> {
+    let place = |at: u32| SlotHandle {
         segment: Arc::clone(segment),
-        at,
+        index: at,
         number: first + at,
     };
     (0..slots).map(place).collect()
@@ -183,14 +183,14 @@ fn places(segment: &Arc<Segment>, first: u32, slots: u32) -> Vec<Place> {
 
 /// Tests whether a slot's pages can be dropped from the page cache on this file system, by creating and removing the
 /// file `path`. They cannot on a file system that exists only in memory, for example.
-pub(super) fn lets_go(path: &Path, shared: &Shared) -> io::Result<bool> {
+pub(super) fn can_drop_pages(path: &Path, shared: &SegmentContext) -> io::Result<bool> {
     let opened = open_segment(path, true, 0, 1, shared);
     fs::remove_file(path)?;
     let Some(mut place) = opened?.pop() else {
         return Ok(false);
     };
-    place.write(&[[1; SMALLEST_PAGE]])?;
-    place.let_go()
+    place.write(&[[1; MIN_PAGE_BYTES]])?;
+    place.prepare_overwrite()
 }
 
 impl Segment {
@@ -243,10 +243,10 @@ fn reserve(file: &File, len: u64) -> io::Result<()> {
     }
 }
 
-impl Place {
+impl SlotHandle {
     /// Returns the slot's byte offset in its segment.
     fn offset(&self) -> usize {
-        self.at as usize * SLOT
+        self.index as usize * SLOT_BYTES
     }
 
     /// Returns the slot's number in the pool.
@@ -256,10 +256,10 @@ impl Place {
 
     /// Returns the first `len` bytes of the slot, limited to the slot size.
     pub(super) fn bytes(&self, len: u32) -> &[u8] {
-        let len = (len as usize).min(SLOT);
+        let len = (len as usize).min(SLOT_BYTES);
         // SAFETY: `at` is less than the number of slots in the mapping, so the range is inside one mapping, which
         // `segment` keeps alive. The file covers the whole range and is not truncated while mapped. The bytes cannot
-        // change while the slice exists: only this slot's single `Place` writes them, through `&mut self`, and the
+        // change while the slice exists: only this slot's single `SlotHandle` writes them, through `&mut self`, and the
         // slice borrows it.
         unsafe { slice::from_raw_parts(self.segment.map.as_ptr().add(self.offset()), len) }
     }
@@ -267,7 +267,7 @@ impl Place {
     /// Faults in the first `len` bytes, so that reading them neither waits for the disk nor kills the process if the
     /// disk fails.
     pub(super) fn populate(&self, len: u32) -> io::Result<()> {
-        let len = (len as usize).min(SLOT);
+        let len = (len as usize).min(SLOT_BYTES);
         let advise = |advice| self.segment.map.advise_range(advice, self.offset(), len);
         // `WillNeed` reads the whole range at once. `PopulateRead` alone would read one readahead window at a time.
         let _ = advise(Advice::WillNeed);
@@ -280,7 +280,7 @@ impl Place {
 
     /// Returns how much of the slot's first `len` bytes is resident in memory.
     pub(super) fn residency(&self, len: u32) -> Residency {
-        let len = (len as usize).min(SLOT);
+        let len = (len as usize).min(SLOT_BYTES);
         match self.resident_pages(len) {
             Some(0) => Residency::None,
             Some(pages) if pages == len.div_ceil(page_size()) => Residency::All,
@@ -290,7 +290,7 @@ impl Place {
 
     /// Counts the resident pages in the slot's first `len` bytes. Returns `None` if the query fails.
     fn resident_pages(&self, len: usize) -> Option<usize> {
-        let mut pages = [0_u8; SLOT / SMALLEST_PAGE];
+        let mut pages = [0_u8; SLOT_BYTES / MIN_PAGE_BYTES];
         // SAFETY: as in `bytes`, the range is inside one live mapping, and it starts on a page boundary. The kernel
         // writes one byte per page into `pages`, which is large enough even for the smallest page size, and touches
         // nothing else.
@@ -305,7 +305,7 @@ impl Place {
 
     /// Drops the slot's pages from memory, except those in use.
     pub(super) fn drop_pages(&self) -> io::Result<()> {
-        self.segment.drop_pages(self.offset(), SLOT)
+        self.segment.drop_pages(self.offset(), SLOT_BYTES)
     }
 
     /// Prepares the slot for overwriting by dropping its pages. Returns `false` if the kernel is still sending from
@@ -314,18 +314,18 @@ impl Place {
     /// sendfile(2) gives the socket the file's own pages, not a copy, and the peer may receive them much later. A write
     /// would change those pages as long as they belong to the file. They must therefore leave the page cache first, and
     /// pages that are in use cannot leave it.
-    pub(super) fn let_go(&self) -> io::Result<bool> {
+    pub(super) fn prepare_overwrite(&self) -> io::Result<bool> {
         if !self.segment.shared.sendfile {
             return Ok(true);
         }
         let slot = self.offset();
         // The kernel drops only folios that are entirely inside the range. If other processes read or write the file,
         // a folio can be as large as a huge page, which spans two slots. So also try the aligned pair of slots.
-        let pair = slot - slot % (2 * SLOT);
-        let end = self.segment.map.len().min(pair + 2 * SLOT);
-        for (offset, len) in [(slot, SLOT), (pair, end - pair)] {
+        let pair = slot - slot % (2 * SLOT_BYTES);
+        let end = self.segment.map.len().min(pair + 2 * SLOT_BYTES);
+        for (offset, len) in [(slot, SLOT_BYTES), (pair, end - pair)] {
             self.segment.drop_pages(offset, len)?;
-            if self.resident_pages(SLOT) == Some(0) {
+            if self.resident_pages(SLOT_BYTES) == Some(0) {
                 return Ok(true);
             }
         }
@@ -334,7 +334,7 @@ impl Place {
 
     /// Silently corrupts the slot's first byte.
     #[cfg(test)]
-    pub(super) fn spoil(&self) {
+    pub(super) fn corrupt(&self) {
         let bad = [!self.bytes(1)[0]];
         let file = &self.segment.file;
         file.write_all_at(&bad, self.offset() as u64).unwrap();
@@ -347,7 +347,7 @@ impl Place {
         // SAFETY: the range is inside one live mapping, and the call does not change its contents.
         let advised = unsafe {
             let address = self.segment.map.as_mut_ptr().add(self.offset());
-            libc::madvise(address.cast(), SLOT, libc::MADV_PAGEOUT)
+            libc::madvise(address.cast(), SLOT_BYTES, libc::MADV_PAGEOUT)
         };
         assert_eq!(advised, 0, "{}", io::Error::last_os_error());
     }
@@ -383,7 +383,10 @@ impl Place {
         // slice of the slot exists.
         unsafe {
             let start = self.segment.map.as_mut_ptr().add(self.offset());
-            Some(slice::from_raw_parts_mut(start, (len as usize).min(SLOT)))
+            Some(slice::from_raw_parts_mut(
+                start,
+                (len as usize).min(SLOT_BYTES),
+            ))
         }
     }
 
@@ -391,7 +394,7 @@ impl Place {
     /// been prepared for overwriting. Returns whether the bytes are resident in memory afterwards.
     pub(super) fn copy_from(&mut self, other: &Self, len: u32) -> io::Result<bool> {
         // Pad the last block with whatever follows in the source slot.
-        let blocks = len.next_multiple_of(BLOCK);
+        let blocks = len.next_multiple_of(DIRECT_IO_ALIGNMENT);
         if let Some(direct) = &self.segment.direct {
             match direct.write_all_at(other.bytes(blocks), self.offset() as u64) {
                 Ok(()) => return Ok(false),

@@ -7,10 +7,10 @@ use bytes::Bytes;
 
 use super::{
     checksum,
-    index::Held,
+    index::SlotContents,
     map::open_memory,
-    slot::{Checks, Slot},
-    slot_table::Shelf,
+    slot::{Slot, VerifyIntervals},
+    slot_table::SlotTable,
 };
 use crate::{
     Reach,
@@ -19,13 +19,13 @@ use crate::{
 
 /// The memory tier of one cache.
 pub(crate) struct Memory {
-    shelf: Shelf,
+    slot_table: SlotTable,
     slots: u32,
 }
 
 impl Memory {
     /// Creates a memory tier with as many slots as fit in `size` bytes, possibly none. Memory is allocated on demand.
-    pub(crate) fn open(size: u64, checks: Checks) -> Self {
+    pub(crate) fn open(size: u64, checks: VerifyIntervals) -> Self {
         let slots = u32::try_from(size / u64::from(CHUNK_SIZE)).unwrap_or(u32::MAX);
         let places = match slots {
             0 => Ok(Vec::new()),
@@ -37,83 +37,91 @@ impl Memory {
         });
         let slots = u32::try_from(places.len()).unwrap_or(u32::MAX);
         let places = places.into_iter().map(|place| (place, None)).collect();
-        let shelf = Shelf::new(slots, checks, places);
-        Self { shelf, slots }
+        let shelf = SlotTable::new(slots, checks, places);
+        Self {
+            slot_table: shelf,
+            slots,
+        }
     }
 
     /// Returns the slot that holds the chunk. Counts as a read for eviction.
     pub(crate) fn find(&self, name: ChunkName) -> Option<Arc<Slot>> {
-        self.shelf.find(name)
+        self.slot_table.find(name)
     }
 
     /// Stores a copy of a verified chunk, and returns its slot and a slice that pins the slot. Returns `None` if every
     /// slot is pinned, there are no slots, or the write fails.
     pub(crate) fn store(&self, name: ChunkName, pieces: &[Bytes]) -> Option<(Arc<Slot>, Bytes)> {
-        let mut place = self.shelf.take(|| self.shelf.evict().is_some())?;
+        let mut place = self
+            .slot_table
+            .take_free(|| self.slot_table.evict().is_some())?;
         if let Err(error) = place.write(pieces) {
             // Out of memory, for example. The caller falls back to the disk tier.
             tracing::warn!(%error, "a chunk could not be kept in memory");
-            self.shelf.put_off(place);
+            self.slot_table.return_unused(place);
             return None;
         }
-        let slot = self
-            .shelf
-            .insert(place, Held::of(name, pieces), checksum::of(pieces), true);
+        let slot = self.slot_table.insert(
+            place,
+            SlotContents::from_pieces(name, pieces),
+            checksum::compute_checksum(pieces),
+            true,
+        );
         let bytes = slot.pin();
         Some((slot, bytes))
     }
 
     /// Returns the chunk as a slice that pins the slot, or `None` if it must be verified first.
     pub(crate) fn bytes(&self, slot: &Arc<Slot>) -> Option<Bytes> {
-        self.shelf.bytes(slot)
+        self.slot_table.bytes(slot)
     }
 
     /// Verifies a slot against its digest and returns its bytes if they are intact. Drops a corrupt chunk. Blocks.
     pub(crate) fn verify(&self, slot: &Arc<Slot>) -> Option<Bytes> {
-        let bytes = self.shelf.verify(slot);
+        let bytes = self.slot_table.verify(slot);
         if bytes.is_none() {
-            self.shelf.remove(slot);
+            self.slot_table.remove(slot);
         }
         bytes
     }
 
     /// Returns the slot with this number if it holds a chunk. Does not count as a read.
     pub(crate) fn slot(&self, number: u32) -> Option<Arc<Slot>> {
-        self.shelf.slot(number)
+        self.slot_table.slot(number)
     }
 
     /// Verifies a slot for an audit and returns whether it is intact, or `None` if it was skipped. Drops a corrupt
     /// chunk. Blocks.
     pub(crate) fn audit(&self, slot: &Arc<Slot>) -> Option<bool> {
-        self.shelf.audit(slot, Reach::Memory).inspect(|good| {
+        self.slot_table.audit(slot, Reach::Memory).inspect(|good| {
             if !good {
-                self.shelf.remove(slot);
+                self.slot_table.remove(slot);
             }
         })
     }
 
     /// Returns true if `slot` is still the current slot of its chunk.
-    pub(crate) fn holds(&self, slot: &Arc<Slot>) -> bool {
-        self.shelf.holds(slot)
+    pub(crate) fn is_current(&self, slot: &Arc<Slot>) -> bool {
+        self.slot_table.is_current(slot)
     }
 
     /// Drops a chunk and returns its length, if it was cached. Current readers can continue to read it.
     pub(crate) fn forget(&self, name: ChunkName) -> Option<u32> {
-        self.shelf.forget(name).map(|(_, len)| len)
+        self.slot_table.forget(name).map(|(_, len)| len)
     }
 
     /// Returns the digests in `names` that are not in the memory tier.
     pub(crate) fn missing(&self, names: &[ChunkName]) -> Vec<ChunkName> {
-        self.shelf.missing(names)
+        self.slot_table.missing(names)
     }
 
     /// Returns the digests of all chunks in the memory tier.
     pub(crate) fn names(&self) -> Vec<ChunkName> {
-        self.shelf.names()
+        self.slot_table.names()
     }
 
     /// Returns the number of occupied slots and the total number of slots.
     pub(crate) fn usage(&self) -> (u64, u64) {
-        (self.shelf.used(), self.slots.into())
+        (self.slot_table.used(), self.slots.into())
     }
 }

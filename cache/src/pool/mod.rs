@@ -32,11 +32,11 @@ use std::{
 use bytes::Bytes;
 
 use self::{
-    index::{Held, Index},
+    index::{Index, SlotContents},
     layout::Layout,
-    map::{Place, open_segment},
+    map::{SlotHandle, open_segment},
     shrink::Surplus,
-    slot_table::Shelf,
+    slot_table::SlotTable,
 };
 pub use self::{
     layout::{POOL_FORMAT, SEGMENT_SIZE, check_pool},
@@ -44,21 +44,21 @@ pub use self::{
 };
 pub(crate) use self::{
     memory::Memory,
-    slot::{Checks, Slot},
+    slot::{Slot, VerifyIntervals},
 };
 use crate::{
     Reach,
     chunk::ChunkName,
-    errors::{Error, passes},
+    errors::{Error, is_transient},
     sync::Mutex,
 };
 
 /// Backoff before the pool tries to grow again after it failed to allocate a segment.
-const GROW_AGAIN: Duration = Duration::from_secs(60);
+const GROWTH_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Maximum number of slots that one fill skips because the kernel is still sending from them. After that, the fill gets
 /// no slot.
-const MOST_BUSY: usize = 8;
+const MAX_BUSY_SLOTS_SKIPPED: usize = 8;
 
 /// The disk tier of one cache.
 pub(crate) struct Pool {
@@ -66,7 +66,7 @@ pub(crate) struct Pool {
     disk: Option<Disk>,
     /// The mappings of the pool's segments.
     mappings: Mappings,
-    shelf: Shelf,
+    slot_table: SlotTable,
     growth: Mutex<Growth>,
     /// What still exceeds the size limit after the limit was lowered.
     surplus: Mutex<Surplus>,
@@ -82,7 +82,7 @@ pub(crate) struct Settings {
     pub(crate) size: u64,
     pub(crate) keep_free: u64,
     pub(crate) sendfile: bool,
-    pub(crate) checks: Checks,
+    pub(crate) intervals: VerifyIntervals,
 }
 
 /// The pool's directory and index.
@@ -93,7 +93,7 @@ struct Disk {
 
 struct Growth {
     next_segment: u32,
-    refused: Option<Instant>,
+    failed_at: Option<Instant>,
 }
 
 impl Pool {
@@ -104,57 +104,64 @@ impl Pool {
             size,
             keep_free,
             sendfile,
-            checks,
+            intervals: checks,
         } = settings;
         let layout = Layout::open(dir, size, keep_free, sendfile)?;
         let slots = layout.slots();
         let unreadable = |error| Error::disk("segments", &error);
-        let above = layout.too_large().map_err(unreadable)?;
+        let above = layout.excess_segments().map_err(unreadable)?;
         let all_slots = slots.max(above.end.saturating_mul(layout::SEGMENT_SLOTS));
         // Open the index and the segments in parallel, since both are slow for a large pool.
         let (index, segments) = thread::scope(|scope| {
             let segments = scope.spawn(|| {
                 open_segments(&layout, |number, new, slots| {
-                    open_segment_of(&layout, number, new, slots)
+                    open_numbered_segment(&layout, number, new, slots)
                 })
             });
-            (Index::open(&layout.index(), all_slots), segments.join())
+            (
+                Index::open(&layout.index_path(), all_slots),
+                segments.join(),
+            )
         });
         let (index, said) = index?;
         let segments = segments.unwrap_or_else(|panic| resume_unwind(panic));
         let segments = segments.map_err(unreadable)?;
         let next_segment = u32::try_from(segments.len()).unwrap_or(u32::MAX);
         let mut all = Vec::new();
-        for Segment { places, lost } in segments {
-            let said = |place: Place| {
+        for OpenedSegment {
+            handles: places,
+            was_recreated: lost,
+        } in segments
+        {
+            let said = |place: SlotHandle| {
                 let said = said.get(place.number() as usize).copied().flatten();
                 (place, said.filter(|_| !lost))
             };
             all.extend(places.into_iter().map(said));
         }
-        let shelf = Shelf::new(slots, checks, all);
+        let shelf = SlotTable::new(slots, checks, all);
         // Compute this again, because segments that followed a gap have just been removed.
-        let above = layout.too_large().map_err(unreadable)?;
-        let surplus = Surplus::of(above, slots, &said);
-        let pool = Self::with(Some(Disk { layout, index }), shelf, next_segment);
+        let above = layout.excess_segments().map_err(unreadable)?;
+        let surplus = Surplus::new(above, slots, &said);
+        let pool = Self::from_parts(Some(Disk { layout, index }), shelf, next_segment);
         *pool.surplus.lock() = surplus;
         Ok(pool)
     }
 
     /// Creates a pool without slots, for use when the disk is unusable.
-    pub(crate) fn without_disk(checks: Checks) -> Self {
-        Self::with(None, Shelf::new(0, checks, Vec::new()), 0)
+    pub(crate) fn without_disk(checks: VerifyIntervals) -> Self {
+        Self::from_parts(None, SlotTable::new(0, checks, Vec::new()), 0)
     }
 
-    fn with(disk: Option<Disk>, shelf: Shelf, next_segment: u32) -> Self {
+    fn from_parts(disk: Option<Disk>, shelf: SlotTable, next_segment: u32) -> Self {
         let mappings = disk.as_ref().map(|disk| &disk.layout.shared().mappings);
         Self {
             mappings: mappings.cloned().unwrap_or_default(),
             disk,
-            shelf,
+            slot_table: shelf,
             growth: Mutex::new(Growth {
                 next_segment,
-                refused: None,
+                failed_at: None,
             }),
             surplus: Mutex::default(),
             stops_shrinking: AtomicBool::new(false),
@@ -170,7 +177,7 @@ impl Pool {
     }
 
     /// Returns true if `sendfile` may be used on the segment files.
-    pub(crate) fn can_be_sent_from(&self) -> bool {
+    pub(crate) fn supports_sendfile(&self) -> bool {
         let disk = self.disk.as_ref();
         disk.is_some_and(|disk| disk.layout.shared().sendfile)
     }
@@ -178,66 +185,72 @@ impl Pool {
     /// Returns the slot recorded as holding the chunk, which may not have been verified yet. Counts as a read for
     /// eviction.
     pub(crate) fn find(&self, name: ChunkName) -> Option<Arc<Slot>> {
-        self.shelf.find(name)
+        self.slot_table.find(name)
     }
 
     /// Stores a verified chunk in a slot. Returns `Ok(None)` if every slot is pinned or still being sent from. Blocks.
     pub(crate) fn store(&self, name: ChunkName, pieces: &[Bytes]) -> io::Result<Option<Arc<Slot>>> {
-        self.fill(Held::of(name, pieces), checksum::of(pieces), |place| {
-            place.write(pieces)?;
-            Ok(true)
-        })
+        self.fill(
+            SlotContents::from_pieces(name, pieces),
+            checksum::compute_checksum(pieces),
+            |place| {
+                place.write(pieces)?;
+                Ok(true)
+            },
+        )
     }
 
     /// Copies a chunk from the memory tier into a slot, bypassing the page cache if the disk supports that. In that
     /// case the copy is only on disk, and is verified again when it is read back.
     pub(crate) fn store_copy(&self, slot: &Slot) -> io::Result<Option<Arc<Slot>>> {
-        self.fill(slot.held(), slot.sum(), |place| slot.copy_to(place))
+        self.fill(slot.contents(), slot.checksum(), |place| {
+            slot.copy_to(place)
+        })
     }
 
     /// Takes a free slot and fills it by calling `write`, which returns whether the bytes are resident in memory
     /// afterwards.
     fn fill(
         &self,
-        held: Held,
+        held: SlotContents,
         sum: u64,
-        write: impl FnOnce(&mut Place) -> io::Result<bool>,
+        write: impl FnOnce(&mut SlotHandle) -> io::Result<bool>,
     ) -> io::Result<Option<Arc<Slot>>> {
         let failed = |_: &io::Error| {
             self.failed_writes.fetch_add(1, Ordering::Relaxed);
         };
-        let Some(mut place) = self.take_free_place().inspect_err(failed)? else {
+        let Some(mut place) = self.take_writable_slot().inspect_err(failed)? else {
             return Ok(None);
         };
         let in_memory = match write(&mut place).inspect_err(failed) {
             Ok(in_memory) => in_memory,
             Err(error) => {
-                self.shelf.put_off(place);
+                self.slot_table.return_unused(place);
                 return Err(error);
             }
         };
         let number = place.number();
-        let slot = self.shelf.insert(place, held, sum, in_memory);
-        self.touch(number);
+        let slot = self.slot_table.insert(place, held, sum, in_memory);
+        self.mark_dirty(number);
         Ok(Some(slot))
     }
 
     /// Marks a slot as changed in the index.
-    fn touch(&self, number: u32) {
+    fn mark_dirty(&self, number: u32) {
         if let Some(disk) = &self.disk {
-            disk.index.touch(number);
+            disk.index.mark_dirty(number);
         }
     }
 
     /// Returns the chunk as a slice of the mapping that pins the slot, or `None` if it must be verified first.
     pub(crate) fn bytes(&self, slot: &Arc<Slot>) -> Option<Bytes> {
-        self.shelf.bytes(slot)
+        self.slot_table.bytes(slot)
     }
 
     /// Reads a whole slot, verifies it against its digest and returns its bytes if they are intact. Drops a corrupt
     /// chunk. Blocks.
     pub(crate) fn verify(&self, slot: &Arc<Slot>) -> Option<Bytes> {
-        let bytes = self.shelf.verify(slot);
+        let bytes = self.slot_table.verify(slot);
         if bytes.is_none() {
             self.remove(slot);
         }
@@ -246,18 +259,18 @@ impl Pool {
 
     /// Returns the slot with this number if it holds a chunk. Does not count as a read.
     pub(crate) fn slot(&self, number: u32) -> Option<Arc<Slot>> {
-        self.shelf.slot(number)
+        self.slot_table.slot(number)
     }
 
     /// Returns the exclusive upper bound of the slot numbers used so far.
-    pub(crate) fn numbers(&self) -> u32 {
-        self.shelf.numbers()
+    pub(crate) fn slot_number_bound(&self) -> u32 {
+        self.slot_table.slot_number_bound()
     }
 
     /// Verifies a slot for an audit and returns whether it is intact, or `None` if `reach` excludes it. Drops a corrupt
     /// chunk. Blocks.
     pub(crate) fn audit(&self, slot: &Arc<Slot>, reach: Reach) -> Option<bool> {
-        self.shelf.audit(slot, reach).inspect(|good| {
+        self.slot_table.audit(slot, reach).inspect(|good| {
             if !good {
                 self.remove(slot)
             }
@@ -266,39 +279,39 @@ impl Pool {
 
     /// Drops the chunk in `slot`, if that is still the chunk's current slot.
     pub(crate) fn remove(&self, slot: &Arc<Slot>) {
-        if let Some(number) = self.shelf.remove(slot) {
-            self.touch(number);
+        if let Some(number) = self.slot_table.remove(slot) {
+            self.mark_dirty(number);
         }
     }
 
     /// Drops a chunk and returns its length, if it was cached. Current readers can continue to read it.
     pub(crate) fn forget(&self, name: ChunkName) -> Option<u32> {
-        let (number, len) = self.shelf.forget(name)?;
-        self.touch(number);
+        let (number, len) = self.slot_table.forget(name)?;
+        self.mark_dirty(number);
         Some(len)
     }
 
     /// Returns the digests in `names` that are not in the pool, keeping duplicates. Neither this nor [`Pool::names`]
     /// affects eviction order.
     pub(crate) fn missing(&self, names: &[ChunkName]) -> Vec<ChunkName> {
-        self.shelf.missing(names)
+        self.slot_table.missing(names)
     }
 
     /// Returns the digests of all chunks in the pool.
     pub(crate) fn names(&self) -> Vec<ChunkName> {
-        self.shelf.names()
+        self.slot_table.names()
     }
 
-    /// Replaces the set of pinned chunks. See [`Shelf::keep`].
-    pub(crate) fn keep(&self, kept: HashSet<u64>) {
-        self.shelf.keep(kept);
+    /// Replaces the set of pinned chunks. See [`SlotTable::set_pinned`].
+    pub(crate) fn set_pinned(&self, kept: HashSet<u64>) {
+        self.slot_table.set_pinned(kept);
     }
 
     /// Returns what the index should record for a slot.
-    fn held(&self, number: u32) -> Option<Held> {
+    fn slot_contents(&self, number: u32) -> Option<SlotContents> {
         // A slot beyond the size limit may share its index row with slots within the limit.
-        let above = || self.surplus.lock().held(number);
-        self.shelf.held(number).or_else(above)
+        let above = || self.surplus.lock().slot_contents(number);
+        self.slot_table.slot_contents(number).or_else(above)
     }
 
     /// Writes the index durably. Blocks.
@@ -306,14 +319,14 @@ impl Pool {
         let Some(disk) = &self.disk else {
             return Ok(());
         };
-        disk.index.write(|number| self.held(number))
+        disk.index.write(|number| self.slot_contents(number))
     }
 
     /// Runs the index writer until [`Pool::stop_indexing`] is called. Blocks, so it needs a background thread.
-    pub(crate) fn keep_index(&self) {
+    pub(crate) fn run_index_writer(&self) {
         if let Some(disk) = &self.disk {
-            let held = |number| self.held(number);
-            disk.index.run(held, || self.shelf.worths());
+            let held = |number| self.slot_contents(number);
+            disk.index.run(held, || self.slot_table.priorities());
         }
     }
 
@@ -326,17 +339,17 @@ impl Pool {
     /// Returns the number of occupied slots and the total number of slots.
     pub(crate) fn usage(&self) -> (u64, u64) {
         let slots = self.disk.as_ref().map_or(0, |disk| disk.layout.slots());
-        (self.shelf.used(), slots.into())
+        (self.slot_table.used(), slots.into())
     }
 
     /// Returns the number of slots that are quarantined because their contents became corrupt.
-    pub(crate) fn aside(&self) -> u64 {
-        self.shelf.aside()
+    pub(crate) fn quarantined_count(&self) -> u64 {
+        self.slot_table.quarantined_count()
     }
 
     /// Returns the number of evictions so far.
     pub(crate) fn evictions(&self) -> u64 {
-        self.shelf.evictions()
+        self.slot_table.evictions()
     }
 
     /// Returns how often a slot was skipped because the kernel was still sending from it.
@@ -365,21 +378,21 @@ impl Pool {
             .disk
             .as_ref()
             .is_some_and(|disk| disk.index.was_clean());
-        !was_clean && !slot.is_proved()
+        !was_clean && !slot.has_checksum()
     }
 
     /// Returns true if an uncached chunk has not been seen recently, and records it as seen.
-    pub(crate) fn is_first_sight(&self, name: ChunkName) -> bool {
-        self.shelf.is_first_sight(name)
+    pub(crate) fn insert_ghost_if_new(&self, name: ChunkName) -> bool {
+        self.slot_table.insert_ghost_if_new(name)
     }
 
     /// Returns true if the chunk was recently evicted, or was seen but not admitted.
     pub(crate) fn was_evicted(&self, name: ChunkName) -> bool {
-        self.shelf.remembers(name)
+        self.slot_table.is_ghost(name)
     }
 
     /// Returns a slot's segment number and its index in that segment, for log messages.
-    pub(crate) fn place_of(slot: &Slot) -> (u32, u32) {
+    pub(crate) fn locate_slot(slot: &Slot) -> (u32, u32) {
         let number = slot.number();
         (
             number / layout::SEGMENT_SLOTS,
@@ -388,13 +401,13 @@ impl Pool {
     }
 
     /// Takes a slot that can be overwritten, skipping slots that the kernel is still sending from.
-    fn take_free_place(&self) -> io::Result<Option<Place>> {
+    fn take_writable_slot(&self) -> io::Result<Option<SlotHandle>> {
         let mut busy = Vec::new();
         let found = loop {
-            let Some(place) = self.take_place() else {
+            let Some(place) = self.allocate_slot() else {
                 break Ok(None);
             };
-            match place.let_go() {
+            match place.prepare_overwrite() {
                 Ok(true) => break Ok(Some(place)),
                 Ok(false) => busy.push(place),
                 Err(error) => {
@@ -403,17 +416,18 @@ impl Pool {
                 }
             }
             self.busy_slots.fetch_add(1, Ordering::Relaxed);
-            if busy.len() == MOST_BUSY {
+            if busy.len() == MAX_BUSY_SLOTS_SKIPPED {
                 break Ok(None);
             }
         };
-        busy.into_iter().for_each(|place| self.shelf.put_off(place));
+        busy.into_iter()
+            .for_each(|place| self.slot_table.return_unused(place));
         found
     }
 
     /// Takes a free slot. If there is none, grows the pool or, failing that, evicts a chunk.
-    fn take_place(&self) -> Option<Place> {
-        self.shelf.take(|| self.grow() || self.evict())
+    fn allocate_slot(&self) -> Option<SlotHandle> {
+        self.slot_table.take_free(|| self.grow() || self.evict())
     }
 
     /// Adds a segment. Returns `false` if the size limit is reached, the disk has no space to spare, or a recent
@@ -423,33 +437,35 @@ impl Pool {
             return false;
         };
         let mut growth = self.growth.lock();
-        if self.shelf.has_free() {
+        if self.slot_table.has_free() {
             // Another thread made room while we waited for the lock.
             return true;
         }
         let segment = growth.next_segment;
-        let asked = growth.refused.is_some_and(|at| at.elapsed() < GROW_AGAIN);
-        if asked || layout.slots_of(segment) == 0 {
+        let asked = growth
+            .failed_at
+            .is_some_and(|at| at.elapsed() < GROWTH_BACKOFF);
+        if asked || layout.segment_slots(segment) == 0 {
             return false;
         }
         let make = || {
-            let found = layout.bytes_of(segment)?;
+            let found = layout.segment_file_size(segment)?;
             let slots = layout.slots_that_fit(segment, found)?;
             if slots == 0 {
                 let free = "no room but what has to stay free";
                 return Err(io::Error::new(io::ErrorKind::StorageFull, free));
             }
-            open_segment_of(layout, segment, found.is_none(), slots)
+            open_numbered_segment(layout, segment, found.is_none(), slots)
         };
         match make() {
             Ok(places) => {
                 growth.next_segment += 1;
-                self.shelf.add_free(places);
+                self.slot_table.add_free(places);
                 true
             }
             Err(error) => {
                 tracing::warn!(%error, segment, "the cache cannot grow; it makes do with what it has");
-                growth.refused = Some(Instant::now());
+                growth.failed_at = Some(Instant::now());
                 self.refused_growth.fetch_add(1, Ordering::Relaxed);
                 false
             }
@@ -458,29 +474,29 @@ impl Pool {
 
     /// Evicts the least valuable chunk. Returns `false` if all chunks are pinned.
     fn evict(&self) -> bool {
-        let number = self.shelf.evict();
-        number.inspect(|number| self.touch(*number)).is_some()
+        let number = self.slot_table.evict();
+        number.inspect(|number| self.mark_dirty(*number)).is_some()
     }
 }
 
 /// A segment that existed when the pool was opened.
-struct Segment {
-    places: Vec<Place>,
+struct OpenedSegment {
+    handles: Vec<SlotHandle>,
     /// The file could not be opened and was recreated, so its index entries are invalid.
-    lost: bool,
+    was_recreated: bool,
 }
 
 /// Opens the existing segments, up to the first that is missing or has no room. Removes the remaining ones, except
 /// those beyond the size limit. A transient error is returned, so that it never causes a segment to be discarded.
-/// `open` is [`open_segment_of`] applied to `layout`.
+/// `open` is [`open_numbered_segment`] applied to `layout`.
 fn open_segments(
     layout: &Layout,
-    open: impl Fn(u32, bool, u32) -> io::Result<Vec<Place>>,
-) -> io::Result<Vec<Segment>> {
+    open: impl Fn(u32, bool, u32) -> io::Result<Vec<SlotHandle>>,
+) -> io::Result<Vec<OpenedSegment>> {
     let mut segments = Vec::new();
     let mut number = 0;
-    while layout.slots_of(number) > 0
-        && let Some(found) = layout.bytes_of(number)?
+    while layout.segment_slots(number) > 0
+        && let Some(found) = layout.segment_file_size(number)?
     {
         let slots = layout.slots_that_fit(number, Some(found))?;
         if slots == 0 {
@@ -488,7 +504,7 @@ fn open_segments(
         }
         let mut lost = false;
         let opened = open(number, false, slots).or_else(|error| {
-            if passes(&error) {
+            if is_transient(&error) {
                 return Err(error);
             }
             tracing::warn!(
@@ -497,23 +513,31 @@ fn open_segments(
                 "a segment of the cache cannot be opened; it is set aside, and what it held is lost"
             );
             lost = true;
-            layout.set_aside(number)?;
-            open(number, true, slots).inspect_err(|_| layout.put_back(number))
+            layout.quarantine(number)?;
+            open(number, true, slots).inspect_err(|_| layout.undo_quarantine(number))
         });
         let places = opened?;
-        segments.push(Segment { places, lost });
+        segments.push(OpenedSegment {
+            handles: places,
+            was_recreated: lost,
+        });
         number += 1;
     }
-    let rest = match layout.slots_of(number) {
-        0 => layout.too_large()?.end.max(number),
+    let rest = match layout.segment_slots(number) {
+        0 => layout.excess_segments()?.end.max(number),
         _ => number,
     };
     layout.remove_segments_from(rest)?;
     Ok(segments)
 }
 
-fn open_segment_of(layout: &Layout, number: u32, new: bool, slots: u32) -> io::Result<Vec<Place>> {
+fn open_numbered_segment(
+    layout: &Layout,
+    number: u32,
+    new: bool,
+    slots: u32,
+) -> io::Result<Vec<SlotHandle>> {
     let first = number.saturating_mul(layout::SEGMENT_SLOTS);
-    let path = layout.segment(number);
+    let path = layout.segment_path(number);
     open_segment(&path, new, first, slots, layout.shared())
 }

@@ -17,9 +17,9 @@ use std::{
 
 use super::{
     Disk, Pool, checksum,
-    index::{Held, Said},
+    index::{IndexEntry, SlotContents},
     layout::SEGMENT_SLOTS,
-    map::{Place, open_segment},
+    map::{SlotHandle, open_segment},
 };
 use crate::chunk::{CHUNK_SIZE, ChunkName};
 
@@ -30,12 +30,12 @@ pub(super) struct Surplus {
     /// started.
     segments: Range<u32>,
     /// The chunks to keep, by slot number. An entry remains until its segment is truncated or removed.
-    stay: BTreeMap<u32, Said>,
+    retained: BTreeMap<u32, IndexEntry>,
 }
 
 impl Surplus {
     /// Chooses which chunks beyond the limit of `slots` to keep, given the oversized segments and all index entries.
-    pub(super) fn of(segments: Range<u32>, slots: u32, said: &[Option<Said>]) -> Self {
+    pub(super) fn new(segments: Range<u32>, slots: u32, said: &[Option<IndexEntry>]) -> Self {
         if segments.is_empty() {
             return Self::default();
         }
@@ -44,19 +44,22 @@ impl Surplus {
         // A chunk that has already been moved has two index entries.
         let mut seen = HashSet::new();
         let mut all: Vec<_> = said
-            .filter(|(_, said)| seen.insert(said.held.name))
+            .filter(|(_, said)| seen.insert(said.contents.name))
             .collect();
         // The sort is stable, so chunks within the limit win ties.
-        all.sort_by_key(|(_, said)| Reverse(said.worth));
+        all.sort_by_key(|(_, said)| Reverse(said.priority));
         all.truncate(slots as usize);
         all.retain(|(slot, _)| *slot >= slots);
         let stay = all.into_iter().collect();
-        Self { segments, stay }
+        Self {
+            segments,
+            retained: stay,
+        }
     }
 
     /// Returns the chunk in a slot beyond the limit, if that chunk is to be kept.
-    pub(super) fn held(&self, slot: u32) -> Option<Held> {
-        self.stay.get(&slot).map(|said| said.held)
+    pub(super) fn slot_contents(&self, slot: u32) -> Option<SlotContents> {
+        self.retained.get(&slot).map(|said| said.contents)
     }
 }
 
@@ -70,7 +73,7 @@ impl Pool {
     pub(crate) fn shrink(&self) {
         let (segments, moving) = {
             let mut surplus = self.surplus.lock();
-            (mem::take(&mut surplus.segments), surplus.stay.len())
+            (mem::take(&mut surplus.segments), surplus.retained.len())
         };
         let Some(disk) = self.disk.as_ref().filter(|_| !segments.is_empty()) else {
             return;
@@ -78,13 +81,13 @@ impl Pool {
         tracing::info!(moving, "the cache's pool is made smaller");
         let mut is_small = true;
         for segment in segments.rev() {
-            if let Err(error) = self.move_down(disk, segment) {
+            if let Err(error) = self.evacuate_segment(disk, segment) {
                 tracing::warn!(%error, segment, "chunks of the cache are lost as its pool is made smaller");
             }
             if self.stops_shrinking() {
                 return;
             }
-            if let Err(error) = self.cut(disk, segment) {
+            if let Err(error) = self.truncate_segment(disk, segment) {
                 tracing::warn!(%error, segment, "the cache's pool takes more than its size until the next start");
                 is_small = false;
             }
@@ -105,19 +108,19 @@ impl Pool {
 
     /// Copies the chunks to keep from a segment into slots within the limit. Continues past chunks that cannot be read
     /// or written, and returns the first error.
-    fn move_down(&self, disk: &Disk, segment: u32) -> io::Result<()> {
-        let slots = slots_of(segment);
+    fn evacuate_segment(&self, disk: &Disk, segment: u32) -> io::Result<()> {
+        let slots = segment_slot_range(segment);
         let stay: BTreeMap<_, _> = {
             let surplus = self.surplus.lock();
-            let stay = surplus.stay.range(slots.clone());
+            let stay = surplus.retained.range(slots.clone());
             stay.map(|(slot, said)| (*slot, *said)).collect()
         };
         if stay.is_empty() {
             return Ok(());
         }
-        let bytes = disk.layout.bytes_of(segment)?.unwrap_or(0);
+        let bytes = disk.layout.segment_file_size(segment)?.unwrap_or(0);
         let found = u32::try_from(bytes / u64::from(CHUNK_SIZE)).unwrap_or(u32::MAX);
-        let path = disk.layout.segment(segment);
+        let path = disk.layout.segment_path(segment);
         let mut moved = Ok(());
         for place in open_segment(&path, false, slots.start, found, disk.layout.shared())? {
             if self.stops_shrinking() {
@@ -130,19 +133,26 @@ impl Pool {
         moved
     }
 
-    fn move_chunk(&self, from: &Place, Said { held, worth }: Said) -> io::Result<()> {
+    fn move_chunk(
+        &self,
+        from: &SlotHandle,
+        IndexEntry {
+            contents: held,
+            priority: worth,
+        }: IndexEntry,
+    ) -> io::Result<()> {
         // A reader may already have filled the chunk again.
-        if self.shelf.missing(&[held.name]).is_empty() {
+        if self.slot_table.missing(&[held.name]).is_empty() {
             return Ok(());
         }
         from.populate(held.len)?;
         let bytes = from.bytes(held.len);
-        let sum = checksum::of(&[bytes]);
+        let sum = checksum::compute_checksum(&[bytes]);
         if ChunkName::of([bytes]) != held.name {
             return Ok(());
         }
         // Record the chunk as seen, so that it enters the main eviction queue.
-        self.shelf.is_first_sight(held.name);
+        self.slot_table.insert_ghost_if_new(held.name);
         if let Some(slot) = self.fill(held, sum, |to| to.copy_from(from, held.len))? {
             slot.uses().set(worth);
         }
@@ -150,23 +160,23 @@ impl Pool {
     }
 
     /// Releases the part of a segment that is beyond the size limit.
-    fn cut(&self, disk: &Disk, segment: u32) -> io::Result<()> {
+    fn truncate_segment(&self, disk: &Disk, segment: u32) -> io::Result<()> {
         // First record the new locations of the moved chunks, or a crash would cost misses. Continue if that fails: on
         // a full disk, releasing space is exactly what is needed.
         if let Err(error) = self.checkpoint() {
             tracing::warn!(%error, segment, "the cache's pool is made smaller, and its index does not know");
         }
-        disk.layout.cut(segment)?;
+        disk.layout.truncate_segment(segment)?;
         // Then remove the old locations from the index.
-        let slots = slots_of(segment);
-        self.surplus.lock().stay.split_off(&slots.start);
-        slots.for_each(|slot| disk.index.touch(slot));
+        let slots = segment_slot_range(segment);
+        self.surplus.lock().retained.split_off(&slots.start);
+        slots.for_each(|slot| disk.index.mark_dirty(slot));
         Ok(())
     }
 }
 
 /// Returns the range of slot numbers that a full segment covers.
-fn slots_of(segment: u32) -> Range<u32> {
+fn segment_slot_range(segment: u32) -> Range<u32> {
     let first = segment.saturating_mul(SEGMENT_SLOTS);
     first..first.saturating_add(SEGMENT_SLOTS)
 }

@@ -30,8 +30,8 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    index::Held,
-    map::{Place, Residency},
+    index::SlotContents,
+    map::{Residency, SlotHandle},
 };
 use crate::{
     chunk::ChunkName,
@@ -45,35 +45,35 @@ use crate::{
 /// The slots that hold no chunk.
 pub(super) struct FreeList {
     /// Usable slots, taken from the back. A slot whose write failed goes to the front.
-    places: Mutex<VecDeque<Place>>,
+    handles: Mutex<VecDeque<SlotHandle>>,
     /// Quarantined slots, oldest first. Their contents became corrupt, so the disk may be bad there.
-    aside: Mutex<VecDeque<Place>>,
+    quarantined: Mutex<VecDeque<SlotHandle>>,
     /// Maximum number of quarantined slots. Beyond it, the oldest is put back into use.
-    most_aside: usize,
+    max_quarantined: usize,
 }
 
 /// Capacity up to which shrinking the free list's allocation is not worthwhile.
-const FEW: usize = 1024;
+const MIN_SHRINK_CAPACITY: usize = 1024;
 
 /// At most one in this many slots can be quarantined.
-const ASIDE_PART: usize = 64;
+const QUARANTINE_DIVISOR: usize = 64;
 
 impl FreeList {
     /// Creates an empty free list for a tier of at most `slots` slots.
     pub(super) fn new(slots: u32) -> Self {
         Self {
-            places: Mutex::default(),
-            aside: Mutex::default(),
-            most_aside: slots as usize / ASIDE_PART,
+            handles: Mutex::default(),
+            quarantined: Mutex::default(),
+            max_quarantined: slots as usize / QUARANTINE_DIVISOR,
         }
     }
 
     /// Takes a usable slot, if there is one.
-    pub(super) fn take(&self) -> Option<Place> {
+    pub(super) fn take(&self) -> Option<SlotHandle> {
         let mut places = self.lock();
         let place = places.pop_back();
         // The list starts with all of the pool's slots, so release its memory as it drains.
-        if places.capacity() > FEW && places.len() < places.capacity() / 4 {
+        if places.capacity() > MIN_SHRINK_CAPACITY && places.len() < places.capacity() / 4 {
             let left = places.len() * 2;
             places.shrink_to(left);
         }
@@ -81,19 +81,19 @@ impl FreeList {
     }
 
     /// Locks and returns the list of usable slots.
-    pub(super) fn lock(&self) -> MutexGuard<'_, VecDeque<Place>> {
-        self.places.lock()
+    pub(super) fn lock(&self) -> MutexGuard<'_, VecDeque<SlotHandle>> {
+        self.handles.lock()
     }
 
     /// Returns the number of quarantined slots.
-    pub(super) fn count_aside(&self) -> usize {
-        self.aside.lock().len()
+    pub(super) fn quarantined_count(&self) -> usize {
+        self.quarantined.lock().len()
     }
 
-    fn set_aside(&self, place: Place) {
-        let mut aside = self.aside.lock();
+    fn quarantine(&self, place: SlotHandle) {
+        let mut aside = self.quarantined.lock();
         aside.push_back(place);
-        if aside.len() > self.most_aside
+        if aside.len() > self.max_quarantined
             && let Some(oldest) = aside.pop_front()
         {
             drop(aside);
@@ -103,39 +103,40 @@ impl FreeList {
 }
 
 /// Milliseconds since the pool was opened, plus one. 0 means never.
-type Moment = u64;
+type PoolMillis = u64;
 
 /// The audit and residency intervals of a tier, and the clock that they are measured with.
-pub(crate) struct Checks {
+pub(crate) struct VerifyIntervals {
     opened: Instant,
-    audit: Moment,
-    residency: Moment,
+    audit: PoolMillis,
+    residency: PoolMillis,
 }
 
 /// A slot that holds a chunk. Any owner of a reference may read it.
 pub(crate) struct Slot {
-    place: Option<Place>,
+    handle: Option<SlotHandle>,
     free: Arc<FreeList>,
-    held: Held,
-    stay: u32,
+    contents: SlotContents,
+    generation: u32,
     uses: Uses,
     /// When the bytes were last verified.
-    verified: AtomicU64,
+    verified_at: AtomicU64,
     /// When the pages were last known to be in memory.
-    resident: AtomicU64,
+    resident_at: AtomicU64,
     /// Checksum of the bytes, taken when they matched the digest. 0 if they were never verified, so that only the index
     /// says what the slot holds.
-    sum: AtomicU64,
+    checksum: AtomicU64,
     /// Number of reads, counted up to the hot threshold (`cache/hot.rs`). A concurrent increment may be lost.
     reads: AtomicU8,
     /// Whether the bytes became corrupt after they had been verified.
     damaged: AtomicBool,
 }
 
-impl Checks {
+impl VerifyIntervals {
     /// Starts the clock, with the given intervals.
     pub(crate) fn new(audit: Duration, residency: Duration) -> Self {
-        let milliseconds = |time: Duration| Moment::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let milliseconds =
+            |time: Duration| PoolMillis::try_from(time.as_millis()).unwrap_or(u64::MAX);
         Self {
             opened: Instant::now(),
             audit: milliseconds(audit),
@@ -143,44 +144,49 @@ impl Checks {
         }
     }
 
-    pub(super) fn now(&self) -> Moment {
-        Moment::try_from(self.opened.elapsed().as_millis()).map_or(u64::MAX, |now| now + 1)
+    pub(super) fn now(&self) -> PoolMillis {
+        PoolMillis::try_from(self.opened.elapsed().as_millis()).map_or(u64::MAX, |now| now + 1)
     }
 }
 
 impl Slot {
     /// Creates a slot whose bytes have not been verified.
-    pub(super) fn new(place: Place, free: Arc<FreeList>, held: Held, stay: u32) -> Self {
+    pub(super) fn new(
+        place: SlotHandle,
+        free: Arc<FreeList>,
+        held: SlotContents,
+        stay: u32,
+    ) -> Self {
         Self {
-            place: Some(place),
+            handle: Some(place),
             free,
-            held,
-            stay,
+            contents: held,
+            generation: stay,
             uses: Uses::default(),
-            verified: AtomicU64::new(0),
-            resident: AtomicU64::new(0),
-            sum: AtomicU64::new(0),
+            verified_at: AtomicU64::new(0),
+            resident_at: AtomicU64::new(0),
+            checksum: AtomicU64::new(0),
             reads: AtomicU8::new(0),
             damaged: AtomicBool::new(false),
         }
     }
 
-    pub(super) fn held(&self) -> Held {
-        self.held
+    pub(super) fn contents(&self) -> SlotContents {
+        self.contents
     }
 
     /// Returns the digest of the slot's chunk.
     pub(crate) fn name(&self) -> ChunkName {
-        self.held.name
+        self.contents.name
     }
 
     /// Returns the length of the slot's chunk.
     pub(crate) fn len(&self) -> u32 {
-        self.held.len
+        self.contents.len
     }
 
-    pub(super) fn stay(&self) -> u32 {
-        self.stay
+    pub(super) fn generation(&self) -> u32 {
+        self.generation
     }
 
     pub(super) fn uses(&self) -> &Uses {
@@ -189,23 +195,23 @@ impl Slot {
 
     /// Returns the slot's bytes. They can be anything if the slot has not been verified.
     pub(super) fn bytes(&self) -> &[u8] {
-        match &self.place {
-            Some(place) => place.bytes(self.held.len),
+        match &self.handle {
+            Some(place) => place.bytes(self.contents.len),
             None => &[],
         }
     }
 
     pub(super) fn populate(&self) -> io::Result<()> {
-        match &self.place {
-            Some(place) => place.populate(self.held.len),
+        match &self.handle {
+            Some(place) => place.populate(self.contents.len),
             None => Ok(()),
         }
     }
 
     /// Copies the chunk to another slot, and returns whether the copy is resident in memory.
-    pub(super) fn copy_to(&self, other: &mut Place) -> io::Result<bool> {
-        match &self.place {
-            Some(place) => other.copy_from(place, self.held.len),
+    pub(super) fn copy_to(&self, other: &mut SlotHandle) -> io::Result<bool> {
+        match &self.handle {
+            Some(place) => other.copy_from(place, self.contents.len),
             None => Err(io::ErrorKind::NotFound.into()),
         }
     }
@@ -216,22 +222,24 @@ impl Slot {
     }
 
     /// Whether the bytes may be served without verifying them now.
-    pub(super) fn is_good(&self, checks: &Checks) -> bool {
+    pub(super) fn is_servable(&self, checks: &VerifyIntervals) -> bool {
         let now = checks.now();
-        let verified = self.verified.load(Ordering::Acquire);
+        let verified = self.verified_at.load(Ordering::Acquire);
         if verified == 0 || now.saturating_sub(verified) >= checks.audit {
             return false;
         }
-        let resident = self.resident.load(Ordering::Relaxed);
+        let resident = self.resident_at.load(Ordering::Relaxed);
         if resident != 0 && now.saturating_sub(resident) < checks.residency {
             return true;
         }
         // The pages may be resident only because another reader has just started to verify them. That reader clears
         // `verified` first, so read it again after the residency check.
-        if self.residency() != Residency::All || self.verified.load(Ordering::Acquire) != verified {
+        if self.residency() != Residency::All
+            || self.verified_at.load(Ordering::Acquire) != verified
+        {
             return false;
         }
-        self.resident.store(now, Ordering::Relaxed);
+        self.resident_at.store(now, Ordering::Relaxed);
         true
     }
 
@@ -262,75 +270,75 @@ impl Slot {
 
     /// Returns how much of the chunk is resident in memory.
     pub(super) fn residency(&self) -> Residency {
-        match &self.place {
-            Some(place) => place.residency(self.held.len),
+        match &self.handle {
+            Some(place) => place.residency(self.contents.len),
             None => Residency::None,
         }
     }
 
     /// Drops the slot's pages from memory, except those in use.
     pub(super) fn drop_pages(&self) -> io::Result<()> {
-        match &self.place {
+        match &self.handle {
             Some(place) => place.drop_pages(),
             None => Ok(()),
         }
     }
 
     /// Records that the slot's contents match its digest and have checksum `sum`. The contents may be on disk only.
-    pub(super) fn mark_proved(&self, sum: u64) {
-        self.sum.store(sum, Ordering::Relaxed);
+    pub(super) fn set_checksum(&self, sum: u64) {
+        self.checksum.store(sum, Ordering::Relaxed);
     }
 
     /// Returns the expected checksum of the slot's bytes, or 0 if it is unknown.
-    pub(super) fn sum(&self) -> u64 {
-        self.sum.load(Ordering::Relaxed)
+    pub(super) fn checksum(&self) -> u64 {
+        self.checksum.load(Ordering::Relaxed)
     }
 
-    pub(super) fn mark_verified(&self, now: Moment) {
-        self.resident.store(now, Ordering::Relaxed);
-        self.verified.store(now, Ordering::Release);
+    pub(super) fn mark_verified(&self, now: PoolMillis) {
+        self.resident_at.store(now, Ordering::Relaxed);
+        self.verified_at.store(now, Ordering::Release);
     }
 
     /// Records that the slot does not match its digest. If it matched earlier, it is quarantined when dropped.
-    pub(super) fn mark_wrong(&self) {
-        self.damaged.store(self.is_proved(), Ordering::Relaxed);
+    pub(super) fn mark_corrupt(&self) {
+        self.damaged.store(self.has_checksum(), Ordering::Relaxed);
     }
 
-    pub(super) fn is_proved(&self) -> bool {
-        self.sum() != 0
+    pub(super) fn has_checksum(&self) -> bool {
+        self.checksum() != 0
     }
 
     /// Returns the slot's number in the pool.
     pub(super) fn number(&self) -> u32 {
-        self.place.as_ref().map_or(u32::MAX, Place::number)
+        self.handle.as_ref().map_or(u32::MAX, SlotHandle::number)
     }
 
     #[cfg(test)]
-    pub(crate) fn spoil(&self) {
-        self.place.as_ref().unwrap().spoil();
+    pub(crate) fn corrupt(&self) {
+        self.handle.as_ref().unwrap().corrupt();
     }
 
     #[cfg(test)]
     pub(crate) fn page_out(&self) {
-        self.place.as_ref().unwrap().page_out();
+        self.handle.as_ref().unwrap().page_out();
     }
 
     pub(super) fn mark_unverified(&self) {
-        self.verified.store(0, Ordering::SeqCst);
+        self.verified_at.store(0, Ordering::SeqCst);
     }
 
     pub(super) fn is_verified(&self) -> bool {
-        self.verified.load(Ordering::Acquire) != 0
+        self.verified_at.load(Ordering::Acquire) != 0
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let Some(place) = self.place.take() else {
+        let Some(place) = self.handle.take() else {
             return;
         };
         match *self.damaged.get_mut() {
-            true => self.free.set_aside(place),
+            true => self.free.quarantine(place),
             false => self.free.lock().push_back(place),
         }
     }

@@ -1,6 +1,6 @@
 //! The slot table used by both tiers. It maps digests to slots and drives eviction, regardless of what backs the slots.
 //!
-//! A slot is free, being filled, or holding a chunk, and only its single [`Place`] can write to it. When the slot is
+//! A slot is free, being filled, or holding a chunk, and only its single [`SlotHandle`] can write to it. When the slot is
 //! not being filled, that handle is either in the free list or in a [`Slot`] shared by all readers of the chunk. The
 //! last owner to drop the slot, whether the table or a reader, returns the handle to the free list.
 
@@ -16,23 +16,23 @@ use bytes::Bytes;
 
 use super::{
     checksum,
-    index::{Held, KEPT, Said},
-    map::{Place, Residency},
-    slot::{Checks, FreeList, Slot},
+    index::{IndexEntry, PINNED_PRIORITY, SlotContents},
+    map::{Residency, SlotHandle},
+    slot::{FreeList, Slot, VerifyIntervals},
 };
 use crate::{
     Reach,
     chunk::ChunkName,
-    eviction::{Candidate, Eviction, Ticket},
+    eviction::{Candidate, Eviction, QueueEntry},
     sync::RwLock,
 };
 
 /// The slot table of one tier.
-pub(super) struct Shelf {
+pub(super) struct SlotTable {
     free: Arc<FreeList>,
     state: RwLock<State>,
     evictions: AtomicU64,
-    checks: Checks,
+    intervals: VerifyIntervals,
 }
 
 struct State {
@@ -41,27 +41,31 @@ struct State {
     by_number: Vec<Option<Arc<Slot>>>,
     eviction: Eviction,
     /// Short digests of the pinned chunks, which are never evicted.
-    kept: HashSet<u64>,
-    stays: u32,
+    pinned: HashSet<u64>,
+    last_generation: u32,
 }
 
 /// Generation number of the chunks restored at startup. Later generations start at 1.
-const RESTORED: u32 = 0;
+const RESTORED_GENERATION: u32 = 0;
 
-impl Shelf {
+impl SlotTable {
     /// Creates a table for at most `slots` slots, from the existing slot handles and the contents that the index
     /// recorded for them.
-    pub(super) fn new(slots: u32, checks: Checks, places: Vec<(Place, Option<Said>)>) -> Self {
+    pub(super) fn new(
+        slots: u32,
+        checks: VerifyIntervals,
+        places: Vec<(SlotHandle, Option<IndexEntry>)>,
+    ) -> Self {
         let numbers = places.iter().map(|(place, _)| place.number() as usize + 1);
         let numbers = numbers.max().unwrap_or(0);
         let said = places.iter().filter_map(|(_, said)| said.as_ref());
-        let kept = said.clone().filter(|said| said.worth == KEPT);
+        let kept = said.clone().filter(|said| said.priority == PINNED_PRIORITY);
         let mut state = State {
             by_name: HashMap::with_capacity(said.clone().count()),
             by_number: Vec::new(),
             eviction: Eviction::new(slots),
-            kept: kept.map(|said| said.held.name.short()).collect(),
-            stays: RESTORED,
+            pinned: kept.map(|said| said.contents.name.short_digest()).collect(),
+            last_generation: RESTORED_GENERATION,
         };
         state.by_number.resize_with(numbers, Option::default);
         let free = Arc::new(FreeList::new(slots));
@@ -78,7 +82,7 @@ impl Shelf {
             free,
             state: RwLock::new(state),
             evictions: AtomicU64::new(0),
-            checks,
+            intervals: checks,
         }
     }
 
@@ -88,34 +92,34 @@ impl Shelf {
         let slot = {
             let state = self.state.read();
             let number = *state.by_name.get(&name)?;
-            Arc::clone(state.at(number)?)
+            Arc::clone(state.slot_at(number)?)
         };
-        slot.uses().count();
+        slot.uses().increment();
         Some(slot)
     }
 
     /// Returns the chunk as a slice that pins the slot, or `None` if it must be verified first.
     pub(super) fn bytes(&self, slot: &Arc<Slot>) -> Option<Bytes> {
-        slot.is_good(&self.checks).then(|| slot.pin())
+        slot.is_servable(&self.intervals).then(|| slot.pin())
     }
 
     /// Reads a whole slot, verifies it against its digest and returns its bytes if they are intact. Blocks.
     pub(super) fn verify(&self, slot: &Arc<Slot>) -> Option<Bytes> {
         // Keep other readers from trusting the pages that this brings into memory before they are verified.
         slot.mark_unverified();
-        holds_its_name(slot).then(|| {
-            slot.mark_verified(self.checks.now());
+        matches_digest(slot).then(|| {
+            slot.mark_verified(self.intervals.now());
             slot.pin()
         })
     }
 
     /// Returns the slot with this number if it holds a chunk. Does not affect eviction order.
     pub(super) fn slot(&self, number: u32) -> Option<Arc<Slot>> {
-        self.state.read().at(number).cloned()
+        self.state.read().slot_at(number).cloned()
     }
 
     /// Returns the exclusive upper bound of the slot numbers used so far.
-    pub(super) fn numbers(&self) -> u32 {
+    pub(super) fn slot_number_bound(&self) -> u32 {
         u32::try_from(self.state.read().by_number.len()).unwrap_or(u32::MAX)
     }
 
@@ -131,11 +135,11 @@ impl Shelf {
             // Keep readers from trusting the pages that this brings into memory before they are verified.
             slot.mark_unverified();
         }
-        let good = holds_its_name(slot);
+        let good = matches_digest(slot);
         if !good {
             slot.mark_unverified();
         } else if all {
-            slot.mark_verified(self.checks.now());
+            slot.mark_verified(self.intervals.now());
         } else if !slot.is_verified() {
             // No reader needed the chunk in the meantime, so drop its pages. A failure to do so is harmless.
             let _ = slot.drop_pages();
@@ -146,11 +150,17 @@ impl Shelf {
     /// Registers a newly written slot as holding a chunk with checksum `sum`. `in_memory` means that the verified bytes
     /// are resident and need not be read from disk. If another slot already holds the chunk, frees `place` and returns
     /// that slot.
-    pub(super) fn insert(&self, place: Place, held: Held, sum: u64, in_memory: bool) -> Arc<Slot> {
+    pub(super) fn insert(
+        &self,
+        place: SlotHandle,
+        held: SlotContents,
+        sum: u64,
+        in_memory: bool,
+    ) -> Arc<Slot> {
         let slot = {
             let mut state = self.state.write();
             let other = state.by_name.get(&held.name).copied();
-            if let Some(slot) = other.and_then(|number| state.at(number)) {
+            if let Some(slot) = other.and_then(|number| state.slot_at(number)) {
                 let slot = Arc::clone(slot);
                 drop(state);
                 self.free.lock().push_back(place);
@@ -158,9 +168,9 @@ impl Shelf {
             }
             state.insert(place, held, &self.free)
         };
-        slot.mark_proved(sum);
+        slot.set_checksum(sum);
         if in_memory {
-            slot.mark_verified(self.checks.now());
+            slot.mark_verified(self.intervals.now());
         }
         slot
     }
@@ -176,7 +186,7 @@ impl Shelf {
     }
 
     /// Returns true if `slot` is still the current slot of its chunk.
-    pub(super) fn holds(&self, slot: &Arc<Slot>) -> bool {
+    pub(super) fn is_current(&self, slot: &Arc<Slot>) -> bool {
         self.state.read().number_of(slot).is_some()
     }
 
@@ -187,7 +197,7 @@ impl Shelf {
             let number = *state.by_name.get(&name)?;
             state.remove(number)?
         };
-        Some((removed.number(), removed.held().len))
+        Some((removed.number(), removed.contents().len))
     }
 
     /// Evicts the least valuable chunk and returns its slot number. Returns `None` if all chunks are pinned.
@@ -197,13 +207,16 @@ impl Shelf {
             let State {
                 eviction,
                 by_number,
-                kept,
+                pinned: kept,
                 ..
             } = &mut *state;
-            let chosen = eviction.choose(|ticket| {
-                let candidate = by_ticket(by_number, ticket)?;
+            let chosen = eviction.choose_victim(|ticket| {
+                let candidate = eviction_candidate(by_number, ticket)?;
                 let kept = kept.contains(&candidate.key);
-                Some(Candidate { kept, ..candidate })
+                Some(Candidate {
+                    is_pinned: kept,
+                    ..candidate
+                })
             });
             state.remove(chosen?.slot)?
         };
@@ -212,14 +225,14 @@ impl Shelf {
     }
 
     /// Replaces the set of pinned chunks, which are never evicted. The chunks are given by their short digests
-    /// ([`ChunkName::short`]).
-    pub(super) fn keep(&self, kept: HashSet<u64>) {
-        self.state.write().kept = kept;
+    /// ([`ChunkName::short_digest`]).
+    pub(super) fn set_pinned(&self, kept: HashSet<u64>) {
+        self.state.write().pinned = kept;
     }
 
     /// Takes a free slot, calling `make_room` until there is one. Returns `None` if `make_room` gives up and no slot is
     /// free.
-    pub(super) fn take(&self, make_room: impl Fn() -> bool) -> Option<Place> {
+    pub(super) fn take_free(&self, make_room: impl Fn() -> bool) -> Option<SlotHandle> {
         let free = || self.free.take();
         loop {
             let place = free();
@@ -239,26 +252,26 @@ impl Shelf {
     }
 
     /// Adds slots to the free list. They are used in the given order, before the slots already there.
-    pub(super) fn add_free(&self, places: Vec<Place>) {
+    pub(super) fn add_free(&self, places: Vec<SlotHandle>) {
         self.free.lock().extend(places.into_iter().rev());
     }
 
     /// Returns a slot that could not be used to the free list, where it is tried last.
-    pub(super) fn put_off(&self, place: Place) {
+    pub(super) fn return_unused(&self, place: SlotHandle) {
         self.free.lock().push_front(place);
     }
 
     /// Returns the digest and length of the chunk in the slot with this number.
-    pub(super) fn held(&self, number: u32) -> Option<Held> {
+    pub(super) fn slot_contents(&self, number: u32) -> Option<SlotContents> {
         let state = self.state.read();
-        state.at(number).map(|slot| slot.held())
+        state.slot_at(number).map(|slot| slot.contents())
     }
 
-    /// Returns the eviction priority of each slot's chunk, as stored in [`Said`], indexed by slot number.
-    pub(super) fn worths(&self) -> Vec<u8> {
+    /// Returns the eviction priority of each slot's chunk, as stored in [`IndexEntry`], indexed by slot number.
+    pub(super) fn priorities(&self) -> Vec<u8> {
         let state = self.state.read();
-        let worth = |slot: &Arc<Slot>| match state.kept.contains(&slot.name().short()) {
-            true => KEPT,
+        let worth = |slot: &Arc<Slot>| match state.pinned.contains(&slot.name().short_digest()) {
+            true => PINNED_PRIORITY,
             false => slot.uses().get(),
         };
         let slots = state.by_number.iter();
@@ -280,13 +293,16 @@ impl Shelf {
     }
 
     /// Returns true if the chunk has not been seen recently, and records it as recently evicted.
-    pub(super) fn is_first_sight(&self, name: ChunkName) -> bool {
-        self.state.write().eviction.is_first_sight(name.short())
+    pub(super) fn insert_ghost_if_new(&self, name: ChunkName) -> bool {
+        self.state
+            .write()
+            .eviction
+            .insert_ghost_if_new(name.short_digest())
     }
 
     /// Returns true if the chunk is recorded as recently evicted.
-    pub(super) fn remembers(&self, name: ChunkName) -> bool {
-        self.state.read().eviction.remembers(name.short())
+    pub(super) fn is_ghost(&self, name: ChunkName) -> bool {
+        self.state.read().eviction.is_ghost(name.short_digest())
     }
 
     /// Returns the number of occupied slots.
@@ -295,8 +311,8 @@ impl Shelf {
     }
 
     /// Returns the number of slots that are quarantined because their contents became corrupt.
-    pub(super) fn aside(&self) -> u64 {
-        self.free.count_aside() as u64
+    pub(super) fn quarantined_count(&self) -> u64 {
+        self.free.quarantined_count() as u64
     }
 
     /// Returns the number of evictions so far.
@@ -305,54 +321,57 @@ impl Shelf {
     }
 
     #[cfg(test)]
-    pub(super) fn tickets(&self) -> usize {
+    pub(super) fn queue_len(&self) -> usize {
         self.state.read().eviction.len()
     }
 }
 
 /// Reads a whole slot and returns true if it matches its digest, or the checksum of bytes that matched the digest
 /// earlier. A slot whose verified contents have changed is quarantined once it is free.
-fn holds_its_name(slot: &Slot) -> bool {
+fn matches_digest(slot: &Slot) -> bool {
     let compare = || {
         let bytes = slot.bytes();
         // Compute the checksum first. If the bytes change between the two steps, this order never records a checksum
         // of bytes that did not match the digest.
-        let sum = checksum::of(&[bytes]);
-        let good = sum == slot.sum() || ChunkName::of([bytes]) == slot.held().name;
+        let sum = checksum::compute_checksum(&[bytes]);
+        let good = sum == slot.checksum() || ChunkName::of([bytes]) == slot.contents().name;
         if good {
-            slot.mark_proved(sum);
+            slot.set_checksum(sum);
         }
         good
     };
     // An unreadable slot counts as corrupt.
     let good = slot.populate().is_ok() && compare();
     if !good {
-        slot.mark_wrong();
+        slot.mark_corrupt();
     }
     good
 }
 
 /// Returns the eviction candidate for a queue entry, or `None` if the entry is stale.
-fn by_ticket(by_number: &[Option<Arc<Slot>>], ticket: Ticket) -> Option<Candidate<'_>> {
+fn eviction_candidate(
+    by_number: &[Option<Arc<Slot>>],
+    ticket: QueueEntry,
+) -> Option<Candidate<'_>> {
     let slot = by_number.get(ticket.slot as usize)?.as_ref()?;
-    (slot.stay() == ticket.stay).then(|| Candidate {
+    (slot.generation() == ticket.generation).then(|| Candidate {
         uses: slot.uses(),
         // No other handle can be taken while we hold the lock.
-        read: Arc::strong_count(slot) > 1,
-        kept: false,
-        key: slot.held().name.short(),
+        has_readers: Arc::strong_count(slot) > 1,
+        is_pinned: false,
+        key: slot.contents().name.short_digest(),
     })
 }
 
 impl State {
-    fn at(&self, number: u32) -> Option<&Arc<Slot>> {
+    fn slot_at(&self, number: u32) -> Option<&Arc<Slot>> {
         self.by_number.get(number as usize)?.as_ref()
     }
 
-    fn insert(&mut self, place: Place, held: Held, free: &Arc<FreeList>) -> Arc<Slot> {
+    fn insert(&mut self, place: SlotHandle, held: SlotContents, free: &Arc<FreeList>) -> Arc<Slot> {
         let number = place.number();
-        self.stays = self.stays.wrapping_add(1);
-        let stay = self.stays;
+        self.last_generation = self.last_generation.wrapping_add(1);
+        let stay = self.last_generation;
         let slot = Arc::new(Slot::new(place, Arc::clone(free), held, stay));
         self.by_name.insert(held.name, number);
         let at = number as usize;
@@ -360,8 +379,11 @@ impl State {
             self.by_number.resize_with(at + 1, Option::default);
         }
         self.by_number[at] = Some(Arc::clone(&slot));
-        let ticket = Ticket { slot: number, stay };
-        self.eviction.insert(ticket, held.name.short());
+        let ticket = QueueEntry {
+            slot: number,
+            generation: stay,
+        };
+        self.eviction.insert(ticket, held.name.short_digest());
         // Chunks that were dropped rather than evicted leave stale queue entries behind.
         if self.eviction.len() > 2 * self.by_number.len() {
             let Self {
@@ -369,15 +391,23 @@ impl State {
                 by_number,
                 ..
             } = self;
-            eviction.sweep(|ticket| by_ticket(by_number, ticket).is_some());
+            eviction.remove_stale(|ticket| eviction_candidate(by_number, ticket).is_some());
         }
         slot
     }
 
     /// Restores a slot from its index entry. If another slot already holds the same chunk, returns `place` so that it
     /// can be freed.
-    fn restore(&mut self, place: Place, said: Said, free: &Arc<FreeList>) -> Option<Place> {
-        let Said { held, worth } = said;
+    fn restore(
+        &mut self,
+        place: SlotHandle,
+        said: IndexEntry,
+        free: &Arc<FreeList>,
+    ) -> Option<SlotHandle> {
+        let IndexEntry {
+            contents: held,
+            priority: worth,
+        } = said;
         let number = place.number();
         let Some(at) = self.by_number.get_mut(number as usize) else {
             return Some(place);
@@ -386,27 +416,27 @@ impl State {
             Entry::Occupied(_) => return Some(place),
             Entry::Vacant(vacant) => vacant.insert(number),
         };
-        let slot = Slot::new(place, Arc::clone(free), held, RESTORED);
+        let slot = Slot::new(place, Arc::clone(free), held, RESTORED_GENERATION);
         slot.uses().set(worth);
         *at = Some(Arc::new(slot));
-        self.eviction.restore(Ticket {
+        self.eviction.restore(QueueEntry {
             slot: number,
-            stay: RESTORED,
+            generation: RESTORED_GENERATION,
         });
         None
     }
 
     /// Returns the number of `slot`, if that is still the current slot of its chunk.
     fn number_of(&self, slot: &Arc<Slot>) -> Option<u32> {
-        let number = *self.by_name.get(&slot.held().name)?;
-        self.at(number).filter(|at| Arc::ptr_eq(at, slot))?;
+        let number = *self.by_name.get(&slot.contents().name)?;
+        self.slot_at(number).filter(|at| Arc::ptr_eq(at, slot))?;
         Some(number)
     }
 
     /// Removes a slot from the table. It becomes free when its last owner drops it.
     fn remove(&mut self, number: u32) -> Option<Arc<Slot>> {
         let slot = self.by_number.get_mut(number as usize)?.take()?;
-        self.by_name.remove(&slot.held().name);
+        self.by_name.remove(&slot.contents().name);
         Some(slot)
     }
 }

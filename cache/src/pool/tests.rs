@@ -4,20 +4,23 @@ use std::{fs, os::fd::AsRawFd as _, time::Duration};
 
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 
-use super::{index::Said, map::Residency, *};
+use super::{index::IndexEntry, map::Residency, *};
 use crate::chunk::CHUNK_SIZE;
 
-fn held(number: u32) -> Held {
+fn slot_contents(number: u32) -> SlotContents {
     let name = ChunkName::of([number.to_le_bytes()]);
-    Held {
+    SlotContents {
         name,
         len: 1 + number % 1000,
     }
 }
 
-fn said(number: u32) -> Said {
-    let held = held(number);
-    Said { held, worth: 0 }
+fn index_entry(number: u32) -> IndexEntry {
+    let held = slot_contents(number);
+    IndexEntry {
+        contents: held,
+        priority: 0,
+    }
 }
 
 fn disk(pool: &Pool) -> &Disk {
@@ -25,13 +28,13 @@ fn disk(pool: &Pool) -> &Disk {
 }
 
 fn open(dir: &std::path::Path, size: u64) -> Pool {
-    let checks = Checks::new(Duration::from_secs(600), Duration::ZERO);
+    let checks = VerifyIntervals::new(Duration::from_secs(600), Duration::ZERO);
     Pool::open(Settings {
         dir: dir.to_owned(),
         size,
         keep_free: 0,
         sendfile: true,
-        checks,
+        intervals: checks,
     })
     .unwrap()
 }
@@ -44,10 +47,10 @@ fn an_index_of_100_000_entries_is_read_whole() {
     let (index, found) = Index::open(&path, ENTRIES).unwrap();
     assert!(found.is_empty());
     for number in 0..ENTRIES {
-        index.touch(number);
+        index.mark_dirty(number);
     }
     index
-        .write(|number| (number % 7 != 0).then(|| held(number)))
+        .write(|number| (number % 7 != 0).then(|| slot_contents(number)))
         .unwrap();
     // A copy of the open file is what `kill -9` would leave.
     let copy = dir.path().join("copy.redb");
@@ -60,7 +63,7 @@ fn an_index_of_100_000_entries_is_read_whole() {
         fs::metadata(&copy).unwrap().len()
     );
     for number in 0..ENTRIES {
-        let expected = (number % 7 != 0).then(|| said(number));
+        let expected = (number % 7 != 0).then(|| index_entry(number));
         assert_eq!(found[number as usize], expected);
     }
 }
@@ -70,21 +73,23 @@ fn a_later_write_of_the_index_replaces_an_earlier_one() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("index.redb");
     let (index, _) = Index::open(&path, 1000).unwrap();
-    index.touch(5);
-    index.touch(70);
-    index.write(|number| Some(held(number))).unwrap();
-    index.touch(70);
+    index.mark_dirty(5);
+    index.mark_dirty(70);
+    index.write(|number| Some(slot_contents(number))).unwrap();
+    index.mark_dirty(70);
     index.write(|_| None).unwrap();
     drop(index);
     let (index, found) = Index::open(&path, 1000).unwrap();
-    assert_eq!(found[5], Some(said(5)));
+    assert_eq!(found[5], Some(index_entry(5)));
     assert!(found[64..].iter().all(Option::is_none));
     drop(index);
     // With a smaller pool, entries beyond its size are not loaded.
     let (_, found) = Index::open(&path, 5).unwrap();
     assert_eq!(
         found,
-        (0..5).map(|number| Some(said(number))).collect::<Vec<_>>()
+        (0..5)
+            .map(|number| Some(index_entry(number)))
+            .collect::<Vec<_>>()
     );
 }
 
@@ -106,7 +111,7 @@ fn chunks_from_before_a_start_are_found_pinned_evicted_and_forgotten_like_others
 
     // A rewritten row keeps the restored chunks that have not been read yet.
     let pool = open(dir.path(), 4 << 20);
-    disk(&pool).index.touch(0);
+    disk(&pool).index.mark_dirty(0);
     pool.checkpoint().unwrap();
     drop(pool);
 
@@ -136,7 +141,7 @@ fn a_disk_without_room_for_a_segment_stops_growth_and_no_more() {
     let slots = layout::SEGMENT_SLOTS + 1;
     let size = u64::from(slots) * u64::from(crate::CHUNK_SIZE);
     let pool = open(dir.path(), size);
-    fs::create_dir(disk(&pool).layout.segment(1)).unwrap();
+    fs::create_dir(disk(&pool).layout.segment_path(1)).unwrap();
     let chunk = |number: u32| {
         let data = Bytes::copy_from_slice(&number.to_le_bytes());
         (ChunkName::of([&data]), data)
@@ -178,7 +183,7 @@ fn chunks_that_come_and_are_forgotten_leave_no_tickets_behind() {
         let name = ChunkName::of([&data]);
         let slot = pool.store(name, &[data]).unwrap().unwrap();
         pool.remove(&slot);
-        assert!(pool.shelf.tickets() <= 9);
+        assert!(pool.slot_table.queue_len() <= 9);
     }
     assert_eq!((pool.usage(), pool.evictions()), ((0, 4), 0));
 }
@@ -231,7 +236,7 @@ fn pages_that_left_memory_are_verified_before_they_are_served_again() {
     // This write brings only the one page back into memory.
     let segment = fs::OpenOptions::new()
         .write(true)
-        .open(disk(&pool).layout.segment(0));
+        .open(disk(&pool).layout.segment_path(0));
     let at = u64::from(slot.number()) << 20;
     std::os::unix::fs::FileExt::write_all_at(&segment.unwrap(), &[8], at).unwrap();
     assert!(pool.bytes(&slot).is_none());
@@ -262,7 +267,7 @@ fn an_audit_leaves_memory_as_it_was_and_finds_a_single_page_that_is_wrong() {
     assert!(slot.residency() == Residency::None);
     let segment = fs::OpenOptions::new()
         .write(true)
-        .open(disk(&pool).layout.segment(0));
+        .open(disk(&pool).layout.segment_path(0));
     let segment = segment.unwrap();
     let write = |byte: u8| {
         let at = (u64::from(slot.number()) << 20) + 5000;
@@ -285,10 +290,10 @@ fn a_passing_error_costs_no_segment_and_another_sets_it_aside_until_the_next_sta
     let layout = || Layout::open(dir.path().to_owned(), 4 << 20, 0, true).unwrap();
     let errno = |errno: rustix::io::Errno| Err(errno.into());
     let first = layout();
-    let (segment, aside) = (first.segment(0), dir.path().join("lost-00000000"));
+    let (segment, aside) = (first.segment_path(0), dir.path().join("lost-00000000"));
     fs::write(&segment, "kept").unwrap();
     let refused = open_segments(&first, |number, new, slots| match new {
-        true => open_segment_of(&first, number, new, slots),
+        true => open_numbered_segment(&first, number, new, slots),
         false => errno(rustix::io::Errno::MFILE),
     });
     assert!(refused.is_err() && !aside.exists());
@@ -303,12 +308,15 @@ fn a_passing_error_costs_no_segment_and_another_sets_it_aside_until_the_next_sta
     assert!(refused.is_err() && !aside.exists());
     assert_eq!(fs::read(&segment).unwrap(), b"kept");
     let opened = open_segments(&first, |number, new, slots| match new {
-        true => open_segment_of(&first, number, new, slots),
+        true => open_numbered_segment(&first, number, new, slots),
         false => errno(rustix::io::Errno::IO),
     });
     assert!(matches!(
         opened.unwrap().as_slice(),
-        [Segment { lost: true, .. }]
+        [OpenedSegment {
+            was_recreated: true,
+            ..
+        }]
     ));
     assert_eq!(fs::read(&aside).unwrap(), b"kept");
     drop(first);
@@ -326,13 +334,13 @@ fn what_lies_behind_a_segment_that_is_not_whole_is_found_after_a_start() {
             size: u64::from(slots) << 20,
             keep_free,
             sendfile: true,
-            checks: Checks::new(Duration::from_secs(600), Duration::ZERO),
+            intervals: VerifyIntervals::new(Duration::from_secs(600), Duration::ZERO),
         })
         .unwrap()
     };
     let empty = open(0);
     for number in 0..2 {
-        let segment = fs::File::create(disk(&empty).layout.segment(number)).unwrap();
+        let segment = fs::File::create(disk(&empty).layout.segment_path(number)).unwrap();
         segment.set_len(1 << 20).unwrap();
     }
     drop(empty);
@@ -356,7 +364,7 @@ fn what_lies_above_the_bound_and_behind_a_gap_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let size = u64::from(layout::SEGMENT_SLOTS + 1) << 20;
     let pool = open(dir.path(), size);
-    let segment = disk(&pool).layout.segment(1);
+    let segment = disk(&pool).layout.segment_path(1);
     drop(pool);
     for (first, is_left) in [(false, false), (true, true)] {
         if first {
@@ -400,16 +408,16 @@ fn a_pool_is_made_smaller_though_its_index_cannot_be_written() {
     std::os::unix::fs::symlink(link, &path).unwrap();
     let pool = open(dir.path(), 4 << 20);
     fcntl_add_seals(&sealed, SealFlags::WRITE).unwrap();
-    disk(&pool).index.touch(0);
+    disk(&pool).index.mark_dirty(0);
     assert!(pool.checkpoint().is_err());
     pool.shrink();
-    let segment = fs::metadata(disk(&pool).layout.segment(0)).unwrap();
+    let segment = fs::metadata(disk(&pool).layout.segment_path(0)).unwrap();
     assert_eq!(segment.len(), 4 << 20);
     assert!(pool.missing(upper).is_empty());
 }
 
 /// Makes the kernel hold part of a chunk until the pipe is dropped, as it would for a stalled client.
-fn send(mappings: &Mappings, chunk: &Bytes) -> io::PipeReader {
+fn hold_in_pipe(mappings: &Mappings, chunk: &Bytes) -> io::PipeReader {
     let (file, mut offset) = mappings.file_of(chunk).expect("target/ is on a disk");
     let (receiver, sender) = io::pipe().unwrap();
     let flags = rustix::pipe::SpliceFlags::empty();
@@ -429,7 +437,7 @@ fn a_slot_is_not_filled_anew_while_the_kernel_sends_from_it() {
         stored.map(|slot| pool.bytes(&slot).unwrap())
     };
     let mut sent: Vec<_> = (0..4)
-        .map(|byte| send(pool.mappings(), &store(byte).unwrap()))
+        .map(|byte| hold_in_pipe(pool.mappings(), &store(byte).unwrap()))
         .collect();
     // No slot has a reader, but the kernel is sending from all of them.
     assert!(store(4).is_none());
@@ -456,7 +464,10 @@ fn a_slot_is_not_filled_anew_while_the_kernel_sends_from_it() {
 #[test]
 fn the_memory_tier_is_locked() {
     // Stay within the amount of memory that any user may lock.
-    let memory = Memory::open(CHUNK_SIZE.into(), Checks::new(Duration::MAX, Duration::MAX));
+    let memory = Memory::open(
+        CHUNK_SIZE.into(),
+        VerifyIntervals::new(Duration::MAX, Duration::MAX),
+    );
     let data = Bytes::from_static(b"stays");
     let (_, bytes) = memory.store(ChunkName::of([&data]), &[data]).unwrap();
     let all = fs::read_to_string("/proc/self/smaps").unwrap();
@@ -481,7 +492,7 @@ fn slots_whose_file_another_wrote_in_large_folios_can_be_filled() {
             .is_some()
     };
     assert!(store(0));
-    fs::write(disk(&pool).layout.segment(0), vec![1; 8 << 20]).unwrap();
+    fs::write(disk(&pool).layout.segment_path(0), vec![1; 8 << 20]).unwrap();
     assert!((1..20).all(store));
     assert_eq!((pool.usage(), pool.busy_slots()), ((8, 8), 0));
 }
@@ -490,18 +501,18 @@ fn slots_whose_file_another_wrote_in_large_folios_can_be_filled() {
 fn without_sendfile_nothing_may_be_sent_from_the_files() {
     let dir = crate::tests::dir_on_disk();
     let layout = Layout::open(dir.path().to_owned(), 4 << 20, 0, false).unwrap();
-    let places = open_segment_of(&layout, 0, true, 4).unwrap();
+    let places = open_numbered_segment(&layout, 0, true, 4).unwrap();
     let mappings = &layout.shared().mappings;
     assert!(mappings.file_of(places[0].bytes(10)).is_none());
     assert!(mappings.file_to_read(places[0].bytes(10)).is_some());
-    assert!(places[0].let_go().unwrap());
+    assert!(places[0].prepare_overwrite().unwrap());
 }
 
 #[test]
 fn segments_are_sent_from_as_long_as_they_are_open_and_only_on_a_disk() {
     let dir = crate::tests::dir_on_disk();
     let layout = Layout::open(dir.path().to_owned(), 4 << 20, 0, true).unwrap();
-    let places = open_segment_of(&layout, 0, true, 4).unwrap();
+    let places = open_numbered_segment(&layout, 0, true, 4).unwrap();
     assert!(!layout.shared().mappings.is_empty());
     drop(places);
     assert!(layout.shared().mappings.is_empty());
@@ -525,13 +536,13 @@ fn a_slot_is_good_by_its_sum_or_by_its_name_and_wrong_by_neither() {
     let data = Bytes::from(vec![7; 1000]);
     let stored = pool.store(ChunkName::of([&data]), std::slice::from_ref(&data));
     let slot = stored.unwrap().unwrap();
-    let sum = slot.sum();
-    assert_eq!(sum, checksum::of(&[&data]));
+    let sum = slot.checksum();
+    assert_eq!(sum, checksum::compute_checksum(&[&data]));
     // Simulate a checksum that was taken while another process wrote to the slot.
-    slot.mark_proved(sum ^ 1);
+    slot.set_checksum(sum ^ 1);
     assert_eq!(pool.verify(&slot).unwrap(), data);
-    assert_eq!(slot.sum(), sum);
-    slot.spoil();
+    assert_eq!(slot.checksum(), sum);
+    slot.corrupt();
     assert!(pool.verify(&slot).is_none());
 }
 
@@ -543,13 +554,13 @@ fn a_slot_whose_bytes_did_not_stay_what_they_were_is_set_aside_within_a_bound() 
         let data = Bytes::from(vec![byte; 1000]);
         let stored = pool.store(ChunkName::of([&data]), &[data]);
         let slot = stored.unwrap().unwrap();
-        slot.spoil();
+        slot.corrupt();
         assert!(pool.verify(&slot).is_none());
         slot.number()
     };
     let mut seen: Vec<u32> = (1..4).map(spoiled).collect();
     seen.dedup();
-    assert_eq!((seen.len(), pool.aside()), (3, 2));
+    assert_eq!((seen.len(), pool.quarantined_count()), (3, 2));
     // All other slots are usable, and the oldest quarantined slot is free again.
     let mut kept = Vec::new();
     for number in 0..126_u32 {

@@ -17,8 +17,8 @@ async fn damage_is_found_without_a_reader_and_the_next_one_gets_good_bytes() {
     }
     assert_eq!(audit(&cache).iter().sum::<u32>(), 3 * CHUNK_SIZE);
     assert_eq!(cache.stats().corrupt_slots, 0);
-    let (name, data) = whole(1);
-    flip(dir.path(), &data);
+    let (name, data) = full_chunk(1);
+    flip_bit(dir.path(), &data);
     // The chunk is still served, because its last verification is recent.
     assert!(cache.get(name).is_some());
     audit(&cache);
@@ -40,14 +40,14 @@ async fn damage_in_memory_is_found_without_a_reader() {
     });
     let cache = cache.unwrap();
     fill(&cache, 1).await;
-    until("it is on the disk", || cache.stats().used_slots == 1).await;
-    let (name, data) = whole(1);
-    cache.spoil_memory(name);
+    wait_until("it is on the disk", || cache.stats().used_slots == 1).await;
+    let (name, data) = full_chunk(1);
+    cache.corrupt_in_memory(name);
     audit(&cache);
     let stats = cache.stats();
     assert_eq!((stats.corrupt_slots, stats.used_memory_slots), (1, 0));
     // The disk has a good copy.
-    let bytes = cache.read(name, CHUNK_SIZE, Arc::new(Nothing)).await;
+    let bytes = cache.read(name, CHUNK_SIZE, Arc::new(FailingSource)).await;
     assert!(bytes.unwrap() == data);
 }
 
@@ -60,9 +60,9 @@ async fn an_audit_keeps_checks_fresh_so_that_readers_need_not_wait_for_them() {
     });
     let cache = cache.unwrap();
     fill(&cache, 1).await;
-    let name = whole(1).0;
-    until("the check is too old", || cache.get(name).is_none()).await;
-    until("an audit makes up for it", || {
+    let name = full_chunk(1).0;
+    wait_until("the check is too old", || cache.get(name).is_none()).await;
+    wait_until("an audit makes up for it", || {
         audit(&cache);
         cache.get(name).is_some()
     })
@@ -81,8 +81,8 @@ async fn an_audit_is_no_read_to_the_eviction() {
     audit(&cache);
     // The oldest chunk is evicted, unless it was read. Audits do not count as reads.
     fill(&cache, 4).await;
-    assert_eq!(cache.count_held(&[whole(0).0]), 0);
-    assert!(cache.get(whole(1).0).is_some());
+    assert_eq!(cache.count_held(&[full_chunk(0).0]), 0);
+    assert!(cache.get(full_chunk(1).0).is_some());
     fill(&cache, 5).await;
-    assert_eq!(cache.count_held(&[whole(1).0, whole(2).0]), 1);
+    assert_eq!(cache.count_held(&[full_chunk(1).0, full_chunk(2).0]), 1);
 }

@@ -6,7 +6,7 @@ use super::*;
 async fn a_byte_flipped_on_disk_is_never_served() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
-    let (name, data) = whole(1);
+    let (name, data) = full_chunk(1);
     fill(&cache, 1).await;
     drop(cache);
     let segment = dir.path().join("pool/segments/00000000");
@@ -18,7 +18,7 @@ async fn a_byte_flipped_on_disk_is_never_served() {
     bytes[at + MIB - 1] ^= 0x80;
     fs::write(&segment, bytes).unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
-    let got = cache.read(name, CHUNK_SIZE, Arc::new(Nothing)).await;
+    let got = cache.read(name, CHUNK_SIZE, Arc::new(FailingSource)).await;
     assert!(
         matches!(got, Err(Error::Source(_))),
         "served, or not asked for again"
@@ -37,18 +37,18 @@ async fn a_byte_flipped_while_the_cache_runs_is_not_served_past_the_audit_interv
         ..config(dir.path(), 8)
     };
     let cache = Cache::open(audited).unwrap();
-    let (name, data) = whole(1);
-    let source = Held::new(data.clone());
+    let (name, data) = full_chunk(1);
+    let source = CountingSource::new(data.clone());
     let chunk = || cache.read(name, CHUNK_SIZE, Arc::clone(&source));
     drop(chunk().await.unwrap());
-    flip(dir.path(), &data);
-    until("the check is due", || cache.get(name).is_none()).await;
+    flip_bit(dir.path(), &data);
+    wait_until("the check is due", || cache.get(name).is_none()).await;
     assert!(chunk().await.unwrap() == data);
     let stats = cache.stats();
     assert_eq!((stats.corrupt_slots, stats.used_slots), (1, 1));
     assert_eq!(source.reads(), 2);
     // An intact chunk passes verification without a read of its source.
-    until("the check is due", || cache.get(name).is_none()).await;
+    wait_until("the check is due", || cache.get(name).is_none()).await;
     let checks = cache.stats().checks;
     assert!(chunk().await.unwrap() == data);
     assert_eq!((cache.stats().checks, source.reads()), (checks + 1, 2));
@@ -62,8 +62,8 @@ async fn an_audit_interval_of_zero_verifies_every_read() {
         ..config(dir.path(), 8)
     };
     let cache = Cache::open(audited).unwrap();
-    let (name, data) = whole(1);
-    let source = Held::new(data.clone());
+    let (name, data) = full_chunk(1);
+    let source = CountingSource::new(data.clone());
     for _ in 0..4 {
         let bytes = cache.read(name, CHUNK_SIZE, Arc::clone(&source)).await;
         assert!(bytes.unwrap() == data);

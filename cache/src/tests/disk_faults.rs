@@ -12,18 +12,18 @@ use std::{
 };
 
 use super::*;
-use crate::tests::split_mix::Numbers;
+use crate::tests::split_mix::SplitMix64;
 
 const SLOTS: u64 = 6;
 /// Maximum number of slots in the memory tier. The actual number is random.
-const MOST_MEMORY: u64 = 3;
+const MAX_MEMORY_SLOTS: u64 = 3;
 /// Number of distinct chunks. They do not all fit in the pool.
 const CHUNKS: u64 = 9;
 /// Length of a chunk: more than a disk block, but small enough to run many rounds quickly.
 const LEN: usize = 4 * BLOCK + 100;
 const BLOCK: usize = 4 << 10;
 
-fn asked(name: &str, usual: u64) -> u64 {
+fn env_number_or(name: &str, usual: u64) -> u64 {
     let asked = std::env::var(name).ok();
     asked.map_or(usual, |text| text.parse().expect("a number"))
 }
@@ -45,7 +45,7 @@ impl Store {
     }
 
     /// Injects one random fault and returns its description.
-    fn fail(&self, numbers: &mut Numbers) -> String {
+    fn inject_fault(&self, numbers: &mut SplitMix64) -> String {
         let mut all = fs::read(&self.0).unwrap();
         let mut chunk = || numbers.below(CHUNKS) as usize * LEN;
         let (one, other) = (chunk(), chunk());
@@ -74,14 +74,14 @@ impl Store {
 }
 
 /// A source for one chunk of the store.
-struct Stored {
+struct StoreSource {
     store: Arc<Store>,
     number: u64,
     /// Whether the next read is corrupted in transit.
     damaged: AtomicBool,
 }
 
-impl Source for Stored {
+impl Source for StoreSource {
     async fn read(&self, _len: u32) -> Result<Vec<Bytes>, String> {
         let read = self.store.chunk(self.number);
         let mut data = read.map_err(|error| error.to_string())?;
@@ -93,14 +93,14 @@ impl Source for Stored {
 }
 
 /// An open cache, and what the test expects it to contain.
-struct Opened {
+struct OpenedCache {
     cache: Arc<Cache>,
     store: Arc<Store>,
     /// Chunks read since the cache was opened. Every cached copy of them must be intact.
     good: HashSet<u64>,
 }
 
-impl Opened {
+impl OpenedCache {
     fn new(config: Config, store: &Arc<Store>) -> Self {
         let cache = Cache::open(config).unwrap();
         assert_eq!(cache.no_pool(), None);
@@ -112,8 +112,8 @@ impl Opened {
     }
 
     /// Waits until all background writes to disk have finished.
-    async fn is_quiet(&self) {
-        until("the disk has all", || Arc::strong_count(&self.cache) == 1).await;
+    async fn wait_for_writes(&self) {
+        wait_until("the disk has all", || Arc::strong_count(&self.cache) == 1).await;
     }
 
     /// Reads a chunk. Asserts that any bytes returned are correct, and that the read succeeds if the store or the cache
@@ -124,10 +124,10 @@ impl Opened {
         let mut has_copy = self.store.chunk(number).is_ok_and(|stored| stored == data);
         if !has_copy && self.good.contains(&number) {
             // Wait first, or the chunk could be evicted between this check and the read.
-            self.is_quiet().await;
+            self.wait_for_writes().await;
             has_copy = self.cache.count_held(&[name]) == 1;
         }
-        let source = Arc::new(Stored {
+        let source = Arc::new(StoreSource {
             store: Arc::clone(&self.store),
             number,
             damaged: damaged.into(),
@@ -145,19 +145,19 @@ impl Opened {
     }
 
     /// Repairs the store, then asserts that every chunk is served and that no slot was leaked.
-    async fn is_whole(&mut self) {
+    async fn assert_recovers(&mut self) {
         self.store.restore();
         for number in 0..CHUNKS {
             // Wait first, or a pending write could take the chunk's slot.
-            self.is_quiet().await;
+            self.wait_for_writes().await;
             self.read(number, false).await;
-            let (data, nothing) = (data(number, LEN), Arc::new(Nothing));
+            let (data, nothing) = (data(number, LEN), Arc::new(FailingSource));
             // The chunk is cached again.
             let name = ChunkName::of([&data]);
             let held = self.cache.read(name, LEN as u32, nothing).await;
             assert!(held.unwrap() == data);
         }
-        self.is_quiet().await;
+        self.wait_for_writes().await;
         let stats = self.cache.stats();
         assert_eq!(
             (stats.used_slots, stats.slots, stats.unpooled),
@@ -167,11 +167,11 @@ impl Opened {
 }
 
 /// The pool's files.
-struct Media {
+struct PoolFiles {
     dir: PathBuf,
 }
 
-impl Media {
+impl PoolFiles {
     fn index(&self) -> PathBuf {
         self.dir.join("pool/index.redb")
     }
@@ -180,7 +180,7 @@ impl Media {
         self.dir.join("pool/segments/00000000")
     }
 
-    fn any(&self, numbers: &mut Numbers) -> PathBuf {
+    fn random_file(&self, numbers: &mut SplitMix64) -> PathBuf {
         match numbers.below(3) {
             0 => self.index(),
             _ => self.segment(),
@@ -188,7 +188,7 @@ impl Media {
     }
 
     /// Picks a random offset that holds data: in the used part of a slot, or anywhere in the index.
-    fn place(path: &Path, numbers: &mut Numbers) -> u64 {
+    fn random_offset(path: &Path, numbers: &mut SplitMix64) -> u64 {
         let len = fs::metadata(path).map_or(0, |found| found.len()).max(1);
         match path.ends_with("index.redb") {
             true => numbers.below(len),
@@ -197,9 +197,9 @@ impl Media {
     }
 
     /// Injects one random fault and returns its description. `old` is an earlier copy of the index.
-    fn fail(&self, numbers: &mut Numbers, old: &[u8]) -> String {
-        let path = self.any(numbers);
-        let at = Self::place(&path, numbers);
+    fn inject_fault(&self, numbers: &mut SplitMix64, old: &[u8]) -> String {
+        let path = self.random_file(numbers);
+        let at = Self::random_offset(&path, numbers);
         let Ok(file) = File::options().read(true).write(true).open(&path) else {
             return "nothing to damage".to_owned();
         };
@@ -253,7 +253,7 @@ impl Media {
     }
 
     /// Overwrites the start of a slot while the pool is open, bypassing the page cache.
-    fn strike(&self, numbers: &mut Numbers) {
+    fn overwrite_slot(&self, numbers: &mut SplitMix64) {
         #[repr(align(4096))]
         struct Block([u8; BLOCK]);
         let mut options = File::options();
@@ -269,35 +269,35 @@ impl Media {
 #[tokio::test]
 async fn no_fault_of_the_disks_lets_a_wrong_byte_out() {
     let dir = dir_on_disk();
-    let media = Media {
+    let media = PoolFiles {
         dir: dir.path().to_owned(),
     };
     let store = Arc::new(Store(dir.path().join("store")));
     store.restore();
-    let seed = asked("GLIMPSE_SEED", 1);
-    let mut numbers = Numbers(seed);
+    let seed = env_number_or("GLIMPSE_SEED", 1);
+    let mut numbers = SplitMix64(seed);
     let open = |memory| {
         let config = Config {
             memory: memory * MIB as u64,
             residency_interval: Duration::ZERO,
             ..config(dir.path(), SLOTS)
         };
-        Opened::new(config, &store)
+        OpenedCache::new(config, &store)
     };
     let (mut old, mut faults) = (Vec::new(), 0);
-    let wanted = asked("GLIMPSE_FAULTS", 200);
+    let wanted = env_number_or("GLIMPSE_FAULTS", 200);
     while faults < wanted {
         let mut said = Vec::new();
         for _ in 0..1 + numbers.below(3) {
             said.push(match numbers.below(4) {
-                0 => store.fail(&mut numbers),
-                _ => media.fail(&mut numbers, &old),
+                0 => store.inject_fault(&mut numbers),
+                _ => media.inject_fault(&mut numbers, &old),
             });
             faults += 1;
         }
-        let memory = numbers.below(MOST_MEMORY + 1);
+        let memory = numbers.below(MAX_MEMORY_SLOTS + 1);
         // Print this context if an assertion fails.
-        let _said = tell_if_it_fails(format!(
+        let _said = print_on_panic(format!(
             "seed {seed}, after {faults} faults, with {memory} slots in memory: {said:?}"
         ));
         let mut opened = open(memory);
@@ -305,12 +305,12 @@ async fn no_fault_of_the_disks_lets_a_wrong_byte_out() {
         for _ in 0..numbers.below(24) {
             match numbers.below(32) {
                 0 | 1 => {
-                    media.strike(&mut numbers);
+                    media.overwrite_slot(&mut numbers);
                     struck = true;
                     faults += 1;
                 }
                 2..=4 => {
-                    store.fail(&mut numbers);
+                    store.inject_fault(&mut numbers);
                     faults += 1;
                 }
                 5..=8 => store.restore(),
@@ -328,15 +328,15 @@ async fn no_fault_of_the_disks_lets_a_wrong_byte_out() {
             old = fs::read(media.index()).unwrap();
         }
         if numbers.below(4) == 0 {
-            opened.is_whole().await;
+            opened.assert_recovers().await;
         }
-        opened.is_quiet().await;
+        opened.wait_for_writes().await;
     }
-    open(MOST_MEMORY).is_whole().await;
+    open(MAX_MEMORY_SLOTS).assert_recovers().await;
 }
 
 /// Returns a guard that prints `what` if it is dropped during a panic.
-fn tell_if_it_fails(what: String) -> impl Drop {
+fn print_on_panic(what: String) -> impl Drop {
     struct Tell(String);
     impl Drop for Tell {
         fn drop(&mut self) {
@@ -349,13 +349,13 @@ fn tell_if_it_fails(what: String) -> impl Drop {
 }
 
 /// A snapshot of the pool's files, without the parts of slots that are never written.
-struct Contents {
+struct FilesSnapshot {
     index: Vec<u8>,
     slots: Vec<Vec<u8>>,
 }
 
-impl Contents {
-    fn of(media: &Media) -> Self {
+impl FilesSnapshot {
+    fn capture(media: &PoolFiles) -> Self {
         let segment = File::open(media.segment()).unwrap();
         let slot = |number: u64| {
             let mut slot = vec![0; LEN];
@@ -372,7 +372,7 @@ impl Contents {
 
     /// Writes what a power failure between the snapshots `self` and `later` could leave: each block comes from one or
     /// the other.
-    fn cut(&self, later: &Self, numbers: &mut Numbers, media: &Media) {
+    fn simulate_power_cut(&self, later: &Self, numbers: &mut SplitMix64, media: &PoolFiles) {
         // Vary the share of blocks that keep their old contents.
         let share = 1 + numbers.below(15);
         let mut mix = |before: &[u8], after: &[u8]| {
@@ -401,45 +401,45 @@ async fn a_power_cut_costs_misses_and_nothing_else() {
     // Use tmpfs if possible, since this test does not depend on real syncs.
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
     let dir = dir.unwrap();
-    let [work, left] = ["work", "left"].map(|name| Media {
+    let [work, left] = ["work", "left"].map(|name| PoolFiles {
         dir: dir.path().join(name),
     });
-    let seed = asked("GLIMPSE_SEED", 1);
-    let mut numbers = Numbers(seed);
+    let seed = env_number_or("GLIMPSE_SEED", 1);
+    let mut numbers = SplitMix64(seed);
     let store = Arc::new(Store(dir.path().join("store")));
-    let open = |media: &Media, memory| {
+    let open = |media: &PoolFiles, memory| {
         let config = Config {
             memory: memory * MIB as u64,
             ..config(&media.dir, SLOTS)
         };
-        Opened::new(config, &store)
+        OpenedCache::new(config, &store)
     };
     drop(open(&left, 0));
-    let mut opened = open(&work, MOST_MEMORY);
-    opened.is_whole().await;
-    let mut before = Contents::of(&work);
-    for point in 0..asked("GLIMPSE_CRASH_POINTS", 200) {
+    let mut opened = open(&work, MAX_MEMORY_SLOTS);
+    opened.assert_recovers().await;
+    let mut before = FilesSnapshot::capture(&work);
+    for point in 0..env_number_or("GLIMPSE_CRASH_POINTS", 200) {
         if point % 10 == 0 {
-            opened.is_quiet().await;
+            opened.wait_for_writes().await;
             drop(opened);
-            opened = open(&work, numbers.below(MOST_MEMORY + 1));
+            opened = open(&work, numbers.below(MAX_MEMORY_SLOTS + 1));
             for _ in 0..1 + numbers.below(6) {
                 opened.read(numbers.below(CHUNKS), false).await;
             }
-            opened.is_quiet().await;
+            opened.wait_for_writes().await;
             if numbers.below(2) == 0 {
                 opened.cache.checkpoint().unwrap();
             }
         }
-        let now = Contents::of(&work);
-        before.cut(&now, &mut numbers, &left);
+        let now = FilesSnapshot::capture(&work);
+        before.simulate_power_cut(&now, &mut numbers, &left);
         if point % 10 == 9 {
             before = now;
         }
-        let memory = numbers.below(MOST_MEMORY + 1);
-        let _said = tell_if_it_fails(format!(
+        let memory = numbers.below(MAX_MEMORY_SLOTS + 1);
+        let _said = print_on_panic(format!(
             "seed {seed}, point {point}, with {memory} slots in memory"
         ));
-        open(&left, memory).is_whole().await;
+        open(&left, memory).assert_recovers().await;
     }
 }

@@ -9,7 +9,7 @@ async fn a_chunk_is_filled_once_and_then_found() {
     for len in [1, 4095, 4096, MIB - 1, MIB] {
         let data = data(len as u64, len);
         let name = ChunkName::of([&data]);
-        let source = Held::new(data.clone());
+        let source = CountingSource::new(data.clone());
         for _ in 0..3 {
             let got = cache
                 .read(name, len as u32, Arc::clone(&source))
@@ -32,15 +32,15 @@ async fn a_chunk_is_filled_once_and_then_found() {
 async fn thirty_two_readers_of_a_missing_chunk_share_one_fill() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
-    let (name, data) = whole(1);
-    let source = Held::gated(data.clone(), 0);
+    let (name, data) = full_chunk(1);
+    let source = CountingSource::gated(data.clone(), 0);
     let readers: Vec<_> = (0..32)
         .map(|_| {
             let (cache, source) = (Arc::clone(&cache), Arc::clone(&source));
             tokio::spawn(async move { cache.read(name, CHUNK_SIZE, source).await })
         })
         .collect();
-    until("all wait", || cache.stats().shared_fills == 31).await;
+    wait_until("all wait", || cache.stats().shared_fills == 31).await;
     source.gate.add_permits(1);
     for reader in readers {
         assert!(reader.await.unwrap().unwrap() == data);
@@ -53,17 +53,17 @@ async fn thirty_two_readers_of_a_missing_chunk_share_one_fill() {
 async fn a_fill_survives_its_first_caller() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
-    let (name, data) = whole(1);
-    let source = Held::gated(data.clone(), 0);
+    let (name, data) = full_chunk(1);
+    let source = CountingSource::gated(data.clone(), 0);
     let first = tokio::spawn({
         let (cache, source) = (Arc::clone(&cache), Arc::clone(&source));
         async move { cache.read(name, CHUNK_SIZE, source).await }
     });
-    until("the fill began", || source.reads() == 1).await;
+    wait_until("the fill began", || source.reads() == 1).await;
     first.abort();
     assert!(first.await.unwrap_err().is_cancelled());
     source.gate.add_permits(1);
-    until("the fill ended", || cache.get(name).is_some()).await;
+    wait_until("the fill ended", || cache.get(name).is_some()).await;
     assert!(cache.get(name).unwrap() == data);
     assert_eq!(source.reads(), 1);
 }
@@ -76,15 +76,15 @@ async fn a_queued_fill_that_nobody_waits_for_is_not_begun() {
         ..config(dir.path(), 8)
     };
     let cache = Cache::open(config).unwrap();
-    let (slow_name, slow_data) = whole(1);
-    let slow = Held::gated(slow_data, 0);
+    let (slow_name, slow_data) = full_chunk(1);
+    let slow = CountingSource::gated(slow_data, 0);
     let blocker = tokio::spawn({
         let (cache, slow) = (Arc::clone(&cache), Arc::clone(&slow));
         async move { cache.read(slow_name, CHUNK_SIZE, slow).await }
     });
-    until("the slow fill began", || slow.reads() == 1).await;
-    let (name, data) = whole(2);
-    let queued = Held::new(data);
+    wait_until("the slow fill began", || slow.reads() == 1).await;
+    let (name, data) = full_chunk(2);
+    let queued = CountingSource::new(data);
     let caller = tokio::spawn({
         let (cache, queued) = (Arc::clone(&cache), Arc::clone(&queued));
         async move { cache.read(name, CHUNK_SIZE, queued).await }
@@ -105,10 +105,10 @@ async fn a_queued_fill_that_nobody_waits_for_is_not_begun() {
 async fn a_source_that_gives_wrong_bytes_is_asked_again_and_never_served() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
-    let (name, good) = whole(1);
+    let (name, good) = full_chunk(1);
     let mut bad = good.to_vec();
     bad[777_777] ^= 1;
-    let bad = Held::new(bad.into());
+    let bad = CountingSource::new(bad.into());
     let refused = cache.read(name, CHUNK_SIZE, Arc::clone(&bad)).await;
     assert_eq!(refused, Err(Error::Damaged));
     assert_eq!(bad.reads(), 3);
@@ -125,19 +125,23 @@ async fn a_source_that_gives_wrong_bytes_is_asked_again_and_never_served() {
 async fn a_short_or_failing_source_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
-    let (name, data) = whole(1);
+    let (name, data) = full_chunk(1);
     for wrong in [
         data.slice(1..),
         Bytes::new(),
         [&data[..], b"x"].concat().into(),
     ] {
-        let got = cache.read(name, CHUNK_SIZE, Held::new(wrong)).await;
+        let got = cache
+            .read(name, CHUNK_SIZE, CountingSource::new(wrong))
+            .await;
         assert!(matches!(got, Err(Error::Source(_))), "{got:?}");
     }
-    let got = cache.read(name, CHUNK_SIZE, Arc::new(Nothing)).await;
+    let got = cache.read(name, CHUNK_SIZE, Arc::new(FailingSource)).await;
     assert_eq!(got, Err(Error::Source("asked the source".into())));
     for len in [0, CHUNK_SIZE + 1, u32::MAX] {
-        let got = cache.read(name, len, Held::new(data.clone())).await;
+        let got = cache
+            .read(name, len, CountingSource::new(data.clone()))
+            .await;
         assert!(matches!(got, Err(Error::Source(_))), "{got:?}");
     }
 }
@@ -152,7 +156,7 @@ async fn a_source_that_panics_fails_its_readers_and_no_others() {
     }
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
-    let (name, _) = whole(1);
+    let (name, _) = full_chunk(1);
     let got = cache.read(name, CHUNK_SIZE, Arc::new(Panics)).await;
     assert!(matches!(got, Err(Error::Source(_))), "{got:?}");
     fill(&cache, 1).await;
@@ -162,18 +166,18 @@ async fn a_source_that_panics_fails_its_readers_and_no_others() {
 async fn a_reader_whose_shared_fill_failed_tries_its_own_source() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
-    let (name, data) = whole(1);
-    let bad = Held::gated(Bytes::from_static(b"short"), 0);
+    let (name, data) = full_chunk(1);
+    let bad = CountingSource::gated(Bytes::from_static(b"short"), 0);
     let first = tokio::spawn({
         let (cache, bad) = (Arc::clone(&cache), Arc::clone(&bad));
         async move { cache.read(name, CHUNK_SIZE, bad).await }
     });
-    until("the fill began", || bad.reads() == 1).await;
+    wait_until("the fill began", || bad.reads() == 1).await;
     let second = tokio::spawn({
-        let (cache, good) = (Arc::clone(&cache), Held::new(data.clone()));
+        let (cache, good) = (Arc::clone(&cache), CountingSource::new(data.clone()));
         async move { cache.read(name, CHUNK_SIZE, good).await }
     });
-    until("the second waits", || cache.stats().shared_fills == 1).await;
+    wait_until("the second waits", || cache.stats().shared_fills == 1).await;
     bad.gate.add_permits(1);
     assert!(first.await.unwrap().is_err());
     assert!(second.await.unwrap().unwrap() == data);

@@ -6,7 +6,7 @@ use super::*;
 use crate::Whereabouts;
 
 /// Allowance for the metadata blocks that a file system uses to locate a file's data.
-const NOTES: u64 = 64 << 10;
+const METADATA_ALLOWANCE: u64 = 64 << 10;
 
 fn with_memory(dir: &Path, memory: u64, slots: u64) -> Config {
     Config {
@@ -23,23 +23,23 @@ async fn what_memory_was_filled_with_comes_to_the_disk_and_is_there_after_a_star
     for number in 2..8 {
         fill(&cache, number).await;
     }
-    until("all are on the disk", || cache.stats().used_slots == 8).await;
+    wait_until("all are on the disk", || cache.stats().used_slots == 8).await;
     let stats = cache.stats();
     assert_eq!((stats.used_memory_slots, stats.memory_slots), (3, 3));
     for number in 0..8 {
-        let (name, data) = whole(number);
-        let bytes = cache.read(name, CHUNK_SIZE, Arc::new(Nothing)).await;
+        let (name, data) = full_chunk(number);
+        let bytes = cache.read(name, CHUNK_SIZE, Arc::new(FailingSource)).await;
         assert!(bytes.unwrap() == data);
     }
-    assert!(readers[0] == whole(0).1 && readers[1] == whole(1).1);
+    assert!(readers[0] == full_chunk(0).1 && readers[1] == full_chunk(1).1);
     drop(readers);
-    until("no fill is under way", || Arc::strong_count(&cache) == 1).await;
+    wait_until("no fill is under way", || Arc::strong_count(&cache) == 1).await;
     cache.checkpoint().unwrap();
     drop(cache);
     let cache = Cache::open(with_memory(dir.path(), 3, 8)).unwrap();
     for number in 0..8 {
-        let (name, data) = whole(number);
-        let bytes = cache.read(name, CHUNK_SIZE, Arc::new(Nothing)).await;
+        let (name, data) = full_chunk(number);
+        let bytes = cache.read(name, CHUNK_SIZE, Arc::new(FailingSource)).await;
         assert!(bytes.unwrap() == data);
     }
     assert_eq!(cache.stats().checks, 8);
@@ -50,13 +50,15 @@ async fn what_is_forgotten_does_not_come_back_from_memory() {
     let dir = dir_on_disk();
     let cache = Cache::open(with_memory(dir.path(), 8, 8)).unwrap();
     for round in 0..20 {
-        let names: Vec<_> = (0..4).map(|number| whole(4 * round + number).0).collect();
+        let names: Vec<_> = (0..4)
+            .map(|number| full_chunk(4 * round + number).0)
+            .collect();
         for number in 0..4 {
             fill(&cache, 4 * round + number).await;
         }
         // The chunks may not have reached the disk yet.
         assert_eq!(cache.forget(names.iter().copied()), 4 * MIB as u64);
-        until("no fill is under way", || Arc::strong_count(&cache) == 1).await;
+        wait_until("no fill is under way", || Arc::strong_count(&cache) == 1).await;
         assert_eq!(cache.count_held(&names), 0);
         assert_eq!(cache.stats().used_slots, 0);
     }
@@ -72,14 +74,14 @@ async fn damage_in_memory_is_found_once_the_last_check_is_too_old() {
     });
     let cache = cache.unwrap();
     fill(&cache, 1).await;
-    until("it is on the disk", || cache.stats().used_slots == 1).await;
-    let (name, data) = whole(1);
-    cache.spoil_memory(name);
+    wait_until("it is on the disk", || cache.stats().used_slots == 1).await;
+    let (name, data) = full_chunk(1);
+    cache.corrupt_in_memory(name);
     // Sleep instead of polling, because reads would make the chunk hot.
     tokio::time::sleep(interval).await;
     assert!(cache.get(name).is_none());
     // The disk has a good copy.
-    let bytes = cache.read(name, CHUNK_SIZE, Arc::new(Nothing)).await;
+    let bytes = cache.read(name, CHUNK_SIZE, Arc::new(FailingSource)).await;
     assert!(bytes.unwrap() == data);
     assert_eq!(cache.stats().corrupt_slots, 1);
 }
@@ -92,28 +94,28 @@ async fn what_memory_gives_out_again_and_again_is_served_from_the_disk_tier() {
     for number in 0..2 {
         fill(&cache, number).await;
     }
-    until("they are on the disk", || cache.stats().used_slots == 2).await;
-    let ((hot, data), (spoiled, good)) = (whole(0), whole(1));
-    until("it moved", || from(hot) == Some(Whereabouts::Disk)).await;
+    wait_until("they are on the disk", || cache.stats().used_slots == 2).await;
+    let ((hot, data), (spoiled, good)) = (full_chunk(0), full_chunk(1));
+    wait_until("it moved", || from(hot) == Some(Whereabouts::Disk)).await;
     assert!(cache.get(hot).unwrap() == data);
-    until("memory let go of it", || {
+    wait_until("memory let go of it", || {
         cache.stats().used_memory_slots == 1
     })
     .await;
     // A corrupt disk copy is rewritten from memory, and a corrupt memory copy is not written to disk.
-    cache.spoil_on_disk(spoiled);
-    until("it moved", || from(spoiled) == Some(Whereabouts::Disk)).await;
+    cache.corrupt_on_disk(spoiled);
+    wait_until("it moved", || from(spoiled) == Some(Whereabouts::Disk)).await;
     assert!(cache.get(spoiled).unwrap() == good);
-    let (lost, data) = whole(2);
+    let (lost, data) = full_chunk(2);
     fill(&cache, 2).await;
-    until("it is on the disk", || cache.stats().used_slots == 3).await;
-    cache.spoil_memory(lost);
-    until("the damage is found", || {
+    wait_until("it is on the disk", || cache.stats().used_slots == 3).await;
+    cache.corrupt_in_memory(lost);
+    wait_until("the damage is found", || {
         cache.get(lost);
         cache.stats().corrupt_slots == 1
     })
     .await;
-    let bytes = cache.read(lost, CHUNK_SIZE, Arc::new(Nothing)).await;
+    let bytes = cache.read(lost, CHUNK_SIZE, Arc::new(FailingSource)).await;
     assert!(bytes.unwrap() == data);
 }
 
@@ -126,21 +128,21 @@ async fn a_hot_chunk_whose_pages_leave_memory_comes_back_to_stay() {
     });
     let cache = cache.unwrap();
     fill(&cache, 0).await;
-    until("it is on the disk", || cache.stats().used_slots == 1).await;
-    let (name, data) = whole(0);
+    wait_until("it is on the disk", || cache.stats().used_slots == 1).await;
+    let (name, data) = full_chunk(0);
     let from = || cache.get_from(name).map(|(_, tier)| tier);
-    until("it moved", || from() == Some(Whereabouts::Disk)).await;
-    until("memory let go of it", || {
+    wait_until("it moved", || from() == Some(Whereabouts::Disk)).await;
+    wait_until("memory let go of it", || {
         cache.stats().used_memory_slots == 0
     })
     .await;
     for _ in 0..2 {
-        until("its pages left", || {
+        wait_until("its pages left", || {
             cache.page_out(name);
             from() != Some(Whereabouts::Disk)
         })
         .await;
-        let bytes = cache.read(name, CHUNK_SIZE, Arc::new(Nothing)).await;
+        let bytes = cache.read(name, CHUNK_SIZE, Arc::new(FailingSource)).await;
         assert!(bytes.unwrap() == data);
     }
     // The chunk stays in the memory tier, however often it is read.
@@ -149,7 +151,7 @@ async fn a_hot_chunk_whose_pages_leave_memory_comes_back_to_stay() {
     for _ in 0..100 {
         assert_eq!(from(), Some(Whereabouts::Memory));
     }
-    until("nothing is under way", || Arc::strong_count(&cache) == 1).await;
+    wait_until("nothing is under way", || Arc::strong_count(&cache) == 1).await;
     assert_eq!(from(), Some(Whereabouts::Memory));
 }
 
@@ -159,24 +161,24 @@ async fn what_a_running_pool_cannot_read_comes_from_its_source_and_is_counted() 
     let cache = Cache::open(with_memory(dir.path(), 1, 4)).unwrap();
     for number in 0..2 {
         fill(&cache, number).await;
-        until("it is written", || Arc::strong_count(&cache) == 1).await;
+        wait_until("it is written", || Arc::strong_count(&cache) == 1).await;
     }
-    assert_eq!(cache.whereabouts(whole(0).0), Whereabouts::Disk);
+    assert_eq!(cache.whereabouts(full_chunk(0).0), Whereabouts::Disk);
     // Truncating the file simulates disk errors: accessing the mapping raises SIGBUS.
     for segment in fs::read_dir(dir.path().join("pool/segments")).unwrap() {
         fs::File::create(segment.unwrap().path()).unwrap();
     }
-    assert!(fill(&cache, 0).await == whole(0).1);
+    assert!(fill(&cache, 0).await == full_chunk(0).1);
     assert_eq!(cache.stats().corrupt_slots, 1);
 }
 
 /// Returns the space allocated to the files, on disk or in memory, regardless of their length.
-fn taken(files: impl IntoIterator<Item = fs::Metadata>) -> u64 {
+fn allocated_bytes(files: impl IntoIterator<Item = fs::Metadata>) -> u64 {
     files.into_iter().map(|file| file.blocks() * 512).sum()
 }
 
 /// Finds the open file that a slice of the memory tier is mapped from.
-fn file_behind(bytes: &[u8]) -> std::path::PathBuf {
+fn backing_file(bytes: &[u8]) -> std::path::PathBuf {
     let maps = fs::read_to_string("/proc/self/maps").unwrap();
     let address = |hex| usize::from_str_radix(hex, 16).unwrap();
     let inode = maps.lines().find_map(|line| {
@@ -202,28 +204,28 @@ proptest! {
         lens in prop::collection::vec(1..=MIB, 200),
     ) {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(4).enable_all().build();
-        runtime.unwrap().block_on(stay_within(memory, slots, lens));
+        runtime.unwrap().block_on(assert_within_limits(memory, slots, lens));
     }
 }
 
-async fn stay_within(memory: u64, slots: u64, lens: Vec<usize>) {
+async fn assert_within_limits(memory: u64, slots: u64, lens: Vec<usize>) {
     let dir = dir_on_disk();
     let cache = Cache::open(Config {
         max_fills: 200,
-        unpooled_wait: PATIENCE,
+        unpooled_wait: TIMEOUT,
         ..with_memory(dir.path(), memory, slots)
     });
     let cache = cache.unwrap();
     // The first chunk is in the memory tier, so its address identifies that tier's file.
     let first = fill(&cache, 1_000).await;
-    let memory_file = (memory > 0).then(|| file_behind(&first));
+    let memory_file = (memory > 0).then(|| backing_file(&first));
     drop(first);
     let within = || {
         let segments = fs::read_dir(dir.path().join("pool/segments")).unwrap();
-        let on_disk = taken(segments.map(|file| file.unwrap().metadata().unwrap()));
-        let in_memory = taken(memory_file.iter().map(|file| file.metadata().unwrap()));
+        let on_disk = allocated_bytes(segments.map(|file| file.unwrap().metadata().unwrap()));
+        let in_memory = allocated_bytes(memory_file.iter().map(|file| file.metadata().unwrap()));
         assert!(
-            on_disk <= slots * MIB as u64 + NOTES,
+            on_disk <= slots * MIB as u64 + METADATA_ALLOWANCE,
             "{on_disk} bytes in {slots} slots"
         );
         assert!(
@@ -240,7 +242,9 @@ async fn stay_within(memory: u64, slots: u64, lens: Vec<usize>) {
         tokio::spawn(async move {
             let data = data(number, len);
             let name = ChunkName::of([&data]);
-            let bytes = cache.read(name, len as u32, Held::new(data.clone())).await;
+            let bytes = cache
+                .read(name, len as u32, CountingSource::new(data.clone()))
+                .await;
             assert!(bytes.unwrap() == data);
         })
     });
@@ -252,7 +256,7 @@ async fn stay_within(memory: u64, slots: u64, lens: Vec<usize>) {
     for fill in fills {
         fill.await.unwrap();
     }
-    until("all is written", || Arc::strong_count(&cache) == 1).await;
+    wait_until("all is written", || Arc::strong_count(&cache) == 1).await;
     let (on_disk, in_memory) = within();
     // Confirm that the test measured the right files.
     assert!(on_disk >= slots * MIB as u64 && (in_memory > 0) == (memory > 0));

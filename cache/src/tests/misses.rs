@@ -4,7 +4,9 @@ use std::{fs, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
-use super::{Held, MIB, Nothing, PATIENCE, config, fill, flip, until, whole};
+use super::{
+    CountingSource, FailingSource, MIB, TIMEOUT, config, fill, flip_bit, full_chunk, wait_until,
+};
 use crate::{CHUNK_SIZE, Cache, Cause, Config, Damage, Error, Source, Turn, Whereabouts};
 
 #[tokio::test]
@@ -20,10 +22,15 @@ async fn chunks_beside_the_pool_are_bounded_and_one_more_waits_until_there_is_ro
     for number in 0..7 {
         held.push(fill(&cache, number).await);
     }
-    let (name, data) = whole(7);
+    let (name, data) = full_chunk(7);
     for _ in 0..3 {
         let refused = cache
-            .chunk(name, CHUNK_SIZE, Held::new(data.clone()), Turn::Due)
+            .chunk(
+                name,
+                CHUNK_SIZE,
+                CountingSource::new(data.clone()),
+                Turn::Due,
+            )
             .await;
         assert_eq!(refused, Err(Error::NoRoom));
     }
@@ -35,17 +42,17 @@ async fn chunks_beside_the_pool_are_bounded_and_one_more_waits_until_there_is_ro
         held.push(fill(&cache, 10 + freed as u64).await);
     }
     drop((held, cache));
-    let cache = Cache::open(bounded(PATIENCE)).unwrap();
+    let cache = Cache::open(bounded(TIMEOUT)).unwrap();
     let mut held = Vec::new();
     for number in 20..27 {
         held.push(fill(&cache, number).await);
     }
-    let source = Held::new(data.clone());
+    let source = CountingSource::new(data.clone());
     let waiting = tokio::spawn({
         let (cache, source) = (Arc::clone(&cache), Arc::clone(&source));
         async move { cache.chunk(name, CHUNK_SIZE, source, Turn::Due).await }
     });
-    until("it has found no room", || source.reads() == 1).await;
+    wait_until("it has found no room", || source.reads() == 1).await;
     held.pop();
     let found = waiting.await.unwrap().unwrap();
     assert!(found.bytes == data);
@@ -60,7 +67,7 @@ async fn what_is_fetched_ahead_takes_no_memory_beside_the_pool_unless_another_ne
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(Config {
         unpooled_size: MIB as u64,
-        unpooled_wait: PATIENCE,
+        unpooled_wait: TIMEOUT,
         ..config(dir.path(), 4)
     });
     let cache = cache.unwrap();
@@ -68,46 +75,46 @@ async fn what_is_fetched_ahead_takes_no_memory_beside_the_pool_unless_another_ne
     for number in 0..4 {
         held.push(fill(&cache, number).await);
     }
-    let (name, data) = whole(7);
-    let source = Held::new(data.clone());
+    let (name, data) = full_chunk(7);
+    let source = CountingSource::new(data.clone());
     let ahead = cache.chunk(name, CHUNK_SIZE, Arc::clone(&source), Turn::Ahead);
     assert_eq!(ahead.await, Err(Error::NoRoom));
     assert_eq!(source.reads(), 1, "it waited for room");
     let stats = cache.stats();
     assert_eq!((stats.unpooled, stats.refused_unpooled), (0, 0));
     // An urgent reader joins the fill of a prefetch.
-    let source = Held::gated(data.clone(), 0);
+    let source = CountingSource::gated(data.clone(), 0);
     let ahead = tokio::spawn({
         let (cache, source) = (Arc::clone(&cache), Arc::clone(&source));
         async move { cache.chunk(name, CHUNK_SIZE, source, Turn::Ahead).await }
     });
-    until("the fill has begun", || source.reads() == 1).await;
+    wait_until("the fill has begun", || source.reads() == 1).await;
     let due = tokio::spawn({
         let cache = Arc::clone(&cache);
         async move {
-            let nothing = Arc::new(Nothing);
+            let nothing = Arc::new(FailingSource);
             cache.chunk(name, CHUNK_SIZE, nothing, Turn::Due).await
         }
     });
-    until("it is shared", || cache.stats().shared_fills == 1).await;
+    wait_until("it is shared", || cache.stats().shared_fills == 1).await;
     source.gate.add_permits(1);
     assert!(due.await.unwrap().unwrap().bytes == data);
     assert_eq!(ahead.await.unwrap(), Err(Error::NoRoom));
     // A prefetch does not wait either while another reader holds the unpooled budget, which has just been released.
     let beside = fill(&cache, 8).await;
-    let source = Held::new(data);
+    let source = CountingSource::new(data);
     let refused = cache.chunk(name, CHUNK_SIZE, source, Turn::Ahead).await;
     assert_eq!(refused, Err(Error::NoRoom));
     drop((beside, held));
 }
 
 /// A source that records the corruption reported to it.
-struct Told {
-    source: Arc<Held>,
+struct DamageRecorder {
+    source: Arc<CountingSource>,
     damage: parking_lot::Mutex<Vec<Damage>>,
 }
 
-impl Source for Told {
+impl Source for DamageRecorder {
     async fn read(&self, len: u32) -> Result<Vec<Bytes>, String> {
         Source::read(&*self.source, len).await
     }
@@ -121,13 +128,13 @@ async fn a_chunk_comes_with_the_cause_of_its_miss_and_damage_is_told_with_its_pl
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 4)).unwrap();
     let told = |data: &Bytes| {
-        Arc::new(Told {
-            source: Held::new(data.clone()),
+        Arc::new(DamageRecorder {
+            source: CountingSource::new(data.clone()),
             damage: parking_lot::Mutex::default(),
         })
     };
     let cause = async |cache: &Arc<Cache>, number| {
-        let (name, data) = whole(number);
+        let (name, data) = full_chunk(number);
         let source = told(&data);
         let found = cache
             .chunk(name, CHUNK_SIZE, Arc::clone(&source), Turn::Due)
@@ -145,7 +152,7 @@ async fn a_chunk_comes_with_the_cause_of_its_miss_and_damage_is_told_with_its_pl
     assert_eq!(cause(&cache, 1).await.0, Cause::Evicted);
     cache.checkpoint().unwrap();
     drop(cache);
-    flip(dir.path(), &whole(0).1);
+    flip_bit(dir.path(), &full_chunk(0).1);
     let cache = Cache::open(config(dir.path(), 4)).unwrap();
     assert_eq!(cause(&cache, 4).await, (Cause::Check, vec![]));
     let (found, damage) = cause(&cache, 0).await;
@@ -154,15 +161,15 @@ async fn a_chunk_comes_with_the_cause_of_its_miss_and_damage_is_told_with_its_pl
         panic!("{damage:?}");
     };
     assert!(*slot < 4);
-    let (name, _) = whole(9);
-    let wrong = told(&whole(8).1);
+    let (name, _) = full_chunk(9);
+    let wrong = told(&full_chunk(8).1);
     let refused = cache
         .chunk(name, CHUNK_SIZE, Arc::clone(&wrong), Turn::Due)
         .await;
     assert_eq!(refused, Err(Error::Damaged));
     assert_eq!(*wrong.damage.lock(), [Damage::Source; 3]);
     let failed = cache
-        .chunk(name, CHUNK_SIZE, Arc::new(Nothing), Turn::Due)
+        .chunk(name, CHUNK_SIZE, Arc::new(FailingSource), Turn::Due)
         .await;
     assert!(matches!(failed, Err(Error::Source(_))));
     assert_eq!(cache.stats().failed_sources, 1);
@@ -194,7 +201,7 @@ async fn a_segment_that_cannot_be_opened_is_set_aside_and_costs_misses_only() {
 async fn pinned_chunks_stay_whatever_else_is_read_until_they_are_unpinned() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
-    let names = [0, 1].map(|number| whole(number).0);
+    let names = [0, 1].map(|number| full_chunk(number).0);
     // Pin the chunks before they are cached.
     cache.pin(names);
     fill(&cache, 0).await;
@@ -212,6 +219,6 @@ async fn pinned_chunks_stay_whatever_else_is_read_until_they_are_unpinned() {
         }
     }
     assert_eq!(cache.count_held(&names), 0);
-    let gone = [whole(69).0, whole(99).0].map(|name| cache.whereabouts(name));
+    let gone = [full_chunk(69).0, full_chunk(99).0].map(|name| cache.whereabouts(name));
     assert_eq!(gone, [Whereabouts::Disk, Whereabouts::Absent]);
 }

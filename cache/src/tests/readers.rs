@@ -13,7 +13,7 @@ async fn the_bound_holds_while_readers_pin_every_slot() {
     // These chunks are served but not cached.
     for number in 10..14 {
         pinned.push(fill(&cache, number).await);
-        assert!(cache.get(whole(number).0).is_none());
+        assert!(cache.get(full_chunk(number).0).is_none());
     }
     let stats = cache.stats();
     assert_eq!(
@@ -22,7 +22,7 @@ async fn the_bound_holds_while_readers_pin_every_slot() {
     );
     for (number, bytes) in (0..6).chain(10..14).zip(&pinned) {
         assert!(
-            *bytes == whole(number).1,
+            *bytes == full_chunk(number).1,
             "a slot was written while it was read"
         );
     }
@@ -34,8 +34,8 @@ async fn the_bound_holds_while_readers_pin_every_slot() {
     // When one reader finishes, only its slot is reused.
     pinned.remove(3);
     fill(&cache, 20).await;
-    assert!(cache.get(whole(20).0).is_some());
-    assert!(cache.get(whole(3).0).is_none());
+    assert!(cache.get(full_chunk(20).0).is_some());
+    assert!(cache.get(full_chunk(3).0).is_none());
     assert_eq!(cache.stats().evictions, 1);
 }
 
@@ -44,7 +44,7 @@ async fn the_bound_holds_while_readers_pin_every_slot() {
 async fn under_many_readers_every_byte_stays_what_it_was() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 6)).unwrap();
-    let chunks: Arc<Vec<_>> = Arc::new((0..24).map(whole).collect());
+    let chunks: Arc<Vec<_>> = Arc::new((0..24).map(full_chunk).collect());
     let readers: Vec<_> = (0..8_usize)
         .map(|reader| {
             let (cache, chunks) = (Arc::clone(&cache), Arc::clone(&chunks));
@@ -53,7 +53,7 @@ async fn under_many_readers_every_byte_stays_what_it_was() {
                 for step in 0..150_usize {
                     let number = (step * (2 * reader + 1) + step * step / 7) % chunks.len();
                     let (name, data) = &chunks[number];
-                    let source = Held::new(data.clone());
+                    let source = CountingSource::new(data.clone());
                     let bytes = cache.read(*name, CHUNK_SIZE, source).await.unwrap();
                     // The previous slice was held while other readers filled slots.
                     if let Some((number, bytes)) = before.replace((number, bytes)) {
@@ -84,11 +84,11 @@ proptest! {
             let cache = Cache::open(config(dir.path(), 5)).unwrap();
             let mut kept: Vec<Option<(u64, Bytes)>> = vec![None; 4];
             for (number, place, keep) in reads {
-                let (name, data) = whole(number);
-                let bytes = cache.read(name, CHUNK_SIZE, Held::new(data)).await.unwrap();
+                let (name, data) = full_chunk(number);
+                let bytes = cache.read(name, CHUNK_SIZE, CountingSource::new(data)).await.unwrap();
                 kept[place] = keep.then_some((number, bytes));
                 for (number, bytes) in kept.iter().flatten() {
-                    assert_eq!(ChunkName::of([bytes]), whole(*number).0);
+                    assert_eq!(ChunkName::of([bytes]), full_chunk(*number).0);
                 }
                 assert!(cache.stats().used_slots <= 5);
             }
@@ -114,7 +114,7 @@ async fn what_a_hit_costs() {
         for number in 0..64 {
             fill(&cache, number).await;
         }
-        let names: Vec<_> = (0..64).map(|number| whole(number).0).collect();
+        let names: Vec<_> = (0..64).map(|number| full_chunk(number).0).collect();
         let rounds = 20_000;
         let begun = Instant::now();
         for _ in 0..rounds {

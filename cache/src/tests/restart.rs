@@ -14,10 +14,10 @@ async fn what_was_filled_is_found_after_a_restart_and_verified_then() {
     let cache = Cache::open(config(dir.path(), 300)).unwrap();
     assert_eq!(cache.stats().used_slots, 5);
     for number in 0..5 {
-        let (name, data) = whole(number);
+        let (name, data) = full_chunk(number);
         assert!(cache.get(name).is_none(), "served before it was verified");
         let got = cache
-            .read(name, CHUNK_SIZE, Arc::new(Nothing))
+            .read(name, CHUNK_SIZE, Arc::new(FailingSource))
             .await
             .unwrap();
         assert!(got == data);
@@ -36,14 +36,14 @@ async fn a_killed_cache_finds_what_its_index_had_gathered() {
     cache.checkpoint().unwrap();
     // This fill comes after the last index write. It costs a miss and leaves a stale entry for the slot of chunk 0.
     fill(&cache, 9).await;
-    assert!(cache.get(whole(0).0).is_none());
+    assert!(cache.get(full_chunk(0).0).is_none());
     let killed = dir.path().join("killed");
     copy_as_if_killed(&dir.path().join("pool"), &killed.join("pool"));
     let after = Cache::open(config(&killed, 4)).unwrap();
     for number in [1, 2, 3] {
-        let (name, data) = whole(number);
+        let (name, data) = full_chunk(number);
         let got = after
-            .read(name, CHUNK_SIZE, Arc::new(Nothing))
+            .read(name, CHUNK_SIZE, Arc::new(FailingSource))
             .await
             .unwrap();
         assert!(got == data);
@@ -57,8 +57,8 @@ async fn a_killed_cache_finds_what_its_index_had_gathered() {
     assert_eq!((stats.stale_slots, stats.corrupt_slots), (1, 0));
     // After a clean shutdown, a mismatch counts as corruption.
     drop(after);
-    let (name, data) = whole(3);
-    flip(&killed, &data);
+    let (name, data) = full_chunk(3);
+    flip_bit(&killed, &data);
     let after = Cache::open(config(&killed, 4)).unwrap();
     assert!(fill(&after, 3).await == data);
     let stats = after.stats();
@@ -72,7 +72,7 @@ async fn the_index_is_written_in_the_background() {
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
     fill(&cache, 1).await;
     let round = AtomicU64::new(0);
-    until("a killed cache finds the chunk", || {
+    wait_until("a killed cache finds the chunk", || {
         let number = round.fetch_add(1, Ordering::Relaxed);
         let killed = dir.path().join(format!("killed-{number}"));
         copy_as_if_killed(&dir.path().join("pool"), &killed.join("pool"));
@@ -117,7 +117,7 @@ async fn bytes_outlive_the_cache_and_keep_the_pool_locked() {
     drop(cache);
     let again = Cache::open(config(dir.path(), 4)).map(drop);
     assert_eq!(again, Err(Error::InUse));
-    assert!(bytes == whole(1).1);
+    assert!(bytes == full_chunk(1).1);
     drop(bytes);
     Cache::open(config(dir.path(), 4)).unwrap();
 }
@@ -138,10 +138,10 @@ async fn without_a_disk_for_the_pool_the_memory_tier_serves_and_nothing_is_on_th
             fill(&cache, number).await;
         }
         for number in 6..9 {
-            let kept = cache.keep(vec![whole(number).1], Keep::Again);
+            let kept = cache.keep(vec![full_chunk(number).1], Keep::Again);
             kept.await.unwrap();
         }
-        until("no fill is under way", || Arc::strong_count(&cache) == 1).await;
+        wait_until("no fill is under way", || Arc::strong_count(&cache) == 1).await;
         cache.checkpoint().unwrap();
         let stats = cache.stats();
         assert_eq!((stats.slots, stats.used_memory_slots), (0, memory));

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Returns the total size of the segment files, in slots.
-fn room(dir: &Path) -> u64 {
+fn allocated_slots(dir: &Path) -> u64 {
     let files = fs::read_dir(dir.join("pool/segments")).unwrap();
     let bytes = files.map(|file| file.unwrap().metadata().unwrap().len());
     bytes.sum::<u64>() / MIB as u64
@@ -14,11 +14,11 @@ fn open(dir: &Path, slots: u64) -> Arc<Cache> {
 }
 
 /// Returns which of these chunks the cache can serve, asserting that their bytes are correct.
-async fn held(cache: &Arc<Cache>, numbers: std::ops::Range<u64>) -> Vec<u64> {
+async fn cached_chunks(cache: &Arc<Cache>, numbers: std::ops::Range<u64>) -> Vec<u64> {
     let mut held = Vec::new();
     for number in numbers {
-        let (name, data) = whole(number);
-        if let Ok(bytes) = cache.read(name, CHUNK_SIZE, Arc::new(Nothing)).await {
+        let (name, data) = full_chunk(number);
+        if let Ok(bytes) = cache.read(name, CHUNK_SIZE, Arc::new(FailingSource)).await {
             assert!(bytes == data);
             held.push(number);
         }
@@ -35,7 +35,10 @@ async fn a_pool_can_be_made_smaller_and_larger() {
     }
     drop(cache);
     let cache = open(dir.path(), 5);
-    until("the rest is given back", || room(dir.path()) == 5).await;
+    wait_until("the rest is given back", || {
+        allocated_slots(dir.path()) == 5
+    })
+    .await;
     assert_eq!((cache.stats().slots, cache.stats().used_slots), (5, 5));
     for number in 0..10 {
         fill(&cache, number).await;
@@ -46,7 +49,10 @@ async fn a_pool_can_be_made_smaller_and_larger() {
     for number in 0..10 {
         fill(&cache, number).await;
     }
-    assert_eq!((cache.stats().used_slots, room(dir.path())), (8, 8));
+    assert_eq!(
+        (cache.stats().used_slots, allocated_slots(dir.path())),
+        (8, 8)
+    );
 }
 
 #[tokio::test]
@@ -57,29 +63,32 @@ async fn a_half_full_pool_that_is_cut_to_half_keeps_all_though_it_is_stopped_mea
         fill(&cache, number).await;
     }
     // Leave chunks only in the upper half.
-    cache.forget((0..12).map(|number| whole(number).0));
+    cache.forget((0..12).map(|number| full_chunk(number).0));
     drop(cache);
     // Interrupt shrinking once before any chunk has moved but after a slot within the limit has changed, and then at
     // several later points.
     let cache = Arc::new(Cache::without_indexer(config(dir.path(), 12)).unwrap());
     fill(&cache, 24).await;
-    cache.forget([whole(24).0]);
-    until("no fill is under way", || Arc::strong_count(&cache) == 1).await;
+    cache.forget([full_chunk(24).0]);
+    wait_until("no fill is under way", || Arc::strong_count(&cache) == 1).await;
     cache.checkpoint().unwrap();
     drop(cache);
     for moved in [0, 1, 5, 9] {
         let cache = open(dir.path(), 12);
-        until("some have moved", || cache.stats().used_slots >= moved).await;
+        wait_until("some have moved", || cache.stats().used_slots >= moved).await;
         assert!(cache.stats().used_slots <= 12);
     }
     let cache = open(dir.path(), 12);
-    until("the rest is given back", || room(dir.path()) == 12).await;
-    assert_eq!(held(&cache, 0..24).await, Vec::from_iter(12..24));
+    wait_until("the rest is given back", || {
+        allocated_slots(dir.path()) == 12
+    })
+    .await;
+    assert_eq!(cached_chunks(&cache, 0..24).await, Vec::from_iter(12..24));
     assert_eq!(cache.stats().corrupt_slots, 0);
     drop(cache);
     // The moved chunks survive another restart.
     let cache = open(dir.path(), 12);
-    assert_eq!(held(&cache, 0..24).await, Vec::from_iter(12..24));
+    assert_eq!(cached_chunks(&cache, 0..24).await, Vec::from_iter(12..24));
 }
 
 #[tokio::test]
@@ -89,7 +98,7 @@ async fn a_pool_that_is_killed_while_it_is_cut_has_no_wrong_byte_and_each_of_its
     for number in 0..16 {
         fill(&cache, number).await;
     }
-    cache.forget((0..8).map(|number| whole(number).0));
+    cache.forget((0..8).map(|number| full_chunk(number).0));
     drop(cache);
     let cache = open(dir.path(), 8);
     for round in 0..5 {
@@ -97,8 +106,8 @@ async fn a_pool_that_is_killed_while_it_is_cut_has_no_wrong_byte_and_each_of_its
         let killed = dir.path().join(format!("killed-{round}"));
         copy_as_if_killed(&dir.path().join("pool"), &killed.join("pool"));
         let after = open(&killed, 8);
-        until("the rest is given back", || room(&killed) == 8).await;
-        held(&after, 0..16).await;
+        wait_until("the rest is given back", || allocated_slots(&killed) == 8).await;
+        cached_chunks(&after, 0..16).await;
         for number in 20..28 {
             fill(&after, number).await;
         }
@@ -117,14 +126,17 @@ async fn of_a_full_pool_that_is_cut_what_is_pinned_and_what_is_read_stays() {
     for number in 0..16 {
         fill(&cache, number).await;
     }
-    cache.pin([whole(15).0]);
+    cache.pin([full_chunk(15).0]);
     for number in 9..13 {
         fill(&cache, number).await;
     }
     drop(cache);
     let cache = open(dir.path(), 8);
-    until("the rest is given back", || room(dir.path()) == 8).await;
-    let held = held(&cache, 0..16).await;
+    wait_until("the rest is given back", || {
+        allocated_slots(dir.path()) == 8
+    })
+    .await;
+    let held = cached_chunks(&cache, 0..16).await;
     assert_eq!(held.len(), 8);
     assert!(held.ends_with(&[9, 10, 11, 12, 15]), "{held:?}");
 }

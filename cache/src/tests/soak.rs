@@ -1,16 +1,16 @@
 //! Simulates a week of reads in a few seconds, and checks after each day that the cache stays within its limits.
 
-use super::{split_mix::Numbers, *};
+use super::{split_mix::SplitMix64, *};
 
 const LEN: usize = 10_000;
 const CHUNKS: u64 = 60;
 const SLOTS: u64 = 12;
 const MEMORY: u64 = 3;
 /// Maximum size of the index in bytes, however often it is written.
-const INDEX: u64 = 256 << 10;
+const MAX_INDEX_BYTES: u64 = 256 << 10;
 
 /// Simulates a day of concurrent reads. Some clients hold their chunks for a while, and images are added and removed.
-async fn day(cache: &Arc<Cache>, numbers: &mut Numbers) {
+async fn simulate_day(cache: &Arc<Cache>, numbers: &mut SplitMix64) {
     let mut kept = std::collections::VecDeque::new();
     for _ in 0..400 {
         let popular = numbers.below(3) > 0;
@@ -20,7 +20,7 @@ async fn day(cache: &Arc<Cache>, numbers: &mut Numbers) {
                 let (cache, data) = (Arc::clone(cache), data(number, LEN));
                 tokio::spawn(async move {
                     let name = ChunkName::of([&data]);
-                    let held = Held::new(data.clone());
+                    let held = CountingSource::new(data.clone());
                     let bytes = cache.read(name, LEN as u32, held).await.unwrap();
                     assert!(bytes == data);
                     bytes
@@ -46,18 +46,18 @@ async fn day(cache: &Arc<Cache>, numbers: &mut Numbers) {
 
 /// Asserts after a simulated day that no work is pending, that all slots can be held at once, and that the files are
 /// within their size limits.
-async fn is_in_order(cache: &Arc<Cache>, dir: &Path) {
+async fn assert_within_limits(cache: &Arc<Cache>, dir: &Path) {
     let quiet = || Arc::strong_count(cache) == 1;
-    until("nothing is under way", quiet).await;
+    wait_until("nothing is under way", quiet).await;
     assert!(!cache.is_waited_for());
     let mut all = Vec::new();
     for number in 0..SLOTS + MEMORY {
         let data = data(CHUNKS + number, LEN);
         let name = ChunkName::of([&data]);
-        let held = Held::new(data);
+        let held = CountingSource::new(data);
         let found = cache.chunk(name, LEN as u32, held, Turn::Due).await;
         all.push(found.unwrap());
-        until("it is written", quiet).await;
+        wait_until("it is written", quiet).await;
     }
     assert!(all.iter().all(|found| found.pooled));
     assert_eq!(cache.stats().behind, 0);
@@ -66,7 +66,7 @@ async fn is_in_order(cache: &Arc<Cache>, dir: &Path) {
     assert_eq!(bytes.sum::<u64>(), SLOTS * MIB as u64);
     cache.checkpoint().unwrap();
     let index = fs::metadata(dir.join("pool/index.redb")).unwrap().len();
-    assert!(index <= INDEX, "the index has {index} bytes");
+    assert!(index <= MAX_INDEX_BYTES, "the index has {index} bytes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -79,13 +79,13 @@ async fn a_week_of_reads_loses_no_slot_and_takes_no_more_than_it_may() {
         });
         cache.unwrap()
     };
-    let mut numbers = Numbers(1);
+    let mut numbers = SplitMix64(1);
     let all_week = open(lasting.path());
     for _ in 0..7 {
-        day(&all_week, &mut numbers).await;
-        is_in_order(&all_week, lasting.path()).await;
+        simulate_day(&all_week, &mut numbers).await;
+        assert_within_limits(&all_week, lasting.path()).await;
         let today = open(restarted.path());
-        day(&today, &mut numbers).await;
-        is_in_order(&today, restarted.path()).await;
+        simulate_day(&today, &mut numbers).await;
+        assert_within_limits(&today, restarted.path()).await;
     }
 }

@@ -1,8 +1,8 @@
 //! A seeded pseudo-random number generator (SplitMix64).
 
-pub(crate) struct Numbers(pub(crate) u64);
+pub(crate) struct SplitMix64(pub(crate) u64);
 
-impl Numbers {
+impl SplitMix64 {
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut x = self.0;

@@ -57,18 +57,18 @@ pub(crate) async fn find_current(
         Some(image) => image,
         None => find(&app.registry.read_at(now)?, context, id)?,
     };
-    Ok(location_repair::heal(app, image).await)
+    Ok(location_repair::repair_and_save(app, image).await)
 }
 
 /// Returns this node's copy of an image if it is visible regardless of membership. Unlike taking a registry view, this
 /// costs writers nothing. `None` is inconclusive, because members are stored separately from the record.
 pub(crate) fn near(app: &ApiState, context: &Context, id: &str) -> Option<Arc<Image>> {
     let image = app.registry.image_local(id.parse().ok()?).ok()??;
-    sees_without_members(context, &image).then_some(image)
+    visible_without_membership(context, &image).then_some(image)
 }
 
 /// Returns whether the image is visible to the caller regardless of its member list.
-pub(crate) fn sees_without_members(context: &Context, image: &Image) -> bool {
+pub(crate) fn visible_without_membership(context: &Context, image: &Image) -> bool {
     !image.is_deleted() && image.is_open_to(&scope(context))
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn check(
 /// Glance shows both to every project that sees the image, and Nova needs them to clone another
 /// project's image on Ceph. So `get_image_location` decides only if a policy file overrides it, or
 /// if the caller has no project. An anonymous caller has the empty project.
-pub(crate) fn sees_locations(policy: &Policy, context: &Context, image: &Image) -> bool {
+pub(crate) fn may_see_locations(policy: &Policy, context: &Context, image: &Image) -> bool {
     const RULE: &str = "get_image_location";
     let rules = policy.rules();
     let is_default = rules.named(RULE).is_some_and(Rule::is_default);

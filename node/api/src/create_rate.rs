@@ -17,13 +17,13 @@ use parking_lot::Mutex;
 use crate::state::ApiState;
 
 /// Maximum number of partly drained buckets to track. Beyond this an arbitrary bucket is dropped, which refills it.
-const BUCKETS: usize = 16 << 10;
+const MAX_BUCKETS: usize = 16 << 10;
 
 /// The per-project token buckets that limit the image creation rate.
 #[derive(Debug, Default)]
-pub struct CreateRate(Mutex<HashMap<String, Instant>>);
+pub struct CreateRateLimiter(Mutex<HashMap<String, Instant>>);
 
-impl CreateRate {
+impl CreateRateLimiter {
     /// Takes a token from the bucket of the caller's project, or fails with 429. Admins and services are exempt,
     /// because they act for many projects at once.
     pub(crate) fn check(app: &ApiState, context: &Context) -> Result<(), ApiError> {
@@ -60,10 +60,10 @@ impl CreateRate {
         if full_at > empty {
             return Err(full_at - empty);
         }
-        if known.is_none() && buckets.len() >= BUCKETS {
+        if known.is_none() && buckets.len() >= MAX_BUCKETS {
             buckets.retain(|_, full_at| *full_at > now);
             let any = buckets.keys().next().cloned();
-            if let Some(any) = any.filter(|_| buckets.len() >= BUCKETS) {
+            if let Some(any) = any.filter(|_| buckets.len() >= MAX_BUCKETS) {
                 buckets.remove(&any);
             }
         }
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn a_burst_passes_then_one_for_each_interval_and_a_rest_fills_the_bucket_again() {
-        let (rate, limits, now) = (CreateRate::default(), limits(6, 3), Instant::now());
+        let (rate, limits, now) = (CreateRateLimiter::default(), limits(6, 3), Instant::now());
         let second = Duration::from_secs(1);
         let count = |at| {
             (0..10)
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn a_higher_rate_holds_at_once_and_no_rate_is_none() {
-        let (rate, now) = (CreateRate::default(), Instant::now());
+        let (rate, now) = (CreateRateLimiter::default(), Instant::now());
         for _ in 0..10 {
             assert_eq!(rate.take("p", &limits(1, 10), now), Ok(()));
         }
@@ -114,10 +114,10 @@ mod tests {
 
     #[test]
     fn so_many_projects_are_remembered_and_no_more() {
-        let (rate, limits, now) = (CreateRate::default(), limits(1, 1), Instant::now());
-        for number in 0..BUCKETS + 10 {
+        let (rate, limits, now) = (CreateRateLimiter::default(), limits(1, 1), Instant::now());
+        for number in 0..MAX_BUCKETS + 10 {
             assert_eq!(rate.take(&number.to_string(), &limits, now), Ok(()));
         }
-        assert_eq!(rate.0.lock().len(), BUCKETS);
+        assert_eq!(rate.0.lock().len(), MAX_BUCKETS);
     }
 }

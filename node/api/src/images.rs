@@ -43,19 +43,19 @@ use crate::{
     authorize,
     common::{
         body,
-        concurrency::{Turns, blocking, turn},
-        precondition::{self, Read},
-        responses::{large, no_content},
+        concurrency::{RetryLocks, acquire_with_timeout, run_blocking},
+        precondition::{self, ReadOutcome},
+        responses::{budgeted_json, no_content},
         staleness,
     },
-    create_rate::CreateRate,
+    create_rate::CreateRateLimiter,
     discovery::info,
     images::{
-        location_access::Namer,
-        location_patch::{LocationChange, Placement},
+        location_access::LocationAuthorizer,
+        location_patch::{LocationChange, LocationPatcher},
         patch::Change,
     },
-    memory::Room,
+    memory::MemoryReservation,
     service::Api,
     state::ApiState,
 };
@@ -63,7 +63,7 @@ use crate::{
 /// Maximum attempts at a PATCH, a conditional DELETE or the removal of a copy when concurrent writes cause version
 /// conflicts. A PATCH that holds the image's retry lock competes only with writers on their first attempt, and with
 /// each of them only once.
-pub(crate) const ATTEMPTS: usize = 16;
+pub(crate) const MAX_ATTEMPTS: usize = 16;
 
 const IMPORT_METHODS: HeaderName = HeaderName::from_static("openstack-image-import-methods");
 const STORE_IDS: HeaderName = HeaderName::from_static("openstack-image-store-ids");
@@ -81,7 +81,7 @@ pub(crate) async fn create(
             "Request body must be a JSON object of image attributes.",
         ));
     };
-    let (image, room) = make(app, context, &members).await?;
+    let (image, room) = create_image(app, context, &members).await?;
     let id = image.id;
     let mut response = show_response(app, context, &image, room)?;
     *response.status_mut() = StatusCode::CREATED;
@@ -104,11 +104,11 @@ pub(crate) async fn create(
 }
 
 /// Creates a queued image from client-supplied attributes. Also returns the memory reserved for the response.
-pub(crate) async fn make(
+pub(crate) async fn create_image(
     app: &ApiState,
     context: &Context,
     members: &Map<String, Value>,
-) -> Result<(Image, Room), ApiError> {
+) -> Result<(Image, MemoryReservation), ApiError> {
     let config = &app.config;
     let new = new_image::parse(
         members,
@@ -121,8 +121,8 @@ pub(crate) async fn make(
     let id = new
         .id
         .unwrap_or_else(|| ImageId::from_random(rand::random()));
-    let room = room_for(app, &new.attributes)?;
-    CreateRate::check(app, context)?;
+    let room = reserve_response(app, &new.attributes)?;
+    CreateRateLimiter::check(app, context)?;
     let allowed = app.allowed(new.attributes.owner.as_deref()).await?;
     let registry = app.registry.within(allowed.bounds);
     match registry.create_image(id, new.attributes).await {
@@ -166,26 +166,26 @@ pub(crate) async fn list(
         &app.config.limits,
     )?;
     check_project(&app.policy, "get_images", &context)?;
-    protection::blind(&app.policy, &context, &mut listing.query.filters);
+    protection::mask_unreadable_filters(&app.policy, &context, &mut listing.query.filters);
     glimpse_config::apply_name_match(&mut listing.query, app.config.api.name_match);
     if listing.is_cheap() {
         let (view, age) = staleness::read(app, headers).await?;
-        return Ok(age.told(page(app, &context, &view, &listing)?));
+        return Ok(age.add_header(list_page(app, &context, &view, &listing)?));
     }
     // Take the permit before building the page, so that waiting requests use little memory.
-    let one = turn(app, Arc::clone(&api.pages).acquire_owned()).await?;
+    let one = acquire_with_timeout(app, Arc::clone(&api.page_limiter).acquire_owned()).await?;
     let (view, age) = staleness::read(app, headers).await?;
     let app = Arc::clone(app);
-    let page = blocking(move || {
+    let page = run_blocking(move || {
         // The work continues if the client disconnects, so it must own the permit.
         let _one = one;
-        page(&app, &context, &view, &listing)
+        list_page(&app, &context, &view, &listing)
     });
-    Ok(age.told(page.await??))
+    Ok(age.add_header(page.await??))
 }
 
 /// Builds one page of the image list as JSON. If the images are large, the page ends early with a `next` link.
-fn page(
+fn list_page(
     app: &ApiState,
     context: &Context,
     view: &View,
@@ -200,7 +200,7 @@ fn page(
     };
     let mut full = listing.query.is_full(&page);
     let mut last = None;
-    let mut out = Vec::with_capacity(256 + page.len() * image_view::USUAL_BYTES);
+    let mut out = Vec::with_capacity(256 + page.len() * image_view::TYPICAL_JSON_BYTES);
     out.extend_from_slice(b"{\"images\":[");
     for image in &page {
         if !authorize::allows(&app.policy, "get_image", context, image) {
@@ -228,7 +228,7 @@ fn page(
         out.push(b'"');
     }
     out.push(b'}');
-    large(app.memory.room(), out)
+    budgeted_json(app.memory.reservation(), out)
 }
 
 /// `GET /v2/images/{id}`
@@ -238,7 +238,8 @@ pub(crate) async fn show(
     id: &str,
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
-    let (image, age) = match staleness::allowed(headers, app.config.limits.max_staleness) {
+    let (image, age) = match staleness::allowed_staleness(headers, app.config.limits.max_staleness)
+    {
         None => (
             authorize::find_current(app, context, id).await?,
             staleness::Age::default(),
@@ -249,9 +250,9 @@ pub(crate) async fn show(
         }
     };
     authorize::check(&app.policy, "get_image", context, &image)?;
-    let response = match precondition::read(headers, image.version)? {
-        Read::Whole => show_response(app, context, &image, app.memory.room())?,
-        Read::Unchanged => {
+    let response = match precondition::check_read(headers, image.version)? {
+        ReadOutcome::Modified => show_response(app, context, &image, app.memory.reservation())?,
+        ReadOutcome::NotModified => {
             let mut response = StatusCode::NOT_MODIFIED.into_response();
             response
                 .headers_mut()
@@ -259,14 +260,14 @@ pub(crate) async fn show(
             response
         }
     };
-    Ok(age.told(response))
+    Ok(age.add_header(response))
 }
 
 /// `PATCH /v2/images/{id}`. Applies the patch to the record as read, and retries on a version conflict so that no
 /// update is lost. The client's preconditions are checked again on each attempt.
 pub(crate) async fn update(
     app: &ApiState,
-    turns: &Turns,
+    turns: &RetryLocks,
     context: &Context,
     id: &str,
     request: Request<Body>,
@@ -281,18 +282,19 @@ pub(crate) async fn update(
     if changes.is_empty() {
         let image = authorize::find_current(app, context, id).await?;
         authorize::check(&app.policy, "get_image", context, &image)?;
-        precondition::write(&headers, image.version)?;
-        return show_response(app, context, &image, app.memory.room());
+        precondition::check_write(&headers, image.version)?;
+        return show_response(app, context, &image, app.memory.reservation());
     }
     let mut queued = None;
-    let mut placement = Placement::default();
-    for _ in 0..ATTEMPTS {
+    let mut placement = LocationPatcher::default();
+    for _ in 0..MAX_ATTEMPTS {
         // Try this node's copy of the record first, since it is almost always current. If it is stale, the write fails
         // with a version conflict, by which time this node has the newer record. A client error may also be caused by
         // stale data, so in that case repeat the checks after an up-to-date read.
         let near = match authorize::near(app, context, id) {
             Some(image) => {
-                let changed = changed(app, context, &headers, &image, &changes, &mut placement);
+                let changed =
+                    apply_changes(app, context, &headers, &image, &changes, &mut placement);
                 match changed.await {
                     Ok(changed) => Some((image, changed)),
                     Err(error) if error.status.is_server_error() => return Err(error),
@@ -305,7 +307,8 @@ pub(crate) async fn update(
             Some(near) => near,
             None => {
                 let image = authorize::find_current(app, context, id).await?;
-                let changed = changed(app, context, &headers, &image, &changes, &mut placement);
+                let changed =
+                    apply_changes(app, context, &headers, &image, &changes, &mut placement);
                 let changed = changed.await?;
                 (image, changed)
             }
@@ -326,7 +329,8 @@ pub(crate) async fn update(
         match updated {
             Err(RegistryError::Rejected(Rejection::VersionConflict { .. })) => {
                 if queued.is_none() {
-                    queued = Some(turn(app, turns.queue(image.id).lock()).await?);
+                    queued =
+                        Some(acquire_with_timeout(app, turns.lock_for(image.id).lock()).await?);
                 }
             }
             Err(RegistryError::Rejected(Rejection::ImageNotFound)) => {
@@ -342,7 +346,7 @@ pub(crate) async fn update(
             }
         }
     }
-    Err(contended())
+    Err(contention_error())
 }
 
 fn may_change(
@@ -387,17 +391,25 @@ pub(crate) async fn delete(
     id: &str,
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
-    let conditional = precondition::conditional(headers);
-    for _ in 0..ATTEMPTS {
+    let conditional = precondition::is_conditional(headers);
+    for _ in 0..MAX_ATTEMPTS {
         let image = authorize::find_current(app, context, id).await?;
         authorize::check(&app.policy, "delete_image", context, &image)?;
-        precondition::write(headers, image.version)?;
+        precondition::check_write(headers, image.version)?;
         let expected = conditional.then_some(image.version);
         if !image.attributes.protected {
             glimpse_data::stores::objects::refuse_cloned(app, &image.locations).await?;
         }
-        if let Some(host) = stage_host::of(app, &image, headers).filter(|_| !conditional) {
-            let asked = stage_host::ask(app, (host, &image), (Method::DELETE, ""), headers, None);
+        if let Some(host) =
+            stage_host::find_stage_host(app, &image, headers).filter(|_| !conditional)
+        {
+            let asked = stage_host::forward_request(
+                app,
+                (host, &image),
+                (Method::DELETE, ""),
+                headers,
+                None,
+            );
             match Box::pin(asked).await {
                 Ok(done) => return Ok(done),
                 Err(error) => tracing::warn!(
@@ -418,7 +430,7 @@ pub(crate) async fn delete(
                 return Ok(no_content());
             }
         }
-        let key = Box::pin(key_deletion::owe(
+        let key = Box::pin(key_deletion::queue_key_deletion(
             app,
             &image,
             context,
@@ -436,7 +448,7 @@ pub(crate) async fn delete(
                 if let Some(key) = key {
                     // Delete the key in a separate task, so that a client disconnect does not cancel it.
                     let app = Arc::clone(app);
-                    drop(tokio::spawn(async move { key.pay(&app).await }).await);
+                    drop(tokio::spawn(async move { key.delete_key(&app).await }).await);
                 }
                 return Ok(no_content());
             }
@@ -452,24 +464,24 @@ pub(crate) async fn delete(
             Err(error) => return Err(ApiError::moving(error, StatusCode::BAD_REQUEST)),
         }
     }
-    Err(contended())
+    Err(contention_error())
 }
 
 /// Authorizes and applies `changes` to a copy of the image's attributes and data, and reserves memory for the response.
-async fn changed(
+async fn apply_changes(
     app: &ApiState,
     context: &Context,
     headers: &HeaderMap,
     image: &Image,
     changes: &[Change],
-    placement: &mut Placement,
-) -> Result<(Attributes, ImageData, Room), ApiError> {
+    placement: &mut LocationPatcher,
+) -> Result<(Attributes, ImageData, MemoryReservation), ApiError> {
     if let Some(first) = changes.first() {
         // Authorize before evaluating preconditions, so that an unauthorized caller cannot learn whether the image has
         // changed (RFC 9110 13.2.1).
         may_change(app, context, image, first)?;
     }
-    precondition::write(headers, image.version)?;
+    precondition::check_write(headers, image.version)?;
     let mut attributes = image.attributes.clone();
     let mut data = ImageData::of(image);
     if changes
@@ -477,16 +489,21 @@ async fn changed(
         .any(|change| matches!(change, Change::Locations(_)))
     {
         // An index in `/locations/N` refers to the order that the client was shown.
-        data.locations = image_view::by_weight(app, data.locations);
+        data.locations = image_view::sort_by_weight(app, data.locations);
     }
     for change in changes {
         may_change(app, context, image, change)?;
         if let Change::Locations(change) = change {
             // Check the quota first, because each new location is queried for its size.
             let now = data.locations.len();
-            attribute::check_locations(now, change.count(now), &app.config.limits)?;
+            attribute::check_locations(now, change.count_after(now), &app.config.limits)?;
             placement
-                .apply(app, Namer::new(context, image), change, &mut data)
+                .apply(
+                    app,
+                    LocationAuthorizer::new(context, image),
+                    change,
+                    &mut data,
+                )
                 .await?;
             continue;
         }
@@ -501,15 +518,18 @@ async fn changed(
     let limits = &app.config.limits;
     attribute::check_quotas(Some(&image.attributes), &attributes, limits)?;
     attribute::check_locations(image.locations.len(), data.locations.len(), limits)?;
-    let room = room_for(app, &attributes)?;
+    let room = reserve_response(app, &attributes)?;
     Ok((attributes, data, room))
 }
 
 /// Reserves memory for the response to a write. This is done before the write, so that a client rejected for lack of
 /// memory can safely retry.
-fn room_for(app: &ApiState, attributes: &Attributes) -> Result<Room, ApiError> {
-    let mut room = app.memory.room();
-    room.resize(image_view::most_bytes(attributes))?;
+fn reserve_response(
+    app: &ApiState,
+    attributes: &Attributes,
+) -> Result<MemoryReservation, ApiError> {
+    let mut room = app.memory.reservation();
+    room.resize(image_view::max_json_bytes(attributes))?;
     Ok(room)
 }
 
@@ -518,11 +538,11 @@ fn show_response(
     app: &ApiState,
     context: &Context,
     image: &Image,
-    room: Room,
+    room: MemoryReservation,
 ) -> Result<Response, ApiError> {
-    let mut out = Vec::with_capacity(image_view::USUAL_BYTES);
+    let mut out = Vec::with_capacity(image_view::TYPICAL_JSON_BYTES);
     image_view::write(&mut out, app, context, image);
-    let mut response = large(room, out)?;
+    let mut response = budgeted_json(room, out)?;
     response
         .headers_mut()
         .insert(header::ETAG, precondition::etag(image.version));
@@ -530,6 +550,6 @@ fn show_response(
 }
 
 /// Returns the 503 for a write that hit a version conflict on every attempt.
-pub(crate) fn contended() -> ApiError {
+pub(crate) fn contention_error() -> ApiError {
     ApiError::unavailable("The image is being changed by others too often.")
 }

@@ -5,14 +5,14 @@ use std::{borrow::Cow, panic::AssertUnwindSafe, sync::Arc};
 
 use axum::{body::Body, response::Response};
 use futures_util::FutureExt as _;
-use glimpse_auth::Call;
+use glimpse_auth::AuthRequest;
 use glimpse_host::metrics::Metrics;
 use glimpse_http::{
-    access::Line,
+    access::AccessLogEntry,
     cors,
     error::ApiError,
     framing,
-    request_id::{REQUEST_ID, adopted, generated},
+    request_id::{REQUEST_ID, adopt_or_generate, generate_id},
     serve::{Client, Service},
 };
 use glimpse_protocol::chunk_use::ChunkUse;
@@ -23,7 +23,7 @@ use crate::{
     common::{caller, gzip, responses},
     discovery::{
         healthcheck,
-        versions::{self, Asked, Offer},
+        versions::{self, Negotiated, OfferedVersions},
     },
     openapi,
     resource::Resource,
@@ -43,26 +43,26 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
     let method = request.method().clone();
     let accept = request.headers().get(header::ACCEPT).cloned();
     let limit = api.app.config.limits.max_request_id_length;
-    let (id, refused) = match adopted(request.headers().get(&REQUEST_ID), limit) {
+    let (id, refused) = match adopt_or_generate(request.headers().get(&REQUEST_ID), limit) {
         Ok(id) => (id, None),
-        Err(error) => (generated(), Some(error)),
+        Err(error) => (generate_id(), Some(error)),
     };
     if method == Method::POST {
         // Pass the ID to the handler, because a task records the ID of the request that created it.
         request.headers_mut().insert(REQUEST_ID, id.clone());
     }
-    let mut line = Line::new(api.log, method.clone(), id.clone());
+    let mut line = AccessLogEntry::new(api.log, method.clone(), id.clone());
     line.client = request.extensions().get::<Client>().cloned();
-    let granted = cors::granted(&api.app.config.api.cors, &method, request.headers());
+    let granted = cors::cors_headers(&api.app.config.api.cors, &method, request.headers());
     let uses_gzip = api.app.config.api.gzip;
     let accepts_gzip = uses_gzip && gzip::is_accepted(request.headers());
     let result = match refused {
         None => {
             // Unwinding is safe: a panic can leave only the handler's own state incomplete.
-            let answer = AssertUnwindSafe(answer(api, request, &mut line));
+            let answer = AssertUnwindSafe(handle_request(api, request, &mut line));
             match answer.catch_unwind().await {
                 Ok(result) => result,
-                Err(panic) => Err(panicked(&api.app.metrics, panic.as_ref())),
+                Err(panic) => Err(panic_error(&api.app.metrics, panic.as_ref())),
             }
         }
         Some(error) => Err(error),
@@ -78,27 +78,27 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
                 error.status,
                 StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
             ) {
-                note_refusal(&line, &error);
+                log_denial(&line, &error);
             }
             error.render(accept.as_ref())
         }
     };
     let took = line.elapsed();
-    api.app.overload.note_request(took);
+    api.app.overload.record_request(took);
     api.app
         .metrics
         .request(line.route, &method, response.status(), took);
     // A response relayed from another node keeps that node's request ID.
     response.headers_mut().entry(REQUEST_ID).or_insert(id);
     if let Some(granted) = granted {
-        granted.put(response.headers_mut());
+        granted.apply(response.headers_mut());
     }
-    line.answered(response)
+    line.record_response(response)
 }
 
 /// Logs the reason for a 401 or 403 at debug level (`log.level = "debug"`), to help operators configure their proxy and
 /// policy.
-fn note_refusal(line: &Line, error: &ApiError) {
+fn log_denial(line: &AccessLogEntry, error: &ApiError) {
     let caller = line.caller.as_deref();
     tracing::debug!(
         request.id = line.id.to_str().unwrap_or_default(),
@@ -117,7 +117,7 @@ fn note_refusal(line: &Line, error: &ApiError) {
 
 /// Records a handler panic and returns a 500. A panic caused by corrupt data may recur, so the node reports itself as
 /// not ready for a while.
-fn panicked(metrics: &Metrics, panic: &(dyn std::any::Any + Send)) -> ApiError {
+fn panic_error(metrics: &Metrics, panic: &(dyn std::any::Any + Send)) -> ApiError {
     let text = panic
         .downcast_ref::<String>()
         .map(String::as_str)
@@ -129,10 +129,10 @@ fn panicked(metrics: &Metrics, panic: &(dyn std::any::Any + Send)) -> ApiError {
         .with_header(header::CONNECTION, HeaderValue::from_static("close"))
 }
 
-async fn answer(
+async fn handle_request(
     api: &Api,
     mut request: Request<Body>,
-    line: &mut Line,
+    line: &mut AccessLogEntry,
 ) -> Result<Response, ApiError> {
     framing::check(&request)?;
     cors::check_origin(&api.app.config.api, request.method(), request.headers())?;
@@ -155,47 +155,47 @@ async fn answer(
         }
         let client = line.client.as_ref().map(Client::address);
         let (method, headers) = (request.method(), request.headers());
-        return healthcheck::answer(method, headers, client, &api.app.config.api).await;
+        return healthcheck::handle_request(method, headers, client, &api.app.config.api).await;
     }
     if path == openapi::PATH {
         line.route = openapi::PATH;
         return match *request.method() {
-            Method::GET => Ok(responses::json(api.description.clone())),
+            Method::GET => Ok(responses::json(api.openapi.clone())),
             Method::OPTIONS => Ok(Response::new(Body::empty())),
             _ => Err(ApiError::method_not_allowed("GET")),
         };
     }
-    let offer = Offer::of(&api.app.config);
+    let offer = OfferedVersions::from_config(&api.app.config);
     let asked = versions::negotiate(&path, request.headers(), offer);
     let resource = match &asked {
-        Asked::Resource(rest) => Resource::find(rest),
-        Asked::Versions(_) | Asked::Root => None,
+        Negotiated::Resource(rest) => Resource::find(rest),
+        Negotiated::Versions(_) | Negotiated::Root => None,
     };
     line.route = match &asked {
-        Asked::Versions(_) => "/versions",
-        Asked::Root => "/v2",
-        Asked::Resource(_) => resource.map_or("unknown", Resource::template),
+        Negotiated::Versions(_) => "/versions",
+        Negotiated::Root => "/v2",
+        Negotiated::Resource(_) => resource.map_or("unknown", Resource::template),
     };
     line.image = resource.and_then(Resource::image);
     if options {
         let mut response = Response::new(Body::empty());
         if let Some(Resource::File(_)) = resource {
-            let limits = resumable::offer(&api.app.config);
+            let limits = resumable::new_upload_limits(&api.app.config);
             response.headers_mut().insert(resumable::LIMIT, limits);
         }
         return Ok(response);
     }
     let cluster = api.app.cluster.as_ref();
-    if resource.is_some() && cluster.is_some_and(|cluster| cluster.is_stray()) {
+    if resource.is_some() && cluster.is_some_and(|cluster| cluster.has_lost_data_dir()) {
         let error = "This node has lost its place in its cluster.";
         return Err(ApiError::unavailable(error));
     }
     match asked {
-        Asked::Versions(status) => {
-            let base = api.base(request.headers());
+        Negotiated::Versions(status) => {
+            let base = api.base_url(request.headers());
             Ok(versions::document(status, &base, offer))
         }
-        Asked::Root => {
+        Negotiated::Root => {
             let mut response = Response::new(Body::empty());
             *response.status_mut() = StatusCode::FOUND;
             response
@@ -203,12 +203,12 @@ async fn answer(
                 .insert(header::LOCATION, HeaderValue::from_static("/v2/"));
             Ok(response)
         }
-        Asked::Resource(_) => {
+        Negotiated::Resource(_) => {
             let is_data = matches!(resource, Some(Resource::File(_) | Resource::Chunks(_)));
             if is_data && *request.method() == Method::GET {
                 // Shed load before doing any expensive work.
                 let most = api.app.config.limits.max_lateness;
-                if api.app.overload.refuses(most) {
+                if api.app.overload.should_reject(most) {
                     api.app.metrics.refuse_download("overload");
                     return Err(ApiError::busy("requests"));
                 }
@@ -216,7 +216,7 @@ async fn answer(
                 request.extensions_mut().insert(Arc::clone(&chunks));
                 line.chunks = Some(chunks);
             }
-            let call = Call {
+            let call = AuthRequest {
                 method: request.method(),
                 path: &path,
                 headers: request.headers(),
@@ -224,10 +224,10 @@ async fn answer(
             let context = match resource {
                 // The event stream needs only tickets, not a token.
                 Some(Resource::Events) => Arc::default(),
-                _ => caller::identify(&api.app, &call).await?,
+                _ => caller::authenticate_caller(&api.app, &call).await?,
             };
             line.caller = Some(context.clone());
-            router::call(api, context, resource, request).await
+            router::route_request(api, context, resource, request).await
         }
     }
 }
@@ -237,13 +237,14 @@ mod tests {
     use super::*;
 
     fn adopt(text: &'static str) -> Result<HeaderValue, u16> {
-        adopted(Some(&HeaderValue::from_static(text)), 64).map_err(|error| error.status.as_u16())
+        adopt_or_generate(Some(&HeaderValue::from_static(text)), 64)
+            .map_err(|error| error.status.as_u16())
     }
 
     #[test]
     fn a_panic_is_a_500_that_is_counted_and_ends_the_connection() {
         let metrics = Metrics::default();
-        let error = panicked(&metrics, &"asked for");
+        let error = panic_error(&metrics, &"asked for");
         assert_eq!(error.status, 500);
         assert_eq!(error.message, "");
         assert_eq!(error.headers[0].1, "close");
@@ -265,7 +266,10 @@ mod tests {
 
     #[test]
     fn a_new_request_id_is_made_where_none_is_sent() {
-        let (one, two) = (adopted(None, 64).unwrap(), adopted(None, 64).unwrap());
+        let (one, two) = (
+            adopt_or_generate(None, 64).unwrap(),
+            adopt_or_generate(None, 64).unwrap(),
+        );
         assert_ne!(one, two);
         let text = one.to_str().unwrap();
         assert_eq!(text.len(), 40);

@@ -14,29 +14,29 @@ use glimpse_http::error::ApiError;
 
 /// Bodies up to this many bytes do not count against the budget. A typical list page fits, and with the default
 /// `limits.connections` all uncounted bodies together are no larger than the budget.
-pub(crate) const SMALL: usize = 64 << 10;
+pub(crate) const MAX_UNCOUNTED_BYTES: usize = 64 << 10;
 
 /// The memory budget shared by all requests on a node.
 #[derive(Debug)]
-pub struct Memory {
-    bound: usize,
-    held: AtomicUsize,
+pub struct MemoryBudget {
+    limit: usize,
+    reserved: AtomicUsize,
     refused: AtomicU64,
 }
 
-impl Memory {
+impl MemoryBudget {
     /// Creates an unused budget of `bound` bytes.
     pub fn new(bound: usize) -> Arc<Self> {
         Arc::new(Self {
-            bound,
-            held: AtomicUsize::new(0),
+            limit: bound,
+            reserved: AtomicUsize::new(0),
             refused: AtomicU64::new(0),
         })
     }
 
     /// Returns the number of bytes currently reserved.
     pub fn held(&self) -> u64 {
-        self.held.load(Ordering::Relaxed) as u64
+        self.reserved.load(Ordering::Relaxed) as u64
     }
 
     /// Returns the number of reservations rejected so far.
@@ -45,9 +45,9 @@ impl Memory {
     }
 
     /// Creates an empty reservation for one request or response body.
-    pub fn room(self: &Arc<Self>) -> Room {
-        Room {
-            memory: Arc::clone(self),
+    pub fn reservation(self: &Arc<Self>) -> MemoryReservation {
+        MemoryReservation {
+            budget: Arc::clone(self),
             counted: 0,
         }
     }
@@ -55,23 +55,27 @@ impl Memory {
 
 /// A memory reservation for one request or response body, released on drop.
 #[derive(Debug)]
-pub struct Room {
-    memory: Arc<Memory>,
+pub struct MemoryReservation {
+    budget: Arc<MemoryBudget>,
     counted: usize,
 }
 
-impl Room {
+impl MemoryReservation {
     /// Resizes the reservation to `bytes`. On failure it is unchanged.
     ///
     /// # Errors
     /// 503 if the budget is exhausted.
     pub(crate) fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
-        let wanted = if bytes <= SMALL { 0 } else { bytes };
-        let Memory {
-            bound,
-            held,
+        let wanted = if bytes <= MAX_UNCOUNTED_BYTES {
+            0
+        } else {
+            bytes
+        };
+        let MemoryBudget {
+            limit: bound,
+            reserved: held,
             refused,
-        } = &*self.memory;
+        } = &*self.budget;
         let resized = held.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |held| {
             let others = held - self.counted;
             let fits = wanted <= self.counted || wanted <= bound.saturating_sub(others);
@@ -87,31 +91,33 @@ impl Room {
 
     /// Attaches the reservation to the response bytes, so that it lasts while the connection holds any of them.
     /// Attaching it to the HTTP body would release it as soon as the bytes are queued, long before they are sent.
-    pub(crate) fn hold(self, answer: Vec<u8>) -> Bytes {
+    pub(crate) fn attach(self, answer: Vec<u8>) -> Bytes {
         if self.counted == 0 {
             return answer.into();
         }
-        Bytes::from_owner(Held {
-            answer,
-            _room: self,
+        Bytes::from_owner(ReservedBytes {
+            bytes: answer,
+            _reservation: self,
         })
     }
 }
 
-impl Drop for Room {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
-        self.memory.held.fetch_sub(self.counted, Ordering::Relaxed);
+        self.budget
+            .reserved
+            .fetch_sub(self.counted, Ordering::Relaxed);
     }
 }
 
-struct Held {
-    answer: Vec<u8>,
-    _room: Room,
+struct ReservedBytes {
+    bytes: Vec<u8>,
+    _reservation: MemoryReservation,
 }
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for ReservedBytes {
     fn as_ref(&self) -> &[u8] {
-        &self.answer
+        &self.bytes
     }
 }
 
@@ -121,36 +127,36 @@ mod tests {
 
     #[test]
     fn what_is_large_is_counted_until_it_is_dropped() {
-        let memory = Memory::new(4 * SMALL);
-        let mut body = memory.room();
-        body.resize(SMALL).unwrap();
+        let memory = MemoryBudget::new(4 * MAX_UNCOUNTED_BYTES);
+        let mut body = memory.reservation();
+        body.resize(MAX_UNCOUNTED_BYTES).unwrap();
         assert_eq!(memory.held(), 0);
-        body.resize(2 * SMALL).unwrap();
-        body.resize(3 * SMALL).unwrap();
-        let mut other = memory.room();
-        let refused = other.resize(2 * SMALL).unwrap_err();
+        body.resize(2 * MAX_UNCOUNTED_BYTES).unwrap();
+        body.resize(3 * MAX_UNCOUNTED_BYTES).unwrap();
+        let mut other = memory.reservation();
+        let refused = other.resize(2 * MAX_UNCOUNTED_BYTES).unwrap_err();
         assert_eq!((refused.status.as_u16(), memory.refused()), (503, 1));
         assert!(refused.retry_after.is_some());
         // Small reservations still succeed, and existing ones can shrink.
-        other.resize(SMALL).unwrap();
-        body.resize(2 * SMALL).unwrap();
-        other.resize(2 * SMALL).unwrap();
-        assert_eq!(memory.held(), 4 * SMALL as u64);
+        other.resize(MAX_UNCOUNTED_BYTES).unwrap();
+        body.resize(2 * MAX_UNCOUNTED_BYTES).unwrap();
+        other.resize(2 * MAX_UNCOUNTED_BYTES).unwrap();
+        assert_eq!(memory.held(), 4 * MAX_UNCOUNTED_BYTES as u64);
         drop((body, other));
         assert_eq!(memory.held(), 0);
     }
 
     #[test]
     fn an_answer_is_counted_for_as_long_as_a_part_of_it_is_held() {
-        let memory = Memory::new(4 * SMALL);
-        let answer = vec![7; 2 * SMALL];
-        let mut room = memory.room();
+        let memory = MemoryBudget::new(4 * MAX_UNCOUNTED_BYTES);
+        let answer = vec![7; 2 * MAX_UNCOUNTED_BYTES];
+        let mut room = memory.reservation();
         room.resize(answer.len()).unwrap();
-        let bytes = room.hold(answer);
+        let bytes = room.attach(answer);
         // Keep a slice, as a connection's write queue would.
-        let part = bytes.slice(2 * SMALL - 1..);
+        let part = bytes.slice(2 * MAX_UNCOUNTED_BYTES - 1..);
         drop(bytes);
-        assert_eq!(memory.held(), 2 * SMALL as u64);
+        assert_eq!(memory.held(), 2 * MAX_UNCOUNTED_BYTES as u64);
         assert_eq!(part, [7][..]);
         drop(part);
         assert_eq!(memory.held(), 0);

@@ -32,7 +32,7 @@ use serde_json::Value;
 
 use crate::{
     common::{
-        precondition::{self, Read},
+        precondition::{self, ReadOutcome},
         responses,
     },
     resource::Resource,
@@ -41,7 +41,7 @@ use crate::{
 };
 
 /// Dispatches a metadefs request by resource and method.
-pub(crate) async fn answer(
+pub(crate) async fn handle_request(
     api: &Api,
     context: &Context,
     resource: Resource<'_>,
@@ -59,7 +59,7 @@ pub(crate) async fn answer(
     match (resource, method) {
         (R::Namespaces, GET) => namespaces::list(app, context, &query).await,
         (R::Namespaces, POST) => {
-            let base = api.base(request.headers());
+            let base = api.base_url(request.headers());
             namespaces::create(app, context, request, &base).await
         }
         (R::Namespace(name), GET) => {
@@ -118,7 +118,7 @@ async fn resource_types(app: &ApiState, context: &Context) -> Result<Response, A
     check_project(&app.policy, "list_metadef_resource_types", context)?;
     let types = app.registry.read().await?.resource_types()?;
     let types: Value = types.iter().map(render::resource_type).collect();
-    answer_json(app, &serde_json::json!({"resource_types": types}))
+    json_response(app, &serde_json::json!({"resource_types": types}))
 }
 
 /// Looks up a namespace that is visible to the caller, and returns it with the registry view it was read from.
@@ -154,7 +154,7 @@ fn no_namespace(name: &str) -> ApiError {
 }
 
 /// Converts the registry's error for a change to a namespace or its contents.
-fn refused(error: RegistryError, namespace: &str) -> ApiError {
+fn map_registry_error(error: RegistryError, namespace: &str) -> ApiError {
     if let RegistryError::Rejected(rejection) = &error {
         if *rejection == Rejection::NamespaceNotFound {
             return no_namespace(namespace);
@@ -169,7 +169,7 @@ fn refused(error: RegistryError, namespace: &str) -> ApiError {
     error.into()
 }
 
-fn bounds(app: &ApiState) -> MetadefBounds {
+fn metadef_limits(app: &ApiState) -> MetadefBounds {
     let limits = &app.config.limits;
     MetadefBounds {
         namespaces: limits.metadef_namespaces,
@@ -180,20 +180,22 @@ fn bounds(app: &ApiState) -> MetadefBounds {
 }
 
 /// Builds a 200 JSON response.
-fn answer_json(app: &ApiState, value: &Value) -> Result<Response, ApiError> {
-    responses::large(app.memory.room(), value.to_string().into_bytes())
+fn json_response(app: &ApiState, value: &Value) -> Result<Response, ApiError> {
+    responses::budgeted_json(app.memory.reservation(), value.to_string().into_bytes())
 }
 
 /// Builds a 200 response for a versioned record, or a 304 if the client's copy is current.
-fn answer_record(
+fn record_response(
     app: &ApiState,
     headers: &HeaderMap,
     version: u64,
     value: &Value,
 ) -> Result<Response, ApiError> {
-    match precondition::read(headers, version)? {
-        Read::Whole => Ok(with_etag(answer_json(app, value)?, version)),
-        Read::Unchanged => Ok(with_etag(StatusCode::NOT_MODIFIED.into_response(), version)),
+    match precondition::check_read(headers, version)? {
+        ReadOutcome::Modified => Ok(with_etag(json_response(app, value)?, version)),
+        ReadOutcome::NotModified => {
+            Ok(with_etag(StatusCode::NOT_MODIFIED.into_response(), version))
+        }
     }
 }
 
@@ -210,13 +212,13 @@ fn created(mut response: Response) -> Response {
 
 /// Checks the request's preconditions against `version`. Returns the version that the write must find, or `None` for an
 /// unconditional request.
-fn expected(headers: &HeaderMap, version: u64) -> Result<Option<u64>, ApiError> {
-    precondition::write(headers, version)?;
-    Ok(precondition::conditional(headers).then_some(version))
+fn expected_version(headers: &HeaderMap, version: u64) -> Result<Option<u64>, ApiError> {
+    precondition::check_write(headers, version)?;
+    Ok(precondition::is_conditional(headers).then_some(version))
 }
 
 /// Parses a boolean header the way Glance does.
-fn says_yes(value: Option<&HeaderValue>) -> bool {
+fn parse_bool_header(value: Option<&HeaderValue>) -> bool {
     let text = value
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default();

@@ -119,7 +119,7 @@ const BEFORE_THE_ROUTER: [&str; 3] = ["/", "/versions", "/healthcheck"];
 const ID: &str = "11111111-2222-3333-4444-555555555555";
 
 /// Returns one example of each resource, including each kind of definition in a namespace.
-pub(crate) fn every() -> Vec<Resource<'static>> {
+pub(crate) fn all_resources() -> Vec<Resource<'static>> {
     let mut all = vec![
         Resource::Images,
         Resource::Image(ID),
@@ -223,7 +223,7 @@ fn every_row_is_routed_and_takes_a_body_or_refuses_it_as_it_says() {
         let Some(resource) = Resource::find(&row.path) else {
             panic!("{what} names nothing");
         };
-        assert!(resource.has(&row.method), "{what}");
+        assert!(resource.supports(&row.method), "{what}");
         assert_eq!(
             !resource.refuses_body(&row.method),
             row.takes_body,
@@ -239,7 +239,7 @@ fn every_operation_of_the_router_has_a_row() {
         .iter()
         .filter_map(|row| Some((Resource::find(&row.path)?.kind(), row.method.to_string())))
         .collect();
-    let routed = every().into_iter().flat_map(|resource| {
+    let routed = all_resources().into_iter().flat_map(|resource| {
         let methods = resource.allow().split(", ").map(str::to_owned);
         methods.map(move |method| (resource.kind(), method))
     });
@@ -278,7 +278,7 @@ fn every_kind_of_resource_is_in_the_list() {
         .lines()
         .filter_map(|line| line.trim().split(['(', ',']).next())
         .filter(|word| word.starts_with(|first: char| first.is_ascii_uppercase()));
-    let kinds: BTreeSet<String> = every()
+    let kinds: BTreeSet<String> = all_resources()
         .iter()
         .map(|resource| format!("{resource:?}"))
         .map(|shown| shown.split('(').next().unwrap().to_owned())

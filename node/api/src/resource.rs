@@ -339,7 +339,7 @@ impl<'p> Resource<'p> {
 
     /// Returns whether the configuration disables this resource. The legacy cache API and the chunk API can be
     /// disabled.
-    pub(crate) const fn is_switched_off(self, config: &Config) -> bool {
+    pub(crate) const fn is_disabled(self, config: &Config) -> bool {
         let is_legacy_cache = matches!(
             self,
             Self::CachedImages | Self::CachedImage(_) | Self::QueuedImages | Self::QueuedImage(_)
@@ -352,7 +352,7 @@ impl<'p> Resource<'p> {
     }
 
     /// Returns whether the resource supports `method`.
-    pub(crate) fn has(self, method: &Method) -> bool {
+    pub(crate) fn supports(self, method: &Method) -> bool {
         self.allow()
             .split(", ")
             .any(|known| known == method.as_str())
@@ -460,18 +460,18 @@ mod tests {
 
     #[test]
     fn head_is_on_file_only() {
-        assert!(Resource::File("a").has(&Method::HEAD));
+        assert!(Resource::File("a").supports(&Method::HEAD));
         for resource in [Resource::Images, Resource::Image("a"), Resource::InfoStores] {
-            assert!(!resource.has(&Method::HEAD));
+            assert!(!resource.supports(&Method::HEAD));
         }
     }
 
     #[test]
     fn allow_is_a_list_of_whole_methods() {
-        assert!(Resource::Image("a").has(&Method::PATCH));
+        assert!(Resource::Image("a").supports(&Method::PATCH));
         for part in ["GE", "PATC", "ELETE"] {
             let part = Method::from_bytes(part.as_bytes()).unwrap();
-            assert!(!Resource::Image("a").has(&part));
+            assert!(!Resource::Image("a").supports(&part));
         }
         assert_eq!(Resource::Images.allow(), "GET, POST");
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::{body::Body, response::Response};
 use glimpse_auth::Context;
-use glimpse_data::stores::projects::entrust_holders;
+use glimpse_data::stores::projects::ensure_location_trusts;
 use glimpse_http::error::ApiError;
 use http::{Method, Request, StatusCode};
 
@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Checks an authenticated request's resource, method and body, and passes the request to its handler.
-pub(crate) async fn call(
+pub(crate) async fn route_request(
     api: &Api,
     context: Arc<Context>,
     resource: Option<Resource<'_>>,
@@ -31,12 +31,12 @@ pub(crate) async fn call(
     let method = request.method().clone();
     let unknown = |resource: &Resource<'_>| {
         matches!(resource, Resource::Schema(name) if api.schemas.get(name).is_none())
-            || resource.is_switched_off(&api.app.config)
+            || resource.is_disabled(&api.app.config)
     };
     let Some(resource) = resource.filter(|resource| !unknown(resource)) else {
         return Err(unroutable(&method));
     };
-    if !resource.has(&method) {
+    if !resource.supports(&method) {
         // Glance has no `Allow` list for `/v2/info/usage`, so it does not return 405 there.
         return Err(if resource == Resource::InfoUsage {
             unroutable(&method)
@@ -44,33 +44,39 @@ pub(crate) async fn call(
             ApiError::method_not_allowed(resource.allow())
         });
     }
-    if resource.refuses_body(&method) && body::present(&method, request.headers()) {
+    if resource.refuses_body(&method) && body::has_body(&method, request.headers()) {
         return Err(ApiError::bad_request(
             "A body is not expected with this request.",
         ));
     }
     if matches!(resource, Resource::File(_))
-        && chunks::tickets::is_asked(&api.app, request.headers())
+        && chunks::tickets::is_requested(&api.app, request.headers())
     {
-        Box::pin(chunks::tickets::prepare(&api.app.registry, &api.edges)).await;
+        Box::pin(chunks::tickets::ensure_key(&api.app.registry, &api.edges)).await;
     }
     let reads_data = matches!(
         resource,
         Resource::File(_) | Resource::Manifest(_) | Resource::Chunks(_)
     );
-    if api.app.stores.has_projects()
+    if api.app.stores.has_multi_tenant()
         && (method != Method::GET || reads_data)
         && let Some(id) = resource.image()
     {
-        Box::pin(entrust_holders(&api.app, &context, request.headers(), id)).await;
+        Box::pin(ensure_location_trusts(
+            &api.app,
+            &context,
+            request.headers(),
+            id,
+        ))
+        .await;
     }
-    answer(api, context, resource, method, request).await
+    dispatch_request(api, context, resource, method, request).await
 }
 
 /// Dispatches a request to its handler. Large handler futures are boxed, because they would otherwise enlarge this
 /// future, which is moved several times for every request. A method that [`Resource::allow`] lists but that has no arm
 /// here returns 405 and fails a test.
-async fn answer(
+async fn dispatch_request(
     api: &Api,
     context: Arc<Context>,
     resource: Resource<'_>,
@@ -91,24 +97,27 @@ async fn answer(
     match (resource, method) {
         (R::Images, GET) => images::list(api, Arc::clone(&context), query, request.headers()).await,
         (R::Images, POST) => {
-            let base = api.base(request.headers());
+            let base = api.base_url(request.headers());
             Box::pin(images::create(app, caller, request, &base)).await
         }
         (R::Image(id), GET) => images::show(app, caller, id, request.headers()).await,
         (R::Image(id), PATCH) => {
-            Box::pin(images::update(app, &api.turns, caller, id, request)).await
+            Box::pin(images::update(app, &api.retry_locks, caller, id, request)).await
         }
         (R::Image(id), DELETE) => {
             Box::pin(images::delete(app, caller, id, request.headers())).await
         }
-        (R::File(id), PUT) if resumable::is_asked(request.headers()) => {
-            let base = api.base(request.headers());
+        (R::File(id), PUT) if resumable::is_requested(request.headers()) => {
+            let base = api.base_url(request.headers());
             Box::pin(resumable::create(app, caller, id, request, &base)).await
         }
         (R::File(id), PUT) => Box::pin(image_data::upload(app, caller, id, request)).await,
         (R::File(id), GET | HEAD) => Box::pin(image_data::download(app, caller, id, request)).await,
         (R::Upload(id, upload), GET | HEAD | PATCH | DELETE) => {
-            Box::pin(resumable::call(app, &context, id, upload, request)).await
+            Box::pin(resumable::handle_request(
+                app, &context, id, upload, request,
+            ))
+            .await
         }
         (R::DeletedImages, GET) => Box::pin(deleted::list(app, caller, query)).await,
         (R::Manifest(id), GET) => Box::pin(chunks::manifest(app, caller, id, query)).await,
@@ -124,7 +133,7 @@ async fn answer(
         (R::Events, POST) => Box::pin(chunks::events(app, &api.edges, request.into_body())).await,
         (R::Stage(id), PUT) => Box::pin(image_data::stage(app, caller, id, request)).await,
         (R::Import(id), POST) => Box::pin(import::start(app, caller, id, request)).await,
-        (R::ImageTasks(id), GET) => tasks::of_image(app, caller, id).await,
+        (R::ImageTasks(id), GET) => tasks::list_for_image(app, caller, id).await,
         (R::Locations(id), GET) => locations::list(app, caller, id).await,
         (R::Locations(id), POST) => Box::pin(locations::add(app, caller, id, request)).await,
         (R::Deactivate(id), POST) => {
@@ -169,7 +178,7 @@ async fn answer(
         (R::InfoUsage, GET) => info::usage(app, caller).await,
         (R::Tasks, GET) => tasks::list(app, caller, query).await,
         (R::Tasks, POST) => {
-            let base = api.base(request.headers());
+            let base = api.base_url(request.headers());
             Box::pin(tasks::create(app, caller, request, &base)).await
         }
         (R::Task(id), GET) => tasks::show(app, caller, id).await,
@@ -190,7 +199,7 @@ async fn answer(
             _,
         ) => {
             let (request, _) = request.into_parts();
-            Box::pin(cache::answer(api, caller, resource, &request)).await
+            Box::pin(cache::handle_request(api, caller, resource, &request)).await
         }
         (
             R::Namespaces
@@ -199,7 +208,12 @@ async fn answer(
             | R::NamespacePart(..)
             | R::NamespaceItem(..),
             method,
-        ) => Box::pin(metadefs::answer(api, caller, resource, method, request)).await,
+        ) => {
+            Box::pin(metadefs::handle_request(
+                api, caller, resource, method, request,
+            ))
+            .await
+        }
         (resource, _) => Err(ApiError::method_not_allowed(resource.allow())),
     }
 }
@@ -221,23 +235,24 @@ fn unroutable(method: &Method) -> ApiError {
 mod tests {
     use super::*;
     use crate::state::ApiState;
-    use glimpse_data::testing::{Fixture, person};
+    use glimpse_data::testing::{Fixture, user_context};
 
     #[tokio::test(flavor = "multi_thread")]
     async fn every_method_that_a_resource_lists_has_an_answer_and_no_other_has_one() {
         let rig = Fixture::open();
         let api = Api::from_state(Arc::new(ApiState::new(Arc::clone(&rig.services))));
-        for resource in crate::operations::every() {
+        for resource in crate::operations::all_resources() {
             for method in ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"] {
                 let method = Method::from_bytes(method.as_bytes()).unwrap();
-                let listed = resource.has(&method);
+                let listed = resource.supports(&method);
                 let request = Request::builder()
                     .method(&method)
                     .uri("/")
                     .body(Body::empty())
                     .unwrap();
-                let caller = Arc::new(person("p", &["admin", "member", "reader"], true));
-                let answer = answer(&api, caller, resource, method.clone(), request).await;
+                let caller = Arc::new(user_context("p", &["admin", "member", "reader"], true));
+                let answer =
+                    dispatch_request(&api, caller, resource, method.clone(), request).await;
                 // Deleting a task is listed as allowed but always returns 405, with an explanation from
                 // `tasks::delete`.
                 let task = matches!(resource, Resource::Task(_)) && method == Method::DELETE;

@@ -11,13 +11,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     common::{
-        concurrency::Turns,
-        forwarded::{Forwarded, text},
+        concurrency::RetryLocks,
+        forwarded::{Forwarded, header_text},
     },
     openapi,
     schemas::Schemas,
     state::ApiState,
-    transfer::chunks::edges::Edges,
+    transfer::chunks::edges::EdgeApiState,
 };
 
 /// A node's Image API service.
@@ -27,13 +27,13 @@ pub struct Api {
     /// The schema documents.
     pub(crate) schemas: Schemas,
     /// The OpenAPI document.
-    pub(crate) description: Bytes,
+    pub(crate) openapi: Bytes,
     /// Serializes the retries of conflicting image updates.
-    pub(crate) turns: Turns,
+    pub(crate) retry_locks: RetryLocks,
     /// Limits how many expensive list pages are built at once.
-    pub(crate) pages: Arc<Semaphore>,
+    pub(crate) page_limiter: Arc<Semaphore>,
     /// State of the endpoints that edges use.
-    pub(crate) edges: Arc<Edges>,
+    pub(crate) edges: Arc<EdgeApiState>,
     /// The access log.
     pub(crate) log: &'static AccessLog,
 }
@@ -42,16 +42,16 @@ impl Api {
     /// Creates the API service for a node.
     pub fn from_state(app: Arc<ApiState>) -> Self {
         let schemas = Schemas::new(&app.config.image_format);
-        let turns = Turns::new();
+        let turns = RetryLocks::new();
         let pages = app.config.limits.concurrent_pages;
         let description = openapi::document(&app.config, &schemas);
         Self {
-            edges: Arc::new(Edges::new(&app.config.api.events)),
+            edges: Arc::new(EdgeApiState::new(&app.config.api.events)),
             app,
             schemas,
-            description,
-            turns,
-            pages: Arc::new(Semaphore::new(pages.min(Semaphore::MAX_PERMITS))),
+            openapi: description,
+            retry_locks: turns,
+            page_limiter: Arc::new(Semaphore::new(pages.min(Semaphore::MAX_PERMITS))),
             log: telemetry::access_log(),
         }
     }
@@ -63,19 +63,19 @@ impl Api {
 
     /// Returns the base URL for absolute links, without a trailing slash. It is `api.public_endpoint` if set, and
     /// otherwise derived from the request headers. `framing` has already rejected an invalid `Host`.
-    pub(crate) fn base(&self, headers: &HeaderMap) -> String {
+    pub(crate) fn base_url(&self, headers: &HeaderMap) -> String {
         let api = &self.app.config.api;
         if !api.public_endpoint.is_empty() {
             return api.public_endpoint.trim_end_matches('/').to_owned();
         }
         let forwarded = if api.enable_proxy_headers_parsing {
-            Forwarded::of(headers)
+            Forwarded::from_headers(headers)
         } else {
             Forwarded::default()
         };
         let host = forwarded
             .host
-            .or_else(|| text(headers, "host"))
+            .or_else(|| header_text(headers, "host"))
             .unwrap_or(&api.listen);
         let spoken = match api.tls.files() {
             Some(_) => "https",
@@ -87,10 +87,10 @@ impl Api {
     }
 
     /// Returns the base URL of this particular node, bypassing any load balancer in front of the cluster.
-    pub(crate) fn own_base(&self, headers: &HeaderMap) -> String {
+    pub(crate) fn node_base_url(&self, headers: &HeaderMap) -> String {
         let config = &self.app.config;
         if self.app.cluster.is_none() {
-            return self.base(headers);
+            return self.base_url(headers);
         }
         let scheme = match config.api.tls.files() {
             Some(_) => "https",

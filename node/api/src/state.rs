@@ -4,24 +4,24 @@ use std::{ops::Deref, sync::Arc};
 
 use glimpse_data::services::Services;
 
-use crate::{create_rate::CreateRate, memory::Memory};
+use crate::{create_rate::CreateRateLimiter, memory::MemoryBudget};
 
 /// The node's services together with the limits that only the API has. It dereferences to the services.
 pub struct ApiState {
     /// The components that the API shares with the workers.
     pub services: Arc<Services>,
     /// Limits the rate at which each project creates images.
-    pub creates: CreateRate,
+    pub creates: CreateRateLimiter,
     /// Limits the memory that requests hold for slow clients (`limits.json_memory`).
-    pub memory: Arc<Memory>,
+    pub memory: Arc<MemoryBudget>,
 }
 
 impl ApiState {
     /// Sets up the API's limits from the configuration in `services`.
     pub fn new(services: Arc<Services>) -> Self {
         Self {
-            creates: CreateRate::default(),
-            memory: Memory::new(services.config.limits.json_memory),
+            creates: CreateRateLimiter::default(),
+            memory: MemoryBudget::new(services.config.limits.json_memory),
             services,
         }
     }

@@ -30,7 +30,7 @@ const SORT_KEYS: [&str; 7] = [
 
 /// A parsed task list request.
 #[derive(Default)]
-struct Query {
+struct TaskQuery {
     status: Option<TaskStatus>,
     import_only: bool,
     owner: Option<String>,
@@ -56,13 +56,13 @@ pub(crate) async fn list(
     let from = match query.marker {
         None => None,
         Some(id) => Some(
-            visible(&view, context, id)?
+            find_visible(&view, context, id)?
                 .ok_or_else(|| ApiError::bad_request(format!("No task found with ID {id}")))?,
         )
         .map(|task| task.sequence),
     };
     let tasks = view.tasks(from, !query.oldest_first, limit, |task| {
-        sees(context, task)
+        may_see_task(context, task)
             && query.status.is_none_or(|status| task.status == status)
             && (!query.import_only || task.made.kind.as_str() == "import")
             && query
@@ -71,18 +71,18 @@ pub(crate) async fn list(
                 .is_none_or(|owner| task.made.owner.as_ref() == Some(owner))
     })?;
     let mut answer = json!({
-        "tasks": tasks.iter().map(|task| Value::Object(task_view::stub(task))).collect::<Vec<_>>(),
+        "tasks": tasks.iter().map(|task| Value::Object(task_view::render_summary(task))).collect::<Vec<_>>(),
         "first": link(&query.rest, None),
         "schema": "/v2/schemas/tasks",
     });
     if let (Some(last), true) = (tasks.last(), tasks.len() == limit) {
         answer["next"] = link(&query.rest, Some(last.id)).into();
     }
-    responses::large(app.memory.room(), answer.to_string().into_bytes())
+    responses::budgeted_json(app.memory.reservation(), answer.to_string().into_bytes())
 }
 
-fn parse(query: &str) -> Result<Query, ApiError> {
-    let mut parsed = Query::default();
+fn parse(query: &str) -> Result<TaskQuery, ApiError> {
+    let mut parsed = TaskQuery::default();
     for (name, value) in list_query::decode(query)? {
         let refused = |name| BadQuery::Value {
             name,
@@ -160,10 +160,10 @@ pub(crate) async fn create(
     let [Some(uri), Some(format)] = &mut texts else {
         return bad("Input must have 'import_from', 'import_from_format' and 'image_properties'.");
     };
-    if uri.len() > import::TEXT {
+    if uri.len() > import::MAX_STRING_BYTES {
         return Err(ApiError::bad_request(format!(
             "'import_from' must be a text of {} bytes at most",
-            import::TEXT
+            import::MAX_STRING_BYTES
         )));
     }
     let Some(Value::Object(properties)) = input.get("image_properties") else {
@@ -182,15 +182,15 @@ pub(crate) async fn create(
     let source = Source::Web {
         uri: (*uri).to_owned(),
     };
-    let (image, _room) = images::make(app, context, &properties).await?;
-    let making = import::Making {
+    let (image, _room) = images::create_image(app, context, &properties).await?;
+    let making = import::ImportTaskSpec {
         kind: TaskKind::Import,
         input,
         source,
         stores: vec![app.stores.default.clone()],
         must_succeed: true,
     };
-    let begun = import::begin(app, context, &image, making, &headers).await;
+    let begun = import::create_task(app, context, &image, making, &headers).await;
     let task = match begun {
         Ok(task) => task,
         Err(error) => {
@@ -199,7 +199,7 @@ pub(crate) async fn create(
             return Err(error);
         }
     };
-    let mut response = responses::json(task_view::whole(&task).to_string());
+    let mut response = responses::json(task_view::render_full(&task).to_string());
     *response.status_mut() = StatusCode::CREATED;
     if let Ok(location) = HeaderValue::try_from(format!("{base}/v2/tasks/{}", task.id)) {
         response.headers_mut().insert(header::LOCATION, location);
@@ -215,7 +215,7 @@ pub(crate) async fn show(
 ) -> Result<Response, ApiError> {
     check(app, context)?;
     let task = find(app, context, id).await?;
-    Ok(responses::json(task_view::whole(&task).to_string()))
+    Ok(responses::json(task_view::render_full(&task).to_string()))
 }
 
 /// `DELETE /v2/tasks/{id}`: always rejected, because tasks expire automatically.
@@ -250,7 +250,7 @@ pub(crate) async fn cancel(
 
 /// `GET /v2/images/{id}/tasks`: lists the image's most recent tasks. A task is visible only to the image's owner, the
 /// task's project and admins, because its input may contain secrets such as a download URL. Glance shows all tasks.
-pub(crate) async fn of_image(
+pub(crate) async fn list_for_image(
     app: &ApiState,
     context: &Context,
     id: &str,
@@ -263,10 +263,12 @@ pub(crate) async fn of_image(
     let tasks = app.registry.read_local().image_tasks(image.id, limit)?;
     let owner = &image.attributes.owner;
     let is_owner = owner.is_some() && context.project_id == *owner;
-    let seen = tasks.iter().filter(|task| is_owner || sees(context, task));
-    let tasks: Vec<Value> = seen.map(task_view::row).collect();
+    let seen = tasks
+        .iter()
+        .filter(|task| is_owner || may_see_task(context, task));
+    let tasks: Vec<Value> = seen.map(task_view::render_row).collect();
     let answer = json!({ "tasks": tasks }).to_string();
-    responses::large(app.memory.room(), answer.into_bytes())
+    responses::budgeted_json(app.memory.reservation(), answer.into_bytes())
 }
 
 /// Looks up a task. Fails with 404 unless it is visible to the caller.
@@ -274,19 +276,19 @@ async fn find(app: &ApiState, context: &Context, id: &str) -> Result<Task, ApiEr
     let none = || ApiError::not_found(format!("No task found with ID {id}"));
     let parsed = id.parse::<TaskId>().map_err(|_| none())?;
     let view = app.registry.read().await?;
-    visible(&view, context, parsed)?.ok_or_else(none)
+    find_visible(&view, context, parsed)?.ok_or_else(none)
 }
 
-fn visible(
+fn find_visible(
     view: &glimpse_registry::View,
     context: &Context,
     id: TaskId,
 ) -> Result<Option<Task>, ApiError> {
-    Ok(view.task(id)?.filter(|task| sees(context, task)))
+    Ok(view.task(id)?.filter(|task| may_see_task(context, task)))
 }
 
 /// Returns whether the caller is an admin or belongs to the task's project.
-fn sees(context: &Context, task: &Task) -> bool {
+fn may_see_task(context: &Context, task: &Task) -> bool {
     context.is_admin || context.project_id.is_some() && context.project_id == task.made.owner
 }
 

@@ -29,7 +29,7 @@ impl Node {
     }
 
     /// Sends a request as a member of project "p".
-    async fn ask(&self, method: Method, path: &str, body: &str) -> Response {
+    async fn send(&self, method: Method, path: &str, body: &str) -> Response {
         let request = Request::builder()
             .method(method)
             .uri(path)
@@ -45,7 +45,7 @@ impl Node {
     }
 
     async fn get(&self, path: &str) -> Response {
-        self.ask(Method::GET, path, "").await
+        self.send(Method::GET, path, "").await
     }
 
     /// Creates an image with a property of `size` bytes.
@@ -60,7 +60,7 @@ impl Node {
     }
 }
 
-fn refused(response: &Response) {
+fn assert_rejected(response: &Response) {
     assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert!(response.headers().contains_key(header::RETRY_AFTER));
 }
@@ -78,16 +78,16 @@ async fn large_answers_that_are_not_taken_are_bounded_and_small_ones_go_on() {
     let small = format!("/v2/images/{}", node.image(10).await);
     let held = node.get(&large).await;
     assert_eq!(held.status(), 200);
-    refused(&node.get(&large).await);
-    refused(&node.get("/v2/images").await);
-    refused(&node.get("/v2/images?sort_key=name").await);
+    assert_rejected(&node.get(&large).await);
+    assert_rejected(&node.get("/v2/images").await);
+    assert_rejected(&node.get("/v2/images?sort_key=name").await);
     for path in [&small, "/v2/images?limit=1", "/v2/schemas/image"] {
         assert_eq!(node.get(path).await.status(), 200, "{path}");
     }
     // A write is rejected before it takes effect, and a no-op patch is rejected because of its response size.
     let rename = r#"[{"op": "replace", "path": "/name", "value": "new"}]"#;
     for body in ["[]", rename] {
-        refused(&node.ask(Method::PATCH, &large, body).await);
+        assert_rejected(&node.send(Method::PATCH, &large, body).await);
     }
     drop(held);
     assert_eq!(value(node.get(&large).await).await["name"], Value::Null);
@@ -108,7 +108,7 @@ async fn no_image_is_shown_in_more_bytes_than_its_writer_made_room_for() {
             .insert(format!("{at}{}", "\u{2}".repeat(250)));
     }
     attributes.name = Some("\u{3}".repeat(255));
-    let most = super::images::image_view::most_bytes(&attributes);
+    let most = super::images::image_view::max_json_bytes(&attributes);
     let id = ImageId::from_random(rand::random());
     let registry = &node.api.app.registry;
     registry.create_image(id, attributes).await.unwrap();
@@ -124,15 +124,21 @@ async fn who_does_not_get_its_turn_is_told_to_come_back() {
         config.limits.turn_timeout = Duration::from_millis(10);
     });
     let id = node.image(10).await;
-    let page = node.api.pages.acquire().await.unwrap();
-    refused(&node.get("/v2/images?sort_key=name").await);
+    let page = node.api.page_limiter.acquire().await.unwrap();
+    assert_rejected(&node.get("/v2/images?sort_key=name").await);
     assert_eq!(node.get("/v2/images").await.status(), 200);
     drop(page);
     assert_eq!(node.get("/v2/images?sort_key=name").await.status(), 200);
 
-    let turn = super::common::concurrency::turn(&node.api.app, node.api.turns.queue(id).lock());
+    let turn = super::common::concurrency::acquire_with_timeout(
+        &node.api.app,
+        node.api.retry_locks.lock_for(id).lock(),
+    );
     let first = turn.await.unwrap();
-    let turn = super::common::concurrency::turn(&node.api.app, node.api.turns.queue(id).lock());
+    let turn = super::common::concurrency::acquire_with_timeout(
+        &node.api.app,
+        node.api.retry_locks.lock_for(id).lock(),
+    );
     let error = turn.await.unwrap_err();
     assert_eq!(error.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(error.retry_after.is_some());

@@ -13,10 +13,10 @@ use http::{HeaderValue, Method, StatusCode, header};
 use uuid::Uuid;
 
 use crate::{
-    key_manager::tokens::Tokens,
+    key_manager::tokens::DeletionTokens,
     keystone::{
         self, AUTH_TOKEN, Keystone,
-        transport::{Answer, Failure, Reach, Transport},
+        transport::{BufferedResponse, Transport, TransportError, TransportSettings},
     },
 };
 
@@ -43,8 +43,8 @@ pub enum Error {
     Unavailable(String),
 }
 
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Self {
+impl From<TransportError> for Error {
+    fn from(failure: TransportError) -> Self {
         Self::Unavailable(failure.to_string())
     }
 }
@@ -64,7 +64,7 @@ pub struct KeyManager {
     /// Created on first use, because that may read the system's CA certificates.
     transport: OnceLock<Transport>,
     /// The tokens of users whose keys are still waiting to be deleted.
-    pub tokens: Tokens,
+    pub tokens: DeletionTokens,
 }
 
 impl KeyManager {
@@ -74,7 +74,7 @@ impl KeyManager {
             config: config.clone(),
             keystone: keystone.cloned(),
             transport: OnceLock::new(),
-            tokens: Tokens::default(),
+            tokens: DeletionTokens::default(),
         }
     }
 
@@ -126,7 +126,7 @@ impl KeyManager {
         path: &str,
         accept: &str,
         token: Option<&HeaderValue>,
-    ) -> Result<Answer, Error> {
+    ) -> Result<BufferedResponse, Error> {
         let asked = async {
             let path = format!("{}{path}", self.endpoint(token).await?);
             let transport = self.transport()?;
@@ -176,7 +176,7 @@ impl KeyManager {
             return Ok(transport);
         }
         let config = &self.config;
-        let reach = Reach {
+        let reach = TransportSettings {
             section: "key_manager",
             // No fixed base URL, because catalogs may name different endpoints.
             base: String::new(),
@@ -187,7 +187,7 @@ impl KeyManager {
             connect_timeout: config.http_connect_timeout,
             retries: config.http_request_max_retries,
             concurrent_calls: config.concurrent_calls,
-            answer_size: config.answer_size,
+            max_response_bytes: config.answer_size,
         };
         let made = Transport::new(reach);
         let made = made.map_err(|error| Error::Unavailable(error.to_string()))?;

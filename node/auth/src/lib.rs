@@ -21,7 +21,7 @@ use std::sync::{Arc, LazyLock};
 use glimpse_config::{AuthConfig, AuthMode};
 use glimpse_host::metrics::Metrics;
 use http::{HeaderMap, HeaderValue};
-use tokens::Tokens;
+use tokens::TokenValidator;
 
 use crate::{
     keystone::{Keystone, SetupError},
@@ -29,7 +29,7 @@ use crate::{
 };
 
 pub use context::Context;
-pub use request::{AuthError, Call, Unauthorized};
+pub use request::{AuthError, AuthRequest, Unauthorized};
 pub use trusted_headers::NAMES as IDENTITY_HEADERS;
 
 /// Authenticates requests in the configured auth mode.
@@ -42,7 +42,7 @@ pub struct Auth {
 #[derive(Debug)]
 enum Mode {
     None,
-    Keystone(Tokens),
+    Keystone(TokenValidator),
     TrustedHeaders,
 }
 
@@ -53,7 +53,7 @@ impl Auth {
             AuthMode::None => Mode::None,
             AuthMode::Keystone => {
                 let service = Arc::new(Keystone::new(&config.keystone)?);
-                Mode::Keystone(Tokens::new(service, &config.keystone, metrics))
+                Mode::Keystone(TokenValidator::new(service, &config.keystone, metrics))
             }
             AuthMode::TrustedHeaders => Mode::TrustedHeaders,
         };
@@ -67,12 +67,12 @@ impl Auth {
     /// `auth.allow_anonymous` is set.
     pub async fn caller(
         &self,
-        call: &Call<'_>,
+        call: &AuthRequest<'_>,
         policy: &Policy,
     ) -> Result<Arc<Context>, AuthError> {
         let caller = match &self.mode {
             Mode::None => return Ok(none::context()),
-            Mode::Keystone(tokens) => tokens.caller(call, policy).await,
+            Mode::Keystone(tokens) => tokens.authenticate(call, policy).await,
             Mode::TrustedHeaders => trusted_headers::context(call.headers, policy)
                 .map(Arc::new)
                 .map_err(AuthError::from),
@@ -84,7 +84,7 @@ impl Auth {
     }
 
     /// Returns the token validator, or `None` unless the auth mode is `keystone`.
-    pub fn tokens(&self) -> Option<&Tokens> {
+    pub fn tokens(&self) -> Option<&TokenValidator> {
         match &self.mode {
             Mode::Keystone(tokens) => Some(tokens),
             Mode::None | Mode::TrustedHeaders => None,

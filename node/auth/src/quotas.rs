@@ -9,12 +9,12 @@ use std::{
 };
 
 use glimpse_config::Config;
-use glimpse_host::single_flight::Flights;
+use glimpse_host::single_flight::SingleFlight;
 use glimpse_registry::command::Bounds;
 
 use crate::{
     keystone::{Error, Keystone, Limits},
-    tokens::cache::Cache,
+    tokens::cache::TtlCache,
 };
 
 /// The unified limit on the total size of a project's images, in MiB.
@@ -30,7 +30,7 @@ const MIB: u64 = 1 << 20;
 
 /// The quotas of one owner. `None` means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Allowed {
+pub struct OwnerQuota {
     /// The limit on the total size of the owner's images, in bytes.
     pub bytes: Option<u64>,
     /// The limits on images, transfers and staged bytes, whose usage the registry tracks.
@@ -40,17 +40,17 @@ pub struct Allowed {
 /// Looks up the quotas of owners, and caches unified limits.
 #[derive(Debug)]
 pub struct Quotas {
-    unified: Option<Unified>,
+    unified: Option<UnifiedLimits>,
 }
 
 /// The Keystone client and cache used when `limits.unified` is on.
 #[derive(Debug)]
-struct Unified {
+struct UnifiedLimits {
     keystone: Arc<Keystone>,
     /// Cached limits, by the hash of the project ID.
-    known: Arc<Cache<Arc<Limits>>>,
-    flights: Flights<Result<Arc<Limits>, Error>>,
-    keep: Duration,
+    cache: Arc<TtlCache<Arc<Limits>>>,
+    flights: SingleFlight<Result<Arc<Limits>, Error>>,
+    ttl: Duration,
 }
 
 impl Quotas {
@@ -58,30 +58,30 @@ impl Quotas {
     pub fn new(config: &Config, keystone: Option<&Arc<Keystone>>) -> Self {
         let unified = keystone.filter(|_| config.limits.unified);
         Self {
-            unified: unified.map(|keystone| Unified {
+            unified: unified.map(|keystone| UnifiedLimits {
                 keystone: Arc::clone(keystone),
-                known: Arc::new(Cache::new(config.auth.keystone.cached_tokens)),
-                flights: Flights::new(config.auth.keystone.queued_validations),
-                keep: config.limits.unified_cache_time,
+                cache: Arc::new(TtlCache::new(config.auth.keystone.cached_tokens)),
+                flights: SingleFlight::new(config.auth.keystone.queued_validations),
+                ttl: config.limits.unified_cache_time,
             }),
         }
     }
 
     /// Returns an owner's quotas. `bytes` is `limits.user_storage_quota`, which applies unless unified limits are on.
     /// Ownerless images have no quota.
-    pub async fn of(&self, owner: Option<&str>, bytes: Option<u64>) -> Result<Allowed, Error> {
+    pub async fn of(&self, owner: Option<&str>, bytes: Option<u64>) -> Result<OwnerQuota, Error> {
         let Some(owner) = owner else {
-            return Ok(Allowed::default());
+            return Ok(OwnerQuota::default());
         };
         let Some(limits) = self.limits(owner).await? else {
-            return Ok(Allowed {
+            return Ok(OwnerQuota {
                 bytes,
-                ..Allowed::default()
+                ..OwnerQuota::default()
             });
         };
         let of = |name| limit(&limits, name);
         let bytes = |name| of(name).map(|mib| mib.saturating_mul(MIB));
-        Ok(Allowed {
+        Ok(OwnerQuota {
             bytes: bytes(SIZE_TOTAL),
             bounds: Bounds {
                 images: of(COUNT_TOTAL),
@@ -97,12 +97,12 @@ impl Quotas {
             return Ok(None);
         };
         let key = *blake3::hash(project.as_bytes()).as_bytes();
-        let remembered = || unified.known.get(&key, Instant::now());
+        let remembered = || unified.cache.get(&key, Instant::now());
         if let Some(known) = remembered() {
             return Ok(Some(known));
         }
-        let (keystone, known) = (Arc::clone(&unified.keystone), Arc::clone(&unified.known));
-        let (project, keep) = (project.to_owned(), unified.keep);
+        let (keystone, known) = (Arc::clone(&unified.keystone), Arc::clone(&unified.cache));
+        let (project, keep) = (project.to_owned(), unified.ttl);
         let ask = || async move {
             // The TTL starts when the request is sent, because the response may not reflect changes made in the
             // meantime.
@@ -111,10 +111,7 @@ impl Quotas {
             known.put(key, begun + keep, Arc::clone(&limits));
             Ok(limits)
         };
-        let answer = unified
-            .flights
-            .answer(key, || remembered().map(Ok), ask)
-            .await;
+        let answer = unified.flights.run(key, || remembered().map(Ok), ask).await;
         Ok(Some(answer.unwrap_or_else(|none| Err(none.into()))?))
     }
 }

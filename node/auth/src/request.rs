@@ -4,7 +4,7 @@ use http::{HeaderMap, Method};
 
 /// The parts of a request that authentication needs.
 #[derive(Debug, Clone, Copy)]
-pub struct Call<'a> {
+pub struct AuthRequest<'a> {
     /// The request method.
     pub method: &'a Method,
     /// The decoded path, as used for routing.

@@ -7,7 +7,7 @@ use glimpse_config::{AuthConfig, AuthMode};
 use glimpse_host::metrics::Metrics;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 
-use super::{Auth, AuthError, Call, Context, Unauthorized};
+use super::{Auth, AuthError, AuthRequest, Context, Unauthorized};
 use crate::policy::Policy;
 
 /// Authenticates a request in a mode that makes no network calls.
@@ -17,7 +17,7 @@ fn authenticate(
     policy: &Policy,
 ) -> Result<Arc<Context>, Unauthorized> {
     let auth = Auth::new(&config, &Arc::new(Metrics::default())).unwrap();
-    let call = Call {
+    let call = AuthRequest {
         method: &Method::GET,
         path: "/v2/images",
         headers,
@@ -29,14 +29,14 @@ fn authenticate(
     }
 }
 
-fn of(mode: AuthMode) -> AuthConfig {
+fn config_with_mode(mode: AuthMode) -> AuthConfig {
     AuthConfig {
         mode,
         ..AuthConfig::default()
     }
 }
 
-fn ask(headers: &[(&str, &str)]) -> Result<Context, Unauthorized> {
+fn authenticate_headers(headers: &[(&str, &str)]) -> Result<Context, Unauthorized> {
     let mut map = HeaderMap::new();
     for (name, value) in headers {
         map.append(
@@ -44,7 +44,12 @@ fn ask(headers: &[(&str, &str)]) -> Result<Context, Unauthorized> {
             HeaderValue::from_bytes(value.as_bytes()).unwrap(),
         );
     }
-    authenticate(of(AuthMode::TrustedHeaders), &map, &Policy::defaults()).map(|c| (*c).clone())
+    authenticate(
+        config_with_mode(AuthMode::TrustedHeaders),
+        &map,
+        &Policy::defaults(),
+    )
+    .map(|c| (*c).clone())
 }
 
 const CONFIRMED: (&str, &str) = ("X-Identity-Status", "Confirmed");
@@ -53,10 +58,10 @@ const CONFIRMED: (&str, &str) = ("X-Identity-Status", "Confirmed");
 fn without_auth_everyone_is_the_same_admin_whatever_the_headers() {
     let mut headers = HeaderMap::new();
     let policy = Policy::defaults();
-    let first = authenticate(of(AuthMode::None), &headers, &policy).unwrap();
+    let first = authenticate(config_with_mode(AuthMode::None), &headers, &policy).unwrap();
     headers.insert("x-identity-status", HeaderValue::from_static("Invalid"));
     headers.insert("x-roles", HeaderValue::from_static("reader"));
-    let second = authenticate(of(AuthMode::None), &headers, &policy).unwrap();
+    let second = authenticate(config_with_mode(AuthMode::None), &headers, &policy).unwrap();
     assert!(std::sync::Arc::ptr_eq(&first, &second));
     assert!(first.is_admin && !first.foreign_scope);
     assert_eq!(first.project_id.as_deref(), Some("default"));
@@ -72,13 +77,17 @@ fn only_a_confirmed_identity_counts() {
         &[("X-Identity-Status", ""), ("X-Roles", "admin")],
         &[("X-User-Id", "u"), ("X-Roles", "admin")],
     ] {
-        assert_eq!(ask(headers), Err(Unauthorized::NotConfirmed), "{headers:?}");
+        assert_eq!(
+            authenticate_headers(headers),
+            Err(Unauthorized::NotConfirmed),
+            "{headers:?}"
+        );
     }
 }
 
 #[test]
 fn the_headers_of_the_proxy_fill_the_context() {
-    let context = ask(&[
+    let context = authenticate_headers(&[
         CONFIRMED,
         ("X-User-Id", "u1"),
         ("X-Project-Id", "p1"),
@@ -101,21 +110,29 @@ fn the_headers_of_the_proxy_fill_the_context() {
 
 #[test]
 fn a_caller_is_in_the_admin_project_unless_the_proxy_denies_it() {
-    assert!(!ask(&[CONFIRMED]).unwrap().outside_admin_project);
+    assert!(
+        !authenticate_headers(&[CONFIRMED])
+            .unwrap()
+            .outside_admin_project
+    );
     for (value, expected) in [("True", false), ("False", true)] {
-        let context = ask(&[CONFIRMED, ("X-Is-Admin-Project", value)]).unwrap();
+        let context = authenticate_headers(&[CONFIRMED, ("X-Is-Admin-Project", value)]).unwrap();
         assert_eq!(context.outside_admin_project, expected, "{value}");
     }
 }
 
 #[test]
 fn the_old_name_of_the_project_counts_only_where_the_new_one_is_absent() {
-    let context = ask(&[CONFIRMED, ("X-Tenant-Id", "p2"), ("X-Roles", "member")]).unwrap();
+    let context =
+        authenticate_headers(&[CONFIRMED, ("X-Tenant-Id", "p2"), ("X-Roles", "member")]).unwrap();
     assert_eq!(context.project_id.as_deref(), Some("p2"));
     let same = [CONFIRMED, ("X-Tenant-Id", "p"), ("X-Project-Id", "p")];
-    assert_eq!(ask(&same).unwrap().project_id.as_deref(), Some("p"));
+    assert_eq!(
+        authenticate_headers(&same).unwrap().project_id.as_deref(),
+        Some("p")
+    );
     let none = [CONFIRMED, ("X-Tenant-Id", ""), ("X-Project-Id", "")];
-    assert_eq!(ask(&none).unwrap().project_id, None);
+    assert_eq!(authenticate_headers(&none).unwrap().project_id, None);
     for (project, tenant) in [("new", "old"), ("", "old"), (" ", "old")] {
         let both = [
             CONFIRMED,
@@ -123,7 +140,7 @@ fn the_old_name_of_the_project_counts_only_where_the_new_one_is_absent() {
             ("X-Project-Id", project),
         ];
         assert_eq!(
-            ask(&both),
+            authenticate_headers(&both),
             Err(Unauthorized::Malformed("x-tenant-id")),
             "{project:?} {tenant:?}"
         );
@@ -133,7 +150,7 @@ fn the_old_name_of_the_project_counts_only_where_the_new_one_is_absent() {
 /// A proxy does not strip headers that it never sets, so their values come from the client.
 #[test]
 fn names_that_only_a_client_sends_give_it_nothing() {
-    let context = ask(&[
+    let context = authenticate_headers(&[
         CONFIRMED,
         ("X-Project-Id", ""),
         ("X-Roles", ""),
@@ -147,7 +164,7 @@ fn names_that_only_a_client_sends_give_it_nothing() {
 
 #[test]
 fn an_admin_is_whom_the_policy_says() {
-    let admin = ask(&[CONFIRMED, ("X-Roles", "aDmIn")]).unwrap();
+    let admin = authenticate_headers(&[CONFIRMED, ("X-Roles", "aDmIn")]).unwrap();
     assert!(admin.is_admin);
     let policy = Policy::parse(
         "context_is_admin: 'role:cloud_admin'",
@@ -158,7 +175,12 @@ fn an_admin_is_whom_the_policy_says() {
     headers.insert("x-identity-status", HeaderValue::from_static("Confirmed"));
     for (role, is_admin) in [("admin", false), ("cloud_admin", true)] {
         headers.insert("x-roles", HeaderValue::from_static(role));
-        let context = authenticate(of(AuthMode::TrustedHeaders), &headers, &policy).unwrap();
+        let context = authenticate(
+            config_with_mode(AuthMode::TrustedHeaders),
+            &headers,
+            &policy,
+        )
+        .unwrap();
         assert_eq!(context.is_admin, is_admin, "{role}");
     }
 }
@@ -166,22 +188,22 @@ fn an_admin_is_whom_the_policy_says() {
 #[test]
 fn a_token_of_the_system_or_a_domain_is_of_foreign_scope() {
     assert!(
-        ask(&[CONFIRMED, ("OpenStack-System-Scope", "all")])
+        authenticate_headers(&[CONFIRMED, ("OpenStack-System-Scope", "all")])
             .unwrap()
             .foreign_scope
     );
     assert!(
-        ask(&[CONFIRMED, ("X-Domain-Id", "d")])
+        authenticate_headers(&[CONFIRMED, ("X-Domain-Id", "d")])
             .unwrap()
             .foreign_scope
     );
     assert!(
-        !ask(&[CONFIRMED, ("X-Project-Domain-Id", "d")])
+        !authenticate_headers(&[CONFIRMED, ("X-Project-Domain-Id", "d")])
             .unwrap()
             .foreign_scope
     );
     assert!(
-        !ask(&[CONFIRMED, ("X-Domain-Id", "")])
+        !authenticate_headers(&[CONFIRMED, ("X-Domain-Id", "")])
             .unwrap()
             .foreign_scope
     );
@@ -194,7 +216,12 @@ fn roles_of_an_unconfirmed_service_do_not_count() {
         ("X-Service-Roles", "service"),
         ("X-Service-Identity-Status", "Invalid"),
     ];
-    assert!(ask(&headers).unwrap().service_roles.is_empty());
+    assert!(
+        authenticate_headers(&headers)
+            .unwrap()
+            .service_roles
+            .is_empty()
+    );
 }
 
 #[test]
@@ -211,7 +238,10 @@ fn a_header_given_twice_or_not_in_ascii_is_refused() {
         ),
         (&[CONFIRMED, ("X-User-Id", "\u{e9}")], "x-user-id"),
     ] {
-        assert_eq!(ask(headers), Err(Unauthorized::Malformed(name)));
+        assert_eq!(
+            authenticate_headers(headers),
+            Err(Unauthorized::Malformed(name))
+        );
     }
 }
 
@@ -219,7 +249,7 @@ fn a_header_given_twice_or_not_in_ascii_is_refused() {
 fn who_proves_no_identity_may_read_where_that_is_allowed_and_the_proven_are_who_they_are() {
     let config = AuthConfig {
         allow_anonymous: true,
-        ..of(AuthMode::TrustedHeaders)
+        ..config_with_mode(AuthMode::TrustedHeaders)
     };
     let policy = Policy::defaults();
     let mut headers = HeaderMap::new();

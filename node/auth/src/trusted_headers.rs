@@ -30,23 +30,26 @@ pub const NAMES: [&str; 12] = [
 
 /// Builds the caller's context from the identity headers. Empty values are treated as absent.
 pub(crate) fn context(headers: &HeaderMap, policy: &Policy) -> Result<Context, Unauthorized> {
-    let said = Said::read(headers)?;
-    if said.of("x-identity-status") != Some("Confirmed") {
+    let said = IdentityHeaders::read(headers)?;
+    if said.non_empty("x-identity-status") != Some("Confirmed") {
         return Err(Unauthorized::NotConfirmed);
     }
-    let service_status = said.of("x-service-identity-status");
+    let service_status = said.non_empty("x-service-identity-status");
     let service_confirmed = service_status.is_none_or(|status| status == "Confirmed");
     let mut context = Context {
-        user_id: said.of("x-user-id").map(String::from),
-        user_domain_id: said.of("x-user-domain-id").map(String::from),
+        user_id: said.non_empty("x-user-id").map(String::from),
+        user_domain_id: said.non_empty("x-user-domain-id").map(String::from),
         project_id: said.project()?.map(String::from),
-        project_domain_id: said.of("x-project-domain-id").map(String::from),
-        roles: roles(said.of("x-roles")),
-        service_roles: roles(said.of("x-service-roles").filter(|_| service_confirmed)),
-        foreign_scope: said.of("openstack-system-scope").is_some()
-            || said.of("x-domain-id").is_some(),
+        project_domain_id: said.non_empty("x-project-domain-id").map(String::from),
+        roles: roles(said.non_empty("x-roles")),
+        service_roles: roles(
+            said.non_empty("x-service-roles")
+                .filter(|_| service_confirmed),
+        ),
+        foreign_scope: said.non_empty("openstack-system-scope").is_some()
+            || said.non_empty("x-domain-id").is_some(),
         outside_admin_project: said
-            .of("x-is-admin-project")
+            .non_empty("x-is-admin-project")
             .is_some_and(|value| !value.eq_ignore_ascii_case("true")),
         ..Context::default()
     };
@@ -56,9 +59,9 @@ pub(crate) fn context(headers: &HeaderMap, policy: &Policy) -> Result<Context, U
 
 /// The values of the headers in [`NAMES`]. They are collected in a single pass, because this runs for every request.
 #[derive(Default)]
-struct Said<'h>([Option<&'h str>; NAMES.len()]);
+struct IdentityHeaders<'h>([Option<&'h str>; NAMES.len()]);
 
-impl<'h> Said<'h> {
+impl<'h> IdentityHeaders<'h> {
     /// Collects the identity headers. A repeated header is rejected: one of the values is not from the proxy, and there
     /// is no way to tell which.
     fn read(headers: &'h HeaderMap) -> Result<Self, Unauthorized> {
@@ -79,7 +82,7 @@ impl<'h> Said<'h> {
         *values.find(|(known, _)| **known == name)?.1
     }
 
-    fn of(&self, name: &str) -> Option<&'h str> {
+    fn non_empty(&self, name: &str) -> Option<&'h str> {
         self.raw(name).filter(|text| !text.is_empty())
     }
 
@@ -87,7 +90,10 @@ impl<'h> Said<'h> {
     /// `X-Project-Id` means no project. A conflicting `X-Tenant-Id` is rejected, because it must be a client's header
     /// that a proxy unaware of the legacy name let through.
     fn project(&self) -> Result<Option<&'h str>, Unauthorized> {
-        let (project, tenant) = (self.of("x-project-id"), self.of("x-tenant-id"));
+        let (project, tenant) = (
+            self.non_empty("x-project-id"),
+            self.non_empty("x-tenant-id"),
+        );
         if self.raw("x-project-id").is_none() {
             return Ok(tenant);
         }

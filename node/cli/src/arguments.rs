@@ -8,7 +8,7 @@ use glimpse_config::{Config, ConfigError};
 use crate::output::Output;
 
 /// The exit code for invalid usage or configuration.
-pub const USAGE: u8 = 2;
+pub const EXIT_USAGE: u8 = 2;
 
 /// The `--config` argument.
 #[derive(Debug, Args)]

@@ -4,15 +4,15 @@ use std::{cell::Cell, process::ExitCode};
 
 use clap::{Args, Subcommand};
 use glimpse_client::Client;
-use glimpse_host::terminal::plain;
+use glimpse_host::terminal::escape_inline;
 use glimpse_registry::image::ImageId;
 use reqwest::Method;
 use serde_json::Value;
 
 use crate::{
-    client::Server,
+    client::ServerOptions,
     image::{find, id},
-    output::{Failure, Output, columns, each, print, print_json, say},
+    output::{CommandError, Output, columns, print, print_json, print_message, run_each},
     progress,
 };
 
@@ -20,16 +20,16 @@ use crate::{
 #[derive(Debug, Args)]
 pub struct CacheCommand {
     #[command(subcommand)]
-    task: Task,
+    task: CacheAction,
     /// Only the cache of the node that answers, not those of all nodes
     #[arg(long, global = true)]
     here: bool,
     #[command(flatten)]
-    server: Server,
+    server: ServerOptions,
 }
 
 #[derive(Debug, Subcommand)]
-enum Task {
+enum CacheAction {
     /// List the images of which the cache has something, is to fetch it, or gave that up
     List,
     /// Have images fetched into the cache, and wait until all of them is there. Exit code 1 if any is not
@@ -77,48 +77,48 @@ enum Task {
 /// Runs `glimpse cache`.
 pub fn run(command: &CacheCommand) -> ExitCode {
     let output = command.server.output.output;
-    command.server.with(async |client| {
-        let caches = Caches {
+    command.server.with_client(async |client| {
+        let caches = CacheClient {
             client,
-            here: command.here,
-            missed: Cell::new(false),
+            local_only: command.here,
+            incomplete: Cell::new(false),
         };
         let done = match &command.task {
-            Task::List => caches.list(output).await,
-            Task::Fetch { images, no_wait } => {
+            CacheAction::List => caches.list(output).await,
+            CacheAction::Fetch { images, no_wait } => {
                 let done = if *no_wait { "queued" } else { "fetched" };
                 let fetch = async |image: &str| caches.fetch("", image, *no_wait).await;
-                Ok(each(images, done, output, fetch).await)
+                Ok(run_each(images, done, output, fetch).await)
             }
-            Task::Pin { images, no_wait } => {
+            CacheAction::Pin { images, no_wait } => {
                 let pin = async |image: &str| caches.fetch("/pins", image, *no_wait).await;
-                Ok(each(images, "pinned", output, pin).await)
+                Ok(run_each(images, "pinned", output, pin).await)
             }
-            Task::Unpin { images } => {
+            CacheAction::Unpin { images } => {
                 let unpin = async |image: &str| {
                     let unpinned = caches.change(Method::DELETE, "/pins", image);
                     unpinned.await.map(drop)
                 };
-                Ok(each(images, "unpinned", output, unpin).await)
+                Ok(run_each(images, "unpinned", output, unpin).await)
             }
-            Task::Explain { what } => caches.explain(what, output).await,
-            Task::Drop { images } => {
+            CacheAction::Explain { what } => caches.explain(what, output).await,
+            CacheAction::Drop { images } => {
                 let drop_one = async |image: &str| {
                     let dropped = caches.change(Method::DELETE, "", image);
                     dropped.await.map(drop)
                 };
-                Ok(each(images, "dropped", output, drop_one).await)
+                Ok(run_each(images, "dropped", output, drop_one).await)
             }
-            Task::Clear => {
-                caches.ask(Method::DELETE, "?").await?;
+            CacheAction::Clear => {
+                caches.request(Method::DELETE, "?").await?;
                 Ok(ExitCode::SUCCESS)
             }
-            Task::Clean => {
-                caches.ask(Method::POST, "/clean?").await?;
+            CacheAction::Clean => {
+                caches.request(Method::POST, "/clean?").await?;
                 Ok(ExitCode::SUCCESS)
             }
         };
-        match caches.missed.get() {
+        match caches.incomplete.get() {
             true => done.map(|_| ExitCode::FAILURE),
             false => done,
         }
@@ -126,24 +126,24 @@ pub fn run(command: &CacheCommand) -> ExitCode {
 }
 
 /// A client for the cache API, addressing either all nodes or only the node that receives the request.
-struct Caches<'c> {
+struct CacheClient<'c> {
     client: &'c Client,
-    here: bool,
+    local_only: bool,
     /// Set if some node did not carry out a requested change.
-    missed: Cell<bool>,
+    incomplete: Cell<bool>,
 }
 
-impl Caches<'_> {
+impl CacheClient<'_> {
     /// Sends a request to a path under `/v2/cache`, and reports any nodes that were not reached. `path` must end in a
     /// query string, which may be just `?`.
-    async fn ask(&self, method: Method, path: &str) -> Result<Value, String> {
-        let path = format!("/v2/cache{path}&everywhere={}", !self.here);
+    async fn request(&self, method: Method, path: &str) -> Result<Value, String> {
+        let path = format!("/v2/cache{path}&everywhere={}", !self.local_only);
         let changes = method != Method::GET;
         let answer = self.client.call(method, &path, |request| request).await?;
         let missed = answer.headers.get("x-glimpse-missed-nodes");
         if let Some(missed) = missed.and_then(|names| names.to_str().ok()) {
-            say(&format!("not done by {missed}"));
-            self.missed.set(self.missed.get() || changes);
+            print_message(&format!("not done by {missed}"));
+            self.incomplete.set(self.incomplete.get() || changes);
         }
         answer.json()
     }
@@ -164,25 +164,27 @@ impl Caches<'_> {
             Ok(id) => id.to_string(),
             Err(_) => id(&find(self.client, image).await?).to_owned(),
         };
-        self.ask(method, &format!("{path}/{id}?")).await?;
+        self.request(method, &format!("{path}/{id}?")).await?;
         Ok(id)
     }
 
-    async fn explain(&self, what: &str, output: Output) -> Result<ExitCode, Failure> {
+    async fn explain(&self, what: &str, output: Output) -> Result<ExitCode, CommandError> {
         let what = match what.starts_with("req-") {
             true => what.to_owned(),
             false => id(&find(self.client, what).await?).to_owned(),
         };
-        let told = self.ask(Method::GET, &format!("/explain/{what}?")).await?;
+        let told = self
+            .request(Method::GET, &format!("/explain/{what}?"))
+            .await?;
         if output == Output::Json {
             return Ok(print_json(&told, 0));
         }
         let mut text = String::new();
         for one in rows(&told, "explained") {
-            let of = |key: &str| plain(one[key].as_str().unwrap_or_default());
-            text += &format!("{}: image {}", of("node"), id_of(one));
+            let of = |key: &str| escape_inline(one[key].as_str().unwrap_or_default());
+            text += &format!("{}: image {}", of("node"), row_id(one));
             if let Some(held) = one["held"].as_u64() {
-                text += &format!(", {}", at_hand(held, one["missed"].as_u64()));
+                text += &format!(", {}", describe_hits(held, one["missed"].as_u64()));
             } else if let Some(missed) = one["missed"].as_u64() {
                 // Older nodes report only the number of misses.
                 text += &format!(", {missed} chunks were not at hand");
@@ -209,8 +211,8 @@ impl Caches<'_> {
         Ok(print(text.as_bytes(), 0))
     }
 
-    async fn list(&self, output: Output) -> Result<ExitCode, Failure> {
-        let state = self.ask(Method::GET, "?detail=true").await?;
+    async fn list(&self, output: Output) -> Result<ExitCode, CommandError> {
+        let state = self.request(Method::GET, "?detail=true").await?;
         if output == Output::Json {
             return Ok(print_json(&state, 0));
         }
@@ -230,7 +232,7 @@ impl Caches<'_> {
                 };
                 let nodes: Vec<_> = rows(row, "nodes").filter_map(Value::as_str).collect();
                 let state = format!("{name}{pinned}");
-                vec![id_of(row), state, chunks, hits, nodes.join(" ")]
+                vec![row_id(row), state, chunks, hits, nodes.join(" ")]
             }));
         }
         let waiting =
@@ -249,8 +251,8 @@ impl Caches<'_> {
     /// Shows the progress of a fetch until it finishes.
     async fn follow(&self, image: &str) -> Result<(), String> {
         let is_it = |row: &&Value| row["image_id"] == image;
-        let followed = progress::follow(async |bar| {
-            let path = format!("/v2/cache?detail=true&everywhere={}", !self.here);
+        let followed = progress::poll_until_done(async |bar| {
+            let path = format!("/v2/cache?detail=true&everywhere={}", !self.local_only);
             let state = self.client.get(&path).await?;
             if let Some(failed) = rows(&state, "failed_images").find(is_it) {
                 let cause = failed["message"].as_str().unwrap_or_default();
@@ -273,7 +275,7 @@ impl Caches<'_> {
 }
 
 /// Describes how many chunks of a download were cache hits. `missed` is `None` if the download bypassed the cache.
-fn at_hand(held: u64, missed: Option<u64>) -> String {
+fn describe_hits(held: u64, missed: Option<u64>) -> String {
     match (held, missed) {
         (_, None) => "past the cache".to_owned(),
         (1, Some(0)) => "its only chunk was at hand".to_owned(),
@@ -287,6 +289,6 @@ fn rows<'a>(state: &'a Value, list: &str) -> impl Iterator<Item = &'a Value> {
     state[list].as_array().into_iter().flatten()
 }
 
-fn id_of(row: &Value) -> String {
+fn row_id(row: &Value) -> String {
     row["image_id"].as_str().unwrap_or_default().to_owned()
 }

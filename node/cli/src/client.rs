@@ -4,18 +4,18 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::Args;
-use glimpse_client::{Client, Login, Stalls};
+use glimpse_client::{Client, Login, StallPolicy};
 use glimpse_config::cloud::{self, Cloud};
 
 use crate::{
-    arguments::{ConfigFile, OutputFormat, USAGE},
-    output::{Failure, fail, warn_of_cloud},
+    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
+    output::{CommandError, fail, print_cloud_warnings},
 };
 
 /// Who is asked, and as whom.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Connection")]
-pub struct Server {
+pub struct ServerOptions {
     /// A cloud of clouds.yaml [default: OS_CLOUD; else that of the variables OS_AUTH_URL, OS_USERNAME …;
     /// else the only one there is; else the node of this machine]
     #[arg(long, value_name = "NAME", global = true)]
@@ -43,25 +43,28 @@ pub struct Server {
     pub output: OutputFormat,
 }
 
-impl Server {
+impl ServerOptions {
     /// Logs in and runs `work` with the client. Prints the error if either fails.
-    pub fn with(&self, work: impl AsyncFnOnce(&Client) -> Result<ExitCode, Failure>) -> ExitCode {
-        self.with_own(async |client| work(&client).await)
+    pub fn with_client(
+        &self,
+        work: impl AsyncFnOnce(&Client) -> Result<ExitCode, CommandError>,
+    ) -> ExitCode {
+        self.with_owned_client(async |client| work(&client).await)
     }
 
     /// Logs in and runs `work`, which takes ownership of the client. Prints the error if either fails.
-    pub fn with_own(
+    pub fn with_owned_client(
         &self,
-        work: impl AsyncFnOnce(Client) -> Result<ExitCode, Failure>,
+        work: impl AsyncFnOnce(Client) -> Result<ExitCode, CommandError>,
     ) -> ExitCode {
         block_on(async { work(self.client_at(None).await?).await })
     }
 
     /// Logs in and returns a client for `endpoint`, or for the endpoint that the options select if it is `None`.
-    pub(crate) async fn client_at(&self, endpoint: Option<&str>) -> Result<Client, Failure> {
+    pub(crate) async fn client_at(&self, endpoint: Option<&str>) -> Result<Client, CommandError> {
         let settings = self.settings(endpoint.or(self.endpoint.as_deref()));
-        let (cloud, login, endpoint) = settings.map_err(Failure::Usage)?;
-        Ok(Client::new(&cloud, login, endpoint, Stalls::Cut).await?)
+        let (cloud, login, endpoint) = settings.map_err(CommandError::Usage)?;
+        Ok(Client::new(&cloud, login, endpoint, StallPolicy::Disconnect).await?)
     }
 
     /// Returns the cloud, the login method and the API endpoint. The endpoint is `None` if it must be looked up in the
@@ -74,7 +77,7 @@ impl Server {
             endpoint.is_some() || is_local,
             &cloud::environment(),
         )?;
-        warn_of_cloud(&cloud);
+        print_cloud_warnings(&cloud);
         if let Some(interface) = &self.os_interface {
             cloud.set("interface", interface);
         }
@@ -84,17 +87,17 @@ impl Server {
         if self.insecure {
             cloud.set("insecure", "true");
         }
-        let login = Login::of(&cloud)?;
+        let login = Login::from_cloud(&cloud)?;
         let endpoint = match (endpoint, login.endpoint(&cloud), &login) {
             (Some(endpoint), ..) => Some(endpoint.to_owned()),
-            (None, ..) if is_local => Some(self.local()?),
+            (None, ..) if is_local => Some(self.local_api_url()?),
             (None, None, Login::Ready(_)) => match &cloud.name {
                 Some(name) => {
                     return Err(format!(
                         "cloud {name} has no Image API address: set auth_url for a login, or endpoint"
                     ));
                 }
-                None => Some(self.local()?),
+                None => Some(self.local_api_url()?),
             },
             (None, known, _) => known.map(str::to_owned),
         };
@@ -102,7 +105,7 @@ impl Server {
     }
 
     /// Returns the API URL of the local node, according to its configuration.
-    fn local(&self) -> Result<String, String> {
+    fn local_api_url(&self) -> Result<String, String> {
         let config = self.config.load().map_err(|error| error.to_string())?;
         let scheme = match config.api.tls.files() {
             Some(_) => "https",
@@ -113,7 +116,7 @@ impl Server {
 }
 
 /// Runs a command on a single-threaded runtime. On failure, prints the error and returns the matching exit code.
-pub fn block_on(work: impl Future<Output = Result<ExitCode, Failure>>) -> ExitCode {
+pub fn block_on(work: impl Future<Output = Result<ExitCode, CommandError>>) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -125,7 +128,7 @@ pub fn block_on(work: impl Future<Output = Result<ExitCode, Failure>>) -> ExitCo
     // Do not wait for blocking tasks, because an abandoned read of standard input may never return.
     runtime.shutdown_background();
     done.unwrap_or_else(|failure| match failure {
-        Failure::Usage(cause) => fail(USAGE, &cause),
-        Failure::Failed(cause) => fail(1, &cause),
+        CommandError::Usage(cause) => fail(EXIT_USAGE, &cause),
+        CommandError::Failed(cause) => fail(1, &cause),
     })
 }

@@ -4,11 +4,11 @@ use std::{collections::BTreeMap, process::ExitCode, sync::mpsc, time::Duration};
 
 use clap::Args;
 use glimpse_config::Config;
-use glimpse_host::{terminal::plain, values::parse_duration};
+use glimpse_host::{terminal::escape_inline, values::parse_duration};
 use serde_json::{Value, json};
 
 use crate::{
-    arguments::{ConfigFile, OutputFormat, USAGE},
+    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
     output::{Output, fail, print, print_json},
     progress, status,
     worker::{cell, findings},
@@ -32,9 +32,10 @@ pub struct DoctorCommand {
 pub fn run(command: &DoctorCommand) -> ExitCode {
     let config = match command.config.load() {
         Ok(config) => config,
-        Err(error) => return fail(USAGE, &error),
+        Err(error) => return fail(EXIT_USAGE, &error),
     };
-    let mut checks: Vec<String> = match status::call(&config, "GET /doctor", status::PATIENCE) {
+    let mut checks: Vec<String> = match status::call(&config, "GET /doctor", status::ADMIN_TIMEOUT)
+    {
         Ok((_, names)) => match serde_json::from_value(names) {
             Ok(names) => names,
             Err(_) => return fail(1, &"that node names no checks"),
@@ -44,18 +45,20 @@ pub fn run(command: &DoctorCommand) -> ExitCode {
     if let Some(unknown) = command.checks.iter().find(|name| !checks.contains(name)) {
         let known = checks.join(", ");
         return fail(
-            USAGE,
+            EXIT_USAGE,
             &format!("there is no check {unknown:?}; there are {known}"),
         );
     }
     checks.retain(|name| command.checks.is_empty() || command.checks.contains(name));
-    let results = all_at_once(&config, &checks, command.timeout);
+    let results = run_checks(&config, &checks, command.timeout);
     let is_well = results.values().all(|result| result["well"] == true);
     let code = u8::from(!is_well);
     match command.output.output {
         Output::Json => print_json(&json!({"well": is_well, "checks": results}), code),
         Output::Table => {
-            let text = results.iter().map(|(name, result)| section(name, result));
+            let text = results
+                .iter()
+                .map(|(name, result)| format_section(name, result));
             print(text.collect::<String>().as_bytes(), code)
         }
     }
@@ -63,7 +66,7 @@ pub fn run(command: &DoctorCommand) -> ExitCode {
 
 /// Runs the checks in parallel and returns their results by name. On a terminal, a spinner lists the checks that are
 /// still running.
-fn all_at_once<'a>(
+fn run_checks<'a>(
     config: &Config,
     checks: &'a [String],
     timeout: Duration,
@@ -73,7 +76,7 @@ fn all_at_once<'a>(
         let (ended, ends) = mpsc::sync_channel(checks.len());
         for name in checks {
             let ended = ended.clone();
-            threads.spawn(move || ended.send((name.as_str(), examine(config, name, timeout))));
+            threads.spawn(move || ended.send((name.as_str(), run_check(config, name, timeout))));
         }
         drop(ended);
         bar.set_message(checks.join(", "));
@@ -89,7 +92,7 @@ fn all_at_once<'a>(
     results
 }
 
-fn examine(config: &Config, check: &str, timeout: Duration) -> Value {
+fn run_check(config: &Config, check: &str, timeout: Duration) -> Value {
     let error = match status::call(config, &format!("POST /doctor/{check}"), timeout) {
         Ok((200, result)) => return result,
         Ok((_, refusal)) => cell(&refusal["error"]),
@@ -98,9 +101,12 @@ fn examine(config: &Config, check: &str, timeout: Duration) -> Value {
     json!({"well": false, "error": error})
 }
 
-fn section(name: &str, result: &Value) -> String {
+fn format_section(name: &str, result: &Value) -> String {
     let Some(shown) = result["findings"].as_array() else {
-        return format!("{name}: NOT CHECKED: {}\n", plain(&cell(&result["error"])));
+        return format!(
+            "{name}: NOT CHECKED: {}\n",
+            escape_inline(&cell(&result["error"]))
+        );
     };
     let found = result["found"].as_u64().unwrap_or_default();
     let kind = match result["well"] == true {

@@ -9,11 +9,11 @@ use std::{path::PathBuf, process::ExitCode};
 
 use clap::{Args, Subcommand};
 use glimpse_client::escape;
-use glimpse_host::terminal::plain;
+use glimpse_host::terminal::escape_inline;
 use serde::Serialize;
 
 use crate::{
-    client::Server,
+    client::ServerOptions,
     output::{Output, print, print_json},
 };
 
@@ -27,10 +27,10 @@ pub enum MetadefsCommand {
         paths: Vec<PathBuf>,
         /// What to do with namespaces that already exist.
         #[command(flatten)]
-        existing: Existing,
+        existing: ConflictArgs,
         /// The Image API to call.
         #[command(flatten)]
-        server: Server,
+        server: ServerOptions,
     },
     /// Write every namespace that the caller may see into a file of its own
     Export {
@@ -39,13 +39,13 @@ pub enum MetadefsCommand {
         path: PathBuf,
         /// The Image API to call.
         #[command(flatten)]
-        server: Server,
+        server: ServerOptions,
     },
 }
 
 /// What becomes of a namespace that exists.
 #[derive(Debug, Args)]
-pub struct Existing {
+pub struct ConflictArgs {
     /// Add to an existing namespace what it does not have
     #[arg(long, conflicts_with = "overwrite")]
     merge: bool,
@@ -59,7 +59,7 @@ pub struct Existing {
 
 /// The result for one file or namespace.
 #[derive(Debug, Serialize)]
-struct Line {
+struct NamespaceResult {
     file: String,
     /// The namespace name. Empty if the file could not be read.
     namespace: String,
@@ -76,11 +76,11 @@ pub fn run(command: &MetadefsCommand) -> ExitCode {
             paths,
             existing,
             server,
-        } => server.with(async |client| {
+        } => server.with_client(async |client| {
             let lines = load::run(client, paths, existing).await?;
             Ok(report(&lines, server.output.output))
         }),
-        MetadefsCommand::Export { path, server } => server.with(async |client| {
+        MetadefsCommand::Export { path, server } => server.with_client(async |client| {
             let lines = export::run(client, path).await?;
             Ok(report(&lines, server.output.output))
         }),
@@ -97,7 +97,7 @@ fn path(namespace: &str, rest: &[&str]) -> String {
     path
 }
 
-fn report(lines: &[Line], output: Output) -> ExitCode {
+fn report(lines: &[NamespaceResult], output: Output) -> ExitCode {
     let failed = lines.iter().any(|line| line.result == "failed");
     let code = u8::from(failed);
     match output {
@@ -116,8 +116,8 @@ fn report(lines: &[Line], output: Output) -> ExitCode {
                 text.push_str(&format!(
                     "{:8}  {}{}\n",
                     line.result,
-                    plain(what),
-                    plain(&end)
+                    escape_inline(what),
+                    escape_inline(&end)
                 ));
             }
             print(text.as_bytes(), code)

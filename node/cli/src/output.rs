@@ -7,9 +7,9 @@ use std::{
     process::ExitCode,
 };
 
-use glimpse_client::NoClient;
+use glimpse_client::ClientSetupError;
 use glimpse_config::cloud::Cloud;
-use glimpse_host::terminal::{escape_output, plain};
+use glimpse_host::terminal::{escape_inline, escape_output};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -24,31 +24,31 @@ pub enum Output {
 
 /// Why a command failed.
 #[derive(Debug)]
-pub enum Failure {
+pub enum CommandError {
     /// The arguments or settings are invalid (exit code 2).
     Usage(String),
     /// The operation failed (exit code 1).
     Failed(String),
 }
 
-impl From<String> for Failure {
+impl From<String> for CommandError {
     fn from(cause: String) -> Self {
         Self::Failed(cause)
     }
 }
 
-impl From<NoClient> for Failure {
-    fn from(error: NoClient) -> Self {
+impl From<ClientSetupError> for CommandError {
+    fn from(error: ClientSetupError) -> Self {
         match error {
-            NoClient::Settings(cause) => Self::Usage(cause),
-            NoClient::Login(cause) => Self::Failed(cause),
+            ClientSetupError::Settings(cause) => Self::Usage(cause),
+            ClientSetupError::Login(cause) => Self::Failed(cause),
         }
     }
 }
 
 /// Runs `work` on each item and prints each result, as the `done` label or as "failed". A failure does not stop the
 /// other items, but makes the exit code 1.
-pub(crate) async fn each(
+pub(crate) async fn run_each(
     asked: &[String],
     done: &'static str,
     output: Output,
@@ -78,12 +78,12 @@ pub(crate) async fn each(
         Output::Json => print_json(&lines, code),
         Output::Table => {
             let lines = lines.iter().map(|line| match line.cause.as_str() {
-                "" => format!("{:9}  {}\n", line.result, plain(line.asked)),
+                "" => format!("{:9}  {}\n", line.result, escape_inline(line.asked)),
                 cause => format!(
                     "{:9}  {}: {}\n",
                     line.result,
-                    plain(line.asked),
-                    plain(cause)
+                    escape_inline(line.asked),
+                    escape_inline(cause)
                 ),
             });
             print(lines.collect::<String>().as_bytes(), code)
@@ -103,7 +103,10 @@ pub fn show(thing: &Value, output: Output) -> ExitCode {
 pub fn table(status: &Value) -> String {
     let mut rows = Vec::new();
     flatten("", status, &mut rows);
-    let rows = Vec::from_iter(rows.iter().map(|(key, value)| (plain(key), plain(value))));
+    let rows = Vec::from_iter(
+        rows.iter()
+            .map(|(key, value)| (escape_inline(key), escape_inline(value))),
+    );
     let widths = rows.iter().map(|(key, _)| key.chars().count());
     // `format!` panics at a width above `u16::MAX`.
     let width = widths.max().unwrap_or(0).min(u16::MAX.into());
@@ -150,7 +153,7 @@ fn flatten(prefix: &str, value: &Value, rows: &mut Vec<(String, String)>) {
 pub fn columns(rows: &[Vec<String>]) -> String {
     let rows: Vec<Vec<String>> = rows
         .iter()
-        .map(|row| row.iter().map(|cell| plain(cell)).collect())
+        .map(|row| row.iter().map(|cell| escape_inline(cell)).collect())
         .collect();
     let wide = |cell: &String| cell.chars().count();
     let mut widths = vec![0; rows.first().map_or(0, Vec::len)];
@@ -202,12 +205,12 @@ fn finish(written: io::Result<()>, code: u8) -> ExitCode {
 
 /// Prints an error to standard error and returns `code` as the exit code.
 pub fn fail(code: u8, error: &dyn Display) -> ExitCode {
-    say(&error.to_string());
+    print_message(&error.to_string());
     ExitCode::from(code)
 }
 
 /// Prints a message to standard error, with `glimpse:` before each line.
-pub fn say(lines: &str) {
+pub fn print_message(lines: &str) {
     let mut text = String::new();
     for line in lines.lines() {
         text.push_str(&format!("glimpse: {line}\n"));
@@ -217,8 +220,8 @@ pub fn say(lines: &str) {
 }
 
 /// Warns on standard error about cloud settings that have no effect.
-pub fn warn_of_cloud(cloud: &Cloud) {
+pub fn print_cloud_warnings(cloud: &Cloud) {
     for warning in &cloud.warnings {
-        say(&format!("warning: {}", plain(warning)));
+        print_message(&format!("warning: {}", escape_inline(warning)));
     }
 }

@@ -6,13 +6,13 @@ use std::{fmt::Write as _, path::PathBuf, process::ExitCode};
 use clap::{Args, Subcommand};
 use glimpse_auth::{
     Context,
-    policy::{Rules, Sources, Target, explain::Explained},
+    policy::{Rules, Sources, Target, explain::Explanation},
 };
-use glimpse_host::terminal::plain;
+use glimpse_host::terminal::escape_inline;
 use serde::Serialize;
 
 use crate::{
-    arguments::{ConfigFile, OutputFormat, USAGE},
+    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
     output::{Output, fail, print, print_json},
 };
 
@@ -45,7 +45,7 @@ pub enum PolicyCommand {
         rule: String,
         /// The caller and the target to evaluate the rule for.
         #[command(flatten)]
-        asked: Box<Asked>,
+        asked: Box<ExplainArgs>,
         /// The configuration file.
         #[command(flatten)]
         config: ConfigFile,
@@ -57,7 +57,7 @@ pub enum PolicyCommand {
 
 /// Who asks about what.
 #[derive(Debug, Args)]
-pub struct Asked {
+pub struct ExplainArgs {
     /// Roles of the caller
     #[arg(long, value_delimiter = ',', value_name = "ROLE,...")]
     roles: Vec<String>,
@@ -89,7 +89,7 @@ pub struct Asked {
 
 /// One rule in the output of `list -o json`.
 #[derive(Serialize)]
-struct Listed<'a> {
+struct ListedRule<'a> {
     name: &'a str,
     rule: &'a str,
     from: &'a str,
@@ -105,11 +105,11 @@ struct Report {
 
 /// The output of `explain -o json`.
 #[derive(Serialize)]
-struct Explanation<'a> {
+struct ExplainOutput<'a> {
     rule: &'a str,
     allowed: bool,
     from: &'a str,
-    checks: Explained,
+    checks: Explanation,
 }
 
 /// Runs `glimpse policy`.
@@ -117,7 +117,7 @@ pub fn run(command: &PolicyCommand) -> ExitCode {
     match command {
         PolicyCommand::List { config, output } => match rules(config, None) {
             Ok(rules) => list(&rules, output.output),
-            Err(cause) => fail(USAGE, &cause),
+            Err(cause) => fail(EXIT_USAGE, &cause),
         },
         PolicyCommand::Check {
             file,
@@ -131,7 +131,7 @@ pub fn run(command: &PolicyCommand) -> ExitCode {
             output,
         } => match rules(config, None) {
             Ok(rules) => explain(&rules, rule, asked, output.output),
-            Err(cause) => fail(USAGE, &cause),
+            Err(cause) => fail(EXIT_USAGE, &cause),
         },
     }
 }
@@ -149,15 +149,15 @@ fn rules(config: &ConfigFile, file: Option<&PathBuf>) -> Result<Rules, String> {
         };
     }
     Rules::load(&sources).map_err(|error| match file {
-        Some(_) => plain(&error.to_string()),
-        None => plain(&format!("{}: {error}", error.key())),
+        Some(_) => escape_inline(&error.to_string()),
+        None => escape_inline(&format!("{}: {error}", error.key())),
     })
 }
 
 fn list(rules: &Rules, output: Output) -> ExitCode {
-    let rows: Vec<Listed<'_>> = rules
+    let rows: Vec<ListedRule<'_>> = rules
         .iter()
-        .map(|rule| Listed {
+        .map(|rule| ListedRule {
             name: &rule.name,
             rule: &rule.text,
             from: &rule.place,
@@ -167,9 +167,14 @@ fn list(rules: &Rules, output: Output) -> ExitCode {
         return print_json(&rows, 0);
     }
     let mut text = String::new();
-    for Listed { name, rule, from } in rows {
+    for ListedRule { name, rule, from } in rows {
         // Writing to a String cannot fail.
-        let _ = writeln!(text, "{}: {rule:?}\n    # {}", plain(name), plain(from));
+        let _ = writeln!(
+            text,
+            "{}: {rule:?}\n    # {}",
+            escape_inline(name),
+            escape_inline(from)
+        );
     }
     print(text.as_bytes(), 0)
 }
@@ -180,7 +185,7 @@ fn check(rules: Result<Rules, String>, output: Output) -> ExitCode {
         Err(cause) => (cause.lines().map(str::to_owned).collect(), Vec::new()),
     };
     let code = match (problems.is_empty(), warnings.is_empty()) {
-        (false, _) => USAGE,
+        (false, _) => EXIT_USAGE,
         (true, false) => 1,
         (true, true) => 0,
     };
@@ -195,7 +200,7 @@ fn check(rules: Result<Rules, String>, output: Output) -> ExitCode {
     let mut text = String::new();
     for (kind, lines) in [("error  ", &report.problems), ("warning", &report.warnings)] {
         for line in lines {
-            let _ = writeln!(text, "{kind}  {}", plain(line));
+            let _ = writeln!(text, "{kind}  {}", escape_inline(line));
         }
     }
     if report.ok {
@@ -204,7 +209,7 @@ fn check(rules: Result<Rules, String>, output: Output) -> ExitCode {
     print(text.as_bytes(), code)
 }
 
-fn explain(rules: &Rules, name: &str, asked: &Asked, output: Output) -> ExitCode {
+fn explain(rules: &Rules, name: &str, asked: &ExplainArgs, output: Output) -> ExitCode {
     let lower = |roles: &[String]| roles.iter().map(|role| role.to_lowercase()).collect();
     let mut context = Context {
         user_id: asked.user.clone(),
@@ -230,15 +235,15 @@ fn explain(rules: &Rules, name: &str, asked: &Asked, output: Output) -> ExitCode
     let (Some(checks), Some(rule)) = (rules.explain(name, &context, &target), rules.named(name))
     else {
         let known = rules.iter().map(|rule| &*rule.name);
-        let meant = glimpse_config::nearest(known, name)
+        let meant = glimpse_config::nearest_name(known, name)
             .map(|name| format!("; did you mean {name:?}?"))
             .unwrap_or_default();
-        return fail(USAGE, &format!("there is no rule {name:?}{meant}"));
+        return fail(EXIT_USAGE, &format!("there is no rule {name:?}{meant}"));
     };
     let allowed = checks.holds == Some(true);
     let code = if allowed { 0 } else { 1 };
     if output == Output::Json {
-        let explanation = Explanation {
+        let explanation = ExplainOutput {
             rule: name,
             allowed,
             from: &rule.place,
@@ -251,6 +256,6 @@ fn explain(rules: &Rules, name: &str, asked: &Asked, output: Output) -> ExitCode
         Some(false) => "refused",
         None => "a server decides, which is not asked",
     };
-    let text = format!("{verdict}, by {}\n{checks}", plain(&rule.place));
+    let text = format!("{verdict}, by {}\n{checks}", escape_inline(&rule.place));
     print(text.as_bytes(), code)
 }

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// The interval for polling an operation and for redrawing the spinner.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long polls may keep failing before the command gives up.
-const PATIENCE: Duration = Duration::from_secs(300);
+const POLL_FAILURE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Creates a progress bar for a transfer of `total` bytes, or a plain byte counter if the total is unknown.
-pub(crate) fn bytes(total: Option<u64>) -> ProgressBar {
+pub(crate) fn bytes_bar(total: Option<u64>) -> ProgressBar {
     let (bar, template) = match total {
         Some(total) => (
             ProgressBar::new(total),
@@ -21,19 +21,19 @@ pub(crate) fn bytes(total: Option<u64>) -> ProgressBar {
             "{spinner} {binary_bytes}, {binary_bytes_per_sec} {msg}",
         ),
     };
-    styled(bar, template)
+    with_template(bar, template)
 }
 
 /// Creates a spinner for work that reports its progress only as a message.
 pub fn spinner() -> ProgressBar {
-    let bar = styled(ProgressBar::no_length(), "{spinner} {elapsed} {msg}");
-    bar.enable_steady_tick(LOOK);
+    let bar = with_template(ProgressBar::no_length(), "{spinner} {elapsed} {msg}");
+    bar.enable_steady_tick(POLL_INTERVAL);
     bar
 }
 
 /// Polls a server-side operation until the callback returns a result. Failed polls are retried for a while, because the
 /// operation continues even if the server does not respond.
-pub(crate) async fn follow<T>(
+pub(crate) async fn poll_until_done<T>(
     look: impl AsyncFn(&ProgressBar) -> Result<Option<T>, String>,
 ) -> Result<T, String> {
     let bar = spinner();
@@ -42,14 +42,14 @@ pub(crate) async fn follow<T>(
         match look(&bar).await {
             Ok(Some(end)) => return Ok(end),
             Ok(None) => answered = Instant::now(),
-            Err(cause) if answered.elapsed() > PATIENCE => return Err(cause),
+            Err(cause) if answered.elapsed() > POLL_FAILURE_TIMEOUT => return Err(cause),
             Err(_) => {}
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn styled(bar: ProgressBar, template: &str) -> ProgressBar {
+fn with_template(bar: ProgressBar, template: &str) -> ProgressBar {
     match ProgressStyle::with_template(template) {
         Ok(style) => bar.with_style(style.progress_chars("=> ")),
         Err(_) => bar,

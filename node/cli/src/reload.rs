@@ -7,7 +7,7 @@ use glimpse_config::{Config, ConfigError};
 use serde_json::{Value, json};
 
 use crate::{
-    arguments::USAGE,
+    arguments::EXIT_USAGE,
     output::{Output, fail, print, print_json},
     status,
 };
@@ -15,8 +15,8 @@ use crate::{
 /// Runs `glimpse reload`.
 pub fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
     let (code, answer) = match loaded {
-        Ok(config) => ask(&config),
-        Err(error) => (USAGE, json!({"error": error.to_string()})),
+        Ok(config) => request_reload(&config),
+        Err(error) => (EXIT_USAGE, json!({"error": error.to_string()})),
     };
     match (output, answer.get("error").and_then(Value::as_str)) {
         (Output::Json, _) => print_json(&answer, code),
@@ -27,7 +27,7 @@ pub fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
 
 /// Requests the reload. Returns the exit code and the node's response, or an object with an `error` field if the
 /// request failed.
-fn ask(config: &Config) -> (u8, Value) {
+fn request_reload(config: &Config) -> (u8, Value) {
     if config.edge.is_on() {
         return (
             1,
@@ -39,11 +39,11 @@ fn ask(config: &Config) -> (u8, Value) {
         let error = "admin.listen is empty: there is nobody to ask (send SIGHUP instead)";
         return (1, json!({"error": error}));
     };
-    match status::exchange(address, "POST /reload", status::PATIENCE) {
+    match status::exchange(address, "POST /reload", status::ADMIN_TIMEOUT) {
         Ok((200, answer)) => (0, answer),
         // The node rejected its configuration. It reads the file itself, which may differ from the one loaded here or
         // have changed since.
-        Ok((400, answer)) => (USAGE, answer),
+        Ok((400, answer)) => (EXIT_USAGE, answer),
         Ok((status, _)) => (1, json!({"error": format!("{listen} answered {status}")})),
         Err(cause) => {
             let error = format!("no answer from {listen} (admin.listen): {cause}");

@@ -11,27 +11,27 @@ use glimpse_config::{Config, ConfigError};
 use serde_json::{Value, json};
 
 use crate::{
-    arguments::USAGE,
+    arguments::EXIT_USAGE,
     edge::status as edge_status,
     output::{Output, fail, print, print_json, table},
 };
 
 /// The timeout for each step of an admin request: connecting, writing and, by default, reading.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
+pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum size of a response, in bytes.
-const ANSWER_BYTES: u64 = 64 << 20;
+const MAX_RESPONSE_BYTES: u64 = 64 << 20;
 
 /// Runs `glimpse status`.
 pub fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
-    show(loaded, output, look)
+    show(loaded, output, fetch_status)
 }
 
 /// Runs `glimpse edge status`.
 pub fn run_for_edge(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
     show(loaded, output, |config| {
-        let status = look(config)?;
-        match edge_status::is_of_edge(&status) {
+        let status = fetch_status(config)?;
+        match edge_status::is_edge_status(&status) {
             true => Ok(status),
             false => Err(format!("the node at {} is no edge", config.admin.listen)),
         }
@@ -46,14 +46,14 @@ pub(crate) fn show(
 ) -> ExitCode {
     let status = match loaded {
         Ok(config) => look(&config).map_err(|cause| (1, cause)),
-        Err(error) => Err((USAGE, error.to_string())),
+        Err(error) => Err((EXIT_USAGE, error.to_string())),
     };
     match (status, output) {
         (Ok(status), _) => {
             let code = if is_ready(&status) { 0 } else { 1 };
             match output {
                 Output::Json => print_json(&status, code),
-                Output::Table if edge_status::is_of_edge(&status) => {
+                Output::Table if edge_status::is_edge_status(&status) => {
                     print(edge_status::table(&status).as_bytes(), code)
                 }
                 Output::Table => print(table(&status).as_bytes(), code),
@@ -67,8 +67,8 @@ pub(crate) fn show(
 }
 
 /// Fetches the node's status and adds a `ready` field to it.
-pub(crate) fn look(config: &Config) -> Result<Value, String> {
-    let mut status = match call(config, "GET /status", PATIENCE)? {
+pub(crate) fn fetch_status(config: &Config) -> Result<Value, String> {
+    let mut status = match call(config, "GET /status", ADMIN_TIMEOUT)? {
         (200, status) => status,
         (other, _) => return Err(format!("{} answered {other}", config.admin.listen)),
     };
@@ -115,12 +115,14 @@ pub fn exchange(
     request: &str,
     patience: Duration,
 ) -> io::Result<(u16, Value)> {
-    let mut stream = TcpStream::connect_timeout(&address, PATIENCE)?;
+    let mut stream = TcpStream::connect_timeout(&address, ADMIN_TIMEOUT)?;
     stream.set_read_timeout(Some(patience))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    stream.set_write_timeout(Some(ADMIN_TIMEOUT))?;
     stream.write_all(format!("{request} HTTP/1.0\r\n\r\n").as_bytes())?;
     let mut answer = String::new();
-    stream.take(ANSWER_BYTES).read_to_string(&mut answer)?;
+    stream
+        .take(MAX_RESPONSE_BYTES)
+        .read_to_string(&mut answer)?;
     let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
     let first = head.lines().next().unwrap_or_default();
     let status = first.split(' ').nth(1).and_then(|text| text.parse().ok());

@@ -4,31 +4,31 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use glimpse_client::{Client, escape};
-use glimpse_host::terminal::plain;
+use glimpse_host::terminal::escape_inline;
 use reqwest::Method;
 use serde_json::Value;
 
 use crate::{
-    client::Server,
+    client::ServerOptions,
     image,
-    output::{Failure, Output, columns, each, print, print_json, show},
+    output::{CommandError, Output, columns, print, print_json, run_each, show},
     progress,
 };
 
 /// The requested page size. Servers may return fewer tasks.
-const PAGE: usize = 1000;
+const PAGE_SIZE: usize = 1000;
 
 /// The arguments of `glimpse task`.
 #[derive(Debug, Args)]
 pub struct TaskCommand {
     #[command(subcommand)]
-    task: Task,
+    task: TaskAction,
     #[command(flatten)]
-    server: Server,
+    server: ServerOptions,
 }
 
 #[derive(Debug, Subcommand)]
-enum Task {
+enum TaskAction {
     /// List tasks, the newest first; without --image this takes the right to use tasks, which is for
     /// administrators
     List {
@@ -58,22 +58,26 @@ enum Task {
 /// Runs `glimpse task`.
 pub fn run(command: &TaskCommand) -> ExitCode {
     let output = command.server.output.output;
-    command.server.with(async |client| match &command.task {
-        Task::List {
-            image,
-            status,
-            limit,
-        } => list(client, image.as_deref(), status.as_deref(), *limit, output).await,
-        Task::Show { task } => {
-            let path = format!("/v2/tasks/{}", escape(task));
-            Ok(show(&client.get(&path).await?, output))
-        }
-        Task::Cancel { tasks } => Ok(each(tasks, "cancelled", output, async |task| {
-            let path = format!("/v2/tasks/{}/actions/cancel", escape(task));
-            client.change(Method::POST, &path, None).await.map(drop)
+    command
+        .server
+        .with_client(async |client| match &command.task {
+            TaskAction::List {
+                image,
+                status,
+                limit,
+            } => list(client, image.as_deref(), status.as_deref(), *limit, output).await,
+            TaskAction::Show { task } => {
+                let path = format!("/v2/tasks/{}", escape(task));
+                Ok(show(&client.get(&path).await?, output))
+            }
+            TaskAction::Cancel { tasks } => {
+                Ok(run_each(tasks, "cancelled", output, async |task| {
+                    let path = format!("/v2/tasks/{}/actions/cancel", escape(task));
+                    client.change(Method::POST, &path, None).await.map(drop)
+                })
+                .await)
+            }
         })
-        .await),
-    })
 }
 
 async fn list(
@@ -82,12 +86,12 @@ async fn list(
     status: Option<&str>,
     limit: Option<usize>,
     output: Output,
-) -> Result<ExitCode, Failure> {
+) -> Result<ExitCode, CommandError> {
     let most = limit.unwrap_or(usize::MAX);
     let tasks = match image {
         Some(image) => {
             let image = image::find(client, image).await?;
-            let mut tasks = of_image(client, image::id(&image)).await?;
+            let mut tasks = image_tasks(client, image::id(&image)).await?;
             tasks.retain(|task| status.is_none_or(|status| task["status"] == status));
             tasks.truncate(most);
             tasks
@@ -96,7 +100,7 @@ async fn list(
             let status = status.map_or(String::new(), |status| {
                 format!("&status={}", escape(status))
             });
-            let path = format!("/v2/tasks?limit={}{status}", most.min(PAGE));
+            let path = format!("/v2/tasks?limit={}{status}", most.min(PAGE_SIZE));
             client.list(&path, "tasks", most).await?
         }
     };
@@ -118,7 +122,7 @@ async fn list(
 }
 
 /// Returns an image's tasks, newest first. The list is empty if the service does not expose tasks.
-pub(crate) async fn of_image(client: &Client, image: &str) -> Result<Vec<Value>, String> {
+pub(crate) async fn image_tasks(client: &Client, image: &str) -> Result<Vec<Value>, String> {
     let answer = client.find(&format!("/v2/images/{image}/tasks")).await?;
     let tasks = answer.map(|mut answer| answer["tasks"].take());
     let mut tasks = match tasks {
@@ -135,12 +139,12 @@ pub(crate) async fn follow(client: &Client, image: &str, task: Value) -> Result<
     if has_ended(&task) {
         return Ok(task);
     }
-    let followed = progress::follow(async |bar| {
-        let tasks = of_image(client, image).await?;
+    let followed = progress::poll_until_done(async |bar| {
+        let tasks = image_tasks(client, image).await?;
         let Some(now) = tasks.into_iter().find(|now| now["id"] == task["id"]) else {
             return Ok(Some(Err("the task is gone, and with it how it ended")));
         };
-        bar.set_message(plain(now["message"].as_str().unwrap_or_default()));
+        bar.set_message(escape_inline(now["message"].as_str().unwrap_or_default()));
         Ok(has_ended(&now).then_some(Ok(now)))
     });
     followed.await?.map_err(str::to_owned)

@@ -4,13 +4,13 @@ use std::{process::ExitCode, time::Duration};
 
 use clap::{Args, Subcommand};
 use glimpse_config::Config;
-use glimpse_host::values::show_duration;
+use glimpse_host::values::format_duration;
 use indicatif::HumanBytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use crate::{
-    arguments::{ConfigFile, OutputFormat, USAGE},
+    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
     output::{Output, columns, fail, print, print_json},
     status,
 };
@@ -31,21 +31,21 @@ enum Action {
     /// List the workers of this node, and what each is at
     List,
     /// Show one of this node, with its passes and what it has found
-    Show(Name),
+    Show(WorkerName),
     /// Have one of this node do now what it would do later; does not wait for it
-    Run(Name),
+    Run(WorkerName),
     /// Pause one on all nodes until it is resumed, whoever restarts meanwhile
-    Pause(Name),
+    Pause(WorkerName),
     /// End its pause
-    Resume(Name),
+    Resume(WorkerName),
     /// Let this node's reaper remove what looks orphaned now, though it is suspiciously much
     ///
     /// First make sure that the store is the right one: `glimpse worker show reaper` names the objects.
-    Confirm(Name),
+    Confirm(WorkerName),
     /// Change how one works on all nodes, whoever restarts meanwhile
     Set {
         #[command(flatten)]
-        name: Name,
+        name: WorkerName,
         /// rate=64MiB, items_per_second=100 (of each node; 0: no bound), window='* 0-5 * * *' (cron, in UTC),
         /// dry_run=true; KEY= goes back to the configuration
         #[arg(required = true, value_name = "KEY=VALUE")]
@@ -54,7 +54,7 @@ enum Action {
 }
 
 #[derive(Debug, Args)]
-struct Name {
+struct WorkerName {
     /// As `glimpse worker list` has it
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: String,
@@ -63,7 +63,7 @@ struct Name {
 impl Action {
     fn request(&self) -> String {
         let encoded = |text: &String| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
-        let (method, Name { name }, order) = match self {
+        let (method, WorkerName { name }, order) = match self {
             Self::List => return "GET /workers".to_owned(),
             Self::Show(name) => ("GET", name, String::new()),
             Self::Run(name) => ("POST", name, "/run".to_owned()),
@@ -84,15 +84,16 @@ pub fn run(command: &WorkerCommand) -> ExitCode {
     let config = command
         .config
         .load()
-        .map_err(|error| (USAGE, error.to_string()));
-    let workers = match config.and_then(|config| ask(&config, &command.action.request())) {
-        Ok(workers) => workers,
-        Err((code, cause)) => return fail(code, &cause),
-    };
+        .map_err(|error| (EXIT_USAGE, error.to_string()));
+    let workers =
+        match config.and_then(|config| request_workers(&config, &command.action.request())) {
+            Ok(workers) => workers,
+            Err((code, cause)) => return fail(code, &cause),
+        };
     let text = match command.output.output {
         Output::Json => return print_json(&workers, 0),
         Output::Table if matches!(command.action, Action::Show(_) | Action::Set { .. }) => {
-            Vec::from_iter(workers.into_iter().map(whole)).join("\n")
+            Vec::from_iter(workers.into_iter().map(format_details)).join("\n")
         }
         Output::Table => list(&workers),
     };
@@ -100,11 +101,11 @@ pub fn run(command: &WorkerCommand) -> ExitCode {
 }
 
 /// Sends a request and returns the workers in the response, or an exit code and an error message.
-fn ask(config: &Config, request: &str) -> Result<Vec<Value>, (u8, String)> {
-    let patience = status::PATIENCE + config.registry.timeout;
+fn request_workers(config: &Config, request: &str) -> Result<Vec<Value>, (u8, String)> {
+    let patience = status::ADMIN_TIMEOUT + config.registry.timeout;
     match status::call(config, request, patience).map_err(|cause| (1, cause))? {
         (200, Value::Array(workers)) => Ok(workers),
-        (400 | 404, answer) => Err((USAGE, cell(&answer["error"]))),
+        (400 | 404, answer) => Err((EXIT_USAGE, cell(&answer["error"]))),
         (_, answer) => Err((1, cell(&answer["error"]))),
     }
 }
@@ -148,7 +149,7 @@ fn backlog(report: &Value) -> String {
     let count = cell(&report["backlog"]);
     match report["backlog_age_seconds"].as_u64() {
         None | Some(0) => count,
-        Some(age) => format!("{count} ({})", show_duration(Duration::from_secs(age))),
+        Some(age) => format!("{count} ({})", format_duration(Duration::from_secs(age))),
     }
 }
 
@@ -161,7 +162,7 @@ fn rate(per_second: &Value) -> String {
 }
 
 /// Formats a worker's full status, followed by its findings.
-fn whole(mut worker: Value) -> String {
+fn format_details(mut worker: Value) -> String {
     let report = worker.get_mut("report").and_then(Value::as_object_mut);
     let findings = match report.and_then(|report| report.remove("findings")) {
         Some(Value::Array(all)) if !all.is_empty() => findings(&all),

@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 
 use glimpse_config::cloud::Cloud;
-use glimpse_host::terminal::plain;
+use glimpse_host::terminal::escape_inline;
 use http::{HeaderValue, StatusCode};
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -13,8 +13,10 @@ use serde_json::Value;
 
 use crate::{
     login::{Keystone, Login},
-    transfer::Broken,
-    transport::{Answer, Stalls, Wire, failed, read_answer},
+    transfer::TransferError,
+    transport::{
+        BufferedResponse, HttpTransport, StallPolicy, format_request_error, read_response,
+    },
 };
 
 /// The error message for a server whose response is not that of an Image API.
@@ -22,7 +24,7 @@ pub const NO_IMAGE_API: &str = "it does not answer as an Image API does";
 
 /// The reason why a client could not be created.
 #[derive(Debug, thiserror::Error)]
-pub enum NoClient {
+pub enum ClientSetupError {
     /// The cloud's settings are invalid.
     #[error("{0}")]
     Settings(String),
@@ -33,7 +35,7 @@ pub enum NoClient {
 
 /// An Image API client, together with its credentials.
 pub struct Client {
-    wire: Wire,
+    transport: HttpTransport,
     base: String,
     token: Mutex<Option<HeaderValue>>,
     keystone: Option<Box<Keystone>>,
@@ -46,23 +48,25 @@ impl Client {
         cloud: &Cloud,
         login: Login,
         endpoint: Option<String>,
-        stalls: Stalls,
-    ) -> Result<Self, NoClient> {
+        stalls: StallPolicy,
+    ) -> Result<Self, ClientSetupError> {
         let (token, keystone, endpoint) = match (login, endpoint) {
             (Login::Ready(token), Some(endpoint)) => (token, None, endpoint),
             (Login::Ready(_), None) => {
-                return Err(NoClient::Settings(
+                return Err(ClientSetupError::Settings(
                     "it is not said where the API is".to_owned(),
                 ));
             }
-            (Login::Keystone(keystone), Some(endpoint)) if !keystone.renews() => {
-                (keystone.given, None, endpoint)
+            (Login::Keystone(keystone), Some(endpoint)) if !keystone.can_renew() => {
+                (keystone.supplied_token, None, endpoint)
             }
             (Login::Keystone(keystone), endpoint) => {
-                let (token, catalog) = keystone.token().await.map_err(NoClient::Login)?;
+                let (token, catalog) = keystone.token().await.map_err(ClientSetupError::Login)?;
                 let endpoint = match endpoint {
                     Some(endpoint) => endpoint,
-                    None => keystone.endpoint(&catalog).map_err(NoClient::Login)?,
+                    None => keystone
+                        .endpoint(&catalog)
+                        .map_err(ClientSetupError::Login)?,
                 };
                 (Some(token), Some(keystone), endpoint)
             }
@@ -71,7 +75,8 @@ impl Client {
         // Links in the API's responses already include the version.
         let base = endpoint.strip_suffix("/v2").unwrap_or(endpoint);
         Ok(Self {
-            wire: Wire::new(cloud, base, stalls).map_err(NoClient::Settings)?,
+            transport: HttpTransport::new(cloud, base, stalls)
+                .map_err(ClientSetupError::Settings)?,
             base: base.to_owned(),
             token: Mutex::new(token),
             keystone,
@@ -85,7 +90,9 @@ impl Client {
 
     /// Starts building a request for a path of the API, with the current token if there is one.
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        let request = self.wire.request(method, &format!("{}{path}", self.base));
+        let request = self
+            .transport
+            .request(method, &format!("{}{path}", self.base));
         match &*self.token.lock() {
             Some(token) => request.header("x-auth-token", token.clone()),
             None => request,
@@ -101,13 +108,13 @@ impl Client {
         with: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response, String> {
         let request = || with(self.request(method.clone(), path));
-        let response = request().send().await.map_err(failed)?;
+        let response = request().send().await.map_err(format_request_error)?;
         match &self.keystone {
             Some(keystone)
-                if response.status() == StatusCode::UNAUTHORIZED && keystone.renews() =>
+                if response.status() == StatusCode::UNAUTHORIZED && keystone.can_renew() =>
             {
                 *self.token.lock() = Some(keystone.token().await?.0);
-                request().send().await.map_err(failed)
+                request().send().await.map_err(format_request_error)
             }
             _ => Ok(response),
         }
@@ -119,9 +126,9 @@ impl Client {
         method: Method,
         path: &str,
         with: impl Fn(RequestBuilder) -> RequestBuilder,
-    ) -> Result<Answer, String> {
-        let with = |request| with(Wire::short(request));
-        read_answer(self.open(method, path, with).await?).await
+    ) -> Result<BufferedResponse, String> {
+        let with = |request| with(HttpTransport::with_response_timeout(request));
+        read_response(self.open(method, path, with).await?).await
     }
 
     /// Fetches JSON from `path`. Returns `None` on 404.
@@ -141,7 +148,10 @@ impl Client {
 
     /// Fetches a paginated list, starting at the path `first`, and returns at most `most` items.
     pub async fn list(&self, first: &str, key: &str, most: usize) -> Result<Vec<Value>, String> {
-        let mut found = self.pages(first, key, most).await.map_err(Broken::cause)?;
+        let mut found = self
+            .pages(first, key, most)
+            .await
+            .map_err(TransferError::cause)?;
         found.truncate(most);
         Ok(found)
     }
@@ -153,15 +163,20 @@ impl Client {
         first: &str,
         key: &str,
         most: usize,
-    ) -> Result<Vec<Value>, Broken> {
+    ) -> Result<Vec<Value>, TransferError> {
         let (mut found, mut seen) = (Vec::new(), HashSet::new());
         let mut next = Some(first.to_owned());
         while let Some(link) = next.take().filter(|_| found.len() < most) {
             let answer = self.call(Method::GET, &link, |request| request).await;
-            let (mut page, before) = (answer.map_err(Broken::Cut)?.told()?, found.len());
+            let (mut page, before) = (
+                answer
+                    .map_err(TransferError::Cut)?
+                    .json_or_transfer_error()?,
+                found.len(),
+            );
             // Metadata namespaces have no id, so they are compared as a whole.
             let is_new = |item: &Value| seen.insert(item.get("id").unwrap_or(item).to_string());
-            found.extend(items_of(&mut page, key)?.into_iter().filter(is_new));
+            found.extend(page_items(&mut page, key)?.into_iter().filter(is_new));
             // Stop at a page with no new items, because the server might keep sending such pages forever.
             let link = page["next"].as_str().filter(|_| found.len() > before);
             next = link.map(str::to_owned);
@@ -184,11 +199,11 @@ impl Client {
     }
 }
 
-impl Answer {
+impl BufferedResponse {
     /// Parses the body of a successful response as JSON. An empty body gives null, and an error status gives an error.
     pub fn json(&self) -> Result<Value, String> {
         if !self.status.is_success() {
-            return Err(refusal(self.status, &self.body));
+            return Err(format_error_response(self.status, &self.body));
         }
         if self.body.is_empty() {
             return Ok(Value::Null);
@@ -198,24 +213,24 @@ impl Answer {
     }
 
     /// Parses the body of a successful response as JSON, with an error that tells the caller whether a retry may help.
-    pub(crate) fn told(&self) -> Result<Value, Broken> {
+    pub(crate) fn json_or_transfer_error(&self) -> Result<Value, TransferError> {
         match self.status.is_success() {
-            true => self.json().map_err(Broken::Refused),
-            false => Err(Broken::of_status(self.status, &self.body)),
+            true => self.json().map_err(TransferError::Refused),
+            false => Err(TransferError::from_status(self.status, &self.body)),
         }
     }
 }
 
 /// Takes the array of items under `key` out of one page of a list.
-pub(crate) fn items_of(page: &mut Value, key: &str) -> Result<Vec<Value>, Broken> {
+pub(crate) fn page_items(page: &mut Value, key: &str) -> Result<Vec<Value>, TransferError> {
     match page.get_mut(key).map(Value::take) {
         Some(Value::Array(items)) => Ok(items),
-        _ => Err(Broken::Refused(NO_IMAGE_API.to_owned())),
+        _ => Err(TransferError::Refused(NO_IMAGE_API.to_owned())),
     }
 }
 
 /// Formats an error response as its status, followed by the server's message if there is one.
-pub(crate) fn refusal(status: StatusCode, body: &[u8]) -> String {
+pub(crate) fn format_error_response(status: StatusCode, body: &[u8]) -> String {
     let answer: Value = serde_json::from_slice(body).unwrap_or_default();
     let message = answer["message"].as_str();
     let message = message.or_else(|| answer["error"]["message"].as_str());
@@ -223,7 +238,7 @@ pub(crate) fn refusal(status: StatusCode, body: &[u8]) -> String {
     let message = message.unwrap_or_default().replace("<br />", " ");
     let words: Vec<&str> = message.split_whitespace().collect();
     match words.is_empty() {
-        false => format!("{status}: {}", plain(&words.join(" "))),
+        false => format!("{status}: {}", escape_inline(&words.join(" "))),
         true => status.to_string(),
     }
 }

@@ -7,8 +7,8 @@ pub mod replicate;
 pub mod transfer;
 mod transport;
 
-pub(crate) use api::items_of;
-pub use api::{Client, NO_IMAGE_API, NoClient, escape};
+pub(crate) use api::page_items;
+pub use api::{Client, ClientSetupError, NO_IMAGE_API, escape};
 pub use login::Login;
-pub(crate) use transport::Answer;
-pub use transport::{Stalls, failed, header_text, read_answer};
+pub(crate) use transport::BufferedResponse;
+pub use transport::{StallPolicy, format_request_error, header_text, read_response};

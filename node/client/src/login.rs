@@ -6,8 +6,8 @@ use reqwest::Method;
 use serde_json::Value;
 
 use crate::{
-    api::refusal,
-    transport::{Stalls, Wire},
+    api::format_error_response,
+    transport::{HttpTransport, StallPolicy},
 };
 
 /// How the client authenticates.
@@ -19,13 +19,13 @@ pub enum Login {
 }
 
 pub struct Keystone {
-    wire: Wire,
+    transport: HttpTransport,
     /// Keystone's URL, ending in `/v3`.
     url: String,
     /// The body of the token request, or `None` if the supplied token is used as it is.
     request: Option<Value>,
     /// The token supplied in the settings, if any.
-    pub(crate) given: Option<HeaderValue>,
+    pub(crate) supplied_token: Option<HeaderValue>,
     service: String,
     service_name: Option<String>,
     /// The acceptable endpoint interfaces, in order of preference.
@@ -35,7 +35,7 @@ pub struct Keystone {
 
 impl Login {
     /// Prepares the login that a cloud's settings describe.
-    pub fn of(cloud: &Cloud) -> Result<Self, String> {
+    pub fn from_cloud(cloud: &Cloud) -> Result<Self, String> {
         let (url, request, given) = match Credentials::from_cloud(cloud)? {
             Credentials::Token(token) => return Ok(Self::Ready(token)),
             Credentials::Keystone {
@@ -47,10 +47,10 @@ impl Login {
         let interfaces = cloud.text(&["image_interface", "interface"]);
         let interfaces = interfaces.unwrap_or("public").split(',');
         Ok(Self::Keystone(Box::new(Keystone {
-            wire: Wire::new(cloud, &url, Stalls::Cut)?,
+            transport: HttpTransport::new(cloud, &url, StallPolicy::Disconnect)?,
             url,
             request,
-            given,
+            supplied_token: given,
             service: cloud
                 .text(&["image_service_type"])
                 .unwrap_or("image")
@@ -78,8 +78,8 @@ impl Login {
     pub async fn token(self) -> Result<Option<HeaderValue>, String> {
         match self {
             Self::Ready(token) => Ok(token),
-            Self::Keystone(keystone) if keystone.renews() => Ok(Some(keystone.token().await?.0)),
-            Self::Keystone(keystone) => Ok(keystone.given),
+            Self::Keystone(keystone) if keystone.can_renew() => Ok(Some(keystone.token().await?.0)),
+            Self::Keystone(keystone) => Ok(keystone.supplied_token),
         }
     }
 }
@@ -91,20 +91,22 @@ impl Keystone {
             Some(_) => (Method::POST, "/auth/tokens"),
             None => (Method::GET, "/auth/catalog"),
         };
-        let mut request = self.wire.request(method, &format!("{}{path}", self.url));
+        let mut request = self
+            .transport
+            .request(method, &format!("{}{path}", self.url));
         if let Some(body) = &self.request {
             request = request.json(body);
-        } else if let Some(token) = &self.given {
+        } else if let Some(token) = &self.supplied_token {
             request = request.header("x-auth-token", token.clone());
         }
-        let answer = self.wire.send(request).await?;
+        let answer = self.transport.send(request).await?;
         let mut body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
         if !answer.status.is_success() {
-            let why = refusal(answer.status, &answer.body);
+            let why = format_error_response(answer.status, &answer.body);
             return Err(format!("{} refuses the login: {why}", self.url));
         }
         let made = answer.headers.get("x-subject-token").cloned();
-        let token = match (answer.status, made, &self.given) {
+        let token = match (answer.status, made, &self.supplied_token) {
             (StatusCode::CREATED, Some(mut made), _) => {
                 made.set_sensitive(true);
                 made
@@ -120,7 +122,7 @@ impl Keystone {
     }
 
     /// Returns true if this login can obtain a new token.
-    pub(crate) fn renews(&self) -> bool {
+    pub(crate) fn can_renew(&self) -> bool {
         self.request.is_some()
     }
 

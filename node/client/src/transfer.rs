@@ -4,36 +4,36 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use glimpse_protocol::hashes::{Algorithm, Pair};
+use glimpse_protocol::hashes::{Algorithm, ImageHashers};
 use http::StatusCode;
 use serde_json::Value;
 use tokio::{fs::File, io::AsyncReadExt as _, time::Instant};
 
 use crate::{
-    api::refusal,
-    transport::{failed, read_answer},
+    api::format_error_response,
+    transport::{format_request_error, read_response},
 };
 
 /// A transfer that moves no data for this long is aborted.
-pub const STALL: Duration = Duration::from_secs(60);
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Number of bytes that are read, hashed and sent at a time.
-const PIECE: usize = 1 << 20;
+const PIECE_BYTES: usize = 1 << 20;
 
 /// Delay before the first retry. It doubles with each further retry, up to the maximum below.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
-const LAST_PAUSE: Duration = Duration::from_secs(30);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(250);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The reason why a transfer did not complete.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Broken {
+pub enum TransferError {
     /// A transient failure. The transfer may be retried with another request.
     Cut(String),
     /// A permanent failure. Retrying will not help.
     Refused(String),
 }
 
-impl Broken {
+impl TransferError {
     /// Returns the error message.
     pub fn cause(self) -> String {
         match self {
@@ -42,22 +42,22 @@ impl Broken {
     }
 
     /// Creates a retryable error for a request that got no response.
-    pub fn cut(error: reqwest::Error) -> Self {
-        Self::Cut(failed(error))
+    pub fn interrupted(error: reqwest::Error) -> Self {
+        Self::Cut(format_request_error(error))
     }
 
     /// Creates the error for an unsuccessful response, reading the message from its body.
-    pub async fn of(response: reqwest::Response) -> Self {
+    pub async fn from_response(response: reqwest::Response) -> Self {
         let status = response.status();
-        let answer = read_answer(response).await;
+        let answer = read_response(response).await;
         let body = answer.map_or(Vec::new(), |answer| answer.body);
-        Self::of_status(status, &body)
+        Self::from_status(status, &body)
     }
 
     /// Classifies an error status. 408, 429 and 5xx are retryable, because a server that timed out, is busy or is
     /// starting may recover shortly.
-    pub fn of_status(status: StatusCode, body: &[u8]) -> Self {
-        let cause = refusal(status, body);
+    pub fn from_status(status: StatusCode, body: &[u8]) -> Self {
+        let cause = format_error_response(status, body);
         match status {
             StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => Self::Cut(cause),
             _ if status.is_server_error() => Self::Cut(cause),
@@ -68,56 +68,56 @@ impl Broken {
 
 /// The retry state of one transfer.
 pub struct Attempts {
-    patience: Duration,
+    timeout: Duration,
     /// Time of the first failure since the last progress. The timeout counts from here because a request may run for
     /// hours before it fails.
     failing_since: Option<Instant>,
-    pause: Duration,
+    delay: Duration,
     furthest: u64,
 }
 
 impl Attempts {
     /// Creates a retry state that gives up after failing without progress for the given time.
-    pub fn within(patience: Duration) -> Self {
+    pub fn new(patience: Duration) -> Self {
         Self {
-            patience,
+            timeout: patience,
             failing_since: None,
-            pause: FIRST_PAUSE,
+            delay: INITIAL_RETRY_DELAY,
             furthest: 0,
         }
     }
 
     /// Records progress, which resets the timeout and the backoff.
-    pub fn moved(&mut self) {
+    pub fn record_progress(&mut self) {
         self.failing_since = None;
-        self.pause = FIRST_PAUSE;
+        self.delay = INITIAL_RETRY_DELAY;
     }
 
     /// Records that the transfer has reached byte offset `at`. Only a new highest offset counts as progress. Otherwise
     /// a transfer that always fails at its end and restarts would be retried forever.
-    pub fn reached(&mut self, at: u64) {
+    pub fn record_offset(&mut self, at: u64) {
         if at > self.furthest {
             self.furthest = at;
-            self.moved();
+            self.record_progress();
         }
     }
 
     /// Waits before the next attempt. Returns the error instead if it is permanent or the time for retries has run out.
-    pub async fn again(&mut self, broken: Broken) -> Result<(), Broken> {
+    pub async fn wait_for_retry(&mut self, broken: TransferError) -> Result<(), TransferError> {
         let since = self.failing_since.get_or_insert_with(Instant::now);
-        let goes_on = since.elapsed() + self.pause < self.patience;
-        if matches!(broken, Broken::Refused(_)) || !goes_on {
+        let goes_on = since.elapsed() + self.delay < self.timeout;
+        if matches!(broken, TransferError::Refused(_)) || !goes_on {
             return Err(broken);
         }
-        tokio::time::sleep(self.pause).await;
-        self.pause = (self.pause * 2).min(LAST_PAUSE);
+        tokio::time::sleep(self.delay).await;
+        self.delay = (self.delay * 2).min(MAX_RETRY_DELAY);
         Ok(())
     }
 }
 
 /// Reads the next block of the file. An empty block means end of file.
-pub async fn piece(from: &mut File) -> std::io::Result<Bytes> {
-    let mut buffer = BytesMut::with_capacity(PIECE);
+pub async fn read_piece(from: &mut File) -> std::io::Result<Bytes> {
+    let mut buffer = BytesMut::with_capacity(PIECE_BYTES);
     from.read_buf(&mut buffer).await?;
     Ok(buffer.freeze())
 }
@@ -125,9 +125,9 @@ pub async fn piece(from: &mut File) -> std::io::Result<Bytes> {
 /// The running hashes of image data, which must be fed in order from the first byte to the last.
 pub struct Hashes {
     algorithm: Algorithm,
-    pair: Pair,
+    pair: ImageHashers,
     /// Number of bytes hashed so far.
-    pub at: u64,
+    pub offset: u64,
 }
 
 impl Hashes {
@@ -135,11 +135,11 @@ impl Hashes {
     pub fn start(image: &Value) -> Result<Self, String> {
         let named = image["os_hash_algo"].as_str().and_then(Algorithm::parse);
         let algorithm = named.unwrap_or(Algorithm::Sha512);
-        let pair = Pair::start(algorithm).map_err(|cause| cause.to_string())?;
+        let pair = ImageHashers::start(algorithm).map_err(|cause| cause.to_string())?;
         Ok(Self {
             algorithm,
             pair,
-            at: 0,
+            offset: 0,
         })
     }
 
@@ -147,7 +147,7 @@ impl Hashes {
     pub async fn update(&mut self, piece: &Bytes) -> Result<(), String> {
         let hashed = self.pair.update(piece).await;
         hashed.map_err(|cause| cause.to_string())?;
-        self.at += piece.len() as u64;
+        self.offset += piece.len() as u64;
         Ok(())
     }
 

@@ -4,19 +4,19 @@
 use std::time::Duration;
 
 use glimpse_config::cloud::{Cloud, credentials};
-use glimpse_http::outbound::chain;
+use glimpse_http::outbound;
 use http::{HeaderMap, StatusCode};
 use reqwest::{Method, RequestBuilder};
 
 /// Timeout for connecting. The next constant is the timeout for a whole response that is not image data.
-const CONNECT: Duration = Duration::from_secs(20);
-const ANSWER: Duration = Duration::from_secs(60);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of a response body that is read into memory.
-const ANSWER_BYTES: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// An HTTP response whose body has been read completely.
-pub struct Answer {
+pub struct BufferedResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub body: Vec<u8>,
@@ -29,28 +29,31 @@ pub fn header_text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
 
 /// What happens to a connection when the server stops accepting data.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Stalls {
+pub enum StallPolicy {
     /// The connection is closed after one minute.
-    Cut,
+    Disconnect,
     /// The connection stays open. The caller knows how long a stall may last and enforces its own timeout.
-    Watched,
+    CallerManaged,
 }
 
-pub(crate) struct Wire(reqwest::Client);
+pub(crate) struct HttpTransport(reqwest::Client);
 
-impl Wire {
+impl HttpTransport {
     /// Creates an HTTP client for requests to the server at `url`.
-    pub(crate) fn new(cloud: &Cloud, url: &str, stalls: Stalls) -> Result<Self, String> {
+    pub(crate) fn new(cloud: &Cloud, url: &str, stalls: StallPolicy) -> Result<Self, String> {
         let tls = credentials::tls_config(cloud, url)?;
         let builder = reqwest::Client::builder()
             .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
             // Following a redirect could send the token to another server.
             .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(CONNECT)
+            .connect_timeout(CONNECT_TIMEOUT)
             .tls_backend_preconfigured(tls)
             // Detects a peer that disappeared without closing the connection.
-            .tcp_user_timeout((stalls == Stalls::Cut).then_some(ANSWER));
-        builder.build().map(Self).map_err(chain)
+            .tcp_user_timeout((stalls == StallPolicy::Disconnect).then_some(RESPONSE_TIMEOUT));
+        builder
+            .build()
+            .map(Self)
+            .map_err(outbound::format_request_error)
     }
 
     pub(crate) fn request(&self, method: Method, url: &str) -> RequestBuilder {
@@ -60,27 +63,32 @@ impl Wire {
     }
 
     /// Sends a request that expects a small response, and reads the response.
-    pub(crate) async fn send(&self, request: RequestBuilder) -> Result<Answer, String> {
-        let response = Self::short(request).send().await.map_err(failed)?;
-        read_answer(response).await
+    pub(crate) async fn send(&self, request: RequestBuilder) -> Result<BufferedResponse, String> {
+        let response = Self::with_response_timeout(request)
+            .send()
+            .await
+            .map_err(format_request_error)?;
+        read_response(response).await
     }
 
     /// Sets the overall timeout on a request that expects a small response.
-    pub(crate) fn short(request: RequestBuilder) -> RequestBuilder {
-        request.timeout(ANSWER)
+    pub(crate) fn with_response_timeout(request: RequestBuilder) -> RequestBuilder {
+        request.timeout(RESPONSE_TIMEOUT)
     }
 }
 
 /// Reads a whole response into memory. Fails if the body exceeds the size limit.
-pub async fn read_answer(mut response: reqwest::Response) -> Result<Answer, String> {
+pub async fn read_response(mut response: reqwest::Response) -> Result<BufferedResponse, String> {
     let mut body = Vec::new();
-    while let Some(piece) = response.chunk().await.map_err(failed)? {
-        if body.len() + piece.len() > ANSWER_BYTES {
-            return Err(format!("an answer is larger than {ANSWER_BYTES} bytes"));
+    while let Some(piece) = response.chunk().await.map_err(format_request_error)? {
+        if body.len() + piece.len() > MAX_RESPONSE_BYTES {
+            return Err(format!(
+                "an answer is larger than {MAX_RESPONSE_BYTES} bytes"
+            ));
         }
         body.extend_from_slice(&piece);
     }
-    Ok(Answer {
+    Ok(BufferedResponse {
         status: response.status(),
         headers: std::mem::take(response.headers_mut()),
         body,
@@ -89,10 +97,10 @@ pub async fn read_answer(mut response: reqwest::Response) -> Result<Answer, Stri
 
 /// Formats a request error with the server's origin and the full chain of causes. The rest of the URL is omitted
 /// because it may contain secrets.
-pub fn failed(error: reqwest::Error) -> String {
+pub fn format_request_error(error: reqwest::Error) -> String {
     let server = error.url().map(|url| url.origin().ascii_serialization());
     match server {
-        Some(server) => format!("{server}: {}", chain(error)),
-        None => chain(error),
+        Some(server) => format!("{server}: {}", outbound::format_request_error(error)),
+        None => outbound::format_request_error(error),
     }
 }

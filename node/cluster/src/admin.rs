@@ -11,7 +11,7 @@ use std::{
 use futures_util::future::join_all;
 use glimpse_config::{
     Config,
-    peer_tls::{Keys, Tls},
+    peer_tls::{PeerTls, TlsConfigs},
 };
 use glimpse_registry::{
     Registry,
@@ -23,15 +23,15 @@ use tokio::time::timeout;
 
 use crate::{
     Cluster,
-    connection::{self, Proof},
+    connection::{self, PeerIdentity},
     founders,
     handler::PeerHandler,
-    wire::{self, Hello, Left, Reply, VERSION, Wants},
+    wire::{self, ConnectionPurpose, DrainBacklog, Hello, Reply, VERSION},
 };
 
 /// An administrative request to a cluster member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Question {
+pub enum AdminRequest {
     /// Report the status of the cluster.
     Status,
     /// Remove the named node from the cluster, unless that would lose image data.
@@ -56,20 +56,20 @@ pub enum Question {
 
 /// A node's disk latency, as measured by the node itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Pace {
+pub(crate) struct DiskLatency {
     /// Duration of the slowest recent fsync of the node's Raft log, in milliseconds.
     sync_ms: u64,
 }
 
-const ANOTHER: &str = "an answer to another question";
+const UNEXPECTED_REPLY: &str = "an answer to another question";
 
 /// Fsync duration in milliseconds at which a node's disk is reported as slow. Such an fsync delays every write that
 /// waits for it.
-const SLOW_SYNC: u64 = 100;
+const SLOW_FSYNC_MS: u64 = 100;
 /// Request round-trip time at which a node's network is reported as slow.
-const SLOW_ANSWER: Duration = Duration::from_millis(250);
+const SLOW_ROUND_TRIP: Duration = Duration::from_millis(250);
 /// Timeout for a request that another node can answer immediately.
-const NO_ANSWER: Duration = Duration::from_millis(500);
+const QUICK_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The status of the cluster as seen by one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,20 +109,20 @@ pub struct NodeStatus {
     /// respond.
     pub sync_ms: Option<u64>,
     /// The ways in which this node slows the cluster down.
-    pub slow: Vec<Slow>,
+    pub slow: Vec<SlowReason>,
 }
 
 /// A reason why a node is slow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Slow {
+pub enum SlowReason {
     /// The disk that holds its Raft log is slow.
     Disk,
     /// The node responds slowly, because of either the network or the node itself.
     Network,
 }
 
-impl Slow {
+impl SlowReason {
     /// Returns the name that is used in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -162,38 +162,38 @@ impl Role {
 }
 
 /// Handles an administrative request. An error is a message for the operator.
-pub(crate) async fn answer(
+pub(crate) async fn handle_admin_request(
     cluster: &Arc<Cluster>,
     registry: &Registry,
     handler: &dyn PeerHandler,
-    proof: &Proof,
-    question: Question,
+    proof: &PeerIdentity,
+    question: AdminRequest,
     relayed: bool,
 ) -> Result<Reply, String> {
-    let known = founders::with_absent(&cluster.members, registry);
+    let known = founders::nodes_with_founders(&cluster.members, registry);
     let known = known.map_err(|error| error.to_string())?;
-    if !known.nodes.is_empty() && !known.live().any(|node| proof.is_of(&node.name)) {
+    if !known.nodes.is_empty() && !known.live().any(|node| proof.may_act_as(&node.name)) {
         return Err("the certificate is not one of a member".to_owned());
     }
     let status = registry.status();
     // Only these requests go to the leader. Any member can handle the others.
     let is_for_leader = matches!(
         question,
-        Question::Status | Question::Transfer(_) | Question::Promote(_)
+        AdminRequest::Status | AdminRequest::Transfer(_) | AdminRequest::Promote(_)
     );
     if is_for_leader
         && !status.leads
         && !relayed
         && let Some(leader) = cluster.members.get(status.leader)
     {
-        let wants = Wants::Ask {
+        let wants = ConnectionPurpose::Ask {
             question: question.clone(),
             relayed: true,
         };
-        let keys = cluster.tls.as_ref().map(|tls| tls.keys());
+        let keys = cluster.tls.as_ref().map(|tls| tls.configs());
         let patience = cluster.config.timeout;
         let told = exchange(&leader.name, &leader.address, keys, patience, wants).await;
-        if told.is_ok() || question != Question::Status {
+        if told.is_ok() || question != AdminRequest::Status {
             return told;
         }
     }
@@ -203,28 +203,32 @@ pub(crate) async fn answer(
             .ok_or_else(|| format!("there is no node {name:?}"))
     };
     match question {
-        Question::Status => {
-            let paces = paces(cluster, registry, &known).await;
-            Ok(Reply::Status(look(cluster, registry, &known, &paces)))
+        AdminRequest::Status => {
+            let paces = measure_latencies(cluster, registry, &known).await;
+            Ok(Reply::Status(build_status(
+                cluster, registry, &known, &paces,
+            )))
         }
-        Question::Pace => Ok(Reply::Pace(pace(registry))),
-        Question::Knows(raft_id) => {
+        AdminRequest::Pace => Ok(Reply::Pace(disk_latency(registry))),
+        AdminRequest::Knows(raft_id) => {
             let mut live = known.live();
             Ok(Reply::Knows(live.any(|node| node.raft_id == raft_id)))
         }
-        Question::SoleData(name) => Ok(Reply::SoleData(handler.sole_data(&name).await?)),
-        Question::Drain(name, is) => {
+        AdminRequest::SoleData(name) => Ok(Reply::SoleData(handler.sole_data(&name).await?)),
+        AdminRequest::Drain(name, is) => {
             let set = handler.set_draining(named(&name)?.raft_id, is).await;
             set.map_err(|error| error.to_string())?;
             Ok(Reply::Done)
         }
-        Question::Left(name) => Ok(Reply::Left(handler.copies_left(&named(&name)?.name).await?)),
-        Question::Remove(ref name) | Question::Abandon(ref name) => {
+        AdminRequest::Left(name) => {
+            Ok(Reply::Left(handler.copies_left(&named(&name)?.name).await?))
+        }
+        AdminRequest::Remove(ref name) | AdminRequest::Abandon(ref name) => {
             let node = named(name)?;
             if known.live().count() == 1 {
                 return Err("no other node would be left".to_owned());
             }
-            if matches!(question, Question::Remove(_))
+            if matches!(question, AdminRequest::Remove(_))
                 && let Some(images) = handler.sole_data(name).await?
             {
                 return Err(format!(
@@ -232,13 +236,13 @@ pub(crate) async fn answer(
                      say --lose-data"
                 ));
             }
-            let noted = founders::make_known(registry, node).await;
+            let noted = founders::register_absent_founder(registry, node).await;
             noted.map_err(|error| error.to_string())?;
             let removed = registry.remove_node(node.raft_id).await;
             removed.map_err(|error| error.to_string())?;
             Ok(Reply::Done)
         }
-        Question::Promote(name) => {
+        AdminRequest::Promote(name) => {
             let raft_id = named(&name)?.raft_id;
             let member = status.members.iter().find(|one| one.raft_id == raft_id);
             let member = member.ok_or("it has not joined yet")?;
@@ -257,7 +261,7 @@ pub(crate) async fn answer(
             changed.map_err(|error| error.to_string())?;
             Ok(Reply::Done)
         }
-        Question::Transfer(name) => {
+        AdminRequest::Transfer(name) => {
             let to = name.as_deref().map(named).transpose()?;
             let to = to.map(|node| node.raft_id);
             if to == Some(status.leader) {
@@ -273,21 +277,21 @@ pub(crate) async fn answer(
     }
 }
 
-fn pace(registry: &Registry) -> Pace {
+fn disk_latency(registry: &Registry) -> DiskLatency {
     let slowest = registry.syncs().slowest().as_millis();
-    Pace {
+    DiskLatency {
         sync_ms: u64::try_from(slowest).unwrap_or(u64::MAX),
     }
 }
 
 /// Asks every node for its fsync latency and measures the round-trip time. Nodes that do not respond are omitted.
-async fn paces(cluster: &Cluster, registry: &Registry, known: &Known) -> Paces {
+async fn measure_latencies(cluster: &Cluster, registry: &Registry, known: &Known) -> NodeLatencies {
     let ask = async |node: &Node| {
-        if node.raft_id == cluster.members.own {
-            return Some((node.raft_id, (pace(registry), Duration::ZERO)));
+        if node.raft_id == cluster.members.own_id {
+            return Some((node.raft_id, (disk_latency(registry), Duration::ZERO)));
         }
         let begun = Instant::now();
-        match ask_other(cluster, node, Question::Pace).await {
+        match request_peer(cluster, node, AdminRequest::Pace).await {
             Ok(Reply::Pace(pace)) => Some((node.raft_id, (pace, begun.elapsed()))),
             _ => None,
         }
@@ -297,37 +301,57 @@ async fn paces(cluster: &Cluster, registry: &Registry, known: &Known) -> Paces {
 }
 
 /// Asks `member` whether it knows `raft_id` as a member. Returns `None` if it does not answer.
-pub(crate) async fn knows(cluster: &Cluster, member: &Node, raft_id: u64) -> Option<bool> {
-    match ask_other(cluster, member, Question::Knows(raft_id)).await {
+pub(crate) async fn query_membership(
+    cluster: &Cluster,
+    member: &Node,
+    raft_id: u64,
+) -> Option<bool> {
+    match request_peer(cluster, member, AdminRequest::Knows(raft_id)).await {
         Ok(Reply::Knows(knows)) => Some(knows),
         _ => None,
     }
 }
 
 /// Sends another node a request that it can answer immediately, with a short timeout.
-async fn ask_other(cluster: &Cluster, node: &Node, question: Question) -> Result<Reply, String> {
-    let wants = Wants::Ask {
+async fn request_peer(
+    cluster: &Cluster,
+    node: &Node,
+    question: AdminRequest,
+) -> Result<Reply, String> {
+    let wants = ConnectionPurpose::Ask {
         question,
         relayed: true,
     };
-    let keys = cluster.tls.as_ref().map(|tls| tls.keys());
-    exchange(&node.name, &node.address, keys, NO_ANSWER, wants).await
+    let keys = cluster.tls.as_ref().map(|tls| tls.configs());
+    exchange(
+        &node.name,
+        &node.address,
+        keys,
+        QUICK_REQUEST_TIMEOUT,
+        wants,
+    )
+    .await
 }
 
 /// Each node's fsync latency and round-trip time, by Raft id.
-type Paces = BTreeMap<u64, (Pace, Duration)>;
+type NodeLatencies = BTreeMap<u64, (DiskLatency, Duration)>;
 
 /// Returns the ways in which a node is slow. A node that does not respond is not reported as slow, because the cluster
 /// does not wait for it.
-fn slow(told: Option<&(Pace, Duration)>) -> Vec<Slow> {
-    let disk = told.is_some_and(|(pace, _)| pace.sync_ms >= SLOW_SYNC);
-    let network = told.is_some_and(|(_, took)| *took >= SLOW_ANSWER);
-    let disk = disk.then_some(Slow::Disk).into_iter();
-    disk.chain(network.then_some(Slow::Network)).collect()
+fn slow_reasons(told: Option<&(DiskLatency, Duration)>) -> Vec<SlowReason> {
+    let disk = told.is_some_and(|(pace, _)| pace.sync_ms >= SLOW_FSYNC_MS);
+    let network = told.is_some_and(|(_, took)| *took >= SLOW_ROUND_TRIP);
+    let disk = disk.then_some(SlowReason::Disk).into_iter();
+    disk.chain(network.then_some(SlowReason::Network)).collect()
 }
 
 /// Builds the cluster status from this node's point of view.
-fn look(cluster: &Cluster, registry: &Registry, known: &Known, paces: &Paces) -> ClusterStatus {
+fn build_status(
+    cluster: &Cluster,
+    registry: &Registry,
+    known: &Known,
+    paces: &NodeLatencies,
+) -> ClusterStatus {
     let status = registry.status();
     let nodes = known.nodes.iter().filter_map(|node| {
         let member = status
@@ -354,7 +378,7 @@ fn look(cluster: &Cluster, registry: &Registry, known: &Known, paces: &Paces) ->
                 .map(|member| status.committed.saturating_sub(member.matched)),
             silent_ms: silent.map(|silent| u64::try_from(silent.as_millis()).unwrap_or(u64::MAX)),
             sync_ms: paces.get(&node.raft_id).map(|(pace, _)| pace.sync_ms),
-            slow: slow(paces.get(&node.raft_id)),
+            slow: slow_reasons(paces.get(&node.raft_id)),
         })
     });
     let mut nodes: Vec<NodeStatus> = nodes.collect();
@@ -365,7 +389,7 @@ fn look(cluster: &Cluster, registry: &Registry, known: &Known, paces: &Paces) ->
     };
     ClusterStatus {
         cluster_id: cluster.members.cluster_id().to_owned(),
-        told_by: name(cluster.members.own).unwrap_or_default(),
+        told_by: name(cluster.members.own_id).unwrap_or_default(),
         leader: name(status.leader),
         term: status.term,
         committed: status.committed,
@@ -374,8 +398,11 @@ fn look(cluster: &Cluster, registry: &Registry, known: &Known, paces: &Paces) ->
 }
 
 /// Sends a request to the node that `config` configures. Returns the cluster status if the reply contains one.
-pub async fn ask_own(config: &Config, question: Question) -> Result<Option<ClusterStatus>, String> {
-    match ask_self(config, question).await? {
+pub async fn request_local_status(
+    config: &Config,
+    question: AdminRequest,
+) -> Result<Option<ClusterStatus>, String> {
+    match request_local(config, question).await? {
         Reply::Status(status) => Ok(Some(status)),
         Reply::Done => Ok(None),
         Reply::Welcome(_)
@@ -384,24 +411,25 @@ pub async fn ask_own(config: &Config, question: Question) -> Result<Option<Clust
         | Reply::Knows(_)
         | Reply::SoleData(_)
         | Reply::Left(_)
-        | Reply::Refused(_) => Err(ANOTHER.to_owned()),
+        | Reply::Refused(_) => Err(UNEXPECTED_REPLY.to_owned()),
     }
 }
 
 /// Asks the node that `config` configures what `node` still has to move to other nodes before it is drained.
-pub async fn ask_what_is_left(config: &Config, node: &str) -> Result<Left, String> {
-    let Reply::Left(left) = ask_self(config, Question::Left(node.to_owned())).await? else {
-        return Err(ANOTHER.to_owned());
+pub async fn request_drain_backlog(config: &Config, node: &str) -> Result<DrainBacklog, String> {
+    let Reply::Left(left) = request_local(config, AdminRequest::Left(node.to_owned())).await?
+    else {
+        return Err(UNEXPECTED_REPLY.to_owned());
     };
     Ok(left)
 }
 
-async fn ask_self(config: &Config, question: Question) -> Result<Reply, String> {
+async fn request_local(config: &Config, question: AdminRequest) -> Result<Reply, String> {
     let listen = &config.cluster.listen;
     if listen.is_empty() {
         return Err("cluster.listen is empty: this node is alone".to_owned());
     }
-    let wants = Wants::Ask {
+    let wants = ConnectionPurpose::Ask {
         question,
         relayed: false,
     };
@@ -409,18 +437,19 @@ async fn ask_self(config: &Config, question: Question) -> Result<Reply, String> 
     let address = listen
         .replace("0.0.0.0:", "127.0.0.1:")
         .replace("[::]:", "[::1]:");
-    ask(config, &config.node.name, &address, wants).await
+    request_node(config, &config.node.name, &address, wants).await
 }
 
 /// Sends a request to the node `name` at `address`, using the cluster certificate from `config`.
-pub(crate) async fn ask(
+pub(crate) async fn request_node(
     config: &Config,
     name: &str,
     address: &str,
-    wants: Wants,
+    wants: ConnectionPurpose,
 ) -> Result<Reply, String> {
-    let tls = Tls::open(&config.cluster.tls).map_err(|error| format!("cluster.tls: {error}"))?;
-    let keys = tls.map(|tls| tls.keys());
+    let tls =
+        PeerTls::open(&config.cluster.tls).map_err(|error| format!("cluster.tls: {error}"))?;
+    let keys = tls.map(|tls| tls.configs());
     // The other node may have to wait for its leader.
     let patience = config.cluster.timeout + config.registry.timeout * 2;
     exchange(name, address, keys, patience, wants).await
@@ -430,9 +459,9 @@ pub(crate) async fn ask(
 async fn exchange(
     name: &str,
     address: &str,
-    keys: Option<Keys>,
+    keys: Option<TlsConfigs>,
     patience: Duration,
-    wants: Wants,
+    wants: ConnectionPurpose,
 ) -> Result<Reply, String> {
     let under_tls = keys.is_some();
     let exchange = async {
@@ -441,14 +470,14 @@ async fn exchange(
             version: VERSION,
             wants,
         };
-        wire::say(&mut stream, &hello).await?;
-        wire::hear(&mut stream).await
+        wire::write_json_line(&mut stream, &hello).await?;
+        wire::read_json_line(&mut stream).await
     };
     match timeout(patience, exchange).await {
         Ok(Ok(Reply::Refused(cause))) => Err(cause),
         Ok(Ok(reply)) => Ok(reply),
         Ok(Err(error)) => {
-            let cause = cause(&error, under_tls);
+            let cause = format_connect_error(&error, under_tls);
             Err(format!("{name} ({address}): {cause}"))
         }
         Err(_) => Err(format!("{name} ({address}) does not answer in time")),
@@ -457,7 +486,7 @@ async fn exchange(
 
 /// Formats a connection error. Adds a hint on what to check if the address may belong to something other than a node of
 /// this cluster.
-fn cause(error: &io::Error, under_tls: bool) -> String {
+fn format_connect_error(error: &io::Error, under_tls: bool) -> String {
     let tls = error.get_ref().and_then(|cause| cause.downcast_ref());
     let is_plain = matches!(tls, Some(rustls::Error::InvalidMessage(_)));
     let is_garbled = matches!(
@@ -479,13 +508,13 @@ mod tests {
     #[test]
     fn a_slow_disk_and_a_slow_way_are_named() {
         let told = |sync_ms, took_ms| {
-            let told = (Pace { sync_ms }, Duration::from_millis(took_ms));
-            slow(Some(&told))
+            let told = (DiskLatency { sync_ms }, Duration::from_millis(took_ms));
+            slow_reasons(Some(&told))
         };
         assert_eq!(told(5, 1), []);
-        assert_eq!(told(150, 1), [Slow::Disk]);
-        assert_eq!(told(150, 300), [Slow::Disk, Slow::Network]);
+        assert_eq!(told(150, 1), [SlowReason::Disk]);
+        assert_eq!(told(150, 300), [SlowReason::Disk, SlowReason::Network]);
         // A node that does not respond is not slow, because the cluster does not wait for it.
-        assert_eq!(slow(None), []);
+        assert_eq!(slow_reasons(None), []);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use glimpse_config::peer_tls::{Keys, is_for};
+use glimpse_config::peer_tls::{TlsConfigs, certificate_has_name};
 use rustls::pki_types::{CertificateDer, ServerName};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
@@ -17,19 +17,19 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
 /// What is known about the identity of a connection's peer.
 #[derive(Clone)]
-pub(crate) enum Proof {
+pub(crate) enum PeerIdentity {
     /// The peer presented no certificate. Without TLS, it is some process on this machine.
-    Near,
+    Unauthenticated,
     /// The peer holds this certificate, which is signed by the cluster's CA.
     Certificate(CertificateDer<'static>),
 }
 
-impl Proof {
+impl PeerIdentity {
     /// Returns true if the peer may act as the node `name`. Always true if there is no certificate.
-    pub(crate) fn is_of(&self, name: &str) -> bool {
+    pub(crate) fn may_act_as(&self, name: &str) -> bool {
         match self {
-            Self::Near => true,
-            Self::Certificate(certificate) => is_for(certificate, name),
+            Self::Unauthenticated => true,
+            Self::Certificate(certificate) => certificate_has_name(certificate, name),
         }
     }
 }
@@ -38,7 +38,7 @@ impl Proof {
 pub(crate) async fn connect(
     name: &str,
     address: &str,
-    keys: Option<Keys>,
+    keys: Option<TlsConfigs>,
     patience: Duration,
 ) -> io::Result<Box<dyn Io>> {
     let stream = TcpStream::connect(address).await?;
@@ -71,13 +71,13 @@ fn keepalive(patience: Duration) -> TcpKeepalive {
 /// identity.
 pub(crate) async fn accept(
     stream: TcpStream,
-    keys: Option<Keys>,
+    keys: Option<TlsConfigs>,
     patience: Duration,
-) -> io::Result<(Box<dyn Io>, Proof)> {
+) -> io::Result<(Box<dyn Io>, PeerIdentity)> {
     // A peer that disappears without closing the connection must not keep occupying a connection slot.
     SockRef::from(&stream).set_tcp_keepalive(&keepalive(patience))?;
     let Some(keys) = keys else {
-        return Ok((Box::new(stream), Proof::Near));
+        return Ok((Box::new(stream), PeerIdentity::Unauthenticated));
     };
     let stream = TlsAcceptor::from(Arc::clone(&keys.server))
         .accept(stream)
@@ -86,5 +86,5 @@ pub(crate) async fn accept(
     let certificate = shown.and_then(<[_]>::first).cloned();
     // The handshake fails without a client certificate, so there should always be one here.
     let certificate = certificate.ok_or(io::ErrorKind::PermissionDenied)?;
-    Ok((Box::new(stream), Proof::Certificate(certificate)))
+    Ok((Box::new(stream), PeerIdentity::Certificate(certificate)))
 }

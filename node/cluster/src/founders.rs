@@ -16,7 +16,7 @@ use crate::members::{Member, Members};
 const PROPOSAL_PREFIX: &str = "founder-";
 
 /// Returns a marker for a new data directory that also proposes a cluster id.
-pub(crate) fn new_mark() -> String {
+pub(crate) fn new_founder_marker() -> String {
     format!("{PROPOSAL_PREFIX}{}", uuid::Uuid::new_v4())
 }
 
@@ -28,19 +28,19 @@ pub(crate) fn agreed_id(known: &Known, derived: &str) -> Option<String> {
 }
 
 /// Returns all nodes: those in the registry, plus founding nodes that have not registered yet.
-pub(crate) fn with_absent(members: &Members, registry: &Registry) -> Result<Known, Error> {
+pub(crate) fn nodes_with_founders(members: &Members, registry: &Registry) -> Result<Known, Error> {
     let mut known = registry.read_local().cluster()?;
     for peer in registry.status().members.iter() {
         let is_known = known.nodes.iter().any(|node| node.raft_id == peer.raft_id);
         if let Some(member) = members.get(peer.raft_id).filter(|_| !is_known) {
-            known.nodes.push(absent(member));
+            known.nodes.push(placeholder_node(member));
         }
     }
     Ok(known)
 }
 
 /// Builds a placeholder record for a founding node that has not registered.
-fn absent(member: Member) -> Node {
+fn placeholder_node(member: Member) -> Node {
     Node {
         raft_id: member.raft_id,
         name: member.name,
@@ -54,7 +54,7 @@ fn absent(member: Member) -> Node {
 }
 
 /// Registers a founding node that has not registered itself. A node must be in the registry before it can be removed.
-pub(crate) async fn make_known(registry: &Registry, node: &Node) -> Result<(), Error> {
+pub(crate) async fn register_absent_founder(registry: &Registry, node: &Node) -> Result<(), Error> {
     if !node.disk.is_empty() {
         return Ok(());
     }
@@ -79,7 +79,7 @@ mod tests {
         let id = |marks: &[&str]| {
             let node = |mark: &&str| Node {
                 disk: (*mark).to_owned(),
-                ..absent(Member::new(7, "any", "a:1"))
+                ..placeholder_node(Member::new(7, "any", "a:1"))
             };
             let nodes = marks.iter().map(node).collect();
             agreed_id(
@@ -101,14 +101,14 @@ mod tests {
         let config =
             testing::single_node_config(dir.path().join("registry"), Duration::from_secs(300), 1);
         let registry = &Registry::open(config, Arc::new(SystemClock::default())).unwrap();
-        let away = absent(Member::new(7, "away", "a:1"));
+        let away = placeholder_node(Member::new(7, "away", "a:1"));
         let came = Node {
             disk: "its own".to_owned(),
             features: FEATURES,
-            ..absent(Member::new(8, "came", "b:1"))
+            ..placeholder_node(Member::new(8, "came", "b:1"))
         };
         registry.put_node(came, false).await.unwrap();
-        make_known(registry, &away).await.unwrap();
+        register_absent_founder(registry, &away).await.unwrap();
         registry.remove_node(away.raft_id).await.unwrap();
     }
 }

@@ -17,7 +17,7 @@ use tokio::sync::SetOnce;
 use crate::{
     Cluster,
     connection::Io,
-    wire::{Left, SoleData},
+    wire::{DrainBacklog, SoleData},
 };
 
 /// The parts of a running node that other nodes and the cluster commands need.
@@ -26,11 +26,11 @@ pub trait PeerHandler: Send + Sync {
     /// Returns true if the registry is in an SQL database.
     fn uses_database(&self) -> bool;
     /// Answers a request for image data or a relayed API request from the node with the Raft id `from`.
-    async fn answer(&self, from: u64, request: Request<Body>) -> Response;
+    async fn handle(&self, from: u64, request: Request<Body>) -> Response;
     /// Finds the images that would be lost without the named node.
     async fn sole_data(&self, node: &str) -> Result<Option<SoleData>, String>;
     /// Counts the copies that the named node still has to hand over.
-    async fn copies_left(&self, node: &str) -> Result<Left, String>;
+    async fn copies_left(&self, node: &str) -> Result<DrainBacklog, String>;
     /// Starts or stops draining a node.
     async fn set_draining(&self, raft_id: u64, draining: bool) -> glimpse_registry::Result<()>;
 }
@@ -52,9 +52,9 @@ pub(crate) async fn serve(
             tracing::debug!(peer.id = from, "a node asks that is no member any more");
             StatusCode::SERVICE_UNAVAILABLE.into_response()
         } else if request.uri().path().starts_with("/snapshots/") {
-            cluster.take_snapshot(from, registry, request).await
+            cluster.receive_snapshot(from, registry, request).await
         } else if let Some(handler) = served.get() {
-            handler.answer(from, request).await
+            handler.handle(from, request).await
         } else {
             StatusCode::SERVICE_UNAVAILABLE.into_response()
         };

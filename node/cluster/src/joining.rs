@@ -5,7 +5,7 @@
 use glimpse_config::{Config, sections::cluster::parse};
 use glimpse_host::{
     clock::SystemClock,
-    data_dir::{DataDir, Founder, new_raft_id},
+    data_dir::{DataDir, InitialIdentity, new_raft_id},
 };
 use glimpse_registry::{
     Registry,
@@ -16,27 +16,27 @@ use glimpse_replication::{Clock as _, Peer};
 
 use crate::{
     Cluster,
-    admin::{self, Question, ask},
-    connection::Proof,
+    admin::{self, AdminRequest, request_node},
+    connection::PeerIdentity,
     founders,
-    members::{Kept, Member, new_mark},
-    wire::{Reply, Wants},
+    members::{Member, PersistedMembers, new_marker},
+    wire::{ConnectionPurpose, Reply},
 };
 
 /// Handles a join request: validates the new node and records it in the registry.
-pub(crate) async fn take_in(
+pub(crate) async fn handle_join(
     cluster: &Cluster,
     registry: &Registry,
-    proof: &Proof,
+    proof: &PeerIdentity,
     node: Member,
     version: (String, u32),
     replaces: bool,
 ) -> Result<Reply, String> {
     let (version, features) = version;
-    if !proof.is_of(&node.name) {
+    if !proof.may_act_as(&node.name) {
         return Err("its certificate is not for its name".to_owned());
     }
-    let known = founders::with_absent(&cluster.members, registry);
+    let known = founders::nodes_with_founders(&cluster.members, registry);
     let known = known.map_err(|error| error.to_string())?;
     let joined = Reply::Joined {
         cluster_id: cluster.members.cluster_id().to_owned(),
@@ -71,13 +71,16 @@ pub(crate) async fn take_in(
         if !replaces {
             return Err(Rejection::NodeNameTaken.to_string());
         }
-        if admin::knows(cluster, other, node.raft_id).await.is_some() {
+        if admin::query_membership(cluster, other, node.raft_id)
+            .await
+            .is_some()
+        {
             return Err(format!(
                 "node {:?} works: stop it first, or remove it",
                 node.name
             ));
         }
-        let noted = founders::make_known(registry, other).await;
+        let noted = founders::register_absent_founder(registry, other).await;
         noted.map_err(|error| error.to_string())?;
     }
     let known = Node {
@@ -133,21 +136,24 @@ pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<Stri
     let raft_id = there
         .as_ref()
         .map_or_else(new_raft_id, |it| it.identity().raft_id);
-    let before = there.as_ref().map(DataDir::members::<Kept>).transpose();
+    let before = there
+        .as_ref()
+        .map(DataDir::members::<PersistedMembers>)
+        .transpose();
     let before = before.map_err(|error| error.to_string())?.flatten();
     let before =
         before.and_then(|kept| kept.members.into_iter().find(|one| one.raft_id == raft_id));
     let own = Member {
-        disk: Some(before.and_then(|it| it.disk).unwrap_or_else(new_mark)),
+        disk: Some(before.and_then(|it| it.disk).unwrap_or_else(new_marker)),
         ..Member::new(raft_id, &config.node.name, config.cluster.advertised())
     };
-    let wants = Wants::Join {
+    let wants = ConnectionPurpose::Join {
         node: own.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         features: FEATURES,
         replaces,
     };
-    let reply = ask(config, name, address, wants).await?;
+    let reply = request_node(config, name, address, wants).await?;
     let Reply::Joined {
         cluster_id,
         mut members,
@@ -156,7 +162,7 @@ pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<Stri
         return Err("an answer to another question".to_owned());
     };
     members.retain(|member| member.raft_id != own.raft_id && member.name != own.name);
-    let founder = Founder {
+    let founder = InitialIdentity {
         cluster_id: cluster_id.clone(),
         raft_id: own.raft_id,
         is_founding: false,
@@ -169,7 +175,7 @@ pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<Stri
             .unwrap_or_else(|_| root.clone())
             .display(),
     );
-    let kept = Kept {
+    let kept = PersistedMembers {
         joins: true,
         members,
     };
@@ -188,12 +194,12 @@ pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<Stri
         format!("the cluster knows this node, but its data directory was not made: {error}; join again with --replace")
     })?;
     if replaces {
-        let question = Question::SoleData(config.node.name.clone());
-        let wants = Wants::Ask {
+        let question = AdminRequest::SoleData(config.node.name.clone());
+        let wants = ConnectionPurpose::Ask {
             question,
             relayed: false,
         };
-        match ask(config, name, address, wants).await {
+        match request_node(config, name, address, wants).await {
             Ok(Reply::SoleData(Some(images))) => said.push_str(&format!(
                 "only the node before had the data of {images}: they can be read again if its directories of stores are \
                  here, and are lost otherwise\n"

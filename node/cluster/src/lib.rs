@@ -31,7 +31,7 @@ use std::{
 
 use futures_util::future::join_all;
 use glimpse_cache::Mappings;
-use glimpse_config::{ClusterConfig, Config, peer_tls::Tls};
+use glimpse_config::{ClusterConfig, Config, peer_tls::PeerTls};
 use glimpse_host::data_dir::DataDir;
 use glimpse_registry::{Registry, cluster::Cluster as Known};
 use glimpse_replication::{Status, transport::Transport};
@@ -41,49 +41,49 @@ use tokio_util::sync::CancellationToken;
 use self::{
     handler::{HandlerSlot, PeerHandler},
     members::Members,
-    owners::{Late, Silent},
-    peer_client::Calls,
-    raft_sender::Peers,
-    snapshots::Incoming,
+    owners::{SlowPeers, UnresponsivePeers},
+    peer_client::PeerPools,
+    raft_sender::PeerQueues,
+    snapshots::SnapshotReceiver,
     wire::Greeting,
 };
 
-pub use admin::{ClusterStatus, Question, ask_own, ask_what_is_left};
+pub use admin::{AdminRequest, ClusterStatus, request_drain_backlog, request_local_status};
 pub use joining::join;
 pub use listener::Listener;
 pub use members::MembersError;
 pub use members::founder;
-pub use messages::Messages;
-pub use peer_client::{Peer, Purpose};
+pub use messages::MessageReader;
+pub use peer_client::{Peer, RequestPurpose};
 
 /// How long a connection attempt from another cluster counts as recent. Nodes reconnect continually, so one that has
 /// been quiet this long has stopped trying. Also the interval at which a repeated rejection is logged again.
-const SOUGHT: Duration = Duration::from_secs(30);
+const FOREIGN_PROBE_TTL: Duration = Duration::from_secs(30);
 
 /// This node's view of its cluster, and its connections to the other members.
 pub struct Cluster {
     members: Arc<Members>,
-    tls: Option<Tls>,
+    tls: Option<PeerTls>,
     config: ClusterConfig,
     /// The value of `cache.peer_timeout`.
     peer_timeout: Duration,
-    silent: Silent,
-    late: Late,
-    peers: Peers,
-    calls: Calls,
-    incoming: Incoming,
+    unresponsive: UnresponsivePeers,
+    slow_peers: SlowPeers,
+    peers: PeerQueues,
+    pools: PeerPools,
+    snapshot_receiver: SnapshotReceiver,
     /// When a node of another cluster last tried to connect to this address, and whether this node had no images when
     /// those attempts began. A node that had images was restored from a backup and supersedes that cluster.
-    sought: Mutex<Option<(Instant, bool)>>,
+    last_foreign_probe: Mutex<Option<(Instant, bool)>>,
     /// The most recent error from connecting to a peer.
-    missed: Mutex<Option<String>>,
+    last_connect_error: Mutex<Option<String>>,
     /// The most recent reason for rejecting a peer, and when it was logged.
-    turned_away: Mutex<Option<(String, Instant)>>,
+    last_rejection: Mutex<Option<(String, Instant)>>,
     /// The registry, set once it is open.
     registry: OnceLock<Registry>,
     /// The cache's memory mappings, set when the cache is open.
     mappings: Arc<OnceLock<Mappings>>,
-    ended: CancellationToken,
+    shutdown: CancellationToken,
 }
 
 impl Cluster {
@@ -94,26 +94,26 @@ impl Cluster {
         };
         Ok(Some(Self {
             members: Arc::new(members),
-            tls: Tls::open(&config.cluster.tls)?,
+            tls: PeerTls::open(&config.cluster.tls)?,
             config: config.cluster.clone(),
             peer_timeout: config.cache.peer_timeout,
-            silent: Silent::default(),
-            late: Late::default(),
-            peers: Peers::default(),
-            calls: Calls::default(),
-            incoming: Incoming::new(data_dir.root()),
-            sought: Mutex::default(),
-            missed: Mutex::default(),
-            turned_away: Mutex::default(),
+            unresponsive: UnresponsivePeers::default(),
+            slow_peers: SlowPeers::default(),
+            peers: PeerQueues::default(),
+            pools: PeerPools::default(),
+            snapshot_receiver: SnapshotReceiver::new(data_dir.root()),
+            last_foreign_probe: Mutex::default(),
+            last_connect_error: Mutex::default(),
+            last_rejection: Mutex::default(),
             registry: OnceLock::new(),
             mappings: Arc::default(),
-            ended: CancellationToken::new(),
+            shutdown: CancellationToken::new(),
         }))
     }
 
     /// Returns how this node starts if it has no Raft log yet: by joining a group or by founding one.
-    pub fn beginning(&self) -> glimpse_replication::Beginning {
-        self.members.beginning()
+    pub fn start_mode(&self) -> glimpse_replication::Beginning {
+        self.members.start_mode()
     }
 
     /// Returns the transport for Raft messages. Nothing is sent before [`Cluster::run`].
@@ -123,13 +123,13 @@ impl Cluster {
 
     /// Receives from and sends to the other nodes and maintains the membership, for as long as the future is polled.
     pub async fn run(self: Arc<Self>, listener: Listener, registry: Registry, served: HandlerSlot) {
-        let _ends = self.ended.clone().drop_guard();
+        let _ends = self.shutdown.clone().drop_guard();
         let status = registry.status();
         let own = status.members.iter();
         let own = own.filter(|member| member.raft_id == registry.node());
         let last = own.map(|own| own.matched).max();
         let incarnation = registry.incarnation();
-        self.members.started(status.run, last, incarnation);
+        self.members.record_start(status.run, last, incarnation);
         let registry = self.registry.get_or_init(|| registry).clone();
         tokio::join!(
             listener.run(Arc::clone(&self), registry.clone(), served),
@@ -156,13 +156,13 @@ impl Cluster {
 
     /// Registers this node in the database backend, so that the other nodes can find it before it stores any data. If
     /// this fails, the membership controller retries and logs the error.
-    pub async fn introduce(self: &Arc<Self>, registry: &Registry) {
+    pub async fn register_in_database(self: &Arc<Self>, registry: &Registry) {
         drop(membership_controller::step(self, registry).await);
     }
 
     /// Refreshes the member list from the local registry. Blocks on disk I/O in the rare case that the list has
     /// changed.
-    fn catch_up(&self) {
+    fn refresh_members(&self) {
         if let Some(registry) = self.registry.get()
             && let Ok(known) = registry.read_local().cluster()
         {
@@ -172,9 +172,9 @@ impl Cluster {
     }
 
     /// Records that a node of another cluster tried to reach one of its own members at this address.
-    fn note_sought(&self, registry: &Registry) {
-        let mut sought = self.sought.lock();
-        let lately = sought.filter(|(last, _)| last.elapsed() < SOUGHT);
+    fn record_foreign_probe(&self, registry: &Registry) {
+        let mut sought = self.last_foreign_probe.lock();
+        let lately = sought.filter(|(last, _)| last.elapsed() < FOREIGN_PROBE_TTL);
         let began_empty = lately.map(|(_, began_empty)| began_empty);
         let is_empty = || registry.read_local().image_count() == 0;
         *sought = Some((Instant::now(), began_empty.unwrap_or_else(is_empty)));
@@ -182,21 +182,22 @@ impl Cluster {
 
     /// Returns true if this node appears to have lost its data directory and started empty, while the members of its
     /// former cluster still try to reach it. Anything written to it would be lost when it rejoins them.
-    pub fn is_stray(&self) -> bool {
-        let sought = *self.sought.lock();
-        sought.is_some_and(|(last, began_empty)| began_empty && last.elapsed() < SOUGHT)
+    pub fn has_lost_data_dir(&self) -> bool {
+        let sought = *self.last_foreign_probe.lock();
+        sought.is_some_and(|(last, began_empty)| began_empty && last.elapsed() < FOREIGN_PROBE_TTL)
     }
 
     /// Returns the most recent error from connecting to a peer, if there was one.
-    pub fn missed(&self) -> Option<String> {
-        self.missed.lock().clone()
+    pub fn last_connect_error(&self) -> Option<String> {
+        self.last_connect_error.lock().clone()
     }
 
     /// Returns true if a peer's rejection for `cause` should be logged. A rejected peer keeps retrying, so repeats are
     /// throttled.
-    fn is_news(&self, cause: &str) -> bool {
-        let mut last = self.turned_away.lock();
-        let is_known = |(told, at): &(String, Instant)| told == cause && at.elapsed() < SOUGHT;
+    fn should_log_rejection(&self, cause: &str) -> bool {
+        let mut last = self.last_rejection.lock();
+        let is_known =
+            |(told, at): &(String, Instant)| told == cause && at.elapsed() < FOREIGN_PROBE_TTL;
         if last.as_ref().is_some_and(is_known) {
             return false;
         }
@@ -206,7 +207,7 @@ impl Cluster {
 
     /// Returns this node's `node.name`.
     pub fn name(&self) -> String {
-        let own = self.members.get(self.members.own);
+        let own = self.members.get(self.members.own_id);
         own.map(|own| own.name).unwrap_or_default()
     }
 
@@ -223,13 +224,15 @@ impl Cluster {
 
     /// Returns true if another member knows the node `raft_id`, or if no member answers. A node that is unknown here
     /// may have joined while this node was down, and must then be accepted.
-    async fn is_vouched_for(&self, raft_id: u64) -> bool {
+    async fn is_known_to_peers(&self, raft_id: u64) -> bool {
         let Some(known) = self.registry.get() else {
             return false;
         };
         let known = known.read_local().cluster().unwrap_or_default();
-        let others = known.live().filter(|one| one.raft_id != self.members.own);
-        let told = join_all(others.map(|one| admin::knows(self, one, raft_id))).await;
+        let others = known
+            .live()
+            .filter(|one| one.raft_id != self.members.own_id);
+        let told = join_all(others.map(|one| admin::query_membership(self, one, raft_id))).await;
         let told: Vec<bool> = told.into_iter().flatten().collect();
         told.is_empty() || told.contains(&true)
     }

@@ -21,24 +21,24 @@ use tokio::{
 
 use crate::{
     Cluster, admin,
-    connection::{self, Proof},
+    connection::{self, PeerIdentity},
     handler::{self, HandlerSlot},
     joining, membership_controller,
-    peer_client::Purpose,
-    wire::{self, Greeting, Hello, OLDEST, Reply, VERSION, Wants},
+    peer_client::RequestPurpose,
+    wire::{self, ConnectionPurpose, Greeting, Hello, MIN_VERSION, Reply, VERSION},
 };
 
 /// Concurrent connections allowed per member, in addition to those for HTTP requests: three in use, plus three that the
 /// member has abandoned.
-const FOR_EACH: usize = 6;
+const MAX_CONNECTIONS_PER_MEMBER: usize = 6;
 /// Additional concurrent connections allowed for callers that are not members.
-const FOR_OTHERS: usize = 16;
+const MAX_NON_MEMBER_CONNECTIONS: usize = 16;
 /// Number of connection attempts, and (below) the delay between them, when checking whether a peer's process has
 /// exited.
-const LOOKS: u32 = 5;
-const BETWEEN_LOOKS: Duration = Duration::from_millis(10);
+const EXIT_PROBE_ATTEMPTS: u32 = 5;
+const EXIT_PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// Size of a connection's read buffer in bytes.
-const BUFFER: usize = 64 << 10;
+const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// The listener on the cluster port. Connections wait in the kernel's backlog until it runs.
 pub struct Listener(TcpListener);
@@ -51,9 +51,9 @@ impl Listener {
 
     /// Accepts and serves connections for as long as the future is polled.
     pub async fn run(self, cluster: Arc<Cluster>, registry: Registry, served: HandlerSlot) {
-        let for_each = FOR_EACH + Purpose::COUNT * cluster.config.requests;
+        let for_each = MAX_CONNECTIONS_PER_MEMBER + RequestPurpose::COUNT * cluster.config.requests;
         let mut connections = JoinSet::new();
-        let mut strangers: VecDeque<Stranger> = VecDeque::new();
+        let mut strangers: VecDeque<UnidentifiedConnection> = VecDeque::new();
         loop {
             let (stream, address) = match self.0.accept().await {
                 Ok((stream, address)) => (stream, address.ip()),
@@ -64,8 +64,8 @@ impl Listener {
                 }
             };
             while connections.try_join_next().is_some() {}
-            strangers.retain(|one| one.unknown.strong_count() > 0);
-            let most = cluster.members.all().len() * for_each + FOR_OTHERS;
+            strangers.retain(|one| one.unidentified.strong_count() > 0);
+            let most = cluster.members.all().len() * for_each + MAX_NON_MEMBER_CONNECTIONS;
             // Members identify themselves quickly, so make room by dropping the oldest unidentified connection. If the
             // new connection's address has many unidentified connections, drop the oldest from that address.
             let mut of_one = (0..)
@@ -95,9 +95,9 @@ impl Listener {
                     tracing::debug!(%error, "a connection to the port between nodes broke");
                 }
             });
-            strangers.push_back(Stranger {
+            strangers.push_back(UnidentifiedConnection {
                 address,
-                unknown,
+                unidentified: unknown,
                 connection,
             });
         }
@@ -105,10 +105,10 @@ impl Listener {
 }
 
 /// A connection whose peer has not identified itself yet.
-struct Stranger {
+struct UnidentifiedConnection {
     address: IpAddr,
     /// Loses its last strong reference once the peer has identified itself.
-    unknown: Weak<()>,
+    unidentified: Weak<()>,
     connection: AbortHandle,
 }
 
@@ -122,40 +122,40 @@ async fn receive(
     served: &HandlerSlot,
 ) -> io::Result<()> {
     let patience = cluster.config.timeout;
-    let keys = cluster.tls.as_ref().map(|tls| tls.keys());
+    let keys = cluster.tls.as_ref().map(|tls| tls.configs());
     let greeted = async {
         let (stream, proof) = connection::accept(stream, keys, patience).await?;
-        let mut stream = BufReader::with_capacity(BUFFER, stream);
-        let hello: Hello = wire::hear(&mut stream).await?;
+        let mut stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
+        let hello: Hello = wire::read_json_line(&mut stream).await?;
         io::Result::Ok((stream, proof, hello))
     };
     let (mut stream, proof, hello) = timeout(patience, greeted).await??;
     drop(stranger);
     // Only older versions are rejected. A newer peer knows how to talk to this node.
-    if hello.version < OLDEST {
+    if hello.version < MIN_VERSION {
         let cause = format!(
-            "it speaks version {} of the protocol, this node {OLDEST} to {VERSION}",
+            "it speaks version {} of the protocol, this node {MIN_VERSION} to {VERSION}",
             hello.version
         );
-        return wire::say(&mut stream, &Reply::Refused(cause)).await;
+        return wire::write_json_line(&mut stream, &Reply::Refused(cause)).await;
     }
     let handler = served.get();
     let is_database = handler.is_some_and(|handler| handler.uses_database());
     let (greeting, calls) = match (hello.wants, handler) {
-        (Wants::Send(greeting), _) => (greeting, false),
-        (Wants::Call(greeting), _) => (greeting, true),
-        (Wants::Join { .. } | Wants::Ask { .. }, None) => {
+        (ConnectionPurpose::Send(greeting), _) => (greeting, false),
+        (ConnectionPurpose::Call(greeting), _) => (greeting, true),
+        (ConnectionPurpose::Join { .. } | ConnectionPurpose::Ask { .. }, None) => {
             let why = "it is waiting for a quorum of the nodes in cluster.bootstrap";
-            return wire::say(&mut stream, &Reply::Refused(why.to_owned())).await;
+            return wire::write_json_line(&mut stream, &Reply::Refused(why.to_owned())).await;
         }
         // The joining node would wait forever for a Raft log.
-        (Wants::Join { .. }, Some(_)) if is_database => {
+        (ConnectionPurpose::Join { .. }, Some(_)) if is_database => {
             let why = "its registry is in a database: give this node the same [registry], and just start it; or, after an \
                        import, join the node that has made it";
-            return wire::say(&mut stream, &Reply::Refused(why.to_owned())).await;
+            return wire::write_json_line(&mut stream, &Reply::Refused(why.to_owned())).await;
         }
         (
-            Wants::Join {
+            ConnectionPurpose::Join {
                 node,
                 version,
                 features,
@@ -164,12 +164,12 @@ async fn receive(
             Some(_),
         ) => {
             let version = (version, features);
-            let taken = joining::take_in(cluster, registry, &proof, node, version, replaces);
+            let taken = joining::handle_join(cluster, registry, &proof, node, version, replaces);
             let reply = taken.await.unwrap_or_else(Reply::Refused);
-            return wire::say(&mut stream, &reply).await;
+            return wire::write_json_line(&mut stream, &reply).await;
         }
-        (Wants::Ask { question, relayed }, Some(handler)) => {
-            let answer = admin::answer(
+        (ConnectionPurpose::Ask { question, relayed }, Some(handler)) => {
+            let answer = admin::handle_admin_request(
                 cluster,
                 registry,
                 handler.as_ref(),
@@ -178,7 +178,8 @@ async fn receive(
                 relayed,
             )
             .await;
-            return wire::say(&mut stream, &answer.unwrap_or_else(Reply::Refused)).await;
+            return wire::write_json_line(&mut stream, &answer.unwrap_or_else(Reply::Refused))
+                .await;
         }
     };
     let from = greeting.from.raft_id;
@@ -187,19 +188,19 @@ async fn receive(
         if is_database {
             drop(registry.confirm().await);
         }
-        let known = membership_controller::follow(cluster, registry).await;
+        let known = membership_controller::sync_members(cluster, registry).await;
         known.map_err(io::Error::other)?;
     }
     let status = registry.status();
-    let is_new = cluster.members.is_unheard_of(&greeting, status.applied)
-        && cluster.is_vouched_for(from).await;
+    let is_new = cluster.members.may_be_new_member(&greeting, status.applied)
+        && cluster.is_known_to_peers(from).await;
     let checked = cluster.members.check(&greeting, &proof, &status, is_new);
     if let Err(cause) = checked.await {
         if greeting.cluster_id != cluster.members.cluster_id() {
-            cluster.note_sought(registry);
+            cluster.record_foreign_probe(registry);
         }
         let Greeting { from, .. } = greeting;
-        if cluster.is_news(&cause) {
+        if cluster.should_log_rejection(&cause) {
             tracing::error!(
                 peer.id = from.raft_id,
                 peer.name = from.name,
@@ -207,15 +208,15 @@ async fn receive(
                 "a node is not let in"
             );
         }
-        return wire::say(&mut stream, &Reply::Refused(cause)).await;
+        return wire::write_json_line(&mut stream, &Reply::Refused(cause)).await;
     }
     let welcome = Reply::Welcome(cluster.greeting(from));
-    wire::say(&mut stream, &welcome).await?;
+    wire::write_json_line(&mut stream, &welcome).await?;
     if calls {
         // Without TLS, the kernel reads the mapped bytes itself and reports a failing disk as an error.
         let mappings = match proof {
-            Proof::Certificate(_) => Arc::clone(&cluster.mappings),
-            Proof::Near => Arc::default(),
+            PeerIdentity::Certificate(_) => Arc::clone(&cluster.mappings),
+            PeerIdentity::Unauthenticated => Arc::default(),
         };
         let stream = FileReads { stream, mappings };
         return handler::serve(stream, from, cluster, registry, served).await;
@@ -224,7 +225,7 @@ async fn receive(
         while let Some(body) = wire::read(&mut stream, cluster.config.max_message).await? {
             registry.receive(Message {
                 from,
-                to: cluster.members.own,
+                to: cluster.members.own_id,
                 body,
                 urgent: false,
                 snapshot: None,
@@ -235,10 +236,10 @@ async fn receive(
     let ended = tokio::select! {
         ended = messages => ended,
         // The peer was removed. It is told why when it reconnects.
-        () = cluster.members.left(from) => return Ok(()),
+        () = cluster.members.wait_until_removed(from) => return Ok(()),
     };
     if let Some(peer) = cluster.members.get(from)
-        && is_deserted(&peer.address, patience).await
+        && has_process_exited(&peer.address, patience).await
     {
         tracing::info!(peer.name, "the process of a peer has ended");
         registry.gone(from);
@@ -248,12 +249,12 @@ async fn receive(
 
 /// Returns true if nothing listens at `address` any more. After a connection has closed, this means that the peer's
 /// process has exited.
-async fn is_deserted(address: &str, patience: Duration) -> bool {
-    for _ in 0..LOOKS {
+async fn has_process_exited(address: &str, patience: Duration) -> bool {
+    for _ in 0..EXIT_PROBE_ATTEMPTS {
         match timeout(patience, TcpStream::connect(address)).await {
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => return true,
             // An exiting process may close its listener after its connections.
-            Ok(Ok(_)) => tokio::time::sleep(BETWEEN_LOOKS).await,
+            Ok(Ok(_)) => tokio::time::sleep(EXIT_PROBE_INTERVAL).await,
             Ok(Err(_)) | Err(_) => return false,
         }
     }

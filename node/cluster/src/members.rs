@@ -14,7 +14,7 @@ use std::{
 
 use glimpse_config::{ClusterConfig, NodeConfig, sections::cluster::parse};
 use glimpse_host::{
-    data_dir::{DataDir, DataDirError, Founder},
+    data_dir::{DataDir, DataDirError, InitialIdentity},
     tls::TlsError,
 };
 use glimpse_registry::cluster::{Cluster as Known, FEATURES, Node};
@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::{connection::Proof, wire::Greeting};
+use crate::{connection::PeerIdentity, wire::Greeting};
 
 /// The reason why a node cannot start as a cluster member.
 #[derive(Debug, thiserror::Error)]
@@ -69,7 +69,7 @@ pub(crate) struct Member {
     pub(crate) disk: Option<String>,
     /// The most recent start of the member that has been seen.
     #[serde(default)]
-    pub(crate) start: Option<Start>,
+    pub(crate) start: Option<ProcessStart>,
     /// The member's address as recorded in the registry.
     #[serde(default)]
     pub(crate) registered: Option<String>,
@@ -91,7 +91,7 @@ impl Member {
 
 /// Identifies one start of a node's process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Start {
+pub(crate) struct ProcessStart {
     /// A sequence number greater than that of every earlier start on the same Raft log. It is 0 with a database
     /// backend, where there is no log.
     pub(crate) run: u64,
@@ -104,7 +104,7 @@ pub(crate) struct Start {
 
 /// The membership state that is persisted in the data directory.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Kept {
+pub(crate) struct PersistedMembers {
     /// True if this node joined an existing cluster instead of founding it.
     #[serde(default)]
     pub(crate) joins: bool,
@@ -118,9 +118,9 @@ pub(crate) struct Members {
     /// The cluster id. Unset until the founding members of a new cluster have agreed on it.
     agreed_id: OnceLock<String>,
     /// This node's Raft id.
-    pub(crate) own: u64,
+    pub(crate) own_id: u64,
     data_dir: std::path::PathBuf,
-    kept: Mutex<Kept>,
+    persisted: Mutex<PersistedMembers>,
     /// Raft ids of the nodes that this node knows to have been removed.
     removed: Mutex<HashSet<u64>>,
     /// The registry feature level that every member must support.
@@ -154,21 +154,24 @@ fn founders(config: &ClusterConfig) -> (String, Vec<Member>) {
 
 /// Returns the cluster and Raft id for the data directory that is about to be created. Returns `None` if the node
 /// starts standalone or the directory already exists.
-pub fn founder(config: &ClusterConfig, node: &NodeConfig) -> Result<Option<Founder>, MembersError> {
+pub fn founder(
+    config: &ClusterConfig,
+    node: &NodeConfig,
+) -> Result<Option<InitialIdentity>, MembersError> {
     let alone = config.listen.is_empty() || config.bootstrap.is_empty();
     if alone || node.data_dir.join("FORMAT").exists() {
         return Ok(None);
     }
     let (cluster_id, mut members) = founders(config);
-    let raft_id = named(&mut members, &node.name)?.raft_id;
-    Ok(Some(Founder {
+    let raft_id = find_member(&mut members, &node.name)?.raft_id;
+    Ok(Some(InitialIdentity {
         cluster_id,
         raft_id,
         is_founding: true,
     }))
 }
 
-fn named<'m>(members: &'m mut [Member], name: &str) -> Result<&'m mut Member, MembersError> {
+fn find_member<'m>(members: &'m mut [Member], name: &str) -> Result<&'m mut Member, MembersError> {
     let mut named = members.iter_mut().filter(|member| member.name == name);
     named.next().ok_or_else(|| MembersError::Unnamed {
         name: name.to_owned(),
@@ -176,7 +179,7 @@ fn named<'m>(members: &'m mut [Member], name: &str) -> Result<&'m mut Member, Me
 }
 
 /// Returns a random marker for a new data directory.
-pub(crate) fn new_mark() -> String {
+pub(crate) fn new_marker() -> String {
     uuid::Uuid::from_bytes(rand::random()).to_string()
 }
 
@@ -188,7 +191,7 @@ impl Members {
         data_dir: &DataDir,
     ) -> Result<Option<Self>, MembersError> {
         let identity = data_dir.identity();
-        let kept: Option<Kept> = data_dir.members()?;
+        let kept: Option<PersistedMembers> = data_dir.members()?;
         let kept = match (config.listen.is_empty(), kept) {
             (true, None) => return Ok(None),
             (true, Some(_)) => return Err(MembersError::Listen),
@@ -208,15 +211,15 @@ impl Members {
                         )],
                     ),
                 };
-                let own = named(&mut members, &node.name)?;
+                let own = find_member(&mut members, &node.name)?;
                 if (&cluster_id, own.raft_id) != (&identity.cluster_id, identity.raft_id) {
                     return Err(MembersError::OtherList);
                 }
                 own.disk = Some(match identity.is_founding {
-                    true => crate::founders::new_mark(),
-                    false => new_mark(),
+                    true => crate::founders::new_founder_marker(),
+                    false => new_marker(),
                 });
-                let kept = Kept {
+                let kept = PersistedMembers {
                     joins: false,
                     members,
                 };
@@ -230,9 +233,9 @@ impl Members {
                 true => OnceLock::new(),
                 false => identity.cluster_id.clone().into(),
             },
-            own: identity.raft_id,
+            own_id: identity.raft_id,
             data_dir: data_dir.root().to_owned(),
-            kept: Mutex::new(kept),
+            persisted: Mutex::new(kept),
             removed: Mutex::default(),
             features: Mutex::default(),
             changes: watch::Sender::default(),
@@ -260,12 +263,12 @@ impl Members {
     /// yet is recognized only by the Raft ids and the marker of its data directory.
     pub(crate) fn is_addressed_by(&self, greeting: &Greeting) -> bool {
         let is_same = |id: &String| greeting.is_founding || greeting.cluster_id == *id;
-        greeting.to == self.own && self.agreed_id.get().is_none_or(is_same)
+        greeting.to == self.own_id && self.agreed_id.get().is_none_or(is_same)
     }
 
     /// Returns how this node starts if it has no Raft log yet: by joining a group or by founding one.
-    pub(crate) fn beginning(&self) -> Beginning {
-        let kept = self.kept.lock();
+    pub(crate) fn start_mode(&self) -> Beginning {
+        let kept = self.persisted.lock();
         match kept.joins {
             true => Beginning::Joining,
             false => Beginning::Group(kept.members.iter().map(|one| one.raft_id).collect()),
@@ -273,11 +276,14 @@ impl Members {
     }
 
     /// Records this node's current start. `last` is the index of the last entry in its log, if known.
-    pub(crate) fn started(&self, run: u64, last: Option<u64>, incarnation: u128) {
-        let mut kept = self.kept.lock();
-        let own = kept.members.iter_mut().find(|one| one.raft_id == self.own);
+    pub(crate) fn record_start(&self, run: u64, last: Option<u64>, incarnation: u128) {
+        let mut kept = self.persisted.lock();
+        let own = kept
+            .members
+            .iter_mut()
+            .find(|one| one.raft_id == self.own_id);
         if let Some(own) = own {
-            own.start = Some(Start {
+            own.start = Some(ProcessStart {
                 run,
                 last,
                 incarnation: format!("{incarnation:032x}"),
@@ -287,31 +293,31 @@ impl Members {
 
     /// Returns the member with this Raft id.
     pub(crate) fn get(&self, raft_id: u64) -> Option<Member> {
-        let kept = self.kept.lock();
+        let kept = self.persisted.lock();
         let mut members = kept.members.iter();
         members.find(|member| member.raft_id == raft_id).cloned()
     }
 
     /// Waits until the node with this Raft id is no longer a member.
-    pub(crate) async fn left(&self, raft_id: u64) {
+    pub(crate) async fn wait_until_removed(&self, raft_id: u64) {
         let mut changes = self.changes.subscribe();
         while self.get(raft_id).is_some() && changes.changed().await.is_ok() {}
     }
 
     /// Returns all members, including this node.
     pub(crate) fn all(&self) -> Vec<Member> {
-        self.kept.lock().members.clone()
+        self.persisted.lock().members.clone()
     }
 
     /// Builds the greeting that this node sends to the node `to`.
     pub(crate) fn greeting(&self, to: u64, applied: u64) -> Greeting {
-        let nobody = || Member::new(self.own, "", "");
+        let nobody = || Member::new(self.own_id, "", "");
         Greeting {
             // Read this before the id, which another thread may be setting.
             is_founding: self.agreed_id.get().is_none(),
             cluster_id: self.cluster_id().to_owned(),
             // This node is always in its own member list, so the fallback is never used.
-            from: self.get(self.own).unwrap_or_else(nobody),
+            from: self.get(self.own_id).unwrap_or_else(nobody),
             to,
             applied,
             features: FEATURES,
@@ -332,8 +338,12 @@ impl Members {
         self.removed.lock().clone_from(&left);
         *self.features.lock() = known.features;
         self.change(|members| {
-            members.retain(|member| member.raft_id == self.own || !left.contains(&member.raft_id));
-            let others = known.nodes.iter().filter(|node| node.raft_id != self.own);
+            members
+                .retain(|member| member.raft_id == self.own_id || !left.contains(&member.raft_id));
+            let others = known
+                .nodes
+                .iter()
+                .filter(|node| node.raft_id != self.own_id);
             for node in others.filter(|node| !left.contains(&node.raft_id)) {
                 let is_it = |member: &Member| member.raft_id == node.raft_id;
                 if !members.iter().any(is_it) {
@@ -355,7 +365,7 @@ impl Members {
     }
 
     /// Returns true if a greeting could come from a node that joined while this node was down or unreachable.
-    pub(crate) fn is_unheard_of(&self, greeting: &Greeting, applied: u64) -> bool {
+    pub(crate) fn may_be_new_member(&self, greeting: &Greeting, applied: u64) -> bool {
         let id = greeting.from.raft_id;
         self.is_addressed_by(greeting)
             && !greeting.is_founding
@@ -369,14 +379,14 @@ impl Members {
     pub(crate) async fn check(
         self: &Arc<Self>,
         greeting: &Greeting,
-        proof: &Proof,
+        proof: &PeerIdentity,
         status: &Status,
         is_new: bool,
     ) -> Result<(), String> {
         if !self.is_addressed_by(greeting) {
             return Err("it looks for a node of another cluster".to_owned());
         }
-        if !proof.is_of(&greeting.from.name) {
+        if !proof.may_act_as(&greeting.from.name) {
             return Err("its certificate is not for its name".to_owned());
         }
         let needed = *self.features.lock();
@@ -394,23 +404,23 @@ impl Members {
             .iter()
             .find(|one| one.raft_id == from.raft_id);
         let acknowledged = peer.filter(|_| status.leads).map_or(0, |peer| peer.matched);
-        let check = move || members.knows(&from, &proof, is_new, acknowledged);
+        let check = move || members.verify_member(&from, &proof, is_new, acknowledged);
         let known = tokio::task::spawn_blocking(check);
         known.await.map_err(|error| error.to_string())?
     }
 
     /// Verifies that `from` is a member, that it presents the expected data directory marker and no outdated start, and
     /// that its log still contains what it has `acknowledged`. Blocks on disk I/O if the member's record changes.
-    fn knows(
+    fn verify_member(
         &self,
         from: &Member,
-        proof: &Proof,
+        proof: &PeerIdentity,
         is_new: bool,
         acknowledged: u64,
     ) -> Result<(), String> {
         let mut refused = Ok(());
         let has_log = |one: &Member| one.start.as_ref().is_some_and(|start| start.run > 0);
-        let is_in_group = self.get(self.own).as_ref().is_some_and(has_log);
+        let is_in_group = self.get(self.own_id).as_ref().is_some_and(has_log);
         let changed = self.change(|members| {
             let Some(member) = members.iter_mut().find(|one| one.raft_id == from.raft_id) else {
                 match is_new {
@@ -419,7 +429,7 @@ impl Members {
                 }
                 return Ok(());
             };
-            if !proof.is_of(&member.name) {
+            if !proof.may_act_as(&member.name) {
                 refused = Err(format!("its certificate is not for {:?}", member.name));
                 return Ok(());
             }
@@ -459,7 +469,7 @@ impl Members {
         &self,
         change: impl FnOnce(&mut Vec<Member>) -> Result<(), MembersError>,
     ) -> Result<(), MembersError> {
-        let mut kept = self.kept.lock();
+        let mut kept = self.persisted.lock();
         let mut changed = kept.clone();
         change(&mut changed.members)?;
         if *kept != changed {

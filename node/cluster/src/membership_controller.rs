@@ -11,7 +11,7 @@ use tokio::time::MissedTickBehavior;
 
 use crate::{
     Cluster,
-    plan::{self, Next},
+    plan::{self, MembershipStep},
 };
 
 /// Interval between passes of the controller. It is not configurable: a pass reads only one row, and a joining node has
@@ -19,7 +19,7 @@ use crate::{
 const INTERVAL: Duration = Duration::from_millis(200);
 
 /// How often a node confirms that its registry is up to date, even if no client request makes it do so.
-pub const FRESH: Duration = Duration::from_secs(1);
+pub const FRESHNESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the membership controller for as long as the future is polled.
 pub(crate) async fn run(cluster: Arc<Cluster>, registry: Registry) {
@@ -27,7 +27,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>, registry: Registry) {
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut told = None;
     loop {
-        cluster.peers.follow(&cluster);
+        cluster.peers.sync_members(&cluster);
         interval.tick().await;
         let failed = step(&cluster, &registry).await.err();
         // Log only when the error changes.
@@ -44,7 +44,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>, registry: Registry) {
 /// Periodically confirms with the Raft group that the local registry is up to date, so that reads which tolerate more
 /// staleness than this interval (`api/staleness.rs`) need no other node. Runs for as long as the future is polled.
 pub(crate) async fn stay_fresh(registry: Registry) {
-    let mut interval = tokio::time::interval(FRESH);
+    let mut interval = tokio::time::interval(FRESHNESS_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
@@ -54,7 +54,7 @@ pub(crate) async fn stay_fresh(registry: Registry) {
 }
 
 /// Updates the local member list from the registry, and returns the registry's list.
-pub(crate) async fn follow(cluster: &Cluster, registry: &Registry) -> Result<Known, String> {
+pub(crate) async fn sync_members(cluster: &Cluster, registry: &Registry) -> Result<Known, String> {
     let known = registry.read_local().cluster();
     let known = known.map_err(|error| error.to_string())?;
     let (members, update) = (Arc::clone(&cluster.members), known.clone());
@@ -67,14 +67,14 @@ pub(crate) async fn follow(cluster: &Cluster, registry: &Registry) -> Result<Kno
 
 /// Runs one pass of the membership controller.
 pub(crate) async fn step(cluster: &Arc<Cluster>, registry: &Registry) -> Result<(), String> {
-    let known = follow(cluster, registry).await?;
-    let myself = myself(cluster);
-    tend(registry, &known, myself, cluster.config.timeout).await
+    let known = sync_members(cluster, registry).await?;
+    let myself = own_record(cluster);
+    reconcile(registry, &known, myself, cluster.config.timeout).await
 }
 
 /// Registers this node if its record is missing or outdated. On the leader, also takes one step towards making the Raft
-/// group match the registry. For `patience`, see [`plan::next`].
-pub async fn tend(
+/// group match the registry. For `patience`, see [`plan::next_step`].
+pub async fn reconcile(
     registry: &Registry,
     known: &Known,
     myself: Option<Node>,
@@ -85,19 +85,19 @@ pub async fn tend(
     if status.leader == 0 || !status.members.iter().any(|member| member.raft_id == own) {
         return Ok(());
     }
-    if let Some(node) = myself.filter(|node| is_news(node, &known.nodes)) {
+    if let Some(node) = myself.filter(|node| needs_registration(node, &known.nodes)) {
         match registry.put_node(node, false).await {
             Ok(()) | Err(Error::Unavailable(_)) => {}
             Err(error) => return Err(format!("this node cannot make itself known: {error}")),
         }
     }
-    match plan::next(own, known, &status, patience) {
-        Next::Nothing => Ok(()),
-        Next::HandOver => {
+    match plan::next_step(own, known, &status, patience) {
+        MembershipStep::Nothing => Ok(()),
+        MembershipStep::TransferLeadership => {
             registry.hand_over(None, patience).await;
             Ok(())
         }
-        Next::Change(change) => {
+        MembershipStep::Change(change) => {
             tracing::info!(?change, "changing the members of the group");
             match registry.change_members(&change).await {
                 Ok(()) | Err(Error::Unavailable(_)) => Ok(()),
@@ -108,8 +108,8 @@ pub async fn tend(
 }
 
 /// Returns the record that the registry should have for this node.
-pub fn myself(cluster: &Cluster) -> Option<Node> {
-    let own = cluster.members.get(cluster.members.own)?;
+pub fn own_record(cluster: &Cluster) -> Option<Node> {
+    let own = cluster.members.get(cluster.members.own_id)?;
     Some(Node {
         raft_id: own.raft_id,
         name: own.name,
@@ -122,7 +122,7 @@ pub fn myself(cluster: &Cluster) -> Option<Node> {
 }
 
 /// Returns true if the registry's record of `node` is missing or outdated. A removed node is never registered again.
-fn is_news(node: &Node, known: &[Node]) -> bool {
+fn needs_registration(node: &Node, known: &[Node]) -> bool {
     let before = known.iter().find(|one| one.raft_id == node.raft_id);
     !before.is_some_and(|before| before.removed || before == node)
 }

@@ -10,12 +10,12 @@ use tokio::time::timeout;
 
 /// A keepalive is sent after this long without a message. `cache.peer_timeout` must be several times longer, and may
 /// differ between nodes.
-const SIGN: Duration = Duration::from_millis(100);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Builds a response body that carries `messages`, with keepalives between them.
 pub fn body(messages: impl Stream<Item = Bytes> + Send + 'static) -> Body {
     let messages = stream::unfold(Box::pin(messages), move |mut messages| async move {
-        let message = match timeout(SIGN, messages.next()).await {
+        let message = match timeout(KEEPALIVE_INTERVAL, messages.next()).await {
             Ok(message) => message?,
             Err(_) => Bytes::new(),
         };
@@ -30,19 +30,19 @@ pub fn body(messages: impl Stream<Item = Bytes> + Send + 'static) -> Body {
 }
 
 /// Reads length-prefixed messages from a peer's response body.
-pub struct Messages {
+pub struct MessageReader {
     data: BodyDataStream,
     rest: Bytes,
-    patience: Duration,
+    timeout: Duration,
 }
 
-impl Messages {
+impl MessageReader {
     /// Creates a reader that fails if the peer sends nothing for `patience`.
     pub fn new(body: Body, patience: Duration) -> Self {
         Self {
             data: body.into_data_stream(),
             rest: Bytes::new(),
-            patience,
+            timeout: patience,
         }
     }
 
@@ -97,7 +97,7 @@ impl Messages {
     /// Waits until at least one byte is buffered. Returns false at the end of the body.
     async fn fill(&mut self) -> io::Result<bool> {
         while self.rest.is_empty() {
-            match timeout(self.patience, self.data.next()).await? {
+            match timeout(self.timeout, self.data.next()).await? {
                 Some(piece) => self.rest = piece.map_err(io::Error::other)?,
                 None => return Ok(false),
             }
@@ -114,9 +114,9 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn reading(pieces: Vec<&'static [u8]>) -> Messages {
+    fn reader_from(pieces: Vec<&'static [u8]>) -> MessageReader {
         let pieces = stream::iter(pieces).map(|piece| Ok::<_, Infallible>(Bytes::from(piece)));
-        Messages::new(Body::from_stream(pieces), SECOND)
+        MessageReader::new(Body::from_stream(pieces), SECOND)
     }
 
     #[tokio::test(start_paused = true)]
@@ -125,26 +125,26 @@ mod tests {
             sleep(60 * SECOND).await;
             Bytes::from(text)
         });
-        let mut messages = Messages::new(body(told), SECOND);
+        let mut messages = MessageReader::new(body(told), SECOND);
         for text in [&b"first"[..], b"second"] {
             assert_eq!(messages.next(6).await.unwrap().unwrap().concat(), text);
         }
         assert_eq!(messages.next(6).await.unwrap(), None);
         let silent = Body::from_stream(stream::pending::<Result<Bytes, Infallible>>());
-        let ended = Messages::new(silent, SECOND).next(6).await;
+        let ended = MessageReader::new(silent, SECOND).next(6).await;
         assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
     async fn messages_are_whole_however_they_were_cut() {
-        let mut messages = reading(vec![b"\x03", b"\0\0", b"\0ab", b"c\0\0\0\0\x01\0\0\0d"]);
+        let mut messages = reader_from(vec![b"\x03", b"\0\0", b"\0ab", b"c\0\0\0\0\x01\0\0\0d"]);
         assert_eq!(messages.next(3).await.unwrap().unwrap().concat(), b"abc");
         assert_eq!(messages.next(3).await.unwrap().unwrap().concat(), b"d");
         assert_eq!(messages.next(3).await.unwrap(), None);
-        let longer = reading(vec![b"\x04\0\0\0abcd"]).next(3).await;
+        let longer = reader_from(vec![b"\x04\0\0\0abcd"]).next(3).await;
         assert_eq!(longer.unwrap_err().kind(), io::ErrorKind::InvalidData);
         for cut in [&b"\x03\0"[..], b"\x03\0\0\0ab"] {
-            let cut = reading(vec![cut]).next(3).await;
+            let cut = reader_from(vec![cut]).next(3).await;
             assert_eq!(cut.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
         }
     }

@@ -12,55 +12,56 @@ use std::{
 };
 
 use axum::body::Body;
-use glimpse_protocol::rendezvous::draw;
+use glimpse_protocol::rendezvous::node_score;
 use http::Request;
 use parking_lot::Mutex;
 
 use crate::{
     Cluster,
-    peer_client::{Peer, Purpose},
+    peer_client::{Peer, RequestPurpose},
 };
 
 /// Peers that did not respond, and when each was last tried.
 #[derive(Default)]
-pub(crate) struct Silent(Mutex<HashMap<u64, Instant>>);
+pub(crate) struct UnresponsivePeers(Mutex<HashMap<u64, Instant>>);
 
 /// How long a slow peer is skipped. Afterwards it gets its work back, and if it is still slow, some chunks are delayed
 /// again.
-const REST: Duration = Duration::from_secs(30);
+const SLOW_PEER_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Peers that respond but were slower than others, and when that was first seen.
 #[derive(Default)]
-pub(crate) struct Late(Mutex<HashMap<u64, Instant>>);
+pub(crate) struct SlowPeers(Mutex<HashMap<u64, Instant>>);
 
-impl Late {
+impl SlowPeers {
     /// Records that a peer was slow. Returns true if it was not already marked as slow.
-    fn note(&self, node: u64) -> bool {
+    fn record(&self, node: u64) -> bool {
         let mut late = self.0.lock();
-        late.retain(|_, since| since.elapsed() < REST);
+        late.retain(|_, since| since.elapsed() < SLOW_PEER_BACKOFF);
         let is_news = !late.contains_key(&node);
         late.entry(node).or_insert_with(Instant::now);
         is_news
     }
 
-    fn has(&self, node: u64) -> bool {
+    fn contains(&self, node: u64) -> bool {
         let late = self.0.lock();
-        late.get(&node).is_some_and(|since| since.elapsed() < REST)
+        late.get(&node)
+            .is_some_and(|since| since.elapsed() < SLOW_PEER_BACKOFF)
     }
 }
 
 /// Whether a peer is believed to be responsive.
 #[derive(Debug, PartialEq, Eq)]
-enum Answers {
-    Yes,
-    No,
+enum PeerHealth {
+    Responsive,
+    Unresponsive,
     /// The peer did not respond, and it is time to probe it again.
-    Look,
+    ProbeDue,
 }
 
-impl Silent {
+impl UnresponsivePeers {
     /// Records whether a peer responded. Returns true if its state changed.
-    fn note(&self, node: u64, answered: bool) -> bool {
+    fn record(&self, node: u64, answered: bool) -> bool {
         let mut silent = self.0.lock();
         match answered {
             true => silent.remove(&node).is_some(),
@@ -70,13 +71,13 @@ impl Silent {
 
     /// Returns whether a peer is believed to be responsive. For an unresponsive peer, one caller in each `pause` is
     /// told to probe it.
-    fn answers(&self, node: u64, pause: Duration) -> Answers {
+    fn health(&self, node: u64, pause: Duration) -> PeerHealth {
         match self.0.lock().get_mut(&node) {
-            None => Answers::Yes,
-            Some(last) if last.elapsed() < pause => Answers::No,
+            None => PeerHealth::Responsive,
+            Some(last) if last.elapsed() < pause => PeerHealth::Unresponsive,
             Some(last) => {
                 *last = Instant::now();
-                Answers::Look
+                PeerHealth::ProbeDue
             }
         }
     }
@@ -86,41 +87,45 @@ impl Cluster {
     /// Returns the peers that rank above this node for the key `thing`, best first. An empty list means that this node
     /// is the owner. Peers that are unresponsive or were recently slow are skipped.
     pub fn owners(self: &Arc<Self>, thing: &[u8]) -> Vec<Peer> {
-        let own = draw(thing, self.members.own);
+        let own = node_score(thing, self.members.own_id);
         let mut before = self.others(None);
-        before.retain(|peer| draw(thing, peer.raft_id) > own);
-        before.sort_by_key(|peer| Reverse(draw(thing, peer.raft_id)));
-        before.retain(|peer| self.keeps_up(peer));
+        before.retain(|peer| node_score(thing, peer.raft_id) > own);
+        before.sort_by_key(|peer| Reverse(node_score(thing, peer.raft_id)));
+        before.retain(|peer| self.is_peer_healthy(peer));
         before
     }
 
     /// Returns true if a peer is responsive and was not recently slow.
-    pub fn keeps_up(self: &Arc<Self>, peer: &Peer) -> bool {
-        !self.late.has(peer.raft_id) && self.answers(peer)
+    pub fn is_peer_healthy(self: &Arc<Self>, peer: &Peer) -> bool {
+        !self.slow_peers.contains(peer.raft_id) && self.is_responsive(peer)
     }
 
     /// Returns true if a peer is believed to be responsive. Probes an unresponsive peer in the background when a probe
     /// is due.
-    pub fn answers(self: &Arc<Self>, peer: &Peer) -> bool {
-        let answers = self.silent.answers(peer.raft_id, self.config.timeout);
-        if answers == Answers::Look {
+    pub fn is_responsive(self: &Arc<Self>, peer: &Peer) -> bool {
+        let answers = self.unresponsive.health(peer.raft_id, self.config.timeout);
+        if answers == PeerHealth::ProbeDue {
             let (cluster, peer) = (Arc::clone(self), peer.clone());
             // Probe in the background so that no download waits for it.
             tokio::spawn(async move {
                 let request = Request::head("/").body(Body::empty());
                 if let Ok(request) = request {
-                    let answer = cluster.call(peer.raft_id, Purpose::Chunk, request).await;
-                    cluster.heard(&peer, answer.as_ref().err());
+                    let answer = cluster
+                        .call(peer.raft_id, RequestPurpose::Chunk, request)
+                        .await;
+                    cluster.record_response(&peer, answer.as_ref().err());
                 }
             });
         }
-        answers == Answers::Yes
+        answers == PeerHealth::Responsive
     }
 
     /// Records that a peer was slower than another node that was asked later.
-    pub fn was_late(&self, peer: &Peer) {
+    pub fn record_slow(&self, peer: &Peer) {
         // A peer that is already marked as unresponsive need not be reported as slow too.
-        if !self.silent.0.lock().contains_key(&peer.raft_id) && self.late.note(peer.raft_id) {
+        if !self.unresponsive.0.lock().contains_key(&peer.raft_id)
+            && self.slow_peers.record(peer.raft_id)
+        {
             tracing::warn!(
                 peer.name = peer.name,
                 "a node is slow: for a while others read for it what it was to read for all"
@@ -129,12 +134,12 @@ impl Cluster {
     }
 
     /// Records whether a peer responded to a request to do work on behalf of the cluster.
-    pub fn heard(&self, peer: &Peer, error: Option<&io::Error>) {
+    pub fn record_response(&self, peer: &Peer, error: Option<&io::Error>) {
         // The request was never sent because the concurrency limit was reached, so it says nothing about the peer.
         if error.is_some_and(|error| error.kind() == io::ErrorKind::ResourceBusy) {
             return;
         }
-        if self.silent.note(peer.raft_id, error.is_none()) {
+        if self.unresponsive.record(peer.raft_id, error.is_none()) {
             match error {
                 Some(error) => tracing::warn!(
                     peer.name = peer.name,
@@ -152,7 +157,7 @@ mod tests {
     use super::*;
 
     fn owner(thing: u64, nodes: &[u64]) -> u64 {
-        let draw = |node: &&u64| draw(&thing.to_le_bytes(), **node);
+        let draw = |node: &&u64| node_score(&thing.to_le_bytes(), **node);
         *nodes.iter().max_by_key(draw).unwrap()
     }
 
@@ -175,21 +180,21 @@ mod tests {
 
     #[test]
     fn who_is_late_again_is_no_news() {
-        let late = Late::default();
-        assert!(!late.has(1) && late.note(1) && late.has(1));
-        assert!(!late.note(1) && !late.has(2));
+        let late = SlowPeers::default();
+        assert!(!late.contains(1) && late.record(1) && late.contains(1));
+        assert!(!late.record(1) && !late.contains(2));
     }
 
     #[test]
     fn one_at_a_time_looks_whether_a_node_answers_again() {
-        let (silent, pause) = (Silent::default(), Duration::from_secs(600));
-        assert_eq!(silent.answers(1, pause), Answers::Yes);
-        assert!(silent.note(1, false) && !silent.note(1, false));
-        assert_eq!(silent.answers(1, pause), Answers::No);
-        assert_eq!(silent.answers(2, pause), Answers::Yes);
-        assert_eq!(silent.answers(1, Duration::ZERO), Answers::Look);
-        assert_eq!(silent.answers(1, pause), Answers::No);
-        assert!(silent.note(1, true) && !silent.note(1, true));
-        assert_eq!(silent.answers(1, pause), Answers::Yes);
+        let (silent, pause) = (UnresponsivePeers::default(), Duration::from_secs(600));
+        assert_eq!(silent.health(1, pause), PeerHealth::Responsive);
+        assert!(silent.record(1, false) && !silent.record(1, false));
+        assert_eq!(silent.health(1, pause), PeerHealth::Unresponsive);
+        assert_eq!(silent.health(2, pause), PeerHealth::Responsive);
+        assert_eq!(silent.health(1, Duration::ZERO), PeerHealth::ProbeDue);
+        assert_eq!(silent.health(1, pause), PeerHealth::Unresponsive);
+        assert!(silent.record(1, true) && !silent.record(1, true));
+        assert_eq!(silent.health(1, pause), PeerHealth::Responsive);
     }
 }

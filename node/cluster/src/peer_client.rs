@@ -26,11 +26,11 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{Cluster, members::Member, raft_sender, wire::Wants};
+use crate::{Cluster, members::Member, raft_sender, wire::ConnectionPurpose};
 
 /// The purpose of a request to a peer. Each purpose has its own concurrency limit, so that one cannot starve another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Purpose {
+pub enum RequestPurpose {
     /// Fetches data that this node lacks.
     Data,
     /// Forwards a client's request, which may be a slow upload.
@@ -43,12 +43,12 @@ pub enum Purpose {
     Reading,
 }
 
-impl Purpose {
+impl RequestPurpose {
     /// The number of variants.
     pub(crate) const COUNT: usize = 5;
 
     /// Returns true if the peer sends the response headers immediately, however long the body takes.
-    fn is_prompt(self) -> bool {
+    fn responds_immediately(self) -> bool {
         matches!(self, Self::Chunk | Self::Reading)
     }
 }
@@ -56,20 +56,20 @@ impl Purpose {
 /// The connection pools, one for each peer and purpose. Each has idle connections and permits that limit concurrent
 /// requests.
 #[derive(Default)]
-pub(crate) struct Calls(Mutex<HashMap<(u64, Purpose), Arc<Line>>>);
+pub(crate) struct PeerPools(Mutex<HashMap<(u64, RequestPurpose), Arc<ConnectionPool>>>);
 
-struct Line {
-    places: Arc<Semaphore>,
+struct ConnectionPool {
+    permits: Arc<Semaphore>,
     idle: Mutex<Vec<SendRequest<Body>>>,
 }
 
-impl Calls {
-    fn line(&self, node: u64, purpose: Purpose, at_once: usize) -> Arc<Line> {
+impl PeerPools {
+    fn pool(&self, node: u64, purpose: RequestPurpose, at_once: usize) -> Arc<ConnectionPool> {
         let mut lines = self.0.lock();
         let line = lines.entry((node, purpose));
         let new = || {
-            Arc::new(Line {
-                places: Arc::new(Semaphore::new(at_once)),
+            Arc::new(ConnectionPool {
+                permits: Arc::new(Semaphore::new(at_once)),
                 idle: Mutex::default(),
             })
         };
@@ -84,17 +84,17 @@ impl Cluster {
         if first.is_some_and(|first| others.iter().all(|member| member.name != first)) {
             // With a database backend, a node can hold data right after its first start, before the membership
             // controller has seen it.
-            self.catch_up();
+            self.refresh_members();
             others = self.members.all();
         }
-        others.retain(|member| member.raft_id != self.members.own);
+        others.retain(|member| member.raft_id != self.members.own_id);
         others.sort_by_key(|member| Some(member.name.as_str()) != first);
         let peer = |Member { raft_id, name, .. }| Peer { raft_id, name };
         others.into_iter().map(peer).collect()
     }
 
     /// Returns how long a peer may take to start its response (`cluster.timeout`).
-    pub fn patience(&self) -> Duration {
+    pub fn request_timeout(&self) -> Duration {
         self.config.timeout
     }
 
@@ -108,15 +108,15 @@ impl Cluster {
     pub async fn call(
         self: &Arc<Self>,
         node: u64,
-        purpose: Purpose,
+        purpose: RequestPurpose,
         mut request: Request<Body>,
     ) -> io::Result<Response> {
-        let line = self.calls.line(node, purpose, self.config.requests);
-        let place = Arc::clone(&line.places).acquire_owned();
+        let line = self.pools.pool(node, purpose, self.config.requests);
+        let place = Arc::clone(&line.permits).acquire_owned();
         let place = timeout(self.config.timeout, place).await;
         let place = place.map_err(|_| io::ErrorKind::ResourceBusy)?;
         let place = place.map_err(io::Error::other)?;
-        let patience = match purpose.is_prompt() {
+        let patience = match purpose.responds_immediately() {
             true => self.peer_timeout,
             false => self.config.timeout,
         };
@@ -133,19 +133,19 @@ impl Cluster {
                 continue;
             }
             let sent = sender.try_send_request(request);
-            let answer = match purpose.is_prompt() {
+            let answer = match purpose.responds_immediately() {
                 true => timeout(patience, sent).await?,
                 false => sent.await,
             };
             match answer {
                 Ok(answer) => {
                     return Ok(answer.map(|body| {
-                        Body::new(Answer {
+                        Body::new(PooledBody {
                             body,
                             ended: false,
                             sender: Some(sender),
-                            line,
-                            _place: place,
+                            pool: line,
+                            _permit: place,
                         })
                     }));
                 }
@@ -173,7 +173,7 @@ impl Cluster {
         ] {
             headers.remove(name);
         }
-        let mut answer = self.call(node, Purpose::Client, request).await?;
+        let mut answer = self.call(node, RequestPurpose::Client, request).await?;
         for name in [header::CONNECTION, header::TRANSFER_ENCODING] {
             answer.headers_mut().remove(name);
         }
@@ -182,7 +182,7 @@ impl Cluster {
 
     async fn connect(self: &Arc<Self>, node: u64) -> io::Result<SendRequest<Body>> {
         let peer = self.members.get(node).ok_or(io::ErrorKind::NotFound)?;
-        let stream = raft_sender::open(&peer, self, Wants::Call).await?;
+        let stream = raft_sender::open(&peer, self, ConnectionPurpose::Call).await?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream))
             .await
             .map_err(io::Error::other)?;
@@ -206,15 +206,15 @@ pub struct Peer {
 }
 
 /// The body of a peer's response. If it has been read to its end, dropping it returns the connection to the pool.
-struct Answer {
+struct PooledBody {
     pub body: Incoming,
     ended: bool,
     sender: Option<SendRequest<Body>>,
-    line: Arc<Line>,
-    _place: OwnedSemaphorePermit,
+    pool: Arc<ConnectionPool>,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl http_body::Body for Answer {
+impl http_body::Body for PooledBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -236,12 +236,12 @@ impl http_body::Body for Answer {
     }
 }
 
-impl Drop for Answer {
+impl Drop for PooledBody {
     fn drop(&mut self) {
         if (self.ended || self.body.is_end_stream())
             && let Some(sender) = self.sender.take()
         {
-            self.line.idle.lock().push(sender);
+            self.pool.idle.lock().push(sender);
         }
     }
 }

@@ -8,26 +8,31 @@ use glimpse_registry::cluster::Cluster;
 use glimpse_replication::{MemberChange, Peer, Status};
 
 /// Maximum number of voters. More voters slow down every write and add little safety.
-const MOST_VOTERS: usize = 5;
+const MAX_VOTERS: usize = 5;
 /// A learner has caught up when it is at most this many entries behind.
-const CAUGHT_UP: u64 = 1000;
+const MAX_CAUGHT_UP_LAG: u64 = 1000;
 
 /// The leader's next step in changing the membership.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Next {
+pub(crate) enum MembershipStep {
     /// The group is correct, or the next change has to wait.
     Nothing,
     /// Propose this membership change.
     Change(MemberChange),
     /// Transfer leadership, because this node is being removed and cannot leave while it is the leader.
-    HandOver,
+    TransferLeadership,
 }
 
 /// Decides the next step. `own` is the leader's Raft id and `status` its Raft status. A peer that has been silent for
 /// longer than `patience` counts as down.
-pub(crate) fn next(own: u64, cluster: &Cluster, status: &Status, patience: Duration) -> Next {
+pub(crate) fn next_step(
+    own: u64,
+    cluster: &Cluster,
+    status: &Status,
+    patience: Duration,
+) -> MembershipStep {
     if !status.leads || status.changing {
-        return Next::Nothing;
+        return MembershipStep::Nothing;
     }
     let alive = |peer: &&Peer| peer.silent.is_some_and(|silent| silent <= patience);
     let voters: Vec<&Peer> = status.members.iter().filter(|peer| peer.votes).collect();
@@ -40,7 +45,7 @@ pub(crate) fn next(own: u64, cluster: &Cluster, status: &Status, patience: Durat
     let leaves = status.members.iter().find(removed);
     if let Some(peer) = leaves.filter(|peer| !peer.votes || staying > 0) {
         if peer.raft_id == own {
-            return Next::HandOver;
+            return MembershipStep::TransferLeadership;
         }
         // The remaining voters must form a quorum on their own. Count only those heard very recently, because a node
         // last heard seconds ago may be down.
@@ -48,7 +53,7 @@ pub(crate) fn next(own: u64, cluster: &Cluster, status: &Status, patience: Durat
         let lately = |one: &&&Peer| one.silent.is_some_and(|silent| silent <= patience / 5);
         let (all, heard) = (stay.clone().count(), stay.filter(lately).count());
         if !peer.votes || heard > all / 2 {
-            return Next::Change(MemberChange {
+            return MembershipStep::Change(MemberChange {
                 removed: vec![peer.raft_id],
                 ..MemberChange::default()
             });
@@ -58,14 +63,14 @@ pub(crate) fn next(own: u64, cluster: &Cluster, status: &Status, patience: Durat
     let learners = cluster.live().map(|node| node.raft_id);
     let learners: Vec<u64> = learners.filter(|id| !is_member(*id)).collect();
     if !learners.is_empty() {
-        return Next::Change(MemberChange {
+        return MembershipStep::Change(MemberChange {
             learners,
             ..MemberChange::default()
         });
     }
     let ready = status.members.iter().filter(|peer| {
         // A learner with an empty log has not caught up, even if the leader's log is short.
-        let near = peer.matched > 0 && peer.matched + CAUGHT_UP >= status.committed;
+        let near = peer.matched > 0 && peer.matched + MAX_CAUGHT_UP_LAG >= status.committed;
         !peer.votes && alive(peer) && !removed(peer) && near
     });
     let ready: Vec<u64> = ready.map(|peer| peer.raft_id).collect();
@@ -73,11 +78,11 @@ pub(crate) fn next(own: u64, cluster: &Cluster, status: &Status, patience: Durat
     // once.
     let more = 1 + staying % 2;
     match ready.get(..more) {
-        Some(next) if staying + more <= MOST_VOTERS => Next::Change(MemberChange {
+        Some(next) if staying + more <= MAX_VOTERS => MembershipStep::Change(MemberChange {
             voters: next.to_vec(),
             ..MemberChange::default()
         }),
-        _ => Next::Nothing,
+        _ => MembershipStep::Nothing,
     }
 }
 
@@ -87,7 +92,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(1);
+    const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
     fn node(raft_id: u64, removed: bool) -> Node {
         Node {
@@ -110,7 +115,7 @@ mod tests {
         }
     }
 
-    fn decide(nodes: &[Node], members: Vec<Peer>) -> Next {
+    fn decide(nodes: &[Node], members: Vec<Peer>) -> MembershipStep {
         let cluster = Cluster {
             nodes: nodes.to_vec(),
             duties: Vec::new(),
@@ -122,15 +127,15 @@ mod tests {
             members: members.into(),
             ..Status::default()
         };
-        next(1, &cluster, &status, PATIENCE)
+        next_step(1, &cluster, &status, PEER_TIMEOUT)
     }
 
     fn live(ids: std::ops::RangeInclusive<u64>) -> Vec<Node> {
         ids.map(|id| node(id, false)).collect()
     }
 
-    fn voters(ids: &[u64]) -> Next {
-        Next::Change(MemberChange {
+    fn voters(ids: &[u64]) -> MembershipStep {
+        MembershipStep::Change(MemberChange {
             voters: ids.to_vec(),
             ..MemberChange::default()
         })
@@ -144,15 +149,15 @@ mod tests {
             learners: vec![2],
             ..MemberChange::default()
         };
-        assert_eq!(joins, Next::Change(learners));
+        assert_eq!(joins, MembershipStep::Change(learners));
         let second = peer(2, false, 4500, 0);
         assert_eq!(
             decide(&live(1..=2), vec![one.clone(), second.clone()]),
-            Next::Nothing
+            MembershipStep::Nothing
         );
         for (third, expected) in [
-            (peer(3, false, 3000, 0), Next::Nothing),
-            (peer(3, false, 5000, 9), Next::Nothing),
+            (peer(3, false, 3000, 0), MembershipStep::Nothing),
+            (peer(3, false, 5000, 9), MembershipStep::Nothing),
             (peer(3, false, 5000, 0), voters(&[2, 3])),
         ] {
             let members = vec![one.clone(), second.clone(), third];
@@ -179,7 +184,7 @@ mod tests {
                 members: members.into(),
                 ..Status::default()
             };
-            let next = next(1, &cluster, &status, PATIENCE);
+            let next = next_step(1, &cluster, &status, PEER_TIMEOUT);
             assert_eq!(next == voters(&[2, 3]), votes, "{matched}: {next:?}");
         }
     }
@@ -189,7 +194,7 @@ mod tests {
         for (votes, learns, expected) in [
             (3, 2, voters(&[4, 5])),
             (4, 2, voters(&[5])),
-            (5, 3, Next::Nothing),
+            (5, 3, MembershipStep::Nothing),
         ] {
             let members = (1..=votes + learns).map(|id| peer(id, id <= votes, 5000, 0));
             assert_eq!(
@@ -201,11 +206,11 @@ mod tests {
 
     #[test]
     fn who_was_removed_goes_once_the_others_can_do_without_it() {
-        let goes = Next::Change(MemberChange {
+        let goes = MembershipStep::Change(MemberChange {
             removed: vec![3],
             ..MemberChange::default()
         });
-        for (second, expected) in [(0, goes), (9, Next::Nothing)] {
+        for (second, expected) in [(0, goes), (9, MembershipStep::Nothing)] {
             let members = vec![
                 peer(1, true, 5000, 0),
                 peer(2, true, 5000, second),
@@ -217,7 +222,7 @@ mod tests {
         let members = vec![peer(1, true, 5000, 0), peer(2, true, 5000, 0)];
         assert_eq!(
             decide(&[node(1, true), node(2, false)], members),
-            Next::HandOver
+            MembershipStep::TransferLeadership
         );
         // Another node must become a voter before the only voter can leave.
         let members = vec![peer(1, true, 5000, 0), peer(2, false, 5000, 0)];
@@ -228,7 +233,7 @@ mod tests {
         // A founding node that is not in the registry yet stays in the group.
         assert_eq!(
             decide(&[], vec![peer(1, true, 1, 0), peer(2, true, 1, 0)]),
-            Next::Nothing
+            MembershipStep::Nothing
         );
     }
 }

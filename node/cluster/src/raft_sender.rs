@@ -14,22 +14,22 @@ use tokio::{
 
 use crate::{
     Cluster,
-    connection::{self, Io, Proof},
+    connection::{self, Io, PeerIdentity},
     members::Member,
     snapshots,
-    wire::{self, Greeting, Hello, Reply, VERSION, Wants},
+    wire::{self, ConnectionPurpose, Greeting, Hello, Reply, VERSION},
 };
 
 /// Initial and (below) maximum delay between connection attempts. The delay doubles after each attempt. It is not
 /// configurable, because a peer that comes back must be reached well before the next election.
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+const INITIAL_RECONNECT_DELAY: Duration = Duration::from_millis(20);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// Size of a connection's write buffer in bytes.
-const BUFFER: usize = 64 << 10;
+const WRITE_BUFFER_BYTES: usize = 64 << 10;
 
 /// The outgoing queues for the other members, by Raft id.
 #[derive(Clone, Default)]
-pub(crate) struct Peers(Arc<Mutex<HashMap<u64, Queues>>>);
+pub(crate) struct PeerQueues(Arc<Mutex<HashMap<u64, Queues>>>);
 
 /// The outgoing queues for one member.
 struct Queues {
@@ -39,13 +39,13 @@ struct Queues {
     snapshots: mpsc::Sender<Message>,
 }
 
-impl Peers {
+impl PeerQueues {
     /// Starts sender tasks for new members, and closes the queues of nodes that are no longer members.
-    pub(crate) fn follow(&self, cluster: &Arc<Cluster>) {
+    pub(crate) fn sync_members(&self, cluster: &Arc<Cluster>) {
         let mut members = cluster.members.all();
         let own = cluster.config.advertised();
         // Also skip a member whose address this node has taken over.
-        members.retain(|member| member.raft_id != cluster.members.own && member.address != own);
+        members.retain(|member| member.raft_id != cluster.members.own_id && member.address != own);
         let mut queues = self.0.lock();
         queues.retain(|id, _| members.iter().any(|member| member.raft_id == *id));
         for Member { raft_id, .. } in members {
@@ -53,7 +53,7 @@ impl Peers {
                 let (urgent, first) = mpsc::channel(cluster.config.queue);
                 let (queue, waiting) = mpsc::channel(cluster.config.queue);
                 let (snapshots, large) = mpsc::channel(1);
-                let (cluster, ended) = (Arc::clone(cluster), cluster.ended.clone());
+                let (cluster, ended) = (Arc::clone(cluster), cluster.shutdown.clone());
                 tokio::spawn(async move {
                     let sending = async {
                         tokio::join!(
@@ -74,7 +74,7 @@ impl Peers {
     }
 }
 
-impl Transport for Peers {
+impl Transport for PeerQueues {
     fn send(&mut self, messages: Vec<Message>) {
         let queues = self.0.lock();
         for message in messages {
@@ -93,16 +93,16 @@ impl Transport for Peers {
 
 /// Sends queued messages to a member, reconnecting with backoff, until the queue is closed.
 async fn deliver(raft_id: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<Message>) {
-    let (mut pause, mut told) = (FIRST_PAUSE, String::new());
+    let (mut pause, mut told) = (INITIAL_RECONNECT_DELAY, String::new());
     while !queue.is_closed()
         && let Some(peer) = cluster.members.get(raft_id)
     {
         let patience = cluster.config.timeout;
-        let opened = timeout(patience, open(&peer, &cluster, Wants::Send)).await;
+        let opened = timeout(patience, open(&peer, &cluster, ConnectionPurpose::Send)).await;
         match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(stream) => {
                 tracing::info!(peer.name, peer.id = raft_id, "connected to a peer");
-                (pause, told) = (FIRST_PAUSE, String::new());
+                (pause, told) = (INITIAL_RECONNECT_DELAY, String::new());
                 match send_all(stream, &mut queue).await {
                     Ok(()) => return,
                     Err(error) => {
@@ -114,12 +114,12 @@ async fn deliver(raft_id: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<
             Err(error) if error.to_string() != told => {
                 told = error.to_string();
                 tracing::warn!(peer.name, cause = told, "a peer is not reached");
-                *cluster.missed.lock() = Some(format!("{}: {told}", peer.name));
+                *cluster.last_connect_error.lock() = Some(format!("{}: {told}", peer.name));
             }
             Err(_) => {}
         }
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        pause = (pause * 2).min(MAX_RECONNECT_DELAY);
         // Drop the messages that were queued in the meantime. They are stale, and Raft resends them.
         while queue.try_recv().is_ok() {}
     }
@@ -130,17 +130,17 @@ async fn deliver(raft_id: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<
 pub(crate) async fn open(
     peer: &Member,
     cluster: &Arc<Cluster>,
-    wants: fn(Greeting) -> Wants,
+    wants: fn(Greeting) -> ConnectionPurpose,
 ) -> io::Result<Box<dyn Io>> {
-    let keys = cluster.tls.as_ref().map(|tls| tls.keys());
+    let keys = cluster.tls.as_ref().map(|tls| tls.configs());
     let patience = cluster.config.timeout;
     let mut stream = connection::connect(&peer.name, &peer.address, keys, patience).await?;
     let hello = Hello {
         version: VERSION,
         wants: wants(cluster.greeting(peer.raft_id)),
     };
-    wire::say(&mut stream, &hello).await?;
-    let greeting = match wire::hear(&mut stream).await? {
+    wire::write_json_line(&mut stream, &hello).await?;
+    let greeting = match wire::read_json_line(&mut stream).await? {
         Reply::Welcome(greeting) => greeting,
         Reply::Refused(cause) => {
             let cause = format!("it does not let this one in: {cause}");
@@ -160,7 +160,7 @@ pub(crate) async fn open(
     let status = cluster.status();
     let checked = cluster
         .members
-        .check(&greeting, &Proof::Near, &status, false);
+        .check(&greeting, &PeerIdentity::Unauthenticated, &status, false);
     match checked.await {
         Ok(()) if greeting.from.raft_id == peer.raft_id => Ok(stream),
         Ok(()) => Err(io::Error::other("another member is there")),
@@ -172,7 +172,7 @@ pub(crate) async fn open(
 /// connection, because anything written after that would be lost.
 async fn send_all(stream: Box<dyn Io>, queue: &mut mpsc::Receiver<Message>) -> io::Result<()> {
     let (mut closes, out) = tokio::io::split(stream);
-    let mut out = BufWriter::with_capacity(BUFFER, out);
+    let mut out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, out);
     loop {
         let message = tokio::select! {
             message = queue.recv() => message,
@@ -199,7 +199,7 @@ mod tests {
         let (urgent, mut first) = mpsc::channel(1);
         let (messages, mut waiting) = mpsc::channel(1);
         let (snapshots, _) = mpsc::channel(1);
-        let mut peers = Peers::default();
+        let mut peers = PeerQueues::default();
         let queues = Queues {
             urgent,
             messages,

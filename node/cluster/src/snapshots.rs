@@ -29,46 +29,46 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{Cluster, Purpose};
+use crate::{Cluster, RequestPurpose};
 
 /// Maximum number of attempts to start or resume the transfer of one snapshot. After that, Raft creates a new snapshot.
-const ATTEMPTS: u32 = 5;
+const MAX_ATTEMPTS: u32 = 5;
 /// Delay between attempts.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A transfer is aborted if the receiver accepts no data for this long, or has all the data and does not confirm the
 /// installation. Until then, whatever the snapshot needs is retained in the log and in the tables.
-const LONGEST_SILENCE: Duration = Duration::from_secs(600);
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often the receiver checks that the sender is still the leader.
-const LOOK_FOR_LEADER: Duration = Duration::from_millis(100);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Multiplier for the timeout of the first block. When resuming, the sender must first read past the bytes that the
 /// receiver already has.
-const FIRST: u32 = 10;
+const FIRST_BLOCK_TIMEOUT_FACTOR: u32 = 10;
 /// Number of bytes that are read at a time.
-const PIECE: usize = 1 << 20;
+const BLOCK_BYTES: usize = 1 << 20;
 /// Number of bytes written between fsyncs. A single fsync of the whole snapshot would delay the fsyncs of other files.
-const SYNCED: u64 = 4 << 20;
+const BYTES_PER_FSYNC: u64 = 4 << 20;
 /// A snapshot file that is no longer needed is truncated by this many bytes at a time, with the delay below between
 /// steps. Freeing a lot of space at once keeps the disk busy and delays writes to the log.
-const FREED: u64 = 8 << 20;
-const BETWEEN_FREED: Duration = Duration::from_millis(20);
+const TRUNCATE_STEP_BYTES: u64 = 8 << 20;
+const TRUNCATE_STEP_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of blocks queued for sending.
-const WAITING: usize = 4;
+const MAX_QUEUED_BLOCKS: usize = 4;
 /// Response header with the number of bytes that the receiver already has.
 const OFFSET: HeaderName = HeaderName::from_static("snapshot-offset");
 
 /// The file in which a node receives snapshots, one at a time.
-pub(crate) struct Incoming {
+pub(crate) struct SnapshotReceiver {
     path: PathBuf,
-    now: Mutex<Option<Partial>>,
+    partial: Mutex<Option<PartialSnapshot>>,
 }
 
 /// The progress of a partly received snapshot.
-struct Partial {
+struct PartialSnapshot {
     id: String,
     bytes: u64,
 }
 
-impl Incoming {
+impl SnapshotReceiver {
     /// Sets up the receive file in the data directory `root`.
     pub(crate) fn new(root: &Path) -> Self {
         let path = root.join("SNAPSHOT.incoming");
@@ -76,7 +76,7 @@ impl Incoming {
         drop(fs::remove_file(&path));
         Self {
             path,
-            now: Mutex::default(),
+            partial: Mutex::default(),
         }
     }
 }
@@ -87,7 +87,7 @@ pub(crate) async fn deliver(node: u64, cluster: Arc<Cluster>, mut queue: mpsc::R
         let id = format!("{:032x}", rand::random::<u128>());
         let begun = Instant::now();
         tracing::info!(peer.id = node, "sending a snapshot of the registry");
-        for attempt in 1..=ATTEMPTS {
+        for attempt in 1..=MAX_ATTEMPTS {
             match send(node, &cluster, &id, &message).await {
                 Ok(()) => {
                     let took_ms = begun.elapsed().as_millis() as u64;
@@ -100,7 +100,7 @@ pub(crate) async fn deliver(node: u64, cluster: Arc<Cluster>, mut queue: mpsc::R
                 }
                 Err(error) => {
                     tracing::warn!(peer.id = node, attempt, %error, "sending a snapshot was cut");
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
@@ -114,10 +114,10 @@ async fn send(node: u64, cluster: &Arc<Cluster>, id: &str, message: &Message) ->
         request.map_err(io::Error::other)
     };
     let asked = request(Method::HEAD, &path, Body::empty())?;
-    let there = cluster.call(node, Purpose::Snapshot, asked);
+    let there = cluster.call(node, RequestPurpose::Snapshot, asked);
     let there = timeout(cluster.config.timeout, there).await??;
     let offset = fields::integer(there.headers(), &OFFSET).unwrap_or(0);
-    let (pieces, waiting) = mpsc::channel(WAITING);
+    let (pieces, waiting) = mpsc::channel(MAX_QUEUED_BLOCKS);
     let (message, rate) = (message.clone(), cluster.config.snapshot_rate);
     tokio::task::spawn_blocking(move || {
         if let Err(error) = read(&message, offset, rate, &pieces) {
@@ -136,9 +136,9 @@ async fn send(node: u64, cluster: &Arc<Cluster>, id: &str, message: &Message) ->
         &format!("{path}?{offset}"),
         Body::from_stream(rest),
     )?;
-    let hangs = async { while timeout(LONGEST_SILENCE, moved.notified()).await.is_ok() {} };
+    let hangs = async { while timeout(STALL_TIMEOUT, moved.notified()).await.is_ok() {} };
     let answer = tokio::select! {
-        answer = cluster.call(node, Purpose::Snapshot, rest) => answer?,
+        answer = cluster.call(node, RequestPurpose::Snapshot, rest) => answer?,
         () = hangs => return Err(io::ErrorKind::TimedOut.into()),
     };
     match answer.status() {
@@ -161,8 +161,10 @@ fn read(
     io::copy(&mut (&mut all).take(offset), &mut io::sink())?;
     let (begun, mut sent) = (Instant::now(), 0u64);
     loop {
-        let mut piece = Vec::with_capacity(PIECE);
-        (&mut all).take(PIECE as u64).read_to_end(&mut piece)?;
+        let mut piece = Vec::with_capacity(BLOCK_BYTES);
+        (&mut all)
+            .take(BLOCK_BYTES as u64)
+            .read_to_end(&mut piece)?;
         if piece.is_empty() {
             return Ok(());
         }
@@ -177,7 +179,7 @@ fn read(
 
 impl Cluster {
     /// Handles a `HEAD` or `PUT` request from a node that sends this node a snapshot.
-    pub(crate) async fn take_snapshot(
+    pub(crate) async fn receive_snapshot(
         &self,
         from: u64,
         registry: &Registry,
@@ -191,7 +193,7 @@ impl Cluster {
         let mut response = Response::new(Body::empty());
         // A later request supersedes a transfer in progress. That transfer either uses a lost connection, or comes
         // from a former leader and is aborted below.
-        let mut now = self.incoming.now.lock().await;
+        let mut now = self.snapshot_receiver.partial.lock().await;
         let there = now.as_ref().filter(|partial| partial.id == id);
         let there = there.map_or(0, |partial| partial.bytes);
         if request.method() == Method::HEAD {
@@ -213,20 +215,22 @@ impl Cluster {
         }
         let deposed = async {
             while !is_deposed() {
-                tokio::time::sleep(LOOK_FOR_LEADER).await;
+                tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
             }
         };
-        let partial = now.insert(Partial { id, bytes: there });
+        let partial = now.insert(PartialSnapshot { id, bytes: there });
         let patience = self.config.timeout;
         let taken = self
-            .incoming
-            .take(partial, request.into_body(), patience, deposed)
+            .snapshot_receiver
+            .write_body(partial, request.into_body(), patience, deposed)
             .await;
         let taken = match taken {
             Ok(()) => {
                 // The transfer is complete. Whether or not the snapshot is valid, the next transfer starts from zero.
                 *now = None;
-                self.incoming.message(from, self.members.own).await
+                self.snapshot_receiver
+                    .message(from, self.members.own_id)
+                    .await
             }
             Err(error) => Err(error),
         };
@@ -239,7 +243,7 @@ impl Cluster {
             Err(error) => {
                 if now.as_ref().is_none_or(|partial| partial.bytes == 0) {
                     // The file cannot be resumed, and it may be filling the disk.
-                    drop(tokio::fs::remove_file(&self.incoming.path).await);
+                    drop(tokio::fs::remove_file(&self.snapshot_receiver.path).await);
                 }
                 tracing::warn!(peer.id = from, %error, "receiving a snapshot was cut");
                 *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
@@ -249,13 +253,13 @@ impl Cluster {
     }
 }
 
-impl Incoming {
+impl SnapshotReceiver {
     /// Writes the request body to the receive file. `patience` is the timeout for each block, because the sender may
     /// disappear without closing the connection. `deposed` completes when the sender is no longer the leader, which
     /// aborts the transfer.
-    async fn take(
+    async fn write_body(
         &self,
-        partial: &mut Partial,
+        partial: &mut PartialSnapshot,
         body: Body,
         patience: Duration,
         deposed: impl Future<Output = ()>,
@@ -272,7 +276,7 @@ impl Incoming {
         let mut written = std::mem::take(&mut partial.bytes);
         let mut synced = written;
         let mut deposed = pin!(deposed);
-        let mut most = patience.saturating_mul(FIRST);
+        let mut most = patience.saturating_mul(FIRST_BLOCK_TIMEOUT_FACTOR);
         let ended = loop {
             // Only the wait for data is cancellable. A cancelled file write would continue in the background.
             let next = tokio::select! {
@@ -285,7 +289,7 @@ impl Incoming {
                 Ok(Some(Ok(piece))) => {
                     file.write_all(&piece).await?;
                     written += piece.len() as u64;
-                    if written - synced >= SYNCED {
+                    if written - synced >= BYTES_PER_FSYNC {
                         file.sync_data().await?;
                         synced = written;
                     }
@@ -323,8 +327,8 @@ fn message(path: &Path, from: u64, to: u64) -> io::Result<(Message, oneshot::Rec
     let mut body = vec![0; length as usize];
     file.read_exact(&mut body)?;
     let (used, installed) = oneshot::channel();
-    let snapshot = Received {
-        begins: file.stream_position()?,
+    let snapshot = ReceivedSnapshot {
+        start_offset: file.stream_position()?,
         file,
         _used: used,
     };
@@ -340,22 +344,22 @@ fn message(path: &Path, from: u64, to: u64) -> io::Result<(Message, oneshot::Rec
 }
 
 /// A received snapshot in an unlinked file. Dropping it frees the disk space gradually.
-struct Received {
+struct ReceivedSnapshot {
     file: fs::File,
-    begins: u64,
+    start_offset: u64,
     _used: oneshot::Sender<()>,
 }
 
-impl Drop for Received {
+impl Drop for ReceivedSnapshot {
     fn drop(&mut self) {
         let file = self.file.try_clone();
         let shrink = move || -> io::Result<()> {
             let file = file?;
             let mut len = file.metadata()?.len();
             while len > 0 {
-                len = len.saturating_sub(FREED);
+                len = len.saturating_sub(TRUNCATE_STEP_BYTES);
                 file.set_len(len)?;
-                std::thread::sleep(BETWEEN_FREED);
+                std::thread::sleep(TRUNCATE_STEP_DELAY);
             }
             Ok(())
         };
@@ -365,23 +369,23 @@ impl Drop for Received {
     }
 }
 
-impl Snapshot for Received {
+impl Snapshot for ReceivedSnapshot {
     fn read(&self) -> io::Result<Box<dyn Read + Send + '_>> {
-        let from = At {
+        let from = OffsetReader {
             file: &self.file,
-            next: self.begins,
+            next: self.start_offset,
         };
-        Ok(Box::new(io::BufReader::with_capacity(PIECE, from)))
+        Ok(Box::new(io::BufReader::with_capacity(BLOCK_BYTES, from)))
     }
 }
 
 /// Reads a file sequentially from an offset, independently of other readers of the same file.
-struct At<'f> {
+struct OffsetReader<'f> {
     file: &'f fs::File,
     next: u64,
 }
 
-impl Read for At<'_> {
+impl Read for OffsetReader<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let count = self.file.read_at(into, self.next)?;
         self.next += count as u64;
@@ -396,8 +400,8 @@ mod tests {
     #[tokio::test]
     async fn a_snapshot_of_who_leads_no_more_makes_room_for_the_next_at_once() {
         let folder = tempfile::tempdir().unwrap();
-        let incoming = Incoming::new(folder.path());
-        let mut partial = Partial {
+        let incoming = SnapshotReceiver::new(folder.path());
+        let mut partial = PartialSnapshot {
             id: "old".to_owned(),
             bytes: 0,
         };
@@ -408,7 +412,7 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        let taken = incoming.take(&mut partial, body, Duration::MAX, deposed);
+        let taken = incoming.write_body(&mut partial, body, Duration::MAX, deposed);
         assert!(taken.await.unwrap_err().to_string().contains("leads now"));
         assert_eq!(partial.bytes, 5);
     }
@@ -416,8 +420,8 @@ mod tests {
     #[tokio::test]
     async fn a_snapshot_that_is_cut_goes_on_from_where_it_was() {
         let folder = tempfile::tempdir().unwrap();
-        let incoming = Incoming::new(folder.path());
-        let mut partial = Partial {
+        let incoming = SnapshotReceiver::new(folder.path());
+        let mut partial = PartialSnapshot {
             id: "one".to_owned(),
             bytes: 0,
         };
@@ -427,7 +431,8 @@ mod tests {
         ];
         let rest = [Ok::<_, io::Error>(Bytes::from_static(b"came"))];
         let mut take = async |body| {
-            let taken = incoming.take(&mut partial, body, Duration::MAX, std::future::pending());
+            let taken =
+                incoming.write_body(&mut partial, body, Duration::MAX, std::future::pending());
             (taken.await.is_ok(), partial.bytes)
         };
         assert_eq!(take(Body::from_stream(stream::iter(cut))).await, (false, 5));

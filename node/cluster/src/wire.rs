@@ -7,28 +7,28 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::{
-    admin::{ClusterStatus, Pace, Question},
+    admin::{AdminRequest, ClusterStatus, DiskLatency},
     members::Member,
 };
 
 /// The current protocol version.
 pub(crate) const VERSION: u32 = 2;
 /// The oldest protocol version that this node accepts, and uses with nodes that support nothing newer.
-pub(crate) const OLDEST: u32 = 2;
+pub(crate) const MIN_VERSION: u32 = 2;
 
 /// Maximum length of a handshake line in bytes.
-const LINE: u64 = 64 << 10;
+const MAX_LINE_BYTES: u64 = 64 << 10;
 
 /// The first line that the connecting side sends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
     pub(crate) version: u32,
-    pub(crate) wants: Wants,
+    pub(crate) wants: ConnectionPurpose,
 }
 
 /// The purpose of a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Wants {
+pub(crate) enum ConnectionPurpose {
     /// Raft messages follow.
     Send(Greeting),
     /// HTTP requests follow.
@@ -44,7 +44,7 @@ pub(crate) enum Wants {
     },
     /// An administrative request from an operator, or from a node acting for one.
     Ask {
-        question: Question,
+        question: AdminRequest,
         /// True if another node forwarded the request.
         relayed: bool,
     },
@@ -59,12 +59,12 @@ pub(crate) enum Reply {
         members: Vec<Member>,
     },
     Status(ClusterStatus),
-    Pace(Pace),
+    Pace(DiskLatency),
     Knows(bool),
     SoleData(Option<SoleData>),
     Done,
     Refused(String),
-    Left(Left),
+    Left(DrainBacklog),
 }
 
 /// Identifies the sender and the intended recipient of a connection.
@@ -80,12 +80,12 @@ pub(crate) struct Greeting {
     /// Index of the last log entry that the sender's registry has applied.
     pub(crate) applied: u64,
     /// The registry feature level that the sender's version supports.
-    #[serde(default = "first_features")]
+    #[serde(default = "default_features")]
     pub(crate) features: u32,
 }
 
 /// Returns the feature level of versions that do not send one.
-fn first_features() -> u32 {
+fn default_features() -> u32 {
     1
 }
 
@@ -94,7 +94,7 @@ fn invalid(what: &str) -> io::Error {
 }
 
 /// Sends a value as one line of JSON.
-pub(crate) async fn say(
+pub(crate) async fn write_json_line(
     out: &mut (impl AsyncWrite + Unpin),
     value: &impl Serialize,
 ) -> io::Result<()> {
@@ -105,11 +105,11 @@ pub(crate) async fn say(
 }
 
 /// Reads one line of JSON. It reads byte by byte so that it consumes nothing after the line.
-pub(crate) async fn hear<T: DeserializeOwned>(
+pub(crate) async fn read_json_line<T: DeserializeOwned>(
     from: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<T> {
     let mut line = Vec::new();
-    let mut from = from.take(LINE);
+    let mut from = from.take(MAX_LINE_BYTES);
     loop {
         match from.read_u8().await? {
             b'\n' => break,
@@ -150,7 +150,7 @@ pub(crate) async fn read(
 
 /// What a node still stores on its local disks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Left {
+pub struct DrainBacklog {
     /// Number of images.
     pub images: u64,
     /// Total size of those images in bytes.
@@ -191,17 +191,17 @@ mod tests {
         let (mut near, mut far) = tokio::io::duplex(1 << 16);
         let hello = Hello {
             version: VERSION,
-            wants: Wants::Ask {
-                question: Question::Status,
+            wants: ConnectionPurpose::Ask {
+                question: AdminRequest::Status,
                 relayed: false,
             },
         };
-        say(&mut near, &hello).await.unwrap();
+        write_json_line(&mut near, &hello).await.unwrap();
         for message in [&b"first"[..], b"", b"last"] {
             write(&mut near, message).await.unwrap();
         }
         near.write_all(&[9, 0, 0, 0, 1]).await.unwrap();
-        assert_eq!(hear::<Hello>(&mut far).await.unwrap(), hello);
+        assert_eq!(read_json_line::<Hello>(&mut far).await.unwrap(), hello);
         for message in [&b"first"[..], b""] {
             assert_eq!(read(&mut far, 5).await.unwrap().as_deref(), Some(message));
         }

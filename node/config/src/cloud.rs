@@ -42,7 +42,7 @@ impl Cloud {
     }
 
     /// Returns true if the boolean setting `name` is set to `value`.
-    pub(crate) fn says(&self, name: &str, value: bool) -> bool {
+    pub(crate) fn has_bool(&self, name: &str, value: bool) -> bool {
         self.text(&[name]).and_then(settings::boolean) == Some(value)
     }
 
@@ -90,7 +90,7 @@ pub fn find(
     if variable(environment, "OS_PROFILE").is_some() {
         warnings.push("OS_PROFILE is not supported and has no effect".to_owned());
     }
-    let own = settings::resolve(&entry_of_variables(environment), &Value::Null, region);
+    let own = settings::resolve(&entry_from_variables(environment), &Value::Null, region);
     let own = own.map_err(|cause| format!("the variables OS_*: {cause}"))?;
     let own_name = variable(environment, "OS_CLOUD_NAME").unwrap_or("envvars");
     let is_own = own
@@ -190,7 +190,7 @@ pub fn find_without_variables(name: &str, environment: &Environment) -> Result<C
 }
 
 /// Returns the `OS_*` variables in the form of an entry of `clouds.yaml`.
-fn entry_of_variables(environment: &Environment) -> Value {
+fn entry_from_variables(environment: &Environment) -> Value {
     let settings = environment.iter().filter_map(|(name, value)| {
         let name = name.strip_prefix("OS_")?.to_ascii_lowercase();
         Some((name, Value::from(value.as_str())))
@@ -331,7 +331,7 @@ clouds:
         ] {
             assert_eq!(one.text(&[name]), Some(value), "{name}");
         }
-        assert!(one.says("verify", false) && !one.says("verify", true));
+        assert!(one.has_bool("verify", false) && !one.has_bool("verify", true));
         let two = find(Some("two"), None, false, &set).unwrap();
         assert_eq!(two.text(&["region_name"]), Some("North"));
         assert_eq!(two.text(&["auth_url"]), Some("http://big"));
@@ -437,7 +437,7 @@ clouds:
         assert!(
             find_entry("{insecure: 'yes'}", &[])
                 .unwrap()
-                .says("insecure", true)
+                .has_bool("insecure", true)
         );
     }
 
@@ -515,7 +515,7 @@ clouds:
     fn booleans_may_be_numbers_or_words() {
         for (yes, no) in [("1", "0"), ("'yes'", "'no'"), ("'On'", "'OFF'")] {
             let cloud = find_entry(&format!("{{insecure: {yes}, verify: {no}}}"), &[]).unwrap();
-            assert!(cloud.says("insecure", true) && cloud.says("verify", false));
+            assert!(cloud.has_bool("insecure", true) && cloud.has_bool("verify", false));
             assert_eq!(cloud.text(&["cacert"]), None);
         }
     }

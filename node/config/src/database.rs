@@ -13,9 +13,9 @@ use parking_lot::Mutex;
 use crate::{Config, Problem, RegistryConfig};
 
 /// The maximum of `registry.page`. Each ID in a page takes one statement parameter, or up to three in SQLite.
-const MOST_PAGE: usize = 10_000;
+const MAX_PAGE_RECORDS: usize = 10_000;
 
-const SAY_EVERY: Duration = Duration::from_secs(3);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 impl RegistryConfig {
     /// Whether the registry is kept in a database.
@@ -39,7 +39,7 @@ impl RegistryConfig {
                 return Err(Problem::new("registry.type", message));
             }
         };
-        let password = secret("registry.password_file", self.password_file.as_ref())?;
+        let password = read_secret("registry.password_file", self.password_file.as_ref())?;
         let target = |key, url: &Secret| {
             let target = Target::parse(url.reveal(), password.as_deref());
             match target.map_err(|message| Problem::new(key, message))? {
@@ -63,7 +63,7 @@ impl RegistryConfig {
         password: Option<&PathBuf>,
         key: Option<&PathBuf>,
     ) -> Result<glimpse_sql::Config, Problem> {
-        let target = Target::parse(url, secret("--password-file", password)?.as_deref());
+        let target = Target::parse(url, read_secret("--password-file", password)?.as_deref());
         self.settings(target.map_err(|message| Problem::new("URL", message))?, key)
     }
 
@@ -73,7 +73,7 @@ impl RegistryConfig {
         key: Option<&PathBuf>,
     ) -> Result<glimpse_sql::Config, Problem> {
         let name = key.map_or("registry.encryption_key_file", |_| "--encryption-key-file");
-        let cipher = secret(name, key.or(self.encryption_key_file.as_ref()))?.map(|text| {
+        let cipher = read_secret(name, key.or(self.encryption_key_file.as_ref()))?.map(|text| {
             Cipher::new(text.as_bytes())
                 .ok_or_else(|| Problem::new(name, "must hold 16, 24 or 32 bytes"))
         });
@@ -89,24 +89,26 @@ impl RegistryConfig {
             page: self.page,
             history: self.history,
             self_url: Some(self.worker_self_reference_url.clone()).filter(|url| !url.is_empty()),
-            progress: now_and_then(|what, count| tracing::info!(count, "of the database: {what}")),
+            progress: throttled_progress(|what, count| {
+                tracing::info!(count, "of the database: {what}")
+            }),
         })
     }
 }
 
 /// Wraps a progress callback so that it is called at most once every few seconds.
-pub fn now_and_then(tell: impl Fn(&str, u64) + Send + Sync + 'static) -> Progress {
+pub fn throttled_progress(tell: impl Fn(&str, u64) + Send + Sync + 'static) -> Progress {
     let last = Mutex::new(Instant::now());
     Arc::new(move |what, count| {
         let mut last = last.lock();
-        if last.elapsed() >= SAY_EVERY {
+        if last.elapsed() >= PROGRESS_INTERVAL {
             *last = Instant::now();
             tell(what, count);
         }
     })
 }
 
-fn secret(key: &'static str, file: Option<&PathBuf>) -> Result<Option<String>, Problem> {
+fn read_secret(key: &'static str, file: Option<&PathBuf>) -> Result<Option<String>, Problem> {
     let read = |path: &PathBuf| match glimpse_text::read(path) {
         Ok(text) => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
         Err(cause) => Err(Problem::new(key, format!("{}: {cause}", path.display()))),
@@ -126,7 +128,7 @@ impl Config {
         let (is_database, own_url) = (registry.is_database(), &registry.worker_self_reference_url);
         let checks = [
             (
-                !(1..=MOST_PAGE).contains(&registry.page),
+                !(1..=MAX_PAGE_RECORDS).contains(&registry.page),
                 "registry.page",
                 "must be from 1 to 10000",
             ),

@@ -42,7 +42,7 @@ where
     variables.sort();
     for (variable, value) in variables {
         let placed = match value.into_string() {
-            Ok(text) => place(known, table, &variable, &text),
+            Ok(text) => apply_variable(known, table, &variable, &text),
             Err(_) => Err("not UTF-8".to_owned()),
         };
         match placed {
@@ -54,7 +54,7 @@ where
 }
 
 /// Builds the error message for an unknown variable, suggesting a similar valid name if there is one.
-fn unknown(known: &Table, path: &str) -> String {
+fn unknown_variable_message(known: &Table, path: &str) -> String {
     fn collect(known: &Table, prefix: &str, names: &mut Vec<String>) {
         for (key, value) in known {
             let name = format!("{prefix}{key}");
@@ -66,7 +66,7 @@ fn unknown(known: &Table, path: &str) -> String {
     }
     let mut names = Vec::new();
     collect(known, "", &mut names);
-    match schema::nearest(names.iter().map(String::as_str), path) {
+    match schema::nearest_name(names.iter().map(String::as_str), path) {
         Some(name) => {
             let name = name.to_ascii_uppercase();
             format!("unknown key; did you mean {PREFIX}{name}?")
@@ -76,7 +76,12 @@ fn unknown(known: &Table, path: &str) -> String {
 }
 
 /// Stores one variable's value in `table` and returns its dotted key.
-fn place(all: &Table, table: &mut Table, name: &str, text: &str) -> Result<String, String> {
+fn apply_variable(
+    all: &Table,
+    table: &mut Table,
+    name: &str,
+    text: &str,
+) -> Result<String, String> {
     let path = name
         .strip_prefix(PREFIX)
         .unwrap_or(name)
@@ -86,10 +91,10 @@ fn place(all: &Table, table: &mut Table, name: &str, text: &str) -> Result<Strin
     let mut parts = path.split("__").peekable();
     while let Some(part) = parts.next() {
         let Some(default) = known.get(part) else {
-            return Err(unknown(all, &path));
+            return Err(unknown_variable_message(all, &path));
         };
         if parts.peek().is_none() {
-            let value = typed(default, text)?;
+            let value = parse_typed(default, text)?;
             let unknown = match (default, &value) {
                 (Value::Table(known), Value::Table(table)) => schema::unknown_keys(known, table),
                 (Value::Array(_), Value::Array(_)) => {
@@ -116,11 +121,11 @@ fn place(all: &Table, table: &mut Table, name: &str, text: &str) -> Result<Strin
         };
         table = below;
     }
-    Err(unknown(all, &path))
+    Err(unknown_variable_message(all, &path))
 }
 
 /// Parses `text` as a value of the same type as `default`.
-fn typed(default: &Value, text: &str) -> Result<Value, String> {
+fn parse_typed(default: &Value, text: &str) -> Result<Value, String> {
     match default {
         Value::String(_) => Ok(Value::String(text.to_owned())),
         Value::Integer(_) => text
@@ -140,7 +145,7 @@ fn typed(default: &Value, text: &str) -> Result<Value, String> {
                 .cloned()
                 .unwrap_or(Value::String(String::new()));
             text.split(',')
-                .map(|item| typed(&like, item.trim()))
+                .map(|item| parse_typed(&like, item.trim()))
                 .collect::<Result<_, _>>()
                 .map(Value::Array)
         }

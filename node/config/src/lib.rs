@@ -5,7 +5,7 @@
 //! must contain.
 //!
 //! The crate also reads the files that the configuration names, such as `clouds.yaml` ([`cloud`]) and the cluster's
-//! certificates ([`peer_tls`]). [`Live`] holds the configuration of a running node across reloads.
+//! certificates ([`peer_tls`]). [`LiveConfig`] holds the configuration of a running node across reloads.
 
 pub mod cloud;
 pub mod database;
@@ -33,20 +33,20 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     network::Network,
     sections::{
-        api::apply_name_match, auth::RuleFormat, cache::cache_config, edge::trust, limits::WINDOW,
-        sites::cloud_of,
+        api::apply_name_match, auth::RuleFormat, cache::cache_config, edge::upstream_tls_config,
+        limits::DEFAULT_UPLOAD_WINDOW, sites::load_site_cloud,
     },
 };
 pub use environment::Override;
-pub use live::Live;
+pub use live::LiveConfig;
 pub use live::is_live;
 pub use schedule::{Schedule, Window};
-pub use schema::{changed_keys, nearest};
+pub use schema::{changed_keys, nearest_name};
 pub use sections::import::{ConversionConfig, ImportConfig};
 pub use sections::key_manager::KeyManagerConfig;
 pub use sections::keystone::KeystoneConfig;
 pub use sections::limits_keystone::LimitsKeystoneConfig;
-pub use sections::listener::{CorsConfig, Tls};
+pub use sections::listener::{ApiTls, CorsConfig};
 pub use sections::remote::{RemoteConfig, RemoteContent};
 pub use sections::uri_filter::UriFilter;
 pub use sections::{
@@ -160,7 +160,7 @@ impl Problem {
 
     /// Adds the name of the environment variable that set the key, if any, so that the operator does not search the
     /// file for it.
-    fn told(mut self, overrides: &[Override]) -> Self {
+    fn with_variable_name(mut self, overrides: &[Override]) -> Self {
         let is_of = |set: &&Override| {
             let below = self.key.strip_prefix(&set.key);
             below.is_some_and(|below| below.is_empty() || below.starts_with(['.', '[']))
@@ -198,11 +198,11 @@ pub enum ConfigError {
         cause: String,
     },
     /// Some keys are unknown or invalid. The list is never empty.
-    #[error("{}", lines(.0))]
+    #[error("{}", format_problems(.0))]
     Invalid(Vec<Problem>),
 }
 
-fn lines(problems: &[Problem]) -> String {
+fn format_problems(problems: &[Problem]) -> String {
     let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
     lines.join("\n")
 }
@@ -218,29 +218,31 @@ impl Config {
             Some(path) => read(path)?,
             None => toml::Table::new(),
         };
-        let known = schema::known();
+        let known = schema::default_table();
         let mut problems = schema::unknown_keys(&known, &table);
         let (overrides, wrong) = environment::overlay(&known, &mut table, environment);
         problems.extend(wrong);
         if !problems.is_empty() {
             return Err(ConfigError::Invalid(problems));
         }
-        match Self::of(table) {
+        match Self::from_table(table) {
             Ok(config) => Ok(Self {
                 overrides,
                 file: file.map(Path::to_owned),
                 ..config
             }),
             Err(problems) => {
-                let told = problems.into_iter().map(|problem| problem.told(&overrides));
+                let told = problems
+                    .into_iter()
+                    .map(|problem| problem.with_variable_name(&overrides));
                 Err(ConfigError::Invalid(told.collect()))
             }
         }
     }
 
     /// Builds a configuration from a TOML table, with the same validation as for a file.
-    pub fn of(table: toml::Table) -> Result<Self, Vec<Problem>> {
-        let unknown = schema::unknown_keys(&schema::known(), &table);
+    pub fn from_table(table: toml::Table) -> Result<Self, Vec<Problem>> {
+        let unknown = schema::unknown_keys(&schema::default_table(), &table);
         if !unknown.is_empty() {
             return Err(unknown);
         }
@@ -251,7 +253,7 @@ impl Config {
             })?;
         let mut problems = config.read_secrets();
         problems.extend(config.read_properties().err());
-        config.settle();
+        config.fill_derived_defaults();
         problems.extend(config.problems());
         match problems.is_empty() {
             true => Ok(config),
@@ -269,7 +271,7 @@ impl Config {
     }
 
     /// Fills in the defaults that depend on other keys.
-    fn settle(&mut self) {
+    fn fill_derived_defaults(&mut self) {
         for store in &mut self.stores {
             let named = !(store.path.as_os_str().is_empty() && store.directories.is_empty());
             if store.kind == "file" && !named {

@@ -14,14 +14,14 @@ use std::{
 use crate::Config;
 
 /// The maximum number of configuration versions per process. A reload that changes nothing creates no version.
-const MAX: usize = 1024;
+const MAX_VERSIONS: usize = 1024;
 
 /// A function that copies one key from the second configuration into the first.
-type Take = fn(&mut Config, &Config);
+type CopyKey = fn(&mut Config, &Config);
 
 /// The keys that can change at runtime, each with the function that copies it. A key qualifies if it is read on every
 /// request or if [`glimpse_node::reload`] propagates it.
-const KEYS: &[(&str, Take)] = {
+const RELOADABLE_KEYS: &[(&str, CopyKey)] = {
     macro_rules! keys {
         ($($key:literal $($field:ident).+;)*) => {
             &[$(($key, |to, from| to.$($field).+.clone_from(&from.$($field).+))),*]
@@ -74,23 +74,23 @@ const KEYS: &[(&str, Take)] = {
 
 /// Whether a change of the key takes effect without a restart.
 pub fn is_live(key: &str) -> bool {
-    KEYS.iter().any(|(live, _)| *live == key)
+    RELOADABLE_KEYS.iter().any(|(live, _)| *live == key)
 }
 
 /// A configuration that can be replaced while other threads read it.
-pub struct Live {
+pub struct LiveConfig {
     first: Config,
     later: Box<[OnceLock<Config>]>,
     /// The number of filled slots in `later`.
     count: AtomicUsize,
 }
 
-impl Live {
+impl LiveConfig {
     /// Wraps the configuration that was read at startup.
     pub fn new(config: Config) -> Self {
         Self {
             first: config,
-            later: (1..MAX).map(|_| OnceLock::new()).collect(),
+            later: (1..MAX_VERSIONS).map(|_| OnceLock::new()).collect(),
             count: AtomicUsize::new(0),
         }
     }
@@ -98,7 +98,7 @@ impl Live {
     /// Returns a copy of the current configuration with the reloadable keys taken from `new`.
     pub fn with_live_keys_of(&self, new: &Config) -> Config {
         let mut next = Config::clone(self);
-        for (_, take) in KEYS {
+        for (_, take) in RELOADABLE_KEYS {
             take(&mut next, new);
         }
         next.overrides.clone_from(&new.overrides);
@@ -120,7 +120,7 @@ impl Live {
     }
 }
 
-impl Deref for Live {
+impl Deref for LiveConfig {
     type Target = Config;
 
     fn deref(&self) -> &Config {
@@ -136,8 +136,8 @@ mod tests {
 
     #[test]
     fn every_live_key_is_one_of_the_configuration() {
-        let known = super::super::schema::known();
-        for (key, _) in KEYS {
+        let known = super::super::schema::default_table();
+        for (key, _) in RELOADABLE_KEYS {
             let (section, name) = key.split_once('.').unwrap();
             assert!(known[section].get(name).is_some(), "{key}");
         }
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn references_from_before_stay_as_they_were_and_new_ones_see_the_change() {
-        let live = Live::new(Config::default());
+        let live = LiveConfig::new(Config::default());
         let before: &Config = &live;
         let mut new = Config::default();
         new.limits.image_size_cap = 7 << 20;
@@ -154,7 +154,7 @@ mod tests {
         assert_eq!(live.limits.image_size_cap, 7 << 20);
         assert_eq!(live.node.name, "node-1");
         assert_eq!(before.limits.image_size_cap, 1 << 40);
-        for _ in 2..MAX {
+        for _ in 2..MAX_VERSIONS {
             assert!(live.replace(Config::clone(&live)));
         }
         assert!(!live.replace(Config::default()));

@@ -23,7 +23,7 @@ impl Network {
     }
 
     /// Returns true if the network contains `address`.
-    pub fn has(self, address: IpAddr) -> bool {
+    pub fn contains(self, address: IpAddr) -> bool {
         self.0.contains(&as_v6(address))
     }
 }
@@ -43,7 +43,7 @@ mod tests {
     fn networks_hold_what_begins_like_them() {
         let has = |network: &str, address: &str| {
             let network = Network::parse(network).unwrap();
-            network.has(address.parse().unwrap())
+            network.contains(address.parse().unwrap())
         };
         assert!(has("10.0.0.0/8", "10.255.0.1") && !has("10.0.0.0/8", "11.0.0.1"));
         assert!(has("10.1.2.3/8", "10.9.9.9") && has("10.1.2.3", "10.1.2.3"));

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use glimpse_host::tls::{TlsError, pair};
+use glimpse_host::tls::{TlsError, read_pair};
 use parking_lot::Mutex;
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
@@ -16,11 +16,11 @@ use rustls::{
 use crate::ClusterTls;
 
 /// How long before a certificate expires the warning starts.
-const SOON: Duration = Duration::from_secs(30 * 24 * 3600);
+const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The TLS configurations for incoming and outgoing connections.
 #[derive(Clone)]
-pub struct Keys {
+pub struct TlsConfigs {
     /// The configuration for connections from other nodes.
     pub server: Arc<ServerConfig>,
     /// The configuration for connections to other nodes.
@@ -28,33 +28,38 @@ pub struct Keys {
 }
 
 /// The paths of the cluster's certificate files, and the TLS configurations that were last loaded from them.
-pub struct Tls {
+pub struct PeerTls {
     files: ClusterTls,
-    last: Mutex<Keys>,
+    last: Mutex<TlsConfigs>,
 }
 
 /// Checks that the certificate files are usable. Succeeds if none are configured.
 pub fn check(files: &ClusterTls) -> Result<(), TlsError> {
-    Tls::open(files).map(drop)
+    PeerTls::open(files).map(drop)
 }
 
 /// Returns true if the certificate in `files` is issued for `name`.
-pub(crate) fn is_of(files: &ClusterTls, name: &str) -> bool {
-    let read = pair(&files.cert, &files.key);
-    read.is_ok_and(|(chain, _)| chain.first().is_some_and(|own| is_for(own, name)))
+pub(crate) fn is_issued_for(files: &ClusterTls, name: &str) -> bool {
+    let read = read_pair(&files.cert, &files.key);
+    read.is_ok_and(|(chain, _)| {
+        chain
+            .first()
+            .is_some_and(|own| certificate_has_name(own, name))
+    })
 }
 
 /// Returns a warning if other nodes would reject the certificate of the node `name`, now or within 30 days. Only this
 /// node's own files are consulted.
-pub fn doubt(files: &ClusterTls, name: &str) -> Option<String> {
-    let (chain, _) = pair(&files.cert, &files.key).ok()?;
+pub fn certificate_warning(files: &ClusterTls, name: &str) -> Option<String> {
+    let (chain, _) = read_pair(&files.cert, &files.key).ok()?;
     let (own, others) = chain.split_first()?;
-    if !is_for(own, name) {
+    if !certificate_has_name(own, name) {
         return Some(format!("the certificate is not for {name:?} (node.name)"));
     }
-    let judge = judge(&Arc::new(signers(files).ok()?)).ok()?;
+    let judge = client_verifier(&Arc::new(load_ca_roots(files).ok()?)).ok()?;
     let now = UnixTime::now();
-    let soon = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + SOON);
+    let soon =
+        UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + EXPIRY_WARNING_PERIOD);
     let refused = |at| judge.verify_client_cert(own, others, at).err();
     if let Some(cause) = refused(now) {
         return Some(format!("other nodes refuse the certificate: {cause}"));
@@ -65,7 +70,7 @@ pub fn doubt(files: &ClusterTls, name: &str) -> Option<String> {
     ))
 }
 
-impl Tls {
+impl PeerTls {
     /// Loads the certificate files. Returns `None` if none are configured, in which case connections do not use TLS.
     pub fn open(files: &ClusterTls) -> Result<Option<Self>, TlsError> {
         if files.is_empty() {
@@ -79,7 +84,7 @@ impl Tls {
 
     /// Returns the TLS configurations for a new connection. The files are reloaded each time, so new certificates take
     /// effect immediately. While the files are unusable, the last good configurations stay in use.
-    pub fn keys(&self) -> Keys {
+    pub fn configs(&self) -> TlsConfigs {
         let mut last = self.last.lock();
         match read(&self.files) {
             Ok(keys) => *last = keys,
@@ -93,15 +98,15 @@ impl Tls {
 }
 
 /// Builds the TLS configurations from the current contents of the files.
-pub fn read(files: &ClusterTls) -> Result<Keys, TlsError> {
-    let (chain, key) = pair(&files.cert, &files.key)?;
+pub fn read(files: &ClusterTls) -> Result<TlsConfigs, TlsError> {
+    let (chain, key) = read_pair(&files.cert, &files.key)?;
     let refused = |cause: rustls::Error| TlsError::Refused {
         cert: files.cert.clone(),
         key: files.key.clone(),
         cause,
     };
-    let roots = Arc::new(signers(files)?);
-    let judge = judge(&roots).map_err(refused)?;
+    let roots = Arc::new(load_ca_roots(files)?);
+    let judge = client_verifier(&roots).map_err(refused)?;
     let provider = Arc::new(ring::default_provider());
     let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
@@ -117,14 +122,14 @@ pub fn read(files: &ClusterTls) -> Result<Keys, TlsError> {
             config.with_client_auth_cert(chain, key)
         })
         .map_err(refused)?;
-    Ok(Keys {
+    Ok(TlsConfigs {
         server: Arc::new(server),
         client: Arc::new(client),
     })
 }
 
 /// Loads the certificates of the cluster's CA.
-fn signers(files: &ClusterTls) -> Result<RootCertStore, TlsError> {
+fn load_ca_roots(files: &ClusterTls) -> Result<RootCertStore, TlsError> {
     let not_pem = || TlsError::NotPem {
         path: files.ca.clone(),
         what: "certificate",
@@ -144,14 +149,16 @@ fn signers(files: &ClusterTls) -> Result<RootCertStore, TlsError> {
 }
 
 /// Builds the verifier for the client certificates of connecting peers.
-fn judge(roots: &Arc<RootCertStore>) -> Result<Arc<dyn ClientCertVerifier>, rustls::Error> {
+fn client_verifier(
+    roots: &Arc<RootCertStore>,
+) -> Result<Arc<dyn ClientCertVerifier>, rustls::Error> {
     let provider = Arc::new(ring::default_provider());
     let judge = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider).build();
     judge.map_err(|error| rustls::Error::General(error.to_string()))
 }
 
 /// Returns true if a certificate is issued for the node `name`.
-pub fn is_for(certificate: &CertificateDer<'_>, name: &str) -> bool {
+pub fn certificate_has_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
     let Ok(name) = ServerName::try_from(name) else {
         return false;
     };
@@ -166,7 +173,7 @@ mod tests {
     use super::*;
 
     /// Returns the warning, if any, for a certificate that expires in `days` days.
-    fn doubt_of(days: u64) -> Option<String> {
+    fn expiry_warning(days: u64) -> Option<String> {
         let folder = tempfile::tempdir().unwrap();
         let write = |name: &str, text: String| {
             let path = folder.path().join(name);
@@ -184,12 +191,12 @@ mod tests {
         let key = KeyPair::generate().unwrap();
         let cert = write("cert", params.signed_by(&key, &issuer).unwrap().pem());
         let key = write("key", key.serialize_pem());
-        doubt(&ClusterTls { cert, key, ca }, "one")
+        certificate_warning(&ClusterTls { cert, key, ca }, "one")
     }
 
     #[test]
     fn it_is_said_weeks_before_a_certificate_ends() {
-        assert_eq!(doubt_of(60), None);
-        assert!(doubt_of(10).unwrap().contains("will refuse"));
+        assert_eq!(expiry_warning(60), None);
+        assert!(expiry_warning(10).unwrap().contains("will refuse"));
     }
 }

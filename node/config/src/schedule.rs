@@ -43,14 +43,16 @@ impl Schedule {
     /// Returns the first scheduled time after `time`.
     pub fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
         let cron = self.cron.as_ref()?;
-        let next = cron.find_next_occurrence(&civil(time)?, false).ok()?;
+        let next = cron
+            .find_next_occurrence(&to_utc_datetime(time)?, false)
+            .ok()?;
         let second = Offset::UTC.to_timestamp(next).ok()?.as_second();
         Some(Timestamp(u64::try_from(second).ok()? * SECOND))
     }
 }
 
 /// Converts a timestamp to a UTC date and time, truncated to whole seconds.
-fn civil(time: Timestamp) -> Option<DateTime> {
+fn to_utc_datetime(time: Timestamp) -> Option<DateTime> {
     let time = jiff::Timestamp::from_second(i64::try_from(time.0 / SECOND).ok()?).ok()?;
     Some(Offset::UTC.to_datetime(time))
 }
@@ -77,7 +79,7 @@ pub struct Window(Schedule);
 impl Window {
     /// Returns true if the window is open at `time`.
     pub fn is_open(&self, time: Timestamp) -> bool {
-        let minute = civil(Timestamp(time.0 - time.0 % MINUTE));
+        let minute = to_utc_datetime(Timestamp(time.0 - time.0 % MINUTE));
         let both = self.0.cron.as_ref().zip(minute);
         both.is_none_or(|(cron, minute)| cron.is_time_matching(&minute).unwrap_or(true))
     }

@@ -5,7 +5,7 @@ use toml::{Table, Value};
 use crate::{Config, Problem};
 
 /// Returns every key with its default, as a TOML table.
-pub(crate) fn known() -> Table {
+pub(crate) fn default_table() -> Table {
     // The defaults can always be represented in TOML; the test of the example file verifies this.
     Table::try_from(Config::default()).unwrap_or_default()
 }
@@ -68,7 +68,7 @@ fn walk(known: &Table, table: &Table, prefix: &str, found: &mut Vec<Problem>) {
     for (key, value) in table {
         let name = format!("{prefix}{key}");
         match (known.get(key), value) {
-            (None, _) => found.push(Problem::new(&name, unknown(known, key))),
+            (None, _) => found.push(Problem::new(&name, unknown_key_message(known, key))),
             (Some(Value::Table(known)), Value::Table(table)) => {
                 walk(known, table, &format!("{name}."), found);
             }
@@ -89,8 +89,8 @@ fn walk(known: &Table, table: &Table, prefix: &str, found: &mut Vec<Problem>) {
 }
 
 /// Builds the error message for an unknown key, suggesting a similar key of the same table if there is one.
-fn unknown(known: &Table, key: &str) -> String {
-    match nearest(known.keys().map(String::as_str), key) {
+fn unknown_key_message(known: &Table, key: &str) -> String {
+    match nearest_name(known.keys().map(String::as_str), key) {
         Some(name) => format!("unknown key; did you mean {name:?}?"),
         None => "unknown key".to_owned(),
     }
@@ -98,7 +98,7 @@ fn unknown(known: &Table, key: &str) -> String {
 
 /// Returns the name closest to a misspelled one, if it is at most two edits away and the edits affect less than half of
 /// it.
-pub fn nearest<'a>(names: impl Iterator<Item = &'a str>, wrong: &str) -> Option<&'a str> {
+pub fn nearest_name<'a>(names: impl Iterator<Item = &'a str>, wrong: &str) -> Option<&'a str> {
     let (steps, name) = names
         .map(|name| (strsim::levenshtein(name, wrong), name))
         .min()?;

@@ -6,7 +6,7 @@ mod variables;
 
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
-use glimpse_host::values::{Secret, show_duration};
+use glimpse_host::values::{Secret, format_duration};
 
 use super::{AuthMode, Config, ConfigError, Problem, schema};
 
@@ -40,7 +40,7 @@ fn problems(result: Result<Config, ConfigError>) -> Vec<Problem> {
 
 /// Asserts that exactly one problem is reported, for `key` and with `words` in its message.
 #[track_caller]
-fn refused(result: Result<Config, ConfigError>, key: &str, words: &str) {
+fn assert_rejected(result: Result<Config, ConfigError>, key: &str, words: &str) {
     let problems = problems(result);
     assert_eq!(problems.len(), 1, "{problems:?}");
     assert_eq!(problems[0].key, key, "{problems:?}");
@@ -52,7 +52,7 @@ const EXAMPLE: &str = include_str!("../../../ops/glimpse.example.toml");
 #[test]
 fn the_example_file_is_the_defaults_key_by_key() {
     let example: toml::Table = EXAMPLE.parse().unwrap();
-    let mut known = schema::known();
+    let mut known = schema::default_table();
     // Tables cannot be appended to a list that is written as empty, so the example file shows such lists only in
     // comments.
     known.retain(|_, value| value.as_array().is_none_or(|list| !list.is_empty()));
@@ -252,13 +252,13 @@ fn values_of_a_wrong_type_are_refused_by_key() {
         ("[log]\nformat = \"xml\"", "log.format", "unknown variant"),
         ("[auth]\nmode = \"basic\"", "auth.mode", "no mode"),
     ] {
-        refused(load(text), key, words);
+        assert_rejected(load(text), key, words);
     }
 }
 
 #[test]
 fn what_is_not_built_yet_is_refused_by_name() {
-    refused(
+    assert_rejected(
         load("[cache]\nenabled = false"),
         "cache.enabled",
         "not built yet",
@@ -289,7 +289,7 @@ fn a_database_needs_a_url_of_its_type() {
             "a URL",
         ),
     ] {
-        refused(load(&format!("[registry]\n{keys}")), key, words);
+        assert_rejected(load(&format!("[registry]\n{keys}")), key, words);
     }
     assert!(load(&format!("[registry]\n{mysql}")).is_ok());
 }
@@ -344,7 +344,7 @@ fn nodes_need_certificates_between_machines_and_addresses_that_lead_to_them() {
             "does not name this node",
         ),
     ] {
-        refused(load(text), key, words);
+        assert_rejected(load(text), key, words);
     }
 }
 
@@ -367,7 +367,7 @@ fn options_of_import_plugins_that_cannot_be_are_refused_by_name() {
     ] {
         let (name, _) = line.split_once(' ').unwrap();
         let text = format!("[{table}]\n{line}");
-        refused(load(&text), &format!("{table}.{name}"), words);
+        assert_rejected(load(&text), &format!("{table}.{name}"), words);
     }
 }
 
@@ -378,7 +378,7 @@ fn a_certificate_and_its_key_go_together() {
         ("key = \"a\"", "api.tls.cert", "must name the certificate"),
         ("cert = \"/absent/a\", key = \"b\"", "api.tls", "/absent/a"),
     ] {
-        refused(load(&format!("[api]\ntls = {{ {text} }}")), key, words);
+        assert_rejected(load(&format!("[api]\ntls = {{ {text} }}")), key, words);
     }
 }
 
@@ -387,7 +387,7 @@ fn an_insecure_mode_is_refused_beyond_loopback_unless_allowed() {
     for listen in ["0.0.0.0:9292", "192.0.2.1:9292", "[::]:9292"] {
         for mode in ["none", "trusted-headers"] {
             let text = format!("[api]\nlisten = {listen:?}\n[auth]\nmode = {mode:?}\n");
-            refused(load(&text), "auth.mode", "allow_insecure");
+            assert_rejected(load(&text), "auth.mode", "allow_insecure");
             let config = load(&(text + "allow_insecure = true\n")).unwrap();
             let warned: Vec<String> = config.warnings().into_iter().map(|w| w.key).collect();
             assert_eq!(warned, ["auth.mode", "api.listen"]);
@@ -526,7 +526,7 @@ fn nonsense_is_refused_by_name() {
             "no level",
         ),
     ] {
-        refused(load(&text), key, words);
+        assert_rejected(load(&text), key, words);
     }
 }
 
@@ -593,7 +593,7 @@ fn the_cache_may_verify_at_every_read() {
     let config = load(text).unwrap();
     assert_eq!(config.cache.audit_interval, Duration::ZERO);
     assert_eq!(config.cache.residency_interval, Duration::ZERO);
-    assert_eq!(show_duration(Duration::ZERO), "0s");
+    assert_eq!(format_duration(Duration::ZERO), "0s");
 }
 
 #[test]
@@ -637,13 +637,13 @@ fn secrets_come_from_files_and_are_never_shown() {
     );
 
     let both = format!("{text}password = \"x\"\n");
-    refused(
+    assert_rejected(
         load(&both),
         "auth.keystone.password_file",
         "together with password",
     );
     let gone = "[auth.keystone]\npassword_file = \"/nowhere/p\"\n";
-    refused(load(gone), "auth.keystone.password_file", "No such file");
+    assert_rejected(load(gone), "auth.keystone.password_file", "No such file");
 }
 
 proptest::proptest! {
@@ -664,7 +664,7 @@ proptest::proptest! {
 #[test]
 fn one_answer_always_fits_the_memory_for_answers() {
     let text = "[limits]\njson_memory = \"11MiB\"\n";
-    refused(load(text), "limits.json_memory", "must be at least 12MiB");
+    assert_rejected(load(text), "limits.json_memory", "must be at least 12MiB");
     assert!(load("[limits]\njson_memory = \"12MiB\"\n").is_ok());
 }
 
@@ -677,14 +677,14 @@ fn what_a_401_names_is_a_url_that_a_header_can_hold() {
         "http://a\\\", x=\\\"b",
     ] {
         let text = format!("[auth.keystone]\nauth_url = \"{url}\"\n");
-        refused(load(&text), "auth.keystone.auth_url", "must be a URL");
+        assert_rejected(load(&text), "auth.keystone.auth_url", "must be a URL");
     }
 }
 
 #[test]
 fn keystone_needs_an_account_and_may_be_served_beyond_loopback() {
     let mode = "[api]\nlisten = \"0.0.0.0:0\"\n[auth]\nmode = \"keystone\"\n[auth.keystone]\n";
-    refused(load(mode), "auth.keystone.password", "must be set");
+    assert_rejected(load(mode), "auth.keystone.password", "must be set");
     let config = load(&format!("{mode}password = \"x\"\n")).unwrap();
     let warned = |config: &Config| -> Vec<String> {
         let warnings = config.warnings().into_iter();
@@ -692,7 +692,7 @@ fn keystone_needs_an_account_and_may_be_served_beyond_loopback() {
     };
     assert_eq!(warned(&config), ["api.listen"]);
     let credential = format!("{mode}application_credential_id = \"a\"\n");
-    refused(
+    assert_rejected(
         load(&credential),
         "auth.keystone.application_credential_secret",
         "must be set",
@@ -714,7 +714,7 @@ fn keystone_needs_an_account_and_may_be_served_beyond_loopback() {
         ),
     ] {
         let key = format!("auth.keystone.{key}");
-        refused(
+        assert_rejected(
             load(&format!("{mode}password = \"x\"\n{text}\n")),
             &key,
             words,

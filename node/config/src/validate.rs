@@ -13,7 +13,7 @@ mod stores;
 use crate::{Config, Problem};
 
 /// The message for a feature that this version does not implement.
-const NOT_BUILT: &str = "is not built yet in this version";
+const NOT_IMPLEMENTED: &str = "is not built yet in this version";
 
 impl Config {
     /// Returns all errors that would prevent the node from starting with this configuration.
@@ -26,9 +26,9 @@ impl Config {
         self.check_keystone(&mut found);
         self.check_unified_limits(&mut found);
         self.check_key_manager(&mut found);
-        self.check_upkeep(&mut found);
+        self.check_maintenance(&mut found);
         self.check_pinned_sets(&mut found);
-        self.check_unbuilt(&mut found);
+        self.check_unimplemented(&mut found);
         self.check_database(&mut found);
         self.check_cluster(&mut found);
         self.check_edge(&mut found);
@@ -38,7 +38,7 @@ impl Config {
         self.check_local_readers(&mut found);
         self.check_formats(&mut found);
         self.check_import(&mut found);
-        self.check_browsers_and_probes(&mut found);
+        self.check_cors_and_healthcheck(&mut found);
         self.check_plugins(&mut found);
         self.check_bounds(&mut found);
         if let Err(cause) = glimpse_host::telemetry::parse_level(&self.log.level) {
@@ -100,11 +100,11 @@ impl Config {
         }
     }
 
-    fn check_unbuilt(&self, found: &mut Vec<Problem>) {
+    fn check_unimplemented(&self, found: &mut Vec<Problem>) {
         if !self.cache.enabled {
             found.push(Problem::new(
                 "cache.enabled",
-                format!("a node without a cache {NOT_BUILT}"),
+                format!("a node without a cache {NOT_IMPLEMENTED}"),
             ));
         }
     }

@@ -8,8 +8,8 @@ use glimpse_host::{telemetry, values::strings};
 use glimpse_protocol::image_format::ImageFormatConfig;
 
 use crate::{
-    AuthMode, Config, KeystoneConfig, Placement, Problem, StoreCache, peer_tls::doubt as doubt_tls,
-    sections::sites::cloud_of,
+    AuthMode, Config, KeystoneConfig, Placement, Problem, StoreCache,
+    peer_tls::certificate_warning as doubt_tls, sections::sites::load_site_cloud,
 };
 
 /// The known log targets. Each one also covers its submodules.
@@ -38,7 +38,7 @@ const LOG_TARGETS: &[&str] = &[
 ];
 
 /// An image size limit or storage quota below this probably lacks its unit.
-const FEW_BYTES: u64 = 1 << 20;
+const SUSPICIOUSLY_SMALL_BYTES: u64 = 1 << 20;
 
 impl Config {
     /// Returns warnings about settings that are insecure, have no effect or are probably mistakes.
@@ -59,7 +59,7 @@ impl Config {
                     self.api.listen
                 ),
             )),
-            AuthMode::Keystone => self.warn_of_keystone(&mut found),
+            AuthMode::Keystone => self.warn_keystone(&mut found),
             AuthMode::TrustedHeaders => found.push(Problem::new(
                 "auth.mode",
                 format!(
@@ -123,20 +123,20 @@ impl Config {
             ));
         }
         found.extend(self.single_copy_warning(is_shared));
-        self.warn_of_limits_keystone(&mut found);
-        self.warn_of_key_manager(&mut found);
-        self.warn_of_no_effect(&mut found);
-        self.warn_of_slips(&mut found);
-        self.warn_of_pinned_sets(&mut found);
-        self.warn_of_credentials(&mut found);
+        self.warn_limits_keystone(&mut found);
+        self.warn_key_manager(&mut found);
+        self.warn_no_effect(&mut found);
+        self.warn_likely_mistakes(&mut found);
+        self.warn_pinned_sets(&mut found);
+        self.warn_credentials(&mut found);
         found
     }
 
     /// Warns about ignored settings in the credentials files of sites and NBD listeners. Validation reports files that
     /// cannot be used.
-    fn warn_of_credentials(&self, found: &mut Vec<Problem>) {
+    fn warn_credentials(&self, found: &mut Vec<Problem>) {
         let sites = self.sites.iter().enumerate();
-        let sites = sites.map(|(index, site)| (format!("sites[{index}]"), cloud_of(site)));
+        let sites = sites.map(|(index, site)| (format!("sites[{index}]"), load_site_cloud(site)));
         let listeners = self.edge.nbd.iter().enumerate();
         let listeners = listeners.map(|(index, nbd)| (format!("edge.nbd[{index}]"), nbd.cloud()));
         for (table, cloud) in sites.chain(listeners) {
@@ -180,7 +180,7 @@ impl Config {
         ))
     }
 
-    fn warn_of_no_effect(&self, found: &mut Vec<Problem>) {
+    fn warn_no_effect(&self, found: &mut Vec<Problem>) {
         if self.cluster.listen.is_empty() && !self.cluster.bootstrap.is_empty() {
             let message = "has no effect: cluster.listen is empty";
             found.push(Problem::new("cluster.bootstrap", message));
@@ -208,7 +208,7 @@ impl Config {
     }
 
     /// Warns about values that are valid but probably unintended.
-    fn warn_of_slips(&self, found: &mut Vec<Problem>) {
+    fn warn_likely_mistakes(&self, found: &mut Vec<Problem>) {
         // Unknown formats are only a warning, because operators may define their own.
         let (formats, mut known) = (&self.image_format, ImageFormatConfig::default());
         known.disk_formats.extend(strings(&["gpt", "luks"]));
@@ -254,7 +254,7 @@ impl Config {
             ("limits.image_size_cap", Some(self.limits.image_size_cap)),
             ("limits.user_storage_quota", self.limits.user_storage_quota),
         ] {
-            if let Some(bytes) = bytes.filter(|bytes| *bytes < FEW_BYTES) {
+            if let Some(bytes) = bytes.filter(|bytes| *bytes < SUSPICIOUSLY_SMALL_BYTES) {
                 found.push(Problem::new(
                     key,
                     format!("is {bytes} bytes only: a number without a unit is bytes"),

@@ -11,11 +11,11 @@ use glimpse_store::StoreError;
 use crate::{
     download::{
         ChunkBody,
-        locations::{Locations, Place},
+        locations::{Locations, ReadLocation},
         source::ChunkSource,
-        trusted::StraightBody,
+        trusted::TrustedBody,
     },
-    manifests::pass_progress::Names,
+    manifests::pass_progress::ChunkDigests,
     plane::DataPlane,
 };
 
@@ -24,7 +24,7 @@ impl ChunkBody {
     #[deprecated = "use `from_plane`"]
     pub fn new(
         app: Arc<impl AsRef<Arc<DataPlane>>>,
-        names: Names,
+        names: ChunkDigests,
         locations: Arc<Locations>,
         chunks: Arc<ChunkUse>,
         range: Range<u64>,
@@ -65,13 +65,13 @@ impl ChunkSource {
     }
 }
 
-impl StraightBody {
+impl TrustedBody {
     /// Calls [`Self::open`].
     #[deprecated = "use `open`"]
     pub async fn begin(
         app: Arc<impl AsRef<Arc<DataPlane>>>,
         image: ImageId,
-        place: &Place,
+        place: &ReadLocation,
         range: Range<u64>,
         chunks: Arc<ChunkUse>,
     ) -> Result<Self, StoreError> {

@@ -36,18 +36,21 @@ use http_body::{Body, Frame, SizeHint};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    download::{locations::Locations, recents::Recent, sequential::Trail, source::ChunkSource},
-    manifests::pass_progress::Names,
+    download::{
+        locations::Locations, recents::RecentDownload, sequential::SequentialStream,
+        source::ChunkSource,
+    },
+    manifests::pass_progress::ChunkDigests,
     plane::DataPlane,
 };
 
 /// Size of the first write after a cache miss. It is small so that every client waiting for the chunk gets data early.
-const GREETING: usize = 64 << 10;
+const FIRST_WRITE_BYTES: usize = 64 << 10;
 
-type Fetch = Pin<Box<dyn Future<Output = Result<Found, Error>> + Send>>;
+type ChunkFuture = Pin<Box<dyn Future<Output = Result<Found, Error>> + Send>>;
 
-enum Chunk {
-    Fetching(Fetch, Turn),
+enum QueuedChunk {
+    Fetching(ChunkFuture, Turn),
     Ready(Bytes),
     /// The prefetch failed. The chunk is requested again when it is needed, because the cause (such as a cache with no
     /// free slot) may be gone by then.
@@ -57,7 +60,7 @@ enum Chunk {
 /// A response body for a byte range of an image. It holds its download slot until it is dropped.
 pub struct ChunkBody {
     plane: Arc<DataPlane>,
-    names: Names,
+    digests: ChunkDigests,
     locations: Arc<Locations>,
     chunks: Arc<ChunkUse>,
     /// The bytes still to be sent.
@@ -67,56 +70,56 @@ pub struct ChunkBody {
     /// Index one past the last chunk of the range.
     end: u32,
     /// The chunks requested so far, beginning with the one at the start of `range`.
-    queue: VecDeque<Chunk>,
+    queue: VecDeque<QueuedChunk>,
     /// The read-ahead state, which decides how many chunks to prefetch. It is created lazily, so a download without
     /// misses needs none.
-    trail: OnceLock<Arc<Trail>>,
+    sequential_stream: OnceLock<Arc<SequentialStream>>,
     /// Whether the client is reading consecutive ranges, in which case prefetching continues past the end of this
     /// range.
-    goes_on: bool,
+    is_sequential: bool,
     /// Index of the last chunk that the client had to wait for.
     waited_for: Option<u32>,
     /// Whether the cache had no slot for the last fetched chunk. Prefetching is suspended while this is set.
-    cramped: bool,
+    cache_full: bool,
     /// Whether the first chunk has arrived and the response has started.
-    begun: bool,
+    response_started: bool,
     /// Whether any bytes have been sent.
-    greeted: bool,
+    has_sent_bytes: bool,
     /// Whether the next poll yields once to let other tasks run.
-    yields: bool,
+    should_yield: bool,
     failed: bool,
-    _slot: Slot,
+    _permit: Slot,
 }
 
 impl ChunkBody {
     /// Creates a body for `range`, which must be within the image. Nothing is fetched yet.
     pub fn from_plane(
         plane: Arc<DataPlane>,
-        names: Names,
+        names: ChunkDigests,
         locations: Arc<Locations>,
         chunks: Arc<ChunkUse>,
         range: Range<u64>,
         slot: Slot,
     ) -> Self {
-        let Range { start: next, end } = chunks_of(&range);
+        let Range { start: next, end } = overlapping_chunks(&range);
         Self {
             plane,
-            names,
+            digests: names,
             locations,
             chunks,
             range,
             next,
             end,
             queue: VecDeque::new(),
-            trail: OnceLock::new(),
-            goes_on: false,
+            sequential_stream: OnceLock::new(),
+            is_sequential: false,
             waited_for: None,
-            cramped: false,
-            begun: false,
-            greeted: false,
-            yields: false,
+            cache_full: false,
+            response_started: false,
+            has_sent_bytes: false,
+            should_yield: false,
             failed: false,
-            _slot: slot,
+            _permit: slot,
         }
     }
 
@@ -126,7 +129,7 @@ impl ChunkBody {
             let client = self.locations.reader().client;
             let trails = &self.plane.data.trails;
             let (trail, goes_on) = trails.of(self.locations.image(), client, &self.range);
-            (self.trail, self.goes_on) = (trail.into(), goes_on);
+            (self.sequential_stream, self.is_sequential) = (trail.into(), goes_on);
         }
         self
     }
@@ -136,22 +139,22 @@ impl ChunkBody {
         Range {
             start: self.next,
             end: self.end,
-        } = chunks_of(&range);
-        (self.range, self.goes_on) = (range, false);
+        } = overlapping_chunks(&range);
+        (self.range, self.is_sequential) = (range, false);
     }
 
     /// Waits for the first chunk, so that an immediate failure can still be reported with an HTTP status.
     pub async fn first(&mut self) -> Result<(), Error> {
         if !self.range.is_empty() {
-            self.chunks.ask();
-            if let Some(trail) = self.trail.get() {
-                trail.begin();
+            self.chunks.record_request();
+            if let Some(trail) = self.sequential_stream.get() {
+                trail.record_new_range();
             }
             std::future::poll_fn(|cx| self.poll_front(cx))
                 .await
                 .inspect_err(|error| self.fail(error))?;
         }
-        self.begun = true;
+        self.response_started = true;
         self.plane.data.counters.downloads.add(1);
         Ok(())
     }
@@ -160,96 +163,112 @@ impl ChunkBody {
     /// meanwhile.
     fn poll_front(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
         match self.queue.front() {
-            Some(Chunk::Fetching(..) | Chunk::Ready(_)) => {}
-            Some(Chunk::Failed) => self.front_again(),
+            Some(QueuedChunk::Fetching(..) | QueuedChunk::Ready(_)) => {}
+            Some(QueuedChunk::Failed) => self.retry_front(),
             None if self.next < self.end => {
-                self.queue.push_back(self.chunk(self.next, Turn::Due));
+                self.queue
+                    .push_back(self.request_chunk(self.next, Turn::Due));
                 self.next += 1;
             }
             None => return Poll::Ready(Err(Error::BadManifest)),
         }
-        let ahead = matches!(self.queue.front(), Some(Chunk::Fetching(_, Turn::Ahead)));
+        let ahead = matches!(
+            self.queue.front(),
+            Some(QueuedChunk::Fetching(_, Turn::Ahead))
+        );
         let mut result = self.poll_due(cx);
         // This fetch began as a prefetch and failed only after the chunk became needed, so it also gets a retry.
         if ahead && matches!(result, Poll::Ready(Err(_))) {
-            self.front_again();
+            self.retry_front();
             result = self.poll_due(cx);
         }
         for chunk in self.queue.iter_mut().skip(1) {
-            poll_ahead(chunk, cx, &mut self.cramped);
+            poll_prefetch(chunk, cx, &mut self.cache_full);
         }
         let due = Some(chunk_index(self.range.start));
         if result.is_pending() && self.waited_for != due {
             self.waited_for = due;
-            self.trail().wait(self.plane.config.cache.read_ahead);
+            self.sequential_stream()
+                .grow(self.plane.config.cache.read_ahead);
         }
-        let ahead = self.trail.get().map_or(0, |trail| trail.ahead());
+        let ahead = self
+            .sequential_stream
+            .get()
+            .map_or(0, |trail| trail.window_size());
         // Do not prefetch until the first chunk has arrived, so that the first bytes reach the client sooner.
-        while self.begun && !self.cramped && self.next < self.end && self.queue.len() <= ahead {
-            let mut chunk = self.chunk(self.next, Turn::Ahead);
+        while self.response_started
+            && !self.cache_full
+            && self.next < self.end
+            && self.queue.len() <= ahead
+        {
+            let mut chunk = self.request_chunk(self.next, Turn::Ahead);
             self.next += 1;
-            poll_ahead(&mut chunk, cx, &mut self.cramped);
+            poll_prefetch(&mut chunk, cx, &mut self.cache_full);
             self.queue.push_back(chunk);
         }
-        if self.begun && !self.cramped && self.goes_on && self.next == self.end {
-            self.go_beyond(ahead);
+        if self.response_started && !self.cache_full && self.is_sequential && self.next == self.end
+        {
+            self.prefetch_past_range(ahead);
         }
         result
     }
 
     /// Uses what is left of the read-ahead window to prefetch chunks after the end of the range.
-    fn go_beyond(&self, ahead: usize) {
+    fn prefetch_past_range(&self, ahead: usize) {
         let left = (ahead + 1).saturating_sub(self.queue.len());
         let left = u32::try_from(left).unwrap_or(u32::MAX);
-        if let Names::Known(known) = &self.names
+        if let ChunkDigests::Known(known) = &self.digests
             && left > 0
         {
             let next = self.end..self.end.saturating_add(left);
-            self.trail()
-                .fetch(&self.plane, known, &self.locations, next);
+            self.sequential_stream()
+                .prefetch(&self.plane, known, &self.locations, next);
         }
     }
 
-    fn trail(&self) -> &Arc<Trail> {
-        self.trail.get_or_init(Arc::default)
+    fn sequential_stream(&self) -> &Arc<SequentialStream> {
+        self.sequential_stream.get_or_init(Arc::default)
     }
 
     /// Retries the chunk at the front of the queue.
-    fn front_again(&mut self) {
-        let again = self.chunk(chunk_index(self.range.start), Turn::Due);
+    fn retry_front(&mut self) {
+        let again = self.request_chunk(chunk_index(self.range.start), Turn::Due);
         self.queue.pop_front();
         self.queue.push_front(again);
     }
 
     fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
         match self.queue.front_mut() {
-            Some(front) => poll_chunk(front, cx, &mut self.cramped),
+            Some(front) => poll_chunk(front, cx, &mut self.cache_full),
             None => Poll::Pending,
         }
     }
 
-    fn chunk(&self, index: u32, turn: Turn) -> Chunk {
-        let len = self.names.chunk_len(index);
-        if let Names::Known(known) = &self.names {
+    fn request_chunk(&self, index: u32, turn: Turn) -> QueuedChunk {
+        let len = self.digests.chunk_len(index);
+        if let ChunkDigests::Known(known) = &self.digests {
             match known.manifest.chunk(index) {
                 ChunkRef::Zero => {
-                    self.chunks.hold(index, None);
-                    return Chunk::Ready(zeros(len));
+                    self.chunks.record_hit(index, None);
+                    return QueuedChunk::Ready(zeros(len));
                 }
                 // Fast path: a cache hit needs neither a source nor a future.
                 ChunkRef::Data(name) => {
                     if let Some((bytes, tier)) = self.plane.cache.get_from(name) {
-                        self.chunks.hold(index, Some(tier));
-                        return Chunk::Ready(bytes);
+                        self.chunks.record_hit(index, Some(tier));
+                        return QueuedChunk::Ready(bytes);
                     }
                 }
             }
         }
-        self.chunks.miss();
+        self.chunks.record_miss();
         let offset = u64::from(index) * u64::from(CHUNK_SIZE);
-        let (names, chunks) = (self.names.clone(), Arc::clone(&self.chunks));
+        let (names, chunks) = (self.digests.clone(), Arc::clone(&self.chunks));
         let locations = Arc::clone(&self.locations);
-        let (plane, trail) = (Arc::clone(&self.plane), Arc::clone(self.trail()));
+        let (plane, trail) = (
+            Arc::clone(&self.plane),
+            Arc::clone(self.sequential_stream()),
+        );
         let (began, run_end) = (Instant::now(), self.run_end(index).unwrap_or(offset));
         let fetch = async move {
             let chunk = names.chunk(index).await;
@@ -265,22 +284,22 @@ impl ChunkBody {
                 ChunkRef::Data(name) => {
                     let source =
                         ChunkSource::from_plane(Arc::clone(&plane), locations, name, offset);
-                    let source = Arc::new(source.before(run_end));
+                    let source = Arc::new(source.with_run_end(run_end));
                     let fill = plane.cache.chunk(name, len, Arc::clone(&source), turn);
                     (fill.await?, source.gave())
                 }
             };
             if found.cause > Cause::Shared {
-                trail.come(began.elapsed());
+                trail.record_fetch_time(began.elapsed());
             }
-            chunks.because(index, found.cause, from);
+            chunks.record_miss_cause(index, found.cause, from);
             Ok(found)
         };
-        let fetch: Fetch = match turn {
+        let fetch: ChunkFuture = match turn {
             Turn::Due => Box::pin(fetch),
-            Turn::Ahead => Box::pin(by_itself(fetch)),
+            Turn::Ahead => Box::pin(spawn_prefetch(fetch)),
         };
-        Chunk::Fetching(fetch, turn)
+        QueuedChunk::Fetching(fetch, turn)
     }
 
     /// Returns the byte offset up to which this node must read every chunk after `index` from the store, so that one
@@ -288,7 +307,8 @@ impl ChunkBody {
     /// known or the store does not benefit from long ranges.
     fn run_end(&self, index: u32) -> Option<u64> {
         let first = self.locations.iter().next()?;
-        let (Names::Known(known), true) = (&self.names, first.store.capabilities().long_ranges)
+        let (ChunkDigests::Known(known), true) =
+            (&self.digests, first.store.capabilities().long_ranges)
         else {
             return None;
         };
@@ -307,46 +327,46 @@ impl ChunkBody {
         let after = index + 1
             ..self
                 .end
-                .min((index + 1).checked_next_multiple_of(runs::LONGEST)?);
+                .min((index + 1).checked_next_multiple_of(runs::MAX_RUN_CHUNKS)?);
         let last = after
-            .take(4 * self.trail().ahead().saturating_sub(1))
+            .take(4 * self.sequential_stream().window_size().saturating_sub(1))
             .take_while(is_to_read)
             .last()?;
-        Some(u64::from(last) * u64::from(CHUNK_SIZE) + u64::from(self.names.chunk_len(last)))
+        Some(u64::from(last) * u64::from(CHUNK_SIZE) + u64::from(self.digests.chunk_len(last)))
     }
 
     /// Removes the front chunk, which must be ready, and returns the part of it that is within the range.
-    fn take(&mut self) -> Result<Bytes, Error> {
-        let Some(Chunk::Ready(chunk)) = self.queue.pop_front() else {
+    fn take_front(&mut self) -> Result<Bytes, Error> {
+        let Some(QueuedChunk::Ready(chunk)) = self.queue.pop_front() else {
             return Err(Error::BadManifest);
         };
-        let expected = self.names.chunk_len(chunk_index(self.range.start));
+        let expected = self.digests.chunk_len(chunk_index(self.range.start));
         let mut part = within_chunk(&self.range, chunk.len());
         if chunk.len() as u64 != u64::from(expected) || part.is_empty() {
             return Err(Error::Damaged);
         }
-        if !self.greeted && self.waited_for.is_some() && part.len() > GREETING {
+        if !self.has_sent_bytes && self.waited_for.is_some() && part.len() > FIRST_WRITE_BYTES {
             // Many clients may be waiting for this chunk. Send a small piece and yield, so that each gets its first
             // bytes early.
-            part.end = part.start + GREETING;
-            self.queue.push_front(Chunk::Ready(chunk.clone()));
-            self.yields = true;
+            part.end = part.start + FIRST_WRITE_BYTES;
+            self.queue.push_front(QueuedChunk::Ready(chunk.clone()));
+            self.should_yield = true;
         }
-        self.greeted = true;
+        self.has_sent_bytes = true;
         self.range.start += part.len() as u64;
-        if let Some(trail) = self.trail.get() {
-            trail.give(part.len());
+        if let Some(trail) = self.sequential_stream.get() {
+            trail.record_sent(part.len());
         }
         Ok(chunk.slice(part))
     }
 
     fn fail(&mut self, error: &Error) {
         self.failed = true;
-        self.chunks.fail(error);
+        self.chunks.record_failure(error);
         self.queue.clear();
         let (image, offset) = (self.locations.image(), self.range.start);
         let said = &self.plane.data.said;
-        if self.begun {
+        if self.response_started {
             self.plane.data.counters.downloads_broken.add(1);
             if said.first(image, "broken off") {
                 tracing::error!(image.id = %image, offset, %error, "download broken off");
@@ -364,7 +384,7 @@ impl ChunkBody {
 
 /// Spawns a prefetch as its own task, so that it finishes and frees its memory even if the client stops reading.
 /// Dropping the returned future aborts the task.
-fn by_itself(
+fn spawn_prefetch(
     fetch: impl Future<Output = Result<Found, Error>> + Send + 'static,
 ) -> impl Future<Output = Result<Found, Error>> + Send {
     let task = AbortOnDropHandle::new(tokio::spawn(fetch));
@@ -375,7 +395,7 @@ fn by_itself(
 }
 
 /// Polls a prefetch, and suspends further prefetching if it fails because the cache has no room.
-fn poll_ahead(chunk: &mut Chunk, cx: &mut Context<'_>, cramped: &mut bool) {
+fn poll_prefetch(chunk: &mut QueuedChunk, cx: &mut Context<'_>, cramped: &mut bool) {
     let mut outside = false;
     if let Poll::Ready(Err(Error::NoRoom)) = poll_chunk(chunk, cx, &mut outside) {
         *cramped = true;
@@ -385,21 +405,21 @@ fn poll_ahead(chunk: &mut Chunk, cx: &mut Context<'_>, cramped: &mut bool) {
 /// Polls a chunk's fetch. A failed chunk stays failed until it is replaced. When a fetch succeeds, `outside` is set to
 /// whether the cache had no slot for it.
 fn poll_chunk(
-    chunk: &mut Chunk,
+    chunk: &mut QueuedChunk,
     cx: &mut Context<'_>,
     outside: &mut bool,
 ) -> Poll<Result<(), Error>> {
-    let Chunk::Fetching(fetch, _) = chunk else {
+    let QueuedChunk::Fetching(fetch, _) = chunk else {
         return Poll::Ready(Ok(()));
     };
     fetch.as_mut().poll(cx).map(|result| match result {
         Ok(found) => {
             *outside = !found.pooled;
-            *chunk = Chunk::Ready(found.bytes);
+            *chunk = QueuedChunk::Ready(found.bytes);
             Ok(())
         }
         Err(error) => {
-            *chunk = Chunk::Failed;
+            *chunk = QueuedChunk::Failed;
             Err(error)
         }
     })
@@ -410,7 +430,7 @@ fn zeros(len: u32) -> Bytes {
 }
 
 /// Returns the indexes of the chunks that overlap a byte range.
-pub(crate) fn chunks_of(range: &Range<u64>) -> Range<u32> {
+pub(crate) fn overlapping_chunks(range: &Range<u64>) -> Range<u32> {
     match range.is_empty() {
         true => 0..0,
         false => chunk_index(range.start)..chunk_index(range.end - 1).saturating_add(1),
@@ -442,18 +462,18 @@ impl Body for ChunkBody {
         if this.failed || this.range.is_empty() {
             return Poll::Ready(None);
         }
-        if std::mem::take(&mut this.yields) {
+        if std::mem::take(&mut this.should_yield) {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        if let Some(trail) = this.trail.get() {
-            trail.ask();
+        if let Some(trail) = this.sequential_stream.get() {
+            trail.record_demand();
         }
         let ready = match this.poll_front(cx) {
             Poll::Ready(result) => result,
             Poll::Pending => return Poll::Pending,
         };
-        Poll::Ready(Some(match ready.and_then(|()| this.take()) {
+        Poll::Ready(Some(match ready.and_then(|()| this.take_front()) {
             Ok(part) => {
                 this.plane
                     .data
@@ -481,18 +501,18 @@ impl Body for ChunkBody {
 impl Drop for ChunkBody {
     fn drop(&mut self) {
         let (image, now) = (self.locations.image(), self.plane.registry.clock());
-        self.plane.data.recents.note(Recent {
+        self.plane.data.recents.record(RecentDownload {
             image,
             at: now,
             chunks: Arc::clone(&self.chunks),
         });
-        if !self.begun {
+        if !self.response_started {
             return;
         }
         if !self.failed && !self.range.is_empty() {
             self.plane.data.counters.downloads_left.add(1);
         }
-        let (manifest, hit) = (self.names.manifest(), self.chunks.is_hit());
+        let (manifest, hit) = (self.digests.manifest(), self.chunks.is_hit());
         let cached = &self.plane.data.cached;
         cached.note_read(image, manifest, hit, now);
     }

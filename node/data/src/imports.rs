@@ -17,30 +17,30 @@ use tokio_util::sync::CancellationToken;
 
 /// The import jobs running in this process.
 #[derive(Default)]
-pub struct Jobs {
+pub struct ImportJobs {
     /// Wakes the importer, for example when a task is created or has to be stopped.
     pub wake: Notify,
     /// The jobs that are running on this node, by task.
-    pub live: Mutex<HashMap<TaskId, Live>>,
+    pub running: Mutex<HashMap<TaskId, RunningImport>>,
     /// The caller whose token each task needs to fetch its data. Tokens are never persisted.
     pub callers: Mutex<HashMap<TaskId, (Instant, Caller)>>,
 }
 
 /// The state of a running job that other tasks can see.
-pub struct Live {
+pub struct RunningImport {
     /// The image that the job works on.
     pub image: ImageId,
     /// The project that owns the task.
     pub owner: Option<String>,
     /// Whether the job transfers data. A location import only reads data, possibly for a long time.
-    pub moves: bool,
+    pub transfers_data: bool,
     /// Whether the job has failed and is only waiting to complete its rollback.
-    pub undoing: bool,
+    pub is_rolling_back: bool,
     /// Cancelled to interrupt the job.
     pub lost: CancellationToken,
 }
 
-impl Jobs {
+impl ImportJobs {
     /// Counts the running jobs that share a concurrency limit with `kind`. Jobs in rollback are excluded, since they
     /// may be waiting for an unavailable store in order to remove their data.
     pub fn running(&self, kind: TaskKind) -> usize {
@@ -53,28 +53,30 @@ impl Jobs {
         self.count(kind, |job| job.owner.as_deref() == owner)
     }
 
-    fn count(&self, kind: TaskKind, wanted: impl Fn(&Live) -> bool) -> usize {
-        let live = self.live.lock();
-        let of_its_kind = |job: &&Live| !job.undoing && job.moves == moves(kind);
+    fn count(&self, kind: TaskKind, wanted: impl Fn(&RunningImport) -> bool) -> usize {
+        let live = self.running.lock();
+        let of_its_kind = |job: &&RunningImport| {
+            !job.is_rolling_back && job.transfers_data == transfers_data(kind)
+        };
         let counted = live.values().filter(of_its_kind);
         counted.filter(|job| wanted(job)).count()
     }
 
     /// Returns true if this process is running a job for the task.
     pub fn is_live(&self, id: TaskId) -> bool {
-        self.live.lock().contains_key(&id)
+        self.running.lock().contains_key(&id)
     }
 
     /// Interrupts the task's job. The job looks up the reason in the registry.
     pub fn end_task(&self, id: TaskId) {
-        if let Some(job) = self.live.lock().get(&id) {
+        if let Some(job) = self.running.lock().get(&id) {
             job.lost.cancel();
         }
     }
 
     /// Interrupts all jobs of a deleted image.
     pub fn end_image(&self, id: ImageId) {
-        for job in self.live.lock().values() {
+        for job in self.running.lock().values() {
             if job.image == id {
                 job.lost.cancel();
             }
@@ -83,7 +85,7 @@ impl Jobs {
 }
 
 /// Returns whether a task of this kind copies image data into a store.
-pub fn moves(kind: TaskKind) -> bool {
+pub fn transfers_data(kind: TaskKind) -> bool {
     match kind {
         TaskKind::ApiImageImport | TaskKind::Import => true,
         TaskKind::LocationImport => false,
@@ -92,7 +94,7 @@ pub fn moves(kind: TaskKind) -> bool {
 
 /// How long a caller's token is kept for a task that does not exist. After this time, the client is assumed to have
 /// disconnected before the task was created.
-pub(crate) const UNMADE: Duration = Duration::from_secs(60);
+pub(crate) const UNUSED_TOKEN_TTL: Duration = Duration::from_secs(60);
 
 /// The user who requested a task.
 #[derive(Clone)]
@@ -103,7 +105,7 @@ pub struct Caller {
     pub context: Context,
 }
 
-impl Jobs {
+impl ImportJobs {
     /// Remembers the caller of a task that is about to be created.
     pub fn keep_caller(&self, id: TaskId, caller: Caller) {
         self.callers.lock().insert(id, (Instant::now(), caller));
@@ -117,8 +119,8 @@ impl Jobs {
     /// Discards the callers of tasks that have ended or were never created. `is_open` returns whether a task is still
     /// open, or `None` if it does not exist.
     pub fn forget_callers(&self, is_open: impl Fn(TaskId) -> Option<bool>) {
-        self.callers
-            .lock()
-            .retain(|id, (since, _)| is_open(*id).unwrap_or_else(|| since.elapsed() < UNMADE));
+        self.callers.lock().retain(|id, (since, _)| {
+            is_open(*id).unwrap_or_else(|| since.elapsed() < UNUSED_TOKEN_TTL)
+        });
     }
 }

@@ -27,11 +27,11 @@ use uuid::Uuid;
 
 use crate::services::Services;
 
-const NOTES: &str = "secret/";
+const NOTE_PREFIX: &str = "secret/";
 
 /// A pending key deletion, as recorded in the registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Debt {
+pub struct PendingKeyDeletion {
     /// The ID of the key in the key manager.
     pub secret: String,
     /// When the deletion was recorded.
@@ -39,7 +39,7 @@ pub struct Debt {
     /// Raft ID of the node that holds the caller's token.
     pub node: u64,
     #[serde(default)]
-    right: Right,
+    right: DeletePermission,
     /// The project that owns the image. Absent in records written by older versions.
     #[serde(default)]
     project: Option<String>,
@@ -47,7 +47,7 @@ pub struct Debt {
 
 /// What is known about the caller's permission to delete the key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-enum Right {
+enum DeletePermission {
     /// The caller has no permission, or it was not checked.
     #[default]
     Unproven,
@@ -57,8 +57,8 @@ enum Right {
     IfCreator(String),
 }
 
-impl Right {
-    async fn ask(
+impl DeletePermission {
+    async fn check(
         services: &Services,
         secret: Uuid,
         caller: &Context,
@@ -82,7 +82,7 @@ impl Right {
 }
 
 /// An encryption key whose image is about to be deleted.
-pub struct Owed {
+pub struct KeyToDelete {
     image: ImageId,
     secret: Uuid,
     /// The caller's token, or `None` if the caller is not in the image's project.
@@ -90,30 +90,34 @@ pub struct Owed {
 }
 
 /// Records a pending deletion of the image's encryption key, if the image's properties request one.
-pub async fn owe(
+pub async fn queue_key_deletion(
     services: &Services,
     image: &Image,
     caller: &Context,
     token: Option<&HeaderValue>,
-) -> Result<Option<Owed>, Error> {
+) -> Result<Option<KeyToDelete>, Error> {
     let property = |name: &str| image.attributes.properties.get(name)?.as_deref();
     let goes = property(DELETION_POLICY) == Some("on_image_deletion");
     let secret = property("cinder_encryption_key_id").and_then(signatures::secret_id);
     let Some(secret) = secret.filter(|_| goes && !image.attributes.protected) else {
         // Cancel any entry left by a failed delete from when the image's properties were different.
-        return strike(services, image.id).await.map(|()| None);
+        return remove_pending_deletion(services, image.id)
+            .await
+            .map(|()| None);
     };
-    let mut owed = Owed {
+    let mut owed = KeyToDelete {
         image: image.id,
         secret,
         token: None,
     };
     if caller.project_id != image.attributes.owner {
-        return strike(services, image.id).await.map(|()| Some(owed));
+        return remove_pending_deletion(services, image.id)
+            .await
+            .map(|()| Some(owed));
     }
     let (registry, tokens) = (&services.registry, &services.key_manager.tokens);
-    let debt = Debt {
-        right: Right::ask(services, secret, caller, token).await,
+    let debt = PendingKeyDeletion {
+        right: DeletePermission::check(services, secret, caller, token).await,
         secret: secret.to_string(),
         since: registry.clock(),
         node: registry.node(),
@@ -122,18 +126,18 @@ pub async fn owe(
     let mut token = token.cloned();
     token.iter_mut().for_each(|token| token.set_sensitive(true));
     let token = owed.token.insert(Arc::new(token));
-    let _turn = tokens.turn.lock().await;
+    let _turn = tokens.record_lock.lock().await;
     if has_room(services, image)? {
         match registry
             .put_note(&key(image.id), serde_json::to_string(&debt).ok())
             .await
         {
-            Ok(()) => drop(tokens.held.lock().insert(image.id, Arc::clone(token))),
+            Ok(()) => drop(tokens.by_image.lock().insert(image.id, Arc::clone(token))),
             Err(Error::Rejected(Rejection::NodeTooOld)) => {}
             Err(error) => return Err(error),
         }
     } else {
-        strike(services, image.id).await?;
+        remove_pending_deletion(services, image.id).await?;
     }
     Ok(Some(owed))
 }
@@ -141,7 +145,7 @@ pub async fn owe(
 /// Returns true if the image's project may record another key deletion. A project must hold fewer entries than remain
 /// free, so one project gets at most half of them, and the next at most half of the rest.
 fn has_room(services: &Services, image: &Image) -> Result<bool, Error> {
-    let mut debts = debts(&services.registry.read_local())?;
+    let mut debts = pending_key_deletions(&services.registry.read_local())?;
     debts.remove(&image.id);
     let own = debts
         .values()
@@ -149,10 +153,10 @@ fn has_room(services: &Services, image: &Image) -> Result<bool, Error> {
     Ok(own.count() + debts.len() < services.config.workers.purger.max_secrets)
 }
 
-impl Owed {
+impl KeyToDelete {
     /// Deletes the key after its image has been deleted; a failure here does not affect the image's deletion. The key
     /// is left to the purger if the image can still be restored or the key manager is unavailable.
-    pub async fn pay(self, services: &Services) {
+    pub async fn delete_key(self, services: &Services) {
         let (image, secret) = (self.image, self.secret);
         let Some(token) = &self.token else {
             tracing::warn!(image.id = %image, %secret, "the image's encryption key stays: who has deleted the image is of another project");
@@ -168,7 +172,7 @@ impl Owed {
         if !matches!(services.registry.image_local(image), Ok(None)) {
             return put_off();
         }
-        if let Err(error) = settled(
+        if let Err(error) = ignore_missing_key(
             image,
             delete_as(services, secret, Option::as_ref(token)).await,
         ) {
@@ -178,7 +182,7 @@ impl Owed {
             }
             services.metrics.purger_left_keys.inc();
         }
-        if let Err(error) = strike(services, image).await {
+        if let Err(error) = remove_pending_deletion(services, image).await {
             tracing::debug!(image.id = %image, %error, "the note on a key is left to the purger");
         }
     }
@@ -195,17 +199,22 @@ async fn delete_as(
     services.key_manager.delete(secret, token).await
 }
 
-impl Debt {
+impl PendingKeyDeletion {
     /// Deletes the key with the token of the user who deleted the image, or else with the service account on that
     /// user's behalf.
-    pub async fn pay(&self, services: &Services, image: ImageId) -> Result<(), key_manager::Error> {
+    pub async fn delete_key(
+        &self,
+        services: &Services,
+        image: ImageId,
+    ) -> Result<(), key_manager::Error> {
         let (manager, Some(secret)) = (&services.key_manager, signatures::secret_id(&self.secret))
         else {
             return Ok(());
         };
         let deleted = async {
             // A lost or expired token has no service catalog either, so treat a missing endpoint as a refusal.
-            let refusal = match delete_as(services, secret, manager.tokens.of(image).as_ref()).await
+            let refusal = match delete_as(services, secret, manager.tokens.get(image).as_ref())
+                .await
             {
                 Err(error @ (key_manager::Error::Refused | key_manager::Error::Nowhere)) => error,
                 other => return other,
@@ -214,9 +223,9 @@ impl Debt {
                 return Err(refusal);
             };
             let has_right = match &self.right {
-                Right::Unproven => false,
-                Right::Proven => true,
-                Right::IfCreator(user) => {
+                DeletePermission::Unproven => false,
+                DeletePermission::Proven => true,
+                DeletePermission::IfCreator(user) => {
                     manager.creator(secret, &own).await?.as_ref() == Some(user)
                 }
             };
@@ -225,12 +234,12 @@ impl Debt {
                 false => Err(key_manager::Error::Refused),
             }
         };
-        settled(image, deleted.await)
+        ignore_missing_key(image, deleted.await)
     }
 }
 
 /// Interprets the result of a key deletion. A key that is already gone counts as deleted.
-fn settled(
+fn ignore_missing_key(
     image: ImageId,
     deleted: Result<(), key_manager::Error>,
 ) -> Result<(), key_manager::Error> {
@@ -243,18 +252,21 @@ fn settled(
 }
 
 fn key(image: ImageId) -> String {
-    format!("{NOTES}{image}")
+    format!("{NOTE_PREFIX}{image}")
 }
 
 /// Returns the pending key deletion of an image, or `None` if it has none or the record cannot be parsed.
-pub fn debt(view: &View, image: ImageId) -> Result<Option<Debt>, Error> {
+pub fn pending_key_deletion(
+    view: &View,
+    image: ImageId,
+) -> Result<Option<PendingKeyDeletion>, Error> {
     let note = view.note(&key(image))?;
     Ok(note.and_then(|note| serde_json::from_str(&note).ok()))
 }
 
 /// Returns all pending key deletions. Their number is limited by `max_secrets`.
-pub fn debts(view: &View) -> Result<BTreeMap<ImageId, Debt>, Error> {
-    let notes = view.notes_under(NOTES, usize::MAX)?.into_iter();
+pub fn pending_key_deletions(view: &View) -> Result<BTreeMap<ImageId, PendingKeyDeletion>, Error> {
+    let notes = view.notes_under(NOTE_PREFIX, usize::MAX)?.into_iter();
     let read = |(image, note): (String, String)| {
         Some((image.parse().ok()?, serde_json::from_str(&note).ok()?))
     };
@@ -262,10 +274,10 @@ pub fn debts(view: &View) -> Result<BTreeMap<ImageId, Debt>, Error> {
 }
 
 /// Removes the image's pending key deletion and its token, if there is one.
-pub async fn strike(services: &Services, image: ImageId) -> Result<(), Error> {
+pub async fn remove_pending_deletion(services: &Services, image: ImageId) -> Result<(), Error> {
     if services.registry.has_note(&key(image))? {
         services.registry.put_note(&key(image), None).await?;
-        services.key_manager.tokens.held.lock().remove(&image);
+        services.key_manager.tokens.by_image.lock().remove(&image);
     }
     Ok(())
 }
@@ -276,7 +288,11 @@ mod tests {
 
     #[test]
     fn the_note_of_an_earlier_program_is_read() {
-        let debt: Debt = serde_json::from_str(r#"{"secret":"a","since":1,"node":2}"#).unwrap();
-        assert_eq!((debt.right, debt.project), (Right::Unproven, None));
+        let debt: PendingKeyDeletion =
+            serde_json::from_str(r#"{"secret":"a","since":1,"node":2}"#).unwrap();
+        assert_eq!(
+            (debt.right, debt.project),
+            (DeletePermission::Unproven, None)
+        );
     }
 }

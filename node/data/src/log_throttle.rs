@@ -11,29 +11,29 @@ use parking_lot::Mutex;
 
 /// Minimum interval between identical messages. It is not configurable, since a line a minute is neither noisy nor slow
 /// to appear.
-const AGAIN: Duration = Duration::from_secs(60);
+const MIN_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of entries. While all of them are recent, further messages are dropped; the metrics still count the
 /// events.
-const MOST: usize = 1024;
+const MAX_ENTRIES: usize = 1024;
 
 /// When each event was last logged for each image.
 #[derive(Debug, Default)]
-pub struct Said(Mutex<HashMap<(ImageId, &'static str), Instant>>);
+pub struct LogThrottle(Mutex<HashMap<(ImageId, &'static str), Instant>>);
 
-impl Said {
+impl LogThrottle {
     /// Returns whether to log this event for the image, which is true at most once a minute.
     pub fn first(&self, image: ImageId, what: &'static str) -> bool {
         let mut said = self.0.lock();
         if said
             .get(&(image, what))
-            .is_some_and(|at| at.elapsed() < AGAIN)
+            .is_some_and(|at| at.elapsed() < MIN_INTERVAL)
         {
             return false;
         }
-        if said.len() >= MOST {
-            said.retain(|_, at| at.elapsed() < AGAIN);
+        if said.len() >= MAX_ENTRIES {
+            said.retain(|_, at| at.elapsed() < MIN_INTERVAL);
         }
-        if said.len() >= MOST {
+        if said.len() >= MAX_ENTRIES {
             return false;
         }
         said.insert((image, what), Instant::now());
@@ -47,15 +47,15 @@ mod tests {
 
     #[test]
     fn the_same_is_said_once_and_no_more_than_fits_is_remembered() {
-        let said = Said::default();
+        let said = LogThrottle::default();
         let image = |number: usize| ImageId((number as u128).to_be_bytes());
         assert!(said.first(image(1), "a"));
         assert!(!said.first(image(1), "a"));
         assert!(said.first(image(1), "b") && said.first(image(2), "a"));
-        for number in 3..2 * MOST {
+        for number in 3..2 * MAX_ENTRIES {
             said.first(image(number), "a");
         }
-        assert_eq!(said.0.lock().len(), MOST);
-        assert!(!said.first(image(2 * MOST), "a"));
+        assert_eq!(said.0.lock().len(), MAX_ENTRIES);
+        assert!(!said.first(image(2 * MAX_ENTRIES), "a"));
     }
 }

@@ -24,7 +24,7 @@ const OVERHEAD: u64 = 512;
 
 /// A decoded manifest, ready for serving requests.
 #[derive(Debug)]
-pub struct Known {
+pub struct LoadedManifest {
     /// The digest of the manifest.
     pub name: ManifestName,
     /// The digests of the image's chunks.
@@ -83,14 +83,14 @@ pub struct ManifestCache {
 struct Inner {
     entries: HashMap<[u8; 32], Entry>,
     /// Approximate size limit in bytes. A single manifest that exceeds it is still kept.
-    bound: u64,
+    max_bytes: u64,
     bytes: u64,
     clock: u64,
 }
 
 struct Entry {
-    known: Arc<Known>,
-    used: u64,
+    manifest: Arc<LoadedManifest>,
+    last_used: u64,
 }
 
 impl ManifestCache {
@@ -98,7 +98,7 @@ impl ManifestCache {
     pub fn new(config: &CacheConfig) -> Self {
         let inner = Inner {
             entries: HashMap::new(),
-            bound: config.manifest_memory,
+            max_bytes: config.manifest_memory,
             bytes: 0,
             clock: 0,
         };
@@ -113,7 +113,7 @@ impl ManifestCache {
         &self,
         reference: &ManifestRef,
         bodies: &Arc<Manifests>,
-    ) -> Result<Arc<Known>, ManifestError> {
+    ) -> Result<Arc<LoadedManifest>, ManifestError> {
         if let Some(known) = self.in_memory(reference) {
             return known;
         }
@@ -130,14 +130,14 @@ impl ManifestCache {
     pub(crate) fn in_memory(
         &self,
         reference: &ManifestRef,
-    ) -> Option<Result<Arc<Known>, ManifestError>> {
+    ) -> Option<Result<Arc<LoadedManifest>, ManifestError>> {
         let known = self.inner.lock().get(&reference.name)?;
         Some(check(known, reference))
     }
 
     /// Caches a manifest that was just computed or loaded.
-    pub fn insert(&self, name: ManifestName, manifest: Manifest) -> Arc<Known> {
-        let known = Arc::new(Known {
+    pub fn insert(&self, name: ManifestName, manifest: Manifest) -> Arc<LoadedManifest> {
+        let known = Arc::new(LoadedManifest {
             name,
             etag: etag(name),
             manifest,
@@ -148,7 +148,10 @@ impl ManifestCache {
 }
 
 /// Checks a manifest against the image record. Matching its own digest is not enough for it to be served.
-fn check(known: Arc<Known>, reference: &ManifestRef) -> Result<Arc<Known>, ManifestError> {
+fn check(
+    known: Arc<LoadedManifest>,
+    reference: &ManifestRef,
+) -> Result<Arc<LoadedManifest>, ManifestError> {
     if known.manifest.length() == reference.length && reference.chunk_size == CHUNK_SIZE {
         Ok(known)
     } else {
@@ -157,27 +160,27 @@ fn check(known: Arc<Known>, reference: &ManifestRef) -> Result<Arc<Known>, Manif
 }
 
 impl Inner {
-    fn get(&mut self, name: &[u8; 32]) -> Option<Arc<Known>> {
+    fn get(&mut self, name: &[u8; 32]) -> Option<Arc<LoadedManifest>> {
         let entry = self.entries.get_mut(name)?;
         self.clock += 1;
-        entry.used = self.clock;
-        Some(Arc::clone(&entry.known))
+        entry.last_used = self.clock;
+        Some(Arc::clone(&entry.manifest))
     }
 
-    fn insert(&mut self, name: [u8; 32], known: Arc<Known>) {
-        let bytes = |known: &Known| {
+    fn insert(&mut self, name: [u8; 32], known: Arc<LoadedManifest>) {
+        let bytes = |known: &LoadedManifest| {
             OVERHEAD + u64::from(known.manifest.chunk_count()) * size_of::<ChunkName>() as u64
         };
         self.clock += 1;
         let entry = Entry {
-            used: self.clock,
-            known,
+            last_used: self.clock,
+            manifest: known,
         };
-        self.bytes += bytes(&entry.known);
+        self.bytes += bytes(&entry.manifest);
         if let Some(old) = self.entries.insert(name, entry) {
-            self.bytes -= bytes(&old.known);
+            self.bytes -= bytes(&old.manifest);
         }
-        if self.bytes <= self.bound {
+        if self.bytes <= self.max_bytes {
             return;
         }
         // Evict the least recently used entries down to half the limit. Sorting is cheap enough, since this is rare
@@ -185,16 +188,16 @@ impl Inner {
         let mut by_use: Vec<_> = self
             .entries
             .iter()
-            .map(|(name, e)| (e.used, *name))
+            .map(|(name, e)| (e.last_used, *name))
             .collect();
         by_use.sort_unstable();
         let newest = by_use.len().saturating_sub(1);
         for (_, name) in by_use.iter().take(newest) {
-            if self.bytes <= self.bound / 2 {
+            if self.bytes <= self.max_bytes / 2 {
                 break;
             }
             if let Some(old) = self.entries.remove(name) {
-                self.bytes -= bytes(&old.known);
+                self.bytes -= bytes(&old.manifest);
             }
         }
     }

@@ -5,15 +5,15 @@ use std::sync::Arc;
 /// A guard that prevents the current step from being paused, because the step holds a resource that clients may be
 /// waiting for.
 #[derive(Debug, Default)]
-pub(crate) struct Unbroken {
-    _of: Option<Arc<()>>,
+pub(crate) struct NoPauseGuard {
+    _counter: Option<Arc<()>>,
 }
 
-impl Unbroken {
+impl NoPauseGuard {
     /// Creates a guard for the current step. It has no effect outside a step.
     pub(crate) fn new() -> Self {
         let _of = GUARDS.try_with(Arc::clone).ok();
-        Self { _of }
+        Self { _counter: _of }
     }
 }
 
@@ -23,7 +23,7 @@ tokio::task_local! {
 }
 
 /// Runs one step of a worker, and counts the guards that the step creates.
-pub fn counting<F: Future>(step: F) -> impl Future<Output = F::Output> {
+pub fn count_guards<F: Future>(step: F) -> impl Future<Output = F::Output> {
     GUARDS.scope(Arc::default(), step)
 }
 

@@ -4,11 +4,11 @@ use std::{io, path::PathBuf, sync::Arc};
 
 use glimpse_auth::{
     keystone,
-    quotas::{Allowed, Quotas},
+    quotas::{OwnerQuota, Quotas},
 };
 use glimpse_cache::{Cache, Manifests};
 use glimpse_cluster::Cluster;
-use glimpse_config::Live;
+use glimpse_config::LiveConfig;
 use glimpse_http::{outbound::Outbound, slots::Slots};
 use glimpse_registry::{Registry, image::ImageId, task::STAGING};
 
@@ -24,7 +24,7 @@ use crate::{
 /// Everything that moves image data on one node. It makes no decision about who may do what.
 pub struct DataPlane {
     /// The configuration, as read at startup or at the last reload.
-    pub config: Live,
+    pub config: LiveConfig,
     /// The metadata registry.
     pub registry: Registry,
     /// The chunk cache.
@@ -51,7 +51,7 @@ pub struct DataPlane {
 
 impl DataPlane {
     /// Returns the quota limits of an owner.
-    pub async fn allowed(&self, owner: Option<&str>) -> Result<Allowed, keystone::Error> {
+    pub async fn allowed(&self, owner: Option<&str>) -> Result<OwnerQuota, keystone::Error> {
         let bytes = self.config.limits.user_storage_quota;
         self.quotas.of(owner, bytes).await
     }
@@ -64,9 +64,9 @@ impl DataPlane {
         }
     }
 
-    /// Calls [`quarantine::save`] with this node's registry and configuration.
+    /// Calls [`quarantine::quarantine_object`] with this node's registry and configuration.
     pub async fn quarantine(&self, named: &NamedStore, id: ImageId) -> glimpse_store::Result<bool> {
-        quarantine::save(
+        quarantine::quarantine_object(
             &self.registry,
             self.config.workers.reaper.orphan_quarantine,
             named,

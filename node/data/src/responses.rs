@@ -6,24 +6,24 @@ use http::StatusCode;
 
 use crate::{
     manifests::ManifestError,
-    upload::{UploadError, pipeline::Broken},
+    upload::{UploadError, pipeline::TransferError},
 };
 
 /// Converts the error of an upload whose data was incomplete or rejected.
-impl From<Broken> for ApiError {
-    fn from(broken: Broken) -> Self {
+impl From<TransferError> for ApiError {
+    fn from(broken: TransferError) -> Self {
         let status = match broken {
-            Broken::Store(error) => return error.into(),
-            Broken::Registry(error) => return error.into(),
-            Broken::WrongSize { .. }
-            | Broken::Cut { .. }
-            | Broken::NotSigned
-            | Broken::NotExpected => StatusCode::BAD_REQUEST,
-            Broken::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
-            Broken::Refused(_) => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            Broken::Idle(_) => StatusCode::REQUEST_TIMEOUT,
-            Broken::Lost => StatusCode::GONE,
-            Broken::Fault(_) => StatusCode::INTERNAL_SERVER_ERROR,
+            TransferError::Store(error) => return error.into(),
+            TransferError::Registry(error) => return error.into(),
+            TransferError::WrongSize { .. }
+            | TransferError::Cut { .. }
+            | TransferError::NotSigned
+            | TransferError::NotExpected => StatusCode::BAD_REQUEST,
+            TransferError::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
+            TransferError::Refused(_) => StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            TransferError::Idle(_) => StatusCode::REQUEST_TIMEOUT,
+            TransferError::Lost => StatusCode::GONE,
+            TransferError::Fault(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };
         Self::new(status, broken.to_string())
     }
@@ -78,8 +78,8 @@ mod tests {
             ApiError::busy("uploads"),
             ApiError::from(silent()),
             ApiError::from(StoreError::Denied("x".into())),
-            ApiError::from(Broken::Store(StoreError::Unavailable("x".into()))),
-            ApiError::from(Broken::Registry(silent())),
+            ApiError::from(TransferError::Store(StoreError::Unavailable("x".into()))),
+            ApiError::from(TransferError::Registry(silent())),
             ApiError::of_upload(UploadError::Begin(silent()), "id"),
             ApiError::of_upload(UploadError::Unknown, "id"),
         ] {
@@ -97,11 +97,14 @@ mod tests {
         ] {
             let refused = || RegistryError::Rejected(rejection.clone());
             let plain = ApiError::from(rejection.clone());
-            assert_eq!(ApiError::from(Broken::Registry(refused())), plain);
+            assert_eq!(ApiError::from(TransferError::Registry(refused())), plain);
             let begun = ApiError::of_upload(UploadError::Begin(refused()), "id");
             assert_eq!(begun, plain);
         }
-        let stored = ApiError::of_upload(UploadError::from(Broken::Store(StoreError::Full)), "id");
+        let stored = ApiError::of_upload(
+            UploadError::from(TransferError::Store(StoreError::Full)),
+            "id",
+        );
         assert_eq!(stored, ApiError::from(StoreError::Full));
     }
 }

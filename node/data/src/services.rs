@@ -3,7 +3,7 @@
 use std::{ops::Deref, sync::Arc};
 
 use glimpse_auth::{Auth, key_manager::KeyManager, policy::Policy};
-use glimpse_host::{metrics::Metrics, overload::Overload};
+use glimpse_host::{metrics::Metrics, overload::OverloadDetector};
 
 use crate::plane::DataPlane;
 
@@ -20,7 +20,7 @@ pub struct Services {
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
     /// Detects overload from scheduling delay (`limits.max_lateness`).
-    pub overload: Overload,
+    pub overload: OverloadDetector,
 }
 
 impl Deref for Services {

@@ -13,8 +13,8 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    cached, counters::Counters, download, imports::Jobs, log_throttle, manifests, peers, stores,
-    worker_state::Tidings,
+    cached, counters::Counters, download, imports::ImportJobs, log_throttle, manifests, peers,
+    stores, worker_state::SharedWorkerState,
 };
 
 /// Maximum number of leftover objects queued for the reaper.
@@ -25,36 +25,36 @@ pub struct DataState {
     /// Decoded manifests.
     pub manifests: manifests::ManifestCache,
     /// Access statistics, pins and the prefetch queue of the cache.
-    pub cached: cached::Cached,
+    pub cached: cached::CachedImageTracker,
     /// Limits concurrent verifications of cached chunks.
-    pub checks: Arc<stores::read_limiter::Places>,
+    pub checks: Arc<stores::read_limiter::ReadLimiter>,
     /// The most recent downloads.
-    pub recents: download::recents::Recents,
+    pub recents: download::recents::RecentDownloads,
     /// Recent failures of external servers, for backoff.
     pub(crate) outages: download::outages::Outages,
     /// Open store requests that span several chunks.
-    pub(crate) runs: download::runs::Runs,
+    pub(crate) runs: download::runs::MultiChunkReads,
     /// Read-ahead state of clients that read images range by range.
-    pub trails: download::sequential::Trails,
+    pub trails: download::sequential::SequentialReadDetector,
     /// Which chunks the peers have in their caches.
-    pub(crate) holders: peers::inventories::Holders,
+    pub(crate) peer_inventories: peers::inventories::PeerInventories,
     /// Counters exported as metrics.
     pub counters: Counters,
     /// Throttles log messages about corrupt data.
-    pub said: log_throttle::Said,
+    pub said: log_throttle::LogThrottle,
     /// Wakes the reapers after a deletion.
     pub reaper_wake: watch::Sender<()>,
     /// State shared between this node's workers.
-    pub tidings: Arc<Tidings>,
+    pub worker_state: Arc<SharedWorkerState>,
     /// The tasks running on this node.
-    pub jobs: Jobs,
+    pub jobs: ImportJobs,
     /// The store and key of each leftover object that blocked an upload.
     leftovers: Mutex<BTreeSet<(String, ImageId)>>,
     /// The uploads running in this process, each with its image and a token that cancels it when the image is deleted.
     /// The reaper skips these uploads.
-    pub(crate) live: Mutex<HashMap<UploadId, (ImageId, CancellationToken)>>,
+    pub(crate) running_uploads: Mutex<HashMap<UploadId, (ImageId, CancellationToken)>>,
     /// Per-image locks, held while cleaning up after a dead upload.
-    pub(crate) resolving: Mutex<HashMap<ImageId, Weak<tokio::sync::Mutex<()>>>>,
+    pub(crate) cleanup_locks: Mutex<HashMap<ImageId, Weak<tokio::sync::Mutex<()>>>>,
     /// The upload tasks, which finish their cleanup even if the client disconnects.
     pub(crate) tasks: TaskTracker,
 }
@@ -64,21 +64,21 @@ impl DataState {
     pub fn new(config: &CacheConfig, dir: &std::path::Path) -> Self {
         Self {
             manifests: manifests::ManifestCache::new(config),
-            cached: cached::Cached::open(dir, config),
-            checks: stores::read_limiter::Places::new(config.max_fills),
-            recents: download::recents::Recents::new(config.explained_downloads),
+            cached: cached::CachedImageTracker::open(dir, config),
+            checks: stores::read_limiter::ReadLimiter::new(config.max_fills),
+            recents: download::recents::RecentDownloads::new(config.explained_downloads),
             outages: download::outages::Outages::new(config.outage_pause),
-            runs: download::runs::Runs::default(),
-            trails: download::sequential::Trails::default(),
-            holders: peers::inventories::Holders::default(),
+            runs: download::runs::MultiChunkReads::default(),
+            trails: download::sequential::SequentialReadDetector::default(),
+            peer_inventories: peers::inventories::PeerInventories::default(),
             counters: Counters::default(),
-            said: log_throttle::Said::default(),
+            said: log_throttle::LogThrottle::default(),
             reaper_wake: watch::Sender::default(),
-            tidings: Arc::default(),
-            jobs: Jobs::default(),
+            worker_state: Arc::default(),
+            jobs: ImportJobs::default(),
             leftovers: Mutex::default(),
-            live: Mutex::default(),
-            resolving: Mutex::default(),
+            running_uploads: Mutex::default(),
+            cleanup_locks: Mutex::default(),
             tasks: TaskTracker::default(),
         }
     }
@@ -108,12 +108,12 @@ impl DataState {
 
     /// Returns whether the upload is still running in this process.
     pub fn is_live(&self, upload: UploadId) -> bool {
-        self.live.lock().contains_key(&upload)
+        self.running_uploads.lock().contains_key(&upload)
     }
 
     /// Cancels an upload's task. The data of a resumable upload may be kept.
     pub fn end_upload(&self, upload: UploadId) {
-        if let Some((_, lost)) = self.live.lock().get(&upload) {
+        if let Some((_, lost)) = self.running_uploads.lock().get(&upload) {
             lost.cancel();
         }
     }
@@ -121,7 +121,7 @@ impl DataState {
     /// Cancels all uploads and imports to a deleted image, which might otherwise keep waiting for their clients.
     pub fn end_uploads(&self, id: ImageId) {
         self.jobs.end_image(id);
-        for (image, lost) in self.live.lock().values() {
+        for (image, lost) in self.running_uploads.lock().values() {
             if *image == id {
                 lost.cancel();
             }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// The reported boots of one image, oldest first. It holds no more than a [`BootSet`] does.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptBoots(Vec<Boot>);
+pub struct StoredBoots(Vec<Boot>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Boot {
@@ -22,16 +22,16 @@ fn key(image: ImageId) -> String {
     format!("boots/{image}")
 }
 
-impl KeptBoots {
+impl StoredBoots {
     /// Loads an image's boots. An unparsable record counts as empty, since boots are only hints.
-    pub fn of(view: &View, image: ImageId) -> Result<Self> {
+    pub fn load(view: &View, image: ImageId) -> Result<Self> {
         let note = view.note(&key(image))?;
         let kept = note.and_then(|note| serde_json::from_str(&note).ok());
         Ok(kept.unwrap_or_default())
     }
 
     /// Returns the boots of an image with `count` chunks as callers see them, without the reporting projects.
-    pub fn set(&self, count: u32) -> BootSet {
+    pub fn boot_set(&self, count: u32) -> BootSet {
         let mut set = BootSet::default();
         for boot in &self.0 {
             set.add(boot.chunks.clone(), count);
@@ -51,7 +51,7 @@ impl KeptBoots {
             project: project.map(str::to_owned),
             chunks,
         });
-        if self.set(count).boots.len() < self.0.len() {
+        if self.boot_set(count).boots.len() < self.0.len() {
             let first_to_go = self.0.iter().enumerate().max_by_key(|(place, boot)| {
                 let same = self.0.iter().filter(|other| other.project == boot.project);
                 let (share, is_own) = (same.count(), boot.project.as_deref() == project);
@@ -63,16 +63,16 @@ impl KeptBoots {
     }
 
     /// Saves the boots, replacing the image's previous record.
-    pub async fn keep(&self, registry: &Registry, image: ImageId) -> Result<()> {
+    pub async fn save(&self, registry: &Registry, image: ImageId) -> Result<()> {
         let note = serde_json::to_string(self).ok();
         registry.put_note(&key(image), note).await?;
         // The image may have been deleted, and the reaper may have run, before this write.
-        forget_if_gone(registry, image).await
+        delete_if_no_data(registry, image).await
     }
 }
 
 /// Deletes the stored boots of an image if it no longer has data.
-pub async fn forget_if_gone(registry: &Registry, image: ImageId) -> Result<()> {
+pub async fn delete_if_no_data(registry: &Registry, image: ImageId) -> Result<()> {
     if !registry.has_note(&key(image))? {
         return Ok(());
     }
@@ -87,19 +87,19 @@ mod tests {
     use super::*;
 
     /// Reports one boot per letter, each letter naming a project, and returns the positions of the reports that remain.
-    fn left(projects: &str) -> Vec<u32> {
-        let mut kept = KeptBoots::default();
+    fn remaining_reports(projects: &str) -> Vec<u32> {
+        let mut kept = StoredBoots::default();
         for (place, project) in (0..).zip(projects.chars()) {
             assert!(kept.add(Some(&project.to_string()), vec![place], 100));
         }
-        kept.set(100).boots.concat()
+        kept.boot_set(100).boots.concat()
     }
 
     #[test]
     fn the_project_with_the_most_boots_makes_room() {
-        assert_eq!(left("aaaaaa"), [2, 3, 4, 5]);
-        assert_eq!(left("aaaabbbbb"), [2, 3, 7, 8]);
-        assert_eq!(left("abcdddd"), [0, 1, 2, 6]);
-        assert_eq!(left("abcde"), [1, 2, 3, 4]);
+        assert_eq!(remaining_reports("aaaaaa"), [2, 3, 4, 5]);
+        assert_eq!(remaining_reports("aaaabbbbb"), [2, 3, 7, 8]);
+        assert_eq!(remaining_reports("abcdddd"), [0, 1, 2, 6]);
+        assert_eq!(remaining_reports("abcde"), [1, 2, 3, 4]);
     }
 }

@@ -25,7 +25,7 @@ use std::{
     sync::Arc,
 };
 
-use clustered::Elsewhere;
+use clustered::ClusteredFileStore;
 use glimpse_cache::Keep;
 use glimpse_cluster::Cluster;
 use glimpse_config::{Config, StoreCache, StoreConfig};
@@ -39,7 +39,7 @@ use late_deletes::{LateDeletes, RegistrySlot};
 
 use crate::stores::{
     named::{NamedStore, Stores},
-    read_limiter::Places,
+    read_limiter::ReadLimiter,
 };
 
 pub use health::Health;
@@ -48,7 +48,7 @@ pub use shares::Shares;
 /// A store error that prevents the node from starting.
 #[derive(Debug, thiserror::Error)]
 #[error("store {name:?}: {cause}")]
-pub struct StoreRefused {
+pub struct StoreOpenError {
     /// The store's configured name.
     pub name: String,
     /// What is wrong with the store.
@@ -63,12 +63,12 @@ pub fn open(
     data_dir: &DataDir,
     cluster: Option<&Arc<Cluster>>,
     registry: &RegistrySlot,
-) -> Result<(Stores, StoreRoots), StoreRefused> {
+) -> Result<(Stores, StoreRoots), StoreOpenError> {
     let cluster_id = &data_dir.identity().cluster_id;
     let mut roots = known.clone();
     let mut by_name = BTreeMap::new();
     for store in &config.stores {
-        let refused = |cause: String| StoreRefused {
+        let refused = |cause: String| StoreOpenError {
             name: store.name.clone(),
             cause,
         };
@@ -106,12 +106,12 @@ pub fn open(
         let is_remote = opened.capabilities().is_remote();
         let elsewhere = cluster.filter(|_| !is_remote).map(|cluster| {
             let (own, peers) = (Arc::clone(&opened), Arc::new(Arc::clone(cluster)));
-            Arc::new(Elsewhere::new(
+            Arc::new(ClusteredFileStore::new(
                 &store.name,
                 own,
                 peers,
                 store.timeout,
-                cluster.patience(),
+                cluster.request_timeout(),
             ))
         });
         let places = config.cache.max_fills;
@@ -120,10 +120,10 @@ pub fn open(
             shares,
             health: Arc::new(health.unwrap_or_default()),
             meter,
-            keep: keep(store, is_remote),
+            keep: cache_tiers(store, is_remote),
             trusted: store.cache == StoreCache::Trust,
-            reads: Places::new(places),
-            reads_elsewhere: Places::new(places),
+            reads: ReadLimiter::new(places),
+            reads_elsewhere: ReadLimiter::new(places),
             description: store.description.clone(),
             weight: store.weight,
             store: match &elsewhere {
@@ -158,7 +158,7 @@ fn read_shares(store: &StoreConfig) -> Result<Shares, String> {
 
 /// The statfs(2) `f_type` values of network file systems: NFS, SMB and CIFS, CephFS, FUSE, Lustre, GPFS, AFS, 9p,
 /// BeeGFS and OrangeFS.
-const FAR: [i64; 13] = [
+const NETWORK_FILE_SYSTEMS: [i64; 13] = [
     0x6969,
     0x517B,
     0xFE53_4D42,
@@ -175,12 +175,12 @@ const FAR: [i64; 13] = [
 ];
 
 /// Decides which cache tiers keep data read from a store.
-fn keep(store: &StoreConfig, is_remote: bool) -> Keep {
+fn cache_tiers(store: &StoreConfig, is_remote: bool) -> Keep {
     let near = |(path, _): (&Path, i64)| {
         // A directory that is not mounted yet could turn out to be remote.
         let is_there = path.join(file::MARKER).exists();
         let found = rustix::fs::statfs(path);
-        is_there && found.is_ok_and(|found| !FAR.contains(&found.f_type))
+        is_there && found.is_ok_and(|found| !NETWORK_FILE_SYSTEMS.contains(&found.f_type))
     };
     match store.cache {
         StoreCache::None => Keep::Memory,
@@ -301,7 +301,7 @@ pub fn file_config(
 
 /// Returns why [`open`] would reject a file store's directory or open it in the closed state, without changing
 /// anything. `cluster` is the cluster ID, if there is one yet.
-pub fn problem(
+pub fn directory_problem(
     config: &Config,
     store: &StoreConfig,
     path: &Path,

@@ -6,8 +6,8 @@ use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use glimpse_auth::{Auth, Context, key_manager::KeyManager, policy::Policy, quotas::Quotas};
 use glimpse_cache::{Cache, Manifests};
-use glimpse_config::{AuthMode, Config, Live};
-use glimpse_host::{clock::SystemClock, metrics::Metrics, overload::Overload};
+use glimpse_config::{AuthMode, Config, LiveConfig};
+use glimpse_host::{clock::SystemClock, metrics::Metrics, overload::OverloadDetector};
 use glimpse_http::{
     outbound::{self, Outbound},
     slots::Slots,
@@ -97,18 +97,18 @@ pub fn services(
     };
     let metrics = Arc::new(Metrics::default());
     Services {
-        overload: Overload::default(),
+        overload: OverloadDetector::default(),
         key_manager: Arc::new(KeyManager::new(&config.key_manager, None)),
         auth: Auth::new(&config.auth, &metrics).unwrap(),
         policy: Arc::new(Policy::defaults()),
         metrics,
         plane: Arc::new(DataPlane {
             data: DataState::new(&config.cache, dir),
-            outbound: Arc::new(Outbound::new(&config, outbound::Tls::default())),
+            outbound: Arc::new(Outbound::new(&config, outbound::TlsVerification::default())),
             quotas: Quotas::new(&config, None),
             upload_slots: Slots::for_uploads(&config),
             download_slots: Slots::for_downloads(&config),
-            config: Live::new(config),
+            config: LiveConfig::new(config),
             registry,
             cache: Cache::open(cache).unwrap(),
             manifests: Arc::new(Manifests::open(dir.join("manifests")).unwrap()),
@@ -181,8 +181,8 @@ pub fn named_store(name: &str, store: Arc<dyn Store>) -> NamedStore {
         shares: Default::default(),
         keep: glimpse_cache::Keep::Both,
         trusted: false,
-        reads: crate::stores::read_limiter::Places::new(4),
-        reads_elsewhere: crate::stores::read_limiter::Places::new(4),
+        reads: crate::stores::read_limiter::ReadLimiter::new(4),
+        reads_elsewhere: crate::stores::read_limiter::ReadLimiter::new(4),
         store,
         elsewhere: None,
     }
@@ -206,7 +206,7 @@ pub fn attributes(owner: &str, visibility: Visibility) -> Attributes {
 }
 
 /// Returns the context of the user `u` in a project.
-pub fn person(project: &str, roles: &[&str], is_admin: bool) -> Context {
+pub fn user_context(project: &str, roles: &[&str], is_admin: bool) -> Context {
     Context {
         user_id: Some("u".to_owned()),
         project_id: Some(project.to_owned()),

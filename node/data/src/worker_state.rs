@@ -8,24 +8,24 @@ use tokio::time::Instant;
 
 /// State shared between the workers of one node.
 #[derive(Default)]
-pub struct Tidings {
+pub struct SharedWorkerState {
     /// Tracks how long each other node has been silent, by Raft ID.
-    pub silences: Mutex<BTreeMap<u64, Silence>>,
+    pub missed_heartbeats: Mutex<BTreeMap<u64, MissedHeartbeats>>,
     /// URLs of objects on this node's disks that their image's record does not list, by image and store.
-    pub strays: Mutex<BTreeMap<(ImageId, String), String>>,
+    pub unrecorded_copies: Mutex<BTreeMap<(ImageId, String), String>>,
     /// Suspect copies that the store auditor checks ahead of its regular pass.
-    pub doubts: Mutex<BTreeSet<Doubt>>,
+    pub suspect_copies: Mutex<BTreeSet<SuspectCopy>>,
     /// Images that may be in this node's spool, and when each last needed its spooled copy.
     pub spooled: Mutex<BTreeMap<ImageId, Instant>>,
     /// Stores that had no space for a copy, and when that happened.
-    pub full: Mutex<BTreeMap<String, Instant>>,
+    pub full_stores: Mutex<BTreeMap<String, Instant>>,
     /// Stores with suspiciously many orphans, each with the time at which an operator confirmed them, if any.
-    pub alarms: Mutex<BTreeMap<String, Option<Instant>>>,
+    pub orphan_alarms: Mutex<BTreeMap<String, Option<Instant>>>,
 }
 
 /// A copy in which a reader has encountered a defect.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Doubt {
+pub struct SuspectCopy {
     /// The image that the copy belongs to.
     pub image: ImageId,
     /// The name of the store that holds the copy.
@@ -34,11 +34,11 @@ pub struct Doubt {
     pub holder: Option<String>,
 }
 
-impl Tidings {
+impl SharedWorkerState {
     /// Queues a copy for an early audit. If the queue already has `most` entries, the next regular pass checks the copy
     /// instead.
-    pub fn doubt(&self, doubt: Doubt, most: usize) {
-        let mut doubts = self.doubts.lock();
+    pub fn report_suspect_copy(&self, doubt: SuspectCopy, most: usize) {
+        let mut doubts = self.suspect_copies.lock();
         if doubts.len() < most {
             doubts.insert(doubt);
         }
@@ -47,7 +47,7 @@ impl Tidings {
     /// Allows the reaper to remove the current suspected orphans even though they exceed the safety limit. Returns
     /// false if no store is over the limit.
     pub fn confirm_orphans(&self) -> bool {
-        let mut alarms = self.alarms.lock();
+        let mut alarms = self.orphan_alarms.lock();
         alarms
             .values_mut()
             .for_each(|at| *at = Some(Instant::now()));
@@ -57,7 +57,7 @@ impl Tidings {
 
 /// Another node's last heartbeat, and the number of heartbeats that this node has written since.
 #[derive(Debug, Clone, Copy)]
-pub struct Silence {
+pub struct MissedHeartbeats {
     /// The time in the other node's last heartbeat.
     pub last: Timestamp,
     /// The number of heartbeats that this node has written since it saw `last`.

@@ -25,7 +25,7 @@ const ROUNDS: usize = 80;
 const STEPS: usize = 128;
 
 /// Returns true if the CPU supports the required instructions.
-pub(crate) fn is_possible() -> bool {
+pub(crate) fn is_cpu_supported() -> bool {
     is_x86_feature_detected!("avx512f")
         && is_x86_feature_detected!("avx512vl")
         && is_x86_feature_detected!("avx2")
@@ -42,7 +42,7 @@ const LAST: i32 = 0x39;
 /// Performs step `at` of MD5. Each state word has its own vector, and `words` comes from [`md5_words`].
 #[inline]
 #[target_feature(enable = "avx512f,avx512vl")]
-fn step([a, b, c, d]: [__m128i; 4], words: &[[i32; 16]; 4], at: usize) -> [__m128i; 4] {
+fn md5_step([a, b, c, d]: [__m128i; 4], words: &[[i32; 16]; 4], at: usize) -> [__m128i; 4] {
     let function = match at / 16 {
         0 => _mm_ternarylogic_epi32::<CHOICE>(b, c, d),
         1 => _mm_ternarylogic_epi32::<CHOICE>(d, b, c),
@@ -77,7 +77,7 @@ const fn md5_word(at: usize) -> usize {
 }
 
 /// The negated MD5 constants, indexed by round and by the block word that each is added to.
-const BY_WORD: [[u32; 16]; 4] = {
+const MD5_CONSTANTS_BY_WORD: [[u32; 16]; 4] = {
     let mut ordered = [[0; 16]; 4];
     let mut at = 0;
     while at < 64 {
@@ -93,7 +93,7 @@ const BY_WORD: [[u32; 16]; 4] = {
 fn md5_words([low, high]: [__m256i; 2]) -> [[i32; 16]; 4] {
     macro_rules! words {
         ($($round:literal)*) => {[$({
-            let [a, b]: [__m256i; 2] = cast(BY_WORD[$round]);
+            let [a, b]: [__m256i; 2] = cast(MD5_CONSTANTS_BY_WORD[$round]);
             cast([_mm256_sub_epi32(a, low), _mm256_sub_epi32(b, high)])
         }),*]};
     }
@@ -103,7 +103,7 @@ fn md5_words([low, high]: [__m256i; 2]) -> [[i32; 16]; 4] {
 /// Performs one SHA-512 round. `word` is the message schedule word plus the round constant. `bc` is `b ^ c`, which the
 /// previous round computed as its `a ^ b`.
 #[inline(always)]
-fn round([a, b, c, d, e, f, g, h]: [u64; 8], bc: &mut u64, word: u64) -> [u64; 8] {
+fn sha512_round([a, b, c, d, e, f, g, h]: [u64; 8], bc: &mut u64, word: u64) -> [u64; 8] {
     let ab = a ^ b;
     let majority = b ^ (ab & *bc);
     *bc = ab;
@@ -121,7 +121,7 @@ fn round([a, b, c, d, e, f, g, h]: [u64; 8], bc: &mut u64, word: u64) -> [u64; 8
 /// Computes the next four words of the SHA-512 message schedule from the previous sixteen.
 #[inline]
 #[target_feature(enable = "avx512f,avx512vl,avx2")]
-fn schedule([a, b, c, d]: [__m256i; 4]) -> __m256i {
+fn sha512_schedule([a, b, c, d]: [__m256i; 4]) -> __m256i {
     let fifteenth = _mm256_alignr_epi64::<1>(b, a);
     let sigma = _mm256_ternarylogic_epi64::<PARITY>(
         _mm256_ror_epi64::<1>(fifteenth),
@@ -170,7 +170,7 @@ pub(crate) fn compress(md5: &mut [u32; 4], sha512: &mut [u64; 8], blocks: &[[u8;
             ($($first:literal)*) => {$({
                 let group = $first / 4 % 4;
                 if $first < 64 {
-                    words[group] = schedule([0, 1, 2, 3].map(|i| words[(group + i) % 4]));
+                    words[group] = sha512_schedule([0, 1, 2, 3].map(|i| words[(group + i) % 4]));
                 }
                 let four = black_box(&sums[group]);
                 one!($first, four[0]);
@@ -185,10 +185,10 @@ pub(crate) fn compress(md5: &mut [u32; 4], sha512: &mut [u64; 8], blocks: &[[u8;
         // Runs one SHA-512 round and the one or two MD5 steps interleaved with it.
         macro_rules! one {
             ($round:expr, $sum:expr) => {
-                sha = round(sha, &mut bc, $sum);
+                sha = sha512_round(sha, &mut bc, $sum);
                 let from = $round * STEPS / ROUNDS;
                 for at in from..($round + 1) * STEPS / ROUNDS {
-                    five = step(five, if at < 64 { first } else { second }, at % 64);
+                    five = md5_step(five, if at < 64 { first } else { second }, at % 64);
                     if at == 63 {
                         before = added(before, five);
                         five = before;

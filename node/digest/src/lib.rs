@@ -16,14 +16,14 @@ mod compress;
 
 use bytemuck::cast;
 
-use compress::{BLOCK, compress, is_possible};
+use compress::{BLOCK, compress, is_cpu_supported};
 
 /// An incremental hasher that computes both MD5 and SHA-512.
 pub struct OnePass {
     md5: [u32; 4],
     sha512: [u64; 8],
     /// Buffered bytes that do not yet fill a block.
-    rest: Vec<u8>,
+    buffered: Vec<u8>,
     /// Total number of bytes received.
     length: u64,
 }
@@ -31,7 +31,7 @@ pub struct OnePass {
 impl OnePass {
     /// Creates a hasher, or returns `None` if the CPU lacks the required instructions.
     pub fn new() -> Option<Self> {
-        is_possible().then(|| Self {
+        is_cpu_supported().then(|| Self {
             md5: [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476],
             sha512: [
                 0x6a09_e667_f3bc_c908,
@@ -43,7 +43,7 @@ impl OnePass {
                 0x1f83_d9ab_fb41_bd6b,
                 0x5be0_cd19_137e_2179,
             ],
-            rest: Vec::with_capacity(BLOCK),
+            buffered: Vec::with_capacity(BLOCK),
             length: 0,
         })
     }
@@ -51,22 +51,22 @@ impl OnePass {
     /// Adds `data` to both hashes.
     pub fn update(&mut self, mut data: &[u8]) {
         self.length = self.length.wrapping_add(data.len() as u64);
-        if !self.rest.is_empty() {
-            let missing = (BLOCK - self.rest.len()).min(data.len());
+        if !self.buffered.is_empty() {
+            let missing = (BLOCK - self.buffered.len()).min(data.len());
             let (more, after) = data.split_at(missing);
-            self.rest.extend_from_slice(more);
+            self.buffered.extend_from_slice(more);
             data = after;
-            if self.rest.len() < BLOCK {
+            if self.buffered.len() < BLOCK {
                 return;
             }
-            let rest = std::mem::take(&mut self.rest);
+            let rest = std::mem::take(&mut self.buffered);
             self.compress(rest.as_chunks().0);
-            self.rest = rest;
-            self.rest.clear();
+            self.buffered = rest;
+            self.buffered.clear();
         }
         let (blocks, rest) = data.as_chunks();
         self.compress(blocks);
-        self.rest.extend_from_slice(rest);
+        self.buffered.extend_from_slice(rest);
     }
 
     /// Returns the MD5 and SHA-512 digests.
@@ -74,7 +74,7 @@ impl OnePass {
         let Self {
             mut md5,
             mut sha512,
-            rest,
+            buffered: rest,
             length,
         } = self;
         let padded = |block: usize, bits: &[u8]| {

@@ -26,22 +26,22 @@ pub(crate) fn router(edge: Arc<Edge>, stopping: CancellationToken) -> Router {
         .route("/metrics", get(metrics))
         .route(
             "/status",
-            get(async |State(admin)| told(admin, Admin::status).await),
+            get(async |State(admin)| blocking_json_response(admin, Admin::status).await),
         )
         .route(
             "/boot-sets",
-            get(async |State(admin)| told(admin, Admin::boot_sets).await),
+            get(async |State(admin)| blocking_json_response(admin, Admin::boot_sets).await),
         )
-        .route("/boot-sets/learn", post(learn))
+        .route("/boot-sets/learn", post(learn_boot_sets))
         .layer(axum::middleware::from_fn(
-            glimpse_http::admin::refuse_web_pages,
+            glimpse_http::admin::reject_browser_requests,
         ))
         .with_state(Arc::new(Admin { edge, stopping }))
 }
 
 /// Serves `/ready`. An offline edge is still ready, because serving while offline is its purpose.
 async fn ready(State(admin): State<Arc<Admin>>) -> Response {
-    match admin.not_ready() {
+    match admin.not_ready_reason() {
         None => "ready\n".into_response(),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
     }
@@ -57,7 +57,9 @@ async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
         } = &*admin.edge;
         metrics.observe_cache(&admin.edge.cache);
         metrics.observe_process(&admin.edge.overload);
-        metrics.node_ready.set(admin.not_ready().is_none().into());
+        metrics
+            .node_ready
+            .set(admin.not_ready_reason().is_none().into());
         metrics
             .download_transfers
             .set(admin.edge.downloads.running() as i64);
@@ -65,9 +67,11 @@ async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
         metrics
             .edge_peers
             .set(peers.filter(|(_, is_up)| *is_up).count() as i64);
-        metrics.edge_offline.set(upstream.is_cut().into());
-        metrics.edge_rights.set(admin.edge.rights.count() as i64);
-        let bound = if upstream.is_cut() {
+        metrics.edge_offline.set(upstream.is_offline().into());
+        metrics
+            .edge_rights
+            .set(admin.edge.authorizations.count() as i64);
+        let bound = if upstream.is_offline() {
             admin.edge.grace()
         } else {
             config.edge.right_ttl
@@ -81,14 +85,17 @@ async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
     ([(CONTENT_TYPE, media)], text.await.unwrap_or_default()).into_response()
 }
 
-async fn learn(State(admin): State<Arc<Admin>>) -> Response {
+async fn learn_boot_sets(State(admin): State<Arc<Admin>>) -> Response {
     let learned = boots::learn(&admin.edge, true).await;
-    told(admin, move |_| json!({ "learned": learned })).await
+    blocking_json_response(admin, move |_| json!({ "learned": learned })).await
 }
 
 /// Builds a JSON response on a blocking thread, because looking up what is cached is too slow for the threads that
 /// serve requests.
-async fn told(admin: Arc<Admin>, tell: impl FnOnce(&Admin) -> Value + Send + 'static) -> Response {
+async fn blocking_json_response(
+    admin: Arc<Admin>,
+    tell: impl FnOnce(&Admin) -> Value + Send + 'static,
+) -> Response {
     let json = tokio::task::spawn_blocking(move || tell(&admin))
         .await
         .unwrap_or_default();
@@ -96,7 +103,7 @@ async fn told(admin: Arc<Admin>, tell: impl FnOnce(&Admin) -> Value + Send + 'st
 }
 
 impl Admin {
-    fn not_ready(&self) -> Option<&'static str> {
+    fn not_ready_reason(&self) -> Option<&'static str> {
         self.stopping
             .is_cancelled()
             .then_some("the edge is stopping")
@@ -114,23 +121,23 @@ impl Admin {
         let addresses = upstream
             .endpoints
             .iter()
-            .map(|one| json!({"url": one.url, "up": one.is_up(), "cause": one.why_away()}));
+            .map(|one| json!({"url": one.url, "up": one.is_up(), "cause": one.down_reason()}));
         let peers = self.edge.site.iter().flat_map(|site| site.others());
-        let peers = peers.map(|(peer, up)| json!({"url": peer.endpoint.url, "up": up, "cause": peer.endpoint.why_away()}));
+        let peers = peers.map(|(peer, up)| json!({"url": peer.endpoint.url, "up": up, "cause": peer.endpoint.down_reason()}));
         let (images, sets) = (self.edge.images.all(), boots::list(&self.edge));
         // The image table and this list hold two references. Any further reference means that the image is in use.
         let transfers = images.iter().filter(|image| Arc::strong_count(image) > 2).map(|image| {
-            let held = self.edge.held(image, 0..image.count()) as u64 * u64::from(glimpse_cache::CHUNK_SIZE);
+            let held = self.edge.count_cached(image, 0..image.chunk_count()) as u64 * u64::from(glimpse_cache::CHUNK_SIZE);
             json!({"image": image.id.to_string(), "held_bytes": held.min(image.size()), "size": image.size()})
         });
         json!({
             "name": self.edge.config.node.name,
             "version": env!("CARGO_PKG_VERSION"),
             "pid": std::process::id(),
-            "not_ready": self.not_ready().as_slice(),
+            "not_ready": self.not_ready_reason().as_slice(),
             "edge": {
                 "upstream": addresses.collect::<Vec<_>>(),
-                "offline_seconds": upstream.reach().cut.map(|since| since.elapsed().as_secs()),
+                "offline_seconds": upstream.reachability().offline_since.map(|since| since.elapsed().as_secs()),
                 "link": upstream.link.status(),
                 "site": {
                     "peers": peers.collect::<Vec<_>>(),
@@ -141,7 +148,7 @@ impl Admin {
                 "hit_bytes": metrics.edge_hit.get(),
                 "saved_bytes": metrics.edge_served.get().saturating_sub(metrics.edge_link.get()),
                 "images": images.len(),
-                "rights": self.edge.rights.count(),
+                "rights": self.edge.authorizations.count(),
                 "boot_sets": sets.len(),
                 "boot_sets_held": sets.iter().filter(|(_, is_held)| *is_held).count(),
                 "transfers": transfers.collect::<Vec<_>>(),

@@ -18,7 +18,7 @@ use std::{
 };
 
 use glimpse_cache::{CHUNK_SIZE, ChunkRef};
-use glimpse_protocol::boot_set::{BootSet, MOST_CHUNKS};
+use glimpse_protocol::boot_set::{BootSet, MAX_BOOT_CHUNKS};
 use glimpse_registry::image::ImageId;
 use http::{HeaderValue, Method, header};
 use parking_lot::Mutex;
@@ -27,46 +27,46 @@ use tokio::time::Instant;
 
 use crate::{
     Edge,
-    caller::Key,
-    data::{Reader, Run, Way},
+    caller::CallerKey,
+    data::{ChunkStream, FetchMethod, Reader},
     upstream::Priority,
 };
 
 /// Minimum number of chunks in a boot. A client that reads fewer is only inspecting the image's header.
-const LEAST_CHUNKS: usize = 3;
+const MIN_BOOT_CHUNKS: usize = 3;
 
 /// A client that reads fewer chunks than this is never classified as copying the image.
-const LARGE: usize = 64;
+const MIN_COPY_CHUNKS: usize = 64;
 
 /// How many chunks the reads of a sequential copy may be out of order.
-const DISORDER: u32 = 32;
+const MAX_REORDER_CHUNKS: u32 = 32;
 
 /// Maximum size in bytes of a boot set received from the upstream.
-const SET_BYTES: usize = 1 << 20;
+const MAX_BOOT_SET_BYTES: usize = 1 << 20;
 
 /// How often recording windows are closed and pins are updated.
 const TICK: Duration = Duration::from_millis(500);
 
 /// The boots that are being recorded, and the images whose boot sets are pinned.
 #[derive(Default)]
-pub(crate) struct Boots {
-    watched: Mutex<HashMap<(ImageId, IpAddr, Key), Boot>>,
+pub(crate) struct BootRecorder {
+    recordings: Mutex<HashMap<(ImageId, IpAddr, CallerKey), BootRecording>>,
     pinned: Mutex<HashSet<ImageId>>,
-    pins_are_right: AtomicBool,
+    pins_are_current: AtomicBool,
 }
 
-struct Boot {
-    began: Instant,
+struct BootRecording {
+    started_at: Instant,
     reader: Reader,
     order: Vec<u32>,
     seen: HashSet<u32>,
 }
 
-impl Boot {
+impl BootRecording {
     /// Returns true if the reads look like a copy made with small ranges, such as by `qemu-img convert`: the client has
     /// read nearly all the data, or has only moved forwards.
     fn is_copy(&self) -> bool {
-        if self.order.len() < LARGE {
+        if self.order.len() < MIN_COPY_CHUNKS {
             return false;
         }
         let image = &self.reader.image;
@@ -75,33 +75,33 @@ impl Boot {
         let mut front = 0;
         let goes_on = |index: &u32| {
             front = front.max(*index);
-            front - index <= DISORDER
+            front - index <= MAX_REORDER_CHUNKS
         };
-        read * 10 >= (0..image.count()).filter(has_data).count() * 9
+        read * 10 >= (0..image.chunk_count()).filter(has_data).count() * 9
             || self.order.iter().all(goes_on)
     }
 }
 
-impl Boots {
+impl BootRecorder {
     /// Marks the pins as outdated after a boot set, or the digest of one of its chunks, has changed.
-    pub(crate) fn repin(&self) {
-        self.pins_are_right.store(false, Ordering::Relaxed);
+    pub(crate) fn invalidate_pins(&self) {
+        self.pins_are_current.store(false, Ordering::Relaxed);
     }
 }
 
 impl Reader {
     /// Records a read by a machine that may be booting. A read of the first byte starts the recording and prefetches
     /// the boot set.
-    pub(crate) fn note_boot(&self, bytes: Range<u64>) {
+    pub(crate) fn record_boot_read(&self, bytes: Range<u64>) {
         let key = (self.image.id, self.caller.address, self.caller.key);
-        let mut watched = self.edge.boots.watched.lock();
+        let mut watched = self.edge.boots.recordings.lock();
         let has_room = watched.len() < self.edge.config.edge.boot_sets.max_boots;
         let boot = match watched.entry(key) {
             Entry::Occupied(boot) => boot.into_mut(),
             Entry::Vacant(place) if bytes.start == 0 && has_room => {
-                tokio::spawn(self.at(Priority::Interactive).fetch_boot_set());
-                place.insert(Boot {
-                    began: Instant::now(),
+                tokio::spawn(self.with_priority(Priority::Interactive).fetch_boot_set());
+                place.insert(BootRecording {
+                    started_at: Instant::now(),
                     reader: self.clone(),
                     order: Vec::new(),
                     seen: HashSet::new(),
@@ -109,8 +109,8 @@ impl Reader {
             }
             Entry::Vacant(_) => return,
         };
-        if boot.order.len() <= MOST_CHUNKS {
-            let indexes = Self::indexes(&bytes).take(MOST_CHUNKS + 1);
+        if boot.order.len() <= MAX_BOOT_CHUNKS {
+            let indexes = Self::indexes(&bytes).take(MAX_BOOT_CHUNKS + 1);
             boot.order
                 .extend(indexes.filter(|index| boot.seen.insert(*index)));
         }
@@ -118,9 +118,9 @@ impl Reader {
 
     async fn fetch_boot_set(self) {
         // Include cached chunks too, because they may have to be read from disk and verified.
-        let mut run = Run::new(self.clone(), self.boot_set().await);
+        let mut run = ChunkStream::new(self.clone(), self.boot_set().await);
         while let Ok(Some(_)) = run.next_within(Duration::ZERO).await {}
-        self.edge.boots.repin();
+        self.edge.boots.invalidate_pins();
     }
 
     /// Updates the pins immediately. Returns true if this image's boot set fits within the pinning budget.
@@ -143,7 +143,7 @@ impl Reader {
 
     /// Reports `boot`, if given, to the upstream, and adopts the upstream's boot set if it has one.
     async fn exchange(&self, boot: Option<Vec<u32>>) {
-        if self.image.way() != Way::Chunks {
+        if self.image.fetch_method() != FetchMethod::Chunks {
             return;
         }
         let path = format!("/v2/images/{}/glimpse/v1/bootset", self.image.id);
@@ -161,7 +161,7 @@ impl Reader {
         let told = self
             .edge
             .upstream
-            .get(make, SET_BYTES)
+            .get(make, MAX_BOOT_SET_BYTES)
             .await
             .unwrap_or_default();
         let mut set = BootSet::default();
@@ -169,13 +169,13 @@ impl Reader {
             .unwrap_or_default()
             .boots
         {
-            set.add(boot, self.image.count());
+            set.add(boot, self.image.chunk_count());
         }
         if !set.boots.is_empty()
             && std::mem::replace(&mut *self.image.boot_set.lock(), set.clone()) != set
         {
-            self.image.changed();
-            self.edge.boots.repin();
+            self.image.mark_dirty();
+            self.edge.boots.invalidate_pins();
         }
     }
 }
@@ -192,26 +192,30 @@ pub(crate) async fn watch(edge: Arc<Edge>) {
 /// the number of boots added.
 pub(crate) async fn learn(edge: &Arc<Edge>, all: bool) -> usize {
     let window = edge.config.edge.boot_sets.window;
-    let is_over = |_: &_, boot: &mut Boot| all || boot.began.elapsed() >= window;
+    let is_over = |_: &_, boot: &mut BootRecording| all || boot.started_at.elapsed() >= window;
     let mut over: Vec<_> = edge
         .boots
-        .watched
+        .recordings
         .lock()
         .extract_if(is_over)
         .map(|(_, boot)| boot)
         .collect();
     over.retain(|boot| {
         let image = &boot.reader.image;
-        let is_one = !window.is_zero() && boot.order.len() >= LEAST_CHUNKS && !boot.is_copy();
-        is_one && image.boot_set.lock().add(boot.order.clone(), image.count())
+        let is_one = !window.is_zero() && boot.order.len() >= MIN_BOOT_CHUNKS && !boot.is_copy();
+        is_one
+            && image
+                .boot_set
+                .lock()
+                .add(boot.order.clone(), image.chunk_count())
     });
     let learned = over.len();
-    for Boot { reader, order, .. } in over {
-        reader.image.changed();
-        edge.boots.repin();
+    for BootRecording { reader, order, .. } in over {
+        reader.image.mark_dirty();
+        edge.boots.invalidate_pins();
         reader.exchange(Some(order)).await;
     }
-    if !edge.boots.pins_are_right.swap(true, Ordering::Relaxed) {
+    if !edge.boots.pins_are_current.swap(true, Ordering::Relaxed) {
         let edge = Arc::clone(edge);
         drop(tokio::task::spawn_blocking(move || pin(&edge)).await);
     }
@@ -228,7 +232,7 @@ fn pin(edge: &Edge) {
         let chunks = image.boot_set.lock().chunks();
         let more: HashSet<_> = chunks
             .iter()
-            .filter_map(|index| image.name(*index))
+            .filter_map(|index| image.chunk_digest(*index))
             .filter(|name| !names.contains(name))
             .collect();
         if !chunks.is_empty() && names.len() + more.len() <= most {
@@ -245,7 +249,7 @@ pub(crate) fn list(edge: &Edge) -> Vec<(Value, bool)> {
     let listed = edge.images.all().into_iter().filter_map(|image| {
         let set = Some(image.boot_set.lock().clone()).filter(|set| !set.boots.is_empty())?;
         let chunks = set.chunks();
-        let held = edge.held(&image, chunks.iter().copied());
+        let held = edge.count_cached(&image, chunks.iter().copied());
         let row = json!({
             "image": image.id.to_string(),
             "boots": set.boots.len(),

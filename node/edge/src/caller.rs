@@ -20,27 +20,27 @@ const CREDENTIALS: [&str; 4] = [
 
 /// Maximum total size of the credential headers. With headers close to the upstream's own limit, one client could make
 /// it reject a request that the edge makes for all clients.
-const MOST_BYTES: usize = 4 << 10;
+const MAX_CREDENTIAL_BYTES: usize = 4 << 10;
 
 /// Maximum number of `Via` entries of other edges that are forwarded. They are used to detect loops.
-const MOST_HOPS: usize = 8;
+const MAX_HOPS: usize = 8;
 
 /// The salted hash of a client's credential headers.
-pub(crate) type Key = [u8; 32];
+pub(crate) type CallerKey = [u8; 32];
 
 /// A client's credential headers, their hash and its address. The credentials are secret, so this type is never
 /// persisted and does not implement `Debug`.
 pub(crate) struct Caller {
-    pub(crate) key: Key,
+    pub(crate) key: CallerKey,
     pub(crate) address: IpAddr,
     /// True if the credential headers are too large. The edge makes no requests of its own on behalf of such a client.
-    pub(crate) is_outsized: bool,
+    pub(crate) is_oversized: bool,
     headers: Vec<(HeaderName, HeaderValue)>,
 }
 
 impl Caller {
     /// Identifies the client that sent `headers` from `address`. `salt` keys the hash.
-    pub(crate) fn of(salt: &[u8; 32], headers: &HeaderMap, address: IpAddr) -> Arc<Self> {
+    pub(crate) fn from_headers(salt: &[u8; 32], headers: &HeaderMap, address: IpAddr) -> Arc<Self> {
         let mut hash = blake3::Hasher::new_keyed(salt);
         let mut kept = Vec::new();
         for (name, value) in headers {
@@ -58,12 +58,12 @@ impl Caller {
                 kept.push((name.clone(), value));
             }
         }
-        let hops = fields::edges_passed(headers).take(MOST_HOPS);
+        let hops = fields::via_edges(headers).take(MAX_HOPS);
         let hops = hops.filter_map(|hop| HeaderValue::try_from(format!("1.1 {hop}")).ok());
         kept.extend(hops.map(|hop| (header::VIA, hop)));
         Arc::new(Self {
             key: hash.finalize().into(),
-            is_outsized: hash.count() > MOST_BYTES as u64,
+            is_oversized: hash.count() > MAX_CREDENTIAL_BYTES as u64,
             address,
             headers: kept,
         })

@@ -11,7 +11,7 @@ use http::{Method, StatusCode};
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
-use crate::{Edge, Failure, caller::Caller};
+use crate::{Edge, EdgeError, caller::Caller};
 
 const SCHEMAS: [&str; 2] = ["/v2/schemas/image", "/v2/schemas/images"];
 
@@ -20,7 +20,7 @@ pub(crate) struct Documents {
     by_path: Mutex<BTreeMap<String, String>>,
     unsaved: AtomicBool,
     /// True if this process has requested the schemas.
-    has_asked: AtomicBool,
+    schemas_requested: AtomicBool,
 }
 
 impl Documents {
@@ -28,18 +28,18 @@ impl Documents {
         Self {
             by_path: Mutex::new(saved.unwrap_or_default()),
             unsaved: AtomicBool::new(false),
-            has_asked: AtomicBool::new(false),
+            schemas_requested: AtomicBool::new(false),
         }
     }
 
-    pub(crate) fn is_one(path: &str) -> bool {
+    pub(crate) fn is_cacheable(path: &str) -> bool {
         matches!(path, "/" | "/versions") || SCHEMAS.contains(&path)
     }
 
     /// Fetches the schemas from the upstream, unless this process has already done so. Without them, glanceclient, and
     /// therefore Nova, cannot read any image record.
-    pub(crate) async fn learn_schemas(&self, edge: &Edge, caller: &Caller) {
-        if self.has_asked.swap(true, Ordering::Relaxed) {
+    pub(crate) async fn fetch_schemas(&self, edge: &Edge, caller: &Caller) {
+        if self.schemas_requested.swap(true, Ordering::Relaxed) {
             return;
         }
         let most = edge.config.limits.json_body_bytes;
@@ -49,10 +49,10 @@ impl Documents {
                 .get(|| caller.request(Method::GET, path), most)
                 .await
             {
-                Ok(schema) => self.keep(path, &schema),
+                Ok(schema) => self.insert(path, &schema),
                 Err(failure) => {
-                    self.has_asked.fetch_and(
-                        failure == Failure::Refused(StatusCode::NOT_FOUND),
+                    self.schemas_requested.fetch_and(
+                        failure == EdgeError::UpstreamStatus(StatusCode::NOT_FOUND),
                         Ordering::Relaxed,
                     );
                 }
@@ -61,7 +61,7 @@ impl Documents {
         .await;
     }
 
-    pub(crate) fn keep(&self, path: &str, document: &[u8]) {
+    pub(crate) fn insert(&self, path: &str, document: &[u8]) {
         // The version list is taken only from the edge's own health check, which no client can influence.
         if path == "/versions" || serde_json::from_slice::<Map<String, Value>>(document).is_err() {
             return;
@@ -83,12 +83,12 @@ impl Documents {
             .then(|| self.by_path.lock().clone())
     }
 
-    pub(crate) fn get(&self, path: &str) -> Result<Bytes, Failure> {
+    pub(crate) fn get(&self, path: &str) -> Result<Bytes, EdgeError> {
         self.by_path
             .lock()
             .get(path)
             .cloned()
             .map(Bytes::from)
-            .ok_or(Failure::CutOff)
+            .ok_or(EdgeError::Offline)
     }
 }

@@ -7,27 +7,27 @@ use http::StatusCode;
 
 /// The reason why an edge cannot answer a request itself. The messages never contain anything about a client.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Failure {
+pub(crate) enum EdgeError {
     /// No upstream address is reachable. The message is the same whether or not the image is cached.
     #[error(
         "this edge is cut off from its upstream, and holds nothing that it may answer this with"
     )]
-    CutOff,
+    Offline,
     /// A connection to the upstream failed.
     #[error("the upstream cannot be reached: {0}")]
     Unreachable(String),
     /// The upstream did not respond within `edge.answer_timeout`.
     #[error("the upstream does not answer in time")]
-    Silent,
+    Timeout,
     /// The upstream responded with an unsuccessful status.
     #[error("the upstream answers {0}")]
-    Refused(StatusCode),
+    UpstreamStatus(StatusCode),
     /// The image cannot be cached, so requests for it are proxied.
     #[error("an edge cannot hold this image: {0}")]
-    Unfit(&'static str),
+    Uncacheable(&'static str),
     /// The upstream's response is invalid.
     #[error("the upstream's answer is wrong: {0}")]
-    Wrong(&'static str),
+    InvalidResponse(&'static str),
     /// The image's data does not match its hash. None of it is fetched for the given time.
     #[error("the upstream's data of this image is not that of its hash")]
     Mismatch(Duration),
@@ -36,46 +36,52 @@ pub(crate) enum Failure {
     Busy,
 }
 
-impl Failure {
+impl EdgeError {
     /// Returns true if the upstream denied this client access, or reported that the image does not exist.
     pub(crate) fn is_denial(&self) -> bool {
-        matches!(self, Self::Refused(status) if matches!(status.as_u16(), 401 | 403 | 404 | 410))
+        matches!(self, Self::UpstreamStatus(status) if matches!(status.as_u16(), 401 | 403 | 404 | 410))
     }
 
     /// Returns true if the request should be proxied, so that the client gets the upstream's own response.
-    pub(crate) fn is_upstreams_to_answer(&self) -> bool {
-        matches!(self, Self::Refused(_) | Self::Unfit(_))
+    pub(crate) fn should_proxy(&self) -> bool {
+        matches!(self, Self::UpstreamStatus(_) | Self::Uncacheable(_))
     }
 
     /// Creates a connection failure whose message includes the error's full chain of causes.
     pub(crate) fn unreachable(error: &(dyn std::error::Error + 'static)) -> Self {
-        Self::Unreachable(glimpse_http::outbound::causes(error))
+        Self::Unreachable(glimpse_http::outbound::format_causes(error))
     }
 }
 
-impl From<crate::Failure> for ApiError {
-    fn from(failure: crate::Failure) -> Self {
-        use crate::Failure;
+impl From<crate::EdgeError> for ApiError {
+    fn from(failure: crate::EdgeError) -> Self {
+        use crate::EdgeError;
         let message = failure.to_string();
         match failure {
-            Failure::CutOff | Failure::Busy => Self::unavailable(message),
-            Failure::Silent => Self::new(StatusCode::GATEWAY_TIMEOUT, message),
-            Failure::Refused(status) if status.is_client_error() => Self::new(status, message),
-            Failure::Refused(StatusCode::NO_CONTENT) => Self::conflict("the image has no data"),
-            Failure::Unfit(_) => Self::conflict(message),
-            Failure::Mismatch(pause) => Self {
+            EdgeError::Offline | EdgeError::Busy => Self::unavailable(message),
+            EdgeError::Timeout => Self::new(StatusCode::GATEWAY_TIMEOUT, message),
+            EdgeError::UpstreamStatus(status) if status.is_client_error() => {
+                Self::new(status, message)
+            }
+            EdgeError::UpstreamStatus(StatusCode::NO_CONTENT) => {
+                Self::conflict("the image has no data")
+            }
+            EdgeError::Uncacheable(_) => Self::conflict(message),
+            EdgeError::Mismatch(pause) => Self {
                 retry_after: Some(u32::try_from(pause.as_secs() + 1).unwrap_or(u32::MAX)),
                 ..Self::new(StatusCode::BAD_GATEWAY, message)
             },
             // Only log the cause, because it may contain internal addresses behind the edge.
-            Failure::Unreachable(_) => Self {
+            EdgeError::Unreachable(_) => Self {
                 cause: message,
                 ..Self::new(
                     StatusCode::BAD_GATEWAY,
                     "the connection to the upstream has failed",
                 )
             },
-            Failure::Refused(_) | Failure::Wrong(_) => Self::new(StatusCode::BAD_GATEWAY, message),
+            EdgeError::UpstreamStatus(_) | EdgeError::InvalidResponse(_) => {
+                Self::new(StatusCode::BAD_GATEWAY, message)
+            }
         }
     }
 }

@@ -40,11 +40,11 @@ use std::sync::Arc;
 
 use glimpse_cache::Cache;
 use glimpse_config::Config;
-use glimpse_host::{metrics::Metrics, overload::Overload};
+use glimpse_host::{metrics::Metrics, overload::OverloadDetector};
 use glimpse_http::slots::Slots;
 
-pub(crate) use self::error::Failure;
-pub use self::run::{Running, StartError};
+pub(crate) use self::error::EdgeError;
+pub use self::run::{RunningEdge, StartError};
 
 /// The shared state and components of an edge.
 pub(crate) struct Edge {
@@ -55,13 +55,13 @@ pub(crate) struct Edge {
     pseudonym: String,
     upstream: upstream::Upstream,
     site: Option<site::Site>,
-    rights: authorization::Rights,
-    images: data::Images,
-    boots: boots::Boots,
+    authorizations: authorization::AuthorizationCache,
+    images: data::ImageTable,
+    boots: boots::BootRecorder,
     documents: documents::Documents,
     /// Verifies tokens locally while the edge is offline. Set only if `auth.mode` is `keystone`.
-    doorman: Option<authorization::Doorman>,
+    offline_authorizer: Option<authorization::OfflineAuthorizer>,
     downloads: Arc<Slots>,
     encoder: glimpse_protocol::batch::Encoder,
-    overload: Overload,
+    overload: OverloadDetector,
 }

@@ -18,11 +18,11 @@ use tokio::{
 };
 
 use crate::{
-    Edge, Failure,
-    authorization::Right,
+    Edge, EdgeError,
+    authorization::Authorization,
     caller::Caller,
     data::{Image, Reader},
-    nbd::{Counters, Disk, Listener, Refusal, Server, spans},
+    nbd::{Counters, Disk, DiskError, Listener, Server, spans},
     upstream::{self, Priority},
 };
 
@@ -39,7 +39,7 @@ pub(crate) async fn bind(
         None => Listener::Tcp(TcpListener::bind(&config.listen).await?),
     };
     let metrics = &edge.metrics;
-    let server = Server::<Opened> {
+    let server = Server::<CachedDisk> {
         source: Arc::new(Account {
             edge: Arc::clone(edge),
             config: config.clone(),
@@ -80,7 +80,11 @@ struct Session {
 impl Account {
     /// Returns a session from the latest login. If that login failed, or belongs to the `refused` session, logs in
     /// again. Concurrent callers share the new login.
-    async fn session(&self, client: IpAddr, refused: Option<&Session>) -> Result<Session, Refusal> {
+    async fn session(
+        &self,
+        client: IpAddr,
+        refused: Option<&Session>,
+    ) -> Result<Session, DiskError> {
         let asked = Instant::now();
         let mut latest = self.latest.lock().await;
         let counts = |(at, headers): &(Instant, Result<_, _>)| match headers {
@@ -100,13 +104,14 @@ impl Account {
                 latest.insert((Instant::now(), headers)).clone()
             }
         };
-        let headers = headers.map_err(|_| Refusal::Failed("the edge cannot log in".to_owned()))?;
-        let caller = Caller::of(&self.edge.rights.salt, &headers, client);
+        let headers =
+            headers.map_err(|_| DiskError::Failed("the edge cannot log in".to_owned()))?;
+        let caller = Caller::from_headers(&self.edge.authorizations.salt, &headers, client);
         Ok(Session { logged_in, caller })
     }
 
     async fn log_in(&self) -> Result<HeaderMap, String> {
-        let login = Login::of(&self.config.cloud()?)?;
+        let login = Login::from_cloud(&self.config.cloud()?)?;
         let mut headers = HeaderMap::new();
         if let Some(token) = login.token().await? {
             headers.insert("x-auth-token", token);
@@ -115,14 +120,14 @@ impl Account {
     }
 
     /// Runs `work` with the current session. If the token has expired, runs it once more with a new session.
-    async fn within<T, F: Future<Output = Result<T, Failure>>>(
+    async fn with_session<T, F: Future<Output = Result<T, EdgeError>>>(
         &self,
         session: &Mutex<Session>,
         work: impl Fn(Arc<Caller>) -> F,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, DiskError> {
         let first = session.lock().clone();
         match work(Arc::clone(&first.caller)).await {
-            Err(Failure::Refused(StatusCode::UNAUTHORIZED)) => {}
+            Err(EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED)) => {}
             done => return Ok(done?),
         }
         let second = Box::pin(self.session(first.caller.address, Some(&first))).await?;
@@ -132,7 +137,7 @@ impl Account {
 }
 
 /// An image that an NBD client has opened.
-struct Opened {
+struct CachedDisk {
     account: Arc<Account>,
     session: Mutex<Session>,
     /// The image's state when it was opened. It is never replaced, so a client that may have read corrupt data gets
@@ -140,30 +145,30 @@ struct Opened {
     image: Arc<Image>,
 }
 
-impl Opened {
+impl CachedDisk {
     /// Checks authorization. This runs for every request, so that a revocation also affects open connections. If the
     /// upstream neither grants nor denies access, retries for as long as for data, because a guest does not retry a
     /// failed read.
-    async fn right(&self, caller: &Arc<Caller>) -> Result<Right, Failure> {
+    async fn authorize(&self, caller: &Arc<Caller>) -> Result<Authorization, EdgeError> {
         let (edge, mut since) = (&self.account.edge, None);
         loop {
-            match edge.right(caller, self.image.id).await {
+            match edge.authorize(caller, self.image.id).await {
                 Err(failure)
                     if !failure.is_denial()
                         && since.get_or_insert_with(Instant::now).elapsed()
                             < edge.config.edge.link.patience =>
                 {
-                    Box::pin(upstream::pause(&edge.config.edge)).await;
+                    Box::pin(upstream::sleep_health_interval(&edge.config.edge)).await;
                 }
                 known => return known,
             }
         }
     }
 
-    async fn reader(&self, caller: Arc<Caller>) -> Result<Reader, Failure> {
+    async fn reader(&self, caller: Arc<Caller>) -> Result<Reader, EdgeError> {
         let edge = &self.account.edge;
-        if self.right(&caller).await?.image.tag != self.image.tag {
-            return Err(Failure::Wrong(
+        if self.authorize(&caller).await?.image.tag != self.image.tag {
+            return Err(EdgeError::InvalidResponse(
                 "the image has other data than when it was opened",
             ));
         }
@@ -177,33 +182,37 @@ impl Opened {
         Ok(reader)
     }
 
-    async fn pieces(&self, caller: Arc<Caller>, range: Range<u64>) -> Result<Vec<Bytes>, Failure> {
+    async fn read_range(
+        &self,
+        caller: Arc<Caller>,
+        range: Range<u64>,
+    ) -> Result<Vec<Bytes>, EdgeError> {
         let reader = &self.reader(caller).await?;
-        reader.image.note_use();
-        reader.note_boot(range.clone());
+        reader.image.touch();
+        reader.record_boot_read(range.clone());
         let piece = |(index, within): (u32, Range<usize>)| async move {
-            let (chunk, was_held) = match reader.at_hand(index) {
+            let (chunk, was_held) = match reader.chunk_if_ready(index) {
                 Some(chunk) => (chunk, true),
                 None => {
                     // The chunk may be cached and only need to be verified first.
-                    let was_held = reader.held(index..index + 1) == 1;
+                    let was_held = reader.count_cached(index..index + 1) == 1;
                     (Box::pin(reader.chunk(index)).await?, was_held)
                 }
             };
             reader.count_served(within.len(), was_held);
-            Ok::<_, Failure>(chunk.slice(within))
+            Ok::<_, EdgeError>(chunk.slice(within))
         };
         try_join_all(spans(range).map(piece)).await
     }
 }
 
-impl Disk for Opened {
+impl Disk for CachedDisk {
     type Source = Account;
 
-    async fn open(account: &Arc<Account>, id: ImageId, client: IpAddr) -> Result<Self, Refusal> {
+    async fn open(account: &Arc<Account>, id: ImageId, client: IpAddr) -> Result<Self, DiskError> {
         let session = Mutex::new(account.session(client, None).await?);
-        let ask = |caller: Arc<Caller>| async move { account.edge.right(&caller, id).await };
-        let right = account.within(&session, ask).await?;
+        let ask = |caller: Arc<Caller>| async move { account.edge.authorize(&caller, id).await };
+        let right = account.with_session(&session, ask).await?;
         Ok(Self {
             account: Arc::clone(account),
             session,
@@ -215,23 +224,26 @@ impl Disk for Opened {
         self.image.size()
     }
 
-    async fn check(&self) -> Result<(), Refusal> {
+    async fn check(&self) -> Result<(), DiskError> {
         let ask = |caller| self.reader(caller);
-        self.account.within(&self.session, ask).await.map(drop)
+        self.account
+            .with_session(&self.session, ask)
+            .await
+            .map(drop)
     }
 
     fn is_zero(&self, index: u32) -> bool {
         self.image.chunk(index) == Some(ChunkRef::Zero)
     }
 
-    async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, Refusal> {
-        let read = |caller| self.pieces(caller, range.clone());
-        self.account.within(&self.session, read).await
+    async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, DiskError> {
+        let read = |caller| self.read_range(caller, range.clone());
+        self.account.with_session(&self.session, read).await
     }
 }
 
-impl From<Failure> for Refusal {
-    fn from(failure: Failure) -> Self {
+impl From<EdgeError> for DiskError {
+    fn from(failure: EdgeError) -> Self {
         match failure.is_denial() {
             true => Self::Denied(failure.to_string()),
             false => Self::Failed(failure.to_string()),

@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header, request::Parts};
 use serde_json::{Value, json};
 
 use crate::{
-    Edge, Failure, authorization::Right, caller::Caller, data::Image, proxy::links::Links,
+    Edge, EdgeError, authorization::Authorization, caller::Caller, data::Image, proxy::links::Links,
 };
 
 /// Response header that marks a response as served offline. Its value is the number of seconds for which the upstream
@@ -22,15 +22,20 @@ use crate::{
 pub(crate) const OFFLINE: &str = "glimpse-offline";
 
 /// A property added to each image in a list, which says how much of it is cached: `all` or `part`.
-const HELD: &str = "glimpse_held";
+const CACHED_PROPERTY: &str = "glimpse_held";
 
 /// Adds the `Age` and `Glimpse-Offline` headers if this edge or an upstream edge is offline. `age` is the age of the
 /// authorization, and `above` is the number of seconds for which the upstream edge has been offline.
-pub(crate) fn mark(edge: &Edge, headers: &mut HeaderMap, age: Duration, above: Option<u64>) {
+pub(crate) fn add_offline_headers(
+    edge: &Edge,
+    headers: &mut HeaderMap,
+    age: Duration,
+    above: Option<u64>,
+) {
     let here = edge
         .upstream
-        .reach()
-        .cut
+        .reachability()
+        .offline_since
         .map(|since| since.elapsed().as_secs());
     if let Some(away) = here.or(above) {
         headers.insert(header::AGE, age.as_secs().into());
@@ -39,13 +44,13 @@ pub(crate) fn mark(edge: &Edge, headers: &mut HeaderMap, age: Duration, above: O
 }
 
 /// Answers, from cached state, a request that cannot be proxied because the edge is offline.
-pub(crate) async fn answer(
+pub(crate) async fn serve_offline(
     edge: &Edge,
     caller: &Caller,
     head: &Parts,
-) -> Result<Response, Failure> {
+) -> Result<Response, EdgeError> {
     if head.method != Method::GET {
-        return Err(Failure::CutOff);
+        return Err(EdgeError::Offline);
     }
     let path = head.uri.path();
     let (mut status, mut age) = (StatusCode::OK, Duration::ZERO);
@@ -56,7 +61,7 @@ pub(crate) async fn answer(
             } else {
                 status
             };
-            Links::new(edge, &head.headers).versions(edge.documents.get("/")?)
+            Links::new(edge, &head.headers).rewrite_versions(edge.documents.get("/")?)
         }
         ("/v2/images", _) => {
             let mut images = Vec::new();
@@ -64,9 +69,9 @@ pub(crate) async fn answer(
                 let record = serde_json::from_slice(&record).ok();
                 if let Some(Value::Object(mut record)) = record
                     .filter(|one| is_listed(one, head.uri.query(), edge.config.api.name_match))
-                    && let Some(held) = how_much(edge, right.image).await
+                    && let Some(held) = cache_coverage(edge, right.image).await
                 {
-                    record.insert(HELD.to_owned(), held.into());
+                    record.insert(CACHED_PROPERTY.to_owned(), held.into());
                     images.push(record);
                     age = age.max(right.age);
                 }
@@ -80,7 +85,7 @@ pub(crate) async fn answer(
             let Ok(id) = name.parse() else {
                 return Ok(ApiError::no_image(name).render(head.headers.get(header::ACCEPT)));
             };
-            let (right, record) = edge.while_cut(caller, id).await?;
+            let (right, record) = edge.authorize_offline(caller, id).await?;
             age = right.age;
             record
         }
@@ -95,17 +100,17 @@ pub(crate) async fn answer(
         HeaderValue::from_static("application/json"),
     )];
     let mut response = (status, json, body).into_response();
-    mark(edge, response.headers_mut(), age, None);
+    add_offline_headers(edge, response.headers_mut(), age, None);
     Ok(response)
 }
 
 /// Returns `all` or `part` depending on how much of an image's data is cached, or `None` if none of it is.
-async fn how_much(edge: &Edge, image: Arc<Image>) -> Option<&'static str> {
+async fn cache_coverage(edge: &Edge, image: Arc<Image>) -> Option<&'static str> {
     let cache = Arc::clone(&edge.cache);
     let count = tokio::task::spawn_blocking(move || {
         let with_data =
-            (0..image.count()).filter(|index| image.chunk(*index) != Some(ChunkRef::Zero));
-        let names: Vec<_> = with_data.map(|index| image.name(index)).collect();
+            (0..image.chunk_count()).filter(|index| image.chunk(*index) != Some(ChunkRef::Zero));
+        let names: Vec<_> = with_data.map(|index| image.chunk_digest(index)).collect();
         let known: Vec<_> = names.iter().flatten().copied().collect();
         (cache.count_held(&known), names.len())
     });
@@ -118,27 +123,30 @@ async fn how_much(edge: &Edge, image: Arc<Image>) -> Option<&'static str> {
 
 /// Returns the authorization and record of every image that the client may download. Fails instead of returning an
 /// empty list.
-async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Right, Bytes)>, Failure> {
+async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Authorization, Bytes)>, EdgeError> {
     // Check the token once up front. If Keystone is unreachable too, each image would otherwise wait for its own
     // timeout.
-    let is_verified = match &edge.doorman {
-        Some(doorman) => doorman.identify(caller, ImageId([0; 16])).await.is_some(),
+    let is_verified = match &edge.offline_authorizer {
+        Some(doorman) => doorman
+            .authenticate(caller, ImageId([0; 16]))
+            .await
+            .is_some(),
         None => false,
     };
     let mut records = Vec::new();
     for image in edge.images.all() {
         if edge
-            .rights
-            .remembered(image.id, caller, edge.grace(), is_verified)
+            .authorizations
+            .cached_grant(image.id, caller, edge.grace(), is_verified)
             .is_some()
-            && let Ok(known) = edge.while_cut(caller, image.id).await
+            && let Ok(known) = edge.authorize_offline(caller, image.id).await
         {
             records.push(known);
         }
     }
     Some(records)
         .filter(|records| !records.is_empty())
-        .ok_or(Failure::CutOff)
+        .ok_or(EdgeError::Offline)
 }
 
 /// Returns true if a record matches the filters in a list query. Limits and sort parameters are ignored, so the list is

@@ -22,14 +22,14 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::Edge;
 
-pub(crate) const RIGHTS: &str = "RIGHTS";
+pub(crate) const AUTHORIZATIONS_FILE: &str = "RIGHTS";
 pub(crate) const DOCUMENTS: &str = "DOCUMENTS";
 pub(crate) const IMAGES: &str = "images";
 const UPSTREAM: &str = "UPSTREAM";
 
 /// How often changes are saved. A revoked authorization is saved immediately, subject to the minimum interval below.
-const EVERY: Duration = Duration::from_secs(2);
-const AT_MOST_EVERY: Duration = Duration::from_millis(200);
+const SAVE_INTERVAL: Duration = Duration::from_secs(2);
+const MIN_SAVE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Creates the edge's state directory inside `data_dir` and returns its path. State from a different upstream is
 /// deleted.
@@ -67,13 +67,13 @@ pub(crate) fn write(folder: &Path, name: &str, what: &impl Serialize) -> Result<
 }
 
 /// Saves the edge's state to its directory. Only one save runs at a time.
-pub(crate) struct Keeper {
+pub(crate) struct StateSaver {
     folder: PathBuf,
     /// True if the last save failed.
     failing: Mutex<bool>,
 }
 
-impl Keeper {
+impl StateSaver {
     pub(crate) fn new(folder: PathBuf) -> Arc<Self> {
         Arc::new(Self {
             folder,
@@ -84,22 +84,26 @@ impl Keeper {
     /// Saves the state periodically, for as long as the edge runs.
     pub(crate) async fn run(self: Arc<Self>, edge: Arc<Edge>) {
         loop {
-            drop(tokio::time::timeout(EVERY, edge.rights.ended.notified()).await);
+            drop(tokio::time::timeout(SAVE_INTERVAL, edge.authorizations.revoked.notified()).await);
             let (keeper, edge) = (Arc::clone(&self), Arc::clone(&edge));
             drop(tokio::task::spawn_blocking(move || keeper.save(&edge)).await);
-            tokio::time::sleep(AT_MOST_EVERY).await;
+            tokio::time::sleep(MIN_SAVE_INTERVAL).await;
         }
     }
 
     /// Writes whatever has changed. Blocks on disk I/O.
     pub(crate) fn save(&self, edge: &Edge) {
         let mut failing = self.failing.lock();
-        let rights = edge.rights.to_save(edge.grace()).map_or(Ok(()), |rights| {
-            // If the write fails, for example on a full disk, delete the old file so that a revoked authorization
-            // cannot return after a restart.
-            write(&self.folder, RIGHTS, &rights)
-                .inspect_err(|_| drop(std::fs::remove_file(self.folder.join(RIGHTS))))
-        });
+        let rights = edge
+            .authorizations
+            .to_save(edge.grace())
+            .map_or(Ok(()), |rights| {
+                // If the write fails, for example on a full disk, delete the old file so that a revoked authorization
+                // cannot return after a restart.
+                write(&self.folder, AUTHORIZATIONS_FILE, &rights).inspect_err(|_| {
+                    drop(std::fs::remove_file(self.folder.join(AUTHORIZATIONS_FILE)))
+                })
+            });
         let documents = edge
             .documents
             .to_save()

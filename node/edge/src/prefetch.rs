@@ -23,24 +23,24 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    Edge, Failure,
-    authorization::Right,
+    Edge, EdgeError,
+    authorization::Authorization,
     caller::Caller,
     clock,
-    data::{Reader, Run},
+    data::{ChunkStream, Reader},
     upstream::Priority,
 };
 
 /// Interval between progress lines, and between checks of whether the prefetch window has opened.
-const TELL_EVERY: Duration = Duration::from_millis(250);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Starts a prefetch and returns a response that streams its progress.
-pub(crate) async fn answer(
+pub(crate) async fn serve_prefetch(
     edge: &Arc<Edge>,
     caller: &Arc<Caller>,
-    right: Right,
+    right: Authorization,
     head: &Parts,
-) -> Result<Response, Failure> {
+) -> Result<Response, EdgeError> {
     let (mut only_set, mut rate) = (false, 0);
     for pair in head
         .uri
@@ -67,40 +67,44 @@ pub(crate) async fn answer(
         Priority::Prefetch,
     );
     let slot = reader.slot()?;
-    reader.image.note_use();
+    reader.image.touch();
     let indexes = match only_set {
         true => reader.boot_set().await,
-        false => (0..reader.image.count()).collect(),
+        false => (0..reader.image.chunk_count()).collect(),
     };
     let total: u64 = indexes
         .iter()
-        .map(|index| u64::from(reader.image.len(*index)))
+        .map(|index| u64::from(reader.image.chunk_len(*index)))
         .sum();
     let done = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&done);
     let work = AbortOnDropHandle::new(tokio::spawn(async move {
         let _slot = slot;
         fetch(&reader, &indexes, rate, &counted).await?;
-        if reader.held(indexes.iter().copied()) < indexes.len() {
-            return Err(Failure::Unfit("not all of it has found room in cache.size"));
+        if reader.count_cached(indexes.iter().copied()) < indexes.len() {
+            return Err(EdgeError::Uncacheable(
+                "not all of it has found room in cache.size",
+            ));
         }
         if !only_set {
-            reader.edge.boots.repin();
-            return reader.prove().await;
+            reader.edge.boots.invalidate_pins();
+            return reader.verify().await;
         }
         match indexes.is_empty() || reader.pin_boot_set().await {
             true => Ok(()),
-            false => Err(Failure::Unfit("its boot set is beyond cache.pinned_size")),
+            false => Err(EdgeError::Uncacheable(
+                "its boot set is beyond cache.pinned_size",
+            )),
         }
     }));
     let lines = stream::unfold(Some(work), move |work| {
         let done = Arc::clone(&done);
         async move {
             let mut work = work?;
-            let ended = timeout(TELL_EVERY, &mut work).await.ok();
+            let ended = timeout(PROGRESS_INTERVAL, &mut work).await.ok();
             let mut line = json!({"done": done.load(Ordering::Relaxed), "total": total});
             let work = ended.is_none().then_some(work);
-            match ended.map(|ended| ended.unwrap_or(Err(Failure::Busy))) {
+            match ended.map(|ended| ended.unwrap_or(Err(EdgeError::Busy))) {
                 Some(Ok(())) => line["end"] = "ok".into(),
                 Some(Err(failure)) => line["error"] = failure.to_string().into(),
                 None => {}
@@ -122,16 +126,16 @@ async fn fetch(
     indexes: &[u32],
     rate: u64,
     done: &AtomicU64,
-) -> Result<(), Failure> {
+) -> Result<(), EdgeError> {
     let link = &reader.edge.config.edge.link;
     // Disable read-ahead under a rate limit, because it would exceed the rate.
     let at_once = if rate > 0 { 1 } else { usize::MAX };
     let mut free = Instant::now();
     for some in indexes.chunks(at_once) {
-        let mut run = Run::new(reader.clone(), some.to_vec());
+        let mut run = ChunkStream::new(reader.clone(), some.to_vec());
         for _ in some {
             while !link.prefetch_window.is_open(clock::now()) {
-                sleep(TELL_EVERY).await;
+                sleep(PROGRESS_INTERVAL).await;
             }
             sleep_until(free).await;
             let began = Instant::now();
@@ -139,7 +143,7 @@ async fn fetch(
                 break;
             };
             done.fetch_add(chunk.bytes.len() as u64, Ordering::Relaxed);
-            if rate > 0 && !chunk.was_held {
+            if rate > 0 && !chunk.was_cached {
                 free = began + Duration::from_secs_f64(chunk.bytes.len() as f64 / rate as f64);
             }
         }

@@ -13,11 +13,11 @@ use glimpse_host::{
     clock::SystemClock,
     data_dir::{DataDir, DataDirError},
     metrics::Metrics,
-    overload::{self, Overload},
+    overload::{self, OverloadDetector},
     tls::{Certificate, TlsError},
 };
 use glimpse_http::{
-    serve::{Counters, Drained, ListenError, Settings, bind},
+    serve::{Counters, DrainOutcome, ListenError, Settings, bind},
     slots::Slots,
 };
 use glimpse_protocol::batch::Encoder;
@@ -27,30 +27,30 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     Edge, admin,
-    authorization::{self, Doorman, Rights},
+    authorization::{self, AuthorizationCache, OfflineAuthorizer},
     boots, clock,
-    data::Images,
+    data::ImageTable,
     documents::Documents,
     nbd_exports,
-    persistence::{self, Keeper},
+    persistence::{self, StateSaver},
     service::Api,
-    site::{self, Peers, Site},
+    site::{self, PeerService, Site},
     upstream::{self, Endpoint, Upstream},
 };
 
 /// A running edge.
-pub struct Running {
+pub struct RunningEdge {
     edge: Arc<Edge>,
-    keeper: Arc<Keeper>,
+    state_saver: Arc<StateSaver>,
     stopping: CancellationToken,
     /// The HTTP listeners for clients and other edges, which are drained at shutdown.
-    listeners: JoinSet<Drained>,
+    listeners: JoinSet<DrainOutcome>,
     /// All other tasks, which are aborted after the listeners have drained.
     tasks: JoinSet<()>,
     _data_dir: DataDir,
 }
 
-impl Running {
+impl RunningEdge {
     /// Starts serving, whether or not the upstream is reachable. The configuration must already have been validated.
     pub async fn start(config: Config) -> Result<Self, StartError> {
         let data_dir = DataDir::open(&config.node.data_dir, SystemClock::default().wall())?;
@@ -98,7 +98,7 @@ impl Running {
                 tls.handshake_timeout,
             );
             listeners.spawn(server.run(
-                Peers(Arc::clone(&edge)),
+                PeerService(Arc::clone(&edge)),
                 edge.cache.mappings().clone(),
                 stopping.clone(),
             ));
@@ -148,7 +148,7 @@ impl Running {
             tasks.spawn(watch(Arc::clone(&edge), Arc::clone(endpoint)));
         }
         tasks.spawn(site::watch(Arc::clone(&edge)));
-        tasks.spawn(authorization::confirm(Arc::clone(&edge)));
+        tasks.spawn(authorization::revalidate_loop(Arc::clone(&edge)));
         tasks.spawn(authorization::listen(Arc::clone(&edge)));
         tasks.spawn(boots::watch(Arc::clone(&edge)));
         tasks.spawn(Arc::clone(&keeper).run(Arc::clone(&edge)));
@@ -170,7 +170,7 @@ impl Running {
         ));
         Ok(Self {
             edge,
-            keeper,
+            state_saver: keeper,
             stopping,
             listeners,
             tasks,
@@ -184,12 +184,12 @@ impl Running {
         tracing::info!("stopping: running transfers may end (limits.drain_timeout)");
         self.stopping.cancel();
         while let Some(drained) = self.listeners.join_next().await {
-            if let Ok(Drained { cut: cut @ 1.. }) = drained {
+            if let Ok(DrainOutcome { cut: cut @ 1.. }) = drained {
                 tracing::warn!(cut, "connections were cut: limits.drain_timeout is over");
             }
         }
         self.tasks.shutdown().await;
-        let (edge, keeper) = (self.edge, self.keeper);
+        let (edge, keeper) = (self.edge, self.state_saver);
         let saved = tokio::task::spawn_blocking(move || {
             keeper.save(&edge);
             edge.cache.checkpoint().map_err(|cause| cause.to_string())
@@ -211,11 +211,11 @@ fn build(
     metrics: Arc<Metrics>,
     site: Option<Site>,
     data_dir: &DataDir,
-) -> Result<(Arc<Edge>, Arc<Keeper>), StartError> {
+) -> Result<(Arc<Edge>, Arc<StateSaver>), StartError> {
     let pseudonym = crate::proxy::fields::pseudonym();
     let folder = persistence::open(data_dir.root(), &config.edge.upstream);
     let doorman = match config.auth.mode {
-        AuthMode::Keystone => Some(Doorman {
+        AuthMode::Keystone => Some(OfflineAuthorizer {
             auth: Auth::new(&config.auth, &metrics)?,
             policy: Policy::from_config(&config.auth, &metrics)?,
         }),
@@ -225,20 +225,23 @@ fn build(
         upstream: Upstream::new(&config.edge, &pseudonym, &metrics)
             .map_err(StartError::Settings)?,
         cache: Cache::open(glimpse_config::cache_config(&config, data_dir))?,
-        rights: Rights::new(&config, persistence::read(&folder, persistence::RIGHTS)),
-        images: Images::open(&config, folder.join(persistence::IMAGES)),
+        authorizations: AuthorizationCache::new(
+            &config,
+            persistence::read(&folder, persistence::AUTHORIZATIONS_FILE),
+        ),
+        images: ImageTable::open(&config, folder.join(persistence::IMAGES)),
         documents: Documents::new(persistence::read(&folder, persistence::DOCUMENTS)),
-        boots: boots::Boots::default(),
+        boots: boots::BootRecorder::default(),
         downloads: Slots::for_edge(&config),
         encoder: Encoder::default(),
-        overload: Overload::default(),
+        overload: OverloadDetector::default(),
         pseudonym,
         site,
-        doorman,
+        offline_authorizer: doorman,
         metrics,
         config,
     };
-    Ok((Arc::new(edge), Keeper::new(folder)))
+    Ok((Arc::new(edge), StateSaver::new(folder)))
 }
 
 /// The reason why an edge did not start.
@@ -252,7 +255,7 @@ pub enum StartError {
     Cache(#[from] glimpse_cache::Error),
     /// The policy cannot be loaded.
     #[error(transparent)]
-    Policy(#[from] policy::SetupError),
+    Policy(#[from] policy::PolicySetupError),
     /// The Keystone client cannot be set up.
     #[error(transparent)]
     Keystone(#[from] keystone::SetupError),
@@ -273,9 +276,9 @@ pub enum StartError {
 /// Periodically checks the health of one upstream address, and caches the version list that it returns.
 async fn watch(edge: Arc<Edge>, endpoint: Arc<Endpoint>) {
     loop {
-        if let Some(versions) = edge.upstream.look(&endpoint).await {
-            edge.documents.keep("/", versions.body());
+        if let Some(versions) = edge.upstream.check_health(&endpoint).await {
+            edge.documents.insert("/", versions.body());
         }
-        upstream::pause(&edge.config.edge).await;
+        upstream::sleep_health_interval(&edge.config.edge).await;
     }
 }

@@ -10,11 +10,11 @@ use axum::{body::Body, response::Response};
 use glimpse_config::{AuthMode, Unverified};
 use glimpse_host::telemetry;
 use glimpse_http::{
-    access::Line,
+    access::AccessLogEntry,
     cors,
     error::ApiError,
     framing,
-    request_id::{REQUEST_ID, adopted},
+    request_id::{REQUEST_ID, adopt_or_generate},
     serve::{Client, Service},
 };
 use glimpse_registry::image::ImageId;
@@ -23,9 +23,9 @@ use http_body::Body as _;
 use percent_encoding::percent_decode_str;
 
 use crate::{
-    Edge, Failure,
+    Edge, EdgeError,
     caller::Caller,
-    data::{Proof, Tee},
+    data::{Tee, VerifiedBy},
     download::{self, CACHE_STATUS},
     offline, prefetch,
     proxy::{self, fields},
@@ -33,17 +33,17 @@ use crate::{
 
 /// The kinds of request that an edge may answer itself.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Local {
+enum LocalRoute {
     File,
     Manifest,
     Chunks,
     Prefetch,
 }
 
-impl Local {
+impl LocalRoute {
     /// Recognizes a request that the edge may answer itself. Only the canonical form matches, and any other spelling is
     /// left to the upstream to interpret.
-    fn of(head: &Parts, body: &Body) -> Option<(Self, ImageId)> {
+    fn from_request(head: &Parts, body: &Body) -> Option<(Self, ImageId)> {
         let (id, rest) = image_path(head)?;
         let local = match (&head.method, rest) {
             // A query selects stores, and an `Origin` header needs the upstream's CORS decision, so both are proxied.
@@ -83,13 +83,13 @@ impl Service for Api {
         let (edge, accept) = (&self.0, request.headers().get(header::ACCEPT).cloned());
         let limit = edge.config.limits.max_request_id_length;
         // If the client's request id is too long, generate one and leave it to the upstream to reject the request.
-        let id =
-            adopted(request.headers().get(REQUEST_ID), limit).or_else(|_| adopted(None, limit));
+        let id = adopt_or_generate(request.headers().get(REQUEST_ID), limit)
+            .or_else(|_| adopt_or_generate(None, limit));
         let id = id.unwrap_or(HeaderValue::from_static("req-"));
         let method = request.method().clone();
-        let mut line = Line::new(telemetry::access_log(), method.clone(), id.clone());
+        let mut line = AccessLogEntry::new(telemetry::access_log(), method.clone(), id.clone());
         line.client = request.extensions().get::<Client>().cloned();
-        let answered = answer(edge, request, &mut line).await;
+        let answered = handle_request(edge, request, &mut line).await;
         let mut response = answered.unwrap_or_else(|error| {
             tracing::debug!(
                 http.route = line.route,
@@ -98,7 +98,7 @@ impl Service for Api {
                 "not answered"
             );
             let mut response = error.render(accept.as_ref());
-            offline::mark(
+            offline::add_offline_headers(
                 edge,
                 response.headers_mut(),
                 std::time::Duration::ZERO,
@@ -114,26 +114,26 @@ impl Service for Api {
             .entry(REQUEST_ID)
             .or_insert(id)
             .clone();
-        line.answered(response)
+        line.record_response(response)
     }
 }
 
-async fn answer(
+async fn handle_request(
     edge: &Arc<Edge>,
     request: Request<Body>,
-    line: &mut Line,
+    line: &mut AccessLogEntry,
 ) -> Result<Response, ApiError> {
     framing::check(&request)?;
     let (mut head, body) = request.into_parts();
     check_target(&head)?;
-    if fields::edges_passed(&head.headers).any(|hop| hop == edge.pseudonym) {
+    if fields::via_edges(&head.headers).any(|hop| hop == edge.pseudonym) {
         return Err(ApiError::new(
             StatusCode::LOOP_DETECTED,
             "this edge is among its own upstreams",
         ));
     }
-    fields::end_hop(&mut head.headers);
-    fields::distrust(
+    fields::remove_hop_by_hop(&mut head.headers);
+    fields::remove_proxy_only_headers(
         &mut head.headers,
         edge.config.auth.mode == AuthMode::TrustedHeaders,
     );
@@ -146,30 +146,30 @@ async fn answer(
         .client
         .as_ref()
         .map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), Client::address);
-    let local = Local::of(&head, &body);
+    let local = LocalRoute::from_request(&head, &body);
     line.route = local.map_or("proxied", |(local, _)| local.template());
     let Some((local, id)) = local else {
         let response = Box::pin(forward(edge, &head, body, address)).await?;
-        return unverified(edge, &head, response);
+        return apply_unverified_policy(edge, &head, response);
     };
     line.image = Some(id);
-    if edge.overload.refuses(edge.config.limits.max_lateness) {
+    if edge.overload.should_reject(edge.config.limits.max_lateness) {
         edge.metrics.refuse_download("overload");
         return Err(ApiError::busy("requests"));
     }
-    let caller = Caller::of(&edge.rights.salt, &head.headers, address);
+    let caller = Caller::from_headers(&edge.authorizations.salt, &head.headers, address);
     match serve(edge, &caller, local, id, &head).await {
-        Err(failure) if failure.is_upstreams_to_answer() && local != Local::Prefetch => {}
+        Err(failure) if failure.should_proxy() && local != LocalRoute::Prefetch => {}
         served => return Ok(served?),
     }
-    let mut response = Box::pin(proxy::pass(edge, &head, body, None)).await?;
+    let mut response = Box::pin(proxy::proxy_request(edge, &head, body, None)).await?;
     if response.status().is_success() {
-        edge.rights.forgive(id, &caller);
+        edge.authorizations.clear_denial(id, &caller);
     }
     response
         .headers_mut()
         .append(CACHE_STATUS, HeaderValue::from_static("edge; fwd=bypass"));
-    unverified(edge, &head, response)
+    apply_unverified_policy(edge, &head, response)
 }
 
 /// Sends the upstream a CORS preflight to check whether the request's origin may send it. Glance would execute the
@@ -185,7 +185,7 @@ async fn upstream_allows_origin(edge: &Arc<Edge>, head: &Parts) -> bool {
     let Ok((preflight, body)) = preflight.body(Body::empty()).map(Request::into_parts) else {
         return false;
     };
-    let response = proxy::pass(edge, &preflight, body, None).await;
+    let response = proxy::proxy_request(edge, &preflight, body, None).await;
     response.is_ok_and(|response| {
         let allowed = response.headers().get(header::ACCESS_CONTROL_ALLOW_ORIGIN);
         allowed.is_some_and(|allowed| allowed == origin || allowed == "*")
@@ -193,13 +193,17 @@ async fn upstream_allows_origin(edge: &Arc<Edge>, head: &Parts) -> bool {
 }
 
 /// Marks proxied image data as unverified, or rejects it, depending on `edge.unverified`.
-fn unverified(edge: &Edge, head: &Parts, mut response: Response) -> Result<Response, ApiError> {
+fn apply_unverified_policy(
+    edge: &Edge,
+    head: &Parts,
+    mut response: Response,
+) -> Result<Response, ApiError> {
     let has_data = matches!(
         response.status(),
         StatusCode::OK | StatusCode::PARTIAL_CONTENT
     );
     let is_file = |parts: &[&str]| matches!(parts, ["images", _, file] if file.starts_with("file"));
-    if head.method != Method::GET || !has_data || !with_parts(head, is_file) {
+    if head.method != Method::GET || !has_data || !with_path_segments(head, is_file) {
         return Ok(response);
     }
     if edge.config.edge.unverified == Unverified::Hold {
@@ -208,7 +212,7 @@ fn unverified(edge: &Edge, head: &Parts, mut response: Response) -> Result<Respo
     }
     response
         .headers_mut()
-        .insert(download::VERIFIED, Proof::field(None));
+        .insert(download::VERIFIED, VerifiedBy::header_value(None));
     Ok(response)
 }
 
@@ -230,16 +234,16 @@ fn check_target(head: &Parts) -> Result<(), ApiError> {
 async fn serve(
     edge: &Arc<Edge>,
     caller: &Arc<Caller>,
-    local: Local,
+    local: LocalRoute,
     id: ImageId,
     head: &Parts,
-) -> Result<Response, Failure> {
-    let right = edge.right(caller, id).await?;
+) -> Result<Response, EdgeError> {
+    let right = edge.authorize(caller, id).await?;
     match local {
-        Local::File => download::file(edge, caller, right, head).await,
-        Local::Manifest => download::manifest(&right),
-        Local::Chunks => Box::pin(download::chunks(edge, caller, right, head)).await,
-        Local::Prefetch => Box::pin(prefetch::answer(edge, caller, right, head)).await,
+        LocalRoute::File => download::file(edge, caller, right, head).await,
+        LocalRoute::Manifest => download::manifest(&right),
+        LocalRoute::Chunks => Box::pin(download::chunks(edge, caller, right, head)).await,
+        LocalRoute::Prefetch => Box::pin(prefetch::serve_prefetch(edge, caller, right, head)).await,
     }
 }
 
@@ -250,20 +254,20 @@ async fn forward(
     head: &Parts,
     body: Body,
     address: IpAddr,
-) -> Result<Response, Failure> {
-    let caller = || Caller::of(&edge.rights.salt, &head.headers, address);
+) -> Result<Response, EdgeError> {
+    let caller = || Caller::from_headers(&edge.authorizations.salt, &head.headers, address);
     let upload = image_path(head)
         .filter(|(_, rest)| head.method == Method::PUT && matches!(*rest, "file" | "stage"));
     let tee = upload.and_then(|_| Tee::new(edge));
-    let response = match proxy::pass(edge, head, body, tee.as_ref()).await {
-        Err(Failure::CutOff) => return offline::answer(edge, &caller(), head).await,
+    let response = match proxy::proxy_request(edge, head, body, tee.as_ref()).await {
+        Err(EdgeError::Offline) => return offline::serve_offline(edge, &caller(), head).await,
         passed => passed?,
     };
     if head.method.is_safe() || !response.status().is_success() {
         return Ok(response);
     }
     if let Some(id) = changed_image(head) {
-        edge.rights.doubt(id);
+        edge.authorizations.invalidate_image(id);
     }
     if let (Some(tee), Some((id, _))) = (tee, upload) {
         tee.adopt(edge, &caller(), id).await;
@@ -274,7 +278,7 @@ async fn forward(
 /// Returns the image that a write request modifies (RFC 9111 4.4). An id elsewhere in the path is ignored, because any
 /// client could put one there.
 fn changed_image(head: &Parts) -> Option<ImageId> {
-    with_parts(head, |parts| match parts {
+    with_path_segments(head, |parts| match parts {
         ["images", _, "glimpse", _, "bootset"] => None,
         ["images", id, ..] | ["stores", _, id] => id.parse().ok(),
         _ => None,
@@ -282,7 +286,7 @@ fn changed_image(head: &Parts) -> Option<ImageId> {
 }
 
 /// Calls `look` with the path segments after the API version, percent-decoded and without empty segments.
-fn with_parts<T>(head: &Parts, look: impl FnOnce(&[&str]) -> T) -> T {
+fn with_path_segments<T>(head: &Parts, look: impl FnOnce(&[&str]) -> T) -> T {
     let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
     let parts: Vec<_> = path.split('/').filter(|part| !part.is_empty()).collect();
     let has_version = parts.first().is_some_and(|first| first.starts_with("v2"));

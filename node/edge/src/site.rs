@@ -24,23 +24,23 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use glimpse_cache::{Cache, ChunkName, ChunkRef, Source};
 use glimpse_http::serve::{Client, Service};
-use glimpse_protocol::rendezvous::draw;
+use glimpse_protocol::rendezvous::node_score;
 use http::{HeaderValue, Method, Request, StatusCode, header};
 use rustls::ClientConfig;
 
 use crate::{
-    Edge, Failure,
+    Edge, EdgeError,
     caller::{self, Caller},
-    data::{Image, Reader, Way},
-    upstream::{self, Endpoint, Lane, Priority},
+    data::{FetchMethod, Image, Reader},
+    upstream::{self, Endpoint, PoolKind, Priority},
 };
 
-const ONLY_HELD: &str = "only-if-cached";
+const ONLY_IF_CACHED: &str = "only-if-cached";
 
 /// This edge's view of its site: its own id and the other edges.
 pub(crate) struct Site {
     /// This edge's id for rendezvous hashing. It is tied to the data directory, and therefore to the cached chunks.
-    number: u64,
+    id: u64,
     tls: Arc<ClientConfig>,
     peers: ArcSwap<Vec<Peer>>,
 }
@@ -48,14 +48,14 @@ pub(crate) struct Site {
 #[derive(Clone)]
 pub(crate) struct Peer {
     /// The peer's id for rendezvous hashing, or `None` if it has never responded.
-    number: Option<u64>,
+    id: Option<u64>,
     pub(crate) endpoint: Arc<Endpoint>,
 }
 
 impl Site {
     pub(crate) fn new(number: u64, tls: Arc<ClientConfig>) -> Self {
         Self {
-            number,
+            id: number,
             tls,
             peers: ArcSwap::default(),
         }
@@ -64,25 +64,25 @@ impl Site {
     /// Returns the other edges of the site, and whether each is up.
     pub(crate) fn others(&self) -> Vec<(Peer, bool)> {
         let peers = self.peers.load();
-        let others = peers.iter().filter(|peer| peer.number != Some(self.number));
+        let others = peers.iter().filter(|peer| peer.id != Some(self.id));
         others
-            .map(|peer| (peer.clone(), peer.number.is_some() && peer.endpoint.is_up()))
+            .map(|peer| (peer.clone(), peer.id.is_some() && peer.endpoint.is_up()))
             .collect()
     }
 
     /// Returns the reachable edges that rank above this edge for a chunk, and those that rank below it, each in rank
     /// order.
-    fn line(&self, image: &Image, index: u32) -> (Vec<Peer>, Vec<Peer>) {
-        let thing = match (image.way(), image.name(index)) {
-            (Way::Whole, _) => image.tag,
+    fn rank_peers(&self, image: &Image, index: u32) -> (Vec<Peer>, Vec<Peer>) {
+        let thing = match (image.fetch_method(), image.chunk_digest(index)) {
+            (FetchMethod::Whole, _) => image.tag,
             // Use the same key by which fills are shared. Otherwise two edges could each join a fill that waits for
             // the other edge.
-            (Way::Chunks | Way::Ranges, Some(name)) => name.0,
-            (Way::Chunks | Way::Ranges, None) => {
+            (FetchMethod::Chunks | FetchMethod::Ranges, Some(name)) => name.0,
+            (FetchMethod::Chunks | FetchMethod::Ranges, None) => {
                 blake3::keyed_hash(&image.tag, &index.to_le_bytes()).into()
             }
         };
-        let drawn = |peer: &Peer| draw(&thing, peer.number.unwrap_or(0));
+        let drawn = |peer: &Peer| node_score(&thing, peer.id.unwrap_or(0));
         let mut line: Vec<_> = self
             .others()
             .into_iter()
@@ -90,18 +90,18 @@ impl Site {
             .collect();
         line.sort_by_key(|peer| Reverse(drawn(peer)));
         line.into_iter()
-            .partition(|peer| drawn(peer) > draw(&thing, self.number))
+            .partition(|peer| drawn(peer) > node_score(&thing, self.id))
     }
 
     /// Returns true if this edge owns the chunk at `index`.
-    pub(crate) fn is_ours(&self, image: &Image, index: u32) -> bool {
-        self.line(image, index).0.is_empty()
+    pub(crate) fn owns_chunk(&self, image: &Image, index: u32) -> bool {
+        self.rank_peers(image, index).0.is_empty()
     }
 
     /// Fetches a chunk from another edge. Returns `None` if this edge has to fetch it over the link itself.
     pub(crate) async fn fetch(&self, reader: &Reader, index: u32) -> Option<Bytes> {
-        let (before, after) = self.line(&reader.image, index);
-        let (is_cut, mut came) = (reader.edge.upstream.is_cut(), None);
+        let (before, after) = self.rank_peers(&reader.image, index);
+        let (is_cut, mut came) = (reader.edge.upstream.is_offline(), None);
         // Fetches are only ever delegated to higher-ranked edges, so two edges never wait for each other.
         for owner in before.iter().filter(|_| !(reader.for_peer || is_cut)) {
             came = get(&owner.endpoint, reader, index, false).await;
@@ -112,7 +112,7 @@ impl Site {
         // Any other edge may still have the chunk, if the image was uploaded through it or it fetched the chunk as a
         // former owner.
         if came.is_none()
-            && let Some(holder) = holder(before.iter().chain(&after), reader, index).await
+            && let Some(holder) = find_holder(before.iter().chain(&after), reader, index).await
         {
             came = get(holder, reader, index, true).await;
         }
@@ -129,22 +129,22 @@ impl Site {
 fn request(method: Method, reader: &Reader, index: u32, only_held: bool) -> Request<Body> {
     let image = &reader.image;
     let name = image
-        .name(index)
+        .chunk_digest(index)
         .map_or("-".to_owned(), |name| hex::encode(name.0));
     let path = format!(
         "/v1/chunks/{}/{}/{index}/{name}?{}",
         image.id,
         hex::encode(image.tag),
-        image.len(index)
+        image.chunk_len(index)
     );
     let (mut request, field) = match only_held {
         true => (
             caller::anonymous(method, &path),
-            ("cache-control", HeaderValue::from_static(ONLY_HELD)),
+            ("cache-control", HeaderValue::from_static(ONLY_IF_CACHED)),
         ),
         false => (
             reader.caller.request(method, &path),
-            ("priority", reader.priority.field()),
+            ("priority", reader.priority.header_value()),
         ),
     };
     request.headers_mut().insert(field.0, field.1);
@@ -152,7 +152,7 @@ fn request(method: Method, reader: &Reader, index: u32, only_held: bool) -> Requ
 }
 
 /// Returns the first of `peers` to report that it has the chunk cached, waiting at most `cache.peer_timeout`.
-async fn holder<'p>(
+async fn find_holder<'p>(
     peers: impl Iterator<Item = &'p Peer>,
     reader: &Reader,
     index: u32,
@@ -161,7 +161,7 @@ async fn holder<'p>(
     for Peer { endpoint, .. } in peers {
         asked.push(async move {
             let answer = endpoint
-                .send(request(Method::HEAD, reader, index, true), Lane::Own)
+                .send(request(Method::HEAD, reader, index, true), PoolKind::Own)
                 .await;
             answer
                 .is_ok_and(|answer| answer.status() == StatusCode::OK)
@@ -181,24 +181,29 @@ async fn holder<'p>(
 }
 
 async fn get(peer: &Arc<Endpoint>, reader: &Reader, index: u32, only_held: bool) -> Option<Bytes> {
-    let len = reader.image.len(index) as usize;
+    let len = reader.image.chunk_len(index) as usize;
     let came = loop {
         match peer
-            .send(request(Method::GET, reader, index, only_held), Lane::Own)
+            .send(
+                request(Method::GET, reader, index, only_held),
+                PoolKind::Own,
+            )
             .await
         {
             Ok(response) if response.status() == StatusCode::OK => {
-                break response.into_body().whole(len).await;
+                break response.into_body().read_all(len).await;
             }
             Ok(_) => return None,
             // Keep waiting. The owner's full download may not have reached this chunk yet, and another edge's download
             // would be no faster.
-            Err(failed) if failed.cause == Failure::Silent && reader.image.way() == Way::Whole => {}
+            Err(failed)
+                if failed.cause == EdgeError::Timeout
+                    && reader.image.fetch_method() == FetchMethod::Whole => {}
             Err(failed) => break Err(failed.cause),
         }
     };
     if came.is_err() {
-        peer.look(None).await;
+        peer.check_health(None).await;
     }
     came.ok().filter(|bytes| bytes.len() == len)
 }
@@ -232,10 +237,7 @@ pub(crate) async fn watch(edge: Arc<Edge>) {
                 None => {
                     let endpoint =
                         Endpoint::peer(url, ClientConfig::clone(&site.tls), config).ok()?;
-                    Some(Peer {
-                        number: None,
-                        endpoint,
-                    })
+                    Some(Peer { id: None, endpoint })
                 }
             }
         });
@@ -243,29 +245,29 @@ pub(crate) async fn watch(edge: Arc<Edge>) {
         let peers = site.peers.load_full();
         // Update each peer as soon as it responds, because a peer that is down takes a long time to fail.
         join_all(peers.iter().enumerate().map(|(at, peer)| async move {
-            let said = peer.endpoint.look(None).await;
+            let said = peer.endpoint.check_health(None).await;
             let number = said.and_then(|said| std::str::from_utf8(said.body()).ok()?.parse().ok());
-            if number.is_some() && number != peer.number {
+            if number.is_some() && number != peer.id {
                 let mut peers = Vec::clone(&site.peers.load());
-                peers[at].number = number;
+                peers[at].id = number;
                 site.peers.store(Arc::new(peers));
             }
         }))
         .await;
-        upstream::pause(config).await;
+        upstream::sleep_health_interval(config).await;
     }
 }
 
 /// The HTTP service that answers the other edges of the site.
-pub(crate) struct Peers(pub(super) Arc<Edge>);
+pub(crate) struct PeerService(pub(super) Arc<Edge>);
 
-impl Service for Peers {
+impl Service for PeerService {
     async fn answer(&self, request: Request<Body>) -> Response {
         let (edge, (head, _)) = (&self.0, request.into_parts());
         if let ("/", Some(site)) = (head.uri.path(), &edge.site) {
-            return site.number.to_string().into_response();
+            return site.id.to_string().into_response();
         }
-        match give(edge, &head).await {
+        match serve_peer_chunk(edge, &head).await {
             Some(bytes) => {
                 edge.metrics.edge_to_site.inc_by(bytes.len() as u64);
                 Response::new(bytes.into())
@@ -275,7 +277,7 @@ impl Service for Peers {
     }
 }
 
-async fn give(edge: &Arc<Edge>, head: &http::request::Parts) -> Option<Bytes> {
+async fn serve_peer_chunk(edge: &Arc<Edge>, head: &http::request::Parts) -> Option<Bytes> {
     let parts: Vec<_> = head
         .uri
         .path()
@@ -291,7 +293,7 @@ async fn give(edge: &Arc<Edge>, head: &http::request::Parts) -> Option<Bytes> {
     let known = || {
         edge.images
             .get(id, &tag)
-            .filter(|image| index < image.count())?
+            .filter(|image| index < image.chunk_count())?
             .chunk(index)
     };
     match digest(name)
@@ -306,7 +308,7 @@ async fn give(edge: &Arc<Edge>, head: &http::request::Parts) -> Option<Bytes> {
         Some(ChunkRef::Data(name)) if edge.cache.count_held(&[name]) == 1 => {
             let found = edge
                 .cache
-                .chunk(name, len, Arc::new(Nowhere), glimpse_cache::Turn::Due)
+                .chunk(name, len, Arc::new(NoSource), glimpse_cache::Turn::Due)
                 .await;
             if let Ok(found) = found {
                 return Some(found.bytes);
@@ -317,17 +319,17 @@ async fn give(edge: &Arc<Edge>, head: &http::request::Parts) -> Option<Bytes> {
     if head
         .headers
         .get(header::CACHE_CONTROL)
-        .is_some_and(|said| said == ONLY_HELD)
+        .is_some_and(|said| said == ONLY_IF_CACHED)
     {
         return None;
     }
-    let caller = Caller::of(
-        &edge.rights.salt,
+    let caller = Caller::from_headers(
+        &edge.authorizations.salt,
         &head.headers,
         head.extensions.get::<Client>()?.address(),
     );
-    let image = edge.right(&caller, id).await.ok()?.image;
-    if image.tag != tag || index >= image.count() {
+    let image = edge.authorize(&caller, id).await.ok()?.image;
+    if image.tag != tag || index >= image.chunk_count() {
         return None;
     }
     let reader = Reader::new(
@@ -340,15 +342,15 @@ async fn give(edge: &Arc<Edge>, head: &http::request::Parts) -> Option<Bytes> {
         for_peer: true,
         ..reader
     }
-    .try_as(index, digest(name).map(ChunkName))
+    .try_with_digest(index, digest(name).map(ChunkName))
     .await
     .ok()
 }
 
 /// A chunk source that always fails. It is used to read and verify a cached chunk without ever fetching it.
-struct Nowhere;
+struct NoSource;
 
-impl Source for Nowhere {
+impl Source for NoSource {
     async fn read(&self, _: u32) -> Result<Vec<Bytes>, String> {
         Err("it is not held".to_owned())
     }

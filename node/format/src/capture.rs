@@ -24,7 +24,7 @@ impl Region {
 
     /// Copies the part of `piece` that falls within this region. `at` is the piece's offset in the stream, and pieces
     /// must arrive in order.
-    pub(crate) fn take(&mut self, at: u64, piece: &[u8]) {
+    pub(crate) fn capture(&mut self, at: u64, piece: &[u8]) {
         let missing = self.length - self.data.len();
         if missing == 0 {
             return;
@@ -66,7 +66,7 @@ impl Tail {
         }
     }
 
-    pub(crate) fn take(&mut self, piece: &[u8]) {
+    pub(crate) fn capture(&mut self, piece: &[u8]) {
         let new = piece
             .len()
             .checked_sub(self.length)
@@ -83,12 +83,12 @@ impl Tail {
     }
 
     /// Returns the number of buffered bytes.
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn buffered_bytes(&self) -> usize {
         self.data.len()
     }
 }
 
 /// Returns the `N` bytes at `offset`, or `None` if `data` is too short.
-pub(crate) fn bytes<const N: usize>(data: &[u8], offset: usize) -> Option<[u8; N]> {
+pub(crate) fn bytes_at<const N: usize>(data: &[u8], offset: usize) -> Option<[u8; N]> {
     data.get(offset..)?.first_chunk().copied()
 }

@@ -2,8 +2,8 @@
 //! start with a sector that has the same signature, but they have code or text where the table would be.
 
 use crate::{
-    Format, Found, Step, Violation,
-    capture::{Region, bytes},
+    Detection, Detector, Step, Violation,
+    capture::{Region, bytes_at},
 };
 
 const SIGNATURE: usize = 510;
@@ -29,37 +29,37 @@ const KERNEL_MAGIC: usize = 514;
 /// Captures the first sector, and the bytes after it where a kernel has its magic number.
 struct BootSector(Region);
 
-pub(crate) fn format() -> Box<dyn Format> {
+pub(crate) fn new_detector() -> Box<dyn Detector> {
     Box::new(BootSector(Region::new(0, KERNEL_MAGIC + 4)))
 }
 
-impl Format for BootSector {
+impl Detector for BootSector {
     fn name(&self) -> &'static str {
         "gpt"
     }
 
     fn update(&mut self, at: u64, piece: &[u8]) -> Step {
-        self.0.take(at, piece);
+        self.0.capture(at, piece);
         if !self.0.is_complete() {
-            return Step::More;
+            return Step::NeedMore;
         }
-        parse(self.0.data()).map_or(Step::NotThis, Step::This)
+        parse(self.0.data()).map_or(Step::NoMatch, Step::Match)
     }
 
-    fn finish(&mut self) -> Option<Found> {
+    fn finish(&mut self) -> Option<Detection> {
         parse(self.0.data())
     }
 
-    fn held(&self) -> usize {
+    fn buffered_bytes(&self) -> usize {
         self.0.data().len()
     }
 }
 
-fn parse(head: &[u8]) -> Option<Found> {
-    let [fats] = bytes(head, FAT_COUNT)?;
-    let [media] = bytes(head, FAT_MEDIA)?;
+fn parse(head: &[u8]) -> Option<Detection> {
+    let [fats] = bytes_at(head, FAT_COUNT)?;
+    let [media] = bytes_at(head, FAT_MEDIA)?;
     let fat = fats == 2 && media == FIXED_DISK;
-    if bytes(head, SIGNATURE)? != [0x55, 0xaa] || fat {
+    if bytes_at(head, SIGNATURE)? != [0x55, 0xaa] || fat {
         return None;
     }
     let has = |at: usize, magic: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(magic));
@@ -69,7 +69,7 @@ fn parse(head: &[u8]) -> Option<Found> {
     if checked.is_err() && needs_no_table {
         return None;
     }
-    Some(Found::of_stream_size(0).checked(checked))
+    Some(Detection::from_stream_size(0).with_check(checked))
 }
 
 fn check(sector: &[u8]) -> Option<Result<(), Violation>> {
@@ -77,9 +77,9 @@ fn check(sector: &[u8]) -> Option<Result<(), Violation>> {
     let mut used = [false; 4];
     let mut protective = false;
     for (index, used) in used.iter_mut().enumerate() {
-        let entry: [u8; 16] = bytes(sector, PARTITIONS + 16 * index)?;
+        let entry: [u8; 16] = bytes_at(sector, PARTITIONS + 16 * index)?;
         let [boot, head, sector, track, kind, ..] = entry;
-        let start = u32::from_le_bytes(bytes(&entry, 8)?);
+        let start = u32::from_le_bytes(bytes_at(&entry, 8)?);
         if !matches!(boot, 0x00 | 0x80) {
             return violation("a partition has an invalid boot flag");
         }

@@ -1,19 +1,19 @@
 //! A generic detector for formats that can be recognized from one region with a fixed offset and length.
 
-use crate::{Format, Found, Step, capture::Region};
+use crate::{Detection, Detector, Step, capture::Region};
 
 /// A detector that parses one fixed region of the stream. Most formats use it.
-pub(crate) struct Header {
+pub(crate) struct HeaderDetector {
     name: &'static str,
     magic: &'static [u8],
     region: Region,
-    parse: Parse,
+    parse: ParseFn,
 }
 
 /// Parses a complete region. Returns `None` if the data is not in this format.
-type Parse = fn(&[u8]) -> Option<Found>;
+type ParseFn = fn(&[u8]) -> Option<Detection>;
 
-impl Header {
+impl HeaderDetector {
     /// Creates a detector for a format whose region starts at offset `start` with `magic`. A stream that has the magic
     /// but ends within the region still counts as this format and is rejected, because QEMU opens such files as if
     /// zeros followed. If `magic` is empty, only `parse` decides, and a stream that ends within the region is not in
@@ -23,8 +23,8 @@ impl Header {
         start: u64,
         length: usize,
         magic: &'static [u8],
-        parse: Parse,
-    ) -> Box<dyn Format> {
+        parse: ParseFn,
+    ) -> Box<dyn Detector> {
         Box::new(Self {
             name,
             magic,
@@ -34,33 +34,33 @@ impl Header {
     }
 }
 
-impl Format for Header {
+impl Detector for HeaderDetector {
     fn name(&self) -> &'static str {
         self.name
     }
 
     fn update(&mut self, at: u64, piece: &[u8]) -> Step {
-        self.region.take(at, piece);
+        self.region.capture(at, piece);
         let data = self.region.data();
         let seen = self.magic.len().min(data.len());
         if data.get(..seen) != self.magic.get(..seen) {
-            return Step::NotThis;
+            return Step::NoMatch;
         }
         if !self.region.is_complete() {
-            return Step::More;
+            return Step::NeedMore;
         }
         match (self.parse)(data) {
-            Some(found) => Step::This(found),
-            None => Step::NotThis,
+            Some(found) => Step::Match(found),
+            None => Step::NoMatch,
         }
     }
 
-    fn finish(&mut self) -> Option<Found> {
+    fn finish(&mut self) -> Option<Detection> {
         let recognized = !self.magic.is_empty() && self.region.data().starts_with(self.magic);
-        recognized.then(Found::cut_short)
+        recognized.then(Detection::truncated)
     }
 
-    fn held(&self) -> usize {
+    fn buffered_bytes(&self) -> usize {
         self.region.data().len()
     }
 }

@@ -1,7 +1,7 @@
 //! Detects ISO 9660 and UDF from the first volume descriptor, which follows 32 KiB reserved for boot loaders. A hybrid
 //! ISO that can boot as a disk also has a partition table, so [`crate::gpt`] detects it as well.
 
-use crate::{Format, Found, capture::bytes, header::Header};
+use crate::{Detection, Detector, capture::bytes_at, header::HeaderDetector};
 
 /// Offset of the first volume descriptor.
 const DESCRIPTOR: u64 = 32 * 1024;
@@ -9,18 +9,18 @@ const PRIMARY: u8 = 1;
 const VOLUME_BLOCKS: usize = 80;
 const BLOCK_SIZE: usize = 128;
 
-pub(crate) fn format() -> Box<dyn Format> {
-    Header::boxed("iso", DESCRIPTOR, 2048, b"", |descriptor| {
-        let [kind, signature @ ..] = bytes::<6>(descriptor, 0)?;
+pub(crate) fn new_detector() -> Box<dyn Detector> {
+    HeaderDetector::boxed("iso", DESCRIPTOR, 2048, b"", |descriptor| {
+        let [kind, signature @ ..] = bytes_at::<6>(descriptor, 0)?;
         if !matches!(&signature, b"CD001" | b"BEA01" | b"NSR02" | b"NSR03") {
             return None;
         }
         if kind != PRIMARY {
-            return Some(Found::of_unknown_size());
+            return Some(Detection::unknown_size());
         }
         // Both fields are stored in both byte orders, little endian first.
-        let blocks = u64::from(u32::from_le_bytes(bytes(descriptor, VOLUME_BLOCKS)?));
-        let block_size = u64::from(u16::from_le_bytes(bytes(descriptor, BLOCK_SIZE)?));
-        Some(Found::of_size(blocks * block_size))
+        let blocks = u64::from(u32::from_le_bytes(bytes_at(descriptor, VOLUME_BLOCKS)?));
+        let block_size = u64::from(u16::from_le_bytes(bytes_at(descriptor, BLOCK_SIZE)?));
+        Some(Detection::from_size(blocks * block_size))
     })
 }

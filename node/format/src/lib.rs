@@ -23,7 +23,7 @@ mod vmdk;
 
 /// The rules for one inspection: the `[image_format]` settings and the formats that the image declares.
 #[derive(Debug, Clone)]
-pub struct Rules {
+pub struct InspectionRules {
     /// The image's declared `disk_format`.
     pub disk_format: String,
     /// The image's declared `container_format`. Only `bare` images are inspected.
@@ -38,7 +38,7 @@ pub struct Rules {
 
 /// The result for data that passed the inspection and may be stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Verdict {
+pub struct Inspection {
     /// The detected format. It is `raw` if no other format matched or the data was not inspected.
     pub format: &'static str,
     /// Size of the virtual disk in bytes, if the detected format records it and matches the declared format. For data
@@ -49,7 +49,7 @@ pub struct Verdict {
 /// The error for data that must not be stored. The API responds with 415.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Refused(pub String);
+pub struct FormatError(pub String);
 
 /// The values allowed in `vmdk_allowed_types`. All other VMDK types refer to separate files for their data.
 pub const VMDK_TYPES: [&str; 2] = ["streamOptimized", "monolithicSparse"];
@@ -70,43 +70,43 @@ const RAW_LAYOUTS: [&str; 3] = ["gpt", "iso", "luks"];
 const BOOT_FILES: [&str; 2] = ["aki", "ari"];
 
 /// A streaming detector for one format.
-trait Format: Send {
+trait Detector: Send {
     /// Returns the format's name as used in `disk_format`.
     fn name(&self) -> &'static str;
     /// Examines the next piece of the stream, which starts at offset `at`. It is called again only if it returned
-    /// [`Step::More`].
+    /// [`Step::NeedMore`].
     fn update(&mut self, at: u64, piece: &[u8]) -> Step;
     /// Called if the stream ends while the detector still needs more data. Returns the result if the data is in this
     /// format.
-    fn finish(&mut self) -> Option<Found>;
+    fn finish(&mut self) -> Option<Detection>;
     /// Returns the number of bytes that the detector has buffered.
-    fn held(&self) -> usize;
+    fn buffered_bytes(&self) -> usize;
 }
 
 /// A detector's conclusion about the stream so far.
 enum Step {
     /// The detector needs more data.
-    More,
+    NeedMore,
     /// The data is not in this format.
-    NotThis,
+    NoMatch,
     /// The data is in this format, and the detector has seen everything it needs.
-    This(Found),
+    Match(Detection),
 }
 
 /// What a detector found in data that is in its format.
 #[derive(Debug)]
-struct Found {
-    size: Size,
+struct Detection {
+    size: VirtualSize,
     violation: Option<Violation>,
 }
 
 /// The size of the virtual disk.
 #[derive(Debug, Clone, Copy)]
-enum Size {
+enum VirtualSize {
     Unknown,
     Bytes(u64),
     /// The length of the stream minus this many bytes.
-    StreamBut(u64),
+    StreamMinus(u64),
 }
 
 /// A failed safety check.
@@ -122,37 +122,37 @@ impl Violation {
     }
 }
 
-impl Found {
-    const fn of_size(bytes: u64) -> Self {
+impl Detection {
+    const fn from_size(bytes: u64) -> Self {
         Self {
-            size: Size::Bytes(bytes),
+            size: VirtualSize::Bytes(bytes),
             violation: None,
         }
     }
 
-    const fn of_stream_size(but: u64) -> Self {
+    const fn from_stream_size(but: u64) -> Self {
         Self {
-            size: Size::StreamBut(but),
+            size: VirtualSize::StreamMinus(but),
             violation: None,
         }
     }
 
-    const fn of_unknown_size() -> Self {
+    const fn unknown_size() -> Self {
         Self {
-            size: Size::Unknown,
+            size: VirtualSize::Unknown,
             violation: None,
         }
     }
 
     /// Returns the result for a stream that ends before the format's structures do.
-    const fn cut_short() -> Self {
+    const fn truncated() -> Self {
         Self {
-            size: Size::Unknown,
+            size: VirtualSize::Unknown,
             violation: Some(Violation::new("complete", "it is cut short")),
         }
     }
 
-    fn checked(mut self, check: Result<(), Violation>) -> Self {
+    fn with_check(mut self, check: Result<(), Violation>) -> Self {
         self.violation = check.err();
         self
     }
@@ -160,48 +160,48 @@ impl Found {
 
 /// Inspects one stream.
 pub struct Inspector {
-    rules: Rules,
+    rules: InspectionRules,
     /// Number of bytes seen so far.
     position: u64,
     /// The detectors that have not decided yet.
-    open: Vec<Box<dyn Format>>,
-    found: Vec<(&'static str, Found)>,
-    refused: Option<Refused>,
+    undecided: Vec<Box<dyn Detector>>,
+    detections: Vec<(&'static str, Detection)>,
+    rejection: Option<FormatError>,
 }
 
 impl Inspector {
     /// Creates an inspector that applies `rules`.
-    pub fn new(rules: Rules) -> Self {
+    pub fn new(rules: InspectionRules) -> Self {
         let mut open = match &*rules.container_format {
             "bare" => vec![
-                qcow2::format(),
-                qcow2::version_1_format(),
-                qed::format(),
-                vhd::format(),
-                vhdx::format(),
-                vmdk::format(&rules.vmdk_allowed_types),
-                vdi::format(),
-                iso::format(),
-                gpt::format(),
-                luks::format(),
+                qcow2::new_detector(),
+                qcow2::version_1_detector(),
+                qed::new_detector(),
+                vhd::new_detector(),
+                vhdx::new_detector(),
+                vmdk::new_detector(&rules.vmdk_allowed_types),
+                vdi::new_detector(),
+                iso::new_detector(),
+                gpt::new_detector(),
+                luks::new_detector(),
             ],
             _ => Vec::new(),
         };
         if !open.is_empty() && rules.disk_format == "vhd" {
-            open.push(vhd::fixed_format());
+            open.push(vhd::fixed_detector());
         }
         Self {
             rules,
             position: 0,
-            open,
-            found: Vec::new(),
-            refused: None,
+            undecided: open,
+            detections: Vec::new(),
+            rejection: None,
         }
     }
 
     /// Creates an inspector that examines nothing and rejects nothing, for data that is validated elsewhere.
     pub fn idle() -> Self {
-        Self::new(Rules {
+        Self::new(InspectionRules {
             disk_format: String::new(),
             container_format: String::new(),
             vmdk_allowed_types: Vec::new(),
@@ -212,90 +212,94 @@ impl Inspector {
 
     /// Feeds the next bytes of the stream. Fails as soon as rejection is certain, and then fails on every later call.
     /// Once all detectors have decided, a call costs almost nothing.
-    pub fn update(&mut self, data: &[u8]) -> Result<(), Refused> {
+    pub fn update(&mut self, data: &[u8]) -> Result<(), FormatError> {
         let at = self.position;
         self.position = at.saturating_add(data.len() as u64);
-        if let Some(refused) = &self.refused {
+        if let Some(refused) = &self.rejection {
             return Err(refused.clone());
         }
-        if self.open.is_empty() {
+        if self.undecided.is_empty() {
             return Ok(());
         }
-        let before = self.open.len();
-        let found = &mut self.found;
-        self.open
+        let before = self.undecided.len();
+        let found = &mut self.detections;
+        self.undecided
             .retain_mut(|format| match format.update(at, data) {
-                Step::More => true,
-                Step::NotThis => false,
-                Step::This(what) => {
+                Step::NeedMore => true,
+                Step::NoMatch => false,
+                Step::Match(what) => {
                     found.push((format.name(), what));
                     false
                 }
             });
-        match self.open.len() == before {
+        match self.undecided.len() == before {
             true => Ok(()),
-            false => self.judge(),
+            false => self.validate(),
         }
     }
 
     /// Ends the stream and returns the final result.
-    pub fn finish(mut self) -> Result<Verdict, Refused> {
-        if let Some(refused) = self.refused {
+    pub fn finish(mut self) -> Result<Inspection, FormatError> {
+        if let Some(refused) = self.rejection {
             return Err(refused);
         }
         if self.rules.container_format != "bare" {
-            return Ok(Verdict {
+            return Ok(Inspection {
                 format: RAW,
                 virtual_size: None,
             });
         }
         // Nova activates the snapshot of a volume-backed server with an empty upload, whatever format it has declared.
         if self.position == 0 {
-            return Ok(Verdict {
+            return Ok(Inspection {
                 format: RAW,
                 virtual_size: (self.rules.disk_format == RAW).then_some(0),
             });
         }
-        for mut format in std::mem::take(&mut self.open) {
+        for mut format in std::mem::take(&mut self.undecided) {
             if let Some(what) = format.finish() {
-                self.found.push((format.name(), what));
+                self.detections.push((format.name(), what));
             }
         }
-        if self.found.is_empty() {
-            self.found.push((RAW, Found::of_stream_size(0)));
+        if self.detections.is_empty() {
+            self.detections.push((RAW, Detection::from_stream_size(0)));
         }
         if let Some(refused) = self.violation() {
             return Err(refused);
         }
         // A partition table or an ISO at the start of a fixed VHD is the disk's content, not a second format.
         if let Some((name, _)) = self
-            .found
+            .detections
             .iter_mut()
             .find(|(name, _)| *name == vhd::FIXED_NAME)
         {
             *name = "vhd";
-            self.found.retain(|(name, _)| !RAW_LAYOUTS.contains(name));
+            self.detections
+                .retain(|(name, _)| !RAW_LAYOUTS.contains(name));
         }
-        self.judge()?;
-        Ok(self.verdict())
+        self.validate()?;
+        Ok(self.build_result())
     }
 
     /// Returns the number of buffered bytes, which is bounded for any stream.
     pub fn held(&self) -> usize {
-        self.open.iter().map(|format| format.held()).sum()
+        self.undecided
+            .iter()
+            .map(|format| format.buffered_bytes())
+            .sum()
     }
 
     /// Fails if the data seen so far must be rejected. Later data never reverses such a rejection.
-    fn judge(&mut self) -> Result<(), Refused> {
+    fn validate(&mut self) -> Result<(), FormatError> {
         let refused = self.violation().or_else(|| self.mismatch());
-        self.refused.clone_from(&refused);
+        self.rejection.clone_from(&refused);
         refused.map_or(Ok(()), Err)
     }
 
     /// Returns the error for the first failed safety check that is not tolerated.
-    fn violation(&self) -> Option<Refused> {
+    fn violation(&self) -> Option<FormatError> {
         let boot_sector_of_iso = self.is_bootable_iso() || self.may_become_bootable_iso();
-        self.found.iter().find_map(|(name, found)| {
+        self.detections.iter().find_map(|(name, found)| {
             let violation = found.violation.as_ref()?;
             let tolerated = *name == "gpt"
                 && (boot_sector_of_iso
@@ -311,7 +315,7 @@ impl Inspector {
                     "gpt" => "; image_format.gpt_safety_checks_nonfatal can waive this check",
                     _ => "",
                 };
-                Refused(format!(
+                FormatError(format!(
                     "Image failed safety checks: as {name}, {reason} ({check}){setting}"
                 ))
             })
@@ -319,17 +323,17 @@ impl Inspector {
     }
 
     /// Returns an error if the data is certain not to match the declared format.
-    fn mismatch(&self) -> Option<Refused> {
+    fn mismatch(&self) -> Option<FormatError> {
         if !self.rules.require_match {
             return None;
         }
         let may_be_fixed_vhd = self
-            .open
+            .undecided
             .iter()
             .any(|format| format.name() == vhd::FIXED_NAME);
         if may_be_fixed_vhd
             && self
-                .found
+                .detections
                 .iter()
                 .all(|(name, _)| RAW_LAYOUTS.contains(name))
         {
@@ -340,14 +344,17 @@ impl Inspector {
             let text = format!(
                 "Image disk_format {declared} does not match stream data {what} ({MATCH_SETTING})"
             );
-            Some(Refused(text))
+            Some(FormatError(text))
         };
-        match &*self.found {
+        match &*self.detections {
             // Nothing is detected yet, which happens only before the end of the stream. Reject if the declared format
             // has been ruled out.
             [] => {
                 let inspectable = declared != RAW && INSPECTABLE.contains(&declared);
-                let possible = self.open.iter().any(|format| format.name() == declared);
+                let possible = self
+                    .undecided
+                    .iter()
+                    .any(|format| format.name() == declared);
                 match inspectable && !possible {
                     true => refuse("of another format"),
                     false => None,
@@ -370,7 +377,7 @@ impl Inspector {
             },
             several => {
                 let names: Vec<_> = several.iter().map(|(name, _)| *name).collect();
-                Some(Refused(format!(
+                Some(FormatError(format!(
                     "Multiple formats detected: {} ({MATCH_SETTING})",
                     names.join(",")
                 )))
@@ -380,7 +387,7 @@ impl Inspector {
 
     /// Returns true if exactly an ISO and a partition table were detected.
     fn is_bootable_iso(&self) -> bool {
-        match &*self.found {
+        match &*self.detections {
             [(a, _), (b, _)] => matches!((*a, *b), ("iso", "gpt") | ("gpt", "iso")),
             _ => false,
         }
@@ -388,29 +395,31 @@ impl Inspector {
 
     /// Returns true if only a partition table was detected, and the ISO detector has not decided yet.
     fn may_become_bootable_iso(&self) -> bool {
-        matches!(&*self.found, [("gpt", _)])
-            && self.open.iter().any(|format| format.name() == "iso")
+        matches!(&*self.detections, [("gpt", _)])
+            && self.undecided.iter().any(|format| format.name() == "iso")
     }
 
     /// Builds the result for a stream that has ended without being rejected.
-    fn verdict(&self) -> Verdict {
+    fn build_result(&self) -> Inspection {
         let declared = &*self.rules.disk_format;
         let main = match self.is_bootable_iso() {
-            true => self.found.iter().find(|(name, _)| *name == "iso"),
-            false => self.found.first(),
+            true => self.detections.iter().find(|(name, _)| *name == "iso"),
+            false => self.detections.first(),
         };
-        let (format, size) = main.map_or((RAW, Size::Unknown), |(name, found)| (*name, found.size));
+        let (format, size) = main.map_or((RAW, VirtualSize::Unknown), |(name, found)| {
+            (*name, found.size)
+        });
         let size = match declared {
-            RAW => Size::StreamBut(0),
+            RAW => VirtualSize::StreamMinus(0),
             _ if declared == format => size,
-            _ => Size::Unknown,
+            _ => VirtualSize::Unknown,
         };
         let virtual_size = match size {
-            Size::Unknown => None,
-            Size::Bytes(bytes) => Some(bytes),
-            Size::StreamBut(bytes) => self.position.checked_sub(bytes),
+            VirtualSize::Unknown => None,
+            VirtualSize::Bytes(bytes) => Some(bytes),
+            VirtualSize::StreamMinus(bytes) => self.position.checked_sub(bytes),
         };
-        Verdict {
+        Inspection {
             format,
             // Glance's database column is a signed integer, and so are the types that clients read it into.
             virtual_size: virtual_size.filter(|bytes| i64::try_from(*bytes).is_ok()),

@@ -4,7 +4,7 @@
 //! Versions other than 2 and 3 are rejected too, as is every incompatible feature that is not known to be harmless. A
 //! valid version 1 header is reported as the separate format `qcow`.
 
-use crate::{Format, Found, Violation, capture::bytes, header::Header};
+use crate::{Detection, Detector, Violation, capture::bytes_at, header::HeaderDetector};
 
 const MAGIC: &[u8] = b"QFI\xfb";
 const BACKING_FILE_OFFSET: usize = 8;
@@ -15,46 +15,46 @@ const INCOMPATIBLE_FEATURES: usize = 72;
 const HARMLESS_FEATURES: u64 = 0b1_1011;
 const DATA_FILE_FEATURE: u64 = 0b0100;
 
-pub(crate) fn format() -> Box<dyn Format> {
-    Header::boxed("qcow2", 0, 512, MAGIC, parse)
+pub(crate) fn new_detector() -> Box<dyn Detector> {
+    HeaderDetector::boxed("qcow2", 0, 512, MAGIC, parse)
 }
 
-pub(crate) fn version_1_format() -> Box<dyn Format> {
-    Header::boxed("qcow", 0, 512, b"", parse_version_1)
+pub(crate) fn version_1_detector() -> Box<dyn Detector> {
+    HeaderDetector::boxed("qcow", 0, 512, b"", parse_version_1)
 }
 
 /// Parses a version 1 header. It has the backing file and the size at the same offsets as version 2, and no other way
 /// to refer to a file.
-fn parse_version_1(header: &[u8]) -> Option<Found> {
-    let [cluster_bits, l2_bits] = bytes(header, V1_CLUSTER_BITS)?;
+fn parse_version_1(header: &[u8]) -> Option<Detection> {
+    let [cluster_bits, l2_bits] = bytes_at(header, V1_CLUSTER_BITS)?;
     let is_valid = header.starts_with(b"QFI\xfb\0\0\0\x01")
         && (9..=16).contains(&cluster_bits)
         && (6..=13).contains(&l2_bits);
     if !is_valid {
         return None;
     }
-    let check = match u64::from_be_bytes(bytes(header, BACKING_FILE_OFFSET)?) {
+    let check = match u64::from_be_bytes(bytes_at(header, BACKING_FILE_OFFSET)?) {
         0 => Ok(()),
         _ => Err(Violation::new("backing_file", "it has a backing file")),
     };
-    Some(Found::of_size(u64::from_be_bytes(bytes(header, SIZE)?)).checked(check))
+    Some(Detection::from_size(u64::from_be_bytes(bytes_at(header, SIZE)?)).with_check(check))
 }
 
-fn parse(header: &[u8]) -> Option<Found> {
+fn parse(header: &[u8]) -> Option<Detection> {
     if parse_version_1(header).is_some() {
         return None;
     }
-    let size = u64::from_be_bytes(bytes(header, SIZE)?);
-    Some(Found::of_size(size).checked(check(header)?))
+    let size = u64::from_be_bytes(bytes_at(header, SIZE)?);
+    Some(Detection::from_size(size).with_check(check(header)?))
 }
 
 fn check(header: &[u8]) -> Option<Result<(), Violation>> {
-    let version = u32::from_be_bytes(bytes(header, MAGIC.len())?);
-    let backing_file = u64::from_be_bytes(bytes(header, BACKING_FILE_OFFSET)?);
+    let version = u32::from_be_bytes(bytes_at(header, MAGIC.len())?);
+    let backing_file = u64::from_be_bytes(bytes_at(header, BACKING_FILE_OFFSET)?);
     let features = match version {
         // The field was added in version 3. Version 2 has other data at that offset.
         2 => 0,
-        _ => u64::from_be_bytes(bytes(header, INCOMPATIBLE_FEATURES)?),
+        _ => u64::from_be_bytes(bytes_at(header, INCOMPATIBLE_FEATURES)?),
     };
     Some(if !matches!(version, 2 | 3) {
         Err(Violation::new(

@@ -1,12 +1,12 @@
 //! Detects QEMU's QED only in order to reject it. It can have a backing file, and nothing supports it.
 
-use crate::{Format, Found, Violation, header::Header};
+use crate::{Detection, Detector, Violation, header::HeaderDetector};
 
-pub(crate) fn format() -> Box<dyn Format> {
-    Header::boxed("qed", 0, 512, b"QED\0", |_| {
+pub(crate) fn new_detector() -> Box<dyn Detector> {
+    HeaderDetector::boxed("qed", 0, 512, b"QED\0", |_| {
         Some(
-            Found::of_unknown_size()
-                .checked(Err(Violation::new("banned", "this format is not allowed"))),
+            Detection::unknown_size()
+                .with_check(Err(Violation::new("banned", "this format is not allowed"))),
         )
     })
 }

@@ -6,8 +6,8 @@
 //! checked.
 
 use crate::{
-    Format, Found, Step, Violation,
-    capture::{Region, Tail, bytes},
+    Detection, Detector, Step, Violation,
+    capture::{Region, Tail, bytes_at},
 };
 
 const MAGIC: &[u8] = b"conectix";
@@ -35,7 +35,7 @@ struct FixedVhd {
     length: u64,
 }
 
-pub(crate) fn fixed_format() -> Box<dyn Format> {
+pub(crate) fn fixed_detector() -> Box<dyn Detector> {
     Box::new(FixedVhd {
         start: Region::new(0, MAGIC.len()),
         footer: Tail::new(FOOTER),
@@ -43,101 +43,103 @@ pub(crate) fn fixed_format() -> Box<dyn Format> {
     })
 }
 
-impl Format for FixedVhd {
+impl Detector for FixedVhd {
     fn name(&self) -> &'static str {
         FIXED_NAME
     }
 
     fn update(&mut self, at: u64, piece: &[u8]) -> Step {
-        self.start.take(at, piece);
+        self.start.capture(at, piece);
         if self.start.data() == MAGIC {
-            return Step::NotThis;
+            return Step::NoMatch;
         }
-        self.footer.take(piece);
+        self.footer.capture(piece);
         self.length = at.saturating_add(piece.len() as u64);
-        Step::More
+        Step::NeedMore
     }
 
-    fn finish(&mut self) -> Option<Found> {
+    fn finish(&mut self) -> Option<Detection> {
         let footer = self.footer.data().filter(|data| data.starts_with(MAGIC))?;
-        let size = u64::from_be_bytes(bytes(footer, CURRENT_SIZE)?);
-        let is_fixed = bytes(footer, DISK_TYPE) == Some(FIXED.to_be_bytes());
+        let size = u64::from_be_bytes(bytes_at(footer, CURRENT_SIZE)?);
+        let is_fixed = bytes_at(footer, DISK_TYPE) == Some(FIXED.to_be_bytes());
         Some(match check(footer) {
-            Ok(()) if !is_fixed => found(footer).checked(Err(Violation::new(
+            Ok(()) if !is_fixed => detection_from_footer(footer).with_check(Err(Violation::new(
                 "disk_type",
                 "it is dynamic but does not begin with a copy of its footer",
             ))),
-            Ok(()) if size > self.length.saturating_sub(FOOTER as u64) => Found::cut_short(),
-            checked => found(footer).checked(checked),
+            Ok(()) if size > self.length.saturating_sub(FOOTER as u64) => Detection::truncated(),
+            checked => detection_from_footer(footer).with_check(checked),
         })
     }
 
-    fn held(&self) -> usize {
-        self.start.data().len() + self.footer.held()
+    fn buffered_bytes(&self) -> usize {
+        self.start.data().len() + self.footer.buffered_bytes()
     }
 }
 
-pub(crate) fn format() -> Box<dyn Format> {
+pub(crate) fn new_detector() -> Box<dyn Detector> {
     Box::new(Vhd {
         copy: Region::new(0, FOOTER),
         footer: Tail::new(FOOTER),
     })
 }
 
-impl Format for Vhd {
+impl Detector for Vhd {
     fn name(&self) -> &'static str {
         "vhd"
     }
 
     fn update(&mut self, at: u64, piece: &[u8]) -> Step {
         let had = self.copy.is_complete();
-        self.copy.take(at, piece);
+        self.copy.capture(at, piece);
         let copy = self.copy.data();
         let seen = MAGIC.len().min(copy.len());
         if copy.get(..seen) != MAGIC.get(..seen) {
-            return Step::NotThis;
+            return Step::NoMatch;
         }
-        self.footer.take(piece);
+        self.footer.capture(piece);
         // An unsafe copy is rejected immediately, but the image is known to be safe only once the footer has been
         // seen.
         match !had && self.copy.is_complete() {
             true => match check(copy) {
-                Ok(()) => Step::More,
-                refused => Step::This(found(copy).checked(refused)),
+                Ok(()) => Step::NeedMore,
+                refused => Step::Match(detection_from_footer(copy).with_check(refused)),
             },
-            false => Step::More,
+            false => Step::NeedMore,
         }
     }
 
-    fn finish(&mut self) -> Option<Found> {
+    fn finish(&mut self) -> Option<Detection> {
         let copy = self.copy.data();
         if !copy.starts_with(MAGIC) {
             return None;
         }
         if !self.copy.is_complete() {
-            return Some(Found::cut_short());
+            return Some(Detection::truncated());
         }
         let footer = self.footer.data().unwrap_or_default();
-        Some(found(copy).checked(match footer.starts_with(MAGIC) {
-            true => check(footer),
-            // No reader would treat this sector as a footer.
-            false => Ok(()),
-        }))
+        Some(
+            detection_from_footer(copy).with_check(match footer.starts_with(MAGIC) {
+                true => check(footer),
+                // No reader would treat this sector as a footer.
+                false => Ok(()),
+            }),
+        )
     }
 
-    fn held(&self) -> usize {
-        self.copy.data().len() + self.footer.held()
+    fn buffered_bytes(&self) -> usize {
+        self.copy.data().len() + self.footer.buffered_bytes()
     }
 }
 
-fn found(copy: &[u8]) -> Found {
-    bytes(copy, CURRENT_SIZE).map_or(Found::of_unknown_size(), |size| {
-        Found::of_size(u64::from_be_bytes(size))
+fn detection_from_footer(copy: &[u8]) -> Detection {
+    bytes_at(copy, CURRENT_SIZE).map_or(Detection::unknown_size(), |size| {
+        Detection::from_size(u64::from_be_bytes(size))
     })
 }
 
 fn check(footer: &[u8]) -> Result<(), Violation> {
-    match bytes(footer, DISK_TYPE).map(u32::from_be_bytes) {
+    match bytes_at(footer, DISK_TYPE).map(u32::from_be_bytes) {
         Some(FIXED | DYNAMIC) => Ok(()),
         Some(DIFFERENCING) => Err(Violation::new("backing_file", "it has a parent disk")),
         _ => Err(Violation::new(

@@ -6,8 +6,8 @@
 //! may prefer it, so it must locate the same metadata unless it lacks the table signature.
 
 use crate::{
-    Format, Found, Step, Violation,
-    capture::{Region, bytes},
+    Detection, Detector, Step, Violation,
+    capture::{Region, bytes_at},
 };
 
 const MAGIC: &[u8] = b"vhdxfile";
@@ -49,46 +49,48 @@ enum Vhdx {
     Items { parameters: Region, size: Region },
 }
 
-pub(crate) fn format() -> Box<dyn Format> {
+pub(crate) fn new_detector() -> Box<dyn Detector> {
     Box::new(Vhdx::Magic(Region::new(0, MAGIC.len())))
 }
 
-impl Format for Vhdx {
+impl Detector for Vhdx {
     fn name(&self) -> &'static str {
         "vhdx"
     }
 
     fn update(&mut self, at: u64, piece: &[u8]) -> Step {
         loop {
-            if !self.take(at, piece) {
-                return Step::More;
+            if !self.feed(at, piece) {
+                return Step::NeedMore;
             }
             let next = match self {
-                Self::Magic(magic) if magic.data() != MAGIC => return Step::NotThis,
+                Self::Magic(magic) if magic.data() != MAGIC => return Step::NoMatch,
                 Self::Magic(_) => Ok(Self::RegionTable(Region::new(REGION_TABLE, TABLE_LENGTH))),
                 Self::RegionTable(table) => second_table(table.data()),
                 Self::SecondTable { start, table } => metadata(*start, table.data()),
                 Self::Metadata { start, table } => items(*start, table.data()),
-                Self::Items { parameters, size } => Err(verdict(parameters.data(), size.data())),
+                Self::Items { parameters, size } => {
+                    Err(detection_from_items(parameters.data(), size.data()))
+                }
             };
             match next {
                 Ok(next) => *self = next,
-                Err(found) => return Step::This(found),
+                Err(found) => return Step::Match(found),
             }
         }
     }
 
-    fn finish(&mut self) -> Option<Found> {
+    fn finish(&mut self) -> Option<Detection> {
         match self {
             Self::Magic(_) => None,
             Self::RegionTable(_)
             | Self::SecondTable { .. }
             | Self::Metadata { .. }
-            | Self::Items { .. } => Some(Found::cut_short()),
+            | Self::Items { .. } => Some(Detection::truncated()),
         }
     }
 
-    fn held(&self) -> usize {
+    fn buffered_bytes(&self) -> usize {
         match self {
             Self::Magic(region)
             | Self::RegionTable(region)
@@ -101,35 +103,37 @@ impl Format for Vhdx {
 
 impl Vhdx {
     /// Feeds a piece to the current state. Returns true once the state has all the bytes that it needs.
-    fn take(&mut self, at: u64, piece: &[u8]) -> bool {
+    fn feed(&mut self, at: u64, piece: &[u8]) -> bool {
         match self {
             Self::Magic(region)
             | Self::RegionTable(region)
             | Self::SecondTable { table: region, .. }
             | Self::Metadata { table: region, .. } => {
-                region.take(at, piece);
+                region.capture(at, piece);
                 region.is_complete()
             }
             Self::Items { parameters, size } => {
-                parameters.take(at, piece);
-                size.take(at, piece);
+                parameters.capture(at, piece);
+                size.capture(at, piece);
                 parameters.is_complete() && size.is_complete()
             }
         }
     }
 }
 
-fn unreadable() -> Found {
-    Found::of_unknown_size().checked(Err(Violation::new("metadata", "its tables make no sense")))
+fn unreadable() -> Detection {
+    Detection::unknown_size()
+        .with_check(Err(Violation::new("metadata", "its tables make no sense")))
 }
 
-fn has_parent() -> Found {
-    Found::of_unknown_size().checked(Err(Violation::new("backing_file", "it has a parent disk")))
+fn has_parent() -> Detection {
+    Detection::unknown_size()
+        .with_check(Err(Violation::new("backing_file", "it has a parent disk")))
 }
 
 /// Parses the first region table and returns the state that captures the second. `Err` holds the final result if the
 /// table is invalid.
-fn second_table(first: &[u8]) -> Result<Vhdx, Found> {
+fn second_table(first: &[u8]) -> Result<Vhdx, Detection> {
     let start = metadata_region(first).ok_or_else(unreadable)?;
     Ok(Vhdx::SecondTable {
         start,
@@ -137,7 +141,7 @@ fn second_table(first: &[u8]) -> Result<Vhdx, Found> {
     })
 }
 
-fn metadata(start: u64, second: &[u8]) -> Result<Vhdx, Found> {
+fn metadata(start: u64, second: &[u8]) -> Result<Vhdx, Detection> {
     if second.starts_with(REGION_MAGIC) && metadata_region(second) != Some(start) {
         return Err(unreadable());
     }
@@ -152,19 +156,19 @@ fn metadata_region(table: &[u8]) -> Option<u64> {
     if !table.starts_with(REGION_MAGIC) {
         return None;
     }
-    let count = u32::from_le_bytes(bytes(table, 8)?);
+    let count = u32::from_le_bytes(bytes_at(table, 8)?);
     let entry = entry(
         table,
         REGION_ENTRIES,
         usize::try_from(count).ok()?,
         METADATA_REGION,
     )?;
-    let start = u64::from_le_bytes(bytes(entry?, 16)?);
+    let start = u64::from_le_bytes(bytes_at(entry?, 16)?);
     // The region must come after the tables, because the stream cannot be rewound.
     (start >= REGION_TABLE_2 + TABLE_LENGTH as u64).then_some(start)
 }
 
-fn items(start: u64, table: &[u8]) -> Result<Vhdx, Found> {
+fn items(start: u64, table: &[u8]) -> Result<Vhdx, Detection> {
     let item = |guid| item(start, table, guid).ok_or_else(unreadable);
     if item(PARENT_LOCATOR)?.is_some() {
         return Err(has_parent());
@@ -181,11 +185,11 @@ fn item(start: u64, table: &[u8], guid: [u8; 16]) -> Option<Option<Region>> {
     if !table.starts_with(b"metadata") {
         return None;
     }
-    let count = u16::from_le_bytes(bytes(table, 10)?);
+    let count = u16::from_le_bytes(bytes_at(table, 10)?);
     let Some(entry) = entry(table, METADATA_ENTRIES, count.into(), guid)? else {
         return Some(None);
     };
-    let offset = u32::from_le_bytes(bytes(entry, 16)?);
+    let offset = u32::from_le_bytes(bytes_at(entry, 16)?);
     // Items must be stored after the table.
     let start = start
         .checked_add(offset.into())
@@ -193,11 +197,11 @@ fn item(start: u64, table: &[u8], guid: [u8; 16]) -> Option<Option<Region>> {
     Some(Some(Region::new(start, 8)))
 }
 
-fn verdict(parameters: &[u8], size: &[u8]) -> Found {
-    let flags = bytes(parameters, 4).map(u32::from_le_bytes);
-    match (flags, bytes(size, 0)) {
+fn detection_from_items(parameters: &[u8], size: &[u8]) -> Detection {
+    let flags = bytes_at(parameters, 4).map(u32::from_le_bytes);
+    match (flags, bytes_at(size, 0)) {
         (Some(flags), _) if flags & HAS_PARENT != 0 => has_parent(),
-        (Some(_), Some(size)) => Found::of_size(u64::from_le_bytes(size)),
+        (Some(_), Some(size)) => Detection::from_size(u64::from_le_bytes(size)),
         _ => unreadable(),
     }
 }

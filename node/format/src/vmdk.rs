@@ -12,11 +12,11 @@
 
 mod text;
 
-use text::{Look, Word};
+use text::{KeywordScanner, ScanResult};
 
 use crate::{
-    Format, Found, Step, VMDK_TYPES, Violation,
-    capture::{MAX_REGION, Region, Tail, bytes},
+    Detection, Detector, Step, VMDK_TYPES, Violation,
+    capture::{MAX_REGION, Region, Tail, bytes_at},
 };
 
 const MAGIC: &[u8] = b"KDMV";
@@ -38,13 +38,13 @@ enum Vmdk {
     /// Capturing the first sector, which decides the next state.
     Start { header: Region, types: Vec<String> },
     /// The file has no sparse header, but may be a standalone descriptor.
-    Text(Word),
+    Text(KeywordScanner),
     /// The file has a sparse header.
-    Sparse(Sparse),
+    Sparse(SparseVmdk),
 }
 
-struct Sparse {
-    header: Header,
+struct SparseVmdk {
+    header: SparseHeader,
     descriptor: Region,
     descriptor_is_safe: bool,
     tail: Option<Tail>,
@@ -55,7 +55,7 @@ struct Sparse {
 
 /// The fields of the header, or of the footer, that the checks need.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Header {
+struct SparseHeader {
     magic: [u8; 4],
     version: u32,
     capacity: u64,
@@ -66,14 +66,14 @@ struct Header {
 
 /// Creates a VMDK detector. `types` lists the allowed createType values. Any type other than the two sparse ones is
 /// rejected even if it is listed.
-pub(crate) fn format(types: &[String]) -> Box<dyn Format> {
+pub(crate) fn new_detector(types: &[String]) -> Box<dyn Detector> {
     Box::new(Vmdk::Start {
         header: Region::new(0, HEADER_LENGTH),
         types: types.iter().map(|name| name.to_ascii_lowercase()).collect(),
     })
 }
 
-impl Format for Vmdk {
+impl Detector for Vmdk {
     fn name(&self) -> &'static str {
         "vmdk"
     }
@@ -82,34 +82,38 @@ impl Format for Vmdk {
         loop {
             match self {
                 Self::Start { header, types } => {
-                    header.take(at, piece);
+                    header.capture(at, piece);
                     let data = header.data();
                     if data.starts_with(MAGIC_ESX) {
-                        return refused(descriptor("sparse files of ESX are not allowed"));
+                        return reject_with(descriptor_violation(
+                            "sparse files of ESX are not allowed",
+                        ));
                     }
                     if !header.is_complete() {
-                        return Step::More;
+                        return Step::NeedMore;
                     }
                     if !data.starts_with(MAGIC) {
-                        let mut word = Word::new();
-                        match word.take(0, data) {
-                            _ if text::begins(data) => return refused(descriptor_alone()),
-                            Look::Found => return refused(descriptor_alone()),
-                            Look::Ended => return Step::NotThis,
-                            Look::More => *self = Self::Text(word),
+                        let mut word = KeywordScanner::new();
+                        match word.scan(0, data) {
+                            _ if text::starts_like_descriptor(data) => {
+                                return reject_with(standalone_violation());
+                            }
+                            ScanResult::Found => return reject_with(standalone_violation()),
+                            ScanResult::Ended => return Step::NoMatch,
+                            ScanResult::NeedMore => *self = Self::Text(word),
                         }
                         continue;
                     }
-                    match Sparse::new(data, std::mem::take(types)) {
+                    match SparseVmdk::new(data, std::mem::take(types)) {
                         Ok(sparse) => *self = Self::Sparse(sparse),
-                        Err(violation) => return refused(violation),
+                        Err(violation) => return reject_with(violation),
                     }
                 }
                 Self::Text(word) => {
-                    return match word.take(at, piece) {
-                        Look::More => Step::More,
-                        Look::Found => refused(descriptor_alone()),
-                        Look::Ended => Step::NotThis,
+                    return match word.scan(at, piece) {
+                        ScanResult::NeedMore => Step::NeedMore,
+                        ScanResult::Found => reject_with(standalone_violation()),
+                        ScanResult::Ended => Step::NoMatch,
                     };
                 }
                 Self::Sparse(sparse) => return sparse.update(at, piece),
@@ -117,45 +121,47 @@ impl Format for Vmdk {
         }
     }
 
-    fn finish(&mut self) -> Option<Found> {
+    fn finish(&mut self) -> Option<Detection> {
         match self {
             Self::Start { header, .. } if header.data().starts_with(MAGIC) => {
-                Some(Found::cut_short())
+                Some(Detection::truncated())
             }
             Self::Start { header, .. } => {
                 let data = header.data();
-                (text::begins(data) || Word::new().take(0, data) == Look::Found)
-                    .then(|| Found::of_unknown_size().checked(Err(descriptor_alone())))
+                (text::starts_like_descriptor(data)
+                    || KeywordScanner::new().scan(0, data) == ScanResult::Found)
+                    .then(|| Detection::unknown_size().with_check(Err(standalone_violation())))
             }
             Self::Text(_) => None,
             Self::Sparse(sparse) => Some(sparse.finish()),
         }
     }
 
-    fn held(&self) -> usize {
+    fn buffered_bytes(&self) -> usize {
         match self {
             Self::Start { header, .. } => header.data().len(),
             Self::Text(_) => 0,
             Self::Sparse(sparse) => {
-                sparse.descriptor.data().len() + sparse.tail.as_ref().map_or(0, Tail::held)
+                sparse.descriptor.data().len()
+                    + sparse.tail.as_ref().map_or(0, Tail::buffered_bytes)
             }
         }
     }
 }
 
-fn refused(violation: Violation) -> Step {
-    Step::This(Found::of_unknown_size().checked(Err(violation)))
+fn reject_with(violation: Violation) -> Step {
+    Step::Match(Detection::unknown_size().with_check(Err(violation)))
 }
 
-fn descriptor_alone() -> Violation {
-    descriptor("a descriptor without its data is not allowed")
+fn standalone_violation() -> Violation {
+    descriptor_violation("a descriptor without its data is not allowed")
 }
 
-fn descriptor(reason: &'static str) -> Violation {
+fn descriptor_violation(reason: &'static str) -> Violation {
     Violation::new("descriptor", reason)
 }
 
-fn footer(reason: &'static str) -> Violation {
+fn footer_violation(reason: &'static str) -> Violation {
     Violation::new("footer", reason)
 }
 
@@ -164,35 +170,40 @@ fn before_nul(data: &[u8]) -> &[u8] {
     data.split(|byte| *byte == 0).next().unwrap_or_default()
 }
 
-impl Header {
+impl SparseHeader {
     fn parse(sector: &[u8]) -> Option<Self> {
         Some(Self {
-            magic: bytes(sector, 0)?,
-            version: u32::from_le_bytes(bytes(sector, 4)?),
-            capacity: u64::from_le_bytes(bytes(sector, 12)?),
-            descriptor_offset: u64::from_le_bytes(bytes(sector, 28)?),
-            descriptor_sectors: u64::from_le_bytes(bytes(sector, 36)?),
-            grain_directory: u64::from_le_bytes(bytes(sector, 56)?),
+            magic: bytes_at(sector, 0)?,
+            version: u32::from_le_bytes(bytes_at(sector, 4)?),
+            capacity: u64::from_le_bytes(bytes_at(sector, 12)?),
+            descriptor_offset: u64::from_le_bytes(bytes_at(sector, 28)?),
+            descriptor_sectors: u64::from_le_bytes(bytes_at(sector, 36)?),
+            grain_directory: u64::from_le_bytes(bytes_at(sector, 56)?),
         })
     }
 }
 
-impl Sparse {
+impl SparseVmdk {
     fn new(sector: &[u8], types: Vec<String>) -> Result<Self, Violation> {
-        let header = Header::parse(sector).ok_or_else(|| descriptor("the header is cut short"))?;
+        let header = SparseHeader::parse(sector)
+            .ok_or_else(|| descriptor_violation("the header is cut short"))?;
         if !matches!(header.version, 1..=3) {
-            return Err(descriptor("its version is not 1, 2 or 3"));
+            return Err(descriptor_violation("its version is not 1, 2 or 3"));
         }
         if header.capacity == 0 || header.capacity.checked_mul(SECTOR).is_none() {
-            return Err(descriptor("its capacity makes no sense"));
+            return Err(descriptor_violation("its capacity makes no sense"));
         }
         if header.descriptor_offset != 1 {
-            return Err(descriptor("its descriptor is not in the second sector"));
+            return Err(descriptor_violation(
+                "its descriptor is not in the second sector",
+            ));
         }
         let length = header.descriptor_sectors.checked_mul(SECTOR);
         let length = length.and_then(|length| usize::try_from(length).ok());
         let Some(length) = length.filter(|length| (1..=MAX_REGION).contains(length)) else {
-            return Err(descriptor("its descriptor is empty, or of 1 MiB or more"));
+            return Err(descriptor_violation(
+                "its descriptor is empty, or of 1 MiB or more",
+            ));
         };
         Ok(Self {
             header,
@@ -206,74 +217,78 @@ impl Sparse {
 
     fn update(&mut self, at: u64, piece: &[u8]) -> Step {
         if let Some(tail) = &mut self.tail {
-            tail.take(piece);
+            tail.capture(piece);
             self.length = at.saturating_add(piece.len() as u64);
         }
         if !self.descriptor_is_safe {
-            self.descriptor.take(at, piece);
+            self.descriptor.capture(at, piece);
             if !self.descriptor.is_complete() {
-                return Step::More;
+                return Step::NeedMore;
             }
             if let Err(violation) = check_descriptor(self.descriptor.data(), &self.types) {
-                return refused(violation);
+                return reject_with(violation);
             }
             self.descriptor_is_safe = true;
             self.descriptor = Region::new(SECTOR, 0);
         }
         match self.tail {
-            Some(_) => Step::More,
-            None => Step::This(self.found()),
+            Some(_) => Step::NeedMore,
+            None => Step::Match(self.detection()),
         }
     }
 
-    fn found(&self) -> Found {
-        Found::of_size(self.header.capacity.saturating_mul(SECTOR))
+    fn detection(&self) -> Detection {
+        Detection::from_size(self.header.capacity.saturating_mul(SECTOR))
     }
 
-    fn finish(&self) -> Found {
+    fn finish(&self) -> Detection {
         if !self.descriptor_is_safe {
-            return Found::cut_short();
+            return Detection::truncated();
         }
         match self.tail.as_ref().map(Tail::data) {
-            None => self.found(),
-            Some(None) => Found::cut_short(),
+            None => self.detection(),
+            Some(None) => Detection::truncated(),
             // QEMU looks for the footer in whole sectors, so it would read different bytes.
-            Some(Some(_)) if !self.length.is_multiple_of(SECTOR) => Found::cut_short(),
-            Some(Some(tail)) => self.found().checked(check_footer(&self.header, tail)),
+            Some(Some(_)) if !self.length.is_multiple_of(SECTOR) => Detection::truncated(),
+            Some(Some(tail)) => self
+                .detection()
+                .with_check(check_footer(&self.header, tail)),
         }
     }
 }
 
 /// Validates the footer. It replaces the header in a complete file, so the two must agree.
-fn check_footer(header: &Header, tail: &[u8]) -> Result<(), Violation> {
-    let invalid = || footer("it is invalid");
+fn check_footer(header: &SparseHeader, tail: &[u8]) -> Result<(), Violation> {
+    let invalid = || footer_violation("it is invalid");
     let (marker, rest) = tail.split_at_checked(512).ok_or_else(invalid)?;
     let (sector, end) = rest.split_at_checked(512).ok_or_else(invalid)?;
-    let found = Header::parse(sector).ok_or_else(invalid)?;
+    let found = SparseHeader::parse(sector).ok_or_else(invalid)?;
     if found.grain_directory == AT_END {
-        return Err(footer("it points to another footer"));
+        return Err(footer_violation("it points to another footer"));
     }
-    let same = Header {
+    let same = SparseHeader {
         grain_directory: header.grain_directory,
         ..found
     };
     if same != *header {
-        return Err(footer("it differs from the header"));
+        return Err(footer_violation("it differs from the header"));
     }
     if !is_marker(marker, MARKER_FOOTER) {
-        return Err(footer("its marker is invalid"));
+        return Err(footer_violation("its marker is invalid"));
     }
     // In the end-of-stream marker, the first field (the value) must also be 0.
-    if !is_marker(end, MARKER_END) || bytes(end, 0) != Some([0; 8]) {
-        return Err(footer("the marker of the end of the stream is invalid"));
+    if !is_marker(end, MARKER_END) || bytes_at(end, 0) != Some([0; 8]) {
+        return Err(footer_violation(
+            "the marker of the end of the stream is invalid",
+        ));
     }
     Ok(())
 }
 
 /// Returns true if `sector` is a marker of type `kind`, with a size of 0 and only zeros after the type.
 fn is_marker(sector: &[u8], kind: u32) -> bool {
-    bytes(sector, 8) == Some([0; 4])
-        && bytes(sector, 12) == Some(kind.to_le_bytes())
+    bytes_at(sector, 8) == Some([0; 4])
+        && bytes_at(sector, 12) == Some(kind.to_le_bytes())
         && sector.iter().skip(16).all(|byte| *byte == 0)
 }
 
@@ -306,33 +321,33 @@ fn ascii_lowercase(text: &[u8]) -> Option<String> {
 fn check_descriptor(data: &[u8], types: &[String]) -> Result<(), Violation> {
     let text = before_nul(data);
     if text.len() == data.len() && data.len() < QEMU_DESCRIPTOR {
-        return Err(descriptor("it does not end with a NUL"));
+        return Err(descriptor_violation("it does not end with a NUL"));
     }
-    let text = ascii_lowercase(text).ok_or_else(|| descriptor("it is not ASCII"))?;
+    let text = ascii_lowercase(text).ok_or_else(|| descriptor_violation("it is not ASCII"))?;
     let mut kinds = text.split("createtype").skip(1);
     let kind = match (kinds.next(), kinds.next()) {
         (Some(rest), None) => rest
             .strip_prefix("=\"")
             .and_then(|rest| rest.split_once('"')),
-        (Some(_), Some(_)) => return Err(descriptor("it has more than one createType")),
+        (Some(_), Some(_)) => return Err(descriptor_violation("it has more than one createType")),
         (None, _) => None,
     };
     let Some((kind, _)) = kind else {
-        return Err(descriptor("it has no createType"));
+        return Err(descriptor_violation("it has no createType"));
     };
     if !VMDK_TYPES
         .iter()
         .any(|safe| safe.eq_ignore_ascii_case(kind))
     {
-        return Err(descriptor("its createType is not allowed"));
+        return Err(descriptor_violation("its createType is not allowed"));
     }
     if !types.iter().any(|allowed| allowed == kind) {
-        return Err(descriptor(
+        return Err(descriptor_violation(
             "its createType is not allowed by image_format.vmdk_allowed_types",
         ));
     }
     if text.contains("parentfilenamehint") {
-        return Err(descriptor("it names a parent"));
+        return Err(descriptor_violation("it names a parent"));
     }
     let mut extents = 0;
     for line in text.split('\n').map(str::trim_ascii) {
@@ -344,15 +359,15 @@ fn check_descriptor(data: &[u8], types: &[String]) -> Result<(), Violation> {
         }
         let access = line.split(' ').next().unwrap_or_default();
         if !matches!(access, "rw" | "rdonly" | "noaccess") {
-            return Err(descriptor("it has a line of an unknown kind"));
+            return Err(descriptor_violation("it has a line of an unknown kind"));
         }
         if line.contains('/') {
-            return Err(descriptor("an extent names a path"));
+            return Err(descriptor_violation("an extent names a path"));
         }
         extents += 1;
     }
     match extents {
-        0 => Err(descriptor("it has no extent")),
+        0 => Err(descriptor_violation("it has no extent")),
         _ => Ok(()),
     }
 }

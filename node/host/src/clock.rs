@@ -6,10 +6,10 @@ use glimpse_registry::{Registry, image::Timestamp};
 use tokio_util::sync::CancellationToken;
 
 /// How often the registry's time is compared with the clock.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The lag above which a warning is logged. Normal clock adjustments and the skew between nodes are smaller.
-const BEHIND: Duration = Duration::from_secs(60);
+const MAX_CLOCK_LAG: Duration = Duration::from_secs(60);
 
 /// The machine's real monotonic and wall clocks.
 #[derive(Debug, Clone, Copy)]
@@ -39,7 +39,7 @@ impl glimpse_replication::Clock for SystemClock {
 
 /// Returns how far the wall clock is behind the latest timestamp in the replicated log. Timestamps never go backwards,
 /// so all image changes get the same timestamp until the clock catches up.
-pub fn behind(registry: &Registry) -> Duration {
+pub fn clock_lag(registry: &Registry) -> Duration {
     lag(registry.time(), registry.clock())
 }
 
@@ -49,10 +49,10 @@ fn lag(log: Timestamp, clock: Timestamp) -> Duration {
 
 /// Periodically logs a warning while the clock is more than a minute behind the registry.
 pub async fn watch(registry: Registry, stopping: CancellationToken) {
-    let mut look = tokio::time::interval(LOOK_EVERY);
+    let mut look = tokio::time::interval(CHECK_INTERVAL);
     while stopping.run_until_cancelled(look.tick()).await.is_some() {
-        let behind = behind(&registry);
-        if behind > BEHIND {
+        let behind = clock_lag(&registry);
+        if behind > MAX_CLOCK_LAG {
             tracing::warn!(
                 seconds = behind.as_secs(),
                 "the clock is behind the times in the registry, so it was ahead once or is wrong now: \

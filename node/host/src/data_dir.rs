@@ -37,15 +37,15 @@ use std::{
 use serde::{Serialize, de::DeserializeOwned};
 
 use self::{
-    error::at,
+    error::path_error,
     files::{make_folder, read, remove, sync_folder, write},
     identity::{formats, read_identity},
     lock::lock,
 };
 pub use self::{
-    error::{DataDirError, RECOVERY},
+    error::{DataDirError, RECOVERY_ADVICE},
     files::replace,
-    identity::{FORMAT_VERSION, Formats, Founder, Identity, new_raft_id},
+    identity::{FORMAT_VERSION, Formats, Identity, InitialIdentity, new_raft_id},
 };
 
 /// The marker file that exists once a registry has been created.
@@ -58,7 +58,7 @@ const FOLDERS: [&str; 4] = ["registry", "cache", "manifests", "images"];
 pub const SOCKET: &str = "SOCKET";
 
 /// Entries that a directory may contain before it is initialized. `images` may exist when a backup is restored.
-const HARMLESS: [&str; 9] = [
+const ALLOWED_BEFORE_INIT: [&str; 9] = [
     "LOCK",
     SOCKET,
     IMPORT,
@@ -108,30 +108,30 @@ impl DataDir {
     pub fn open_as(
         root: &Path,
         now: std::time::Duration,
-        founder: Option<Founder>,
+        founder: Option<InitialIdentity>,
     ) -> Result<Self, DataDirError> {
         if read_identity(root)?.is_none() && root.join(MEMBERS).exists() {
             return Err(DataDirError::JoinCut {
                 dir: root.to_owned(),
             });
         }
-        Self::make_or_open(root, now, founder)
+        Self::create_or_open(root, now, founder)
     }
 
-    fn make_or_open(
+    fn create_or_open(
         root: &Path,
         now: std::time::Duration,
-        founder: Option<Founder>,
+        founder: Option<InitialIdentity>,
     ) -> Result<Self, DataDirError> {
         // Run all checks before writing, so that a directory of an unknown format stays untouched.
-        match refuse_owner(root) {
+        match check_owner(root) {
             // Some file systems give all files the same owner, regardless of which user creates them.
-            Err(DataDirError::Owner { owner, .. }) if makes_files_of(root, owner) => {}
+            Err(DataDirError::Owner { owner, .. }) if creates_files_as(root, owner) => {}
             result => result?,
         }
         let known = read_identity(root)?;
         if known.is_none() {
-            refuse_foreign(root)?;
+            check_no_foreign_files(root)?;
             make_folder(root)?;
         }
         let lock = lock(root)?;
@@ -146,7 +146,7 @@ impl DataDir {
         };
         let has_registry = has_registry(root)?;
         if has_registry {
-            refuse_lost_registry(root)?;
+            check_registry_present(root)?;
         }
         // Recreate missing subdirectories, accessible only to the owner as before.
         for folder in ["registry", "manifests"] {
@@ -165,13 +165,13 @@ impl DataDir {
     /// Runs the checks of [`DataDir::open`] without locking or writing. Returns the identity and the recorded store
     /// directories, or `None` if the directory is not initialized yet.
     pub fn look(root: &Path) -> Result<Option<(Identity, StoreRoots)>, DataDirError> {
-        refuse_owner(root)?;
+        check_owner(root)?;
         let Some(identity) = read_identity(root)? else {
-            refuse_foreign(root)?;
+            check_no_foreign_files(root)?;
             return Ok(None);
         };
         if has_registry(root)? {
-            refuse_lost_registry(root)?;
+            check_registry_present(root)?;
         }
         Ok(Some((identity, read_store_roots(root)?)))
     }
@@ -181,7 +181,7 @@ impl DataDir {
         &self.identity
     }
     /// Durably records the ID that the first members of a new cluster have agreed on.
-    pub fn keep_cluster_id(&mut self, cluster_id: String) -> Result<(), DataDirError> {
+    pub fn save_cluster_id(&mut self, cluster_id: String) -> Result<(), DataDirError> {
         (self.identity.cluster_id, self.identity.is_founding) = (cluster_id, false);
         write(&self.root, "FORMAT", &self.identity)
     }
@@ -275,10 +275,10 @@ impl DataDir {
     /// the local registry is kept.
     pub fn leave_database(self, members: &impl Serialize) -> Result<(), DataDirError> {
         let (root, registry) = (&self.root, self.registry());
-        fs::remove_dir_all(&registry).map_err(at(&registry))?;
+        fs::remove_dir_all(&registry).map_err(path_error(&registry))?;
         write(root, MEMBERS, members)?;
         remove(root, IMPORT)?;
-        fs::rename(root.join(DATABASE_MARK), root.join(JOINING_MARK)).map_err(at(root))?;
+        fs::rename(root.join(DATABASE_MARK), root.join(JOINING_MARK)).map_err(path_error(root))?;
         sync_folder(root)
     }
 
@@ -292,13 +292,13 @@ impl DataDir {
     pub fn make_member(
         root: &Path,
         now: std::time::Duration,
-        founder: Founder,
+        founder: InitialIdentity,
         members: &impl Serialize,
     ) -> Result<(), DataDirError> {
-        refuse_foreign(root)?;
+        check_no_foreign_files(root)?;
         make_folder(root)?;
         Self::keep_members(root, members)?;
-        Self::make_or_open(root, now, Some(founder)).map(drop)
+        Self::create_or_open(root, now, Some(founder)).map(drop)
     }
 
     /// Durably saves the list that [`DataDir::members`] returns. This process must have `root` open.
@@ -340,13 +340,13 @@ fn has_registry(root: &Path) -> Result<bool, DataDirError> {
     match fs::read_dir(&manifests) {
         Ok(mut entries) => Ok(entries.next().is_some()),
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(cause) => Err(at(&manifests)(cause)),
+        Err(cause) => Err(path_error(&manifests)(cause)),
     }
 }
 
-fn refuse_lost_registry(root: &Path) -> Result<(), DataDirError> {
+fn check_registry_present(root: &Path) -> Result<(), DataDirError> {
     for path in REGISTRY_PARTS.map(|part| root.join(part)) {
-        if !fs::exists(&path).map_err(at(&path))? {
+        if !fs::exists(&path).map_err(path_error(&path))? {
             return Err(DataDirError::RegistryGone { path });
         }
     }
@@ -354,20 +354,20 @@ fn refuse_lost_registry(root: &Path) -> Result<(), DataDirError> {
 }
 
 /// Rejects a directory whose `FORMAT` belongs to another user.
-fn refuse_owner(root: &Path) -> Result<(), DataDirError> {
+fn check_owner(root: &Path) -> Result<(), DataDirError> {
     let path = root.join("FORMAT");
     let ours = rustix::process::geteuid().as_raw();
     match fs::metadata(&path).map(|found| found.uid()) {
         Ok(owner) if owner != ours => Err(DataDirError::Owner { path, owner, ours }),
         Ok(_) => Ok(()),
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(cause) => Err(at(&path)(cause)),
+        Err(cause) => Err(path_error(&path)(cause)),
     }
 }
 
 /// Returns true if a file that this process creates in `root` is owned by `owner`. NFS, CIFS and others may assign an
 /// owner other than the process's user.
-fn makes_files_of(root: &Path, owner: u32) -> bool {
+fn creates_files_as(root: &Path, owner: u32) -> bool {
     let path = root.join(format!("OWNER-{:016x}", rand::random::<u64>()));
     let mut options = OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);
@@ -381,18 +381,18 @@ fn makes_files_of(root: &Path, owner: u32) -> bool {
 
 /// Rejects a non-empty directory without `FORMAT`, which holds unrelated files or is a data directory that lost its
 /// identity. The standard subdirectories are allowed if empty, because an interrupted first start leaves them.
-fn refuse_foreign(root: &Path) -> Result<(), DataDirError> {
+fn check_no_foreign_files(root: &Path) -> Result<(), DataDirError> {
     let entries = match fs::read_dir(root) {
         Ok(entries) => entries,
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(cause) => return Err(at(root)(cause)),
+        Err(cause) => return Err(path_error(root)(cause)),
     };
     for entry in entries {
-        let entry = entry.map_err(at(root))?;
+        let entry = entry.map_err(path_error(root))?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let ours = FOLDERS.contains(&name.as_str())
             && fs::read_dir(entry.path()).is_ok_and(|mut inside| inside.next().is_none());
-        if !ours && !HARMLESS.contains(&name.as_str()) {
+        if !ours && !ALLOWED_BEFORE_INIT.contains(&name.as_str()) {
             return Err(DataDirError::Foreign {
                 dir: root.to_owned(),
                 found: name,
@@ -406,16 +406,16 @@ fn refuse_foreign(root: &Path) -> Result<(), DataDirError> {
 fn create(
     root: &Path,
     now: std::time::Duration,
-    founder: Option<Founder>,
+    founder: Option<InitialIdentity>,
 ) -> Result<Identity, DataDirError> {
     for folder in FOLDERS {
         make_folder(&root.join(folder))?;
     }
-    let Founder {
+    let InitialIdentity {
         cluster_id,
         raft_id,
         is_founding,
-    } = founder.unwrap_or_else(Founder::of_new_cluster);
+    } = founder.unwrap_or_else(InitialIdentity::of_new_cluster);
     let identity = Identity {
         version: FORMAT_VERSION,
         cluster_id,

@@ -3,31 +3,31 @@
 use std::time::{Duration, Instant};
 
 /// Counts events and decides when to log them.
-pub struct Sparse {
-    every: Duration,
-    said: Option<Instant>,
+pub struct LogThrottle {
+    interval: Duration,
+    last_logged: Option<Instant>,
     /// Number of events since the last log message.
-    unsaid: u64,
+    suppressed: u64,
 }
 
-impl Sparse {
+impl LogThrottle {
     /// Creates a throttle that allows at most one message in each interval `every`.
     pub fn new(every: Duration) -> Self {
         Self {
-            every,
-            said: None,
-            unsaid: 0,
+            interval: every,
+            last_logged: None,
+            suppressed: 0,
         }
     }
 
     /// Counts one event. If it is time to log, returns the number of events since the last message.
-    pub fn say(&mut self, now: Instant) -> Option<u64> {
-        self.unsaid += 1;
-        let lately = |said| now.saturating_duration_since(said) < self.every;
-        if self.said.is_some_and(lately) {
+    pub fn record(&mut self, now: Instant) -> Option<u64> {
+        self.suppressed += 1;
+        let lately = |said| now.saturating_duration_since(said) < self.interval;
+        if self.last_logged.is_some_and(lately) {
             return None;
         }
-        self.said = Some(now);
-        Some(std::mem::take(&mut self.unsaid))
+        self.last_logged = Some(now);
+        Some(std::mem::take(&mut self.suppressed))
     }
 }

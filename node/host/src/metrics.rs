@@ -23,7 +23,7 @@ pub use self::labels::{
     WorkerLabels,
 };
 pub use self::registration::Description;
-use self::registration::{Make, metrics, register};
+use self::registration::{NewMetric, metrics, register};
 
 metrics! {
     node_build: Family<BuildLabel, Gauge> = "node_build",
@@ -323,17 +323,17 @@ metrics! {
 
 /// This list and the following ones hold the label values that are exported as 0 from startup.
 const VALIDATIONS: &[&str] = &["valid", "invalid", "failed"];
-const TASK_ENDS: &[&str] = &["success", "failure", "cancelled"];
+const TASK_OUTCOMES: &[&str] = &["success", "failure", "cancelled"];
 const UPLOAD_REASONS: &[&str] = &["slots"];
 const DOWNLOAD_REASONS: &[&str] = &["slots", "overload", "unreadable", "cache", "manifest"];
 
 /// A component whose counters are copied into the metrics at each scrape.
-pub trait Observed {
+pub trait MetricsSource {
     /// Copies the current values into `metrics`.
     fn report(&self, metrics: &Metrics);
 }
 
-impl<T: Observed> Observed for Arc<T> {
+impl<T: MetricsSource> MetricsSource for Arc<T> {
     fn report(&self, metrics: &Metrics) {
         T::report(self, metrics);
     }
@@ -341,7 +341,7 @@ impl<T: Observed> Observed for Arc<T> {
 
 impl Metrics {
     /// Updates the metrics whose values `source` keeps. Call this before [`Self::encode`].
-    pub fn observe(&self, source: &impl Observed) {
+    pub fn observe(&self, source: &impl MetricsSource) {
         source.report(self);
     }
 
@@ -359,7 +359,7 @@ impl Metrics {
         }
         for (family, outcomes) in [
             (&metrics.auth_validations, VALIDATIONS),
-            (&metrics.task_ended, TASK_ENDS),
+            (&metrics.task_ended, TASK_OUTCOMES),
         ] {
             for outcome in outcomes {
                 drop(family.get_or_create(&OutcomeLabel { outcome }));

@@ -5,14 +5,14 @@ use std::time::Duration;
 /// The bytes received from a sender and the time spent waiting for them. Time spent on anything else does not count
 /// against the sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Pace {
+pub struct MinRateMeter {
     /// The number of bytes received.
     pub bytes: u64,
     /// The time spent waiting for the sender.
     pub time: Duration,
 }
 
-impl Pace {
+impl MinRateMeter {
     /// Records one wait and the bytes that it produced. After each `window` of waiting, fails with the totals if the
     /// average rate was below the minimum, given in bytes per second.
     pub fn add(
@@ -43,11 +43,11 @@ mod tests {
     fn who_brings_too_little_in_a_window_is_too_slow_whatever_came_before() {
         let window = Duration::from_secs(10);
         let wait = Duration::from_secs(6);
-        let mut pace = Pace::default();
+        let mut pace = MinRateMeter::default();
         assert_eq!(pace.add(wait, 1_000_000, window, 100), Ok(()));
         assert_eq!(pace.add(wait, 0, window, 100), Ok(()));
         assert_eq!(pace.add(wait, 1199, window, 100), Ok(()));
-        let came = Pace {
+        let came = MinRateMeter {
             bytes: 1199,
             time: wait * 2,
         };

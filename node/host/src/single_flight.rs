@@ -11,60 +11,60 @@ use futures_util::{
 use parking_lot::Mutex;
 
 /// A hash that identifies a call.
-type Key = [u8; 32];
-type Flight<V> = Shared<BoxFuture<'static, Result<V, NoAnswer>>>;
-type Open<V> = Arc<Mutex<HashMap<Key, Flight<V>>>>;
+type FlightKey = [u8; 32];
+type Flight<V> = Shared<BoxFuture<'static, Result<V, FlightError>>>;
+type FlightMap<V> = Arc<Mutex<HashMap<FlightKey, Flight<V>>>>;
 
 /// Why a call produced no result.
 #[derive(Debug, Clone)]
-pub enum NoAnswer {
+pub enum FlightError {
     /// Too many other calls are in flight.
     Full,
     /// The call's task panicked or was cancelled, with this message.
-    Broken(String),
+    Aborted(String),
 }
 
 /// Deduplicates concurrent calls by key.
 #[derive(Debug)]
-pub struct Flights<V> {
-    open: Open<V>,
-    most: usize,
+pub struct SingleFlight<V> {
+    in_flight: FlightMap<V>,
+    max_in_flight: usize,
 }
 
-impl<V: Clone + Send + Sync + 'static> Flights<V> {
+impl<V: Clone + Send + Sync + 'static> SingleFlight<V> {
     /// Creates an empty set with the given limit on calls in flight.
     pub fn new(most: usize) -> Self {
         Self {
-            open: Arc::default(),
-            most,
+            in_flight: Arc::default(),
+            max_in_flight: most,
         }
     }
 
     /// Returns true if a call for this key is in flight.
-    pub fn has(&self, key: &Key) -> bool {
-        self.open.lock().contains_key(key)
+    pub fn is_in_flight(&self, key: &FlightKey) -> bool {
+        self.in_flight.lock().contains_key(key)
     }
 
     /// Joins the call in flight for `key`, or starts one with `ask`. Before starting, it checks `known` for the result
     /// of a call that has just finished.
-    pub async fn answer<F>(
+    pub async fn run<F>(
         &self,
-        key: Key,
+        key: FlightKey,
         known: impl FnOnce() -> Option<V>,
         ask: impl FnOnce() -> F,
-    ) -> Result<V, NoAnswer>
+    ) -> Result<V, FlightError>
     where
         F: Future<Output = V> + Send + 'static,
     {
         let flight = {
-            let mut open = self.open.lock();
+            let mut open = self.in_flight.lock();
             match open.get(&key) {
                 Some(flight) => flight.clone(),
-                None if open.len() >= self.most => return Err(NoAnswer::Full),
+                None if open.len() >= self.max_in_flight => return Err(FlightError::Full),
                 None => match known() {
                     Some(value) => return Ok(value),
                     None => {
-                        let flight = self.take_off(key, ask());
+                        let flight = self.spawn_call(key, ask());
                         open.insert(key, flight.clone());
                         flight
                     }
@@ -75,22 +75,26 @@ impl<V: Clone + Send + Sync + 'static> Flights<V> {
     }
 
     /// Runs the call in its own task, so that a client that disconnects does not cancel it for the other waiters.
-    fn take_off(&self, key: Key, asking: impl Future<Output = V> + Send + 'static) -> Flight<V> {
-        let open = Arc::clone(&self.open);
+    fn spawn_call(
+        &self,
+        key: FlightKey,
+        asking: impl Future<Output = V> + Send + 'static,
+    ) -> Flight<V> {
+        let open = Arc::clone(&self.in_flight);
         let task = tokio::spawn(async move {
             // Remove the entry however the task ends, so that the next request can start a new call.
-            let _landing = Landing(open, key);
+            let _landing = RemoveOnDrop(open, key);
             asking.await
         });
-        task.map(|done| done.map_err(|broken| NoAnswer::Broken(broken.to_string())))
+        task.map(|done| done.map_err(|broken| FlightError::Aborted(broken.to_string())))
             .boxed()
             .shared()
     }
 }
 
-struct Landing<V>(Open<V>, Key);
+struct RemoveOnDrop<V>(FlightMap<V>, FlightKey);
 
-impl<V> Drop for Landing<V> {
+impl<V> Drop for RemoveOnDrop<V> {
     fn drop(&mut self) {
         self.0.lock().remove(&self.1);
     }

@@ -30,7 +30,7 @@ pub use access::{Access, AccessLog, access_log};
 pub const ACCESS: &str = "glimpse::access";
 
 /// How long a line may wait in the buffer.
-const FLUSH_EVERY: Duration = Duration::from_millis(100);
+const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The number of lines in this process that were dropped or failed to be written.
 static DROPPED: AtomicU64 = AtomicU64::new(0);
@@ -66,7 +66,7 @@ pub fn parse_level(text: &str) -> Result<Targets, String> {
 
 /// Sets up logging for the process. Dropping the returned guard flushes the buffer. A second call leaves the first
 /// setup in place.
-pub fn start(config: &LogConfig) -> Result<Guard, String> {
+pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
     let human = match config.format {
         LogFormat::Human => true,
         LogFormat::Json => false,
@@ -74,7 +74,7 @@ pub fn start(config: &LogConfig) -> Result<Guard, String> {
     };
     let filter = filter(config)?;
     let accesses = filter.would_enable(ACCESS, &Level::INFO);
-    let (writer, guard) = Writer::start(config.buffer, io::stderr());
+    let (writer, guard) = LogWriter::start(config.buffer, io::stderr());
     let shared = Arc::clone(&writer.0);
     let layer = tracing_subscriber::fmt::layer().with_writer(writer);
     let (filter, handle) = reload::Layer::new(filter);
@@ -109,16 +109,16 @@ fn filter(config: &LogConfig) -> Result<Targets, String> {
 static FILTER: OnceLock<reload::Handle<Targets, tracing_subscriber::Registry>> = OnceLock::new();
 
 /// Applies new values of `log.level` and `log.access`. Does nothing if they are invalid.
-pub fn change(config: &LogConfig) {
+pub fn update_filter(config: &LogConfig) {
     if let (Ok(filter), Some(handle)) = (filter(config), FILTER.get()) {
-        access_log().switch(filter.would_enable(ACCESS, &Level::INFO));
+        access_log().set_enabled(filter.would_enable(ACCESS, &Level::INFO));
         // This fails only if the subscriber is gone.
         let _ = handle.reload(filter);
     }
 }
 
 #[derive(Default)]
-struct Buffer {
+struct LogBuffer {
     lines: Vec<u8>,
     /// Whether the buffer must be written without waiting for the flush interval.
     urgent: bool,
@@ -127,19 +127,19 @@ struct Buffer {
     writing: bool,
 }
 
-struct Shared {
-    buffer: Mutex<Buffer>,
+struct SharedLog {
+    buffer: Mutex<LogBuffer>,
     /// Wakes the writer thread for urgent lines, and wakes waiting flushes after a write.
     changed: Condvar,
-    bound: usize,
+    capacity: usize,
 }
 
-impl Shared {
+impl SharedLog {
     fn new(bound: usize) -> Self {
         Self {
             buffer: Mutex::default(),
             changed: Condvar::new(),
-            bound,
+            capacity: bound,
         }
     }
 
@@ -147,9 +147,9 @@ impl Shared {
     fn append_with(&self, write: impl FnOnce(&mut Vec<u8>)) {
         let mut buffer = self.buffer.lock();
         let before = buffer.lines.len();
-        if before < self.bound {
+        if before < self.capacity {
             write(&mut buffer.lines);
-            if buffer.lines.len() <= self.bound {
+            if buffer.lines.len() <= self.capacity {
                 return;
             }
             buffer.lines.truncate(before);
@@ -159,7 +159,7 @@ impl Shared {
 
     fn append(&self, line: &[u8], urgent: bool) {
         let mut buffer = self.buffer.lock();
-        if buffer.lines.len() + line.len() > self.bound {
+        if buffer.lines.len() + line.len() > self.capacity {
             DROPPED.fetch_add(1, Ordering::Relaxed);
             return;
         }
@@ -173,16 +173,16 @@ impl Shared {
 
 /// The log writer, which appends formatted lines to the shared buffer.
 #[derive(Clone)]
-struct Writer(Arc<Shared>);
+struct LogWriter(Arc<SharedLog>);
 
-impl Writer {
-    fn start(bound: usize, sink: impl Write + Send + 'static) -> (Self, Guard) {
-        let shared = Arc::new(Shared::new(bound));
+impl LogWriter {
+    fn start(bound: usize, sink: impl Write + Send + 'static) -> (Self, FlushGuard) {
+        let shared = Arc::new(SharedLog::new(bound));
         let thread = std::thread::Builder::new().name("log".to_owned()).spawn({
             let shared = Arc::clone(&shared);
             move || write_out(&shared, sink)
         });
-        let guard = Guard {
+        let guard = FlushGuard {
             shared: Arc::clone(&shared),
             // If the thread cannot be spawned, nothing is ever logged.
             thread: thread.ok(),
@@ -191,13 +191,13 @@ impl Writer {
     }
 }
 
-fn write_out(shared: &Shared, mut sink: impl Write) {
+fn write_out(shared: &SharedLog, mut sink: impl Write) {
     let mut lines = Vec::new();
     loop {
         let stopping = {
             let mut buffer = shared.buffer.lock();
             if !buffer.urgent && !buffer.stopping {
-                shared.changed.wait_for(&mut buffer, FLUSH_EVERY);
+                shared.changed.wait_for(&mut buffer, FLUSH_INTERVAL);
             }
             std::mem::swap(&mut lines, &mut buffer.lines);
             buffer.urgent = false;
@@ -206,7 +206,7 @@ fn write_out(shared: &Shared, mut sink: impl Write) {
         };
         if !lines.is_empty() {
             // If standard error is broken, only the metric can report the loss.
-            let lost = unwritten(&mut sink, &lines);
+            let lost = write_counting_lost(&mut sink, &lines);
             DROPPED.fetch_add(lost, Ordering::Relaxed);
             lines.clear();
             shared.buffer.lock().writing = false;
@@ -218,7 +218,7 @@ fn write_out(shared: &Shared, mut sink: impl Write) {
 }
 
 /// Writes the lines to `sink`, and returns how many could not be written completely.
-fn unwritten(sink: &mut impl Write, mut lines: &[u8]) -> u64 {
+fn write_counting_lost(sink: &mut impl Write, mut lines: &[u8]) -> u64 {
     while !lines.is_empty() {
         match sink.write(lines) {
             Ok(count) if count > 0 => lines = lines.get(count..).unwrap_or_default(),
@@ -232,12 +232,12 @@ fn unwritten(sink: &mut impl Write, mut lines: &[u8]) -> u64 {
 }
 
 /// The writer for a single log event.
-struct Line<'a> {
-    shared: &'a Shared,
+struct EventWriter<'a> {
+    shared: &'a SharedLog,
     urgent: bool,
 }
 
-impl Write for Line<'_> {
+impl Write for EventWriter<'_> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.shared.append(line, self.urgent);
         Ok(line.len())
@@ -247,18 +247,18 @@ impl Write for Line<'_> {
     }
 }
 
-impl<'a> MakeWriter<'a> for Writer {
-    type Writer = Line<'a>;
+impl<'a> MakeWriter<'a> for LogWriter {
+    type Writer = EventWriter<'a>;
 
-    fn make_writer(&'a self) -> Line<'a> {
-        Line {
+    fn make_writer(&'a self) -> EventWriter<'a> {
+        EventWriter {
             shared: &self.0,
             urgent: false,
         }
     }
 
-    fn make_writer_for(&'a self, metadata: &Metadata<'_>) -> Line<'a> {
-        Line {
+    fn make_writer_for(&'a self, metadata: &Metadata<'_>) -> EventWriter<'a> {
+        EventWriter {
             shared: &self.0,
             urgent: *metadata.level() <= Level::WARN,
         }
@@ -266,12 +266,12 @@ impl<'a> MakeWriter<'a> for Writer {
 }
 
 /// Flushes the log buffer when dropped.
-pub struct Guard {
-    shared: Arc<Shared>,
+pub struct FlushGuard {
+    shared: Arc<SharedLog>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Guard {
+impl FlushGuard {
     /// Waits until everything logged so far has been written, or until the timeout expires.
     pub fn flush(&self, patience: Duration) {
         if self.thread.is_none() {
@@ -294,7 +294,7 @@ impl Guard {
     }
 }
 
-impl Drop for Guard {
+impl Drop for FlushGuard {
     fn drop(&mut self) {
         self.flush(Duration::from_secs(5));
         self.shared.buffer.lock().stopping = true;
@@ -330,7 +330,7 @@ mod tests {
     #[test]
     fn everything_logged_is_written_before_the_guard_is_gone() {
         let sink = Sink::default();
-        let (writer, guard) = Writer::start(1 << 20, sink.clone());
+        let (writer, guard) = LogWriter::start(1 << 20, sink.clone());
         for number in 0..1000 {
             writer.0.append(format!("{number}\n").as_bytes(), false);
         }
@@ -343,7 +343,7 @@ mod tests {
     #[test]
     fn a_reader_that_is_stuck_costs_lines_and_no_memory() {
         let sink = Sink::default();
-        let (writer, guard) = Writer::start(1000, sink.clone());
+        let (writer, guard) = LogWriter::start(1000, sink.clone());
         let before = dropped_lines();
         let gate = sink.0.1.lock();
         for _ in 0..1000 {
@@ -359,9 +359,9 @@ mod tests {
     }
 
     /// A sink that accepts a fixed number of bytes and then reports a broken pipe.
-    struct Closing(usize);
+    struct ClosingSink(usize);
 
-    impl Write for Closing {
+    impl Write for ClosingSink {
         fn write(&mut self, data: &[u8]) -> io::Result<usize> {
             if self.0 == 0 {
                 return Err(io::ErrorKind::BrokenPipe.into());
@@ -379,7 +379,7 @@ mod tests {
     fn lines_that_find_no_reader_are_counted() {
         for (taken, lost) in [(0, 3), (3, 2), (4, 2), (9, 0), (99, 0)] {
             assert_eq!(
-                unwritten(&mut Closing(taken), b"a1\nb2\nc3\n"),
+                write_counting_lost(&mut ClosingSink(taken), b"a1\nb2\nc3\n"),
                 lost,
                 "{taken}"
             );

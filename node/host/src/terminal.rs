@@ -28,7 +28,7 @@ fn replace_unsafe(text: &str, escape: fn(char) -> String) -> String {
 }
 
 /// Escapes text that must stay within one line or table cell.
-pub fn plain(text: &str) -> String {
+pub fn escape_inline(text: &str) -> String {
     replace_unsafe(text, |c| c.escape_default().to_string())
 }
 
@@ -40,14 +40,14 @@ pub fn escape_output(text: &str) -> String {
     })
 }
 
-/// Formats the fields of the human-readable log with [`plain`].
+/// Formats the fields of the human-readable log with [`escape_inline`].
 pub(crate) struct EscapedFields;
 
 impl<'w> FormatFields<'w> for EscapedFields {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
-        writer.write_str(&plain(&text))
+        writer.write_str(&escape_inline(&text))
     }
 }
 
@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn a_cell_stays_one_line() {
-        assert_eq!(plain(TEXT), r"é\u{1b}[2J\n\u{9b}\u{202e}");
+        assert_eq!(escape_inline(TEXT), r"é\u{1b}[2J\n\u{9b}\u{202e}");
     }
 
     #[test]

@@ -14,7 +14,7 @@ pub fn text(time: Timestamp) -> String {
 /// Appends a timestamp in UTC, truncated to whole seconds: `2026-01-31T23:59:59Z`.
 pub fn write(out: &mut Vec<u8>, time: Timestamp) {
     let seconds = time.0 / 1_000_000;
-    let (year, month, day) = civil(seconds / SECONDS_PER_DAY);
+    let (year, month, day) = civil_from_days(seconds / SECONDS_PER_DAY);
     let rest = seconds % SECONDS_PER_DAY;
     let mut text = *b"0000-00-00T00:00:00Z";
     let [
@@ -59,7 +59,7 @@ pub fn write(out: &mut Vec<u8>, time: Timestamp) {
 
 /// Converts days since 1970-01-01 to a proleptic Gregorian year, month and day. It counts years from March, so that the
 /// leap day comes last.
-fn civil(days: u64) -> (u64, u64, u64) {
+fn civil_from_days(days: u64) -> (u64, u64, u64) {
     let shifted = days + 719_468;
     let era = shifted / 146_097;
     let of_era = shifted % 146_097;
@@ -113,25 +113,25 @@ pub fn parse(text: &str) -> Option<i128> {
         return None;
     }
     let valid = (1..=12).contains(&month)
-        && (1..=days_in(year, month)).contains(&day)
+        && (1..=days_in_month(year, month)).contains(&day)
         && year >= 1
         && hour < 24
         && minute < 60
         && second < 60;
     valid.then(|| {
-        let days = days_before(year, month, day);
+        let days = days_since_epoch(year, month, day);
         let seconds = days * 86_400 + hour * 3600 + (minute - offset_minutes) * 60 + second;
         i128::from(seconds) * 1_000_000 + i128::from(micros)
     })
 }
 
-fn leap(year: i64) -> bool {
+fn is_leap_year(year: i64) -> bool {
     (year % 4 == 0 && year % 100 != 0) || year % 400 == 0
 }
 
-fn days_in(year: i64, month: i64) -> i64 {
+fn days_in_month(year: i64, month: i64) -> i64 {
     match month {
-        2 if leap(year) => 29,
+        2 if is_leap_year(year) => 29,
         2 => 28,
         4 | 6 | 9 | 11 => 30,
         _ => 31,
@@ -139,7 +139,7 @@ fn days_in(year: i64, month: i64) -> i64 {
 }
 
 /// Returns the number of days from 1970-01-01 to the date, negative for earlier dates.
-fn days_before(year: i64, month: i64, day: i64) -> i64 {
+fn days_since_epoch(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
     let era = year.div_euclid(400);
     let of_era = year.rem_euclid(400);
@@ -230,7 +230,7 @@ mod tests {
 
     use super::*;
 
-    fn shown(micros: u64) -> String {
+    fn format_micros(micros: u64) -> String {
         let mut out = Vec::new();
         write(&mut out, Timestamp(micros));
         String::from_utf8(out).unwrap()
@@ -238,12 +238,12 @@ mod tests {
 
     #[test]
     fn times_are_shown_in_whole_seconds() {
-        assert_eq!(shown(0), "1970-01-01T00:00:00Z");
-        assert_eq!(shown(951_782_399_999_999), "2000-02-28T23:59:59Z");
-        assert_eq!(shown(951_782_400_000_000), "2000-02-29T00:00:00Z");
-        assert_eq!(shown(1_709_164_800_000_000), "2024-02-29T00:00:00Z");
-        assert_eq!(shown(4_107_542_399_000_000), "2100-02-28T23:59:59Z");
-        assert_eq!(shown(4_107_542_400_000_000), "2100-03-01T00:00:00Z");
+        assert_eq!(format_micros(0), "1970-01-01T00:00:00Z");
+        assert_eq!(format_micros(951_782_399_999_999), "2000-02-28T23:59:59Z");
+        assert_eq!(format_micros(951_782_400_000_000), "2000-02-29T00:00:00Z");
+        assert_eq!(format_micros(1_709_164_800_000_000), "2024-02-29T00:00:00Z");
+        assert_eq!(format_micros(4_107_542_399_000_000), "2100-02-28T23:59:59Z");
+        assert_eq!(format_micros(4_107_542_400_000_000), "2100-03-01T00:00:00Z");
     }
 
     #[test]
@@ -289,7 +289,7 @@ mod tests {
     proptest! {
         #[test]
         fn what_is_shown_is_read_back(seconds in 0_u64..253_402_300_800) {
-            let read = parse(&shown(seconds * 1_000_000));
+            let read = parse(&format_micros(seconds * 1_000_000));
             prop_assert_eq!(read, Some(i128::from(seconds) * 1_000_000));
         }
 

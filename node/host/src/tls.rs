@@ -84,7 +84,7 @@ pub fn read_pem(path: &Path) -> std::io::Result<Vec<u8>> {
 }
 
 /// Reads a certificate chain and a private key from PEM files.
-pub fn pair(
+pub fn read_pair(
     cert: &Path,
     key: &Path,
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {
@@ -144,13 +144,13 @@ pub fn check(cert: &Path, key: &Path) -> Result<(), TlsError> {
 pub struct Certificate {
     cert: PathBuf,
     key: PathBuf,
-    now: Mutex<Now>,
+    current: Mutex<LoadedCertificate>,
 }
 
-struct Now {
+struct LoadedCertificate {
     config: Arc<ServerConfig>,
     /// The digest of the files when they were last read, even if they were rejected.
-    seen: blake3::Hash,
+    digest: blake3::Hash,
 }
 
 impl Certificate {
@@ -160,9 +160,9 @@ impl Certificate {
         Ok(Self {
             cert: cert.to_owned(),
             key: key.to_owned(),
-            now: Mutex::new(Now {
+            current: Mutex::new(LoadedCertificate {
                 config: config?,
-                seen,
+                digest: seen,
             }),
         })
     }
@@ -173,24 +173,27 @@ impl Certificate {
         Self {
             cert: PathBuf::new(),
             key: PathBuf::new(),
-            now: Mutex::new(Now { config, seen }),
+            current: Mutex::new(LoadedCertificate {
+                config,
+                digest: seen,
+            }),
         }
     }
 
     /// Returns the TLS configuration for new connections.
     pub fn config(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.now.lock().config)
+        Arc::clone(&self.current.lock().config)
     }
 
     /// Reloads the files for new connections; existing connections are unaffected. Unusable files change nothing, and
     /// are reported once per distinct content. Returns `None` if the files have not changed. Blocks.
     pub fn reload(&self) -> Option<Result<(), TlsError>> {
         let (seen, read) = read(&self.cert, &self.key);
-        let mut now = self.now.lock();
-        if now.seen == seen {
+        let mut now = self.current.lock();
+        if now.digest == seen {
             return None;
         }
-        now.seen = seen;
+        now.digest = seen;
         Some(read.map(|config| now.config = config))
     }
 

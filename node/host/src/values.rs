@@ -37,7 +37,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
 }
 
 /// Formats a size with the largest unit that divides it evenly.
-pub fn show_size(bytes: u64) -> String {
+pub fn format_size(bytes: u64) -> String {
     for (unit, shift) in SIZE_UNITS {
         if bytes != 0 && bytes.trailing_zeros() >= shift {
             return format!("{}{unit}", bytes >> shift);
@@ -95,7 +95,7 @@ fn parse_duration_or_zero(text: &str) -> Result<std::time::Duration, String> {
 }
 
 /// Formats a duration with the largest unit that divides it evenly.
-pub fn show_duration(duration: std::time::Duration) -> String {
+pub fn format_duration(duration: std::time::Duration) -> String {
     let millis = duration.as_millis();
     if millis == 0 {
         return "0s".to_owned();
@@ -111,12 +111,12 @@ pub fn show_duration(duration: std::time::Duration) -> String {
 /// A size given as text or as a number of bytes.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "a size such as \"20GiB\"")]
-enum WrittenSize {
+enum RawSize {
     Bytes(u64),
     Text(String),
 }
 
-impl WrittenSize {
+impl RawSize {
     fn bytes(self) -> Result<u64, String> {
         match self {
             Self::Bytes(bytes) => Ok(bytes),
@@ -127,7 +127,7 @@ impl WrittenSize {
 
 /// Sizes, for `#[serde(with)]`.
 pub mod size {
-    use super::{Deserialize, Deserializer, Serializer, WrittenSize, show_size};
+    use super::{Deserialize, Deserializer, RawSize, Serializer, format_size};
     use serde::de::Error as _;
 
     /// Serializes a byte count as a size with a unit.
@@ -136,14 +136,14 @@ pub mod size {
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
         let bytes = (*bytes).try_into().unwrap_or(u64::MAX);
-        serializer.serialize_str(&show_size(bytes))
+        serializer.serialize_str(&format_size(bytes))
     }
 
     /// Deserializes a size from a string or a number of bytes.
     pub fn deserialize<'de, D: Deserializer<'de>, T: TryFrom<u64>>(
         deserializer: D,
     ) -> Result<T, D::Error> {
-        let bytes = WrittenSize::deserialize(deserializer)?
+        let bytes = RawSize::deserialize(deserializer)?
             .bytes()
             .map_err(D::Error::custom)?;
         T::try_from(bytes).map_err(|_| D::Error::custom("too large for this machine"))
@@ -172,12 +172,12 @@ pub mod size_or_off {
 pub mod duration {
     use std::time::Duration;
 
-    use super::{Deserialize, Deserializer, Serializer, parse_duration, show_duration};
+    use super::{Deserialize, Deserializer, Serializer, format_duration, parse_duration};
     use serde::de::Error as _;
 
     /// Serializes a duration as a string with a unit.
     pub fn serialize<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&show_duration(*duration))
+        serializer.serialize_str(&format_duration(*duration))
     }
 
     /// Deserializes a duration, rejecting zero.
@@ -253,7 +253,7 @@ pub mod optional_path {
 pub mod optional_duration {
     use std::time::Duration;
 
-    use super::{Deserialize, Deserializer, Serializer, parse_duration, show_duration};
+    use super::{Deserialize, Deserializer, Serializer, format_duration, parse_duration};
     use serde::de::Error as _;
 
     /// Serializes an optional duration, writing `None` as an empty string.
@@ -261,7 +261,7 @@ pub mod optional_duration {
         duration: &Option<Duration>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&duration.map(show_duration).unwrap_or_default())
+        serializer.serialize_str(&duration.map(format_duration).unwrap_or_default())
     }
 
     /// Deserializes a non-zero duration, reading an empty string as `None`.

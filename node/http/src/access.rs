@@ -19,10 +19,10 @@ use http_body::{Body as _, Frame, SizeHint};
 use crate::serve::Client;
 
 /// Bodies up to this many bytes are sent together with the headers, so they are logged immediately.
-const SMALL: u64 = 64 << 10;
+const MAX_INLINE_BODY_BYTES: u64 = 64 << 10;
 
 /// The access log entry of a request in progress. It is written on drop.
-pub struct Line {
+pub struct AccessLogEntry {
     log: &'static AccessLog,
     /// The request ID.
     pub id: HeaderValue,
@@ -44,7 +44,7 @@ pub struct Line {
     outcome: Option<&'static str>,
 }
 
-impl Line {
+impl AccessLogEntry {
     /// Starts the log line for a request that has just arrived.
     pub fn new(log: &'static AccessLog, method: Method, id: HeaderValue) -> Self {
         Self {
@@ -70,7 +70,7 @@ impl Line {
 
     /// Records the response status and, unless the body is small or absent, wraps the body so that the entry is written
     /// when it ends.
-    pub fn answered(mut self, response: Response) -> Response {
+    pub fn record_response(mut self, response: Response) -> Response {
         self.status = response.status().as_u16();
         let bodiless = self.method == Method::HEAD
             || matches!(
@@ -82,17 +82,17 @@ impl Line {
             return response;
         }
         match response.body().size_hint().exact() {
-            Some(bytes) if bytes <= SMALL && self.chunks.is_none() => {
+            Some(bytes) if bytes <= MAX_INLINE_BODY_BYTES && self.chunks.is_none() => {
                 self.bytes = bytes;
                 self.outcome = Some("complete");
                 response
             }
-            Some(_) | None => response.map(|body| Body::new(Followed { body, line: self })),
+            Some(_) | None => response.map(|body| Body::new(LoggedBody { body, entry: self })),
         }
     }
 }
 
-impl Drop for Line {
+impl Drop for AccessLogEntry {
     fn drop(&mut self) {
         if !self.log.is_on() {
             return;
@@ -117,12 +117,12 @@ impl Drop for Line {
 }
 
 /// A response body that counts its bytes for the access log as the connection consumes them.
-struct Followed {
+struct LoggedBody {
     body: Body,
-    line: Line,
+    entry: AccessLogEntry,
 }
 
-impl http_body::Body for Followed {
+impl http_body::Body for LoggedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -134,13 +134,13 @@ impl http_body::Body for Followed {
         match &frame {
             Some(Ok(frame)) => {
                 let count = frame.data_ref().map_or(0, Bytes::len);
-                self.line.bytes += count as u64;
+                self.entry.bytes += count as u64;
                 if self.body.is_end_stream() {
-                    self.line.outcome = Some("complete");
+                    self.entry.outcome = Some("complete");
                 }
             }
-            Some(Err(_)) => self.line.outcome = Some("broken"),
-            None => self.line.outcome = Some("complete"),
+            Some(Err(_)) => self.entry.outcome = Some("broken"),
+            None => self.entry.outcome = Some("complete"),
         }
         Poll::Ready(frame)
     }
@@ -171,12 +171,12 @@ mod tests {
 
     use super::*;
 
-    fn line(log: &'static AccessLog, method: Method) -> Line {
-        Line::new(log, method, HeaderValue::from_static("req-1"))
+    fn new_entry(log: &'static AccessLog, method: Method) -> AccessLogEntry {
+        AccessLogEntry::new(log, method, HeaderValue::from_static("req-1"))
     }
 
     /// Extracts the status, byte count and outcome from a single log line.
-    fn said(text: &str) -> (u64, u64, String) {
+    fn parse_logged(text: &str) -> (u64, u64, String) {
         let value: serde_json::Value = serde_json::from_str(text).unwrap();
         let number = |key: &str| value[key].as_u64().unwrap();
         let outcome = value["outcome"].as_str().unwrap().to_owned();
@@ -190,37 +190,37 @@ mod tests {
 
     #[tokio::test]
     async fn a_body_is_logged_when_it_has_ended_with_its_true_length() {
-        let (log, text) = AccessLog::kept(false);
-        let mut response = line(log, Method::GET).answered(pieces(Ok("9")));
+        let (log, text) = AccessLog::capturing(false);
+        let mut response = new_entry(log, Method::GET).record_response(pieces(Ok("9")));
         for _ in 0..3 {
             response.body_mut().frame().await.unwrap().unwrap();
             assert_eq!(text(), "");
         }
         assert!(response.body_mut().frame().await.is_none());
         drop(response);
-        assert_eq!(said(&text()), (200, 9, "complete".to_owned()));
+        assert_eq!(parse_logged(&text()), (200, 9, "complete".to_owned()));
     }
 
     #[tokio::test]
     async fn a_body_that_fails_is_broken_and_one_that_is_dropped_was_left() {
         for frames in 1..=3 {
-            let (log, text) = AccessLog::kept(false);
+            let (log, text) = AccessLog::capturing(false);
             let lost = Err(std::io::Error::other("lost"));
-            let mut response = line(log, Method::GET).answered(pieces(lost));
+            let mut response = new_entry(log, Method::GET).record_response(pieces(lost));
             for _ in 0..frames {
                 let _ = response.body_mut().frame().await.unwrap();
             }
             drop(response);
             let (bytes, outcome) = [(5, "left"), (8, "left"), (8, "broken")][frames - 1];
-            assert_eq!(said(&text()), (200, bytes, outcome.to_owned()));
+            assert_eq!(parse_logged(&text()), (200, bytes, outcome.to_owned()));
         }
     }
 
     #[test]
     fn a_request_without_an_answer_was_left() {
-        let (log, text) = AccessLog::kept(false);
-        drop(line(log, Method::PUT));
-        assert_eq!(said(&text()), (0, 0, "left".to_owned()));
+        let (log, text) = AccessLog::capturing(false);
+        drop(new_entry(log, Method::PUT));
+        assert_eq!(parse_logged(&text()), (0, 0, "left".to_owned()));
     }
 
     struct Member;
@@ -241,13 +241,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_line_says_who_called_of_what_and_why_the_connection_was_lost() {
-        let (log, text) = AccessLog::kept(false);
-        let mut line = line(log, Method::GET);
+        let (log, text) = AccessLog::capturing(false);
+        let mut line = new_entry(log, Method::GET);
         line.client = Some(crate::serve::client("[::ffff:192.0.2.7]:5"));
         line.caller = Some(Arc::new(Member));
         line.image = Some(ImageId([7; 16]));
         let large = Response::new(Body::from(vec![0; 100 << 10]));
-        drop(line.answered(large));
+        drop(line.record_response(large));
         let value: serde_json::Value = serde_json::from_str(&text()).unwrap();
         assert_eq!(value["client.address"], "192.0.2.7");
         assert_eq!(value["project.id"], "p-1");
@@ -258,9 +258,10 @@ mod tests {
     #[test]
     fn small_answers_are_logged_at_once_and_head_has_no_bytes() {
         for (method, bytes) in [(Method::GET, 5), (Method::HEAD, 0)] {
-            let (log, text) = AccessLog::kept(false);
-            let _response = line(log, method).answered(Response::new(Body::from("hello")));
-            assert_eq!(said(&text()), (200, bytes, "complete".to_owned()));
+            let (log, text) = AccessLog::capturing(false);
+            let _response =
+                new_entry(log, method).record_response(Response::new(Body::from("hello")));
+            assert_eq!(parse_logged(&text()), (200, bytes, "complete".to_owned()));
         }
     }
 
@@ -278,17 +279,17 @@ mod tests {
             (&[Some(Cause::Absent), Some(Cause::Damaged)], "damaged"),
             (&[None, Some(Cause::Damaged)], "failed"),
         ] {
-            let (log, text) = AccessLog::kept(false);
+            let (log, text) = AccessLog::capturing(false);
             let chunks = Arc::new(ChunkUse::default());
-            chunks.ask();
-            let mut line = line(log, Method::GET);
+            chunks.record_request();
+            let mut line = new_entry(log, Method::GET);
             line.chunks = Some(Arc::clone(&chunks));
-            let response = line.answered(Response::new(Body::from("hello")));
+            let response = line.record_response(Response::new(Body::from("hello")));
             for cause in causes {
-                chunks.miss();
+                chunks.record_miss();
                 match cause {
-                    Some(cause) => chunks.because(0, *cause, None),
-                    None => chunks.fail(&glimpse_cache::Error::Damaged),
+                    Some(cause) => chunks.record_miss_cause(0, *cause, None),
+                    None => chunks.record_failure(&glimpse_cache::Error::Damaged),
                 }
             }
             response.into_body().collect().await.unwrap();
@@ -300,11 +301,11 @@ mod tests {
 
     #[test]
     fn a_download_that_was_left_before_its_chunks_came_says_so() {
-        let (log, text) = AccessLog::kept(false);
+        let (log, text) = AccessLog::capturing(false);
         let chunks = Arc::new(ChunkUse::default());
-        chunks.ask();
-        chunks.miss();
-        let mut line = line(log, Method::GET);
+        chunks.record_request();
+        chunks.record_miss();
+        let mut line = new_entry(log, Method::GET);
         line.chunks = Some(chunks);
         drop(line);
         let value: serde_json::Value = serde_json::from_str(&text()).unwrap();
@@ -313,10 +314,10 @@ mod tests {
 
     #[test]
     fn a_refused_download_says_nothing_of_chunks() {
-        let (log, text) = AccessLog::kept(false);
-        let mut line = line(log, Method::GET);
+        let (log, text) = AccessLog::capturing(false);
+        let mut line = new_entry(log, Method::GET);
         line.chunks = Some(Arc::default());
-        drop(line.answered(Response::new(Body::from("no"))));
+        drop(line.record_response(Response::new(Body::from("no"))));
         let value: serde_json::Value = serde_json::from_str(&text()).unwrap();
         assert_eq!(value.get("cache"), None);
         assert_eq!(value.get("cache.missed"), None);

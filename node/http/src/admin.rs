@@ -12,9 +12,9 @@ use http::{
 use serde::Serialize;
 
 /// Rejects state-changing requests that a browser sent on behalf of a web page, recognized by the `Origin` header.
-pub async fn refuse_web_pages(request: Request, next: Next) -> Response {
+pub async fn reject_browser_requests(request: Request, next: Next) -> Response {
     if !request.method().is_safe() && request.headers().contains_key(ORIGIN) {
-        return refusal(
+        return error_response(
             StatusCode::FORBIDDEN,
             "the admin listener accepts no changes from web pages",
         );
@@ -23,7 +23,7 @@ pub async fn refuse_web_pages(request: Request, next: Next) -> Response {
 }
 
 /// Builds an error response with the JSON body `{"error": why}`.
-pub fn refusal(status: StatusCode, why: impl ToString) -> Response {
+pub fn error_response(status: StatusCode, why: impl ToString) -> Response {
     json(status, &serde_json::json!({"error": why.to_string()}))
 }
 

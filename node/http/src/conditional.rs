@@ -21,7 +21,7 @@ pub fn evaluate(method: &Method, headers: &HeaderMap, current: Option<&str>) -> 
     if !if_match_holds(headers, current) {
         return Condition::Failed;
     }
-    if listed(headers, header::IF_NONE_MATCH, current, false) {
+    if list_contains(headers, header::IF_NONE_MATCH, current, false) {
         return if matches!(*method, Method::GET | Method::HEAD) {
             Condition::NotModified
         } else {
@@ -33,7 +33,7 @@ pub fn evaluate(method: &Method, headers: &HeaderMap, current: Option<&str>) -> 
 
 /// Returns true if the request has no `Range` or conditional header, and so asks for all the data regardless of its
 /// entity tag.
-pub fn is_plain(headers: &HeaderMap) -> bool {
+pub fn is_unconditional(headers: &HeaderMap) -> bool {
     let conditions = [
         header::RANGE,
         header::IF_RANGE,
@@ -45,7 +45,8 @@ pub fn is_plain(headers: &HeaderMap) -> bool {
 
 /// Evaluates only `If-Match`. Returns true if the header is absent or matches.
 pub fn if_match_holds(headers: &HeaderMap, current: Option<&str>) -> bool {
-    !headers.contains_key(header::IF_MATCH) || listed(headers, header::IF_MATCH, current, true)
+    !headers.contains_key(header::IF_MATCH)
+        || list_contains(headers, header::IF_MATCH, current, true)
 }
 
 /// Returns true if `Range` should be honored: either there is no `If-Range`, or it equals the current strong entity tag
@@ -61,7 +62,7 @@ pub fn if_range_holds(headers: &HeaderMap, current: &str) -> bool {
 
 /// Returns true if the tag list in the header `name` contains `current`, or is `*` and the resource exists. A weak tag
 /// never matches in a strong comparison. A malformed list is ignored from the first error onward.
-fn listed(
+fn list_contains(
     headers: &HeaderMap,
     name: header::HeaderName,
     current: Option<&str>,

@@ -28,11 +28,11 @@ const SIMPLE: [&str; 8] = [
 ];
 
 /// The CORS headers to add to a response.
-pub struct Granted(Vec<(HeaderName, HeaderValue)>);
+pub struct CorsHeaders(Vec<(HeaderName, HeaderValue)>);
 
-impl Granted {
+impl CorsHeaders {
     /// Adds the CORS headers and `Vary: Origin` to a response's headers.
-    pub fn put(self, headers: &mut HeaderMap) {
+    pub fn apply(self, headers: &mut HeaderMap) {
         headers.append(VARY, HeaderValue::from_static("Origin"));
         headers.extend(self.0);
     }
@@ -60,7 +60,11 @@ pub fn check_origin(
 }
 
 /// Returns the CORS headers for a request, or `None` if it has no `Origin` or is not allowed.
-pub fn granted(config: &CorsConfig, method: &Method, request: &HeaderMap) -> Option<Granted> {
+pub fn cors_headers(
+    config: &CorsConfig,
+    method: &Method,
+    request: &HeaderMap,
+) -> Option<CorsHeaders> {
     let origins = &config.allowed_origin;
     if origins.is_empty() {
         return None;
@@ -82,7 +86,7 @@ pub fn granted(config: &CorsConfig, method: &Method, request: &HeaderMap) -> Opt
         let names = HeaderValue::try_from(config.expose_headers.join(",")).ok()?;
         granted.push((ACCESS_CONTROL_EXPOSE_HEADERS, names));
     }
-    Some(Granted(granted))
+    Some(CorsHeaders(granted))
 }
 
 /// Checks a preflight request and appends its response headers to `granted`. Returns `None` if the requested method or
@@ -123,13 +127,17 @@ fn preflight(
 mod tests {
     use super::*;
 
-    fn asked(config: &CorsConfig, method: &str, sent: &[(&'static str, &str)]) -> Option<String> {
+    fn headers_for(
+        config: &CorsConfig,
+        method: &str,
+        sent: &[(&'static str, &str)],
+    ) -> Option<String> {
         let mut request = HeaderMap::new();
         for (name, value) in sent {
             request.append(*name, HeaderValue::from_str(value).unwrap());
         }
         let method = method.parse().unwrap();
-        let Granted(headers) = granted(config, &method, &request)?;
+        let CorsHeaders(headers) = cors_headers(config, &method, &request)?;
         let lines = headers
             .iter()
             .map(|(name, value)| format!("{name}: {}", value.to_str().unwrap()));
@@ -147,21 +155,21 @@ mod tests {
 
     #[test]
     fn nobody_gets_anything_where_no_origin_is_allowed() {
-        assert_eq!(asked(&config(&[]), "GET", &[PAGE]), None);
-        assert_eq!(asked(&config(&["https://b"]), "GET", &[PAGE]), None);
-        assert_eq!(asked(&config(&["https://a"]), "GET", &[]), None);
+        assert_eq!(headers_for(&config(&[]), "GET", &[PAGE]), None);
+        assert_eq!(headers_for(&config(&["https://b"]), "GET", &[PAGE]), None);
+        assert_eq!(headers_for(&config(&["https://a"]), "GET", &[]), None);
     }
 
     #[test]
     fn an_origin_is_allowed_by_name_before_it_is_by_the_star() {
         let mut config = config(&["*", "https://a"]);
         config.expose_headers.clear();
-        let by_name = asked(&config, "GET", &[PAGE]).unwrap();
+        let by_name = headers_for(&config, "GET", &[PAGE]).unwrap();
         assert_eq!(by_name, "access-control-allow-origin: https://a");
-        let star = asked(&config, "GET", &[("origin", "https://b")]).unwrap();
+        let star = headers_for(&config, "GET", &[("origin", "https://b")]).unwrap();
         assert_eq!(star, "access-control-allow-origin: *");
         config.allow_credentials = true;
-        let trusted = asked(&config, "GET", &[PAGE]).unwrap();
+        let trusted = headers_for(&config, "GET", &[PAGE]).unwrap();
         assert!(trusted.ends_with("; access-control-allow-credentials: true"));
     }
 
@@ -170,7 +178,7 @@ mod tests {
         let mut config = config(&["https://a"]);
         config.max_age = std::time::Duration::ZERO;
         let method = ("access-control-request-method", "PUT");
-        let may = asked(
+        let may = headers_for(
             &config,
             "OPTIONS",
             &[
@@ -192,7 +200,7 @@ mod tests {
             &[PAGE, ("access-control-request-method", "TRACE")],
             &[PAGE, method, ("access-control-request-headers", "x-other")],
         ] {
-            assert_eq!(asked(&config, "OPTIONS", wrong), None, "{wrong:?}");
+            assert_eq!(headers_for(&config, "OPTIONS", wrong), None, "{wrong:?}");
         }
     }
 }

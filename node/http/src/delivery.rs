@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, reque
 use crate::{
     conditional::{self, Condition},
     error::ApiError,
-    range::{self, Wanted},
+    range::{self, RequestedRange},
 };
 
 /// The metadata needed to respond to a download, known before any data is read.
@@ -26,7 +26,7 @@ pub struct Delivery<'a> {
 impl Delivery<'_> {
     /// Returns the bytes that the request asks for, or `None` if the client's copy is current and the response should
     /// be [`Delivery::not_modified`]. Fails with 412 if a precondition fails, and with 400 or 416 for a bad range.
-    pub fn wanted(&self, request: &Parts) -> Result<Option<Wanted>, ApiError> {
+    pub fn requested_range(&self, request: &Parts) -> Result<Option<RequestedRange>, ApiError> {
         let (method, headers) = (&request.method, &request.headers);
         let tag = self.etag.as_ref().and_then(|etag| etag.to_str().ok());
         let tag = tag.unwrap_or_default();
@@ -40,12 +40,12 @@ impl Delivery<'_> {
             Condition::Proceed
                 if *method == Method::GET && conditional::if_range_holds(headers, tag) =>
             {
-                let wanted = range::wanted(headers, self.length);
+                let wanted = range::requested_range(headers, self.length);
                 wanted
                     .map(Some)
                     .map_err(|error| ApiError::of_range(error, self.length))
             }
-            Condition::Proceed => Ok(Some(Wanted::Whole)),
+            Condition::Proceed => Ok(Some(RequestedRange::Whole)),
         }
     }
 
@@ -59,7 +59,7 @@ impl Delivery<'_> {
     }
 
     /// Builds a 200 or 206 response around `body`.
-    pub fn answer(self, wanted: &Wanted, body: Body) -> Response {
+    pub fn build_response(self, wanted: &RequestedRange, body: Body) -> Response {
         let part = wanted.bytes(self.length);
         // Leave capacity for the headers added later, to avoid reallocating the map.
         let mut out = HeaderMap::with_capacity(12);
@@ -76,7 +76,7 @@ impl Delivery<'_> {
             .and_then(|md5| HeaderValue::from_str(md5).ok());
         out.extend(md5.map(|md5| (HeaderName::from_static("content-md5"), md5)));
         let mut response = Response::new(body);
-        if let Wanted::Part(part) = wanted {
+        if let RequestedRange::Part(part) = wanted {
             out.insert(
                 header::CONTENT_RANGE,
                 range::content_range(part, self.length),

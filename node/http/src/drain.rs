@@ -6,14 +6,14 @@ use http_body_util::BodyExt as _;
 
 /// The size and time limits for draining an unwanted request body.
 #[derive(Clone, Copy)]
-pub struct Drain {
+pub struct DrainLimits {
     size: u64,
     time: std::time::Duration,
 }
 
-impl Drain {
+impl DrainLimits {
     /// Takes the size and time limits from `[limits]`.
-    pub fn of(limits: &glimpse_config::Limits) -> Self {
+    pub fn from_limits(limits: &glimpse_config::Limits) -> Self {
         Self {
             size: limits.upload_drain_size,
             time: limits.upload_drain_timeout,
@@ -21,7 +21,7 @@ impl Drain {
     }
 
     /// Discards `body` until it ends or fails, or until the size or time limit is reached.
-    pub async fn read(self, mut body: Body) {
+    pub async fn discard(self, mut body: Body) {
         let Self { size, time } = self;
         let reading = async move {
             let mut left = size;

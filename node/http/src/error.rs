@@ -1,7 +1,7 @@
 //! The single place where errors are mapped to HTTP status codes and response bodies.
 
 use axum::{body::Body, response::Response};
-use glimpse_protocol::{attribute::Invalid, list_query::BadQuery};
+use glimpse_protocol::{attribute::AttributeError, list_query::BadQuery};
 use glimpse_registry::{Error as RegistryError, outcome::Rejection};
 use glimpse_replication::Unavailable;
 use glimpse_store::StoreError;
@@ -145,11 +145,11 @@ impl ApiError {
 
     /// Builds the response, choosing the body format from the request's `Accept` header.
     pub fn render(self, accept: Option<&HeaderValue>) -> Response {
-        let (content_type, body) = match (&self.problem, preferred(accept)) {
+        let (content_type, body) = match (&self.problem, preferred_format(accept)) {
             (Some(problem), _) => ("application/problem+json", problem.to_string()),
-            (None, Form::Plain) => ("text/plain; charset=UTF-8", plain(&self)),
-            (None, Form::Html) => ("text/html; charset=UTF-8", html(&self)),
-            (None, Form::Json) => ("application/json", json(&self)),
+            (None, ErrorFormat::Plain) => ("text/plain; charset=UTF-8", plain(&self)),
+            (None, ErrorFormat::Html) => ("text/html; charset=UTF-8", html(&self)),
+            (None, ErrorFormat::Json) => ("application/json", json(&self)),
         };
         let mut response = Response::new(Body::from(body));
         *response.status_mut() = self.status;
@@ -257,18 +257,20 @@ impl From<StoreError> for ApiError {
     }
 }
 
-impl From<Invalid> for ApiError {
-    fn from(invalid: Invalid) -> Self {
+impl From<AttributeError> for ApiError {
+    fn from(invalid: AttributeError) -> Self {
         let status = match &invalid {
-            Invalid::ReadOnly(_)
-            | Invalid::Reserved(_)
-            | Invalid::FormatsFrozen(_)
-            | Invalid::NotRemovable(_) => StatusCode::FORBIDDEN,
-            Invalid::Schema { .. } | Invalid::KeyLength(_) | Invalid::WideCharacter => {
-                StatusCode::BAD_REQUEST
+            AttributeError::ReadOnly(_)
+            | AttributeError::Reserved(_)
+            | AttributeError::FormatsFrozen(_)
+            | AttributeError::NotRemovable(_) => StatusCode::FORBIDDEN,
+            AttributeError::Schema { .. }
+            | AttributeError::KeyLength(_)
+            | AttributeError::WideCharacter => StatusCode::BAD_REQUEST,
+            AttributeError::Present(_) | AttributeError::Absent(_) => StatusCode::CONFLICT,
+            AttributeError::Quota { .. } | AttributeError::Length { .. } => {
+                StatusCode::PAYLOAD_TOO_LARGE
             }
-            Invalid::Present(_) | Invalid::Absent(_) => StatusCode::CONFLICT,
-            Invalid::Quota { .. } | Invalid::Length { .. } => StatusCode::PAYLOAD_TOO_LARGE,
         };
         Self::new(status, invalid.to_string())
     }
@@ -282,7 +284,7 @@ impl From<BadQuery> for ApiError {
 
 /// The format of an error body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Form {
+pub enum ErrorFormat {
     /// `text/plain`
     Plain,
     /// `text/html`
@@ -293,18 +295,18 @@ pub enum Form {
 
 /// Chooses the error format from `Accept`. HTML wins a tie with JSON. Plain text is used if neither is accepted or the
 /// header is missing.
-pub fn preferred(accept: Option<&HeaderValue>) -> Form {
+pub fn preferred_format(accept: Option<&HeaderValue>) -> ErrorFormat {
     let Some(accept) = accept.and_then(|value| value.to_str().ok()) else {
-        return Form::Plain;
+        return ErrorFormat::Plain;
     };
     let html = quality(accept, "text", "html");
     let json = quality(accept, "application", "json");
     if html > 0 && html >= json {
-        Form::Html
+        ErrorFormat::Html
     } else if json > 0 {
-        Form::Json
+        ErrorFormat::Json
     } else {
-        Form::Plain
+        ErrorFormat::Plain
     }
 }
 
@@ -343,13 +345,16 @@ fn title(status: StatusCode) -> &'static str {
 
 /// Maximum number of characters of a message to show. A message may echo client input, which can be as long as a
 /// request body, and six times that after HTML escaping.
-const CAUSE: usize = 1024;
+const MAX_MESSAGE_CHARS: usize = 1024;
 
 /// Returns the error's message, truncated, or a default text for its status if the message is empty.
 fn explanation(error: &ApiError) -> &str {
     let message = error.message.as_str();
     if !message.is_empty() {
-        let end = message.char_indices().nth(CAUSE).map(|(end, _)| end);
+        let end = message
+            .char_indices()
+            .nth(MAX_MESSAGE_CHARS)
+            .map(|(end, _)| end);
         return end.and_then(|end| message.get(..end)).unwrap_or(message);
     }
     match error.status {
@@ -415,23 +420,23 @@ fn escape(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn form(accept: &'static str) -> Form {
-        preferred(Some(&HeaderValue::from_static(accept)))
+    fn form(accept: &'static str) -> ErrorFormat {
+        preferred_format(Some(&HeaderValue::from_static(accept)))
     }
 
     #[test]
     fn the_body_form_follows_accept() {
-        assert_eq!(preferred(None), Form::Plain);
-        assert_eq!(form(""), Form::Plain);
-        assert_eq!(form("*/*"), Form::Html);
-        assert_eq!(form("text/html"), Form::Html);
-        assert_eq!(form("text/*;q=0.5, application/json"), Form::Json);
-        assert_eq!(form("application/json"), Form::Json);
-        assert_eq!(form("application/json, */*"), Form::Html);
-        assert_eq!(form("application/json, */*;q=0.8"), Form::Json);
-        assert_eq!(form("text/plain"), Form::Plain);
-        assert_eq!(form("text/html;q=0, */*"), Form::Json);
-        assert_eq!(form("image/png;q=x, TEXT/HTML"), Form::Html);
+        assert_eq!(preferred_format(None), ErrorFormat::Plain);
+        assert_eq!(form(""), ErrorFormat::Plain);
+        assert_eq!(form("*/*"), ErrorFormat::Html);
+        assert_eq!(form("text/html"), ErrorFormat::Html);
+        assert_eq!(form("text/*;q=0.5, application/json"), ErrorFormat::Json);
+        assert_eq!(form("application/json"), ErrorFormat::Json);
+        assert_eq!(form("application/json, */*"), ErrorFormat::Html);
+        assert_eq!(form("application/json, */*;q=0.8"), ErrorFormat::Json);
+        assert_eq!(form("text/plain"), ErrorFormat::Plain);
+        assert_eq!(form("text/html;q=0, */*"), ErrorFormat::Json);
+        assert_eq!(form("image/png;q=x, TEXT/HTML"), ErrorFormat::Html);
     }
 
     #[test]
@@ -445,7 +450,7 @@ mod tests {
     #[test]
     fn what_an_error_repeats_of_a_request_has_a_bound() {
         let error = ApiError::bad_request("é".repeat(1 << 20));
-        assert_eq!(explanation(&error), "é".repeat(CAUSE));
+        assert_eq!(explanation(&error), "é".repeat(MAX_MESSAGE_CHARS));
     }
 
     #[test]

@@ -13,10 +13,12 @@ pub fn check<B>(request: &Request<B>) -> Result<(), ApiError> {
     let mut hosts = headers.get_all(header::HOST).iter();
     let host = hosts.next();
     if hosts.next().is_some() || (host.is_none() && request.version() >= Version::HTTP_11) {
-        return Err(refused("A request must have exactly one Host header."));
+        return Err(framing_error(
+            "A request must have exactly one Host header.",
+        ));
     }
     if host.is_some_and(|host| !is_authority(host.as_bytes())) {
-        return Err(refused("The Host header must be a host and a port."));
+        return Err(framing_error("The Host header must be a host and a port."));
     }
     let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
     if let Some(coding) = codings.next() {
@@ -25,7 +27,7 @@ pub fn check<B>(request: &Request<B>) -> Result<(), ApiError> {
             .trim_ascii()
             .eq_ignore_ascii_case(b"chunked");
         if !chunked || codings.next().is_some() {
-            return Err(refused(
+            return Err(framing_error(
                 "The only Transfer-Encoding that is understood is \"chunked\", once.",
             ));
         }
@@ -53,7 +55,7 @@ pub fn is_authority(host: &[u8]) -> bool {
         .all(|byte| byte.is_ascii_alphanumeric() || b"-._~".contains(byte))
 }
 
-fn refused(message: &str) -> ApiError {
+fn framing_error(message: &str) -> ApiError {
     ApiError::bad_request(message)
         .with_header(header::CONNECTION, HeaderValue::from_static("close"))
 }

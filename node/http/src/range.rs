@@ -7,14 +7,14 @@ use http::{HeaderMap, HeaderValue, header};
 
 /// The part of a representation of known length that a request asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wanted {
+pub enum RequestedRange {
     /// The whole representation, sent with status 200.
     Whole,
     /// A byte range, sent with status 206. It is never empty and never extends past the end.
     Part(Range<u64>),
 }
 
-impl Wanted {
+impl RequestedRange {
     /// Returns the requested byte range for a representation of `length` bytes.
     pub fn bytes(&self, length: u64) -> Range<u64> {
         match self {
@@ -37,19 +37,19 @@ pub enum RangeError {
 
 /// Parses the range headers of a request for a representation of `length` bytes. `Range` takes precedence over the
 /// legacy `Content-Range`.
-pub fn wanted(headers: &HeaderMap, length: u64) -> Result<Wanted, RangeError> {
-    if let Some(value) = single(headers, header::RANGE)? {
+pub fn requested_range(headers: &HeaderMap, length: u64) -> Result<RequestedRange, RangeError> {
+    if let Some(value) = single_value(headers, header::RANGE)? {
         return parse_range(value)
             .and_then(|range| range.resolve(length))
-            .map(Wanted::Part)
+            .map(RequestedRange::Part)
             .ok_or(RangeError::Unsatisfiable);
     }
-    if let Some(value) = single(headers, header::CONTENT_RANGE)? {
+    if let Some(value) = single_value(headers, header::CONTENT_RANGE)? {
         return parse_content_range(value, length)
-            .map(Wanted::Part)
+            .map(RequestedRange::Part)
             .ok_or(RangeError::Unsatisfiable);
     }
-    Ok(Wanted::Whole)
+    Ok(RequestedRange::Whole)
 }
 
 /// Formats the `Content-Range` header of a 206 response, in which the end is inclusive.
@@ -73,7 +73,7 @@ pub fn unsatisfied_range(length: u64) -> HeaderValue {
 
 /// Returns the single value of a range header. Several values, on one line or on many, are an error because they are
 /// several ranges.
-fn single(headers: &HeaderMap, name: header::HeaderName) -> Result<Option<&str>, RangeError> {
+fn single_value(headers: &HeaderMap, name: header::HeaderName) -> Result<Option<&str>, RangeError> {
     let mut values = headers.get_all(name).iter();
     let Some(first) = values.next() else {
         return Ok(None);
@@ -89,14 +89,14 @@ fn single(headers: &HeaderMap, name: header::HeaderName) -> Result<Option<&str>,
 
 /// A range as the client wrote it, with both ends inclusive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Written {
+enum RangeSpec {
     /// The forms `a-b` and `a-`.
     From(u64, Option<u64>),
     /// The form `-n`, which means the last `n` bytes.
     Suffix(u64),
 }
 
-impl Written {
+impl RangeSpec {
     fn resolve(self, length: u64) -> Option<Range<u64>> {
         let (start, end) = match self {
             Self::From(first, last) => {
@@ -109,18 +109,18 @@ impl Written {
     }
 }
 
-fn parse_range(value: &str) -> Option<Written> {
+fn parse_range(value: &str) -> Option<RangeSpec> {
     let (unit, set) = value.split_once('=')?;
     if !unit.trim().eq_ignore_ascii_case("bytes") {
         return None;
     }
     let (first, last) = set.split_once('-')?;
     match (first.trim(), last.trim()) {
-        ("", count) => number(count).map(Written::Suffix),
-        (first, "") => number(first).map(|first| Written::From(first, None)),
+        ("", count) => number(count).map(RangeSpec::Suffix),
+        (first, "") => number(first).map(|first| RangeSpec::From(first, None)),
         (first, last) => {
             let (first, last) = (number(first)?, number(last)?);
-            (first <= last).then_some(Written::From(first, Some(last)))
+            (first <= last).then_some(RangeSpec::From(first, Some(last)))
         }
     }
 }
@@ -161,18 +161,22 @@ mod tests {
 
     use super::*;
 
-    fn ask(name: header::HeaderName, value: &str, length: u64) -> Result<Wanted, RangeError> {
+    fn range_for_header(
+        name: header::HeaderName,
+        value: &str,
+        length: u64,
+    ) -> Result<RequestedRange, RangeError> {
         let mut headers = HeaderMap::new();
         headers.insert(name, HeaderValue::from_str(value).unwrap());
-        wanted(&headers, length)
+        requested_range(&headers, length)
     }
 
     #[test]
     fn single_ranges_follow_the_table() {
-        let part = |range| Ok(Wanted::Part(range));
+        let part = |range| Ok(RequestedRange::Part(range));
         let refused = Err(RangeError::Unsatisfiable);
         let several = Err(RangeError::Several);
-        let table: &[(&str, u64, Result<Wanted, RangeError>)] = &[
+        let table: &[(&str, u64, Result<RequestedRange, RangeError>)] = &[
             ("bytes=0-4", 10, part(0..5)),
             ("bytes=9-9", 10, part(9..10)),
             ("bytes=3-", 10, part(3..10)),
@@ -203,7 +207,7 @@ mod tests {
         ];
         for (value, length, expected) in table {
             assert_eq!(
-                &ask(header::RANGE, value, *length),
+                &range_for_header(header::RANGE, value, *length),
                 expected,
                 "{value:?} of {length}"
             );
@@ -212,9 +216,9 @@ mod tests {
 
     #[test]
     fn the_legacy_request_form_follows_the_table() {
-        let part = |range| Ok(Wanted::Part(range));
+        let part = |range| Ok(RequestedRange::Part(range));
         let refused = Err(RangeError::Unsatisfiable);
-        let table: &[(&str, u64, Result<Wanted, RangeError>)] = &[
+        let table: &[(&str, u64, Result<RequestedRange, RangeError>)] = &[
             ("bytes 0-4/*", 10, part(0..5)),
             ("bytes 9-9/*", 10, part(9..10)),
             ("bytes 0-9/10", 10, part(0..10)),
@@ -234,17 +238,20 @@ mod tests {
                 header::CONTENT_RANGE,
                 HeaderValue::from_bytes(value.as_bytes()).unwrap(),
             );
-            assert_eq!(&wanted(&headers, *length), expected, "{value:?}");
+            assert_eq!(&requested_range(&headers, *length), expected, "{value:?}");
         }
     }
 
     #[test]
     fn without_a_range_header_all_is_wanted_and_two_headers_are_several() {
-        assert_eq!(wanted(&HeaderMap::new(), 10), Ok(Wanted::Whole));
+        assert_eq!(
+            requested_range(&HeaderMap::new(), 10),
+            Ok(RequestedRange::Whole)
+        );
         let mut headers = HeaderMap::new();
         headers.append(header::RANGE, HeaderValue::from_static("bytes=0-1"));
         headers.append(header::RANGE, HeaderValue::from_static("bytes=2-3"));
-        assert_eq!(wanted(&headers, 10), Err(RangeError::Several));
+        assert_eq!(requested_range(&headers, 10), Err(RangeError::Several));
     }
 
     #[test]
@@ -267,7 +274,7 @@ mod tests {
             let Ok(value) = HeaderValue::from_bytes(&value) else { return Ok(()) };
             let mut headers = HeaderMap::new();
             headers.insert(if legacy { header::CONTENT_RANGE } else { header::RANGE }, value);
-            if let Ok(Wanted::Part(range)) = wanted(&headers, length) {
+            if let Ok(RequestedRange::Part(range)) = requested_range(&headers, length) {
                 prop_assert!(range.start < range.end && range.end <= length);
             }
         }
@@ -276,8 +283,8 @@ mod tests {
         fn a_range_that_lies_within_is_given_exactly(length in 1..u64::MAX, a: u64, b: u64) {
             let (a, b) = (a % length, b % length);
             let (first, last) = (a.min(b), a.max(b));
-            let answer = ask(header::RANGE, &format!("bytes={first}-{last}"), length);
-            prop_assert_eq!(answer, Ok(Wanted::Part(first..last + 1)));
+            let answer = range_for_header(header::RANGE, &format!("bytes={first}-{last}"), length);
+            prop_assert_eq!(answer, Ok(RequestedRange::Part(first..last + 1)));
         }
     }
 }

@@ -8,10 +8,13 @@ use crate::error::ApiError;
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-openstack-request-id");
 
 /// Returns the client's request ID, prefixed with `req-` if necessary, or a new ID if the client sent none.
-pub fn adopted(sent: Option<&HeaderValue>, limit: usize) -> Result<HeaderValue, ApiError> {
+pub fn adopt_or_generate(
+    sent: Option<&HeaderValue>,
+    limit: usize,
+) -> Result<HeaderValue, ApiError> {
     let text = sent.and_then(|value| value.to_str().ok());
     let Some(text) = text.filter(|text| !text.trim().is_empty()) else {
-        return Ok(generated());
+        return Ok(generate_id());
     };
     if text.len() > limit {
         return Err(ApiError::new(
@@ -21,13 +24,13 @@ pub fn adopted(sent: Option<&HeaderValue>, limit: usize) -> Result<HeaderValue, 
     }
     if text.starts_with("req-") {
         // Copy the value, because a clone would keep the whole read buffer alive.
-        return Ok(HeaderValue::from_bytes(text.as_bytes()).unwrap_or_else(|_| generated()));
+        return Ok(HeaderValue::from_bytes(text.as_bytes()).unwrap_or_else(|_| generate_id()));
     }
-    Ok(HeaderValue::try_from(format!("req-{text}")).unwrap_or_else(|_| generated()))
+    Ok(HeaderValue::try_from(format!("req-{text}")).unwrap_or_else(|_| generate_id()))
 }
 
 /// Generates a request ID: `req-` followed by a random UUID.
-pub fn generated() -> HeaderValue {
+pub fn generate_id() -> HeaderValue {
     let mut text = *b"req-00000000-0000-0000-0000-000000000000";
     let id = uuid::Builder::from_random_bytes(rand::random()).into_uuid();
     if let Some(place) = text.last_chunk_mut::<{ uuid::fmt::Hyphenated::LENGTH }>() {

@@ -11,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 #[derive(Debug)]
 pub struct Slots {
     free: Arc<Semaphore>,
-    bound: usize,
+    limit: usize,
     /// The limit per project, or 0 for no limit.
     per_project: usize,
     /// Number of running transfers per project. Projects with none have no entry.
@@ -24,12 +24,12 @@ pub struct Slot {
     slots: Arc<Slots>,
     /// The caller's project, if a per-project limit applies.
     project: Option<String>,
-    _one: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// Which limit prevented a transfer from starting (503).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Taken {
+pub enum SlotsExhausted {
     /// The node's total limit.
     Node,
     /// The limit of the caller's project.
@@ -70,7 +70,7 @@ impl Slots {
     fn new(mode: AuthMode, bound: usize, per_project: usize) -> Arc<Self> {
         Arc::new(Self {
             free: Arc::new(Semaphore::new(bound.min(Semaphore::MAX_PERMITS))),
-            bound,
+            limit: bound,
             per_project: match mode {
                 AuthMode::None => 0,
                 AuthMode::Keystone | AuthMode::TrustedHeaders => per_project,
@@ -81,27 +81,27 @@ impl Slots {
 
     /// Returns the number of transfers in progress.
     pub fn running(&self) -> usize {
-        self.bound.saturating_sub(self.free.available_permits())
+        self.limit.saturating_sub(self.free.available_permits())
     }
 
     /// Takes a slot for a caller from `project`. Callers without a project share one limit.
-    pub fn take(self: &Arc<Self>, project: Option<&str>) -> Result<Slot, Taken> {
+    pub fn take(self: &Arc<Self>, project: Option<&str>) -> Result<Slot, SlotsExhausted> {
         let one = Arc::clone(&self.free)
             .try_acquire_owned()
-            .map_err(|_| Taken::Node)?;
+            .map_err(|_| SlotsExhausted::Node)?;
         let project = (self.per_project != 0).then(|| project.unwrap_or_default().to_owned());
         if let Some(project) = &project {
             let mut projects = self.projects.lock();
             let running = projects.get(project).copied().unwrap_or(0);
             if running >= self.per_project {
-                return Err(Taken::Project);
+                return Err(SlotsExhausted::Project);
             }
             projects.insert(project.clone(), running + 1);
         }
         Ok(Slot {
             slots: Arc::clone(self),
             project,
-            _one: one,
+            _permit: one,
         })
     }
 }
@@ -127,11 +127,11 @@ mod tests {
     fn one_project_cannot_take_every_slot() {
         let slots = Slots::new(AuthMode::TrustedHeaders, 4, 2);
         let mut held: Vec<_> = (0..2).map(|_| slots.take(Some("p")).unwrap()).collect();
-        assert_eq!(slots.take(Some("p")).err(), Some(Taken::Project));
+        assert_eq!(slots.take(Some("p")).err(), Some(SlotsExhausted::Project));
         // The rejected request holds no slot.
         assert_eq!(slots.running(), 2);
         held.extend([slots.take(Some("q")).unwrap(), slots.take(None).unwrap()]);
-        assert_eq!(slots.take(Some("r")).err(), Some(Taken::Node));
+        assert_eq!(slots.take(Some("r")).err(), Some(SlotsExhausted::Node));
         drop(held);
         assert_eq!(slots.running(), 0);
         assert!(slots.projects.lock().is_empty());
@@ -145,7 +145,7 @@ mod tests {
             Slots::new(AuthMode::TrustedHeaders, 4, 0),
         ] {
             let all: Vec<_> = (0..4).map(|_| slots.take(Some("p")).unwrap()).collect();
-            assert_eq!(slots.take(Some("p")).err(), Some(Taken::Node));
+            assert_eq!(slots.take(Some("p")).err(), Some(SlotsExhausted::Node));
             drop(all);
         }
     }

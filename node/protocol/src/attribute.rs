@@ -9,9 +9,9 @@ use serde_json::Value;
 use crate::image_format::ImageFormatConfig;
 
 /// Maximum length in characters of a name, owner, tag or property key.
-const TEXT_LENGTH: usize = 255;
+const MAX_TEXT_CHARS: usize = 255;
 /// Maximum value of `min_disk` and `min_ram`.
-const INTEGER_MAX: u64 = (1 << 31) - 1;
+const MAX_INTEGER: u64 = (1 << 31) - 1;
 /// Property keys with this prefix are reserved for the service.
 const RESERVED_NAMESPACE: &str = "os_glance";
 
@@ -21,7 +21,7 @@ pub const LAST_IMPORT_ERROR: &str = "os_glance_last_import_error";
 
 /// The reason an attribute change is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Invalid {
+pub enum AttributeError {
     /// Only the service may set the attribute.
     #[error("Attribute '{0}' is read-only.")]
     ReadOnly(String),
@@ -82,7 +82,7 @@ pub enum Invalid {
     },
 }
 
-impl Invalid {
+impl AttributeError {
     /// Creates the error for an attribute whose value violates the image schema.
     pub fn schema(name: &str, reason: impl Into<String>) -> Self {
         Self::Schema {
@@ -94,7 +94,7 @@ impl Invalid {
 
 /// Whether a name refers to a base attribute or a custom property.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum AttributeKind {
     /// A client-settable attribute that every image has.
     Base,
     /// A custom property.
@@ -122,23 +122,23 @@ pub fn defaults() -> Attributes {
 ///
 /// # Errors
 /// 403 for read-only and reserved names, 400 for a name that is not a valid property key.
-pub fn kind(name: &str) -> Result<Kind, Invalid> {
+pub fn kind(name: &str) -> Result<AttributeKind, AttributeError> {
     match name {
         "name" | "visibility" | "protected" | "os_hidden" | "owner" | "disk_format"
-        | "container_format" | "min_disk" | "min_ram" | "tags" => Ok(Kind::Base),
+        | "container_format" | "min_disk" | "min_ram" | "tags" => Ok(AttributeKind::Base),
         "created_at" | "updated_at" | "status" | "checksum" | "size" | "virtual_size"
         | "direct_url" | "self" | "file" | "schema" | "stores" | "id" | "os_hash_algo"
-        | "os_hash_value" => Err(Invalid::ReadOnly(name.to_owned())),
+        | "os_hash_value" => Err(AttributeError::ReadOnly(name.to_owned())),
         "location" | "locations" | "deleted" | "deleted_at" => {
-            Err(Invalid::Reserved(name.to_owned()))
+            Err(AttributeError::Reserved(name.to_owned()))
         }
-        _ if name.starts_with(RESERVED_NAMESPACE) => Err(Invalid::Reserved(name.to_owned())),
-        _ if name.is_empty() || name.chars().count() > TEXT_LENGTH => {
-            Err(Invalid::KeyLength(name.to_owned()))
+        _ if name.starts_with(RESERVED_NAMESPACE) => Err(AttributeError::Reserved(name.to_owned())),
+        _ if name.is_empty() || name.chars().count() > MAX_TEXT_CHARS => {
+            Err(AttributeError::KeyLength(name.to_owned()))
         }
         _ => {
-            narrow(name)?;
-            Ok(Kind::Custom)
+            reject_4_byte_chars(name)?;
+            Ok(AttributeKind::Custom)
         }
     }
 }
@@ -146,14 +146,14 @@ pub fn kind(name: &str) -> Result<Kind, Invalid> {
 /// Sets one attribute or custom property, adding the property if it does not exist.
 ///
 /// # Errors
-/// See [`Invalid`]. On error, `attributes` is unchanged.
+/// See [`AttributeError`]. On error, `attributes` is unchanged.
 pub fn set(
     attributes: &mut Attributes,
     name: &str,
     value: &Value,
     formats: &ImageFormatConfig,
-) -> Result<(), Invalid> {
-    if kind(name)? == Kind::Custom {
+) -> Result<(), AttributeError> {
+    if kind(name)? == AttributeKind::Custom {
         let value = property(name, value, formats)?;
         attributes.properties.insert(name.to_owned(), value);
         return Ok(());
@@ -164,7 +164,7 @@ pub fn set(
         "visibility" => {
             attributes.visibility =
                 value.as_str().and_then(Visibility::parse).ok_or_else(|| {
-                    Invalid::schema(
+                    AttributeError::schema(
                         name,
                         format!("{value} is not one of community, public, private, shared"),
                     )
@@ -179,23 +179,23 @@ pub fn set(
         "min_disk" => attributes.min_disk = integer(name, value)?,
         "min_ram" => attributes.min_ram = integer(name, value)?,
         "tags" => attributes.tags = tags(value)?,
-        other => return Err(Invalid::ReadOnly(other.to_owned())),
+        other => return Err(AttributeError::ReadOnly(other.to_owned())),
     }
     Ok(())
 }
 
 /// Validates a single tag, as given in `PUT /v2/images/{id}/tags/{tag}`.
-pub fn check_tag(tag: &str) -> Result<(), Invalid> {
-    length("tags", tag)?;
-    narrow(tag)
+pub fn check_tag(tag: &str) -> Result<(), AttributeError> {
+    check_length("tags", tag)?;
+    reject_4_byte_chars(tag)
 }
 
 /// Parses a client-supplied image ID.
-pub fn image_id(value: &Value) -> Result<ImageId, Invalid> {
+pub fn image_id(value: &Value) -> Result<ImageId, AttributeError> {
     value
         .as_str()
         .and_then(|text| text.parse().ok())
-        .ok_or_else(|| Invalid::schema("id", format!("{value} is not a UUID")))
+        .ok_or_else(|| AttributeError::schema("id", format!("{value} is not a UUID")))
 }
 
 /// Enforces the count and size quotas on properties and tags. A quota is checked only if something it covers was added
@@ -204,7 +204,7 @@ pub fn check_quotas(
     before: Option<&Attributes>,
     after: &Attributes,
     quotas: impl Into<Quotas>,
-) -> Result<(), Invalid> {
+) -> Result<(), AttributeError> {
     let quotas = quotas.into();
     let added_property = after
         .properties
@@ -215,10 +215,10 @@ pub fn check_quotas(
         .iter()
         .any(|tag| before.is_none_or(|before| !before.tags.contains(tag)));
     if added_property {
-        count("properties", after.properties.len(), quotas.properties)?;
+        check_count("properties", after.properties.len(), quotas.properties)?;
     }
     if added_tag {
-        count("tags", after.tags.len(), quotas.tags)?;
+        check_count("tags", after.tags.len(), quotas.tags)?;
     }
     check_lengths(before, after, quotas)
 }
@@ -228,7 +228,7 @@ fn check_lengths(
     before: Option<&Attributes>,
     after: &Attributes,
     quotas: Quotas,
-) -> Result<(), Invalid> {
+) -> Result<(), AttributeError> {
     let mut changed = false;
     let mut total = 0_usize;
     for (key, value) in &after.properties {
@@ -237,12 +237,12 @@ fn check_lengths(
         if before.is_none_or(|before| before.properties.get(key) != Some(value)) {
             changed = true;
             let what = || format!("custom property {key}");
-            within(what, length, quotas.property_bytes)?;
+            check_size(what, length, quotas.property_bytes)?;
         }
     }
     if changed {
         let what = || "all custom properties".to_owned();
-        within(what, total, quotas.total_property_bytes)?;
+        check_size(what, total, quotas.total_property_bytes)?;
     }
     Ok(())
 }
@@ -252,28 +252,36 @@ pub fn check_locations(
     before: usize,
     after: usize,
     quotas: impl Into<Quotas>,
-) -> Result<(), Invalid> {
+) -> Result<(), AttributeError> {
     let quotas = quotas.into();
     match after > before {
-        true => count("locations", after, quotas.locations),
+        true => check_count("locations", after, quotas.locations),
         false => Ok(()),
     }
 }
 
-fn within(what: impl FnOnce() -> String, attempted: usize, limit: usize) -> Result<(), Invalid> {
+fn check_size(
+    what: impl FnOnce() -> String,
+    attempted: usize,
+    limit: usize,
+) -> Result<(), AttributeError> {
     if attempted <= limit {
         return Ok(());
     }
-    Err(Invalid::Length {
+    Err(AttributeError::Length {
         what: what(),
         attempted,
         limit,
     })
 }
 
-fn count(what: &'static str, attempted: usize, limit: Option<u64>) -> Result<(), Invalid> {
+fn check_count(
+    what: &'static str,
+    attempted: usize,
+    limit: Option<u64>,
+) -> Result<(), AttributeError> {
     match limit {
-        Some(limit) if attempted as u64 > limit => Err(Invalid::Quota {
+        Some(limit) if attempted as u64 > limit => Err(AttributeError::Quota {
             what,
             attempted: attempted as u64,
             limit,
@@ -284,88 +292,95 @@ fn count(what: &'static str, attempted: usize, limit: Option<u64>) -> Result<(),
 
 /// Rejects characters above U+FFFF. They are the only ones that take 4 bytes in UTF-8, so their first byte is 0xF0 or
 /// higher.
-pub fn narrow(text: &str) -> Result<(), Invalid> {
+pub fn reject_4_byte_chars(text: &str) -> Result<(), AttributeError> {
     if text.bytes().any(|byte| byte >= 0xF0) {
-        Err(Invalid::WideCharacter)
+        Err(AttributeError::WideCharacter)
     } else {
         Ok(())
     }
 }
 
-fn length(name: &str, text: &str) -> Result<(), Invalid> {
+fn check_length(name: &str, text: &str) -> Result<(), AttributeError> {
     // Check the byte length first: it is cheaper, and never less than the character count.
-    if text.len() > TEXT_LENGTH && text.chars().count() > TEXT_LENGTH {
-        Err(Invalid::schema(
+    if text.len() > MAX_TEXT_CHARS && text.chars().count() > MAX_TEXT_CHARS {
+        Err(AttributeError::schema(
             name,
-            format!("longer than {TEXT_LENGTH} characters"),
+            format!("longer than {MAX_TEXT_CHARS} characters"),
         ))
     } else {
         Ok(())
     }
 }
 
-fn text<'v>(name: &str, value: &'v Value) -> Result<&'v str, Invalid> {
-    let text = value
-        .as_str()
-        .ok_or_else(|| Invalid::schema(name, format!("{} is not a string", short(value))))?;
-    narrow(text)?;
+fn text<'v>(name: &str, value: &'v Value) -> Result<&'v str, AttributeError> {
+    let text = value.as_str().ok_or_else(|| {
+        AttributeError::schema(name, format!("{} is not a string", truncate_value(value)))
+    })?;
+    reject_4_byte_chars(text)?;
     Ok(text)
 }
 
-fn optional_text(name: &str, value: &Value) -> Result<Option<String>, Invalid> {
+fn optional_text(name: &str, value: &Value) -> Result<Option<String>, AttributeError> {
     if value.is_null() {
         return Ok(None);
     }
     let text = text(name, value)?;
-    length(name, text)?;
+    check_length(name, text)?;
     Ok(Some(text.to_owned()))
 }
 
-fn boolean(name: &str, value: &Value) -> Result<bool, Invalid> {
-    value
-        .as_bool()
-        .ok_or_else(|| Invalid::schema(name, format!("{} is not a boolean", short(value))))
+fn boolean(name: &str, value: &Value) -> Result<bool, AttributeError> {
+    value.as_bool().ok_or_else(|| {
+        AttributeError::schema(name, format!("{} is not a boolean", truncate_value(value)))
+    })
 }
 
-fn integer(name: &str, value: &Value) -> Result<u32, Invalid> {
+fn integer(name: &str, value: &Value) -> Result<u32, AttributeError> {
     let whole = value.as_u64().or_else(|| {
         value
             .as_f64()
-            .filter(|number| number.fract() == 0.0 && (0.0..=INTEGER_MAX as f64).contains(number))
+            .filter(|number| number.fract() == 0.0 && (0.0..=MAX_INTEGER as f64).contains(number))
             .map(|number| number as u64)
     });
     whole
-        .filter(|number| *number <= INTEGER_MAX)
+        .filter(|number| *number <= MAX_INTEGER)
         .and_then(|number| u32::try_from(number).ok())
         .ok_or_else(|| {
-            Invalid::schema(
+            AttributeError::schema(
                 name,
-                format!("{} is not an integer from 0 to {INTEGER_MAX}", short(value)),
+                format!(
+                    "{} is not an integer from 0 to {MAX_INTEGER}",
+                    truncate_value(value)
+                ),
             )
         })
 }
 
-fn format(name: &str, value: &Value, allowed: &[String]) -> Result<Option<String>, Invalid> {
+fn format(name: &str, value: &Value, allowed: &[String]) -> Result<Option<String>, AttributeError> {
     if value.is_null() {
         return Ok(None);
     }
     match value.as_str() {
         Some(text) if allowed.iter().any(|format| format == text) => Ok(Some(text.to_owned())),
-        _ => Err(Invalid::schema(
+        _ => Err(AttributeError::schema(
             name,
-            format!("{} is not one of {}", short(value), allowed.join(", ")),
+            format!(
+                "{} is not one of {}",
+                truncate_value(value),
+                allowed.join(", ")
+            ),
         )),
     }
 }
 
-fn tags(value: &Value) -> Result<BTreeSet<String>, Invalid> {
-    let list = value
-        .as_array()
-        .ok_or_else(|| Invalid::schema("tags", format!("{} is not an array", short(value))))?;
+fn tags(value: &Value) -> Result<BTreeSet<String>, AttributeError> {
+    let list = value.as_array().ok_or_else(|| {
+        AttributeError::schema("tags", format!("{} is not an array", truncate_value(value)))
+    })?;
     let mut tags = BTreeSet::new();
     for tag in list {
         let tag = text("tags", tag)?;
-        length("tags", tag)?;
+        check_length("tags", tag)?;
         tags.insert(tag.to_owned());
     }
     Ok(tags)
@@ -377,19 +392,22 @@ fn property(
     name: &str,
     value: &Value,
     formats: &ImageFormatConfig,
-) -> Result<Option<String>, Invalid> {
+) -> Result<Option<String>, AttributeError> {
     if value.is_null() && formats.properties.nullable(name) {
         return Ok(None);
     }
     let text = text(name, value)?;
     match formats.properties.check(name, text) {
         Ok(()) => Ok(Some(text.to_owned())),
-        Err(why) => Err(Invalid::schema(name, format!("{} {why}", short(value)))),
+        Err(why) => Err(AttributeError::schema(
+            name,
+            format!("{} {why}", truncate_value(value)),
+        )),
     }
 }
 
 /// Formats a value for an error message, truncated to 64 bytes.
-fn short(value: &Value) -> String {
+fn truncate_value(value: &Value) -> String {
     let mut text = value.to_string();
     if text.len() > 64 {
         let end = (0..=64).rev().find(|at| text.is_char_boundary(*at));

@@ -12,10 +12,10 @@ use glimpse_cache::Cache;
 use tokio::{sync::Semaphore, task::JoinError};
 
 /// Maximum number of chunks in one request.
-pub const MOST: usize = 64;
+pub const MAX_CHUNKS_PER_REQUEST: usize = 64;
 
 /// Size of a frame header in bytes.
-pub const HEAD: usize = 9;
+pub const HEADER_BYTES: usize = 9;
 
 const PLAIN: u8 = 0;
 const ZSTD: u8 = 1;
@@ -27,7 +27,7 @@ const LEVEL: i32 = 1;
 /// Number of samples, spread over a chunk, that are compressed first to decide whether compressing the chunk is
 /// worthwhile.
 const SAMPLES: usize = 8;
-const SAMPLE: usize = 2 << 10;
+const SAMPLE_BYTES: usize = 2 << 10;
 
 /// The frame is malformed or does not contain the requested chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -41,8 +41,10 @@ pub fn indexes(query: Option<&str>, count: u32) -> Option<Vec<u32>> {
     let list = pairs.find_map(|pair| pair.strip_prefix("at="))?;
     let list = list.replace("%2C", ",");
     let parsed = list.split(',').map(|index| index.parse().ok());
-    let all: Vec<u32> = parsed.take(MOST + 1).collect::<Option<_>>()?;
-    (all.len() <= MOST && all.iter().all(|index| *index < count)).then_some(all)
+    let all: Vec<u32> = parsed
+        .take(MAX_CHUNKS_PER_REQUEST + 1)
+        .collect::<Option<_>>()?;
+    (all.len() <= MAX_CHUNKS_PER_REQUEST && all.iter().all(|index| *index < count)).then_some(all)
 }
 
 /// Encodes frames on the blocking pool. At most one frame per CPU is encoded at a time, because disk I/O needs that
@@ -76,7 +78,7 @@ fn encode(index: u32, chunk: Bytes) -> [Bytes; 2] {
     } else {
         compressed(&chunk).map_or((PLAIN, chunk), |less| (ZSTD, less.into()))
     };
-    let mut head = BytesMut::with_capacity(HEAD);
+    let mut head = BytesMut::with_capacity(HEADER_BYTES);
     head.put_u32_le(index);
     head.put_u8(coding);
     head.put_u32_le(bytes.len() as u32);
@@ -89,20 +91,22 @@ fn compressed(chunk: &[u8]) -> Option<Vec<u8>> {
         (less.len() < bytes.len() / 10 * 9).then_some(less)
     };
     let parts = chunk.chunks(chunk.len().div_ceil(SAMPLES).max(1));
-    let samples: Vec<_> = parts.map(|part| &part[..part.len().min(SAMPLE)]).collect();
+    let samples: Vec<_> = parts
+        .map(|part| &part[..part.len().min(SAMPLE_BYTES)])
+        .collect();
     shrunk(&samples.concat()).and_then(|_| shrunk(chunk))
 }
 
 /// Decodes exactly one frame, which must hold the `len` bytes of the chunk at `index`. The caller must still verify the
 /// digest.
 pub fn decode(frame: &Bytes, index: u32, len: u32) -> Result<Bytes, BadFrame> {
-    let (head, rest) = frame.split_first_chunk::<HEAD>().ok_or(BadFrame)?;
+    let (head, rest) = frame.split_first_chunk::<HEADER_BYTES>().ok_or(BadFrame)?;
     if head[..4] != index.to_le_bytes() || head[5..] != (rest.len() as u32).to_le_bytes() {
         return Err(BadFrame);
     }
     let len = len as usize;
     let bytes = match head[4] {
-        PLAIN => frame.slice(HEAD..),
+        PLAIN => frame.slice(HEADER_BYTES..),
         ZSTD => zstd::bulk::decompress(rest, len).or(Err(BadFrame))?.into(),
         ZEROS => Cache::zeros(len),
         _ => return Err(BadFrame),
@@ -140,7 +144,7 @@ mod tests {
     #[test]
     fn only_few_indexes_of_the_image_may_be_asked_for() {
         assert_eq!(indexes(Some("x=1&at=3,0%2C4"), 5), Some(vec![3, 0, 4]));
-        let many = format!("at={}0", "0,".repeat(MOST));
+        let many = format!("at={}0", "0,".repeat(MAX_CHUNKS_PER_REQUEST));
         for bad in ["at=5", "at=", "at=1,,2", "at=-1", "", &many] {
             assert_eq!(indexes(Some(bad), 5), None, "{bad}");
         }

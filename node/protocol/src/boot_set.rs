@@ -6,10 +6,10 @@ use std::collections::{HashMap, HashSet};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of chunks in a boot. A client that reads more is copying the image, not booting from it.
-pub const MOST_CHUNKS: usize = 1024;
+pub const MAX_BOOT_CHUNKS: usize = 1024;
 
 /// Number of boots kept per image.
-const BOOTS: usize = 4;
+const MAX_BOOTS: usize = 4;
 
 /// The most recent boots of an image, oldest first. Each lists its chunk indexes in the order they were first read.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,10 +25,11 @@ impl BootSet {
         let mut seen = HashSet::new();
         boot.retain(|index| seen.insert(*index));
         let is_boot =
-            (1..=MOST_CHUNKS).contains(&boot.len()) && boot.iter().all(|index| *index < count);
+            (1..=MAX_BOOT_CHUNKS).contains(&boot.len()) && boot.iter().all(|index| *index < count);
         if is_boot {
             self.boots.push(boot);
-            self.boots.drain(..self.boots.len().saturating_sub(BOOTS));
+            self.boots
+                .drain(..self.boots.len().saturating_sub(MAX_BOOTS));
         }
         is_boot
     }

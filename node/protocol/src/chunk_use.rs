@@ -13,40 +13,40 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 /// Maximum number of runs recorded per download, separately for hits and for misses. Further chunks are only counted.
-const MOST_RUNS: usize = 64;
+const MAX_RUNS: usize = 64;
 
 /// How many of the latest runs a new chunk may extend. Concurrent fetches finish only roughly in order.
-const AT_ONCE: usize = 8;
+const MAX_OPEN_RUNS: usize = 8;
 
 /// The cache hits and misses of one download.
 #[derive(Debug, Default)]
 pub struct ChunkUse {
     /// The request ID, if known.
     request: Option<HeaderValue>,
-    asked: AtomicBool,
-    missed: AtomicU32,
+    requested: AtomicBool,
+    miss_count: AtomicU32,
     /// The worst outcome so far, as an index into [`CAUSES`].
     worst: AtomicU8,
     /// Per-chunk details. The lock is uncontended because only this download uses it.
-    ways: Mutex<Ways>,
+    origins: Mutex<ChunkOrigins>,
 }
 
 #[derive(Debug, Default)]
-struct Ways {
+struct ChunkOrigins {
     /// Number of cache hits.
-    held: u32,
-    at_hand: Runs,
-    others: Runs,
+    hit_count: u32,
+    hits: ChunkRuns,
+    misses: ChunkRuns,
     failure: Option<String>,
 }
 
 /// A list of runs. The first is stored inline, so a small range request does not allocate.
 #[derive(Debug, Default)]
-struct Runs(SmallVec<[Run; 1]>);
+struct ChunkRuns(SmallVec<[ChunkRun; 1]>);
 
 /// Consecutive chunks that were obtained in the same way.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Run {
+pub struct ChunkRun {
     /// Index of the first chunk.
     pub first: u32,
     /// Number of chunks.
@@ -78,25 +78,25 @@ impl ChunkUse {
     }
 
     /// Records that the download needs at least one chunk.
-    pub fn ask(&self) {
-        self.asked.store(true, Ordering::Relaxed);
+    pub fn record_request(&self) {
+        self.requested.store(true, Ordering::Relaxed);
     }
 
     /// Records a hit in `tier`, or an all-zero chunk if `tier` is `None`.
-    pub fn hold(&self, chunk: u32, tier: Option<Whereabouts>) {
+    pub fn record_hit(&self, chunk: u32, tier: Option<Whereabouts>) {
         let way = match tier {
             None => "zero",
             Some(Whereabouts::Memory) => "memory",
             Some(_) => "disk",
         };
-        let ways = &mut *self.ways.lock();
-        ways.held += 1;
-        ways.at_hand.add(chunk, way, None);
+        let ways = &mut *self.origins.lock();
+        ways.hit_count += 1;
+        ways.hits.add(chunk, way, None);
     }
 
     /// Records that `chunks` are served directly from a trusted store, bypassing the cache.
-    pub fn trust(&self, chunks: Range<u32>, store: &str) {
-        self.ways.lock().others.0.push(Run {
+    pub fn record_bypass(&self, chunks: Range<u32>, store: &str) {
+        self.origins.lock().misses.0.push(ChunkRun {
             first: chunks.start,
             count: chunks.end - chunks.start,
             way: "trusted",
@@ -105,24 +105,24 @@ impl ChunkUse {
     }
 
     /// Counts a cache miss.
-    pub fn miss(&self) {
-        self.missed.fetch_add(1, Ordering::Relaxed);
+    pub fn record_miss(&self) {
+        self.miss_count.fetch_add(1, Ordering::Relaxed);
         self.worst.fetch_max(1, Ordering::Relaxed);
     }
 
     /// Records why a chunk missed and which store or peer supplied it.
-    pub fn because(&self, chunk: u32, cause: Cause, from: Option<String>) {
+    pub fn record_miss_cause(&self, chunk: u32, cause: Cause, from: Option<String>) {
         // A hit after a miss means that another reader's fill finished in between.
         let shared = cause == Cause::Hit;
         let cause = if shared { Cause::Shared } else { cause } as u8 + 1;
         self.worst.fetch_max(cause, Ordering::Relaxed);
-        self.ways.lock().others.add(chunk, name(cause), from);
+        self.origins.lock().misses.add(chunk, name(cause), from);
     }
 
     /// Records that a needed chunk could not be fetched.
-    pub fn fail(&self, error: &impl Display) {
+    pub fn record_failure(&self, error: &impl Display) {
         self.worst.store(FAILED, Ordering::Relaxed);
-        self.ways.lock().failure = Some(error.to_string());
+        self.origins.lock().failure = Some(error.to_string());
     }
 
     /// Returns whether the download had to wait for any chunk.
@@ -138,28 +138,28 @@ impl ChunkUse {
 
     /// Returns the worst outcome (one of `CAUSES`) and the number of misses, or `None` if no chunk was requested.
     pub fn seen(&self) -> Option<(&'static str, u32)> {
-        if !self.asked.load(Ordering::Relaxed) {
+        if !self.requested.load(Ordering::Relaxed) {
             return None;
         }
-        let missed = self.missed.load(Ordering::Relaxed);
+        let missed = self.miss_count.load(Ordering::Relaxed);
         Some((name(self.worst.load(Ordering::Relaxed)), missed))
     }
 
     /// Returns whether the download has this request ID.
-    pub fn is_of(&self, request: &str) -> bool {
+    pub fn has_request_id(&self, request: &str) -> bool {
         let id = self.request.as_ref();
         id.is_some_and(|id| id.as_bytes() == request.as_bytes())
     }
 
     /// Returns the number of cache hits.
     pub fn held(&self) -> u32 {
-        self.ways.lock().held
+        self.origins.lock().hit_count
     }
 
     /// Returns the recorded runs in chunk order, with adjacent equal runs merged.
-    pub fn runs(&self) -> Vec<Run> {
-        let ways = self.ways.lock();
-        let mut runs = [&ways.at_hand.0[..], &ways.others.0].concat();
+    pub fn runs(&self) -> Vec<ChunkRun> {
+        let ways = self.origins.lock();
+        let mut runs = [&ways.hits.0[..], &ways.misses.0].concat();
         runs.sort_unstable_by_key(|run| run.first);
         runs.dedup_by(|next, run| {
             let goes_on =
@@ -172,19 +172,20 @@ impl ChunkUse {
 
     /// Returns the error that ended the download, if any.
     pub fn failure(&self) -> Option<String> {
-        self.ways.lock().failure.clone()
+        self.origins.lock().failure.clone()
     }
 }
 
-impl Runs {
+impl ChunkRuns {
     fn add(&mut self, chunk: u32, way: &'static str, from: Option<String>) {
-        let is_next =
-            |run: &&mut Run| run.first + run.count == chunk && run.way == way && run.from == from;
+        let is_next = |run: &&mut ChunkRun| {
+            run.first + run.count == chunk && run.way == way && run.from == from
+        };
         let runs = &mut self.0;
-        if let Some(run) = runs.iter_mut().rev().take(AT_ONCE).find(is_next) {
+        if let Some(run) = runs.iter_mut().rev().take(MAX_OPEN_RUNS).find(is_next) {
             run.count += 1;
-        } else if runs.len() < MOST_RUNS {
-            runs.push(Run {
+        } else if runs.len() < MAX_RUNS {
+            runs.push(ChunkRun {
                 first: chunk,
                 count: 1,
                 way,
@@ -205,8 +206,8 @@ mod tests {
     fn used(chunks: &[u32]) -> ChunkUse {
         let used = ChunkUse::default();
         for chunk in chunks {
-            used.miss();
-            used.because(*chunk, Cause::Absent, Some("store s".into()));
+            used.record_miss();
+            used.record_miss_cause(*chunk, Cause::Absent, Some("store s".into()));
         }
         used
     }
@@ -214,21 +215,21 @@ mod tests {
     #[test]
     fn chunks_that_came_out_of_order_are_one_run() {
         let all = used(&[0, 2, 1, 3, 5, 4, 7]);
-        all.because(6, Cause::Evicted, None);
+        all.record_miss_cause(6, Cause::Evicted, None);
         let runs: Vec<_> = all.runs().iter().map(|r| (r.first, r.count)).collect();
         assert_eq!(runs, [(0, 6), (6, 1), (7, 1)]);
         assert_eq!(all.seen(), None);
-        all.ask();
+        all.record_request();
         assert_eq!(all.seen(), Some(("evicted", 7)));
     }
 
     #[test]
     fn chunks_at_hand_are_told_among_the_others() {
         let all = used(&[2]);
-        all.hold(0, None);
-        all.hold(1, Some(Whereabouts::Memory));
-        all.hold(3, Some(Whereabouts::Memory));
-        all.hold(4, Some(Whereabouts::Disk));
+        all.record_hit(0, None);
+        all.record_hit(1, Some(Whereabouts::Memory));
+        all.record_hit(3, Some(Whereabouts::Memory));
+        all.record_hit(4, Some(Whereabouts::Disk));
         let runs: Vec<_> = all.runs().iter().map(|r| (r.first, r.way)).collect();
         let told = [
             (0, "zero"),
@@ -243,8 +244,8 @@ mod tests {
     #[test]
     fn what_is_remembered_of_one_is_bounded() {
         let all = used(&(0..1000).map(|number| number * 4).collect::<Vec<_>>());
-        (0..1000).for_each(|number| all.hold(number * 4 + 2, None));
-        assert_eq!(all.runs().len(), 2 * MOST_RUNS);
+        (0..1000).for_each(|number| all.record_hit(number * 4 + 2, None));
+        assert_eq!(all.runs().len(), 2 * MAX_RUNS);
         assert_eq!(all.held(), 1000);
     }
 }

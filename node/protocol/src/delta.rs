@@ -19,42 +19,42 @@ pub const MEDIA_TYPE: &str = "application/vnd.glimpse.delta";
 
 /// One entry of a delta, which says where the receiver gets the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Entry {
+pub enum DeltaEntry {
     /// The chunk consists of zeros, so no bytes follow.
     Zeros,
     /// The chunk's bytes follow the entry.
-    Sent(ChunkName),
+    Inline(ChunkName),
     /// The receiver already has the chunk, in the image that the holder names.
-    Held(ChunkName, Holder),
+    Reference(ChunkName, ChunkAddress),
     /// This many raw bytes follow, regardless of chunk boundaries.
-    Bare(u64),
+    Raw(u64),
 }
 
 /// Identifies a chunk by an image that contains it and its index there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Holder {
+pub struct ChunkAddress {
     /// The image that contains the chunk.
     pub image: ImageId,
     /// The index of the chunk in that image.
     pub index: u32,
 }
 
-impl Entry {
+impl DeltaEntry {
     /// Encodes the entry, without any data that follows it.
     pub fn encode(self) -> Bytes {
         match self {
             Self::Zeros => vec![0],
-            Self::Sent(name) => [&[1][..], &name.0].concat(),
-            Self::Held(name, Holder { image, index }) => {
+            Self::Inline(name) => [&[1][..], &name.0].concat(),
+            Self::Reference(name, ChunkAddress { image, index }) => {
                 [&[2][..], &name.0, &image.0, &index.to_le_bytes()].concat()
             }
-            Self::Bare(length) => [&[3][..], &length.to_le_bytes()].concat(),
+            Self::Raw(length) => [&[3][..], &length.to_le_bytes()].concat(),
         }
         .into()
     }
 
     /// Returns how many bytes of an entry follow its tag byte `first`, or `None` for an unknown tag.
-    pub fn rest(first: u8) -> Option<usize> {
+    pub fn remaining_len(first: u8) -> Option<usize> {
         [0, 32, 52, 8].get(usize::from(first)).copied()
     }
 
@@ -64,17 +64,17 @@ impl Entry {
             return Some(Self::Zeros);
         }
         if first == 3 {
-            return Some(Self::Bare(u64::from_le_bytes(rest.try_into().ok()?)));
+            return Some(Self::Raw(u64::from_le_bytes(rest.try_into().ok()?)));
         }
         let (name, rest) = rest.split_first_chunk()?;
         if first == 1 {
-            return Some(Self::Sent(ChunkName(*name)));
+            return Some(Self::Inline(ChunkName(*name)));
         }
         let (image, index) = rest.split_first_chunk()?;
-        let holder = Holder {
+        let holder = ChunkAddress {
             image: ImageId(*image),
             index: u32::from_le_bytes(index.try_into().ok()?),
         };
-        Some(Self::Held(ChunkName(*name), holder))
+        Some(Self::Reference(ChunkName(*name), holder))
     }
 }

@@ -9,9 +9,9 @@ use crate::hashes::{Algorithm, Digests};
 
 /// Hex digests keyed by `os_hash_algo` name. MD5 is required, because every node computes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Expected(BTreeMap<String, String>);
+pub struct ExpectedHashes(BTreeMap<String, String>);
 
-impl Expected {
+impl ExpectedHashes {
     /// The request header that carries the hashes, in the form `md5=HEX, sha512=HEX`.
     pub const HEADER: &str = "x-glimpse-hashes";
 
@@ -32,13 +32,13 @@ impl Expected {
     }
 
     /// Returns whether the computed MD5 and `algorithm` digests match. Expected hashes of other algorithms are ignored.
-    pub fn is_met_by(&self, digests: &Digests, algorithm: Algorithm) -> bool {
+    pub fn matches(&self, digests: &Digests, algorithm: Algorithm) -> bool {
         let agrees = |name: &str, own: &String| self.0.get(name).is_none_or(|told| told == own);
         agrees("md5", &digests.md5) && agrees(algorithm.as_str(), &digests.hash)
     }
 }
 
-impl fmt::Display for Expected {
+impl fmt::Display for ExpectedHashes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let pairs = self.0.iter().map(|(name, value)| format!("{name}={value}"));
         f.write_str(&Vec::from_iter(pairs).join(", "))

@@ -63,7 +63,7 @@ pub enum BadQuery {
     #[error("Invalid filter value {0}. Quotes must enclose whole values.")]
     Quotes(String),
     /// The query has too many filters.
-    #[error("Too many filters: at most {FILTERS} can be combined.")]
+    #[error("Too many filters: at most {MAX_FILTERS} can be combined.")]
     Filters,
     /// A timestamp could not be parsed.
     #[error("Bad \"{0}\" query filter format. Use ISO 8601 DateTime notation.")]
@@ -152,7 +152,7 @@ pub fn parse(
 
 /// Builds the query for an image set defined in the configuration. It matches the active images that an admin would
 /// find with that query string.
-pub fn of_set(set: &str, limits: impl Into<PageLimits>) -> Result<ListQuery, BadQuery> {
+pub fn image_set_query(set: &str, limits: impl Into<PageLimits>) -> Result<ListQuery, BadQuery> {
     let limits = limits.into();
     let whole = format!("limit={}&{set}", limits.max_images);
     let mut query = parse(&whole, Scope::Admin { project: None }, limits)?.query;
@@ -162,14 +162,14 @@ pub fn of_set(set: &str, limits: impl Into<PageLimits>) -> Result<ListQuery, Bad
 }
 
 /// Maximum page size, and maximum number of filter values, for a query to count as cheap.
-const SHORT: usize = 100;
+const MAX_CHEAP_ITEMS: usize = 100;
 
 impl Listing {
     /// Returns whether the page costs little more than reading its images: it is short, sorted by creation time, and
     /// its filters are simple lookups. Other queries may sort and decode many more images than they return.
     pub fn is_cheap(&self) -> bool {
         let query = &self.query;
-        query.limit <= SHORT
+        query.limit <= MAX_CHEAP_ITEMS
             && matches!(query.sort.first(), Some((SortKey::CreatedAt, _)))
             && !query.filters.iter().any(|filter| {
                 matches!(
@@ -177,7 +177,7 @@ impl Listing {
                     Filter::Number(..) | Filter::Time(..) | Filter::CollatedName(_)
                 )
             })
-            && query.filters.iter().map(values).sum::<usize>() <= SHORT
+            && query.filters.iter().map(value_count).sum::<usize>() <= MAX_CHEAP_ITEMS
     }
 
     /// Appends the link to the first page, which has no marker.
@@ -210,7 +210,7 @@ impl Listing {
 }
 
 /// Returns the number of values that a filter looks up.
-fn values(filter: &Filter) -> usize {
+fn value_count(filter: &Filter) -> usize {
     match filter {
         Filter::Text(_, values) | Filter::CollatedName(values) => values.len(),
         Filter::Id(ids) => ids.len(),
@@ -376,7 +376,7 @@ fn direction(value: &str) -> Result<Direction, BadQuery> {
 
 /// Maximum number of filters in a query. It is enough to filter on every tag and property that the default quotas allow
 /// on an image, and small enough to keep pairwise comparisons cheap.
-const FILTERS: usize = 300;
+const MAX_FILTERS: usize = 300;
 
 /// The filters collected during parsing. If a filter name is repeated, the last value wins, as in Glance.
 #[derive(Default)]
@@ -404,7 +404,7 @@ impl Filters {
     }
 
     fn check(&self) -> Result<(), BadQuery> {
-        if self.named.len() + self.all.len() > FILTERS {
+        if self.named.len() + self.all.len() > MAX_FILTERS {
             return Err(BadQuery::Filters);
         }
         Ok(())
@@ -425,7 +425,7 @@ fn filter(name: &str, value: &str) -> Result<Option<Filter>, BadQuery> {
     if let Some(column) = name.strip_suffix("_max") {
         return range(column, None, Some(value)).map(Some);
     }
-    let text = |column| any_case(column, vec![value.to_owned()]);
+    let text = |column| case_insensitive_filter(column, vec![value.to_owned()]);
     let equals = |column| match number(value).map(u64::try_from) {
         Some(Ok(number)) => Filter::Number(column, number, number),
         _ => Filter::Nothing,
@@ -435,9 +435,11 @@ fn filter(name: &str, value: &str) -> Result<Option<Filter>, BadQuery> {
             in_or_eq(value, |values| Filter::Text(TextColumn::Name, values))?
         }
         "name" => Filter::Text(TextColumn::Name, vec![value.to_owned()]),
-        "disk_format" => in_or_eq(value, |values| any_case(TextColumn::DiskFormat, values))?,
+        "disk_format" => in_or_eq(value, |values| {
+            case_insensitive_filter(TextColumn::DiskFormat, values)
+        })?,
         "container_format" => in_or_eq(value, |values| {
-            any_case(TextColumn::ContainerFormat, values)
+            case_insensitive_filter(TextColumn::ContainerFormat, values)
         })?,
         "id" => in_or_eq(value, |values| {
             Filter::Id(values.iter().filter_map(|id| id.parse().ok()).collect())
@@ -468,7 +470,7 @@ fn filter(name: &str, value: &str) -> Result<Option<Filter>, BadQuery> {
 
 /// A filter on a column of lower-case words or hexadecimal digits, given in any letter case. Each
 /// value is also looked up as given, because an operator may configure a format with capitals.
-fn any_case(column: TextColumn, values: Vec<String>) -> Filter {
+fn case_insensitive_filter(column: TextColumn, values: Vec<String>) -> Filter {
     let mut all = Vec::with_capacity(values.len());
     for value in values {
         if value.bytes().any(|byte| byte.is_ascii_uppercase()) {

@@ -10,12 +10,12 @@ use std::{collections::BTreeMap, path::Path};
 use regex::Regex;
 use serde_json::{Map, Value, json};
 
-use crate::attribute::{self, Kind};
+use crate::attribute::{self, AttributeKind};
 
 /// Maximum size of the schema file in bytes.
-const FILE_BYTES: u64 = 256 << 10;
+const MAX_FILE_BYTES: u64 = 256 << 10;
 /// Maximum size of one compiled regular expression in bytes.
-const PATTERN_BYTES: usize = 1 << 20;
+const MAX_PATTERN_BYTES: usize = 1 << 20;
 
 /// The definitions of custom properties.
 #[derive(Debug, Clone)]
@@ -30,15 +30,15 @@ pub struct Properties {
 struct Rule {
     nullable: bool,
     choices: Option<Vec<Value>>,
-    shortest: Option<usize>,
-    longest: Option<usize>,
+    min_length: Option<usize>,
+    max_length: Option<usize>,
     pattern: Option<Regex>,
 }
 
 impl Default for Properties {
     fn default() -> Self {
         // A test checks that the built-in definitions parse.
-        Self::parse(shipped()).unwrap_or(Self {
+        Self::parse(default_definitions()).unwrap_or(Self {
             definitions: Map::new(),
             rules: BTreeMap::new(),
             required: Vec::new(),
@@ -54,7 +54,7 @@ impl Properties {
     /// A message with the file's path and the problem.
     pub fn read(path: &Path) -> Result<Self, String> {
         let in_file = |cause: String| format!("{}: {cause}", path.display());
-        let text = glimpse_text::read_at_most(path, FILE_BYTES);
+        let text = glimpse_text::read_at_most(path, MAX_FILE_BYTES);
         let text = text.map_err(|cause| in_file(cause.to_string()))?;
         let document = serde_json::from_str(&text).map_err(|cause| in_file(cause.to_string()))?;
         Self::parse(document).map_err(in_file)
@@ -88,7 +88,7 @@ impl Properties {
         }
         let mut rules = BTreeMap::new();
         for (name, definition) in &mut members {
-            if !matches!(attribute::kind(name), Ok(Kind::Custom)) {
+            if !matches!(attribute::kind(name), Ok(AttributeKind::Custom)) {
                 return Err(format!("{name:?} is not the name of a custom property"));
             }
             let rule = Rule::parse(definition).map_err(|cause| format!("{name:?}: {cause}"))?;
@@ -116,7 +116,7 @@ impl Properties {
 
     /// Returns whether the property may be null.
     pub(crate) fn nullable(&self, name: &str) -> bool {
-        self.rules.get(name).is_some_and(Rule::takes_null)
+        self.rules.get(name).is_some_and(Rule::allows_null)
     }
 
     /// Validates `text` as a value of the named property. The error describes the violated constraint.
@@ -151,12 +151,12 @@ impl Rule {
                     });
                     rule.choices = Some(choices.ok_or("`enum` is not a list of strings")?.clone());
                 }
-                "minLength" => rule.shortest = Some(length(keyword, value)?),
-                "maxLength" => rule.longest = Some(length(keyword, value)?),
+                "minLength" => rule.min_length = Some(length(keyword, value)?),
+                "maxLength" => rule.max_length = Some(length(keyword, value)?),
                 "pattern" => {
                     let text = value.as_str().ok_or("`pattern` is not a string")?;
                     let pattern = regex::RegexBuilder::new(text)
-                        .size_limit(PATTERN_BYTES)
+                        .size_limit(MAX_PATTERN_BYTES)
                         .build()
                         .map_err(|cause| format!("`pattern`: {cause}"))?;
                     rule.pattern = Some(pattern);
@@ -170,7 +170,7 @@ impl Rule {
         Ok(rule)
     }
 
-    fn takes_null(&self) -> bool {
+    fn allows_null(&self) -> bool {
         let chosen = self.choices.as_ref();
         self.nullable && chosen.is_none_or(|choices| choices.contains(&Value::Null))
     }
@@ -183,10 +183,10 @@ impl Rule {
             return Err(format!("is not one of {}", choices.join(", ")));
         }
         let characters = || text.chars().count();
-        if let Some(least) = self.shortest.filter(|least| characters() < *least) {
+        if let Some(least) = self.min_length.filter(|least| characters() < *least) {
             return Err(format!("is shorter than {least} characters"));
         }
-        if let Some(most) = self.longest.filter(|most| characters() > *most) {
+        if let Some(most) = self.max_length.filter(|most| characters() > *most) {
             return Err(format!("is longer than {most} characters"));
         }
         match &self.pattern {
@@ -204,7 +204,7 @@ fn length(keyword: &str, value: &Value) -> Result<usize, String> {
 }
 
 /// Returns the default definitions, which are those of Glance's `schema-image.json`.
-fn shipped() -> Value {
+fn default_definitions() -> Value {
     const KEYS: &str = "https://docs.openstack.org/python-glanceclient/latest/cli/\
                         property-keys.html";
     json!({
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn the_shipped_definitions_are_valid() {
-        let shipped = Properties::parse(shipped()).unwrap();
+        let shipped = Properties::parse(default_definitions()).unwrap();
         assert_eq!(shipped.definitions.len(), 9);
         assert!(shipped.nullable("kernel_id") && !shipped.nullable("os_distro"));
         assert!(shipped.required.is_empty());
@@ -344,7 +344,7 @@ mod tests {
     #[test]
     fn a_file_has_a_bound_and_is_named() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let padding = " ".repeat(FILE_BYTES as usize - 2);
+        let padding = " ".repeat(MAX_FILE_BYTES as usize - 2);
         std::fs::write(&file, format!("{{}}{padding}")).unwrap();
         assert!(Properties::read(file.path()).is_ok());
         std::fs::write(&file, format!("{{}} {padding}")).unwrap();

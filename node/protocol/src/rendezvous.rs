@@ -2,7 +2,7 @@
 
 /// Returns a node's rendezvous score for the key `thing`, which must be a hash or a random id. All versions of Glimpse
 /// must compute the same score.
-pub fn draw(thing: &[u8], node: u64) -> u64 {
+pub fn node_score(thing: &[u8], node: u64) -> u64 {
     let thing = thing
         .first_chunk()
         .map_or(0, |key| u64::from_le_bytes(*key));

@@ -8,4 +8,4 @@ use http::HeaderName;
 pub const HEADER: HeaderName = HeaderName::from_static("glimpse-ticket");
 
 /// Maximum number of tickets per stream. It is not configurable, because edges rely on it.
-pub const MOST_TICKETS: usize = 1024;
+pub const MAX_TICKETS: usize = 1024;

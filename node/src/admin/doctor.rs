@@ -11,7 +11,7 @@ use axum::{
 };
 use futures_util::future::BoxFuture;
 use glimpse_config::Problem;
-use glimpse_http::admin::{json as answer, refusal};
+use glimpse_http::admin::{error_response, json as answer};
 use glimpse_workers::{
     Finding, Report, StepError, Worker as _, framework::notes, purger::Purger,
     store_auditor::StoreAuditor, updater::Updater,
@@ -23,42 +23,48 @@ use tokio::sync::Semaphore;
 use super::{Admin, workers::is_operator};
 use crate::readiness::Found;
 
-type Examined = Result<Vec<Finding>, StepError>;
-type Examine = fn(&Admin) -> BoxFuture<'_, Examined>;
+type CheckResult = Result<Vec<Finding>, StepError>;
+type CheckFn = fn(&Admin) -> BoxFuture<'_, CheckResult>;
 
 /// The name of the advisory check. Its findings do not mark the node as unhealthy.
 const ADVICE: &str = "configuration";
 
 /// All checks, by name. Worker-specific checks are implemented in the worker's own module.
-const CHECKS: &[(&str, Examine)] = &[
-    (ADVICE, |admin| Box::pin(async { Ok(configuration(admin)) })),
-    ("node", |admin| Box::pin(node(admin))),
-    ("workers", |admin| Box::pin(async { Ok(held_up(admin)) })),
+const CHECKS: &[(&str, CheckFn)] = &[
+    (ADVICE, |admin| {
+        Box::pin(async { Ok(check_configuration(admin)) })
+    }),
+    ("node", |admin| Box::pin(check_node(admin))),
+    ("workers", |admin| {
+        Box::pin(async { Ok(check_workers(admin)) })
+    }),
     ("sites", |admin| {
-        Box::pin(glimpse_workers::site_replicator::examine(&admin.app))
+        Box::pin(glimpse_workers::site_replicator::diagnose_sites(&admin.app))
     }),
     ("cache", |admin| {
-        Box::pin(async { Ok(glimpse_workers::prefetcher::examine(&admin.app)) })
+        Box::pin(async { Ok(glimpse_workers::prefetcher::diagnose_pins(&admin.app)) })
     }),
-    ("registry", |admin| Box::pin(registry(admin))),
+    ("registry", |admin| Box::pin(check_registry(admin))),
     ("audit", |admin| {
-        Box::pin(async { Ok(found_by(admin, &[StoreAuditor::NAME])) })
+        Box::pin(async { Ok(worker_findings(admin, &[StoreAuditor::NAME])) })
     }),
-    ("upkeep", |admin| Box::pin(async { Ok(upkeep(admin)) })),
+    ("upkeep", |admin| {
+        Box::pin(async { Ok(check_maintenance(admin)) })
+    }),
     ("objects", |admin| {
-        Box::pin(glimpse_workers::store_auditor::examine(&admin.app))
+        Box::pin(glimpse_workers::store_auditor::diagnose_copies(&admin.app))
     }),
     ("copies", |admin| {
-        Box::pin(glimpse_workers::replicator::examine(&admin.app))
+        Box::pin(glimpse_workers::replicator::diagnose_placement(&admin.app))
     }),
     ("orphans", |admin| {
-        Box::pin(glimpse_workers::reaper::examine(&admin.app))
+        Box::pin(glimpse_workers::reaper::diagnose_stores(&admin.app))
     }),
 ];
 
 /// Creates the semaphore that limits concurrent checks, which may read entire stores. It has enough permits for one
 /// full `glimpse doctor` run plus one that was just aborted.
-pub(crate) fn places() -> Semaphore {
+pub(crate) fn check_semaphore() -> Semaphore {
     Semaphore::new(2 * CHECKS.len())
 }
 
@@ -67,22 +73,22 @@ pub(super) async fn list() -> Response {
     answer(StatusCode::OK, &names)
 }
 
-pub(super) async fn examine(
+pub(super) async fn run_check(
     State(admin): State<Arc<Admin>>,
     Path(name): Path<String>,
     request: Request,
 ) -> Response {
     if !is_operator(&admin, &request) {
-        return refusal(
+        return error_response(
             StatusCode::FORBIDDEN,
             "a node is examined from its own machine only",
         );
     }
     let Some((_, examine)) = CHECKS.iter().find(|(known, _)| *known == name) else {
-        return refusal(StatusCode::NOT_FOUND, "there is no such check");
+        return error_response(StatusCode::NOT_FOUND, "there is no such check");
     };
     let Ok(_place) = admin.examining.try_acquire() else {
-        return refusal(
+        return error_response(
             StatusCode::SERVICE_UNAVAILABLE,
             "too many checks are running",
         );
@@ -95,22 +101,22 @@ pub(super) async fn examine(
             let told = json!({"well": is_well, "found": found, "findings": findings});
             answer(StatusCode::OK, &told)
         }
-        Some(Err(error)) => refusal(StatusCode::SERVICE_UNAVAILABLE, error),
-        None => refusal(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping"),
+        Some(Err(error)) => error_response(StatusCode::SERVICE_UNAVAILABLE, error),
+        None => error_response(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping"),
     }
 }
 
-fn told(problems: Vec<Problem>, remedy: &str) -> Vec<Finding> {
+fn problems_to_findings(problems: Vec<Problem>, remedy: &str) -> Vec<Finding> {
     let finding = |problem: Problem| Finding::new(problem.key, problem.message, remedy);
     problems.into_iter().map(finding).collect()
 }
 
-fn configuration(admin: &Admin) -> Vec<Finding> {
-    told(admin.app.advice(), "change it, unless it is meant")
+fn check_configuration(admin: &Admin) -> Vec<Finding> {
+    problems_to_findings(admin.app.advice(), "change it, unless it is meant")
 }
 
 /// Reports why the node is not ready, and which of its disks, stores and external services are unavailable.
-async fn node(admin: &Admin) -> Examined {
+async fn check_node(admin: &Admin) -> CheckResult {
     let Found { reasons, warnings } = admin.disks.look().await;
     let not_ready = |why| {
         Finding::new(
@@ -119,16 +125,16 @@ async fn node(admin: &Admin) -> Examined {
             "send it no requests until that is put right",
         )
     };
-    let mut found = Vec::from_iter(admin.not_ready(reasons).into_iter().map(not_ready));
-    found.extend(told(
+    let mut found = Vec::from_iter(admin.not_ready_reasons(reasons).into_iter().map(not_ready));
+    found.extend(problems_to_findings(
         admin.pool_problems(warnings),
         "see to that disk, and restart the node",
     ));
-    found.extend(told(
+    found.extend(problems_to_findings(
         admin.app.torn_write_warnings(),
         "check the latest changes, and `glimpse doctor orphans` once no image is `saving`; then remove that file",
     ));
-    found.extend(told(
+    found.extend(problems_to_findings(
         admin.app.outages(),
         "bring it back; work on it waits until then",
     ));
@@ -137,8 +143,8 @@ async fn node(admin: &Admin) -> Examined {
 
 /// Runs the registry auditor's check. With a database backend, also checks that the schema is still one that a node can
 /// start on.
-async fn registry(admin: &Admin) -> Examined {
-    let mut found = glimpse_workers::registry_auditor::examine(&admin.app).await?;
+async fn check_registry(admin: &Admin) -> CheckResult {
+    let mut found = glimpse_workers::registry_auditor::diagnose_registry(&admin.app).await?;
     if let Ok(Some(database)) = admin.app.config.registry.database() {
         // The future is not `Send`, so it runs on a blocking thread.
         let runtime = tokio::runtime::Handle::current();
@@ -157,11 +163,11 @@ async fn registry(admin: &Admin) -> Examined {
 }
 
 /// Reports the records and keys that the updater and the purger have not yet been able to process.
-fn upkeep(admin: &Admin) -> Vec<Finding> {
-    found_by(admin, &[Updater::NAME, Purger::NAME])
+fn check_maintenance(admin: &Admin) -> Vec<Finding> {
+    worker_findings(admin, &[Updater::NAME, Purger::NAME])
 }
 
-fn found_by(admin: &Admin, names: &[&str]) -> Vec<Finding> {
+fn worker_findings(admin: &Admin, names: &[&str]) -> Vec<Finding> {
     let those = admin
         .workers
         .iter()
@@ -170,7 +176,7 @@ fn found_by(admin: &Admin, names: &[&str]) -> Vec<Finding> {
 }
 
 /// Reports workers that are paused, in dry-run mode or failing, or that have quarantined items.
-fn held_up(admin: &Admin) -> Vec<Finding> {
+fn check_workers(admin: &Admin) -> Vec<Finding> {
     let (registry, mut found) = (&admin.app.registry, Vec::new());
     for worker in &admin.workers {
         let (name, status) = (worker.name, worker.status());

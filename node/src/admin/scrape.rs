@@ -5,20 +5,20 @@ use std::{
     time::Duration,
 };
 
-use glimpse_auth::tokens::Tokens;
+use glimpse_auth::tokens::TokenValidator;
 use glimpse_data::stores::named::Stores;
 use glimpse_host::metrics::{
-    BuildLabel, CallLabels, Metrics, Observed, StoreLabel, WorkerLabels, millis,
+    BuildLabel, CallLabels, Metrics, MetricsSource, StoreLabel, WorkerLabels, millis,
 };
 use glimpse_registry::{Registry, task::TaskKind};
-use glimpse_workers::{Control, framework::notes};
+use glimpse_workers::{WorkerControl, framework::notes};
 
 use crate::app::App;
 
 /// The cap on counting pending deletions. A larger backlog is reported as this value.
 const MAX_PENDING: usize = 10_000;
 
-impl Observed for App {
+impl MetricsSource for App {
     fn report(&self, metrics: &Metrics) {
         let data = &self.data.counters;
         let now = self.registry.clock();
@@ -73,7 +73,7 @@ impl Observed for App {
             (&metrics.http_held, self.memory.held()),
             (
                 &metrics.auth_cached_tokens,
-                self.auth.tokens().map_or(0, Tokens::remembered) as u64,
+                self.auth.tokens().map_or(0, TokenValidator::remembered) as u64,
             ),
             (
                 &metrics.upload_transfers,
@@ -101,7 +101,7 @@ impl Observed for App {
             ),
             (
                 &metrics.registry_clock_behind,
-                glimpse_host::clock::behind(&self.registry).as_secs(),
+                glimpse_host::clock::clock_lag(&self.registry).as_secs(),
             ),
             (
                 &metrics.registry_torn_writes,
@@ -160,7 +160,11 @@ fn observe_stores(metrics: &Metrics, stores: &Stores) {
     }
 }
 
-pub(super) fn observe_workers(metrics: &Metrics, workers: &[Arc<Control>], registry: &Registry) {
+pub(super) fn observe_workers(
+    metrics: &Metrics,
+    workers: &[Arc<WorkerControl>],
+    registry: &Registry,
+) {
     for worker in workers {
         let labels = WorkerLabels {
             worker: worker.name,

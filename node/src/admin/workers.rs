@@ -15,12 +15,12 @@ use axum::{
 };
 use glimpse_host::{timestamp, values::parse_size};
 use glimpse_http::{
-    admin::{json as answer, refusal},
+    admin::{error_response, json as answer},
     serve::Client,
 };
 use glimpse_registry::{Error, outcome::Rejection};
 use glimpse_workers::{
-    Control, Settings, Worker as _, framework::notes, importer::Importer, reaper::Reaper,
+    Settings, Worker as _, WorkerControl, framework::notes, importer::Importer, reaper::Reaper,
 };
 use http::StatusCode;
 use percent_encoding::percent_decode_str;
@@ -29,52 +29,52 @@ use serde_json::{Value, json};
 use super::Admin;
 
 pub(super) async fn list(State(admin): State<Arc<Admin>>) -> Response {
-    tell(&admin, admin.workers.iter())
+    status_response(&admin, admin.workers.iter())
 }
 
 pub(super) async fn show(State(admin): State<Arc<Admin>>, Path(name): Path<String>) -> Response {
-    match named(&admin, &name).next() {
-        Some(_) => tell(&admin, named(&admin, &name)),
-        None => unknown(&admin),
+    match workers_named(&admin, &name).next() {
+        Some(_) => status_response(&admin, workers_named(&admin, &name)),
+        None => unknown_worker(&admin),
     }
 }
 
-pub(super) async fn order(
+pub(super) async fn run_command(
     State(admin): State<Arc<Admin>>,
     Path((name, order)): Path<(String, String)>,
     request: Request,
 ) -> Response {
     if !is_operator(&admin, &request) {
-        return refusal(
+        return error_response(
             StatusCode::FORBIDDEN,
             "workers take orders from their own machine only",
         );
     }
-    let Some(worker) = named(&admin, &name).next() else {
-        return unknown(&admin);
+    let Some(worker) = workers_named(&admin, &name).next() else {
+        return unknown_worker(&admin);
     };
     let registry = &admin.app.registry;
     let done = match order.as_str() {
         "run" if notes::is_paused(registry, &name) => {
-            return refusal(StatusCode::CONFLICT, "it is paused: resume it first");
+            return error_response(StatusCode::CONFLICT, "it is paused: resume it first");
         }
         "run" => {
-            named(&admin, &name).for_each(|worker| worker.hurry());
+            workers_named(&admin, &name).for_each(|worker| worker.hurry());
             Ok(())
         }
-        "confirm" if name == Reaper::NAME && admin.app.data.tidings.confirm_orphans() => {
-            named(&admin, &name).for_each(|worker| worker.hurry());
+        "confirm" if name == Reaper::NAME && admin.app.data.worker_state.confirm_orphans() => {
+            workers_named(&admin, &name).for_each(|worker| worker.hurry());
             Ok(())
         }
         "confirm" => {
-            return refusal(
+            return error_response(
                 StatusCode::CONFLICT,
                 "on this node it waits for no confirmation: `glimpse worker run reaper` on each node has it search now",
             );
         }
         "pause" if !worker.can_pause => {
             let why = "it cannot be paused: what it has to say cannot wait";
-            return refusal(StatusCode::CONFLICT, why);
+            return error_response(StatusCode::CONFLICT, why);
         }
         "pause" => notes::set_paused(registry, &name, true).await,
         "resume" => notes::set_paused(registry, &name, false).await,
@@ -82,15 +82,15 @@ pub(super) async fn order(
             let query = request.uri().query().unwrap_or_default().to_owned();
             // Catch up first, so that a setting made through another node is not overwritten.
             if let Err(error) = registry.read().await {
-                return refusal(StatusCode::SERVICE_UNAVAILABLE, error);
+                return error_response(StatusCode::SERVICE_UNAVAILABLE, error);
             }
-            match changed(notes::settings(registry, &name), &query, worker) {
-                Ok(settings) => notes::set(registry, &name, &settings).await,
-                Err(why) => return refusal(StatusCode::BAD_REQUEST, why),
+            match apply_settings_query(notes::settings(registry, &name), &query, worker) {
+                Ok(settings) => notes::set_settings(registry, &name, &settings).await,
+                Err(why) => return error_response(StatusCode::BAD_REQUEST, why),
             }
         }
         _ => {
-            return refusal(
+            return error_response(
                 StatusCode::NOT_FOUND,
                 "the orders are run, pause, resume, set and confirm",
             );
@@ -99,18 +99,22 @@ pub(super) async fn order(
     match done {
         Ok(()) => {
             tracing::info!(worker = name, order, "a worker was given an order");
-            tell(&admin, named(&admin, &name))
+            status_response(&admin, workers_named(&admin, &name))
         }
-        Err(Error::Rejected(Rejection::NodeTooOld)) => refusal(
+        Err(Error::Rejected(Rejection::NodeTooOld)) => error_response(
             StatusCode::CONFLICT,
             "not before all nodes of the cluster are updated",
         ),
-        Err(error) => refusal(StatusCode::SERVICE_UNAVAILABLE, error),
+        Err(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, error),
     }
 }
 
 /// Applies the `key=value` pairs of a query string to a worker's settings. An empty value removes the override.
-fn changed(mut settings: Settings, query: &str, worker: &Control) -> Result<Settings, String> {
+fn apply_settings_query(
+    mut settings: Settings,
+    query: &str,
+    worker: &WorkerControl,
+) -> Result<Settings, String> {
     let keys = [
         ("rate", worker.pace.rate.is_some()),
         ("items_per_second", worker.pace.items_per_second.is_some()),
@@ -160,12 +164,12 @@ fn changed(mut settings: Settings, query: &str, worker: &Control) -> Result<Sett
 /// Returns true if the request comes from the local machine.
 pub(super) fn is_operator(admin: &Admin, request: &Request) -> bool {
     let client = request.extensions().get::<Client>();
-    client.is_some_and(|client| is_near(client.address(), &admin.app.config.admin.listen))
+    client.is_some_and(|client| is_local_address(client.address(), &admin.app.config.admin.listen))
 }
 
 /// Returns true if the client address is local. A local client that connects to a non-loopback listen address has that
 /// address as its source.
-fn is_near(client: IpAddr, listen: &str) -> bool {
+fn is_local_address(client: IpAddr, listen: &str) -> bool {
     client.is_loopback()
         || listen
             .parse()
@@ -173,21 +177,27 @@ fn is_near(client: IpAddr, listen: &str) -> bool {
 }
 
 /// Returns the workers with this name. There are several if the worker runs once per store.
-fn named<'a>(admin: &'a Admin, name: &'a str) -> impl Iterator<Item = &'a Arc<Control>> {
+fn workers_named<'a>(
+    admin: &'a Admin,
+    name: &'a str,
+) -> impl Iterator<Item = &'a Arc<WorkerControl>> {
     admin
         .workers
         .iter()
         .filter(move |worker| worker.name == name)
 }
 
-fn unknown(admin: &Admin) -> Response {
+fn unknown_worker(admin: &Admin) -> Response {
     let mut names = Vec::from_iter(admin.workers.iter().map(|worker| worker.name));
     names.dedup();
     let why = format!("there is no such worker; there are {}", names.join(", "));
-    refusal(StatusCode::NOT_FOUND, why)
+    error_response(StatusCode::NOT_FOUND, why)
 }
 
-fn tell<'a>(admin: &Admin, workers: impl Iterator<Item = &'a Arc<Control>>) -> Response {
+fn status_response<'a>(
+    admin: &Admin,
+    workers: impl Iterator<Item = &'a Arc<WorkerControl>>,
+) -> Response {
     let (registry, now) = (&admin.app.registry, admin.app.registry.clock());
     let told = workers.map(|worker| {
         let (status, set) = (worker.status(), notes::settings(registry, worker.name));
@@ -221,7 +231,7 @@ mod tests {
             ("10.0.0.2", "0.0.0.0:1", false),
         ] {
             assert_eq!(
-                is_near(client.parse().unwrap(), listen),
+                is_local_address(client.parse().unwrap(), listen),
                 expected,
                 "{client}"
             );

@@ -9,21 +9,21 @@ use std::{
 
 use clap::Subcommand;
 use glimpse_cli::{
-    arguments::{ConfigFile, OutputFormat, USAGE},
+    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
     output::{Output, fail, print, print_json, table},
     status,
 };
 use glimpse_config::Config;
-use glimpse_host::{clock::SystemClock, terminal::plain, timestamp};
-use glimpse_http::outbound::shown;
-use glimpse_registry::{image::Timestamp, snapshot::LeftOut};
+use glimpse_host::{clock::SystemClock, terminal::escape_inline, timestamp};
+use glimpse_http::outbound::redact_url;
+use glimpse_registry::{image::Timestamp, snapshot::RescueLosses};
 use glimpse_replication::Clock as _;
 use serde_json::json;
 
 use crate::backup::{self, BackupError, Restored};
 
 /// How long to wait for the node to write a backup.
-const PATIENCE: Duration = Duration::from_secs(3600);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotCommand {
@@ -70,7 +70,7 @@ pub(super) fn run(command: &SnapshotCommand) -> ExitCode {
             skip_damaged,
             config,
         } => match config.load() {
-            Err(error) => return fail(USAGE, &error),
+            Err(error) => return fail(EXIT_USAGE, &error),
             Ok(config) if *skip_damaged => {
                 // redb may panic on a damaged page. The salvage continues without that page.
                 std::panic::set_hook(Box::new(|panic| {
@@ -94,7 +94,7 @@ pub(super) fn run(command: &SnapshotCommand) -> ExitCode {
             Ok(config) => save(&config, file),
         },
         SnapshotCommand::Restore { file, config } => match config.load() {
-            Err(error) => return fail(USAGE, &error),
+            Err(error) => return fail(EXIT_USAGE, &error),
             Ok(config) if config.registry.is_database() => {
                 Err("registry.type is a database: `glimpse registry restore` fills one".to_owned())
             }
@@ -113,7 +113,7 @@ pub(super) fn run(command: &SnapshotCommand) -> ExitCode {
     }
 }
 
-fn describe(left_out: &LeftOut) -> String {
+fn describe(left_out: &RescueLosses) -> String {
     let tables = left_out.tables.iter().map(|(name, rows)| match rows {
         Some(rows) => format!("left out: {rows} of the rows of table {name}\n"),
         None => format!("left out: all of table {name}\n"),
@@ -143,7 +143,7 @@ fn save(config: &Config, file: &Path) -> Result<(), String> {
         return Err(format!("{} is no directory", folder.display()));
     }
     let listen = &config.admin.listen;
-    let answer = status::call(config, "POST /snapshot", PATIENCE)?;
+    let answer = status::call(config, "POST /snapshot", SNAPSHOT_TIMEOUT)?;
     let path = match &answer {
         (200, answer) => answer.get("path").and_then(|path| path.as_str()),
         (_, answer) => {
@@ -193,13 +193,17 @@ pub(super) async fn restore(
             print(said.as_bytes(), 0);
         }
         for row in left_out {
-            let said = format!("left out: {}: {}\n", plain(&row.subject), plain(&row.wrong));
+            let said = format!(
+                "left out: {}: {}\n",
+                escape_inline(&row.subject),
+                escape_inline(&row.wrong)
+            );
             print(said.as_bytes(), 0);
         }
         for pending in spared {
             let said = format!(
                 "was to be deleted, and is left alone: {}\n",
-                plain(&shown(&pending.location.url))
+                escape_inline(&redact_url(&pending.location.url))
             );
             print(said.as_bytes(), 0);
         }

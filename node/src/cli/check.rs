@@ -4,18 +4,18 @@ use std::{fmt::Write as _, process::ExitCode};
 
 use glimpse_auth::policy::{Policy, Sources};
 use glimpse_cli::{
-    arguments::USAGE,
+    arguments::EXIT_USAGE,
     output::{Output, print, print_json},
 };
 use glimpse_config::{Config, ConfigError, Override, Problem};
-use glimpse_host::terminal::plain;
+use glimpse_host::terminal::escape_inline;
 use serde::Serialize;
 
 use super::host_checks;
 
 /// The output of `-o json`.
 #[derive(Serialize)]
-struct Report<'a> {
+struct CheckReport<'a> {
     ok: bool,
     problems: Vec<Problem>,
     warnings: Vec<Problem>,
@@ -39,11 +39,13 @@ pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCo
         // Policy problems show up only when the policy file is loaded.
         match Policy::load(Sources::of(&config.auth)) {
             Ok(policy) => warnings.extend(policy.warnings()),
-            Err(error) => problems.push(Problem::new(error.key(), plain(&error.to_string()))),
+            Err(error) => {
+                problems.push(Problem::new(error.key(), escape_inline(&error.to_string())))
+            }
         }
         warnings.extend(host_checks::warnings(config));
     }
-    let report = Report {
+    let report = CheckReport {
         ok: problems.is_empty(),
         warnings,
         overrides: config
@@ -53,14 +55,14 @@ pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCo
         config: config.as_ref().filter(|_| problems.is_empty()),
         problems,
     };
-    let code = if report.ok { 0 } else { USAGE };
+    let code = if report.ok { 0 } else { EXIT_USAGE };
     match output {
         Output::Json => print_json(&report, code),
         Output::Table => print(table(&report).as_bytes(), code),
     }
 }
 
-fn table(report: &Report<'_>) -> String {
+fn table(report: &CheckReport<'_>) -> String {
     let mut text = String::new();
     // Writing to a String cannot fail.
     for Override { key, variable } in report.overrides {
@@ -70,7 +72,7 @@ fn table(report: &Report<'_>) -> String {
         let _ = writeln!(text, "error    {problem}");
     }
     for warning in &report.warnings {
-        let _ = writeln!(text, "warning  {}", plain(&warning.to_string()));
+        let _ = writeln!(text, "warning  {}", escape_inline(&warning.to_string()));
     }
     if report.ok {
         text.push_str("ok\n");

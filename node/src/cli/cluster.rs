@@ -4,10 +4,12 @@ use std::{process::ExitCode, time::Instant};
 
 use clap::Subcommand;
 use glimpse_cli::{
-    arguments::{ConfigFile, OutputFormat, USAGE},
+    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
     output::{Output, columns, fail, print, print_json},
 };
-use glimpse_cluster::{ClusterStatus, Question, ask_own, ask_what_is_left, join};
+use glimpse_cluster::{
+    AdminRequest, ClusterStatus, join, request_drain_backlog, request_local_status,
+};
 use glimpse_config::Config;
 use indicatif::HumanBytes;
 
@@ -99,13 +101,13 @@ pub(super) fn run(command: &ClusterCommand) -> ExitCode {
     };
     let config = match config.load() {
         Ok(config) => config,
-        Err(error) => return fail(USAGE, &error),
+        Err(error) => return fail(EXIT_USAGE, &error),
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
     let done = match runtime {
-        Ok(runtime) => runtime.block_on(ask(&config, command)),
+        Ok(runtime) => runtime.block_on(send_command(&config, command)),
         Err(cause) => return fail(1, &cause),
     };
     match (done, output) {
@@ -121,7 +123,10 @@ pub(super) fn run(command: &ClusterCommand) -> ExitCode {
     }
 }
 
-async fn ask(config: &Config, command: &ClusterCommand) -> Result<Option<ClusterStatus>, String> {
+async fn send_command(
+    config: &Config,
+    command: &ClusterCommand,
+) -> Result<Option<ClusterStatus>, String> {
     let question = match command {
         ClusterCommand::Join {
             member, replace, ..
@@ -136,24 +141,24 @@ async fn ask(config: &Config, command: &ClusterCommand) -> Result<Option<Cluster
             no_wait,
             ..
         } => {
-            ask_own(config, Question::Drain(node.clone(), !cancel)).await?;
+            request_local_status(config, AdminRequest::Drain(node.clone(), !cancel)).await?;
             if !cancel {
                 follow_drain(config, node, !no_wait).await?;
             }
             return Ok(None);
         }
         ClusterCommand::Snapshot(_) => return Ok(None),
-        ClusterCommand::Status { .. } => Question::Status,
+        ClusterCommand::Status { .. } => AdminRequest::Status,
         ClusterCommand::Remove {
             node,
             lose_data: false,
             ..
-        } => Question::Remove(node.clone()),
-        ClusterCommand::Remove { node, .. } => Question::Abandon(node.clone()),
-        ClusterCommand::Promote { node, .. } => Question::Promote(node.clone()),
-        ClusterCommand::Transfer { node, .. } => Question::Transfer(node.clone()),
+        } => AdminRequest::Remove(node.clone()),
+        ClusterCommand::Remove { node, .. } => AdminRequest::Abandon(node.clone()),
+        ClusterCommand::Promote { node, .. } => AdminRequest::Promote(node.clone()),
+        ClusterCommand::Transfer { node, .. } => AdminRequest::Transfer(node.clone()),
     };
-    ask_own(config, question).await
+    request_local_status(config, question).await
 }
 
 /// Prints how much data a draining node still holds. If `waits` is set, polls until none is left and prints each
@@ -162,7 +167,7 @@ async fn follow_drain(config: &Config, node: &str, waits: bool) -> Result<(), St
     let mut said = String::new();
     loop {
         let asked = Instant::now();
-        let left = ask_what_is_left(config, node).await?;
+        let left = request_drain_backlog(config, node).await?;
         let line = match (left.images, &left.obstacle) {
             (0, _) => format!("{node} holds no copies: it can be removed\n"),
             (images, None) => format!("{node} holds {images} images, {}\n", HumanBytes(left.bytes)),

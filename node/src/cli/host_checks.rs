@@ -11,7 +11,7 @@ use std::{
 
 use glimpse_config::{Config, Problem};
 use glimpse_data::stores;
-use glimpse_host::{data_dir::DataDir, values::show_size};
+use glimpse_host::{data_dir::DataDir, values::format_size};
 use rustix::fs::{Access, access, statvfs};
 use socket2::{Domain, Socket, Type};
 
@@ -21,7 +21,7 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
     let mut found = Vec::new();
     let data_dir = &config.node.data_dir;
     let data = DataDir::look(data_dir);
-    if let Some(message) = directory(data_dir, false) {
+    if let Some(message) = check_directory(data_dir, false) {
         found.push(Problem::new("node.data_dir", message));
     } else if let Err(problem) = &data {
         found.push(Problem::new("node.data_dir", problem.to_string()));
@@ -32,23 +32,23 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
             found.push(Problem::new(key, message));
         }
         for (path, _) in store.places() {
-            let place = directory(path, true);
+            let place = check_directory(path, true);
             let message = place.or_else(|| {
                 // If the data directory is invalid, the store's expected owner is unknown.
                 let data = data.as_ref().ok()?.as_ref();
                 let cluster = data.map(|(identity, _)| identity.cluster_id.as_str());
                 let known = data.is_some_and(|(_, roots)| roots.contains_key(&store.name));
-                stores::problem(config, store, path, known, cluster)
+                stores::directory_problem(config, store, path, known, cluster)
             });
             if let Some(message) = message {
                 found.push(Problem::new(format!("stores[{index}].path"), message));
             }
         }
     }
-    if let Some(message) = size(data_dir, config.cache.size) {
+    if let Some(message) = check_disk_size(data_dir, config.cache.size) {
         found.push(Problem::new("cache.size", message));
     }
-    if let Some(message) = memory(config.cache.memory) {
+    if let Some(message) = check_memory(config.cache.memory) {
         found.push(Problem::new("cache.memory", message));
     }
     for (key, listen) in [
@@ -68,15 +68,15 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
 
 /// Returns the problem, if any, with a directory that the node creates when it is missing. `makes_parents` says whether
 /// the node also creates its parents.
-fn directory(path: &Path, makes_parents: bool) -> Option<String> {
+fn check_directory(path: &Path, makes_parents: bool) -> Option<String> {
     let shown = path.display();
     match path.metadata() {
         Ok(found) if !found.is_dir() => Some(format!("{shown} is not a directory")),
         Ok(_) => cannot_write(path),
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => {
-            let mut parent = above(path);
-            while makes_parents && !parent.exists() && above(parent) != parent {
-                parent = above(parent);
+            let mut parent = parent_dir(path);
+            while makes_parents && !parent.exists() && parent_dir(parent) != parent {
+                parent = parent_dir(parent);
             }
             match parent.metadata() {
                 Ok(_) => cannot_write(parent),
@@ -96,7 +96,7 @@ fn cannot_write(path: &Path) -> Option<String> {
 }
 
 /// Returns the parent directory, which is `.` for a single relative component.
-fn above(path: &Path) -> &Path {
+fn parent_dir(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
         Some(parent) => parent,
@@ -105,7 +105,7 @@ fn above(path: &Path) -> &Path {
 }
 
 /// Returns a warning if the disk cache is larger than its whole file system.
-pub(crate) fn size(data_dir: &Path, pool: u64) -> Option<String> {
+pub(crate) fn check_disk_size(data_dir: &Path, pool: u64) -> Option<String> {
     // A directory that does not exist yet will be on the file system of its nearest existing ancestor.
     let path: PathBuf = std::path::absolute(data_dir).ok()?;
     let there = path.ancestors().find(|path| path.metadata().is_ok())?;
@@ -115,15 +115,15 @@ pub(crate) fn size(data_dir: &Path, pool: u64) -> Option<String> {
     (whole != 0 && pool > whole).then(|| {
         format!(
             "{} is more than the whole file system of {} holds, which is {}",
-            show_size(pool),
+            format_size(pool),
             there.display(),
-            show_size(whole)
+            format_size(whole)
         )
     })
 }
 
 /// Returns a warning if the memory cache is larger than the machine's memory.
-pub(crate) fn memory(cache: u64) -> Option<String> {
+pub(crate) fn check_memory(cache: u64) -> Option<String> {
     let all = std::fs::read_to_string("/proc/meminfo").ok()?;
     let total = all
         .lines()
@@ -131,7 +131,7 @@ pub(crate) fn memory(cache: u64) -> Option<String> {
     let total: u64 = total.trim().strip_suffix(" kB")?.parse().ok()?;
     let total = total.saturating_mul(1024);
     (cache > total).then(|| {
-        let (cache, total) = (show_size(cache), show_size(total));
+        let (cache, total) = (format_size(cache), format_size(total));
         format!("{cache} is more than the memory of this machine, which is {total}")
     })
 }

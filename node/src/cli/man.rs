@@ -166,7 +166,7 @@ fn synopsis(command: &Command) -> String {
         .unwrap_or(command.get_name())
         .to_owned();
     for argument in command.get_arguments() {
-        let value = value_of(argument);
+        let value = value_placeholder(argument);
         usage.push_str(&match (argument.get_short(), argument.get_long()) {
             (Some(short), Some(long)) => format!(" [-{short}|--{long}{value}]"),
             (Some(short), None) => format!(" [-{short}{value}]"),
@@ -182,7 +182,7 @@ fn synopsis(command: &Command) -> String {
 
 /// Returns an argument's value placeholder with a leading space, such as ` FILE`, or an empty string if it takes no
 /// value.
-fn value_of(argument: &Arg) -> String {
+fn value_placeholder(argument: &Arg) -> String {
     match argument.get_action().takes_values() {
         true => argument
             .get_value_names()

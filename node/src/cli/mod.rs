@@ -17,7 +17,7 @@ use std::{path::PathBuf, process::ExitCode};
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 use glimpse_cli::{
-    arguments::{ConfigFile, OutputFormat, USAGE},
+    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
     output::{fail, print},
 };
 
@@ -122,7 +122,7 @@ pub fn run(cli: &Cli) -> ExitCode {
     match cli.command.as_ref().unwrap_or(&default) {
         Command::Serve(file) => match file.load() {
             Ok(config) => serve(config),
-            Err(error) => fail(USAGE, &error),
+            Err(error) => fail(EXIT_USAGE, &error),
         },
         Command::Check { config, output } => check::run(config.load(), output.output),
         Command::Status { config, output } => {

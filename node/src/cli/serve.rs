@@ -2,7 +2,7 @@
 
 use std::{process::ExitCode, sync::Arc};
 
-use glimpse_cli::{arguments::USAGE, output::fail};
+use glimpse_cli::{arguments::EXIT_USAGE, output::fail};
 use glimpse_config::Config;
 use glimpse_host::telemetry;
 
@@ -12,7 +12,7 @@ use crate::node::{self, StartError};
 pub(super) fn serve(config: Config) -> ExitCode {
     let log = match telemetry::start(&config.log) {
         Ok(guard) => Arc::new(guard),
-        Err(cause) => return fail(USAGE, &format!("log.level: {cause}")),
+        Err(cause) => return fail(EXIT_USAGE, &format!("log.level: {cause}")),
     };
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .thread_name("serve")
@@ -31,7 +31,7 @@ pub(super) fn serve(config: Config) -> ExitCode {
             // Flush the log first, so that the error is the last line.
             log.flush(std::time::Duration::from_secs(1));
             let code = match error.downcast_ref() {
-                Some(StartError::Policy(_) | StartError::Remote(_)) => USAGE,
+                Some(StartError::Policy(_) | StartError::Remote(_)) => EXIT_USAGE,
                 _ => 1,
             };
             fail(code, &error)

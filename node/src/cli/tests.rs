@@ -31,7 +31,7 @@ fn arguments_are_read_as_documented() {
         let error = Cli::try_parse_from(wrong).unwrap_err();
         assert_eq!(
             error.exit_code(),
-            i32::from(glimpse_cli::arguments::USAGE),
+            i32::from(glimpse_cli::arguments::EXIT_USAGE),
             "{wrong:?}"
         );
     }

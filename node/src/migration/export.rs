@@ -9,20 +9,20 @@ use glimpse_host::clock::SystemClock;
 use glimpse_registry::{View, moving::CLOSED};
 use glimpse_sql::{Export, Finding, Readiness};
 
-use super::{Error, Result, Scratch, socket::Client, unless};
+use super::{Error, Result, ScratchDir, fail_on_findings, socket::Client};
 
 /// A catch-up round shorter than this is close enough to cut over. Not configurable; writers are blocked for about one
 /// more such round.
-const NEAR: Duration = Duration::from_millis(100);
+const CAUGHT_UP_ROUND_TIME: Duration = Duration::from_millis(100);
 /// Maximum number of catch-up rounds before the export proceeds anyway.
-const MOST_ROUNDS: usize = 20;
+const MAX_CATCH_UP_ROUNDS: usize = 20;
 
 const REFUSED: &str = "the database does not take these: change them, and run this again; the registry goes on as it was";
 
 /// The stage at which an export stops.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Until {
-    Looked,
+pub(crate) enum ExportStage {
+    Checked,
     Copied,
     CutOver,
 }
@@ -39,15 +39,15 @@ pub(crate) struct Exported {
     /// The duration of each step.
     pub(crate) times: Vec<(&'static str, Duration)>,
     /// Whether the cut-over is complete, so that the database holds the live registry.
-    pub(crate) is_over: bool,
+    pub(crate) is_cut_over: bool,
 }
 
 /// Exports a node's registry to the database `to`. Blocks the thread on the node's socket and on disk I/O.
 pub(crate) async fn run(
     mut node: Client,
     to: &glimpse_sql::Config,
-    scratch: &Scratch,
-    until: Until,
+    scratch: &ScratchDir,
+    until: ExportStage,
 ) -> Result<Exported> {
     let begun = Instant::now();
     node.follow()?;
@@ -66,28 +66,28 @@ pub(crate) async fn run(
     let readiness = Export::look(to, &cluster_id, &source).await?;
     let mut done = Exported {
         counts: glimpse_sql::counts(&source)?,
-        is_over: closed.is_some() && readiness == Readiness::Open,
+        is_cut_over: closed.is_some() && readiness == Readiness::Open,
         ..Exported::default()
     };
-    if done.is_over && until != Until::Looked {
+    if done.is_cut_over && until != ExportStage::Checked {
         Export::conclude(to).await?;
     }
-    if done.is_over || (until == Until::Looked && readiness != Readiness::Open) {
+    if done.is_cut_over || (until == ExportStage::Checked && readiness != Readiness::Open) {
         return Ok(done);
     }
-    let mut export = copied(to, &cluster_id, &source, scratch, REFUSED).await?;
+    let mut export = copy_and_verify(to, &cluster_id, &source, scratch, REFUSED).await?;
     done.times.push(("copying_and_comparing", begun.elapsed()));
-    for _ in 0..MOST_ROUNDS {
+    for _ in 0..MAX_CATCH_UP_ROUNDS {
         let begun = Instant::now();
         catch_up(&mut node, &mut export).await?;
-        if begun.elapsed() < NEAR {
+        if begun.elapsed() < CAUGHT_UP_ROUND_TIME {
             break;
         }
     }
-    done.is_over = until == Until::CutOver || closed.is_some();
+    done.is_cut_over = until == ExportStage::CutOver || closed.is_some();
     done.written = export.written();
     done.left_out = export.left_out().to_vec();
-    if done.is_over {
+    if done.is_cut_over {
         let begun = Instant::now();
         cut_over(node, export, &why).await?;
         done.times.push(("cutting_over", begun.elapsed()));
@@ -99,7 +99,7 @@ async fn cut_over(mut node: Client, mut export: Export, why: &str) -> Result<()>
     let in_doubt = |error| {
         let advice =
             "the registry may be closed now: run this again, or else `glimpse registry reopen`";
-        Error::Refused(format!("{}\n{advice}", Error::in_full(&error)))
+        Error::Refused(format!("{}\n{advice}", Error::with_findings(&error)))
     };
     node.set_closed(Some(why)).map_err(in_doubt)?;
     if let Err(error) = catch_up(&mut node, &mut export).await {
@@ -116,19 +116,19 @@ async fn cut_over(mut node: Client, mut export: Export, why: &str) -> Result<()>
 
 /// Copies a snapshot of the registry to the database, verifies every row against it, and returns the unfinished export.
 /// `if_refused` is the advice to show if the database rejects any records.
-pub(crate) async fn copied(
+pub(crate) async fn copy_and_verify(
     to: &glimpse_sql::Config,
     cluster_id: &str,
     source: &View,
-    scratch: &Scratch,
+    scratch: &ScratchDir,
     if_refused: &'static str,
 ) -> Result<Export> {
-    let ((path, memory), clock) = (scratch.place(), Arc::new(SystemClock::default()));
+    let ((path, memory), clock) = (scratch.allocate_path(), Arc::new(SystemClock::default()));
     let mut export = Export::begin(to, cluster_id, source, (&path, memory), clock).await?;
     export.copy(source).await?;
-    unless(export.refused(), if_refused)?;
+    fail_on_findings(export.refused(), if_refused)?;
     let advice = "the rows are not as the registry; the database stays closed";
-    unless(export.compare(source).await?, advice)?;
+    fail_on_findings(export.compare(source).await?, advice)?;
     Ok(export)
 }
 
@@ -139,7 +139,7 @@ async fn catch_up(node: &mut Client, export: &mut Export) -> Result<()> {
         let more = records.more;
         export.carry(records).await?;
         if !more {
-            return unless(export.refused(), REFUSED);
+            return fail_on_findings(export.refused(), REFUSED);
         }
     }
 }

@@ -15,7 +15,7 @@ use glimpse_cluster::{Cluster, membership_controller};
 use glimpse_config::{Config, StoreConfig};
 use glimpse_host::{
     clock::SystemClock,
-    data_dir::{DataDir, Founder},
+    data_dir::{DataDir, InitialIdentity},
 };
 use glimpse_registry::{TABLES, View, mirror::Mirror};
 use glimpse_replication::Clock as _;
@@ -23,15 +23,15 @@ use glimpse_sql::{Finding, Import, MIRROR};
 use glimpse_store::file::Owner;
 use serde::{Deserialize, Serialize};
 
-use super::{Error, Result, unless};
+use super::{Error, Result, fail_on_findings};
 
 /// How often a waiting node checks whether the import has ended. Not configurable, and short because all writers are
 /// blocked during this time.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The persisted state of an unfinished import.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct Kept {
+struct ImportState {
     /// A random ID that identifies the import in the database.
     name: u32,
     /// Whether all rows have been compared with the copy once and found equal.
@@ -40,7 +40,7 @@ struct Kept {
 
 /// Options for an import run.
 #[derive(Clone, Copy)]
-pub(crate) struct Wishes {
+pub(crate) struct ImportOptions {
     pub(crate) cut_over: bool,
     pub(crate) accept_flaws: bool,
 }
@@ -55,14 +55,14 @@ pub(crate) struct Imported {
     /// The duration of each step.
     pub(crate) times: Vec<(&'static str, Duration)>,
     /// Whether the cut-over is complete, so that the data directory holds the live registry.
-    pub(crate) is_over: bool,
+    pub(crate) is_cut_over: bool,
 }
 
 /// Copies whatever the data directory is missing, and cuts over if requested. Blocks the thread on disk I/O.
 pub(crate) async fn run(
     config: &Config,
     from: &glimpse_sql::Config,
-    wishes: Wishes,
+    wishes: ImportOptions,
 ) -> Result<Imported> {
     let (begun, mut done) = (Instant::now(), Imported::default());
     let (data_dir, mut kept) = prepare(config, from).await?;
@@ -73,7 +73,7 @@ pub(crate) async fn run(
     // Detect problems that would prevent the node from starting before the cut-over, not after it.
     let myself = Cluster::open(config, &data_dir)?
         .as_ref()
-        .and_then(membership_controller::myself);
+        .and_then(membership_controller::own_record);
     let [mirror, tables] = [MIRROR, TABLES].map(|file| data_dir.registry().join(file));
     let has_closed = Import::has_closed(from, &name).await?;
     if has_closed && tables.exists() {
@@ -82,7 +82,7 @@ pub(crate) async fn run(
         done.counts = glimpse_sql::counts(&whole.view())?;
         whole.stand_alone(&tables, raft_id, rand::random())?;
         data_dir.end_import()?;
-        done.is_over = true;
+        done.is_cut_over = true;
         return Ok(done);
     }
     data_dir.keep_database()?;
@@ -98,7 +98,7 @@ pub(crate) async fn run(
     done.flaws = import.flaws()?;
     if !kept.is_compared {
         let (begun, [differences, flaws]) = (Instant::now(), import.compare().await?);
-        unless(
+        fail_on_findings(
             differences,
             "the copy is not as the rows; nothing was closed",
         )?;
@@ -108,7 +108,7 @@ pub(crate) async fn run(
         done.flaws = flaws;
         done.times.push(("comparing", begun.elapsed()));
     }
-    let unreached = unreached(config, &import.view())?;
+    let unreached = unreachable_stores(config, &import.view())?;
     done.flaws.extend(unreached.clone());
     done.counts = import.counts()?;
     if myself.is_none() && import.view().cluster()?.live().next().is_some() {
@@ -120,7 +120,7 @@ pub(crate) async fn run(
     }
     if !wishes.accept_flaws && !has_closed {
         let advice = "the new registry would not serve these as they are: put them right, or say --accept-flaws";
-        unless([import.flaws()?, unreached].concat(), advice)?;
+        fail_on_findings([import.flaws()?, unreached].concat(), advice)?;
     }
     if let Some(myself) = myself.filter(|_| !has_closed) {
         import.introduce(myself).await?;
@@ -136,13 +136,13 @@ pub(crate) async fn run(
     whole.stand_alone(&mirror, raft_id, rand::random())?;
     data_dir.end_import()?;
     done.times.push(("cutting_over", begun.elapsed()));
-    done.is_over = true;
+    done.is_cut_over = true;
     Ok(done)
 }
 
 /// Reports file stores in which this node finds none of the files of the oldest images. Locations that name another
 /// node as their holder are ignored.
-pub(crate) fn unreached(config: &Config, view: &View) -> Result<Vec<Finding>> {
+pub(crate) fn unreachable_stores(config: &Config, view: &View) -> Result<Vec<Finding>> {
     let images = view.images_from(0, config.registry.page)?;
     let mut is_found = BTreeMap::new();
     for location in images.iter().flat_map(|image| &image.locations) {
@@ -173,7 +173,7 @@ pub(crate) fn unreached(config: &Config, view: &View) -> Result<Vec<Finding>> {
 
 /// Installs the triggers in the database and opens the data directory, which must be new or belong to a node that uses
 /// this database.
-async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir, Kept)> {
+async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir, ImportState)> {
     let (root, now) = (&config.node.data_dir, SystemClock::default().wall());
     let refused = |what| {
         Error::Refused(format!(
@@ -184,7 +184,7 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
     let there = DataDir::look(root)?
         .map(|_| DataDir::open(root, now))
         .transpose()?;
-    let kept: Option<Kept> = there.as_ref().map(DataDir::import).transpose()?.flatten();
+    let kept: Option<ImportState> = there.as_ref().map(DataDir::import).transpose()?.flatten();
     if kept.is_none() && there.as_ref().is_some_and(DataDir::has_registry) {
         return Err(refused(
             "a replicated registry already; if that is of an import, it has ended. For another one",
@@ -208,7 +208,7 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
             owner.claimable(place, false)?;
         }
     }
-    let kept = kept.unwrap_or_else(|| Kept {
+    let kept = kept.unwrap_or_else(|| ImportState {
         name: rand::random(),
         is_compared: false,
     });
@@ -216,20 +216,20 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
     match there {
         Some(data_dir) => Ok((data_dir, kept)),
         None => Ok((
-            DataDir::open_as(root, now, Some(Founder::in_cluster(cluster_id)))?,
+            DataDir::open_as(root, now, Some(InitialIdentity::in_cluster(cluster_id)))?,
             kept,
         )),
     }
 }
 
 /// Waits until no import into the data directory is in progress.
-pub(crate) async fn ended(config: &Config) {
+pub(crate) async fn wait_for_import(config: &Config) {
     let is_under_way =
         || !config.registry.is_database() && DataDir::is_importing(&config.node.data_dir);
     if is_under_way() {
         tracing::info!("waiting for `glimpse registry import --cut-over` to end");
     }
     while is_under_way() {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

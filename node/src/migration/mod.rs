@@ -46,7 +46,7 @@ pub(crate) enum Error {
 
 impl Error {
     /// Formats the error followed by its findings, one per line.
-    pub(crate) fn in_full(&self) -> String {
+    pub(crate) fn with_findings(&self) -> String {
         let Self::Findings(findings, _) = self else {
             return self.to_string();
         };
@@ -54,7 +54,7 @@ impl Error {
             format!(
                 "\n{}: {}",
                 it.subject,
-                glimpse_host::terminal::plain(&it.wrong)
+                glimpse_host::terminal::escape_inline(&it.wrong)
             )
         });
         format!("{self}{}", lines.collect::<String>())
@@ -64,7 +64,7 @@ impl Error {
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Fails with `advice` if there are any findings.
-fn unless(findings: Vec<Finding>, advice: &'static str) -> Result<()> {
+fn fail_on_findings(findings: Vec<Finding>, advice: &'static str) -> Result<()> {
     match findings.is_empty() {
         true => Ok(()),
         false => Err(Error::Findings(findings, advice)),
@@ -72,12 +72,12 @@ fn unless(findings: Vec<Finding>, advice: &'static str) -> Result<()> {
 }
 
 /// A temporary directory for copies of a registry, deleted on drop.
-pub(crate) struct Scratch {
+pub(crate) struct ScratchDir {
     folder: TempDir,
     memory: usize,
 }
 
-impl Scratch {
+impl ScratchDir {
     pub(crate) fn new(config: &Config) -> io::Result<Self> {
         // Keep the directory private, because image locations may contain secrets.
         let mut folder = tempfile::Builder::new();
@@ -91,14 +91,14 @@ impl Scratch {
     }
 
     /// Returns an unused file path and the memory budget for a registry copy stored there.
-    pub(crate) fn place(&self) -> (PathBuf, usize) {
+    pub(crate) fn allocate_path(&self) -> (PathBuf, usize) {
         let name = format!("{:016x}", rand::random::<u64>());
         (self.folder.path().join(name), self.memory)
     }
 
     /// Creates an empty registry copy in the directory.
     pub(crate) fn mirror(&self) -> Result<Mirror, OpenError> {
-        let (path, memory) = self.place();
+        let (path, memory) = self.allocate_path();
         Mirror::open(&path, memory)
     }
 }

@@ -32,16 +32,16 @@ use glimpse_replication::transport::Snapshot as _;
 use serde::{Deserialize, Serialize};
 use tokio::{runtime::Handle, sync::Semaphore};
 
-use super::{Error, Result, Scratch};
+use super::{Error, Result, ScratchDir};
 use crate::app::App;
 
 /// Maximum number of concurrent connections. The next constant limits the size of a request. Neither is configurable,
 /// because only the operator can connect.
-const MOST_CALLERS: usize = 4;
-const LINE: u64 = 64 << 10;
+const MAX_CONNECTIONS: usize = 4;
+const MAX_REQUEST_BYTES: u64 = 64 << 10;
 
 #[derive(Serialize, Deserialize)]
-enum Question {
+enum SocketRequest {
     /// Requests a snapshot. The response payload is the cluster ID.
     Snapshot,
     /// Starts recording changes for this connection.
@@ -51,7 +51,7 @@ enum Question {
     SetClosed(Option<String>),
 }
 
-fn trust(stream: &UnixStream, data_dir: &Path) -> io::Result<()> {
+fn check_peer_user(stream: &UnixStream, data_dir: &Path) -> io::Result<()> {
     let user = rustix::net::sockopt::socket_peercred(stream)?.uid.as_raw();
     let trusted = [
         0,
@@ -93,7 +93,7 @@ pub(crate) fn serve(app: Arc<App>, cluster_id: String) -> impl Future<Output = (
 }
 
 async fn accept(listener: tokio::net::UnixListener, app: Arc<App>, cluster_id: String) {
-    let places = Arc::new(Semaphore::new(MOST_CALLERS));
+    let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     while let Ok(place) = Arc::clone(&places).acquire_owned().await {
         let Ok(stream) = listener
             .accept()
@@ -103,10 +103,10 @@ async fn accept(listener: tokio::net::UnixListener, app: Arc<App>, cluster_id: S
             tokio::time::sleep(app.config.registry.tick).await;
             continue;
         };
-        if trust(&stream, &app.config.node.data_dir).is_err() {
+        if check_peer_user(&stream, &app.config.node.data_dir).is_err() {
             continue;
         }
-        let mut caller = Caller {
+        let mut caller = SocketSession {
             app: Arc::clone(&app),
             cluster_id: cluster_id.clone(),
             runtime: Handle::current(),
@@ -114,27 +114,29 @@ async fn accept(listener: tokio::net::UnixListener, app: Arc<App>, cluster_id: S
         };
         // Use a plain thread, because the runtime would wait for its own threads at shutdown.
         let thread = std::thread::Builder::new().name("registry-socket".to_owned());
-        drop(thread.spawn(move || drop((caller.converse(&stream), place))));
+        drop(thread.spawn(move || drop((caller.serve_connection(&stream), place))));
     }
 }
 
-struct Caller {
+struct SocketSession {
     app: Arc<App>,
     cluster_id: String,
     runtime: Handle,
     follower: Option<Follower>,
 }
 
-impl Caller {
-    fn converse(&mut self, mut stream: &UnixStream) -> io::Result<()> {
+impl SocketSession {
+    fn serve_connection(&mut self, mut stream: &UnixStream) -> io::Result<()> {
         stream.set_nonblocking(false)?;
         // Time out a client that stops reading a snapshot, because it pins an old version of the tables.
         stream.set_write_timeout(Some(self.app.config.workers.registry_auditor.max_hold))?;
         let mut questions = BufReader::new(stream);
         loop {
             let mut line = String::new();
-            (&mut questions).take(LINE).read_line(&mut line)?;
-            let answer = self.answer(serde_json::from_str(&line)?);
+            (&mut questions)
+                .take(MAX_REQUEST_BYTES)
+                .read_line(&mut line)?;
+            let answer = self.handle_request(serde_json::from_str(&line)?);
             let is_well = answer.is_ok();
             let (bytes, view) = answer.unwrap_or_else(|error| (error.to_string().into(), None));
             let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
@@ -149,21 +151,21 @@ impl Caller {
         }
     }
 
-    fn answer(&mut self, question: Question) -> Result<(Vec<u8>, Option<View>)> {
+    fn handle_request(&mut self, question: SocketRequest) -> Result<(Vec<u8>, Option<View>)> {
         let (registry, config) = (&self.app.registry, &self.app.config.registry);
         let refused = |why: &str| Error::Refused(why.to_owned());
         match question {
-            Question::Snapshot => {
+            SocketRequest::Snapshot => {
                 let view = self.runtime.block_on(registry.read_last())?;
                 return Ok((self.cluster_id.clone().into(), Some(view)));
             }
             _ if config.is_database() => return Err(refused("its registry is in a database")),
-            Question::Follow => {
+            SocketRequest::Follow => {
                 let follower = registry.follow(config.history.try_into().unwrap_or(usize::MAX));
                 self.follower =
                     Some(follower.ok_or_else(|| refused("another export is under way"))?);
             }
-            Question::Changes => {
+            SocketRequest::Changes => {
                 let follower = self
                     .follower
                     .as_ref()
@@ -175,7 +177,7 @@ impl Caller {
                 })?;
                 return Ok((records.encode()?, None));
             }
-            Question::SetClosed(why) => {
+            SocketRequest::SetClosed(why) => {
                 tracing::warn!(closed = why, "an operator closes or opens the registry");
                 self.runtime.block_on(registry.set_closed(why))?;
             }
@@ -194,7 +196,7 @@ impl Client {
             let stream = UnixStream::connect_addr(&SocketAddr::from_abstract_name(fs::read(
                 data_dir.join(SOCKET),
             )?)?)?;
-            trust(&stream, data_dir)?;
+            check_peer_user(&stream, data_dir)?;
             stream.set_read_timeout(Some(timeout))?;
             Ok(Self(BufReader::new(stream)))
         };
@@ -206,7 +208,7 @@ impl Client {
         })
     }
 
-    fn ask(&mut self, question: &Question) -> Result<Vec<u8>> {
+    fn send_request(&mut self, question: &SocketRequest) -> Result<Vec<u8>> {
         let mut ask = || {
             self.0
                 .get_mut()
@@ -232,26 +234,29 @@ impl Client {
 
     /// Returns the node's cluster ID and a copy of its registry that includes every write acknowledged before this
     /// call.
-    pub(crate) fn snapshot(&mut self, scratch: &Scratch) -> Result<(String, Mirror)> {
+    pub(crate) fn snapshot(&mut self, scratch: &ScratchDir) -> Result<(String, Mirror)> {
         let mut copy = scratch.mirror()?;
-        let cluster_id = String::from_utf8_lossy(&self.ask(&Question::Snapshot)?).into_owned();
+        let cluster_id =
+            String::from_utf8_lossy(&self.send_request(&SocketRequest::Snapshot)?).into_owned();
         copy.load(&mut self.0)?;
         Ok((cluster_id, copy))
     }
 
     /// Asks the node to start recording changes.
     pub(super) fn follow(&mut self) -> Result<()> {
-        self.ask(&Question::Follow).map(drop)
+        self.send_request(&SocketRequest::Follow).map(drop)
     }
 
     /// Fetches the next batch of recorded changes.
     pub(super) fn changes(&mut self) -> Result<Records> {
-        Ok(Records::decode(&self.ask(&Question::Changes)?)?)
+        Ok(Records::decode(
+            &self.send_request(&SocketRequest::Changes)?,
+        )?)
     }
 
     /// Closes the node's registry with the reason `why`, or reopens it. See [`glimpse_registry::Registry::set_closed`].
     pub(crate) fn set_closed(&mut self, why: Option<&str>) -> Result<()> {
-        self.ask(&Question::SetClosed(why.map(str::to_owned)))
+        self.send_request(&SocketRequest::SetClosed(why.map(str::to_owned)))
             .map(drop)
     }
 }

@@ -6,7 +6,7 @@ use glimpse_cluster::Cluster;
 use glimpse_config::{Config, RegistryConfig};
 use glimpse_host::{
     clock::SystemClock,
-    data_dir::{DataDir, Founder},
+    data_dir::{DataDir, InitialIdentity},
 };
 use glimpse_registry::Registry;
 use glimpse_replication::Beginning;
@@ -14,47 +14,47 @@ use glimpse_replication::Beginning;
 use super::StartError;
 
 /// The metadata backend that holds the registry.
-pub(super) enum Home {
+pub(super) enum MetadataBackend {
     /// A Raft group, with the registry in each member's data directory.
     Replicated,
     /// A database, with the ID of the cluster that it belongs to.
     Database(Box<glimpse_sql::Config>, String),
 }
 
-fn failed(database: &glimpse_sql::Config) -> impl FnOnce(glimpse_sql::Error) -> StartError {
+fn database_error(database: &glimpse_sql::Config) -> impl FnOnce(glimpse_sql::Error) -> StartError {
     let url = database.target.to_string();
     move |cause| StartError::Database { url, cause }
 }
 
 async fn is_open(database: &glimpse_sql::Config) -> Result<bool, StartError> {
     let closed = glimpse_sql::closed(database).await;
-    Ok(closed.map_err(failed(database))?.is_none())
+    Ok(closed.map_err(database_error(database))?.is_none())
 }
 
-impl Home {
+impl MetadataBackend {
     /// Determines the backend from the configuration. For a database, checks that it is usable and reads its cluster
     /// ID.
-    pub(super) async fn of(config: &Config) -> Result<Self, StartError> {
+    pub(super) async fn from_config(config: &Config) -> Result<Self, StartError> {
         let database = config.registry.database();
         let Some(database) = database.map_err(|it| StartError::Home(it.to_string()))? else {
             return Ok(Self::Replicated);
         };
         let cluster_id = glimpse_sql::identify(&database).await;
-        let cluster_id = cluster_id.map_err(failed(&database))?;
+        let cluster_id = cluster_id.map_err(database_error(&database))?;
         Ok(Self::Database(Box::new(database), cluster_id))
     }
 
     /// Returns the IDs to give the data directory if it has to be created.
-    pub(super) fn founder(&self, config: &Config) -> Result<Option<Founder>, StartError> {
+    pub(super) fn founder(&self, config: &Config) -> Result<Option<InitialIdentity>, StartError> {
         Ok(match self {
             Self::Replicated => glimpse_cluster::founder(&config.cluster, &config.node)?,
-            Self::Database(_, cluster_id) => Some(Founder::in_cluster(cluster_id.clone())),
+            Self::Database(_, cluster_id) => Some(InitialIdentity::in_cluster(cluster_id.clone())),
         })
     }
 
     /// Rejects a data directory that belongs to another registry, because its images would appear to be missing and its
     /// uploads would have no owner.
-    pub(super) async fn claim(&self, data_dir: &DataDir) -> Result<(), StartError> {
+    pub(super) async fn check_data_dir(&self, data_dir: &DataDir) -> Result<(), StartError> {
         let mut advice = "set [registry] as it was, or take a new node.data_dir";
         let other = match self {
             Self::Replicated if data_dir.is_of_database() => {
@@ -93,13 +93,13 @@ impl Home {
     ) -> Result<Registry, StartError> {
         let beginning = match (data_dir.has_registry(), cluster) {
             (true, _) => Beginning::Over,
-            (false, Some(cluster)) => cluster.beginning(),
+            (false, Some(cluster)) => cluster.start_mode(),
             (false, None) => Beginning::Group(vec![data_dir.identity().raft_id]),
         };
         let (settings, clock) = (settings(config, data_dir, beginning), Arc::new(clock));
         if let Self::Database(database, cluster_id) = self {
             let opened = glimpse_sql::open(database, cluster_id, &settings, clock);
-            return opened.map_err(failed(database));
+            return opened.map_err(database_error(database));
         }
         let registry = match cluster {
             Some(cluster) => Registry::open_among(settings, clock, cluster.transport()),

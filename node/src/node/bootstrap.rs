@@ -37,9 +37,9 @@ pub(super) async fn cluster_id(
 ) -> Result<String, StartError> {
     let stop = CancellationToken::new();
     let _stops = stop.clone().drop_guard();
-    serve_until_founded("api.listen", api, Unavailable, &stop)?;
+    serve_until_bootstrapped("api.listen", api, Unavailable, &stop)?;
     if let Some(admin) = admin {
-        serve_until_founded("admin.listen", admin, admin_routes(cluster), &stop)?;
+        serve_until_bootstrapped("admin.listen", admin, admin_routes(cluster), &stop)?;
     }
     tracing::info!("waiting for a quorum of the nodes in cluster.bootstrap");
     loop {
@@ -57,7 +57,7 @@ pub(super) async fn cluster_id(
     }
 }
 
-fn serve_until_founded(
+fn serve_until_bootstrapped(
     key: &'static str,
     server: &Server,
     service: impl Service,
@@ -85,7 +85,9 @@ fn admin_routes(cluster: &Arc<Cluster>) -> Router {
     let respond = |status, body: fn(String, String) -> serde_json::Value| {
         let cluster = Arc::clone(cluster);
         any(async move || {
-            let missed = cluster.missed().map(|cause| format!("; last, {cause}"));
+            let missed = cluster
+                .last_connect_error()
+                .map(|cause| format!("; last, {cause}"));
             let reason = format!(
                 "the registry has no leader: waiting for a quorum of the nodes in cluster.bootstrap{}",
                 missed.unwrap_or_default()

@@ -8,16 +8,17 @@ use std::{
 use glimpse_api::state::ApiState;
 use glimpse_auth::{
     Auth, key_manager::KeyManager, keystone::Keystone, policy::Policy, quotas::Quotas,
-    tokens::Tokens,
+    tokens::TokenValidator,
 };
 use glimpse_cluster::Cluster;
-use glimpse_config::{Config, Live, cache_config};
+use glimpse_config::{Config, LiveConfig, cache_config};
 use glimpse_data::{
     plane::DataPlane, services::Services, stores::late_deletes::RegistrySlot,
     upload::staging::Staging,
 };
 use glimpse_host::{
-    clock::SystemClock, data_dir::DataDir, metrics::Metrics, overload::Overload, tls::Certificate,
+    clock::SystemClock, data_dir::DataDir, metrics::Metrics, overload::OverloadDetector,
+    tls::Certificate,
 };
 use glimpse_http::{
     outbound::{self, Outbound},
@@ -26,11 +27,11 @@ use glimpse_http::{
 use glimpse_registry::Registry;
 use parking_lot::Mutex;
 
-use super::{backend::Home, error::StartError};
+use super::{backend::MetadataBackend, error::StartError};
 use crate::app::App;
 
 /// A startup step that takes at least this long is logged.
-const WORTH_SAYING: Duration = Duration::from_secs(1);
+const SLOW_STEP_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Opens the components whose startup blocks: the cache, the stores and, unless it is already `opened`, the registry.
 pub(super) fn build(
@@ -38,14 +39,14 @@ pub(super) fn build(
     metrics: Arc<Metrics>,
     clock: SystemClock,
     certificate: Option<Arc<Certificate>>,
-    (home, data_dir): (&Home, &DataDir),
+    (home, data_dir): (&MetadataBackend, &DataDir),
     cluster: Option<&Arc<Cluster>>,
     opened: Option<Registry>,
 ) -> Result<Arc<App>, StartError> {
     let policy = Arc::new(Policy::from_config(&config.auth, &metrics)?);
     let auth = Auth::new(&config.auth, &metrics)?;
     let limits_client = Keystone::for_limits(&config)?.map(Arc::new);
-    let auth_client = auth.tokens().map(Tokens::keystone);
+    let auth_client = auth.tokens().map(TokenValidator::keystone);
     let quotas = Quotas::new(&config, limits_client.as_ref().or(auth_client));
     // Check before the log is touched, because a disk cache in another format aborts the start.
     glimpse_cache::check_pool(&data_dir.cache())?;
@@ -77,12 +78,15 @@ pub(super) fn build(
     stores.attach(&registry);
     registry_slot.get_or_init(|| registry.clone());
     let data = glimpse_data::DataState::new(&config.cache, data_dir.root());
-    let key_manager = KeyManager::new(&config.key_manager, auth.tokens().map(Tokens::keystone));
+    let key_manager = KeyManager::new(
+        &config.key_manager,
+        auth.tokens().map(TokenValidator::keystone),
+    );
     let plane = DataPlane {
-        outbound: Arc::new(Outbound::new(&config, outbound::Tls::default())),
+        outbound: Arc::new(Outbound::new(&config, outbound::TlsVerification::default())),
         upload_slots: Slots::for_uploads(&config),
         download_slots: Slots::for_downloads(&config),
-        config: Live::new(config),
+        config: LiveConfig::new(config),
         cluster: cluster.cloned(),
         quotas,
         registry,
@@ -95,7 +99,7 @@ pub(super) fn build(
     let services = Services {
         plane: Arc::new(plane),
         key_manager: Arc::new(key_manager),
-        overload: Overload::default(),
+        overload: OverloadDetector::default(),
         auth,
         policy,
         metrics,
@@ -128,7 +132,7 @@ fn timed<T>(part: &'static str, work: impl FnOnce() -> T) -> T {
     let begun = Instant::now();
     let done = work();
     let took = begun.elapsed();
-    if took >= WORTH_SAYING {
+    if took >= SLOW_STEP_THRESHOLD {
         tracing::info!(part, took_ms = took.as_millis() as u64, "opened");
     }
     done

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use glimpse_auth::policy::{self, PolicyError};
 use glimpse_cluster::MembersError;
-use glimpse_data::stores::StoreRefused;
+use glimpse_data::stores::StoreOpenError;
 use glimpse_host::{
-    data_dir::{DataDirError, RECOVERY},
+    data_dir::{DataDirError, RECOVERY_ADVICE},
     tls::TlsError,
 };
 use glimpse_http::serve::ListenError;
@@ -21,7 +21,7 @@ pub enum StartError {
     #[error(transparent)]
     Members(#[from] MembersError),
     /// The replicated registry could not be opened.
-    #[error("registry in {}: {cause}{}", dir.display(), next_step(cause))]
+    #[error("registry in {}: {cause}{}", dir.display(), registry_error_advice(cause))]
     Registry {
         /// The registry's directory.
         dir: PathBuf,
@@ -40,11 +40,11 @@ pub enum StartError {
     #[error("{0}")]
     Home(String),
     /// The disk cache or the manifests could not be opened.
-    #[error("cache: {0}{hint}", hint = cache_next_step(.0))]
+    #[error("cache: {0}{hint}", hint = cache_error_advice(.0))]
     Cache(#[from] glimpse_cache::Error),
     /// A store could not be opened.
     #[error(transparent)]
-    Store(#[from] StoreRefused),
+    Store(#[from] StoreOpenError),
     /// The policy or property protection files could not be loaded.
     #[error("{}: {_0}", .0.key())]
     Policy(PolicyError),
@@ -97,11 +97,11 @@ impl From<ListenError> for StartError {
     }
 }
 
-impl From<policy::SetupError> for StartError {
-    fn from(error: policy::SetupError) -> Self {
+impl From<policy::PolicySetupError> for StartError {
+    fn from(error: policy::PolicySetupError) -> Self {
         match error {
-            policy::SetupError::File(cause) => Self::Policy(cause),
-            policy::SetupError::Remote(cause) => Self::Remote(cause),
+            policy::PolicySetupError::File(cause) => Self::Policy(cause),
+            policy::PolicySetupError::Remote(cause) => Self::Remote(cause),
         }
     }
 }
@@ -123,7 +123,7 @@ impl From<glimpse_edge::StartError> for StartError {
 }
 
 /// Returns advice to append to an error from opening the cache.
-fn cache_next_step(cause: &glimpse_cache::Error) -> &'static str {
+fn cache_error_advice(cause: &glimpse_cache::Error) -> &'static str {
     match matches!(cause, glimpse_cache::Error::Format { .. }) {
         true => {
             ". A later version wrote the directory `cache` in node.data_dir, or its FORMAT file is damaged or missing: move that \
@@ -134,11 +134,11 @@ fn cache_next_step(cause: &glimpse_cache::Error) -> &'static str {
 }
 
 /// Returns advice to append to an error from opening the registry.
-fn next_step(cause: &glimpse_registry::OpenError) -> String {
+fn registry_error_advice(cause: &glimpse_registry::OpenError) -> String {
     use glimpse_registry::OpenError;
     use glimpse_replication::{SYNC_MARKER, StartError as Group};
     let damaged = format!(
-        "; nothing was repaired or made anew. Keep a copy of the directory, check the disk, {RECOVERY}"
+        "; nothing was repaired or made anew. Keep a copy of the directory, check the disk, {RECOVERY_ADVICE}"
     );
     match cause {
         OpenError::Tables(_) | OpenError::Replication(Group::Damaged(_) | Group::Fault(_)) => {

@@ -7,7 +7,7 @@ use axum::{body::Body, response::Response};
 use glimpse_api::ImageApi;
 use glimpse_cluster::{
     handler::PeerHandler,
-    wire::{Left, Relayed, SoleData},
+    wire::{DrainBacklog, Relayed, SoleData},
 };
 use glimpse_data::peers::{peer_server, sole_data};
 use glimpse_http::serve::Service as _;
@@ -17,31 +17,31 @@ use http::Request;
 use crate::app::App;
 
 /// The node as its peers reach it.
-pub(super) struct Handler {
+pub(super) struct NodePeerHandler {
     pub(super) app: Arc<App>,
     pub(super) api: Arc<ImageApi>,
 }
 
 #[async_trait]
-impl PeerHandler for Handler {
+impl PeerHandler for NodePeerHandler {
     fn uses_database(&self) -> bool {
         self.app.config.registry.is_database()
     }
 
-    async fn answer(&self, from: u64, mut request: Request<Body>) -> Response {
+    async fn handle(&self, from: u64, mut request: Request<Body>) -> Response {
         if request.uri().path().starts_with("/v2/") {
             request.extensions_mut().insert(Relayed);
             return self.api.answer(request).await;
         }
-        peer_server::answer(&self.app, from, &request.into_parts().0).await
+        peer_server::handle_request(&self.app, from, &request.into_parts().0).await
     }
 
     async fn sole_data(&self, node: &str) -> Result<Option<SoleData>, String> {
         sole_data::find(&self.app, node).await
     }
 
-    async fn copies_left(&self, node: &str) -> Result<Left, String> {
-        draining::left(&self.app, node).await
+    async fn copies_left(&self, node: &str) -> Result<DrainBacklog, String> {
+        draining::remaining_data(&self.app, node).await
     }
 
     async fn set_draining(&self, raft_id: u64, draining: bool) -> glimpse_registry::Result<()> {

@@ -2,7 +2,7 @@
 
 use std::{future::Future, sync::Arc};
 
-use glimpse_http::serve::Drained;
+use glimpse_http::serve::DrainOutcome;
 use glimpse_replication::Peer;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -32,7 +32,7 @@ impl Node {
 
     /// Transfers leadership to a reachable voter, if this node is the leader. This runs while requests are still being
     /// served, so that none has to wait for an election.
-    async fn hand_over(&self) {
+    async fn transfer_leadership(&self) {
         let registry = &self.app.registry;
         let election = registry.election();
         let status = registry.status();
@@ -58,15 +58,15 @@ impl Node {
         self.stopping.cancel();
         // The socket task holds a reference to all components, which must be closed when this function returns.
         self.socket.abort();
-        self.hand_over().await;
-        let leaderless = AbortOnDropHandle::new(tokio::spawn(end_leaderless(self.app.clone())));
+        self.transfer_leadership().await;
+        let leaderless = AbortOnDropHandle::new(tokio::spawn(stop_if_leaderless(self.app.clone())));
         let mut result = Ok(());
         match self.api.task.await {
-            Ok(Drained { cut: 0 }) => {}
-            Ok(Drained { cut }) => {
+            Ok(DrainOutcome { cut: 0 }) => {}
+            Ok(DrainOutcome { cut }) => {
                 tracing::warn!(cut, "connections were cut: limits.drain_timeout is over");
             }
-            Err(cause) => note(&mut result, "the API listener", cause),
+            Err(cause) => record_error(&mut result, "the API listener", cause),
         }
         let deadline = tokio::time::Instant::now() + patience;
         let half = patience / 2;
@@ -78,21 +78,21 @@ impl Node {
             tracing::warn!("uploads are still being given up; the reaper resolves them");
         }
         if let Err(late) = workers {
-            note(&mut result, "the workers", late);
+            record_error(&mut result, "the workers", late);
         }
         let registry = self.app.registry.status();
         if self.app.config.is_alone() || registry.leader == 0 || registry.away.is_some() {
             // Nothing to release: the node runs alone, or the registry cannot take its leases back.
         } else if let Err(late) =
-            tokio::time::timeout(half, glimpse_workers::leave(&self.app)).await
+            tokio::time::timeout(half, glimpse_workers::release_leases(&self.app)).await
         {
             tracing::debug!(%late, "the duties of this node end with their leases");
         }
         drop(leaderless);
         match tokio::time::timeout_at(deadline, self.app.registry.stop()).await {
             Ok(Ok(())) => {}
-            Ok(Err(cause)) => note(&mut result, "the registry", cause),
-            Err(late) => note(&mut result, "the registry", late),
+            Ok(Err(cause)) => record_error(&mut result, "the registry", cause),
+            Err(late) => record_error(&mut result, "the registry", late),
         }
         let cache = Arc::clone(&self.app.cache);
         let app = Arc::clone(&self.app);
@@ -103,14 +103,14 @@ impl Node {
         });
         match tokio::time::timeout_at(deadline, checkpoint).await {
             Ok(Ok(Ok(()))) => {}
-            Ok(Ok(Err(cause))) => note(&mut result, "the cache", cause),
-            Ok(Err(cause)) => note(&mut result, "the cache", cause),
-            Err(late) => note(&mut result, "the cache", late),
+            Ok(Ok(Err(cause))) => record_error(&mut result, "the cache", cause),
+            Ok(Err(cause)) => record_error(&mut result, "the cache", cause),
+            Err(late) => record_error(&mut result, "the cache", late),
         }
         if let Some(admin) = self.admin {
             admin.stop.cancel();
             if let Err(cause) = admin.task.await {
-                note(&mut result, "the admin listener", cause);
+                record_error(&mut result, "the admin listener", cause);
             }
         }
         drop(self.socket.await);
@@ -121,11 +121,13 @@ impl Node {
 
 /// During shutdown, stops the registry once no leader has been heard for two election timeouts, or for longer while an
 /// upload might still finish. Otherwise requests and workers would wait for a leader and time out one after another.
-async fn end_leaderless(app: Arc<App>) {
+async fn stop_if_leaderless(app: Arc<App>) {
     let config = &app.config;
     let patience = || match app.data.is_busy() {
         true => config.limits.drain_timeout / 2,
-        false => app.registry.election() * 2 + glimpse_cluster::membership_controller::FRESH,
+        false => {
+            app.registry.election() * 2 + glimpse_cluster::membership_controller::FRESHNESS_INTERVAL
+        }
     };
     let mut heard = tokio::time::Instant::now();
     while heard.elapsed() < patience() {
@@ -144,7 +146,11 @@ async fn end_leaderless(app: Arc<App>) {
 }
 
 /// Logs a shutdown error, and stores it in `result` if it is the first.
-fn note(result: &mut Result<(), RunError>, part: &'static str, cause: impl std::fmt::Display) {
+fn record_error(
+    result: &mut Result<(), RunError>,
+    part: &'static str,
+    cause: impl std::fmt::Display,
+) {
     tracing::error!(part, %cause, "did not stop in order");
     if result.is_ok() {
         *result = Err(RunError::Stop {

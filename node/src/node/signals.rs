@@ -17,13 +17,13 @@ use crate::{migration, reload};
 /// exits immediately. SIGHUP reloads the configuration.
 pub async fn serve(
     mut config: Config,
-    log: Arc<telemetry::Guard>,
+    log: Arc<telemetry::FlushGuard>,
 ) -> Result<(), Box<dyn std::error::Error>> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hangup = signal(SignalKind::hangup())?;
-    open_files::fit(&mut config);
+    open_files::fit_connection_limits(&mut config);
     let (first, told) = tokio::sync::oneshot::channel();
     tokio::spawn(async move {
         let mut first = Some(first);
@@ -48,7 +48,7 @@ pub async fn serve(
         let _ = told.await;
     });
     if config.edge.is_on() {
-        let edge = glimpse_edge::Running::start(config)
+        let edge = glimpse_edge::RunningEdge::start(config)
             .await
             .map_err(StartError::from);
         let edge = edge.inspect_err(|cause| tracing::error!(%cause, "the edge does not start"))?;
@@ -65,7 +65,7 @@ pub async fn serve(
     }
     tokio::select! {
         biased;
-        () = migration::import::ended(&config) => {}
+        () = migration::import::wait_for_import(&config) => {}
         () = &mut told => return Ok(()),
     }
     let node = match Node::start_unless(config, &mut told).await {

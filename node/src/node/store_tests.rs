@@ -48,7 +48,7 @@ fn assert_status(answer: &str, status: u16) {
 }
 
 /// Runs a node until `work` completes, then stops it.
-async fn serving<T>(config: &Config, work: impl AsyncFnOnce(SocketAddr, SocketAddr) -> T) -> T {
+async fn with_node<T>(config: &Config, work: impl AsyncFnOnce(SocketAddr, SocketAddr) -> T) -> T {
     let node = Node::start(config.clone()).await.unwrap();
     let (api, admin) = (node.api_address(), node.admin_address().unwrap());
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
@@ -61,7 +61,7 @@ async fn serving<T>(config: &Config, work: impl AsyncFnOnce(SocketAddr, SocketAd
     done
 }
 
-async fn refused(config: &Config) -> String {
+async fn start_error(config: &Config) -> String {
     match Node::start(config.clone()).await {
         Ok(_) => panic!("it started"),
         Err(error) => error.to_string(),
@@ -81,7 +81,7 @@ async fn upload(api: SocketAddr, id: &str, data: &str) -> String {
     call(api, "PUT", &format!("/v2/images/{id}/file"), data).await
 }
 
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+async fn wait_until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let deadline = std::time::Instant::now() + Duration::from_secs(30);
     while !holds().await {
         assert!(std::time::Instant::now() < deadline, "never: {what}");
@@ -97,7 +97,7 @@ async fn a_store_whose_disk_is_not_mounted_is_closed_and_what_is_cached_is_serve
     config.stores[0].cache = StoreCache::Pool;
     let images = config.stores[0].path.clone();
     let aside = temp.path().join("aside");
-    let (kept, queued) = serving(&config, async |api, admin| {
+    let (kept, queued) = with_node(&config, async |api, admin| {
         assert_status(&call(admin, "GET", "/ready", "").await, 200);
         let (kept, queued) = (image(api).await, image(api).await);
         assert_status(&upload(api, &kept, "data").await, 204);
@@ -111,7 +111,7 @@ async fn a_store_whose_disk_is_not_mounted_is_closed_and_what_is_cached_is_serve
         if empty {
             fs::create_dir(&images).unwrap();
         }
-        serving(&config, async |api, admin| {
+        with_node(&config, async |api, admin| {
             let ready = call(admin, "GET", "/ready", "").await;
             assert_status(&ready, 503);
             let path = images.to_str().unwrap();
@@ -140,11 +140,11 @@ async fn an_operator_gives_a_store_another_directory_with_an_empty_marker() {
     let temp = tempfile::tempdir().unwrap();
     let config = config(temp.path());
     let images = config.stores[0].path.clone();
-    serving(&config, async |_, _| {}).await;
+    with_node(&config, async |_, _| {}).await;
     fs::remove_dir_all(&images).unwrap();
     fs::create_dir(&images).unwrap();
     fs::write(images.join(MARKER), "").unwrap();
-    serving(&config, async |api, admin| {
+    with_node(&config, async |api, admin| {
         assert_status(&call(admin, "GET", "/ready", "").await, 200);
         let id = image(api).await;
         assert_status(&upload(api, &id, "data").await, 204);
@@ -159,12 +159,12 @@ async fn a_directory_of_another_cluster_or_store_is_refused_by_name() {
     fs::create_dir(&mine).unwrap();
     fs::create_dir(&theirs).unwrap();
     let theirs = config(&theirs);
-    serving(&theirs, async |_, _| {}).await;
+    with_node(&theirs, async |_, _| {}).await;
     let mut config = config(&mine);
-    serving(&config, async |_, _| {}).await;
+    with_node(&config, async |_, _| {}).await;
     let own = config.stores[0].path.clone();
     config.stores[0].path = theirs.stores[0].path.clone();
-    let text = refused(&config).await;
+    let text = start_error(&config).await;
     assert!(text.contains("of cluster"), "{text}");
     // Two stores in one directory.
     config.stores[0].path = own.clone();
@@ -174,7 +174,7 @@ async fn a_directory_of_another_cluster_or_store_is_refused_by_name() {
         ..StoreConfig::default()
     });
     config.stores[0].default = true;
-    let text = refused(&config).await;
+    let text = start_error(&config).await;
     assert!(
         text.starts_with("store \"second\"") && text.contains("belongs to store \"local\""),
         "{text}"
@@ -197,13 +197,13 @@ async fn files_that_a_store_found_in_its_directory_are_never_removed_as_leftover
         let file = fs::File::options().write(true).open(images.join(id));
         file.unwrap().set_modified(old).unwrap();
     }
-    let text = refused(&config).await;
+    let text = start_error(&config).await;
     assert!(
         text.contains(images.to_str().unwrap()) && text.contains(MARKER),
         "{text}"
     );
     fs::write(images.join(MARKER), "").unwrap();
-    serving(&config, async |api, _| {
+    with_node(&config, async |api, _| {
         for id in [&taken, &deleted] {
             let body =
                 format!(r#"{{"id": "{id}", "disk_format": "raw", "container_format": "bare"}}"#);
@@ -218,7 +218,7 @@ async fn files_that_a_store_found_in_its_directory_are_never_removed_as_leftover
         assert_status(&call(api, "DELETE", &path, "").await, 204);
         for _ in 0..2 {
             fs::write(images.join(&own), "left").unwrap();
-            until("the orphan goes", async || !images.join(&own).exists()).await;
+            wait_until("the orphan goes", async || !images.join(&own).exists()).await;
         }
         assert_status(&upload(api, &taken, "data").await, 409);
     })
@@ -239,7 +239,7 @@ fn uuid(number: u8) -> String {
 async fn a_store_finds_its_data_under_another_name_and_again_under_its_own() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = config(temp.path());
-    let id = serving(&config, async |api, _| {
+    let id = with_node(&config, async |api, _| {
         let id = image(api).await;
         assert_status(&upload(api, &id, "data").await, 204);
         id
@@ -250,7 +250,7 @@ async fn a_store_finds_its_data_under_another_name_and_again_under_its_own() {
         fs::remove_dir_all(temp.path().join("data/cache")).unwrap();
         fs::create_dir(temp.path().join("data/cache")).unwrap();
         config.stores[0].name = name.to_owned();
-        serving(&config, async |api, admin| {
+        with_node(&config, async |api, admin| {
             assert_status(&call(admin, "GET", "/ready", "").await, 200);
             assert_status(&call(api, "GET", &file, "").await, 200);
         })
@@ -263,18 +263,18 @@ async fn missing_parents_are_made_for_a_new_store_and_never_again() {
     let temp = tempfile::tempdir().unwrap();
     let (mut config, disk) = (config(temp.path()), temp.path().join("disk"));
     config.stores[0].path = disk.join("glance/images");
-    serving(&config, async |api, _| {
+    with_node(&config, async |api, _| {
         assert_status(&upload(api, &image(api).await, "data").await, 204);
     })
     .await;
 
     fs::remove_dir_all(&disk).unwrap();
-    serving(&config, async |api, _| {
+    with_node(&config, async |api, _| {
         assert_status(&upload(api, &image(api).await, "data").await, 503);
     })
     .await;
     config.stores[0].name = "renamed".to_owned();
-    let refusal = refused(&config).await;
+    let refusal = start_error(&config).await;
     assert!(refusal.contains("mount its disk"), "{refusal}");
     assert!(!disk.exists());
 }

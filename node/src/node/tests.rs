@@ -96,7 +96,7 @@ async fn an_address_in_use_is_told_by_the_name_of_its_key() {
 }
 
 /// Starts a node, runs `work` against it, and stops the node.
-async fn serving<T>(config: Config, work: impl AsyncFnOnce(SocketAddr) -> T) -> T {
+async fn with_node<T>(config: Config, work: impl AsyncFnOnce(SocketAddr) -> T) -> T {
     let node = Node::start(config).await.unwrap();
     let api = node.api_address();
     let (stop, stopped) = oneshot::channel::<()>();
@@ -133,7 +133,7 @@ async fn a_moved_data_directory_serves_and_deletes_what_it_held() {
     let temp = tempfile::tempdir().unwrap();
     let (old, new) = (temp.path().join("old"), temp.path().join("new"));
     std::fs::create_dir(&old).unwrap();
-    let id = serving(Config::for_tests(&old), async |api| {
+    let id = with_node(Config::for_tests(&old), async |api| {
         upload(api, "data").await
     })
     .await;
@@ -142,7 +142,7 @@ async fn a_moved_data_directory_serves_and_deletes_what_it_held() {
     std::fs::remove_dir_all(new.join("data/cache")).unwrap();
     std::fs::create_dir(new.join("data/cache")).unwrap();
     let object = new.join("data/images").join(&id);
-    serving(Config::for_tests(&new), async |api| {
+    with_node(Config::for_tests(&new), async |api| {
         let got = get(api, &format!("/v2/images/{id}/file")).await;
         assert!(got.ends_with("\r\n\r\ndata"), "{got}");
         assert!(object.exists());
@@ -158,7 +158,7 @@ async fn a_moved_data_directory_serves_and_deletes_what_it_held() {
 }
 
 /// Returns the content and modification time of every file and directory under `root`.
-fn picture(
+fn snapshot_files(
     root: &Path,
 ) -> std::collections::BTreeMap<std::path::PathBuf, (Vec<u8>, std::time::SystemTime)> {
     let mut found = std::collections::BTreeMap::new();
@@ -185,7 +185,7 @@ async fn a_node_on_a_directory_of_an_unknown_format_ends_and_has_touched_nothing
     let mut config = Config::for_tests(temp.path());
     config.registry.segment_size = 1 << 20;
     config.cache.size = 4 << 20;
-    serving(config.clone(), async |api| upload(api, "data").await).await;
+    with_node(config.clone(), async |api| upload(api, "data").await).await;
     let data = temp.path().join("data");
     // Set up things that a successful start would change, to show that a rejected start leaves them alone.
     std::fs::write(data.join("manifests/tmp-9"), "x").unwrap();
@@ -222,13 +222,13 @@ async fn a_node_on_a_directory_of_an_unknown_format_ends_and_has_touched_nothing
                 .collect();
             std::fs::write(&format, other).unwrap();
         }
-        let before = picture(temp.path());
+        let before = snapshot_files(temp.path());
         let Err(error) = Node::start(config.clone()).await else {
             panic!("{name}: it serves");
         };
         let told = format!("format version 99 of {}", name.rsplit(' ').next().unwrap());
         assert!(error.to_string().contains(&told), "{error}");
-        assert_eq!(picture(temp.path()), before, "{name}");
+        assert_eq!(snapshot_files(temp.path()), before, "{name}");
         std::fs::write(&format, &text).unwrap();
         std::fs::write(&log, &frames).unwrap();
     }
@@ -237,12 +237,12 @@ async fn a_node_on_a_directory_of_an_unknown_format_ends_and_has_touched_nothing
     let text = std::fs::read(&pool).unwrap();
     std::fs::write(&pool, "glimpse cache pool 99\n").unwrap();
     let registry = data.join("registry");
-    let before = picture(&registry);
+    let before = snapshot_files(&registry);
     let refused = Node::start(config.clone()).await.map(drop);
     assert!(matches!(refused, Err(StartError::Cache(_))));
-    assert!(before.len() > 2 && picture(&registry) == before);
+    assert!(before.len() > 2 && snapshot_files(&registry) == before);
     std::fs::write(&pool, text).unwrap();
-    serving(config, async |api| {
+    with_node(config, async |api| {
         let list = get(api, "/v2/images").await;
         assert!(
             list.contains("\"status\":\"active\"") || list.contains("\"status\": \"active\""),
@@ -256,7 +256,7 @@ async fn a_node_on_a_directory_of_an_unknown_format_ends_and_has_touched_nothing
 async fn a_registry_that_is_gone_with_its_mark_is_not_made_anew() {
     for kept in ["STORES", "manifests"] {
         let temp = tempfile::tempdir().unwrap();
-        serving(Config::for_tests(temp.path()), async |api| {
+        with_node(Config::for_tests(temp.path()), async |api| {
             upload(api, "data").await
         })
         .await;
@@ -290,7 +290,7 @@ async fn every_key_of_a_store_reaches_its_driver() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = Config::for_tests(temp.path());
     config.stores[0].file_mode = Some(0o604);
-    let id = serving(config, async |api| upload(api, "data").await).await;
+    let id = with_node(config, async |api| upload(api, "data").await).await;
     let object = temp.path().join("data/images").join(id);
     let mode = object.metadata().unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o604);
@@ -301,7 +301,7 @@ async fn uploads_leave_room_for_the_log_where_they_share_its_disk() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = Config::for_tests(temp.path());
     config.node.keep_free = 1 << 60;
-    let (_, put) = serving(config.clone(), async |api| try_upload(api, "data").await).await;
+    let (_, put) = with_node(config.clone(), async |api| try_upload(api, "data").await).await;
     assert!(put.starts_with("HTTP/1.1 413"), "{put}");
     assert!(put.contains("node.keep_free"), "{put}");
     // Use tmpfs as a second file system, if it is available.
@@ -312,7 +312,7 @@ async fn uploads_leave_room_for_the_log_where_they_share_its_disk() {
         // Use a new store name, because the node expects the existing store at its old path.
         config.stores[0].name = "other".to_owned();
         config.stores[0].path = other.path().join("images");
-        serving(config, async |api| upload(api, "data").await).await;
+        with_node(config, async |api| upload(api, "data").await).await;
     }
 }
 
@@ -330,7 +330,7 @@ async fn a_page_of_large_images_ends_early_with_a_link_to_the_rest() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = Config::for_tests(temp.path());
     config.limits.page_bytes = 8 << 10;
-    serving(config, async |api| {
+    with_node(config, async |api| {
         let large = format!("{{\"p\": \"{}\"}}", "x".repeat(3000));
         for _ in 0..10 {
             let made = call(api, "POST", "/v2/images", "application/json", &large).await;
@@ -366,7 +366,7 @@ async fn a_page_of_large_images_ends_early_with_a_link_to_the_rest() {
 async fn a_head_that_is_ambiguous_and_chunks_that_are_none_are_400() {
     let temp = tempfile::tempdir().unwrap();
     let json = "Host: a\r\nContent-Type: application/json\r\nConnection: close\r\n";
-    serving(Config::for_tests(temp.path()), async |api| {
+    with_node(Config::for_tests(temp.path()), async |api| {
         for (request, status) in [
             ("GET /v2/images HTTP/1.1\r\n\r\n".to_owned(), 400),
             (
@@ -414,9 +414,9 @@ async fn a_head_that_is_ambiguous_and_chunks_that_are_none_are_400() {
 }
 
 /// A clock that is an hour ahead.
-struct Ahead;
+struct FastClock;
 
-impl glimpse_replication::Clock for Ahead {
+impl glimpse_replication::Clock for FastClock {
     fn monotonic(&self) -> Duration {
         glimpse_replication::Clock::monotonic(&glimpse_host::clock::SystemClock::default())
     }
@@ -440,10 +440,10 @@ async fn how_far_the_log_leads_the_clock_is_shown() {
     };
     assert_eq!(behind().await, 0);
     {
-        let now = glimpse_replication::Clock::wall(&Ahead);
+        let now = glimpse_replication::Clock::wall(&FastClock);
         let data_dir = glimpse_host::data_dir::DataDir::open(&config.node.data_dir, now).unwrap();
         let settings = super::backend::settings(&config, &data_dir, Beginning::Over);
-        let registry = glimpse_registry::Registry::open(settings, std::sync::Arc::new(Ahead));
+        let registry = glimpse_registry::Registry::open(settings, std::sync::Arc::new(FastClock));
         let registry = registry.unwrap();
         registry.data_reaped(Vec::new()).await.unwrap();
         registry.stop().await.unwrap();

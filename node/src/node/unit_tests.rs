@@ -6,7 +6,7 @@ const UNIT: &str = include_str!("../../../ops/glimpse.service");
 
 /// System calls that the node makes but that systemd's `@system-service` lacks or the unit removes with `@resources`.
 /// They fail unless the unit allows them explicitly.
-const BEYOND: [(&str, &str); 3] = [
+const EXTRA_SYSCALLS: [(&str, &str); 3] = [
     ("mincore", "cache/src/pool/map.rs: is_resident"),
     ("prlimit64", "serve/open_files.rs: fit"),
     (
@@ -32,8 +32,8 @@ fn the_unit_allows_every_system_call_that_the_node_makes() {
         ("@system-service", "~@privileged @resources")
     );
     let added: Vec<_> = added.split(' ').collect();
-    assert_eq!(added.len(), BEYOND.len(), "{added:?}");
-    for (call, user) in BEYOND {
+    assert_eq!(added.len(), EXTRA_SYSCALLS.len(), "{added:?}");
+    for (call, user) in EXTRA_SYSCALLS {
         assert!(added.contains(&call), "{call}: {user}");
     }
 }

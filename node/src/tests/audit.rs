@@ -9,22 +9,22 @@ use glimpse_store::{
     testing::{Fault, Faults},
 };
 use glimpse_workers::{
-    Progress, Worker as _, copies::storage_context::Holdings, spawn_all,
+    Progress, Worker as _, copies::storage_context::StorageContext, spawn_all,
     store_auditor::StoreAuditor,
 };
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::harness::{MIB, Rig, random};
+use super::harness::{MIB, TestNode, random};
 
-fn hurried(rig: &Rig) -> StoreAuditor {
-    let mut auditor = StoreAuditor::new(Holdings::of(&rig.app));
+fn triggered_auditor(rig: &TestNode) -> StoreAuditor {
+    let mut auditor = StoreAuditor::new(StorageContext::from_services(&rig.app));
     auditor.hurry();
     auditor
 }
 
 /// Runs the pass to its end and returns the numbers of healthy and corrupt copies.
-async fn ended(mut auditor: StoreAuditor) -> Value {
+async fn finish_pass(mut auditor: StoreAuditor) -> Value {
     while auditor.step().await.unwrap() != Progress::Idle {}
     let pass = &auditor.report().details["last_pass"];
     json!([pass["sound"], pass["defective"]])
@@ -32,21 +32,21 @@ async fn ended(mut auditor: StoreAuditor) -> Value {
 
 #[tokio::test]
 async fn what_is_deleted_while_it_is_read_is_no_defect() {
-    let rig = Rig::with(|config| config.workers.store_auditor.slice = MIB as u64);
+    let rig = TestNode::with(|config| config.workers.store_auditor.slice = MIB as u64);
     let id = rig.image().await;
     rig.put(id, random(1, 3 * MIB)).await.unwrap();
-    let mut auditor = hurried(&rig);
+    let mut auditor = triggered_auditor(&rig);
     auditor.step().await.unwrap();
     assert_eq!(rig.app.metrics.audit_bytes.get(), MIB as u64);
     rig.app.registry.delete_image(id, None).await.unwrap();
     rig.reaper().step().await.unwrap();
-    assert_eq!(ended(auditor).await, json!([0, 0]));
+    assert_eq!(finish_pass(auditor).await, json!([0, 0]));
 }
 
 #[tokio::test]
 async fn without_a_manifest_either_of_the_recorded_hashes_shows_rot() {
     for has_os_hash in [true, false] {
-        let rig = Rig::new();
+        let rig = TestNode::new();
         let id = rig.image().await;
         rig.put(id, "data").await.unwrap();
         let image = rig.record(id);
@@ -63,24 +63,24 @@ async fn without_a_manifest_either_of_the_recorded_hashes_shows_rot() {
             .await
             .unwrap();
         assert_eq!(rig.record(id).manifest, None);
-        assert_eq!(ended(hurried(&rig)).await, json!([1, 0]));
+        assert_eq!(finish_pass(triggered_auditor(&rig)).await, json!([1, 0]));
         std::fs::write(&rig.files()[0], "date").unwrap();
-        assert_eq!(ended(hurried(&rig)).await, json!([0, 1]));
+        assert_eq!(finish_pass(triggered_auditor(&rig)).await, json!([0, 1]));
     }
 }
 
 /// Simulates a restarted auditor that rechecks one finding.
-async fn look_again(rig: &Rig) {
-    let mut holdings = Holdings::of(&rig.app);
+async fn recheck_finding(rig: &TestNode) {
+    let mut holdings = StorageContext::from_services(&rig.app);
     let config = &mut Arc::get_mut(&mut holdings).unwrap().config.store_auditor;
     (config.second_look, config.checkpoint_interval) = (Duration::ZERO, Duration::ZERO);
     StoreAuditor::new(holdings).step().await.unwrap();
 }
 
 /// Creates a node with two images, where reading the first one hits `fault`.
-async fn faulty(fault: Fault) -> (Rig, Arc<Faults>) {
+async fn faulty(fault: Fault) -> (TestNode, Arc<Faults>) {
     let faults = Arc::<Faults>::default();
-    let rig = Rig::over(|store| around(store, Arc::clone(&faults)), |_| {});
+    let rig = TestNode::with_wrapped_store(|store| around(store, Arc::clone(&faults)), |_| {});
     for _ in 0..2 {
         rig.put(rig.image().await, "data").await.unwrap();
     }
@@ -91,11 +91,11 @@ async fn faulty(fault: Fault) -> (Rig, Arc<Faults>) {
 #[tokio::test]
 async fn a_stores_bad_moment_holds_up_no_pass_and_is_forgotten_at_the_second_look() {
     let (rig, _) = faulty(Fault::Fails(StoreError::NotFound)).await;
-    assert_eq!(ended(hurried(&rig)).await, json!([1, 1]));
+    assert_eq!(finish_pass(triggered_auditor(&rig)).await, json!([1, 1]));
     let metrics = &rig.app.metrics;
     let found = || (metrics.audit_suspected.get(), metrics.audit_defective.get());
     assert_eq!(found(), (1, 0));
-    look_again(&rig).await;
+    recheck_finding(&rig).await;
     assert_eq!(found(), (0, 0));
 }
 
@@ -104,7 +104,8 @@ async fn no_shutdown_waits_for_a_read_that_hangs() {
     let ((rig, faults), shutdown) = (faulty(Fault::Hangs).await, CancellationToken::new());
     let workers = spawn_all(&rig.app, &shutdown);
     workers.controls().iter().for_each(|worker| worker.hurry());
-    rig.until("it hangs", async || faults.left() == 0).await;
+    rig.wait_until("it hangs", async || faults.remaining() == 0)
+        .await;
     shutdown.cancel();
     tokio::time::timeout(Duration::from_secs(60), workers.stopped())
         .await
@@ -114,7 +115,7 @@ async fn no_shutdown_waits_for_a_read_that_hangs() {
 #[tokio::test]
 async fn a_loss_takes_the_place_of_a_failed_read_and_is_marked_until_the_copy_is_found_sound() {
     let faults = Arc::<Faults>::default();
-    let rig = Rig::over(
+    let rig = TestNode::with_wrapped_store(
         |store| around(store, Arc::clone(&faults)),
         |config| config.workers.store_auditor.max_findings = 1,
     );
@@ -128,11 +129,11 @@ async fn a_loss_takes_the_place_of_a_failed_read_and_is_marked_until_the_copy_is
         StoreError::NotFound,
     ];
     faults.plan(Operation::Get, errors.map(Fault::Fails));
-    ended(hurried(&rig)).await;
-    look_again(&rig).await;
+    finish_pass(triggered_auditor(&rig)).await;
+    recheck_finding(&rig).await;
     assert_eq!(rig.app.metrics.audit_defective.get(), 1);
     assert!(rig.record(lost).is_lost() && !rig.record(unread).is_lost());
-    look_again(&rig).await;
+    recheck_finding(&rig).await;
     assert_eq!(rig.app.metrics.audit_defective.get(), 0);
     assert!(!rig.record(lost).is_lost());
 }

@@ -22,7 +22,7 @@ use glimpse_registry::{
 use glimpse_store::{Capabilities, Listed, Result, Stat, Store, StoreError, Stored, Write};
 use glimpse_workers::{Worker, reaper::Reaper};
 
-use super::harness::{MIB, Rig, bytes, member, random, refused};
+use super::harness::{MIB, TestNode, bytes, expect_error, member, random};
 
 /// How many more times each kind of call fails.
 #[derive(Default)]
@@ -41,7 +41,7 @@ struct Faults {
 }
 
 impl Faults {
-    fn strike(count: &AtomicU32) -> Result<()> {
+    fn inject_failure(count: &AtomicU32) -> Result<()> {
         let left = count.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
         match left {
             Ok(_) => Err(StoreError::Unavailable("as told".to_owned())),
@@ -49,19 +49,19 @@ impl Faults {
         }
     }
 
-    fn fill(count: &AtomicU32) -> Result<()> {
-        Self::strike(count).map_err(|_| StoreError::Full)
+    fn inject_disk_full(count: &AtomicU32) -> Result<()> {
+        Self::inject_failure(count).map_err(|_| StoreError::Full)
     }
 }
 
 /// Wraps the real store and injects the faults.
-struct Faulty {
+struct FaultyStore {
     inner: Arc<dyn Store>,
     faults: Arc<Faults>,
 }
 
 #[async_trait]
-impl Store for Faulty {
+impl Store for FaultyStore {
     fn kind(&self) -> &'static str {
         self.inner.kind()
     }
@@ -72,8 +72,8 @@ impl Store for Faulty {
         self.inner.urls(key)
     }
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
-        Faults::strike(&self.faults.put)?;
-        Faults::fill(&self.faults.full_put)?;
+        Faults::inject_failure(&self.faults.put)?;
+        Faults::inject_disk_full(&self.faults.full_put)?;
         Ok(Box::new(FaultyWrite {
             inner: self.inner.put(key, size).await?,
             faults: Arc::clone(&self.faults),
@@ -86,11 +86,11 @@ impl Store for Faulty {
         self.inner.stat(url).await
     }
     async fn delete(&self, url: &str) -> Result<()> {
-        Faults::strike(&self.faults.delete)?;
+        Faults::inject_failure(&self.faults.delete)?;
         self.inner.delete(url).await
     }
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
-        Faults::strike(&self.faults.list)?;
+        Faults::inject_failure(&self.faults.list)?;
         self.inner.list().await
     }
     async fn remove_unfinished(&self) -> Result<u64> {
@@ -106,17 +106,17 @@ struct FaultyWrite {
 #[async_trait]
 impl Write for FaultyWrite {
     async fn write(&mut self, data: Bytes) -> Result<()> {
-        Faults::strike(&self.faults.write)?;
-        Faults::fill(&self.faults.full_write)?;
+        Faults::inject_failure(&self.faults.write)?;
+        Faults::inject_disk_full(&self.faults.full_write)?;
         self.inner.write(data).await
     }
     async fn finish(self: Box<Self>) -> Result<Stored> {
-        if let Err(error) = Faults::strike(&self.faults.finish) {
+        if let Err(error) = Faults::inject_failure(&self.faults.finish) {
             self.inner.abort().await?;
             return Err(error);
         }
         let stored = self.inner.finish().await?;
-        Faults::strike(&self.faults.finish_visible)?;
+        Faults::inject_failure(&self.faults.finish_visible)?;
         Ok(stored)
     }
     async fn abort(self: Box<Self>) -> Result<()> {
@@ -124,11 +124,11 @@ impl Write for FaultyWrite {
     }
 }
 
-fn faulty() -> (Rig, Arc<Faults>) {
+fn faulty() -> (TestNode, Arc<Faults>) {
     let faults = Arc::<Faults>::default();
-    let rig = Rig::over(
+    let rig = TestNode::with_wrapped_store(
         |inner| {
-            Arc::new(Faulty {
+            Arc::new(FaultyStore {
                 inner,
                 faults: Arc::clone(&faults),
             })
@@ -152,7 +152,7 @@ async fn a_store_that_fails_at_any_step_leaves_nothing_and_a_second_upload_works
         ("finish, visible", &faults.finish_visible, 503),
     ] {
         fault.store(1, Ordering::SeqCst);
-        let (status, text) = refused(rig.put(id, data.clone()).await);
+        let (status, text) = expect_error(rig.put(id, data.clone()).await);
         assert_eq!(status, expected, "{step}: {text}");
         assert_eq!(fault.load(Ordering::SeqCst), 0, "{step} was not reached");
         rig.assert_untouched(id, step).await;
@@ -160,7 +160,7 @@ async fn a_store_that_fails_at_any_step_leaves_nothing_and_a_second_upload_works
     // The removal of the visible object fails a few times as well.
     faults.finish_visible.store(1, Ordering::SeqCst);
     faults.delete.store(3, Ordering::SeqCst);
-    assert_eq!(refused(rig.put(id, data.clone()).await).0, 503);
+    assert_eq!(expect_error(rig.put(id, data.clone()).await).0, 503);
     rig.assert_untouched(id, "after failed removals").await;
     assert_eq!(rig.put(id, data.clone()).await.unwrap().status(), 204);
     assert!(bytes(rig.get(id, &[]).await.unwrap()).await == data);
@@ -174,7 +174,7 @@ async fn another_object_under_the_key_is_not_removed() {
     write.write(Bytes::from_static(b"another's")).await.unwrap();
     write.finish().await.unwrap();
     let mut wake = rig.app.data.reaper_wake.subscribe();
-    let (status, _) = refused(rig.put(id, "mine").await);
+    let (status, _) = expect_error(rig.put(id, "mine").await);
     assert_eq!(status, 409);
     // The reaper must be woken to examine the object.
     tokio::time::timeout(Duration::from_secs(30), wake.changed())
@@ -192,7 +192,7 @@ async fn data_that_cannot_be_removed_keeps_the_image_until_the_next_process_reap
     let id = rig.image().await;
     faults.finish_visible.store(1, Ordering::SeqCst);
     faults.delete.store(u32::MAX, Ordering::SeqCst);
-    assert_eq!(refused(rig.put(id, "data").await).0, 503);
+    assert_eq!(expect_error(rig.put(id, "data").await).0, 503);
     assert_eq!(rig.status(id).await, Some(Status::Saving));
     assert_eq!(rig.files().len(), 1);
     // The lease has not expired and its process is alive, so the reaper waits.
@@ -214,12 +214,12 @@ async fn data_that_cannot_be_removed_is_once_the_store_is_back_and_holds_no_slot
     let id = rig.image().await;
     faults.finish_visible.store(1, Ordering::SeqCst);
     faults.delete.store(u32::MAX, Ordering::SeqCst);
-    assert_eq!(refused(rig.put(id, "data").await).0, 503);
+    assert_eq!(expect_error(rig.put(id, "data").await).0, 503);
     assert_eq!(rig.status(id).await, Some(Status::Saving));
-    rig.until("the slot", async || rig.app.upload_slots.running() == 0)
+    rig.wait_until("the slot", async || rig.app.upload_slots.running() == 0)
         .await;
     faults.delete.store(0, Ordering::SeqCst);
-    rig.until("queued", async || {
+    rig.wait_until("queued", async || {
         rig.status(id).await == Some(Status::Queued)
     })
     .await;
@@ -255,7 +255,7 @@ async fn a_removal_that_fails_is_tried_again_and_survives_a_restart() {
 }
 
 /// Creates an object that no record refers to, as if an upload's process had died before committing.
-async fn left(rig: &Rig, id: ImageId) {
+async fn create_leftover(rig: &TestNode, id: ImageId) {
     let mut write = rig.store().put(&id.to_string(), None).await.unwrap();
     write.write(Bytes::from_static(b"left")).await.unwrap();
     write.finish().await.unwrap();
@@ -277,7 +277,7 @@ async fn a_dead_upload_whose_data_cannot_be_removed_keeps_no_other_one() {
             lease_until: Timestamp(u64::MAX),
         };
         rig.app.registry.propose(begin).await.unwrap();
-        left(&rig, id).await;
+        create_leftover(&rig, id).await;
     }
     let uploads = || {
         let view = rig.app.registry.read_local();
@@ -293,17 +293,20 @@ async fn a_dead_upload_whose_data_cannot_be_removed_keeps_no_other_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_does_not_list_keeps_no_other_from_being_searched() {
-    let rig = Rig::with(|config| {
+    let rig = TestNode::with(|config| {
         config.workers.reaper.orphan_grace = Duration::ZERO;
         config.workers.reaper.sweep_interval = Duration::ZERO;
     });
     let faults = Arc::<Faults>::default();
     faults.list.store(u32::MAX, Ordering::SeqCst);
     let inner = Arc::clone(&rig.app.stores.get("local").unwrap().store);
-    let rig = rig.and(named_store("broken", Arc::new(Faulty { inner, faults })));
+    let rig = rig.add_store(named_store(
+        "broken",
+        Arc::new(FaultyStore { inner, faults }),
+    ));
     let id = rig.image().await;
     rig.app.registry.delete_image(id, None).await.unwrap();
-    left(&rig, id).await;
+    create_leftover(&rig, id).await;
     let mut reapers = Vec::from_iter(Reaper::all(&rig.app));
     for files in [1, 0] {
         reapers[0].step().await.unwrap_err();
@@ -314,7 +317,7 @@ async fn a_store_that_does_not_list_keeps_no_other_from_being_searched() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leftovers_are_remembered_while_the_registry_gives_no_answer() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let ids = [rig.image().await, rig.image().await];
     for id in ids {
         rig.app.data.report_leftover("local".to_owned(), id);
@@ -328,13 +331,13 @@ async fn leftovers_are_remembered_while_the_registry_gives_no_answer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upload_that_is_kept_out_by_what_is_no_file_ends_as_a_conflict_and_holds_nothing_up() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let (id, other) = (rig.image().await, rig.image().await);
     let place = rig.dir.path().join("images").join(id.to_string());
     std::fs::create_dir_all(place.join("full")).unwrap();
-    assert_eq!(refused(rig.put(id, "data").await).0, 409);
-    left(&rig, other).await;
-    assert_eq!(refused(rig.put(other, "data").await).0, 409);
+    assert_eq!(expect_error(rig.put(id, "data").await).0, 409);
+    create_leftover(&rig, other).await;
+    assert_eq!(expect_error(rig.put(other, "data").await).0, 409);
     rig.reaper().step().await.unwrap();
     assert!(place.is_dir());
     assert_eq!(rig.status(id).await, Some(Status::Queued));
@@ -347,11 +350,11 @@ async fn an_upload_that_is_kept_out_by_what_is_no_file_ends_as_a_conflict_and_ho
 async fn an_upload_whose_lease_was_lost_is_abandoned() {
     let (rig, _) = faulty();
     let id = rig.image().await;
-    let (sender, body) = super::harness::open();
+    let (sender, body) = super::harness::channel_body();
     let context = member("p");
     let feeding = async {
         sender.send(random(1, MIB)).await.unwrap();
-        rig.until("saving", async || {
+        rig.wait_until("saving", async || {
             rig.status(id).await == Some(Status::Saving)
         })
         .await;
@@ -366,7 +369,7 @@ async fn an_upload_whose_lease_was_lost_is_abandoned() {
         drop(sender);
     };
     let (result, ()) = tokio::join!(rig.put(id, body), feeding);
-    let (status, text) = refused(result);
+    let (status, text) = expect_error(result);
     assert_eq!(status, 409, "{text}");
     assert_eq!(bytes(rig.get(id, &[]).await.unwrap()).await, "second");
     assert_eq!(rig.files().len(), 1);

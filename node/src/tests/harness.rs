@@ -34,7 +34,7 @@ use tokio::sync::mpsc;
 
 use crate::app::App;
 
-pub(super) use glimpse_data::testing::{config, named_store, person, registry_config};
+pub(super) use glimpse_data::testing::{config, named_store, registry_config, user_context};
 
 pub(super) const MIB: usize = 1 << 20;
 
@@ -52,14 +52,14 @@ impl glimpse_replication::Clock for Clock {
 }
 
 /// A node without its listener.
-pub(crate) struct Rig {
+pub(crate) struct TestNode {
     pub(crate) app: Arc<App>,
     pub(super) dir: TempDir,
     /// Seconds that the wall clock is ahead.
     pub(super) jump: Arc<AtomicU64>,
 }
 
-impl Rig {
+impl TestNode {
     pub(crate) async fn locate(&self, id: ImageId, locations: &[(&str, &str)]) {
         testing::set_locations(&self.app.registry, id, locations).await;
     }
@@ -69,11 +69,11 @@ impl Rig {
     }
 
     pub(crate) fn with(change: impl FnOnce(&mut Config)) -> Self {
-        Self::over(|store| store, change)
+        Self::with_wrapped_store(|store| store, change)
     }
 
     /// Creates a node whose file store is wrapped by `wrap`.
-    pub(super) fn over(
+    pub(super) fn with_wrapped_store(
         wrap: impl FnOnce(Arc<dyn Store>) -> Arc<dyn Store>,
         change: impl FnOnce(&mut Config),
     ) -> Self {
@@ -82,11 +82,11 @@ impl Rig {
 
     /// Restarts the node on the same directory, with an unwrapped file store.
     pub(super) async fn restart(self) -> Self {
-        self.restart_over(|store| store).await
+        self.restart_wrapped(|store| store).await
     }
 
     /// Restarts the node with its file store wrapped by `wrap`.
-    pub(super) async fn restart_over(
+    pub(super) async fn restart_wrapped(
         self,
         wrap: impl FnOnce(Arc<dyn Store>) -> Arc<dyn Store>,
     ) -> Self {
@@ -152,7 +152,7 @@ impl Rig {
     }
 
     /// Adds a store. Must be called before the node is used.
-    pub(super) fn and(mut self, store: NamedStore) -> Self {
+    pub(super) fn add_store(mut self, store: NamedStore) -> Self {
         let state = &mut Arc::get_mut(&mut self.app).unwrap().state;
         let services = &mut Arc::get_mut(state).unwrap().services;
         let plane = &mut Arc::get_mut(services).unwrap().plane;
@@ -282,12 +282,12 @@ impl Rig {
             StatusCode::NO_CONTENT
         );
         // The task releases its slot only after it has responded.
-        self.until(what, async || self.app.upload_slots.running() == 0)
+        self.wait_until(what, async || self.app.upload_slots.running() == 0)
             .await;
     }
 
     /// Polls until `holds` returns true, and panics on timeout.
-    pub(super) async fn until(&self, what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    pub(super) async fn wait_until(&self, what: &str, mut holds: impl AsyncFnMut() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(30);
         while !holds().await {
             assert!(Instant::now() < deadline, "never: {what}");
@@ -313,7 +313,7 @@ pub(super) fn add(map: &mut HeaderMap, headers: &[(&str, &str)]) {
 }
 
 pub(super) fn member(project: &str) -> Context {
-    person(project, &["member", "reader"], false)
+    user_context(project, &["member", "reader"], false)
 }
 
 pub(super) fn random(seed: u64, length: usize) -> Bytes {
@@ -323,7 +323,7 @@ pub(super) fn random(seed: u64, length: usize) -> Bytes {
 }
 
 /// Returns a body that the test feeds. Dropping the sender simulates a broken connection.
-pub(super) fn fed() -> (mpsc::Sender<Bytes>, Body) {
+pub(super) fn breakable_body() -> (mpsc::Sender<Bytes>, Body) {
     let (sender, receiver) = mpsc::channel::<Bytes>(1);
     let frames = stream::unfold(receiver, |mut receiver| async move {
         match receiver.recv().await {
@@ -335,7 +335,7 @@ pub(super) fn fed() -> (mpsc::Sender<Bytes>, Body) {
 }
 
 /// Returns a body that the test feeds. Dropping the sender ends it normally.
-pub(super) fn open() -> (mpsc::Sender<Bytes>, Body) {
+pub(super) fn channel_body() -> (mpsc::Sender<Bytes>, Body) {
     let (sender, mut receiver) = mpsc::channel::<Bytes>(1);
     let frames = stream::poll_fn(move |cx| {
         receiver
@@ -358,7 +358,7 @@ pub(super) async fn bytes(response: Response) -> Bytes {
     response.into_body().collect().await.unwrap().to_bytes()
 }
 
-pub(super) fn refused(result: Result<Response, ApiError>) -> (u16, String) {
+pub(super) fn expect_error(result: Result<Response, ApiError>) -> (u16, String) {
     let error = result.expect_err("it was accepted");
     (error.status.as_u16(), error.message)
 }

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use glimpse_data::{stores::location_repair::heal, testing::named_store};
-use glimpse_http::outbound::shown;
+use glimpse_data::{stores::location_repair::repair_and_save, testing::named_store};
+use glimpse_http::outbound::redact_url;
 use glimpse_registry::image::ImageId;
 use glimpse_store::{
     rbd::{self, RbdStore},
@@ -12,24 +12,24 @@ use glimpse_store::{
 };
 use glimpse_workers::{Worker, reaper::Reaper};
 
-use super::harness::{Rig, bytes};
+use super::harness::{TestNode, bytes};
 
 const VSPHERE: &str = "vsphere://root:1/hunter2@host/folder/x?dsName=a";
 
 /// Uploads an image and returns its ID and location URL.
-async fn uploaded(rig: &Rig) -> (ImageId, String) {
+async fn uploaded(rig: &TestNode) -> (ImageId, String) {
     let id = rig.image().await;
     rig.put(id, "data").await.unwrap();
     (id, rig.record(id).locations[0].url.clone())
 }
 
-fn assert_at(rig: &Rig, id: ImageId, expected: &[(&str, &str)]) {
+fn assert_at(rig: &TestNode, id: ImageId, expected: &[(&str, &str)]) {
     let image = rig.record(id);
     let saved = image.locations.iter().map(|at| (&*at.store, &*at.url));
     assert_eq!(saved.collect::<Vec<_>>(), expected);
 }
 
-async fn reap(rig: &Rig) {
+async fn reap(rig: &TestNode) {
     for mut reaper in Reaper::all(&rig.app) {
         // The orphan scan fails for a server that does not exist.
         drop(reaper.step().await);
@@ -38,7 +38,7 @@ async fn reap(rig: &Rig) {
 
 #[tokio::test]
 async fn the_first_read_saves_the_store_that_a_url_leads_into_and_keeps_what_leads_nowhere() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     for name in ["", "before"] {
         let (id, url) = uploaded(&rig).await;
         let far = ("edge", &*format!("file:///elsewhere/{id}"));
@@ -54,7 +54,7 @@ async fn the_first_read_saves_the_store_that_a_url_leads_into_and_keeps_what_lea
 #[tokio::test]
 async fn no_store_gets_a_second_location_or_one_that_may_be_another_clusters() {
     let ceph = RbdStore::open(rbd::Config::default(), Settings::default());
-    let rig = Rig::new().and(named_store("ceph", Arc::new(ceph)));
+    let rig = TestNode::new().add_store(named_store("ceph", Arc::new(ceph)));
     let (id, url) = uploaded(&rig).await;
     let all = [
         ("a", &*url),
@@ -63,7 +63,7 @@ async fn no_store_gets_a_second_location_or_one_that_may_be_another_clusters() {
         ("c", "rbd://fsid/images/x/snap"),
     ];
     rig.locate(id, &all).await;
-    heal(&rig.app, rig.record(id)).await;
+    repair_and_save(&rig.app, rig.record(id)).await;
     assert_at(&rig, id, &all);
 }
 
@@ -78,7 +78,7 @@ async fn a_url_of_s3_loses_its_credentials_and_keeps_its_object() {
     };
     let mut settings = Settings::default();
     settings.retry.retries = 0;
-    let rig = Rig::new().and(named_store(
+    let rig = TestNode::new().add_store(named_store(
         "s3",
         Arc::new(S3Store::open(config, settings).unwrap()),
     ));
@@ -86,7 +86,7 @@ async fn a_url_of_s3_loses_its_credentials_and_keeps_its_object() {
         let id = rig.image().await;
         rig.locate(id, &[(name, "s3://key:se/cret@127.0.0.1:1/b/x")])
             .await;
-        heal(&rig.app, rig.record(id)).await;
+        repair_and_save(&rig.app, rig.record(id)).await;
         assert_at(&rig, id, &[("s3", "s3://127.0.0.1:1/b/x")]);
         // No server is listening, so an attempted delete would still be queued.
         reap(&rig).await;
@@ -96,7 +96,7 @@ async fn a_url_of_s3_loses_its_credentials_and_keeps_its_object() {
 
 #[tokio::test]
 async fn locations_of_cinder_and_vmware_are_kept_skipped_and_forgotten_with_their_image() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let (id, url) = uploaded(&rig).await;
     let all = [
         ("volumes", "cinder://volumes/1"),
@@ -109,12 +109,12 @@ async fn locations_of_cinder_and_vmware_are_kept_skipped_and_forgotten_with_thei
     rig.app.registry.delete_image(id, None).await.unwrap();
     reap(&rig).await;
     assert_eq!((rig.files().len(), rig.queued_deletes()), (0, 0));
-    assert_eq!(shown(VSPHERE), "vsphere://host/folder/x");
+    assert_eq!(redact_url(VSPHERE), "vsphere://host/folder/x");
 }
 
 #[tokio::test]
 async fn a_delete_that_was_queued_under_an_old_name_waits_for_the_end_of_its_image() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let (id, url) = uploaded(&rig).await;
     rig.locate(id, &[("before", &url)]).await;
     rig.locate(id, &[("", VSPHERE)]).await;
@@ -127,7 +127,7 @@ async fn a_delete_that_was_queued_under_an_old_name_waits_for_the_end_of_its_ima
 
 #[tokio::test]
 async fn a_queued_delete_spares_what_its_image_has_again_under_another_name_of_the_store() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let (id, url) = uploaded(&rig).await;
     rig.locate(id, &[("", VSPHERE)]).await;
     rig.locate(id, &[("", VSPHERE), ("renamed", &url)]).await;

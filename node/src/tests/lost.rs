@@ -7,7 +7,7 @@ use bytes::Bytes;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Source, Turn};
 use http_body_util::BodyExt as _;
 
-use super::harness::{MIB, Rig, bytes, random, refused};
+use super::harness::{MIB, TestNode, bytes, expect_error, random};
 
 struct Given(Bytes);
 
@@ -29,7 +29,7 @@ async fn in_pieces(answer: Response) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn downloads_that_find_no_slot_share_a_bounded_memory_and_the_rest_are_503() {
-    let rig = Rig::with(|config| {
+    let rig = TestNode::with(|config| {
         config.cache.memory = 0;
         config.cache.unpooled_memory = MIB as u64;
         config.cache.unpooled_wait = Duration::from_secs(3);
@@ -52,7 +52,7 @@ async fn downloads_that_find_no_slot_share_a_bounded_memory_and_the_rest_are_503
     }
     let first = rig.get(id, &[]).await.unwrap();
     // The first download holds all available memory until it is read.
-    let (status, text) = refused(rig.get(id, &[("range", "bytes=2097152-")]).await);
+    let (status, text) = expect_error(rig.get(id, &[("range", "bytes=2097152-")]).await);
     assert_eq!(status, 503, "{text}");
     let refusals = rig.app.metrics.encode();
     let told = "download_refused_total{reason=\"cache\"} 1";
@@ -67,7 +67,7 @@ async fn downloads_that_find_no_slot_share_a_bounded_memory_and_the_rest_are_503
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn downloads_that_nobody_reads_keep_no_memory_for_what_was_fetched_ahead() {
-    let rig = Rig::with(|config| {
+    let rig = TestNode::with(|config| {
         config.cache.memory = 0;
         config.cache.unpooled_memory = 3 * MIB as u64;
         config.cache.unpooled_wait = Duration::from_secs(5);
@@ -101,7 +101,7 @@ async fn downloads_that_nobody_reads_keep_no_memory_for_what_was_fetched_ahead()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_object_that_is_lost_or_cut_short_is_counted_and_503() {
     for left in [None, Some(MIB as u64)] {
-        let rig = Rig::new();
+        let rig = TestNode::new();
         let id = rig.image().await;
         rig.put(id, random(2, 2 * MIB)).await.unwrap();
         let object = rig.files().pop().unwrap();
@@ -114,7 +114,7 @@ async fn an_object_that_is_lost_or_cut_short_is_counted_and_503() {
                 .set_len(left)
                 .unwrap(),
         }
-        let (status, text) = refused(rig.get(id, &[("range", "bytes=1048576-")]).await);
+        let (status, text) = expect_error(rig.get(id, &[("range", "bytes=1048576-")]).await);
         assert_eq!(status, 503, "{text}");
         let stats = rig.app.cache.stats();
         assert_eq!((stats.failed_sources, stats.corrupt_sources), (1, 0));

@@ -17,11 +17,11 @@ use glimpse_workers::{
     Progress, Report, Settings, Worker,
     framework::notes,
     purger::Purger,
-    registry_auditor::{RegistryAuditor, Suspects, examine},
+    registry_auditor::{InconsistencyTracker, RegistryAuditor, diagnose_registry},
     updater::Updater,
 };
 
-use super::harness::{MIB, Rig, bytes, random};
+use super::harness::{MIB, TestNode, bytes, random};
 
 const DAY: u64 = 86_400;
 
@@ -31,22 +31,22 @@ async fn run(worker: &mut impl Worker) -> Report {
     worker.report()
 }
 
-async fn set_dry_run(rig: &Rig, worker: &str, dry_run: bool) {
+async fn set_dry_run(rig: &TestNode, worker: &str, dry_run: bool) {
     let settings = Settings {
         dry_run,
         ..Settings::default()
     };
-    let set = notes::set(&rig.app.registry, worker, &settings);
+    let set = notes::set_settings(&rig.app.registry, worker, &settings);
     set.await.unwrap();
 }
 
 /// Uploads an image with `data` and then applies `change` to its record.
-async fn stored(rig: &Rig, data: &[u8], change: impl FnOnce(&mut ImageData)) -> ImageId {
+async fn stored(rig: &TestNode, data: &[u8], change: impl FnOnce(&mut ImageData)) -> ImageId {
     stored_as(rig, "docker", data, change).await
 }
 
 async fn stored_as(
-    rig: &Rig,
+    rig: &TestNode,
     container: &str,
     data: &[u8],
     change: impl FnOnce(&mut ImageData),
@@ -72,7 +72,7 @@ fn bare(data: &mut ImageData) {
     data.manifest = None;
 }
 
-async fn miscount(rig: &Rig, id: ImageId) {
+async fn miscount(rig: &TestNode, id: ImageId) {
     let (owner, bytes) = (rig.record(id).attributes.owner.clone(), 7);
     let wrong = UpkeepCommand::Miscount { owner, bytes };
     rig.app.registry.upkeep(wrong).await.unwrap();
@@ -80,7 +80,7 @@ async fn miscount(rig: &Rig, id: ImageId) {
 
 #[tokio::test]
 async fn wrong_usage_metadata_dead_leases_and_notes_of_removed_nodes_are_repaired() {
-    let rig = Rig::with(|config| {
+    let rig = TestNode::with(|config| {
         config.workers.duty_lease = Duration::from_millis(1);
         config.workers.registry_auditor.second_look = Duration::from_millis(1);
         config.workers.registry_auditor.slice = 3;
@@ -105,29 +105,32 @@ async fn wrong_usage_metadata_dead_leases_and_notes_of_removed_nodes_are_repaire
 
     let mut auditor = RegistryAuditor::from_services(Arc::clone(&rig.app));
     set_dry_run(&rig, RegistryAuditor::NAME, true).await;
-    rig.until("all is confirmed", async || {
+    rig.wait_until("all is confirmed", async || {
         run(&mut auditor).await.found == 4
     })
     .await;
     // The expired lease and the stale key-value record do not count as health problems.
-    let (ills, all) = (examine(&rig.app).await.unwrap(), auditor.report().findings);
+    let (ills, all) = (
+        diagnose_registry(&rig.app).await.unwrap(),
+        auditor.report().findings,
+    );
     assert!(
         ills.len() == 2 && ills.iter().all(|ill| all.contains(ill)),
         "{ills:?}"
     );
     set_dry_run(&rig, RegistryAuditor::NAME, false).await;
-    rig.until("all is healed", async || {
+    rig.wait_until("all is healed", async || {
         run(&mut auditor).await.healed == 4
     })
     .await;
-    assert_eq!(examine(&rig.app).await.unwrap(), []);
+    assert_eq!(diagnose_registry(&rig.app).await.unwrap(), []);
     let notes = registry.read_local().notes_under("any/", 9).unwrap();
     assert_eq!(notes, [("1".to_owned(), "{}".to_owned())]);
 }
 
 #[tokio::test]
 async fn the_next_process_goes_on_with_a_look_and_knows_what_it_has_found() {
-    let rig = Rig::with(|config| {
+    let rig = TestNode::with(|config| {
         config.workers.registry_auditor.slice = 1;
         config.workers.registry_auditor.checkpoint_interval = Duration::ZERO;
     });
@@ -157,12 +160,15 @@ async fn the_next_process_goes_on_with_a_look_and_knows_what_it_has_found() {
 
 #[tokio::test]
 async fn looks_that_follow_each_other_at_once_repair_nothing() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     miscount(&rig, rig.image().await).await;
-    let (registry, mut suspects) = (&rig.app.registry, Suspects::new(&rig.app.config.workers));
+    let (registry, mut suspects) = (
+        &rig.app.registry,
+        InconsistencyTracker::new(&rig.app.config.workers),
+    );
     let applied = registry.read_local().applied_index();
     for _ in 0..3 {
-        suspects.look(registry, &["local"]).await.unwrap();
+        suspects.run_audit(registry, &["local"]).await.unwrap();
     }
     let report = suspects.report(registry.clock());
     assert_eq!((report.backlog, report.found), (1, 0));
@@ -171,7 +177,7 @@ async fn looks_that_follow_each_other_at_once_repair_nothing() {
 
 #[tokio::test]
 async fn records_get_store_ids_and_when_they_are_old_hashes_and_manifests() {
-    let rig = Rig::with(|config| config.workers.updater.slice = MIB as u64);
+    let rig = TestNode::with(|config| config.workers.updater.slice = MIB as u64);
     let data = random(1, 3 * MIB);
     let whole = rig.record(stored(&rig, &data, |_| {}).await);
     let undescribed = stored(&rig, &data, bare).await;
@@ -200,7 +206,7 @@ async fn records_get_store_ids_and_when_they_are_old_hashes_and_manifests() {
 #[tokio::test]
 async fn data_that_is_away_unsafe_or_not_the_images_is_told_and_holds_up_no_other() {
     let faults = Arc::<Faults>::default();
-    let rig = Rig::over(|store| around(store, Arc::clone(&faults)), |_| {});
+    let rig = TestNode::with_wrapped_store(|store| around(store, Arc::clone(&faults)), |_| {});
     let away = stored(&rig, b"data", bare).await;
     let other = stored(&rig, b"data", |data| data.manifest = None).await;
     let mut qcow2 = vec![0; 1024];
@@ -233,7 +239,7 @@ async fn data_that_is_away_unsafe_or_not_the_images_is_told_and_holds_up_no_othe
 
 #[tokio::test]
 async fn a_pass_comes_by_itself_and_the_next_process_goes_on_with_it() {
-    let rig = Rig::with(|config| config.workers.updater.checkpoint_interval = Duration::ZERO);
+    let rig = TestNode::with(|config| config.workers.updater.checkpoint_interval = Duration::ZERO);
     stored(&rig, b"one", bare).await;
     let second = stored(&rig, b"two", bare).await;
     rig.jump.store(2 * DAY, SeqCst);
@@ -252,7 +258,7 @@ async fn a_pass_comes_by_itself_and_the_next_process_goes_on_with_it() {
 #[tokio::test]
 async fn ids_of_deleted_images_are_freed_only_by_choice_and_when_they_are_old() {
     for keep in [0, 30] {
-        let rig = Rig::with(|config| {
+        let rig = TestNode::with(|config| {
             config.workers.purger.keep_ids = Duration::from_secs(keep * DAY);
             config.workers.reaper.batch = 1;
         });
@@ -277,7 +283,7 @@ async fn ids_of_deleted_images_are_freed_only_by_choice_and_when_they_are_old() 
 #[tokio::test]
 async fn a_purge_waits_until_no_node_has_a_program_that_would_keep_the_deleted_rows() {
     use glimpse_registry::{Error, cluster, outcome::Rejection, upkeep::UpkeepCommand};
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let registry = &rig.app.registry;
     for (features, is_refused) in [(5, true), (cluster::FEATURES, false)] {
         let node = cluster::Node {

@@ -11,17 +11,17 @@ use glimpse_store::{Capabilities, Listed, Result, Stat, Store, Write};
 use glimpse_workers::{Worker, reaper::Reaper};
 use parking_lot::Mutex;
 
-use super::harness::{MIB, Rig, bytes, random, refused};
+use super::harness::{MIB, TestNode, bytes, expect_error, random};
 
 /// Counts the reads of whole objects.
-struct Counted {
+struct CountingStore {
     store: Arc<dyn Store>,
     whole: Arc<Mutex<u32>>,
     length: u64,
 }
 
 #[async_trait]
-impl Store for Counted {
+impl Store for CountingStore {
     fn kind(&self) -> &'static str {
         "counted"
     }
@@ -57,16 +57,16 @@ impl Store for Counted {
 const LENGTH: usize = 5 * MIB + 77;
 
 /// Restarts a node that has one image, with a counter of full reads of that image.
-async fn started() -> (Rig, ImageId, Bytes, Arc<Mutex<u32>>) {
-    let rig = Rig::new();
+async fn started() -> (TestNode, ImageId, Bytes, Arc<Mutex<u32>>) {
+    let rig = TestNode::new();
     let id = rig.image().await;
     let data = random(3, LENGTH);
     rig.put(id, data.clone()).await.unwrap();
     let whole = Arc::new(Mutex::new(0));
     let counted = Arc::clone(&whole);
     let rig = rig
-        .restart_over(|store| {
-            Arc::new(Counted {
+        .restart_wrapped(|store| {
+            Arc::new(CountingStore {
                 store,
                 whole: counted,
                 length: LENGTH as u64,
@@ -77,7 +77,7 @@ async fn started() -> (Rig, ImageId, Bytes, Arc<Mutex<u32>>) {
 }
 
 /// Returns the paths of the stored manifests.
-fn bodies(rig: &Rig) -> Vec<PathBuf> {
+fn manifest_paths(rig: &TestNode) -> Vec<PathBuf> {
     let shelves = std::fs::read_dir(rig.dir.path().join("manifests")).unwrap();
     shelves
         .flat_map(|shelf| std::fs::read_dir(shelf.unwrap().path()).unwrap())
@@ -86,8 +86,8 @@ fn bodies(rig: &Rig) -> Vec<PathBuf> {
 }
 
 /// Returns the path of the only stored manifest.
-fn body(rig: &Rig) -> PathBuf {
-    let mut files = bodies(rig);
+fn manifest_path(rig: &TestNode) -> PathBuf {
+    let mut files = manifest_paths(rig);
     assert_eq!(files.len(), 1);
     files.pop().unwrap()
 }
@@ -103,7 +103,7 @@ async fn a_lost_or_damaged_manifest_is_made_anew_from_the_data_once_for_all_read
         "a folder's place",
     ] {
         let (rig, id, data, whole) = started().await;
-        let path = body(&rig);
+        let path = manifest_path(&rig);
         let sound = std::fs::read(&path).unwrap();
         match damage {
             "removed" => std::fs::remove_file(&path).unwrap(),
@@ -140,10 +140,10 @@ async fn a_lost_or_damaged_manifest_is_made_anew_from_the_data_once_for_all_read
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_gets_no_slot_has_no_manifest_made() {
     let (rig, id, data, whole) = started().await;
-    std::fs::remove_file(body(&rig)).unwrap();
+    std::fs::remove_file(manifest_path(&rig)).unwrap();
     let take = |_| rig.app.download_slots.take(Some("q")).unwrap();
     let slots: Vec<_> = (0..8).map(take).collect();
-    assert_eq!(refused(rig.get(id, &[]).await).0, 503);
+    assert_eq!(expect_error(rig.get(id, &[]).await).0, 503);
     assert_eq!(*whole.lock(), 0);
     drop(slots);
     assert!(bytes(rig.get(id, &[]).await.unwrap()).await == data);
@@ -152,28 +152,28 @@ async fn who_gets_no_slot_has_no_manifest_made() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_without_its_object_does_not_keep_equal_images_from_their_manifest() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let data = random(4, LENGTH);
     let (lost, sound) = (rig.image().await, rig.image().await);
     for id in [lost, sound] {
         rig.put(id, data.clone()).await.unwrap();
     }
     let rig = rig.restart().await;
-    std::fs::remove_file(body(&rig)).unwrap();
+    std::fs::remove_file(manifest_path(&rig)).unwrap();
     std::fs::remove_file(rig.dir.path().join("images").join(lost.to_string())).unwrap();
     for _ in 0..2 {
-        assert_eq!(refused(rig.get(lost, &[]).await).0, 503);
+        assert_eq!(expect_error(rig.get(lost, &[]).await).0, 503);
     }
     assert!(bytes(rig.get(sound, &[]).await.unwrap()).await == data);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_that_refuses_the_manifest_is_told_like_one_that_refuses_the_data() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let id = rig.image().await;
     let manifests = rig.dir.path().join("manifests");
     std::fs::rename(&manifests, rig.dir.path().join("away")).unwrap();
-    let (status, text) = refused(rig.put(id, "data").await);
+    let (status, text) = expect_error(rig.put(id, "data").await);
     assert_eq!(status, 503, "{text}");
     assert!(!text.contains(&*rig.dir.path().to_string_lossy()), "{text}");
     std::fs::rename(rig.dir.path().join("away"), &manifests).unwrap();
@@ -184,14 +184,14 @@ async fn a_disk_that_refuses_the_manifest_is_told_like_one_that_refuses_the_data
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_manifest_is_made_from_data_that_is_not_the_images() {
     let (rig, id, _, whole) = started().await;
-    std::fs::remove_file(body(&rig)).unwrap();
+    std::fs::remove_file(manifest_path(&rig)).unwrap();
     let object = rig.files().pop().unwrap();
     let mut content = std::fs::read(&object).unwrap();
     content[17] ^= 1;
     std::fs::write(&object, &content).unwrap();
     // Even intact ranges are refused, and the requests share a single pass over the data.
     for _ in 0..3 {
-        let (status, text) = refused(rig.get(id, &[("range", "bytes=4194304-")]).await);
+        let (status, text) = expect_error(rig.get(id, &[("range", "bytes=4194304-")]).await);
         assert_eq!(status, 503, "{text}");
     }
     assert_eq!(*whole.lock(), 1);
@@ -200,7 +200,7 @@ async fn no_manifest_is_made_from_data_that_is_not_the_images() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_manifest_goes_when_the_last_image_that_names_it_is_gone_and_it_is_old() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     // Two of the images share their data, and the reaper lists two manifests per page.
     let mut images = Vec::new();
     for data in ["same", "same", "other", "third", "fourth"] {
@@ -225,7 +225,7 @@ async fn a_manifest_goes_when_the_last_image_that_names_it_is_gone_and_it_is_old
         for _ in 0..4 {
             reaper.step().await.unwrap();
         }
-        bodies(&rig).len()
+        manifest_paths(&rig).len()
     };
     assert_eq!(left_by(&mut eager).await, 4);
     let delete = async |id| rig.app.registry.delete_image(id, None).await.unwrap();

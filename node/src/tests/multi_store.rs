@@ -24,21 +24,21 @@ use glimpse_store::{
 use glimpse_workers::spawn_all;
 use tokio_util::sync::CancellationToken;
 
-use super::harness::Rig;
+use super::harness::TestNode;
 
 /// Adds a store named `slow` whose first call of `operation` never returns.
-fn hanging(rig: Rig, operation: Operation) -> (Rig, Arc<Faults>) {
+fn hanging(rig: TestNode, operation: Operation) -> (TestNode, Arc<Faults>) {
     let files = FileStore::open(file::Config::new(rig.dir.path().join("slow"))).unwrap();
     let faults = Arc::<Faults>::default();
     faults.plan(operation, [Fault::Hangs]);
     let mut slow = named_store("slow", around(Arc::new(files), Arc::clone(&faults)));
     Arc::get_mut(&mut slow.health).unwrap().hedge_after = Some(Duration::from_millis(1));
-    (rig.and(slow), faults)
+    (rig.add_store(slow), faults)
 }
 
 #[tokio::test]
 async fn a_store_that_hangs_keeps_nothing_of_another_from_being_reaped() {
-    let (rig, faults) = hanging(Rig::new(), Operation::Delete);
+    let (rig, faults) = hanging(TestNode::new(), Operation::Delete);
     let dead_upload = async |store: &str| {
         let (id, named) = (rig.image().await, rig.app.stores.get(store).unwrap());
         put(
@@ -65,13 +65,14 @@ async fn a_store_that_hangs_keeps_nothing_of_another_from_being_reaped() {
     };
     let stuck = dead_upload("slow").await;
     let _workers = spawn_all(&rig.app, &CancellationToken::new());
-    rig.until("it hangs", async || faults.left() == 0).await;
+    rig.wait_until("it hangs", async || faults.remaining() == 0)
+        .await;
 
     let deleted = rig.image().await;
     rig.put(deleted, "data").await.unwrap();
     rig.app.registry.delete_image(deleted, None).await.unwrap();
     dead_upload("local").await;
-    rig.until("both are gone", async || rig.files().is_empty())
+    rig.wait_until("both are gone", async || rig.files().is_empty())
         .await;
     assert_eq!(rig.status(stuck).await, Some(Status::Saving));
 }
@@ -79,7 +80,7 @@ async fn a_store_that_hangs_keeps_nothing_of_another_from_being_reaped() {
 #[tokio::test]
 async fn a_damaged_copy_is_not_asked_beside_one_that_is_late() {
     let damaged = Arc::<Faults>::default();
-    let rig = Rig::over(|store| around(store, Arc::clone(&damaged)), |_| {});
+    let rig = TestNode::with_wrapped_store(|store| around(store, Arc::clone(&damaged)), |_| {});
     let (rig, late) = hanging(rig, Operation::Get);
     let id = rig.image().await;
     rig.put(id, "evil").await.unwrap();
@@ -96,12 +97,12 @@ async fn a_damaged_copy_is_not_asked_beside_one_that_is_late() {
     tokio::time::timeout(Duration::from_secs(1), source.read(4))
         .await
         .unwrap_err();
-    assert_eq!((late.left(), damaged.left()), (0, 1));
+    assert_eq!((late.remaining(), damaged.remaining()), (0, 1));
 }
 
 #[tokio::test]
 async fn a_store_whose_probe_has_failed_is_asked_last_also_by_downloads_that_have_begun() {
-    let (rig, faults) = hanging(Rig::new(), Operation::Get);
+    let (rig, faults) = hanging(TestNode::new(), Operation::Get);
     let id = rig.image().await;
     rig.put(id, "data").await.unwrap();
     let url = rig.record(id).locations[0].url.clone();
@@ -124,5 +125,5 @@ async fn a_store_whose_probe_has_failed_is_asked_last_also_by_downloads_that_hav
     watch(slow.clone()).now_or_never();
     assert_eq!(locations().list[0].name, "local");
     begun.read(4).await.unwrap();
-    assert_eq!(faults.left(), 1);
+    assert_eq!(faults.remaining(), 1);
 }

@@ -14,9 +14,11 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use glimpse_cache::ManifestBuilder;
-use glimpse_config::WINDOW;
-use glimpse_data::upload::pipeline::{Bounds, Broken, PIECE, Received, Room, TooSlow, receive};
-use glimpse_format::{Inspector, Rules};
+use glimpse_config::DEFAULT_UPLOAD_WINDOW;
+use glimpse_data::upload::pipeline::{
+    PIECE_BYTES, QuotaReservation, Received, TooSlow, TransferError, UploadLimits, receive,
+};
+use glimpse_format::{InspectionRules, Inspector};
 use glimpse_protocol::hashes::Algorithm;
 use glimpse_store::{Result as StoreResult, StoreError, Stored, Write, buffer::DIRECT_ALIGNMENT};
 use http_body::{Body, Frame};
@@ -74,14 +76,14 @@ impl Body for Frames {
 
 /// A store that accepts up to `full_at` bytes. Each write consumes one permit from `gate`.
 #[derive(Clone)]
-struct Memory {
+struct MemoryStore {
     written: Arc<Mutex<Vec<Bytes>>>,
     full_at: usize,
     gate: Arc<Semaphore>,
     waiting: Arc<AtomicUsize>,
 }
 
-impl Memory {
+impl MemoryStore {
     fn new() -> Self {
         Self {
             written: Arc::default(),
@@ -96,7 +98,7 @@ impl Memory {
 }
 
 #[async_trait]
-impl Write for Memory {
+impl Write for MemoryStore {
     async fn write(&mut self, data: Bytes) -> StoreResult<()> {
         self.waiting.fetch_add(1, Ordering::SeqCst);
         self.gate.acquire().await.unwrap().forget();
@@ -119,18 +121,18 @@ impl Write for Memory {
 }
 
 /// A quota of a fixed number of bytes.
-struct Up(u64);
+struct FixedQuota(u64);
 
-impl Room for Up {
-    async fn reserve(&self, total: u64) -> Result<(), Broken> {
+impl QuotaReservation for FixedQuota {
+    async fn reserve(&self, total: u64) -> Result<(), TransferError> {
         match total <= self.0 {
             true => Ok(()),
-            false => Err(Broken::Fault("no room".to_owned())),
+            false => Err(TransferError::Fault("no room".to_owned())),
         }
     }
 }
 
-struct Run {
+struct PipelineRun {
     frames: Vec<Bytes>,
     end: End,
     declared: Option<u64>,
@@ -139,13 +141,13 @@ struct Run {
     min_rate: u64,
     room: u64,
     algorithm: Algorithm,
-    store: Memory,
+    store: MemoryStore,
     lost: CancellationToken,
     given: Arc<AtomicU64>,
 }
 
-impl Run {
-    fn of(frames: Vec<Bytes>) -> Self {
+impl PipelineRun {
+    fn from_frames(frames: Vec<Bytes>) -> Self {
         Self {
             frames,
             end: End::Clean,
@@ -155,13 +157,13 @@ impl Run {
             min_rate: 1024,
             room: u64::MAX,
             algorithm: Algorithm::Sha512,
-            store: Memory::new(),
+            store: MemoryStore::new(),
             lost: CancellationToken::new(),
             given: Arc::default(),
         }
     }
 
-    async fn go(self) -> Result<Received, Broken> {
+    async fn run(self) -> Result<Received, TransferError> {
         let mut body = Frames {
             frames: self.frames.into(),
             end: self.end,
@@ -169,16 +171,16 @@ impl Run {
             given: self.given,
         };
         let mut writer = self.store;
-        let bounds = Bounds {
+        let bounds = UploadLimits {
             declared: self.declared,
             cap: self.cap,
             idle: self.idle,
             min_rate: self.min_rate,
-            window: WINDOW,
+            window: DEFAULT_UPLOAD_WINDOW,
             algorithm: Some(self.algorithm),
             signature: None,
         };
-        let inspector = Inspector::new(Rules {
+        let inspector = Inspector::new(InspectionRules {
             disk_format: "raw".to_owned(),
             // This container format is not inspected.
             container_format: "docker".to_owned(),
@@ -186,7 +188,7 @@ impl Run {
             require_match: false,
             gpt_nonfatal: Vec::new(),
         });
-        let room = Up(self.room);
+        let room = FixedQuota(self.room);
         receive(&mut body, &mut writer, inspector, bounds, &room, &self.lost).await
     }
 }
@@ -203,7 +205,7 @@ fn ten(length: usize) -> Vec<Bytes> {
 
 #[tokio::test]
 async fn known_digests_come_out() {
-    let empty = Run::of(Vec::new()).go().await.unwrap();
+    let empty = PipelineRun::from_frames(Vec::new()).run().await.unwrap();
     assert_eq!(empty.size, 0);
     assert_eq!(empty.digests.md5, "d41d8cd98f00b204e9800998ecf8427e");
     assert_eq!(
@@ -266,10 +268,11 @@ async fn known_digests_come_out() {
     ];
     assert_eq!(table.len(), Algorithm::ALL.len());
     for (name, hash) in table {
-        let mut run = Run::of(vec![Bytes::from_static(b"a"), Bytes::from_static(b"bc")]);
+        let mut run =
+            PipelineRun::from_frames(vec![Bytes::from_static(b"a"), Bytes::from_static(b"bc")]);
         let algorithm = Algorithm::parse(name).unwrap();
         run.algorithm = algorithm;
-        let received = run.go().await.unwrap();
+        let received = run.run().await.unwrap();
         assert_eq!(received.digests.md5, "900150983cd24fb0d6963f7d28e17f72");
         assert_eq!(received.digests.hash, hash, "{name}");
         assert_eq!(hash.len(), algorithm.hex_digits(), "{name}");
@@ -288,7 +291,7 @@ proptest! {
             random.fill(data.as_mut_slice());
         }
         let data = Bytes::from(data);
-        let longest = [100_000, PIECE, 2_000_000][random.random_range(0..3usize)];
+        let longest = [100_000, PIECE_BYTES, 2_000_000][random.random_range(0..3usize)];
         let mut frames = Vec::new();
         let mut at = 0;
         while at < length {
@@ -297,7 +300,7 @@ proptest! {
             at = end;
         }
         let algorithm = Algorithm::ALL[random.random_range(0..Algorithm::ALL.len())];
-        let mut run = Run::of(frames);
+        let mut run = PipelineRun::from_frames(frames);
         run.algorithm = algorithm;
         run.declared = random.random_bool(0.5).then_some(length as u64);
         let store = run.store.clone();
@@ -305,7 +308,7 @@ proptest! {
             .enable_all()
             .build()
             .unwrap();
-        let received = runtime.block_on(run.go()).unwrap();
+        let received = runtime.block_on(run.run()).unwrap();
 
         prop_assert_eq!(received.size, length as u64);
         prop_assert_eq!(received.digests.md5, digest(Algorithm::Md5, &data));
@@ -320,15 +323,15 @@ proptest! {
 #[tokio::test]
 async fn frames_of_any_size_reach_the_store_in_large_aligned_pieces() {
     let mut frames = vec![Bytes::from(vec![1u8; 1000]); 1000];
-    frames.push(Bytes::from(vec![2u8; 2 * PIECE]));
-    let run = Run::of(frames);
+    frames.push(Bytes::from(vec![2u8; 2 * PIECE_BYTES]));
+    let run = PipelineRun::from_frames(frames);
     let store = run.store.clone();
-    run.go().await.unwrap();
+    run.run().await.unwrap();
     let written = store.written.lock();
     let (last, full) = written.split_last().unwrap();
-    assert_eq!(last.len(), 1_000_000 % PIECE);
+    assert_eq!(last.len(), 1_000_000 % PIECE_BYTES);
     assert_eq!(full.len(), 2);
-    assert!(full.iter().all(|piece| piece.len() == PIECE));
+    assert!(full.iter().all(|piece| piece.len() == PIECE_BYTES));
 }
 
 #[tokio::test]
@@ -339,109 +342,112 @@ async fn a_body_that_is_not_as_declared_is_refused() {
         (1001, End::Clean, false),
         (999, End::Silence, true),
     ] {
-        let mut run = Run::of(ten(100));
+        let mut run = PipelineRun::from_frames(ten(100));
         run.declared = Some(declared);
         run.end = end;
-        let error = run.go().await.unwrap_err();
+        let error = run.run().await.unwrap_err();
         assert!(
-            matches!(error, Broken::WrongSize { more: got, .. } if got == more),
+            matches!(error, TransferError::WrongSize { more: got, .. } if got == more),
             "{declared}: {error}"
         );
     }
-    let mut run = Run::of(ten(100));
+    let mut run = PipelineRun::from_frames(ten(100));
     run.declared = Some(1000);
-    assert_eq!(run.go().await.unwrap().size, 1000);
+    assert_eq!(run.run().await.unwrap().size, 1000);
 }
 
 #[tokio::test]
 async fn the_cap_holds_to_the_byte() {
     for (cap, fits) in [(1000, true), (999, false), (0, false)] {
-        let mut run = Run::of(ten(100));
+        let mut run = PipelineRun::from_frames(ten(100));
         run.cap = cap;
-        match run.go().await {
+        match run.run().await {
             Ok(received) => assert!(fits && received.size == 1000),
-            Err(error) => assert!(!fits && matches!(error, Broken::TooLarge { .. }), "{error}"),
+            Err(error) => assert!(
+                !fits && matches!(error, TransferError::TooLarge { .. }),
+                "{error}"
+            ),
         }
     }
 }
 
 #[tokio::test]
 async fn a_cut_a_silence_a_loss_and_a_full_quota_end_it() {
-    let mut cut = Run::of(ten(100));
+    let mut cut = PipelineRun::from_frames(ten(100));
     cut.end = End::Cut;
-    let error = cut.go().await.unwrap_err();
+    let error = cut.run().await.unwrap_err();
     assert!(
-        matches!(&error, Broken::Cut { received: 1000, cause } if cause == "connection reset"),
+        matches!(&error, TransferError::Cut { received: 1000, cause } if cause == "connection reset"),
         "{error}"
     );
 
-    let mut silent = Run::of(ten(100));
+    let mut silent = PipelineRun::from_frames(ten(100));
     silent.end = End::Silence;
     silent.idle = Duration::from_millis(10);
-    let error = silent.go().await.unwrap_err();
-    assert!(matches!(error, Broken::Idle(_)), "{error}");
+    let error = silent.run().await.unwrap_err();
+    assert!(matches!(error, TransferError::Idle(_)), "{error}");
 
     assert!(matches!(
         error,
-        Broken::Idle(TooSlow::Silent(idle)) if idle == Duration::from_millis(10)
+        TransferError::Idle(TooSlow::Silent(idle)) if idle == Duration::from_millis(10)
     ));
 
-    let mut lost = Run::of(ten(100));
+    let mut lost = PipelineRun::from_frames(ten(100));
     lost.end = End::Silence;
     lost.lost.cancel();
-    let error = lost.go().await.unwrap_err();
-    assert!(matches!(error, Broken::Lost), "{error}");
+    let error = lost.run().await.unwrap_err();
+    assert!(matches!(error, TransferError::Lost), "{error}");
 
-    let mut poor = Run::of(ten(100));
+    let mut poor = PipelineRun::from_frames(ten(100));
     poor.room = 999;
-    let error = poor.go().await.unwrap_err();
+    let error = poor.run().await.unwrap_err();
     assert_eq!(error.to_string(), "no room");
 }
 
 #[tokio::test]
 async fn a_client_that_drips_is_cut() {
     const IDLE: Duration = Duration::from_secs(1);
-    let mut drip = Run::of(ten(100));
+    let mut drip = PipelineRun::from_frames(ten(100));
     drip.end = End::Drip;
     drip.idle = IDLE;
     drip.min_rate = 1 << 20;
     drip.cap = 3000;
     let given = Arc::clone(&drip.given);
-    let error = drip.go().await.unwrap_err();
-    let Broken::Idle(TooSlow::Drip { bytes, time, .. }) = error else {
+    let error = drip.run().await.unwrap_err();
+    let TransferError::Idle(TooSlow::Drip { bytes, time, .. }) = error else {
         panic!("{error}");
     };
     assert_eq!(bytes, given.load(Ordering::SeqCst));
     assert!(time >= IDLE && bytes > 1000, "{bytes} in {time:?}");
 
     // A burst counts only toward the period in which it arrives.
-    let mut burst = Run::of(vec![Bytes::from(vec![1; 64 << 20])]);
+    let mut burst = PipelineRun::from_frames(vec![Bytes::from(vec![1; 64 << 20])]);
     burst.end = End::Drip;
     burst.idle = IDLE;
     burst.min_rate = 1 << 20;
     burst.cap = (64 << 20) + 2000;
-    let error = burst.go().await.unwrap_err();
+    let error = burst.run().await.unwrap_err();
     assert!(
-        matches!(error, Broken::Idle(TooSlow::Drip { bytes, .. }) if bytes < 64 << 20),
+        matches!(error, TransferError::Idle(TooSlow::Drip { bytes, .. }) if bytes < 64 << 20),
         "{error}"
     );
 
     // A client that meets the minimum rate is accepted, as is any client if there is no minimum.
     for min_rate in [0, 1] {
-        let mut drip = Run::of(Vec::new());
+        let mut drip = PipelineRun::from_frames(Vec::new());
         drip.end = End::Drip;
         drip.idle = IDLE;
         drip.min_rate = min_rate;
         drip.cap = 200;
-        let error = drip.go().await.unwrap_err();
-        assert!(matches!(error, Broken::TooLarge { .. }), "{error}");
+        let error = drip.run().await.unwrap_err();
+        assert!(matches!(error, TransferError::TooLarge { .. }), "{error}");
     }
 }
 
 /// Time spent waiting for the store does not count against the client's rate.
 #[tokio::test]
 async fn a_slow_store_makes_no_slow_client() {
-    let mut run = Run::of(vec![Bytes::from(vec![1; PIECE]); 40]);
+    let mut run = PipelineRun::from_frames(vec![Bytes::from(vec![1; PIECE_BYTES]); 40]);
     run.idle = Duration::from_millis(100);
     run.min_rate = 1 << 40;
     run.store.gate = Arc::new(Semaphore::new(0));
@@ -452,20 +458,22 @@ async fn a_slow_store_makes_no_slow_client() {
             gate.add_permits(1);
         }
     };
-    let (result, ()) = tokio::join!(run.go(), feeding);
-    assert_eq!(result.unwrap().size, 40 * PIECE as u64);
+    let (result, ()) = tokio::join!(run.run(), feeding);
+    assert_eq!(result.unwrap().size, 40 * PIECE_BYTES as u64);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_loss_ends_it_also_while_the_store_takes_nothing() {
-    let mut run = Run::of(vec![Bytes::from(vec![1; PIECE]); 40]);
+    let mut run = PipelineRun::from_frames(vec![Bytes::from(vec![1; PIECE_BYTES]); 40]);
     run.store.gate = Arc::new(Semaphore::new(0));
     let (gate, given) = (Arc::clone(&run.store.gate), Arc::clone(&run.given));
     let (lost, written) = (run.lost.clone(), Arc::clone(&run.store.written));
     let waiting = Arc::clone(&run.store.waiting);
-    let task = tokio::spawn(run.go());
+    let task = tokio::spawn(run.run());
     let deadline = Instant::now() + Duration::from_secs(30);
-    while given.load(Ordering::SeqCst) < WINDOW as u64 || waiting.load(Ordering::SeqCst) == 0 {
+    while given.load(Ordering::SeqCst) < DEFAULT_UPLOAD_WINDOW as u64
+        || waiting.load(Ordering::SeqCst) == 0
+    {
         assert!(Instant::now() < deadline, "the body is not read");
         tokio::task::yield_now().await;
     }
@@ -473,32 +481,40 @@ async fn a_loss_ends_it_also_while_the_store_takes_nothing() {
     // The write in progress completes, and no further write starts.
     gate.add_permits(40);
     let error = task.await.unwrap().unwrap_err();
-    assert!(matches!(error, Broken::Lost), "{error}");
+    assert!(matches!(error, TransferError::Lost), "{error}");
     assert_eq!(written.lock().len(), 1);
 }
 
 #[tokio::test]
 async fn a_store_that_fails_stops_the_reading() {
-    let mut run = Run::of(vec![Bytes::from(vec![1; PIECE]); 400]);
-    run.store.full_at = 2 * PIECE;
+    let mut run = PipelineRun::from_frames(vec![Bytes::from(vec![1; PIECE_BYTES]); 400]);
+    run.store.full_at = 2 * PIECE_BYTES;
     let given = Arc::clone(&run.given);
-    let error = run.go().await.unwrap_err();
-    assert!(matches!(error, Broken::Store(StoreError::Full)), "{error}");
+    let error = run.run().await.unwrap_err();
+    assert!(
+        matches!(error, TransferError::Store(StoreError::Full)),
+        "{error}"
+    );
     let given = given.load(Ordering::SeqCst);
-    assert!(given <= (WINDOW + 4 * PIECE) as u64, "{given} bytes read");
+    assert!(
+        given <= (DEFAULT_UPLOAD_WINDOW + 4 * PIECE_BYTES) as u64,
+        "{given} bytes read"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_store_holds_the_client_back_within_the_window() {
     const FRAME: usize = 1 << 20;
-    let mut run = Run::of(vec![Bytes::from(vec![1; FRAME]); 40]);
+    let mut run = PipelineRun::from_frames(vec![Bytes::from(vec![1; FRAME]); 40]);
     run.store.gate = Arc::new(Semaphore::new(0));
     let (gate, given) = (Arc::clone(&run.store.gate), Arc::clone(&run.given));
     let waiting = Arc::clone(&run.store.waiting);
-    let task = tokio::spawn(run.go());
+    let task = tokio::spawn(run.run());
     let deadline = Instant::now() + Duration::from_secs(30);
     // While the store is blocked, the pipeline reads until the window is full.
-    while given.load(Ordering::SeqCst) < WINDOW as u64 || waiting.load(Ordering::SeqCst) == 0 {
+    while given.load(Ordering::SeqCst) < DEFAULT_UPLOAD_WINDOW as u64
+        || waiting.load(Ordering::SeqCst) == 0
+    {
         assert!(Instant::now() < deadline, "the body is not read");
         tokio::task::yield_now().await;
     }
@@ -508,7 +524,10 @@ async fn a_slow_store_holds_the_client_back_within_the_window() {
         while waiting.load(Ordering::SeqCst) as u64 <= written && written < 40 {
             assert!(Instant::now() < deadline, "the store gets nothing");
             let ahead = given.load(Ordering::SeqCst) - (written - 1) * FRAME as u64;
-            assert!(ahead <= (WINDOW + 2 * FRAME) as u64, "{ahead} bytes ahead");
+            assert!(
+                ahead <= (DEFAULT_UPLOAD_WINDOW + 2 * FRAME) as u64,
+                "{ahead} bytes ahead"
+            );
             tokio::task::yield_now().await;
         }
     }

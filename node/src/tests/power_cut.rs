@@ -15,13 +15,13 @@ use rand::{Rng as _, RngExt as _, SeedableRng, rngs::StdRng};
 use tempfile::TempDir;
 
 use self::{
-    node::{Life, Reaped},
+    node::{Reaped, SimProcess},
     power::Power,
-    script::{Known, Script},
+    script::{ImageModel, Script},
 };
 
 /// Maximum number of process runs on one set of disks. Beyond that they fill up and become slow to open.
-const LIVES: u64 = 40;
+const MAX_PROCESS_RUNS: u64 = 40;
 
 /// The state that survives a power cut, and the model of what was acknowledged.
 struct Machine {
@@ -29,7 +29,7 @@ struct Machine {
     tables: SimDisk,
     images: glimpse_store::testing::SimDisk,
     dir: Option<TempDir>,
-    known: Known,
+    known: ImageModel,
     reaped: Reaped,
 }
 
@@ -40,31 +40,31 @@ impl Machine {
             tables: SimDisk::default(),
             images: glimpse_store::testing::SimDisk::new(),
             dir: Some(directory()),
-            known: Known::default(),
+            known: ImageModel::default(),
             reaped: Reaped::default(),
         }
     }
 
     /// Runs one process, which starts, recovers, is checked and then executes the script until it ends or the power
     /// fails. Returns the number of disk changes made.
-    fn live(&mut self, script: &Script, cut_at: Option<u64>) -> u64 {
+    fn run_process(&mut self, script: &Script, cut_at: Option<u64>) -> u64 {
         let power = Power::new(cut_at);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .unwrap();
         runtime.block_on(async {
-            let Some(life) = Life::begin(self, &power) else {
+            let Some(life) = SimProcess::begin(self, &power) else {
                 return;
             };
             {
-                let living = life.live(script);
+                let living = life.run(script);
                 tokio::pin!(living);
                 tokio::select! {
                     // Poll the script first, so that responses already given count as acknowledged.
                     biased;
                     () = &mut living => {}
-                    () = power.gone() => {}
+                    () = power.wait_for_cut() => {}
                 }
             }
             life.end(self);
@@ -92,20 +92,20 @@ fn directory() -> TempDir {
 
 /// Runs a script repeatedly, cutting the power at each of its disk changes in turn, and then moves to a new script.
 /// Makes `points` cuts in total.
-fn enumerate(points: u64, seed: u64) -> Reaped {
+fn cut_at_every_change(points: u64, seed: u64) -> Reaped {
     let rng = &mut StdRng::seed_from_u64(seed);
     let mut reaped = Reaped::default();
     let mut left = points;
     while left > 0 {
         let script = Script::new(rng.next_u64(), 10);
-        let changes = Machine::new().live(&script, None);
+        let changes = Machine::new().run_process(&script, None);
         let cuts = left.min(changes);
         left -= cuts;
         for number in 0..cuts {
             let mut machine = Machine::new();
-            machine.live(&script, Some(number * changes / cuts));
+            machine.run_process(&script, Some(number * changes / cuts));
             machine.lose_power(rng);
-            machine.live(&Script::default(), None);
+            machine.run_process(&Script::default(), None);
             reaped.add(&machine.reaped);
         }
         println!("{cuts} cuts in a script of {changes} changes: {reaped:?}");
@@ -115,22 +115,22 @@ fn enumerate(points: u64, seed: u64) -> Reaped {
 
 /// Runs successive scripts on the same disks and cuts each process at a random point, including during startup and
 /// recovery.
-fn wander(points: u64, seed: u64) -> Reaped {
+fn cut_at_random(points: u64, seed: u64) -> Reaped {
     let rng = &mut StdRng::seed_from_u64(seed);
     let mut reaped = Reaped::default();
     let mut left = points;
     while left > 0 {
         let mut machine = Machine::new();
-        let lives = left.min(LIVES);
+        let lives = left.min(MAX_PROCESS_RUNS);
         left -= lives;
         for _ in 0..lives {
             let script = Script::new(rng.next_u64(), 8);
             // The three limits aim the cut at startup, at the script and at its end.
             let most = [40, 200, 400][rng.random_range(0..3)];
-            machine.live(&script, Some(rng.random_range(0..most)));
+            machine.run_process(&script, Some(rng.random_range(0..most)));
             machine.lose_power(rng);
         }
-        machine.live(&Script::new(rng.next_u64(), 4), None);
+        machine.run_process(&Script::new(rng.next_u64(), 4), None);
         reaped.add(&machine.reaped);
     }
     println!("{points} cuts at random: {reaped:?}");
@@ -147,8 +147,8 @@ fn a_power_cut_anywhere_loses_nothing_acknowledged_and_leaves_nothing_else() {
     let mut reaped = Reaped::default();
     std::thread::scope(|threads| {
         let both = [
-            threads.spawn(|| enumerate(few, seed)),
-            threads.spawn(|| wander(points - few, !seed)),
+            threads.spawn(|| cut_at_every_change(few, seed)),
+            threads.spawn(|| cut_at_random(points - few, !seed)),
         ];
         for one in both {
             reaped.add(&one.join().unwrap());

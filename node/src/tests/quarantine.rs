@@ -17,10 +17,10 @@ use glimpse_store::{
 };
 use glimpse_workers::Worker as _;
 
-use super::harness::Rig;
+use super::harness::TestNode;
 
 /// Returns a queued image with an object under its id.
-async fn with_leftover(rig: &Rig) -> ImageId {
+async fn with_leftover(rig: &TestNode) -> ImageId {
     let id = rig.image().await;
     put(rig.store(), &id.to_string(), None, &"data".into(), 4)
         .await
@@ -30,7 +30,7 @@ async fn with_leftover(rig: &Rig) -> ImageId {
 
 #[tokio::test]
 async fn an_incomplete_copy_in_quarantine_does_not_count_as_saved() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let (id, named) = (
         with_leftover(&rig).await,
         rig.app.stores.get("local").unwrap(),
@@ -67,7 +67,7 @@ impl Layer for DeniesOnce {
 
 #[tokio::test]
 async fn an_object_that_could_not_be_examined_is_not_released_for_deletion() {
-    let rig = Rig::over(
+    let rig = TestNode::with_wrapped_store(
         |store| around(store, Arc::new(DeniesOnce::default())),
         |_| (),
     );
@@ -82,7 +82,7 @@ async fn an_object_that_could_not_be_examined_is_not_released_for_deletion() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_search_for_orphans_spares_a_deleted_images_object_that_another_image_names() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let (registry, first) = (&rig.app.registry, with_leftover(&rig).await);
     let (url, second) = (
         rig.store().urls(&first.to_string()).unwrap().remove(0),

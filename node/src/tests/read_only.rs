@@ -12,7 +12,7 @@ use glimpse_store::{Capabilities, Listed, Result, Stat, Store, Write};
 use http::{Request, header};
 use serde_json::Value;
 
-use super::harness::{Rig, bytes, refused};
+use super::harness::{TestNode, bytes, expect_error};
 
 /// A read-only view of another store.
 struct ReadOnly(Arc<dyn Store>);
@@ -53,7 +53,7 @@ impl Store for ReadOnly {
 
 #[tokio::test]
 async fn it_is_shown_as_read_only_and_an_upload_to_it_is_410() {
-    let rig = Rig::over(|store| Arc::new(ReadOnly(store)), |_| {});
+    let rig = TestNode::with_wrapped_store(|store| Arc::new(ReadOnly(store)), |_| {});
     for path in ["/v2/info/stores", "/v2/info/stores/detail"] {
         let request = Request::get(path)
             .header(header::HOST, "images.example.org")
@@ -69,7 +69,7 @@ async fn it_is_shown_as_read_only_and_an_upload_to_it_is_410() {
         assert_eq!(shown["stores"][0]["read-only"], "true", "{path}");
     }
     let id = rig.image().await;
-    assert_eq!(refused(rig.put(id, "data").await).0, 410);
+    assert_eq!(expect_error(rig.put(id, "data").await).0, 410);
     rig.assert_untouched(id, "a store that cannot be written")
         .await;
 }

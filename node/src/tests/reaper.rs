@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use glimpse_config::ReaperConfig;
-use glimpse_data::stored_boots::KeptBoots;
+use glimpse_data::stored_boots::StoredBoots;
 use glimpse_registry::{
     command::Command,
     image::{ImageId, Timestamp, UploadId},
@@ -23,11 +23,11 @@ use glimpse_workers::{Worker, framework::notes, reaper::Reaper};
 use http::StatusCode;
 use tokio::sync::Barrier;
 
-use super::harness::{MIB, Rig, bytes, open, random, refused};
+use super::harness::{MIB, TestNode, bytes, channel_body, expect_error, random};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_reaper_removes_deleted_data_and_what_a_dead_process_left() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let mut reaper = rig.reaper();
     let deleted = rig.image().await;
     rig.put(deleted, "data").await.unwrap();
@@ -50,7 +50,7 @@ async fn the_reaper_removes_deleted_data_and_what_a_dead_process_left() {
     let mut write = rig.store().put(&dead.to_string(), None).await.unwrap();
     write.write(Bytes::from_static(b"left")).await.unwrap();
     write.finish().await.unwrap();
-    assert_eq!(refused(rig.put(dead, "x").await).0, 409);
+    assert_eq!(expect_error(rig.put(dead, "x").await).0, 409);
 
     reaper.step().await.unwrap();
     assert_eq!(rig.files(), Vec::<PathBuf>::new());
@@ -66,24 +66,24 @@ async fn the_reaper_removes_deleted_data_and_what_a_dead_process_left() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn boots_go_with_their_image_also_when_they_are_reported_late() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let (registry, id) = (&rig.app.registry, rig.image().await);
     let notes = || registry.read_local().notes_under("boots/", 10).unwrap();
     rig.put(id, "data").await.unwrap();
-    let mut kept = KeptBoots::default();
+    let mut kept = StoredBoots::default();
     kept.add(None, vec![0], 1);
-    kept.keep(registry, id).await.unwrap();
+    kept.save(registry, id).await.unwrap();
     assert_eq!(notes().len(), 1);
     registry.delete_image(id, None).await.unwrap();
     rig.reaper().step().await.unwrap();
     assert_eq!(notes(), []);
-    kept.keep(registry, id).await.unwrap();
+    kept.save(registry, id).await.unwrap();
     assert_eq!(notes(), []);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_ends_also_where_nothing_else_happens() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let mut reaper = rig.reaper();
     let id = rig.image().await;
     let begin = Command::BeginUpload {
@@ -113,10 +113,10 @@ async fn a_lease_ends_also_where_nothing_else_happens() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_reaper_leaves_a_running_upload_alone() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let mut reaper = rig.reaper();
     let id = rig.image().await;
-    let (sender, body) = open();
+    let (sender, body) = channel_body();
     let feeding = async {
         for _ in 0..3 {
             sender.send(random(1, MIB)).await.unwrap();
@@ -133,13 +133,13 @@ async fn the_reaper_leaves_a_running_upload_alone() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clock_that_jumps_past_the_lease_kills_no_running_upload() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let mut reaper = rig.reaper();
     let id = rig.image().await;
-    let (sender, body) = open();
+    let (sender, body) = channel_body();
     let feeding = async {
         sender.send(random(1, MIB)).await.unwrap();
-        rig.until("saving", async || {
+        rig.wait_until("saving", async || {
             rig.status(id).await == Some(Status::Saving)
         })
         .await;
@@ -159,7 +159,7 @@ async fn a_clock_that_jumps_past_the_lease_kills_no_running_upload() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_reaper_removes_orphans_it_knows_and_keeps_what_is_not_its_own() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let mut reaper = rig.reaper();
     let deleted = rig.image().await;
     rig.app.registry.delete_image(deleted, None).await.unwrap();
@@ -201,7 +201,7 @@ async fn the_reaper_removes_orphans_it_knows_and_keeps_what_is_not_its_own() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_stays_when_its_store_was_moved_or_renamed() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let id = rig.image().await;
     rig.put(id, "data").await.unwrap();
     let before = rig.files();
@@ -212,7 +212,7 @@ async fn data_stays_when_its_store_was_moved_or_renamed() {
         let (from, to) = (dir.path().join(folder), elsewhere.path().join(folder));
         std::fs::rename(from, to).unwrap();
     }
-    let rig = Rig::named("renamed", elsewhere, |store| store, |_| {});
+    let rig = TestNode::named("renamed", elsewhere, |store| store, |_| {});
     let mut reaper = rig.reaper();
     for _ in 0..3 {
         reaper.step().await.unwrap();
@@ -228,7 +228,7 @@ async fn data_stays_when_its_store_was_moved_or_renamed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_cannot_be_removed_keeps_nothing_else_waiting() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let mut images = Vec::new();
     for _ in 0..7 {
         let id = rig.image().await;
@@ -260,7 +260,7 @@ async fn what_cannot_be_removed_keeps_nothing_else_waiting() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_an_upload_failed_to_clean_up_goes_with_a_later_sweep() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let mut reaper = rig.reaper();
     reaper.step().await.unwrap();
     std::fs::write(rig.dir.path().join("images/.upload-k-1"), "left").unwrap();
@@ -270,12 +270,12 @@ async fn what_an_upload_failed_to_clean_up_goes_with_a_later_sweep() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_failed_upload_left_keeps_no_later_one_out() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let id = rig.image().await;
     let mut write = rig.store().put(&id.to_string(), None).await.unwrap();
     write.write(Bytes::from_static(b"left")).await.unwrap();
     write.finish().await.unwrap();
-    assert_eq!(refused(rig.put(id, "data").await).0, 409);
+    assert_eq!(expect_error(rig.put(id, "data").await).0, 409);
     let config = ReaperConfig::default();
     assert!(config.orphan_grace > Duration::ZERO);
     let mut reaper = Reaper::from_services(Arc::clone(&rig.app), config);
@@ -292,10 +292,10 @@ async fn what_a_failed_upload_left_keeps_no_later_one_out() {
 }
 
 /// Makes each delete wait at a barrier twice, so that the test can act before it proceeds.
-struct Gate(Barrier);
+struct GatedStore(Barrier);
 
 #[async_trait::async_trait]
-impl Layer for Gate {
+impl Layer for GatedStore {
     async fn once<T: Send>(
         &self,
         operation: Operation,
@@ -311,8 +311,8 @@ impl Layer for Gate {
 
 #[tokio::test]
 async fn a_pause_saves_the_rest_of_a_queue_that_the_reaper_is_in() {
-    let gate = Arc::new(Gate(Barrier::new(2)));
-    let rig = Rig::over(|store| around(store, Arc::clone(&gate)), |_| {});
+    let gate = Arc::new(GatedStore(Barrier::new(2)));
+    let rig = TestNode::with_wrapped_store(|store| around(store, Arc::clone(&gate)), |_| {});
     for _ in 0..3 {
         let id = rig.image().await;
         rig.put(id, "data").await.unwrap();

@@ -5,7 +5,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use axum::body::Body;
 use bytes::Bytes;
 use glimpse_auth::Context;
-use glimpse_data::{testing::person, upload};
+use glimpse_data::{testing::user_context, upload};
 use glimpse_http::error::ApiError;
 use glimpse_registry::{
     image::{ImageId, Visibility},
@@ -15,12 +15,14 @@ use http::{Method, StatusCode, header};
 use http_body_util::BodyExt;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-use super::harness::{MIB, Rig, bytes, chunked, fed, member, open, random, refused};
+use super::harness::{
+    MIB, TestNode, breakable_body, bytes, channel_body, chunked, expect_error, member, random,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_uploaded_is_downloaded_whole_and_by_range() {
     use sha2::Digest;
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let mut random_ranges = StdRng::seed_from_u64(1);
     for (seed, length) in [0, 1, MIB - 1, MIB, MIB + 1, 7 * MIB + 12_345]
         .into_iter()
@@ -89,7 +91,10 @@ async fn what_is_uploaded_is_downloaded_whole_and_by_range() {
 
         let same = rig.get(id, &[("if-none-match", &etag)]).await.unwrap();
         assert_eq!(same.status(), StatusCode::NOT_MODIFIED);
-        assert_eq!(refused(rig.get(id, &[("if-match", "\"x\"")]).await).0, 412);
+        assert_eq!(
+            expect_error(rig.get(id, &[("if-match", "\"x\"")]).await).0,
+            412
+        );
 
         let beyond = format!("bytes={length}-");
         let error = rig.get(id, &[("range", &beyond)]).await.unwrap_err();
@@ -102,7 +107,7 @@ async fn what_is_uploaded_is_downloaded_whole_and_by_range() {
                 .any(|(name, value)| name == header::CONTENT_RANGE && *value == unsatisfied)
         );
         assert_eq!(
-            refused(rig.get(id, &[("range", "bytes=0-0,2-2")]).await).0,
+            expect_error(rig.get(id, &[("range", "bytes=0-0,2-2")]).await).0,
             400
         );
 
@@ -136,19 +141,22 @@ async fn what_is_uploaded_is_downloaded_whole_and_by_range() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn uploads_are_refused_in_the_order_of_the_inventory() {
-    let rig = Rig::with(|config| config.limits.image_size_cap = 10);
+    let rig = TestNode::with(|config| config.limits.image_size_cap = 10);
     let id = rig.image().await;
     let me = member("p");
     let plain = [("content-type", "text/plain")];
-    assert_eq!(refused(rig.put_as(&me, id, &plain, "x").await).0, 415);
+    assert_eq!(expect_error(rig.put_as(&me, id, &plain, "x").await).0, 415);
     let gone = ImageId([7; 16]);
-    assert_eq!(refused(rig.put_as(&me, gone, &[], "x").await).0, 404);
-    assert_eq!(refused(rig.put_as(&member("q"), id, &[], "x").await).0, 404);
-    let reader = person("p", &["reader"], false);
-    assert_eq!(refused(rig.put_as(&reader, id, &[], "x").await).0, 403);
+    assert_eq!(expect_error(rig.put_as(&me, gone, &[], "x").await).0, 404);
+    assert_eq!(
+        expect_error(rig.put_as(&member("q"), id, &[], "x").await).0,
+        404
+    );
+    let reader = user_context("p", &["reader"], false);
+    assert_eq!(expect_error(rig.put_as(&reader, id, &[], "x").await).0, 403);
     let public = rig.image_of("p", Visibility::Public).await;
     assert_eq!(
-        refused(rig.put_as(&member("q"), public, &[], "x").await).0,
+        expect_error(rig.put_as(&member("q"), public, &[], "x").await).0,
         403
     );
     for (name, value, status) in [
@@ -160,14 +168,17 @@ async fn uploads_are_refused_in_the_order_of_the_inventory() {
         ("x-openstack-image-size", "2", 400),
         ("x-openstack-image-size", "0", 400),
     ] {
-        let (got, text) = refused(rig.put_as(&me, id, &[(name, value)], "x").await);
+        let (got, text) = expect_error(rig.put_as(&me, id, &[(name, value)], "x").await);
         assert_eq!(got, status, "{name}: {value}: {text}");
     }
-    assert_eq!(refused(rig.put(id, "more than ten bytes").await).0, 413);
+    assert_eq!(
+        expect_error(rig.put(id, "more than ten bytes").await).0,
+        413
+    );
     rig.assert_untouched(id, "after the refusals").await;
 
     assert_eq!(rig.put(id, "ten bytes.").await.unwrap().status(), 204);
-    let (status, text) = refused(rig.put(id, "x").await);
+    let (status, text) = expect_error(rig.put(id, "x").await);
     assert_eq!(status, 409);
     assert!(text.contains("active") && text.contains("saving"), "{text}");
     assert_eq!(bytes(rig.get(id, &[]).await.unwrap()).await, "ten bytes.");
@@ -175,11 +186,11 @@ async fn uploads_are_refused_in_the_order_of_the_inventory() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upload_cut_at_any_byte_leaves_nothing_and_a_second_one_works() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let data = random(3, 3 * MIB + 7);
     let id = rig.image().await;
     for cut_at in [0, 1, 4096, MIB, 2 * MIB + 5, data.len()] {
-        let (sender, body) = fed();
+        let (sender, body) = breakable_body();
         let feeding = async {
             for piece in data.slice(..cut_at).chunks(300_000) {
                 sender.send(Bytes::copy_from_slice(piece)).await.unwrap();
@@ -187,7 +198,7 @@ async fn an_upload_cut_at_any_byte_leaves_nothing_and_a_second_one_works() {
             drop(sender);
         };
         let (result, ()) = tokio::join!(rig.put(id, body), feeding);
-        assert_eq!(refused(result).0, 400, "{cut_at}");
+        assert_eq!(expect_error(result).0, 400, "{cut_at}");
         rig.assert_untouched(id, &format!("cut at {cut_at}")).await;
     }
     assert_eq!(rig.put(id, data.clone()).await.unwrap().status(), 204);
@@ -196,9 +207,9 @@ async fn an_upload_cut_at_any_byte_leaves_nothing_and_a_second_one_works() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upload_whose_handler_is_dropped_is_cleaned_up_all_the_same() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let id = rig.image().await;
-    let (sender, body) = fed();
+    let (sender, body) = breakable_body();
     {
         let upload = rig.put(id, body);
         let feeding = async {
@@ -214,7 +225,7 @@ async fn an_upload_whose_handler_is_dropped_is_cleaned_up_all_the_same() {
     }
     assert_eq!(rig.status(id).await, Some(Status::Saving));
     drop(sender);
-    rig.until("queued again", async || {
+    rig.wait_until("queued again", async || {
         rig.status(id).await == Some(Status::Queued) && rig.app.upload_slots.running() == 0
     })
     .await;
@@ -224,12 +235,12 @@ async fn an_upload_whose_handler_is_dropped_is_cleaned_up_all_the_same() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_deleted_during_its_upload_leaves_nothing() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let id = rig.image().await;
-    let (sender, body) = open();
+    let (sender, body) = channel_body();
     let feeding = async {
         sender.send(random(1, 2 * MIB)).await.unwrap();
-        rig.until("saving", async || {
+        rig.wait_until("saving", async || {
             rig.status(id).await == Some(Status::Saving)
         })
         .await;
@@ -238,7 +249,7 @@ async fn an_image_deleted_during_its_upload_leaves_nothing() {
         drop(sender);
     };
     let (result, ()) = tokio::join!(rig.put(id, body), feeding);
-    assert_eq!(refused(result).0, 410);
+    assert_eq!(expect_error(result).0, 410);
     assert_eq!(rig.files(), Vec::<PathBuf>::new());
     let view = rig.app.registry.read().await.unwrap();
     assert_eq!(view.uploads(None, 10).unwrap(), []);
@@ -249,19 +260,21 @@ async fn an_image_deleted_during_its_upload_leaves_nothing() {
 /// Deletes the image as the `DELETE` handler does, while the uploading client is idle.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deletion_ends_the_upload_at_once() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let id = rig.image().await;
     let other = rig.image().await;
-    let (sender, body) = open();
-    let (other_sender, other_body) = open();
+    let (sender, body) = channel_body();
+    let (other_sender, other_body) = channel_body();
     let feeding = async {
         sender.send(random(1, 2 * MIB)).await.unwrap();
         other_sender.send(random(1, 2 * MIB)).await.unwrap();
-        rig.until("written", async || rig.files().len() == 2).await;
+        rig.wait_until("written", async || rig.files().len() == 2)
+            .await;
         rig.app.registry.delete_image(id, None).await.unwrap();
         rig.app.data.end_uploads(id);
-        rig.until("one left", async || rig.files().len() == 1).await;
-        rig.until("the row is gone", async || {
+        rig.wait_until("one left", async || rig.files().len() == 1)
+            .await;
+        rig.wait_until("the row is gone", async || {
             let view = rig.app.registry.read().await.unwrap();
             view.uploads(None, 10).unwrap().len() == 1
         })
@@ -273,7 +286,7 @@ async fn a_deletion_ends_the_upload_at_once() {
     let (cut, whole, ()) = tokio::time::timeout(Duration::from_secs(60), both)
         .await
         .expect("the upload goes on");
-    let (status, text) = refused(cut);
+    let (status, text) = expect_error(cut);
     assert_eq!(status, 410, "{text}");
     assert_eq!(whole.unwrap().status(), 204);
     drop(sender);
@@ -285,7 +298,7 @@ async fn a_deletion_ends_the_upload_at_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_changed_just_before_its_upload_begins_is_judged_by_what_it_is() {
     let quota = 10;
-    let rig = Rig::with(|config| config.limits.user_storage_quota = Some(quota));
+    let rig = TestNode::with(|config| config.limits.user_storage_quota = Some(quota));
     let mut backed = vec![0; 1024];
     backed[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
     backed[15] = 1;
@@ -309,7 +322,7 @@ async fn an_image_changed_just_before_its_upload_begins_is_judged_by_what_it_is(
             attributes.owner = owner.map(str::to_owned);
             attributes.container_format = Some("bare".to_owned());
             update(stale.version, attributes).await.unwrap();
-            let job = upload::Job {
+            let job = upload::UploadJob {
                 image: stale,
                 registry: rig.app.registry.clone(),
                 store: rig.app.stores.get("local").unwrap().clone(),
@@ -335,7 +348,7 @@ async fn an_image_changed_just_before_its_upload_begins_is_judged_by_what_it_is(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_quota_holds_under_concurrent_uploads_of_unknown_size() {
     let quota = 5 * MIB as u64;
-    let rig = Rig::with(|config| config.limits.user_storage_quota = Some(quota));
+    let rig = TestNode::with(|config| config.limits.user_storage_quota = Some(quota));
     // Each upload is 1.5 MiB, so three fit in the quota.
     let data = random(5, MIB + MIB / 2);
     let mut ids = Vec::new();
@@ -372,7 +385,7 @@ async fn the_quota_holds_under_concurrent_uploads_of_unknown_size() {
     assert_eq!(usage().await, (quota, 0));
     let id = rig.image().await;
     assert_eq!(
-        refused(rig.put(id, chunked(&Bytes::from_static(b"x"))).await).0,
+        expect_error(rig.put(id, chunked(&Bytes::from_static(b"x"))).await).0,
         413
     );
     assert_eq!(usage().await, (quota, 0));
@@ -380,7 +393,7 @@ async fn the_quota_holds_under_concurrent_uploads_of_unknown_size() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn uploads_of_unknown_size_side_by_side_leave_each_other_room_in_the_quota() {
-    let rig = Arc::new(Rig::with(|config| {
+    let rig = Arc::new(TestNode::with(|config| {
         config.limits.user_storage_quota = Some(20 * MIB as u64);
         config.limits.reserve_step = 64 * MIB as u64;
         config.limits.concurrent_uploads = 10;
@@ -389,7 +402,7 @@ async fn uploads_of_unknown_size_side_by_side_leave_each_other_room_in_the_quota
     let mut all = Vec::new();
     for _ in 0..10 {
         let id = rig.image().await;
-        let (sender, body) = open();
+        let (sender, body) = channel_body();
         let upload = tokio::spawn({
             let rig = Arc::clone(&rig);
             async move { rig.put(id, body).await.map(|response| response.status()) }
@@ -408,7 +421,7 @@ async fn uploads_of_unknown_size_side_by_side_leave_each_other_room_in_the_quota
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slots_bound_uploads_and_downloads() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let id = rig.image().await;
     let take = |_| rig.app.upload_slots.take(Some("p")).unwrap();
     let held: Vec<_> = (0..8).map(take).collect();
@@ -430,7 +443,7 @@ async fn slots_bound_uploads_and_downloads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_project_cannot_take_every_slot() {
-    let rig = Rig::with(|config| {
+    let rig = TestNode::with(|config| {
         config.limits.concurrent_uploads_per_project = 2;
         config.limits.concurrent_downloads_per_project = 2;
     });
@@ -463,7 +476,7 @@ async fn one_project_cannot_take_every_slot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_may_download_follows_status_and_policy() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let id = rig.image().await;
     rig.put(id, "data").await.unwrap();
     let ask = async |context: &Context, uri: &str| match rig
@@ -473,8 +486,8 @@ async fn who_may_download_follows_status_and_policy() {
         Ok(response) => response.status().as_u16(),
         Err(error) => error.status.as_u16(),
     };
-    let admin = person("a", &["admin", "member", "reader"], true);
-    let reader = person("p", &["reader"], false);
+    let admin = user_context("a", &["admin", "member", "reader"], true);
+    let reader = user_context("p", &["reader"], false);
     assert_eq!(ask(&member("p"), "/").await, 200);
     assert_eq!(ask(&member("q"), "/").await, 404);
     assert_eq!(ask(&reader, "/").await, 403);
@@ -495,7 +508,7 @@ async fn who_may_download_follows_status_and_policy() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flipped_byte_in_the_store_is_never_served() {
-    let rig = Rig::new();
+    let rig = TestNode::new();
     let data = random(9, 6 * MIB);
     let id = rig.image().await;
     rig.put(id, data.clone()).await.unwrap();
@@ -521,7 +534,7 @@ async fn a_flipped_byte_in_the_store_is_never_served() {
     drop(body);
     assert_eq!(rig.app.download_slots.running(), 0);
     // If the corrupt chunk is the first one, the failure can still be reported with an HTTP status.
-    let (status, _) = refused(rig.get(id, &[("range", "bytes=5242880-")]).await);
+    let (status, _) = expect_error(rig.get(id, &[("range", "bytes=5242880-")]).await);
     assert_eq!(status, 503);
     // Intact ranges are still served.
     let part = rig.get(id, &[("range", "bytes=0-5242879")]).await.unwrap();

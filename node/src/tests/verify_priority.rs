@@ -10,21 +10,21 @@ use glimpse_data::{
 };
 use tokio::time::timeout;
 
-use super::harness::{MIB, Rig, bytes, random};
+use super::harness::{MIB, TestNode, bytes, random};
 
 /// Number of chunks that the full download is waiting for.
-const WHOLE: usize = 6;
+const FULL_DOWNLOAD_CHUNKS: usize = 6;
 
 #[tokio::test]
 async fn a_range_is_verified_before_the_rest_of_a_copy_that_came_earlier() {
-    let rig = Rig::with(|config| {
+    let rig = TestNode::with(|config| {
         config.cache.memory = 0;
         config.cache.max_fills = 1;
         // Verify the chunk on every read.
         config.cache.audit_interval = Duration::ZERO;
     });
     let id = rig.image().await;
-    let data = random(1, (WHOLE + 1) * MIB);
+    let data = random(1, (FULL_DOWNLOAD_CHUNKS + 1) * MIB);
     rig.put(id, data.clone()).await.unwrap();
     assert!(bytes(rig.get(id, &[]).await.unwrap()).await == data);
     let app = &rig.app;
@@ -40,7 +40,7 @@ async fn a_range_is_verified_before_the_rest_of_a_copy_that_came_earlier() {
     let mut first = Box::pin(checks.take(&copier));
     assert!(first.as_mut().now_or_never().is_none());
     let mut copy = Vec::new();
-    for number in 0..WHOLE {
+    for number in 0..FULL_DOWNLOAD_CHUNKS {
         let offset = number * MIB;
         let name = ChunkName::of([&data[offset..][..MIB]]);
         let (app, locations) = (Arc::clone(app), Arc::clone(&locations));
@@ -52,16 +52,20 @@ async fn a_range_is_verified_before_the_rest_of_a_copy_that_came_earlier() {
             chunk.await.unwrap();
         }));
     }
-    rig.until("the copy waits", async || checks.waiting() == WHOLE + 1)
-        .await;
-    let range = format!("bytes={}-", WHOLE * MIB);
+    rig.wait_until("the copy waits", async || {
+        checks.waiting() == FULL_DOWNLOAD_CHUNKS + 1
+    })
+    .await;
+    let range = format!("bytes={}-", FULL_DOWNLOAD_CHUNKS * MIB);
     let boot = async {
         let range = rig.get(id, &[("range", &range)]).await.unwrap();
-        assert!(bytes(range).await == data[WHOLE * MIB..]);
+        assert!(bytes(range).await == data[FULL_DOWNLOAD_CHUNKS * MIB..]);
     };
     let go = async {
-        rig.until("the range waits", async || checks.waiting() == WHOLE + 2)
-            .await;
+        rig.wait_until("the range waits", async || {
+            checks.waiting() == FULL_DOWNLOAD_CHUNKS + 2
+        })
+        .await;
         drop(busy);
     };
     let (booted, ()) = tokio::join!(timeout(Duration::from_secs(60), boot), go);

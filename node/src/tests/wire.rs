@@ -13,16 +13,16 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::harness::{MIB, Rig, random};
+use super::harness::{MIB, TestNode, random};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates a node without authentication, since these clients send no identity.
-fn open_to_all() -> Rig {
-    Rig::with(|config| config.auth.mode = AuthMode::None)
+fn open_to_all() -> TestNode {
+    TestNode::with(|config| config.auth.mode = AuthMode::None)
 }
 
-fn serve(rig: &Rig) -> SocketAddr {
+fn serve(rig: &TestNode) -> SocketAddr {
     let settings = Settings::api(&rig.app.config.limits);
     let any = "127.0.0.1:0".parse().unwrap();
     let server = Server::bind(any, settings, Counters::default()).unwrap();
@@ -46,15 +46,15 @@ fn head(id: ImageId, more: &str) -> String {
 }
 
 /// Reads until the server closes the connection.
-async fn rest(stream: &mut TcpStream) -> (Vec<u8>, std::io::Result<()>) {
+async fn read_until_close(stream: &mut TcpStream) -> (Vec<u8>, std::io::Result<()>) {
     let mut answer = Vec::new();
-    let end = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer))
+    let end = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut answer))
         .await
         .expect("the connection stays open");
     (answer, end.map(|_| ()))
 }
 
-fn starts(answer: &[u8], with: &str) {
+fn assert_starts_with(answer: &[u8], with: &str) {
     let text = String::from_utf8_lossy(answer.get(..200).unwrap_or(answer)).into_owned();
     assert!(text.starts_with(with), "{text}");
 }
@@ -72,9 +72,9 @@ async fn a_client_that_sends_all_before_it_reads_gets_to_see_the_refusal() {
     )
     .await;
     stream.write_all(&body).await.unwrap();
-    let (answer, end) = rest(&mut stream).await;
+    let (answer, end) = read_until_close(&mut stream).await;
     end.unwrap();
-    starts(&answer, "HTTP/1.1 409");
+    assert_starts_with(&answer, "HTTP/1.1 409");
     let answer = String::from_utf8(answer).unwrap().to_lowercase();
     assert!(answer.contains("connection: close"), "{answer}");
 }
@@ -86,19 +86,19 @@ async fn a_client_that_waits_for_continue_is_refused_without_one() {
     let unknown = ImageId([3; 16]);
     let more = "Content-Length: 1000\r\nExpect: 100-continue\r\n";
     let mut stream = connect(address, &head(unknown, more)).await;
-    let (answer, _) = rest(&mut stream).await;
-    starts(&answer, "HTTP/1.1 404");
+    let (answer, _) = read_until_close(&mut stream).await;
+    assert_starts_with(&answer, "HTTP/1.1 404");
     // An acceptable request gets `100 Continue`.
     let id = rig.image().await;
     let more = "Content-Length: 4\r\nExpect: 100-continue\r\nConnection: close\r\n";
     let mut stream = connect(address, &head(id, more)).await;
     let mut go_on = [0; 25];
     stream.read_exact(&mut go_on).await.unwrap();
-    starts(&go_on, "HTTP/1.1 100 Continue\r\n\r\n");
+    assert_starts_with(&go_on, "HTTP/1.1 100 Continue\r\n\r\n");
     stream.write_all(b"data").await.unwrap();
-    let (answer, end) = rest(&mut stream).await;
+    let (answer, end) = read_until_close(&mut stream).await;
     end.unwrap();
-    starts(&answer, "HTTP/1.1 204");
+    assert_starts_with(&answer, "HTTP/1.1 204");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -118,12 +118,12 @@ async fn a_connection_cut_within_a_body_leaves_nothing() {
         if !prefix.is_empty() {
             stream.write_all(b"\r\n").await.unwrap();
         }
-        rig.until("saving", async || {
+        rig.wait_until("saving", async || {
             rig.status(id).await == Some(Status::Saving)
         })
         .await;
         drop(stream);
-        rig.until("queued", async || {
+        rig.wait_until("queued", async || {
             rig.status(id).await == Some(Status::Queued) && rig.app.upload_slots.running() == 0
         })
         .await;
@@ -145,17 +145,17 @@ async fn a_deleted_image_ends_its_upload_while_the_client_is_silent() {
         ),
     )
     .await;
-    rig.until("saving", async || {
+    rig.wait_until("saving", async || {
         rig.status(id).await == Some(Status::Saving) && rig.files().len() == 1
     })
     .await;
     let delete = format!("DELETE /v2/images/{id} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
     let mut deletion = connect(address, &delete).await;
-    let (answer, _) = rest(&mut deletion).await;
-    starts(&answer, "HTTP/1.1 204");
+    let (answer, _) = read_until_close(&mut deletion).await;
+    assert_starts_with(&answer, "HTTP/1.1 204");
     // The upload ends long before a lease renewal would notice the deletion.
-    let (answer, _) = rest(&mut upload).await;
-    starts(&answer, "HTTP/1.1 410");
+    let (answer, _) = read_until_close(&mut upload).await;
+    assert_starts_with(&answer, "HTTP/1.1 410");
     assert_eq!(rig.files().len(), 0);
     let view = rig.app.registry.read().await.unwrap();
     assert_eq!(view.uploads(None, 10).unwrap(), []);
@@ -179,8 +179,8 @@ async fn a_download_that_cannot_go_on_is_a_broken_transfer() {
         &format!("GET /v2/images/{id}/file HTTP/1.1\r\nHost: x\r\n\r\n"),
     )
     .await;
-    let (answer, _) = rest(&mut stream).await;
-    starts(&answer, "HTTP/1.1 200");
+    let (answer, _) = read_until_close(&mut stream).await;
+    assert_starts_with(&answer, "HTTP/1.1 200");
     let end = answer
         .windows(4)
         .position(|four| four == b"\r\n\r\n")
@@ -201,7 +201,7 @@ async fn head_has_the_length_and_no_body() {
     let request =
         format!("HEAD /v2/images/{id}/file HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
     let mut stream = connect(address, &request).await;
-    let (answer, end) = rest(&mut stream).await;
+    let (answer, end) = read_until_close(&mut stream).await;
     end.unwrap();
     let answer = String::from_utf8(answer).unwrap().to_lowercase();
     assert!(answer.contains("content-length: 12345\r\n"), "{answer}");

@@ -8,12 +8,12 @@ use crate::{Result, StoreError};
 
 /// The limiter that all blocking calls of one store go through.
 #[derive(Clone)]
-pub(crate) struct Calls {
+pub(crate) struct BlockingLimiter {
     permits: Arc<Semaphore>,
     timeout: Option<Duration>,
 }
 
-impl Calls {
+impl BlockingLimiter {
     pub(crate) fn new(threads: usize, timeout: Option<Duration>) -> Self {
         let permits = threads.clamp(1, Semaphore::MAX_PERMITS);
         Self {
@@ -60,7 +60,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_that_hangs_fails_its_request_and_keeps_its_place() {
-        let calls = Calls::new(1, Some(Duration::from_millis(20)));
+        let calls = BlockingLimiter::new(1, Some(Duration::from_millis(20)));
         let (release, hung) = mpsc::channel::<()>();
         let first = calls.run(move || {
             let _ = hung.recv();

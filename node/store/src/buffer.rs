@@ -71,9 +71,9 @@ impl Block {
 pub struct Buffers {
     size: usize,
     /// Number of buffers that have not been created yet.
-    unmade: usize,
+    unallocated: usize,
     free: mpsc::UnboundedReceiver<Block>,
-    back: mpsc::UnboundedSender<Block>,
+    return_sender: mpsc::UnboundedSender<Block>,
 }
 
 impl Buffers {
@@ -83,9 +83,9 @@ impl Buffers {
         let (back, free) = mpsc::unbounded_channel();
         Self {
             size: size.max(1),
-            unmade: count.max(1),
+            unallocated: count.max(1),
             free,
-            back,
+            return_sender: back,
         }
     }
 
@@ -93,16 +93,19 @@ impl Buffers {
     pub async fn take(&mut self) -> Buffer {
         let block = match self.free.try_recv() {
             Ok(block) => Some(block),
-            Err(_) if self.unmade > 0 => {
-                self.unmade -= 1;
+            Err(_) if self.unallocated > 0 => {
+                self.unallocated -= 1;
                 None
             }
             Err(_) => self.free.recv().await,
         };
         let mut block = block.unwrap_or_else(|| Block::new(self.size));
         block.clear();
-        let back = self.back.clone();
-        Buffer { block, back }
+        let back = self.return_sender.clone();
+        Buffer {
+            block,
+            return_sender: back,
+        }
     }
 }
 
@@ -110,7 +113,7 @@ impl Buffers {
 /// from the pool for good.
 pub struct Buffer {
     block: Block,
-    back: mpsc::UnboundedSender<Block>,
+    return_sender: mpsc::UnboundedSender<Block>,
 }
 
 impl Buffer {
@@ -127,28 +130,31 @@ impl Buffer {
     /// Converts the buffer's contents into `Bytes`. The buffer returns to its pool when the last clone is dropped.
     pub fn freeze(self) -> Bytes {
         let block = Some(self.block);
-        let back = self.back;
-        Bytes::from_owner(Lent { block, back })
+        let back = self.return_sender;
+        Bytes::from_owner(BorrowedBlock {
+            block,
+            return_sender: back,
+        })
     }
 }
 
 /// A block that is on loan and returns to its pool when dropped.
-struct Lent {
+struct BorrowedBlock {
     block: Option<Block>,
-    back: mpsc::UnboundedSender<Block>,
+    return_sender: mpsc::UnboundedSender<Block>,
 }
 
-impl AsRef<[u8]> for Lent {
+impl AsRef<[u8]> for BorrowedBlock {
     fn as_ref(&self) -> &[u8] {
         self.block.as_ref().map_or(&[], Block::as_slice)
     }
 }
 
-impl Drop for Lent {
+impl Drop for BorrowedBlock {
     fn drop(&mut self) {
         if let Some(block) = self.block.take() {
             // The receiver is gone once the upload has ended.
-            let _ = self.back.send(block);
+            let _ = self.return_sender.send(block);
         }
     }
 }

@@ -45,19 +45,19 @@ pub enum StoreError {
 /// The payload of an I/O error that means that the remaining space is reserved.
 #[derive(Debug, thiserror::Error)]
 #[error("kept free")]
-pub(crate) struct KeptFree;
+pub(crate) struct SpaceReserved;
 
 /// A result whose error type defaults to `StoreError`.
 pub type Result<T, E = StoreError> = std::result::Result<T, E>;
 
 /// Extension for calls where a missing object is not an error.
-pub(crate) trait Found<T> {
+pub(crate) trait NotFoundExt<T> {
     /// Maps `NotFound` to `Ok(None)`.
-    fn found(self) -> Result<Option<T>>;
+    fn optional(self) -> Result<Option<T>>;
 }
 
-impl<T> Found<T> for Result<T> {
-    fn found(self) -> Result<Option<T>> {
+impl<T> NotFoundExt<T> for Result<T> {
+    fn optional(self) -> Result<Option<T>> {
         match self {
             Err(StoreError::NotFound) => Ok(None),
             other => other.map(Some),
@@ -76,7 +76,7 @@ impl StoreError {
         Self::Unavailable(format!("it was silent for {time:?}"))
     }
 
-    pub(crate) fn short(size: u64, wanted: u64) -> Self {
+    pub(crate) fn too_short(size: u64, wanted: u64) -> Self {
         Self::Damaged(format!("it ends at byte {size}, not at {wanted}"))
     }
 
@@ -87,7 +87,10 @@ impl StoreError {
 
     /// Converts an operating system error into a store error.
     pub fn from_io(error: &io::Error) -> Self {
-        if error.get_ref().is_some_and(|cause| cause.is::<KeptFree>()) {
+        if error
+            .get_ref()
+            .is_some_and(|cause| cause.is::<SpaceReserved>())
+        {
             return Self::KeptFree;
         }
         // The error's own message could contain a path. The system's message for the error number cannot.
@@ -108,7 +111,7 @@ impl StoreError {
 }
 
 /// Returns true if a read of an open file failed because of a bad sector or a file system checksum error.
-pub(crate) fn is_of_the_medium(error: &io::Error) -> bool {
+pub(crate) fn is_media_error(error: &io::Error) -> bool {
     let errno = Errno::from_io_error(error);
     matches!(errno, Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN))
 }
@@ -131,7 +134,7 @@ mod tests {
         for no_file in [Errno::LOOP, Errno::ISDIR] {
             assert!(matches!(of(no_file), StoreError::BadLocation));
         }
-        let kept = StoreError::from_io(&io::Error::other(KeptFree));
+        let kept = StoreError::from_io(&io::Error::other(SpaceReserved));
         assert!(matches!(kept, StoreError::KeptFree));
         assert!(matches!(of(Errno::IO), StoreError::Unavailable(_)));
     }

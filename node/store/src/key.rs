@@ -5,7 +5,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 use crate::{Result, StoreError};
 
 /// Maximum length of a key, in bytes.
-const MAX_KEY: usize = 128;
+const MAX_KEY_BYTES: usize = 128;
 
 /// All characters except those that RFC 3986 2.3 calls unreserved.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
@@ -16,12 +16,12 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
 
 /// Returns true if `key` is a valid key: 1 to 128 ASCII letters, digits and dashes.
 pub(crate) fn is_key(key: &str) -> bool {
-    (1..=MAX_KEY).contains(&key.len())
+    (1..=MAX_KEY_BYTES).contains(&key.len())
         && key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
 }
 
 /// Returns `key` if it is valid, and `BadLocation` otherwise.
-pub(crate) fn check(key: &str) -> Result<&str> {
+pub(crate) fn validate_key(key: &str) -> Result<&str> {
     is_key(key).then_some(key).ok_or(StoreError::BadLocation)
 }
 

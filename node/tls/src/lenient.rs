@@ -18,7 +18,7 @@ use x509_cert::{
 };
 
 /// Returns the reason if this server certificate has a property that rustls rejects but OpenSSL accepts.
-pub(crate) fn defect(certificate: &Certificate) -> Option<&'static str> {
+pub(crate) fn strict_rejection_reason(certificate: &Certificate) -> Option<&'static str> {
     let fields = certificate.tbs_certificate();
     let constraints = fields.get_extension::<BasicConstraints>();
     if fields.version() == Version::V1 {
@@ -52,12 +52,12 @@ pub(crate) fn is_signed_by(
         && matches!(issuer.get_extension::<NameConstraints>(), Ok(None))
         && algorithms.iter().any(|algorithm| {
             is_algorithm(fields.signature(), &algorithm.signature_alg_id())
-                && verifies(*algorithm, key, &message, signature)
+                && is_valid_signature(*algorithm, key, &message, signature)
         })
 }
 
 /// Returns true if `signature` is a valid signature of `message` by `key`.
-pub(crate) fn verifies(
+pub(crate) fn is_valid_signature(
     algorithm: &dyn SignatureVerificationAlgorithm,
     key: &SubjectPublicKeyInfo,
     message: &[u8],

@@ -68,7 +68,7 @@ impl Verifier {
             return Err(strict_error);
         };
         if !self.trusted.iter().any(|trusted| trusted[..] == der[..]) {
-            let defect = lenient::defect(&certificate).ok_or(strict_error)?;
+            let defect = lenient::strict_rejection_reason(&certificate).ok_or(strict_error)?;
             let is_issuer = |issuer: &CertificateDer<'_>| {
                 lenient::is_signed_by(&certificate, issuer, self.algorithms.all)
             };
@@ -120,7 +120,8 @@ impl ServerCertVerifier for Verifier {
             let scheme = schemes.find(|(scheme, _)| *scheme == signed.scheme);
             let is_valid = version_1_key(der).zip(scheme).is_some_and(|(key, scheme)| {
                 let mut algorithms = scheme.1.iter();
-                algorithms.any(|it| lenient::verifies(*it, &key, message, signed.signature()))
+                algorithms
+                    .any(|it| lenient::is_valid_signature(*it, &key, message, signed.signature()))
             });
             is_valid
                 .then(HandshakeSignatureValid::assertion)

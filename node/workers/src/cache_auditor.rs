@@ -17,21 +17,21 @@ use glimpse_data::services::Services;
 use glimpse_registry::image::Timestamp;
 use tokio::time::Instant;
 
-use crate::{Pace, Progress, Report, StepError, Work, Worker, framework::cpu_throttle};
+use crate::{Progress, RateLimit, Report, StepError, Work, Worker, framework::cpu_throttle};
 
 /// The minimum time between batches. All slots that become due in this time are audited together.
-const PAUSE: Duration = Duration::from_millis(100);
+const MIN_BATCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of slots per batch. The byte limit is not enough, because most slots may have nothing in memory.
-const PLACES: u32 = 4096;
+const MAX_SLOTS_PER_BATCH: u32 = 4096;
 
 /// The fraction of the audit interval in which a walk is planned to finish.
-const PLANNED: f64 = 0.75;
+const PLANNED_FRACTION: f64 = 0.75;
 
 /// The worker that verifies cached chunks.
 pub struct CacheAuditor {
     services: Arc<Services>,
-    walk: Walk,
+    walk: WalkSchedule,
     /// Rate limit in bytes per second.
     rate: u64,
     /// The number of walks over which the on-disk chunks are spread, or 0 if they are never read.
@@ -58,10 +58,10 @@ impl CacheAuditor {
         let walks_in = |time: Duration| time.div_duration_f64(audit_interval);
         wanted.then(|| Self {
             rounds: walks_in(cold_audit_interval).ceil() as u64,
-            first_round: (walks_in(Duration::from_micros(services.registry.clock().0)) / PLANNED)
-                as u64,
+            first_round: (walks_in(Duration::from_micros(services.registry.clock().0))
+                / PLANNED_FRACTION) as u64,
             services,
-            walk: Walk::new(audit_interval, Instant::now()),
+            walk: WalkSchedule::new(audit_interval, Instant::now()),
             rate: audit_rate,
             passes: 0,
             last_pass: None,
@@ -78,10 +78,10 @@ impl CacheAuditor {
             Some(0) => Reach::Disk,
             Some(_) | None => Reach::Memory,
         };
-        let most = self.rate as f64 * PAUSE.as_secs_f64();
-        let audited = cpu_throttle::compute(move || {
+        let most = self.rate as f64 * MIN_BATCH_INTERVAL.as_secs_f64();
+        let audited = cpu_throttle::spawn_charged(move || {
             let (mut done, mut bytes) = (0, 0);
-            while done < due.min(PLACES) && (bytes as f64) < most {
+            while done < due.min(MAX_SLOTS_PER_BATCH) && (bytes as f64) < most {
                 bytes += u64::from(cache.audit(first + done, reach(first + done)));
                 done += 1;
             }
@@ -94,8 +94,8 @@ impl CacheAuditor {
     }
 
     /// Updates the walk duration metric, and logs a warning when a walk starts to exceed the interval.
-    fn tell(&mut self, now: Instant) {
-        let takes = self.walk.takes(now);
+    fn report_walk_duration(&mut self, now: Instant) {
+        let takes = self.walk.duration(now);
         let seconds = i64::try_from(takes.as_secs()).unwrap_or(i64::MAX);
         self.services.metrics.cache_audit_walk.set(seconds);
         let too_slow = takes > self.walk.interval;
@@ -113,9 +113,11 @@ impl Worker for CacheAuditor {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         let now = Instant::now();
-        let (cache, begun) = (&self.services.cache, self.walk.begun);
-        let due = self.walk.due(now, cache.places(), || cache.is_waited_for());
-        if self.walk.begun != begun {
+        let (cache, begun) = (&self.services.cache, self.walk.started_at);
+        let due = self
+            .walk
+            .due_slots(now, cache.places(), || cache.is_waited_for());
+        if self.walk.started_at != begun {
             self.passes += 1;
             self.last_pass = Some(self.services.registry.clock());
         }
@@ -123,7 +125,7 @@ impl Worker for CacheAuditor {
             0 => 0,
             due => self.audit(due).await,
         };
-        self.tell(now);
+        self.report_walk_duration(now);
         Ok(match bytes {
             0 => Progress::Idle,
             bytes => Progress::Did(Work { bytes, items: 0 }),
@@ -131,13 +133,13 @@ impl Worker for CacheAuditor {
     }
 
     async fn wait(&mut self) {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(MIN_BATCH_INTERVAL).await;
     }
 
-    fn pace(&self) -> Pace {
-        Pace {
+    fn pace(&self) -> RateLimit {
+        RateLimit {
             rate: Some(self.rate),
-            ..Pace::default()
+            ..RateLimit::default()
         }
     }
 
@@ -160,38 +162,38 @@ impl Worker for CacheAuditor {
 /// Schedules repeated walks through a growing set of cache slots. Each walk is planned to take three quarters of the
 /// interval. Every slot is therefore visited at least once per interval, provided that no visit is delayed by more than
 /// the remaining quarter.
-struct Walk {
+struct WalkSchedule {
     interval: Duration,
-    begun: Instant,
+    started_at: Instant,
     /// The next slot to audit.
     next: u32,
     /// When the last batch was scheduled.
-    at: Instant,
+    last_batch_at: Instant,
     /// How long this walk has yielded to clients.
     waited: Duration,
     /// The duration of the previous walk.
-    took: Duration,
+    last_duration: Duration,
 }
 
-impl Walk {
+impl WalkSchedule {
     fn new(interval: Duration, now: Instant) -> Self {
         Self {
             interval,
-            begun: now,
+            started_at: now,
             next: 0,
-            at: now,
+            last_batch_at: now,
             waited: Duration::ZERO,
-            took: Duration::ZERO,
+            last_duration: Duration::ZERO,
         }
     }
 
     /// Returns how many slots are due for an audit. Returns 0 while clients have priority and there is time to spare.
-    fn due(&mut self, now: Instant, places: u32, others_first: impl Fn() -> bool) -> u32 {
-        let planned = self.interval.mul_f64(PLANNED);
-        let end = self.begun + planned;
+    fn due_slots(&mut self, now: Instant, places: u32, others_first: impl Fn() -> bool) -> u32 {
+        let planned = self.interval.mul_f64(PLANNED_FRACTION);
+        let end = self.started_at + planned;
         if now >= end && self.next >= places {
             *self = Self {
-                took: now - self.begun,
+                last_duration: now - self.started_at,
                 ..Self::new(self.interval, now)
             };
             return 0;
@@ -200,7 +202,8 @@ impl Walk {
         let due = match now < end {
             // Spread the remaining slots over the remaining time.
             true => {
-                let part = (now - self.at).as_secs_f64() / (end - self.at).as_secs_f64();
+                let part = (now - self.last_batch_at).as_secs_f64()
+                    / (end - self.last_batch_at).as_secs_f64();
                 (f64::from(left) * part) as u32
             }
             false => left,
@@ -208,18 +211,18 @@ impl Walk {
         if due == 0 {
             return 0;
         }
-        let late = now.saturating_duration_since(end) + self.took.saturating_sub(planned);
-        if self.waited + late + PAUSE < self.interval / 4 && others_first() {
-            self.waited += PAUSE;
+        let late = now.saturating_duration_since(end) + self.last_duration.saturating_sub(planned);
+        if self.waited + late + MIN_BATCH_INTERVAL < self.interval / 4 && others_first() {
+            self.waited += MIN_BATCH_INTERVAL;
             return 0;
         }
-        self.at = now;
+        self.last_batch_at = now;
         due
     }
 
     /// Returns the duration of the previous walk, or of the current one if it is already longer.
-    fn takes(&self, now: Instant) -> Duration {
-        self.took.max(now - self.begun)
+    fn duration(&self, now: Instant) -> Duration {
+        self.last_duration.max(now - self.started_at)
     }
 }
 
@@ -229,15 +232,19 @@ mod tests {
 
     /// Simulates walks. Returns the longest time that a slot waited for a visit, counted from its creation or its last
     /// visit, and the largest batch.
-    fn longest(interval: Duration, places: impl Fn(u32) -> u32, busy: bool) -> (Duration, u32) {
+    fn longest_wait(
+        interval: Duration,
+        places: impl Fn(u32) -> u32,
+        busy: bool,
+    ) -> (Duration, u32) {
         let begun = Instant::now();
-        let mut walk = Walk::new(interval, begun);
+        let mut walk = WalkSchedule::new(interval, begun);
         let (mut visited, mut now) = (Vec::new(), begun);
         let (mut longest, mut most) = (Duration::ZERO, 0);
         for step in 0..3000 {
-            now = begun + PAUSE * step;
+            now = begun + MIN_BATCH_INTERVAL * step;
             visited.resize(places(step) as usize, now);
-            let due = walk.due(now, places(step), || busy);
+            let due = walk.due_slots(now, places(step), || busy);
             most = most.max(due);
             for place in walk.next..walk.next + due {
                 let before = std::mem::replace(&mut visited[place as usize], now);
@@ -256,7 +263,7 @@ mod tests {
             for late in [0, 100, 300, 449, 451, 1000] {
                 for (few, many) in [(0, 1), (1, 5000), (300, 301), (4000, 4000)] {
                     let places = |step| if step < late { few } else { many };
-                    let (longest, _) = longest(interval, places, busy);
+                    let (longest, _) = longest_wait(interval, places, busy);
                     assert!(
                         longest <= interval,
                         "{busy} {late} {few} {many}: {longest:?}"
@@ -272,7 +279,7 @@ mod tests {
 
     #[test]
     fn visits_are_spread_evenly_over_the_walk() {
-        let (_, most) = longest(Duration::from_secs(60), |_| 4500, false);
+        let (_, most) = longest_wait(Duration::from_secs(60), |_| 4500, false);
         assert!(
             (10..=12).contains(&most),
             "{most} in one go, and 10 on the average"
@@ -282,18 +289,22 @@ mod tests {
     #[test]
     fn a_walk_that_takes_too_long_shows_before_it_ends_and_until_one_does_not() {
         let (interval, begun) = (Duration::from_secs(60), Instant::now());
-        let mut walk = Walk::new(interval, begun);
+        let mut walk = WalkSchedule::new(interval, begun);
         let after = |seconds| begun + Duration::from_secs(seconds);
-        assert_eq!(walk.due(after(100), 10, || false), 10);
+        assert_eq!(walk.due_slots(after(100), 10, || false), 10);
         // The rate limit allowed only one slot.
         walk.next += 1;
-        assert_eq!(walk.takes(after(100)), Duration::from_secs(100));
-        assert_eq!(walk.due(after(200), 10, || true), 9, "it cannot give way");
+        assert_eq!(walk.duration(after(100)), Duration::from_secs(100));
+        assert_eq!(
+            walk.due_slots(after(200), 10, || true),
+            9,
+            "it cannot give way"
+        );
         walk.next += 9;
-        assert_eq!(walk.due(after(200), 10, || false), 0);
-        assert_eq!(walk.takes(after(201)), Duration::from_secs(200));
+        assert_eq!(walk.due_slots(after(200), 10, || false), 0);
+        assert_eq!(walk.duration(after(201)), Duration::from_secs(200));
         walk.next = 10;
-        walk.due(after(245), 10, || false);
-        assert_eq!(walk.takes(after(245)), Duration::from_secs(45));
+        walk.due_slots(after(245), 10, || false);
+        assert_eq!(walk.duration(after(245)), Duration::from_secs(45));
     }
 }

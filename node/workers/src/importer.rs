@@ -15,13 +15,13 @@ use tokio::{
     time::{Duration, Instant},
 };
 
-use crate::{Progress, Report, StepError, Worker, jobs::Job};
+use crate::{Progress, Report, StepError, Worker, jobs::ImportJob};
 
 /// How often to poll for tasks. A task created on this node wakes the importer immediately. Not configurable; the
 /// reaper polls as often and as cheaply.
-const INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of task records to expire in one step.
-const BATCH: usize = 256;
+const MAX_EXPIRED_PER_STEP: usize = 256;
 
 /// The worker that runs import jobs. Dropping it aborts its jobs as if the process were killed, and the next process
 /// resumes them.
@@ -76,10 +76,10 @@ impl Importer {
                 continue;
             }
             let node = self.services.registry.node();
-            if !may_begin(&task, node, view.time().0) || !has_data(&view, &task, node)? {
+            if !may_claim(&task, node, view.time().0) || !has_data(&view, &task, node)? {
                 continue;
             }
-            if let Some(job) = Job::new(&self.services, &task) {
+            if let Some(job) = ImportJob::new(&self.services, &task) {
                 self.jobs.spawn(job.run());
             }
         }
@@ -90,7 +90,7 @@ impl Importer {
         let registry = &self.services.registry;
         let expired = registry
             .read_local()
-            .expired_tasks(registry.clock(), BATCH)?;
+            .expired_tasks(registry.clock(), MAX_EXPIRED_PER_STEP)?;
         for task in expired {
             registry.expire_task(task.id).await?;
         }
@@ -146,7 +146,7 @@ impl Importer {
         );
         if !self.suspects.is_empty() {
             // Recheck soon: the files take space that uploads need, and no other node is involved.
-            interval = interval.min(INTERVAL);
+            interval = interval.min(POLL_INTERVAL);
         }
         self.next_sweep = Instant::now() + interval;
         let report = &mut self.report;
@@ -161,7 +161,7 @@ impl Importer {
 
 /// Returns true if this node may try to claim the task: it is unclaimed, belongs to this node, or its lease has
 /// expired. The registry makes the final decision.
-fn may_begin(task: &Task, node: u64, now: u64) -> bool {
+fn may_claim(task: &Task, node: u64, now: u64) -> bool {
     let run = &task.run;
     run.incarnation == 0 || run.node == node || now > run.lease_until.0
 }
@@ -190,7 +190,7 @@ impl Worker for Importer {
 
     async fn wait(&mut self) {
         tokio::select! {
-            () = tokio::time::sleep(INTERVAL) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
             () = self.woken() => {}
         }
     }

@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use glimpse_auth::policy::Reread;
+use glimpse_auth::policy::ReloadOutcome;
 use glimpse_data::services::Services;
 
 use crate::{Progress, StepError, Worker};
@@ -33,15 +33,15 @@ impl Worker for PolicyReader {
         let reread = tokio::task::spawn_blocking(move || policy.reread()).await;
         let metrics = &self.services.metrics;
         match reread {
-            Ok(Reread::Unchanged) => {}
-            Ok(Reread::Replaced) => {
+            Ok(ReloadOutcome::Unchanged) => {}
+            Ok(ReloadOutcome::Replaced) => {
                 metrics.policy_reloads.inc();
                 tracing::info!("the policy was read again: its files have changed");
                 for warning in self.services.policy.warnings() {
                     tracing::warn!(key = warning.key, "{}", warning.message);
                 }
             }
-            Ok(Reread::Kept(cause)) => {
+            Ok(ReloadOutcome::Kept(cause)) => {
                 metrics.policy_reload_failures.inc();
                 tracing::error!(
                     cause,

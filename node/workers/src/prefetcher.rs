@@ -20,9 +20,9 @@ use glimpse_cache::{CHUNK_SIZE, ChunkName, ChunkRef, Keep, Turn};
 use glimpse_data::{
     cached,
     download::{locations::Locations, source::ChunkSource},
-    manifests::Known,
+    manifests::LoadedManifest,
     services::Services,
-    stores::read_limiter::{Class, Reader},
+    stores::read_limiter::{ReadPriority, Reader},
 };
 use glimpse_registry::{
     image::{Image, ImageId, Timestamp},
@@ -31,48 +31,48 @@ use glimpse_registry::{
 use tokio::time::Instant;
 
 use crate::{
-    Finding, Pace, Progress, Report, StepError, Work, Worker,
-    framework::{notes, pass_schedule::Timetable},
+    Finding, Progress, RateLimit, Report, StepError, Work, Worker,
+    framework::{notes, pass_schedule::PassSchedule},
 };
 
 /// Maximum number of chunks fetched in one step.
-const FETCH_STEP: usize = 16;
+const MAX_FETCHES_PER_STEP: usize = 16;
 
 /// Maximum number of chunks examined in one step, including those skipped because they are cached or all zeros.
-const LOOK_STEP: u32 = 64 << 10;
+const MAX_SCANNED_PER_STEP: u32 = 64 << 10;
 
 /// Maximum number of concurrent chunk fetches. It is small because downloads share `cache.max_fills` with the
 /// prefetcher.
-const AT_ONCE: usize = 2;
+const MAX_CONCURRENT_FETCHES: usize = 2;
 
 /// How often to check whether a dry run has been turned off.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The worker that fetches queued and pinned images into the cache.
 pub struct Prefetcher {
     services: Arc<Services>,
-    job: Option<Job>,
+    job: Option<PrefetchJob>,
     /// The number of failed attempts for each image that is being retried.
     attempts: Vec<(ImageId, u32)>,
     next_pinning: Instant,
     /// The schedule for evaluating the pinned sets.
-    timetable: Timetable,
+    schedule: PassSchedule,
     /// The images in the queue, and when each was first seen there.
     waiting: HashMap<ImageId, Timestamp>,
     /// The total number of images seen in the queue. The next field counts those that were fetched.
     queued: u64,
     fetched: u64,
     /// During a dry run, the images that the pinned sets would have pinned.
-    spared: Option<Vec<ImageId>>,
+    would_pin: Option<Vec<ImageId>>,
 }
 
 /// The image that is being fetched.
-struct Job {
+struct PrefetchJob {
     image: Arc<Image>,
-    known: Arc<Known>,
+    manifest: Arc<LoadedManifest>,
     locations: Arc<Locations>,
     /// The URL of a copy on this node's disk, if there is one. That copy is verified instead of being cached.
-    near: Option<String>,
+    local_url: Option<String>,
     /// The index of the next chunk to examine.
     next: u32,
     /// The number of bytes read by the last step.
@@ -87,18 +87,18 @@ impl Prefetcher {
             // only if some image is pinned. Clear them here.
             services.cache.pin([]);
         }
-        let mut timetable = Timetable::new(
+        let mut timetable = PassSchedule::new(
             &services.config.workers.prefetcher.schedule,
             services.registry.clock(),
         );
-        timetable.hurry();
+        timetable.run_now();
         Self {
             services,
-            timetable,
+            schedule: timetable,
             waiting: HashMap::new(),
             queued: 0,
             fetched: 0,
-            spared: None,
+            would_pin: None,
             job: None,
             attempts: Vec::new(),
             next_pinning: Instant::now(),
@@ -117,7 +117,12 @@ impl Prefetcher {
         match advanced {
             Ok(false) => {}
             Ok(true) => {
-                if let Some(Job { known, near, .. }) = self.job.take() {
+                if let Some(PrefetchJob {
+                    manifest: known,
+                    local_url: near,
+                    ..
+                }) = self.job.take()
+                {
                     let now = self.services.registry.clock();
                     let cached = &self.services.data.cached;
                     cached.note_fetched(id, known.name, near, now);
@@ -129,7 +134,7 @@ impl Prefetcher {
             }
             Err(cause) => {
                 self.job = None;
-                return self.failed(id, cause).await;
+                return self.handle_failure(id, cause).await;
             }
         }
         Ok(Progress::Did(Work { bytes, items: 0 }))
@@ -137,7 +142,7 @@ impl Prefetcher {
 
     /// Returns findings for the work that a dry run is skipping.
     fn would_fetch(&self) -> Vec<Finding> {
-        let Some(spared) = &self.spared else {
+        let Some(spared) = &self.would_pin else {
             return Vec::new();
         };
         let queued = self.services.data.cached.queue().into_iter();
@@ -152,7 +157,7 @@ impl Prefetcher {
     }
 
     /// Updates the backlog with the images that have entered or left the queue.
-    fn watch_queue(&mut self) {
+    fn update_backlog(&mut self) {
         let (before, now) = (
             std::mem::take(&mut self.waiting),
             self.services.registry.clock(),
@@ -166,12 +171,12 @@ impl Prefetcher {
 
     /// Fetches the next chunks of an image. Returns true once the image is complete. The inner error concerns only this
     /// image.
-    async fn advance(&mut self, id: ImageId) -> Result<Result<bool, Failed>, StepError> {
+    async fn advance(&mut self, id: ImageId) -> Result<Result<bool, PrefetchError>, StepError> {
         // Read the record on every step, because the image may have been deleted or its data moved.
         let view = self.services.registry.read().await?;
         let image = view.image(id)?;
         let Some(image) = image.filter(|image| image.status == Status::Active) else {
-            return Ok(Err(Failed::Final(
+            return Ok(Err(PrefetchError::Permanent(
                 "the image is not active any more".into(),
             )));
         };
@@ -185,7 +190,7 @@ impl Prefetcher {
         let mut done = job.step(&self.services).await;
         // The file on this node's disk is missing or damaged, so fetch from the other locations.
         if done.is_err()
-            && let Some(near) = &job.near
+            && let Some(near) = &job.local_url
             && job.image.locations.len() > 1
         {
             let mut others = Image::clone(&job.image);
@@ -200,12 +205,12 @@ impl Prefetcher {
         Ok(done)
     }
 
-    async fn begin(&self, image: Arc<Image>) -> Result<Job, Failed> {
+    async fn begin(&self, image: Arc<Image>) -> Result<PrefetchJob, PrefetchError> {
         let services = &self.services;
         let known = services.data.manifests.of(&image, services).await;
-        let known = known.map_err(|error| Failed::ForNow(error.to_string()))?;
+        let known = known.map_err(|error| PrefetchError::Transient(error.to_string()))?;
         let reader = Reader {
-            class: Class::Prefetch,
+            class: ReadPriority::Prefetch,
             ..Reader::default()
         };
         let locations = Locations::of(&image, &services.stores, &[]).wanted_by(reader);
@@ -219,33 +224,39 @@ impl Prefetcher {
             // Apply the pins again, because the image's manifest may only just have become available.
             self.pin()
                 .await
-                .map_err(|error| Failed::ForNow(error.to_string()))?;
+                .map_err(|error| PrefetchError::Transient(error.to_string()))?;
         }
         if near.is_none() && known.manifest.names().len() as u64 > slots {
             let cause = format!("the image is larger than the cache ({key})");
-            return Err(Failed::Final(cause));
+            return Err(PrefetchError::Permanent(cause));
         }
         let locations = match near {
             Some(_) => locations.first(),
             None => locations,
         };
-        Ok(Job {
+        Ok(PrefetchJob {
             image,
-            known,
+            manifest: known,
             locations: Arc::new(locations),
-            near,
+            local_url: near,
             next: 0,
             read: 0,
         })
     }
 
     /// Moves a failed image to the back of the queue, or abandons it if the failure is permanent or no attempts remain.
-    async fn failed(&mut self, id: ImageId, failed: Failed) -> Result<Progress, StepError> {
+    async fn handle_failure(
+        &mut self,
+        id: ImageId,
+        failed: PrefetchError,
+    ) -> Result<Progress, StepError> {
         let cached = &self.services.data.cached;
         let at = self.attempts.iter().position(|(image, _)| *image == id);
         let tried = 1 + at.map_or(0, |at| self.attempts.swap_remove(at).1);
         match failed {
-            Failed::ForNow(cause) if tried < self.services.config.cache.prefetch_attempts => {
+            PrefetchError::Transient(cause)
+                if tried < self.services.config.cache.prefetch_attempts =>
+            {
                 // Drop the counts of images that have left the queue, so that this list is no larger than the queue.
                 let waiting = cached.queue();
                 self.attempts.retain(|(image, _)| waiting.contains(image));
@@ -253,7 +264,7 @@ impl Prefetcher {
                 cached.requeue(id);
                 Err(StepError::Prefetch { image: id, cause })
             }
-            Failed::ForNow(cause) | Failed::Final(cause) => {
+            PrefetchError::Transient(cause) | PrefetchError::Permanent(cause) => {
                 tracing::warn!(image.id = %id, cause, "not fetched into the cache: given up");
                 cached.note_failed(id, cause, self.services.registry.clock());
                 self.services.metrics.cache_prefetch_failures.inc();
@@ -285,22 +296,22 @@ impl Prefetcher {
 }
 
 /// The reason why an image could not be fetched.
-enum Failed {
+enum PrefetchError {
     /// A transient failure; a retry may succeed.
-    ForNow(String),
+    Transient(String),
     /// A permanent failure.
-    Final(String),
+    Permanent(String),
 }
 
-impl Job {
-    async fn step(&mut self, services: &Arc<Services>) -> Result<bool, Failed> {
-        let manifest = &self.known.manifest;
+impl PrefetchJob {
+    async fn step(&mut self, services: &Arc<Services>) -> Result<bool, PrefetchError> {
+        let manifest = &self.manifest.manifest;
         let end = manifest
             .chunk_count()
-            .min(self.next.saturating_add(LOOK_STEP));
-        let near = self.near.is_some();
+            .min(self.next.saturating_add(MAX_SCANNED_PER_STEP));
+        let near = self.local_url.is_some();
         let mut wanted: Vec<(u32, ChunkName)> = Vec::new();
-        while self.next < end && wanted.len() < FETCH_STEP {
+        while self.next < end && wanted.len() < MAX_FETCHES_PER_STEP {
             if let ChunkRef::Data(name) = manifest.chunk(self.next)
                 && (near || services.cache.count_held(&[name]) == 0)
             {
@@ -326,13 +337,15 @@ impl Job {
             }
         });
         let fetched = stream::iter(fetches)
-            .buffer_unordered(AT_ONCE)
+            .buffer_unordered(MAX_CONCURRENT_FETCHES)
             .try_for_each(|_| std::future::ready(Ok(())));
-        fetched.await.map_err(Failed::ForNow)?;
+        fetched.await.map_err(PrefetchError::Transient)?;
         let ended = self.next == manifest.chunk_count();
         let names = manifest.names();
         if ended && !near && services.cache.count_held(names) < names.len() {
-            return Err(Failed::ForNow("the cache did not keep all of it".into()));
+            return Err(PrefetchError::Transient(
+                "the cache did not keep all of it".into(),
+            ));
         }
         Ok(ended)
     }
@@ -349,30 +362,30 @@ impl Worker for Prefetcher {
             self.next_pinning = Instant::now() + self.services.config.cache.accounts_interval;
         }
         let is_dry = notes::settings(&self.services.registry, Self::NAME).dry_run;
-        if is_dry != self.spared.is_some() {
-            self.spared = is_dry.then(Vec::new);
-            self.timetable.hurry();
+        if is_dry != self.would_pin.is_some() {
+            self.would_pin = is_dry.then(Vec::new);
+            self.schedule.run_now();
         }
-        if self.timetable.is_due(self.services.registry.clock()) {
-            match &mut self.spared {
+        if self.schedule.is_due(self.services.registry.clock()) {
+            match &mut self.would_pin {
                 Some(spared) => *spared = sets::unpinned(&self.services).await?,
-                None => sets::follow(&self.services).await?,
+                None => sets::sync_pinned_sets(&self.services).await?,
             }
-            self.timetable.passed(self.services.registry.clock());
+            self.schedule.record_pass(self.services.registry.clock());
         }
-        self.watch_queue();
+        self.update_backlog();
         if is_dry {
             return Ok(Progress::Idle);
         }
         let progress = self.fetch().await;
-        self.watch_queue();
+        self.update_backlog();
         progress
     }
 
     async fn wait(&mut self) {
-        let mut rest = self.timetable.rest(self.services.registry.clock());
-        if self.spared.is_some() {
-            rest = rest.min(LOOK_EVERY);
+        let mut rest = self.schedule.sleep_time(self.services.registry.clock());
+        if self.would_pin.is_some() {
+            rest = rest.min(POLL_INTERVAL);
         }
         let pass = Instant::now() + rest;
         drop(tokio::time::timeout_at(self.next_pinning.min(pass), self.woken()).await);
@@ -384,21 +397,21 @@ impl Worker for Prefetcher {
 
     fn hurry(&mut self) {
         self.next_pinning = Instant::now();
-        self.timetable.hurry();
+        self.schedule.run_now();
     }
 
-    fn pace(&self) -> Pace {
+    fn pace(&self) -> RateLimit {
         let config = &self.services.config.workers.prefetcher;
-        Pace {
+        RateLimit {
             rate: Some(config.rate),
             window: config.window.clone(),
-            ..Pace::default()
+            ..RateLimit::default()
         }
     }
 
     fn report(&self) -> Report {
-        let cursor = |job: &Job| {
-            let (id, chunks) = (job.image.id, job.known.manifest.chunk_count());
+        let cursor = |job: &PrefetchJob| {
+            let (id, chunks) = (job.image.id, job.manifest.manifest.chunk_count());
             format!("image {id}: {} of {chunks} chunks", job.next)
         };
         let failures = self.services.data.cached.failures().into_iter();
@@ -408,20 +421,23 @@ impl Worker for Prefetcher {
             healed: self.fetched,
             backlog: self.waiting.len() as u64,
             backlog_since: self.waiting.values().min().copied(),
-            findings: failures.map(given_up).chain(self.would_fetch()).collect(),
-            ..self.timetable.report()
+            findings: failures
+                .map(abandoned_finding)
+                .chain(self.would_fetch())
+                .collect(),
+            ..self.schedule.report()
         }
     }
 }
 
 /// Returns the findings for `glimpse doctor`: pinned images that could not be fetched.
-pub fn examine(services: &Services) -> Vec<Finding> {
+pub fn diagnose_pins(services: &Services) -> Vec<Finding> {
     let (mut failures, pins) = (services.data.cached.failures(), services.data.cached.pins());
     failures.retain(|failure| pins.contains(&failure.image));
-    failures.into_iter().map(given_up).collect()
+    failures.into_iter().map(abandoned_finding).collect()
 }
 
-fn given_up(failure: cached::Failure) -> Finding {
+fn abandoned_finding(failure: cached::PrefetchFailure) -> Finding {
     Finding::new(
         format!("image {}", failure.image),
         format!("was not fetched into the cache: {}", failure.cause),

@@ -45,18 +45,20 @@ use glimpse_config::ReaperConfig;
 use glimpse_data::{
     services::Services,
     stores::late_deletes,
-    upload::dead_upload::{Dead, Unresolved, resolve},
+    upload::dead_upload::{CleanupError, DeadUpload, clean_up_upload},
 };
 use tokio::{sync::watch, time::Instant};
 
-use self::decide::{Fate, Removal, Upload};
-use crate::{Pace, Progress, Report, StepError, Worker, copies::storage_context::Holdings};
+use self::decide::{Removal, UploadFacts, UploadState};
+use crate::{
+    Progress, RateLimit, Report, StepError, Worker, copies::storage_context::StorageContext,
+};
 
-pub use self::sweep::examine;
-pub(crate) use self::{collector::Collector, sweep::Part};
+pub use self::sweep::diagnose_stores;
+pub(crate) use self::{collector::Collector, sweep::SweepScope};
 
 /// Maximum time by which a delayed deletion may be late.
-const MOST_LATE: Duration = Duration::from_secs(60);
+const MAX_DELETION_LAG: Duration = Duration::from_secs(60);
 
 /// The worker that removes unused data.
 pub struct Reaper {
@@ -76,17 +78,17 @@ pub struct Reaper {
 impl Reaper {
     /// Creates all reapers of a node.
     pub fn all(services: &Arc<Services>) -> impl Iterator<Item = Self> {
-        let collectors = Collector::all(&Holdings::of(services)).into_iter();
-        collectors.map(|collector| Self::with(Arc::clone(services), collector))
+        let collectors = Collector::all(&StorageContext::from_services(services)).into_iter();
+        collectors.map(|collector| Self::with_collector(Arc::clone(services), collector))
     }
 
     /// Creates the general reaper, which handles everything that has no dedicated reaper.
     pub fn from_services(services: Arc<Services>, config: ReaperConfig) -> Self {
-        let collector = Collector::new(Holdings::of(&services), config);
-        Self::with(services, collector)
+        let collector = Collector::new(StorageContext::from_services(&services), config);
+        Self::with_collector(services, collector)
     }
 
-    fn with(services: Arc<Services>, collector: Collector) -> Self {
+    fn with_collector(services: Arc<Services>, collector: Collector) -> Self {
         Self {
             config: collector.config.clone(),
             collector,
@@ -101,7 +103,7 @@ impl Reaper {
 
     /// Permanently deletes the soft-deleted images whose retention period has ended. Restoring an image changes its
     /// version, which makes a concurrent deletion fail.
-    async fn delayed(&mut self) -> Result<(), StepError> {
+    async fn purge_soft_deleted(&mut self) -> Result<(), StepError> {
         // On a database without `keep_deleted`, soft-deleted images belong to Glance, whose scrubber decides how long
         // they stay.
         let are_others =
@@ -115,14 +117,14 @@ impl Reaper {
             let due = registry.read_local();
             let due = due.pending_delete_images(until, self.config.batch)?;
             // A torn write in the log may have contained the restore of one of these images.
-            if !due.is_empty() && self.collector.holdings.has_torn_write().await? {
+            if !due.is_empty() && self.collector.storage.has_torn_write().await? {
                 break;
             }
             for image in &due {
                 if !self.collector.may_remove() {
                     return Ok(());
                 }
-                self.collector.spent += 1;
+                self.collector.step_removals += 1;
                 match registry.delete_image(image.id, Some(image.version)).await {
                     Ok(()) => {
                         tracing::info!(image.id = %image.id, "a deleted image's time is over")
@@ -138,8 +140,8 @@ impl Reaper {
         // The search is a linear scan, so it is not run on every step. It still runs without `keep_deleted`, for
         // images left from when that was set.
         let pause = match self.config.keep_deleted.is_zero() {
-            true => MOST_LATE,
-            false => (self.config.keep_deleted / 16).min(MOST_LATE),
+            true => MAX_DELETION_LAG,
+            false => (self.config.keep_deleted / 16).min(MAX_DELETION_LAG),
         };
         self.next_deleted = Instant::now() + pause;
         Ok(())
@@ -149,7 +151,7 @@ impl Reaper {
     ///
     /// Leases expire by the log's time, which advances only with commands. On an idle registry, a no-op command is
     /// therefore sent so that the next step sees the lease as expired.
-    async fn uploads(&mut self) -> Result<(), StepError> {
+    async fn clean_up_uploads(&mut self) -> Result<(), StepError> {
         let (dead, overdue) = self.dead_uploads().await?;
         if overdue {
             self.services.registry.data_reaped(Vec::new()).await?;
@@ -163,8 +165,8 @@ impl Reaper {
             let saving = dead.quarantine(&self.services);
             match self
                 .collector
-                .duty
-                .during(&self.services.registry, saving)
+                .lease
+                .run_with_renewal(&self.services.registry, saving)
                 .await
             {
                 Some(Ok(())) => {}
@@ -174,16 +176,16 @@ impl Reaper {
                 }
                 None => break,
             }
-            match resolve(&self.services, &dead, self.collector.duty.until()).await {
+            match clean_up_upload(&self.services, &dead, self.collector.lease.deadline()).await {
                 Ok(resolved) => {
                     if resolved {
-                        self.collector.spent += 1;
+                        self.collector.step_removals += 1;
                         self.services.data.counters.uploads_reaped.add(1);
                         tracing::info!(image.id = %dead.image, dead.store, "resolved a dead upload");
                     }
                 }
-                Err(Unresolved::Registry(error)) => return Err(error.into()),
-                Err(Unresolved::Store(error)) => {
+                Err(CleanupError::Registry(error)) => return Err(error.into()),
+                Err(CleanupError::Store(error)) => {
                     outcome = outcome.and(Err(StepError::store(&dead.store, error)));
                 }
             }
@@ -192,13 +194,13 @@ impl Reaper {
     }
 
     /// Returns the dead uploads, and whether other uploads would be dead if a command advanced the log's time.
-    async fn dead_uploads(&self) -> Result<(Vec<Dead>, bool), StepError> {
+    async fn dead_uploads(&self) -> Result<(Vec<DeadUpload>, bool), StepError> {
         let local = self.services.registry.read_local();
         if local.uploads(None, 1)?.is_empty() {
             return Ok((Vec::new(), false));
         }
         drop(local);
-        let me = self.node();
+        let me = self.leader_id();
         let view = self.services.registry.read().await?;
         let (now, clock) = (view.time(), self.services.registry.clock());
         let mut overdue = false;
@@ -212,7 +214,7 @@ impl Reaper {
             after = Some(last.image_id);
             for row in rows
                 .iter()
-                .filter(|row| self.collector.sees_to(&row.upload.store))
+                .filter(|row| self.collector.handles_store(&row.upload.store))
             {
                 let image = match row.image_exists {
                     true => view.image(row.image_id)?,
@@ -222,20 +224,20 @@ impl Reaper {
                 let live = self.services.data.is_live(upload.id);
                 let parts = self.services.staging.parts.holds(row.image_id, upload.id);
                 let of_this_node = me == Some(upload.node);
-                let fate = decide::upload(&Upload {
-                    of_this_node,
-                    of_this_process: upload.incarnation == self.services.registry.incarnation(),
-                    live,
-                    in_parts: parts.is_some(),
+                let fate = decide::classify_upload(&UploadFacts {
+                    from_this_node: of_this_node,
+                    from_this_process: upload.incarnation == self.services.registry.incarnation(),
+                    is_running: live,
+                    is_resumable: parts.is_some(),
                     // An upload cannot finish without its image, whether or not its parts have been removed yet.
-                    over: parts == Some(true) || of_this_node && !row.image_exists,
-                    lease_over: now > upload.lease_until,
+                    has_ended: parts == Some(true) || of_this_node && !row.image_exists,
+                    lease_expired: now > upload.lease_until,
                     image_has_data: image.is_some_and(|image| !image.locations.is_empty()),
                 });
                 match fate {
-                    Fate::Alive => overdue |= !live && clock > upload.lease_until,
-                    Fate::Dead(removal) => {
-                        dead.push(Dead::of(row, removal == Removal::Object));
+                    UploadState::Alive => overdue |= !live && clock > upload.lease_until,
+                    UploadState::Dead(removal) => {
+                        dead.push(DeadUpload::from_row(row, removal == Removal::Object));
                     }
                 }
             }
@@ -244,7 +246,7 @@ impl Reaper {
 
     /// Returns this node's Raft ID if it is the leader. A follower waits for the leases of dead uploads to expire
     /// instead.
-    fn node(&self) -> Option<u64> {
+    fn leader_id(&self) -> Option<u64> {
         let status = self.services.registry.status();
         status.leads.then_some(status.leader)
     }
@@ -269,17 +271,17 @@ impl Reaper {
     }
 
     /// Removes the objects that uploads found in the way under their keys.
-    async fn leftovers(&mut self) -> Result<(), StepError> {
+    async fn remove_leftovers(&mut self) -> Result<(), StepError> {
         let mut outcome = Ok(());
         let mut left = self
             .services
             .data
-            .take_leftovers(|store| self.collector.sees_to(store));
+            .take_leftovers(|store| self.collector.handles_store(store));
         while self.collector.may_remove()
             && let Some((name, id)) = left.pop_first()
         {
-            self.collector.spent += 1;
-            match self.collector.leftover(&name, id).await {
+            self.collector.step_removals += 1;
+            match self.collector.remove_leftover(&name, id).await {
                 Err(error @ StepError::Registry(_)) => {
                     left.insert((name, id));
                     self.services.data.return_leftovers(left);
@@ -299,22 +301,22 @@ impl Worker for Reaper {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         // Every part runs even if an earlier one fails. They use up the step's batch of removals in this order.
-        let mut results = vec![self.leftovers().await];
-        if self.store().is_none() && !self.collector.is_held_back() {
+        let mut results = vec![self.remove_leftovers().await];
+        if self.store().is_none() && !self.collector.is_suspended() {
             results.extend([
                 self.free_cache().await,
                 self.sweep_manifests().await,
                 self.sweep_staging().await,
             ]);
         }
-        results.push(self.collector.sweep(Part::Own).await);
-        match self.collector.duty.take(&self.services.registry).await {
+        results.push(self.collector.sweep(SweepScope::PerNode).await);
+        match self.collector.lease.acquire(&self.services.registry).await {
             Ok(false) => self.collector.failed.retain(|_| false),
             Ok(true) => results.extend([
-                self.delayed().await,
-                self.uploads().await,
-                self.collector.deletes().await,
-                self.collector.sweep(Part::All).await,
+                self.purge_soft_deleted().await,
+                self.clean_up_uploads().await,
+                self.collector.process_deletes().await,
+                self.collector.sweep(SweepScope::Shared).await,
                 self.forget_late_deletes().await,
             ]),
             Err(error) => results.push(Err(error)),
@@ -346,7 +348,7 @@ impl Worker for Reaper {
 
     /// Makes all searches and retries due now. Grace periods are not shortened.
     fn hurry(&mut self) {
-        self.collector.hurry();
+        self.collector.run_now();
         let now = Instant::now();
         (self.next_manifests, self.next_deleted, self.next_staging) = (now, now, now);
     }
@@ -355,10 +357,10 @@ impl Worker for Reaper {
         self.collector.store.as_deref()
     }
 
-    fn pace(&self) -> Pace {
-        Pace {
+    fn pace(&self) -> RateLimit {
+        RateLimit {
             items_per_second: Some(self.config.removals_per_second),
-            ..Pace::default()
+            ..RateLimit::default()
         }
     }
 

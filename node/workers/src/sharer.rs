@@ -23,65 +23,65 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     Progress, Report, StepError, Worker,
-    framework::{retries::backoff, singleton_lease::Duty},
+    framework::{retries::backoff, singleton_lease::SingletonLease},
 };
 
 /// Maximum number of concurrent requests to the stores.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_REQUESTS: usize = 8;
 
 /// After a scan of all images, the next scan waits for this multiple of the time that the scan took.
-const REST: u32 = 9;
+const SCAN_DELAY_FACTOR: u32 = 9;
 
 /// An image at one location.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Object {
+struct SharedObject {
     image: ImageId,
     store: String,
     url: String,
 }
 
-struct Wanted {
+struct DesiredReaders {
     readers: Readers,
     /// When to next update the store. `None` means that the readers have changed, which takes priority.
     due: Option<Instant>,
     /// The number of consecutive failed updates.
     failures: u32,
     /// Since when the store's permissions may be out of date.
-    behind: Option<Timestamp>,
+    stale_since: Option<Timestamp>,
 }
 
 /// The worker that updates read permissions in stores.
 pub struct Sharer {
     services: Arc<Services>,
-    duty: Duty,
-    wanted: BTreeMap<Object, Wanted>,
+    lease: SingletonLease,
+    desired: BTreeMap<SharedObject, DesiredReaders>,
     /// The log index at which the wanted permissions were computed.
     as_of: Option<u64>,
-    next_look: Instant,
+    next_scan: Instant,
 }
 
 impl Sharer {
     /// Creates the worker. Returns `None` if no store uses per-project accounts.
     pub fn from_services(services: Arc<Services>) -> Option<Self> {
-        let duty = Duty::on(&services.config, Self::NAME);
-        services.stores.has_projects().then(|| Self {
+        let duty = SingletonLease::from_config(&services.config, Self::NAME);
+        services.stores.has_multi_tenant().then(|| Self {
             services,
-            duty,
-            wanted: BTreeMap::new(),
+            lease: duty,
+            desired: BTreeMap::new(),
             as_of: None,
-            next_look: Instant::now(),
+            next_scan: Instant::now(),
         })
     }
 
     /// Recomputes the wanted permissions if the registry has changed.
-    async fn look(&mut self) -> Result<(), Error> {
+    async fn refresh_desired(&mut self) -> Result<(), Error> {
         let (view, services) = (
             self.services.registry.read().await?,
             Arc::clone(&self.services),
         );
         let index = Some(view.applied_index());
         let began = Instant::now();
-        if index == self.as_of || began < self.next_look {
+        if index == self.as_of || began < self.next_scan {
             return Ok(());
         }
         // The task can fail if the runtime is shutting down.
@@ -90,36 +90,40 @@ impl Sharer {
         };
         let now = Some(self.services.registry.clock());
         let wanted = all?.into_iter().map(|(object, readers)| {
-            let (due, failures, behind) = match self.wanted.get(&object) {
+            let (due, failures, behind) = match self.desired.get(&object) {
                 _ if self.as_of.is_none() => (Some(began), 0, now),
                 Some(before) if before.readers == readers => {
-                    (before.due, before.failures, before.behind)
+                    (before.due, before.failures, before.stale_since)
                 }
-                before => (None, 0, before.and_then(|before| before.behind).or(now)),
+                before => (
+                    None,
+                    0,
+                    before.and_then(|before| before.stale_since).or(now),
+                ),
             };
             (
                 object,
-                Wanted {
+                DesiredReaders {
                     readers,
                     due,
                     failures,
-                    behind,
+                    stale_since: behind,
                 },
             )
         });
-        (self.wanted, self.as_of) = (wanted.collect(), index);
-        self.next_look = Instant::now() + began.elapsed() * REST;
+        (self.desired, self.as_of) = (wanted.collect(), index);
+        self.next_scan = Instant::now() + began.elapsed() * SCAN_DELAY_FACTOR;
         Ok(())
     }
 }
 
 /// Returns the readers of every object in the stores with per-project accounts. Deleted objects are included with no
 /// readers, because their removal may take a long time.
-fn objects(services: &Services, view: &View) -> Result<BTreeMap<Object, Readers>, Error> {
+fn objects(services: &Services, view: &View) -> Result<BTreeMap<SharedObject, Readers>, Error> {
     let object = |image, location: &Location| {
         services.stores.get(&location.store)?.store.projects()?;
         let (store, url) = (location.store.clone(), location.url.clone());
-        Some(Object { image, store, url })
+        Some(SharedObject { image, store, url })
     };
     let mut all = BTreeMap::new();
     let mut queue = view.pending_deletes(0, PAGE)?;
@@ -153,7 +157,7 @@ fn readers(view: &View, image: &Image) -> Result<Readers, Error> {
 
 /// Sends an object's readers to its store and schedules the next update. The object stays due while the store is
 /// unavailable.
-async fn tell(services: &Services, object: &Object, wanted: &mut Wanted) {
+async fn update_readers(services: &Services, object: &SharedObject, wanted: &mut DesiredReaders) {
     let Some(projects) = reachable(services, object) else {
         return;
     };
@@ -163,14 +167,18 @@ async fn tell(services: &Services, object: &Object, wanted: &mut Wanted) {
     {
         tracing::warn!(image.id = %object.image, store = object.store, %error, "who may read an image in its store is not set yet");
     } else {
-        wanted.behind = None;
+        wanted.stale_since = None;
     }
     wanted.due =
-        Some(Instant::now() + pause(&services.config.workers, &told, &mut wanted.failures));
+        Some(Instant::now() + next_delay(&services.config.workers, &told, &mut wanted.failures));
 }
 
 /// Returns the delay until an object's readers are sent again, and updates its failure count.
-fn pause(config: &WorkersConfig, told: &Result<(), StoreError>, failures: &mut u32) -> Duration {
+fn next_delay(
+    config: &WorkersConfig,
+    told: &Result<(), StoreError>,
+    failures: &mut u32,
+) -> Duration {
     let before = std::mem::take(failures);
     let most = match told {
         Ok(()) => return config.reaper.sweep_interval,
@@ -182,7 +190,7 @@ fn pause(config: &WorkersConfig, told: &Result<(), StoreError>, failures: &mut u
     backoff(before, config.first_backoff, most)
 }
 
-fn reachable<'a>(services: &'a Services, object: &Object) -> Option<&'a dyn Projects> {
+fn reachable<'a>(services: &'a Services, object: &SharedObject) -> Option<&'a dyn Projects> {
     let named = services.stores.get(&object.store)?;
     named.health.check().ok().and(named.store.projects())
 }
@@ -192,26 +200,29 @@ impl Worker for Sharer {
     const CAN_PAUSE: bool = false;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        if !self.duty.is_held() {
+        if !self.lease.is_held() {
             // Another node may have changed the permissions meanwhile.
-            (self.wanted, self.as_of) = Default::default();
+            (self.desired, self.as_of) = Default::default();
         }
-        if !self.duty.take(&self.services.registry).await? {
+        if !self.lease.acquire(&self.services.registry).await? {
             return Ok(Progress::Idle);
         }
-        self.look().await?;
+        self.refresh_desired().await?;
         let (services, began) = (&self.services, Instant::now());
-        let mut due = Vec::from_iter(&mut self.wanted);
+        let mut due = Vec::from_iter(&mut self.desired);
         due.retain(|(object, wanted)| {
             wanted.due <= Some(began) && reachable(services, object).is_some()
         });
         due.sort_by_key(|(_, wanted)| wanted.due);
-        for some in due.chunks_mut(AT_ONCE) {
+        for some in due.chunks_mut(MAX_CONCURRENT_REQUESTS) {
             let telling = join_all(
                 some.iter_mut()
-                    .map(|(object, wanted)| tell(services, object, wanted)),
+                    .map(|(object, wanted)| update_readers(services, object, wanted)),
             );
-            let told = self.duty.during(&services.registry, telling).await;
+            let told = self
+                .lease
+                .run_with_renewal(&services.registry, telling)
+                .await;
             // End the step, so that recent changes are handled before the remaining updates.
             if told.is_none() || began.elapsed() > services.config.workers.reaper.interval {
                 return Ok(Progress::Busy);
@@ -226,7 +237,10 @@ impl Worker for Sharer {
     }
 
     fn report(&self) -> Report {
-        let behind = self.wanted.values().filter_map(|wanted| wanted.behind);
+        let behind = self
+            .desired
+            .values()
+            .filter_map(|wanted| wanted.stale_since);
         Report {
             backlog: behind.clone().count() as u64,
             backlog_since: behind.min(),
@@ -242,7 +256,7 @@ mod tests {
     #[test]
     fn what_has_failed_or_found_no_container_is_soon_told_again() {
         let (config, mut failures) = (WorkersConfig::default(), 0);
-        let mut after = |told| pause(&config, &told, &mut failures);
+        let mut after = |told| next_delay(&config, &told, &mut failures);
         assert_eq!(after(Err(StoreError::NotFound)), config.first_backoff);
         assert_eq!(after(Err(StoreError::Full)), config.first_backoff * 2);
         assert_eq!(after(Ok(())), config.reaper.sweep_interval);

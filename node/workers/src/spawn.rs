@@ -7,10 +7,10 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Control, Worker, cache_auditor, cleaner,
+    Worker, WorkerControl, cache_auditor, cleaner,
     copies::{roster, storage_context},
     framework::{
-        cpu_throttle::Breaks,
+        cpu_throttle::CpuThrottle,
         notes,
         runner::{self, Conditions},
     },
@@ -21,13 +21,13 @@ use crate::{
 /// The running workers.
 pub struct WorkersHandle {
     tasks: JoinSet<()>,
-    controls: Vec<Arc<Control>>,
-    breaks: Arc<Breaks>,
+    controls: Vec<Arc<WorkerControl>>,
+    cpu_throttle: Arc<CpuThrottle>,
 }
 
 impl WorkersHandle {
     /// Returns the control handle of every worker. Workers with the same name are adjacent.
-    pub fn controls(&self) -> Vec<Arc<Control>> {
+    pub fn controls(&self) -> Vec<Arc<WorkerControl>> {
         self.controls.clone()
     }
 
@@ -46,12 +46,12 @@ impl WorkersHandle {
         services: &Arc<Services>,
         shutdown: &CancellationToken,
     ) {
-        let control = Arc::new(Control::of(&worker));
+        let control = Arc::new(WorkerControl::for_worker(&worker));
         self.controls.push(Arc::clone(&control));
         let (services, shutdown) = (Arc::clone(services), shutdown.clone());
         let breaks = match W::CAN_PAUSE {
-            true => Arc::clone(&self.breaks),
-            false => Arc::new(Breaks::none()),
+            true => Arc::clone(&self.cpu_throttle),
+            false => Arc::new(CpuThrottle::disabled()),
         };
         self.tasks.spawn(async move {
             let conditions = || Conditions {
@@ -69,14 +69,14 @@ impl WorkersHandle {
 
 /// Runs a worker forever in the simulation, without client load or operator commands.
 #[cfg(test)]
-pub(crate) async fn simulate<W: Worker>(worker: W, holdings: Arc<storage_context::Holdings>) {
-    let (control, shutdown) = (Control::of(&worker), CancellationToken::new());
+pub(crate) async fn simulate<W: Worker>(worker: W, holdings: Arc<storage_context::StorageContext>) {
+    let (control, shutdown) = (WorkerControl::for_worker(&worker), CancellationToken::new());
     let conditions = || Conditions {
         now: holdings.registry.clock(),
         ..Conditions::default()
     };
     let span = tracing::info_span!("node", raft_id = holdings.registry.node());
-    let (config, breaks) = (&holdings.config, Breaks::none());
+    let (config, breaks) = (&holdings.config, CpuThrottle::disabled());
     let running = runner::run(worker, config, &control, conditions, &breaks, &shutdown);
     tracing::Instrument::instrument(running, span).await;
 }
@@ -84,11 +84,11 @@ pub(crate) async fn simulate<W: Worker>(worker: W, holdings: Arc<storage_context
 /// Starts every worker of the node; they end when `shutdown` is cancelled.
 pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> WorkersHandle {
     let loaded = Arc::clone(services);
-    let crowding = move || loaded.overload.crowding();
+    let crowding = move || loaded.overload.client_cpu_share();
     let mut handle = WorkersHandle {
         tasks: JoinSet::new(),
         controls: Vec::new(),
-        breaks: Arc::new(Breaks::new(&services.config.workers, crowding)),
+        cpu_throttle: Arc::new(CpuThrottle::new(&services.config.workers, crowding)),
     };
     for reaper in reaper::Reaper::all(services) {
         handle.spawn(reaper, services, shutdown);
@@ -97,7 +97,7 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
     handle.spawn(policy, services, shutdown);
     let prefetcher = prefetcher::Prefetcher::from_services(Arc::clone(services));
     handle.spawn(prefetcher, services, shutdown);
-    let saving = glimpse_data::cached::keep_saved(Arc::clone(services));
+    let saving = glimpse_data::cached::save_periodically(Arc::clone(services));
     let saving = shutdown.clone().run_until_cancelled_owned(saving);
     handle
         .tasks
@@ -110,14 +110,14 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
     if let Some(auditor) = cache_auditor::CacheAuditor::from_services(Arc::clone(services)) {
         handle.spawn(auditor, services, shutdown);
     }
-    let holdings = storage_context::Holdings::of(services);
+    let holdings = storage_context::StorageContext::from_services(services);
     let auditor = store_auditor::StoreAuditor::new(Arc::clone(&holdings));
     handle.spawn(auditor, services, shutdown);
     let scanner = store_auditor::StoreScanner::new(Arc::clone(&holdings));
     handle.spawn(scanner, services, shutdown);
     let replicator = replicator::Replicator::new(Arc::clone(&holdings));
     handle.spawn(replicator, services, shutdown);
-    if let Some(presence) = roster::Presence::new(holdings) {
+    if let Some(presence) = roster::HeartbeatWorker::new(holdings) {
         handle.spawn(presence, services, shutdown);
     }
     let importer = importer::Importer::from_services(Arc::clone(services));
@@ -155,7 +155,7 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
 }
 
 /// Releases the leases that this process holds for singleton tasks.
-pub async fn leave(services: &Services) {
+pub async fn release_leases(services: &Services) {
     let known = services.registry.read_local().cluster().unwrap_or_default();
     let is_own = |duty: &&glimpse_registry::cluster::Duty| {
         duty.incarnation == services.registry.incarnation()

@@ -33,7 +33,7 @@ struct Candidate {
 /// Runs the stages of one CI run, and returns true if none failed. With `dry_run`, prints their order and runs nothing.
 pub(crate) fn run(workspace: &Workspace, time: Duration, gaps: &[String], dry_run: bool) -> bool {
     let (start, root) = (Instant::now(), &workspace.root);
-    let mut runner = Runner::new(workspace, Budget::Usual, gaps);
+    let mut runner = Runner::new(workspace, Budget::Standard, gaps);
     let base = git::base(root);
     match &base {
         Some(base) => println!("Stages that have not passed here are compared with commit {base}."),
@@ -45,7 +45,7 @@ pub(crate) fn run(workspace: &Workspace, time: Duration, gaps: &[String], dry_ru
         since_pass.or_else(|| recent.clone()).unwrap_or_default()
     };
     let seed = git::head(root).and_then(|hash| usize::from_str_radix(hash.get(..6)?, 16).ok());
-    let candidates = order(|name| runner.history.get(name), changes, seed.unwrap_or(0));
+    let candidates = order_stages(|name| runner.history.get(name), changes, seed.unwrap_or(0));
 
     println!("\n{:<17} {:<9} priority", "stage", "expected");
     for it in &candidates {
@@ -66,7 +66,7 @@ pub(crate) fn run(workspace: &Workspace, time: Duration, gaps: &[String], dry_ru
 
 /// Orders all stages but the core ones. `changes` gives the files that changed since a stage passed. `seed` rotates stages
 /// that have never run, so that machines without a history choose different stages for different commits.
-fn order(
+fn order_stages(
     record: impl Fn(&str) -> Record,
     changes: impl Fn(&Record) -> Vec<String>,
     seed: usize,
@@ -160,7 +160,7 @@ mod tests {
             _ => passed_at(5),
         };
         let changed = ["node/edge/src/run.rs", "cache/EVICTION.md"].map(str::to_owned);
-        let order = order(record, |_| changed.to_vec(), 0);
+        let order = order_stages(record, |_| changed.to_vec(), 0);
         assert!(order.is_sorted_by_key(|it| it.priority));
         assert_eq!(names(&order, Priority::Required), ["lint-code", "released"]);
         assert_eq!(names(&order, Priority::FailedLastTime), ["soak"]);
@@ -172,7 +172,7 @@ mod tests {
     #[test]
     fn without_a_history_every_stage_is_first_in_the_rotation_for_some_commit() {
         let rotation = |seed| {
-            let order = order(|_| Record::default(), |_| Vec::new(), seed);
+            let order = order_stages(|_| Record::default(), |_| Vec::new(), seed);
             names(&order, Priority::Rotation)
         };
         let first: BTreeSet<_> = (0..STAGES.len()).map(|seed| rotation(seed)[0]).collect();

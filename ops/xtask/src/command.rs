@@ -24,14 +24,14 @@ pub(crate) fn run(command: &mut Command) -> Result<(), String> {
 
 /// Runs a short command and captures its standard error. On failure that text is part of the error, so it appears in
 /// the final table.
-pub(crate) fn run_quoting(command: &mut Command) -> Result<(), String> {
+pub(crate) fn run_capturing_stderr(command: &mut Command) -> Result<(), String> {
     println!("+ {}", line(command));
     output(command.stdout(Stdio::inherit())).map(drop)
 }
 
 /// How much output of failed tests is repeated in the error: the number of lines, and the characters per line. This
 /// makes a failure visible at the end of a long log.
-const LAST_WORDS: (usize, usize) = (60, 300);
+const MAX_FAILURE_EXCERPT: (usize, usize) = (60, 300);
 
 /// Runs a `cargo test` command. Also fails if fewer than `at_least` tests passed, or if one of `parts` occurs in no
 /// test's name. Otherwise a name filter that matches nothing would pass unnoticed.
@@ -52,14 +52,16 @@ pub(crate) fn run_tests(
     if let Some(stdout) = child.stdout.take() {
         for text in BufReader::new(stdout).lines().map_while(Result::ok) {
             println!("{text}");
-            passed += passed_in(&text);
+            passed += passed_count(&text);
             if text == "failures:" {
                 failures.get_or_insert_default();
             }
-            if let Some(lines) = failures.as_mut().filter(|lines| lines.len() < LAST_WORDS.0)
-                && !is_of_backtrace(&text)
+            if let Some(lines) = failures
+                .as_mut()
+                .filter(|lines| lines.len() < MAX_FAILURE_EXCERPT.0)
+                && !is_backtrace_line(&text)
             {
-                lines.push(text.chars().take(LAST_WORDS.1).collect());
+                lines.push(text.chars().take(MAX_FAILURE_EXCERPT.1).collect());
             }
             if text.starts_with("test ") {
                 unseen.retain(|part| !text.contains(part));
@@ -86,14 +88,14 @@ pub(crate) fn run_tests(
 
 /// Returns true for a line of a backtrace. Error messages omit these lines to leave room for the node's log, which
 /// follows them.
-fn is_of_backtrace(text: &str) -> bool {
+fn is_backtrace_line(text: &str) -> bool {
     let first = text.split([' ', ':']).find(|word| !word.is_empty());
     text.starts_with("  ") && first.is_some_and(|word| word == "at" || word.parse::<u32>().is_ok())
 }
 
 /// Returns the number of passed tests in a line such as `test result: ok. 5 passed; 0 failed; ...`, or 0 for any other
 /// line.
-fn passed_in(text: &str) -> usize {
+fn passed_count(text: &str) -> usize {
     let Some((before, _)) = text.split_once(" passed;") else {
         return 0;
     };
@@ -151,16 +153,16 @@ fn line(command: &Command) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::passed_in;
+    use super::passed_count;
 
     #[test]
     fn the_count_of_passed_tests_is_read_from_the_closing_line() {
         assert_eq!(
-            passed_in("test result: ok. 57 passed; 0 failed; 2 ignored; 0 measured"),
+            passed_count("test result: ok. 57 passed; 0 failed; 2 ignored; 0 measured"),
             57
         );
-        assert_eq!(passed_in("test result: FAILED. 3 passed; 1 failed;"), 3);
-        assert_eq!(passed_in("test a_test ... ok"), 0);
-        assert_eq!(passed_in("7 passed; somewhere else"), 0);
+        assert_eq!(passed_count("test result: FAILED. 3 passed; 1 failed;"), 3);
+        assert_eq!(passed_count("test a_test ... ok"), 0);
+        assert_eq!(passed_count("7 passed; somewhere else"), 0);
     }
 }

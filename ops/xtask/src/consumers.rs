@@ -48,15 +48,15 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
         return Ok(Outcome::gap("consumers", "micromamba is not on the PATH"));
     }
     workspace.build()?;
-    tools::program("qemu-img", "qemu-utils")?;
-    tools::program("haproxy", "haproxy")?;
+    tools::ensure_program("qemu-img", "qemu-utils")?;
+    tools::ensure_program("haproxy", "haproxy")?;
     let conda = install_conda_packages(workspace)?;
     let python = conda.join("bin/python3");
     let automation = tools::venv_from(workspace, &python, "venv-automation", AUTOMATION)?;
     let services = tools::venv_from(workspace, Path::new("python3"), "venv-consumers", SERVICES)?;
     let keystone = tools::keystone(workspace)?;
     let registries: &[&str] = match budget {
-        Budget::Usual => &["mysql"],
+        Budget::Standard => &["mysql"],
         Budget::Full => &["mysql", "replicated"],
     };
     for &registry in registries {

@@ -24,11 +24,11 @@ const AREAS: &[&str] = &[
     "tasks::",
 ];
 /// A subset of the API test modules for Galera, where creating each test's tables is slow.
-const FEW_AREAS: &[&str] = &["etag::", "members::", "tags::"];
+const GALERA_AREAS: &[&str] = &["etag::", "members::", "tags::"];
 
 /// API tests that depend on the log, tables or data directory of the replicated backend. They are skipped on SQL
 /// backends.
-const OF_THE_REPLICATED: &[&str] = &[
+const REPLICATED_ONLY_TESTS: &[&str] = &[
     "backup::a_new_cluster_",
     "a_byte_flipped_in_the_tables",
     "what_keeps_a_node_from_starting",
@@ -42,7 +42,7 @@ const OF_THE_REPLICATED: &[&str] = &[
 ];
 
 /// API tests that use names differing only in case. They are skipped on MySQL, whose keys treat such names as equal.
-const OF_CASE: &[&str] = &["tags_are_made_shown_renamed_and_removed_one_by_one"];
+const CASE_SENSITIVE_TESTS: &[&str] = &["tags_are_made_shown_renamed_and_removed_one_by_one"];
 
 /// Starts the given number of MariaDB servers. They run until the returned value is dropped.
 pub(crate) fn mariadb(workspace: &Workspace, servers: &str) -> Result<Servers, String> {
@@ -77,15 +77,15 @@ fn api(
         api.env("GLIMPSE_TEST_REGISTRY", backend);
         api
     };
-    let (mut api, areas) = (on_backend(), budget.of((areas, &[])));
-    let skipped = OF_THE_REPLICATED
+    let (mut api, areas) = (on_backend(), budget.select((areas, &[])));
+    let skipped = REPLICATED_ONLY_TESTS
         .iter()
-        .chain(OF_CASE.iter().filter(|_| backend == "mysql"));
+        .chain(CASE_SENSITIVE_TESTS.iter().filter(|_| backend == "mysql"));
     api.args(areas)
         .args(skipped.flat_map(|name| ["--skip", name]));
-    command::run_tests(&mut api, budget.of((15, 600)), areas)?;
+    command::run_tests(&mut api, budget.select((15, 600)), areas)?;
     match budget {
-        Budget::Usual => Ok(()),
+        Budget::Standard => Ok(()),
         Budget::Full => run_with_tools(&mut on_backend()),
     }
 }
@@ -100,28 +100,28 @@ pub(crate) fn mariadb_and_sqlite(workspace: &Workspace, budget: Budget) -> Resul
         return Ok(gap);
     }
     workspace.build()?;
-    tools::program("sqlite3", "sqlite3")?;
-    let reference = tools::reference(workspace)?;
+    tools::ensure_program("sqlite3", "sqlite3")?;
+    let reference = tools::glance_venv(workspace)?;
     let single = mariadb(workspace, "1")?;
     conformance(workspace, &single)?;
     let mut nodes = tests(workspace, &single, "database", "3");
     nodes
         .args(["--ignored", "--skip", "galera::"])
         .env("GLIMPSE_REFERENCE", &reference)
-        .env("GLIMPSE_KILL_ROUNDS", budget.of(("8", "200")))
-        .env("GLIMPSE_FIRE_IMAGES", budget.of(("2000", "100000")))
-        .env("GLIMPSE_BESIDE_SECONDS", budget.of(("10", "600")));
+        .env("GLIMPSE_KILL_ROUNDS", budget.select(("8", "200")))
+        .env("GLIMPSE_FIRE_IMAGES", budget.select(("2000", "100000")))
+        .env("GLIMPSE_BESIDE_SECONDS", budget.select(("10", "600")));
     command::run_tests(
         &mut nodes,
         40,
         &[
-            "beside",
+            "alongside_glance",
             "faults",
             "kills",
-            "moves",
-            "remains",
+            "migration",
+            "soft_deleted",
             "rows",
-            "under_fire",
+            "migration_under_load",
         ],
     )?;
     api(workspace, budget, &single, "sqlite", AREAS)?;
@@ -134,25 +134,30 @@ pub(crate) fn galera(workspace: &Workspace, budget: Budget) -> Result<Outcome, S
         return Ok(gap);
     }
     workspace.build()?;
-    tools::program("sqlite3", "sqlite3")?;
-    let reference = tools::reference(workspace)?;
+    tools::ensure_program("sqlite3", "sqlite3")?;
+    let reference = tools::glance_venv(workspace)?;
     let galera = mariadb(workspace, "3")?;
     conformance(workspace, &galera)?;
     let mut shared = tests(workspace, &galera, "database", "2");
-    let names: &[&str] = budget.of((
+    let names: &[&str] = budget.select((
         &[
             "nodes::",
-            "moves::all_comes_along",
-            "remains::the_database_of_before",
+            "migration::all_comes_along",
+            "soft_deleted::the_database_of_before",
         ][..],
-        &["nodes::", "moves::", "remains::", "under_fire::"],
+        &[
+            "nodes::",
+            "migration::",
+            "soft_deleted::",
+            "migration_under_load::",
+        ],
     ));
     shared
         .args(["--ignored", "--skip", "on_sqlite"])
         .args(names)
         .env("GLIMPSE_REFERENCE", &reference);
-    command::run_tests(&mut shared, 4, &["nodes", "moves", "remains"])?;
-    api(workspace, budget, &galera, "mysql", FEW_AREAS)?;
+    command::run_tests(&mut shared, 4, &["nodes", "migration", "soft_deleted"])?;
+    api(workspace, budget, &galera, "mysql", GALERA_AREAS)?;
     let mut last = tests(workspace, &galera, "database", "1");
     command::run_tests(last.args(["--ignored", "galera::"]), 4, &[])?;
     Ok(Outcome::Passed)

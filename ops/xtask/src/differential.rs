@@ -20,7 +20,7 @@ const MORE_SEEDS: std::ops::RangeInclusive<u32> = 2..=10;
 /// Installs Glance under the target directory and runs the comparison.
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     workspace.build()?;
-    let venv = tools::reference(workspace)?;
+    let venv = tools::glance_venv(workspace)?;
     let work = workspace.folder("differential")?;
     let compare = |seed: Option<u32>| {
         let mut script = Command::new("python3");

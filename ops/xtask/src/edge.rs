@@ -4,7 +4,7 @@ use std::process::Command;
 
 use crate::{
     command,
-    servers::beside_keystone,
+    servers::tests_with_keystone,
     stage::{Budget, Outcome},
     tools,
     workspace::Workspace,
@@ -12,9 +12,9 @@ use crate::{
 
 /// Tests an edge in front of Glance, a node and nginx. With `--full`, also runs Tempest with and without the edge.
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
-    tools::program("nginx", "nginx-light")?;
-    let reference = tools::reference(workspace)?;
-    let mut tests = beside_keystone(workspace)?;
+    tools::ensure_program("nginx", "nginx-light")?;
+    let reference = tools::glance_venv(workspace)?;
+    let mut tests = tests_with_keystone(workspace)?;
     // Use four threads, because these tests mostly wait for the servers.
     tests
         .args(["--test", "edge", "--", "--include-ignored"])
@@ -25,9 +25,9 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     command::run_tests(
         &mut tests,
         22,
-        &["rights::", "clock::", "clients::", "nginx::"],
+        &["authorization::", "clock::", "clients::", "nginx::"],
     )?;
-    if budget == Budget::Usual {
+    if budget == Budget::Standard {
         return Ok(Outcome::Passed);
     }
 

@@ -167,7 +167,7 @@ fn test(options: &Test) -> Result<bool, String> {
     let budget = if options.full {
         Budget::Full
     } else {
-        Budget::Usual
+        Budget::Standard
     };
     let mut runner = Runner::new(&workspace, budget, &options.allow_gap);
     for stage in stages {

@@ -17,7 +17,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     workspace.build()?;
     let mut tests = black_box(workspace);
     let seconds = match budget {
-        Budget::Usual => {
+        Budget::Standard => {
             // A fixed seed sends the same requests in every run, so a failure is caused by the change under test.
             tests.env("GLIMPSE_FUZZ_SEED", "1");
             SECONDS.0

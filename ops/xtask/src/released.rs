@@ -15,7 +15,7 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, Str
     let mut libraries = workspace.cargo();
     command::run(libraries.args(["test", "--workspace", "--lib", "--no-run"]))?;
     workspace.build()?;
-    tools::program("python3", "python3")?;
+    tools::ensure_program("python3", "python3")?;
     for script in ["check_data.py", "check_surface.py"] {
         let mut check = Command::new("python3");
         check.arg(workspace.path("tests/released").join(script));

@@ -72,7 +72,10 @@ impl<'a> Runner<'a> {
             Ok(Outcome::Gaps(gaps)) => gaps.iter().all(|(name, _)| ALWAYS_ALLOWED.contains(name)),
             Ok(Outcome::Passed) | Err(_) => true,
         };
-        let (took, (verdict, text)) = (start.elapsed(), judge(outcome, self.allowed_gaps));
+        let (took, (verdict, text)) = (
+            start.elapsed(),
+            evaluate_outcome(outcome, self.allowed_gaps),
+        );
         let time = format!("{:.1} s", took.as_secs_f64());
         println!("=== {}: {text} in {time}", stage.name);
 
@@ -80,7 +83,7 @@ impl<'a> Runner<'a> {
             self.history.record_failure(stage.name)
         } else if is_complete {
             // The time of a `--full` run says nothing about the next run in CI.
-            let took = (self.budget == Budget::Usual).then_some(took);
+            let took = (self.budget == Budget::Standard).then_some(took);
             self.history.record_pass(stage.name, commit, took)
         } else {
             Ok(())
@@ -126,7 +129,10 @@ impl<'a> Runner<'a> {
 }
 
 /// Returns the verdict on a stage and its text for the table.
-fn judge(outcome: Result<Outcome, String>, allowed_gaps: &[String]) -> (Verdict, String) {
+fn evaluate_outcome(
+    outcome: Result<Outcome, String>,
+    allowed_gaps: &[String],
+) -> (Verdict, String) {
     let gaps = match outcome {
         Ok(Outcome::Passed) => return (Verdict::Passed, "passed".to_owned()),
         Ok(Outcome::Gaps(gaps)) => gaps,
@@ -153,7 +159,7 @@ mod tests {
 
     fn verdict(outcome: Result<Outcome, String>, allowed: &[&str]) -> Verdict {
         let allowed: Vec<String> = allowed.iter().map(|gap| (*gap).to_owned()).collect();
-        judge(outcome, &allowed).0
+        evaluate_outcome(outcome, &allowed).0
     }
 
     fn gaps(names: &[&'static str]) -> Result<Outcome, String> {

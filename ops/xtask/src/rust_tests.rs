@@ -45,13 +45,13 @@ const CLUSTERS: &[&str] = &[
     "backup::",
     "cluster::",
     "data_loss::clusters_",
-    "elsewhere::",
+    "node_local_stores::",
     "membership::",
-    "once::",
+    "single_fetch::",
     "replicas::",
     "rolling::",
-    "storms::",
-    "upkeep::",
+    "thundering_herd::",
+    "maintenance::",
     "edge::site::",
     "cache::a_deleted_image_leaves_the_caches_of_all_nodes",
     "cache::what_is_asked_of_all_nodes",
@@ -110,7 +110,7 @@ pub(crate) fn run_with_tools(api: &mut Command) -> Result<(), String> {
         ("bzip2", "bzip2"),
         ("qemu-img", "qemu-utils"),
     ] {
-        tools::program(name, package)?;
+        tools::ensure_program(name, package)?;
     }
     command::run_tests(api.args(["--ignored", "with_tools::"]), 4, &[])
 }
@@ -118,7 +118,8 @@ pub(crate) fn run_with_tools(api: &mut Command) -> Result<(), String> {
 /// Runs the tests that kill a real node with `kill -9`, and the crates' simulated power failure tests.
 pub(crate) fn crash(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     workspace.build()?;
-    let (rounds, points, faults) = budget.of((("100", "500", "1000"), ("2000", "50000", "10000")));
+    let (rounds, points, faults) =
+        budget.select((("100", "500", "1000"), ("2000", "50000", "10000")));
     let mut kills = black_box(workspace);
     kills
         .args(["--test", "crash", "--", "--nocapture"])
@@ -139,7 +140,7 @@ pub(crate) fn damage(workspace: &Workspace, budget: Budget) -> Result<Outcome, S
     let mut rounds = black_box(workspace);
     rounds
         .args(["--test", "damage", "--", "--nocapture"])
-        .env("GLIMPSE_DAMAGE_ROUNDS", budget.of(("300", "10000")));
+        .env("GLIMPSE_DAMAGE_ROUNDS", budget.select(("300", "10000")));
     command::run_tests(&mut rounds, 1, &[])?;
     Ok(Outcome::Passed)
 }

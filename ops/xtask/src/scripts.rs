@@ -41,7 +41,7 @@ pub(crate) fn lint(workspace: &Workspace) -> Result<(), String> {
     let options = ["--strict", "--cache-dir=/dev/null"];
     check(&linters.join("mypy"), &options, &source)?;
 
-    tools::program("shellcheck", "shellcheck")?;
+    tools::ensure_program("shellcheck", "shellcheck")?;
     let shell = written_in(Language::Shell);
     check(Path::new("shellcheck"), &["--external-sources"], &shell)
 }

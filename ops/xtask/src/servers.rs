@@ -36,16 +36,16 @@ pub(crate) fn full_disk(workspace: &Workspace, _budget: Budget) -> Result<Outcom
 }
 
 /// Duration of the chaos test in seconds: by default, and with `--full`.
-const CHAOS: (u32, u32) = (120, 600);
+const CHAOS_SECONDS: (u32, u32) = (120, 600);
 
 /// Tests a cluster of five nodes while they are killed, suspended, partitioned and out of disk space.
 pub(crate) fn chaos(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     if !rustix::process::geteuid().is_root() {
         return Ok(Outcome::gap("chaos", "cutting connections needs root"));
     }
-    tools::program("nft", "nftables")?;
+    tools::ensure_program("nft", "nftables")?;
     workspace.build()?;
-    let seconds = budget.of(CHAOS);
+    let seconds = budget.select(CHAOS_SECONDS);
     let mut test = black_box(workspace);
     test.args(["--test", "chaos", "--", "--include-ignored", "--nocapture"])
         .env("GLIMPSE_CHAOS_SECONDS", seconds.to_string());
@@ -61,12 +61,12 @@ pub(crate) fn site(workspace: &Workspace, budget: Budget) -> Result<Outcome, Str
     }
     workspace.build_harness()?;
     let mut bench = Command::new(workspace.harness());
-    bench.args(["edge", "--quick", "--rounds", budget.of(("1", "9"))]);
+    bench.args(["edge", "--quick", "--rounds", budget.select(("1", "9"))]);
     for row in ["site-storm", "site-cut", "site-kill"] {
         bench.args(["--row", row]);
     }
     bench.arg("--glimpse").arg(workspace.binary());
-    command::run_quoting(bench.arg("--dir").arg(workspace.folder("site")?))?;
+    command::run_capturing_stderr(bench.arg("--dir").arg(workspace.folder("site")?))?;
     Ok(Outcome::Passed)
 }
 
@@ -91,7 +91,7 @@ pub(crate) fn boot(workspace: &Workspace, _budget: Budget) -> Result<Outcome, St
 
 /// Runs the tests that use a real Keystone.
 pub(crate) fn keystone(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
-    let mut tests = beside_keystone(workspace)?;
+    let mut tests = tests_with_keystone(workspace)?;
     // Run one test at a time: they share a Keystone on SQLite, which allows only one writer.
     tests
         .args(["--test", "keystone", "--", "--include-ignored"])
@@ -101,12 +101,12 @@ pub(crate) fn keystone(workspace: &Workspace, _budget: Budget) -> Result<Outcome
 }
 
 /// Duration of the soak test in seconds: by default, and with `--full`.
-const SOAK: (u32, u32) = (75, 300);
+const SOAK_SECONDS: (u32, u32) = (75, 300);
 
 /// Runs a mixed load while tokens and the policy change and Keystone goes down and comes back.
 pub(crate) fn soak(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
-    let seconds = budget.of(SOAK);
-    let mut test = beside_keystone(workspace)?;
+    let seconds = budget.select(SOAK_SECONDS);
+    let mut test = tests_with_keystone(workspace)?;
     test.args(["--test", "soak", "--", "--include-ignored", "--nocapture"])
         .env("GLIMPSE_SOAK_SECONDS", seconds.to_string());
     command::run_tests(&mut test, 1, &[])?;
@@ -115,7 +115,7 @@ pub(crate) fn soak(workspace: &Workspace, budget: Budget) -> Result<Outcome, Str
 
 /// Returns a `cargo test` command for black-box tests that start their own Keystone. Each Keystone runs on a free port
 /// from a copy of a directory prepared here, and stops when its tests end.
-pub(crate) fn beside_keystone(workspace: &Workspace) -> Result<Command, String> {
+pub(crate) fn tests_with_keystone(workspace: &Workspace) -> Result<Command, String> {
     workspace.build()?;
     let python = tools::keystone(workspace)?;
     let folder = workspace

@@ -11,10 +11,10 @@ const SEEDS: (u64, u64) = (500, 10_000);
 
 /// For the repair simulation, the number of seeds and the minimum number of inconsistencies that must occur: by
 /// default, and with `--full`.
-const DIVERGENCES: ((u64, u64), (u64, u64)) = ((12, 500), (200, 10_000));
+const REPAIR_BUDGET: ((u64, u64), (u64, u64)) = ((12, 500), (200, 10_000));
 
-const CLUSTERS: &str = "clusters_keep_their_promises";
-const HEALING: &str = "every_divergence_is_healed";
+const CLUSTER_TEST: &str = "clusters_keep_their_promises";
+const REPAIR_TEST: &str = "every_divergence_is_healed";
 
 /// Number of thread interleavings that each `shuttle` test explores: by default, and with `--full`.
 const SCHEDULES: (&str, &str) = ("1000", "50000");
@@ -26,11 +26,11 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     schedules
         .args(["test", "--package", "glimpse-cache", "--lib"])
         .args(["--features", "shuttle", "schedules"])
-        .env("GLIMPSE_SCHEDULES", budget.of(SCHEDULES));
+        .env("GLIMPSE_SCHEDULES", budget.select(SCHEDULES));
     command::run_tests(&mut schedules, 5, &[])?;
-    from_seeds(workspace, CLUSTERS, 1, budget.of(SEEDS), None)?;
-    let (seeds, divergences) = budget.of(DIVERGENCES);
-    from_seeds(workspace, HEALING, 1, seeds, Some(divergences))?;
+    from_seeds(workspace, CLUSTER_TEST, 1, budget.select(SEEDS), None)?;
+    let (seeds, divergences) = budget.select(REPAIR_BUDGET);
+    from_seeds(workspace, REPAIR_TEST, 1, seeds, Some(divergences))?;
     let names = ["every_planted_bug", "the_same_seed_gives"];
     let mut others = rust_tests::crates(workspace);
     others.arg("--").args(names);
@@ -51,7 +51,7 @@ pub(crate) fn clusters(
 ) -> Result<(), String> {
     from_seeds(
         workspace,
-        if healing { HEALING } else { CLUSTERS },
+        if healing { REPAIR_TEST } else { CLUSTER_TEST },
         first,
         seeds,
         None,

@@ -6,16 +6,16 @@ use crate::workspace::Workspace;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Budget {
     /// The default budget, which `--all` and CI use.
-    Usual,
+    Standard,
     /// The much larger budget that `--full` selects.
     Full,
 }
 
 impl Budget {
     /// Returns the first value, or the second with `--full`.
-    pub(crate) fn of<T>(self, (usual, full): (T, T)) -> T {
+    pub(crate) fn select<T>(self, (usual, full): (T, T)) -> T {
         match self {
-            Self::Usual => usual,
+            Self::Standard => usual,
             Self::Full => full,
         }
     }

@@ -362,7 +362,7 @@ pub(crate) const STAGES: &[Stage] = &[
         setup_seconds: 150,
         paths: &[
             "registry/sql/",
-            "node/src/moving/",
+            "node/src/migration/",
             "node/src/backup",
             "tests/servers/mariadb.sh",
             "tests/tests/database/",
@@ -408,7 +408,7 @@ pub(crate) const STAGES: &[Stage] = &[
         paths: &[
             "node/store/",
             "node/data/src/stores",
-            "tests/tests/stores/exchange.rs",
+            "tests/tests/stores/glance_interop.rs",
             "ops/xtask/src/stores.rs",
         ],
         run: stores::exchange,

@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     command,
-    servers::beside_keystone,
+    servers::tests_with_keystone,
     stage::{Budget, Outcome},
     tools,
     workspace::Workspace,
@@ -26,7 +26,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     command::run_tests(&mut drivers, 20, &["rbd", "s3", "swift"])?;
 
     let mut node = tests(workspace, "stores")?;
-    node.args(["--skip", "exchange::"]);
+    node.args(["--skip", "glance_interop::"]);
     let outcome = match tools::qemu(workspace) {
         Ok(path) => {
             node.env("PATH", path);
@@ -44,15 +44,15 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
 /// Tests that the node and Glance can each serve and delete the images that the other has stored.
 pub(crate) fn exchange(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     let mut test = tests(workspace, "stores")?;
-    test.arg("exchange::")
-        .env("GLIMPSE_REFERENCE", tools::reference(workspace)?);
+    test.arg("glance_interop::")
+        .env("GLIMPSE_REFERENCE", tools::glance_venv(workspace)?);
     command::run_tests(&mut test, 1, &[])?;
     Ok(Outcome::Passed)
 }
 
 /// Returns a `cargo test` command for one test binary, with access to Keystone, Ceph and Swift.
 fn tests(workspace: &Workspace, program: &str) -> Result<Command, String> {
-    let mut tests = beside_keystone(workspace)?;
+    let mut tests = tests_with_keystone(workspace)?;
     // Use four threads, because these tests mostly wait for the servers.
     tests
         .args(["--test", program, "--", "--include-ignored"])
@@ -109,7 +109,9 @@ impl Servers {
             if !matches!(read, Some(Ok(1..))) {
                 return Err(format!("{name} could not start its server"));
             }
-            servers.variables.extend(told.lines().filter_map(exported));
+            servers
+                .variables
+                .extend(told.lines().filter_map(parse_export));
         }
         Ok(servers)
     }
@@ -125,7 +127,7 @@ impl Drop for Servers {
 }
 
 /// Parses a line of the form `export NAME='value'` into name and value.
-fn exported(line: &str) -> Option<(String, String)> {
+fn parse_export(line: &str) -> Option<(String, String)> {
     let (name, value) = line.strip_prefix("export ")?.split_once('=')?;
     Some((name.to_owned(), value.trim_matches('\'').to_owned()))
 }

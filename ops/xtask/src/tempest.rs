@@ -56,7 +56,7 @@ fn run_suite(workspace: &Workspace, budget: Budget, suite: &str) -> Result<Outco
             run(servers, &["--registry", home])?;
         }
         if suite == "tempest" {
-            let reference = tools::reference(workspace)?.display().to_string();
+            let reference = tools::glance_venv(workspace)?.display().to_string();
             run("1", &["--registry", "mysql", "--beside", &reference])?;
         }
     } else {

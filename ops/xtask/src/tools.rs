@@ -51,7 +51,7 @@ pub(crate) fn cargo_deny(workspace: &Workspace) -> Result<PathBuf, String> {
 }
 
 /// PyPI packages: Glance, which responses are compared with, its WSGI server, and its S3, Swift and MySQL clients.
-const REFERENCE: &[&str] = &[
+const GLANCE: &[&str] = &[
     "glance==33.0.0",
     "glance_store==5.7.0",
     "uwsgi",
@@ -83,8 +83,8 @@ pub(crate) fn clients(workspace: &Workspace) -> Result<PathBuf, String> {
 }
 
 /// Returns the path of a Python virtual environment with Glance.
-pub(crate) fn reference(workspace: &Workspace) -> Result<PathBuf, String> {
-    venv(workspace, "venv-reference", REFERENCE)
+pub(crate) fn glance_venv(workspace: &Workspace) -> Result<PathBuf, String> {
+    venv(workspace, "venv-reference", GLANCE)
 }
 
 /// PyPI packages: Keystone, Barbican and a WSGI server for them.
@@ -142,7 +142,7 @@ pub(crate) fn venv_from(
 }
 
 /// Installs the Debian `package` unless a program of this name is on the `PATH`.
-pub(crate) fn program(name: &str, package: &str) -> Result<(), String> {
+pub(crate) fn ensure_program(name: &str, package: &str) -> Result<(), String> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     match std::env::split_paths(&path).any(|folder| folder.join(name).is_file()) {
         true => Ok(()),

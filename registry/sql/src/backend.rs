@@ -1,4 +1,4 @@
-//! The SQL implementation of the metadata backend trait [`Home`].
+//! The SQL implementation of the metadata backend trait [`SqlBackend`].
 //!
 //! One thread owns two database connections, one for transactions and one for read checks. Callers reach it through two
 //! bounded queues.
@@ -30,9 +30,9 @@ use tokio::{
 use crate::{
     Config,
     error::{Error, Result},
-    reads::{self, Read},
+    reads::{self, PendingRead},
     session::Session,
-    writes::{self, Errand, Write},
+    writes::{self, PendingWrite, SessionRequest},
 };
 
 /// The mirror's file name in the registry directory.
@@ -41,13 +41,13 @@ pub const MIRROR: &str = "mirror.redb";
 /// State shared between the database thread and its callers.
 pub(crate) struct Shared {
     pub(crate) limits: glimpse_replication::Config,
-    pub(crate) errands: mpsc::Sender<Errand>,
-    reads: mpsc::Sender<Read>,
+    pub(crate) requests: mpsc::Sender<SessionRequest>,
+    reads: mpsc::Sender<PendingRead>,
     /// Why the database is unavailable for reads, or `None` if it is available.
-    away: Mutex<Option<Arc<str>>>,
-    is_wrong: AtomicBool,
+    unavailable_reason: Mutex<Option<Arc<str>>>,
+    is_invalid: AtomicBool,
     /// The last logged error, so that a repeated error is logged only once.
-    said: Mutex<String>,
+    last_logged: Mutex<String>,
     durable: AtomicU64,
     ended: watch::Sender<Option<Result<(), Fault>>>,
 }
@@ -55,28 +55,32 @@ pub(crate) struct Shared {
 impl Shared {
     /// Updates the database's health from the result of a read (`of_reads`) or a write, and passes the result through.
     /// The outer error is fatal for the node.
-    pub(crate) fn judge<T>(&self, result: Result<T>, of_reads: bool) -> Result<Result<T>, Fault> {
+    pub(crate) fn record_health<T>(
+        &self,
+        result: Result<T>,
+        of_reads: bool,
+    ) -> Result<Result<T>, Fault> {
         let error = match &result {
             Ok(_) => {
-                self.note_well();
+                self.mark_healthy();
                 if !of_reads {
-                    self.said.lock().clear();
+                    self.last_logged.lock().clear();
                 }
                 return Ok(result);
             }
             Err(Error::Fault(fault)) => return Err(fault.clone()),
             Err(error @ Error::Forgotten) => return Err(fault("following the database", error)),
-            Err(error) if error.is_of_values() && !of_reads => return Ok(result),
+            Err(error) if error.is_caused_by_values() && !of_reads => return Ok(result),
             Err(error) => error,
         };
         let cause = error.to_string();
         // If only writes fail, the node stays ready, because it can still serve reads.
         let is_wrong = matches!(error, Error::WentBack { .. } | Error::Schema(_));
         if of_reads || is_wrong {
-            *self.away.lock() = Some(cause.as_str().into());
-            self.is_wrong.fetch_or(is_wrong, Ordering::Relaxed);
+            *self.unavailable_reason.lock() = Some(cause.as_str().into());
+            self.is_invalid.fetch_or(is_wrong, Ordering::Relaxed);
         }
-        if std::mem::replace(&mut *self.said.lock(), cause.clone()) != cause {
+        if std::mem::replace(&mut *self.last_logged.lock(), cause.clone()) != cause {
             tracing::error!(cause, "the database cannot be used now");
         }
         Ok(result)
@@ -84,19 +88,19 @@ impl Shared {
 
     /// Returns true if the database was last found to have lost commits or to have the wrong schema or identity. A read
     /// replica cannot confirm that this has been fixed.
-    pub(crate) fn is_wrong(&self) -> bool {
-        self.is_wrong.load(Ordering::Relaxed)
+    pub(crate) fn is_invalid(&self) -> bool {
+        self.is_invalid.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn note_well(&self) {
-        if self.away.lock().take().is_some() {
-            self.is_wrong.store(false, Ordering::Relaxed);
-            self.said.lock().clear();
+    pub(crate) fn mark_healthy(&self) {
+        if self.unavailable_reason.lock().take().is_some() {
+            self.is_invalid.store(false, Ordering::Relaxed);
+            self.last_logged.lock().clear();
             tracing::info!("the database answers again");
         }
     }
 
-    pub(crate) fn note_durable(&self, version: u64) {
+    pub(crate) fn record_durable(&self, version: u64) {
         self.durable.store(version, Ordering::Relaxed);
     }
 }
@@ -119,11 +123,11 @@ pub fn open(
     let (reads, mut reads_out) = mpsc::channel(limits.queue);
     let shared = Arc::new(Shared {
         limits,
-        errands,
+        requests: errands,
         reads,
-        away: Mutex::default(),
-        is_wrong: AtomicBool::default(),
-        said: Mutex::default(),
+        unavailable_reason: Mutex::default(),
+        is_invalid: AtomicBool::default(),
+        last_logged: Mutex::default(),
         durable: AtomicU64::default(),
         ended: watch::Sender::new(None),
     });
@@ -133,7 +137,7 @@ pub fn open(
         (config.clone(), cluster_id.to_owned(), Arc::clone(&clock));
     let work = async move |shared: &Shared| {
         let (path, memory) = (settings.dir.join(MIRROR), settings.table_cache_bytes);
-        let mut session = match begin(&config, &cluster_id, &path, memory, own_clock).await {
+        let mut session = match open_session(&config, &cluster_id, &path, memory, own_clock).await {
             Ok(session) => session,
             Err(error) => return opened.send(Err(error)).or(Ok(())),
         };
@@ -162,7 +166,7 @@ pub fn open(
     let reader = is_open
         .recv()
         .map_err(|cause| fault("opening the database", cause))??;
-    let home = Home {
+    let home = SqlBackend {
         shared,
         reader: reader.clone(),
     };
@@ -170,7 +174,7 @@ pub fn open(
 }
 
 /// Returns a session with an up-to-date mirror. A mirror that is damaged or too far behind is rebuilt.
-pub(crate) async fn begin(
+pub(crate) async fn open_session(
     config: &Config,
     cluster_id: &str,
     path: &Path,
@@ -191,11 +195,11 @@ pub(crate) async fn begin(
         Err(error) => error.to_string(),
     };
     tracing::warn!(cause, "the mirror of the database is made anew");
-    start(anew(path, memory)?).await
+    start(recreate_mirror(path, memory)?).await
 }
 
 /// Creates an empty mirror at `path`, replacing any existing file.
-pub(crate) fn anew(path: &Path, memory: usize) -> Result<Mirror, Fault> {
+pub(crate) fn recreate_mirror(path: &Path, memory: usize) -> Result<Mirror, Fault> {
     const WHAT: &str = "making a mirror";
     if path.exists() {
         fs::remove_file(path)
@@ -204,15 +208,15 @@ pub(crate) fn anew(path: &Path, memory: usize) -> Result<Mirror, Fault> {
     Mirror::open(path, memory).map_err(|cause| fault(WHAT, cause))
 }
 
-struct Home {
+struct SqlBackend {
     shared: Arc<Shared>,
     reader: Reader,
 }
 
-impl Home {
+impl SqlBackend {
     /// Queues a request and waits for its response. `question` builds the request from its deadline and the response
     /// channel.
-    async fn ask<Q, A>(
+    async fn send_request<Q, A>(
         &self,
         queue: &mpsc::Sender<Q>,
         question: impl FnOnce(Instant, oneshot::Sender<A>) -> Q,
@@ -238,14 +242,14 @@ impl Home {
     }
 }
 
-impl Drop for Home {
+impl Drop for SqlBackend {
     fn drop(&mut self) {
-        drop(self.shared.errands.try_send(Errand::Stop));
+        drop(self.shared.requests.try_send(SessionRequest::Stop));
     }
 }
 
 #[async_trait]
-impl glimpse_registry::home::Home for Home {
+impl glimpse_registry::home::Home for SqlBackend {
     async fn apply(&self, envelope: Envelope) -> glimpse_registry::Result<Outcome> {
         let (size, limit) = (
             encode_command(&envelope)?.len(),
@@ -255,22 +259,22 @@ impl glimpse_registry::home::Home for Home {
             return Err(Unavailable::TooLarge { size, limit }.into());
         }
         let write = |until, answer| {
-            Errand::Write(Box::new(Write {
+            SessionRequest::Write(Box::new(PendingWrite {
                 envelope,
                 size,
-                until,
-                answer,
+                deadline: until,
+                responder: answer,
             }))
         };
-        self.ask(&self.shared.errands, write).await?
+        self.send_request(&self.shared.requests, write).await?
     }
 
     async fn read_index(&self) -> Result<LogIndex, Unavailable> {
-        let read = |until, answer| Read {
-            until,
-            waiting: Some(answer),
+        let read = |until, answer| PendingRead {
+            deadline: until,
+            responder: Some(answer),
         };
-        self.ask(&self.shared.reads, read).await?
+        self.send_request(&self.shared.reads, read).await?
     }
 
     /// Returns the status in the form of a Raft group in which every node reports itself as leader.
@@ -300,8 +304,8 @@ impl glimpse_registry::home::Home for Home {
             committed: view.applied_index(),
             applied: view.applied_index(),
             durable: shared.durable.load(Ordering::Relaxed),
-            waiting: waiting(shared.errands.capacity()) + waiting(shared.reads.capacity()),
-            away: shared.away.lock().clone(),
+            waiting: waiting(shared.requests.capacity()) + waiting(shared.reads.capacity()),
+            away: shared.unavailable_reason.lock().clone(),
             stopped: ended.map(|it| {
                 it.map_or_else(|fault| fault.to_string(), |()| "it was told to".to_owned())
             }),
@@ -310,7 +314,7 @@ impl glimpse_registry::home::Home for Home {
     }
 
     async fn stop(&self) -> glimpse_registry::Result<()> {
-        drop(self.shared.errands.send(Errand::Stop).await);
+        drop(self.shared.requests.send(SessionRequest::Stop).await);
         Ok(self.ended().await?)
     }
 

@@ -6,15 +6,15 @@ use tokio::task::JoinHandle;
 use crate::error::Result;
 
 /// A handle to work that is running on a blocking thread.
-pub(crate) struct Aside<T>(JoinHandle<Result<T>>);
+pub(crate) struct BackgroundWork<T>(JoinHandle<Result<T>>);
 
-impl<T: Send + 'static> Aside<T> {
-    pub(crate) fn begin(work: impl FnOnce() -> Result<T> + Send + 'static) -> Self {
+impl<T: Send + 'static> BackgroundWork<T> {
+    pub(crate) fn spawn(work: impl FnOnce() -> Result<T> + Send + 'static) -> Self {
         Self(tokio::task::spawn_blocking(work))
     }
 
     /// Waits for the work to finish and returns its result.
-    pub(crate) async fn end(self) -> Result<T> {
+    pub(crate) async fn join(self) -> Result<T> {
         self.0.await.map_err(|cause| Fault {
             what: "taking rows over",
             cause: cause.to_string(),

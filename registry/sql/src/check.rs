@@ -15,24 +15,24 @@ use parking_lot::Mutex;
 
 use crate::{
     Config, Finding,
-    compare::{MOST, Survey},
+    compare::{MAX_FINDINGS, RowScan},
     connection::Connection,
     error::{Error, Result},
-    glance::{Changed, cache},
-    id_range::Share,
+    glance::{RecordChange, cache},
+    id_range::IdRange,
     ledger,
-    migrate::{again, connect, identify, verify},
-    schema::{CACHE_TABLES, GLANCE, IMAGE, METADEFS, OURS, TASK},
+    migrate::{connect, identify, retry_on_conflict, verify},
+    schema::{CACHE_TABLES, GLANCE_TABLES, GLIMPSE_TABLES, IMAGE, METADEFS, TASK},
     session::Session,
 };
 
 /// The problems that a consistency check has found.
 #[derive(Default)]
-pub(crate) struct Checked {
+pub(crate) struct CheckReport {
     /// Records that disagree with their rows although the inbox has no pending entry for them.
-    pub(crate) behind: Vec<Finding>,
+    pub(crate) stale_records: Vec<Finding>,
     /// Rows that are invalid or inconsistent.
-    pub(crate) flaws: Vec<Finding>,
+    pub(crate) inconsistencies: Vec<Finding>,
 }
 
 /// Finds inconsistent rows, and records that disagree with their rows although the inbox has no pending entry for them.
@@ -44,7 +44,10 @@ pub async fn check(
     clock: Arc<dyn Clock>,
 ) -> Result<Vec<Finding>> {
     let mut session = Session::new(config, &identify(config).await?, scratch, clock)?;
-    let Checked { behind, flaws } = session.check().await?;
+    let CheckReport {
+        stale_records: behind,
+        inconsistencies: flaws,
+    } = session.check().await?;
     session.db.close().await;
     let mut findings = [behind, flaws].concat();
     findings.sort();
@@ -52,15 +55,15 @@ pub async fn check(
 }
 
 /// A snapshot transaction in the database, with the mirror's records at the same point in time.
-struct Moment {
+struct CheckSnapshot {
     db: Connection,
     view: View,
     /// The kind and ID of each pending inbox entry.
-    waiting: BTreeSet<(String, String)>,
+    pending: BTreeSet<(String, String)>,
 }
 
 /// Descriptions of inconsistent rows, keyed by the name of the affected object.
-type Flaws = Mutex<BTreeMap<String, String>>;
+type InconsistenciesByName = Mutex<BTreeMap<String, String>>;
 
 impl Session {
     /// Brings the mirror up to date and compares it with all rows.
@@ -68,7 +71,7 @@ impl Session {
     /// The rows are split between two connections, because the server uses only one core per connection. Each half is
     /// read from one snapshot. After a lost connection or a conflict the check restarts, at most `retries` times, and a
     /// lost connection also reduces the page size. Progress of the mirror does not reset that count.
-    pub(crate) async fn check(&mut self) -> Result<Checked> {
+    pub(crate) async fn check(&mut self) -> Result<CheckReport> {
         for _ in 0..self.config.retries {
             match self.check_once().await {
                 Err(error @ (Error::Lost(_) | Error::Conflict(_))) => {
@@ -81,82 +84,95 @@ impl Session {
         self.check_once().await
     }
 
-    async fn check_once(&mut self) -> Result<Checked> {
-        let (one, other) = (self.moment().await?, self.moment().await?);
-        let flaws = Mutex::new(BTreeMap::from_iter(other.view.notes_under(FLAW, MOST)?));
+    async fn check_once(&mut self) -> Result<CheckReport> {
+        let (one, other) = (self.start_snapshot().await?, self.start_snapshot().await?);
+        let flaws = Mutex::new(BTreeMap::from_iter(
+            other.view.notes_under(FLAW, MAX_FINDINGS)?,
+        ));
         let ([lower, upper], survey) = (
-            Share::HALVES,
-            Survey::new(&self.config, self.page, self.now()),
+            IdRange::HALVES,
+            RowScan::new(&self.config, self.page_size, self.now()),
         );
         let (mut checked, more) = tokio::try_join!(
             one.check(&survey, &lower, &flaws),
             other.check(&survey, &upper, &flaws),
         )?;
-        checked.behind.extend(more.behind);
-        checked.flaws.extend(more.flaws);
+        checked.stale_records.extend(more.stale_records);
+        checked.inconsistencies.extend(more.inconsistencies);
         let flaws = flaws.into_inner().into_iter();
-        (checked.flaws).extend(flaws.map(|(subject, wrong)| Finding::new(subject, wrong)));
+        (checked.inconsistencies)
+            .extend(flaws.map(|(subject, wrong)| Finding::new(subject, wrong)));
         Ok(checked)
     }
 
     /// Starts a snapshot and brings the mirror up to it. The result takes over the session's connection, and the
     /// session gets a new one.
-    async fn moment(&mut self) -> Result<Moment> {
+    async fn start_snapshot(&mut self) -> Result<CheckSnapshot> {
         self.db.begin_snapshot().await?;
         let head = ledger::head(&mut self.db, false).await?;
-        self.follow(&head).await?;
+        self.sync_mirror(&head).await?;
         let waiting = ledger::inbox(&mut self.db, usize::MAX >> 1).await?;
         let waiting = (waiting.into_iter()).map(|it| (it.kind, it.subject.to_ascii_lowercase()));
-        let another = Connection::to(&self.config.target, &self.config);
-        Ok(Moment {
+        let another = Connection::new(&self.config.target, &self.config);
+        Ok(CheckSnapshot {
             db: std::mem::replace(&mut self.db, another),
             view: self.mirror.view(),
-            waiting: waiting.collect(),
+            pending: waiting.collect(),
         })
     }
 }
 
-impl Moment {
-    async fn check(mut self, survey: &Survey<'_>, share: &Share, flaws: &Flaws) -> Result<Checked> {
+impl CheckSnapshot {
+    async fn check(
+        mut self,
+        survey: &RowScan<'_>,
+        share: &IdRange,
+        flaws: &InconsistenciesByName,
+    ) -> Result<CheckReport> {
         let mut behind = Vec::new();
-        let found = |change: Changed| {
+        let found = |change: RecordChange| {
             let (kind, subject) = match &change.key {
                 Key::Image(id) => (IMAGE, id.to_string()),
                 Key::Task(id) => (TASK, id.to_string()),
                 Key::Namespace(_) | Key::ResourceType(_) => (METADEFS, String::new()),
                 Key::Delete(_) | Key::Cluster | Key::Note(_) => {
-                    return change.note_flaw(&mut flaws.lock());
+                    return change.track_inconsistency(&mut flaws.lock());
                 }
             };
-            if !self.waiting.contains(&(kind.to_owned(), subject)) && behind.len() < MOST {
+            if !self.pending.contains(&(kind.to_owned(), subject)) && behind.len() < MAX_FINDINGS {
                 let wrong = "its rows were changed past the triggers: run `glimpse registry migrate --again`";
                 behind.push(Finding::new(change.subject(), wrong));
             }
         };
-        survey.of(share, &mut self.db, &self.view, found).await?;
+        survey
+            .scan_range(share, &mut self.db, &self.view, found)
+            .await?;
         let flaws = orphans(&mut self.db, share).await?;
         self.db.close().await;
-        Ok(Checked { behind, flaws })
+        Ok(CheckReport {
+            stale_records: behind,
+            inconsistencies: flaws,
+        })
     }
 }
 
 /// Finds child rows whose image has no row. Foreign keys prevent these only where they are enforced.
-pub(crate) async fn orphans(db: &mut Connection, share: &Share) -> Result<Vec<Finding>> {
+pub(crate) async fn orphans(db: &mut Connection, share: &IdRange) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
-    let children = GLANCE
+    let children = GLANCE_TABLES
         .iter()
-        .filter(|it| it.touches == Some((IMAGE, Some("image_id"))));
+        .filter(|it| it.inbox_subject == Some((IMAGE, Some("image_id"))));
     for table in children.map(|table| table.name) {
         for part in share.split() {
             let sql = format!(
                 "SELECT c.id, image_id FROM {table} c LEFT JOIN images i ON i.id = image_id WHERE i.id IS NULL AND {} LIMIT {}",
-                part.of("image_id"),
-                MOST - findings.len(),
+                part.sql_condition("image_id"),
+                MAX_FINDINGS - findings.len(),
             );
             let rows = db.query(&sql, &[]).await?.into_iter();
             findings.extend(rows.map(|mut row| Finding {
-                subject: format!("{table}, id {}", row.word()),
-                wrong: format!("its image {:?} has no row", row.word()),
+                subject: format!("{table}, id {}", row.text_or_empty()),
+                wrong: format!("its image {:?} has no row", row.text_or_empty()),
             }));
         }
     }
@@ -166,16 +182,16 @@ pub(crate) async fn orphans(db: &mut Connection, share: &Share) -> Result<Vec<Fi
 /// Returns the row count of each table, preceded by the current version of the records under the name `changes`.
 pub async fn stats(config: &Config) -> Result<Vec<(&'static str, u64)>> {
     let mut db = connect(config).await?;
-    let head = again(&mut db, config, async |db| verify(db, config).await).await?;
+    let head = retry_on_conflict(&mut db, config, async |db| verify(db, config).await).await?;
     let mut counts = vec![("changes", head.mark.version)];
     let has_cache_tables = cache::has_tables(&mut db).await?;
     db.begin_snapshot().await?;
-    for table in GLANCE.iter().chain(OURS) {
+    for table in GLANCE_TABLES.iter().chain(GLIMPSE_TABLES) {
         if !has_cache_tables && CACHE_TABLES.contains(&table.name) {
             continue;
         }
         let row = db
-            .row(&format!("SELECT COUNT(*) FROM {}", table.name), &[])
+            .query_row(&format!("SELECT COUNT(*) FROM {}", table.name), &[])
             .await?;
         counts.push((table.name, row.map_or(0, |mut row| row.number())));
     }

@@ -18,12 +18,12 @@ const BLOCK: usize = 16;
 #[derive(Clone)]
 pub struct Cipher {
     key: Vec<u8>,
-    encrypt: Pass,
-    decrypt: Pass,
+    encrypt: CipherFn,
+    decrypt: CipherFn,
 }
 
 /// Encrypts or decrypts whole blocks in place. The arguments are the key, the IV and the blocks.
-type Pass = fn(&[u8], &[u8], &mut [u8]) -> Option<()>;
+type CipherFn = fn(&[u8], &[u8], &mut [u8]) -> Option<()>;
 
 fn encrypt<C: BlockCipherEncrypt + KeyInit>(key: &[u8], iv: &[u8], it: &mut [u8]) -> Option<()> {
     let (mode, length) = (cbc::Encryptor::<C>::new_from_slices(key, iv), it.len());
@@ -39,7 +39,7 @@ fn decrypt<C: BlockCipherDecrypt + KeyInit>(key: &[u8], iv: &[u8], it: &mut [u8]
 impl Cipher {
     /// Creates a cipher. Returns `None` unless the key is 16, 24 or 32 bytes long.
     pub fn new(key: &[u8]) -> Option<Self> {
-        let (encrypt, decrypt): (Pass, Pass) = match key.len() {
+        let (encrypt, decrypt): (CipherFn, CipherFn) = match key.len() {
             16 => (encrypt::<Aes128>, decrypt::<Aes128>),
             24 => (encrypt::<Aes192>, decrypt::<Aes192>),
             32 => (encrypt::<Aes256>, decrypt::<Aes256>),
@@ -59,7 +59,7 @@ impl Cipher {
         hash.finalize().to_hex().chars().take(8).collect()
     }
 
-    pub(crate) fn seal(&self, plain: &[u8]) -> Vec<u8> {
+    pub(crate) fn encrypt_bytes(&self, plain: &[u8]) -> Vec<u8> {
         let iv: [u8; BLOCK] = rand::random();
         let mut blocks = [plain, &[0]].concat();
         let whole = blocks.len().next_multiple_of(BLOCK);
@@ -72,7 +72,7 @@ impl Cipher {
     }
 
     /// Decrypts `sealed`. With the wrong key, returns `None` or garbage.
-    pub(crate) fn open(&self, sealed: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn decrypt_bytes(&self, sealed: &[u8]) -> Option<Vec<u8>> {
         let (iv, blocks) = sealed.split_at_checked(BLOCK)?;
         let mut blocks = blocks.to_vec();
         (self.decrypt)(&self.key, iv, &mut blocks)?;
@@ -80,12 +80,12 @@ impl Cipher {
         Some(blocks)
     }
 
-    pub(crate) fn seal_url(&self, url: &str) -> String {
-        URL_SAFE.encode(self.seal(url.as_bytes()))
+    pub(crate) fn encrypt_url(&self, url: &str) -> String {
+        URL_SAFE.encode(self.encrypt_bytes(url.as_bytes()))
     }
 
-    pub(crate) fn open_url(&self, value: &str) -> Option<String> {
-        String::from_utf8(self.open(&URL_SAFE.decode(value).ok()?)?).ok()
+    pub(crate) fn decrypt_url(&self, value: &str) -> Option<String> {
+        String::from_utf8(self.decrypt_bytes(&URL_SAFE.decode(value).ok()?)?).ok()
     }
 }
 
@@ -101,9 +101,17 @@ mod tests {
             (32, "yoycIcLBxHRYeCuieM94zmlmc99r0HCYvL_vhA4gGFM="),
         ] {
             let cipher = Cipher::new("k".repeat(length).as_bytes()).unwrap();
-            assert_eq!(cipher.open_url(value).as_deref(), Some("file:///a/\u{e9}"));
+            assert_eq!(
+                cipher.decrypt_url(value).as_deref(),
+                Some("file:///a/\u{e9}")
+            );
             for plain in [&[][..], &[0; 15], &[0; 16], &[7; 17]] {
-                assert_eq!(cipher.open(&cipher.seal(plain)).as_deref(), Some(plain));
+                assert_eq!(
+                    cipher
+                        .decrypt_bytes(&cipher.encrypt_bytes(plain))
+                        .as_deref(),
+                    Some(plain)
+                );
             }
         }
         assert!(Cipher::new(b"short").is_none());

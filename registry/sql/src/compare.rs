@@ -20,25 +20,25 @@ use glimpse_replication::Fault;
 
 use crate::{
     Config,
-    background::Aside,
+    background::BackgroundWork,
     check::orphans,
     connection::Connection,
     error::Result,
     glance::{
-        Changed, Loaded, Subjects,
-        cache::{self, CACHED, Notes},
-        soft_deleted::lacking,
+        LoadedRows, RecordChange, Subjects,
+        cache::{self, CACHE_NOTE_PREFIX, CacheNotes},
+        soft_deleted::missing_rows,
     },
-    id_range::Share,
-    id_scan::{Walk, Way, without_rows},
+    id_range::IdRange,
+    id_scan::{IdScan, ScanOrder, without_rows},
     ledger,
-    migrate::{check_head, check_key, connect, names, verify_glance},
+    migrate::{check_head, check_key, connect, schema_object_names, verify_glance},
     schema::{IMAGE, METADEFS, TASK},
-    soft_deleted::{self, Keeper, Sweep},
+    soft_deleted::{self, ScanPosition, SoftDeletedTracker},
 };
 
 /// Maximum number of findings of one kind that are reported.
-pub(crate) const MOST: usize = 1000;
+pub(crate) const MAX_FINDINGS: usize = 1000;
 
 /// An inconsistency or a difference found by a check or comparison.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,20 +60,20 @@ impl Finding {
 }
 
 /// A scan that compares all rows with the records, one ID range at a time.
-pub(crate) struct Survey<'c> {
+pub(crate) struct RowScan<'c> {
     config: &'c Config,
     /// Number of images or tasks fetched per query.
-    page: usize,
+    page_size: usize,
     now: Timestamp,
     /// Number of images and tasks compared so far.
     seen: AtomicU64,
 }
 
-impl<'c> Survey<'c> {
+impl<'c> RowScan<'c> {
     pub(crate) const fn new(config: &'c Config, page: usize, now: Timestamp) -> Self {
         Self {
             config,
-            page,
+            page_size: page,
             now,
             seen: AtomicU64::new(0),
         }
@@ -81,28 +81,28 @@ impl<'c> Survey<'c> {
 
     /// Calls `found` for each record in the ID range `share` that the rows would change. `db` must already be in a
     /// snapshot transaction.
-    pub(crate) async fn of(
+    pub(crate) async fn scan_range(
         &self,
-        share: &Share,
+        share: &IdRange,
         db: &mut Connection,
         view: &View,
-        mut found: impl FnMut(Changed),
+        mut found: impl FnMut(RecordChange),
     ) -> Result<()> {
         let (config, now, seen) = (self.config, self.now, &self.seen);
-        let mut trial = Aside::begin(|| Ok(Vec::new()));
+        let mut trial = BackgroundWork::spawn(|| Ok(Vec::new()));
         let mut look = async |db: &mut Connection, subjects: Subjects| -> Result<()> {
             let (rows, view) = (load(db, config, subjects).await?, view.clone());
-            let next = Aside::begin(move || on_trial(&rows, &view, now));
-            let changes = std::mem::replace(&mut trial, next).end().await?;
+            let next = BackgroundWork::spawn(move || dry_run_changes(&rows, &view, now));
+            let changes = std::mem::replace(&mut trial, next).join().await?;
             changes.into_iter().for_each(&mut found);
             Ok(())
         };
         if share.is_first() {
-            look(db, Subjects::of_kind(METADEFS, &[String::new()])).await?;
+            look(db, Subjects::from_ids(METADEFS, &[String::new()])).await?;
         }
-        let mut walk = Walk::new(Way::ById(share.clone()), self.page);
+        let mut walk = IdScan::new(ScanOrder::ById(share.clone()), self.page_size);
         while let Some((kind, ids)) = walk.next(db).await? {
-            look(db, Subjects::neighbours(kind, &ids)).await?;
+            look(db, Subjects::from_consecutive_ids(kind, &ids)).await?;
             let more = ids.len() as u64;
             (config.progress)(
                 "images and tasks compared",
@@ -112,10 +112,10 @@ impl<'c> Survey<'c> {
         let mut keys = view.keys().peekable();
         while keys.peek().is_some() {
             let (mut images, mut tasks) = (Vec::new(), Vec::new());
-            for key in keys.by_ref().take(self.page) {
+            for key in keys.by_ref().take(self.page_size) {
                 match key? {
-                    Key::Image(id) => images.extend(share.has(&id.0).then(|| id.to_string())),
-                    Key::Task(id) => tasks.extend(share.has(&id.0).then(|| id.to_string())),
+                    Key::Image(id) => images.extend(share.contains(&id.0).then(|| id.to_string())),
+                    Key::Task(id) => tasks.extend(share.contains(&id.0).then(|| id.to_string())),
                     Key::Delete(_)
                     | Key::ResourceType(_)
                     | Key::Namespace(_)
@@ -125,21 +125,21 @@ impl<'c> Survey<'c> {
             }
             for (kind, table, ids) in [(IMAGE, "images", images), (TASK, "tasks", tasks)] {
                 let ids = without_rows(db, table, ids).await?;
-                look(db, Subjects::of_kind(kind, &ids)).await?;
+                look(db, Subjects::from_ids(kind, &ids)).await?;
             }
         }
-        trial.end().await?.into_iter().for_each(found);
+        trial.join().await?.into_iter().for_each(found);
         Ok(())
     }
 }
 
 /// Returns the records that would change if `rows` were applied to `view`.
-fn on_trial(rows: &Loaded, view: &View, now: Timestamp) -> Result<Vec<Changed>> {
+fn dry_run_changes(rows: &LoadedRows, view: &View, now: Timestamp) -> Result<Vec<RecordChange>> {
     let mut draft = Draft::over(view)?;
     let mut keys = rows.adopt(&mut draft, now)?;
-    keys.extend(rows.astray(&draft.view())?);
+    keys.extend(rows.tasks_with_mismatched_status(&draft.view())?);
     let change = |key| {
-        Ok(Changed {
+        Ok(RecordChange {
             before: view.record_of(&key)?,
             after: draft.record(&key)?,
             key,
@@ -148,15 +148,15 @@ fn on_trial(rows: &Loaded, view: &View, now: Timestamp) -> Result<Vec<Changed>> 
     keys.into_iter().map(change).collect()
 }
 
-async fn load(db: &mut Connection, config: &Config, subjects: Subjects) -> Result<Loaded> {
-    Loaded::load(db, config.cipher.as_ref(), subjects, false).await
+async fn load(db: &mut Connection, config: &Config, subjects: Subjects) -> Result<LoadedRows> {
+    LoadedRows::load(db, config.cipher.as_ref(), subjects, false).await
 }
 
 /// Connects to a Glance database and starts a snapshot transaction. Also returns whether the database has Glimpse's own
 /// tables.
 async fn snapshot(config: &Config) -> Result<(Connection, bool)> {
     let mut db = connect(config).await?;
-    let tables = names(&mut db, "table").await?;
+    let tables = schema_object_names(&mut db, "table").await?;
     verify_glance(&mut db, &tables).await?;
     db.begin_snapshot().await?;
     let is_migrated = tables.contains("glimpse_head");
@@ -171,7 +171,7 @@ async fn snapshot(config: &Config) -> Result<(Connection, bool)> {
 /// rows. Does blocking I/O on the mirror's file.
 pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Result<Vec<Finding>> {
     let (mut db, is_migrated) = snapshot(config).await?;
-    let (cipher, mut way) = (config.cipher.as_ref(), Way::OldestFirst);
+    let (cipher, mut way) = (config.cipher.as_ref(), ScanOrder::OldestFirst);
     if is_migrated {
         let (mut place, mut more) = ((0, String::new()), true);
         while more {
@@ -183,13 +183,13 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
             mirror.publish(draft)?;
             (config.progress)("images read", mirror.view().image_count());
         }
-        way = Way::WithRecords;
+        way = ScanOrder::WithRecords;
     }
-    let mut walk = Walk::new(way, config.page);
+    let mut walk = IdScan::new(way, config.page);
     let (mut page, mut seen) = (Some((METADEFS, vec![String::new()])), 0);
     while let Some((kind, ids)) = page {
         let mut draft = mirror.draft()?;
-        load(&mut db, config, Subjects::of_kind(kind, &ids))
+        load(&mut db, config, Subjects::from_ids(kind, &ids))
             .await?
             .adopt(&mut draft, now)?;
         mirror.publish(draft)?;
@@ -202,37 +202,43 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
         draft.adopt(&key, note, now)?;
     }
     mirror.publish(draft)?;
-    let (mut keeper, mut next) = (Keeper::of(mirror, config)?, Sweep::START);
+    let (mut keeper, mut next) = (
+        SoftDeletedTracker::new(mirror, config)?,
+        ScanPosition::START,
+    );
     while let Some(at) = next {
-        next = keeper.sweep(&mut db, mirror, &at, config.page).await?;
+        next = keeper.scan_page(&mut db, mirror, &at, config.page).await?;
     }
-    let mut findings = orphans(&mut db, &Share::ALL).await?;
-    findings.extend(flaws(&mirror.view())?);
+    let mut findings = orphans(&mut db, &IdRange::ALL).await?;
+    findings.extend(recorded_inconsistencies(&mirror.view())?);
     db.close().await;
     Ok(findings)
 }
 
 /// Returns the inconsistent rows that the registry has recorded in its internal key-value records.
-pub(crate) fn flaws(view: &View) -> Result<Vec<Finding>> {
-    let notes = view.notes_under(FLAW, MOST)?.into_iter();
+pub(crate) fn recorded_inconsistencies(view: &View) -> Result<Vec<Finding>> {
+    let notes = view.notes_under(FLAW, MAX_FINDINGS)?.into_iter();
     Ok(Vec::from_iter(
         notes.map(|(subject, wrong)| Finding::new(subject, wrong)),
     ))
 }
 
-pub(crate) fn cache_notes(view: &View) -> Result<Notes> {
-    Ok(view.notes_under(CACHED, usize::MAX)?.into_iter().collect())
+pub(crate) fn cache_notes(view: &View) -> Result<CacheNotes> {
+    Ok(view
+        .notes_under(CACHE_NOTE_PREFIX, usize::MAX)?
+        .into_iter()
+        .collect())
 }
 
 /// Returns the changes that make the registry's internal key-value records match `rows`, the contents of Glance's cache
 /// tables.
-pub(crate) fn cache_changes(view: &View, rows: &Notes) -> Result<Vec<(Key, Option<Record>)>> {
+pub(crate) fn cache_changes(view: &View, rows: &CacheNotes) -> Result<Vec<(Key, Option<Record>)>> {
     let known = cache_notes(view)?;
     let gone = known.keys().filter(|key| !rows.contains_key(*key));
     let changed = rows.keys().filter(|key| known.get(*key) != rows.get(*key));
     let record = |key| {
         (
-            Key::Note(format!("{CACHED}{key}")),
+            Key::Note(format!("{CACHE_NOTE_PREFIX}{key}")),
             rows.get(key).cloned().map(Record::Note),
         )
     };
@@ -250,14 +256,14 @@ pub async fn compare(
     let (mut db, _) = snapshot(config).await?;
     let (mut findings, mut flaws) = (
         Vec::new(),
-        BTreeMap::from_iter(view.notes_under(FLAW, MOST)?),
+        BTreeMap::from_iter(view.notes_under(FLAW, MAX_FINDINGS)?),
     );
-    let found = |change: Changed| {
-        change.tell(names, &mut findings);
-        change.note_flaw(&mut flaws);
+    let found = |change: RecordChange| {
+        change.report_difference(names, &mut findings);
+        change.track_inconsistency(&mut flaws);
     };
-    Survey::new(config, config.page, now)
-        .of(&Share::ALL, &mut db, view, found)
+    RowScan::new(config, config.page, now)
+        .scan_range(&IdRange::ALL, &mut db, view, found)
         .await?;
     // An inconsistent row is always a difference, because no registry can represent it exactly.
     findings.extend(
@@ -267,14 +273,14 @@ pub async fn compare(
     );
     for (key, after) in cache_changes(view, &cache::load(&mut db).await?)? {
         let before = view.record_of(&key)?;
-        Changed { key, before, after }.tell(names, &mut findings);
+        RecordChange { key, before, after }.report_difference(names, &mut findings);
     }
     // Soft-deleted rows are compared in one direction only: a database also keeps rows for things that a registry has
     // deleted without a trace.
     let mut page = soft_deleted::page(view, None, config.page)?;
     while let Some((last, _)) = page.last() {
-        let room = MOST.saturating_sub(findings.len());
-        let lacks = lacking(&mut db, config.cipher.as_ref(), &page).await?;
+        let room = MAX_FINDINGS.saturating_sub(findings.len());
+        let lacks = missing_rows(&mut db, config.cipher.as_ref(), &page).await?;
         findings.extend(lacks.iter().take(room).map(|it| it.finding(names[1])));
         page = soft_deleted::page(view, Some(last), config.page)?;
     }
@@ -290,7 +296,7 @@ pub fn differences([one, other]: [&View; 2], names: [&str; 2]) -> Result<Vec<Fin
         let key = key?;
         let (before, after) = (one.record_of(&key)?, other.record_of(&key)?);
         if before != after && (is_of_one || before.is_none()) {
-            Changed { key, before, after }.tell(names, &mut findings);
+            RecordChange { key, before, after }.report_difference(names, &mut findings);
         }
     }
     findings.sort();
@@ -298,7 +304,7 @@ pub fn differences([one, other]: [&View; 2], names: [&str; 2]) -> Result<Vec<Fin
     Ok(findings)
 }
 
-impl Changed {
+impl RecordChange {
     /// Returns a name for the record that an operator recognizes. A namespace is shown by name instead of by ID.
     pub(crate) fn subject(&self) -> String {
         let record = self.after.as_ref().or(self.before.as_ref());
@@ -309,30 +315,30 @@ impl Changed {
     }
 
     /// Applies this change to `flaws` if it concerns the internal key-value record of an inconsistent row.
-    pub(crate) fn note_flaw(self, flaws: &mut BTreeMap<String, String>) {
+    pub(crate) fn track_inconsistency(self, flaws: &mut BTreeMap<String, String>) {
         let Key::Note(key) = &self.key else { return };
         let Some(subject) = key.strip_prefix(FLAW) else {
             return;
         };
         flaws.remove(subject);
-        if let Some(Record::Note(wrong)) = self.after.filter(|_| flaws.len() < MOST) {
+        if let Some(Record::Note(wrong)) = self.after.filter(|_| flaws.len() < MAX_FINDINGS) {
             flaws.insert(subject.to_owned(), wrong);
         }
     }
 
     /// Adds this change to `findings`, unless the record is specific to one metadata backend: the cluster record, or an
     /// internal key-value record that does not describe Glance's caches.
-    pub(crate) fn tell(&self, [one, other]: [&str; 2], findings: &mut Vec<Finding>) {
+    pub(crate) fn report_difference(&self, [one, other]: [&str; 2], findings: &mut Vec<Finding>) {
         let is_own = self.key == Key::Cluster
-            || matches!(&self.key, Key::Note(key) if !key.starts_with(CACHED));
+            || matches!(&self.key, Key::Note(key) if !key.starts_with(CACHE_NOTE_PREFIX));
         let wrong = match (&self.before, &self.after) {
-            _ if is_own || findings.len() >= MOST => return,
+            _ if is_own || findings.len() >= MAX_FINDINGS => return,
             (None, _) => format!("only in {other}"),
             (_, None) => format!("only in {one}"),
             (Some(Record::Image(a)), Some(Record::Image(b))) => match (&a.image, &b.image) {
                 (None, Some(_)) => format!("deleted in {one}"),
                 (Some(_), None) => format!("deleted in {other}"),
-                _ => format!("differs in {}", fields(a, b).join(", ")),
+                _ => format!("differs in {}", differing_fields(a, b).join(", ")),
             },
             _ => "differs".to_owned(),
         };
@@ -341,7 +347,7 @@ impl Changed {
 }
 
 /// Returns the names of the fields in which two image records differ.
-fn fields(a: &ImageRecord, b: &ImageRecord) -> Vec<&'static str> {
+fn differing_fields(a: &ImageRecord, b: &ImageRecord) -> Vec<&'static str> {
     let mut fields = Vec::new();
     macro_rules! look {
         ($a:expr, $b:expr; $($field:ident)*) => {

@@ -12,25 +12,25 @@ use sqlx::{
 
 use crate::{
     Config,
-    error::{Error, MISREAD, Result},
-    target::{Dialect, Place, Target},
+    error::{Error, Result, STALE_TRIGGER_ERROR},
+    target::{Address, Dialect, Target},
     times,
-    value::{Cell, Row, cells, marks},
+    value::{Cell, Row, cells, sql_placeholders},
 };
 
 /// Limit on bound values per statement. SQLite allows 32,766 and MySQL 65,535.
-const MOST_VALUES: usize = 8192;
+const MAX_BOUND_VALUES: usize = 8192;
 /// Size in bytes at which a multi-row statement is split.
-const MOST_BYTES: usize = 1 << 20;
+const MAX_STATEMENT_BYTES: usize = 1 << 20;
 /// SQLite's limit on the size of a value, in bytes.
-const SQLITE_PACKET: usize = 1_000_000_000;
+const MAX_SQLITE_VALUE_BYTES: usize = 1_000_000_000;
 
 /// A savepoint that detects a silent rollback. Galera may roll a transaction back without an error if it loses a
 /// conflict while a statement is being prepared. The savepoint then disappears too. With `autocommit` off, later
 /// statements run in a new transaction, which is never committed.
-const WITNESS: &str = "SAVEPOINT witness";
+const ROLLBACK_GUARD_SAVEPOINT: &str = "SAVEPOINT witness";
 
-enum Open {
+enum RawConnection {
     Sqlite(SqliteConnection),
     MySql(MySqlConnection),
 }
@@ -39,8 +39,8 @@ enum Open {
 macro_rules! on {
     ($open:expr, $it:ident => $work:expr) => {
         match $open {
-            Open::Sqlite($it) => $work,
-            Open::MySql($it) => $work,
+            RawConnection::Sqlite($it) => $work,
+            RawConnection::MySql($it) => $work,
         }
     };
 }
@@ -63,11 +63,11 @@ macro_rules! bound {
 
 /// The isolation level of a transaction.
 #[derive(Clone, Copy)]
-pub(crate) enum Sees {
+pub(crate) enum Isolation {
     /// Each query sees everything committed before it (`READ COMMITTED`).
-    EachCommit,
+    ReadCommitted,
     /// All queries see what was committed before the first non-locking query (`REPEATABLE READ`).
-    OneMoment,
+    RepeatableRead,
 }
 
 /// A connection to a database that is opened on demand.
@@ -75,29 +75,29 @@ pub(crate) struct Connection {
     target: Target,
     timeout: Duration,
     causal_reads: bool,
-    open: Option<Open>,
+    open: Option<RawConnection>,
     /// The server's `max_allowed_packet`, in bytes.
-    packet: usize,
+    max_packet: usize,
     is_galera: bool,
-    /// Whether a transaction with the [`WITNESS`] savepoint is in progress.
-    is_witnessed: bool,
-    /// The server's last [`MISREAD`] error message about a trigger. It is kept until the server is asked to reload that
+    /// Whether a transaction with the [`ROLLBACK_GUARD_SAVEPOINT`] savepoint is in progress.
+    has_rollback_guard: bool,
+    /// The server's last [`STALE_TRIGGER_ERROR`] error message about a trigger. It is kept until the server is asked to reload that
     /// trigger.
-    misread: Option<String>,
+    stale_trigger_error: Option<String>,
 }
 
 impl Connection {
     /// Creates a connection to `target` without opening it.
-    pub(crate) fn to(target: &Target, config: &Config) -> Self {
+    pub(crate) fn new(target: &Target, config: &Config) -> Self {
         Self {
             target: target.clone(),
             timeout: config.timeout,
             causal_reads: config.causal_reads,
             open: None,
-            packet: SQLITE_PACKET,
+            max_packet: MAX_SQLITE_VALUE_BYTES,
             is_galera: false,
-            is_witnessed: false,
-            misread: None,
+            has_rollback_guard: false,
+            stale_trigger_error: None,
         }
     }
 
@@ -106,13 +106,13 @@ impl Connection {
     }
 
     /// Returns the maximum size of a statement in bytes.
-    pub(crate) const fn packet(&self) -> usize {
-        self.packet
+    pub(crate) const fn max_packet(&self) -> usize {
+        self.max_packet
     }
 
     /// Formats a timestamp for a time column of this database.
-    pub(crate) fn time(&self, time: Timestamp) -> Cell {
-        times::text(time, self.dialect()).into()
+    pub(crate) fn time_cell(&self, time: Timestamp) -> Cell {
+        times::format_time(time, self.dialect()).into()
     }
 
     /// Returns the query suffix that locks the selected rows. It is empty for SQLite, where a writer locks the whole
@@ -126,7 +126,7 @@ impl Connection {
 
     /// Returns the index hint for a query that locks rows by primary key. Without it MySQL would scan a small table and
     /// wait for unrelated locked rows.
-    pub(crate) const fn by_key(&self) -> &'static str {
+    pub(crate) const fn primary_key_hint(&self) -> &'static str {
         match self.dialect() {
             Dialect::Sqlite => "",
             Dialect::MySql => " FORCE INDEX (PRIMARY)",
@@ -135,7 +135,7 @@ impl Connection {
 
     /// Returns a condition for queries that page by ID. SQLite accepts a blob as an ID. Blobs sort after all text, so
     /// reading one as text would move the cursor backwards.
-    pub(crate) const fn id_is_no_blob(&self) -> &'static str {
+    pub(crate) const fn non_blob_id_condition(&self) -> &'static str {
         match self.dialect() {
             Dialect::Sqlite => "typeof(id) <> 'blob'",
             Dialect::MySql => "1 = 1",
@@ -150,21 +150,21 @@ impl Connection {
         }
         let connecting = async {
             Ok(match &self.target.0 {
-                Place::File(path) => {
+                Address::File(path) => {
                     let options = SqliteConnectOptions::new()
                         .filename(path)
                         .synchronous(SqliteSynchronous::Full)
                         .busy_timeout(self.timeout / 2);
-                    Open::Sqlite(options.disable_statement_logging().connect().await?)
+                    RawConnection::Sqlite(options.disable_statement_logging().connect().await?)
                 }
-                Place::Server(options) => {
+                Address::Server(options) => {
                     let options = options.clone().disable_statement_logging();
-                    Open::MySql(options.connect().await?)
+                    RawConnection::MySql(options.connect().await?)
                 }
             })
         };
-        self.open = Some(within(self.timeout, connecting).await?);
-        (self.is_galera, self.is_witnessed) = (false, false);
+        self.open = Some(with_timeout(self.timeout, connecting).await?);
+        (self.is_galera, self.has_rollback_guard) = (false, false);
         let set_up = self.set_up().await;
         set_up.inspect_err(|_| self.open = None)
     }
@@ -178,7 +178,7 @@ impl Connection {
         // behind a session that waits for a table lock.
         let seconds = self.timeout.as_secs().max(2);
         let (lock, idle) = (seconds / 2, seconds * 3);
-        self.script(&format!(
+        self.execute_script(&format!(
             "SET SESSION sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', autocommit = 1, @glimpse = 1, \
              innodb_lock_wait_timeout = {lock}, lock_wait_timeout = 1, wait_timeout = {idle}; \
              SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
@@ -186,40 +186,43 @@ impl Connection {
         .await?;
         let said = "SHOW VARIABLES WHERE Variable_name IN ('max_allowed_packet', 'wsrep_on')";
         for mut row in self.query(said, &[]).await? {
-            match (row.word().as_str(), row.word().as_str()) {
-                ("max_allowed_packet", bytes) => self.packet = bytes.parse().unwrap_or(self.packet),
+            match (row.text_or_empty().as_str(), row.text_or_empty().as_str()) {
+                ("max_allowed_packet", bytes) => {
+                    self.max_packet = bytes.parse().unwrap_or(self.max_packet)
+                }
                 ("wsrep_on", "ON") => self.is_galera = true,
                 _ => {}
             }
         }
         if self.is_galera && self.causal_reads {
-            self.script("SET SESSION wsrep_sync_wait = 1").await?;
+            self.execute_script("SET SESSION wsrep_sync_wait = 1")
+                .await?;
         }
         Ok(())
     }
 
     /// Begins a write transaction.
-    pub(crate) async fn begin(&mut self, sees: Sees) -> Result<()> {
+    pub(crate) async fn begin(&mut self, sees: Isolation) -> Result<()> {
         self.connect().await?;
         let begin = match (self.dialect(), sees) {
             (Dialect::Sqlite, _) => "BEGIN IMMEDIATE",
-            (Dialect::MySql, Sees::EachCommit) => "BEGIN",
-            (Dialect::MySql, Sees::OneMoment) => {
+            (Dialect::MySql, Isolation::ReadCommitted) => "BEGIN",
+            (Dialect::MySql, Isolation::RepeatableRead) => {
                 "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; BEGIN"
             }
         };
         if !self.is_galera {
-            return self.script(begin).await;
+            return self.execute_script(begin).await;
         }
-        self.is_witnessed = true;
-        let begin = format!("SET autocommit = 0; {begin}; {WITNESS}");
-        self.script(&begin).await
+        self.has_rollback_guard = true;
+        let begin = format!("SET autocommit = 0; {begin}; {ROLLBACK_GUARD_SAVEPOINT}");
+        self.execute_script(&begin).await
     }
 
     /// Begins a read-only transaction that sees one snapshot and blocks no other session.
     pub(crate) async fn begin_snapshot(&mut self) -> Result<()> {
         self.connect().await?;
-        self.script(match self.dialect() {
+        self.execute_script(match self.dialect() {
             Dialect::Sqlite => "BEGIN",
             Dialect::MySql => {
                 "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; START TRANSACTION READ ONLY"
@@ -228,20 +231,25 @@ impl Connection {
         .await
     }
 
-    /// Fails if Galera has silently rolled the transaction back (see [`WITNESS`]). Its locks are then gone, so rows
+    /// Fails if Galera has silently rolled the transaction back (see [`ROLLBACK_GUARD_SAVEPOINT`]). Its locks are then gone, so rows
     /// read after taking them may be from a later state.
-    pub(crate) async fn confirm(&mut self) -> Result<()> {
-        if !self.is_witnessed {
+    pub(crate) async fn check_not_rolled_back(&mut self) -> Result<()> {
+        if !self.has_rollback_guard {
             return Ok(());
         }
-        self.script(&format!("RELEASE {WITNESS}; {WITNESS}")).await
+        self.execute_script(&format!(
+            "RELEASE {ROLLBACK_GUARD_SAVEPOINT}; {ROLLBACK_GUARD_SAVEPOINT}"
+        ))
+        .await
     }
 
     pub(crate) async fn commit(&mut self) -> Result<()> {
-        if !self.is_witnessed {
-            return self.script("COMMIT").await;
+        if !self.has_rollback_guard {
+            return self.execute_script("COMMIT").await;
         }
-        let done = self.script(&format!("RELEASE {WITNESS}; COMMIT")).await;
+        let done = self
+            .execute_script(&format!("RELEASE {ROLLBACK_GUARD_SAVEPOINT}; COMMIT"))
+            .await;
         // Reset the session in a separate statement, so that a failure here does not look like a failed commit.
         self.roll_back().await;
         done
@@ -249,14 +257,14 @@ impl Connection {
 
     /// Rolls the transaction back. If that fails, drops the connection, which has the same effect.
     pub(crate) async fn roll_back(&mut self) {
-        let end = match std::mem::take(&mut self.is_witnessed) {
+        let end = match std::mem::take(&mut self.has_rollback_guard) {
             true => "ROLLBACK; SET autocommit = 1",
             false => "ROLLBACK",
         };
-        if self.open.is_some() && self.script(end).await.is_err() {
+        if self.open.is_some() && self.execute_script(end).await.is_err() {
             self.open = None;
         }
-        if let Some(said) = self.misread.take() {
+        if let Some(said) = self.stale_trigger_error.take() {
             // If the reload fails, the next attempt hits the same error and gets here again.
             let outcome = self.reread_triggers(&said).await;
             tracing::warn!(
@@ -274,11 +282,14 @@ impl Connection {
                    WHERE trigger_schema = DATABASE() AND ? IN ('', trigger_name)";
         let name = (said.strip_prefix("Trigger '")).and_then(|rest| rest.split('\'').next());
         let rows = self.query(sql, &cells![name.unwrap_or_default()]).await?;
-        let tables: Vec<String> = rows.into_iter().map(|mut row| row.word()).collect();
+        let tables: Vec<String> = rows
+            .into_iter()
+            .map(|mut row| row.text_or_empty())
+            .collect();
         for table in &tables {
             // On InnoDB, REPAIR only reopens the table. Unlike FLUSH it needs no global privilege.
             let table = table.replace('`', "``");
-            self.script(&format!("REPAIR LOCAL TABLE `{table}`"))
+            self.execute_script(&format!("REPAIR LOCAL TABLE `{table}`"))
                 .await?;
         }
         Ok(tables)
@@ -288,37 +299,38 @@ impl Connection {
     pub(crate) async fn close(&mut self) {
         if let Some(open) = self.open.take() {
             let closing = async { on!(open, it => sqlx::Connection::close(it).await) };
-            drop(within(self.timeout, closing).await);
+            drop(with_timeout(self.timeout, closing).await);
         }
     }
 
     /// Runs one or more statements without bound values.
-    pub(crate) async fn script(&mut self, sql: &str) -> Result<()> {
-        let (timeout, open) = (self.timeout, self.ready(sql, &[])?);
+    pub(crate) async fn execute_script(&mut self, sql: &str) -> Result<()> {
+        let (timeout, open) = (self.timeout, self.checked_connection(sql, &[])?);
         let script = sqlx::raw_sql(AssertSqlSafe(sql));
         let done = async { on!(open, it => script.execute(it).await.map(drop)) };
-        let done = within(timeout, done).await;
-        self.judge(done)
+        let done = with_timeout(timeout, done).await;
+        self.handle_result(done)
     }
 
     /// Runs a statement and returns the number of rows it matched.
     pub(crate) async fn execute(&mut self, sql: &str, values: &[Cell]) -> Result<u64> {
-        let (timeout, open) = (self.timeout, self.ready(sql, values)?);
+        let (timeout, open) = (self.timeout, self.checked_connection(sql, values)?);
         let done =
             async { on!(open, it => Ok(bound!(sql, values).execute(it).await?.rows_affected())) };
-        let done = within(timeout, done).await;
-        let is_final = |error: &Error| error.is_of_values() || matches!(error, Error::Refused(_));
+        let done = with_timeout(timeout, done).await;
+        let is_final =
+            |error: &Error| error.is_caused_by_values() || matches!(error, Error::Refused(_));
         if done.as_ref().is_err_and(is_final) {
             // The error is not final if the transaction was silently rolled back: a duplicate key may then belong to
             // the transaction that won, and a row may have lost its parent.
-            self.confirm().await?;
+            self.check_not_rolled_back().await?;
         }
-        self.judge(done)
+        self.handle_result(done)
     }
 
     /// Runs a query and returns all rows. Time columns must be cast to text in the query.
     pub(crate) async fn query(&mut self, sql: &str, values: &[Cell]) -> Result<Vec<Row>> {
-        let (timeout, open) = (self.timeout, self.ready(sql, values)?);
+        let (timeout, open) = (self.timeout, self.checked_connection(sql, values)?);
         let rows = async {
             on!(open, it => {
                 // Decode each row as it arrives, while the server produces the next.
@@ -326,12 +338,12 @@ impl Connection {
                 rows.fetch_all(it).await
             })
         };
-        let rows = within(timeout, rows).await;
-        self.judge(rows)
+        let rows = with_timeout(timeout, rows).await;
+        self.handle_result(rows)
     }
 
     /// Runs a query and returns its first row, if any.
-    pub(crate) async fn row(&mut self, sql: &str, values: &[Cell]) -> Result<Option<Row>> {
+    pub(crate) async fn query_row(&mut self, sql: &str, values: &[Cell]) -> Result<Option<Row>> {
         Ok(self.query(sql, values).await?.into_iter().next())
     }
 
@@ -343,17 +355,18 @@ impl Connection {
         tail: &str,
     ) -> Result<()> {
         let size = |row: &[Cell]| row.iter().map(Cell::size).sum::<usize>();
-        let most = MOST_BYTES.min(self.packet / 4);
+        let most = MAX_STATEMENT_BYTES.min(self.max_packet / 4);
         let mut rows = rows.into_iter().peekable();
         while let Some(mut values) = rows.next() {
             let (width, mut bytes) = (values.len(), size(&values));
-            while values.len() < MOST_VALUES
+            while values.len() < MAX_BOUND_VALUES
                 && let Some(row) = rows.next_if(|row| bytes + size(row) <= most)
             {
                 bytes += size(&row);
                 values.extend(row);
             }
-            let tuples = vec![format!("({})", marks(width)); values.len() / width].join(", ");
+            let tuples =
+                vec![format!("({})", sql_placeholders(width)); values.len() / width].join(", ");
             (self.execute(&format!("{head} VALUES {tuples} {tail}"), &values)).await?;
         }
         Ok(())
@@ -361,8 +374,11 @@ impl Connection {
 
     /// Returns the open connection if the statement fits the packet limit. The size is checked here because a server
     /// closes the connection on an oversized statement.
-    fn ready(&mut self, sql: &str, values: &[Cell]) -> Result<&mut Open> {
-        let (size, most) = (values.iter().map(Cell::size).sum::<usize>(), self.packet);
+    fn checked_connection(&mut self, sql: &str, values: &[Cell]) -> Result<&mut RawConnection> {
+        let (size, most) = (
+            values.iter().map(Cell::size).sum::<usize>(),
+            self.max_packet,
+        );
         if size.max(sql.len()) >= most {
             let cause = format!("{size} bytes, and max_allowed_packet is {most}");
             return Err(Error::Unstorable(cause));
@@ -373,20 +389,20 @@ impl Connection {
 
     /// Updates the connection's state from a statement's result. A lost or read-only connection is dropped: after a
     /// failover the same address leads to another server, which only a new connection reaches.
-    fn judge<T>(&mut self, result: Result<T>) -> Result<T> {
+    fn handle_result<T>(&mut self, result: Result<T>) -> Result<T> {
         if matches!(result, Err(Error::Lost(_) | Error::ReadOnly(_))) {
-            self.hang_up();
+            self.disconnect();
         }
         if let Err(Error::Conflict(said)) = &result
-            && said.contains(MISREAD)
+            && said.contains(STALE_TRIGGER_ERROR)
         {
-            self.misread = Some(said.clone());
+            self.stale_trigger_error = Some(said.clone());
         }
         result
     }
 
     /// Drops the connection, so that the next use reconnects.
-    pub(crate) fn hang_up(&mut self) {
+    pub(crate) fn disconnect(&mut self) {
         self.open = None;
     }
 }
@@ -416,7 +432,10 @@ fn is_number(kind: &str) -> bool {
     matches!(kind, "INTEGER" | "BOOLEAN") || kind.ends_with("INT") || kind.ends_with("INT UNSIGNED")
 }
 
-async fn within<T>(timeout: Duration, work: impl Future<Output = sqlx::Result<T>>) -> Result<T> {
+async fn with_timeout<T>(
+    timeout: Duration,
+    work: impl Future<Output = sqlx::Result<T>>,
+) -> Result<T> {
     match tokio::time::timeout(timeout, work).await {
         Ok(done) => Ok(done?),
         Err(_) => Err(Error::Lost(format!("nothing came within {timeout:?}"))),

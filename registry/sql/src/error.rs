@@ -63,7 +63,7 @@ pub enum Error {
 /// Part of the error that MariaDB reports for a valid trigger after a statement was killed while opening the trigger's
 /// table. Galera kills statements that lose a conflict. MariaDB keeps the table open in that state and rejects the next
 /// write to it.
-pub(crate) const MISREAD: &str = "has an error in its body";
+pub(crate) const STALE_TRIGGER_ERROR: &str = "has an error in its body";
 
 /// A result whose default error is this crate's.
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
@@ -79,8 +79,8 @@ impl From<sqlx::Error> for Error {
             ));
         };
         let kind = match said.try_downcast_ref::<MySqlDatabaseError>() {
-            Some(said) => of_mysql(said.number(), said.message()),
-            None => of_sqlite(said.code().and_then(|code| code.parse().ok()).unwrap_or(0)),
+            Some(said) => classify_mysql(said.number(), said.message()),
+            None => classify_sqlite(said.code().and_then(|code| code.parse().ok()).unwrap_or(0)),
         };
         kind(with_advice(said.message().to_owned()))
     }
@@ -111,12 +111,12 @@ fn with_advice(message: String) -> String {
 }
 
 /// Classifies a MySQL or MariaDB error by its number. Galera reports a failed certification as a deadlock.
-fn of_mysql(number: u16, message: &str) -> fn(String) -> Error {
+fn classify_mysql(number: u16, message: &str) -> fn(String) -> Error {
     match number {
         1020 | 1205 | 1213 | 1412 => Error::Conflict,
         // The savepoint does not exist, so its transaction has been rolled back.
         1305 => Error::Conflict,
-        1064 if message.contains(MISREAD) => Error::Conflict,
+        1064 if message.contains(STALE_TRIGGER_ERROR) => Error::Conflict,
         1021 | 1114 => Error::Full,
         // These numbers wrap errors of the operating system.
         3 | 1026 | 1030 | 1180 if message.contains("No space left") => Error::Full,
@@ -130,7 +130,7 @@ fn of_mysql(number: u16, message: &str) -> fn(String) -> Error {
 }
 
 /// Classifies an SQLite error by its extended result code, whose low byte is the primary code.
-fn of_sqlite(code: u32) -> fn(String) -> Error {
+fn classify_sqlite(code: u32) -> fn(String) -> Error {
     match (code & 0xff, code) {
         (5 | 6, _) => Error::Conflict,
         (8, _) => Error::ReadOnly,
@@ -160,12 +160,12 @@ impl Error {
     }
 
     /// Returns true if the error was caused by the values being stored.
-    pub(crate) const fn is_of_values(&self) -> bool {
+    pub(crate) const fn is_caused_by_values(&self) -> bool {
         matches!(self, Self::Unstorable(_) | Self::Duplicate(_))
     }
 
     /// Prefixes the message with `subject` if the error was caused by the values being stored.
-    pub(crate) fn about(mut self, subject: impl std::fmt::Display) -> Self {
+    pub(crate) fn with_subject(mut self, subject: impl std::fmt::Display) -> Self {
         if let Self::Unstorable(cause) | Self::Duplicate(cause) = &mut self {
             *cause = format!("{subject}: {cause}");
         }
@@ -181,7 +181,7 @@ impl Error {
     }
 
     /// Converts this error into the one returned for a write that was not applied.
-    pub(crate) fn refusal(&self) -> glimpse_registry::Error {
+    pub(crate) fn to_write_error(&self) -> glimpse_registry::Error {
         match self {
             Self::Unstorable(cause) => Rejection::Unstorable(cause.clone()).into(),
             Self::Duplicate(cause) => Rejection::Collides(cause.clone()).into(),

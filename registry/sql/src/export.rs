@@ -20,27 +20,29 @@ use glimpse_replication::Clock;
 
 use crate::{
     Config, Finding,
-    backend::{anew, begin},
-    compare::{MOST, Survey, cache_notes},
-    connection::Sees,
+    backend::{open_session, recreate_mirror},
+    compare::{MAX_FINDINGS, RowScan, cache_notes},
+    connection::Isolation,
     error::{Error, Result},
     fence,
-    glance::{Changed, cache},
-    id_range::Share,
+    glance::{RecordChange, cache},
+    id_range::IdRange,
     import::IMPORTED_BY,
     ledger,
-    migrate::{again, connect, key_print, migrate, names, verify_glance},
+    migrate::{
+        connect, key_fingerprint, migrate, retry_on_conflict, schema_object_names, verify_glance,
+    },
     put::{Put, note},
     session::Session,
     soft_deleted,
-    target::Place,
+    target::Address,
     value::cells,
-    writes::insist,
+    writes::retry_transaction,
 };
 
 /// Prefix of the internal key-value record that closes the database during an export. A random suffix identifies the
 /// run.
-pub(crate) const FILLING: &str = "an export into this database has not ended";
+pub(crate) const EXPORT_IN_PROGRESS: &str = "an export into this database has not ended";
 
 /// The state of a database as the target of an export.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +59,7 @@ pub enum Readiness {
 pub struct Export {
     session: Session,
     /// The value of the internal key-value record with which this export has closed the database.
-    why: String,
+    close_reason: String,
     /// The latest position of the source from which records were stored.
     source: Mark,
     /// Records that the database has rejected, with the reasons.
@@ -72,26 +74,26 @@ impl Export {
     /// # Errors
     /// [`Error::InTheWay`] if the database holds another registry.
     pub async fn look(config: &Config, cluster_id: &str, source: &View) -> Result<Readiness> {
-        if matches!(&config.target.0, Place::File(path) if !path.exists()) {
+        if matches!(&config.target.0, Address::File(path) if !path.exists()) {
             return Ok(Readiness::Empty);
         }
         let (mut db, cipher) = (connect(config).await?, config.cipher.as_ref());
         // Check the trigger privilege early: the cut-over drops a trigger after the source has been closed.
-        again(&mut db, config, fence::probe).await?;
-        let tables = names(&mut db, "table").await?;
+        retry_on_conflict(&mut db, config, fence::probe).await?;
+        let tables = schema_object_names(&mut db, "table").await?;
         let head = ledger::head_if_any(&mut db, &tables).await?;
         let readiness = match head.filter(|head| head.mark.version > 0) {
             Some(head) if head.cluster_id == cluster_id => {
-                let is_closed = ledger::note(&mut db, cipher, CLOSED).await?.is_some();
-                let by = ledger::note(&mut db, cipher, IMPORTED_BY).await?;
+                let is_closed = ledger::read_note(&mut db, cipher, CLOSED).await?.is_some();
+                let by = ledger::read_note(&mut db, cipher, IMPORTED_BY).await?;
                 match (is_closed, by == source.note(IMPORTED_BY)?) {
                     (false, _) => Ok(Readiness::Open),
                     (true, true) => Ok(Readiness::Closed),
                     (true, false) => Err("another import has taken its registry since"),
                 }
             }
-            Some(_) => match ledger::note(&mut db, cipher, CLOSED).await {
-                Ok(Some(why)) if why.starts_with(FILLING) => {
+            Some(_) => match ledger::read_note(&mut db, cipher, CLOSED).await {
+                Ok(Some(why)) if why.starts_with(EXPORT_IN_PROGRESS) => {
                     Err("it has a part of another registry, whose export or restore has not ended")
                 }
                 _ => Err("it is in use by the nodes of another cluster"),
@@ -103,7 +105,7 @@ impl Export {
                     .filter(|it| tables.contains(*it))
                 {
                     is_empty &= db
-                        .row(&format!("SELECT 1 FROM {table} LIMIT 1"), &[])
+                        .query_row(&format!("SELECT 1 FROM {table} LIMIT 1"), &[])
                         .await?
                         .is_none();
                 }
@@ -116,7 +118,7 @@ impl Export {
             }
         };
         db.close().await;
-        readiness.map_err(in_the_way)
+        readiness.map_err(closed_error)
     }
 
     /// Prepares the database to receive `source`, and closes it.
@@ -132,7 +134,7 @@ impl Export {
     ) -> Result<Self> {
         let readiness = Self::look(config, cluster_id, source).await?;
         if readiness == Readiness::Open {
-            return Err(in_the_way(
+            return Err(closed_error(
                 "it is in use: what was written there would be lost",
             ));
         }
@@ -140,15 +142,15 @@ impl Export {
         let is_empty = readiness == Readiness::Empty;
         let mut session = match is_empty {
             true => {
-                take(config, cluster_id, source).await?;
+                claim_database(config, cluster_id, source).await?;
                 // Apply existing rows only after the database is closed. Otherwise an interrupted export would leave
                 // it looking in use.
-                Session::new(config, cluster_id, anew(scratch, memory)?, clock)?
+                Session::new(config, cluster_id, recreate_mirror(scratch, memory)?, clock)?
             }
-            false => begin(config, cluster_id, scratch, memory, clock).await?,
+            false => open_session(config, cluster_id, scratch, memory, clock).await?,
         };
         let (why, by) = (
-            format!("{FILLING} (run {:08x})", rand::random::<u32>()),
+            format!("{EXPORT_IN_PROGRESS} (run {:08x})", rand::random::<u32>()),
             source.note(IMPORTED_BY)?,
         );
         let guard = |view: &View| {
@@ -156,7 +158,7 @@ impl Export {
                 true => view.applied_index() == 0,
                 false => view.note(CLOSED)?.is_some() && view.note(IMPORTED_BY)? == by,
             };
-            is_as_seen.then_some(()).ok_or_else(taken)
+            is_as_seen.then_some(()).ok_or_else(already_claimed_error)
         };
         let notes = [note(CLOSED, Some(&why)), note(IMPORTED_BY, by.as_deref())];
         session.put(&notes, source.mark(), &guard).await?;
@@ -164,7 +166,7 @@ impl Export {
         session.catch_up().await?;
         Ok(Self {
             session,
-            why,
+            close_reason: why,
             source: source.mark(),
             refused: BTreeMap::new(),
             left_out: Vec::new(),
@@ -172,11 +174,11 @@ impl Export {
         })
     }
 
-    /// Lets Glance write to a database that is [`Readiness::Open`]. This completes an export that was interrupted at
+    /// Lets Glance write to a database that is [`Readiness::RawConnection`]. This completes an export that was interrupted at
     /// its last step.
     pub async fn conclude(config: &Config) -> Result<()> {
         let mut db = connect(config).await?;
-        again(&mut db, config, fence::lower).await?;
+        retry_on_conflict(&mut db, config, fence::drop_fence).await?;
         db.close().await;
         Ok(())
     }
@@ -188,7 +190,7 @@ impl Export {
 
     /// Returns the records whose current version the database has rejected.
     pub fn refused(&self) -> Vec<Finding> {
-        let refused = self.refused.iter().take(MOST);
+        let refused = self.refused.iter().take(MAX_FINDINGS);
         Vec::from_iter(refused.map(|(key, why)| Finding::new(key.to_string(), why)))
     }
 
@@ -226,26 +228,27 @@ impl Export {
             self.carry(source.records(some)?).await?;
             (self.session.config.progress)("records carried", seen);
         }
-        self.copy_remains(source).await?;
+        self.copy_soft_deleted(source).await?;
         let notes = cache_notes(source)?;
         let store = async |it: &mut Session| {
-            it.db.begin(Sees::EachCommit).await?;
+            it.db.begin(Isolation::ReadCommitted).await?;
             cache::store(&mut it.db, &notes).await?;
             it.db.commit().await
         };
-        insist(&mut self.session, None, store).await
+        retry_transaction(&mut self.session, None, store).await
     }
 
-    async fn copy_remains(&mut self, source: &View) -> Result<()> {
-        let (session, guard, mut seen) = (&mut self.session, holding(&self.why), 0);
-        let mut page = soft_deleted::page(source, None, session.page)?;
+    async fn copy_soft_deleted(&mut self, source: &View) -> Result<()> {
+        let (session, guard, mut seen) =
+            (&mut self.session, closed_by_guard(&self.close_reason), 0);
+        let mut page = soft_deleted::page(source, None, session.page_size)?;
         while let Some((last, _)) = page.last() {
-            let left = session.put_remains(&page, &guard).await?;
+            let left = session.put_soft_deleted(&page, &guard).await?;
             (self.left_out).extend(left.iter().map(|it| it.finding("the database")));
-            self.left_out.truncate(MOST);
+            self.left_out.truncate(MAX_FINDINGS);
             seen += page.len() as u64;
             (session.config.progress)("images and tasks given their deleted rows", seen);
-            page = soft_deleted::page(source, Some(last), session.page)?;
+            page = soft_deleted::page(source, Some(last), session.page_size)?;
         }
         Ok(())
     }
@@ -255,14 +258,15 @@ impl Export {
         let compare = async |it: &mut Session| {
             let (mut findings, now) = (Vec::new(), it.now());
             it.db.begin_snapshot().await?;
-            let tell =
-                |change: Changed| change.tell(["the registry", "the database"], &mut findings);
-            Survey::new(&it.config, it.page, now)
-                .of(&Share::ALL, &mut it.db, source, tell)
+            let tell = |change: RecordChange| {
+                change.report_difference(["the registry", "the database"], &mut findings)
+            };
+            RowScan::new(&it.config, it.page_size, now)
+                .scan_range(&IdRange::ALL, &mut it.db, source, tell)
                 .await?;
             it.db.commit().await.map(|()| findings)
         };
-        insist(&mut self.session, None, compare).await
+        retry_transaction(&mut self.session, None, compare).await
     }
 
     /// Stores a batch of the source's records in the database, replacing the existing ones.
@@ -284,7 +288,7 @@ impl Export {
             self.refused.remove(key);
             if own
                 .record_of(key)?
-                .is_some_and(|before| must_go(&before, record.as_ref()))
+                .is_some_and(|before| needs_delete_first(&before, record.as_ref()))
             {
                 first.push((key.clone(), None));
             }
@@ -300,12 +304,12 @@ impl Export {
         while let Some(some) = tries.pop().filter(|some| !some.is_empty()) {
             match (
                 self.session
-                    .put(some, self.source, &holding(&self.why))
+                    .put(some, self.source, &closed_by_guard(&self.close_reason))
                     .await,
                 some,
             ) {
                 (Ok(written), _) => self.written += written as u64,
-                (Err(error), _) if !error.is_of_values() => return Err(error),
+                (Err(error), _) if !error.is_caused_by_values() => return Err(error),
                 (Err(error), [(key, _)]) => {
                     drop(self.refused.insert(key.clone(), error.to_string()))
                 }
@@ -319,52 +323,58 @@ impl Export {
     /// Returns true if the database is reachable and still closed by this export.
     pub async fn is_still_held(&mut self) -> bool {
         self.session.catch_up().await.is_ok()
-            && holding(&self.why)(&self.session.mirror.view()).is_ok()
+            && closed_by_guard(&self.close_reason)(&self.session.mirror.view()).is_ok()
     }
 
     /// Opens the database to nodes and to Glance. The source must be closed, and all of its records must have been
     /// stored.
     pub async fn open(mut self) -> Result<()> {
-        self.session.open(self.source, &holding(&self.why)).await?;
+        self.session
+            .reopen(self.source, &closed_by_guard(&self.close_reason))
+            .await?;
         self.session.db.close().await;
         Ok(())
     }
 }
 
 /// Assigns an empty database to a cluster. Stores identify their owner by this cluster ID.
-async fn take(config: &Config, cluster_id: &str, source: &View) -> Result<()> {
+async fn claim_database(config: &Config, cluster_id: &str, source: &View) -> Result<()> {
     let mut db = connect(config).await?;
-    again(&mut db, config, fence::raise).await?;
+    retry_on_conflict(&mut db, config, fence::create_fence).await?;
     // Check again, because Glance could write until the fence was raised.
     if let Err(error) = Export::look(config, cluster_id, source).await {
-        again(&mut db, config, fence::lower).await?;
+        retry_on_conflict(&mut db, config, fence::drop_fence).await?;
         return Err(error);
     }
     let sql = "UPDATE glimpse_head SET cluster_id = ?, key_print = ? WHERE id = 1 AND version = 0";
-    (db.execute(sql, &cells![cluster_id, key_print(config, cluster_id)])).await?;
+    (db.execute(
+        sql,
+        &cells![cluster_id, key_fingerprint(config, cluster_id)],
+    ))
+    .await?;
     db.close().await;
     Ok(())
 }
 
-fn holding(why: &str) -> impl Fn(&View) -> Result<()> {
+fn closed_by_guard(why: &str) -> impl Fn(&View) -> Result<()> {
     move |view| {
         (view.note(CLOSED)?.as_deref() == Some(why))
             .then_some(())
-            .ok_or_else(taken)
+            .ok_or_else(already_claimed_error)
     }
 }
 
-fn taken() -> Error {
+fn already_claimed_error() -> Error {
     Error::InTheWay("another command has taken it meanwhile".to_owned())
 }
 
-fn in_the_way(why: &str) -> Error {
+fn closed_error(why: &str) -> Error {
     Error::InTheWay(format!("{why}; take an empty database"))
 }
 
 /// Returns true if a record's rows must be deleted before `after` is stored, because no single command leads from
 /// `before` to `after`.
-fn must_go(before: &Record, after: Option<&Record>) -> bool {
+fn needs_delete_first(before: &Record, after: Option<&Record>) -> bool {
     match (before, after) {
         (_, None) => true,
         (Record::Namespace(old, _), Some(Record::Namespace(new, _))) => {

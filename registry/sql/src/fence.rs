@@ -9,30 +9,31 @@ use crate::{
     target::Dialect,
 };
 
-const WHY: &str = "The image registry has moved: see glimpse registry reopen --help";
+const FENCE_MESSAGE: &str = "The image registry has moved: see glimpse registry reopen --help";
 
 /// Creates the fence trigger unless it exists. On MySQL, nodes' sessions are exempt from it. SQLite cannot exempt a
 /// session, so nodes drop the trigger inside their own transactions.
-pub(crate) async fn raise(db: &mut Connection) -> Result<()> {
-    let there = crate::migrate::names(db, "trigger").await?;
+pub(crate) async fn create_fence(db: &mut Connection) -> Result<()> {
+    let there = crate::migrate::schema_object_names(db, "trigger").await?;
     if there.contains("glimpse_fence") {
         return Ok(());
     }
     let body = match db.dialect() {
-        Dialect::Sqlite => format!("BEGIN SELECT RAISE(ABORT, '{WHY}'); END"),
+        Dialect::Sqlite => format!("BEGIN SELECT RAISE(ABORT, '{FENCE_MESSAGE}'); END"),
         Dialect::MySql => {
             format!(
-                "IF @glimpse IS NULL THEN SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = '{WHY}'; END IF"
+                "IF @glimpse IS NULL THEN SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = '{FENCE_MESSAGE}'; END IF"
             )
         }
     };
     let sql =
         format!("CREATE TRIGGER glimpse_fence BEFORE INSERT ON glimpse_inbox FOR EACH ROW {body}");
-    db.script(&sql).await
+    db.execute_script(&sql).await
 }
 
-pub(crate) async fn lower(db: &mut Connection) -> Result<()> {
-    db.script("DROP TRIGGER IF EXISTS glimpse_fence").await
+pub(crate) async fn drop_fence(db: &mut Connection) -> Result<()> {
+    db.execute_script("DROP TRIGGER IF EXISTS glimpse_fence")
+        .await
 }
 
 /// Fails if the server would refuse to create or drop a trigger for this user.
@@ -44,7 +45,7 @@ pub(crate) async fn probe(db: &mut Connection) -> Result<()> {
         return Ok(());
     }
     let sql = "CREATE TRIGGER glimpse_probe BEFORE INSERT ON glimpse_no_such_table FOR EACH ROW SET @glimpse = 1";
-    match db.script(sql).await {
+    match db.execute_script(sql).await {
         Err(Error::Schema(_)) => Ok(()),
         Err(Error::Refused(cause)) => Err(Error::Refused(format!(
             "this user cannot create triggers, which a migration and a cut-over need: {cause}"

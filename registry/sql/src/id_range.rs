@@ -5,9 +5,9 @@ use std::ops::Range;
 
 /// The IDs whose first hex digit is in this range. A malformed ID also falls into exactly one range.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Share(Range<u8>);
+pub(crate) struct IdRange(Range<u8>);
 
-impl Share {
+impl IdRange {
     pub(crate) const ALL: Self = Self(0..16);
     /// The two halves of the ID space. The upper-case and lower-case forms of an ID are in the same half.
     pub(crate) const HALVES: [Self; 2] = [Self(0..8), Self(8..16)];
@@ -22,12 +22,12 @@ impl Share {
         self.0.start == 0
     }
 
-    pub(crate) fn has(&self, id: &[u8; 16]) -> bool {
+    pub(crate) fn contains(&self, id: &[u8; 16]) -> bool {
         self.0.contains(&(id[0] >> 4))
     }
 
     /// Returns the SQL condition that `column` is in this range.
-    pub(crate) fn of(&self, column: &str) -> String {
+    pub(crate) fn sql_condition(&self, column: &str) -> String {
         let Range { start, end } = self.0;
         match (start, end) {
             (0, 16) => "1 = 1".to_owned(),

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use crate::{
     connection::Connection,
     error::Result,
-    glance::among,
-    id_range::Share,
+    glance::id_in_clause,
+    id_range::IdRange,
     schema::{IMAGE, TASK},
     value::cells,
 };
 
 /// The phases of the scan, in order: the inbox kind, the table, and whether the phase reads records instead of rows.
-const LEGS: [(&str, &str, bool); 4] = [
+const PHASES: [(&str, &str, bool); 4] = [
     (IMAGE, "images", false),
     (IMAGE, "images", true),
     (TASK, "tasks", false),
@@ -20,13 +20,13 @@ const LEGS: [(&str, &str, bool); 4] = [
 ];
 
 /// A cursor value that sorts before every time, both as text and as a MySQL date.
-const NEVER: &str = "0000-00-00 00:00:00";
+const MIN_TIME_CURSOR: &str = "0000-00-00 00:00:00";
 
 /// Which IDs a scan returns, and in what order.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum ScanOrder {
     /// The IDs of the rows in one ID range, in the server's sort order.
-    ById(Share),
+    ById(IdRange),
     /// The IDs of all rows by creation time, which is the order in which a registry must receive them.
     OldestFirst,
     /// The IDs of all rows by creation time, followed by those of records that have no row. Requires Glimpse's own
@@ -34,21 +34,21 @@ pub(crate) enum Way {
     WithRecords,
 }
 
-pub(crate) struct Walk {
-    way: Way,
-    page: usize,
-    leg: usize,
+pub(crate) struct IdScan {
+    order: ScanOrder,
+    page_size: usize,
+    phase: usize,
     /// The cursor: creation time and ID of the last item returned.
     after: (String, String),
 }
 
-impl Walk {
-    pub(crate) fn new(way: Way, page: usize) -> Self {
+impl IdScan {
+    pub(crate) fn new(way: ScanOrder, page: usize) -> Self {
         Self {
-            way,
-            page,
-            leg: 0,
-            after: (NEVER.to_owned(), String::new()),
+            order: way,
+            page_size: page,
+            phase: 0,
+            after: (MIN_TIME_CURSOR.to_owned(), String::new()),
         }
     }
 
@@ -57,38 +57,41 @@ impl Walk {
         &mut self,
         db: &mut Connection,
     ) -> Result<Option<(&'static str, Vec<String>)>> {
-        while let Some((kind, table, of_records)) = LEGS.get(self.leg) {
+        while let Some((kind, table, of_records)) = PHASES.get(self.phase) {
             let ids = match of_records {
                 false => self.rows(db, table).await?,
-                true if self.way == Way::WithRecords => self.records(db, kind, table).await?,
+                true if self.order == ScanOrder::WithRecords => {
+                    self.records(db, kind, table).await?
+                }
                 true => None,
             };
             if let Some(ids) = ids {
                 return Ok(Some((kind, ids)));
             }
-            (self.leg, self.after) = (self.leg + 1, (NEVER.to_owned(), String::new()));
+            (self.phase, self.after) =
+                (self.phase + 1, (MIN_TIME_CURSOR.to_owned(), String::new()));
         }
         Ok(None)
     }
 
     async fn rows(&mut self, db: &mut Connection, table: &str) -> Result<Option<Vec<String>>> {
-        let ((time, id), most) = (self.after.clone(), self.page as u64);
-        let is_text = db.id_is_no_blob();
-        let (sql, values) = match &self.way {
-            Way::ById(share) => {
+        let ((time, id), most) = (self.after.clone(), self.page_size as u64);
+        let is_text = db.non_blob_id_condition();
+        let (sql, values) = match &self.order {
+            ScanOrder::ById(share) => {
                 // The first page has no lower bound: an ID may be empty, and MySQL sorts some strings before the empty
                 // one.
-                let (behind, values) = match time == NEVER {
+                let (behind, values) = match time == MIN_TIME_CURSOR {
                     true => ("", cells![most]),
                     false => ("AND id > ?", cells![&*id, most]),
                 };
-                let within = share.of("id");
+                let within = share.sql_condition("id");
                 let sql = format!(
                     "SELECT NULL, id FROM {table} WHERE {within} AND {is_text} {behind} ORDER BY id LIMIT ?"
                 );
                 (sql, values)
             }
-            Way::OldestFirst | Way::WithRecords => (
+            ScanOrder::OldestFirst | ScanOrder::WithRecords => (
                 format!(
                     "SELECT CAST(created_at AS CHAR), id FROM {table} WHERE created_at >= ? AND (created_at > ? OR id > ?) \
                      AND {is_text} ORDER BY created_at, id LIMIT ?"
@@ -98,7 +101,7 @@ impl Walk {
         };
         let mut ids = Vec::new();
         for mut row in db.query(&sql, &values).await? {
-            self.after = (row.word(), row.word());
+            self.after = (row.text_or_empty(), row.text_or_empty());
             ids.push(self.after.1.clone());
         }
         // Stop if the cursor has not moved. It may never get past text that is not valid UTF-8.
@@ -116,11 +119,11 @@ impl Walk {
         let values = cells![
             format!("{kind}/{}", self.after.1),
             format!("{kind}0"),
-            self.page as u64
+            self.page_size as u64
         ];
         let names = db.query(sql, &values).await?.into_iter();
         let ids: Vec<_> = names
-            .filter_map(|mut row| Some(row.word().split_once('/')?.1.to_owned()))
+            .filter_map(|mut row| Some(row.text_or_empty().split_once('/')?.1.to_owned()))
             .collect();
         let Some(last) = ids.last() else {
             return Ok(None);
@@ -137,10 +140,11 @@ pub(crate) async fn without_rows(
     mut ids: Vec<String>,
 ) -> Result<Vec<String>> {
     if !ids.is_empty() {
-        let (list, values) = among(db, &ids);
+        let (list, values) = id_in_clause(db, &ids);
         let sql = format!("SELECT id FROM {table} WHERE id {list}");
         let rows = db.query(&sql, &values).await?.into_iter();
-        let there = BTreeSet::from_iter(rows.map(|mut row| row.word().to_ascii_lowercase()));
+        let there =
+            BTreeSet::from_iter(rows.map(|mut row| row.text_or_empty().to_ascii_lowercase()));
         ids.retain(|id| !there.contains(id));
     }
     Ok(ids)

@@ -18,19 +18,19 @@ use tokio::time::Instant;
 
 use crate::{
     Config, Finding,
-    backend::begin,
-    check::Checked,
-    compare::{cache_changes, flaws},
+    backend::open_session,
+    check::CheckReport,
+    compare::{cache_changes, recorded_inconsistencies},
     error::{Error, Result},
-    export::FILLING,
+    export::EXPORT_IN_PROGRESS,
     glance::cache,
     ledger,
     migrate::{connect, identify, require_trigger_privilege},
     put::note,
     session::{Batch, Session},
-    soft_deleted::{COUNTED_AS, Keeper, Sweep},
+    soft_deleted::{COUNT_LABEL, ScanPosition, SoftDeletedTracker},
     target::Dialect,
-    writes::insist,
+    writes::retry_transaction,
 };
 
 /// Key of the internal key-value record that names the import that closed a database. The imported registry keeps the
@@ -43,15 +43,15 @@ const FOLLOWED: &str = "remains-followed";
 
 /// A catch-up round shorter than this means that the mirror is as close as it can get. This is not configurable: it is
 /// only the time that writers wait for one more round.
-const NEAR: Duration = Duration::from_millis(50);
+const CAUGHT_UP_THRESHOLD: Duration = Duration::from_millis(50);
 /// Maximum number of catch-up rounds. More would not bring the mirror closer.
-const MOST_ROUNDS: usize = 20;
+const MAX_CATCH_UP_ROUNDS: usize = 20;
 
 /// An import in progress.
 pub struct Import {
     session: Session,
     name: String,
-    remains: Keeper,
+    soft_deleted: SoftDeletedTracker,
 }
 
 impl Import {
@@ -69,17 +69,17 @@ impl Import {
             // trigger.
             require_trigger_privilege(config).await?;
         }
-        let session = begin(config, &identify(config).await?, path, memory, clock).await?;
+        let session = open_session(config, &identify(config).await?, path, memory, clock).await?;
         let mut import = Self {
-            remains: Keeper::of(&session.mirror, config)?,
+            soft_deleted: SoftDeletedTracker::new(&session.mirror, config)?,
             name: name.to_owned(),
             session,
         };
         let followed = import.view().note(FOLLOWED)?.filter(|_| has_closed);
         match followed.and_then(|version| version.parse().ok()) {
             // Skip the full scan: all writers are waiting, and the run that closed the database has already done it.
-            Some(version) => import.remains.place = (version, String::new()),
-            None => import.sweep().await?,
+            Some(version) => import.soft_deleted.cursor = (version, String::new()),
+            None => import.scan_soft_deleted().await?,
         }
         Ok(import)
     }
@@ -90,8 +90,8 @@ impl Import {
     /// [`Error::InTheWay`] if something else has closed it.
     pub async fn has_closed(config: &Config, name: &str) -> Result<bool> {
         let (mut db, cipher) = (connect(config).await?, config.cipher.as_ref());
-        let why = ledger::note(&mut db, cipher, CLOSED).await?;
-        let by = ledger::note(&mut db, cipher, IMPORTED_BY).await?;
+        let why = ledger::read_note(&mut db, cipher, CLOSED).await?;
+        let by = ledger::read_note(&mut db, cipher, IMPORTED_BY).await?;
         db.close().await;
         is_own(why, by, name)
     }
@@ -103,38 +103,45 @@ impl Import {
 
     /// Returns the same counts as [`crate::counts`], as of the last catch-up, without scanning the soft-deleted rows.
     pub fn counts(&self) -> Result<Vec<(&'static str, u64)>> {
-        Ok([self.view().counts()?, vec![(COUNTED_AS, self.remains.rows)]].concat())
+        Ok([
+            self.view().counts()?,
+            vec![(COUNT_LABEL, self.soft_deleted.rows)],
+        ]
+        .concat())
     }
 
     /// Compares the mirror with every row. Returns the differences and the inconsistent rows. Also copies the
     /// soft-deleted rows again where they differ, because Glance may have purged them.
     pub async fn compare(&mut self) -> Result<[Vec<Finding>; 2]> {
-        let Checked { behind, flaws } = self.session.check().await?;
-        self.sweep().await?;
+        let CheckReport {
+            stale_records: behind,
+            inconsistencies: flaws,
+        } = self.session.check().await?;
+        self.scan_soft_deleted().await?;
         Ok([behind, flaws])
     }
 
     /// Returns the inconsistent rows, which the mirror cannot represent exactly.
     pub fn flaws(&self) -> Result<Vec<Finding>> {
-        flaws(&self.view())
+        recorded_inconsistencies(&self.view())
     }
 
     /// Follows the database until almost nothing is left to fetch or to write to disk.
     pub async fn catch_up(&mut self) -> Result<()> {
         let session = &mut self.session;
-        let guard = |view: &View| may_close(view, &self.name);
+        let guard = |view: &View| check_can_close(view, &self.name);
         session.catch_up().await?;
         let rows = cache::load(&mut session.db).await?;
         let changes = cache_changes(&session.mirror.view(), &rows)?;
         for page in changes.chunks(session.config.page) {
             session.put(page, Mark::default(), &guard).await?;
         }
-        for _ in 0..MOST_ROUNDS {
+        for _ in 0..MAX_CATCH_UP_ROUNDS {
             let begun = Instant::now();
             self.follow().await?;
-            self.note_followed(Some(self.remains.place.0))?;
+            self.record_followed(Some(self.soft_deleted.cursor.0))?;
             self.session.mirror.checkpoint()?;
-            if begun.elapsed() < NEAR {
+            if begun.elapsed() < CAUGHT_UP_THRESHOLD {
                 break;
             }
         }
@@ -144,33 +151,35 @@ impl Import {
     /// Fetches new records and their soft-deleted rows once.
     async fn follow(&mut self) -> Result<()> {
         self.session.catch_up().await?;
-        let remains = &mut self.remains;
+        let remains = &mut self.soft_deleted;
         let follow = async |it: &mut Session| {
             it.db.connect().await?;
-            remains.follow(&mut it.db, &mut it.mirror, it.page).await
+            remains
+                .follow(&mut it.db, &mut it.mirror, it.page_size)
+                .await
         };
-        insist(&mut self.session, None, follow).await
+        retry_transaction(&mut self.session, None, follow).await
     }
 
     /// Scans all soft-deleted rows, and fetches new changes between pages.
-    async fn sweep(&mut self) -> Result<()> {
-        let mut next = Sweep::START;
+    async fn scan_soft_deleted(&mut self) -> Result<()> {
+        let mut next = ScanPosition::START;
         while let Some(at) = next {
             self.follow().await?;
-            let remains = &mut self.remains;
+            let remains = &mut self.soft_deleted;
             let page = async |it: &mut Session| {
                 it.db.connect().await?;
                 remains
-                    .sweep(&mut it.db, &mut it.mirror, &at, it.page)
+                    .scan_page(&mut it.db, &mut it.mirror, &at, it.page_size)
                     .await
             };
-            next = insist(&mut self.session, None, page).await?;
-            self.session.widen();
+            next = retry_transaction(&mut self.session, None, page).await?;
+            self.session.grow_page_size();
         }
         Ok(())
     }
 
-    fn note_followed(&mut self, version: Option<u64>) -> Result<()> {
+    fn record_followed(&mut self, version: Option<u64>) -> Result<()> {
         let note = (FOLLOWED.to_owned(), version.map(|it| it.to_string()));
         Ok(self.session.mirror.put_own_notes([note])?)
     }
@@ -192,7 +201,7 @@ impl Import {
             only_at: None,
         }];
         let mut batch = Batch::new(&command, false);
-        let outcomes = insist(&mut self.session, None, async |it| {
+        let outcomes = retry_transaction(&mut self.session, None, async |it| {
             it.write(&mut batch, None).await
         })
         .await?;
@@ -211,7 +220,9 @@ impl Import {
 
     /// Closes the database and fetches its last commits. `why` is the reason that its nodes will report.
     pub async fn close(&mut self, why: &str) -> Result<()> {
-        let (session, guard) = (&mut self.session, |view: &View| may_close(view, &self.name));
+        let (session, guard) = (&mut self.session, |view: &View| {
+            check_can_close(view, &self.name)
+        });
         if session.db.dialect() == Dialect::MySql {
             // Fence Glance off first, so that its last writes are applied while the nodes can still write.
             session.fence().await?;
@@ -221,7 +232,7 @@ impl Import {
         session.put(&notes, Mark::default(), &guard).await?;
         self.follow().await?;
         self.session.db.close().await;
-        self.note_followed(None)
+        self.record_followed(None)
     }
 
     /// Returns the mirror. It holds the complete registry once this import has closed the database.
@@ -230,7 +241,7 @@ impl Import {
     }
 }
 
-fn may_close(view: &View, name: &str) -> Result<()> {
+fn check_can_close(view: &View, name: &str) -> Result<()> {
     is_own(view.note(CLOSED)?, view.note(IMPORTED_BY)?, name).map(drop)
 }
 
@@ -250,17 +261,18 @@ pub async fn reopen(
     (scratch, memory): (&Path, usize),
     clock: Arc<dyn Clock>,
 ) -> Result<()> {
-    let mut session = begin(config, &identify(config).await?, scratch, memory, clock).await?;
+    let mut session =
+        open_session(config, &identify(config).await?, scratch, memory, clock).await?;
     let guard = |view: &View| match view
         .note(CLOSED)?
-        .is_some_and(|why| why.starts_with(FILLING))
+        .is_some_and(|why| why.starts_with(EXPORT_IN_PROGRESS))
     {
         true => Err(Error::InTheWay(format!(
-            "{FILLING}, so it has only a part of the registry: run that again"
+            "{EXPORT_IN_PROGRESS}, so it has only a part of the registry: run that again"
         ))),
         false => Ok(()),
     };
-    session.open(Mark::default(), &guard).await?;
+    session.reopen(Mark::default(), &guard).await?;
     session.db.close().await;
     Ok(())
 }

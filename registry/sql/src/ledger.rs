@@ -20,7 +20,7 @@ use crate::{
     connection::Connection,
     error::{Error, Result},
     target::Dialect,
-    value::{Cell, Row, cells, marks},
+    value::{Cell, Row, cells, sql_placeholders},
 };
 
 /// The row of `glimpse_head`.
@@ -30,28 +30,28 @@ pub(crate) struct Head {
     pub(crate) revision: u32,
     pub(crate) cluster_id: String,
     /// The encryption key's [`Cipher::fingerprint`], or empty if there is no key.
-    pub(crate) key_print: String,
+    pub(crate) key_fingerprint: String,
     /// The start of the history. Earlier commits have been pruned, along with the markers of the records that they
     /// removed.
-    pub(crate) forgotten: u64,
+    pub(crate) history_start: u64,
     pub(crate) mark: Mark,
 }
 
 /// A row of `glimpse_inbox`.
-pub(crate) struct Touch {
+pub(crate) struct InboxEntry {
     pub(crate) id: i64,
     pub(crate) kind: String,
     pub(crate) subject: String,
 }
 
 /// A row of `glimpse_records`.
-struct Entry {
+struct RecordRow {
     key: Key,
     version: u64,
     record: Option<Record>,
 }
 
-fn headless() -> Error {
+fn missing_head_error() -> Error {
     Error::Schema("glimpse_head is empty: run `glimpse registry migrate`".to_owned())
 }
 
@@ -62,12 +62,15 @@ pub(crate) async fn head(db: &mut Connection, locked: bool) -> Result<Head> {
          FROM glimpse_head WHERE id = 1{}",
         if locked { db.for_update() } else { "" }
     );
-    let mut row = db.row(&sql, &[]).await?.ok_or_else(headless)?;
+    let mut row = db
+        .query_row(&sql, &[])
+        .await?
+        .ok_or_else(missing_head_error)?;
     Ok(Head {
         revision: row.number(),
-        cluster_id: row.word(),
-        key_print: row.word(),
-        forgotten: row.number(),
+        cluster_id: row.text_or_empty(),
+        key_fingerprint: row.text_or_empty(),
+        history_start: row.number(),
         mark: Mark {
             version: row.number(),
             stamp: row.number(),
@@ -85,7 +88,10 @@ pub(crate) async fn head_if_any(
     tables: &BTreeSet<String>,
 ) -> Result<Option<Head>> {
     let is_there = tables.contains("glimpse_head")
-        && db.row("SELECT 1 FROM glimpse_head", &[]).await?.is_some();
+        && db
+            .query_row("SELECT 1 FROM glimpse_head", &[])
+            .await?
+            .is_some();
     match is_there {
         true => head(db, false).await.map(Some),
         false => Ok(None),
@@ -93,15 +99,15 @@ pub(crate) async fn head_if_any(
 }
 
 /// The state that a read needs in order to know whether the mirror is current. It comes from a single statement.
-pub(crate) struct Look {
+pub(crate) struct HeadStatus {
     /// Version and stamp of the head.
     pub(crate) at: (u64, i64),
     /// Whether the inbox has pending entries.
-    pub(crate) is_touched: bool,
+    pub(crate) has_pending_inbox: bool,
     pub(crate) is_read_only: bool,
 }
 
-pub(crate) async fn look(db: &mut Connection) -> Result<Look> {
+pub(crate) async fn head_status(db: &mut Connection) -> Result<HeadStatus> {
     let sql = match db.dialect() {
         Dialect::Sqlite => {
             "SELECT version, stamp, EXISTS (SELECT 1 FROM glimpse_inbox) FROM glimpse_head WHERE id = 1"
@@ -110,45 +116,51 @@ pub(crate) async fn look(db: &mut Connection) -> Result<Look> {
             "SELECT version, stamp, EXISTS (SELECT 1 FROM glimpse_inbox), CAST(@@read_only AS CHAR) FROM glimpse_head WHERE id = 1"
         }
     };
-    let mut row = db.row(sql, &[]).await?.ok_or_else(headless)?;
-    Ok(Look {
+    let mut row = db
+        .query_row(sql, &[])
+        .await?
+        .ok_or_else(missing_head_error)?;
+    Ok(HeadStatus {
         at: (row.number(), row.number()),
-        is_touched: row.flag(),
+        has_pending_inbox: row.flag(),
         is_read_only: row.text().is_some_and(|it| it != "0" && it != "OFF"),
     })
 }
 
 /// Returns true if the commit `mark` is in the history.
-pub(crate) async fn has(db: &mut Connection, mark: Mark) -> Result<bool> {
+pub(crate) async fn history_contains(db: &mut Connection, mark: Mark) -> Result<bool> {
     let sql = "SELECT 1 FROM glimpse_history WHERE version = ? AND stamp = ?";
-    let found = db.row(sql, &cells![mark.version, mark.stamp]).await?;
+    let found = db.query_row(sql, &cells![mark.version, mark.stamp]).await?;
     Ok(found.is_some())
 }
 
 /// Returns up to `most` inbox entries, lowest ID first.
-pub(crate) async fn inbox(db: &mut Connection, most: usize) -> Result<Vec<Touch>> {
+pub(crate) async fn inbox(db: &mut Connection, most: usize) -> Result<Vec<InboxEntry>> {
     let sql = "SELECT id, kind, subject FROM glimpse_inbox ORDER BY id LIMIT ?";
     let rows = db.query(sql, &cells![most as u64]).await?;
-    let touch = |mut row: Row| Touch {
+    let touch = |mut row: Row| InboxEntry {
         id: row.number(),
-        kind: row.word(),
-        subject: row.word(),
+        kind: row.text_or_empty(),
+        subject: row.text_or_empty(),
     };
     Ok(rows.into_iter().map(touch).collect())
 }
 
 /// Deletes these entries from the inbox. They are deleted by exact ID, because an entry with a lower ID may have been
 /// committed since they were read.
-pub(crate) async fn strike(db: &mut Connection, touches: &[Touch]) -> Result<()> {
+pub(crate) async fn delete_inbox_entries(
+    db: &mut Connection,
+    touches: &[InboxEntry],
+) -> Result<()> {
     if !touches.is_empty() {
         let ids: Vec<Cell> = touches.iter().map(|touch| touch.id.into()).collect();
         // MySQL accepts an index hint only in the multi-table form of DELETE.
-        let which = if db.by_key().is_empty() {
+        let which = if db.primary_key_hint().is_empty() {
             ""
         } else {
             "glimpse_inbox"
         };
-        let (by_key, marks) = (db.by_key(), marks(ids.len()));
+        let (by_key, marks) = (db.primary_key_hint(), sql_placeholders(ids.len()));
         let sql = format!("DELETE {which} FROM glimpse_inbox{by_key} WHERE id IN ({marks})");
         db.execute(&sql, &ids).await?;
     }
@@ -156,15 +168,17 @@ pub(crate) async fn strike(db: &mut Connection, touches: &[Touch]) -> Result<()>
 }
 
 /// Returns the highest ID in the inbox, or `None` if it is empty.
-pub(crate) async fn last_touch(db: &mut Connection) -> Result<Option<i64>> {
-    let row = db.row("SELECT MAX(id) FROM glimpse_inbox", &[]).await?;
+pub(crate) async fn last_inbox_id(db: &mut Connection) -> Result<Option<i64>> {
+    let row = db
+        .query_row("SELECT MAX(id) FROM glimpse_inbox", &[])
+        .await?;
     Ok(row.and_then(|mut row| row.int()))
 }
 
 /// Deletes the inbox entries that this transaction's own writes have caused, which are those after the ID `last`. Only
 /// SQLite needs this, because its triggers cannot recognize a node's session. SQLite has no concurrent writers, so no
 /// other entry is lost.
-pub(crate) async fn strike_own(db: &mut Connection, last: Option<i64>) -> Result<()> {
+pub(crate) async fn delete_own_inbox_entries(db: &mut Connection, last: Option<i64>) -> Result<()> {
     if db.dialect() == Dialect::Sqlite {
         let after = cells![last.unwrap_or(i64::MIN)];
         db.execute("DELETE FROM glimpse_inbox WHERE id > ?", &after)
@@ -174,7 +188,7 @@ pub(crate) async fn strike_own(db: &mut Connection, last: Option<i64>) -> Result
 }
 
 /// A cursor into `glimpse_records`: a record's version and name, which is the order in which records are read.
-pub(crate) type Place = (u64, String);
+pub(crate) type RecordCursor = (u64, String);
 
 /// Puts up to `most` records after the cursor `place` into `draft`, and advances the cursor. Returns true if there may
 /// be more.
@@ -182,13 +196,13 @@ pub(crate) async fn read_page(
     db: &mut Connection,
     cipher: Option<&Cipher>,
     draft: &mut Draft,
-    place: &mut Place,
+    place: &mut RecordCursor,
     most: usize,
 ) -> Result<bool> {
-    let rows = behind(db, "name, version, record", place, most).await?;
+    let rows = rows_after(db, "name, version, record", place, most).await?;
     let is_full = rows.len() == most;
     for row in rows {
-        let entry = entry(row, cipher)?;
+        let entry = parse_record_row(row, cipher)?;
         *place = (entry.version, entry.key.to_string());
         draft.put(&entry.key, entry.record, entry.version)?;
     }
@@ -198,21 +212,21 @@ pub(crate) async fn read_page(
 /// Returns the keys of up to `most` records after the cursor `place`, and advances the cursor.
 pub(crate) async fn changed_keys(
     db: &mut Connection,
-    place: &mut Place,
+    place: &mut RecordCursor,
     most: usize,
 ) -> Result<Vec<Key>> {
     let mut keys = Vec::new();
-    for mut row in behind(db, "version, name", place, most).await? {
-        *place = (row.number(), row.word());
+    for mut row in rows_after(db, "version, name", place, most).await? {
+        *place = (row.number(), row.text_or_empty());
         keys.push(place.1.parse()?);
     }
     Ok(keys)
 }
 
-async fn behind(
+async fn rows_after(
     db: &mut Connection,
     columns: &str,
-    (version, name): &Place,
+    (version, name): &RecordCursor,
     most: usize,
 ) -> Result<Vec<Row>> {
     let sql = format!(
@@ -223,28 +237,31 @@ async fn behind(
 }
 
 /// Reads the value of an internal key-value record directly from the database.
-pub(crate) async fn note(
+pub(crate) async fn read_note(
     db: &mut Connection,
     cipher: Option<&Cipher>,
     key: &str,
 ) -> Result<Option<String>> {
     let sql = "SELECT name, version, record FROM glimpse_records WHERE name = ?";
     let name = cells![Key::Note(key.to_owned()).to_string()];
-    let found = db.row(sql, &name).await?.map(|row| entry(row, cipher));
+    let found = db
+        .query_row(sql, &name)
+        .await?
+        .map(|row| parse_record_row(row, cipher));
     let Some(Record::Note(note)) = found.transpose()?.and_then(|entry| entry.record) else {
         return Ok(None);
     };
     Ok(Some(note))
 }
 
-fn entry(mut row: Row, cipher: Option<&Cipher>) -> Result<Entry> {
-    let (name, version) = (row.word(), row.number());
+fn parse_record_row(mut row: Row, cipher: Option<&Cipher>) -> Result<RecordRow> {
+    let (name, version) = (row.text_or_empty(), row.number());
     let damaged = |cause| Error::Schema(format!("glimpse_records, name {name:?}: {cause}"));
     let record = row.bytes().map(|bytes| match cipher {
-        Some(cipher) => Record::decode(&cipher.open(&bytes).unwrap_or_default()),
+        Some(cipher) => Record::decode(&cipher.decrypt_bytes(&bytes).unwrap_or_default()),
         None => Record::decode(&bytes),
     });
-    Ok(Entry {
+    Ok(RecordRow {
         key: name.parse().map_err(damaged)?,
         version,
         record: record.transpose().map_err(damaged)?,
@@ -253,7 +270,7 @@ fn entry(mut row: Row, cipher: Option<&Cipher>) -> Result<Entry> {
 
 /// Writes the changed records, the head and the history entry of the commit `mark`. If a key is configured, records are
 /// encrypted, because they contain locations.
-pub(crate) async fn advance(
+pub(crate) async fn write_commit(
     db: &mut Connection,
     cipher: Option<&Cipher>,
     records: impl IntoIterator<Item = (&Key, Option<Record>)>,
@@ -262,7 +279,7 @@ pub(crate) async fn advance(
     let mut rows = Vec::new();
     for (key, record) in records {
         let bytes = record.as_ref().map(Record::encode).transpose()?;
-        let bytes = bytes.map(|it| cipher.map(|cipher| cipher.seal(&it)).unwrap_or(it));
+        let bytes = bytes.map(|it| cipher.map(|cipher| cipher.encrypt_bytes(&it)).unwrap_or(it));
         rows.push(cells![
             key.to_string(),
             mark.version,
@@ -298,8 +315,8 @@ pub(crate) async fn advance(
 
 /// Prunes history and removal markers that are more than `keep` versions old. Does nothing until enough have
 /// accumulated to be worth the statements.
-pub(crate) async fn forget(db: &mut Connection, head: &Head, keep: u64) -> Result<()> {
-    let (from, step) = (head.forgotten, keep.div_ceil(64));
+pub(crate) async fn prune_history(db: &mut Connection, head: &Head, keep: u64) -> Result<()> {
+    let (from, step) = (head.history_start, keep.div_ceil(64));
     if head.mark.version.saturating_sub(keep) < from + step {
         return Ok(());
     }

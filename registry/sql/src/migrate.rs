@@ -9,10 +9,13 @@ use crate::{
     connection::Connection,
     error::{Error, Result},
     fence,
-    id_scan::{Walk, Way},
+    id_scan::{IdScan, ScanOrder},
     ledger::{self, Head},
-    schema::{CACHE_TABLES, EARLIER_REVISIONS, GLANCE, GLANCE_REVISION, METADEFS, OURS, REVISION},
-    target::{Dialect, Place},
+    schema::{
+        CACHE_TABLES, EARLIER_REVISIONS, GLANCE_REVISION, GLANCE_TABLES, GLIMPSE_TABLES, METADEFS,
+        REVISION,
+    },
+    target::{Address, Dialect},
     value::cells,
 };
 
@@ -20,7 +23,7 @@ const MIGRATE: &str = "run `glimpse registry migrate`";
 
 /// The base of the inbox IDs for rows that existed before the triggers. These IDs are negative, so they sort before all
 /// entries that triggers add.
-const FIRST: i64 = -(1 << 62);
+const INITIAL_INBOX_ID: i64 = -(1 << 62);
 
 /// What [`migrate`] has done.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -36,7 +39,7 @@ pub struct Migrated {
 /// Verifies that a node can use the database, and returns the ID of the cluster that it belongs to.
 pub async fn identify(config: &Config) -> Result<String> {
     let mut db = connect(config).await?;
-    let head = again(&mut db, config, async |db| verify(db, config).await).await;
+    let head = retry_on_conflict(&mut db, config, async |db| verify(db, config).await).await;
     db.close().await;
     Ok(head?.cluster_id)
 }
@@ -44,8 +47,9 @@ pub async fn identify(config: &Config) -> Result<String> {
 /// Verifies that the database has Glance's schema, with or without Glimpse's tables.
 pub async fn require_glance(config: &Config) -> Result<()> {
     let mut db = connect(config).await?;
-    let tables = names(&mut db, "table").await?;
-    let verified = again(&mut db, config, async |db| verify_glance(db, &tables).await).await;
+    let tables = schema_object_names(&mut db, "table").await?;
+    let verified =
+        retry_on_conflict(&mut db, config, async |db| verify_glance(db, &tables).await).await;
     db.close().await;
     verified
 }
@@ -54,7 +58,7 @@ pub async fn require_glance(config: &Config) -> Result<()> {
 /// nothing.
 pub async fn require_trigger_privilege(config: &Config) -> Result<()> {
     let mut db = connect(config).await?;
-    let probed = again(&mut db, config, fence::probe).await;
+    let probed = retry_on_conflict(&mut db, config, fence::probe).await;
     db.close().await;
     probed
 }
@@ -62,14 +66,14 @@ pub async fn require_trigger_privilege(config: &Config) -> Result<()> {
 /// Returns the reason why the registry in the database is closed, or `None` if it is open.
 pub async fn closed(config: &Config) -> Result<Option<String>> {
     let mut db = connect(config).await?;
-    let why = ledger::note(&mut db, config.cipher.as_ref(), CLOSED).await;
+    let why = ledger::read_note(&mut db, config.cipher.as_ref(), CLOSED).await;
     db.close().await;
     why
 }
 
 /// Runs a schema operation and retries it after a conflict. Short attempts let other users of a table proceed in
 /// between. Retries are also needed because Galera aborts statements during any schema change.
-pub(crate) async fn again<T>(
+pub(crate) async fn retry_on_conflict<T>(
     db: &mut Connection,
     config: &Config,
     mut work: impl AsyncFnMut(&mut Connection) -> Result<T>,
@@ -84,25 +88,28 @@ pub(crate) async fn again<T>(
 }
 
 pub(crate) async fn connect(config: &Config) -> Result<Connection> {
-    if let Place::File(path) = &config.target.0
+    if let Address::File(path) = &config.target.0
         && !path.exists()
     {
         return Err(Error::Schema(format!("there is no such file: {MIGRATE}")));
     }
-    let mut db = Connection::to(&config.target, config);
+    let mut db = Connection::new(&config.target, config);
     db.connect().await?;
     Ok(db)
 }
 
 pub(crate) async fn verify(db: &mut Connection, config: &Config) -> Result<Head> {
-    let tables = names(db, "table").await?;
+    let tables = schema_object_names(db, "table").await?;
     if !tables.contains("images") {
         return Err(Error::Schema(format!(
             "it has no table of images: {MIGRATE}"
         )));
     }
     verify_glance(db, &tables).await?;
-    if let Some(table) = OURS.iter().find(|table| !tables.contains(table.name)) {
+    if let Some(table) = GLIMPSE_TABLES
+        .iter()
+        .find(|table| !tables.contains(table.name))
+    {
         return Err(Error::Schema(format!(
             "it has no table {}: {MIGRATE}",
             table.name
@@ -126,17 +133,17 @@ pub(crate) fn check_head(head: &Head, config: &Config) -> Result<()> {
             "its migration has not ended: {MIGRATE}"
         )));
     }
-    check_ours(head, config)
+    check_compatible(head, config)
 }
 
-fn check_ours(head: &Head, config: &Config) -> Result<()> {
+fn check_compatible(head: &Head, config: &Config) -> Result<()> {
     let cause = if head.revision > REVISION {
         format!(
             "its tables glimpse_* are at revision {}, and this program knows {REVISION}",
             head.revision
         )
-    } else if head.key_print != key_print(config, &head.cluster_id) {
-        let how = if head.key_print.is_empty() {
+    } else if head.key_fingerprint != key_fingerprint(config, &head.cluster_id) {
+        let how = if head.key_fingerprint.is_empty() {
             "without a key"
         } else {
             "under another key"
@@ -148,7 +155,7 @@ fn check_ours(head: &Head, config: &Config) -> Result<()> {
     Err(Error::Schema(cause))
 }
 
-pub(crate) fn key_print(config: &Config, cluster_id: &str) -> String {
+pub(crate) fn key_fingerprint(config: &Config, cluster_id: &str) -> String {
     let print = config.cipher.as_ref().map(|it| it.fingerprint(cluster_id));
     print.unwrap_or_default()
 }
@@ -164,7 +171,7 @@ pub(crate) async fn verify_glance(db: &mut Connection, tables: &BTreeSet<String>
         let rows = db
             .query("SELECT version_num FROM alembic_version", &[])
             .await?;
-        found.extend(rows.into_iter().map(|mut row| row.word()));
+        found.extend(rows.into_iter().map(|mut row| row.text_or_empty()));
     }
     let is_earlier = EARLIER_REVISIONS.iter().any(|known| found == [*known]);
     if !is_earlier && found != [GLANCE_REVISION] {
@@ -174,11 +181,11 @@ pub(crate) async fn verify_glance(db: &mut Connection, tables: &BTreeSet<String>
              of one of these releases, such as 2024.1"
         )));
     }
-    for table in GLANCE {
+    for table in GLANCE_TABLES {
         if is_earlier && CACHE_TABLES.contains(&table.name) {
             continue;
         }
-        match db.script(&table.probe()).await {
+        match db.execute_script(&table.probe_sql()).await {
             Err(Error::Schema(cause)) => {
                 let name = table.name;
                 return Err(Error::Schema(format!(
@@ -192,7 +199,10 @@ pub(crate) async fn verify_glance(db: &mut Connection, tables: &BTreeSet<String>
 }
 
 /// Returns the names of all tables or all triggers. `kind` is `table` or `trigger`.
-pub(crate) async fn names(db: &mut Connection, kind: &str) -> Result<BTreeSet<String>> {
+pub(crate) async fn schema_object_names(
+    db: &mut Connection,
+    kind: &str,
+) -> Result<BTreeSet<String>> {
     let sql = match db.dialect() {
         Dialect::Sqlite => format!("SELECT name FROM sqlite_master WHERE type = '{kind}'"),
         Dialect::MySql => format!(
@@ -200,12 +210,17 @@ pub(crate) async fn names(db: &mut Connection, kind: &str) -> Result<BTreeSet<St
         ),
     };
     let rows = db.query(&sql, &[]).await?;
-    Ok(rows.into_iter().map(|mut row| row.word()).collect())
+    Ok(rows
+        .into_iter()
+        .map(|mut row| row.text_or_empty())
+        .collect())
 }
 
 async fn missing_triggers(db: &mut Connection) -> Result<Vec<(String, String)>> {
-    let (there, dialect) = (names(db, "trigger").await?, db.dialect());
-    let all = GLANCE.iter().flat_map(|table| table.triggers(dialect));
+    let (there, dialect) = (schema_object_names(db, "trigger").await?, db.dialect());
+    let all = GLANCE_TABLES
+        .iter()
+        .flat_map(|table| table.triggers(dialect));
     Ok(all.filter(|(name, _)| !there.contains(name)).collect())
 }
 
@@ -214,7 +229,7 @@ async fn missing_triggers(db: &mut Connection) -> Result<Vec<(String, String)>> 
 ///
 /// Existing objects are kept, so an interrupted migration can be run again. With `all`, the nodes reread every row.
 pub async fn migrate(config: &Config, all: bool) -> Result<Migrated> {
-    if let Place::File(path) = &config.target.0 {
+    if let Address::File(path) = &config.target.0 {
         // Restrict the file's mode, because locations may contain secrets. Never open an existing file here: closing
         // it would release this process's locks on it.
         let made = OpenOptions::new()
@@ -227,7 +242,7 @@ pub async fn migrate(config: &Config, all: bool) -> Result<Migrated> {
         }
     }
     let mut db = connect(config).await?;
-    let done = again(&mut db, config, async |db| {
+    let done = retry_on_conflict(&mut db, config, async |db| {
         migrate_on(db, config, all).await
     })
     .await;
@@ -236,23 +251,25 @@ pub async fn migrate(config: &Config, all: bool) -> Result<Migrated> {
 }
 
 async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<Migrated> {
-    let (tables, dialect) = (names(db, "table").await?, db.dialect());
+    let (tables, dialect) = (schema_object_names(db, "table").await?, db.dialect());
     let head = ledger::head_if_any(db, &tables).await?;
     // Glimpse's tables are created first. This distinguishes a partial Glance schema that this function began from one
     // that another tool left behind.
     let is_unfinished = head.as_ref().is_none_or(|head| head.revision == 0);
     let has_revision = tables.contains("alembic_version")
         && db
-            .row("SELECT 1 FROM alembic_version", &[])
+            .query_row("SELECT 1 FROM alembic_version", &[])
             .await?
             .is_some();
-    let is_empty = GLANCE.iter().all(|table| !tables.contains(table.name));
+    let is_empty = GLANCE_TABLES
+        .iter()
+        .all(|table| !tables.contains(table.name));
     let made_schema = is_unfinished && !has_revision && (is_empty || head.is_some());
     if !made_schema {
         verify_glance(db, &tables).await?;
     }
     match &head {
-        Some(head) => check_ours(head, config)?,
+        Some(head) => check_compatible(head, config)?,
         None if !made_schema => check_key(db, config).await?,
         None => {}
     }
@@ -262,14 +279,14 @@ async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<M
     }
     if dialect == Dialect::Sqlite {
         // Without WAL, readers and the writer block each other, and a commit takes three syncs.
-        db.script("PRAGMA journal_mode = WAL").await?;
+        db.execute_script("PRAGMA journal_mode = WAL").await?;
     }
-    for table in OURS {
-        db.script(&table.create(dialect)).await?;
+    for table in GLIMPSE_TABLES {
+        db.execute_script(&table.create_sql(dialect)).await?;
     }
     if head.is_none() {
         let id = ImageId::from_random(rand::random()).to_string();
-        let row = cells![1_u32, 0_u32, key_print(config, &id), id];
+        let row = cells![1_u32, 0_u32, key_fingerprint(config, &id), id];
         (db.insert(
             "INSERT INTO glimpse_head (id, revision, key_print, cluster_id)",
             [row],
@@ -278,8 +295,8 @@ async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<M
         .await?;
     }
     if made_schema {
-        for table in GLANCE {
-            db.script(&table.create(dialect)).await?;
+        for table in GLANCE_TABLES {
+            db.execute_script(&table.create_sql(dialect)).await?;
         }
         (db.insert(
             "INSERT INTO alembic_version (version_num)",
@@ -294,11 +311,11 @@ async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<M
         db.execute(revision, &cells![0_u32]).await?;
     }
     for (_, trigger) in &missing {
-        db.script(trigger).await?;
+        db.execute_script(trigger).await?;
     }
     let mut to_adopt = None;
     if all || is_unfinished || !missing.is_empty() {
-        to_adopt = Some(touch_all(db, config).await?);
+        to_adopt = Some(enqueue_all_rows(db, config).await?);
     }
     db.execute(revision, &cells![REVISION]).await?;
     Ok(Migrated {
@@ -312,14 +329,14 @@ async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<M
 /// key.
 pub(crate) async fn check_key(db: &mut Connection, config: &Config) -> Result<()> {
     let sql = "SELECT id, value FROM image_locations WHERE deleted = 0 AND status = 'active' ORDER BY id DESC LIMIT 1";
-    let Some(mut row) = db.row(sql, &[]).await? else {
+    let Some(mut row) = db.query_row(sql, &[]).await? else {
         return Ok(());
     };
-    let (id, value): (i64, _) = (row.number(), row.word());
+    let (id, value): (i64, _) = (row.number(), row.text_or_empty());
     let url = config
         .cipher
         .as_ref()
-        .map_or(Some(value.clone()), |cipher| cipher.open_url(&value));
+        .map_or(Some(value.clone()), |cipher| cipher.decrypt_url(&value));
     match url.is_some_and(|url| url.contains("://")) {
         true => Ok(()),
         false => Err(Error::Schema(format!(
@@ -331,14 +348,17 @@ pub(crate) async fn check_key(db: &mut Connection, config: &Config) -> Result<()
 
 /// Queues every image and task in the inbox, oldest first, including those that have a record but no row any more. Also
 /// queues the metadata definitions. Blocks no other session, and returns the number of images and tasks.
-async fn touch_all(db: &mut Connection, config: &Config) -> Result<u64> {
+async fn enqueue_all_rows(db: &mut Connection, config: &Config) -> Result<u64> {
     const HEAD: &str = "INSERT INTO glimpse_inbox (id, kind, subject)";
     let last = db
-        .row("SELECT MAX(id) FROM glimpse_inbox WHERE id < 0", &[])
+        .query_row("SELECT MAX(id) FROM glimpse_inbox WHERE id < 0", &[])
         .await?;
-    let mut id = last.and_then(|mut row| row.int()).unwrap_or(FIRST) + 1;
+    let mut id = last
+        .and_then(|mut row| row.int())
+        .unwrap_or(INITIAL_INBOX_ID)
+        + 1;
     db.insert(HEAD, [cells![id, METADEFS, ""]], "").await?;
-    let (mut walk, mut count) = (Walk::new(Way::WithRecords, config.page), 0);
+    let (mut walk, mut count) = (IdScan::new(ScanOrder::WithRecords, config.page), 0);
     while let Some((kind, subjects)) = walk.next(db).await? {
         count += subjects.len() as u64;
         let touch = |subject: String| {
@@ -356,12 +376,15 @@ pub async fn remove(config: &Config) -> Result<()> {
     let mut db = connect(config).await?;
     let dialect = db.dialect();
     // Drop the triggers first: without the inbox table they would make Glance's writes fail.
-    for (name, _) in GLANCE.iter().flat_map(|table| table.triggers(dialect)) {
+    for (name, _) in GLANCE_TABLES
+        .iter()
+        .flat_map(|table| table.triggers(dialect))
+    {
         let sql = format!("DROP TRIGGER IF EXISTS {name}");
-        again(&mut db, config, async |db| db.script(&sql).await).await?;
+        retry_on_conflict(&mut db, config, async |db| db.execute_script(&sql).await).await?;
     }
-    for table in OURS {
-        db.script(&format!("DROP TABLE IF EXISTS {}", table.name))
+    for table in GLIMPSE_TABLES {
+        db.execute_script(&format!("DROP TABLE IF EXISTS {}", table.name))
             .await?;
     }
     db.close().await;

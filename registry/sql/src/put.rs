@@ -12,15 +12,15 @@ use crate::{
     error::Result,
     fence,
     glance::{
-        Changed, Subjects,
-        soft_deleted::{Lack, Remains},
+        RecordChange, Subjects,
+        soft_deleted::{MissingRow, SoftDeletedRows},
     },
     ledger,
-    migrate::again,
+    migrate::retry_on_conflict,
     session::Session,
     soft_deleted,
     target::Dialect,
-    writes::insist,
+    writes::retry_transaction,
 };
 
 /// A key and the record to store under it. `None` deletes the record.
@@ -49,7 +49,7 @@ impl Session {
         of: Mark,
         guard: Guard<'_>,
     ) -> Result<usize> {
-        insist(self, None, async |it| it.try_put(records, of, guard).await).await
+        retry_transaction(self, None, async |it| it.try_put(records, of, guard).await).await
     }
 
     async fn try_put(&mut self, records: &[Put], of: Mark, guard: Guard<'_>) -> Result<usize> {
@@ -57,7 +57,7 @@ impl Session {
         let (mut draft, mut changes) = (self.mirror.draft()?, Vec::new());
         for (key, after) in records {
             let (key, before, after) = (key.clone(), draft.record(key)?, after.clone());
-            changes.extend((before != after).then_some(Changed { key, before, after }));
+            changes.extend((before != after).then_some(RecordChange { key, before, after }));
         }
         if changes.is_empty() {
             self.db.roll_back().await;
@@ -73,9 +73,9 @@ impl Session {
             next_row: of.next_row.max(own.next_row),
             last_sequence: of.last_sequence.max(own.last_sequence),
         };
-        let last_touch = self.pass_fence().await?;
+        let last_touch = self.bypass_fence().await?;
         let rows = self
-            .load(Subjects::of_changes(&changes, false), true)
+            .load(Subjects::from_changes(&changes, false), true)
             .await?;
         let cipher = self.config.cipher.as_ref();
         rows.store(&mut self.db, &self.config, &changes, mark.time)
@@ -85,46 +85,46 @@ impl Session {
         }
         // Do not prune the history here: versions jump, so a node that follows would appear to be far behind.
         let records = changes.iter().map(|it| (&it.key, it.after.clone()));
-        ledger::advance(&mut self.db, cipher, records, mark).await?;
-        self.leave_fence(last_touch, &draft.view()).await?;
+        ledger::write_commit(&mut self.db, cipher, records, mark).await?;
+        self.restore_fence(last_touch, &draft.view()).await?;
         self.db.commit().await?;
         self.publish(draft, mark)?;
         Ok(changes.len())
     }
 
     /// Stores soft-deleted rows in one transaction. Returns the rows that the database has rejected.
-    pub(crate) async fn put_remains<'r>(
+    pub(crate) async fn put_soft_deleted<'r>(
         &mut self,
-        kept: &'r [(Key, Remains)],
+        kept: &'r [(Key, SoftDeletedRows)],
         guard: Guard<'_>,
-    ) -> Result<Vec<Lack<'r>>> {
+    ) -> Result<Vec<MissingRow<'r>>> {
         let put = async |it: &mut Self| {
             it.lock().await?;
             let view = it.mirror.view();
             guard(&view)?;
-            let last_touch = it.pass_fence().await?;
+            let last_touch = it.bypass_fence().await?;
             let left = soft_deleted::restore(&mut it.db, it.config.cipher.as_ref(), kept).await?;
-            it.leave_fence(last_touch, &view).await?;
+            it.restore_fence(last_touch, &view).await?;
             it.db.commit().await.map(|()| left)
         };
-        insist(self, None, put).await
+        retry_transaction(self, None, put).await
     }
 
     /// Lets this transaction write Glance's tables, which in SQLite requires dropping the fence trigger. Returns the
     /// highest ID in the inbox.
-    async fn pass_fence(&mut self) -> Result<Option<i64>> {
+    async fn bypass_fence(&mut self) -> Result<Option<i64>> {
         if self.db.dialect() == Dialect::Sqlite {
-            fence::lower(&mut self.db).await?;
+            fence::drop_fence(&mut self.db).await?;
         }
-        ledger::last_touch(&mut self.db).await
+        ledger::last_inbox_id(&mut self.db).await
     }
 
     /// Removes this transaction's own inbox entries, and restores the fence trigger in SQLite if `view` shows the
     /// registry as closed.
-    async fn leave_fence(&mut self, last_touch: Option<i64>, view: &View) -> Result<()> {
-        ledger::strike_own(&mut self.db, last_touch).await?;
+    async fn restore_fence(&mut self, last_touch: Option<i64>, view: &View) -> Result<()> {
+        ledger::delete_own_inbox_entries(&mut self.db, last_touch).await?;
         if self.db.dialect() == Dialect::Sqlite && view.note(CLOSED)?.is_some() {
-            fence::raise(&mut self.db).await?;
+            fence::create_fence(&mut self.db).await?;
         }
         Ok(())
     }
@@ -133,17 +133,17 @@ impl Session {
     /// already in the records.
     pub(crate) async fn fence(&mut self) -> Result<()> {
         self.db.connect().await?;
-        again(&mut self.db, &self.config, fence::raise).await
+        retry_on_conflict(&mut self.db, &self.config, fence::create_fence).await
     }
 
     /// Reopens the database, first to the nodes and then to Glance.
-    pub(crate) async fn open(&mut self, of: Mark, guard: Guard<'_>) -> Result<()> {
+    pub(crate) async fn reopen(&mut self, of: Mark, guard: Guard<'_>) -> Result<()> {
         self.put(&[note(CLOSED, None)], of, guard).await?;
-        again(&mut self.db, &self.config, fence::lower).await
+        retry_on_conflict(&mut self.db, &self.config, fence::drop_fence).await
     }
 
     /// Brings the mirror up to date with everything committed before this call. There is no deadline.
     pub(crate) async fn catch_up(&mut self) -> Result<()> {
-        insist(self, None, async |it| it.refresh(None).await).await
+        retry_transaction(self, None, async |it| it.refresh(None).await).await
     }
 }

@@ -14,20 +14,20 @@ use tokio::{
 };
 
 use crate::{
-    Config, backend::Shared, connection::Connection, error::Result, ledger, writes::Errand,
+    Config, backend::Shared, connection::Connection, error::Result, ledger, writes::SessionRequest,
 };
 
 /// A read that is waiting for confirmation that the mirror is up to date.
-pub(crate) struct Read {
+pub(crate) struct PendingRead {
     /// The deadline after which the read is not retried.
-    pub(crate) until: Instant,
+    pub(crate) deadline: Instant,
     /// The response channel, or `None` for the node's own periodic poll.
-    pub(crate) waiting: Option<oneshot::Sender<Result<LogIndex, Unavailable>>>,
+    pub(crate) responder: Option<oneshot::Sender<Result<LogIndex, Unavailable>>>,
 }
 
-impl Read {
-    pub(crate) fn answer(self, index: Result<LogIndex, Unavailable>) {
-        if let Some(waiting) = self.waiting {
+impl PendingRead {
+    pub(crate) fn respond(self, index: Result<LogIndex, Unavailable>) {
+        if let Some(waiting) = self.responder {
             drop(waiting.send(index));
         }
     }
@@ -37,10 +37,10 @@ impl Read {
 pub(crate) async fn run(
     config: Config,
     mark: Arc<Mutex<Mark>>,
-    reads: &mut mpsc::Receiver<Read>,
+    reads: &mut mpsc::Receiver<PendingRead>,
     shared: &Shared,
 ) {
-    let mut db = Connection::to(config.replica.as_ref().unwrap_or(&config.target), &config);
+    let mut db = Connection::new(config.replica.as_ref().unwrap_or(&config.target), &config);
     loop {
         let mut waiting = Vec::new();
         let some = reads.recv_many(&mut waiting, shared.limits.queue);
@@ -48,50 +48,50 @@ pub(crate) async fn run(
             .await
             .is_err()
         {
-            waiting.push(Read {
-                until: Instant::now() + config.poll_interval,
-                waiting: None,
+            waiting.push(PendingRead {
+                deadline: Instant::now() + config.poll_interval,
+                responder: None,
             });
         }
         let before = *mark.lock();
-        let found = look(&mut db, config.replica.is_some()).await;
+        let found = poll_head(&mut db, config.replica.is_some()).await;
         // A write by this node may have finished in the meantime.
         let now = *mark.lock();
         let has = |at: &(u64, i64)| {
             let is_behind = config.replica.is_some() && at.0 < now.version;
             is_behind || [before, now].iter().any(|it| (it.version, it.stamp) == *at)
         };
-        if !shared.is_wrong() && found.as_ref().is_ok_and(|at| at.as_ref().is_some_and(has)) {
-            shared.note_well();
+        if !shared.is_invalid() && found.as_ref().is_ok_and(|at| at.as_ref().is_some_and(has)) {
+            shared.mark_healthy();
             waiting
                 .into_iter()
-                .for_each(|read| read.answer(Ok(now.version)));
+                .for_each(|read| read.respond(Ok(now.version)));
             continue;
         }
         // The server is behind the mirror, so this connection may lead to a server that is no longer the primary.
         if found.is_ok_and(|at| at.is_some_and(|at| at.0 < before.version)) {
-            db.hang_up();
+            db.disconnect();
         }
         // Leave it to the session to fetch the changes or to diagnose the error.
-        if let Err(full) = shared.errands.try_send(Errand::Refresh(waiting))
-            && let Errand::Refresh(waiting) = full.into_inner()
+        if let Err(full) = shared.requests.try_send(SessionRequest::Refresh(waiting))
+            && let SessionRequest::Refresh(waiting) = full.into_inner()
         {
             waiting
                 .into_iter()
-                .for_each(|read| read.answer(Err(Unavailable::Overloaded)));
+                .for_each(|read| read.respond(Err(Unavailable::Overloaded)));
         }
     }
 }
 
 /// Returns the head's version and stamp, or `None` if the inbox has pending entries.
-pub(crate) async fn look(db: &mut Connection, is_replica: bool) -> Result<Option<(u64, i64)>> {
+pub(crate) async fn poll_head(db: &mut Connection, is_replica: bool) -> Result<Option<(u64, i64)>> {
     db.connect().await?;
-    let mut found = ledger::look(db).await?;
+    let mut found = ledger::head_status(db).await?;
     // A demoted primary keeps its connections but gets no more writes. Reconnecting reaches the new primary.
     if found.is_read_only && !is_replica {
-        db.hang_up();
+        db.disconnect();
         db.connect().await?;
-        found = ledger::look(db).await?;
+        found = ledger::head_status(db).await?;
     }
-    Ok((!found.is_touched).then_some(found.at))
+    Ok((!found.has_pending_inbox).then_some(found.at))
 }

@@ -28,7 +28,7 @@ pub(crate) struct Table {
     indexes: &'static [(&'static str, &'static str)],
     /// How a change to a row is logged in the inbox: the entry's kind, and the column that holds the subject's ID.
     /// `None` if the table has no triggers.
-    pub(crate) touches: Option<(&'static str, Option<&'static str>)>,
+    pub(crate) inbox_subject: Option<(&'static str, Option<&'static str>)>,
 }
 
 /// The kinds of inbox entries.
@@ -45,12 +45,12 @@ const UPDATED: &str = "updated_at DATETIME";
 const DELETED_AT: &str = "deleted_at DATETIME";
 const DELETED: &str = "deleted BOOLEAN NOT NULL";
 const KEY: &str = "PRIMARY KEY (id)";
-const OF_IMAGE: &str = "FOREIGN KEY (image_id) REFERENCES images (id)";
-const OF_NAMESPACE: &str = "FOREIGN KEY (namespace_id) REFERENCES metadef_namespaces (id)";
+const IMAGE_FOREIGN_KEY: &str = "FOREIGN KEY (image_id) REFERENCES images (id)";
+const NAMESPACE_FOREIGN_KEY: &str = "FOREIGN KEY (namespace_id) REFERENCES metadef_namespaces (id)";
 
 /// Glance's tables. Each comes after the tables that it refers to.
 #[rustfmt::skip]
-pub(crate) const GLANCE: &[Table] = &[
+pub(crate) const GLANCE_TABLES: &[Table] = &[
     Table {
         name: "images",
         columns: &[
@@ -67,14 +67,14 @@ pub(crate) const GLANCE: &[Table] = &[
             ("visibility_image_idx", "visibility"), ("os_hidden_image_idx", "os_hidden"),
             ("os_hash_value_image_idx", "os_hash_value"),
         ],
-        touches: Some((IMAGE, Some("id"))),
+        inbox_subject: Some((IMAGE, Some("id"))),
     },
     Table {
         name: "image_properties",
         columns: &[ID, IMAGE_ID, "name VARCHAR(255) NOT NULL", "value TEXT", CREATED, UPDATED, DELETED_AT, DELETED],
-        constraints: &[KEY, OF_IMAGE, "CONSTRAINT ix_image_properties_image_id_name UNIQUE (image_id, name)"],
+        constraints: &[KEY, IMAGE_FOREIGN_KEY, "CONSTRAINT ix_image_properties_image_id_name UNIQUE (image_id, name)"],
         indexes: &[("ix_image_properties_deleted", "deleted"), ("ix_image_properties_image_id", "image_id")],
-        touches: Some((IMAGE, Some("image_id"))),
+        inbox_subject: Some((IMAGE, Some("image_id"))),
     },
     Table {
         name: "image_locations",
@@ -82,9 +82,9 @@ pub(crate) const GLANCE: &[Table] = &[
             ID, IMAGE_ID, "value TEXT NOT NULL", CREATED, UPDATED, DELETED_AT, DELETED, "meta_data TEXT",
             "status VARCHAR(30) NOT NULL DEFAULT 'active'",
         ],
-        constraints: &[KEY, OF_IMAGE],
+        constraints: &[KEY, IMAGE_FOREIGN_KEY],
         indexes: &[("ix_image_locations_deleted", "deleted"), ("ix_image_locations_image_id", "image_id")],
-        touches: Some((IMAGE, Some("image_id"))),
+        inbox_subject: Some((IMAGE, Some("image_id"))),
     },
     Table {
         name: "image_members",
@@ -93,20 +93,20 @@ pub(crate) const GLANCE: &[Table] = &[
             "status VARCHAR(20) NOT NULL DEFAULT 'pending'",
         ],
         constraints: &[
-            KEY, OF_IMAGE, "CONSTRAINT image_members_image_id_member_deleted_at_key UNIQUE (image_id, `member`, deleted_at)",
+            KEY, IMAGE_FOREIGN_KEY, "CONSTRAINT image_members_image_id_member_deleted_at_key UNIQUE (image_id, `member`, deleted_at)",
         ],
         indexes: &[
             ("ix_image_members_deleted", "deleted"), ("ix_image_members_image_id", "image_id"),
             ("ix_image_members_image_id_member", "image_id, `member`"),
         ],
-        touches: Some((IMAGE, Some("image_id"))),
+        inbox_subject: Some((IMAGE, Some("image_id"))),
     },
     Table {
         name: "image_tags",
         columns: &[ID, IMAGE_ID, "value VARCHAR(255) NOT NULL", CREATED, UPDATED, DELETED_AT, DELETED],
-        constraints: &[KEY, OF_IMAGE],
+        constraints: &[KEY, IMAGE_FOREIGN_KEY],
         indexes: &[("ix_image_tags_image_id", "image_id"), ("ix_image_tags_image_id_tag_value", "image_id, value")],
-        touches: Some((IMAGE, Some("image_id"))),
+        inbox_subject: Some((IMAGE, Some("image_id"))),
     },
     Table {
         name: "tasks",
@@ -120,14 +120,14 @@ pub(crate) const GLANCE: &[Table] = &[
             ("ix_tasks_deleted", "deleted"), ("ix_tasks_owner", "owner"), ("ix_tasks_status", "status"), ("ix_tasks_type", "type"),
             ("ix_tasks_updated_at", "updated_at"), ("ix_tasks_image_id", "image_id"),
         ],
-        touches: Some((TASK, Some("id"))),
+        inbox_subject: Some((TASK, Some("id"))),
     },
     Table {
         name: "task_info",
         columns: &["task_id VARCHAR(36) NOT NULL", "input TEXT", "result TEXT", "message TEXT"],
         constraints: &["PRIMARY KEY (task_id)", "FOREIGN KEY (task_id) REFERENCES tasks (id)"],
         indexes: &[],
-        touches: Some((TASK, Some("task_id"))),
+        inbox_subject: Some((TASK, Some("task_id"))),
     },
     Table {
         name: "metadef_namespaces",
@@ -137,14 +137,14 @@ pub(crate) const GLANCE: &[Table] = &[
         ],
         constraints: &[KEY, "CONSTRAINT uq_metadef_namespaces_namespace UNIQUE (namespace)"],
         indexes: &[("ix_metadef_namespaces_owner", "owner")],
-        touches: Some((METADEFS, None)),
+        inbox_subject: Some((METADEFS, None)),
     },
     Table {
         name: "metadef_resource_types",
         columns: &[ID, NAME, "protected BOOLEAN NOT NULL", CREATED, UPDATED],
         constraints: &[KEY, "CONSTRAINT uq_metadef_resource_types_name UNIQUE (name)"],
         indexes: &[],
-        touches: Some((METADEFS, None)),
+        inbox_subject: Some((METADEFS, None)),
     },
     Table {
         name: "metadef_namespace_resource_types",
@@ -152,32 +152,32 @@ pub(crate) const GLANCE: &[Table] = &[
             "resource_type_id INTEGER NOT NULL", NAMESPACE_ID, "properties_target VARCHAR(80)", "prefix VARCHAR(80)", CREATED, UPDATED,
         ],
         constraints: &[
-            "PRIMARY KEY (resource_type_id, namespace_id)", OF_NAMESPACE,
+            "PRIMARY KEY (resource_type_id, namespace_id)", NAMESPACE_FOREIGN_KEY,
             "FOREIGN KEY (resource_type_id) REFERENCES metadef_resource_types (id)",
         ],
         indexes: &[("ix_metadef_ns_res_types_namespace_id", "namespace_id")],
-        touches: Some((METADEFS, None)),
+        inbox_subject: Some((METADEFS, None)),
     },
     Table {
         name: "metadef_objects",
         columns: &[ID, NAMESPACE_ID, NAME, "description TEXT", "required TEXT", "json_schema TEXT NOT NULL", CREATED, UPDATED],
-        constraints: &[KEY, OF_NAMESPACE, "CONSTRAINT uq_metadef_objects_namespace_id_name UNIQUE (namespace_id, name)"],
+        constraints: &[KEY, NAMESPACE_FOREIGN_KEY, "CONSTRAINT uq_metadef_objects_namespace_id_name UNIQUE (namespace_id, name)"],
         indexes: &[("ix_metadef_objects_name", "name")],
-        touches: Some((METADEFS, None)),
+        inbox_subject: Some((METADEFS, None)),
     },
     Table {
         name: "metadef_properties",
         columns: &[ID, NAMESPACE_ID, NAME, "json_schema TEXT NOT NULL", CREATED, UPDATED],
-        constraints: &[KEY, OF_NAMESPACE, "CONSTRAINT uq_metadef_properties_namespace_id_name UNIQUE (namespace_id, name)"],
+        constraints: &[KEY, NAMESPACE_FOREIGN_KEY, "CONSTRAINT uq_metadef_properties_namespace_id_name UNIQUE (namespace_id, name)"],
         indexes: &[("ix_metadef_properties_name", "name")],
-        touches: Some((METADEFS, None)),
+        inbox_subject: Some((METADEFS, None)),
     },
     Table {
         name: "metadef_tags",
         columns: &[ID, NAMESPACE_ID, NAME, CREATED, UPDATED],
-        constraints: &[KEY, OF_NAMESPACE, "CONSTRAINT uq_metadef_tags_namespace_id_name UNIQUE (namespace_id, name)"],
+        constraints: &[KEY, NAMESPACE_FOREIGN_KEY, "CONSTRAINT uq_metadef_tags_namespace_id_name UNIQUE (namespace_id, name)"],
         indexes: &[("ix_metadef_tags_name", "name")],
-        touches: Some((METADEFS, None)),
+        inbox_subject: Some((METADEFS, None)),
     },
     Table {
         name: "node_reference",
@@ -186,7 +186,7 @@ pub(crate) const GLANCE: &[Table] = &[
             "PRIMARY KEY (node_reference_id)", "CONSTRAINT uq_node_reference_node_reference_url UNIQUE (node_reference_url)",
         ],
         indexes: &[],
-        touches: None,
+        inbox_subject: None,
     },
     Table {
         name: "cached_images",
@@ -199,21 +199,21 @@ pub(crate) const GLANCE: &[Table] = &[
             "CONSTRAINT ix_cached_images_image_id_node_reference_id UNIQUE (image_id, node_reference_id)",
         ],
         indexes: &[],
-        touches: None,
+        inbox_subject: None,
     },
     Table {
         name: "alembic_version",
         columns: &["version_num VARCHAR(32) NOT NULL"],
         constraints: &["PRIMARY KEY (version_num)"],
         indexes: &[],
-        touches: None,
+        inbox_subject: None,
     },
 ];
 
 /// Glimpse's own tables, which are described in `ledger`. None has a foreign key to Glance's tables, because that would
 /// make Glance's purge fail.
 #[rustfmt::skip]
-pub(crate) const OURS: &[Table] = &[
+pub(crate) const GLIMPSE_TABLES: &[Table] = &[
     Table {
         name: "glimpse_head",
         columns: &[
@@ -224,34 +224,34 @@ pub(crate) const OURS: &[Table] = &[
         ],
         constraints: &[KEY],
         indexes: &[],
-        touches: None,
+        inbox_subject: None,
     },
     Table {
         name: "glimpse_history",
         columns: &["version {NUMBER} NOT NULL", "stamp BIGINT NOT NULL"],
         constraints: &["PRIMARY KEY (version)"],
         indexes: &[],
-        touches: None,
+        inbox_subject: None,
     },
     Table {
         name: "glimpse_records",
         columns: &["name {NAME} NOT NULL", "version BIGINT NOT NULL", "record LONGBLOB"],
         constraints: &["PRIMARY KEY (name)"],
         indexes: &[("glimpse_records_version", "version, name")],
-        touches: None,
+        inbox_subject: None,
     },
     Table {
         name: "glimpse_inbox",
         columns: &["id {BIGSERIAL}", "kind VARCHAR(8) NOT NULL", "subject VARCHAR(36) NOT NULL"],
         constraints: &[KEY],
         indexes: &[],
-        touches: None,
+        inbox_subject: None,
     },
 ];
 
 /// Type placeholders, each with its replacement for SQLite and for MySQL.
 #[rustfmt::skip]
-const WORDS: [(&str, &str, &str); 5] = [
+const TYPE_PLACEHOLDERS: [(&str, &str, &str); 5] = [
     ("{SERIAL}", "INTEGER NOT NULL", "INTEGER NOT NULL AUTO_INCREMENT"),
     ("{BIGSERIAL}", "INTEGER NOT NULL", "BIGINT NOT NULL AUTO_INCREMENT"),
     ("{NUMBER}", "INTEGER", "BIGINT"),
@@ -261,10 +261,10 @@ const WORDS: [(&str, &str, &str); 5] = [
 
 impl Table {
     /// Returns the SQL that creates the table and its indexes unless they exist.
-    pub(crate) fn create(&self, dialect: Dialect) -> String {
+    pub(crate) fn create_sql(&self, dialect: Dialect) -> String {
         let name = self.name;
         let mut body = [self.columns, self.constraints].concat().join(", ");
-        for (word, sqlite, mysql) in WORDS {
+        for (word, sqlite, mysql) in TYPE_PLACEHOLDERS {
             body = body.replace(
                 word,
                 if dialect == Dialect::Sqlite {
@@ -290,7 +290,7 @@ impl Table {
     }
 
     /// Returns a query that fails if the table lacks one of its columns.
-    pub(crate) fn probe(&self) -> String {
+    pub(crate) fn probe_sql(&self) -> String {
         let columns = self.columns.iter().filter_map(|it| it.split(' ').next());
         let columns: Vec<&str> = columns.collect();
         format!("SELECT {} FROM {} LIMIT 0", columns.join(", "), self.name)
@@ -298,7 +298,7 @@ impl Table {
 
     /// Returns the name and the `CREATE TRIGGER` statement of each of the table's triggers.
     pub(crate) fn triggers(&self, dialect: Dialect) -> Vec<(String, String)> {
-        let Some((kind, column)) = self.touches else {
+        let Some((kind, column)) = self.inbox_subject else {
             return Vec::new();
         };
         let note = |row: &str| {

@@ -19,20 +19,20 @@ use tokio::time::Instant;
 
 use crate::{
     Config,
-    background::Aside,
-    connection::{Connection, Sees},
+    background::BackgroundWork,
+    connection::{Connection, Isolation},
     error::{Error, Result},
-    glance::{Changed, Loaded, Subjects},
-    ledger::{self, Head, Place, Touch},
+    glance::{LoadedRows, RecordChange, Subjects},
+    ledger::{self, Head, InboxEntry, RecordCursor},
     reads,
 };
 
 /// Maximum number of times that a batch is evaluated when rows turn out to differ from the mirror. Each round locks
 /// more of the rows.
-const MOST_DECISIONS: usize = 8;
+const MAX_EVALUATION_ROUNDS: usize = 8;
 
 /// Number of inbox pages per transaction. Each page's rows are fetched while the previous page is being applied.
-const PAGES_AT_ONCE: usize = 6;
+const PAGES_PER_TRANSACTION: usize = 6;
 
 /// A mirror and the connection that keeps it up to date.
 pub(crate) struct Session {
@@ -46,30 +46,30 @@ pub(crate) struct Session {
     pub(crate) mark: Arc<Mutex<Mark>>,
     /// Number of records fetched per query. It shrinks after a lost connection, because the records may be too large to
     /// arrive within the timeout.
-    pub(crate) page: usize,
+    pub(crate) page_size: usize,
 }
 
 /// A batch of commands, with the state that is kept across retries.
 pub(crate) struct Batch<'e> {
     commands: &'e [Envelope],
-    /// Whether to look for existing rows of new records too. See [`Subjects::of_changes`].
-    thorough: bool,
+    /// Whether to look for existing rows of new records too. See [`Subjects::from_changes`].
+    checks_new_rows: bool,
     /// Commits whose result is unknown, each with its outcomes. At most one of them has succeeded.
-    doubts: Vec<(Mark, Vec<Outcome>)>,
+    uncertain_commits: Vec<(Mark, Vec<Outcome>)>,
 }
 
 impl<'e> Batch<'e> {
     pub(crate) const fn new(commands: &'e [Envelope], thorough: bool) -> Self {
         Self {
             commands,
-            thorough,
-            doubts: Vec::new(),
+            checks_new_rows: thorough,
+            uncertain_commits: Vec::new(),
         }
     }
 
     /// Returns true if an earlier attempt may have committed the batch.
-    pub(crate) const fn is_in_doubt(&self) -> bool {
-        !self.doubts.is_empty()
+    pub(crate) const fn may_have_committed(&self) -> bool {
+        !self.uncertain_commits.is_empty()
     }
 }
 
@@ -82,13 +82,13 @@ impl Session {
         clock: Arc<dyn Clock>,
     ) -> Result<Self> {
         Ok(Self {
-            db: Connection::to(&config.target, config),
+            db: Connection::new(&config.target, config),
             mark: Arc::new(Mutex::new(mirror.mark()?)),
             config: config.clone(),
             mirror,
             clock,
             cluster_id: cluster_id.to_owned(),
-            page: config.page,
+            page_size: config.page,
         })
     }
 
@@ -96,7 +96,7 @@ impl Session {
     pub(crate) async fn recover(&mut self, error: &Error) {
         self.db.roll_back().await;
         if matches!(error, Error::Lost(_)) {
-            self.page = self.page.div_ceil(4);
+            self.page_size = self.page_size.div_ceil(4);
         }
     }
 
@@ -104,14 +104,14 @@ impl Session {
     /// the inbox has entries.
     pub(crate) async fn refresh(&mut self, until: Option<Instant>) -> Result<()> {
         // Reconnect if this connection leads to a demoted primary.
-        reads::look(&mut self.db, false).await?;
+        reads::poll_head(&mut self.db, false).await?;
         self.db.begin_snapshot().await?;
         let head = ledger::head(&mut self.db, false).await?;
         let is_touched = !ledger::inbox(&mut self.db, 1).await?.is_empty();
-        self.follow(&head).await?;
+        self.sync_mirror(&head).await?;
         self.db.commit().await?;
         if is_touched {
-            self.adopt(until).await?;
+            self.apply_inbox(until).await?;
         }
         Ok(())
     }
@@ -120,18 +120,19 @@ impl Session {
     /// `until` are left for the next call.
     ///
     /// This locks none of Glance's rows, because Glance responds to most deadlocks with status 500.
-    async fn adopt(&mut self, until: Option<Instant>) -> Result<()> {
+    async fn apply_inbox(&mut self, until: Option<Instant>) -> Result<()> {
         loop {
-            self.db.begin(Sees::OneMoment).await?;
+            self.db.begin(Isolation::RepeatableRead).await?;
             // The snapshot starts at the first read after this lock is taken.
             let head = ledger::head(&mut self.db, true).await?;
-            self.follow(&head).await?;
+            self.sync_mirror(&head).await?;
             // Stay within the history's length, or the other nodes could not follow the commit.
-            let most = (self.page * PAGES_AT_ONCE).min(self.page.max(self.config.history as usize));
+            let most = (self.page_size * PAGES_PER_TRANSACTION)
+                .min(self.page_size.max(self.config.history as usize));
             let touches = ledger::inbox(&mut self.db, most).await?;
             let is_last = touches.len() < most;
-            let (draft, changed) = self.take_over(&touches).await?;
-            let mark = self.advance(&head, &draft, &changed).await?;
+            let (draft, changed) = self.load_inbox_entries(&touches).await?;
+            let mark = self.write_commit(&head, &draft, &changed).await?;
             self.db.commit().await?;
             self.publish(draft, mark)?;
             if is_last {
@@ -146,22 +147,25 @@ impl Session {
 
     /// Loads the rows that `touches` name into a new draft, and deletes those entries from the inbox. Returns the draft
     /// and the keys of the changed records.
-    async fn take_over(&mut self, touches: &[Touch]) -> Result<(Draft, BTreeSet<Key>)> {
+    async fn load_inbox_entries(
+        &mut self,
+        touches: &[InboxEntry],
+    ) -> Result<(Draft, BTreeSet<Key>)> {
         let draft = self.mirror.draft()?;
-        let mut adopting = Aside::begin(|| Ok((draft, BTreeSet::new())));
-        for page in touches.chunks(self.page) {
+        let mut adopting = BackgroundWork::spawn(|| Ok((draft, BTreeSet::new())));
+        for page in touches.chunks(self.page_size) {
             let (rows, now) = (
-                self.load(Subjects::of_inbox(page), false).await?,
+                self.load(Subjects::from_inbox(page), false).await?,
                 self.now(),
             );
-            let (mut draft, mut changed) = adopting.end().await?;
-            adopting = Aside::begin(move || {
+            let (mut draft, mut changed) = adopting.join().await?;
+            adopting = BackgroundWork::spawn(move || {
                 changed.extend(rows.adopt(&mut draft, now)?);
                 Ok((draft, changed))
             });
-            ledger::strike(&mut self.db, page).await?;
+            ledger::delete_inbox_entries(&mut self.db, page).await?;
         }
-        adopting.end().await
+        adopting.join().await
     }
 
     /// Applies the batch after everything committed before this call, and returns the commands' outcomes.
@@ -171,30 +175,30 @@ impl Session {
         until: Option<Instant>,
     ) -> Result<Vec<Outcome>> {
         let mut head = self.lock().await?;
-        let mut last_touch = ledger::last_touch(&mut self.db).await?;
+        let mut last_touch = ledger::last_inbox_id(&mut self.db).await?;
         // Drain the inbox only once: later entries are concurrent with this call.
-        if last_touch.is_some() && !batch.is_in_doubt() {
+        if last_touch.is_some() && !batch.may_have_committed() {
             self.db.roll_back().await;
-            self.adopt(until).await?;
+            self.apply_inbox(until).await?;
             head = self.lock().await?;
-            last_touch = ledger::last_touch(&mut self.db).await?;
+            last_touch = ledger::last_inbox_id(&mut self.db).await?;
         }
-        for (mark, outcomes) in &mut batch.doubts {
-            if ledger::has(&mut self.db, *mark).await? {
-                self.db.confirm().await?;
+        for (mark, outcomes) in &mut batch.uncertain_commits {
+            if ledger::history_contains(&mut self.db, *mark).await? {
+                self.db.check_not_rolled_back().await?;
                 self.db.roll_back().await;
                 return Ok(std::mem::take(outcomes));
             }
         }
         let (mut draft, mut changed) = (self.mirror.draft()?, BTreeSet::new());
-        let outcomes = self.decide(batch, &mut draft, &mut changed).await?;
+        let outcomes = self.evaluate(batch, &mut draft, &mut changed).await?;
         if !changed.is_empty() {
-            ledger::strike_own(&mut self.db, last_touch).await?;
+            ledger::delete_own_inbox_entries(&mut self.db, last_touch).await?;
         }
-        let mark = self.advance(&head, &draft, &changed).await?;
+        let mark = self.write_commit(&head, &draft, &changed).await?;
         if let Err(error) = self.db.commit().await {
             if matches!(error, Error::Lost(_) | Error::Refused(_)) && mark != head.mark {
-                batch.doubts.push((mark, outcomes));
+                batch.uncertain_commits.push((mark, outcomes));
             }
             return Err(error);
         }
@@ -205,15 +209,15 @@ impl Session {
     /// Begins a write transaction, locks the head row so that no other node can write, and brings the mirror up to
     /// date.
     pub(crate) async fn lock(&mut self) -> Result<Head> {
-        self.db.begin(Sees::EachCommit).await?;
+        self.db.begin(Isolation::ReadCommitted).await?;
         let head = ledger::head(&mut self.db, true).await?;
-        self.follow(&head).await?;
+        self.sync_mirror(&head).await?;
         Ok(head)
     }
 
     /// Stores the draft's changed records as a new commit and returns its position. If nothing changed, returns the
     /// head's position.
-    async fn advance(
+    async fn write_commit(
         &mut self,
         head: &Head,
         draft: &Draft,
@@ -225,20 +229,20 @@ impl Session {
         let mark = draft.mark(rand::random());
         let records = changed.iter().map(|key| Ok((key, draft.record(key)?)));
         let records = records.collect::<Result<Vec<_>>>()?;
-        ledger::advance(&mut self.db, self.config.cipher.as_ref(), records, mark).await?;
-        ledger::forget(&mut self.db, head, self.config.history).await?;
+        ledger::write_commit(&mut self.db, self.config.cipher.as_ref(), records, mark).await?;
+        ledger::prune_history(&mut self.db, head, self.config.history).await?;
         Ok(mark)
     }
 
     /// Runs the commands through the state machine, locks the affected rows, and writes the changes to Glance's tables.
     /// Starts over if the locked rows differ from the records.
-    async fn decide(
+    async fn evaluate(
         &mut self,
         batch: &Batch<'_>,
         draft: &mut Draft,
         changed: &mut BTreeSet<Key>,
     ) -> Result<Vec<Outcome>> {
-        for _ in 0..MOST_DECISIONS {
+        for _ in 0..MAX_EVALUATION_ROUNDS {
             let (mut tried, mut outcomes, mut keys) = (draft.clone(), Vec::new(), BTreeSet::new());
             for command in batch.commands {
                 let (outcome, touched) = tried.decide(command)?;
@@ -246,7 +250,7 @@ impl Session {
                 keys.extend(touched);
             }
             let change = |key: &Key| {
-                Ok(Changed {
+                Ok(RecordChange {
                     key: key.clone(),
                     before: draft.record(key)?,
                     after: tried.record(key)?,
@@ -254,7 +258,10 @@ impl Session {
             };
             let changes = keys.iter().map(change).collect::<Result<Vec<_>>>()?;
             let rows = self
-                .load(Subjects::of_changes(&changes, batch.thorough), true)
+                .load(
+                    Subjects::from_changes(&changes, batch.checks_new_rows),
+                    true,
+                )
                 .await?;
             // An external writer may have committed since the inbox was read.
             let newer = rows.adopt(draft, self.now())?;
@@ -274,13 +281,13 @@ impl Session {
         Err(Error::Conflict("the rows keep changing".to_owned()))
     }
 
-    pub(crate) async fn load(&mut self, subjects: Subjects, locked: bool) -> Result<Loaded> {
-        Loaded::load(&mut self.db, self.config.cipher.as_ref(), subjects, locked).await
+    pub(crate) async fn load(&mut self, subjects: Subjects, locked: bool) -> Result<LoadedRows> {
+        LoadedRows::load(&mut self.db, self.config.cipher.as_ref(), subjects, locked).await
     }
 
     /// Brings the mirror up to `head`, which must be held stable by its lock or by a snapshot. Readers see the whole
     /// update at once. The history's length limits its size.
-    pub(crate) async fn follow(&mut self, head: &Head) -> Result<()> {
+    pub(crate) async fn sync_mirror(&mut self, head: &Head) -> Result<()> {
         if head.cluster_id != self.cluster_id {
             let cause = "this is another database than the node began with";
             return Err(Error::Schema(cause.to_owned()));
@@ -288,26 +295,28 @@ impl Session {
         crate::migrate::check_head(head, &self.config)?;
         let own = *self.mark.lock();
         if own.version == 0 && (self.mirror.applied() > 0 || head.mark.version > 0) {
-            return self.fill(head).await;
+            return self.fill_mirror(head).await;
         }
         if (own.version, own.stamp) == (head.mark.version, head.mark.stamp) {
             return Ok(());
         }
-        self.may_go_on(head, own.version, own).await?;
+        self.check_history(head, own.version, own).await?;
         let (mut draft, mut place) = (self.mirror.draft()?, (own.version + 1, String::new()));
         // Limit the number of records too, because an export stores more records than it creates versions.
         let mut left = self.config.history.saturating_mul(2);
         while self.read_page(&mut draft, &mut place).await? {
-            left = left.checked_sub(self.page as u64).ok_or(Error::Forgotten)?;
+            left = left
+                .checked_sub(self.page_size as u64)
+                .ok_or(Error::Forgotten)?;
         }
         self.publish(draft, head.mark)
     }
 
     /// Reads all records into an empty mirror, page by page. Resumes an earlier attempt that was interrupted.
-    async fn fill(&mut self, head: &Head) -> Result<()> {
+    async fn fill_mirror(&mut self, head: &Head) -> Result<()> {
         let (began, mut place) = match self.mirror.halfway()? {
             Some(Halfway { began, last, place }) => {
-                self.may_go_on(head, began, last).await?;
+                self.check_history(head, began, last).await?;
                 (began, place)
             }
             None => (head.mark.version, (0, String::new())),
@@ -328,24 +337,24 @@ impl Session {
     }
 
     /// Fails unless the database's history reaches back to version `since` and contains the commit `seen`.
-    async fn may_go_on(&mut self, head: &Head, since: u64, seen: Mark) -> Result<()> {
-        if since < head.forgotten {
+    async fn check_history(&mut self, head: &Head, since: u64, seen: Mark) -> Result<()> {
+        if since < head.history_start {
             return Err(Error::Forgotten);
         }
-        if !ledger::has(&mut self.db, seen).await? {
+        if !ledger::history_contains(&mut self.db, seen).await? {
             // Reconnect next time, because the address may lead to the right server again.
-            self.db.hang_up();
+            self.db.disconnect();
             let (has, seen) = (head.mark.version, seen.version);
             return Err(Error::WentBack { has, seen });
         }
         Ok(())
     }
 
-    async fn read_page(&mut self, draft: &mut Draft, place: &mut Place) -> Result<bool> {
+    async fn read_page(&mut self, draft: &mut Draft, place: &mut RecordCursor) -> Result<bool> {
         let cipher = self.config.cipher.as_ref();
-        let is_full = ledger::read_page(&mut self.db, cipher, draft, place, self.page).await?;
-        self.db.confirm().await?;
-        self.widen();
+        let is_full = ledger::read_page(&mut self.db, cipher, draft, place, self.page_size).await?;
+        self.db.check_not_rolled_back().await?;
+        self.grow_page_size();
         Ok(is_full)
     }
 
@@ -353,13 +362,13 @@ impl Session {
         draft.reach(mark)?;
         self.mirror.publish(draft)?;
         *self.mark.lock() = mark;
-        self.widen();
+        self.grow_page_size();
         Ok(())
     }
 
     /// Grows the page size towards the configured value. Called after a page has arrived within the timeout.
-    pub(crate) fn widen(&mut self) {
-        self.page = (self.page + self.page.div_ceil(8)).min(self.config.page);
+    pub(crate) fn grow_page_size(&mut self) {
+        self.page_size = (self.page_size + self.page_size.div_ceil(8)).min(self.config.page);
     }
 
     pub(crate) fn now(&self) -> Timestamp {

@@ -18,12 +18,12 @@ use crate::{
     cipher::Cipher,
     connection::Connection,
     error::Result,
-    glance::soft_deleted::{self, BEFORE_ALL, Lack, Remains, TABLES},
-    ledger::{self, Place},
+    glance::soft_deleted::{self, MissingRow, START_CURSOR, SoftDeletedRows, TABLES},
+    ledger::{self, RecordCursor},
 };
 
 /// The label under which the number of soft-deleted rows is reported.
-pub(crate) const COUNTED_AS: &str = "deleted_rows";
+pub(crate) const COUNT_LABEL: &str = "deleted_rows";
 
 /// A page ends once its records exceed this many bytes. This is not configurable, because it only shortens pages of
 /// `registry.page` entries when rows are huge.
@@ -32,7 +32,7 @@ const PAGE_BYTES: usize = 4 << 20;
 /// Returns the registry's object counts by kind, plus the number of preserved soft-deleted rows. Reads all of those
 /// rows.
 pub fn counts(view: &View) -> Result<Vec<(&'static str, u64)>> {
-    Ok([view.counts()?, vec![(COUNTED_AS, count(view)?)]].concat())
+    Ok([view.counts()?, vec![(COUNT_LABEL, count(view)?)]].concat())
 }
 
 fn count(view: &View) -> Result<u64> {
@@ -40,11 +40,11 @@ fn count(view: &View) -> Result<u64> {
     notes.map(|it| Ok(rows_in(&decode(&it?.1)?))).sum()
 }
 
-fn rows_in(remains: &Remains) -> u64 {
+fn rows_in(remains: &SoftDeletedRows) -> u64 {
     remains.values().map(|rows| rows.len() as u64).sum()
 }
 
-fn decode(note: &str) -> Result<Remains, Fault> {
+fn decode(note: &str) -> Result<SoftDeletedRows, Fault> {
     // Discard the parser's message, because it may quote stored values.
     serde_json::from_str(note).map_err(|_| Fault {
         what: "reading deleted rows",
@@ -54,7 +54,11 @@ fn decode(note: &str) -> Result<Remains, Fault> {
 
 /// Returns the preserved soft-deleted rows of up to `most` images or tasks after the key `after`. The result is empty
 /// at the end.
-pub(crate) fn page(view: &View, after: Option<&Key>, most: usize) -> Result<Vec<(Key, Remains)>> {
+pub(crate) fn page(
+    view: &View,
+    after: Option<&Key>,
+    most: usize,
+) -> Result<Vec<(Key, SoftDeletedRows)>> {
     let from = after.map(|key| format!("{key}\0")).unwrap_or_default();
     let (mut page, mut bytes) = (Vec::new(), 0);
     for note in view.notes(REMAINS, &from)?.take(most) {
@@ -70,7 +74,7 @@ pub(crate) fn page(view: &View, after: Option<&Key>, most: usize) -> Result<Vec<
 
 /// The position of a full scan of the soft-deleted rows.
 #[derive(Clone)]
-pub(crate) enum Sweep {
+pub(crate) enum ScanPosition {
     /// Rechecking the rows already preserved, after the image or task with this key.
     Notes(Option<Key>),
     /// Searching for rows whose image or task has none preserved yet. Holds an index into [`TABLES`] and the last row
@@ -78,31 +82,31 @@ pub(crate) enum Sweep {
     Rows(usize, String),
 }
 
-impl Sweep {
+impl ScanPosition {
     pub(crate) const START: Option<Self> = Some(Self::Notes(None));
 
-    fn of_table(number: usize) -> Self {
-        Self::Rows(number, BEFORE_ALL.to_owned())
+    fn at_table(number: usize) -> Self {
+        Self::Rows(number, START_CURSOR.to_owned())
     }
 }
 
 /// Keeps a mirror's copy of the soft-deleted rows in sync with the database. Every call can be retried after an error.
-pub(crate) struct Keeper {
+pub(crate) struct SoftDeletedTracker {
     config: Config,
     /// The cursor up to which changed records have been processed.
-    pub(crate) place: Place,
+    pub(crate) cursor: RecordCursor,
     /// Total number of preserved rows.
     pub(crate) rows: u64,
     /// Number of images and tasks that full scans have visited.
     seen: u64,
 }
 
-impl Keeper {
+impl SoftDeletedTracker {
     /// Creates an instance that follows changes after the mirror's current version.
-    pub(crate) fn of(mirror: &Mirror, config: &Config) -> Result<Self> {
+    pub(crate) fn new(mirror: &Mirror, config: &Config) -> Result<Self> {
         Ok(Self {
             config: config.clone(),
-            place: (mirror.applied() + 1, String::new()),
+            cursor: (mirror.applied() + 1, String::new()),
             rows: count(&mirror.view())?,
             seen: 0,
         })
@@ -118,11 +122,11 @@ impl Keeper {
         mirror: &mut Mirror,
         most: usize,
     ) -> Result<()> {
-        while self.place.0 <= mirror.applied() {
-            let mut place = self.place.clone();
+        while self.cursor.0 <= mirror.applied() {
+            let mut place = self.cursor.clone();
             let keys = ledger::changed_keys(db, &mut place, most).await?;
-            self.keep(db, mirror, &keys).await?;
-            self.place = place;
+            self.update_mirror(db, mirror, &keys).await?;
+            self.cursor = place;
             if keys.len() < most {
                 break;
             }
@@ -132,48 +136,48 @@ impl Keeper {
 
     /// Processes one page of a full scan, which does not need Glimpse's own tables. Returns the next position, or
     /// `None` when the scan is complete.
-    pub(crate) async fn sweep(
+    pub(crate) async fn scan_page(
         &mut self,
         db: &mut Connection,
         mirror: &mut Mirror,
-        at: &Sweep,
+        at: &ScanPosition,
         most: usize,
-    ) -> Result<Option<Sweep>> {
+    ) -> Result<Option<ScanPosition>> {
         let (view, mut owners) = (mirror.view(), Vec::new());
         let next = match at.clone() {
-            Sweep::Notes(after) => {
+            ScanPosition::Notes(after) => {
                 owners.extend(
                     page(&view, after.as_ref(), most)?
                         .into_iter()
                         .map(|it| it.0),
                 );
                 match owners.last() {
-                    Some(last) => Sweep::Notes(Some(Key::clone(last))),
-                    None => Sweep::of_table(0),
+                    Some(last) => ScanPosition::Notes(Some(Key::clone(last))),
+                    None => ScanPosition::at_table(0),
                 }
             }
-            Sweep::Rows(number, mut after) => {
+            ScanPosition::Rows(number, mut after) => {
                 let Some(table) = TABLES.get(number) else {
                     return Ok(None);
                 };
                 let Some(found) = table.owners(db, &mut after, most).await? else {
-                    return Ok(Some(Sweep::of_table(number + 1)));
+                    return Ok(Some(ScanPosition::at_table(number + 1)));
                 };
                 for owner in BTreeSet::from_iter(found) {
                     let is_new = view.note(&remains_of(&owner))?.is_none();
                     owners.extend(is_new.then_some(owner));
                 }
-                Sweep::Rows(number, after)
+                ScanPosition::Rows(number, after)
             }
         };
-        self.keep(db, mirror, &owners).await?;
+        self.update_mirror(db, mirror, &owners).await?;
         self.seen += owners.len() as u64;
         (self.config.progress)("images and tasks with deleted rows looked at", self.seen);
         Ok(Some(next))
     }
 
     /// Updates the mirror's copy of the soft-deleted rows of the given images and tasks.
-    async fn keep(
+    async fn update_mirror(
         &mut self,
         db: &mut Connection,
         mirror: &mut Mirror,
@@ -199,33 +203,37 @@ impl Keeper {
 pub(crate) async fn restore<'r>(
     db: &mut Connection,
     cipher: Option<&Cipher>,
-    kept: &'r [(Key, Remains)],
-) -> Result<Vec<Lack<'r>>> {
-    let lacks = soft_deleted::lacking(db, cipher, kept).await?;
+    kept: &'r [(Key, SoftDeletedRows)],
+) -> Result<Vec<MissingRow<'r>>> {
+    let lacks = soft_deleted::missing_rows(db, cipher, kept).await?;
     if lacks.is_empty() {
         return Ok(lacks);
     }
-    if !takes(db, cipher, &lacks).await? {
+    if !try_store(db, cipher, &lacks).await? {
         // If a task's row is rejected, skip its `task_info` row, which depends on it.
         let mut refused_tasks = BTreeSet::<&Key>::new();
-        for lack in soft_deleted::lacking(db, cipher, kept).await? {
+        for lack in soft_deleted::missing_rows(db, cipher, kept).await? {
             let owner = lack.owner;
-            if !refused_tasks.contains(owner) && !takes(db, cipher, &[lack]).await? {
+            if !refused_tasks.contains(owner) && !try_store(db, cipher, &[lack]).await? {
                 refused_tasks.extend(matches!(owner, Key::Task(_)).then_some(owner));
             }
         }
     }
-    soft_deleted::lacking(db, cipher, kept).await
+    soft_deleted::missing_rows(db, cipher, kept).await
 }
 
-async fn takes(db: &mut Connection, cipher: Option<&Cipher>, rows: &[Lack<'_>]) -> Result<bool> {
+async fn try_store(
+    db: &mut Connection,
+    cipher: Option<&Cipher>,
+    rows: &[MissingRow<'_>],
+) -> Result<bool> {
     match soft_deleted::store(db, cipher, rows).await {
-        Err(error) if error.is_of_values() => Ok(false),
+        Err(error) if error.is_caused_by_values() => Ok(false),
         stored => stored.map(|()| true),
     }
 }
 
-impl Lack<'_> {
+impl MissingRow<'_> {
     /// Describes the missing row for the operator. `database` is the label of the database that lacks it.
     pub(crate) fn finding(&self, database: &str) -> Finding {
         let wrong = format!(

@@ -19,10 +19,10 @@ pub enum Dialect {
 
 /// A database's address and credentials. Its `Display` output omits the password.
 #[derive(Clone)]
-pub struct Target(pub(crate) Place);
+pub struct Target(pub(crate) Address);
 
 #[derive(Clone)]
-pub(crate) enum Place {
+pub(crate) enum Address {
     File(PathBuf),
     Server(Box<MySqlConnectOptions>),
 }
@@ -39,7 +39,7 @@ impl Target {
             let path = rest.split('?').next().unwrap_or_default();
             return match path {
                 "" | ":memory:" => Err("names no file".to_owned()),
-                path => Ok(Self(Place::File(path.into()))),
+                path => Ok(Self(Address::File(path.into()))),
             };
         }
         let url =
@@ -70,7 +70,7 @@ impl Target {
         if let Some(password) = password.map(str::to_owned).or(url.password().map(text)) {
             options = options.password(&password);
         }
-        Ok(Self(Place::Server(Box::new(parameters(options, &url)?))))
+        Ok(Self(Address::Server(Box::new(parameters(options, &url)?))))
     }
 
     /// Percent-encodes `/`, `?`, `#` and `@` in the user and password of a URL. SQLAlchemy accepts the first three
@@ -88,8 +88,8 @@ impl Target {
     /// Returns the database's SQL dialect.
     pub const fn dialect(&self) -> Dialect {
         match self.0 {
-            Place::File(_) => Dialect::Sqlite,
-            Place::Server(_) => Dialect::MySql,
+            Address::File(_) => Dialect::Sqlite,
+            Address::Server(_) => Dialect::MySql,
         }
     }
 }
@@ -176,8 +176,8 @@ fn cleaned_pem(path: &str) -> Result<Option<Vec<u8>>, String> {
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Place::File(path) => write!(f, "sqlite:///{}", path.display()),
-            Place::Server(it) => {
+            Address::File(path) => write!(f, "sqlite:///{}", path.display()),
+            Address::Server(it) => {
                 let (user, host, port) = (it.get_username(), it.get_host(), it.get_port());
                 let name = it.get_database().unwrap_or_default();
                 write!(f, "mysql://{user}@{host}:{port}/{name}")
@@ -208,7 +208,7 @@ mod tests {
     fn what_could_be_a_wish_for_tls_is_followed_or_refused() {
         let mode = |query: &str| {
             let target = Target::parse(&format!("mysql://u:secret@db/g?{query}"), None)?;
-            let Place::Server(options) = target.0 else {
+            let Address::Server(options) = target.0 else {
                 panic!("no server")
             };
             Ok::<_, String>(format!("{:?}", options.get_ssl_mode()))

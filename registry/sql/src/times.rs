@@ -11,7 +11,7 @@ use crate::target::Dialect;
 const SECOND: u64 = 1_000_000;
 
 /// Formats a timestamp for a time column. For MySQL the fraction is truncated, because the server might round it up.
-pub(crate) fn text(time: Timestamp, dialect: Dialect) -> String {
+pub(crate) fn format_time(time: Timestamp, dialect: Dialect) -> String {
     let micros = i64::try_from(time.0).unwrap_or(i64::MAX);
     let moment = jiff::Timestamp::from_microsecond(micros).unwrap_or(jiff::Timestamp::MAX);
     let format = match dialect {
@@ -29,7 +29,7 @@ pub(crate) fn parse(text: &str) -> Option<Timestamp> {
 
 /// Returns `known` if it is in the same second as the row's time `stored`, and otherwise `stored`. This preserves the
 /// precision that the row lacks.
-pub(crate) fn refined(stored: Timestamp, known: Option<Timestamp>) -> Timestamp {
+pub(crate) fn with_known_precision(stored: Timestamp, known: Option<Timestamp>) -> Timestamp {
     let same = known.filter(|known| known.0 / SECOND == stored.0 / SECOND);
     same.unwrap_or(stored)
 }
@@ -41,8 +41,11 @@ mod tests {
     #[test]
     fn a_fraction_is_cut_for_mysql_and_kept_for_sqlite() {
         let time = Timestamp(86_400 * SECOND + 999_000);
-        assert_eq!(text(time, Dialect::MySql), "1970-01-02 00:00:00");
-        assert_eq!(text(time, Dialect::Sqlite), "1970-01-02 00:00:00.999000");
+        assert_eq!(format_time(time, Dialect::MySql), "1970-01-02 00:00:00");
+        assert_eq!(
+            format_time(time, Dialect::Sqlite),
+            "1970-01-02 00:00:00.999000"
+        );
         assert_eq!(parse("1970-01-02 00:00:00.999000"), Some(time));
         assert_eq!(parse("0000-00-00 00:00:00"), None);
     }

@@ -93,7 +93,7 @@ impl Row {
     }
 
     /// Reads the next column as text, for a `NOT NULL` column. Null yields an empty string.
-    pub(crate) fn word(&mut self) -> String {
+    pub(crate) fn text_or_empty(&mut self) -> String {
         self.text().unwrap_or_default()
     }
 
@@ -120,6 +120,6 @@ impl Row {
 }
 
 /// Returns `count` comma-separated placeholders, such as `?, ?, ?`.
-pub(crate) fn marks(count: usize) -> String {
+pub(crate) fn sql_placeholders(count: usize) -> String {
     vec!["?"; count].join(", ")
 }

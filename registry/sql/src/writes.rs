@@ -13,25 +13,25 @@ use tokio::{
 use crate::{
     backend::Shared,
     error::{Error, Result},
-    reads::Read,
+    reads::PendingRead,
     session::{Batch, Session},
 };
 
 /// A queued command.
-pub(crate) struct Write {
+pub(crate) struct PendingWrite {
     pub(crate) envelope: Envelope,
     /// The encoded size of the command in bytes.
     pub(crate) size: usize,
     /// The deadline after which the command is not started.
-    pub(crate) until: Instant,
-    pub(crate) answer: oneshot::Sender<glimpse_registry::Result<Outcome>>,
+    pub(crate) deadline: Instant,
+    pub(crate) responder: oneshot::Sender<glimpse_registry::Result<Outcome>>,
 }
 
 /// A request to the database session.
-pub(crate) enum Errand {
-    Write(Box<Write>),
+pub(crate) enum SessionRequest {
+    Write(Box<PendingWrite>),
     /// Reads that need the mirror to be brought up to date first.
-    Refresh(Vec<Read>),
+    Refresh(Vec<PendingRead>),
     /// Stops the session after all earlier requests are done.
     Stop,
 }
@@ -39,7 +39,7 @@ pub(crate) enum Errand {
 /// Processes requests until it receives a stop request or the mirror becomes unusable.
 pub(crate) async fn run(
     session: &mut Session,
-    errands: &mut mpsc::Receiver<Errand>,
+    errands: &mut mpsc::Receiver<SessionRequest>,
     shared: &Shared,
 ) -> Result<(), Fault> {
     let (limits, mut written) = (&shared.limits, Instant::now());
@@ -49,15 +49,15 @@ pub(crate) async fn run(
         let mut next = Some(first);
         while let Some(errand) = next.take() {
             match errand {
-                Errand::Write(write) if write.until < Instant::now() => {
-                    drop(write.answer.send(Err(Unavailable::Overloaded.into())));
+                SessionRequest::Write(write) if write.deadline < Instant::now() => {
+                    drop(write.responder.send(Err(Unavailable::Overloaded.into())));
                 }
-                Errand::Write(write) => {
+                SessionRequest::Write(write) => {
                     bytes += write.size;
                     writes.push(*write);
                 }
-                Errand::Refresh(more) => reads.extend(more),
-                Errand::Stop => is_last = true,
+                SessionRequest::Refresh(more) => reads.extend(more),
+                SessionRequest::Stop => is_last = true,
             }
             if writes.len() < limits.max_batch && bytes < limits.max_batch_bytes {
                 next = errands.try_recv().ok();
@@ -65,21 +65,21 @@ pub(crate) async fn run(
         }
         // A successful write has already brought the mirror up to date.
         if !write_all(session, writes, shared).await? && !reads.is_empty() {
-            let until = reads.iter().map(|read| read.until).max();
-            let fresh = insist(session, until, async |it| it.refresh(until).await).await;
-            if let Err(error) = shared.judge(fresh, true)? {
+            let until = reads.iter().map(|read| read.deadline).max();
+            let fresh = retry_transaction(session, until, async |it| it.refresh(until).await).await;
+            if let Err(error) = shared.record_health(fresh, true)? {
                 reads
                     .drain(..)
-                    .for_each(|read| read.answer(Err(error.unavailable())));
+                    .for_each(|read| read.respond(Err(error.unavailable())));
             }
         }
         let version = session.mark.lock().version;
-        reads.into_iter().for_each(|read| read.answer(Ok(version)));
+        reads.into_iter().for_each(|read| read.respond(Ok(version)));
         if written.elapsed() >= limits.checkpoint_interval {
             session.mirror.begin_checkpoint()?;
             written = Instant::now();
         }
-        shared.note_durable(session.mirror.durable());
+        shared.record_durable(session.mirror.durable());
     }
     Ok(())
 }
@@ -87,41 +87,42 @@ pub(crate) async fn run(
 /// Applies the writes and responds to each of them. Returns true if the last transaction succeeded.
 async fn write_all(
     session: &mut Session,
-    writes: Vec<Write>,
+    writes: Vec<PendingWrite>,
     shared: &Shared,
 ) -> Result<bool, Fault> {
     if writes.is_empty() {
         return Ok(false);
     }
-    let until = writes.iter().map(|write| write.until).max();
+    let until = writes.iter().map(|write| write.deadline).max();
     let (commands, answers): (Vec<_>, Vec<_>) = writes
         .into_iter()
-        .map(|it| (it.envelope, it.answer))
+        .map(|it| (it.envelope, it.responder))
         .unzip();
-    let (mut done, mut is_open) = attempt(session, Batch::new(&commands, false), until).await;
+    let (mut done, mut is_open) = write_batch(session, Batch::new(&commands, false), until).await;
     let mut answers = answers.into_iter();
-    if !is_open && done.as_ref().is_err_and(Error::is_of_values) {
+    if !is_open && done.as_ref().is_err_and(Error::is_caused_by_values) {
         // Retry each command on its own, so that one rejected value does not fail the others.
         for (command, answer) in commands.chunks(1).zip(&mut answers) {
-            (done, is_open) = attempt(session, Batch::new(command, true), until).await;
-            tell(&done, is_open, [answer]);
+            (done, is_open) = write_batch(session, Batch::new(command, true), until).await;
+            send_responses(&done, is_open, [answer]);
         }
     }
-    tell(&done, is_open, answers);
-    Ok(shared.judge(done, false)?.is_ok())
+    send_responses(&done, is_open, answers);
+    Ok(shared.record_health(done, false)?.is_ok())
 }
 
 /// Writes a batch with retries. Returns the result, and whether the batch may have been committed despite an error.
-async fn attempt(
+async fn write_batch(
     session: &mut Session,
     mut batch: Batch<'_>,
     until: Option<Instant>,
 ) -> (Result<Vec<Outcome>>, bool) {
-    let done = insist(session, until, async |it| it.write(&mut batch, until).await).await;
-    (done, batch.is_in_doubt())
+    let done =
+        retry_transaction(session, until, async |it| it.write(&mut batch, until).await).await;
+    (done, batch.may_have_committed())
 }
 
-fn tell(
+fn send_responses(
     done: &Result<Vec<Outcome>>,
     is_open: bool,
     answers: impl IntoIterator<Item = oneshot::Sender<glimpse_registry::Result<Outcome>>>,
@@ -132,14 +133,14 @@ fn tell(
             // The outcome is unknown: the mirror may have failed after the commit.
             Err(Error::Fault(fault)) => Err(Unavailable::Stopped(fault.to_string().into()).into()),
             Err(_) if is_open => Err(Unavailable::Timeout.into()),
-            Err(error) => Err(error.refusal()),
+            Err(error) => Err(error.to_write_error()),
         }));
     }
 }
 
 /// Runs a transaction and retries it with backoff after transient errors, at most `retries` times and not past the
 /// deadline `until`.
-pub(crate) async fn insist<T>(
+pub(crate) async fn retry_transaction<T>(
     session: &mut Session,
     until: Option<Instant>,
     mut work: impl AsyncFnMut(&mut Session) -> Result<T>,

@@ -1,4 +1,4 @@
-//! Conformance tests that every metadata backend ([`Home`](glimpse_registry::home::Home)) must pass, run through the
+//! Conformance tests that every metadata backend ([`SqlBackend`](glimpse_registry::home::Home)) must pass, run through the
 //! registry API. The expected results come from the state machine running alone on its own tables.
 //!
 //! The MySQL tests need `MARIADB_PORTS` and the `mariadb` client, which the `database` stages provide.
@@ -36,39 +36,39 @@ use tempfile::TempDir;
 macro_rules! in_every_home {
     ($($name:ident),* $(,)?) => {$(
         mod $name {
-            use super::Place;
+            use super::TestStorage;
 
             #[tokio::test]
             async fn replicated() {
-                super::$name(Place::new(None).await).await;
+                super::$name(TestStorage::new(None).await).await;
             }
 
             #[tokio::test]
             async fn sqlite() {
-                super::$name(Place::sqlite().await).await;
+                super::$name(TestStorage::sqlite().await).await;
             }
 
             #[tokio::test]
             #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
             async fn mysql() {
-                super::$name(Place::mysql().await).await;
+                super::$name(TestStorage::mysql().await).await;
             }
         }
     )*};
 }
 
 in_every_home!(
-    it_answers_and_keeps_what_the_machine_decides_over_restarts,
-    of_commands_at_once_each_is_applied_once_and_one_wins_a_version,
+    outcomes_match_the_state_machine_across_restarts,
+    concurrent_commands_apply_once_and_one_wins_a_version,
     it_refuses_a_command_that_is_too_large_and_all_after_its_stop,
     while_it_is_closed_it_applies_nothing_and_confirms_no_read,
 );
 
 /// A clock whose time the test sets, in microseconds.
 #[derive(Default)]
-struct SetClock(AtomicU64);
+struct ManualClock(AtomicU64);
 
-impl Clock for SetClock {
+impl Clock for ManualClock {
     fn wall(&self) -> Duration {
         Duration::from_micros(self.0.load(Ordering::Relaxed))
     }
@@ -79,13 +79,13 @@ impl Clock for SetClock {
 }
 
 /// The storage of a registry under test: a directory, and a database unless the backend is the replicated one.
-struct Place {
+struct TestStorage {
     folder: TempDir,
     database: Option<glimpse_sql::Config>,
-    clock: Arc<SetClock>,
+    clock: Arc<ManualClock>,
 }
 
-impl Place {
+impl TestStorage {
     async fn sqlite() -> Self {
         Self::new(Some(&|folder| format!("sqlite:///{folder}/glance.db"))).await
     }
@@ -132,7 +132,7 @@ impl Place {
         Self {
             folder,
             database,
-            clock: Arc::new(SetClock(AtomicU64::new(1_700_000_000 * SECOND))),
+            clock: Arc::new(ManualClock(AtomicU64::new(1_700_000_000 * SECOND))),
         }
     }
 
@@ -175,7 +175,7 @@ const IDS: u128 = 40;
 const CURRENT: u64 = u64::MAX - 1;
 
 /// Adapts a generated command to the registry that `view` shows, by filling in its expected versions.
-fn fitted(mut command: Command, view: &View) -> Command {
+fn with_current_versions(mut command: Command, view: &View) -> Command {
     if let Command::UpdateImage { id, expected, .. }
     | Command::SetData { id, expected, .. }
     | Command::DeleteImage {
@@ -216,7 +216,7 @@ fn without_versions(thing: impl std::fmt::Debug) -> String {
 }
 
 /// Returns the whole contents of a view as text, one line per item.
-fn everything(view: &View) -> Vec<String> {
+fn dump_view(view: &View) -> Vec<String> {
     let mut all = vec![format!(
         "{:?} {}",
         view.pending_deletes(0, 1000),
@@ -265,7 +265,7 @@ fn seeded() -> StdRng {
     StdRng::seed_from_u64(seed)
 }
 
-/// Generates a random command that is often valid for `view` after it has been passed through [`fitted`].
+/// Generates a random command that is often valid for `view` after it has been passed through [`with_current_versions`].
 fn next_command(random: &mut StdRng, view: &View, now: u64) -> Command {
     let known = |id| {
         let upload = view.image(id).unwrap()?.upload.as_ref().map(|it| it.id);
@@ -276,7 +276,7 @@ fn next_command(random: &mut StdRng, view: &View, now: u64) -> Command {
     random_command(random, IDS, now, known, &pending)
 }
 
-async fn it_answers_and_keeps_what_the_machine_decides_over_restarts(place: Place) {
+async fn outcomes_match_the_state_machine_across_restarts(place: TestStorage) {
     let machine = Mirror::open(&place.folder.path().join("machine"), 1 << 20).unwrap();
     let (mut random, mut machine) = (seeded(), machine.draft().unwrap());
     let mut follower = None;
@@ -296,12 +296,12 @@ async fn it_answers_and_keeps_what_the_machine_decides_over_restarts(place: Plac
                 },
                 proposer: 1,
                 time: Timestamp(now),
-                command: fitted(command.clone(), &view),
+                command: with_current_versions(command.clone(), &view),
                 bounds: Bounds::default(),
                 only_at: None,
             };
             let outcome = match registry
-                .propose(fitted(command, &registry.read_local()))
+                .propose(with_current_versions(command, &registry.read_local()))
                 .await
             {
                 Err(Error::Rejected(rejection)) => Outcome::Rejected(rejection),
@@ -314,12 +314,12 @@ async fn it_answers_and_keeps_what_the_machine_decides_over_restarts(place: Plac
                 "{envelope:?}"
             );
         }
-        let kept = everything(&registry.read().await.unwrap());
-        for (kept, wanted) in kept.iter().zip(everything(&machine.view())) {
+        let kept = dump_view(&registry.read().await.unwrap());
+        for (kept, wanted) in kept.iter().zip(dump_view(&machine.view())) {
             assert_eq!(without_versions(kept), without_versions(wanted));
         }
         if let (Some(follower), Some(database)) = (&follower, &place.database) {
-            assert_eq!(everything(&follower.read().await.unwrap()), kept);
+            assert_eq!(dump_view(&follower.read().await.unwrap()), kept);
             let scratch = tempfile::tempdir().unwrap();
             let scratch = Mirror::open(&scratch.path().join("mirror"), 1 << 20).unwrap();
             let findings = glimpse_sql::check(database, scratch, place.clock.clone());
@@ -329,7 +329,7 @@ async fn it_answers_and_keeps_what_the_machine_decides_over_restarts(place: Plac
     }
 }
 
-async fn of_commands_at_once_each_is_applied_once_and_one_wins_a_version(place: Place) {
+async fn concurrent_commands_apply_once_and_one_wins_a_version(place: TestStorage) {
     let (registry, id) = (place.open("first").await, image_id(1));
     let version = registry
         .create_image(id, attributes())
@@ -375,7 +375,7 @@ async fn of_commands_at_once_each_is_applied_once_and_one_wins_a_version(place: 
     }
 }
 
-async fn it_refuses_a_command_that_is_too_large_and_all_after_its_stop(place: Place) {
+async fn it_refuses_a_command_that_is_too_large_and_all_after_its_stop(place: TestStorage) {
     let registry = place.open("first").await;
     let refused = registry.put_note("large", Some("n".repeat(1 << 16))).await;
     assert!(matches!(
@@ -402,7 +402,7 @@ async fn it_refuses_a_command_that_is_too_large_and_all_after_its_stop(place: Pl
     );
 }
 
-async fn while_it_is_closed_it_applies_nothing_and_confirms_no_read(place: Place) {
+async fn while_it_is_closed_it_applies_nothing_and_confirms_no_read(place: TestStorage) {
     let mut registry = place.open("first").await;
     registry.set_closed(Some("moved".to_owned())).await.unwrap();
     for _ in 0..2 {
@@ -434,15 +434,21 @@ async fn while_it_is_closed_it_applies_nothing_and_confirms_no_read(place: Place
 }
 
 /// Each round starts a new export that resumes the previous one and then follows the source's changes.
-async fn whatever_a_replicated_one_comes_to_is_exported(place: Place) {
-    let (from, database) = (Place::new(None).await, place.database.as_ref().unwrap());
+async fn any_replicated_state_can_be_exported(place: TestStorage) {
+    let (from, database) = (
+        TestStorage::new(None).await,
+        place.database.as_ref().unwrap(),
+    );
     let (source, mut random) = (from.open("source").await, seeded());
     let mut change = async |commands| {
         for _ in 0..commands {
             let now = from.clock.0.fetch_add(400_000, Ordering::Relaxed) + 400_000;
             let view = source.read_local();
             let done = source
-                .propose(fitted(next_command(&mut random, &view, now), &view))
+                .propose(with_current_versions(
+                    next_command(&mut random, &view, now),
+                    &view,
+                ))
                 .await;
             assert!(matches!(done, Ok(_) | Err(Error::Rejected(_))));
         }
@@ -474,8 +480,8 @@ async fn whatever_a_replicated_one_comes_to_is_exported(place: Place) {
     }
     let there = place.open("there").await;
     assert_eq!(
-        everything(&there.read().await.unwrap()),
-        everything(&source.read_local())
+        dump_view(&there.read().await.unwrap()),
+        dump_view(&source.read_local())
     );
     there.stop().await.unwrap();
     source.stop().await.unwrap();
@@ -483,18 +489,18 @@ async fn whatever_a_replicated_one_comes_to_is_exported(place: Place) {
 
 #[tokio::test]
 async fn whatever_a_replicated_one_comes_to_is_exported_to_sqlite() {
-    whatever_a_replicated_one_comes_to_is_exported(Place::sqlite().await).await;
+    any_replicated_state_can_be_exported(TestStorage::sqlite().await).await;
 }
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn whatever_a_replicated_one_comes_to_is_exported_to_mysql() {
-    whatever_a_replicated_one_comes_to_is_exported(Place::mysql().await).await;
+    any_replicated_state_can_be_exported(TestStorage::mysql().await).await;
 }
 
 #[tokio::test]
 async fn an_export_that_another_has_overtaken_writes_nothing() {
-    let (place, from) = (Place::sqlite().await, Place::new(None).await);
+    let (place, from) = (TestStorage::sqlite().await, TestStorage::new(None).await);
     let (source, database) = (from.open("source").await, place.database.as_ref().unwrap());
     source
         .create_image(image_id(1), attributes())
@@ -527,7 +533,7 @@ async fn an_export_that_another_has_overtaken_writes_nothing() {
 #[tokio::test]
 async fn the_rows_of_a_kept_image_follow_a_copy_that_has_moved() {
     use sqlx::Connection as _;
-    let place = Place::sqlite().await;
+    let place = TestStorage::sqlite().await;
     let (registry, id) = (place.open("first").await, image_id(1));
     registry.create_image(id, attributes()).await.unwrap();
     for command in [

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Audit, Flaw, PLAN, first_of};
+use super::{Audit, Flaw, STAGES, first_stage_of};
 use crate::changes::Key;
 
 /// The position of an unfinished audit and the inconsistencies it has found so far.
@@ -33,27 +33,27 @@ impl fmt::Display for Bookmark {
 impl Audit {
     /// Returns the audit's current position and findings.
     pub fn bookmark(&self) -> Bookmark {
-        let part = PLAN.get(self.stage).map_or("", |(part, _)| part);
-        let sums_up = PLAN.iter().filter(|(name, _)| *name == part).count() > 1;
+        let part = STAGES.get(self.stage).map_or("", |(part, _)| part);
+        let sums_up = STAGES.iter().filter(|(name, _)| *name == part).count() > 1;
         let after = self.after.as_ref().filter(|_| !sums_up);
         Bookmark {
             part: part.to_owned(),
             after: after.map(|key| key.to_vec()),
             owner: self.owners.from.clone(),
-            flaws: self.flaws.clone(),
+            flaws: self.findings.clone(),
         }
     }
 
     /// Makes a new audit resume from `bookmark`. If the plan has no part with the saved name, the audit starts from the
     /// beginning.
     pub fn go_on_at(&mut self, bookmark: Bookmark) {
-        let Some(stage) = first_of(&bookmark.part) else {
+        let Some(stage) = first_stage_of(&bookmark.part) else {
             return;
         };
         (self.stage, self.after) = (stage, bookmark.after.map(Key::from_vec));
         self.owners.from = bookmark.owner;
         for flaw in bookmark.flaws {
-            self.tell(&flaw.subject, flaw.wrong, flaw.remedy);
+            self.report(&flaw.subject, flaw.wrong, flaw.remedy);
         }
     }
 }

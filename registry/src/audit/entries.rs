@@ -7,13 +7,13 @@ use crate::{
     encoding::fault,
     image::ImageId,
     recount, repair,
-    tables::{self, Definition},
+    tables::{self, TableSpec},
     upkeep::UpkeepCommand,
 };
 
-const LACKING: &str = "it is not in the index that it is looked up by";
+const MISSING_ENTRY: &str = "it is not in the index that it is looked up by";
 
-pub(super) fn mending(table: Definition, key: &[u8]) -> Remedy {
+pub(super) fn repair_remedy(table: TableSpec, key: &[u8]) -> Remedy {
     let (table, key) = (table.number(), key.to_vec());
     Remedy::Command(UpkeepCommand::Mend { table, key })
 }
@@ -23,64 +23,79 @@ impl Audit {
     /// none was missing and the count is `each` per row of `table`, the index holds nothing else.
     pub(super) fn has_no_surplus(
         &self,
-        index: Definition,
-        table: Definition,
+        index: TableSpec,
+        table: TableSpec,
         each: u64,
     ) -> Result<bool, Fault> {
-        Ok(self.flaws.is_empty() && self.state.count(index)? == self.state.count(table)? * each)
+        Ok(self.findings.is_empty() && self.state.count(index)? == self.state.count(table)? * each)
     }
 
     pub(super) fn lacks_entry(
         &mut self,
         subject: &str,
-        table: Definition,
+        table: TableSpec,
         key: &[u8],
     ) -> Result<(), Fault> {
-        self.misleads(subject, LACKING, mending(table, key))
+        self.report_bad_index(subject, MISSING_ENTRY, repair_remedy(table, key))
     }
 
-    pub(super) fn id_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let id = ImageId(key.try_into().map_err(fault(tables::IDS.reading()))?);
-        let record = recount::record(&self.state, tables::row_in(value)?)?;
-        if record.is_none_or(|image| image.id != id) && !self.is_dead(tables::IDS, key, value)? {
-            self.damaged(&format!("image {id}"), "its record is lost");
+    pub(super) fn check_id_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        let id = ImageId(key.try_into().map_err(fault(tables::IDS.read_context()))?);
+        let record = recount::record(&self.state, tables::decode_id_entry(value)?)?;
+        if record.is_none_or(|image| image.id != id)
+            && !self.report_if_orphaned(tables::IDS, key, value)?
+        {
+            self.report_damage(&format!("image {id}"), "its record is lost");
         }
         Ok(())
     }
 
-    pub(super) fn task_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        self.is_dead(tables::TASK_INDEX, key, value).map(drop)
+    pub(super) fn check_task_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        self.report_if_orphaned(tables::TASK_INDEX, key, value)
+            .map(drop)
     }
 
-    pub(super) fn delete_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        self.is_dead(tables::DELETES_BY_IMAGE, key, value).map(drop)
+    pub(super) fn check_delete_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        self.report_if_orphaned(tables::DELETES_BY_IMAGE, key, value)
+            .map(drop)
     }
 
     /// Returns true, and reports an inconsistency, if the index entry points to something that no longer exists.
-    fn is_dead(&mut self, index: Definition, key: &[u8], value: &[u8]) -> Result<bool, Fault> {
-        let is_dead = repair::is_dead(&self.state, index, key, value)?;
+    fn report_if_orphaned(
+        &mut self,
+        index: TableSpec,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<bool, Fault> {
+        let is_dead = repair::is_orphaned(&self.state, index, key, value)?;
         if is_dead {
             let (subject, wrong) = (format!("table {}", index.name()), "an entry leads nowhere");
-            self.misleads(&subject, wrong, mending(index, key))?;
+            self.report_bad_index(&subject, wrong, repair_remedy(index, key))?;
         }
         Ok(is_dead)
     }
 
     /// Reports a wrong lookup index. In a cluster the index may have made this node reject commands that its peers
     /// accepted. A repair would only hide that divergence, so it is offered on a single node only.
-    fn misleads(&mut self, subject: &str, wrong: &str, repair: Remedy) -> Result<(), Fault> {
+    fn report_bad_index(
+        &mut self,
+        subject: &str,
+        wrong: &str,
+        repair: Remedy,
+    ) -> Result<(), Fault> {
         match tables::cluster(&self.state)?.live().count() {
-            0 | 1 => self.tell(subject, wrong, repair),
-            _ => self.damaged(subject, wrong),
+            0 | 1 => self.report(subject, wrong, repair),
+            _ => self.report_damage(subject, wrong),
         }
         Ok(())
     }
 
     /// Returns the audit's findings. If repairable index entries are missing, only those are returned: the other checks
     /// depend on the same indexes, so their results are left to the next audit.
-    pub(super) fn conclusion(&mut self) -> Vec<Flaw> {
-        let mut flaws = std::mem::take(&mut self.flaws);
-        let is_entry = |flaw: &Flaw| flaw.wrong == LACKING && flaw.remedy != Remedy::OtherTables;
+    pub(super) fn take_findings(&mut self) -> Vec<Flaw> {
+        let mut flaws = std::mem::take(&mut self.findings);
+        let is_entry =
+            |flaw: &Flaw| flaw.wrong == MISSING_ENTRY && flaw.remedy != Remedy::OtherTables;
         if flaws.iter().any(is_entry) {
             flaws.retain(is_entry);
         }

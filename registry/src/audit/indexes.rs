@@ -22,13 +22,13 @@ use crate::{
 };
 
 /// Maximum number of per-row counters. Beyond this, rows share counters, which costs time only if an index is wrong.
-const COUNTS: u32 = 1 << 20;
+const MAX_ROW_COUNTERS: u32 = 1 << 20;
 
 /// Number of bitmap entries that take about as long to check as one table row.
 const ENTRIES_PER_ROW: u64 = 256;
 
 /// Checks one bitmap, given its key and its rows.
-type Check = fn(&mut Audit, &[u8], &RoaringBitmap) -> Result<(), Fault>;
+type BitmapCheck = fn(&mut Audit, &[u8], &RoaringBitmap) -> Result<(), Fault>;
 
 pub(super) struct Indexes {
     /// The rows that the current batch expects to find, by posting and chunk.
@@ -41,7 +41,7 @@ impl Indexes {
     pub(super) fn new(rows: u32) -> Self {
         Self {
             expected: BTreeMap::new(),
-            surplus: vec![0; rows.clamp(1, COUNTS) as usize],
+            surplus: vec![0; rows.clamp(1, MAX_ROW_COUNTERS) as usize],
         }
     }
 
@@ -53,7 +53,7 @@ impl Indexes {
         }
     }
 
-    pub(super) fn add_up(&self) -> bool {
+    pub(super) fn is_balanced(&self) -> bool {
         self.surplus.iter().all(|surplus| *surplus == 0)
     }
 
@@ -67,7 +67,7 @@ impl Indexes {
 
 impl Audit {
     pub(super) fn expect_image(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let image: Image = decode(tables::RECORDS.reading(), value)?;
+        let image: Image = decode(tables::RECORDS.read_context(), value)?;
         for posting in indexing::all_postings(&image) {
             self.indexes.expect_in(posting, image.row);
         }
@@ -75,7 +75,7 @@ impl Audit {
     }
 
     pub(super) fn expect_member(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let member: Member = decode(tables::MEMBERS.reading(), value)?;
+        let member: Member = decode(tables::MEMBERS.read_context(), value)?;
         let posting = Posting::member(&member.member_id, member.status);
         self.indexes.expect_in(posting, tables::member_row(key)?);
         Ok(())
@@ -84,33 +84,37 @@ impl Audit {
     pub(super) fn look_up_expected(&mut self) {
         for ((posting, chunk), rows) in std::mem::take(&mut self.indexes.expected) {
             // An unreadable bitmap is reported later, when the bitmaps are scanned.
-            let Ok(set) = self.state.set(&posting, chunk).and_then(|set| set.rows()) else {
+            let Ok(set) = self
+                .state
+                .bitmap(&posting, chunk)
+                .and_then(|set| set.rows())
+            else {
                 continue;
             };
             for row in rows {
                 if set.contains(row) {
                     self.indexes.count(row, -1);
                 } else {
-                    self.misindexed(row, "an index lacks it", None);
+                    self.report_misindexed(row, "an index lacks it", None);
                 }
             }
         }
     }
 
-    /// Like [`Audit::rows`], but checks the bitmaps of the indexes.
-    pub(super) fn sets(
+    /// Like [`Audit::check_rows`], but checks the bitmaps of the indexes.
+    pub(super) fn check_bitmaps(
         &mut self,
-        check: Check,
+        check: BitmapCheck,
         from: Bound<&[u8]>,
         left: &mut usize,
     ) -> Result<Option<Key>, Fault> {
         let state = self.state.clone();
-        for entry in state.sets((from, Bound::Unbounded), Direction::Ascending)? {
+        for entry in state.bitmaps((from, Bound::Unbounded), Direction::Ascending)? {
             let (key, set) = entry?;
             let checked = set.rows();
             let checked = checked.and_then(|rows| check(self, &key, &rows).map(|()| rows.len()));
             let entries = checked.unwrap_or_else(|fault| {
-                self.damaged("table postings", fault.to_string());
+                self.report_damage("table postings", fault.to_string());
                 0
             });
             *left = left.saturating_sub(1 + (entries / ENTRIES_PER_ROW) as usize);
@@ -121,7 +125,7 @@ impl Audit {
         Ok(None)
     }
 
-    pub(super) fn count_set(&mut self, _: &[u8], rows: &RoaringBitmap) -> Result<(), Fault> {
+    pub(super) fn count_bitmap(&mut self, _: &[u8], rows: &RoaringBitmap) -> Result<(), Fault> {
         for row in rows {
             self.indexes.count(row, 1);
         }
@@ -133,17 +137,17 @@ impl Audit {
             if self.indexes.count(row, 0) == 0 {
                 continue;
             }
-            let is_it = |posting: &Posting| *posting.chunk(chunk_of(row)) == *key;
+            let is_it = |posting: &Posting| *posting.chunk_key(chunk_of(row)) == *key;
             if !recount::postings(&self.state, row)?.iter().any(is_it) {
                 self.indexes.count(row, -1);
-                self.misindexed(row, "an index has it wrongly", Some(key.to_vec()));
+                self.report_misindexed(row, "an index has it wrongly", Some(key.to_vec()));
             }
         }
         Ok(())
     }
 
-    fn misindexed(&mut self, row: u32, wrong: &str, stale: Option<Vec<u8>>) {
+    fn report_misindexed(&mut self, row: u32, wrong: &str, stale: Option<Vec<u8>>) {
         let remedy = Remedy::Command(UpkeepCommand::Reindex { row, stale });
-        self.tell(&format!("row {row}"), wrong, remedy);
+        self.report(&format!("row {row}"), wrong, remedy);
     }
 }

@@ -29,7 +29,7 @@ use crate::{
     query::Direction,
     recount,
     state::State,
-    tables::{self, Definition},
+    tables::{self, TableSpec},
     upkeep::UpkeepCommand,
 };
 
@@ -95,19 +95,19 @@ impl Remedy {
     }
 }
 
-const fn by_hand(words: &'static str) -> Remedy {
+const fn manual_remedy(words: &'static str) -> Remedy {
     Remedy::ByHand(Cow::Borrowed(words))
 }
 
 /// Checks one table row, given its key and its value.
-type Check = fn(&mut Audit, &[u8], &[u8]) -> Result<(), Fault>;
+type RowCheck = fn(&mut Audit, &[u8], &[u8]) -> Result<(), Fault>;
 
 enum Stage {
-    Rows(Definition, Check),
+    Rows(TableSpec, RowCheck),
     /// Checks a lookup index. Holds the index, the table it indexes, and the expected number of entries per row of that
     /// table.
-    Entries(Definition, Definition, u64, Check),
-    CountSets,
+    Entries(TableSpec, TableSpec, u64, RowCheck),
+    CountBitmaps,
     FindStaleEntries,
     Totals,
     NextOwners,
@@ -117,19 +117,19 @@ enum Stage {
 /// because recounting usage relies on the indexes. Stages with the same name form one part: they accumulate shared
 /// totals and must run on the same view.
 #[rustfmt::skip]
-const PLAN: [(&str, Stage); 19] = [
-    ("records", Stage::Rows(tables::RECORDS, Audit::image)),
-    ("members", Stage::Rows(tables::MEMBERS, Audit::member)),
-    ("uploads", Stage::Rows(tables::UPLOADS, Audit::upload)),
-    ("tasks", Stage::Rows(tables::TASKS, Audit::task)),
-    ("deletes", Stage::Rows(tables::PENDING_DELETES, Audit::pending_delete)),
-    ("notes", Stage::Rows(tables::META, Audit::lease_or_note)),
-    ("ids", Stage::Entries(tables::IDS, tables::RECORDS, 1, Audit::id_entry)),
-    ("task index", Stage::Entries(tables::TASK_INDEX, tables::TASKS, 3, Audit::task_entry)),
-    ("delete index", Stage::Entries(tables::DELETES_BY_IMAGE, tables::PENDING_DELETES, 1, Audit::delete_entry)),
+const STAGES: [(&str, Stage); 19] = [
+    ("records", Stage::Rows(tables::RECORDS, Audit::check_image)),
+    ("members", Stage::Rows(tables::MEMBERS, Audit::check_member)),
+    ("uploads", Stage::Rows(tables::UPLOADS, Audit::check_upload)),
+    ("tasks", Stage::Rows(tables::TASKS, Audit::check_task)),
+    ("deletes", Stage::Rows(tables::PENDING_DELETES, Audit::check_pending_delete)),
+    ("notes", Stage::Rows(tables::META, Audit::check_lease_or_note)),
+    ("ids", Stage::Entries(tables::IDS, tables::RECORDS, 1, Audit::check_id_entry)),
+    ("task index", Stage::Entries(tables::TASK_INDEX, tables::TASKS, 3, Audit::check_task_entry)),
+    ("delete index", Stage::Entries(tables::DELETES_BY_IMAGE, tables::PENDING_DELETES, 1, Audit::check_delete_entry)),
     ("indexes", Stage::Rows(tables::RECORDS, Audit::expect_image)),
     ("indexes", Stage::Rows(tables::MEMBERS, Audit::expect_member)),
-    ("indexes", Stage::CountSets),
+    ("indexes", Stage::CountBitmaps),
     ("indexes", Stage::FindStaleEntries),
     ("counters", Stage::Totals),
     ("usage", Stage::Rows(tables::RECORDS, Audit::charge_image)),
@@ -140,8 +140,8 @@ const PLAN: [(&str, Stage); 19] = [
 ];
 
 /// Returns the position of the first stage of the named part.
-fn first_of(part: &str) -> Option<usize> {
-    PLAN.iter().position(|(name, _)| *name == part)
+fn first_stage_of(part: &str) -> Option<usize> {
+    STAGES.iter().position(|(name, _)| *name == part)
 }
 
 /// An audit in progress. It holds a view, which keeps the table pages of that moment from being reused.
@@ -153,22 +153,22 @@ pub struct Audit {
     after: Option<Key>,
     indexes: Indexes,
     owners: Owners,
-    flaws: Vec<Flaw>,
-    told: HashMap<Discriminant<Remedy>, usize>,
+    findings: Vec<Flaw>,
+    reported: HashMap<Discriminant<Remedy>, usize>,
 }
 
 impl Audit {
     /// Starts an audit of `view`. Blocks.
     pub fn new(view: &View, terms: Terms) -> Self {
         Self {
-            state: view.state().with_bits(),
+            state: view.state().with_bit_slices(),
             terms,
             stage: 0,
             after: None,
             indexes: Indexes::new(view.next_row()),
             owners: Owners::default(),
-            flaws: Vec::new(),
-            told: HashMap::new(),
+            findings: Vec::new(),
+            reported: HashMap::new(),
         }
     }
 
@@ -178,8 +178,8 @@ impl Audit {
         while left > 0 {
             let (after, mut next) = (self.after.take(), self.stage + 1);
             let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-            let Some((part, stage)) = PLAN.get(self.stage) else {
-                return Ok(Some(self.conclusion()));
+            let Some((part, stage)) = STAGES.get(self.stage) else {
+                return Ok(Some(self.take_findings()));
             };
             self.after = match *stage {
                 Stage::Entries(index, table, each, _)
@@ -188,19 +188,20 @@ impl Audit {
                     None
                 }
                 Stage::Rows(table, check) | Stage::Entries(table, _, _, check) => {
-                    self.rows(table, check, from, &mut left)?
+                    self.check_rows(table, check, from, &mut left)?
                 }
-                Stage::CountSets => self.sets(Self::count_set, from, &mut left)?,
-                Stage::FindStaleEntries if self.indexes.add_up() => None,
-                Stage::FindStaleEntries => self.sets(Self::find_stale, from, &mut left)?,
+                Stage::CountBitmaps => self.check_bitmaps(Self::count_bitmap, from, &mut left)?,
+                Stage::FindStaleEntries if self.indexes.is_balanced() => None,
+                Stage::FindStaleEntries => self.check_bitmaps(Self::find_stale, from, &mut left)?,
                 Stage::Totals => {
-                    self.totals()
-                        .unwrap_or_else(|fault| self.damaged("the counters", fault.to_string()));
+                    self.check_totals().unwrap_or_else(|fault| {
+                        self.report_damage("the counters", fault.to_string())
+                    });
                     None
                 }
                 Stage::NextOwners => {
                     if self.compare_owners() {
-                        next = first_of(part).unwrap_or(next);
+                        next = first_stage_of(part).unwrap_or(next);
                     }
                     None
                 }
@@ -214,10 +215,10 @@ impl Audit {
 
     /// Checks rows until the budget in `left` is used up. Returns the last key checked, or `None` at the end of the
     /// table.
-    fn rows(
+    fn check_rows(
         &mut self,
-        table: Definition,
-        check: Check,
+        table: TableSpec,
+        check: RowCheck,
         from: Bound<&[u8]>,
         left: &mut usize,
     ) -> Result<Option<Key>, Fault> {
@@ -225,7 +226,7 @@ impl Audit {
         for entry in state.rows(table, (from, Bound::Unbounded), Direction::Ascending)? {
             let (key, value) = entry?;
             if let Err(fault) = check(self, &key, &value) {
-                self.damaged(&format!("table {}", table.name()), fault.to_string());
+                self.report_damage(&format!("table {}", table.name()), fault.to_string());
             }
             *left -= 1;
             if *left == 0 {
@@ -237,29 +238,29 @@ impl Audit {
         Ok(stopped)
     }
 
-    fn totals(&mut self) -> Result<(), Fault> {
+    fn check_totals(&mut self) -> Result<(), Fault> {
         let (has, wanted) = (self.state.meta().counters, recount::totals(&self.state)?);
         if has != wanted {
             let remedy = Remedy::Command(UpkeepCommand::RecountTotals);
-            self.tell("the counters", format!("{has:?}, not {wanted:?}"), remedy);
+            self.report("the counters", format!("{has:?}, not {wanted:?}"), remedy);
         }
         Ok(())
     }
 
-    fn damaged(&mut self, subject: &str, wrong: impl Into<String>) {
-        self.tell(subject, wrong, Remedy::OtherTables);
+    fn report_damage(&mut self, subject: &str, wrong: impl Into<String>) {
+        self.report(subject, wrong, Remedy::OtherTables);
     }
 
-    fn tell(&mut self, subject: &str, wrong: impl Into<String>, remedy: Remedy) {
-        let told = self.told.entry(discriminant(&remedy)).or_default();
+    fn report(&mut self, subject: &str, wrong: impl Into<String>, remedy: Remedy) {
+        let told = self.reported.entry(discriminant(&remedy)).or_default();
         let flaw = Flaw {
             subject: subject.to_owned(),
             wrong: wrong.into(),
             remedy,
         };
-        if *told < self.terms.max_flaws && !self.flaws.iter().any(|known| known.is(&flaw)) {
+        if *told < self.terms.max_flaws && !self.findings.iter().any(|known| known.is(&flaw)) {
             *told += 1;
-            self.flaws.push(flaw);
+            self.findings.push(flaw);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use glimpse_replication::Fault;
 
-use super::{Audit, Remedy, by_hand};
+use super::{Audit, Remedy, manual_remedy};
 use crate::{
     encoding::decode,
     image::Image,
@@ -27,11 +27,11 @@ pub(super) struct Owners {
 #[derive(Default)]
 struct Sums {
     counted: Usage,
-    has: Usage,
+    actual: Usage,
 }
 
 impl Audit {
-    fn sum(&mut self, owner: &Owner, add: impl FnOnce(&mut Sums)) {
+    fn update_sums(&mut self, owner: &Owner, add: impl FnOnce(&mut Sums)) {
         let Owners { from, until, sums } = &mut self.owners;
         if *owner < *from || until.as_ref().is_some_and(|until| owner >= until) {
             return;
@@ -43,29 +43,31 @@ impl Audit {
     }
 
     pub(super) fn charge_image(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let image: Image = decode(tables::RECORDS.reading(), value)?;
-        self.sum(&image.attributes.owner, |sums| sums.has.add_image(&image));
+        let image: Image = decode(tables::RECORDS.read_context(), value)?;
+        self.update_sums(&image.attributes.owner, |sums| {
+            sums.actual.add_image(&image)
+        });
         Ok(())
     }
 
     pub(super) fn charge_upload(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let state: UploadState = decode(tables::UPLOADS.reading(), value)?;
-        self.sum(&state.owner, |sums| sums.has.add_upload(&state.upload));
+        let state: UploadState = decode(tables::UPLOADS.read_context(), value)?;
+        self.update_sums(&state.owner, |sums| sums.actual.add_upload(&state.upload));
         Ok(())
     }
 
     pub(super) fn charge_task(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let task: Task = decode(tables::TASKS.reading(), value)?;
+        let task: Task = decode(tables::TASKS.read_context(), value)?;
         if task.is_ours_to_do() {
-            self.sum(&task.run.owner, |sums| sums.has.add_task(&task));
+            self.update_sums(&task.run.owner, |sums| sums.actual.add_task(&task));
         }
         Ok(())
     }
 
     pub(super) fn counted_usage(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let counted = decode(tables::USAGE.reading(), value)?;
+        let counted = decode(tables::USAGE.read_context(), value)?;
         let name = key.get(1..).map(String::from_utf8_lossy);
-        self.sum(&name.map(String::from), |sums| sums.counted = counted);
+        self.update_sums(&name.map(String::from), |sums| sums.counted = counted);
         Ok(())
     }
 
@@ -73,16 +75,23 @@ impl Audit {
     pub(super) fn compare_owners(&mut self) -> bool {
         let Owners { until, sums, .. } = std::mem::take(&mut self.owners);
         let most = self.terms.max_recount;
-        for (owner, Sums { counted, has }) in sums {
+        for (
+            owner,
+            Sums {
+                counted,
+                actual: has,
+            },
+        ) in sums
+        {
             if counted == has {
                 continue;
             }
             let subject = format!("usage of {}", owner.as_deref().unwrap_or("no owner"));
             let remedy = match has.images <= most {
                 true => Remedy::Command(UpkeepCommand::RecountUsage { owner, most }),
-                false => by_hand("raise max_recount above the number of its images"),
+                false => manual_remedy("raise max_recount above the number of its images"),
             };
-            self.tell(&subject, format!("{counted:?}, not {has:?}"), remedy);
+            self.report(&subject, format!("{counted:?}, not {has:?}"), remedy);
         }
         until.map(|next| self.owners.from = next).is_some()
     }

@@ -2,7 +2,7 @@
 
 use glimpse_replication::Fault;
 
-use super::{Audit, Remedy, by_hand, entries::mending};
+use super::{Audit, Remedy, entries::repair_remedy, manual_remedy};
 use crate::{
     cluster::Cluster,
     encoding::{decode, fault},
@@ -14,14 +14,14 @@ use crate::{
     upkeep::UpkeepCommand,
 };
 
-const MAKE_ANEW: Remedy = by_hand("save its data if it has any, and delete the image");
+const RECREATE_IMAGE: Remedy = manual_remedy("save its data if it has any, and delete the image");
 
-fn lock(image: &Image) -> Option<TaskId> {
+fn lock_holder(image: &Image) -> Option<TaskId> {
     image.import.as_ref()?.task
 }
 
 /// Describes the problem if the image is in a state that no command can produce.
-fn impossible(image: &Image, has_upload: bool) -> Option<&'static str> {
+fn invalid_state_reason(image: &Image, has_upload: bool) -> Option<&'static str> {
     let is_staged = image.import.as_ref().is_some_and(|it| it.staged.is_some());
     let is_of_other_data = image
         .manifest
@@ -30,7 +30,7 @@ fn impossible(image: &Image, has_upload: bool) -> Option<&'static str> {
         status if has_upload && !status.has_upload() => Some("but has an upload"),
         Status::Saving if !has_upload => Some("without an upload"),
         Status::Uploading if !has_upload && !is_staged => Some("without an upload or staged data"),
-        Status::Importing if lock(image).is_none() => Some("without a task"),
+        Status::Importing if lock_holder(image).is_none() => Some("without a task"),
         Status::Active | Status::Deactivated if image.locations.is_empty() => {
             Some("without a location")
         }
@@ -50,83 +50,83 @@ fn impossible(image: &Image, has_upload: bool) -> Option<&'static str> {
 }
 
 impl Audit {
-    pub(super) fn image(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let image: Image = decode(tables::RECORDS.reading(), value)?;
+    pub(super) fn check_image(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        let image: Image = decode(tables::RECORDS.read_context(), value)?;
         let (id, subject) = (image.id, format!("image {}", image.id));
-        if repair::lacking_id(&self.state, key, &image)?.is_some() {
+        if repair::missing_id_entry(&self.state, key, &image)?.is_some() {
             self.lacks_entry(&subject, tables::RECORDS, key)?;
         } else if self.row_of(id)? != Some(image.row) || key != tables::row_key(image.row) {
-            self.damaged(&subject, "its id does not lead to its record");
+            self.report_damage(&subject, "its id does not lead to its record");
         }
         if self.was_deleted(id)? {
-            self.damaged(&subject, "it has a record and a tombstone");
+            self.report_damage(&subject, "it has a record and a tombstone");
         }
         let has_upload = self.state.row(tables::UPLOADS, &id.0)?.is_some();
         // Another service that shares the database does not record its uploads.
         let may_be_others = image.status.transfers() && self.state.mark()?.is_some();
-        if let Some(why) = impossible(&image, has_upload).filter(|_| !may_be_others) {
+        if let Some(why) = invalid_state_reason(&image, has_upload).filter(|_| !may_be_others) {
             let wrong = format!("it is {} {why}", image.status.as_str());
-            self.tell(&subject, wrong, MAKE_ANEW);
+            self.report(&subject, wrong, RECREATE_IMAGE);
         }
-        if let Some(holder) = lock(&image)
+        if let Some(holder) = lock_holder(&image)
             && !tables::task(&self.state, holder)?.is_some_and(|task| task.is_open())
         {
             let wrong = format!("it is locked by task {holder}, which is not open");
-            self.tell(&subject, wrong, MAKE_ANEW);
+            self.report(&subject, wrong, RECREATE_IMAGE);
         }
         if matches!(image.status, Status::Active | Status::Deactivated) {
-            self.locations(&subject, id, &image.locations);
+            self.check_locations(&subject, id, &image.locations);
         }
         Ok(())
     }
 
-    fn locations(&mut self, subject: &str, id: ImageId, locations: &[Location]) {
+    fn check_locations(&mut self, subject: &str, id: ImageId, locations: &[Location]) {
         for (place, location) in locations.iter().enumerate() {
             let store = &location.store;
             if !self.terms.stores.contains(store) {
                 let wrong = format!("it is not configured, but image {id} has a location there");
                 let remedy =
                     "configure a store that its URLs lead into, and the updater renames them";
-                self.tell(&format!("store {store:?}"), wrong, by_hand(remedy));
+                self.report(&format!("store {store:?}"), wrong, manual_remedy(remedy));
             }
             if let Some(named) = location.metadata.get("store").filter(|it| *it != store) {
                 let wrong = format!("the metadata of its location in {store:?} say {named:?}");
-                self.tell(subject, wrong, Remedy::NameStores(id));
+                self.report(subject, wrong, Remedy::NameStores(id));
             }
             if locations.iter().take(place).any(|other| other == location) {
                 let wrong = format!("it has one location in {store:?} twice");
-                let remedy = by_hand("remove one of them from its locations");
-                self.tell(subject, wrong, remedy);
+                let remedy = manual_remedy("remove one of them from its locations");
+                self.report(subject, wrong, remedy);
             }
         }
     }
 
-    pub(super) fn member(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let member: Member = decode(tables::MEMBERS.reading(), value)?;
-        let remedy = if repair::is_dead(&self.state, tables::MEMBERS, key, value)? {
+    pub(super) fn check_member(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        let member: Member = decode(tables::MEMBERS.read_context(), value)?;
+        let remedy = if repair::is_orphaned(&self.state, tables::MEMBERS, key, value)? {
             // This repair is also safe in a cluster, because the state machine never reads the members of a deleted
             // image.
-            mending(tables::MEMBERS, key)
+            repair_remedy(tables::MEMBERS, key)
         } else if self.row_of(member.image_id)? != Some(tables::member_row(key)?) {
             Remedy::OtherTables
         } else {
             return Ok(());
         };
         let subject = format!("image {}", member.image_id);
-        self.tell(&subject, "it has a member but no record", remedy);
+        self.report(&subject, "it has a member but no record", remedy);
         Ok(())
     }
 
-    pub(super) fn upload(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let what = tables::UPLOADS.reading();
+    pub(super) fn check_upload(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        let what = tables::UPLOADS.read_context();
         decode::<UploadState>(what, value)?;
-        self.was_known(ImageId(key.try_into().map_err(fault(what))?), "an upload")
+        self.check_record_or_tombstone(ImageId(key.try_into().map_err(fault(what))?), "an upload")
     }
 
-    pub(super) fn task(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let task: Task = decode(tables::TASKS.reading(), value)?;
+    pub(super) fn check_task(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        let task: Task = decode(tables::TASKS.read_context(), value)?;
         let subject = format!("task {}", task.id);
-        if !repair::lacking(&self.state, tables::TASKS, key, value)?.is_empty() {
+        if !repair::missing_index_entries(&self.state, tables::TASKS, key, value)?.is_empty() {
             self.lacks_entry(&subject, tables::TASKS, key)?;
         }
         if task.is_foreign() {
@@ -134,38 +134,39 @@ impl Audit {
         }
         if task.is_open()
             && let Some(row) = self.row_of(task.image)?
-            && recount::record(&self.state, row)?.is_some_and(|it| lock(&it) != Some(task.id))
+            && recount::record(&self.state, row)?
+                .is_some_and(|it| lock_holder(&it) != Some(task.id))
         {
             let wrong = "it is open without the lock of its image";
-            self.tell(&subject, wrong, by_hand("cancel the task"));
+            self.report(&subject, wrong, manual_remedy("cancel the task"));
         }
-        self.was_known(task.image, "a task")
+        self.check_record_or_tombstone(task.image, "a task")
     }
 
-    pub(super) fn pending_delete(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let pending: PendingDelete = decode(tables::PENDING_DELETES.reading(), value)?;
+    pub(super) fn check_pending_delete(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        let pending: PendingDelete = decode(tables::PENDING_DELETES.read_context(), value)?;
         let (id, table) = (pending.image_id, tables::PENDING_DELETES);
-        if !repair::lacking(&self.state, table, key, value)?.is_empty() {
+        if !repair::missing_index_entries(&self.state, table, key, value)?.is_empty() {
             self.lacks_entry(&format!("pending delete of image {id}"), table, key)?;
         }
-        self.was_known(id, "a pending delete")
+        self.check_record_or_tombstone(id, "a pending delete")
     }
 
-    pub(super) fn lease_or_note(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+    pub(super) fn check_lease_or_note(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         if key == tables::CLUSTER_KEY {
-            let cluster: Cluster = decode(tables::META.reading(), value)?;
+            let cluster: Cluster = decode(tables::META.read_context(), value)?;
             for duty in cluster.duties {
                 if duty.lease_until < self.state.meta().counters.time {
                     let subject = format!("duty {}", duty.name);
                     let wrong = format!("the lease of node {} is over", duty.node);
                     let remedy = Remedy::Command(UpkeepCommand::DropDuty(duty));
-                    self.tell(&subject, wrong, remedy);
+                    self.report(&subject, wrong, remedy);
                 }
             }
         } else if let Some(rows) = key.strip_prefix(&*tables::note_key(crate::mirror::FLAW)) {
-            let wrong: String = decode(tables::META.reading(), value)?;
-            let remedy = by_hand("put the row right in the database");
-            self.tell(&String::from_utf8_lossy(rows), wrong, remedy);
+            let wrong: String = decode(tables::META.read_context(), value)?;
+            let remedy = manual_remedy("put the row right in the database");
+            self.report(&String::from_utf8_lossy(rows), wrong, remedy);
         } else if let Some(note) = key.strip_prefix(&*tables::note_key(""))
             && let Ok(note) = str::from_utf8(note)
             && let Some(Ok(node)) = note.split_once('/').map(|(_, id)| id.parse::<u64>())
@@ -175,7 +176,7 @@ impl Audit {
             let nodes = tables::cluster(&self.state)?.nodes;
             if nodes.iter().any(|it| it.raft_id == node && it.removed) {
                 let remedy = Remedy::DropNote(note.to_owned());
-                self.tell(&format!("note {note}"), "its node was removed", remedy);
+                self.report(&format!("note {note}"), "its node was removed", remedy);
             }
         }
         Ok(())
@@ -183,10 +184,10 @@ impl Audit {
 
     /// Reports damage if the image has neither a record nor a tombstone. Uploads, tasks and pending deletes may outlive
     /// an image, but never its tombstone.
-    fn was_known(&mut self, id: ImageId, has: &str) -> Result<(), Fault> {
+    fn check_record_or_tombstone(&mut self, id: ImageId, has: &str) -> Result<(), Fault> {
         if self.row_of(id)?.is_none() && !self.was_deleted(id)? {
             let wrong = format!("it has {has} but neither a record nor a tombstone");
-            self.damaged(&format!("image {id}"), wrong);
+            self.report_damage(&format!("image {id}"), wrong);
         }
         Ok(())
     }
@@ -198,6 +199,6 @@ impl Audit {
     /// Looks up an image's row directly in the table, because the cache could hide damage there.
     fn row_of(&self, id: ImageId) -> Result<Option<u32>, Fault> {
         let row = self.state.row(tables::IDS, &id.0)?;
-        row.map(|row| tables::row_in(&row)).transpose()
+        row.map(|row| tables::decode_id_entry(&row)).transpose()
     }
 }

@@ -1,14 +1,14 @@
 //! Applies the commands that change cluster membership, singleton task leases and internal key-value records.
 
-use super::{Change, Draft, StateView, Step};
+use super::{Change, CommandContext, StateView, Step};
 use crate::{
     cluster::{Cluster, ClusterCommand, Duty, Node},
     image::Timestamp,
     outcome::{Outcome, Rejection},
 };
 
-impl<V: StateView> Draft<'_, V> {
-    pub(super) fn cluster(&mut self, command: &ClusterCommand) -> Step {
+impl<V: StateView> CommandContext<'_, V> {
+    pub(super) fn apply_cluster(&mut self, command: &ClusterCommand) -> Step {
         let before = self.view.cluster()?;
         let mut cluster = before.clone();
         match command {
@@ -19,7 +19,7 @@ impl<V: StateView> Draft<'_, V> {
                 node.ok_or(Rejection::NodeNotFound)?.removed = true;
             }
             ClusterCommand::TakeDuty { duty, stood_still } => {
-                take_duty(&mut cluster, duty, *stood_still)?;
+                acquire_lease(&mut cluster, duty, *stood_still)?;
             }
             ClusterCommand::LeaveDuty { name, incarnation } => cluster
                 .duties
@@ -72,7 +72,7 @@ fn put_node(cluster: &mut Cluster, node: &Node, replaces: bool) -> Result<(), Re
     Ok(())
 }
 
-fn take_duty(
+fn acquire_lease(
     cluster: &mut Cluster,
     duty: &Duty,
     stood_still: Option<Timestamp>,

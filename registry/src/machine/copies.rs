@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use glimpse_replication::planted::is_planted;
 
-use super::{Change, Draft, StateView, Step, charged, tasks::holder};
+use super::{Change, CommandContext, StateView, Step, charged_bytes, tasks::lock_holder};
 use crate::{
     command::CopyCommand,
     image::Image,
@@ -15,8 +15,8 @@ use crate::{
     status::Status,
 };
 
-impl<V: StateView> Draft<'_, V> {
-    pub(super) fn copies(&mut self, command: &CopyCommand) -> Step {
+impl<V: StateView> CommandContext<'_, V> {
+    pub(super) fn apply_copies(&mut self, command: &CopyCommand) -> Step {
         match command {
             CopyCommand::Set {
                 id,
@@ -26,7 +26,7 @@ impl<V: StateView> Draft<'_, V> {
             } => {
                 let before = match is_planted("copies change whatever the version") {
                     true => self.image(*id)?,
-                    false => self.at_version(*id, *expected)?,
+                    false => self.image_at_version(*id, *expected)?,
                 };
                 let status = before.status;
                 if !matches!(status, Status::Active | Status::Deactivated) {
@@ -34,7 +34,7 @@ impl<V: StateView> Draft<'_, V> {
                     return Err(Rejection::ForbiddenMove { from, to }.into());
                 }
                 // A task may delete whatever is stored under the image's key in its target stores.
-                if holder(&before).is_some() {
+                if lock_holder(&before).is_some() {
                     return Err(Rejection::ImportLocked.into());
                 }
                 if locations.is_empty() {
@@ -44,7 +44,11 @@ impl<V: StateView> Draft<'_, V> {
                     locations: locations.clone(),
                     ..Image::clone(&before)
                 };
-                self.recharge(&before, before.attributes.owner.as_deref(), charged(&after))?;
+                self.recharge(
+                    &before,
+                    before.attributes.owner.as_deref(),
+                    charged_bytes(&after),
+                )?;
                 for copy in discarded {
                     self.queue_delete(*id, copy)?;
                 }

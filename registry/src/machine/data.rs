@@ -9,8 +9,8 @@
 //! - Data that no location refers to any more is queued for deletion.
 
 use super::{
-    Change, Draft, StateView, Step, UploadState, charged, shown,
-    tasks::{holder, staged_charge},
+    Change, CommandContext, StateView, Step, UploadState, charged_bytes, image_outcome,
+    tasks::{lock_holder, staged_charge},
     uploads,
 };
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
     task::{STAGING, TaskId},
 };
 
-impl<V: StateView> Draft<'_, V> {
+impl<V: StateView> CommandContext<'_, V> {
     /// Replaces an image's attributes and data description. `by` is the task that makes the change, if any.
     pub(super) fn set_data(
         &mut self,
@@ -32,7 +32,7 @@ impl<V: StateView> Draft<'_, V> {
         quota: Option<u64>,
         by: Option<TaskId>,
     ) -> Step {
-        let before = self.at_version(id, expected)?;
+        let before = self.image_at_version(id, expected)?;
         let (from, to) = (before.status, data.status);
         let settled = |status| {
             use Status::{Active, Deactivated, Importing, Queued};
@@ -43,11 +43,11 @@ impl<V: StateView> Draft<'_, V> {
         }
         if from != to {
             // While a task holds the image's lock, only that task may change the status.
-            let holder = holder(&before);
+            let holder = lock_holder(&before);
             if holder.is_some() && holder != by {
                 return Err(Rejection::ImportLocked.into());
             }
-            self.check_move(from, to)?;
+            self.check_transition(from, to)?;
         }
         let formats_set = attributes.disk_format.is_some() && attributes.container_format.is_some();
         if from == Status::Queued && to != Status::Queued && !formats_set {
@@ -73,8 +73,8 @@ impl<V: StateView> Draft<'_, V> {
         if after.is_lost() && !before.is_lost() {
             return Err(Rejection::LastLocation.into());
         }
-        let bytes = charged(&after);
-        let more = bytes.saturating_sub(charged(&before));
+        let bytes = charged_bytes(&after);
+        let more = bytes.saturating_sub(charged_bytes(&before));
         if more > 0 {
             let usage = self.view.usage(attributes.owner.as_deref())?;
             uploads::check_storage(usage.used(), more, quota)?;
@@ -88,13 +88,13 @@ impl<V: StateView> Draft<'_, V> {
         }
         let after = self.put_image(before, after)?;
         let upload = self.view.upload(id)?.map(|state| state.upload);
-        Ok(shown(after, upload))
+        Ok(image_outcome(after, upload))
     }
 
     /// Charges `bytes` to `owner` in place of the image's previous charge. If the owner has changed, the image's
     /// reservations move to the new owner too.
     pub(super) fn recharge(&mut self, before: &Image, owner: Option<&str>, bytes: u64) -> Step<()> {
-        let (old_owner, old_bytes) = (before.attributes.owner.as_deref(), charged(before));
+        let (old_owner, old_bytes) = (before.attributes.owner.as_deref(), charged_bytes(before));
         if old_owner == owner {
             if old_bytes != bytes {
                 self.put_usage(owner, |usage| {

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{Change, Draft, StateView, Step, charged, shown, tasks::staged_charge};
+use super::{
+    Change, CommandContext, StateView, Step, charged_bytes, image_outcome, tasks::staged_charge,
+};
 use crate::{
     encoding::fault,
     image::{Attributes, Image, ImageId, Version},
@@ -10,7 +12,7 @@ use crate::{
     status::Status,
 };
 
-impl<V: StateView> Draft<'_, V> {
+impl<V: StateView> CommandContext<'_, V> {
     pub(super) fn create_image(&mut self, id: ImageId, attributes: &Attributes) -> Step {
         if self.view.image(id)?.is_some() || self.view.deleted(id)? {
             return Err(Rejection::IdTaken.into());
@@ -53,20 +55,20 @@ impl<V: StateView> Draft<'_, V> {
         expected: Version,
         attributes: &Attributes,
     ) -> Step {
-        let before = self.at_version(id, expected)?;
+        let before = self.image_at_version(id, expected)?;
         check_formats(&before, attributes)?;
-        self.recharge(&before, attributes.owner.as_deref(), charged(&before))?;
+        self.recharge(&before, attributes.owner.as_deref(), charged_bytes(&before))?;
         let upload = match before.status.has_upload() {
             true => self.view.upload(id)?,
             false => None,
         };
-        let after = before.with(attributes.clone());
+        let after = before.with_attributes(attributes.clone());
         let after = self.put_image(before, after)?;
-        Ok(shown(after, upload.map(|state| state.upload)))
+        Ok(image_outcome(after, upload.map(|state| state.upload)))
     }
 
     /// Returns the image, or rejects the command if the image is not at version `expected`.
-    pub(super) fn at_version(&self, id: ImageId, expected: Version) -> Step<Arc<Image>> {
+    pub(super) fn image_at_version(&self, id: ImageId, expected: Version) -> Step<Arc<Image>> {
         let image = self.image(id)?;
         if image.version == expected {
             return Ok(image);
@@ -81,9 +83,9 @@ impl<V: StateView> Draft<'_, V> {
         let due = |image: &Arc<Image>| image.is_deleted() && Some(image.version) == expected;
         let image = match self.view.image(id)?.filter(due) {
             Some(image) => image,
-            None => self.deletable(id, expected)?,
+            None => self.deletable_image(id, expected)?,
         };
-        self.check_move(image.status, Status::Deleted)?;
+        self.check_transition(image.status, Status::Deleted)?;
         for location in &image.locations {
             self.queue_delete(id, location)?;
         }
@@ -91,7 +93,7 @@ impl<V: StateView> Draft<'_, V> {
         if let Some(staged) = image.import.as_ref().and_then(|i| i.staged.as_ref()) {
             self.queue_delete(id, &staged.location)?;
         }
-        let (live, reserved) = (charged(&image), staged_charge(&image));
+        let (live, reserved) = (charged_bytes(&image), staged_charge(&image));
         if live > 0 || reserved > 0 {
             self.put_usage(image.attributes.owner.as_deref(), |usage| {
                 usage.live = usage.live.saturating_sub(live);
@@ -107,9 +109,9 @@ impl<V: StateView> Draft<'_, V> {
     }
 
     /// Returns the image if it is not protected and is at the expected version, if one is given.
-    fn deletable(&self, id: ImageId, expected: Option<Version>) -> Step<Arc<Image>> {
+    fn deletable_image(&self, id: ImageId, expected: Option<Version>) -> Step<Arc<Image>> {
         let image = match expected {
-            Some(version) => self.at_version(id, version)?,
+            Some(version) => self.image_at_version(id, version)?,
             None => self.image(id)?,
         };
         match image.attributes.protected {
@@ -121,26 +123,30 @@ impl<V: StateView> Draft<'_, V> {
     /// Moves an active image to `pending_delete`, and deletes any other image immediately. An image without data has
     /// nothing to keep, and a deactivated one would be restored as active.
     pub(super) fn delay_delete(&mut self, id: ImageId, expected: Option<Version>) -> Step {
-        let before = self.deletable(id, expected)?;
+        let before = self.deletable_image(id, expected)?;
         if before.status != Status::Active {
             return self.delete_image(id, expected);
         }
-        self.move_pending(before, Status::PendingDelete)
+        self.set_pending_status(before, Status::PendingDelete)
     }
 
     pub(super) fn restore_image(&mut self, id: ImageId) -> Step {
         let deleted = self.view.image(id)?.filter(|image| image.is_deleted());
         let before = deleted.ok_or(Rejection::ImageNotFound)?;
-        self.move_pending(before, Status::Active)
+        self.set_pending_status(before, Status::Active)
     }
 
-    fn move_pending(&mut self, before: Arc<Image>, to: Status) -> Step {
-        self.check_move(before.status, to)?;
+    fn set_pending_status(&mut self, before: Arc<Image>, to: Status) -> Step {
+        self.check_transition(before.status, to)?;
         let after = Image {
             status: to,
             ..Image::clone(&before)
         };
-        self.recharge(&before, before.attributes.owner.as_deref(), charged(&after))?;
+        self.recharge(
+            &before,
+            before.attributes.owner.as_deref(),
+            charged_bytes(&after),
+        )?;
         self.put_image(before, after)?;
         Ok(Outcome::Done)
     }
@@ -155,7 +161,7 @@ impl<V: StateView> Draft<'_, V> {
         if from == to {
             return Ok(Outcome::Image(before));
         }
-        self.check_move(from, to)?;
+        self.check_transition(from, to)?;
         let after = Image {
             status: to,
             ..Image::clone(&before)
@@ -187,7 +193,7 @@ impl<V: StateView> Draft<'_, V> {
     }
 
     /// Rejects a status transition that is not allowed.
-    pub(super) fn check_move(&self, from: Status, to: Status) -> Step<()> {
+    pub(super) fn check_transition(&self, from: Status, to: Status) -> Step<()> {
         if from.may_become(to) {
             Ok(())
         } else {

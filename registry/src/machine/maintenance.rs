@@ -1,8 +1,8 @@
 //! Applies the repair and purge commands, and defines how images, uploads and tasks count toward an owner's usage.
 
 use super::{
-    Change, Counters, Draft, StateView, Step, Usage, charged, is_copied, staged,
-    tasks::staged_charge,
+    Change, CommandContext, Counters, StateView, Step, Usage, charged_bytes, is_being_copied,
+    staged_bytes, tasks::staged_charge,
 };
 use crate::{
     image::{Image, Upload},
@@ -13,8 +13,8 @@ use crate::{
     upkeep::UpkeepCommand,
 };
 
-impl<V: StateView> Draft<'_, V> {
-    pub(super) fn upkeep(&mut self, command: &UpkeepCommand) -> Step {
+impl<V: StateView> CommandContext<'_, V> {
+    pub(super) fn apply_maintenance(&mut self, command: &UpkeepCommand) -> Step {
         match command {
             UpkeepCommand::RecountUsage { owner, most } => {
                 if let Some(usage) = self.view.recounted_usage(owner.as_deref(), *most)? {
@@ -64,12 +64,12 @@ impl<V: StateView> Draft<'_, V> {
 
 impl Usage {
     pub(crate) fn add_image(&mut self, image: &Image) {
-        self.live = self.live.saturating_add(charged(image));
+        self.live = self.live.saturating_add(charged_bytes(image));
         self.reserved = self.reserved.saturating_add(staged_charge(image));
         if !image.is_deleted() {
             self.images += 1;
-            self.transfers += u64::from(image.status.transfers() || is_copied(image));
-            self.staged = self.staged.saturating_add(staged(image));
+            self.transfers += u64::from(image.status.transfers() || is_being_copied(image));
+            self.staged = self.staged.saturating_add(staged_bytes(image));
         }
     }
 

@@ -1,12 +1,12 @@
 //! Applies the commands that change an image's members. They never modify the image record.
 
-use super::{Change, Draft, StateView, Step, images::check_count};
+use super::{Change, CommandContext, StateView, Step, images::check_count};
 use crate::{
     image::{ImageId, Member, MemberStatus, Visibility},
     outcome::{CountedThing, Outcome, Rejection},
 };
 
-impl<V: StateView> Draft<'_, V> {
+impl<V: StateView> CommandContext<'_, V> {
     pub(super) fn add_member(&mut self, id: ImageId, member: &str, quota: Option<u64>) -> Step {
         let image = self.image(id)?;
         if image.attributes.visibility != Visibility::Shared {

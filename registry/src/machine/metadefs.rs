@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use glimpse_replication::Fault;
 
-use super::{Change, Draft, StateView, Step};
+use super::{Change, CommandContext, StateView, Step};
 use crate::{
     image::Version,
     metadef::{
@@ -60,8 +60,8 @@ pub enum MetadefChange {
     PutResourceType(ResourceType),
 }
 
-impl<V: StateView> Draft<'_, V> {
-    pub(super) fn metadef(&mut self, command: &MetadefCommand) -> Step {
+impl<V: StateView> CommandContext<'_, V> {
+    pub(super) fn apply_metadef(&mut self, command: &MetadefCommand) -> Step {
         match command {
             MetadefCommand::CreateNamespace {
                 id,
@@ -89,7 +89,7 @@ impl<V: StateView> Draft<'_, V> {
                 let mut namespace = self.namespace(*id)?;
                 let added = std::slice::from_ref(definition);
                 self.add_definitions(&mut namespace, None, added, bounds)?;
-                self.touch(namespace);
+                self.bump_version(namespace);
                 let made = self.new_definition(definition, 0);
                 Ok(Outcome::Definition(*id, definition.kind, Box::new(made)))
             }
@@ -104,7 +104,7 @@ impl<V: StateView> Draft<'_, V> {
                     self.remove_all(&mut namespace, kind)?;
                 }
                 self.add_definitions(&mut namespace, *replace, definitions, bounds)?;
-                self.touch(namespace);
+                self.bump_version(namespace);
                 Ok(Outcome::Done)
             }
             MetadefCommand::UpdateDefinition {
@@ -125,14 +125,14 @@ impl<V: StateView> Draft<'_, V> {
                 check_version(*expected, definition.version)?;
                 check_unprotected(&namespace)?;
                 self.remove_definition(&mut namespace, *kind, definition);
-                self.touch(namespace);
+                self.bump_version(namespace);
                 Ok(Outcome::Done)
             }
             MetadefCommand::ClearDefinitions { id, kind } => {
                 let mut namespace = self.namespace(*id)?;
                 check_unprotected(&namespace)?;
                 self.remove_all(&mut namespace, *kind)?;
-                self.touch(namespace);
+                self.bump_version(namespace);
                 Ok(Outcome::Done)
             }
         }
@@ -152,7 +152,7 @@ impl<V: StateView> Draft<'_, V> {
         if metadefs.namespace_named(&attributes.name)?.is_some() {
             return Err(Rejection::NamespaceExists.into());
         }
-        check_bound(
+        check_limit(
             CountedThing::Namespace,
             metadefs.namespace_count()? + 1,
             bounds.namespaces,
@@ -217,7 +217,7 @@ impl<V: StateView> Draft<'_, V> {
         };
         self.remove_definition(&mut namespace, new.kind, before);
         self.put_definition(&mut namespace, new.kind, after.clone(), bounds)?;
-        self.touch(namespace);
+        self.bump_version(namespace);
         Ok(Outcome::Definition(id, new.kind, Box::new(after)))
     }
 
@@ -245,7 +245,7 @@ impl<V: StateView> Draft<'_, V> {
                 && self.view.metadefs().resource_type(&new.name)?.is_none();
             if unknown_type {
                 types += 1;
-                check_bound(CountedThing::ResourceType, types, bounds.resource_types)?;
+                check_limit(CountedThing::ResourceType, types, bounds.resource_types)?;
                 self.change(MetadefChange::PutResourceType(ResourceType {
                     name: new.name.clone(),
                     created_at: self.now,
@@ -267,12 +267,12 @@ impl<V: StateView> Draft<'_, V> {
     ) -> Step<()> {
         namespace.definitions += 1;
         namespace.bytes = namespace.bytes.saturating_add(size(&definition));
-        check_bound(
+        check_limit(
             CountedThing::Definition,
             namespace.definitions,
             bounds.definitions,
         )?;
-        check_bound(CountedThing::DefinitionByte, namespace.bytes, bounds.bytes)?;
+        check_limit(CountedThing::DefinitionByte, namespace.bytes, bounds.bytes)?;
         self.change(MetadefChange::PutDefinition(namespace.id, kind, definition));
         Ok(())
     }
@@ -303,7 +303,7 @@ impl<V: StateView> Draft<'_, V> {
     }
 
     /// Gives a namespace a new version after its contents have changed.
-    fn touch(&mut self, namespace: Namespace) {
+    fn bump_version(&mut self, namespace: Namespace) {
         self.change(MetadefChange::PutNamespace {
             renamed: None,
             after: Box::new(Namespace {
@@ -361,7 +361,7 @@ fn check_unprotected(namespace: &Namespace) -> Step<()> {
     }
 }
 
-fn check_bound(what: CountedThing, attempted: u64, limit: u64) -> Step<()> {
+fn check_limit(what: CountedThing, attempted: u64, limit: u64) -> Step<()> {
     match attempted > limit {
         true => Err(Rejection::CountQuota {
             what,

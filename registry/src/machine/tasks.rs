@@ -6,7 +6,9 @@
 
 use std::sync::Arc;
 
-use super::{Change, Draft, StateView, Step as Stepped, charged, uploads::check_storage};
+use super::{
+    Change, CommandContext, StateView, Step as Stepped, charged_bytes, uploads::check_storage,
+};
 use crate::{
     command::UploadedData,
     image::{Attributes, Image, ImageId, Timestamp},
@@ -18,8 +20,8 @@ use crate::{
     },
 };
 
-impl<V: StateView> Draft<'_, V> {
-    pub(super) fn task(&mut self, id: TaskId, command: &TaskCommand) -> Stepped {
+impl<V: StateView> CommandContext<'_, V> {
+    pub(super) fn apply_task(&mut self, id: TaskId, command: &TaskCommand) -> Stepped {
         match command {
             TaskCommand::Begin {
                 image,
@@ -115,7 +117,7 @@ impl<V: StateView> Draft<'_, V> {
                 return Err(Rejection::StoreLeaving(store.clone()).into());
             }
         }
-        let (stolen, released) = self.steal(&mut import, steal_after)?;
+        let (stolen, released) = self.steal_lock(&mut import, steal_after)?;
         let owner = attributes.owner.clone();
         let stores = u64::try_from(plan.stores.len()).unwrap_or(u64::MAX);
         let reserved = size.saturating_mul(stores);
@@ -172,7 +174,7 @@ impl<V: StateView> Draft<'_, V> {
 
     /// Fails the task that holds the image's lock if it has been inactive for too long, so that the lock can be taken
     /// over. Returns that task and the bytes it had reserved.
-    fn steal(&mut self, import: &mut Import, after: u64) -> Stepped<(Option<Task>, u64)> {
+    fn steal_lock(&mut self, import: &mut Import, after: u64) -> Stepped<(Option<Task>, u64)> {
         let Some(holder) = import.task else {
             return Ok((None, 0));
         };
@@ -189,7 +191,7 @@ impl<V: StateView> Draft<'_, V> {
         let released = old.run.reserved;
         let mut ended = old.clone();
         ended.run.reserved = 0;
-        self.close(
+        self.close_task(
             &mut ended,
             false,
             "The lock of the image was taken by another task.",
@@ -244,7 +246,7 @@ impl<V: StateView> Draft<'_, V> {
                 quota,
             } => {
                 after.run.plugins = *plugins;
-                self.staged(&mut after, image, staged.as_ref(), change, *quota)?;
+                self.record_staged(&mut after, image, staged.as_ref(), change, *quota)?;
             }
             Step::Sized { size, quota } => {
                 self.reserve_for(&mut after, *size, *quota)?;
@@ -252,12 +254,12 @@ impl<V: StateView> Draft<'_, V> {
                 sized.size = Some(*size);
                 self.put_image(image, sized)?;
             }
-            Step::Stored { data } => self.stored(&mut after, image, data)?,
+            Step::Stored { data } => self.record_stored(&mut after, image, data)?,
             Step::StoreFailed { store } if before.run.failed.contains(store) => {}
             Step::StoreFailed { store } => {
                 after.run.failed.push(store.clone());
                 let mut changed = Image::clone(&image);
-                let progress = progress(&mut changed);
+                let progress = progress_mut(&mut changed);
                 progress.importing.retain(|other| other != store);
                 progress.failed.push(store.clone());
                 self.put_image(image, changed)?;
@@ -272,7 +274,7 @@ impl<V: StateView> Draft<'_, V> {
         Ok(self.put_task(Some(before), after))
     }
 
-    fn staged(
+    fn record_staged(
         &mut self,
         task: &mut Task,
         before: Arc<Image>,
@@ -284,7 +286,7 @@ impl<V: StateView> Draft<'_, V> {
         if let Some(staged) = staged {
             let size = staged.manifest.length;
             self.reserve_for(task, size, quota)?;
-            import(&mut after).staged = Some(staged.clone());
+            import_mut(&mut after).staged = Some(staged.clone());
             if after.status == Status::Importing {
                 after.size = Some(size);
             }
@@ -292,8 +294,8 @@ impl<V: StateView> Draft<'_, V> {
         // Copying an active image must not change its formats or properties.
         if after.status == Status::Importing {
             let earlier = before.import.as_ref().and_then(|i| i.staged.as_ref());
-            if let Some(staged) = &mut import(&mut after).staged {
-                note(&before.attributes, change, earlier, staged);
+            if let Some(staged) = &mut import_mut(&mut after).staged {
+                save_original_attributes(&before.attributes, change, earlier, staged);
             }
             let attributes = &mut after.attributes;
             attributes.disk_format = change.disk_format.clone().or(attributes.disk_format.take());
@@ -322,14 +324,19 @@ impl<V: StateView> Draft<'_, V> {
         Ok(())
     }
 
-    fn stored(&mut self, task: &mut Task, before: Arc<Image>, data: &UploadedData) -> Stepped<()> {
+    fn record_stored(
+        &mut self,
+        task: &mut Task,
+        before: Arc<Image>,
+        data: &UploadedData,
+    ) -> Stepped<()> {
         let store = &data.location.store;
         // The step is being repeated because the first response was lost.
         if task.run.done.contains(store) {
             return Ok(());
         }
         let mut after = Image::clone(&before);
-        progress(&mut after)
+        progress_mut(&mut after)
             .importing
             .retain(|other| other != store);
         task.run.done.push(store.clone());
@@ -337,7 +344,7 @@ impl<V: StateView> Draft<'_, V> {
             task.run.held.push(data.clone());
         } else {
             add_data(&mut after, data);
-            let more = charged(&after).saturating_sub(charged(&before));
+            let more = charged_bytes(&after).saturating_sub(charged_bytes(&before));
             let freed = more.min(task.run.reserved);
             task.run.reserved -= freed;
             let owner = after.attributes.owner.clone();
@@ -375,9 +382,9 @@ impl<V: StateView> Draft<'_, V> {
         let mut after = before.clone();
         let held = std::mem::take(&mut after.run.held);
         let reserved = std::mem::take(&mut after.run.reserved);
-        self.close(&mut after, success, message);
+        self.close_task(&mut after, success, message);
         let image = self.view.image(before.image)?;
-        let Some(image) = image.filter(|image| holder(image) == Some(id)) else {
+        let Some(image) = image.filter(|image| lock_holder(image) == Some(id)) else {
             if success {
                 return Err(Rejection::ImageNotFound.into());
             }
@@ -387,7 +394,7 @@ impl<V: StateView> Draft<'_, V> {
             return Ok(self.put_task(Some(before), after));
         };
         let mut changed = Image::clone(&image);
-        let import = import(&mut changed);
+        let import = import_mut(&mut changed);
         import.task = None;
         let staged = import.staged.take();
         import.failure = (!success).then(|| message.to_owned());
@@ -413,7 +420,7 @@ impl<V: StateView> Draft<'_, V> {
             }
             (Status::Importing, false) => {
                 if let Some(staged) = &staged {
-                    describe_as_before(staged, &mut changed.attributes);
+                    restore_original_attributes(staged, &mut changed.attributes);
                 }
                 // As in Glance, an added location stays until other data arrives. The exception is a location that a
                 // node can delete: the rejected data belongs to someone else and would be deleted with the image.
@@ -437,13 +444,13 @@ impl<V: StateView> Draft<'_, V> {
             usage.reserved = usage.reserved.saturating_sub(reserved);
         })?;
         let owner = changed.attributes.owner.as_deref();
-        self.recharge(&image, owner, charged(&changed))?;
+        self.recharge(&image, owner, charged_bytes(&changed))?;
         self.put_image(image, changed)?;
         Ok(self.put_task(Some(before), after))
     }
 
     /// Marks a task as ended and sets the time at which its record expires.
-    fn close(&self, task: &mut Task, success: bool, message: &str) {
+    fn close_task(&self, task: &mut Task, success: bool, message: &str) {
         task.status = match success {
             true => TaskStatus::Success,
             false => TaskStatus::Failure,
@@ -486,7 +493,7 @@ impl<V: StateView> Draft<'_, V> {
 }
 
 /// Returns the task that holds the image's lock.
-pub(super) fn holder(image: &Image) -> Option<TaskId> {
+pub(super) fn lock_holder(image: &Image) -> Option<TaskId> {
     image.import.as_ref().and_then(|import| import.task)
 }
 
@@ -508,34 +515,42 @@ fn add_data(image: &mut Image, data: &UploadedData) {
 
 /// Keys in the metadata of staged data that save the image's original formats and properties. A failed import restores
 /// them.
-const DISK: &str = "before/disk_format";
-const CONTAINER: &str = "before/container_format";
-const PROPERTY: &str = "before/property/";
+const SAVED_DISK_FORMAT: &str = "before/disk_format";
+const SAVED_CONTAINER_FORMAT: &str = "before/container_format";
+const SAVED_PROPERTY_PREFIX: &str = "before/property/";
 const NULL: &str = "before/null/";
 const ABSENT: &str = "before/absent/";
 
 /// Saves the image's formats, and the properties that `change` overwrites, in the metadata of `staged`. Values already
 /// saved with the `earlier` staged data take precedence. Other properties are not saved, because users may change them
 /// during the import.
-fn note(now: &Attributes, change: &ImageChange, earlier: Option<&Staged>, staged: &mut Staged) {
+fn save_original_attributes(
+    now: &Attributes,
+    change: &ImageChange,
+    earlier: Option<&Staged>,
+    staged: &mut Staged,
+) {
     let metadata = &mut staged.location.metadata;
     if let Some(earlier) = earlier {
         let notes = earlier.location.metadata.iter();
         let notes = notes.filter(|(key, _)| key.starts_with("before/"));
         metadata.extend(notes.map(|(key, value)| (key.clone(), value.clone())));
     }
-    for (key, format) in [(DISK, &now.disk_format), (CONTAINER, &now.container_format)] {
+    for (key, format) in [
+        (SAVED_DISK_FORMAT, &now.disk_format),
+        (SAVED_CONTAINER_FORMAT, &now.container_format),
+    ] {
         if let (Some(format), false) = (format, metadata.contains_key(key)) {
             metadata.insert(key.to_owned(), format.clone());
         }
     }
     for name in change.properties.keys() {
         let noted = |kind: &&str| metadata.contains_key(&format!("{kind}{name}"));
-        if [PROPERTY, NULL, ABSENT].iter().any(noted) {
+        if [SAVED_PROPERTY_PREFIX, NULL, ABSENT].iter().any(noted) {
             continue;
         }
         let (kind, value) = match now.properties.get(name) {
-            Some(Some(value)) => (PROPERTY, value.clone()),
+            Some(Some(value)) => (SAVED_PROPERTY_PREFIX, value.clone()),
             Some(None) => (NULL, String::new()),
             None => (ABSENT, String::new()),
         };
@@ -543,17 +558,20 @@ fn note(now: &Attributes, change: &ImageChange, earlier: Option<&Staged>, staged
     }
 }
 
-fn describe_as_before(staged: &Staged, attributes: &mut Attributes) {
+fn restore_original_attributes(staged: &Staged, attributes: &mut Attributes) {
     let noted = &staged.location.metadata;
     // An image under import always has both formats, so if they are missing, nothing was saved.
-    let (Some(disk), Some(container)) = (noted.get(DISK), noted.get(CONTAINER)) else {
+    let (Some(disk), Some(container)) = (
+        noted.get(SAVED_DISK_FORMAT),
+        noted.get(SAVED_CONTAINER_FORMAT),
+    ) else {
         return;
     };
     attributes.disk_format = Some(disk.clone());
     attributes.container_format = Some(container.clone());
     let properties = &mut attributes.properties;
     for (key, value) in noted {
-        if let Some(name) = key.strip_prefix(PROPERTY) {
+        if let Some(name) = key.strip_prefix(SAVED_PROPERTY_PREFIX) {
             properties.insert(name.to_owned(), Some(value.clone()));
         } else if let Some(name) = key.strip_prefix(NULL) {
             properties.insert(name.to_owned(), None);
@@ -563,12 +581,12 @@ fn describe_as_before(staged: &Staged, attributes: &mut Attributes) {
     }
 }
 
-fn import(image: &mut Image) -> &mut Import {
+fn import_mut(image: &mut Image) -> &mut Import {
     image.import.get_or_insert_default()
 }
 
-fn progress(image: &mut Image) -> &mut Progress {
-    import(image).progress.get_or_insert_default()
+fn progress_mut(image: &mut Image) -> &mut Progress {
+    import_mut(image).progress.get_or_insert_default()
 }
 
 /// Returns the staged bytes that count as reserved by the image's owner. Once a task holds the image, the task's

@@ -8,7 +8,7 @@
 //! The upload of a deleted image keeps its record and its reservation until it is aborted, because its bytes are in the
 //! store until then.
 
-use super::{Change, Draft, StateView, Step, UploadState, shown};
+use super::{Change, CommandContext, StateView, Step, UploadState, image_outcome};
 use crate::{
     command::UploadedData,
     image::{Image, ImageId, Timestamp, Upload, UploadId},
@@ -18,9 +18,9 @@ use crate::{
 };
 
 /// The lease expiry value that marks an upload as revoked.
-const CONDEMNED: Timestamp = Timestamp(0);
+const REVOKED_LEASE: Timestamp = Timestamp(0);
 
-impl<V: StateView> Draft<'_, V> {
+impl<V: StateView> CommandContext<'_, V> {
     pub(super) fn begin_upload(&mut self, id: ImageId, upload: Upload, quota: Option<u64>) -> Step {
         let before = self.image(id)?;
         let staging = upload.store == STAGING;
@@ -35,7 +35,7 @@ impl<V: StateView> Draft<'_, V> {
             }
             .into());
         }
-        self.check_move(before.status, to)?;
+        self.check_transition(before.status, to)?;
         let attributes = &before.attributes;
         let unset = attributes.disk_format.is_none() || attributes.container_format.is_none();
         // Staged data is validated at import, so its formats are not needed yet.
@@ -59,7 +59,7 @@ impl<V: StateView> Draft<'_, V> {
             ..Image::clone(&before)
         };
         let after = self.put_image(before, after)?;
-        Ok(shown(after, Some(upload)))
+        Ok(image_outcome(after, Some(upload)))
     }
 
     /// Renews an upload's lease and raises its reservation. The image record is not modified, because leases are not
@@ -73,7 +73,7 @@ impl<V: StateView> Draft<'_, V> {
         lease_until: Timestamp,
     ) -> Step {
         let mut state = self.own_upload(id, upload)?;
-        if state.upload.lease_until == CONDEMNED || self.view.image(id)?.is_none() {
+        if state.upload.lease_until == REVOKED_LEASE || self.view.image(id)?.is_none() {
             return Err(Rejection::UploadLost.into());
         }
         let already = state.upload.reserved;
@@ -97,11 +97,11 @@ impl<V: StateView> Draft<'_, V> {
         data: &UploadedData,
         quota: Option<u64>,
     ) -> Step {
-        let (before, state) = self.living_upload(id, upload)?;
+        let (before, state) = self.live_upload(id, upload)?;
         if data.location.store == STAGING {
             return self.finish_staging(before, &state, data, quota);
         }
-        self.check_move(before.status, Status::Active)?;
+        self.check_transition(before.status, Status::Active)?;
         let reserved = state.upload.reserved;
         let usage = self.view.usage(state.owner.as_deref())?;
         check_storage(usage.used().saturating_sub(reserved), data.size, quota)?;
@@ -157,18 +157,13 @@ impl<V: StateView> Draft<'_, V> {
     }
 
     /// Revokes an upload's lease so that it can never finish, unless the lease was renewed beyond `seen`.
-    pub(super) fn condemn_upload(
-        &mut self,
-        id: ImageId,
-        upload: UploadId,
-        seen: Timestamp,
-    ) -> Step {
+    pub(super) fn revoke_upload(&mut self, id: ImageId, upload: UploadId, seen: Timestamp) -> Step {
         let mut state = self.own_upload(id, upload)?;
-        if state.upload.lease_until != CONDEMNED {
+        if state.upload.lease_until != REVOKED_LEASE {
             if state.upload.lease_until > seen {
                 return Err(Rejection::UploadAlive.into());
             }
-            state.upload.lease_until = CONDEMNED;
+            state.upload.lease_until = REVOKED_LEASE;
             self.changes.push(Change::PutUpload(id, state));
         }
         Ok(Outcome::Done)
@@ -180,7 +175,7 @@ impl<V: StateView> Draft<'_, V> {
         self.reserve(state.owner.as_deref(), &state.upload, reserved, 0)?;
         self.changes.push(Change::RemoveUpload(id));
         if let Some(before) = self.view.image(id)? {
-            self.check_move(before.status, Status::Queued)?;
+            self.check_transition(before.status, Status::Queued)?;
             let after = Image {
                 status: Status::Queued,
                 size: None,
@@ -212,7 +207,7 @@ impl<V: StateView> Draft<'_, V> {
     }
 
     /// Returns the image and its upload, if the image still exists and the lease has not expired.
-    fn living_upload(
+    fn live_upload(
         &self,
         id: ImageId,
         upload: UploadId,

@@ -8,7 +8,7 @@ use super::{Halfway, Mark};
 use crate::{
     View,
     command::Envelope,
-    dedup::Memory,
+    dedup::DedupIndex,
     encoding::{encode, fault},
     image::Timestamp,
     machine::{Change, decide},
@@ -17,12 +17,12 @@ use crate::{
     record::{ImageRecord, Key, Record},
     state::State,
     tables::{Counters, HALFWAY_KEY, MARK_KEY, META},
-    writer::{self, Present},
+    writer::{self, MachineState},
 };
 
 /// The clock skew tolerated from another service. An image created at most this far in the future advances state
 /// machine time to its creation time.
-const CLOCKS_DIFFER: Duration = Duration::from_secs(5);
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 
 /// A private copy of the tables with unpublished changes on top. Cheap to clone.
 #[derive(Clone)]
@@ -30,7 +30,7 @@ pub struct Draft {
     pub(super) state: State,
     /// The deduplication history. It stays empty, because the database can be asked whether a transaction has
     /// committed.
-    memory: Memory,
+    dedup: DedupIndex,
     /// The creation time of the newest image that is in creation order. See [`Mark::newest`].
     newest: Timestamp,
 }
@@ -40,7 +40,7 @@ impl Draft {
     pub fn over(view: &View) -> Result<Self, Fault> {
         let state = view.state().clone();
         Ok(Self {
-            memory: Memory::empty(),
+            dedup: DedupIndex::empty(),
             newest: state.mark()?.unwrap_or_default().newest,
             state,
         })
@@ -64,9 +64,9 @@ impl Draft {
     /// records.
     pub fn decide(&mut self, envelope: &Envelope) -> Result<(Outcome, Vec<Key>), Fault> {
         let version = self.state.meta().applied + 1;
-        let present = Present {
+        let present = MachineState {
             state: &self.state,
-            memory: &self.memory,
+            dedup: &self.dedup,
         };
         let (changes, outcome) = decide(&present, version, envelope)?;
         let keys: Vec<Key> = changes.iter().filter_map(Change::key).collect();
@@ -78,7 +78,7 @@ impl Draft {
             {
                 self.newest = after.created_at;
             }
-            self.carry_out(change)?;
+            self.apply_change(change)?;
         }
         if !keys.is_empty() {
             self.state.meta_mut().applied = version;
@@ -86,10 +86,10 @@ impl Draft {
         Ok((outcome, keys))
     }
 
-    pub(super) fn carry_out(&mut self, change: Change) -> Result<(), Fault> {
+    pub(super) fn apply_change(&mut self, change: Change) -> Result<(), Fault> {
         match matches!(change, Change::Remember(..)) {
             true => Ok(()),
-            false => writer::carry_out(&mut self.state, &mut self.memory, 0, change),
+            false => writer::apply_change(&mut self.state, &mut self.dedup, 0, change),
         }
     }
 
@@ -111,7 +111,7 @@ impl Draft {
         match &mut record {
             Some(Record::Image(after)) => {
                 let before = before.as_ref().and_then(Record::image);
-                self.place(before, after, version, now)?;
+                self.assign_row_and_version(before, after, version, now)?;
             }
             Some(Record::Task(task)) if before.is_none() => task.sequence = version,
             Some(Record::Namespace(namespace, definitions)) => {
@@ -130,7 +130,7 @@ impl Draft {
 
     /// Assigns an adopted image its version, and a row number if it is new. Marks it as out of order if its creation
     /// time does not fit its row.
-    fn place(
+    fn assign_row_and_version(
         &mut self,
         before: Option<&ImageRecord>,
         after: &mut ImageRecord,
@@ -152,7 +152,7 @@ impl Draft {
         let next_row = image.row.checked_add(1);
         counters.next_row = next_row.ok_or_else(|| fault("adopting an image")("out of rows"))?;
         after.out_of_order = seconds(image.created_at) < seconds(self.newest)
-            || image.created_at > now.plus(CLOCKS_DIFFER);
+            || image.created_at > now.plus(MAX_CLOCK_SKEW);
         if !after.out_of_order {
             self.newest = self.newest.max(image.created_at);
             counters.time = counters.time.max(image.created_at);

@@ -1,7 +1,7 @@
 //! The local tables of a node whose metadata backend is a database. They are a fully indexed copy that can be rebuilt
 //! from the database.
 //!
-//! The backend applies changes to a [`Draft`], writes the changed records to the database, and publishes the draft once
+//! The backend applies changes to a [`CommandContext`], writes the changed records to the database, and publishes the draft once
 //! the database has committed them. Dropping a draft discards its changes.
 
 mod draft;
@@ -72,7 +72,7 @@ impl Mirror {
     /// Converts the mirror into the registry of a new Raft group whose only voter is `raft_id`. Blocks.
     ///
     /// `from` is the mirror's file, and the log is created next to it. `id` is the log's id and may be any random
-    /// number. An interrupted conversion can be repeated with the [`crate::TABLES`] file.
+    /// number. An interrupted conversion can be repeated with the [`crate::TABLE_COUNT`] file.
     pub fn stand_alone(mut self, from: &Path, raft_id: u64, id: u64) -> Result<(), OpenError> {
         let tables = |fault: Fault| OpenError::Tables(fault.to_string());
         let failed = |error| OpenError::Io {
@@ -86,7 +86,7 @@ impl Mirror {
         (fs::File::open(dir).and_then(|dir| dir.sync_all())).map_err(failed)?;
         (self
             .0
-            .replace(|transaction| snapshot::leave_home(transaction, true)))
+            .replace(|transaction| snapshot::detach_from_backend(transaction, true)))
         .map_err(tables)?;
         let log = dir.join("log");
         if log.exists() {
@@ -135,7 +135,7 @@ impl Mirror {
     /// Makes a draft visible to readers. The draft must be based on the most recently published state. Blocks if
     /// checkpoints have fallen far behind.
     pub fn publish(&mut self, draft: Draft) -> Result<(), Fault> {
-        self.0.take_over(draft.into_state());
+        self.0.adopt_changes(draft.into_state());
         self.0.settle()
     }
 
@@ -147,7 +147,7 @@ impl Mirror {
     ) -> Result<(), Fault> {
         let mut draft = self.draft()?;
         for (key, note) in notes {
-            draft.carry_out(Change::PutNote(key, note))?;
+            draft.apply_change(Change::PutNote(key, note))?;
         }
         self.publish(draft)
     }

@@ -25,11 +25,11 @@ impl Draft {
         let applied = &mut self.state.meta_mut().applied;
         *applied = version.max(*applied);
         if let Some(before) = self.record(key)? {
-            self.count(&before, u64::saturating_sub)?;
+            self.update_counters(&before, u64::saturating_sub)?;
             self.remove(key, before)?;
         }
         if let Some(after) = record {
-            self.count(&after, u64::saturating_add)?;
+            self.update_counters(&after, u64::saturating_add)?;
             self.insert(key, after)?;
         }
         Ok(())
@@ -40,25 +40,25 @@ impl Draft {
             (Key::Image(id), Record::Image(record)) => {
                 if let Some(image) = record.image {
                     (self.state).put(META, &tables::out_of_order_key(image.row), None);
-                    self.carry_out(Change::RemoveImage {
+                    self.apply_change(Change::RemoveImage {
                         image: Arc::new(image),
                         members: record.members,
                         at: Timestamp::default(),
                     })?;
                 }
-                self.carry_out(Change::RemoveTombstone(*id))?;
-                self.carry_out(Change::RemoveUpload(*id))
+                self.apply_change(Change::RemoveTombstone(*id))?;
+                self.apply_change(Change::RemoveUpload(*id))
             }
-            (_, Record::Task(task)) => self.carry_out(Change::RemoveTask(task)),
-            (_, Record::Delete(it)) => self.carry_out(Change::RemovePendingDelete(it.sequence)),
+            (_, Record::Task(task)) => self.apply_change(Change::RemoveTask(task)),
+            (_, Record::Delete(it)) => self.apply_change(Change::RemovePendingDelete(it.sequence)),
             (_, Record::Namespace(namespace, _)) => {
-                self.carry_out(Change::Metadef(MetadefChange::RemoveNamespace(namespace)))
+                self.apply_change(Change::Metadef(MetadefChange::RemoveNamespace(namespace)))
             }
             (_, Record::ResourceType(it)) => {
                 self.state.put(RESOURCE_TYPES, it.name.as_bytes(), None);
                 Ok(())
             }
-            (Key::Note(key), _) => self.carry_out(Change::PutNote(key.clone(), None)),
+            (Key::Note(key), _) => self.apply_change(Change::PutNote(key.clone(), None)),
             // The cluster record is only ever replaced, never removed.
             _ => Ok(()),
         }
@@ -67,28 +67,28 @@ impl Draft {
     fn insert(&mut self, key: &Key, record: Record) -> Result<(), Fault> {
         match (key, record) {
             (Key::Image(id), Record::Image(record)) => self.insert_image(*id, *record),
-            (Key::Task(_), Record::Task(after)) => self.carry_out(Change::PutTask {
+            (Key::Task(_), Record::Task(after)) => self.apply_change(Change::PutTask {
                 before: None,
                 after,
             }),
-            (Key::Delete(_), Record::Delete(it)) => self.carry_out(Change::PutPendingDelete(it)),
+            (Key::Delete(_), Record::Delete(it)) => self.apply_change(Change::PutPendingDelete(it)),
             (Key::ResourceType(_), Record::ResourceType(it)) => {
-                self.carry_out(Change::Metadef(MetadefChange::PutResourceType(it)))
+                self.apply_change(Change::Metadef(MetadefChange::PutResourceType(it)))
             }
             (Key::Namespace(id), Record::Namespace(after, definitions)) => {
                 for (kind, one) in definitions {
-                    self.carry_out(Change::Metadef(MetadefChange::PutDefinition(
+                    self.apply_change(Change::Metadef(MetadefChange::PutDefinition(
                         *id, kind, one,
                     )))?;
                 }
-                self.carry_out(Change::Metadef(MetadefChange::PutNamespace {
+                self.apply_change(Change::Metadef(MetadefChange::PutNamespace {
                     renamed: None,
                     after,
                 }))
             }
-            (Key::Cluster, Record::Cluster(it)) => self.carry_out(Change::PutCluster(it)),
+            (Key::Cluster, Record::Cluster(it)) => self.apply_change(Change::PutCluster(it)),
             (Key::Note(key), Record::Note(note)) => {
-                self.carry_out(Change::PutNote(key.clone(), Some(note)))
+                self.apply_change(Change::PutNote(key.clone(), Some(note)))
             }
             _ => Err(Fault {
                 what: "taking a record over",
@@ -103,7 +103,7 @@ impl Draft {
             self.state.put(TOMBSTONES, &id.0, Some(at));
         }
         if let Some(upload) = record.upload {
-            self.carry_out(Change::PutUpload(id, upload))?;
+            self.apply_change(Change::PutUpload(id, upload))?;
         }
         let Some(image) = record.image else {
             return Ok(());
@@ -115,16 +115,16 @@ impl Draft {
         }
         for after in record.members {
             let before = None;
-            self.carry_out(Change::PutMember { row, before, after })?;
+            self.apply_change(Change::PutMember { row, before, after })?;
         }
-        self.carry_out(Change::PutImage {
+        self.apply_change(Change::PutImage {
             before: None,
             after: Arc::new(image),
         })
     }
 
     /// Adds a record's share to the counters and its owner's usage, or subtracts it, depending on `by`.
-    fn count(&mut self, record: &Record, by: fn(u64, u64) -> u64) -> Result<(), Fault> {
+    fn update_counters(&mut self, record: &Record, by: fn(u64, u64) -> u64) -> Result<(), Fault> {
         let whole = record.image();
         if let Some(image) = whole.and_then(|it| it.image.as_ref()) {
             let images = &mut self.state.meta_mut().counters.images;
@@ -163,6 +163,6 @@ impl Draft {
             transfers: by(has.transfers, share.transfers),
             staged: by(has.staged, share.staged),
         };
-        self.carry_out(Change::PutUsage(owner.map(str::to_owned), usage))
+        self.apply_change(Change::PutUsage(owner.map(str::to_owned), usage))
     }
 }

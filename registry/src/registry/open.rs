@@ -10,7 +10,7 @@ use std::{
 };
 
 #[cfg(any(test, feature = "testing"))]
-use glimpse_replication::testing::Driven;
+use glimpse_replication::testing::DrivenGroup;
 use glimpse_replication::{
     Clock, Handle, Seams,
     disk::RealDisk,
@@ -23,12 +23,12 @@ use crate::{
     command::Bounds,
     home::Home,
     outcome::Outcome,
-    replicated::Replicated,
+    replicated::RaftBackend,
     store::{Reader, Remember, Store},
 };
 
 /// Interval between progress messages during a long log replay.
-const SAY_EVERY: Duration = Duration::from_secs(3);
+const REPLAY_PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 impl Registry {
     /// Opens or creates the registry of a standalone node on real disks, replays the log entries that the tables lack,
@@ -65,7 +65,8 @@ impl Registry {
             let reader = store.reader();
             let tell = move || {
                 let from = reader.applied_index();
-                while ended.recv_timeout(SAY_EVERY) == Err(RecvTimeoutError::Timeout) {
+                while ended.recv_timeout(REPLAY_PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout)
+                {
                     let applied = reader.applied_index();
                     tracing::info!(from, applied, "opening the registry: replaying its log");
                 }
@@ -83,7 +84,7 @@ impl Registry {
     pub fn start(config: Config, seams: Seams, store: Store) -> Result<Self, OpenError> {
         let (clock, reader) = (Arc::clone(&seams.clock), store.reader());
         let group = glimpse_replication::start(config.replication.clone(), seams, store)?;
-        Ok(Self::on(group, &config, clock, reader))
+        Ok(Self::from_group(group, &config, clock, reader))
     }
 
     /// Starts a registry without a Raft thread. The caller drives the returned group.
@@ -92,17 +93,22 @@ impl Registry {
         config: &Config,
         seams: Seams,
         store: Store,
-    ) -> Result<(Self, Driven<Store>), OpenError> {
+    ) -> Result<(Self, DrivenGroup<Store>), OpenError> {
         let (clock, reader) = (Arc::clone(&seams.clock), store.reader());
-        let (group, driven) = Driven::start(config.replication.clone(), seams, store)?;
-        Ok((Self::on(group, config, clock, reader), driven))
+        let (group, driven) = DrivenGroup::start(config.replication.clone(), seams, store)?;
+        Ok((Self::from_group(group, config, clock, reader), driven))
     }
 
-    fn on(group: Handle<Outcome>, config: &Config, clock: Arc<dyn Clock>, reader: Reader) -> Self {
-        let home = Replicated {
+    fn from_group(
+        group: Handle<Outcome>,
+        config: &Config,
+        clock: Arc<dyn Clock>,
+        reader: Reader,
+    ) -> Self {
+        let home = RaftBackend {
             group: group.clone(),
             timeout: config.replication.timeout,
-            election: config.replication.election(),
+            election_timeout: config.replication.election(),
         };
         Self {
             group: Some(group),
@@ -124,16 +130,16 @@ impl Registry {
             sequence: AtomicU64::new(0),
         };
         Self {
-            home,
+            backend: home,
             group: None,
             reader,
             confirmed: Arc::default(),
             syncs: Arc::default(),
             proposer: Arc::new(proposer),
-            bounds: Bounds::default(),
-            only_at: None,
+            limits: Bounds::default(),
+            expected_version: None,
             lease: config.upload_lease,
-            election: config.replication.election(),
+            election_timeout: config.replication.election(),
         }
     }
 }

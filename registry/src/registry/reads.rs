@@ -21,13 +21,16 @@ impl Registry {
     /// before this call.
     pub async fn confirm(&self) -> Result<Confirmed> {
         let asked = Instant::now();
-        let index = self.home.read_index().await?;
+        let index = self.backend.read_index().await?;
         if let why @ Some(_) = self.closed() {
-            return Err(moving::refusal(why).into());
+            return Err(moving::closed_error(why).into());
         }
-        let now = Confirmed { asked, index };
+        let now = Confirmed {
+            requested_at: asked,
+            index,
+        };
         let mut confirmed = self.confirmed.lock();
-        if confirmed.is_none_or(|last| last.asked < asked) {
+        if confirmed.is_none_or(|last| last.requested_at < asked) {
             *confirmed = Some(now);
         }
         Ok(now)
@@ -46,21 +49,26 @@ impl Registry {
 
     /// Returns the start time of the last confirmed read. In a cluster, one happens every second.
     pub fn last_read(&self) -> Option<Instant> {
-        self.confirmed.lock().map(|confirmed| confirmed.asked)
+        self.confirmed
+            .lock()
+            .map(|confirmed| confirmed.requested_at)
     }
 
     /// Returns a view and an instant, such that the view includes every write acknowledged before that instant. The
     /// instant is at most `most` ago, unless a new confirmation was needed and took longer than that.
     pub async fn read_within(&self, most: Duration) -> Result<(View, Instant)> {
         let confirmed = *self.confirmed.lock();
-        if let Some(Confirmed { asked, index }) = confirmed
+        if let Some(Confirmed {
+            requested_at: asked,
+            index,
+        }) = confirmed
             && asked.elapsed() <= most
             && let Some(view) = self.read_up_to(index)
         {
             return Ok((view, asked));
         }
         let now = self.confirm().await?;
-        Ok((self.read_at(now)?, now.asked))
+        Ok((self.read_at(now)?, now.requested_at))
     }
 
     /// Returns a view that includes the entry at `index`, if this node has applied it.

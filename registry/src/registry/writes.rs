@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use super::{Registry, micros};
 use crate::{
     Error, Result,
-    cluster::{Cluster, ClusterCommand, Duty, NOTES, Node},
+    cluster::{Cluster, ClusterCommand, Duty, LEVEL_NOTES, Node},
     command::{Command, ImageData, UploadedData},
     encoding::fault,
     image::{Attributes, Image, ImageId, Member, MemberStatus, Timestamp, UploadId, Version},
@@ -19,7 +19,8 @@ use crate::{
 impl Registry {
     /// Creates an image in status `queued`.
     pub async fn create_image(&self, id: ImageId, attributes: Attributes) -> Result<Image> {
-        self.image(Command::CreateImage { id, attributes }).await
+        self.propose_for_image(Command::CreateImage { id, attributes })
+            .await
     }
 
     /// Replaces the attributes of an image, if it is still at version `expected`.
@@ -29,7 +30,7 @@ impl Registry {
         expected: Version,
         attributes: Attributes,
     ) -> Result<Image> {
-        self.image(Command::UpdateImage {
+        self.propose_for_image(Command::UpdateImage {
             id,
             expected,
             attributes,
@@ -46,7 +47,7 @@ impl Registry {
         data: ImageData,
         quota: Option<u64>,
     ) -> Result<Image> {
-        self.image(Command::SetData {
+        self.propose_for_image(Command::SetData {
             id,
             expected,
             attributes,
@@ -58,32 +59,35 @@ impl Registry {
 
     /// Deletes an image.
     pub async fn delete_image(&self, id: ImageId, expected: Option<Version>) -> Result<()> {
-        self.done(Command::DeleteImage { id, expected }).await
+        self.propose_for_done(Command::DeleteImage { id, expected })
+            .await
     }
 
     /// Hides an image from clients as if deleted. Its data is kept until the image is deleted at its resulting version.
     pub async fn delay_delete(&self, id: ImageId, expected: Option<Version>) -> Result<()> {
-        self.done(Command::DelayDelete { id, expected }).await
+        self.propose_for_done(Command::DelayDelete { id, expected })
+            .await
     }
 
     /// Restores an image that is in `pending_delete`.
     pub async fn restore_image(&self, id: ImageId) -> Result<()> {
-        self.done(Command::RestoreImage { id }).await
+        self.propose_for_done(Command::RestoreImage { id }).await
     }
 
     /// Deactivates or reactivates an image.
     pub async fn set_status(&self, id: ImageId, to: Status) -> Result<Image> {
-        self.image(Command::SetStatus { id, to }).await
+        self.propose_for_image(Command::SetStatus { id, to }).await
     }
 
     /// Adds a tag to an image.
     pub async fn add_tag(&self, id: ImageId, tag: String, quota: Option<u64>) -> Result<()> {
-        self.done(Command::AddTag { id, tag, quota }).await
+        self.propose_for_done(Command::AddTag { id, tag, quota })
+            .await
     }
 
     /// Removes a tag from an image.
     pub async fn remove_tag(&self, id: ImageId, tag: String) -> Result<()> {
-        self.done(Command::RemoveTag { id, tag }).await
+        self.propose_for_done(Command::RemoveTag { id, tag }).await
     }
 
     /// Shares an image with a project.
@@ -93,7 +97,8 @@ impl Registry {
         member: String,
         quota: Option<u64>,
     ) -> Result<Member> {
-        self.member(Command::AddMember { id, member, quota }).await
+        self.propose_for_member(Command::AddMember { id, member, quota })
+            .await
     }
 
     /// Sets the status of an image member.
@@ -103,13 +108,14 @@ impl Registry {
         member: String,
         status: MemberStatus,
     ) -> Result<Member> {
-        self.member(Command::SetMemberStatus { id, member, status })
+        self.propose_for_member(Command::SetMemberStatus { id, member, status })
             .await
     }
 
     /// Stops sharing an image with a project.
     pub async fn remove_member(&self, id: ImageId, member: String) -> Result<()> {
-        self.done(Command::RemoveMember { id, member }).await
+        self.propose_for_done(Command::RemoveMember { id, member })
+            .await
     }
 
     /// Starts an upload on this node, which moves the image from `queued` to `saving` (or `uploading` for staging). The
@@ -122,7 +128,7 @@ impl Registry {
         reserve: u64,
         quota: Option<u64>,
     ) -> Result<Image> {
-        self.image(Command::BeginUpload {
+        self.propose_for_image(Command::BeginUpload {
             id,
             upload,
             node: self.proposer.raft_id,
@@ -130,7 +136,7 @@ impl Registry {
             store,
             reserve,
             quota,
-            lease_until: self.lease(),
+            lease_until: self.lease_expiry(),
         })
         .await
     }
@@ -145,12 +151,12 @@ impl Registry {
         reserve: u64,
         quota: Option<u64>,
     ) -> Result<()> {
-        self.done(Command::ExtendUpload {
+        self.propose_for_done(Command::ExtendUpload {
             id,
             upload,
             reserve,
             quota,
-            lease_until: self.lease(),
+            lease_until: self.lease_expiry(),
         })
         .await
     }
@@ -163,7 +169,7 @@ impl Registry {
         data: UploadedData,
         quota: Option<u64>,
     ) -> Result<Image> {
-        self.image(Command::FinishUpload {
+        self.propose_for_image(Command::FinishUpload {
             id,
             upload,
             data,
@@ -180,7 +186,7 @@ impl Registry {
         upload: UploadId,
         lease_seen: Timestamp,
     ) -> Result<()> {
-        self.done(Command::CondemnUpload {
+        self.propose_for_done(Command::CondemnUpload {
             id,
             upload,
             lease_seen,
@@ -190,12 +196,14 @@ impl Registry {
 
     /// Aborts an upload and returns the image to `queued`. Also ends the upload of a deleted image.
     pub async fn abort_upload(&self, id: ImageId, upload: UploadId) -> Result<()> {
-        self.done(Command::AbortUpload { id, upload }).await
+        self.propose_for_done(Command::AbortUpload { id, upload })
+            .await
     }
 
     /// Removes pending deletes from the queue after the reaper has deleted their data.
     pub async fn data_reaped(&self, sequences: Vec<u64>) -> Result<()> {
-        self.done(Command::DataReaped { sequences }).await
+        self.propose_for_done(Command::DataReaped { sequences })
+            .await
     }
 
     /// Proposes a command that creates or updates a metadata definition namespace, and returns the namespace.
@@ -208,7 +216,7 @@ impl Registry {
             | Outcome::Member(_)
             | Outcome::Definition(..)
             | Outcome::Task(_)
-            | Outcome::Rejected(_)) => Err(unexpected(&outcome)),
+            | Outcome::Rejected(_)) => Err(unexpected_outcome(&outcome)),
         }
     }
 
@@ -221,13 +229,13 @@ impl Registry {
             | Outcome::Member(_)
             | Outcome::Namespace(_)
             | Outcome::Task(_)
-            | Outcome::Rejected(_)) => Err(unexpected(&outcome)),
+            | Outcome::Rejected(_)) => Err(unexpected_outcome(&outcome)),
         }
     }
 
     /// Proposes a metadata definition command that returns no record.
     pub async fn change_metadefs(&self, command: MetadefCommand) -> Result<()> {
-        self.done(Command::Metadef(command)).await
+        self.propose_for_done(Command::Metadef(command)).await
     }
 
     /// Creates a task and locks its image. See [`TaskCommand::Begin`].
@@ -247,7 +255,7 @@ impl Registry {
             steal_after: micros(steal_after),
             most,
         };
-        self.task(id, begin).await
+        self.propose_task(id, begin).await
     }
 
     /// Claims a task for this process.
@@ -255,19 +263,19 @@ impl Registry {
         let claim = TaskCommand::Claim {
             node: self.proposer.raft_id,
             incarnation: self.proposer.incarnation,
-            lease_until: self.lease(),
+            lease_until: self.lease_expiry(),
         };
-        self.task(id, claim).await
+        self.propose_task(id, claim).await
     }
 
     /// Records a step of a task that this process has claimed, and renews its lease.
     pub async fn step_task(&self, id: TaskId, step: Step) -> Result<Task> {
         let step = TaskCommand::Step {
             incarnation: self.proposer.incarnation,
-            lease_until: self.lease(),
+            lease_until: self.lease_expiry(),
             step,
         };
-        self.task(id, step).await
+        self.propose_task(id, step).await
     }
 
     /// Ends a task that this process has claimed. Success commits its results; failure declares that its work has been
@@ -278,30 +286,31 @@ impl Registry {
             success,
             message,
         };
-        self.task(id, end).await
+        self.propose_task(id, end).await
     }
 
     /// Requests the cancellation of a task.
     pub async fn cancel_task(&self, id: TaskId) -> Result<Task> {
-        self.task(id, TaskCommand::Cancel).await
+        self.propose_task(id, TaskCommand::Cancel).await
     }
 
     /// Removes a task's record if it has expired.
     pub async fn expire_task(&self, id: TaskId) -> Result<()> {
         let command = TaskCommand::Expire;
-        self.done(Command::Task { id, command }).await
+        self.propose_for_done(Command::Task { id, command }).await
     }
 
     /// Registers a cluster node or updates its details. If `replaces` is true, the node replaces any other node with
     /// the same name.
     pub async fn put_node(&self, node: Node, replaces: bool) -> Result<()> {
-        self.cluster(ClusterCommand::PutNode { node, replaces })
+        self.propose_cluster(ClusterCommand::PutNode { node, replaces })
             .await
     }
 
     /// Permanently removes a node from the cluster.
     pub async fn remove_node(&self, raft_id: u64) -> Result<()> {
-        self.cluster(ClusterCommand::RemoveNode { raft_id }).await
+        self.propose_cluster(ClusterCommand::RemoveNode { raft_id })
+            .await
     }
 
     /// Acquires or renews the lease on a singleton task for this process. The caller must count the lease period from
@@ -319,15 +328,15 @@ impl Registry {
             name: name.to_owned(),
             node: self.proposer.raft_id,
             incarnation: self.proposer.incarnation,
-            lease_until: self.leasing(lease).lease(),
+            lease_until: self.leasing(lease).lease_expiry(),
         };
-        self.cluster(ClusterCommand::TakeDuty { duty, stood_still })
+        self.propose_cluster(ClusterCommand::TakeDuty { duty, stood_still })
             .await
     }
 
     /// Releases the lease on a singleton task, so that other nodes need not wait for it to expire.
     pub async fn leave_duty(&self, name: &str) -> Result<()> {
-        self.cluster(ClusterCommand::LeaveDuty {
+        self.propose_cluster(ClusterCommand::LeaveDuty {
             name: name.to_owned(),
             incarnation: self.proposer.incarnation,
         })
@@ -337,29 +346,30 @@ impl Registry {
     /// Stores an internal key-value record for a worker, or removes it if `note` is `None`. Fails with `NodeTooOld`
     /// while any node cannot decode the command.
     pub async fn put_note(&self, key: &str, note: Option<String>) -> Result<()> {
-        self.require(NOTES).await?;
+        self.require_level(LEVEL_NOTES).await?;
         let key = key.to_owned();
-        self.cluster(ClusterCommand::PutNote { key, note }).await
+        self.propose_cluster(ClusterCommand::PutNote { key, note })
+            .await
     }
 
     /// Fails with `NodeTooOld` unless all nodes support this feature level.
-    pub(crate) async fn require(&self, features: u32) -> Result<()> {
-        match self.all_know(features, &self.read().await?.cluster()?) {
+    pub(crate) async fn require_level(&self, features: u32) -> Result<()> {
+        match self.all_nodes_support(features, &self.read().await?.cluster()?) {
             true => Ok(()),
             false => Err(Rejection::NodeTooOld.into()),
         }
     }
 
-    pub(crate) fn all_know(&self, features: u32, known: &Cluster) -> bool {
+    pub(crate) fn all_nodes_support(&self, features: u32, known: &Cluster) -> bool {
         let is_alone = known.live().next().is_none() && self.status().members.len() <= 1;
         known.features >= features || is_alone
     }
 
-    async fn cluster(&self, command: ClusterCommand) -> Result<()> {
-        self.done(Command::Cluster(command)).await
+    async fn propose_cluster(&self, command: ClusterCommand) -> Result<()> {
+        self.propose_for_done(Command::Cluster(command)).await
     }
 
-    async fn image(&self, command: Command) -> Result<Image> {
+    async fn propose_for_image(&self, command: Command) -> Result<Image> {
         match self.propose(command).await? {
             // There is normally no other reference, so this does not clone.
             Outcome::Image(image) => Ok(Arc::unwrap_or_clone(image)),
@@ -369,11 +379,11 @@ impl Registry {
             | Outcome::Namespace(_)
             | Outcome::Definition(..)
             | Outcome::Task(_)
-            | Outcome::Rejected(_)) => Err(unexpected(&outcome)),
+            | Outcome::Rejected(_)) => Err(unexpected_outcome(&outcome)),
         }
     }
 
-    async fn member(&self, command: Command) -> Result<Member> {
+    async fn propose_for_member(&self, command: Command) -> Result<Member> {
         match self.propose(command).await? {
             Outcome::Member(member) => Ok(member),
             Outcome::Done => Err(Rejection::MemberNotFound.into()),
@@ -381,11 +391,11 @@ impl Registry {
             | Outcome::Namespace(_)
             | Outcome::Definition(..)
             | Outcome::Task(_)
-            | Outcome::Rejected(_)) => Err(unexpected(&outcome)),
+            | Outcome::Rejected(_)) => Err(unexpected_outcome(&outcome)),
         }
     }
 
-    async fn done(&self, command: Command) -> Result<()> {
+    async fn propose_for_done(&self, command: Command) -> Result<()> {
         match self.propose(command).await? {
             Outcome::Done => Ok(()),
             outcome @ (Outcome::Image(_)
@@ -393,11 +403,11 @@ impl Registry {
             | Outcome::Namespace(_)
             | Outcome::Definition(..)
             | Outcome::Task(_)
-            | Outcome::Rejected(_)) => Err(unexpected(&outcome)),
+            | Outcome::Rejected(_)) => Err(unexpected_outcome(&outcome)),
         }
     }
 
-    async fn task(&self, id: TaskId, command: TaskCommand) -> Result<Task> {
+    async fn propose_task(&self, id: TaskId, command: TaskCommand) -> Result<Task> {
         match self.propose(Command::Task { id, command }).await? {
             Outcome::Task(task) => Ok(*task),
             Outcome::Done => Err(Rejection::TaskNotFound.into()),
@@ -405,13 +415,13 @@ impl Registry {
             | Outcome::Member(_)
             | Outcome::Namespace(_)
             | Outcome::Definition(..)
-            | Outcome::Rejected(_)) => Err(unexpected(&outcome)),
+            | Outcome::Rejected(_)) => Err(unexpected_outcome(&outcome)),
         }
     }
 
     /// Returns the expiry of a lease that starts now. It counts from state machine time if that is ahead of the local
     /// clock.
-    fn lease(&self) -> Timestamp {
+    fn lease_expiry(&self) -> Timestamp {
         let now = self.proposer.now().max(self.reader.time());
         let lease = micros(self.lease);
         Timestamp(now.0.saturating_add(lease))
@@ -419,7 +429,7 @@ impl Registry {
 }
 
 /// Returns the error for an outcome of a kind that the command should never produce.
-fn unexpected(outcome: &Outcome) -> Error {
+fn unexpected_outcome(outcome: &Outcome) -> Error {
     let kind = match outcome {
         Outcome::Image(_) => "an image",
         Outcome::Member(_) => "a member",

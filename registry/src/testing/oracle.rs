@@ -13,14 +13,14 @@ use crate::{
 };
 
 /// All images and members that the oracle lists from.
-pub struct World<'w> {
+pub struct Oracle<'w> {
     /// All image records.
     pub images: Vec<&'w Image>,
     /// Looks up a member by image id and project.
     pub member: &'w dyn Fn(ImageId, &str) -> Option<Member>,
 }
 
-impl World<'_> {
+impl Oracle<'_> {
     /// Returns the ids on the expected page, or `None` if the marker is unknown or not visible.
     pub fn list(&self, query: &ListQuery) -> Option<Vec<ImageId>> {
         let mut images: Vec<_> = self
@@ -89,11 +89,14 @@ impl World<'_> {
             && seen
             && wanted
             && a.os_hidden == query.hidden
-            && query.filters.iter().all(|filter| passes(image, filter))
+            && query
+                .filters
+                .iter()
+                .all(|filter| matches_filter(image, filter))
     }
 }
 
-fn passes(image: &Image, filter: &Filter) -> bool {
+fn matches_filter(image: &Image, filter: &Filter) -> bool {
     let a = &image.attributes;
     match filter {
         Filter::Text(column, values) => {

@@ -8,7 +8,7 @@ use crate::{
     audit::Remedy,
     cluster::{ClusterCommand, Duty},
     command::Command,
-    encoding::{encode, sealed},
+    encoding::{append_checksum, encode},
     image::{Attributes, Image, Member, Timestamp},
     postings::{Kind, Posting},
     state::State,
@@ -21,7 +21,7 @@ use crate::{
 
 type Damage = fn(&mut State);
 
-fn of(owner: &str) -> Attributes {
+fn owned_by(owner: &str) -> Attributes {
     Attributes {
         owner: Some(owner.to_owned()),
         ..attributes()
@@ -34,14 +34,14 @@ fn delete(node: &mut Node, id: u128) {
 }
 
 /// Returns a node on which images 0 to 2 are active, 3 is saving and 4 is deleted. Image 0 has a member.
-fn filled() -> Node {
+fn populated_node() -> Node {
     let mut node = Node::new();
     for (id, owner) in (0..).zip(["a", "b", "c"]) {
-        node.create_active(id, of(owner), 100);
+        node.create_active(id, owned_by(owner), 100);
     }
-    node.create(3, of("c"));
+    node.create(3, owned_by("c"));
     node.begin(3, 3, 50);
-    node.create_active(4, of("a"), 7);
+    node.create_active(4, owned_by("a"), 7);
     delete(&mut node, 4);
     node.run(Command::AddMember {
         id: image_id(0),
@@ -57,7 +57,9 @@ fn rewrite(state: &mut State, row: u32, change: impl FnOnce(&mut Image)) {
     change(&mut after);
     let record = Some(encode(&after).unwrap());
     state.put(tables::RECORDS, &tables::row_key(row), record);
-    state.changes_mut().index(Some(&before), Some(&after));
+    state
+        .changes_mut()
+        .update_indexes(Some(&before), Some(&after));
 }
 
 #[test]
@@ -65,15 +67,23 @@ fn repairs_mend_the_one_node_that_is_damaged_and_leave_the_others_as_they_are() 
     let damages: [Damage; 8] = [
         |state| {
             let owner = Posting::owner(Some("c"));
-            state.changes_mut().post(&owner, 2, false);
+            state.changes_mut().update_posting(&owner, 2, false);
             state.put(tables::USAGE, &tables::owner_key(Some("c")), None);
         },
-        |state| state.changes_mut().post(&Posting::tag("t"), 1, true),
-        |state| state.changes_mut().post(&Posting::of(Kind::All), 4, true),
+        |state| {
+            state
+                .changes_mut()
+                .update_posting(&Posting::tag("t"), 1, true)
+        },
+        |state| {
+            state
+                .changes_mut()
+                .update_posting(&Posting::from_kind(Kind::All), 4, true)
+        },
         |state| state.changes_mut().put_number(Kind::SizeBits, 0, 3),
         |state| {
             let pending = Posting::member("m", crate::image::MemberStatus::Pending);
-            state.changes_mut().post(&pending, 0, false);
+            state.changes_mut().update_posting(&pending, 0, false);
         },
         |state| {
             let usage = Usage {
@@ -87,15 +97,16 @@ fn repairs_mend_the_one_node_that_is_damaged_and_leave_the_others_as_they_are() 
         |state| state.meta_mut().counters.open_tasks += 1,
     ];
     for (case, damage) in damages.into_iter().enumerate() {
-        let [mut damaged, mut sound, mut untouched] = [filled(), filled(), filled()];
+        let [mut damaged, mut sound, mut untouched] =
+            [populated_node(), populated_node(), populated_node()];
         damaged.store.checkpoint().unwrap();
         damaged.store.damage(damage);
         damaged.store.checkpoint().unwrap();
-        let flaws = damaged.flaws();
+        let flaws = damaged.audit_findings();
         assert!(!flaws.is_empty(), "{case}");
         for node in [&mut damaged, &mut sound, &mut untouched] {
             // A write arrives between the audit and the repair.
-            node.create_active(5, of("c"), 9);
+            node.create_active(5, owned_by("c"), 9);
         }
         for flaw in flaws {
             let Remedy::Command(repair) = flaw.remedy else {
@@ -109,7 +120,7 @@ fn repairs_mend_the_one_node_that_is_damaged_and_leave_the_others_as_they_are() 
         for node in [&mut damaged, &mut sound, &mut untouched] {
             delete(node, 2);
         }
-        assert_eq!(damaged.flaws(), [], "{case}");
+        assert_eq!(damaged.audit_findings(), [], "{case}");
         let expected = state(&mut untouched.store);
         assert_same_state(&state(&mut damaged.store), &expected);
         assert_same_state(&state(&mut sound.store), &expected);
@@ -117,14 +128,14 @@ fn repairs_mend_the_one_node_that_is_damaged_and_leave_the_others_as_they_are() 
 }
 
 fn id_entry(row: u32) -> Option<Vec<u8>> {
-    Some(sealed(tables::row_key(row).to_vec()))
+    Some(append_checksum(tables::row_key(row).to_vec()))
 }
 
 const TASK: TaskId = TaskId([1; 16]);
 
-/// Like [`filled`], but in a cluster of `nodes` nodes and with image 0 being copied.
-fn busy(nodes: u64) -> Node {
-    let mut node = filled();
+/// Like [`populated_node`], but in a cluster of `nodes` nodes and with image 0 being copied.
+fn node_with_task(nodes: u64) -> Node {
+    let mut node = populated_node();
     let task = NewTask {
         kind: TaskKind::ApiImageImport,
         owner: None,
@@ -168,7 +179,7 @@ fn leave_member_of_deleted_image(state: &mut State) {
         ..tables::members(state, 0).unwrap().remove(0)
     };
     let posting = Posting::member("m", member.status);
-    state.changes_mut().post(&posting, 4, true);
+    state.changes_mut().update_posting(&posting, 4, true);
     let key = tables::member_key(4, "m");
     state.put(tables::MEMBERS, &key, Some(encode(&member).unwrap()));
 }
@@ -189,15 +200,20 @@ fn entries_are_made_and_dead_ones_removed_unless_the_node_may_have_gone_its_own_
         |s| s.put(tables::DELETES_BY_IMAGE, &key(9), Some(Vec::new())),
     ];
     for (case, damage) in damages.into_iter().enumerate() {
-        let [mut damaged, mut sound, mut member] = [busy(1), busy(1), busy(3)];
+        let [mut damaged, mut sound, mut member] =
+            [node_with_task(1), node_with_task(1), node_with_task(3)];
         for node in [&mut damaged, &mut member] {
             node.store.checkpoint().unwrap();
             node.store.damage(damage);
             node.store.checkpoint().unwrap();
         }
         let is_lost = |flaw: &crate::audit::Flaw| flaw.remedy == Remedy::OtherTables;
-        assert_eq!(member.flaws().iter().any(is_lost), case > 0, "{case}");
-        let flaws = damaged.flaws();
+        assert_eq!(
+            member.audit_findings().iter().any(is_lost),
+            case > 0,
+            "{case}"
+        );
+        let flaws = damaged.audit_findings();
         assert!(!flaws.is_empty(), "{case}");
         for flaw in flaws {
             let Remedy::Command(repair) = flaw.remedy else {
@@ -206,29 +222,35 @@ fn entries_are_made_and_dead_ones_removed_unless_the_node_may_have_gone_its_own_
             damaged.run(Command::Upkeep(repair.clone()));
             sound.run(Command::Upkeep(repair));
         }
-        assert_eq!((damaged.flaws(), sound.flaws()), (vec![], vec![]), "{case}");
+        assert_eq!(
+            (damaged.audit_findings(), sound.audit_findings()),
+            (vec![], vec![]),
+            "{case}"
+        );
         assert_same_state(&state(&mut damaged.store), &state(&mut sound.store));
     }
 }
 
 #[test]
 fn a_look_that_is_broken_off_anywhere_goes_on_after_writes_and_finds_the_same() {
-    let mut node = busy(1);
+    let mut node = node_with_task(1);
     node.store.damage(|state| {
         rewrite(state, 1, |it| it.locations[0].store = "old".to_owned());
         leave_member_of_deleted_image(state);
         state.put(tables::IDS, &image_id(4).0, id_entry(4));
-        state.changes_mut().post(&Posting::tag("t"), 1, true);
+        state
+            .changes_mut()
+            .update_posting(&Posting::tag("t"), 1, true);
         for owner in ["a", "c"] {
             state.put(tables::USAGE, &tables::owner_key(Some(owner)), None);
         }
     });
-    let (whole, mut places) = (node.flaws(), Vec::new());
+    let (whole, mut places) = (node.audit_findings(), Vec::new());
     assert_eq!(whole.len(), 6, "{whole:?}");
     let mut first = node.audit();
     while first.advance(1).unwrap().is_none() {
         let id = 100 + places.len() as u128;
-        node.create(id, of("b"));
+        node.create(id, owned_by("b"));
         delete(&mut node, id);
         let mut next = node.audit();
         next.go_on_at(first.bookmark());
@@ -302,11 +324,11 @@ fn what_no_command_repairs_is_told() {
             "not configured",
         ),
     ];
-    assert_eq!(filled().flaws(), []);
+    assert_eq!(populated_node().audit_findings(), []);
     for (damage, words) in cases {
-        let mut node = filled();
+        let mut node = populated_node();
         node.store.damage(damage);
-        let flaws = node.flaws();
+        let flaws = node.audit_findings();
         let told = flaws.iter().find(|flaw| flaw.wrong.contains(words));
         let told = told.unwrap_or_else(|| panic!("{words}: {flaws:?}"));
         assert!(!matches!(told.remedy, Remedy::Command(_)), "{told:?}");
@@ -315,7 +337,7 @@ fn what_no_command_repairs_is_told() {
 
 #[test]
 fn an_owner_with_too_many_images_is_not_counted_while_writes_wait() {
-    let (mut node, owner, bytes) = (filled(), Some("c".to_owned()), 5);
+    let (mut node, owner, bytes) = (populated_node(), Some("c".to_owned()), 5);
     node.run(Command::Upkeep(UpkeepCommand::Miscount {
         owner: owner.clone(),
         bytes,
@@ -342,7 +364,7 @@ fn a_lease_that_is_over_is_dropped_unless_it_was_renewed_since() {
             duty,
             stood_still,
         }));
-        node.flaws().pop().map(|flaw| flaw.remedy)
+        node.audit_findings().pop().map(|flaw| flaw.remedy)
     };
     assert_eq!(take(u64::MAX), None);
     for (remedy, left) in [(take(1), 1), (take(2), 0)] {
@@ -356,7 +378,7 @@ fn a_lease_that_is_over_is_dropped_unless_it_was_renewed_since() {
 
 #[test]
 fn an_id_is_freed_only_when_it_is_old_enough_and_nothing_of_its_image_is_left() {
-    let mut node = filled();
+    let mut node = populated_node();
     delete(&mut node, 3);
     let purge = |node: &mut Node, before| {
         let (ids, before) = ([0, 3, 4].map(image_id), Timestamp(before));
@@ -372,5 +394,5 @@ fn an_id_is_freed_only_when_it_is_old_enough_and_nothing_of_its_image_is_left() 
     assert_eq!(purge(&mut node, then), [true; 3]);
     assert_eq!(purge(&mut node, later), [true, true, false]);
     node.create(4, attributes());
-    assert_eq!(node.flaws(), []);
+    assert_eq!(node.audit_findings(), []);
 }

@@ -4,11 +4,11 @@ use std::sync::atomic::Ordering;
 
 use glimpse_replication::StateMachine as _;
 
-use super::fixture::{CACHE, Disk, SECOND, attributes, entry, image_id, remember};
+use super::fixture::{CACHE, Disk, SECOND, attributes, dedup_limits, entry, image_id};
 use crate::{command::Command, store::Store};
 
 fn open(disk: &Disk) -> Store {
-    Store::open_with(disk.clone(), CACHE, remember(40), false).unwrap()
+    Store::open_with(disk.clone(), CACHE, dedup_limits(40), false).unwrap()
 }
 
 fn make_image(store: &mut Store, index: u64) {
@@ -29,7 +29,7 @@ fn nobody_waits_for_a_checkpoint_and_it_counts_once_it_is_on_the_disk() {
     let disk = Disk::new();
     let mut store = open(&disk);
     make_image(&mut store, 1);
-    let gate = disk.hold();
+    let gate = disk.block_syncs();
     store.begin_checkpoint().unwrap();
     make_image(&mut store, 2);
     assert!(has(&store, 1) && has(&store, 2));
@@ -64,10 +64,10 @@ fn a_checkpoint_whose_sync_fails_does_not_count_and_is_the_last_one() {
 fn changes_are_written_once_they_take_much_memory() {
     let disk = Disk::new();
     let mut store = open(&disk);
-    let gate = disk.hold();
+    let gate = disk.block_syncs();
     let mut index = 0;
     let mut grow = |store: &mut Store, bytes| {
-        while store.reader().view().state().unwritten().1 < bytes {
+        while store.reader().view().state().unwritten_bytes().1 < bytes {
             index += 1;
             make_image(store, index);
         }

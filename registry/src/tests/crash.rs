@@ -8,7 +8,7 @@ use rand::{RngExt as _, rngs::StdRng};
 use redb::StorageBackend;
 
 use super::fixture::{
-    CACHE, SECOND, assert_same_state, entry, random_command, remember, seeded, state,
+    CACHE, SECOND, assert_same_state, dedup_limits, entry, random_command, seeded, state,
 };
 use crate::{image::ImageId, store::Store};
 
@@ -24,15 +24,15 @@ enum Step {
 
 /// An in-memory file that records every operation on it.
 #[derive(Debug, Clone, Default)]
-struct Traced {
+struct TracedFile {
     now: Arc<Mutex<Vec<u8>>>,
     steps: Arc<Mutex<Vec<Step>>>,
     /// How long each sync takes.
     slow: Duration,
 }
 
-impl Traced {
-    fn holding(bytes: Vec<u8>) -> Self {
+impl TracedFile {
+    fn from_bytes(bytes: Vec<u8>) -> Self {
         Self {
             now: Arc::new(Mutex::new(bytes)),
             ..Self::default()
@@ -47,7 +47,7 @@ fn write(file: &mut Vec<u8>, offset: usize, data: &[u8]) {
     file[offset..offset + data.len()].copy_from_slice(data);
 }
 
-impl StorageBackend for Traced {
+impl StorageBackend for TracedFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.now.lock().len() as u64)
     }
@@ -82,7 +82,7 @@ impl StorageBackend for Traced {
 }
 
 /// Returns the file as a power cut may leave it: the synced contents plus a random part of the unsynced operations.
-fn cut(synced: &[u8], unsynced: &[Step], rng: &mut StdRng) -> Vec<u8> {
+fn after_power_cut(synced: &[u8], unsynced: &[Step], rng: &mut StdRng) -> Vec<u8> {
     let mut file = synced.to_vec();
     let keep = *super::fixture::pick(rng, &[0.0, 0.1, 0.5, 0.9, 1.0]);
     let torn = rng.random_bool(0.3);
@@ -123,11 +123,11 @@ struct Run {
 
 fn run(rng: &mut StdRng) -> Run {
     let waits = rng.random_bool(0.5);
-    let file = Traced {
+    let file = TracedFile {
         slow: Duration::from_micros(if waits { 0 } else { rng.random_range(0..2_000) }),
-        ..Traced::default()
+        ..TracedFile::default()
     };
-    let mut store = Store::open_with(file.clone(), CACHE, remember(40), waits).unwrap();
+    let mut store = Store::open_with(file.clone(), CACHE, dedup_limits(40), waits).unwrap();
     let mut promised = vec![(file.steps.lock().len(), 0)];
     let mut log = Vec::new();
     let mut clock = 1_000 * SECOND;
@@ -167,14 +167,14 @@ fn run(rng: &mut StdRng) -> Run {
     }
 }
 
-fn points() -> usize {
+fn crash_point_count() -> usize {
     std::env::var("GLIMPSE_CRASH_POINTS").map_or(100, |points| points.parse().unwrap())
 }
 
 #[test]
 fn no_power_cut_loses_an_acknowledged_write() {
     let mut rng = seeded();
-    let mut left = points();
+    let mut left = crash_point_count();
     let mut replays = 0;
     while left > 0 {
         let run = run(&mut rng);
@@ -200,14 +200,14 @@ fn no_power_cut_loses_an_acknowledged_write() {
                 }
             }
             applied = applied.max(last_sync);
-            let file = cut(&synced, &run.steps[last_sync..end], &mut rng);
+            let file = after_power_cut(&synced, &run.steps[last_sync..end], &mut rng);
             let promised = run
                 .promised
                 .iter()
                 .rev()
                 .find(|(at, _)| *at <= end)
                 .map(|(_, index)| *index);
-            match Store::open_with(Traced::holding(file), CACHE, remember(40), true) {
+            match Store::open_with(TracedFile::from_bytes(file), CACHE, dedup_limits(40), true) {
                 Ok(store) => {
                     assert!(store.applied_index() >= promised.unwrap_or(0));
                     replays += usize::from(replay(store, &run));
@@ -218,7 +218,7 @@ fn no_power_cut_loses_an_acknowledged_write() {
             }
         }
     }
-    assert!(points() < 50 || replays > 0);
+    assert!(crash_point_count() < 50 || replays > 0);
 }
 
 /// Applies the missing log entries and compares the resulting state. Returns true if any entries were missing.
@@ -245,7 +245,8 @@ fn a_kill_without_a_power_cut_loses_nothing_either() {
                 Step::Sync => {}
             }
         }
-        let store = Store::open_with(Traced::holding(file), CACHE, remember(40), true).unwrap();
+        let store =
+            Store::open_with(TracedFile::from_bytes(file), CACHE, dedup_limits(40), true).unwrap();
         replay(store, &run);
     }
 }

@@ -30,10 +30,10 @@ use crate::{
 };
 
 pub(super) const CACHE: usize = 1 << 20;
-pub(super) const REMEMBER: Remember = remember(100_000);
+pub(super) const DEDUP_LIMITS: Remember = dedup_limits(100_000);
 
 /// Returns limits for a deduplication history of `entries` commands.
-pub(super) const fn remember(entries: u64) -> Remember {
+pub(super) const fn dedup_limits(entries: u64) -> Remember {
     Remember {
         entries,
         bytes: 1 << 30,
@@ -69,7 +69,7 @@ impl Disk {
     }
 
     /// Blocks all syncs until the returned guard is dropped.
-    pub(super) fn hold(&self) -> MutexGuard<'_, ()> {
+    pub(super) fn block_syncs(&self) -> MutexGuard<'_, ()> {
         self.gate.lock()
     }
 }
@@ -110,14 +110,14 @@ pub(super) struct Node {
 
 impl Node {
     pub(super) fn new() -> Self {
-        Self::on(InMemoryBackend::new(), remember(1000))
+        Self::from_backend(InMemoryBackend::new(), dedup_limits(1000))
     }
 
-    pub(super) fn on(backend: impl StorageBackend, remember: Remember) -> Self {
-        Self::with(Store::open_with(backend, CACHE, remember, true).unwrap())
+    pub(super) fn from_backend(backend: impl StorageBackend, remember: Remember) -> Self {
+        Self::from_store(Store::open_with(backend, CACHE, remember, true).unwrap())
     }
 
-    pub(super) fn with(store: Store) -> Self {
+    pub(super) fn from_store(store: Store) -> Self {
         Self {
             index: store.applied_index(),
             store,
@@ -137,7 +137,7 @@ impl Node {
     }
 
     /// Applies a command with limits on the owner's usage.
-    pub(super) fn run_within(&mut self, command: Command, bounds: Bounds) -> Outcome {
+    pub(super) fn run_with_limits(&mut self, command: Command, bounds: Bounds) -> Outcome {
         self.run_with(command, |envelope| envelope.bounds = bounds)
     }
 
@@ -171,7 +171,7 @@ impl Node {
     }
 
     /// Runs a complete audit in small batches and returns its findings.
-    pub(super) fn flaws(&self) -> Vec<Flaw> {
+    pub(super) fn audit_findings(&self) -> Vec<Flaw> {
         let mut audit = self.audit();
         let mut slices = std::iter::repeat_with(|| audit.advance(7).unwrap());
         slices.find_map(|flaws| flaws).unwrap()

@@ -8,7 +8,7 @@ use glimpse_replication::{
     transport::NoPeers,
 };
 
-use super::fixture::{CACHE, REMEMBER, attributes, image_id, query};
+use super::fixture::{CACHE, DEDUP_LIMITS, attributes, image_id, query};
 use crate::{
     Config, Error, Registry, image::UploadId, outcome::Rejection, query::Scope, status::Status,
     store::Store,
@@ -111,7 +111,7 @@ async fn on_a_full_disk_images_are_read_and_deleted_and_none_are_made() {
             disk: Arc::new(disk.clone()),
             transport: Box::new(NoPeers),
         };
-        let store = Store::open_on(&tables, "tables", CACHE, REMEMBER).unwrap();
+        let store = Store::open_on(&tables, "tables", CACHE, DEDUP_LIMITS).unwrap();
         Registry::start(settings, seams, store).unwrap()
     };
     let mut large = attributes();

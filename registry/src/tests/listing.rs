@@ -14,7 +14,7 @@ use crate::{
     command::Command,
     image::{Attributes, Image, ImageId, Member, MemberStatus, Timestamp},
     query::{Direction, Filter, ListQuery, Scope, SortKey, VisibilityFilter},
-    testing::oracle::World,
+    testing::oracle::Oracle,
 };
 
 const IMAGES: u128 = 20_000;
@@ -81,7 +81,7 @@ fn every_page_is_what_a_look_at_every_image_gives() {
     assert_eq!(images.len() as u128, IMAGES);
     assert!(images.last().unwrap().row > 3 * 65_536);
     let member = |id: ImageId, project: &str| members.get(&(id, project.to_owned())).cloned();
-    let world = World {
+    let world = Oracle {
         images: images.iter().map(|image| &**image).collect(),
         member: &member,
     };
@@ -106,7 +106,7 @@ fn every_page_is_what_a_look_at_every_image_gives() {
 }
 
 /// Fetches a whole listing page by page, as a client does.
-fn walk(node: &Node, mut query: ListQuery) -> Vec<ImageId> {
+fn list_all_pages(node: &Node, mut query: ListQuery) -> Vec<ImageId> {
     let mut all = Vec::new();
     loop {
         let page = node.view().list(&query).unwrap();
@@ -151,14 +151,14 @@ fn pages_from_marker_to_marker_give_every_image_once_in_every_order() {
                 limit: 997,
                 ..query(Scope::Admin { project: None })
             };
-            let all = walk(&node, query.clone());
+            let all = list_all_pages(&node, query.clone());
             assert_eq!(all.len(), by_id.len(), "{key:?} {direction:?}");
             // A size limit ends pages earlier but does not change the overall result.
             let weight = 400 << 10;
             let light = ListQuery { weight, ..query };
             let page = node.view().list(&light).unwrap();
             assert!(!page.is_empty() && page.len() < light.limit && light.is_full(&page));
-            assert_eq!(walk(&node, light), all, "{key:?} {direction:?}");
+            assert_eq!(list_all_pages(&node, light), all, "{key:?} {direction:?}");
             let distinct: std::collections::BTreeSet<_> = all.iter().collect();
             assert_eq!(distinct.len(), all.len());
         }
@@ -215,7 +215,7 @@ fn the_skip_scan_finds_every_name_that_is_equal_under_the_collation() {
             },
         ));
     }
-    let world = World {
+    let world = Oracle {
         images: images.iter().collect(),
         member: &|_, _| None,
     };

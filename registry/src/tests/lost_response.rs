@@ -10,7 +10,7 @@ use glimpse_replication::{
 };
 use parking_lot::{Condvar, Mutex};
 
-use super::fixture::{CACHE, REMEMBER, attributes, image_id};
+use super::fixture::{CACHE, DEDUP_LIMITS, attributes, image_id};
 use crate::{Config, Error, Registry, outcome::Rejection, store::Store};
 
 /// The proposal timeout. It is long enough that only the handle's paused test clock can reach it, never the Raft
@@ -45,7 +45,7 @@ impl Gate {
     }
 
     /// Blocks until a sync is waiting at the gate.
-    fn wait_for_one(&self) {
+    fn wait_for_sync(&self) {
         let mut state = self.state.lock();
         while state.1 == 0 {
             let wait = self.moved.wait_for(&mut state, Duration::from_secs(60));
@@ -55,10 +55,10 @@ impl Gate {
 }
 
 /// A disk whose syncs stall while the gate is closed.
-struct Stalling(SimDisk, Arc<Gate>);
+struct StallingDisk(SimDisk, Arc<Gate>);
 struct StallingFile(Box<dyn File>, Arc<Gate>);
 
-impl Disk for Stalling {
+impl Disk for StallingDisk {
     fn open(&self, name: &str, create: bool) -> io::Result<Box<dyn File>> {
         let file = self.0.open(name, create)?;
         Ok(Box::new(StallingFile(file, Arc::clone(&self.1))))
@@ -127,10 +127,10 @@ fn start(gate: &Arc<Gate>) -> Registry {
     let seams = Seams {
         clock,
         seed: 1,
-        disk: Arc::new(Stalling(SimDisk::default(), Arc::clone(gate))),
+        disk: Arc::new(StallingDisk(SimDisk::default(), Arc::clone(gate))),
         transport: Box::new(NoPeers),
     };
-    let store = Store::open_on(&SimDisk::default(), "tables", CACHE, REMEMBER).unwrap();
+    let store = Store::open_on(&SimDisk::default(), "tables", CACHE, DEDUP_LIMITS).unwrap();
     Registry::start(settings, seams, store).unwrap()
 }
 
@@ -165,7 +165,7 @@ async fn a_write_whose_answer_comes_too_late_is_asked_for_again_and_applied_once
         }
     });
     tokio::task::yield_now().await;
-    gate.wait_for_one();
+    gate.wait_for_sync();
     // Wait longer than a leader election would take, which triggers a second attempt.
     tokio::time::sleep(TIMEOUT / 2).await;
     gate.open();

@@ -29,12 +29,12 @@ impl Model {
         command: &MetadefCommand,
     ) -> Result<Outcome, Rejection> {
         let mut after = self.clone();
-        let outcome = after.answer(index, now, command)?;
+        let outcome = after.evaluate(index, now, command)?;
         *self = after;
         Ok(outcome)
     }
 
-    fn answer(
+    fn evaluate(
         &mut self,
         index: u64,
         now: Timestamp,
@@ -50,9 +50,9 @@ impl Model {
                 if self.namespaces.contains_key(id) {
                     return Err(Rejection::IdTaken);
                 }
-                self.unnamed(&attributes.name)?;
+                self.check_name_free(&attributes.name)?;
                 let count = self.namespaces.len() as u64 + 1;
-                bounded(CountedThing::Namespace, count, bounds.namespaces)?;
+                check_limit(CountedThing::Namespace, count, bounds.namespaces)?;
                 let namespace = Namespace {
                     id: *id,
                     version: index,
@@ -64,7 +64,7 @@ impl Model {
                 };
                 self.namespaces.insert(*id, namespace);
                 self.add(index, now, *id, definitions, bounds)?;
-                Ok(self.touched(*id, index))
+                Ok(self.bump_version(*id, index))
             }
             MetadefCommand::UpdateNamespace {
                 id,
@@ -72,19 +72,19 @@ impl Model {
                 attributes,
             } => {
                 let before = self.find(*id)?;
-                current(*expected, before.version)?;
+                check_version(*expected, before.version)?;
                 if before.attributes.name != attributes.name {
-                    self.unnamed(&attributes.name)?;
+                    self.check_name_free(&attributes.name)?;
                 }
                 let namespace = self.namespaces.get_mut(id).unwrap();
                 namespace.attributes = attributes.clone();
                 namespace.updated_at = now;
-                Ok(self.touched(*id, index))
+                Ok(self.bump_version(*id, index))
             }
             MetadefCommand::DeleteNamespace { id, expected } => {
                 let namespace = self.find(*id)?;
-                current(*expected, namespace.version)?;
-                self.unprotected(*id)?;
+                check_version(*expected, namespace.version)?;
+                self.check_unprotected(*id)?;
                 self.namespaces.remove(id);
                 self.definitions.retain(|(of, ..), _| of != id);
                 Ok(Outcome::Done)
@@ -96,8 +96,8 @@ impl Model {
             } => {
                 self.find(*id)?;
                 self.add(index, now, *id, std::slice::from_ref(definition), bounds)?;
-                self.touched(*id, index);
-                Ok(self.shown(*id, definition.kind, &definition.name))
+                self.bump_version(*id, index);
+                Ok(self.definition_outcome(*id, definition.kind, &definition.name))
             }
             MetadefCommand::AddDefinitions {
                 id,
@@ -109,7 +109,7 @@ impl Model {
                 self.definitions
                     .retain(|(of, kind, _), _| of != id || Some(*kind) != *replace);
                 self.add(index, now, *id, definitions, bounds)?;
-                self.touched(*id, index);
+                self.bump_version(*id, index);
                 Ok(Outcome::Done)
             }
             MetadefCommand::UpdateDefinition {
@@ -123,7 +123,7 @@ impl Model {
                 let key = (*id, definition.kind, name.clone());
                 let before = self.definitions.get(&key).cloned();
                 let before = before.ok_or(Rejection::DefinitionNotFound)?;
-                current(*expected, before.version)?;
+                check_version(*expected, before.version)?;
                 self.definitions.remove(&key);
                 let types = self.types.clone();
                 self.add(index, now, *id, std::slice::from_ref(definition), bounds)?;
@@ -132,8 +132,8 @@ impl Model {
                 let after = self.definitions.get_mut(&key).unwrap();
                 after.created_at = before.created_at;
                 after.position = before.position;
-                self.touched(*id, index);
-                Ok(self.shown(*id, definition.kind, &definition.name))
+                self.bump_version(*id, index);
+                Ok(self.definition_outcome(*id, definition.kind, &definition.name))
             }
             MetadefCommand::RemoveDefinition {
                 id,
@@ -144,20 +144,20 @@ impl Model {
                 self.find(*id)?;
                 let key = (*id, *kind, name.clone());
                 let found = self.definitions.get(&key);
-                current(
+                check_version(
                     *expected,
                     found.ok_or(Rejection::DefinitionNotFound)?.version,
                 )?;
-                self.unprotected(*id)?;
+                self.check_unprotected(*id)?;
                 self.definitions.remove(&key);
-                self.touched(*id, index);
+                self.bump_version(*id, index);
                 Ok(Outcome::Done)
             }
             MetadefCommand::ClearDefinitions { id, kind } => {
-                self.unprotected(*id)?;
+                self.check_unprotected(*id)?;
                 self.definitions
                     .retain(|(of, known, _), _| of != id || known != kind);
-                self.touched(*id, index);
+                self.bump_version(*id, index);
                 Ok(Outcome::Done)
             }
         }
@@ -195,7 +195,7 @@ impl Model {
         found.ok_or(Rejection::NamespaceNotFound)
     }
 
-    fn unnamed(&self, name: &str) -> Result<(), Rejection> {
+    fn check_name_free(&self, name: &str) -> Result<(), Rejection> {
         let mut names = self.namespaces.values();
         match names.any(|namespace| namespace.attributes.name == name) {
             true => Err(Rejection::NamespaceExists),
@@ -203,7 +203,7 @@ impl Model {
         }
     }
 
-    fn unprotected(&self, id: NamespaceId) -> Result<(), Rejection> {
+    fn check_unprotected(&self, id: NamespaceId) -> Result<(), Rejection> {
         match self.find(id)?.attributes.protected {
             true => Err(Rejection::NamespaceProtected),
             false => Ok(()),
@@ -232,7 +232,7 @@ impl Model {
                 };
                 self.types.insert(new.name.clone(), made);
                 let count = self.types.len() as u64;
-                bounded(CountedThing::ResourceType, count, bounds.resource_types)?;
+                check_limit(CountedThing::ResourceType, count, bounds.resource_types)?;
             }
             let made = Definition {
                 name: new.name.clone(),
@@ -244,8 +244,8 @@ impl Model {
             };
             self.definitions.insert(key, made);
             let (count, bytes) = self.size(id);
-            bounded(CountedThing::Definition, count, bounds.definitions)?;
-            bounded(CountedThing::DefinitionByte, bytes, bounds.bytes)?;
+            check_limit(CountedThing::Definition, count, bounds.definitions)?;
+            check_limit(CountedThing::DefinitionByte, bytes, bounds.bytes)?;
         }
         Ok(())
     }
@@ -258,7 +258,7 @@ impl Model {
         })
     }
 
-    fn touched(&mut self, id: NamespaceId, index: u64) -> Outcome {
+    fn bump_version(&mut self, id: NamespaceId, index: u64) -> Outcome {
         let (definitions, bytes) = self.size(id);
         let namespace = self.namespaces.get_mut(&id).unwrap();
         namespace.version = index;
@@ -267,20 +267,20 @@ impl Model {
         Outcome::Namespace(Box::new(namespace.clone()))
     }
 
-    fn shown(&self, id: NamespaceId, kind: Kind, name: &str) -> Outcome {
+    fn definition_outcome(&self, id: NamespaceId, kind: Kind, name: &str) -> Outcome {
         let definition = self.definitions[&(id, kind, name.to_owned())].clone();
         Outcome::Definition(id, kind, Box::new(definition))
     }
 }
 
-fn current(expected: Option<Version>, current: Version) -> Result<(), Rejection> {
+fn check_version(expected: Option<Version>, current: Version) -> Result<(), Rejection> {
     match expected {
         Some(expected) if expected != current => Err(Rejection::VersionConflict { current }),
         _ => Ok(()),
     }
 }
 
-fn bounded(what: CountedThing, attempted: u64, limit: u64) -> Result<(), Rejection> {
+fn check_limit(what: CountedThing, attempted: u64, limit: u64) -> Result<(), Rejection> {
     match attempted > limit {
         true => Err(Rejection::CountQuota {
             what,

@@ -8,7 +8,7 @@ use rand::{RngExt as _, rngs::StdRng};
 
 use super::{
     fixture::{
-        CACHE, Disk, Node, PROJECTS, REMEMBER, SECOND, entry, image_id, random_command,
+        CACHE, DEDUP_LIMITS, Disk, Node, PROJECTS, SECOND, entry, image_id, random_command,
         random_query, seeded,
     },
     metadefs,
@@ -23,7 +23,7 @@ use crate::{
     outcome::{CountedThing, Outcome, Rejection},
     status::Status,
     store::Store,
-    testing::oracle::World,
+    testing::oracle::Oracle,
     view::View,
 };
 
@@ -42,13 +42,13 @@ struct Model {
     metadefs: metadefs::Model,
 }
 
-type Answer = Result<Outcome, Rejection>;
+type ModelResult = Result<Outcome, Rejection>;
 
 impl Model {
     fn run(&mut self, index: u64, clock: u64, command: &Command) -> Outcome {
         self.time = clock.max(self.time + 1);
         let now = Timestamp(self.time);
-        match self.answer(index, now, command) {
+        match self.evaluate(index, now, command) {
             Ok(outcome) => outcome,
             Err(rejection) => Outcome::Rejected(rejection),
         }
@@ -67,7 +67,7 @@ impl Model {
         )
     }
 
-    fn fits(
+    fn check_quota(
         &self,
         owner: Option<&str>,
         mine: u64,
@@ -118,25 +118,25 @@ impl Model {
         let before = bytes(image.size, image.locations.len());
         let after = bytes(data.size, data.locations.len());
         match after.checked_sub(before) {
-            Some(more) if more > 0 => self.fits(attributes.owner.as_deref(), 0, more, quota),
+            Some(more) if more > 0 => self.check_quota(attributes.owner.as_deref(), 0, more, quota),
             _ => Ok(()),
         }
     }
 
-    fn shown(&self, id: ImageId) -> Outcome {
+    fn image_outcome(&self, id: ImageId) -> Outcome {
         let mut image = self.images[&id].clone();
         image.upload = self.uploads.get(&id).map(|(upload, _)| upload.clone());
         Outcome::Image(image.into())
     }
 
-    fn touch(&mut self, id: ImageId, index: u64, now: Timestamp) -> &mut Image {
+    fn bump_version(&mut self, id: ImageId, index: u64, now: Timestamp) -> &mut Image {
         let image = self.images.get_mut(&id).unwrap();
         image.version = index;
         image.updated_at = now;
         image
     }
 
-    fn answer(&mut self, index: u64, now: Timestamp, command: &Command) -> Answer {
+    fn evaluate(&mut self, index: u64, now: Timestamp, command: &Command) -> ModelResult {
         let any = |id: &ImageId| self.images.get(id).cloned().ok_or(Rejection::ImageNotFound);
         let find = |id: &ImageId| match any(id)? {
             image if image.is_deleted() => Err(Rejection::ImageNotFound),
@@ -168,7 +168,7 @@ impl Model {
                 };
                 self.rows += 1;
                 self.images.insert(*id, image);
-                Ok(self.shown(*id))
+                Ok(self.image_outcome(*id))
             }
             Command::UpdateImage {
                 id,
@@ -188,11 +188,11 @@ impl Model {
                 {
                     return Err(Rejection::FormatsFrozen);
                 }
-                self.touch(*id, index, now).attributes = attributes.clone();
+                self.bump_version(*id, index, now).attributes = attributes.clone();
                 if let Some((_, owner)) = self.uploads.get_mut(id) {
                     owner.clone_from(&attributes.owner);
                 }
-                Ok(self.shown(*id))
+                Ok(self.image_outcome(*id))
             }
             Command::SetData {
                 id,
@@ -215,7 +215,7 @@ impl Model {
                         self.pending.insert(self.sequence, pending);
                     }
                 }
-                let image = self.touch(*id, index, now);
+                let image = self.bump_version(*id, index, now);
                 image.attributes = attributes.clone();
                 image.status = data.status;
                 image.size = data.size;
@@ -227,13 +227,13 @@ impl Model {
                 if let Some((_, owner)) = self.uploads.get_mut(id) {
                     owner.clone_from(&attributes.owner);
                 }
-                Ok(self.shown(*id))
+                Ok(self.image_outcome(*id))
             }
             Command::RestoreImage { id } => {
                 if !any(id)?.is_deleted() {
                     return Err(Rejection::ImageNotFound);
                 }
-                self.touch(*id, index, now).status = Status::Active;
+                self.bump_version(*id, index, now).status = Status::Active;
                 Ok(Outcome::Done)
             }
             Command::DeleteImage { id, expected } | Command::DelayDelete { id, expected } => {
@@ -257,7 +257,7 @@ impl Model {
                     }
                 };
                 if delayed && image.status == Status::Active {
-                    self.touch(*id, index, now).status = Status::PendingDelete;
+                    self.bump_version(*id, index, now).status = Status::PendingDelete;
                     return Ok(Outcome::Done);
                 }
                 for location in image.locations {
@@ -282,9 +282,9 @@ impl Model {
                     return Err(Rejection::ForbiddenMove { from, to: *to });
                 }
                 if from != *to {
-                    self.touch(*id, index, now).status = *to;
+                    self.bump_version(*id, index, now).status = *to;
                 }
-                Ok(self.shown(*id))
+                Ok(self.image_outcome(*id))
             }
             Command::AddTag { id, tag, quota } => {
                 let tags = find(id)?.attributes.tags;
@@ -300,7 +300,7 @@ impl Model {
                         }
                         _ => {}
                     }
-                    self.touch(*id, index, now)
+                    self.bump_version(*id, index, now)
                         .attributes
                         .tags
                         .insert(tag.clone());
@@ -311,7 +311,10 @@ impl Model {
                 if !find(id)?.attributes.tags.contains(tag) {
                     return Err(Rejection::TagNotFound);
                 }
-                self.touch(*id, index, now).attributes.tags.remove(tag);
+                self.bump_version(*id, index, now)
+                    .attributes
+                    .tags
+                    .remove(tag);
                 Ok(Outcome::Done)
             }
             Command::AddMember { id, member, quota } => {
@@ -381,7 +384,7 @@ impl Model {
                 if a.disk_format.is_none() || a.container_format.is_none() {
                     return Err(Rejection::FormatsUnset);
                 }
-                self.fits(a.owner.as_deref(), 0, *reserve, *quota)?;
+                self.check_quota(a.owner.as_deref(), 0, *reserve, *quota)?;
                 let upload = Upload {
                     id: *upload,
                     node: *node,
@@ -391,10 +394,10 @@ impl Model {
                     lease_until: *lease_until,
                 };
                 self.uploads.insert(*id, (upload, a.owner.clone()));
-                let image = self.touch(*id, index, now);
+                let image = self.bump_version(*id, index, now);
                 image.status = Status::Saving;
                 image.locations.clear();
-                Ok(self.shown(*id))
+                Ok(self.image_outcome(*id))
             }
             Command::ExtendUpload {
                 id,
@@ -403,13 +406,13 @@ impl Model {
                 quota,
                 lease_until,
             } => {
-                let (known, owner) = self.own(*id, *upload)?;
+                let (known, owner) = self.own_upload(*id, *upload)?;
                 if known.lease_until.0 == 0 || !self.images.contains_key(id) {
                     return Err(Rejection::UploadLost);
                 }
                 let reserved = known.reserved.max(*reserve);
                 if reserved > known.reserved {
-                    self.fits(owner.as_deref(), known.reserved, reserved, *quota)?;
+                    self.check_quota(owner.as_deref(), known.reserved, reserved, *quota)?;
                 }
                 let (known, _) = self.uploads.get_mut(id).unwrap();
                 known.reserved = reserved;
@@ -422,10 +425,10 @@ impl Model {
                 data,
                 quota,
             } => {
-                let (known, owner) = self.living(*id, *upload, now)?;
-                self.fits(owner.as_deref(), known.reserved, data.size, *quota)?;
+                let (known, owner) = self.live_upload(*id, *upload, now)?;
+                self.check_quota(owner.as_deref(), known.reserved, data.size, *quota)?;
                 self.uploads.remove(id);
-                let image = self.touch(*id, index, now);
+                let image = self.bump_version(*id, index, now);
                 image.status = Status::Active;
                 image.size = Some(data.size);
                 image.virtual_size = data.virtual_size;
@@ -434,14 +437,14 @@ impl Model {
                 image.os_hash_value = Some(data.os_hash_value.clone());
                 image.manifest = Some(data.manifest);
                 image.locations = vec![data.location.clone()];
-                Ok(self.shown(*id))
+                Ok(self.image_outcome(*id))
             }
             Command::CondemnUpload {
                 id,
                 upload,
                 lease_seen,
             } => {
-                let (known, _) = self.own(*id, *upload)?;
+                let (known, _) = self.own_upload(*id, *upload)?;
                 if known.lease_until > *lease_seen {
                     return Err(Rejection::UploadAlive);
                 }
@@ -449,10 +452,10 @@ impl Model {
                 Ok(Outcome::Done)
             }
             Command::AbortUpload { id, upload } => {
-                self.own(*id, *upload)?;
+                self.own_upload(*id, *upload)?;
                 self.uploads.remove(id);
                 if self.images.contains_key(id) {
-                    self.touch(*id, index, now).status = Status::Queued;
+                    self.bump_version(*id, index, now).status = Status::Queued;
                 }
                 Ok(Outcome::Done)
             }
@@ -471,7 +474,7 @@ impl Model {
         }
     }
 
-    fn own(
+    fn own_upload(
         &self,
         id: ImageId,
         upload: crate::image::UploadId,
@@ -482,13 +485,13 @@ impl Model {
         }
     }
 
-    fn living(
+    fn live_upload(
         &self,
         id: ImageId,
         upload: crate::image::UploadId,
         now: Timestamp,
     ) -> Result<(Upload, Option<String>), Rejection> {
-        let (known, owner) = self.own(id, upload)?;
+        let (known, owner) = self.own_upload(id, upload)?;
         if now <= known.lease_until && self.images.contains_key(&id) {
             Ok((known, owner))
         } else {
@@ -503,7 +506,7 @@ impl Model {
         self.metadefs.compare(view);
         for number in 0..IDS {
             let id = image_id(number);
-            let shown = self.images.get(&id).map(|_| match self.shown(id) {
+            let shown = self.images.get(&id).map(|_| match self.image_outcome(id) {
                 Outcome::Image(image) => Image::clone(&image),
                 other => panic!("{other:?}"),
             });
@@ -551,7 +554,7 @@ impl Model {
     fn compare_lists(&self, view: &View, rng: &mut StdRng) {
         let member =
             |id: ImageId, project: &str| self.members.get(&(id, project.to_owned())).cloned();
-        let world = World {
+        let world = Oracle {
             images: self.images.values().collect(),
             member: &member,
         };
@@ -583,8 +586,8 @@ fn the_machine_and_the_lists_answer_as_the_model_does() {
     let mut rng = seeded();
     for _ in 0..6 {
         let disk = Disk::new();
-        let store = Store::open_with(disk.clone(), CACHE, REMEMBER, false).unwrap();
-        let mut node = Node::with(store);
+        let store = Store::open_with(disk.clone(), CACHE, DEDUP_LIMITS, false).unwrap();
+        let mut node = Node::from_store(store);
         let mut model = Model::default();
         // While syncs are blocked, the state has three layers: checkpointed, frozen and new.
         let mut held = None;
@@ -592,7 +595,7 @@ fn the_machine_and_the_lists_answer_as_the_model_does() {
             if rng.random_bool(0.1) {
                 held = match held {
                     Some(_) => None,
-                    None => Some(disk.hold()),
+                    None => Some(disk.block_syncs()),
                 };
                 node.store.begin_checkpoint().unwrap();
             }
@@ -621,7 +624,7 @@ fn the_machine_and_the_lists_answer_as_the_model_does() {
             }
             model.compare(&node.view());
             // Random commands create records that the API never would, so ignore findings that need manual repair.
-            let mut flaws = node.flaws();
+            let mut flaws = node.audit_findings();
             flaws.retain(|flaw| !matches!(flaw.remedy, Remedy::ByHand(_)));
             assert_eq!(flaws, []);
             for id in model.images.keys().chain(&model.gone) {

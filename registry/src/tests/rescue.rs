@@ -8,7 +8,7 @@ use super::fixture::{Node, assert_same_state, attributes, image_id, state};
 use crate::{
     command::Command,
     recount,
-    rescue::{LeftOut, release_ids, rescue},
+    rescue::{RescueLosses, release_ids, rescue},
     store::{Remember, Store},
 };
 
@@ -21,10 +21,10 @@ fn open(path: &Path) -> Store {
 
 /// Builds tables with images, members, an upload and a pending delete. Returns their snapshot and their file's
 /// contents.
-fn filled() -> (Vec<u8>, Vec<u8>) {
+fn populated_tables() -> (Vec<u8>, Vec<u8>) {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("tables");
-    let mut node = Node::with(open(&path));
+    let mut node = Node::from_store(open(&path));
     for id in 0..=IMAGES {
         node.create_active(id, attributes(), 100);
         node.run(Command::AddMember {
@@ -43,19 +43,19 @@ fn filled() -> (Vec<u8>, Vec<u8>) {
     (snapshot, fs::read(path).unwrap())
 }
 
-fn rescued(file: &[u8]) -> Option<(Node, LeftOut)> {
+fn rescued(file: &[u8]) -> Option<(Node, RescueLosses)> {
     let folder = tempfile::tempdir().unwrap();
     let damaged = folder.path().join("damaged");
     fs::write(&damaged, file).unwrap();
     let mut store = open(&folder.path().join("new"));
     let left_out = rescue(&damaged, &mut store).ok()?;
     release_ids(&mut store, &left_out);
-    Some((Node::with(store), left_out))
+    Some((Node::from_store(store), left_out))
 }
 
 #[test]
 fn intact_tables_are_copied_unchanged() {
-    let (snapshot, file) = filled();
+    let (snapshot, file) = populated_tables();
     let (mut node, left_out) = rescued(&file).unwrap();
     assert!(
         left_out.images.is_empty() && left_out.tables.is_empty(),
@@ -66,7 +66,7 @@ fn intact_tables_are_copied_unchanged() {
 
 #[test]
 fn a_damaged_key_hides_no_intact_record() {
-    let (_, file) = filled();
+    let (_, file) = populated_tables();
     let last_rows = [198_u32, 199].map(u32::to_be_bytes).concat();
     let tombstone = image_id(IMAGES).0;
     let mut hits = 0;
@@ -92,7 +92,7 @@ fn a_damaged_key_hides_no_intact_record() {
 
 #[test]
 fn an_overwritten_page_loses_only_records_that_are_reported() {
-    let (_, file) = filled();
+    let (_, file) = populated_tables();
     let is_used = |at: &usize| file[*at..*at + PAGE_BYTES].iter().any(|byte| *byte != 0);
     let mut partial = 0;
     for at in (0..file.len()).step_by(PAGE_BYTES).filter(is_used) {
@@ -107,7 +107,7 @@ fn an_overwritten_page_loses_only_records_that_are_reported() {
         let is_reported = |id| left_out.images.contains(id);
         assert!(lost.iter().all(is_reported), "byte {at}: {left_out:?}");
         if (1..IMAGES as usize).contains(&lost.len()) && !is_lost(&image_id(1000)) {
-            assert_eq!(node.flaws(), [], "byte {at}");
+            assert_eq!(node.audit_findings(), [], "byte {at}");
             partial += 1;
         }
     }

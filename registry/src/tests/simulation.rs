@@ -6,16 +6,16 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use glimpse_replication::{
     Config,
-    testing::{Answered, Cluster, Random, SimDisk, config},
+    testing::{Cluster, Random, ResponseReceiver, SimDisk, config},
 };
 use rand::{Rng as _, RngExt as _, rngs::StdRng};
 
 use super::fixture::{
-    CACHE, REMEMBER, SECOND, assert_same_state, bytes, encoded, random_command, seeded,
+    CACHE, DEDUP_LIMITS, SECOND, assert_same_state, bytes, encoded, random_command, seeded,
 };
 use crate::{image::ImageId, outcome::Outcome, store::Store};
 
-fn small(id: u64) -> Config {
+fn small_config(id: u64) -> Config {
     Config {
         checkpoint_bytes: 16 << 10,
         segment_bytes: 64 << 10,
@@ -31,7 +31,7 @@ struct Run {
     rng: StdRng,
     clock: u64,
     sequence: u64,
-    waiting: Vec<(Bytes, Answered<Outcome>)>,
+    waiting: Vec<(Bytes, ResponseReceiver<Outcome>)>,
     acknowledged: Vec<(Bytes, Outcome)>,
 }
 
@@ -39,8 +39,8 @@ impl Run {
     fn new(mut rng: StdRng, size: u64) -> Self {
         let disks: BTreeMap<_, _> = (1..=size).map(|id| (id, SimDisk::default())).collect();
         let of = disks.clone();
-        let open = move |id| Store::open_on(&of[&id], "tables.redb", CACHE, REMEMBER).unwrap();
-        let cluster = Cluster::new(rng.next_u64(), size, small, open).unwrap();
+        let open = move |id| Store::open_on(&of[&id], "tables.redb", CACHE, DEDUP_LIMITS).unwrap();
+        let cluster = Cluster::new(rng.next_u64(), size, small_config, open).unwrap();
         Self {
             cluster,
             disks,
@@ -97,7 +97,7 @@ impl Run {
 
     /// Cuts a node's power and restarts it. Nothing that the old instance does after the cut reaches a disk, not even a
     /// clean close of its database.
-    fn cut(&mut self, id: u64) {
+    fn power_cut(&mut self, id: u64) {
         let tables = &self.disks[&id];
         tables.cut_at(tables.operations());
         self.cluster.power_cut(id);
@@ -107,7 +107,7 @@ impl Run {
     }
 
     /// Advances the simulation until the condition holds.
-    fn until(&mut self, what: &str, mut holds: impl FnMut(&mut Self) -> bool) {
+    fn run_until(&mut self, what: &str, mut holds: impl FnMut(&mut Self) -> bool) {
         for _ in 0..5_000 {
             if holds(self) {
                 return;
@@ -118,11 +118,11 @@ impl Run {
     }
 
     /// Proposes every acknowledged command again and checks its outcome.
-    fn ask_again(&mut self) {
+    fn repeat_acknowledged(&mut self) {
         let expected = std::mem::take(&mut self.acknowledged);
         self.waiting.clear();
         for (bytes, outcome) in expected {
-            self.until("an answer", |run| {
+            self.run_until("an answer", |run| {
                 if run.waiting.is_empty()
                     && run.acknowledged.is_empty()
                     && let Some(leader) = run.cluster.leader()
@@ -165,7 +165,7 @@ fn is_later(first: &Outcome, again: &Outcome) -> bool {
 
 fn simulate(size: u64, steps: usize) {
     let mut run = Run::new(seeded(), size);
-    run.cluster.delay = if size > 1 { 3 } else { 1 };
+    run.cluster.max_delay = if size > 1 { 3 } else { 1 };
     for _ in 0..steps {
         for _ in 0..run.rng.random_range(0..8) {
             run.propose();
@@ -173,16 +173,16 @@ fn simulate(size: u64, steps: usize) {
         run.step();
         if run.rng.random_bool(0.02) {
             let id = run.rng.random_range(1..=size);
-            run.cut(id);
+            run.power_cut(id);
         }
     }
     assert!(run.acknowledged.len() > steps / 4, "too little happened");
     run.cluster.heal();
-    run.ask_again();
+    run.repeat_acknowledged();
     for id in 1..=size {
-        run.cut(id);
+        run.power_cut(id);
     }
-    run.until("the same state everywhere", |run| {
+    run.run_until("the same state everywhere", |run| {
         let applied: Vec<_> = (1..=size)
             .map(|id| run.cluster.core(id).unwrap().status().applied)
             .collect();

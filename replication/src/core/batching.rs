@@ -3,30 +3,31 @@
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
 
-use super::{Core, MAX_APPEND};
+use super::{Core, MAX_APPEND_BYTES};
 use crate::{LogIndex, StateMachine, Unavailable, planted::is_planted};
 
 /// Number of queued commands at which the leader starts a new replication round without waiting for the previous one to
 /// commit.
-const ENOUGH: usize = 32;
+const MIN_PIPELINED_BATCH: usize = 32;
 
 impl<M: StateMachine> Core<M> {
     /// Passes queued commands and reads to Raft if there is a leader.
-    pub(super) fn offer(&mut self) {
+    pub(super) fn submit_queued(&mut self) {
         if self.leader() == 0 {
             return;
         }
         let last = self.raw.raft.raft_log.last_index();
-        if !self.gathers() {
-            self.offer_commands();
+        if !self.should_hold_commands() {
+            self.submit_commands();
         }
-        self.tell_committed(last);
+        self.broadcast_commit(last);
         // A leader that has committed nothing in its term would silently drop the read.
-        if (!self.leads() || self.raw.raft.commit_to_current_term())
-            && let Some(context) = self.reads.begin(self.now)
+        if (!self.is_leader() || self.raw.raft.commit_to_current_term())
+            && let Some(context) = self.reads.begin_round(self.now)
         {
             if is_planted("reads ask nobody") {
-                self.reads.ended(&context, self.machine.applied_index());
+                self.reads
+                    .finish_round(&context, self.machine.applied_index());
             } else {
                 self.raw.read_index(context);
             }
@@ -35,60 +36,65 @@ impl<M: StateMachine> Core<M> {
 
     /// Returns true if the leader should hold new commands until the previous ones are committed, because one round for
     /// many commands costs little more than one for a few. Returns false once enough commands are queued.
-    fn gathers(&self) -> bool {
+    fn should_hold_commands(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         let forwarded = self.forwarded.iter().map(|message| message.entries.len());
-        self.leads()
+        self.is_leader()
             && log.committed < log.last_index()
-            && forwarded.sum::<usize>() + self.proposals.held() < ENOUGH
+            && forwarded.sum::<usize>() + self.proposals.queued_len() < MIN_PIPELINED_BATCH
     }
 
     /// Sends a new commit index to the followers. No extra message is needed if entries were appended after `last`,
     /// because those carry the index.
-    fn tell_committed(&mut self, last: LogIndex) {
+    fn broadcast_commit(&mut self, last: LogIndex) {
         let log = &self.raw.raft.raft_log;
         let committed = log.committed;
-        if !self.leads() || committed <= self.told {
+        if !self.is_leader() || committed <= self.broadcast_commit_index {
             return;
         }
         if log.last_index() == last {
             self.raw.raft.bcast_append();
         }
-        self.told = committed;
+        self.broadcast_commit_index = committed;
     }
 
     /// Appends queued commands to the log, or forwards them to the leader.
-    fn offer_commands(&mut self) {
+    fn submit_commands(&mut self) {
         // Raise the message size limit for new entries, so that an up-to-date follower gets the whole batch in one
         // round.
         self.raw.raft.max_msg_size = self.config.max_batch_bytes as u64;
-        self.offer_all();
-        self.raw.raft.max_msg_size = MAX_APPEND;
+        self.submit_all();
+        self.raw.raft.max_msg_size = MAX_APPEND_BYTES;
     }
 
-    fn offer_all(&mut self) {
+    fn submit_all(&mut self) {
         for message in std::mem::take(&mut self.forwarded) {
             if let Err(error) = self.raw.step(message) {
                 tracing::debug!(%error, "dropped commands of a peer");
             }
         }
         let mut max_bytes = self.config.max_batch_bytes;
-        if let Some(room) = self.raw.store().room().filter(|_| self.tight) {
+        if let Some(room) = self
+            .raw
+            .store()
+            .remaining_bytes()
+            .filter(|_| self.is_disk_low)
+        {
             // Reserve an eighth of a segment for Raft's own writes.
             let room = room.saturating_sub(self.config.segment_bytes / 8);
             let room = usize::try_from(room).unwrap_or(usize::MAX);
             if room <= self.config.max_command_bytes {
-                self.proposals.refuse_held(&Unavailable::Full);
+                self.proposals.fail_queued(&Unavailable::Full);
             }
             max_bytes = max_bytes.min(room);
         }
-        let entries = self.proposals.batch(self.config.max_batch, max_bytes);
+        let entries = self.proposals.take_batch(self.config.max_batch, max_bytes);
         if !entries.is_empty() {
-            self.offer_entries(entries);
+            self.submit_entries(entries);
         }
     }
 
-    fn offer_entries(&mut self, entries: Vec<Entry>) {
+    fn submit_entries(&mut self, entries: Vec<Entry>) {
         let contexts: Vec<Bytes> = entries.iter().map(|entry| entry.context.clone()).collect();
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgPropose);
@@ -96,7 +102,7 @@ impl<M: StateMachine> Core<M> {
         message.set_entries(entries.into());
         if let Err(error) = self.raw.raft.step(message) {
             tracing::debug!(%error, "commands were not proposed");
-            self.proposals.refused(contexts);
+            self.proposals.fail_dropped(contexts);
         }
     }
 }

@@ -11,29 +11,29 @@ impl<M: StateMachine> Core<M> {
         let interval = ticks(self.config.checkpoint_interval, self.config.tick);
         let news = self.machine.applied_index() > self.checkpoint.durable;
         if news && (is_due || age >= interval) {
-            if self.tight {
+            if self.is_disk_low {
                 // Checkpoint synchronously, so that the space the log releases stays free until the checkpoint is
                 // done.
                 return self.checkpoint();
             }
-            self.note_checkpoint()?;
+            self.record_checkpoint()?;
             self.machine.begin_checkpoint()?;
         }
-        self.cut()
+        self.compact_log()
     }
 
     /// Makes the state machine durable, compacts the log and removes old segments, so that the next startup replays as
     /// little as possible. Used at shutdown and when the disk is almost full.
     pub fn checkpoint(&mut self) -> Result<(), Fault> {
-        self.note_checkpoint()?;
+        self.record_checkpoint()?;
         self.machine.checkpoint()?;
-        self.cut()?;
+        self.compact_log()?;
         self.raw.mut_store().remove_old(usize::MAX)
     }
 
     /// Records that a checkpoint is starting, and schedules the next one.
-    fn note_checkpoint(&mut self) -> Result<(), Fault> {
-        if self.tight {
+    fn record_checkpoint(&mut self) -> Result<(), Fault> {
+        if self.is_disk_low {
             // The state machine needs space for the checkpoint. The log reclaims what is left afterwards.
             self.raw.mut_store().release_spare()?;
         }
@@ -44,7 +44,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Compacts the log up to the state machine's durable index, keeping the entries that followers may still need.
-    fn cut(&mut self) -> Result<(), Fault> {
+    fn compact_log(&mut self) -> Result<(), Fault> {
         let durable = match is_planted("the log is cut before the tables are durable") {
             true => self.machine.applied_index(),
             false => self.machine.durable_index(),
@@ -53,16 +53,19 @@ impl<M: StateMachine> Core<M> {
             return Ok(());
         }
         self.checkpoint.durable = durable;
-        let target = if self.is_alone() {
+        let target = if self.is_sole_member() {
             durable
         } else {
             let (entries, bytes) = (self.config.keep_entries, self.config.keep_bytes);
-            self.raw.store().state().keeping(durable, entries, bytes)
+            self.raw
+                .store()
+                .state()
+                .compaction_index(durable, entries, bytes)
         };
         // Keep the entries that follow a snapshot being sent. If the disk is almost full, the follower gets another
         // snapshot instead.
         let needed = self.snapshots_sent.values().map(|sent| sent.index).min();
-        let target = match needed.filter(|_| !self.tight) {
+        let target = match needed.filter(|_| !self.is_disk_low) {
             Some(needed) => target.min(needed),
             None => target,
         };
@@ -71,17 +74,19 @@ impl<M: StateMachine> Core<M> {
 
     /// Preallocates the next segment and checks the free disk space. When space runs low, checkpoints the state machine
     /// while that is still possible. A restart then needs no space to catch up, and old segments can be removed.
-    pub(super) fn look_at_disk(&mut self) -> Result<(), Fault> {
-        if !std::mem::take(&mut self.look) && (self.tight || self.raw.store().room().is_none()) {
+    pub(super) fn check_disk_space(&mut self) -> Result<(), Fault> {
+        if !std::mem::take(&mut self.is_disk_check_due)
+            && (self.is_disk_low || self.raw.store().remaining_bytes().is_none())
+        {
             return Ok(());
         }
         let log = self.raw.mut_store();
-        log.prepare()?;
+        log.prepare_next_segment()?;
         let reserve = self.config.checkpoint_bytes.min(self.config.segment_bytes);
         let reserve = reserve.saturating_add(self.machine.room());
-        let tight = log.room().is_some() || log.available()? < reserve;
-        let changed = tight != self.tight;
-        self.tight = tight;
+        let tight = log.remaining_bytes().is_some() || log.available()? < reserve;
+        let changed = tight != self.is_disk_low;
+        self.is_disk_low = tight;
         match (changed, tight) {
             (true, true) => {
                 tracing::warn!("the disk of the registry is full: it takes only what frees room");

@@ -6,7 +6,7 @@ use crate::{Peer, StateMachine};
 
 impl<M: StateMachine> Core<M> {
     /// Returns true if there is no other member, not even a learner.
-    pub(super) fn is_alone(&self) -> bool {
+    pub(super) fn is_sole_member(&self) -> bool {
         let mut members = self.raw.raft.prs().iter();
         members.all(|(id, _)| *id == self.config.raft_id)
     }
@@ -22,11 +22,11 @@ impl<M: StateMachine> Core<M> {
         let own = self.config.raft_id;
         let next = to.or_else(|| {
             let others = self.raw.raft.prs().iter().filter(|(id, _)| **id != own);
-            let able = others.filter(|(id, _)| self.votes(**id) && self.is_heard(**id));
+            let able = others.filter(|(id, _)| self.is_voter(**id) && self.is_reachable(**id));
             able.max_by_key(|(_, progress)| progress.matched)
                 .map(|(id, _)| *id)
         });
-        if let Some(next) = next.filter(|next| self.leads() || *next == own) {
+        if let Some(next) = next.filter(|next| self.is_leader() || *next == own) {
             self.raw.transfer_leader(next);
         }
     }
@@ -35,10 +35,10 @@ impl<M: StateMachine> Core<M> {
     /// waiting for the timeout. They campaign in order of Raft ID to avoid a split vote.
     pub fn gone(&mut self, peer: u64) {
         let own = self.config.raft_id;
-        if peer == own || peer == 0 || self.leader() != peer || !self.votes(own) {
+        if peer == own || peer == 0 || self.leader() != peer || !self.is_voter(own) {
             return;
         }
-        self.gone = Some((peer, self.raw.raft.term, self.now));
+        self.exited_leader = Some((peer, self.raw.raft.term, self.now));
         let mut others = self
             .raw
             .raft
@@ -51,20 +51,20 @@ impl<M: StateMachine> Core<M> {
         others.retain(|id| *id != peer);
         others.sort_unstable();
         let turn = others.iter().position(|id| *id == own).unwrap_or(0);
-        self.timeouts.hurry(&mut self.raw.raft, turn);
+        self.timeouts.campaign_soon(&mut self.raw.raft, turn);
     }
 
-    fn votes(&self, raft_id: u64) -> bool {
+    fn is_voter(&self, raft_id: u64) -> bool {
         self.raw.raft.prs().conf().voters().contains(raft_id)
     }
 
-    fn is_heard(&self, raft_id: u64) -> bool {
+    fn is_reachable(&self, raft_id: u64) -> bool {
         let patience = self.config.election_ticks as u64;
-        let heard = self.heard.get(&raft_id);
+        let heard = self.last_heard.get(&raft_id);
         heard.is_some_and(|heard| self.now.saturating_sub(*heard) <= patience)
     }
 
-    pub(crate) fn look_at_members(&mut self) {
+    pub(crate) fn refresh_members(&mut self) {
         let joint = self.raw.raft.prs().conf().to_conf_state();
         let (voters, before) = (joint.get_voters(), joint.get_voters_outgoing());
         // During a joint change the old voters must form a quorum too, so count a member as a voter only if it is in
@@ -72,7 +72,7 @@ impl<M: StateMachine> Core<M> {
         let votes = |id| voters.contains(id) && (before.is_empty() || before.contains(id));
         let members = self.raw.raft.prs().iter().map(|(id, progress)| {
             let own = *id == self.config.raft_id;
-            let heard = self.heard.get(id).copied();
+            let heard = self.last_heard.get(id).copied();
             let heard = if own { Some(self.now) } else { heard };
             let ticks = heard.map(|heard| self.now.saturating_sub(heard));
             Peer {
@@ -93,7 +93,7 @@ impl<M: StateMachine> Core<M> {
         if *self.members != *members {
             self.members = members.into();
         }
-        self.changing = self.raw.raft.has_pending_conf() || !before.is_empty();
-        self.tell_applied();
+        self.is_changing_members = self.raw.raft.has_pending_conf() || !before.is_empty();
+        self.publish_applied_index();
     }
 }

@@ -7,12 +7,12 @@ use raft::{
     eraftpb::{Message, Snapshot as RaftSnapshot},
 };
 
-use super::{Core, Sent};
+use super::{Core, SentSnapshot};
 use crate::{Fault, StateMachine, transport::Attached};
 
 /// Number of election timeouts for which a snapshot is kept for followers. A sent snapshot also counts as lost this
 /// long after its transfer has ended.
-const SNAPSHOT_ELECTIONS: u64 = 3;
+const SNAPSHOT_TTL_ELECTIONS: u64 = 3;
 
 impl<M: StateMachine> Core<M> {
     /// Creates a snapshot if Raft has asked for one. Raft gets it when it asks again.
@@ -33,38 +33,41 @@ impl<M: StateMachine> Core<M> {
         metadata.term = term;
         metadata.set_conf_state(state.members_at(index));
         log.snapshot_slot().put(Some(snapshot));
-        self.snapshot_made = Some((index, made, self.now));
+        self.prepared_snapshot = Some((index, made, self.now));
         Ok(())
     }
 
     /// Returns the data for a snapshot message and records the transfer. Returns `None` if that snapshot has just
     /// expired. The message then counts as lost, and Raft asks for a new snapshot.
-    pub(crate) fn attach(&mut self, message: &Message) -> Option<Attached> {
+    pub(crate) fn attach_snapshot(&mut self, message: &Message) -> Option<Attached> {
         let index = message.get_snapshot().get_metadata().index;
-        let made = self.snapshot_made.as_ref().filter(|made| made.0 == index);
+        let made = self
+            .prepared_snapshot
+            .as_ref()
+            .filter(|made| made.0 == index);
         let attached = made.map(|(_, made, _)| Attached::new(Arc::clone(made)));
         let under_way = attached.as_ref().map(Attached::watch).unwrap_or_default();
-        let sent = Sent {
+        let sent = SentSnapshot {
             index,
-            under_way,
-            last: self.now,
+            transfer: under_way,
+            last_active_tick: self.now,
         };
         self.snapshots_sent.insert(message.to, sent);
         attached
     }
 
     pub(super) fn tick_snapshots(&mut self) {
-        let patience = (self.config.election_ticks as u64).saturating_mul(SNAPSHOT_ELECTIONS);
+        let patience = (self.config.election_ticks as u64).saturating_mul(SNAPSHOT_TTL_ELECTIONS);
         let now = self.now;
         let old = |since: u64| now.saturating_sub(since) >= patience;
-        if self.snapshot_made.take_if(|made| old(made.2)).is_some() {
+        if self.prepared_snapshot.take_if(|made| old(made.2)).is_some() {
             self.raw.store().snapshot_slot().put(None);
         }
-        let over = |_: &u64, sent: &mut Sent| {
-            if sent.under_way.strong_count() > 0 {
-                sent.last = now;
+        let over = |_: &u64, sent: &mut SentSnapshot| {
+            if sent.transfer.strong_count() > 0 {
+                sent.last_active_tick = now;
             }
-            old(sent.last)
+            old(sent.last_active_tick)
         };
         let lost = self.snapshots_sent.extract_if(.., over);
         let lost: Vec<u64> = lost.map(|(peer, _)| peer).collect();

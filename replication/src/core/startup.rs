@@ -4,10 +4,10 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use raft::RawNode;
 
-use super::{Checkpoint, Core, MAX_APPEND, Parts};
+use super::{Checkpoint, Core, MAX_APPEND_BYTES, Parts};
 use crate::{
     Config, LogIndex, StartError, StateMachine,
-    election::Timeouts,
+    election::ElectionTimeouts,
     log::{Log, Options},
     logger,
     planted::is_planted,
@@ -20,7 +20,7 @@ use crate::{
 const MAX_INFLIGHT: usize = 64;
 
 /// Rejects settings that must not be zero. With a zero the group would silently make no progress.
-fn check(config: &Config) -> Result<(), StartError> {
+fn validate_config(config: &Config) -> Result<(), StartError> {
     let bounds = [
         ("tick", config.tick.is_zero()),
         ("queue", config.queue == 0),
@@ -41,11 +41,11 @@ fn raft_config(config: &Config, applied: LogIndex) -> raft::Config {
         heartbeat_tick: config.heartbeat_ticks,
         max_election_tick: config.election_ticks.saturating_mul(2),
         applied,
-        max_size_per_msg: MAX_APPEND,
+        max_size_per_msg: MAX_APPEND_BYTES,
         max_committed_size_per_ready: config.max_batch_bytes as u64,
         max_inflight_msgs: MAX_INFLIGHT,
         check_quorum: true,
-        // Commit indexes are broadcast by [`Core::tell_committed`] instead.
+        // Commit indexes are broadcast by [`Core::broadcast_commit`] instead.
         skip_bcast_commit: true,
         pre_vote: !is_planted("who hears nobody campaigns all the same"),
         ..raft::Config::default()
@@ -63,7 +63,7 @@ impl<M: StateMachine> Core<M> {
             machine,
             seed,
         } = parts;
-        check(&config)?;
+        validate_config(&config)?;
         let mut random = Random::new(seed);
         let applied = machine.applied_index();
         let raft_config = raft_config(&config, applied);
@@ -79,7 +79,7 @@ impl<M: StateMachine> Core<M> {
         let log = Log::open(disk, &options)?;
         let origin = Origin {
             raft_id: config.raft_id,
-            run: log.run(),
+            run: log.run_id(),
         };
         let raw = RawNode::new(&raft_config, log, &logger::logger())
             .map_err(|error| StartError::Config(error.to_string()))?;
@@ -98,19 +98,19 @@ impl<M: StateMachine> Core<M> {
             proposals: Proposals::new(origin),
             reads: Reads::new(origin),
             forwarded: Vec::new(),
-            told: 0,
-            timeouts: Timeouts::new(random.next_u64()),
+            broadcast_commit_index: 0,
+            timeouts: ElectionTimeouts::new(random.next_u64()),
             now: 0,
-            tight: false,
-            look: true,
-            snapshot_made: None,
+            is_disk_low: false,
+            is_disk_check_due: true,
+            prepared_snapshot: None,
             snapshots_sent: BTreeMap::new(),
-            received: None,
-            heard: BTreeMap::new(),
-            gone: None,
+            received_snapshot: None,
+            last_heard: BTreeMap::new(),
+            exited_leader: None,
             members: Arc::default(),
-            changing: false,
-            applied_alone: Arc::default(),
+            is_changing_members: false,
+            standalone_applied: Arc::default(),
         };
         core.step()?;
         // No other node can become leader, so do not wait for the election timeout.
@@ -120,7 +120,7 @@ impl<M: StateMachine> Core<M> {
                 .map_err(|error| StartError::Config(error.to_string()))?;
             core.step()?;
         }
-        core.look_at_members();
+        core.refresh_members();
         Ok(core)
     }
 }

@@ -37,7 +37,7 @@ use std::{fs, io, os::unix::fs::FileExt as _, path::Path};
 /// The unit in bytes that a disk writes atomically. Frames start at multiples of it.
 pub(crate) const SECTOR: usize = 512;
 /// Size of a frame header in bytes.
-pub(crate) const HEADER: usize = 40;
+pub(crate) const HEADER_BYTES: usize = 40;
 /// The log format version that this build writes, and the only one that it reads.
 pub const LOG_FORMAT: u32 = 1;
 /// The first bytes of every frame.
@@ -53,13 +53,13 @@ pub(crate) struct Header {
     pub(crate) payload_crc: u32,
 }
 
-fn u32_at(bytes: &[u8; HEADER], at: usize) -> u32 {
+fn u32_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u32 {
     let mut field = [0; 4];
     field.copy_from_slice(&bytes[at..at + 4]);
     u32::from_le_bytes(field)
 }
 
-fn u64_at(bytes: &[u8; HEADER], at: usize) -> u64 {
+fn u64_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u64 {
     let mut field = [0; 8];
     field.copy_from_slice(&bytes[at..at + 8]);
     u64::from_le_bytes(field)
@@ -68,7 +68,7 @@ fn u64_at(bytes: &[u8; HEADER], at: usize) -> u64 {
 impl Header {
     /// Reads the header at the beginning of `bytes`; `None` if there is no valid one.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let bytes: &[u8; HEADER] = bytes.first_chunk()?;
+        let bytes: &[u8; HEADER_BYTES] = bytes.first_chunk()?;
         if !bytes.starts_with(&MAGIC) || crc32fast::hash(&bytes[..36]) != u32_at(bytes, 36) {
             return None;
         }
@@ -81,8 +81,8 @@ impl Header {
         })
     }
 
-    fn encode(&self) -> [u8; HEADER] {
-        let mut bytes = [0; HEADER];
+    fn encode(&self) -> [u8; HEADER_BYTES] {
+        let mut bytes = [0; HEADER_BYTES];
         bytes[..4].copy_from_slice(&MAGIC);
         bytes[4..8].copy_from_slice(&self.version.to_le_bytes());
         bytes[8..16].copy_from_slice(&self.log.to_le_bytes());
@@ -96,21 +96,21 @@ impl Header {
 
     /// Returns the frame's size on disk in bytes, including header and padding.
     pub(crate) fn frame_bytes(&self) -> u64 {
-        (HEADER as u64 + u64::from(self.length)).next_multiple_of(SECTOR as u64)
+        (HEADER_BYTES as u64 + u64::from(self.length)).next_multiple_of(SECTOR as u64)
     }
 }
 
 /// Starts a frame by clearing `buffer` and reserving space for the header. The caller then appends the payload and
-/// calls [`seal`].
-pub(crate) fn begin(buffer: &mut Vec<u8>) {
+/// calls [`finish_frame`].
+pub(crate) fn begin_frame(buffer: &mut Vec<u8>) {
     buffer.clear();
-    buffer.resize(HEADER, 0);
+    buffer.resize(HEADER_BYTES, 0);
 }
 
 /// Completes the frame in `buffer` by writing its header and padding. Returns false if the payload is too long for the
 /// format.
-pub(crate) fn seal(buffer: &mut Vec<u8>, log: u64, sequence: u64) -> bool {
-    let payload = buffer.get(HEADER..).unwrap_or_default();
+pub(crate) fn finish_frame(buffer: &mut Vec<u8>, log: u64, sequence: u64) -> bool {
+    let payload = buffer.get(HEADER_BYTES..).unwrap_or_default();
     let Ok(length) = u32::try_from(payload.len()) else {
         return false;
     };
@@ -121,14 +121,14 @@ pub(crate) fn seal(buffer: &mut Vec<u8>, log: u64, sequence: u64) -> bool {
         length,
         payload_crc: crc32fast::hash(payload),
     };
-    buffer[..HEADER].copy_from_slice(&header.encode());
+    buffer[..HEADER_BYTES].copy_from_slice(&header.encode());
     buffer.resize(buffer.len().next_multiple_of(SECTOR), 0);
     true
 }
 
 /// The file name of the preallocated next segment, which has no number yet. It is removed at startup, which frees
 /// enough space to start on a full disk.
-pub(crate) const SPARE: &str = "spare";
+pub(crate) const SPARE_SEGMENT: &str = "spare";
 
 /// The file name of a segment.
 pub(crate) fn segment_name(number: u64) -> String {
@@ -144,7 +144,7 @@ pub(crate) fn segment_number(name: &str) -> Option<u64> {
 
 /// Returns the format version of the segments in `dir`, or `None` if none has a valid header. If they differ, returns a
 /// version other than [`LOG_FORMAT`]. Reads only each segment's first header, and writes nothing.
-pub fn found_format(dir: &Path) -> io::Result<Option<u32>> {
+pub fn stored_format(dir: &Path) -> io::Result<Option<u32>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         entries => entries?,
@@ -160,7 +160,7 @@ pub fn found_format(dir: &Path) -> io::Result<Option<u32>> {
         {
             continue;
         }
-        let mut header = [0; HEADER];
+        let mut header = [0; HEADER_BYTES];
         let read = fs::File::open(entry.path()).and_then(|f| f.read_exact_at(&mut header, 0));
         // Skip an unreadable header here. Opening the log deals with it.
         if let (Ok(()), Some(header)) = (read, Header::decode(&header))

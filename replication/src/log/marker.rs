@@ -13,18 +13,18 @@ use crate::disk::{Disk, File};
 /// The name of the marker file in the directory of the log.
 pub const SYNC_MARKER: &str = "synced";
 
-const BYTES: usize = 20;
+const MARKER_BYTES: usize = 20;
 
 /// The last frame of a log that is known to have been durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Synced {
+pub(super) struct SyncedFrame {
     pub(super) log: u64,
     pub(super) sequence: u64,
 }
 
-impl Synced {
-    fn encode(self) -> [u8; BYTES] {
-        let mut bytes = [0; BYTES];
+impl SyncedFrame {
+    fn encode(self) -> [u8; MARKER_BYTES] {
+        let mut bytes = [0; MARKER_BYTES];
         bytes[..8].copy_from_slice(&self.log.to_le_bytes());
         bytes[8..16].copy_from_slice(&self.sequence.to_le_bytes());
         let crc = crc32fast::hash(&bytes[..16]);
@@ -32,7 +32,7 @@ impl Synced {
         bytes
     }
 
-    fn decode(bytes: &[u8; BYTES]) -> Option<Self> {
+    fn decode(bytes: &[u8; MARKER_BYTES]) -> Option<Self> {
         let (log, rest) = bytes.split_first_chunk()?;
         let synced = Self {
             log: u64::from_le_bytes(*log),
@@ -43,27 +43,27 @@ impl Synced {
 }
 
 /// Reads the marker. Returns `None` if it is missing, too short or damaged.
-pub(super) fn read(disk: &dyn Disk) -> io::Result<Option<Synced>> {
+pub(super) fn read(disk: &dyn Disk) -> io::Result<Option<SyncedFrame>> {
     let file = match disk.open(SYNC_MARKER, false) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file?,
     };
-    if file.len()? < BYTES as u64 {
+    if file.len()? < MARKER_BYTES as u64 {
         return Ok(None);
     }
-    let mut bytes = [0; BYTES];
+    let mut bytes = [0; MARKER_BYTES];
     file.read_at(0, &mut bytes)?;
-    Ok(Synced::decode(&bytes))
+    Ok(SyncedFrame::decode(&bytes))
 }
 
 /// Writes the marker, and creates its file at the first write.
 #[derive(Default)]
-pub(super) struct Marker(Option<Box<dyn File>>);
+pub(super) struct MarkerWriter(Option<Box<dyn File>>);
 
-impl Marker {
+impl MarkerWriter {
     /// Records a durable frame. A full disk is not an error, because the log must still accept deletes; the marker then
     /// lags behind.
-    pub(super) fn write(&mut self, disk: &dyn Disk, synced: Synced) -> io::Result<()> {
+    pub(super) fn write(&mut self, disk: &dyn Disk, synced: SyncedFrame) -> io::Result<()> {
         let mut write = || {
             let file = match &mut self.0 {
                 Some(file) => file,
@@ -72,7 +72,7 @@ impl Marker {
             file.write_at(0, &synced.encode())
         };
         match write() {
-            Err(error) if super::is_full(&error) => Ok(()),
+            Err(error) if super::is_disk_full(&error) => Ok(()),
             written => written,
         }
     }

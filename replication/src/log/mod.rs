@@ -9,7 +9,7 @@ use std::sync::Arc;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 
 use self::{
-    marker::{Marker, Synced},
+    marker::{MarkerWriter, SyncedFrame},
     record::{Position, Record},
     scan::{FIRST_SEGMENT, FIRST_SEQUENCE, Scanned, Segment},
     state::State,
@@ -33,7 +33,7 @@ mod torn;
 mod tests;
 
 pub use self::{
-    format::{LOG_FORMAT, found_format},
+    format::{LOG_FORMAT, stored_format},
     marker::SYNC_MARKER,
     torn::torn_writes,
 };
@@ -56,22 +56,22 @@ pub(crate) struct Log {
     capacity: u64,
     /// The preallocated next segment. It reveals a full disk while the current segment still has space.
     spare: Option<Box<dyn File>>,
-    marker: Marker,
+    marker: MarkerWriter,
     /// The buffer in which frames are built, kept to reuse its allocation.
     buffer: Vec<u8>,
     /// Bytes written since the log was opened.
     written: u64,
-    broken: Option<Fault>,
-    run: u64,
+    poisoned: Option<Fault>,
+    run_id: u64,
     /// The membership at the state machine's applied index when the log was opened.
-    initial: ConfState,
+    initial_members: ConfState,
     snapshot: SnapshotSlot,
 }
 
 impl Log {
     /// Returns the sequence number of the frame written when the log was opened, which uniquely identifies this run.
-    pub(crate) fn run(&self) -> u64 {
-        self.run
+    pub(crate) fn run_id(&self) -> u64 {
+        self.run_id
     }
 
     /// Bytes written since the log was opened.
@@ -86,22 +86,22 @@ impl Log {
 
     /// Sets the hard state in memory only. It is written with the next frame, which is enough if only the commit index
     /// has changed.
-    pub(crate) fn note(&mut self, hard: HardState) {
+    pub(crate) fn set_hard_state(&mut self, hard: HardState) {
         self.state.hard = hard;
     }
 
-    /// Sets the commit index in memory only, like [`Log::note`].
-    pub(crate) fn note_commit(&mut self, commit: u64) {
+    /// Sets the commit index in memory only, like [`Log::set_hard_state`].
+    pub(crate) fn set_commit(&mut self, commit: u64) {
         self.state.hard.commit = commit;
     }
 
     /// Makes `records` durable, in one frame together with the hard state.
     pub(crate) fn append(&mut self, records: Vec<Record>) -> Result<(), Fault> {
-        if let Some(fault) = &self.broken {
+        if let Some(fault) = &self.poisoned {
             return Err(fault.clone());
         }
         self.write(&records)
-            .map_err(|error| self.give_up("writing the log", &error))?;
+            .map_err(|error| self.poison("writing the log", &error))?;
         for record in records {
             if let (Record::Entry(entry), Some(segment)) = (&record, self.segments.last_mut()) {
                 segment.last_index = segment.last_index.max(entry.index);
@@ -114,22 +114,22 @@ impl Log {
         Ok(())
     }
 
-    fn seal(&mut self, records: &[Record]) -> std::io::Result<u64> {
+    fn build_frame(&mut self, records: &[Record]) -> std::io::Result<u64> {
         Record::HardState(self.state.hard.clone()).encode(&mut self.buffer);
         for record in records {
             record.encode(&mut self.buffer);
         }
-        if !format::seal(&mut self.buffer, self.id, self.sequence) {
+        if !format::finish_frame(&mut self.buffer, self.id, self.sequence) {
             return Err(std::io::Error::other("a frame is over 4 GiB"));
         }
         Ok(self.buffer.len() as u64)
     }
 
     fn write(&mut self, records: &[Record]) -> std::io::Result<()> {
-        format::begin(&mut self.buffer);
-        let mut size = self.seal(records)?;
+        format::begin_frame(&mut self.buffer);
+        let mut size = self.build_frame(records)?;
         if self.end.saturating_add(size) > self.capacity {
-            size = self.roll(records)?;
+            size = self.roll_segment(records)?;
         }
         self.file.write_at(self.end, &self.buffer)?;
         if !is_planted("the log is not synced") {
@@ -138,7 +138,7 @@ impl Log {
         if self.end == 0 {
             self.disk.sync_dir()?;
         }
-        let synced = Synced {
+        let synced = SyncedFrame {
             log: self.id,
             sequence: self.sequence,
         };
@@ -151,12 +151,12 @@ impl Log {
 
     /// Starts the next segment and builds its first frame, which repeats the state and also holds `records`. Returns
     /// the frame's size.
-    fn roll(&mut self, records: &[Record]) -> std::io::Result<u64> {
-        format::begin(&mut self.buffer);
-        for record in self.state.head() {
+    fn roll_segment(&mut self, records: &[Record]) -> std::io::Result<u64> {
+        format::begin_frame(&mut self.buffer);
+        for record in self.state.segment_prelude() {
             record.encode(&mut self.buffer);
         }
-        let size = self.seal(records)?;
+        let size = self.build_frame(records)?;
         let number = match self.segments.last() {
             Some(segment) => segment.number + 1,
             None => FIRST_SEGMENT,
@@ -165,7 +165,7 @@ impl Log {
         self.capacity = self.segment_bytes.max(size);
         self.file = match self.spare.take_if(|_| size <= self.segment_bytes) {
             Some(spare) => {
-                self.disk.rename(format::SPARE, &name)?;
+                self.disk.rename(format::SPARE_SEGMENT, &name)?;
                 spare
             }
             None => {
@@ -184,22 +184,22 @@ impl Log {
 
     /// Removes one obsolete segment, and preallocates the next segment if that has not been done. A full disk is not a
     /// fault.
-    pub(crate) fn prepare(&mut self) -> Result<(), Fault> {
-        if self.broken.is_some() {
+    pub(crate) fn prepare_next_segment(&mut self) -> Result<(), Fault> {
+        if self.poisoned.is_some() {
             return Ok(());
         }
         self.remove_old(1)?;
         if self.spare.is_none() {
             self.spare = self
                 .make_spare()
-                .map_err(|error| self.give_up("preallocating a segment of the log", &error))?;
+                .map_err(|error| self.poison("preallocating a segment of the log", &error))?;
         }
         Ok(())
     }
 
     fn make_spare(&self) -> std::io::Result<Option<Box<dyn File>>> {
-        let file = match self.disk.open(format::SPARE, true) {
-            Err(error) if is_full(&error) => return Ok(None),
+        let file = match self.disk.open(format::SPARE_SEGMENT, true) {
+            Err(error) if is_disk_full(&error) => return Ok(None),
             file => file?,
         };
         match file.allocate(self.segment_bytes) {
@@ -207,9 +207,9 @@ impl Log {
                 file.prefill(self.segment_bytes);
                 Ok(Some(file))
             }
-            Err(error) if is_full(&error) => {
+            Err(error) if is_disk_full(&error) => {
                 // Release the partial allocation, because other writers need the remaining space more.
-                self.disk.remove(format::SPARE)?;
+                self.disk.remove(format::SPARE_SEGMENT)?;
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -222,13 +222,13 @@ impl Log {
             return Ok(());
         }
         self.disk
-            .remove(format::SPARE)
+            .remove(format::SPARE_SEGMENT)
             .and_then(|()| self.disk.sync_dir())
-            .map_err(|error| self.give_up("removing a segment of the log", &error))
+            .map_err(|error| self.poison("removing a segment of the log", &error))
     }
 
     /// Returns the bytes left in the current segment, or `None` if the next segment is preallocated.
-    pub(crate) fn room(&self) -> Option<u64> {
+    pub(crate) fn remaining_bytes(&self) -> Option<u64> {
         match self.spare {
             Some(_) => None,
             None => Some(self.capacity.saturating_sub(self.end)),
@@ -258,9 +258,9 @@ impl Log {
         self.append(vec![Record::Compacted(Position { index, term })])
     }
 
-    fn give_up(&mut self, what: &'static str, error: &std::io::Error) -> Fault {
+    fn poison(&mut self, what: &'static str, error: &std::io::Error) -> Fault {
         let cause = error.to_string();
-        self.broken.insert(Fault { what, cause }).clone()
+        self.poisoned.insert(Fault { what, cause }).clone()
     }
 
     /// Removes up to `most` obsolete segments, oldest first.
@@ -278,7 +278,7 @@ impl Log {
             let removed = self.disk.remove(&name);
             removed
                 .and_then(|()| self.disk.sync_dir())
-                .map_err(|error| self.give_up("removing a segment of the log", &error))?;
+                .map_err(|error| self.poison("removing a segment of the log", &error))?;
             self.segments.remove(0);
         }
         Ok(())
@@ -287,13 +287,13 @@ impl Log {
     /// Records durably that a snapshot is about to replace the state machine. A crash after the state machine is
     /// replaced, but before the log is updated, can then be distinguished from corruption.
     pub(crate) fn begin_install(&mut self, snapshot: &Snapshot) -> Result<(), Fault> {
-        let (at, members) = describe(snapshot);
+        let (at, members) = snapshot_metadata(snapshot);
         self.append(vec![Record::Installing(at, members)])
     }
 
     /// Returns the record that resets the log once the state machine holds `snapshot`.
-    pub(crate) fn installed(snapshot: &Snapshot) -> Record {
-        let (at, members) = describe(snapshot);
+    pub(crate) fn installed_record(snapshot: &Snapshot) -> Record {
+        let (at, members) = snapshot_metadata(snapshot);
         Record::Snapshot(at, members)
     }
 
@@ -308,12 +308,12 @@ impl Log {
     }
 }
 
-fn is_full(error: &std::io::Error) -> bool {
+fn is_disk_full(error: &std::io::Error) -> bool {
     use std::io::ErrorKind::{QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded)
 }
 
-fn describe(snapshot: &Snapshot) -> (Position, ConfState) {
+fn snapshot_metadata(snapshot: &Snapshot) -> (Position, ConfState) {
     let metadata = snapshot.get_metadata();
     let at = Position {
         index: metadata.index,

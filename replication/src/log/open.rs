@@ -6,7 +6,7 @@ use std::sync::Arc;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState};
 
 use super::{
-    FIRST_SEQUENCE, Log, Marker, Position, Record, SYNC_MARKER, Scanned, SnapshotSlot, State,
+    FIRST_SEQUENCE, Log, MarkerWriter, Position, Record, SYNC_MARKER, Scanned, SnapshotSlot, State,
     format, scan, torn,
 };
 use crate::{Beginning, MemberChange, StartError, disk::Disk, members};
@@ -46,7 +46,7 @@ impl Log {
                     "there is no log, but the machine has applied up to {applied}"
                 )));
             }
-            return Self::make(disk, options, founders);
+            return Self::create(disk, options, founders);
         };
         let unfinished = scanned.state.unfinished_install(applied);
         let (base, last) = (scanned.state.base.index, scanned.state.last().index);
@@ -67,7 +67,7 @@ impl Log {
         // This frame verifies that the disk is writable, and its sequence number uniquely identifies this run.
         let records = unfinished.map(|(at, members)| Record::Snapshot(at, members));
         log.append(records.into_iter().collect())?;
-        log.initial = log.state.members_at(applied);
+        log.initial_members = log.state.members_at(applied);
         Ok(log)
     }
 
@@ -82,7 +82,7 @@ impl Log {
             return Err(StartError::Damaged("the log has no segment".to_owned()));
         };
         // The spare segment may hold part of a frame, and the replay may need its space.
-        remove_if_present(disk.as_ref(), format::SPARE)?;
+        remove_if_present(disk.as_ref(), format::SPARE_SEGMENT)?;
         if let Some((segment, offset)) = scanned.torn {
             let file = torn::save(disk.as_ref(), segment, offset, scanned.sequence)?;
             tracing::warn!(
@@ -92,12 +92,12 @@ impl Log {
                 "the log ends with a torn or damaged write, which was saved and removed from the log"
             );
         }
-        if let Some(number) = scanned.stillborn {
+        if let Some(number) = scanned.empty_segment {
             disk.remove(&format::segment_name(number))?;
         }
         let file = disk.open(&format::segment_name(current.number), false)?;
         if scanned.torn.is_some() {
-            scan::walk(file.as_ref(), scanned.end, |at, chunk| {
+            scan::visit_nonzero_chunks(file.as_ref(), scanned.end, |at, chunk| {
                 file.write_at(at, &vec![0; chunk.len()])?;
                 Ok(true)
             })?;
@@ -117,12 +117,12 @@ impl Log {
             end: scanned.end,
             capacity,
             spare: None,
-            marker: Marker::default(),
+            marker: MarkerWriter::default(),
             buffer: Vec::new(),
             written: 0,
-            broken: None,
-            run: scanned.sequence,
-            initial: Default::default(),
+            poisoned: None,
+            run_id: scanned.sequence,
+            initial_members: Default::default(),
             snapshot: SnapshotSlot::default(),
         })
     }
@@ -153,7 +153,7 @@ impl Log {
     }
 
     /// Creates a new log with one committed entry for each founding member.
-    fn make(
+    fn create(
         disk: Arc<dyn Disk>,
         options: &Options<'_>,
         founders: &[u64],
@@ -161,7 +161,7 @@ impl Log {
         let mut log = Self::empty(disk, options.segment_bytes, options.id)?;
         let mut records = vec![Record::Membership(0, Default::default())];
         for (voter, index) in founders.iter().zip(1..) {
-            records.push(Record::Entry(joining(*voter, index)));
+            records.push(Record::Entry(add_voter_entry(*voter, index)));
         }
         log.state.hard = HardState {
             term: if founders.is_empty() { 0 } else { FIRST_TERM },
@@ -169,7 +169,7 @@ impl Log {
             ..HardState::default()
         };
         log.append(records)?;
-        log.initial = log.state.members_at(options.applied);
+        log.initial_members = log.state.members_at(options.applied);
         Ok(log)
     }
 
@@ -178,7 +178,7 @@ impl Log {
         for number in scan::segment_numbers(disk.as_ref())? {
             disk.remove(&format::segment_name(number))?;
         }
-        remove_if_present(disk.as_ref(), format::SPARE)?;
+        remove_if_present(disk.as_ref(), format::SPARE_SEGMENT)?;
         remove_if_present(disk.as_ref(), SYNC_MARKER)?;
         disk.sync_dir()?;
         let name = format::segment_name(super::FIRST_SEGMENT);
@@ -193,12 +193,12 @@ impl Log {
             end: 0,
             capacity: 0,
             spare: None,
-            marker: Marker::default(),
+            marker: MarkerWriter::default(),
             buffer: Vec::new(),
             written: 0,
-            broken: None,
-            run: FIRST_SEQUENCE,
-            initial: Default::default(),
+            poisoned: None,
+            run_id: FIRST_SEQUENCE,
+            initial_members: Default::default(),
             snapshot: SnapshotSlot::default(),
         })
     }
@@ -211,7 +211,7 @@ fn remove_if_present(disk: &dyn Disk, name: &str) -> std::io::Result<()> {
     }
 }
 
-fn joining(voter: u64, index: u64) -> Entry {
+fn add_voter_entry(voter: u64, index: u64) -> Entry {
     let change = MemberChange {
         voters: vec![voter],
         ..MemberChange::default()

@@ -5,7 +5,7 @@ use std::io;
 use bytes::Bytes;
 
 use super::{
-    format::{HEADER, Header, LOG_FORMAT, SECTOR, segment_name, segment_number},
+    format::{HEADER_BYTES, Header, LOG_FORMAT, SECTOR, segment_name, segment_number},
     marker,
     record::{Record, Records},
     state::State,
@@ -45,7 +45,7 @@ pub(crate) struct Scanned {
     /// The segment number and offset of non-zero bytes after the last valid frame, if there are any.
     pub(crate) torn: Option<(u64, u64)>,
     /// The number of a last segment without any valid frame, left by a power failure while it was being started.
-    pub(crate) stillborn: Option<u64>,
+    pub(crate) empty_segment: Option<u64>,
 }
 
 /// Numbers of the segments in `disk`, in order.
@@ -59,12 +59,12 @@ pub(crate) fn segment_numbers(disk: &dyn Disk) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
-fn damaged(what: impl Into<String>) -> StartError {
+fn damage_error(what: impl Into<String>) -> StartError {
     StartError::Damaged(what.into())
 }
 
 /// The result of reading at an offset where a frame is expected.
-enum Found {
+enum FrameRead {
     Frame(Header, Bytes),
     /// A frame with a format version that this build does not support.
     Unknown(u32),
@@ -73,75 +73,75 @@ enum Found {
 }
 
 /// A buffered sequential reader for a segment. It reads large chunks, because most frames are small.
-struct Pieces<'a> {
+struct SegmentReader<'a> {
     file: &'a dyn File,
     len: u64,
     /// The file offset of the buffered chunk.
-    at: u64,
-    piece: Vec<u8>,
+    buffer_offset: u64,
+    buffer: Vec<u8>,
 }
 
-impl<'a> Pieces<'a> {
-    fn of(file: &'a dyn File) -> io::Result<Self> {
+impl<'a> SegmentReader<'a> {
+    fn new(file: &'a dyn File) -> io::Result<Self> {
         Ok(Self {
             file,
             len: file.len()?,
-            at: 0,
-            piece: Vec::new(),
+            buffer_offset: 0,
+            buffer: Vec::new(),
         })
     }
 
     /// Returns the number of bytes from offset `at` to the end of the file.
-    fn left(&self, at: u64) -> u64 {
+    fn remaining(&self, at: u64) -> u64 {
         self.len.saturating_sub(at)
     }
 
     /// Returns `size` bytes from offset `at`, or fewer at the end of the file.
     fn bytes(&mut self, at: u64, size: usize) -> io::Result<&[u8]> {
-        let left = usize::try_from(self.left(at)).unwrap_or(usize::MAX);
+        let left = usize::try_from(self.remaining(at)).unwrap_or(usize::MAX);
         let size = size.min(left);
         let held = at
-            .checked_sub(self.at)
+            .checked_sub(self.buffer_offset)
             .and_then(|from| usize::try_from(from).ok())
-            .filter(|from| from.saturating_add(size) <= self.piece.len());
+            .filter(|from| from.saturating_add(size) <= self.buffer.len());
         let from = match held {
             Some(from) => from,
             None => {
-                self.piece.resize(size.max(CHUNK.min(left)), 0);
-                self.at = at;
-                self.file.read_at(at, &mut self.piece)?;
+                self.buffer.resize(size.max(CHUNK.min(left)), 0);
+                self.buffer_offset = at;
+                self.file.read_at(at, &mut self.buffer)?;
                 0
             }
         };
-        Ok(&self.piece[from..from + size])
+        Ok(&self.buffer[from..from + size])
     }
 }
 
-fn read_frame(pieces: &mut Pieces<'_>, at: u64) -> io::Result<Found> {
-    let Some(header) = Header::decode(pieces.bytes(at, HEADER)?) else {
-        return Ok(Found::Bad);
+fn read_frame(pieces: &mut SegmentReader<'_>, at: u64) -> io::Result<FrameRead> {
+    let Some(header) = Header::decode(pieces.bytes(at, HEADER_BYTES)?) else {
+        return Ok(FrameRead::Bad);
     };
     if header.version != LOG_FORMAT {
-        return Ok(Found::Unknown(header.version));
+        return Ok(FrameRead::Unknown(header.version));
     }
-    let at = at + HEADER as u64;
+    let at = at + HEADER_BYTES as u64;
     let Ok(length) = usize::try_from(header.length) else {
-        return Ok(Found::Bad);
+        return Ok(FrameRead::Bad);
     };
-    if length as u64 > pieces.left(at) {
-        return Ok(Found::Bad);
+    if length as u64 > pieces.remaining(at) {
+        return Ok(FrameRead::Bad);
     }
     let payload = pieces.bytes(at, length)?;
     if crc32fast::hash(payload) != header.payload_crc {
-        return Ok(Found::Bad);
+        return Ok(FrameRead::Bad);
     }
     // Copy the payload, so that retained entries do not keep a whole chunk in memory.
-    Ok(Found::Frame(header, Bytes::copy_from_slice(payload)))
+    Ok(FrameRead::Frame(header, Bytes::copy_from_slice(payload)))
 }
 
 /// Calls `visit` with the offset and contents of each chunk from `from` on that is not all zeros, until it returns
 /// false. Every chunk except the file's last is a whole number of sectors.
-pub(crate) fn walk(
+pub(crate) fn visit_nonzero_chunks(
     file: &dyn File,
     from: u64,
     mut visit: impl FnMut(u64, &[u8]) -> io::Result<bool>,
@@ -165,9 +165,9 @@ pub(crate) fn walk(
 
 /// What follows the last valid frame of a segment.
 #[derive(PartialEq, Eq)]
-enum Behind {
+enum Tail {
     /// Only zeros.
-    Nothing,
+    Zeros,
     /// Non-zero bytes but no later frame, which indicates an incomplete write.
     Torn,
     /// A header with a higher sequence number than the frame expected at this position.
@@ -175,16 +175,16 @@ enum Behind {
 }
 
 /// Classifies the bytes from offset `from` on, where the frame with sequence number `bad` was expected.
-fn look_behind(file: &dyn File, from: u64, log: Option<u64>, bad: u64) -> io::Result<Behind> {
-    let mut behind = Behind::Nothing;
-    walk(file, from, |_, chunk| {
+fn classify_tail(file: &dyn File, from: u64, log: Option<u64>, bad: u64) -> io::Result<Tail> {
+    let mut behind = Tail::Zeros;
+    visit_nonzero_chunks(file, from, |_, chunk| {
         let later = chunk
             .chunks(SECTOR)
             .filter_map(Header::decode)
             .any(|header| log.is_none_or(|log| log == header.log) && header.sequence > bad);
         behind = match later {
-            true => Behind::LaterFrame,
-            false => Behind::Torn,
+            true => Tail::LaterFrame,
+            false => Tail::Torn,
         };
         Ok(!later)
     })?;
@@ -202,7 +202,7 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
         if let [before, after] = pair
             && before.checked_add(1) != Some(*after)
         {
-            return Err(damaged(format!(
+            return Err(damage_error(format!(
                 "segments between {} and {} are missing",
                 segment_name(*before),
                 segment_name(*after)
@@ -219,13 +219,13 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
     for &number in &numbers {
         let name = segment_name(number);
         if let Some(dead) = stillborn {
-            return Err(damaged(format!(
+            return Err(damage_error(format!(
                 "{} holds no frame, yet {name} was begun after it",
                 segment_name(dead)
             )));
         }
         let file = disk.open(&name, false)?;
-        let mut pieces = Pieces::of(file.as_ref())?;
+        let mut pieces = SegmentReader::new(file.as_ref())?;
         let mut segment = Segment {
             number,
             last_index: 0,
@@ -233,51 +233,51 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
         let mut at = 0;
         loop {
             let (header, payload) = match read_frame(&mut pieces, at)? {
-                Found::Frame(header, payload) => (header, payload),
-                Found::Unknown(found) => {
+                FrameRead::Frame(header, payload) => (header, payload),
+                FrameRead::Unknown(found) => {
                     return Err(StartError::Format {
                         found,
                         known: LOG_FORMAT,
                     });
                 }
-                Found::Bad => break,
+                FrameRead::Bad => break,
             };
             if *log.get_or_insert(header.log) != header.log {
-                return Err(damaged(format!("{name} belongs to another log")));
+                return Err(damage_error(format!("{name} belongs to another log")));
             }
             if segments.is_empty() && at == 0 {
                 sequence = header.sequence;
             }
             if header.sequence != sequence {
-                return Err(damaged(format!(
+                return Err(damage_error(format!(
                     "{name} at {at}: frame {} where {sequence} belongs",
                     header.sequence
                 )));
             }
             for record in Records::new(payload) {
                 let record = record
-                    .map_err(|bad| damaged(format!("{name}: frame {sequence}: {}", bad.0)))?;
+                    .map_err(|bad| damage_error(format!("{name}: frame {sequence}: {}", bad.0)))?;
                 if let Record::Entry(entry) = &record {
                     segment.last_index = segment.last_index.max(entry.index);
                 }
                 state
                     .apply(record)
-                    .map_err(|what| damaged(format!("{name}: frame {sequence}: {what}")))?;
+                    .map_err(|what| damage_error(format!("{name}: frame {sequence}: {what}")))?;
             }
             sequence = sequence
                 .checked_add(1)
-                .ok_or_else(|| damaged("the sequence numbers are used up"))?;
+                .ok_or_else(|| damage_error("the sequence numbers are used up"))?;
             at += header.frame_bytes();
         }
         // No later frame of this log may follow in this segment. The log may continue only in the next segment, whose
         // first frame must then have the next sequence number.
-        let behind = look_behind(file.as_ref(), at, log, sequence)?;
-        if behind == Behind::LaterFrame {
-            return Err(damaged(format!(
+        let behind = classify_tail(file.as_ref(), at, log, sequence)?;
+        if behind == Tail::LaterFrame {
+            return Err(damage_error(format!(
                 "{name}: frame {sequence} at {at} is bad, but a later one follows"
             )));
         }
-        let tail = (behind == Behind::Torn).then_some((number, at));
+        let tail = (behind == Tail::Torn).then_some((number, at));
         if at == 0 {
             stillborn = Some(number);
             torn = tail.or(torn);
@@ -292,7 +292,7 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
         return if first == FIRST_SEGMENT {
             Ok(None)
         } else {
-            Err(damaged(format!(
+            Err(damage_error(format!(
                 "{} holds no frame, and those before it are gone",
                 segment_name(first)
             )))
@@ -313,7 +313,7 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
             segment_name(last.saturating_add(1)),
         )));
     }
-    state.check().map_err(damaged)?;
+    state.check().map_err(damage_error)?;
     Ok(Some(Scanned {
         state,
         log,
@@ -321,6 +321,6 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
         segments,
         end,
         torn,
-        stillborn,
+        empty_segment: stillborn,
     }))
 }

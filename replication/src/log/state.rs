@@ -23,7 +23,7 @@ pub(crate) struct State {
     /// A snapshot whose installation has started but not finished.
     pub(crate) installing: Option<(Position, ConfState)>,
     /// Entries up to this index were in removed segments. A compaction record must cover them.
-    missing: u64,
+    missing_up_to: u64,
     /// The highest compaction point seen.
     compacted: u64,
 }
@@ -59,7 +59,7 @@ impl State {
 
     /// Returns the compaction index that keeps the newest entries up to `durable`, limited to `entries` entries and
     /// `bytes` bytes.
-    pub(crate) fn keeping(&self, durable: u64, entries: u64, bytes: u64) -> u64 {
+    pub(crate) fn compaction_index(&self, durable: u64, entries: u64, bytes: u64) -> u64 {
         let (mut index, mut room) = (durable, bytes);
         while durable - index < entries
             && let Some(entry) = self.entry(index)
@@ -115,14 +115,14 @@ impl State {
         // The same holds for an entry that replaces one of those. A later record must show that they were compacted;
         // see `check`.
         let after_missing = entry.index > next && self.entries.is_empty();
-        let replaces_missing = entry.index <= self.missing && entry.index > self.compacted;
+        let replaces_missing = entry.index <= self.missing_up_to && entry.index > self.compacted;
         if after_missing || replaces_missing {
             self.entries.clear();
             self.base = Position {
                 index: entry.index - 1,
                 term: 0,
             };
-            self.missing = self.base.index;
+            self.missing_up_to = self.base.index;
         } else if entry.index > next {
             return Err(format!("entry {} follows {}", entry.index, next - 1));
         } else if entry.index < next {
@@ -165,10 +165,10 @@ impl State {
     /// Verifies, at the end of a replay, that all missing entries were compacted and that the commit index is within
     /// the log.
     pub(crate) fn check(&self) -> Result<(), String> {
-        if self.missing > self.compacted {
+        if self.missing_up_to > self.compacted {
             return Err(format!(
                 "entries up to {} are missing, compacted are only those up to {}",
-                self.missing, self.compacted
+                self.missing_up_to, self.compacted
             ));
         }
         if self.hard.commit > self.last().index {
@@ -193,7 +193,7 @@ impl State {
 
     /// Returns the records that start a new segment: the compaction point, the memberships and any unfinished snapshot
     /// installation.
-    pub(crate) fn head(&self) -> impl Iterator<Item = Record> + '_ {
+    pub(crate) fn segment_prelude(&self) -> impl Iterator<Item = Record> + '_ {
         let members = self
             .members
             .iter()

@@ -15,7 +15,7 @@ use crate::planted::is_planted;
 #[derive(Default)]
 pub(crate) struct SnapshotSlot {
     wanted: Cell<bool>,
-    made: RefCell<Option<Snapshot>>,
+    prepared: RefCell<Option<Snapshot>>,
 }
 
 impl SnapshotSlot {
@@ -26,13 +26,13 @@ impl SnapshotSlot {
 
     /// Stores a snapshot for Raft. `None` frees the previous one.
     pub(crate) fn put(&self, snapshot: Option<Snapshot>) {
-        self.made.replace(snapshot);
+        self.prepared.replace(snapshot);
     }
 
     /// Returns the stored snapshot if its index is at least `at_least` and it lists `to` as a member. A peer rejects a
     /// snapshot that does not list it.
     fn get(&self, at_least: u64, to: u64) -> Option<Snapshot> {
-        self.made
+        self.prepared
             .borrow()
             .as_ref()
             .filter(|made| {
@@ -56,7 +56,7 @@ impl Storage for Log {
         if is_planted("a vote is forgotten by a restart") {
             hard.vote = 0;
         }
-        Ok(RaftState::new(hard, self.initial.clone()))
+        Ok(RaftState::new(hard, self.initial_members.clone()))
     }
 
     fn entries(

@@ -27,13 +27,13 @@ pub(super) fn save(
         disk.open(&segment_name(segment), false)?,
         disk.open(&name, true)?,
     );
-    let copied = scan::walk(from.as_ref(), offset, |at, chunk| {
+    let copied = scan::visit_nonzero_chunks(from.as_ref(), offset, |at, chunk| {
         let used = chunk.iter().rposition(|byte| *byte != 0);
         to.write_at(at - offset, &chunk[..used.map_or(0, |last| last + 1)])?;
         Ok(true)
     });
     match copied.and_then(|()| to.sync_data()) {
-        Err(error) if super::is_full(&error) => {}
+        Err(error) if super::is_disk_full(&error) => {}
         copied => copied?,
     }
     disk.sync_dir()?;

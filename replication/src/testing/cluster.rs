@@ -20,16 +20,16 @@ use crate::{
 
 /// A transport that collects the messages that cores send.
 #[derive(Debug, Clone, Default)]
-pub struct Wire(Arc<Mutex<Vec<Message>>>);
+pub struct SimTransport(Arc<Mutex<Vec<Message>>>);
 
-impl Wire {
+impl SimTransport {
     /// Takes all messages sent since the last call.
     pub fn take(&self) -> Vec<Message> {
         mem::take(&mut self.0.lock())
     }
 }
 
-impl Transport for Wire {
+impl Transport for SimTransport {
     fn send(&mut self, messages: Vec<Message>) {
         let sent = messages.into_iter().filter_map(|mut message| {
             if let Some(attached) = &mut message.snapshot {
@@ -57,7 +57,7 @@ pub struct Member<M: StateMachine> {
 }
 
 /// The receiver for a request's response.
-pub type Answered<T> = oneshot::Receiver<Result<T, Unavailable>>;
+pub type ResponseReceiver<T> = oneshot::Receiver<Result<T, Unavailable>>;
 
 /// Several nodes and the network between them. Each [`Cluster::step`] is one tick of time.
 pub struct Cluster<M: StateMachine> {
@@ -66,14 +66,14 @@ pub struct Cluster<M: StateMachine> {
     /// The source of all randomness in the run.
     pub random: Random,
     /// The percentage of messages that are lost.
-    pub loss: u64,
+    pub loss_percent: u64,
     /// Maximum number of steps that a message takes. A value above 1 also reorders messages.
-    pub delay: u64,
+    pub max_delay: u64,
     /// Pairs of nodes (from, to) between which all messages are dropped.
-    pub cut: BTreeSet<(u64, u64)>,
+    pub blocked_links: BTreeSet<(u64, u64)>,
     invariants: Invariants,
-    wire: Wire,
-    under_way: Vec<(u64, Message)>,
+    transport: SimTransport,
+    in_flight: Vec<(u64, Message)>,
     now: u64,
     founders: Vec<u64>,
     config: Box<dyn Fn(u64) -> Config>,
@@ -91,12 +91,12 @@ impl<M: StateMachine> Cluster<M> {
         let mut cluster = Self {
             members: BTreeMap::new(),
             random: Random::new(seed),
-            loss: 0,
-            delay: 1,
-            cut: BTreeSet::new(),
+            loss_percent: 0,
+            max_delay: 1,
+            blocked_links: BTreeSet::new(),
             invariants: Invariants::default(),
-            wire: Wire::default(),
-            under_way: Vec::new(),
+            transport: SimTransport::default(),
+            in_flight: Vec::new(),
             now: 0,
             founders: (1..=size).collect(),
             config: Box::new(config),
@@ -135,7 +135,7 @@ impl<M: StateMachine> Cluster<M> {
                 ..(self.config)(id)
             },
             disk: Arc::new(member.disk.clone()),
-            transport: Box::new(self.wire.clone()),
+            transport: Box::new(self.transport.clone()),
             machine: (self.open)(id),
             seed: self.random.next_u64(),
         })?);
@@ -154,16 +154,16 @@ impl<M: StateMachine> Cluster<M> {
     /// Partitions a node from all others.
     pub fn isolate(&mut self, id: u64) {
         for other in self.members.keys() {
-            self.cut.insert((id, *other));
-            self.cut.insert((*other, id));
+            self.blocked_links.insert((id, *other));
+            self.blocked_links.insert((*other, id));
         }
     }
 
     /// Removes all partitions, message loss and extra delay.
     pub fn heal(&mut self) {
-        self.cut.clear();
-        self.loss = 0;
-        self.delay = 1;
+        self.blocked_links.clear();
+        self.loss_percent = 0;
+        self.max_delay = 1;
     }
 
     /// Returns a node's core, or `None` if the node is down.
@@ -182,7 +182,7 @@ impl<M: StateMachine> Cluster<M> {
     }
 
     /// Proposes a command on a node. Returns `None` if the node is down.
-    pub fn propose(&mut self, id: u64, command: Bytes) -> Option<Answered<M::Outcome>> {
+    pub fn propose(&mut self, id: u64, command: Bytes) -> Option<ResponseReceiver<M::Outcome>> {
         let (answer, answered) = oneshot::channel();
         self.core(id)?.propose(command, answer);
         Some(answered)
@@ -193,14 +193,14 @@ impl<M: StateMachine> Cluster<M> {
         &mut self,
         id: u64,
         change: &MemberChange,
-    ) -> Option<Answered<M::Outcome>> {
+    ) -> Option<ResponseReceiver<M::Outcome>> {
         let (answer, answered) = oneshot::channel();
         self.core(id)?.change_members(change, answer);
         Some(answered)
     }
 
     /// Starts a linearizable read on a node. Returns `None` if the node is down.
-    pub fn read(&mut self, id: u64) -> Option<Answered<LogIndex>> {
+    pub fn read(&mut self, id: u64) -> Option<ResponseReceiver<LogIndex>> {
         let (answer, answered) = oneshot::channel();
         self.core(id)?.read(answer);
         Some(answered)
@@ -210,15 +210,15 @@ impl<M: StateMachine> Cluster<M> {
     fn deliver(&mut self) -> BTreeSet<u64> {
         let (now, mut arrived) = (self.now, Vec::new());
         let mut heard = BTreeSet::new();
-        arrived.extend(self.under_way.extract_if(.., |(due, _)| *due <= now));
+        arrived.extend(self.in_flight.extract_if(.., |(due, _)| *due <= now));
         while !arrived.is_empty() {
-            let next = if self.delay > 1 {
+            let next = if self.max_delay > 1 {
                 self.random.below(arrived.len() as u64) as usize
             } else {
                 0
             };
             let (_, message) = arrived.remove(next);
-            if !self.cut.contains(&(message.from, message.to))
+            if !self.blocked_links.contains(&(message.from, message.to))
                 && let Some(core) = self.core(message.to)
             {
                 core.receive(&message);
@@ -228,13 +228,13 @@ impl<M: StateMachine> Cluster<M> {
         heard
     }
 
-    fn carry(&mut self) {
-        for message in self.wire.take() {
-            if self.random.below(100) < self.loss {
+    fn collect_sent(&mut self) {
+        for message in self.transport.take() {
+            if self.random.below(100) < self.loss_percent {
                 continue;
             }
-            let due = self.now + 1 + self.random.below(self.delay.max(1));
-            self.under_way.push((due, message));
+            let due = self.now + 1 + self.random.below(self.max_delay.max(1));
+            self.in_flight.push((due, message));
         }
     }
 
@@ -247,7 +247,7 @@ impl<M: StateMachine> Cluster<M> {
             if let Some(core) = &mut member.core {
                 core.tick();
                 match core.step() {
-                    Ok(()) => self.invariants.look(core, heard.contains(id)),
+                    Ok(()) => self.invariants.check(core, heard.contains(id)),
                     Err(fault) => {
                         core.fail(&Unavailable::Stopped(fault.to_string().into()));
                         member.fault = Some(fault);
@@ -256,6 +256,6 @@ impl<M: StateMachine> Cluster<M> {
                 }
             }
         }
-        self.carry();
+        self.collect_sent();
     }
 }

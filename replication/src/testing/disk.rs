@@ -70,14 +70,14 @@ impl Change {
 
 #[derive(Debug, Clone, Default)]
 struct Inode {
-    seen: Vec<u8>,
+    visible: Vec<u8>,
     durable: Vec<u8>,
     unsynced: Vec<Change>,
 }
 
 impl Inode {
     fn change(&mut self, change: Change) {
-        change.apply(&mut self.seen);
+        change.apply(&mut self.visible);
         self.unsynced.push(change);
     }
 
@@ -131,10 +131,10 @@ struct State {
 }
 
 /// The simulated result of an operation.
-enum Fate {
-    Goes,
+enum OperationResult {
+    Succeeds,
     /// Power fails while the operation is in progress.
-    Cut,
+    PowerCut,
     Fails,
 }
 
@@ -142,13 +142,13 @@ fn power_is_off() -> io::Error {
     io::Error::other("the power is off")
 }
 
-fn input_output() -> io::Error {
+fn io_error() -> io::Error {
     io::Error::other("input/output error")
 }
 
 impl State {
     /// Counts a modifying operation and decides its result.
-    fn fate(&mut self) -> io::Result<Fate> {
+    fn next_result(&mut self) -> io::Result<OperationResult> {
         if self.off {
             return Err(power_is_off());
         }
@@ -156,22 +156,25 @@ impl State {
         self.operations += 1;
         if self.cut_at == Some(number) {
             self.off = true;
-            return Ok(Fate::Cut);
+            return Ok(OperationResult::PowerCut);
         }
         if self.fail_at == Some(number) {
-            return Ok(Fate::Fails);
+            return Ok(OperationResult::Fails);
         }
-        Ok(Fate::Goes)
+        Ok(OperationResult::Succeeds)
     }
 
     /// Returns the total size in bytes of the files that are linked in the directory.
     fn used(&self) -> usize {
         let named = self.names.values().filter_map(|n| self.inodes.get(n));
-        named.map(|inode| inode.seen.len()).sum()
+        named.map(|inode| inode.visible.len()).sum()
     }
 
     fn grow(&self, inode: u64, len: usize) -> io::Result<()> {
-        let before = self.inodes.get(&inode).map_or(0, |inode| inode.seen.len());
+        let before = self
+            .inodes
+            .get(&inode)
+            .map_or(0, |inode| inode.visible.len());
         match self.capacity {
             Some(capacity) if len > before && self.used() + len - before > capacity => {
                 Err(io::ErrorKind::StorageFull.into())
@@ -196,29 +199,29 @@ impl State {
             Change::Len(len) => *len,
         };
         self.grow(inode, len)?;
-        match self.fate()? {
-            Fate::Goes => {
+        match self.next_result()? {
+            OperationResult::Succeeds => {
                 self.inode(inode, generation)?.change(change);
                 Ok(())
             }
-            Fate::Cut => {
+            OperationResult::PowerCut => {
                 if let Some(inode) = self.inodes.get_mut(&inode) {
                     inode.change(change);
                 }
                 Err(power_is_off())
             }
-            Fate::Fails => Err(input_output()),
+            OperationResult::Fails => Err(io_error()),
         }
     }
 
     fn change_directory(&mut self, change: DirectoryChange) -> io::Result<()> {
-        let fate = self.fate()?;
-        if matches!(fate, Fate::Fails) {
-            return Err(input_output());
+        let fate = self.next_result()?;
+        if matches!(fate, OperationResult::Fails) {
+            return Err(io_error());
         }
         change.apply(&mut self.names);
         self.unsynced.push(change);
-        if matches!(fate, Fate::Cut) {
+        if matches!(fate, OperationResult::PowerCut) {
             return Err(power_is_off());
         }
         Ok(())
@@ -271,7 +274,7 @@ impl SimDisk {
                     part.apply(&mut inode.durable);
                 }
             }
-            inode.seen.clone_from(&inode.durable);
+            inode.visible.clone_from(&inode.durable);
         }
         for change in mem::take(&mut state.unsynced) {
             if random.below(2) == 0 {
@@ -292,7 +295,7 @@ impl SimDisk {
     /// Returns the contents of all files by name.
     pub fn image(&self) -> BTreeMap<String, Vec<u8>> {
         let state = self.0.lock();
-        let content = |inode| state.inodes.get(inode).map(|inode| inode.seen.clone());
+        let content = |inode| state.inodes.get(inode).map(|inode| inode.visible.clone());
         state
             .names
             .iter()
@@ -308,7 +311,7 @@ impl SimDisk {
             state.next_inode += 1;
             state.names.insert(name, number);
             let inode = Inode {
-                seen: content.clone(),
+                visible: content.clone(),
                 durable: content,
                 unsynced: Vec::new(),
             };
@@ -380,12 +383,12 @@ impl Disk for SimDisk {
 
     fn sync_dir(&self) -> io::Result<()> {
         let mut state = self.0.lock();
-        match state.fate()? {
-            Fate::Goes => {}
-            Fate::Cut => return Err(power_is_off()),
-            Fate::Fails => {
+        match state.next_result()? {
+            OperationResult::Succeeds => {}
+            OperationResult::PowerCut => return Err(power_is_off()),
+            OperationResult::Fails => {
                 state.unsynced.clear();
-                return Err(input_output());
+                return Err(io_error());
             }
         }
         for change in mem::take(&mut state.unsynced) {
@@ -408,14 +411,14 @@ fn index(offset: u64) -> io::Result<usize> {
 impl File for SimFile {
     fn len(&self) -> io::Result<u64> {
         let mut state = self.disk.lock();
-        Ok(state.inode(self.inode, self.generation)?.seen.len() as u64)
+        Ok(state.inode(self.inode, self.generation)?.visible.len() as u64)
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let mut state = self.disk.lock();
         state.largest_read = state.largest_read.max(buffer.len());
         let offset = index(offset)?;
-        let seen = &state.inode(self.inode, self.generation)?.seen;
+        let seen = &state.inode(self.inode, self.generation)?.visible;
         let content = offset
             .checked_add(buffer.len())
             .and_then(|end| seen.get(offset..end))
@@ -444,19 +447,19 @@ impl File for SimFile {
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.disk.lock();
         state.inode(self.inode, self.generation)?;
-        let fate = state.fate()?;
+        let fate = state.next_result()?;
         let Some(inode) = state.inodes.get_mut(&self.inode) else {
             return Err(io::ErrorKind::NotFound.into());
         };
         match fate {
-            Fate::Goes => {
+            OperationResult::Succeeds => {
                 inode.sync();
                 Ok(())
             }
-            Fate::Cut => Err(power_is_off()),
-            Fate::Fails => {
+            OperationResult::PowerCut => Err(power_is_off()),
+            OperationResult::Fails => {
                 inode.unsynced.clear();
-                Err(input_output())
+                Err(io_error())
             }
         }
     }

@@ -11,12 +11,12 @@ use crate::{
 
 /// A group that the test drives. Dropping it simulates the end of its process: pending requests never complete
 /// successfully.
-pub struct Driven<M: StateMachine> {
+pub struct DrivenGroup<M: StateMachine> {
     driver: Driver<M>,
     shared: Arc<Shared<M::Outcome>>,
 }
 
-impl<M: StateMachine> Driven<M> {
+impl<M: StateMachine> DrivenGroup<M> {
     /// Starts a group like [`crate::start`], but without a thread.
     pub fn start(
         config: Config,
@@ -31,7 +31,7 @@ impl<M: StateMachine> Driven<M> {
     /// Runs one turn if there is input or a tick is due, and returns whether it did. After a fault the group must be
     /// dropped.
     pub fn turn(&mut self) -> Result<bool, Fault> {
-        if self.shared.inbox.is_empty() && !self.driver.idle().is_zero() {
+        if self.shared.inbox.is_empty() && !self.driver.time_until_tick().is_zero() {
             return Ok(false);
         }
         self.driver.turn(&self.shared, Duration::ZERO).map(|_| true)
@@ -43,7 +43,7 @@ impl<M: StateMachine> Driven<M> {
     }
 }
 
-impl<M: StateMachine> Drop for Driven<M> {
+impl<M: StateMachine> Drop for DrivenGroup<M> {
     fn drop(&mut self) {
         self.shared.end(Err(Fault {
             what: "the process",

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 pub use self::{
     clock::{HostClock, ManualClock},
-    cluster::{Answered, Cluster, Member, Wire},
+    cluster::{Cluster, Member, ResponseReceiver, SimTransport},
     disk::SimDisk,
-    driven::Driven,
+    driven::DrivenGroup,
     invariants::Invariants,
     machine::{Applied, Durable, ListMachine},
 };
@@ -23,13 +23,13 @@ use crate::{Beginning, Config};
 
 /// Returns the number of crash points that a test should try: `GLIMPSE_CRASH_POINTS`, or `default`.
 pub fn crash_points(default: u64) -> u64 {
-    number_from("GLIMPSE_CRASH_POINTS").unwrap_or(default)
+    env_number("GLIMPSE_CRASH_POINTS").unwrap_or(default)
 }
 
 /// Returns the seed for a randomized test: `GLIMPSE_SEED` to repeat a run, or else one derived from the clock. Prints
 /// it, so that it appears in the output of a failed test.
 pub fn seed() -> u64 {
-    let seed = number_from("GLIMPSE_SEED").unwrap_or_else(|| {
+    let seed = env_number("GLIMPSE_SEED").unwrap_or_else(|| {
         let now = std::time::SystemTime::now()
             .duration_since(std::time::UNIX_EPOCH)
             .unwrap_or_default();
@@ -40,7 +40,7 @@ pub fn seed() -> u64 {
 }
 
 /// Parses the environment variable `name` as a number.
-pub fn number_from(name: &str) -> Option<u64> {
+pub fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 

@@ -31,7 +31,7 @@ impl Node {
             .concat()
     }
 
-    /// Lists the files of a store that was added with [`Setup::more_stores`](crate::Setup::more_stores).
+    /// Lists the files of a store that was added with [`Setup::add_file_store`](crate::Setup::more_stores).
     pub fn files_of(&self, store: &str) -> Vec<PathBuf> {
         files_below(&self.folder().join(store), false)
     }
@@ -44,7 +44,7 @@ impl Node {
     }
 
     /// Waits until the default store holds exactly `files` files, including leftovers.
-    pub async fn keeps(&self, files: usize) {
+    pub async fn wait_for_file_count(&self, files: usize) {
         eventually(&format!("{files} files in the store"), async || {
             (self.stored_files().len() == files).then_some(())
         })

@@ -1,7 +1,7 @@
 //! Sends requests to a running node: creates clients, opens stalled transfers and reads metrics.
 
 use super::Node;
-use crate::{Client, Persona, Raw};
+use crate::{Client, Persona, RawConnection};
 
 impl Node {
     /// `host:port` of the Image API.
@@ -20,22 +20,22 @@ impl Node {
     }
 
     /// Starts an upload of `length` bytes that stalls after the first three, and waits until the image is `saving`.
-    pub async fn standing_upload(&self, id: &str, length: usize) -> Raw {
-        let mut connection = Raw::connect(&self.address()).await;
+    pub async fn stalled_upload(&self, id: &str, length: usize) -> RawConnection {
+        let mut connection = RawConnection::connect(&self.address()).await;
         connection
             .send(format!(
                 "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\n\
                  content-type: application/octet-stream\r\ncontent-length: {length}\r\n\r\nabc"
             ))
             .await;
-        self.client().reaches(id, "saving").await;
+        self.client().wait_for_status(id, "saving").await;
         connection
     }
 
     /// Starts a download and reads only the response headers. The download stalls if the image is larger than the
     /// socket buffers.
-    pub async fn standing_download(&self, id: &str) -> Raw {
-        let mut connection = Raw::connect(&self.address()).await;
+    pub async fn stalled_download(&self, id: &str) -> RawConnection {
+        let mut connection = RawConnection::connect(&self.address()).await;
         connection
             .send(format!(
                 "GET /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\n\r\n"
@@ -53,11 +53,11 @@ impl Node {
 
     /// Returns the sum of a metric over all its series, or 0 if the metric is absent.
     pub async fn metric(&self, name: &str) -> f64 {
-        self.metric_of(name, &[]).await
+        self.metric_with_labels(name, &[]).await
     }
 
     /// Returns the sum of a metric over the series that have all the given label values.
-    pub async fn metric_of(&self, name: &str, labels: &[&str]) -> f64 {
+    pub async fn metric_with_labels(&self, name: &str, labels: &[&str]) -> f64 {
         let text = self.admin().get("/metrics").await.expect(200).text();
         let mut sum = 0.0;
         for line in text.lines().filter(|line| !line.starts_with('#')) {

@@ -12,7 +12,7 @@ use toml::{Table, Value};
 use super::Node;
 use crate::{
     Database,
-    executable::{binary, clean},
+    executable::{binary, clean_environment},
     free_port,
 };
 
@@ -36,17 +36,17 @@ impl Default for Setup {
 impl Setup {
     /// Returns the default configuration, with a temporary data directory and a small disk cache.
     pub fn new() -> Self {
-        Self::below_folder(&std::env::temp_dir())
+        Self::in_folder(&std::env::temp_dir())
     }
 
     /// Like `new`, but keeps the node's files next to the test binary. The temporary directory may be a tmpfs, where
     /// the disk cache does not use `sendfile`.
     pub fn on_disk() -> Self {
         let program = std::env::current_exe().expect("a program");
-        Self::below_folder(program.parent().expect("its folder"))
+        Self::in_folder(program.parent().expect("its folder"))
     }
 
-    fn below_folder(folder: &Path) -> Self {
+    fn in_folder(folder: &Path) -> Self {
         let dir = tempfile::Builder::new()
             .prefix("glimpse-test-")
             .tempdir_in(folder)
@@ -77,7 +77,7 @@ impl Setup {
     }
 
     /// Uses the given TOML configuration, but overrides the listen address and the data directory.
-    pub fn of_file(dir: TempDir, text: &str) -> Self {
+    pub fn from_toml(dir: TempDir, text: &str) -> Self {
         let mut config: Table = text.parse().expect("TOML");
         if let Some(Value::Table(api)) = config.get_mut("api") {
             api.remove("listen");
@@ -126,7 +126,7 @@ impl Setup {
     }
 
     /// Removes a key from the first store, so that its default applies.
-    pub fn without_store(mut self, key: &str) -> Self {
+    pub fn unset_store_key(mut self, key: &str) -> Self {
         self.first_store().remove(key);
         self
     }
@@ -144,7 +144,7 @@ impl Setup {
     }
 
     /// Adds a file store with the given name.
-    pub fn more_stores(self, name: &str) -> Self {
+    pub fn add_file_store(self, name: &str) -> Self {
         let mut store = Table::new();
         store.insert("name".into(), name.into());
         store.insert("type".into(), "file".into());
@@ -201,14 +201,14 @@ impl Setup {
     }
 
     /// Stores the registry in the given database.
-    pub fn on(self, database: &Database) -> Self {
+    pub fn with_database(self, database: &Database) -> Self {
         self.set("registry.type", database.kind())
             .set("registry.url", database.url())
     }
 
     /// Gives the node its own database if the test stage requests that through `GLIMPSE_TEST_REGISTRY`. Does nothing if
     /// the test chose a registry type, or if the node is an edge or a cluster member.
-    fn at_home_of_the_stage(self) -> Self {
+    fn with_stage_database(self) -> Self {
         let has = |section: &str, key: &str| {
             self.config
                 .get(section)
@@ -222,7 +222,7 @@ impl Setup {
             _ => return self,
         };
         let database = database.migrated();
-        let setup = self.on(&database);
+        let setup = self.with_database(&database);
         Self {
             _database: Some(database),
             ..setup
@@ -230,7 +230,7 @@ impl Setup {
     }
 
     /// Runs the node under a wrapper command, such as `prlimit --nofile=64`.
-    pub fn below(mut self, program: &[&str]) -> Self {
+    pub fn wrapped_in(mut self, program: &[&str]) -> Self {
         self.program = program.iter().map(|word| (*word).to_owned()).collect();
         self
     }
@@ -258,19 +258,19 @@ impl Setup {
         let node = Node {
             api: free_port(),
             admin: free_port(),
-            setup: self.at_home_of_the_stage(),
+            setup: self.with_stage_database(),
             process: None,
         };
-        node.rewrite();
+        node.write_config_file();
         node
     }
 
     /// Starts a node that is expected to refuse to run, and waits for it to exit.
-    pub async fn refused(self) -> Refusal {
+    pub async fn start_expecting_failure(self) -> StartFailure {
         let mut node = self.prepare();
         node.spawn();
         let status = node.wait_for_exit().await;
-        Refusal {
+        StartFailure {
             code: status.code(),
             output: node.log(),
             node,
@@ -279,7 +279,7 @@ impl Setup {
 }
 
 /// The outcome of a node that refused to start.
-pub struct Refusal {
+pub struct StartFailure {
     /// The exit code.
     pub code: Option<i32>,
     /// Everything that the node printed.
@@ -299,7 +299,7 @@ pub(super) fn command(setup: &Setup, config: &Path, log: &Path) -> Command {
     let mut words = setup.program.clone();
     let program = setup.binary.clone().unwrap_or_else(binary);
     words.push(program.to_string_lossy().into_owned());
-    let mut command = clean(Command::new(&words[0]));
+    let mut command = clean_environment(Command::new(&words[0]));
     command
         .args(&words[1..])
         .args(["serve", "--config"])

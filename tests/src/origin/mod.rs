@@ -65,17 +65,17 @@ impl Origin {
     }
 
     /// Returns the number of body bytes that the faulty server has sent.
-    pub fn sent(&self) -> usize {
+    pub fn bytes_sent(&self) -> usize {
         self.faulty.counters().sent_bytes
     }
 
     /// The highest number of downloads that were in a `delay` at once.
-    pub fn most_at_once(&self) -> usize {
+    pub fn max_concurrent_delayed(&self) -> usize {
         self.faulty.counters().max_delayed
     }
 
     /// The target of each request to the faulty server.
-    pub fn seen(&self) -> Vec<String> {
+    pub fn request_targets(&self) -> Vec<String> {
         self.faulty.counters().targets.clone()
     }
 }

@@ -8,9 +8,9 @@ async fn a_deactivated_image_keeps_its_data_from_all_but_admins() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let admin = node.client_of(&Persona::admin());
-    let id = owner.active(json!({}), "data").await;
-    owner.act(&id, "deactivate").await.expect(204);
-    owner.act(&id, "deactivate").await.expect(204);
+    let id = owner.create_active(json!({}), "data").await;
+    owner.post_action(&id, "deactivate").await.expect(204);
+    owner.post_action(&id, "deactivate").await.expect(204);
     assert_eq!(
         owner.show(&id).await.expect(200).field("status"),
         "deactivated"
@@ -18,24 +18,30 @@ async fn a_deactivated_image_keeps_its_data_from_all_but_admins() {
     owner.download(&id).await.expect(403);
     owner.range(&id, "bytes=0-1").await.expect(403);
     assert_eq!(admin.download(&id).await.expect(200).text(), "data");
-    owner.act(&id, "reactivate").await.expect(204);
-    owner.act(&id, "reactivate").await.expect(204);
+    owner.post_action(&id, "reactivate").await.expect(204);
+    owner.post_action(&id, "reactivate").await.expect(204);
     assert_eq!(owner.download(&id).await.expect(200).text(), "data");
-    owner.act(&id, "deactivate").await.expect(204);
+    owner.post_action(&id, "deactivate").await.expect(204);
     owner.remove(&id).await.expect(204);
 }
 
 #[tokio::test]
 async fn only_an_image_with_data_can_be_deactivated() {
     let node = Node::start().await;
-    let id = node.client().created(json!({})).await;
-    node.client().act(&id, "deactivate").await.expect(403);
-    node.client().act(&id, "reactivate").await.expect(403);
+    let id = node.client().create_queued(json!({})).await;
     node.client()
-        .act("11111111-2222-3333-4444-555555555555", "deactivate")
+        .post_action(&id, "deactivate")
+        .await
+        .expect(403);
+    node.client()
+        .post_action(&id, "reactivate")
+        .await
+        .expect(403);
+    node.client()
+        .post_action("11111111-2222-3333-4444-555555555555", "deactivate")
         .await
         .expect(404);
-    node.client().act(&id, "explode").await.expect(404);
+    node.client().post_action(&id, "explode").await.expect(404);
 }
 
 #[tokio::test]
@@ -44,13 +50,15 @@ async fn only_those_who_may_modify_may_act() {
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
     let public = owner
-        .active(json!({"visibility": "community"}), "data")
+        .create_active(json!({"visibility": "community"}), "data")
         .await;
-    let private = owner.active(json!({"visibility": "private"}), "data").await;
-    other.act(&public, "deactivate").await.expect(403);
-    other.act(&private, "deactivate").await.expect(404);
+    let private = owner
+        .create_active(json!({"visibility": "private"}), "data")
+        .await;
+    other.post_action(&public, "deactivate").await.expect(403);
+    other.post_action(&private, "deactivate").await.expect(404);
     node.client_of(&Persona::reader("alpha"))
-        .act(&public, "deactivate")
+        .post_action(&public, "deactivate")
         .await
         .expect(403);
     assert_eq!(other.download(&public).await.expect(200).text(), "data");
@@ -59,10 +67,16 @@ async fn only_those_who_may_modify_may_act() {
 #[tokio::test]
 async fn deactivated_data_cannot_be_replaced() {
     let node = Node::start().await;
-    let id = node.client().active(json!({}), "data").await;
-    node.client().act(&id, "deactivate").await.expect(204);
+    let id = node.client().create_active(json!({}), "data").await;
+    node.client()
+        .post_action(&id, "deactivate")
+        .await
+        .expect(204);
     node.client().upload(&id, "other").await.expect(409);
-    node.client().act(&id, "reactivate").await.expect(204);
+    node.client()
+        .post_action(&id, "reactivate")
+        .await
+        .expect(204);
     assert_eq!(node.client().download(&id).await.expect(200).text(), "data");
 }
 
@@ -77,9 +91,9 @@ async fn an_admin_restores_a_deleted_image_while_its_data_is_kept() {
         .await;
     let owner = node.client_of(&Persona::member("alpha"));
     let admin = node.client_of(&Persona::admin());
-    let id = owner.active(json!({"tags": ["t"]}), "data").await;
-    owner.act(&id, "restore").await.expect(404);
-    admin.act(&id, "restore").await.expect(404);
+    let id = owner.create_active(json!({"tags": ["t"]}), "data").await;
+    owner.post_action(&id, "restore").await.expect(404);
+    admin.post_action(&id, "restore").await.expect(404);
     owner.remove(&id).await.expect(204);
 
     // The deleted image is invisible to everyone and does not count against the quota.
@@ -91,7 +105,7 @@ async fn an_admin_restores_a_deleted_image_while_its_data_is_kept() {
         assert!(client.list_all("status=pending_delete").await.is_empty());
     }
     admin.create(json!({"id": id})).await.expect(409);
-    let second = owner.active(json!({}), "other").await;
+    let second = owner.create_active(json!({}), "other").await;
     owner.remove(&second).await.expect(204);
 
     owner.get("/v2/deleted_images").await.expect(403);
@@ -101,16 +115,19 @@ async fn an_admin_restores_a_deleted_image_while_its_data_is_kept() {
     // Its data survives both a restart and the orphan scan.
     node.stop().await;
     node.restart().await;
-    let orphan = node.client_of(&Persona::admin()).created(json!({})).await;
+    let orphan = node
+        .client_of(&Persona::admin())
+        .create_queued(json!({}))
+        .await;
     std::fs::write(node.images().join(orphan), "left behind").unwrap();
-    node.keeps(3).await;
-    node.keeps(2).await;
+    node.wait_for_file_count(3).await;
+    node.wait_for_file_count(2).await;
     node.client_of(&Persona::member("alpha"))
-        .act(&id, "restore")
+        .post_action(&id, "restore")
         .await
         .expect(404);
     node.client_of(&Persona::admin())
-        .act(&id, "restore")
+        .post_action(&id, "restore")
         .await
         .expect(204);
     let owner = node.client_of(&Persona::member("alpha"));
@@ -118,7 +135,7 @@ async fn an_admin_restores_a_deleted_image_while_its_data_is_kept() {
     assert_eq!(shown.field("status"), "active");
     assert_eq!(shown.json()["tags"], json!(["t"]));
     assert_eq!(owner.download(&id).await.expect(200).text(), "data");
-    node.keeps(2).await;
+    node.wait_for_file_count(2).await;
 }
 
 #[tokio::test]
@@ -128,9 +145,9 @@ async fn deleted_data_goes_once_its_time_is_over() {
         .start()
         .await;
     let client = node.client();
-    let id = client.active(json!({}), "data").await;
+    let id = client.create_active(json!({}), "data").await;
     client.remove(&id).await.expect(204);
-    node.keeps(0).await;
-    client.act(&id, "restore").await.expect(404);
+    node.wait_for_file_count(0).await;
+    client.post_action(&id, "restore").await.expect(404);
     client.create(json!({"id": id})).await.expect(409);
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 const MIB: usize = 1 << 20;
 
 async fn upload_as(client: &Client, format: &str, data: Vec<u8>) -> u16 {
-    let id = client.created(json!({"disk_format": format})).await;
+    let id = client.create_queued(json!({"disk_format": format})).await;
     client.upload(&id, data).await.status
 }
 
@@ -22,15 +22,17 @@ async fn ossa_2012_017_a_foreign_delete_is_refused_before_it_reaches_the_store()
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
     let public = admin
-        .active(json!({"visibility": "public", "owner": "alpha"}), "bytes")
+        .create_active(json!({"visibility": "public", "owner": "alpha"}), "bytes")
         .await;
     let community = owner
-        .active(json!({"visibility": "community"}), "bytes")
+        .create_active(json!({"visibility": "community"}), "bytes")
         .await;
-    let shared = owner.active(json!({"visibility": "shared"}), "bytes").await;
+    let shared = owner
+        .create_active(json!({"visibility": "shared"}), "bytes")
+        .await;
     owner.share(&shared, "beta").await.expect(200);
     let private = owner
-        .active(json!({"visibility": "private"}), "bytes")
+        .create_active(json!({"visibility": "private"}), "bytes")
         .await;
     for (id, status) in [
         (&public, 403),
@@ -48,7 +50,7 @@ async fn ossa_2012_017_a_foreign_delete_is_refused_before_it_reaches_the_store()
 async fn ossa_2013_007_a_warm_download_carries_no_location() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
-    let id = owner.active(json!({}), "bytes").await;
+    let id = owner.create_active(json!({}), "bytes").await;
     for _ in 0..2 {
         let answer = owner.download(&id).await.expect(200);
         for (name, value) in &answer.headers {
@@ -77,7 +79,7 @@ async fn ossa_2013_027_the_download_policy_holds_for_warm_data_and_ranges() {
         .await;
     let member = node.client_of(&Persona::member("alpha"));
     let trusted = node.client_of(&Persona::new("alpha", &["member", "reader", "trusted"]));
-    let id = member.active(json!({}), "bytes").await;
+    let id = member.create_active(json!({}), "bytes").await;
     for _ in 0..2 {
         assert_eq!(trusted.download(&id).await.expect(200).text(), "bytes");
         member.download(&id).await.expect(403);
@@ -106,8 +108,8 @@ async fn ossa_2014_012_a_location_is_never_a_command() {
         let marker = setup.folder().join("executed");
         let node = setup.start().await;
         let client = node.client();
-        let queued = client.created(json!({})).await;
-        let active = client.active(json!({}), "bytes").await;
+        let queued = client.create_queued(json!({})).await;
+        let active = client.create_active(json!({}), "bytes").await;
         let touch = format!("touch {}", marker.display());
         for url in [
             format!("sheepdog://127.0.0.1:7000;{touch};image"),
@@ -159,15 +161,15 @@ async fn ossa_2014_028_a_chunked_upload_over_the_cap_is_cut_and_gone() {
         .start()
         .await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let pieces: Vec<Bytes> = (0..64).map(|seed| random_bytes(MIB, seed)).collect();
     let call = client.file(&id).stream(stream::iter(pieces));
     // The node rejects the upload while the client is still sending, so the client may see only a broken connection.
-    if let Ok(answer) = call.attempt().await {
+    if let Ok(answer) = call.try_send().await {
         assert_eq!(answer.status, 413);
     }
-    client.reaches(&id, "queued").await;
-    node.keeps(0).await;
+    client.wait_for_status(&id, "queued").await;
+    node.wait_for_file_count(0).await;
 }
 
 #[tokio::test]
@@ -178,8 +180,8 @@ async fn ossa_2014_041_host_files_cannot_be_made_locations() {
             .start()
             .await;
         let client = node.client();
-        let queued = client.created(json!({})).await;
-        let active = client.active(json!({}), "bytes").await;
+        let queued = client.create_queued(json!({})).await;
+        let active = client.create_active(json!({}), "bytes").await;
         for url in [
             "file:///etc/passwd",
             "FILE:///etc/passwd",
@@ -227,7 +229,7 @@ async fn ossa_2015_003_deleting_while_uploading_does_not_hoard_bytes() {
         .await;
     let client = node.client_of(&Persona::member("alpha"));
     for _ in 0..10 {
-        let id = client.created(json!({})).await;
+        let id = client.create_queued(json!({})).await;
         let upload = tokio::spawn({
             let (client, id) = (client.clone(), id.clone());
             async move {
@@ -235,7 +237,7 @@ async fn ossa_2015_003_deleting_while_uploading_does_not_hoard_bytes() {
                 client
                     .file(&id)
                     .stream(stream::iter(pieces))
-                    .attempt()
+                    .try_send()
                     .await
                     .map(|a| a.status)
             }
@@ -249,8 +251,10 @@ async fn ossa_2015_003_deleting_while_uploading_does_not_hoard_bytes() {
         let _ = upload.await.unwrap();
         client.show(&id).await.expect(404);
     }
-    node.keeps(0).await;
-    client.active(json!({}), random_bytes(4 * MIB, 1)).await;
+    node.wait_for_file_count(0).await;
+    client
+        .create_active(json!({}), random_bytes(4 * MIB, 1))
+        .await;
 }
 
 #[tokio::test]
@@ -266,12 +270,12 @@ async fn ossa_2015_014_a_qcow2_with_a_backing_file_is_refused() {
 async fn ossa_2015_019_the_status_cannot_be_set_by_headers_or_patch() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.active(json!({}), "bytes").await;
+    let id = client.create_active(json!({}), "bytes").await;
     let evil = client
-        .with("x-image-meta-status", "queued")
-        .with("x-image-meta-name", "evil")
-        .with("x-image-meta-owner", "evil")
-        .with("x-image-meta-checksum", "evil");
+        .with_header("x-image-meta-status", "queued")
+        .with_header("x-image-meta-name", "evil")
+        .with_header("x-image-meta-owner", "evil")
+        .with_header("x-image-meta-checksum", "evil");
     evil.upload(&id, "other").await.expect(409);
     evil.replace(&id, "min_ram", json!(1)).await.expect(200);
     evil.patch(
@@ -294,7 +298,7 @@ async fn ossa_2016_006_the_last_location_stays_and_active_data_never_changes() {
         .start()
         .await;
     let client = node.client();
-    let id = client.active(json!({}), "bytes").await;
+    let id = client.create_active(json!({}), "bytes").await;
     for document in [
         json!([{"op": "remove", "path": "/locations/0"}]),
         json!([{"op": "replace", "path": "/locations", "value": []}]),
@@ -403,7 +407,9 @@ async fn ossa_2016_012_crafted_images_cost_bounded_time_and_memory() {
     let client = node.client();
     // Warm up with plain data of the same size, so that normal upload memory is not attributed to the crafted images.
     for seed in 0..8 {
-        let id = client.active(json!({}), random_bytes(2 * MIB, seed)).await;
+        let id = client
+            .create_active(json!({}), random_bytes(2 * MIB, seed))
+            .await;
         client.remove(&id).await.expect(204);
     }
     let before = node.anonymous_memory();
@@ -413,7 +419,7 @@ async fn ossa_2016_012_crafted_images_cost_bounded_time_and_memory() {
             let mut uploads = Vec::new();
             for _ in 0..4 {
                 let (client, data) = (client.clone(), data.clone());
-                let id = client.created(json!({"disk_format": declared})).await;
+                let id = client.create_queued(json!({"disk_format": declared})).await;
                 uploads.push(tokio::spawn(async move {
                     let answer = client.upload(&id, data).await;
                     client.remove(&id).await.expect(204);
@@ -440,7 +446,7 @@ async fn ossa_2016_012_crafted_images_cost_bounded_time_and_memory() {
     let grown = peak - before;
     assert!(grown < 64 << 20, "{grown} bytes more than before");
     client
-        .active(json!({"disk_format": "qcow2"}), samples::qcow2(1 << 20))
+        .create_active(json!({"disk_format": "qcow2"}), samples::qcow2(1 << 20))
         .await;
 }
 
@@ -534,13 +540,13 @@ async fn cve_2022_47951_a_descriptor_that_is_not_quite_text_is_refused() {
         }),
     ] {
         for format in ["vmdk", "raw", "ami"] {
-            let id = client.created(json!({"disk_format": format})).await;
+            let id = client.create_queued(json!({"disk_format": format})).await;
             let status = client.upload(&id, data.clone()).await.status;
             assert_eq!(status, 415, "{what} as {format}");
             client.download(&id).await.expect(204);
         }
     }
-    node.keeps(0).await;
+    node.wait_for_file_count(0).await;
 }
 
 #[tokio::test]
@@ -574,7 +580,7 @@ async fn ossa_2013_012_a_virtual_size_bomb_is_told_and_not_inflated() {
     let data = samples::qcow2(10 << 40);
     let id = node
         .client()
-        .active(json!({"disk_format": "qcow2"}), data.clone())
+        .create_active(json!({"disk_format": "qcow2"}), data.clone())
         .await;
     let image = node.client().show(&id).await.expect(200).json();
     assert_eq!(image["virtual_size"], 10_u64 << 40);
@@ -589,7 +595,7 @@ async fn ossa_2015_009_scripts_in_metadata_stay_data() {
     let client = node.client();
     let script = "<script>alert(1)</script>";
     let id = client
-        .created(json!({"name": script, "color": script}))
+        .create_queued(json!({"name": script, "color": script}))
         .await;
     let answer = client.show(&id).await.expect(200);
     assert!(
@@ -598,7 +604,7 @@ async fn ossa_2015_009_scripts_in_metadata_stay_data() {
             .unwrap()
             .starts_with("application/json")
     );
-    let html = client.with("accept", "text/html");
+    let html = client.with_header("accept", "text/html");
     for answer in [
         html.list("visibility=%3Cscript%3Ealert(1)%3C%2Fscript%3E")
             .await,
@@ -622,7 +628,7 @@ async fn ossa_2024_003_checksums_are_always_there_after_an_upload() {
     let client = node.client();
     for container in ["bare", "ovf"] {
         let id = client
-            .active(json!({"container_format": container}), "bytes")
+            .create_active(json!({"container_format": container}), "bytes")
             .await;
         let image = client.show(&id).await.expect(200);
         assert_eq!(image.field("checksum").len(), 32);
@@ -637,7 +643,7 @@ async fn ossn_0005_an_image_cannot_be_pushed_into_anothers_list() {
     let owner = node.client_of(&Persona::member("alpha"));
     let victim = node.client_of(&Persona::member("victim"));
     let id = owner
-        .active(json!({"name": "ubuntu", "visibility": "shared"}), "evil")
+        .create_active(json!({"name": "ubuntu", "visibility": "shared"}), "evil")
         .await;
     owner.share(&id, "victim").await.expect(200);
     assert!(victim.list_all("").await.is_empty());
@@ -657,7 +663,7 @@ async fn ossn_0015_only_admins_publish() {
         .create(json!({"visibility": "public"}))
         .await
         .expect(403);
-    let id = member.created(json!({})).await;
+    let id = member.create_queued(json!({})).await;
     member
         .replace(&id, "visibility", json!("public"))
         .await
@@ -678,7 +684,7 @@ async fn ossn_0075_the_id_of_a_deleted_image_is_not_given_to_another_project() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
-    let id = owner.active(json!({}), "bytes").await;
+    let id = owner.create_active(json!({}), "bytes").await;
     owner.remove(&id).await.expect(204);
     for case in [id.clone(), id.to_uppercase()] {
         other.create(json!({"id": case})).await.expect(409);
@@ -690,7 +696,7 @@ async fn ossn_0075_the_id_of_a_deleted_image_is_not_given_to_another_project() {
 async fn a_refused_upload_cannot_be_downloaded() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({"disk_format": "qcow2"})).await;
+    let id = client.create_queued(json!({"disk_format": "qcow2"})).await;
     client.upload(&id, "not a qcow2 at all").await.expect(415);
     client.download(&id).await.expect(204);
     assert!(client.show(&id).await.json()["os_hash_value"].is_null());

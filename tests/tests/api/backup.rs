@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::{
     cluster::{leader, start},
-    moved_directories::{eager, swept},
+    moved_directories::{wait_for_orphan_scan, with_fast_orphan_scan},
 };
 
 async fn snapshot(node: &Node, words: &[&str]) -> String {
@@ -26,8 +26,8 @@ fn text(path: &Path) -> &str {
 async fn a_new_cluster_begins_with_what_a_backup_has_and_takes_the_stores() {
     let mut node = Setup::new().start().await;
     let client = node.client();
-    let kept = client.active(json!({"name": "kept"}), "data").await;
-    let gone = client.created(json!({})).await;
+    let kept = client.create_active(json!({"name": "kept"}), "data").await;
+    let gone = client.create_queued(json!({})).await;
     client.remove(&gone).await.expect(204);
     let version = client.show(&kept).await.expect(200);
     let version = version.header("etag").unwrap().to_owned();
@@ -41,7 +41,7 @@ async fn a_new_cluster_begins_with_what_a_backup_has_and_takes_the_stores() {
         "{}",
         again.stderr
     );
-    let later = client.created(json!({})).await;
+    let later = client.create_queued(json!({})).await;
     let inspect = async |file: &Path| {
         let words = ["cluster", "snapshot", "inspect", text(file), "-o", "json"];
         glimpse(node.folder(), &words, &[]).await
@@ -94,7 +94,7 @@ async fn a_new_cluster_begins_with_what_a_backup_has_and_takes_the_stores() {
     client.show(&later).await.expect(404);
     let taken = client.create(json!({"id": gone})).await;
     assert_eq!(taken.status, 409);
-    client.active(json!({}), "new").await;
+    client.create_active(json!({}), "new").await;
     // The old cluster is locked out of the store.
     node.stop().await;
     fs::rename(node.data(), node.folder().join("new")).unwrap();
@@ -111,7 +111,7 @@ async fn what_one_of_three_has_left_is_enough_to_begin_anew() {
     let (_shared, mut nodes) = start(3).await;
     let mut known = Vec::new();
     for node in &nodes {
-        known.push(node.client().active(json!({}), "data").await);
+        known.push(node.client().create_active(json!({}), "data").await);
     }
     let lost = leader(&nodes).await;
     let left = (lost + 1) % 3;
@@ -132,7 +132,7 @@ async fn what_one_of_three_has_left_is_enough_to_begin_anew() {
     for id in &known {
         assert_eq!(node.client().download(id).await.expect(200).text(), "data");
     }
-    node.client().created(json!({})).await;
+    node.client().create_queued(json!({})).await;
     eventually("it is alone", async || {
         let status = node.command(&["cluster", "status", "-o", "json"]).await;
         let status: Value = serde_json::from_str(&status.stdout).ok()?;
@@ -143,15 +143,15 @@ async fn what_one_of_three_has_left_is_enough_to_begin_anew() {
 
 #[tokio::test]
 async fn a_new_cluster_removes_nothing_that_was_written_after_its_backup() {
-    let mut node = eager().more_stores("b").start().await;
+    let mut node = with_fast_orphan_scan().add_file_store("b").start().await;
     let client = node.client();
     let (moved, late) = (
-        client.active(json!({}), "data").await,
-        client.created(json!({})).await,
+        client.create_active(json!({}), "data").await,
+        client.create_queued(json!({})).await,
     );
     let copy = json!({"method": {"name": "copy-image"}, "stores": ["b"]});
     client.import(&moved, copy).await.expect(202);
-    assert_eq!(client.task_ends(&moved).await["status"], "success");
+    assert_eq!(client.wait_for_task(&moved).await["status"], "success");
     // Replace the object with a directory, so that its deletion fails and stays queued.
     let object = node.images().join(&moved);
     fs::remove_file(&object).unwrap();
@@ -173,6 +173,6 @@ async fn a_new_cluster_removes_nothing_that_was_written_after_its_backup() {
     let said = snapshot(&node, &["restore", text(&file)]).await;
     assert!(said.contains(&moved), "{said}");
     node.restart().await;
-    swept(&node.client(), &node.images()).await;
+    wait_for_orphan_scan(&node.client(), &node.images()).await;
     assert!(object.exists() && node.images().join(&late).exists());
 }

@@ -6,7 +6,7 @@ use glimpse_tests::{Client, Node, Persona, Setup, eventually, md5_hex, random_by
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::{patient, start_each},
+    cluster::{start_each, with_long_election_timeout},
     integrity::{files, flip},
 };
 
@@ -32,15 +32,15 @@ fn row(state: &Value, list: &str, id: &str) -> Option<Value> {
 }
 
 /// Waits until the image appears in the named list, and returns its entry.
-async fn listed(client: &Client, list: &str, id: &str) -> Value {
+async fn wait_until_listed(client: &Client, list: &str, id: &str) -> Value {
     eventually(list, async || row(&state(client).await, list, id)).await
 }
 
-async fn put(client: &Client, id: &str) -> glimpse_tests::Answer {
+async fn put(client: &Client, id: &str) -> glimpse_tests::TestResponse {
     client.call("PUT", &format!("/v2/cache/{id}")).send().await
 }
 
-async fn clear(client: &Client, target: &str) -> glimpse_tests::Answer {
+async fn clear(client: &Client, target: &str) -> glimpse_tests::TestResponse {
     let call = client.call("DELETE", "/v2/cache");
     call.header("x-image-cache-clear-target", target)
         .send()
@@ -50,7 +50,7 @@ async fn clear(client: &Client, target: &str) -> glimpse_tests::Answer {
 /// Uploads an image of `chunks` full chunks without reading it, and returns its ID and data.
 async fn image(client: &Client, chunks: usize, seed: u64) -> (String, Bytes) {
     let data = random_bytes(chunks * MIB, seed);
-    (client.active(json!({}), data.clone()).await, data)
+    (client.create_active(json!({}), data.clone()).await, data)
 }
 
 #[tokio::test]
@@ -91,7 +91,7 @@ async fn a_queued_image_is_fetched_and_one_that_cannot_be_says_so() {
     let client = node.client();
     let (id, data) = image(&client, 3, 2).await;
     put(&client, &id).await.expect(202);
-    listed(&client, "cached_images", &id).await;
+    wait_until_listed(&client, "cached_images", &id).await;
     assert_eq!(state(&client).await["queued_images"], json!([]));
     // The cached image can be served without the store.
     for file in node.stored_files() {
@@ -101,7 +101,7 @@ async fn a_queued_image_is_fetched_and_one_that_cannot_be_says_so() {
 
     put(&client, UNKNOWN).await.expect(404);
     put(&client, "no-uuid").await.expect(404);
-    let queued = client.created(json!({})).await;
+    let queued = client.create_queued(json!({})).await;
     put(&client, &queued).await.expect(400);
 }
 
@@ -116,10 +116,10 @@ async fn a_fetch_that_always_fails_is_given_up_and_told() {
     }
     put(&client, &id).await.expect(202);
     put(&client, &large).await.expect(202);
-    let failed = listed(&client, "failed_images", &id).await;
+    let failed = wait_until_listed(&client, "failed_images", &id).await;
     assert!(!failed["message"].as_str().unwrap().is_empty());
     assert!(failed["failed_at"].is_f64());
-    listed(&client, "failed_images", &large).await;
+    wait_until_listed(&client, "failed_images", &large).await;
     assert!(node.metric("cache_prefetch_failures_total").await >= 2.0);
     assert_eq!(state(&client).await["queued_images"], json!([]));
     // `clean` removes the failure records of deleted images.
@@ -138,7 +138,7 @@ async fn an_image_larger_than_the_cache_is_not_fetched() {
     let client = node.client();
     let (id, _) = image(&client, 5, 5).await;
     put(&client, &id).await.expect(202);
-    let failed = listed(&client, "failed_images", &id).await;
+    let failed = wait_until_listed(&client, "failed_images", &id).await;
     assert!(
         failed["message"].as_str().unwrap().contains("larger"),
         "{failed}"
@@ -176,8 +176,8 @@ async fn the_queue_is_bounded_and_survives_a_restart() {
     drop(std::fs::remove_dir_all(node.images()));
     std::fs::rename(away, node.images()).unwrap();
     node.restart().await;
-    listed(&client, "cached_images", &images[0]).await;
-    listed(&client, "cached_images", &images[1]).await;
+    wait_until_listed(&client, "cached_images", &images[0]).await;
+    wait_until_listed(&client, "cached_images", &images[1]).await;
 }
 
 #[tokio::test]
@@ -190,8 +190,8 @@ async fn delete_clears_cache_or_queue_or_both() {
     let (id, data) = image(&client, 2, 20).await;
     let (waits, _) = image(&client, 1, 21).await;
     client.download(&id).await.expect(200);
-    listed(&client, "cached_images", &id).await;
-    slots(&node, 2).await;
+    wait_until_listed(&client, "cached_images", &id).await;
+    wait_for_cached_chunks(&node, 2).await;
     // Remove this image's data, so that it can never be fetched and stays queued.
     let lost = node.stored_files();
     let lost = lost.iter().find(|file| file.ends_with(&waits)).unwrap();
@@ -206,7 +206,7 @@ async fn delete_clears_cache_or_queue_or_both() {
     );
     assert_eq!(node.metric("cache_used_slots").await, 0.0);
     assert!(client.download(&id).await.expect(200).body == data);
-    listed(&client, "cached_images", &id).await;
+    wait_until_listed(&client, "cached_images", &id).await;
     clear(&client, "QUEUE").await.expect(204);
     let found = state(&client).await;
     assert_eq!(
@@ -229,13 +229,13 @@ async fn dropping_an_image_leaves_the_chunks_that_another_cached_image_has() {
     let shared = random_bytes(2 * MIB, 30);
     let one = [&shared[..], &random_bytes(MIB, 31)].concat();
     let two = [&shared[..], &random_bytes(MIB, 32)].concat();
-    let one = client.active(json!({}), one).await;
-    let two = client.active(json!({}), two).await;
+    let one = client.create_active(json!({}), one).await;
+    let two = client.create_active(json!({}), two).await;
     for id in [&one, &two] {
         client.download(id).await.expect(200);
-        listed(&client, "cached_images", id).await;
+        wait_until_listed(&client, "cached_images", id).await;
     }
-    slots(&node, 4).await;
+    wait_for_cached_chunks(&node, 4).await;
     let drop_image = async |id: &str| client.delete(&format!("/v2/cache/{id}")).await;
     drop_image(&one).await.expect(204);
     assert_eq!(node.metric("cache_used_slots").await, 3.0);
@@ -252,17 +252,17 @@ async fn dropping_an_image_leaves_the_chunks_that_another_cached_image_has() {
 }
 
 /// Creates two images of four chunks each that share their first two chunks.
-async fn halves(client: &Client) -> [(String, Bytes); 2] {
+async fn half_shared_images(client: &Client) -> [(String, Bytes); 2] {
     let shared = random_bytes(2 * MIB, 30);
     let image = async |seed| {
         let data = Bytes::from([&shared[..], &random_bytes(2 * MIB, seed)].concat());
-        (client.active(json!({}), data.clone()).await, data)
+        (client.create_active(json!({}), data.clone()).await, data)
     };
     [image(31).await, image(32).await]
 }
 
 /// Waits until the disk cache holds exactly `count` chunks.
-async fn slots(node: &Node, count: u32) {
+async fn wait_for_cached_chunks(node: &Node, count: u32) {
     eventually(&format!("{count} chunks"), async || {
         let used = node.metric("cache_used_slots").await;
         (used == f64::from(count)).then_some(())
@@ -274,13 +274,13 @@ async fn slots(node: &Node, count: u32) {
 async fn dropping_an_image_leaves_the_chunks_of_one_that_is_partly_cached() {
     let node = Node::start().await;
     let client = node.client();
-    let [(one, _), (two, data)] = halves(&client).await;
+    let [(one, _), (two, data)] = half_shared_images(&client).await;
     client.download(&one).await.expect(200);
     client.range(&two, "bytes=0-9").await.expect(206);
-    listed(&client, "partial_images", &two).await;
-    slots(&node, 4).await;
+    wait_until_listed(&client, "partial_images", &two).await;
+    wait_for_cached_chunks(&node, 4).await;
     client.delete(&format!("/v2/cache/{one}")).await.expect(204);
-    slots(&node, 2).await;
+    wait_for_cached_chunks(&node, 2).await;
     let filled = node.metric("cache_fill_bytes_total").await;
     let part = client.range(&two, "bytes=0-2097151").await.expect(206);
     assert!(part.body == data[..2 * MIB]);
@@ -291,19 +291,19 @@ async fn dropping_an_image_leaves_the_chunks_of_one_that_is_partly_cached() {
 async fn a_deleted_image_leaves_the_cache_but_for_what_another_one_names() {
     let mut node = Node::start().await;
     let client = node.client();
-    let [(one, _), (two, data)] = halves(&client).await;
+    let [(one, _), (two, data)] = half_shared_images(&client).await;
     for id in [&one, &two] {
         client.download(id).await.expect(200);
-        listed(&client, "cached_images", id).await;
+        wait_until_listed(&client, "cached_images", id).await;
     }
-    slots(&node, 6).await;
+    wait_for_cached_chunks(&node, 6).await;
     // The record of which chunks belong to which image survives a restart.
     node.stop().await;
     node.restart().await;
     let client = node.client();
-    slots(&node, 6).await;
+    wait_for_cached_chunks(&node, 6).await;
     client.remove(&one).await.expect(204);
-    slots(&node, 4).await;
+    wait_for_cached_chunks(&node, 4).await;
     std::fs::rename(node.images(), node.folder().join("away")).unwrap();
     assert!(client.download(&two).await.expect(200).body == data);
     assert_eq!(node.metric("cache_fill_bytes_total").await, 0.0);
@@ -311,21 +311,21 @@ async fn a_deleted_image_leaves_the_cache_but_for_what_another_one_names() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_image_leaves_the_caches_of_all_nodes_also_of_one_that_was_away() {
-    let mut nodes = start_each(3, || patient(Setup::new())).await;
+    let mut nodes = start_each(3, || with_long_election_timeout(Setup::new())).await;
     let client = nodes[0].client();
-    let [(one, _), (two, data)] = halves(&client).await;
+    let [(one, _), (two, data)] = half_shared_images(&client).await;
     for node in &nodes {
         for id in [&one, &two] {
             put(&node.client(), id).await.expect(202);
-            listed(&node.client(), "cached_images", id).await;
+            wait_until_listed(&node.client(), "cached_images", id).await;
         }
-        slots(node, 6).await;
+        wait_for_cached_chunks(node, 6).await;
     }
     nodes[2].stop().await;
     client.remove(&one).await.expect(204);
     nodes[2].restart().await;
     for node in &nodes {
-        slots(node, 4).await;
+        wait_for_cached_chunks(node, 4).await;
         assert!(node.client().download(&two).await.expect(200).body == data);
     }
 }
@@ -338,7 +338,7 @@ async fn the_nodes_that_have_an_image_are_this_one_or_none() {
     let path = format!("/v2/cache/nodes/{id}");
     assert_eq!(client.get(&path).await.expect(200).json(), json!([]));
     client.download(&id).await.expect(200);
-    listed(&client, "cached_images", &id).await;
+    wait_until_listed(&client, "cached_images", &id).await;
     let here = format!("http://{}", node.address());
     assert_eq!(client.get(&path).await.expect(200).json(), json!([here]));
     client
@@ -353,7 +353,9 @@ async fn nobody_but_an_admin_manages_the_cache_by_any_method() {
     let node = Setup::trusted().set("cache.legacy_api", true).start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
-    let id = owner.active(json!({"visibility": "private"}), "data").await;
+    let id = owner
+        .create_active(json!({"visibility": "private"}), "data")
+        .await;
     let paths = [
         "/v2/cache".to_owned(),
         format!("/v2/cache/{id}"),
@@ -387,7 +389,7 @@ async fn nobody_but_an_admin_manages_the_cache_by_any_method() {
     let admin = node.client_of(&Persona::admin());
     assert_eq!(state(&admin).await["cached_images"], json!([]));
     put(&admin, &id).await.expect(202);
-    listed(&admin, "cached_images", &id).await;
+    wait_until_listed(&admin, "cached_images", &id).await;
 }
 
 #[tokio::test]
@@ -452,13 +454,13 @@ async fn row_1_ranges_are_served_from_the_cache_and_fill_it() {
     let client = node.client();
     let (id, data) = image(&client, 2, 60).await;
     client.range(&id, "bytes=0-99").await.expect(206);
-    let partial = listed(&client, "partial_images", &id).await;
+    let partial = wait_until_listed(&client, "partial_images", &id).await;
     assert_eq!(
         (&partial["chunks"], &partial["chunks_cached"]),
         (&json!(2), &json!(1))
     );
     client.range(&id, "bytes=-1").await.expect(206);
-    listed(&client, "cached_images", &id).await;
+    wait_until_listed(&client, "cached_images", &id).await;
     let filled = node.metric("cache_fill_bytes_total").await;
     let part = client.range(&id, "bytes=1048000-1049000").await.expect(206);
     assert!(part.body == data[1_048_000..=1_049_000]);
@@ -489,9 +491,9 @@ async fn row_3_what_a_client_that_leaves_has_read_stays() {
     let node = Node::start().await;
     let client = node.client();
     let (id, data) = image(&client, 40, 62).await;
-    let connection = node.standing_download(&id).await;
+    let connection = node.stalled_download(&id).await;
     drop(connection);
-    let kept = listed(&client, "partial_images", &id).await;
+    let kept = wait_until_listed(&client, "partial_images", &id).await;
     let kept = kept["chunks_cached"].as_u64().unwrap();
     assert!(kept >= 1);
     assert!(client.download(&id).await.expect(200).body == data);
@@ -538,7 +540,7 @@ async fn row_6_nothing_enters_the_cache_unproved() {
     let (id, data) = image(&client, 2, 65).await;
     assert_eq!(flip(&node.images(), &data[5..69]), 1);
     put(&client, &id).await.expect(202);
-    listed(&client, "failed_images", &id).await;
+    wait_until_listed(&client, "failed_images", &id).await;
     let found = state(&client).await;
     assert_eq!(ids(&found, "cached_images").len(), 0, "{found}");
     client.download(&id).await.expect(503);
@@ -547,8 +549,8 @@ async fn row_6_nothing_enters_the_cache_unproved() {
 #[tokio::test]
 async fn row_7_a_fetch_tries_every_location_in_turn() {
     let node = Setup::new()
-        .more_stores("b")
-        .more_stores("c")
+        .add_file_store("b")
+        .add_file_store("c")
         .set("cache.prefetch_attempts", 1)
         .start()
         .await;
@@ -556,7 +558,7 @@ async fn row_7_a_fetch_tries_every_location_in_turn() {
     let (id, data) = image(&client, 2, 68).await;
     let copy = json!({"method": {"name": "copy-image"}, "all_stores": true});
     client.import(&id, copy).await.expect(202);
-    assert_eq!(client.task_ends(&id).await["status"], "success");
+    assert_eq!(client.wait_for_task(&id).await["status"], "success");
     assert_eq!(client.show(&id).await.field("stores"), "local,b,c");
     assert_eq!(node.metric("cache_used_slots").await, 0.0);
     // Remove the data from the first store and corrupt it in the second.
@@ -565,7 +567,7 @@ async fn row_7_a_fetch_tries_every_location_in_turn() {
     }
     assert_eq!(flip(&node.folder().join("b"), &data[5..69]), 1);
     put(&client, &id).await.expect(202);
-    listed(&client, "cached_images", &id).await;
+    wait_until_listed(&client, "cached_images", &id).await;
     assert!(client.download(&id).await.expect(200).body == data);
 }
 
@@ -575,12 +577,12 @@ async fn row_8_a_deleted_image_is_in_no_list_and_never_served() {
     let client = node.client();
     let (id, _) = image(&client, 1, 66).await;
     client.download(&id).await.expect(200);
-    listed(&client, "cached_images", &id).await;
+    wait_until_listed(&client, "cached_images", &id).await;
     client.remove(&id).await.expect(204);
     let found = state(&client).await;
     assert_eq!(ids(&found, "cached_images").len(), 0, "{found}");
     client.download(&id).await.expect(404);
-    slots(&node, 0).await;
+    wait_for_cached_chunks(&node, 0).await;
     client.delete(&format!("/v2/cache/{id}")).await.expect(404);
 }
 
@@ -600,7 +602,7 @@ async fn row_9_the_size_is_a_hard_limit() {
         .map(|file| std::fs::metadata(file).unwrap().len())
         .sum();
     assert!(size < 5 * MIB as u64, "{size}");
-    let partial = listed(&client, "partial_images", &id).await;
+    let partial = wait_until_listed(&client, "partial_images", &id).await;
     assert!(partial["chunks_cached"].as_u64().unwrap() <= 4);
 }
 
@@ -619,7 +621,7 @@ async fn row_10_prune_and_clean_end_whatever_lies_in_the_cache() {
     );
     let cleaned = client.call("POST", "/v2/cache/clean").send().await;
     assert_eq!(cleaned.expect(200).text(), "");
-    listed(&client, "cached_images", &id).await;
+    wait_until_listed(&client, "cached_images", &id).await;
 }
 
 #[tokio::test]
@@ -628,7 +630,7 @@ async fn row_11_prefer_counts_on_a_hit_too() {
     let client = node.client();
     let (id, _) = image(&client, 1, 69).await;
     client.download(&id).await.expect(200);
-    listed(&client, "cached_images", &id).await;
+    wait_until_listed(&client, "cached_images", &id).await;
     let path = |store: &str| format!("/v2/images/{id}/file?prefer={store}");
     client.get(&path("local")).await.expect(200);
     client.get(&path("nowhere")).await.expect(400);
@@ -652,7 +654,10 @@ async fn row_12_hits_cost_no_write_and_survive_a_restart() {
     assert!(!file.exists(), "written before its time");
     node.stop().await;
     node.restart().await;
-    assert_eq!(listed(&client, "cached_images", &id).await, before);
+    assert_eq!(
+        wait_until_listed(&client, "cached_images", &id).await,
+        before
+    );
 }
 
 #[tokio::test]
@@ -690,17 +695,20 @@ async fn row_13_equal_chunks_are_kept_and_fetched_once() {
     let client = node.client();
     let (one, data) = image(&client, 3, 71).await;
     client.download(&one).await.expect(200);
-    let two = client.active(json!({}), data.clone()).await;
-    let zeros = client.active(json!({}), vec![0; 3 * MIB]).await;
+    let two = client.create_active(json!({}), data.clone()).await;
+    let zeros = client.create_active(json!({}), vec![0; 3 * MIB]).await;
     assert!(client.download(&two).await.expect(200).body == data);
     client.download(&zeros).await.expect(200);
     assert_eq!(
         node.metric("cache_fill_bytes_total").await,
         data.len() as f64
     );
-    slots(&node, 3).await;
+    wait_for_cached_chunks(&node, 3).await;
     for (id, hits) in [(&one, 0), (&two, 1), (&zeros, 1)] {
-        assert_eq!(listed(&client, "cached_images", id).await["hits"], hits);
+        assert_eq!(
+            wait_until_listed(&client, "cached_images", id).await["hits"],
+            hits
+        );
     }
 }
 
@@ -711,7 +719,7 @@ async fn row_14_what_is_cached_is_served_without_its_store() {
     let client = node.client();
     let (id, data) = image(&client, 2, 72).await;
     put(&client, &id).await.expect(202);
-    listed(&client, "cached_images", &id).await;
+    wait_until_listed(&client, "cached_images", &id).await;
     std::fs::rename(node.images(), node.folder().join("away")).unwrap();
     assert!(client.download(&id).await.expect(200).body == data);
 }
@@ -722,7 +730,7 @@ async fn row_15_the_checksum_is_listed() {
     let client = node.client();
     let (id, data) = image(&client, 1, 73).await;
     client.download(&id).await.expect(200);
-    let shown = listed(&client, "cached_images", &id).await;
+    let shown = wait_until_listed(&client, "cached_images", &id).await;
     assert_eq!(shown["checksum"], md5_hex(&data));
 }
 
@@ -734,7 +742,7 @@ async fn row_16_every_queued_image_is_fetched_at_once() {
     for seed in 80..85 {
         let (id, _) = image(&client, 1, seed).await;
         put(&client, &id).await.expect(202);
-        listed(&client, "cached_images", &id).await;
+        wait_until_listed(&client, "cached_images", &id).await;
     }
     eventually("five are counted", async || {
         (node.metric("cache_prefetched_images_total").await == 5.0).then_some(())
@@ -757,14 +765,14 @@ async fn what_lies_on_a_disk_of_the_node_is_copied_to_the_pool_only_when_it_is_r
     assert!(client.download(&id).await.expect(200).body == data);
     assert_eq!(node.metric("cache_used_memory_slots").await, 4.0);
     // A verified image in a local store counts as cached, even after a restart with an empty disk cache.
-    listed(&client, "partial_images", &id).await;
+    wait_until_listed(&client, "partial_images", &id).await;
     put(&client, &id).await.expect(202);
-    listed(&client, "cached_images", &id).await;
+    wait_until_listed(&client, "cached_images", &id).await;
     node.stop().await;
     node.restart().await;
     assert_eq!(node.metric("cache_used_slots").await, 0.0);
     let client = node.client();
-    listed(&client, "cached_images", &id).await;
+    wait_until_listed(&client, "cached_images", &id).await;
     for _ in 0..3 {
         assert!(client.download(&id).await.expect(200).body == data);
     }
@@ -827,7 +835,7 @@ async fn what_lies_on_a_disk_of_the_node_is_cached_once_it_was_verified_and_whil
 async fn what_is_damaged_on_the_nodes_disk_is_fetched_from_another_location() {
     let node = Setup::new()
         .store("cache", "auto")
-        .more_stores("b")
+        .add_file_store("b")
         .set("cache.prefetch_attempts", 1)
         .start()
         .await;
@@ -835,10 +843,10 @@ async fn what_is_damaged_on_the_nodes_disk_is_fetched_from_another_location() {
     let (id, data) = image(&client, 3, 94).await;
     let copy = json!({"method": {"name": "copy-image"}, "all_stores": true});
     client.import(&id, copy).await.expect(202);
-    assert_eq!(client.task_ends(&id).await["status"], "success");
+    assert_eq!(client.wait_for_task(&id).await["status"], "success");
     assert_eq!(flip(&node.images(), &data[5..69]), 1);
     put(&client, &id).await.expect(202);
-    listed(&client, "cached_images", &id).await;
+    wait_until_listed(&client, "cached_images", &id).await;
     std::fs::rename(node.folder().join("b"), node.folder().join("away")).unwrap();
     assert!(client.download(&id).await.expect(200).body == data);
 }
@@ -868,7 +876,7 @@ async fn answers_say_whether_the_cache_had_what_was_asked_for() {
     let node = setup.set("auth.policy_file", policy).start().await;
     let client = node.client_of(&Persona::admin());
     let public = json!({"visibility": "public"});
-    let id = client.active(public, random_bytes(3 * MIB, 1)).await;
+    let id = client.create_active(public, random_bytes(3 * MIB, 1)).await;
     let part = "bytes=0-9";
     for (range, had) in [
         (Some(part), "glimpse; fwd=miss"),
@@ -892,7 +900,7 @@ async fn the_command_fetches_shows_and_drops() {
     let node = Node::start().await;
     let client = node.client();
     let id = client
-        .active(json!({"name": "boot"}), random_bytes(2 * MIB, 1))
+        .create_active(json!({"name": "boot"}), random_bytes(2 * MIB, 1))
         .await;
     let told = async |words: &[&str]| {
         let told = node.command(&[&["cache"], words].concat()).await;
@@ -938,7 +946,10 @@ async fn a_pinned_image_is_fetched_and_stays_whatever_else_is_read() {
     let (id, data) = image(&client, 4, 1).await;
     let told = node.command(&["cache", "pin", &id]).await;
     assert_eq!(told.stdout, format!("pinned     {id}\n"), "{}", told.stderr);
-    assert_eq!(listed(&client, "cached_images", &id).await["pinned"], true);
+    assert_eq!(
+        wait_until_listed(&client, "cached_images", &id).await["pinned"],
+        true
+    );
     for seed in 2..5 {
         let (other, _) = image(&client, 10, seed).await;
         client.download(&other).await.expect(200);
@@ -983,7 +994,7 @@ async fn explain_says_where_chunks_are_and_why_a_download_had_to_wait() {
     let client = node.client();
     let mut data = vec![0; 2 * MIB];
     data.extend(random_bytes(3 * MIB, 1));
-    let id = client.active(json!({"name": "boot"}), data).await;
+    let id = client.create_active(json!({"name": "boot"}), data).await;
     let explain = async |what: &str| {
         let told = node.command(&["cache", "explain", what]).await;
         assert_eq!(told.code, Some(0), "{}", told.stderr);
@@ -1027,7 +1038,9 @@ async fn a_request_without_a_download_is_told_to_be_refused_or_not_known() {
         .start()
         .await;
     let client = node.client();
-    let id = client.active(json!({"name": "small"}), "bytes").await;
+    let id = client
+        .create_active(json!({"name": "small"}), "bytes")
+        .await;
     let ask = async |path: &str, name: &str| {
         let call = client
             .call("GET", path)
@@ -1068,7 +1081,7 @@ async fn a_request_without_a_download_is_told_to_be_refused_or_not_known() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_asked_of_all_nodes_is_done_and_told_by_all_of_them() {
-    let setup = || patient(Setup::new()).set("cache.legacy_api", true);
+    let setup = || with_long_election_timeout(Setup::new()).set("cache.legacy_api", true);
     let mut nodes = start_each(3, setup).await;
     let clients: Vec<Client> = nodes.iter().map(Node::client).collect();
     let (id, data) = image(&clients[0], 3, 1).await;
@@ -1171,6 +1184,6 @@ async fn a_trusted_store_is_read_straight_and_a_cut_file_breaks_the_transfer() {
     let file = std::fs::File::options().write(true).open(stored).unwrap();
     file.set_len(2 * MIB as u64).unwrap();
     let broken = client.call("GET", &format!("/v2/images/{id}/file"));
-    let broken = broken.attempt().await;
+    let broken = broken.try_send().await;
     assert!(broken.is_err());
 }

@@ -1,35 +1,36 @@
 //! Tests for `/v2/images/{id}/glimpse/v1/`: manifests, and delta uploads that refer to chunks of other images.
 
 use glimpse_tests::{
-    Answer, Client, Persona, Setup, md5_hex, random_bytes, sha512_hex, sites::begin_parts,
+    Client, Persona, Setup, TestResponse, md5_hex, random_bytes, sha512_hex,
+    sites::begin_resumable_upload,
 };
 use serde_json::json;
 use uuid::Uuid;
 
 const MIB: usize = 1 << 20;
 
-async fn manifest(client: &Client, id: &str) -> Answer {
+async fn manifest(client: &Client, id: &str) -> TestResponse {
     client
         .get(&format!("/v2/images/{id}/glimpse/v1/manifest"))
         .await
 }
 
 /// Returns the digest of a single-chunk image's chunk, which is the last 32 bytes of its manifest.
-async fn name(client: &Client, id: &str) -> Vec<u8> {
+async fn chunk_digest(client: &Client, id: &str) -> Vec<u8> {
     let body = manifest(client, id).await.expect(200).body;
     body[body.len() - 32..].to_vec()
 }
 
-fn held(name: &[u8], image: &str, index: u32) -> Vec<u8> {
+fn reference_entry(name: &[u8], image: &str, index: u32) -> Vec<u8> {
     let image = Uuid::parse_str(image).unwrap();
     [&[2], name, image.as_bytes(), &index.to_le_bytes()].concat()
 }
 
-fn sent(name: &[u8], data: &[u8]) -> Vec<u8> {
+fn data_entry(name: &[u8], data: &[u8]) -> Vec<u8> {
     [&[1], name, data].concat()
 }
 
-async fn delta(client: &Client, id: &str, size: usize, entries: Vec<u8>) -> Answer {
+async fn delta(client: &Client, id: &str, size: usize, entries: Vec<u8>) -> TestResponse {
     client
         .call("PUT", &format!("/v2/images/{id}/glimpse/v1/delta"))
         .header("content-type", "application/octet-stream")
@@ -44,13 +45,13 @@ fn bare(data: &[u8]) -> Vec<u8> {
 }
 
 /// Sends the final part of a resumable upload as a delta. `from` is the part's offset and `size` is the total length.
-async fn rest(
+async fn send_final_delta(
     client: &Client,
     id: &str,
     (from, size): (usize, usize),
     hashes: &str,
     entries: Vec<u8>,
-) -> Answer {
+) -> TestResponse {
     client
         .call("PATCH", &format!("/v2/images/{id}/uploads/current"))
         .header("content-type", "application/vnd.glimpse.delta")
@@ -68,15 +69,15 @@ async fn a_delta_of_held_sent_and_zero_chunks_is_an_upload_like_any_other() {
     let node = Setup::trusted().start().await;
     let client = node.client_of(&Persona::member("a"));
     let (first, last) = (random_bytes(MIB, 1), random_bytes(77, 2));
-    let holder = client.active(json!({}), first.clone()).await;
-    let other = client.active(json!({}), last.clone()).await;
+    let holder = client.create_active(json!({}), first.clone()).await;
+    let other = client.create_active(json!({}), last.clone()).await;
     let entries = [
-        held(&name(&client, &holder).await, &holder, 0),
+        reference_entry(&chunk_digest(&client, &holder).await, &holder, 0),
         vec![0],
-        sent(&name(&client, &other).await, &last),
+        data_entry(&chunk_digest(&client, &other).await, &last),
     ];
     let (id, data) = (
-        client.created(json!({})).await,
+        client.create_queued(json!({})).await,
         [&first[..], &vec![0; MIB], &last].concat(),
     );
     manifest(&client, &id).await.expect(204);
@@ -97,8 +98,8 @@ async fn a_delta_of_held_sent_and_zero_chunks_is_an_upload_like_any_other() {
     delta(&client, &id, 1, vec![0]).await.expect(409);
 
     // Format inspection covers referenced chunks as well as uploaded chunks.
-    let id = client.created(json!({"disk_format": "qcow2"})).await;
-    let entry = held(&name(&client, &other).await, &other, 0);
+    let id = client.create_queued(json!({"disk_format": "qcow2"})).await;
+    let entry = reference_entry(&chunk_digest(&client, &other).await, &other, 0);
     delta(&client, &id, last.len(), entry).await.expect(415);
 }
 
@@ -107,34 +108,37 @@ async fn the_name_of_a_chunk_gives_no_right_to_it_and_no_word_of_it() {
     let node = Setup::trusted().start().await;
     let [owner, stranger] = ["a", "b"].map(|project| node.client_of(&Persona::member(project)));
     let admin = node.client_of(&Persona::admin());
-    let private = owner.active(json!({}), "secret").await;
+    let private = owner.create_active(json!({}), "secret").await;
     let withheld = owner
-        .active(json!({"visibility": "community"}), "secret")
+        .create_active(json!({"visibility": "community"}), "secret")
         .await;
-    admin.act(&withheld, "deactivate").await.expect(204);
-    let own = stranger.active(json!({}), "public").await;
-    let (secret, absent) = (name(&owner, &private).await, Uuid::new_v4().to_string());
+    admin.post_action(&withheld, "deactivate").await.expect(204);
+    let own = stranger.create_active(json!({}), "public").await;
+    let (secret, absent) = (
+        chunk_digest(&owner, &private).await,
+        Uuid::new_v4().to_string(),
+    );
     manifest(&stranger, &private).await.expect(404);
     manifest(&stranger, &withheld).await.expect(403);
     manifest(&node.client(), &private).await.expect(401);
 
-    let id = stranger.created(json!({})).await;
+    let id = stranger.create_queued(json!({})).await;
     let mut answers = Vec::new();
     for image in [&private, &withheld, &absent, &own] {
-        let answer = delta(&stranger, &id, 6, held(&secret, image, 0)).await;
+        let answer = delta(&stranger, &id, 6, reference_entry(&secret, image, 0)).await;
         answers.push(answer.expect(409).text().replace(image, ""));
-        stranger.reaches(&id, "queued").await;
+        stranger.wait_for_status(&id, "queued").await;
     }
     answers.dedup();
     assert_eq!(answers.len(), 1, "{answers:?}");
-    delta(&owner, &id, 6, held(&secret, &private, 0))
+    delta(&owner, &id, 6, reference_entry(&secret, &private, 0))
         .await
         .expect(404);
     let reader = node.client_of(&Persona::reader("b"));
     delta(&reader, &id, 6, vec![0]).await.expect(403);
 
     owner.share(&private, "b").await.expect(200);
-    delta(&stranger, &id, 6, held(&secret, &private, 0))
+    delta(&stranger, &id, 6, reference_entry(&secret, &private, 0))
         .await
         .expect(204);
 }
@@ -143,35 +147,35 @@ async fn the_name_of_a_chunk_gives_no_right_to_it_and_no_word_of_it() {
 async fn a_delta_that_is_not_what_it_says_leaves_the_image_queued() {
     let node = Setup::new().start().await;
     let client = node.client();
-    let holder = client.active(json!({}), "abc").await;
+    let holder = client.create_active(json!({}), "abc").await;
     let (name, id) = (
-        name(&client, &holder).await,
-        client.created(json!({})).await,
+        chunk_digest(&client, &holder).await,
+        client.create_queued(json!({})).await,
     );
     for (size, entries, status) in [
-        (3, sent(&name, b"abd"), 400),
-        (3, sent(&name, b"ab"), 400),
-        (3, sent(&name, b"abc\0"), 400),
-        (3, sent(&name[..9], b""), 400),
+        (3, data_entry(&name, b"abd"), 400),
+        (3, data_entry(&name, b"ab"), 400),
+        (3, data_entry(&name, b"abc\0"), 400),
+        (3, data_entry(&name[..9], b""), 400),
         (3, vec![4], 400),
         (3, bare(b""), 400),
         (3, bare(b"abcd"), 400),
         (3, [bare(b"a"), vec![0]].concat(), 400),
         (3, vec![], 400),
         (MIB + 1, vec![0], 400),
-        (4, held(&name, &holder, 0), 409),
-        (3, held(&name, &holder, 1), 409),
-        (3, held(&name, &holder, u32::MAX), 409),
-        (3, held(&name, &id, 0), 409),
+        (4, reference_entry(&name, &holder, 0), 409),
+        (3, reference_entry(&name, &holder, 1), 409),
+        (3, reference_entry(&name, &holder, u32::MAX), 409),
+        (3, reference_entry(&name, &id, 0), 409),
         (1 << 50, vec![0], 413),
     ] {
         delta(&client, &id, size, entries).await.expect(status);
-        client.reaches(&id, "queued").await;
+        client.wait_for_status(&id, "queued").await;
     }
     let without_size = client.call("PUT", &format!("/v2/images/{id}/glimpse/v1/delta"));
     let without_size = without_size.header("content-type", "application/octet-stream");
     without_size.body(vec![0]).send().await.expect(400);
-    node.keeps(1).await;
+    node.wait_for_file_count(1).await;
 }
 
 #[tokio::test]
@@ -179,34 +183,43 @@ async fn the_rest_of_an_upload_may_be_a_delta_and_the_whole_must_have_the_hashes
     let node = Setup::trusted().start().await;
     let [client, stranger] = ["a", "b"].map(|project| node.client_of(&Persona::member(project)));
     let (holder, private) = (
-        client.active(json!({}), "end").await,
-        stranger.active(json!({}), "end").await,
+        client.create_active(json!({}), "end").await,
+        stranger.create_active(json!({}), "end").await,
     );
-    let (first, name) = (random_bytes(MIB, 1), name(&client, &holder).await);
+    let (first, name) = (random_bytes(MIB, 1), chunk_digest(&client, &holder).await);
     let data = [&first[..], &vec![0; MIB], b"end"].concat();
-    let entries = |holder: &str| [bare(&first[7..]), vec![0], held(&name, holder, 0)].concat();
+    let entries = |holder: &str| {
+        [
+            bare(&first[7..]),
+            vec![0],
+            reference_entry(&name, holder, 0),
+        ]
+        .concat()
+    };
     let (md5, sha512, range) = (md5_hex(&data), sha512_hex(&data), (7, data.len()));
     let (id, right) = (
-        client.created(json!({})).await,
+        client.create_queued(json!({})).await,
         format!("md5={md5}, sha512={sha512}"),
     );
     for wrong in [
         format!("md5={}, sha256=00", md5_hex(b"")),
         format!("md5={md5}, sha512={}", sha512_hex(b"")),
     ] {
-        begin_parts(&client, &id, &first[..7]).await;
-        let refusal = rest(&client, &id, range, &wrong, entries(&holder)).await;
+        begin_resumable_upload(&client, &id, &first[..7]).await;
+        let refusal = send_final_delta(&client, &id, range, &wrong, entries(&holder)).await;
         assert!(refusal.expect(400).text().contains("not the hashes"));
-        client.reaches(&id, "queued").await;
+        client.wait_for_status(&id, "queued").await;
     }
 
-    begin_parts(&client, &id, &first[..7]).await;
-    let vacuous = rest(&client, &id, range, "sha256=00", vec![0]).await;
+    begin_resumable_upload(&client, &id, &first[..7]).await;
+    let vacuous = send_final_delta(&client, &id, range, "sha256=00", vec![0]).await;
     assert!(vacuous.expect(400).text().contains("must be md5"));
-    let refusal = rest(&client, &id, range, &right, entries(&private)).await;
+    let refusal = send_final_delta(&client, &id, range, &right, entries(&private)).await;
     assert!(refusal.expect(409).text().contains(&private));
-    let (range, last) = ((2 * MIB, data.len()), held(&name, &holder, 0));
-    rest(&client, &id, range, &right, last).await.expect(204);
+    let (range, last) = ((2 * MIB, data.len()), reference_entry(&name, &holder, 0));
+    send_final_delta(&client, &id, range, &right, last)
+        .await
+        .expect(204);
     assert!(client.download(&id).await.body == data);
 }
 
@@ -214,8 +227,8 @@ async fn the_rest_of_an_upload_may_be_a_delta_and_the_whole_must_have_the_hashes
 async fn what_was_kept_of_a_bad_chunk_becomes_no_image_for_want_of_hashes() {
     let mut node = Setup::new().start().await;
     let client = node.client();
-    let name = name(&client, &client.active(json!({}), "abc").await).await;
-    let id = client.created(json!({})).await;
+    let name = chunk_digest(&client, &client.create_active(json!({}), "abc").await).await;
+    let id = client.create_queued(json!({})).await;
     let part = async |client: &Client, kind: &str, from: &str, complete: &str, body: Vec<u8>| {
         client
             .call("PATCH", &format!("/v2/images/{id}/uploads/current"))
@@ -227,13 +240,14 @@ async fn what_was_kept_of_a_bad_chunk_becomes_no_image_for_want_of_hashes() {
             .send()
             .await
     };
-    let wants_hashes = |answer: Answer| answer.expect(400).text().contains("x-glimpse-hashes");
+    let wants_hashes =
+        |answer: TestResponse| answer.expect(400).text().contains("x-glimpse-hashes");
     let delta = "vnd.glimpse.delta";
-    begin_parts(&client, &id, b"").await;
+    begin_resumable_upload(&client, &id, b"").await;
     assert!(wants_hashes(
-        part(&client, delta, "0", "?1", sent(&name, b"abc")).await
+        part(&client, delta, "0", "?1", data_entry(&name, b"abc")).await
     ));
-    part(&client, delta, "0", "?0", sent(&name, b"x"))
+    part(&client, delta, "0", "?0", data_entry(&name, b"x"))
         .await
         .expect(400);
 
@@ -244,9 +258,9 @@ async fn what_was_kept_of_a_bad_chunk_becomes_no_image_for_want_of_hashes() {
         assert!(wants_hashes(part(&client, kind, "1", "?1", body).await));
     }
     let hashes = format!("md5={}", md5_hex(b"abc"));
-    let refusal = rest(&client, &id, (1, 3), &hashes, bare(b"bc")).await;
+    let refusal = send_final_delta(&client, &id, (1, 3), &hashes, bare(b"bc")).await;
     assert!(refusal.expect(400).text().contains("not the hashes"));
-    client.reaches(&id, "queued").await;
+    client.wait_for_status(&id, "queued").await;
 }
 
 #[tokio::test]
@@ -258,23 +272,23 @@ async fn zeros_that_cost_their_sender_nothing_count_against_the_size_cap_and_the
         .await;
     let client = node.client_of(&Persona::member("a"));
     let (first, id) = (
-        client.created(json!({})).await,
-        client.created(json!({})).await,
+        client.create_queued(json!({})).await,
+        client.create_queued(json!({})).await,
     );
     let is_refused = async |said: usize, sent: usize, status: u16| {
         delta(&client, &id, said * MIB, vec![0; sent])
             .await
             .expect(status);
-        client.reaches(&id, "queued").await;
+        client.wait_for_status(&id, "queued").await;
         // This upload does not declare its length up front, so no quota is reserved.
-        begin_parts(&client, &id, b"").await;
+        begin_resumable_upload(&client, &id, b"").await;
         let hashes = format!("md5={}", md5_hex(&vec![0; said * MIB]));
-        rest(&client, &id, (0, said * MIB), &hashes, vec![0; sent])
+        send_final_delta(&client, &id, (0, said * MIB), &hashes, vec![0; sent])
             .await
             .expect(status);
         let upload = format!("/v2/images/{id}/uploads/current");
         client.delete(&upload).await;
-        client.reaches(&id, "queued").await;
+        client.wait_for_status(&id, "queued").await;
     };
     // Three cases: over the size cap but within the quota, more data than declared, and within the cap but over the
     // quota.
@@ -284,6 +298,6 @@ async fn zeros_that_cost_their_sender_nothing_count_against_the_size_cap_and_the
         .await
         .expect(204);
     is_refused(2, 2, 413).await;
-    node.keeps(1).await;
+    node.wait_for_file_count(1).await;
     delta(&client, &id, MIB, vec![0]).await.expect(204);
 }

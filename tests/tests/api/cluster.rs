@@ -32,11 +32,11 @@ pub(crate) async fn start_each(count: usize, setup: impl Fn() -> Setup) -> Vec<N
 
 pub(crate) fn setup(shared: &Path) -> Setup {
     let images = shared.join("images").to_string_lossy().into_owned();
-    patient(Setup::new().store("path", images))
+    with_long_election_timeout(Setup::new().store("path", images))
 }
 
 /// Lengthens the election timeout, so that a busy machine is not mistaken for a lost leader.
-pub(crate) fn patient(setup: Setup) -> Setup {
+pub(crate) fn with_long_election_timeout(setup: Setup) -> Setup {
     setup.set("registry.election_ticks", 30)
 }
 
@@ -59,7 +59,7 @@ async fn what_one_node_acknowledges_all_show_also_when_the_leader_was_killed() {
     let (_shared, mut nodes) = start(3).await;
     let mut known = Vec::new();
     for node in &nodes {
-        let id = node.client().created(json!({})).await;
+        let id = node.client().create_queued(json!({})).await;
         let data = random_bytes(2 * MIB + 1, known.len() as u64);
         node.client().upload(&id, data.clone()).await.expect(204);
         for other in &nodes {
@@ -70,11 +70,11 @@ async fn what_one_node_acknowledges_all_show_also_when_the_leader_was_killed() {
         known.push(id);
     }
     // Stage the data on one node and import it through another.
-    let id = nodes[0].client().created(json!({})).await;
+    let id = nodes[0].client().create_queued(json!({})).await;
     nodes[0].client().stage(&id, "staged").await.expect(204);
     let direct = json!({"method": {"name": "glance-direct"}});
     nodes[1].client().import(&id, direct).await.expect(202);
-    nodes[2].client().reaches(&id, "active").await;
+    nodes[2].client().wait_for_status(&id, "active").await;
     let lost = leader(&nodes).await;
     nodes[lost].kill();
     let left: Vec<&Node> = (0..3).filter(|n| *n != lost).map(|n| &nodes[n]).collect();
@@ -109,7 +109,7 @@ async fn what_a_caller_has_lost_no_node_gives_though_its_cache_has_it() {
     let admin = nodes[1].client_of(&Persona::admin());
     let data = random_bytes(2 * MIB, 4);
     let id = owners[0]
-        .active(json!({"visibility": "shared"}), data.clone())
+        .create_active(json!({"visibility": "shared"}), data.clone())
         .await;
     let expect = async |clients: &[Client], status: u16| {
         for client in clients {
@@ -123,9 +123,9 @@ async fn what_a_caller_has_lost_no_node_gives_though_its_cache_has_it() {
     let member = format!("/v2/images/{id}/members/beta");
     owners[2].delete(&member).await.expect(204);
     expect(&members, 404).await;
-    admin.act(&id, "deactivate").await.expect(204);
+    admin.post_action(&id, "deactivate").await.expect(204);
     expect(&owners, 403).await;
-    admin.act(&id, "reactivate").await.expect(204);
+    admin.post_action(&id, "reactivate").await.expect(204);
     expect(&owners, 200).await;
     owners[0].remove(&id).await.expect(204);
     expect(&owners, 404).await;
@@ -134,14 +134,14 @@ async fn what_a_caller_has_lost_no_node_gives_though_its_cache_has_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn who_takes_an_old_answer_gets_one_where_no_majority_is_left() {
     let (_shared, mut nodes) = start(3).await;
-    let id = nodes[0].client().created(json!({})).await;
+    let id = nodes[0].client().create_queued(json!({})).await;
     let data = random_bytes(MIB, 1);
     nodes[0]
         .client()
         .upload(&id, data.clone())
         .await
         .expect(204);
-    let taking = |age: &str| nodes[2].client().with("cache-control", age);
+    let taking = |age: &str| nodes[2].client().with_header("cache-control", age);
     let old = taking("max-stale=3600");
     // A slightly stale view on that node is acceptable to this client.
     eventually("an answer that tells its age", async || {
@@ -166,7 +166,7 @@ async fn who_takes_an_old_answer_gets_one_where_no_majority_is_left() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_lost_its_disk_is_not_let_in_and_two_go_on() {
     let (_shared, mut nodes) = start(3).await;
-    let id = nodes[0].client().created(json!({})).await;
+    let id = nodes[0].client().create_queued(json!({})).await;
     let lost = (leader(&nodes).await + 1) % 3;
     nodes[lost].kill();
     std::fs::remove_dir_all(nodes[lost].data()).unwrap();
@@ -178,7 +178,7 @@ async fn a_node_that_lost_its_disk_is_not_let_in_and_two_go_on() {
     })
     .await;
     kept.client().show(&id).await.expect(200);
-    kept.client().created(json!({})).await;
+    kept.client().create_queued(json!({})).await;
     // The rejected node gets no messages from its peers and keeps reporting that it has no leader.
     nodes[lost].client().show(&id).await.expect(503);
     let reason = nodes[lost].admin().get("/ready").await.expect(503).text();

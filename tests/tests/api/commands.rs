@@ -68,7 +68,7 @@ async fn check_names_every_wrong_key_and_ends_with_2() {
 
 /// Returns the keys that have warnings, except those that depend on this machine, such as a small disk or an address in
 /// use.
-fn warned(report: &Value) -> Vec<&str> {
+fn warning_keys(report: &Value) -> Vec<&str> {
     let mut found = keys(&report["warnings"]);
     found.retain(|key| !matches!(*key, "cache.size" | "api.listen" | "admin.listen"));
     found
@@ -112,7 +112,7 @@ async fn a_policy_rule_that_nothing_asks_for_is_warned_of_by_check_and_by_the_no
     let path = path.to_string_lossy().into_owned();
     let (code, report) = check(&format!("[auth]\npolicy_file = {path:?}"), &[]).await;
     assert_eq!(code, Some(0), "{report}");
-    assert_eq!(warned(&report), ["auth.mode", "auth.policy_file"]);
+    assert_eq!(warning_keys(&report), ["auth.mode", "auth.policy_file"]);
     let node = setup.set("auth.policy_file", path).start().await;
     let words = ["status", "--config", "glimpse.toml", "-o", "json"];
     let output = glimpse(node.folder(), &words, &[]).await;
@@ -217,7 +217,7 @@ async fn check_shows_what_holds_and_warns_of_what_is_insecure() {
     assert_eq!(code, Some(0), "{report}");
     assert_eq!(report["ok"], true);
     assert_eq!(report["problems"], Value::Array(Vec::new()));
-    assert_eq!(warned(&report), ["auth.mode"]);
+    assert_eq!(warning_keys(&report), ["auth.mode"]);
     assert_eq!(report["config"]["limits"]["limit_param_default"], 7);
     assert_eq!(report["config"]["api"]["listen"], "127.0.0.1:1234");
     let output = with_config("", &["check", "-c", "glimpse.toml"], &[]).await;
@@ -258,7 +258,9 @@ async fn the_documented_configuration_passes_the_check() {
 #[tokio::test]
 async fn status_tells_of_a_running_node_and_of_none() {
     let mut node = Node::start().await;
-    node.client().active(serde_json::json!({}), "data").await;
+    node.client()
+        .create_active(serde_json::json!({}), "data")
+        .await;
     let folder = node.folder().to_owned();
     let words = ["status", "--config", "glimpse.toml", "-o", "json"];
     let output = glimpse(&folder, &words, &[]).await;
@@ -362,7 +364,7 @@ async fn serve_refuses_what_check_refuses() {
     let checked = with_config(text, &["check", "-c", "glimpse.toml"], &[]).await;
     let refusal = Setup::new()
         .set("limits.reserve_step", "1KiB")
-        .refused()
+        .start_expecting_failure()
         .await;
     assert_eq!((checked.code, refusal.code), (Some(2), Some(2)));
     let (_, words) = checked

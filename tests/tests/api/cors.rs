@@ -1,20 +1,20 @@
 //! Tests for cross-origin requests from browsers (CORS) and for the options of the health check.
 
-use glimpse_tests::{Answer, Client, Node, Setup};
+use glimpse_tests::{Client, Node, Setup, TestResponse};
 use serde_json::json;
 
 const PAGE: &str = "https://dashboard.example";
 
-fn header<'a>(answer: &'a Answer, name: &str) -> &'a str {
+fn header<'a>(answer: &'a TestResponse, name: &str) -> &'a str {
     answer.header(name).unwrap_or_default()
 }
 
-fn allows(origins: &[&str]) -> Setup {
+fn allowing_origins(origins: &[&str]) -> Setup {
     let origins: Vec<String> = origins.iter().map(|origin| (*origin).to_owned()).collect();
     Setup::new().set("api.cors.allowed_origin", origins)
 }
 
-async fn preflight(client: &Client, path: &str, method: &str, headers: &str) -> Answer {
+async fn preflight(client: &Client, path: &str, method: &str, headers: &str) -> TestResponse {
     client
         .call("OPTIONS", path)
         .header("origin", PAGE)
@@ -28,9 +28,9 @@ async fn preflight(client: &Client, path: &str, method: &str, headers: &str) -> 
 /// Uploads the way Horizon does: the browser sends a preflight request and then the `PUT` with the file.
 #[tokio::test]
 async fn a_page_of_an_allowed_origin_uploads_from_the_browser() {
-    let node = allows(&[PAGE]).start().await;
+    let node = allowing_origins(&[PAGE]).start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let path = format!("/v2/images/{id}/file");
     let asked = preflight(&client, &path, "PUT", "content-type,x-auth-token").await;
     assert_eq!(header(&asked, "access-control-allow-origin"), PAGE);
@@ -63,7 +63,7 @@ async fn a_page_of_an_allowed_origin_uploads_from_the_browser() {
 
 #[tokio::test]
 async fn a_preflight_is_answered_on_every_path_and_grants_only_what_is_allowed() {
-    let node = allows(&[PAGE]).start().await;
+    let node = allowing_origins(&[PAGE]).start().await;
     let client = node.client();
     for path in ["/", "/v2/images", "/v2/nothing", "/nothing"] {
         let asked = preflight(&client, path, "GET", "x-auth-token").await;
@@ -97,7 +97,7 @@ async fn without_allowed_origins_options_is_200_and_empty() {
 async fn an_origin_that_no_browser_sends_is_warned_of_and_no_header_refused() {
     let refusal = Setup::new()
         .set("api.cors.expose_headers", vec!["a\nb".to_owned()])
-        .refused()
+        .start_expecting_failure()
         .await;
     assert_eq!(refusal.code, Some(2), "{}", refusal.output);
     assert!(
@@ -105,9 +105,11 @@ async fn an_origin_that_no_browser_sends_is_warned_of_and_no_header_refused() {
         "{}",
         refusal.output
     );
-    let mut node = allows(&["https://dashboard.example/"]).start().await;
+    let mut node = allowing_origins(&["https://dashboard.example/"])
+        .start()
+        .await;
     node.stop().await;
-    node.logs("api.cors.allowed_origin").await;
+    node.wait_for_log("api.cors.allowed_origin").await;
 }
 
 #[tokio::test]
@@ -134,7 +136,7 @@ async fn the_health_check_answers_only_those_it_is_meant_for() {
     node.client().get("/healthcheck").await.expect(200);
     let node = of("10.0.0.0/8,2001:db8::/32").start().await;
     node.client().get("/healthcheck").await.expect(404);
-    let refusal = of("10.0.0.0/33").refused().await;
+    let refusal = of("10.0.0.0/33").start_expecting_failure().await;
     assert!(
         refusal.output.contains("api.healthcheck_allowed_sources"),
         "{}",
@@ -161,11 +163,12 @@ async fn post_from(client: &Client, origin: &str, path: &str) -> u16 {
 
 #[tokio::test]
 async fn a_page_of_another_origin_changes_nothing_on_any_listener() {
-    let node = allows(&[PAGE]).set("api.public_endpoint", "https://cloud.example:443/image");
+    let node =
+        allowing_origins(&[PAGE]).set("api.public_endpoint", "https://cloud.example:443/image");
     let node = node.start().await;
     let edge = Setup::new().set("edge.upstream", format!("http://{}", node.address()));
     let edge = edge.start().await;
-    let id = node.client().active(json!({}), "data").await;
+    let id = node.client().create_active(json!({}), "data").await;
     let (image, own_host) = (
         format!("/v2/images/{id}"),
         format!("http://{}", node.address()),
@@ -179,7 +182,7 @@ async fn a_page_of_another_origin_changes_nothing_on_any_listener() {
                     "{origin} {path}"
                 );
             }
-            let page = client.with("origin", origin);
+            let page = client.with_header("origin", origin);
             page.remove(&id).await.expect(403);
             assert_eq!(page.show(&id).await.expect(200).field("status"), "active");
         }
@@ -187,7 +190,7 @@ async fn a_page_of_another_origin_changes_nothing_on_any_listener() {
     assert_eq!(node.client().list_all("").await, [id]);
     // Glance would execute these requests, so the edge must not forward them.
     assert_eq!(
-        node.metric_of("http_requests_total", &["POST", "4xx"])
+        node.metric_with_labels("http_requests_total", &["POST", "4xx"])
             .await,
         6.0
     );

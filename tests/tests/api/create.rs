@@ -47,7 +47,7 @@ async fn an_empty_object_makes_an_image_with_every_default() {
 
 #[tokio::test]
 async fn the_answer_says_where_the_image_is_and_which_stores_there_are() {
-    let node = Setup::new().more_stores("second").start().await;
+    let node = Setup::new().add_file_store("second").start().await;
     let answer = node.client().create(json!({})).await.expect(201);
     let location = format!("http://{}/v2/images/{}", node.address(), answer.field("id"));
     assert_eq!(answer.header("location"), Some(location.as_str()));
@@ -67,7 +67,7 @@ async fn the_answer_says_where_the_image_is_and_which_stores_there_are() {
 #[tokio::test]
 async fn the_location_is_below_the_host_that_was_asked_or_the_public_endpoint() {
     let node = Node::start().await;
-    let client = node.client().with("host", "images.example.org:99");
+    let client = node.client().with_header("host", "images.example.org:99");
     let answer = client.create(json!({})).await.expect(201);
     let path = format!("/v2/images/{}", answer.field("id"));
     let location = format!("http://images.example.org:99{path}");
@@ -78,7 +78,7 @@ async fn the_location_is_below_the_host_that_was_asked_or_the_public_endpoint() 
         .set("api.public_endpoint", "https://images.example.org/base/")
         .start()
         .await;
-    let client = node.client().with("host", "elsewhere.example.org");
+    let client = node.client().with_header("host", "elsewhere.example.org");
     let answer = client.create(json!({})).await.expect(201);
     let path = format!("/v2/images/{}", answer.field("id"));
     let location = format!("https://images.example.org/base{path}");
@@ -164,7 +164,7 @@ async fn an_id_is_taken_in_any_case_and_shown_in_lower_case() {
 #[tokio::test]
 async fn an_id_stays_taken_after_its_image_was_deleted() {
     let mut node = Node::start().await;
-    let id = node.client().created(json!({})).await;
+    let id = node.client().create_queued(json!({})).await;
     node.client().create(json!({"id": id})).await.expect(409);
     node.client().remove(&id).await.expect(204);
     node.client().create(json!({"id": id})).await.expect(409);

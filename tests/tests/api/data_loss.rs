@@ -7,14 +7,14 @@ use glimpse_tests::{Node, Setup, eventually, free_port, glimpse, random_bytes};
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::{self, patient, start_each},
-    moved_directories::{eager, swept},
-    repair::{placing, rot},
+    cluster::{self, start_each, with_long_election_timeout},
+    moved_directories::{wait_for_orphan_scan, with_fast_orphan_scan},
+    repair::{corrupt_file, with_placement},
 };
 
 /// Returns the configuration for a node that uses the embedded registry, even in test stages that use a database.
 fn replicated() -> Setup {
-    eager().set("registry.type", "replicated")
+    with_fast_orphan_scan().set("registry.type", "replicated")
 }
 
 fn log_dir(node: &Node) -> PathBuf {
@@ -42,7 +42,7 @@ async fn recover(node: &Node, id: &str) {
         (node.quarantined_files().len() == 1).then_some(())
     })
     .await;
-    node.client().reaches(id, "queued").await;
+    node.client().wait_for_status(id, "queued").await;
     let doctor = node.command(&["doctor", "orphans"]).await;
     assert!(
         doctor.code == Some(1) && doctor.stdout.contains("quarantined until"),
@@ -67,7 +67,7 @@ async fn recover(node: &Node, id: &str) {
 #[tokio::test]
 async fn a_damaged_end_of_the_log_is_refused_and_after_the_way_out_the_upload_can_be_recovered() {
     let (mut node, data) = (replicated().start().await, random_bytes(100_000, 1));
-    let id = node.client().active(json!({}), data.clone()).await;
+    let id = node.client().create_active(json!({}), data.clone()).await;
     let checksum = node.client().show(&id).await.field("checksum");
     node.kill();
     let segment = damage_log_at(&node, &checksum);
@@ -82,7 +82,7 @@ async fn a_damaged_end_of_the_log_is_refused_and_after_the_way_out_the_upload_ca
     let marker = log_dir(&node).join("synced");
     fs::rename(&marker, marker.with_file_name("torn-synced")).unwrap();
     node.restart().await;
-    node.logs("torn or damaged write").await;
+    node.wait_for_log("torn or damaged write").await;
     let status = node.command(&["status"]).await.stdout;
     assert!(status.contains("registry/log/torn-"), "{status}");
     assert_eq!(node.metric("registry_torn_writes").await, 2.0);
@@ -97,10 +97,10 @@ async fn while_a_torn_write_is_saved_neither_a_quarantine_nor_a_kept_image_expir
         .set("workers.reaper.keep_deleted", "1h")
         .start()
         .await;
-    let kept = node.client().active(json!({}), "kept").await;
+    let kept = node.client().create_active(json!({}), "kept").await;
     node.client().remove(&kept).await.expect(204);
     node.client()
-        .created(json!({"name": "in the torn write"}))
+        .create_queued(json!({"name": "in the torn write"}))
         .await;
     node.kill();
     damage_log_at(&node, "in the torn write");
@@ -115,7 +115,7 @@ async fn while_a_torn_write_is_saved_neither_a_quarantine_nor_a_kept_image_expir
     }
     node.configure("workers.reaper.keep_deleted", "1ms");
     node.restart().await;
-    swept(&node.client(), &node.images()).await;
+    wait_for_orphan_scan(&node.client(), &node.images()).await;
     assert!(expired.iter().all(|file| file.exists()) && node.images().join(&kept).exists());
 
     for entry in fs::read_dir(log_dir(&node)).unwrap().flatten() {
@@ -124,7 +124,7 @@ async fn while_a_torn_write_is_saved_neither_a_quarantine_nor_a_kept_image_expir
         }
     }
     assert_eq!(node.metric("registry_torn_writes").await, 0.0);
-    node.keeps(0).await;
+    node.wait_for_file_count(0).await;
     eventually("only the recent object", async || {
         (node.quarantined_files() == [recent.clone()]).then_some(())
     })
@@ -135,7 +135,7 @@ async fn while_a_torn_write_is_saved_neither_a_quarantine_nor_a_kept_image_expir
 /// and the image ID.
 async fn with_older_registry(setup: Setup, write: impl AsyncFnOnce(&Node, &str)) -> (Node, String) {
     let mut node = setup.start().await;
-    let id = node.client().created(json!({})).await;
+    let id = node.client().create_queued(json!({})).await;
     node.stop().await;
     let (registry, older) = (node.data().join("registry"), node.folder().join("older"));
     fs::create_dir_all(older.join("log")).unwrap();
@@ -211,7 +211,7 @@ async fn no_upload_or_import_destroys_an_object_that_an_older_registry_does_not_
                 .import(&id, json!({"method": method}))
                 .await
                 .expect(202);
-            client.task_ends(&id).await;
+            client.wait_for_task(&id).await;
         }
         let file = eventually(way, async || node.quarantined_files().pop()).await;
         assert_eq!(fs::read_to_string(file).unwrap(), "only copy", "{way}");
@@ -220,9 +220,10 @@ async fn no_upload_or_import_destroys_an_object_that_an_older_registry_does_not_
 
 #[tokio::test]
 async fn the_doctor_lists_an_object_whose_image_the_registry_has_lost() {
-    let create = async |node: &Node, _: &str| drop(node.client().active(json!({}), "data").await);
+    let create =
+        async |node: &Node, _: &str| drop(node.client().create_active(json!({}), "data").await);
     let (node, _) = with_older_registry(replicated(), create).await;
-    swept(&node.client(), &node.images()).await;
+    wait_for_orphan_scan(&node.client(), &node.images()).await;
     let [file] = &node.stored_files()[..] else {
         panic!("{:?}", node.stored_files());
     };
@@ -245,7 +246,7 @@ async fn a_key_of_the_tables_that_changes_below_a_running_node_is_an_error() {
     for number in 0..60 {
         let attributes =
             json!({"name": format!("needle-{number:02}"), "filler": "x".repeat(30_000)});
-        ids.push(node.client().created(attributes).await);
+        ids.push(node.client().create_queued(attributes).await);
     }
     node.stop().await;
     node.restart().await;
@@ -271,22 +272,22 @@ async fn a_key_of_the_tables_that_changes_below_a_running_node_is_an_error() {
             "{listed:?}"
         );
     }
-    node.logs("tables.redb is damaged").await;
-    let ready = node.admin().call("GET", "/ready").attempt().await;
+    node.wait_for_log("tables.redb is damaged").await;
+    let ready = node.admin().call("GET", "/ready").try_send().await;
     assert!(ready.is_err() || ready.is_ok_and(|ready| ready.status == 503));
 }
 
 #[tokio::test]
 async fn a_flipped_bit_in_the_parts_of_a_resumable_upload_does_not_become_the_image() {
     let node = Node::start().await;
-    let (client, id) = (node.client(), node.client().created(json!({})).await);
+    let (client, id) = (node.client(), node.client().create_queued(json!({})).await);
     let first = client
         .file(&id)
         .header("upload-complete", "?0")
         .body("first");
     let first = first.send().await.expect(201);
     let location = first.header("location").unwrap();
-    rot(&node.staged_files()[0], 2);
+    corrupt_file(&node.staged_files()[0], 2);
     let rest = client
         .call("PATCH", &location[location.find("/v2/").unwrap()..])
         .header("content-type", "application/partial-upload")
@@ -321,7 +322,7 @@ async fn clusters_with_the_same_bootstrap_list_get_different_ids_and_cannot_shar
     assert!(first[0].stop().await.success());
     let [a, b, late] = &mut first;
     tokio::join!(a.restart(), b.restart());
-    let image = a.client().active(json!({}), "data").await;
+    let image = a.client().create_active(json!({}), "data").await;
     late.restart().await;
     let id = cluster_id(late).await;
     assert_eq!(
@@ -330,7 +331,7 @@ async fn clusters_with_the_same_bootstrap_list_get_different_ids_and_cannot_shar
     );
     first.iter_mut().for_each(Node::kill);
 
-    let [mut a, mut b, _] = prepare(&|| patient(Setup::new()));
+    let [mut a, mut b, _] = prepare(&|| with_long_election_timeout(Setup::new()));
     tokio::join!(a.restart(), b.restart());
     assert_ne!(cluster_id(&a).await, id);
     drop((a, b));
@@ -358,7 +359,7 @@ async fn clusters_warn_of_images_with_one_copy_unless_a_rule_or_a_shared_directo
             .stdout
             .contains("only one copy")
     };
-    let nodes = start_each(2, || patient(Setup::new())).await;
+    let nodes = start_each(2, || with_long_election_timeout(Setup::new())).await;
     for command in ["check", "status", "doctor"] {
         assert!(warns(&nodes[0], command).await, "{command}");
     }
@@ -377,7 +378,7 @@ async fn clusters_warn_of_images_with_one_copy_unless_a_rule_or_a_shared_directo
         ),
         (json!([{"store": "local"}, {"store": "local"}]), true),
     ] {
-        let node = placing(Setup::new(), rules.clone())
+        let node = with_placement(Setup::new(), rules.clone())
             .member(&[free_port()], 0)
             .prepare();
         assert_eq!(warns(&node, "check").await, expected, "{rules}");

@@ -1,13 +1,13 @@
 //! Tests for `DELETE /v2/images/{id}` and the removal of the image's data.
 
-use glimpse_tests::{Node, Persona, Raw, Setup, eventually, random_bytes};
+use glimpse_tests::{Node, Persona, RawConnection, Setup, eventually, random_bytes};
 use serde_json::json;
 
 #[tokio::test]
 async fn a_deleted_image_is_gone_for_everyone_at_once() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.active(json!({"tags": ["t"]}), "data").await;
+    let id = client.create_active(json!({"tags": ["t"]}), "data").await;
     client.remove(&id).await.expect(204);
     client.show(&id).await.expect(404);
     client.download(&id).await.expect(404);
@@ -26,11 +26,11 @@ async fn a_deleted_image_is_gone_for_everyone_at_once() {
 async fn the_reaper_removes_the_bytes_from_the_store() {
     let node = Node::start().await;
     let client = node.client();
-    let kept = client.active(json!({}), random_bytes(5000, 1)).await;
-    let id = client.active(json!({}), random_bytes(5000, 2)).await;
+    let kept = client.create_active(json!({}), random_bytes(5000, 1)).await;
+    let id = client.create_active(json!({}), random_bytes(5000, 2)).await;
     assert_eq!(node.stored_files().len(), 2);
     client.remove(&id).await.expect(204);
-    node.keeps(1).await;
+    node.wait_for_file_count(1).await;
     assert_eq!(
         client.download(&kept).await.expect(200).body,
         random_bytes(5000, 1)
@@ -43,35 +43,41 @@ async fn data_queued_for_deletion_is_removed_after_a_restart() {
     let client = node.client();
     let mut ids = Vec::new();
     for seed in 0..20 {
-        ids.push(client.active(json!({}), random_bytes(1000, seed)).await);
+        ids.push(
+            client
+                .create_active(json!({}), random_bytes(1000, seed))
+                .await,
+        );
     }
     for id in &ids {
         client.remove(id).await.expect(204);
     }
     node.kill();
     node.restart().await;
-    node.keeps(0).await;
+    node.wait_for_file_count(0).await;
 }
 
 #[tokio::test]
 async fn a_file_that_is_already_gone_does_not_hold_up_the_delete() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.active(json!({}), "one").await;
+    let id = client.create_active(json!({}), "one").await;
     for file in node.stored_files() {
         std::fs::remove_file(file).unwrap();
     }
     client.remove(&id).await.expect(204);
-    let other = client.active(json!({}), "two").await;
+    let other = client.create_active(json!({}), "two").await;
     client.remove(&other).await.expect(204);
-    node.keeps(0).await;
+    node.wait_for_file_count(0).await;
 }
 
 #[tokio::test]
 async fn a_protected_image_stays() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.active(json!({"protected": true}), "data").await;
+    let id = client
+        .create_active(json!({"protected": true}), "data")
+        .await;
     client.remove(&id).await.expect(403);
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
     client
@@ -87,8 +93,10 @@ async fn only_the_owner_or_an_admin_deletes() {
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
     let admin = node.client_of(&Persona::admin());
-    let private = owner.created(json!({"visibility": "private"})).await;
-    let community = owner.created(json!({"visibility": "community"})).await;
+    let private = owner.create_queued(json!({"visibility": "private"})).await;
+    let community = owner
+        .create_queued(json!({"visibility": "community"}))
+        .await;
     other.remove(&private).await.expect(404);
     other.remove(&community).await.expect(403);
     node.client_of(&Persona::reader("alpha"))
@@ -112,8 +120,8 @@ async fn a_delete_ends_the_upload_that_runs_and_frees_what_it_took() {
         .await;
     let client = node.client();
     for chunked in [false, true] {
-        let id = client.created(json!({})).await;
-        let mut upload = Raw::connect(&node.address()).await;
+        let id = client.create_queued(json!({})).await;
+        let mut upload = RawConnection::connect(&node.address()).await;
         let length = if chunked {
             "transfer-encoding: chunked"
         } else {
@@ -139,9 +147,9 @@ async fn a_delete_ends_the_upload_that_runs_and_frees_what_it_took() {
         .await;
         client.remove(&id).await.expect(204);
         client.show(&id).await.expect(404);
-        node.keeps(0).await;
+        node.wait_for_file_count(0).await;
         // The upload permit and the whole quota are free again.
-        let next = client.created(json!({})).await;
+        let next = client.create_queued(json!({})).await;
         eventually("room for as much as the quota has", async || {
             let answer = client.upload(&next, random_bytes(4 << 20, 2)).await;
             assert!(
@@ -155,8 +163,8 @@ async fn a_delete_ends_the_upload_that_runs_and_frees_what_it_took() {
         // The client gets a response even though it sends nothing more.
         let head = upload.head().await.unwrap();
         assert!(head.starts_with("HTTP/1.1 410 "), "{head}");
-        assert!(upload.closes().await);
+        assert!(upload.wait_for_close().await);
         client.remove(&next).await.expect(204);
-        node.keeps(0).await;
+        node.wait_for_file_count(0).await;
     }
 }

@@ -11,7 +11,7 @@ async fn doctor(node: &Node) -> (Option<i32>, Value) {
 #[tokio::test]
 async fn a_sound_node_is_well_whatever_the_advice_and_one_that_is_gone_is_not() {
     let mut node = Node::start().await;
-    node.client().active(json!({}), "data").await;
+    node.client().create_active(json!({}), "data").await;
     let (code, told) = doctor(&node).await;
     assert_eq!((code, &told["well"]), (Some(0), &json!(true)), "{told}");
     assert_ne!(told["checks"]["configuration"]["found"], 0, "{told}");
@@ -22,7 +22,7 @@ async fn a_sound_node_is_well_whatever_the_advice_and_one_that_is_gone_is_not() 
         "{}",
         wrong.stderr
     );
-    let page = node.admin().with("origin", "https://example.org");
+    let page = node.admin().with_header("origin", "https://example.org");
     page.call("POST", "/doctor/node").send().await.expect(403);
     node.kill();
     assert_eq!(node.command(&["doctor"]).await.code, Some(1));
@@ -31,7 +31,7 @@ async fn a_sound_node_is_well_whatever_the_advice_and_one_that_is_gone_is_not() 
 #[tokio::test]
 async fn what_is_held_up_or_was_given_up_is_told_with_its_remedy() {
     let node = Setup::new().set("cache.prefetch_attempts", 1).start().await;
-    let id = node.client().active(json!({}), "data").await;
+    let id = node.client().create_active(json!({}), "data").await;
     std::fs::remove_file(&node.stored_files()[0]).unwrap();
     let pin = node.client().call("PUT", &format!("/v2/cache/pins/{id}"));
     pin.send().await.expect(202);
@@ -62,7 +62,7 @@ async fn a_copy_that_the_audit_has_found_rotten_is_wrong_until_it_is_found_sound
         .set("workers.store_auditor.checkpoint_interval", "100ms")
         .start()
         .await;
-    let id = node.client().active(json!({}), "data").await;
+    let id = node.client().create_active(json!({}), "data").await;
     // Pause the replicator, which could otherwise repair the copy from the cache.
     node.command(&["worker", "pause", "replicator"]).await;
     let file = &node.stored_files()[0];
@@ -87,7 +87,7 @@ async fn a_store_that_is_away_and_a_worker_that_fails_are_wrong() {
         .with_store(away)
         .set("cache.prefetch_attempts", 1000);
     let node = setup.start().await;
-    let id = node.client().active(json!({}), "data").await;
+    let id = node.client().create_active(json!({}), "data").await;
     std::fs::remove_file(&node.stored_files()[0]).unwrap();
     let queue = node.client().call("PUT", &format!("/v2/cache/{id}"));
     queue.send().await.expect(202);

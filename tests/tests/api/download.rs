@@ -10,7 +10,7 @@ const MIB: usize = 1 << 20;
 async fn image(node: &Node, size: usize) -> (Client, String, Bytes) {
     let client = node.client();
     let data = random_bytes(size, 42);
-    let id = client.active(json!({}), data.clone()).await;
+    let id = client.create_active(json!({}), data.clone()).await;
     (client, id, data)
 }
 
@@ -37,7 +37,7 @@ async fn a_whole_image_comes_with_its_headers() {
 #[tokio::test]
 async fn an_image_without_data_is_204() {
     let node = Node::start().await;
-    let id = node.client().created(json!({})).await;
+    let id = node.client().create_queued(json!({})).await;
     let answer = node.client().download(&id).await.expect(204);
     assert!(answer.body.is_empty());
     node.client().range(&id, "bytes=0-1").await.expect(204);
@@ -107,7 +107,7 @@ async fn unsatisfiable_and_malformed_ranges_are_416_with_the_size() {
             "{range}"
         );
     }
-    let empty = client.active(json!({}), "").await;
+    let empty = client.create_active(json!({}), "").await;
     for range in ["bytes=0-", "bytes=0-0", "bytes=-1"] {
         client.range(&empty, range).await.expect(416);
     }
@@ -122,9 +122,9 @@ async fn several_ranges_are_400() {
 
 #[tokio::test]
 async fn a_store_may_be_preferred_if_it_exists() {
-    let node = Setup::trusted().more_stores("second").start().await;
+    let node = Setup::trusted().add_file_store("second").start().await;
     let client = node.client_of(&Persona::member("alpha"));
-    let id = client.active(json!({}), "bytes").await;
+    let id = client.create_active(json!({}), "bytes").await;
     for names in ["local", "second,local", "second", "", "local%2Csecond"] {
         let path = format!("/v2/images/{id}/file?prefer={names}");
         let answer = client.get(&path).await.expect(200);
@@ -265,7 +265,7 @@ async fn equal_data_has_an_equal_tag_and_other_data_another() {
     let client = node.client();
     let mut tags = Vec::new();
     for data in ["same", "same", "diff"] {
-        let id = client.active(json!({}), data).await;
+        let id = client.create_active(json!({}), data).await;
         tags.push(
             client
                 .download(&id)
@@ -340,7 +340,7 @@ async fn images_beyond_the_pool_are_served_and_the_pool_keeps_its_bound() {
     let mut images = Vec::new();
     for seed in 0..6 {
         let data = random_bytes(5 * MIB, seed);
-        images.push((client.active(json!({}), data.clone()).await, data));
+        images.push((client.create_active(json!({}), data.clone()).await, data));
     }
     for _ in 0..2 {
         for (id, data) in &images {

@@ -12,13 +12,13 @@ mod site;
 mod third_party_upstreams;
 
 use bytes::Bytes;
-use glimpse_tests::{Client, Fault, Line, Node, Persona, Setup, eventually, random_bytes};
+use glimpse_tests::{Client, Fault, FaultProxy, Node, Persona, Setup, eventually, random_bytes};
 use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
 
 /// Returns the configuration for an edge that forwards identity headers to `upstream` and quickly notices a lost link.
-fn edge_of(upstream: &str) -> Setup {
+fn edge_setup(upstream: &str) -> Setup {
     Setup::trusted()
         .set("edge.upstream", upstream)
         .set("edge.health_interval", "50ms")
@@ -34,29 +34,29 @@ fn url(node: &Node) -> String {
 }
 
 /// An upstream node and a link to it that the test can cut.
-struct Centre {
+struct UpstreamNode {
     node: Node,
-    link: Line,
+    link: FaultProxy,
 }
 
-impl Centre {
+impl UpstreamNode {
     async fn start() -> Self {
-        Self::of(Setup::trusted()).await
+        Self::from_setup(Setup::trusted()).await
     }
 
     /// Starts an upstream that offers only the standard Image API, without Glimpse's chunk extensions.
-    async fn stranger() -> Self {
-        Self::of(Setup::trusted().set("api.chunks", false)).await
+    async fn without_chunk_api() -> Self {
+        Self::from_setup(Setup::trusted().set("api.chunks", false)).await
     }
 
-    async fn of(setup: Setup) -> Self {
+    async fn from_setup(setup: Setup) -> Self {
         let node = setup.start().await;
-        let link = Line::start(node.address(), Fault::Cut, 0, 0).await;
+        let link = FaultProxy::start(node.address(), Fault::Cut, 0, 0).await;
         Self { node, link }
     }
 
     fn edge(&self) -> Setup {
-        edge_of(&self.link.url())
+        edge_setup(&self.link.url())
     }
 
     fn admin(&self) -> Client {
@@ -67,19 +67,21 @@ impl Centre {
     async fn image(&self, length: usize, seed: u64) -> (String, Bytes) {
         let data = random_bytes(length, seed);
         (
-            owner(&self.node).active(json!({}), data.clone()).await,
+            owner(&self.node)
+                .create_active(json!({}), data.clone())
+                .await,
             data,
         )
     }
 
-    async fn cut(&self, edge: &Node) {
+    async fn cut_link(&self, edge: &Node) {
         self.link.fail_after(Fault::Cut, 0);
-        is_offline(edge, true).await;
+        wait_for_offline_state(edge, true).await;
     }
 
-    async fn mend(&self, edge: &Node) {
-        self.link.mend();
-        is_offline(edge, false).await;
+    async fn restore_link(&self, edge: &Node) {
+        self.link.end_outage();
+        wait_for_offline_state(edge, false).await;
     }
 }
 
@@ -91,7 +93,7 @@ async fn status(edge: &Node) -> Value {
     edge.admin().get("/status").await.expect(200).json()["edge"].take()
 }
 
-async fn is_offline(edge: &Node, wanted: bool) {
+async fn wait_for_offline_state(edge: &Node, wanted: bool) {
     eventually("the edge knows how its link is", || async {
         (status(edge).await["offline_seconds"].is_number() == wanted).then_some(())
     })
@@ -104,7 +106,7 @@ async fn chunks_fetched(edge: &Node) -> usize {
 }
 
 /// Waits until downloading the image returns the given status.
-async fn comes_to(client: &Client, id: &str, status: u16) {
+async fn wait_for_download_status(client: &Client, id: &str, status: u16) {
     eventually("the download's status", || async {
         (client.download(id).await.status == status).then_some(())
     })
@@ -112,6 +114,6 @@ async fn comes_to(client: &Client, id: &str, status: u16) {
 }
 
 /// Returns a `Range` header value for the first 100 bytes of a chunk.
-fn start_of(chunk: usize) -> String {
+fn chunk_start_range(chunk: usize) -> String {
     format!("bytes={}-{}", chunk * MIB, chunk * MIB + 99)
 }

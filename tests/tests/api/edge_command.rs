@@ -20,7 +20,7 @@ fn address() -> String {
     format!("127.0.0.1:{}", free_port())
 }
 
-async fn edge_of(upstream: &Node) -> Node {
+async fn start_edge(upstream: &Node) -> Node {
     Setup::new()
         .set("edge.upstream", url(upstream))
         .start()
@@ -28,7 +28,7 @@ async fn edge_of(upstream: &Node) -> Node {
 }
 
 #[track_caller]
-fn ends(output: Output, code: i32, told: &str) -> Output {
+fn assert_exit(output: Output, code: i32, told: &str) -> Output {
     assert_eq!(output.code, Some(code), "{output:?}");
     assert!(
         output.stdout.contains(told) || output.stderr.contains(told),
@@ -39,7 +39,7 @@ fn ends(output: Output, code: i32, told: &str) -> Output {
 
 #[track_caller]
 fn json_of(output: Output, code: i32) -> Value {
-    serde_json::from_str(&ends(output, code, "").stdout).unwrap()
+    serde_json::from_str(&assert_exit(output, code, "").stdout).unwrap()
 }
 
 async fn status(edge: &Node) -> Value {
@@ -121,28 +121,28 @@ async fn up_writes_nothing_unless_both_ends_will_do_and_never_replaces_another_c
             "node.data_dir",
         ),
     ] {
-        ends(host.write(more).await, code, told);
+        assert_exit(host.write(more).await, code, told);
     }
     let taken = std::net::TcpListener::bind(&host.listen).unwrap();
-    ends(host.write(&["--upstream", &ours]).await, 1, "api.listen");
+    assert_exit(host.write(&["--upstream", &ours]).await, 1, "api.listen");
     drop(taken);
     assert_eq!(host.folder.path().read_dir().unwrap().count(), 0);
 
-    ends(
+    assert_exit(
         host.write(&["--upstream", &format!("{ours}/v2/")]).await,
         0,
         "is a Glimpse",
     );
     let written = host.file("glimpse-edge.toml").unwrap();
-    ends(
+    assert_exit(
         host.write(&["--upstream", &url(&plain)]).await,
         2,
         "says something else",
     );
     let other = ["--upstream", &url(&plain), "--config", "other.toml"];
-    ends(host.write(&other).await, 0, "without chunks");
+    assert_exit(host.write(&other).await, 0, "without chunks");
     upstream.kill();
-    ends(
+    assert_exit(
         host.write(&["--upstream", &ours]).await,
         0,
         "warning: upstream",
@@ -156,7 +156,7 @@ async fn up_takes_the_upstream_of_a_cloud_and_keeps_nothing_of_the_login() {
     let auth = json!({"endpoint": url(&upstream), "token": "a secret"});
     let clouds = json!({"clouds": {"far": {"auth_type": "admin_token", "auth": auth}}});
     std::fs::write(host.folder.path().join("clouds.yaml"), clouds.to_string()).unwrap();
-    ends(host.write(&["--os-cloud", "far"]).await, 0, "is a Glimpse");
+    assert_exit(host.write(&["--os-cloud", "far"]).await, 0, "is a Glimpse");
     let written = host.file("glimpse-edge.toml").unwrap();
     assert!(written.contains(&url(&upstream)) && !written.contains("secret"));
 }
@@ -165,7 +165,10 @@ async fn up_takes_the_upstream_of_a_cloud_and_keeps_nothing_of_the_login() {
 async fn edges_that_came_up_with_one_authority_are_a_site() {
     let (upstream, shared) = (Node::start().await, tempdir().unwrap());
     let data = random_bytes(8 * MIB, 1);
-    let id = upstream.client().active(json!({}), data.clone()).await;
+    let id = upstream
+        .client()
+        .create_active(json!({}), data.clone())
+        .await;
     let (ours, authority) = (url(&upstream), shared.path().join("ca"));
     let (hosts, peers) = ([Host::new(), Host::new()], [address(), address()]);
     let words = |number: usize| {
@@ -215,7 +218,7 @@ async fn edges_that_came_up_with_one_authority_are_a_site() {
     // The CA may be removed afterwards, and the command does not create a replacement.
     let cert = hosts[0].file("glimpse-edge.cert.pem");
     std::fs::remove_dir_all(&authority).unwrap();
-    ends(hosts[0].write(&first).await, 0, "");
+    assert_exit(hosts[0].write(&first).await, 0, "");
     assert!(!authority.exists() && hosts[0].file("glimpse-edge.cert.pem") == cert);
 }
 
@@ -240,30 +243,30 @@ async fn an_authority_made_elsewhere_is_taken_if_its_key_is_its_own() {
     ];
     put("ca.pem", &cert);
     put("ca.key", &other.serialize_pem());
-    ends(host.write(&words).await, 1, "are no authority");
+    assert_exit(host.write(&words).await, 1, "are no authority");
     put("ca.key", &key.serialize_pem());
-    ends(host.write(&words).await, 0, "issued");
+    assert_exit(host.write(&words).await, 0, "issued");
     assert_eq!(host.file("glimpse-edge.ca.pem"), Some(cert));
     put("ca.pem", &params.self_signed(&other).unwrap().pem());
-    ends(host.write(&words).await, 1, "another authority");
+    assert_exit(host.write(&words).await, 1, "another authority");
 }
 
 #[tokio::test]
 async fn status_tells_of_hits_and_of_a_cut_link() {
     let mut upstream = Node::start().await;
-    let edge = edge_of(&upstream).await;
+    let edge = start_edge(&upstream).await;
     let id = upstream
         .client()
-        .active(json!({}), random_bytes(MIB, 1))
+        .create_active(json!({}), random_bytes(MIB, 1))
         .await;
     assert_eq!(status(&edge).await["hit_ratio"], Value::Null);
     for _ in 0..4 {
         edge.client().download(&id).await.expect(200);
     }
     assert_eq!(status(&edge).await["hit_ratio"], 0.75);
-    ends(edge.command(&["status"]).await, 0, "75.0 % of bytes");
-    ends(upstream.command(&["edge", "status"]).await, 1, "is no edge");
-    ends(
+    assert_exit(edge.command(&["status"]).await, 0, "75.0 % of bytes");
+    assert_exit(upstream.command(&["edge", "status"]).await, 1, "is no edge");
+    assert_exit(
         upstream.command(&["edge", "bootset", "show"]).await,
         1,
         "is no edge",
@@ -274,7 +277,7 @@ async fn status_tells_of_hits_and_of_a_cut_link() {
         (table.contains("is down") && table.contains("since 2")).then_some(())
     })
     .await;
-    ends(
+    assert_exit(
         edge.command(&["edge", "prefetch", "--all"]).await,
         1,
         "failed",
@@ -285,7 +288,7 @@ async fn status_tells_of_hits_and_of_a_cut_link() {
 async fn prefetch_fills_each_edge_with_what_matches_and_reports_those_that_fail() {
     let upstream = Node::start().await;
     let (edges, client) = (
-        tokio::join!(edge_of(&upstream), edge_of(&upstream)),
+        tokio::join!(start_edge(&upstream), start_edge(&upstream)),
         upstream.client(),
     );
     let mut ids = Vec::new();
@@ -296,11 +299,11 @@ async fn prefetch_fills_each_edge_with_what_matches_and_reports_those_that_fail(
     ] {
         ids.push(
             client
-                .active(record, random_bytes(MIB + 1, ids.len() as u64))
+                .create_active(record, random_bytes(MIB + 1, ids.len() as u64))
                 .await,
         );
     }
-    client.created(json!({"os_distro": "x"})).await;
+    client.create_queued(json!({"os_distro": "x"})).await;
     let urls = [
         url(&edges.0),
         format!("http://{}", address()),
@@ -346,18 +349,18 @@ async fn prefetch_fills_each_edge_with_what_matches_and_reports_those_that_fail(
             );
         }
     }
-    ends(
+    assert_exit(
         edges.0.command(&["edge", "prefetch", &ids[2]]).await,
         0,
         "held",
     );
-    ends(edges.0.command(&["edge", "prefetch"]).await, 2, "required");
+    assert_exit(edges.0.command(&["edge", "prefetch"]).await, 2, "required");
 }
 
 #[tokio::test]
 async fn a_new_image_that_matches_arrives_by_itself() {
     let upstream = Node::start().await;
-    let (edge, client) = (edge_of(&upstream).await, upstream.client());
+    let (edge, client) = (start_edge(&upstream).await, upstream.client());
     let (report, ours) = (edge.folder().join("report"), url(&edge));
     let words = [
         "edge",
@@ -375,7 +378,7 @@ async fn a_new_image_that_matches_arrives_by_itself() {
         .unwrap();
     for seed in 0..2 {
         let id = client
-            .active(json!({"os_distro": "x"}), random_bytes(MIB, seed))
+            .create_active(json!({"os_distro": "x"}), random_bytes(MIB, seed))
             .await;
         eventually("it is reported", async || {
             std::fs::read_to_string(&report)
@@ -405,22 +408,24 @@ async fn a_new_image_that_matches_arrives_by_itself() {
 async fn a_boot_set_that_one_edge_has_learned_is_pinned_at_another() {
     let upstream = Node::start().await;
     let ((learner, cold), client) = (
-        tokio::join!(edge_of(&upstream), edge_of(&upstream)),
+        tokio::join!(start_edge(&upstream), start_edge(&upstream)),
         upstream.client(),
     );
-    let id = client.active(json!({}), random_bytes(12 * MIB, 1)).await;
-    let never_booted = client.active(json!({}), "data").await;
+    let id = client
+        .create_active(json!({}), random_bytes(12 * MIB, 1))
+        .await;
+    let never_booted = client.create_active(json!({}), "data").await;
     for chunk in [0, 9, 5] {
         let range = format!("bytes={0}-{0}", chunk * MIB);
         learner.client().range(&id, &range).await.expect(206);
     }
-    ends(learner.command(&["edge", "bootset", "learn"]).await, 0, &id);
-    ends(
+    assert_exit(learner.command(&["edge", "bootset", "learn"]).await, 0, &id);
+    assert_exit(
         learner.command(&["edge", "bootset", "show", &id]).await,
         0,
         "\n0 9 5\n",
     );
-    ends(
+    assert_exit(
         learner
             .command(&["edge", "bootset", "show", &never_booted])
             .await,
@@ -434,12 +439,12 @@ async fn a_boot_set_that_one_edge_has_learned_is_pinned_at_another() {
         (set.json()["boots"] == json!([[0, 9, 5]])).then_some(())
     })
     .await;
-    let pinned = ends(
+    let pinned = assert_exit(
         cold.command(&["edge", "bootset", "pin", "--all"]).await,
         0,
         "no boot set",
     );
-    ends(pinned, 0, "3.00 MiB  held");
+    assert_exit(pinned, 0, "3.00 MiB  held");
     eventually("it is pinned", async || {
         let sets = json_of(
             cold.command(&["edge", "bootset", "show", "-o", "json"])
@@ -455,10 +460,10 @@ async fn a_boot_set_that_one_edge_has_learned_is_pinned_at_another() {
 #[tokio::test]
 async fn a_prefetch_waits_for_its_time_and_keeps_to_its_rate() {
     let upstream = Node::start().await;
-    let edge = edge_of(&upstream).await;
+    let edge = start_edge(&upstream).await;
     let id = upstream
         .client()
-        .active(json!({}), random_bytes(3 * MIB, 1))
+        .create_active(json!({}), random_bytes(3 * MIB, 1))
         .await;
     let at = jiff::Timestamp::now() + jiff::SignedDuration::from_secs(3);
     let words = [
@@ -470,7 +475,7 @@ async fn a_prefetch_waits_for_its_time_and_keeps_to_its_rate() {
         "--rate",
         "1MiB",
     ];
-    let told = ends(edge.command(&words).await, 0, "held");
+    let told = assert_exit(edge.command(&words).await, 0, "held");
     assert!(
         jiff::Timestamp::now() >= at + jiff::SignedDuration::from_secs(2)
             && told.stderr.contains("begins at"),

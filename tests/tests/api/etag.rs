@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 use glimpse_tests::{Client, Node, Origin, PATCH_V21, Setup, eventually};
 use serde_json::{Value, json};
 
-async fn tag_of(client: &Client, id: &str) -> String {
+async fn etag_of(client: &Client, id: &str) -> String {
     client
         .show(id)
         .await
@@ -34,22 +34,22 @@ async fn every_change_of_the_record_changes_its_tag() {
         .create(json!({"disk_format": "raw", "container_format": "bare"}))
         .await;
     let id = created.expect(201).field("id");
-    let mut seen = vec![tag_of(&client, &id).await];
+    let mut seen = vec![etag_of(&client, &id).await];
     assert!(
         seen[0].starts_with('"') && seen[0].ends_with('"'),
         "{}",
         seen[0]
     );
-    assert_eq!(tag_of(&client, &id).await, seen[0], "a read changed it");
+    assert_eq!(etag_of(&client, &id).await, seen[0], "a read changed it");
     let patched = client.replace(&id, "name", json!("x")).await.expect(200);
     seen.push(patched.header("etag").unwrap().to_owned());
-    assert_eq!(tag_of(&client, &id).await, seen[1]);
+    assert_eq!(etag_of(&client, &id).await, seen[1]);
     client.tag(&id, "t").await.expect(204);
-    seen.push(tag_of(&client, &id).await);
+    seen.push(etag_of(&client, &id).await);
     client.upload(&id, "data").await.expect(204);
-    seen.push(tag_of(&client, &id).await);
-    client.act(&id, "deactivate").await.expect(204);
-    seen.push(tag_of(&client, &id).await);
+    seen.push(etag_of(&client, &id).await);
+    client.post_action(&id, "deactivate").await.expect(204);
+    seen.push(etag_of(&client, &id).await);
     let mut distinct = seen.clone();
     distinct.sort();
     distinct.dedup();
@@ -60,19 +60,19 @@ async fn every_change_of_the_record_changes_its_tag() {
 async fn the_tag_survives_a_restart() {
     let mut node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
-    let tag = tag_of(&client, &id).await;
+    let id = client.create_queued(json!({})).await;
+    let tag = etag_of(&client, &id).await;
     node.kill();
     node.restart().await;
-    assert_eq!(tag_of(&client, &id).await, tag);
+    assert_eq!(etag_of(&client, &id).await, tag);
 }
 
 #[tokio::test]
 async fn show_answers_304_to_the_present_tag() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
-    let tag = tag_of(&client, &id).await;
+    let id = client.create_queued(json!({})).await;
+    let tag = etag_of(&client, &id).await;
     let ask = async |header: &str, value: &str| {
         client
             .call("GET", &format!("/v2/images/{id}"))
@@ -95,12 +95,12 @@ async fn show_answers_304_to_the_present_tag() {
 async fn patch_and_delete_refuse_a_stale_tag() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
-    let old = tag_of(&client, &id).await;
+    let id = client.create_queued(json!({})).await;
+    let old = etag_of(&client, &id).await;
     assert_eq!(patch_if(&client, &id, "if-match", &old, "one").await, 200);
     assert_eq!(patch_if(&client, &id, "if-match", &old, "two").await, 412);
     assert_eq!(patch_if(&client, &id, "if-match", "*", "three").await, 200);
-    let now = tag_of(&client, &id).await;
+    let now = etag_of(&client, &id).await;
     assert_eq!(
         patch_if(&client, &id, "if-none-match", &now, "four").await,
         412
@@ -129,7 +129,7 @@ async fn patch_and_delete_refuse_a_stale_tag() {
 async fn malformed_preconditions_are_refused_and_change_nothing() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({"name": "old"})).await;
+    let id = client.create_queued(json!({"name": "old"})).await;
     for tag in ["unquoted", "\"open", ""] {
         let status = patch_if(&client, &id, "if-match", tag, "new").await;
         assert!(matches!(status, 400 | 412), "{tag}: {status}");
@@ -141,7 +141,7 @@ async fn malformed_preconditions_are_refused_and_change_nothing() {
 async fn with_if_match_no_update_is_lost() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({"name": "0"})).await;
+    let id = client.create_queued(json!({"name": "0"})).await;
     let mut writers = Vec::new();
     for _ in 0..8 {
         let (client, id) = (client.clone(), id.clone());
@@ -167,7 +167,7 @@ async fn with_if_match_no_update_is_lost() {
 
 #[tokio::test]
 async fn every_write_below_an_image_is_held_to_the_tag_of_its_record() {
-    let setup = Setup::new().more_stores("b").http_store("web");
+    let setup = Setup::new().add_file_store("b").http_store("web");
     let (node, origin) = (setup.start().await, Origin::start().await);
     let client = node.client();
     origin.put("image", "data");
@@ -204,8 +204,8 @@ async fn every_write_below_an_image_is_held_to_the_tag_of_its_record() {
         ],
         vec![("POST", "locations", location, 202)],
     ] {
-        let id = client.created(json!({})).await;
-        let old = tag_of(&client, &id).await;
+        let id = client.create_queued(json!({})).await;
+        let old = etag_of(&client, &id).await;
         client
             .replace(&id, "name", json!("other"))
             .await
@@ -215,12 +215,12 @@ async fn every_write_below_an_image_is_held_to_the_tag_of_its_record() {
                 "b" => format!("/v2/stores/b/{id}"),
                 below => format!("/v2/images/{id}/{below}"),
             };
-            let now = tag_of(&client, &id).await;
+            let now = etag_of(&client, &id).await;
             assert_eq!(write(method, &path, &old, &body).await, 412, "{path}");
-            assert_eq!(tag_of(&client, &id).await, now, "{path}");
+            assert_eq!(etag_of(&client, &id).await, now, "{path}");
             assert_eq!(write(method, &path, &now, &body).await, status, "{path}");
             if below == "import" {
-                client.task_ends(&id).await;
+                client.wait_for_task(&id).await;
             }
         }
     }
@@ -230,8 +230,8 @@ async fn every_write_below_an_image_is_held_to_the_tag_of_its_record() {
 async fn of_writes_that_know_the_same_tag_one_wins() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
-    let tag = tag_of(&client, &id).await;
+    let id = client.create_queued(json!({})).await;
+    let tag = etag_of(&client, &id).await;
     let writes = (0..8).map(|number| {
         let path = format!("/v2/images/{id}/tags/{number}");
         client.call("PUT", &path).header("if-match", &tag).send()

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use glimpse_tests::{Answer, Client, Node, Persona, Setup, eventually, random_bytes};
+use glimpse_tests::{Client, Node, Persona, Setup, TestResponse, eventually, random_bytes};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -28,13 +28,13 @@ fn frames(mut body: &[u8]) -> Vec<(u32, u8, &[u8])> {
     all
 }
 
-async fn report(client: &Client, id: &str, chunks: Value) -> Answer {
+async fn report(client: &Client, id: &str, chunks: Value) -> TestResponse {
     let boot = json!({"chunks": chunks});
     client.post(&path(id, "bootset"), boot).await
 }
 
-async fn with_ticket(client: &Client, id: &str) -> Answer {
-    let asking = client.with("glimpse-ticket", "?1");
+async fn with_ticket(client: &Client, id: &str) -> TestResponse {
+    let asking = client.with_header("glimpse-ticket", "?1");
     asking.range(id, "bytes=0-0").await
 }
 
@@ -44,11 +44,11 @@ async fn ticket(client: &Client, id: &str) -> String {
 }
 
 /// An event stream opened by an anonymous caller.
-struct Events(reqwest::Response);
+struct EventStream(reqwest::Response);
 
-impl Events {
+impl EventStream {
     /// Opens a stream for the given invalidation tokens and asserts that none of them is stale.
-    async fn of(node: &Node, tickets: Value) -> Self {
+    async fn open(node: &Node, tickets: Value) -> Self {
         let call = node.client().call("POST", EVENTS);
         let mut stream = call.json(&json!({"tickets": tickets})).open().await;
         assert_eq!(stream.status(), 200);
@@ -78,7 +78,7 @@ async fn chunks_come_in_the_order_asked_and_compressed_where_that_pays() {
     let (noise, tail) = (random_bytes(2 * MIB, 1), random_bytes(77, 2));
     let text = "an image".repeat(MIB / 8);
     let data = [&noise[..], &vec![0; MIB], text.as_bytes(), &tail].concat();
-    let id = client.active(json!({}), data).await;
+    let id = client.create_active(json!({}), data).await;
     for _cold_and_warm in 0..2 {
         let answer = client.get(&path(&id, "chunks?at=1,4,0,1,2,3")).await;
         let body = answer.expect(200).body;
@@ -93,7 +93,7 @@ async fn chunks_come_in_the_order_asked_and_compressed_where_that_pays() {
     for bad in ["chunks", "chunks?at=", "chunks?at=5", "chunks?at=x", &many] {
         client.get(&path(&id, bad)).await.expect(400);
     }
-    let empty = client.created(json!({})).await;
+    let empty = client.create_queued(json!({})).await;
     client.get(&path(&empty, "chunks?at=0")).await.expect(204);
 }
 
@@ -101,11 +101,11 @@ async fn chunks_come_in_the_order_asked_and_compressed_where_that_pays() {
 async fn who_may_not_download_an_image_gets_nothing_of_it_by_any_route() {
     let node = Setup::trusted().start().await;
     let [owner, stranger] = ["a", "b"].map(|project| node.client_of(&Persona::member(project)));
-    let private = owner.active(json!({}), "secret").await;
+    let private = owner.create_active(json!({}), "secret").await;
     let open = json!({"visibility": "community"});
-    let withheld = owner.active(open, "secret").await;
+    let withheld = owner.create_active(open, "secret").await;
     let admin = node.client_of(&Persona::admin());
-    admin.act(&withheld, "deactivate").await.expect(204);
+    admin.post_action(&withheld, "deactivate").await.expect(204);
     for (client, id, status) in [
         (&stranger, &private, 404),
         (&stranger, &withheld, 403),
@@ -124,7 +124,7 @@ async fn who_may_not_download_an_image_gets_nothing_of_it_by_any_route() {
 async fn switched_off_there_is_none_of_it() {
     let node = Setup::new().set("api.chunks", false).start().await;
     let client = node.client();
-    let id = client.active(json!({}), "data").await;
+    let id = client.create_active(json!({}), "data").await;
     for rest in ["manifest", "chunks?at=0", "bootset", "delta"] {
         client.get(&path(&id, rest)).await.expect(404);
     }
@@ -142,7 +142,7 @@ async fn boots_are_kept_with_a_share_for_each_project() {
     let mut node = setup.start().await;
     let admin = node.client_of(&Persona::admin());
     let public = json!({"visibility": "public"});
-    let id = admin.active(public, vec![0; 8 * MIB]).await;
+    let id = admin.create_active(public, vec![0; 8 * MIB]).await;
     report(&admin, &id, json!([7, 7, 0])).await.expect(200);
     let loud = node.client_of(&Persona::member("loud"));
     for index in 1..7 {
@@ -157,7 +157,7 @@ async fn boots_are_kept_with_a_share_for_each_project() {
     let admin = node.client_of(&Persona::admin());
     let shown = admin.get(&path(&id, "bootset")).await.expect(200).json();
     assert_eq!(shown, json!({"boots": [[7, 0], [4], [5], [6]]}));
-    let empty = admin.created(json!({})).await;
+    let empty = admin.create_queued(json!({})).await;
     report(&admin, &empty, json!([0])).await.expect(409);
 }
 
@@ -172,16 +172,16 @@ async fn whatever_may_end_a_right_is_told_of_that_image_alone() {
     let (mut ids, mut tickets) = (Vec::new(), json!({}));
     for _ in 0..7 {
         let shared = json!({"visibility": "shared", "licence": "free"});
-        let id = admin.active(shared, "data").await;
+        let id = admin.create_active(shared, "data").await;
         admin.share(&id, "guest").await.expect(200);
         tickets[&id] = ticket(&admin, &id).await.into();
         ids.push(id);
     }
-    let mut events = Events::of(&node, tickets).await;
+    let mut events = EventStream::open(&node, tickets).await;
     for (change, id) in ids.iter().enumerate().take(6) {
         let done = match change {
             0 => admin.remove(id).await,
-            1 => admin.act(id, "deactivate").await,
+            1 => admin.post_action(id, "deactivate").await,
             2 => admin.replace(id, "visibility", json!("private")).await,
             3 => admin.replace(id, "owner", json!("other")).await,
             4 => admin.replace(id, "licence", json!("paid")).await,
@@ -203,9 +203,9 @@ async fn whatever_may_end_a_right_is_told_of_that_image_alone() {
 async fn without_its_ticket_nothing_is_learned_of_an_image_and_no_stream_is_held() {
     let (node, twin) = tokio::join!(Node::start(), Node::start());
     let (client, absent) = (node.client(), Uuid::new_v4().to_string());
-    let id = client.active(json!({}), "data").await;
-    twin.client().active(json!({"id": id}), "data").await;
-    let other = client.active(json!({}), "data").await;
+    let id = client.create_active(json!({}), "data").await;
+    twin.client().create_active(json!({"id": id}), "data").await;
+    let other = client.create_active(json!({}), "data").await;
     let plain = client.download(&id).await.expect(200);
     assert_eq!(plain.header("glimpse-ticket"), None);
     let (foreign, others) = (
@@ -234,9 +234,9 @@ async fn streams_are_bounded_and_do_not_keep_a_node_from_stopping() {
         .start()
         .await;
     let client = node.client();
-    let id = client.active(json!({}), "data").await;
+    let id = client.create_active(json!({}), "data").await;
     let tickets = json!({&id: ticket(&client, &id).await});
-    let first = Events::of(&node, tickets.clone()).await;
+    let first = EventStream::open(&node, tickets.clone()).await;
     assert_eq!(node.metric("http_event_streams").await, 1.0);
     let none = json!({"tickets": {}});
     client.post(EVENTS, none).await.expect(503);
@@ -245,7 +245,7 @@ async fn streams_are_bounded_and_do_not_keep_a_node_from_stopping() {
         (node.metric("http_event_streams").await == 0.0).then_some(())
     })
     .await;
-    let mut second = Events::of(&node, tickets).await;
+    let mut second = EventStream::open(&node, tickets).await;
     assert!(node.stop().await.success());
     assert_eq!(second.next().await, None);
 }
@@ -255,8 +255,8 @@ async fn any_node_of_a_cluster_serves_tickets_and_boots_until_it_is_alone() {
     let (_shared, mut nodes) = cluster::start(3).await;
     let (one, two) = (nodes[0].client(), nodes[1].client());
     let (gone, kept) = (
-        one.active(json!({}), "a").await,
-        one.active(json!({}), "b").await,
+        one.create_active(json!({}), "a").await,
+        one.create_active(json!({}), "b").await,
     );
     eventually("all nodes have said that they know notes", async || {
         (report(&one, &kept, json!([0])).await.status == 200).then_some(())
@@ -265,7 +265,7 @@ async fn any_node_of_a_cluster_serves_tickets_and_boots_until_it_is_alone() {
     let shown = two.get(&path(&kept, "bootset")).await.expect(200);
     assert_eq!(shown.json(), json!({"boots": [[0]]}));
     let tickets = json!({&gone: ticket(&one, &gone).await, &kept: ticket(&two, &kept).await});
-    let mut events = Events::of(&nodes[2], tickets).await;
+    let mut events = EventStream::open(&nodes[2], tickets).await;
     one.remove(&gone).await.expect(204);
     assert_eq!(events.next().await, Some(gone));
     nodes[0].kill();

@@ -4,7 +4,7 @@ use glimpse_tests::{Client, Node, Setup, samples};
 use serde_json::{Value, json};
 
 async fn upload_as(client: &Client, format: &str, data: Vec<u8>) -> (String, u16) {
-    let id = client.created(json!({"disk_format": format})).await;
+    let id = client.create_queued(json!({"disk_format": format})).await;
     let status = client.upload(&id, data).await.status;
     (id, status)
 }
@@ -79,7 +79,7 @@ async fn a_mismatch_is_415_leaves_nothing_and_the_right_data_is_taken_after() {
             assert_eq!(image[key], Value::Null, "{format} {key}");
         }
         client.download(&id).await.expect(204);
-        node.keeps(0).await;
+        node.wait_for_file_count(0).await;
         if format == "qcow2" {
             client
                 .upload(&id, samples::qcow2(1 << 20))
@@ -213,7 +213,7 @@ async fn unsafe_images_are_refused_as_themselves_and_as_raw() {
             client.download(&id).await.expect(204);
         }
     }
-    node.keeps(0).await;
+    node.wait_for_file_count(0).await;
 }
 
 #[tokio::test]
@@ -254,7 +254,7 @@ async fn containers_are_not_inspected() {
     let client = node.client();
     for container in ["ovf", "ova", "docker", "compressed"] {
         let id = client
-            .created(json!({"disk_format": "qcow2", "container_format": container}))
+            .create_queued(json!({"disk_format": "qcow2", "container_format": container}))
             .await;
         client.upload(&id, "anything").await.expect(204);
     }
@@ -314,7 +314,7 @@ async fn a_container_that_becomes_bare_while_its_upload_begins_is_inspected() {
     for round in 0..300_u32 {
         let container = ["ovf", "ova", "docker"][round as usize % 3];
         let id = client
-            .created(json!({"disk_format": "qcow2", "container_format": container}))
+            .create_queued(json!({"disk_format": "qcow2", "container_format": container}))
             .await;
         let upload = tokio::spawn({
             let (client, id, data) = (client.clone(), id.clone(), data.clone());

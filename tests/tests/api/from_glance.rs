@@ -138,7 +138,7 @@ async fn stores_on_servers_make_a_node_that_offers_them() {
     let table: Table = output.stdout.parse().unwrap();
     assert_eq!(table["stores"][1]["default"].as_bool(), Some(true));
     assert_eq!(table["stores"][3]["swift"]["user"].as_str(), Some("p:two"));
-    let node = Setup::of_file(folder, &output.stdout).start().await;
+    let node = Setup::from_toml(folder, &output.stdout).start().await;
     let made = node.client().create(json!({})).await.expect(201);
     assert_eq!(made.header("openstack-image-store-ids"), Some("a,b,c,d"));
 }
@@ -191,7 +191,7 @@ async fn the_file_of_a_deployment_makes_a_node_that_starts() {
     assert_eq!(table["stores"][1]["name"].as_str(), Some("store2"));
     let formats = table["image_format"]["disk_formats"].as_array().unwrap();
     assert_eq!(formats.last().unwrap().as_str(), Some("gpt"));
-    let node = Setup::of_file(folder, &output.stdout).start().await;
+    let node = Setup::from_toml(folder, &output.stdout).start().await;
     let refused = node.client().get("/v2/images").await.expect(401);
     let told = refused.header("www-authenticate").unwrap();
     assert_eq!(told, "Keystone uri=\"http://127.0.0.1:5000\"");

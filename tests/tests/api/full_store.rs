@@ -29,7 +29,7 @@ async fn a_store_that_has_only_room_that_is_kept_free_says_so_to_user_and_operat
     assert_eq!(full["node.keep_free"], 1_u64 << 50, "{full}");
     assert!(full["free"].is_u64(), "{full}");
 
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let refused = client.upload(&id, "data").await.expect(413);
     assert!(
         refused.text().contains("node.keep_free"),

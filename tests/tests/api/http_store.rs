@@ -1,7 +1,7 @@
 //! Tests for the read-only `http` store, whose data is hosted on other servers.
 
 use glimpse_tests::{
-    Client, Fault, Line, Node, Origin, Setup, eventually, random_bytes, samples, sha512_hex,
+    Client, Fault, FaultProxy, Node, Origin, Setup, eventually, random_bytes, samples, sha512_hex,
 };
 use serde_json::{Value, json};
 
@@ -23,7 +23,7 @@ async fn start(setup: Setup) -> Node {
 
 /// Starts a node with a long idle timeout for origins. On a busy machine, a short timeout would make the node read data
 /// twice.
-pub(crate) async fn patient(setup: Setup) -> Node {
+pub(crate) async fn start_with_long_timeout(setup: Setup) -> Node {
     web(setup).set("outbound.idle_timeout", "1m").start().await
 }
 
@@ -32,8 +32,8 @@ fn add(url: &str) -> Value {
 }
 
 /// Creates an image whose only location is `url`.
-pub(crate) async fn located(client: &Client, url: &str) -> String {
-    let id = client.created(json!({})).await;
+pub(crate) async fn create_with_location(client: &Client, url: &str) -> String {
+    let id = client.create_queued(json!({})).await;
     client.patch(&id, add(url)).await.expect(200);
     id
 }
@@ -44,7 +44,7 @@ async fn an_image_at_an_http_location_is_downloaded_whole_and_by_ranges() {
     let client = node.client();
     let data = random_bytes(3 * MIB + 17, 1);
     origin.put("image", &data);
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let url = origin.url("image");
     let image = client.patch(&id, add(&url)).await.expect(200).json();
     assert_eq!(image["status"], "active");
@@ -78,7 +78,7 @@ async fn data_that_changed_at_its_origin_is_never_served() {
     let (old, new) = (random_bytes(MIB + 5, 1), random_bytes(MIB + 5, 2));
     // An image with a hash, whose data changes before the first read.
     origin.put("hashed", &old);
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let hash = json!({"os_hash_algo": "sha512", "os_hash_value": sha512_hex(&old)});
     let value = json!({"url": origin.url("hashed"), "metadata": {}, "validation_data": hash});
     let operation = json!([{"op": "add", "path": "/locations/-", "value": value}]);
@@ -95,14 +95,14 @@ async fn data_that_changed_at_its_origin_is_never_served() {
     assert_eq!(served.await, old);
     // An image without a hash, whose data changes after the first read.
     origin.put("plain", &old);
-    let id = located(&client, &origin.faulty("ok", "plain")).await;
+    let id = create_with_location(&client, &origin.faulty("ok", "plain")).await;
     let body = client.range(&id, "bytes=0-9").await.expect(206).body;
     assert_eq!(body, old[..10]);
     origin.put("plain", &new);
     // Whether or not the second chunk was already cached, the client gets the old bytes or an error.
     if let Ok(answer) = client
         .call("GET", &format!("/v2/images/{id}/file"))
-        .attempt()
+        .try_send()
         .await
     {
         assert!(
@@ -128,7 +128,7 @@ async fn faults_of_an_origin_cost_an_answer_and_never_wrong_bytes() {
         "redirect:301",
         "redirect",
     ] {
-        let id = located(&client, &origin.faulty(fault, "image")).await;
+        let id = create_with_location(&client, &origin.faulty(fault, "image")).await;
         let answer = client.download(&id).await;
         assert_eq!(answer.status, 200, "{fault}: {}", answer.text());
         assert!(answer.body == data, "{fault}");
@@ -136,10 +136,10 @@ async fn faults_of_an_origin_cost_an_answer_and_never_wrong_bytes() {
         assert_eq!(part.body, data[2_000_000..2_000_010], "{fault}");
     }
     for fault in ["longer", "wrongrange", "stall"] {
-        let id = located(&client, &origin.faulty(fault, "image")).await;
+        let id = create_with_location(&client, &origin.faulty(fault, "image")).await;
         if let Ok(answer) = client
             .call("GET", &format!("/v2/images/{id}/file"))
-            .attempt()
+            .try_send()
             .await
         {
             assert!(
@@ -157,7 +157,7 @@ async fn faults_of_an_origin_cost_an_answer_and_never_wrong_bytes() {
         "redirect:308",
         "redirect:303",
     ] {
-        let id = client.created(json!({})).await;
+        let id = client.create_queued(json!({})).await;
         let answer = client.patch(&id, add(&origin.faulty(fault, "image"))).await;
         assert_eq!(answer.status, 400, "{fault}: {}", answer.text());
         assert_eq!(client.show(&id).await.field("status"), "queued");
@@ -167,7 +167,7 @@ async fn faults_of_an_origin_cost_an_answer_and_never_wrong_bytes() {
 #[tokio::test]
 async fn a_copy_of_what_was_never_read_is_judged_and_compared_with_its_hash() {
     let (node, origin) = (
-        start(Setup::new().more_stores("b")).await,
+        start(Setup::new().add_file_store("b")).await,
         Origin::start().await,
     );
     let client = node.client();
@@ -180,7 +180,7 @@ async fn a_copy_of_what_was_never_read_is_judged_and_compared_with_its_hash() {
         ("good", Some(hash), false),
         ("good", None, true),
     ] {
-        let id = client.created(json!({})).await;
+        let id = client.create_queued(json!({})).await;
         let mut value = json!({"url": origin.url(name), "metadata": {}});
         if let Some(hash) = validation {
             value["validation_data"] = hash;
@@ -189,7 +189,7 @@ async fn a_copy_of_what_was_never_read_is_judged_and_compared_with_its_hash() {
         client.patch(&id, add).await.expect(200);
         let copy = json!({"method": {"name": "copy-image"}, "stores": ["b"]});
         client.import(&id, copy).await.expect(202);
-        let task = client.task_ends(&id).await;
+        let task = client.wait_for_task(&id).await;
         assert_eq!(task["status"] == "success", copied, "{name}: {task}");
         assert_eq!(node.files_of("b").len(), usize::from(copied), "{name}");
     }
@@ -197,33 +197,39 @@ async fn a_copy_of_what_was_never_read_is_judged_and_compared_with_its_hash() {
 
 #[tokio::test]
 async fn an_origin_that_knows_no_ranges_is_not_read_from_the_start_for_each_part() {
-    let (node, origin) = (patient(Setup::new()).await, Origin::start().await);
+    let (node, origin) = (
+        start_with_long_timeout(Setup::new()).await,
+        Origin::start().await,
+    );
     let client = node.client();
     let data = random_bytes(24 * MIB, 4);
     origin.put("image", &data);
     // Count bytes in a proxy, because the origin does not count aborted responses.
     let address = origin.faulty("", "").split('/').nth(2).unwrap().to_owned();
-    let line = Line::start(address, Fault::Cut, 0, 0).await;
-    let id = located(&client, &format!("{}/ignorerange/image", line.url())).await;
+    let line = FaultProxy::start(address, Fault::Cut, 0, 0).await;
+    let id = create_with_location(&client, &format!("{}/ignorerange/image", line.url())).await;
     let answer = client.download(&id).await.expect(200);
     assert!(answer.body == data);
-    let moved = line.moved();
+    let moved = line.bytes_forwarded();
     assert!(moved < (data.len() + MIB) as u64, "{moved} bytes");
     // Allow one request for the size, one full read, and one read for each concurrent chunk fetch.
-    let asked = origin.seen().len();
+    let asked = origin.request_targets().len();
     assert!(asked <= 10, "{asked} requests for 24 chunks");
 }
 
 #[tokio::test]
 async fn one_that_gives_ranges_is_read_by_several_at_once_where_nothing_is_known_of_its_data() {
-    let (node, origin) = (patient(Setup::new()).await, Origin::start().await);
+    let (node, origin) = (
+        start_with_long_timeout(Setup::new()).await,
+        Origin::start().await,
+    );
     let client = node.client();
     let data = random_bytes(12 * MIB + 5, 5);
     origin.put("image", &data);
-    let id = located(&client, &origin.faulty("delay:200", "image")).await;
+    let id = create_with_location(&client, &origin.faulty("delay:200", "image")).await;
     assert!(client.download(&id).await.expect(200).body == data);
-    assert_eq!(origin.sent(), data.len());
-    let most = origin.most_at_once();
+    assert_eq!(origin.bytes_sent(), data.len());
+    let most = origin.max_concurrent_delayed();
     assert!((2..=8).contains(&most), "{most} at once");
 }
 
@@ -231,7 +237,7 @@ async fn one_that_gives_ranges_is_read_by_several_at_once_where_nothing_is_known
 async fn an_http_store_takes_no_uploads_and_is_shown_as_read_only() {
     let node = start(Setup::new()).await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let call = client.file(&id).header("x-image-meta-store", "web");
     call.body("data").send().await.expect(410);
     assert_eq!(client.show(&id).await.field("status"), "queued");
@@ -261,7 +267,10 @@ async fn an_http_store_takes_no_uploads_and_is_shown_as_read_only() {
 
 #[tokio::test]
 async fn an_http_store_is_no_default_and_taking_any_certificate_is_announced() {
-    let refused = Setup::new().store("type", "http").refused().await;
+    let refused = Setup::new()
+        .store("type", "http")
+        .start_expecting_failure()
+        .await;
     assert_eq!(refused.code, Some(2));
     assert!(
         refused.output.contains("stores[0].default"),
@@ -275,23 +284,26 @@ async fn an_http_store_is_no_default_and_taking_any_certificate_is_announced() {
         .http_store("web")
         .last_store("https_insecure", true);
     let node = setup.start().await;
-    node.logs("https_insecure").await;
+    node.wait_for_log("https_insecure").await;
 }
 
 #[tokio::test]
 async fn data_that_nobody_has_read_yet_is_read_once_for_all_who_ask() {
-    let (node, origin) = (patient(Setup::new()).await, Origin::start().await);
+    let (node, origin) = (
+        start_with_long_timeout(Setup::new()).await,
+        Origin::start().await,
+    );
     let client = node.client();
     let data = random_bytes(20 * MIB + 5, 6);
     origin.put("image", &data);
-    let id = located(&client, &origin.faulty("ok", "image")).await;
+    let id = create_with_location(&client, &origin.faulty("ok", "image")).await;
     let downloads = (0..8).map(|_| client.download(&id));
     for answer in futures_util::future::join_all(downloads).await {
         assert!(answer.expect(200).body == data);
     }
     let part = client.range(&id, "bytes=7000000-7000009").await.expect(206);
     assert_eq!(part.body, data[7_000_000..7_000_010]);
-    assert_eq!(origin.sent(), data.len());
+    assert_eq!(origin.bytes_sent(), data.len());
 }
 
 #[tokio::test]
@@ -303,7 +315,7 @@ async fn data_that_nobody_has_read_yet_is_passed_on_as_it_comes_and_never_whole_
     let client = node.client();
     let data = random_bytes(4 * MIB, 7);
     origin.put("image", &data);
-    let id = located(&client, &origin.faulty("stall:3500000", "image")).await;
+    let id = create_with_location(&client, &origin.faulty("stall:3500000", "image")).await;
     let path = format!("/v2/images/{id}/file");
     let mut answer = client.call("GET", &path).open().await;
     assert_eq!(answer.status(), 200);
@@ -321,7 +333,7 @@ async fn data_that_nobody_has_read_yet_is_passed_on_as_it_comes_and_never_whole_
     // If the image has a hash, even a full download waits for verification.
     let hash = json!({"os_hash_algo": "sha512", "os_hash_value": sha512_hex(&data)});
     let value = json!({"url": origin.faulty("close:3000000", "image"), "metadata": {}, "validation_data": hash});
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let operation = json!([{"op": "add", "path": "/locations/-", "value": value}]);
     client.patch(&id, operation).await.expect(200);
     client.download(&id).await.expect(503);
@@ -330,25 +342,25 @@ async fn data_that_nobody_has_read_yet_is_passed_on_as_it_comes_and_never_whole_
 #[tokio::test]
 async fn a_slow_store_holds_up_nobody_who_reads_another() {
     let setup = Setup::new().set("cache.max_fills", 1);
-    let (node, origin) = (patient(setup).await, Origin::start().await);
+    let (node, origin) = (start_with_long_timeout(setup).await, Origin::start().await);
     let client = node.client();
     let data = random_bytes(12 * MIB, 8);
     origin.put("image", &data);
-    let slow = located(&client, &origin.faulty("delay:1000", "image")).await;
+    let slow = create_with_location(&client, &origin.faulty("delay:1000", "image")).await;
     client.download(&slow).await.expect(200);
     client
         .delete(&format!("/v2/cache/{slow}"))
         .await
         .expect(204);
     let near = random_bytes(12 * MIB, 9);
-    let id = client.active(json!({}), near.clone()).await;
+    let id = client.create_active(json!({}), near.clone()).await;
     let waits = tokio::spawn({
         let client = client.clone();
         async move { client.download(&slow).await.expect(200).body }
     });
-    let asked = origin.seen().len();
+    let asked = origin.request_targets().len();
     eventually("the slow one has begun", async || {
-        (origin.seen().len() > asked).then_some(())
+        (origin.request_targets().len() > asked).then_some(())
     })
     .await;
     assert!(client.download(&id).await.expect(200).body == near);
@@ -359,13 +371,13 @@ async fn a_slow_store_holds_up_nobody_who_reads_another() {
 #[tokio::test]
 async fn who_waits_for_a_part_is_served_before_a_download_of_the_whole_goes_on() {
     let setup = Setup::new().set("cache.max_fills", 1);
-    let (node, origin) = (patient(setup).await, Origin::start().await);
+    let (node, origin) = (start_with_long_timeout(setup).await, Origin::start().await);
     let client = node.client();
     origin.put("open", "");
     let mut images = Vec::new();
     for (seed, name) in (0..).zip(["a", "b", "c", "d", "part"]) {
         origin.put(name, random_bytes(9 * MIB, seed));
-        let id = located(&client, &origin.faulty("held", name)).await;
+        let id = create_with_location(&client, &origin.faulty("held", name)).await;
         client.download(&id).await.expect(200);
         images.push((name, id));
     }
@@ -375,7 +387,7 @@ async fn who_waits_for_a_part_is_served_before_a_download_of_the_whole_goes_on()
     .await;
     client.delete("/v2/cache").await.expect(204);
     origin.remove("open");
-    let (before, mut readers) = (origin.seen().len(), tokio::task::JoinSet::new());
+    let (before, mut readers) = (origin.request_targets().len(), tokio::task::JoinSet::new());
     for (name, id) in images {
         let (client, misses) = (client.clone(), node.metric("cache_misses_total").await);
         readers.spawn(async move {
@@ -392,18 +404,21 @@ async fn who_waits_for_a_part_is_served_before_a_download_of_the_whole_goes_on()
     origin.put("open", "");
     readers.join_all().await;
     // One read already held the permit, and one permit in eight goes to lower-priority reads.
-    let first = &origin.seen()[before..][..3];
+    let first = &origin.request_targets()[before..][..3];
     assert!(first.iter().any(|path| path.ends_with("part")), "{first:?}");
 }
 
 #[tokio::test]
 async fn a_location_that_was_removed_while_it_was_read_is_not_passed_on_any_more() {
-    let (node, origin) = (patient(Setup::new()).await, Origin::start().await);
+    let (node, origin) = (
+        start_with_long_timeout(Setup::new()).await,
+        Origin::start().await,
+    );
     let client = node.client();
     let (old, new) = (random_bytes(4 * MIB, 11), random_bytes(4 * MIB, 12));
     origin.put("old", &old);
     origin.put("new", &new);
-    let id = located(&client, &origin.faulty("stall:2500000", "old")).await;
+    let id = create_with_location(&client, &origin.faulty("stall:2500000", "old")).await;
     let path = format!("/v2/images/{id}/file");
     let mut answer = client.call("GET", &path).open().await;
     let first = answer.chunk().await.unwrap().unwrap();
@@ -417,45 +432,51 @@ async fn a_location_that_was_removed_while_it_was_read_is_not_passed_on_any_more
 
 #[tokio::test]
 async fn ranges_of_data_that_changes_meanwhile_are_never_put_together() {
-    let (node, origin) = (patient(Setup::new()).await, Origin::start().await);
+    let (node, origin) = (
+        start_with_long_timeout(Setup::new()).await,
+        Origin::start().await,
+    );
     let client = node.client();
     let (old, new) = (random_bytes(4 * MIB, 13), random_bytes(4 * MIB, 14));
     origin.put("image", &old);
-    let id = located(&client, &origin.faulty("held:1", "image")).await;
+    let id = create_with_location(&client, &origin.faulty("held:1", "image")).await;
     let part = tokio::spawn({
         let (client, id) = (client.clone(), id.clone());
         async move { client.range(&id, "bytes=0-9").await.expect(206).body }
     });
     eventually("one range came, and the others wait", async || {
-        let asked = origin.seen().len();
-        (origin.sent() >= MIB && asked >= 6).then_some(())
+        let asked = origin.request_targets().len();
+        (origin.bytes_sent() >= MIB && asked >= 6).then_some(())
     })
     .await;
     origin.put("image", &new);
     origin.put("open", "");
     assert!(part.await.unwrap() == new[..10]);
     assert!(client.download(&id).await.expect(200).body == new);
-    node.logs("read again in one stream").await;
+    node.wait_for_log("read again in one stream").await;
 }
 
 #[tokio::test]
 async fn data_that_nobody_has_read_yet_is_read_within_the_places_of_its_store() {
     let setup = Setup::new().set("cache.max_fills", 2);
-    let (node, origin) = (patient(setup).await, Origin::start().await);
+    let (node, origin) = (start_with_long_timeout(setup).await, Origin::start().await);
     let client = node.client();
     let data = random_bytes(8 * MIB, 15);
     origin.put("image", &data);
-    let id = located(&client, &origin.faulty("delay:50", "image")).await;
+    let id = create_with_location(&client, &origin.faulty("delay:50", "image")).await;
     assert!(client.download(&id).await.expect(200).body == data);
-    assert!(origin.most_at_once() <= 2);
+    assert!(origin.max_concurrent_delayed() <= 2);
 }
 
 #[tokio::test]
 async fn who_finds_a_chunk_damaged_is_told_so_after_three_reads() {
-    let (node, origin) = (patient(Setup::new()).await, Origin::start().await);
+    let (node, origin) = (
+        start_with_long_timeout(Setup::new()).await,
+        Origin::start().await,
+    );
     let client = node.client();
     origin.put("image", random_bytes(MIB, 16));
-    let id = located(&client, &origin.faulty("ok", "image")).await;
+    let id = create_with_location(&client, &origin.faulty("ok", "image")).await;
     client.download(&id).await.expect(200);
     client.delete("/v2/cache").await.expect(204);
     origin.put("image", random_bytes(MIB, 17));
@@ -466,28 +487,31 @@ async fn who_finds_a_chunk_damaged_is_told_so_after_three_reads() {
 
 #[tokio::test]
 async fn what_is_secret_in_a_url_is_in_no_log_error_message_of_a_task_or_metric() {
-    let mut node = patient(Setup::new().set("log.level", "trace")).await;
+    let mut node = start_with_long_timeout(Setup::new().set("log.level", "trace")).await;
     let (client, origin) = (node.client(), Origin::start().await);
     let url = origin
         .url("image?key=hunter2")
         .replace("://", "://user:hunter2@");
     origin.put("image", "data");
-    let (known, unknown) = (located(&client, &url).await, located(&client, &url).await);
+    let (known, unknown) = (
+        create_with_location(&client, &url).await,
+        create_with_location(&client, &url).await,
+    );
     client.download(&known).await.expect(200);
     client.delete("/v2/cache").await.expect(204);
     origin.remove("image");
 
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let mut told = client.patch(&id, add(&url)).await.expect(400).text();
     let path = format!("/v2/images/{id}/locations");
     client.post(&path, json!({"url": url})).await.expect(202);
-    told += client.task_ends(&id).await["message"].as_str().unwrap();
+    told += client.wait_for_task(&id).await["message"].as_str().unwrap();
     for id in [known, unknown] {
         told += &client.download(&id).await.text();
         client.remove(&id).await.expect(204);
     }
     told += &node.admin().get("/metrics").await.text();
-    node.logs("fetching failed").await;
+    node.wait_for_log("fetching failed").await;
     node.stop().await;
     told += &node.log();
     assert_eq!(told.lines().find(|line| line.contains("hunter2")), None);
@@ -495,11 +519,11 @@ async fn what_is_secret_in_a_url_is_in_no_log_error_message_of_a_task_or_metric(
 
 #[tokio::test]
 async fn a_location_is_shown_without_its_password_and_can_be_restated_so() {
-    let node = patient(Setup::new()).await;
+    let node = start_with_long_timeout(Setup::new()).await;
     let (client, origin) = (node.client(), Origin::start().await);
     origin.put("image", "data");
     let plain = origin.url("image?for=a@b");
-    let id = located(&client, &plain.replace("://", "://user:hunter2@")).await;
+    let id = create_with_location(&client, &plain.replace("://", "://user:hunter2@")).await;
     let shown = client.show(&id).await.json()["locations"].take();
     assert_eq!(shown[0]["url"], plain);
     let same = json!([{"op": "replace", "path": "/locations", "value": shown}]);

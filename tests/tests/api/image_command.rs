@@ -4,8 +4,8 @@
 use std::fs;
 
 use glimpse_tests::{
-    Fault, Line, Node, Output, Page, Setup, Web, command, eventually, glimpse, random_bytes,
-    samples, sha512_hex,
+    Fault, FaultProxy, Node, Output, Setup, WebPage, WebServer, command, eventually, glimpse,
+    random_bytes, samples, sha512_hex,
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -13,18 +13,18 @@ use tempfile::TempDir;
 const MIB: usize = 1 << 20;
 
 /// A node, together with the working and home directories in which an operator runs commands.
-struct Desk {
+struct ImageCli {
     node: Node,
     folder: TempDir,
     home: TempDir,
 }
 
-impl Desk {
+impl ImageCli {
     async fn new() -> Self {
-        Self::of(Setup::new()).await
+        Self::from_setup(Setup::new()).await
     }
 
-    async fn of(setup: Setup) -> Self {
+    async fn from_setup(setup: Setup) -> Self {
         Self {
             node: setup.start().await,
             folder: tempfile::tempdir().unwrap(),
@@ -57,19 +57,19 @@ impl Desk {
     }
 
     /// Runs a command that must succeed and returns its JSON output.
-    async fn told(&self, words: &[&str]) -> Value {
-        told(&self.run(&[words, &["-o", "json"]].concat()).await)
+    async fn json_output(&self, words: &[&str]) -> Value {
+        json_output(&self.run(&[words, &["-o", "json"]].concat()).await)
     }
 }
 
-fn told(output: &Output) -> Value {
+fn json_output(output: &Output) -> Value {
     assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
     assert_eq!(output.stderr, "");
     serde_json::from_str(&output.stdout)
         .unwrap_or_else(|error| panic!("{error}: {}", output.stdout))
 }
 
-fn fails(output: &Output, code: i32, words: &str) {
+fn assert_fails(output: &Output, code: i32, words: &str) {
     let all = format!("{}{}", output.stdout, output.stderr);
     assert_eq!(output.code, Some(code), "{all}");
     assert!(all.contains(words), "{words} is not in {all}");
@@ -82,11 +82,11 @@ fn names(list: &Value) -> Vec<&str> {
 
 #[tokio::test]
 async fn a_file_becomes_an_image_and_a_file_again() {
-    let desk = Desk::new().await;
+    let desk = ImageCli::new().await;
     let data = random_bytes(5 * MIB + 7, 1);
     fs::write(desk.path("debian-13.raw"), &data).unwrap();
     let image = desk
-        .told(&[
+        .json_output(&[
             "image",
             "upload",
             "debian-13.raw",
@@ -111,29 +111,34 @@ async fn a_file_becomes_an_image_and_a_file_again() {
     assert_eq!(image["min_disk"], 3);
     assert_eq!(image["os_hash_value"], sha512_hex(&data));
     let id = image["id"].as_str().unwrap();
-    assert_eq!(desk.told(&["image", "show", "debian-13"]).await["id"], id);
+    assert_eq!(
+        desk.json_output(&["image", "show", "debian-13"]).await["id"],
+        id
+    );
 
-    let told = desk.told(&["image", "download", "debian-13", "copy"]).await;
+    let told = desk
+        .json_output(&["image", "download", "debian-13", "copy"])
+        .await;
     assert_eq!(
         told,
         json!({"image": id, "file": "copy", "size": data.len()})
     );
     assert!(fs::read(desk.path("copy")).unwrap() == data);
     fs::write(desk.path("copy"), "mine").unwrap();
-    fails(
+    assert_fails(
         &desk.run(&["image", "download", id, "copy"]).await,
         1,
         "--force",
     );
     assert_eq!(fs::read(desk.path("copy")).unwrap(), b"mine");
-    fails(
+    assert_fails(
         &desk
             .run(&["image", "download", id, "/dev/null", "--force"])
             .await,
         2,
         "no file",
     );
-    desk.told(&["image", "download", id, "copy", "--force"])
+    desk.json_output(&["image", "download", id, "copy", "--force"])
         .await;
     assert!(fs::read(desk.path("copy")).unwrap() == data);
     let piped = fs::File::create(desk.path("piped")).unwrap();
@@ -148,9 +153,9 @@ async fn a_file_becomes_an_image_and_a_file_again() {
 
 #[tokio::test]
 async fn standard_input_fills_an_image_that_is_there() {
-    let desk = Desk::of(Setup::new().more_stores("b")).await;
+    let desk = ImageCli::from_setup(Setup::new().add_file_store("b")).await;
     let made = desk
-        .told(&["image", "create", "--name", "later", "--disk-format", "raw"])
+        .json_output(&["image", "create", "--name", "later", "--disk-format", "raw"])
         .await;
     assert_eq!(made["status"], "queued");
     let data = random_bytes(3 * MIB, 2);
@@ -187,27 +192,27 @@ async fn standard_input_fills_an_image_that_is_there() {
         "{again:?}"
     );
     assert_eq!(
-        desk.told(&["image", "show", "later"]).await["status"],
+        desk.json_output(&["image", "show", "later"]).await["status"],
         "active"
     );
 }
 
 #[tokio::test]
 async fn a_refused_upload_says_what_the_server_says_and_leaves_no_image() {
-    let desk = Desk::new().await;
+    let desk = ImageCli::new().await;
     fs::write(desk.path("bad.qcow2"), samples::qcow2_with_backing_file()).unwrap();
-    fails(
+    assert_fails(
         &desk.run(&["image", "upload", "bad.qcow2"]).await,
         1,
         "415 Unsupported Media Type: ",
     );
-    fails(
+    assert_fails(
         &desk.run(&["image", "upload", "absent.raw"]).await,
         1,
         "absent.raw: No such file",
     );
     fs::write(desk.path("disk"), "data").unwrap();
-    fails(
+    assert_fails(
         &desk.run(&["image", "upload", "disk"]).await,
         2,
         "--disk-format",
@@ -221,22 +226,22 @@ async fn a_refused_upload_says_what_the_server_says_and_leaves_no_image() {
         "--store",
         "nowhere",
     ];
-    fails(&desk.run(&words).await, 1, "nowhere");
+    assert_fails(&desk.run(&words).await, 1, "nowhere");
     // The file is larger than the socket buffers, so the rejection arrives while data is still being sent.
     let mut large = samples::qcow2_with_backing_file();
     large.resize(64 * MIB, 0);
     fs::write(desk.path("large.qcow2"), large).unwrap();
-    fails(
+    assert_fails(
         &desk.run(&["image", "upload", "large.qcow2"]).await,
         1,
         "415 Unsupported Media Type: ",
     );
-    assert_eq!(desk.told(&["image", "list"]).await, json!([]));
+    assert_eq!(desk.json_output(&["image", "list"]).await, json!([]));
 }
 
 #[tokio::test]
 async fn lists_are_whole_filtered_and_cut_where_that_is_asked_for() {
-    let desk = Desk::of(
+    let desk = ImageCli::from_setup(
         Setup::new()
             .set("limits.api_limit_max", 2)
             .set("limits.limit_param_default", 2),
@@ -250,12 +255,15 @@ async fn lists_are_whole_filtered_and_cut_where_that_is_asked_for() {
             json!(["n"])
         };
         let body = json!({"name": format!("i{n}"), "tags": tags, "kind": format!("k {}", n / 2)});
-        client.created(body).await;
+        client.create_queued(body).await;
     }
     client
-        .active(json!({"name": "eq:odd, name", "visibility": "public"}), "x")
+        .create_active(json!({"name": "eq:odd, name", "visibility": "public"}), "x")
         .await;
-    let list = async |words: &[&str]| desk.told(&[&["image", "list"], words].concat()).await;
+    let list = async |words: &[&str]| {
+        desk.json_output(&[&["image", "list"], words].concat())
+            .await
+    };
     let all = list(&[]).await;
     assert_eq!(names(&all), ["eq:odd, name", "i4", "i3", "i2", "i1", "i0"]);
     assert_eq!(
@@ -287,12 +295,12 @@ async fn lists_are_whole_filtered_and_cut_where_that_is_asked_for() {
         names(&list(&["--sort", "name:asc", "--limit", "2"]).await),
         ["eq:odd, name", "i0"]
     );
-    fails(
+    assert_fails(
         &desk.run(&["image", "list", "--visibility", "x"]).await,
         1,
         "400 Bad Request: ",
     );
-    fails(
+    assert_fails(
         &desk.run(&["image", "list", "--property", "x"]).await,
         2,
         "NAME=VALUE",
@@ -305,25 +313,25 @@ async fn lists_are_whole_filtered_and_cut_where_that_is_asked_for() {
 
 #[tokio::test]
 async fn names_stand_for_ids_unless_several_images_have_them() {
-    let desk = Desk::new().await;
+    let desk = ImageCli::new().await;
     let client = desk.node.client();
-    let one = client.created(json!({"name": "twin"})).await;
-    let two = client.created(json!({"name": "twin"})).await;
+    let one = client.create_queued(json!({"name": "twin"})).await;
+    let two = client.create_queued(json!({"name": "twin"})).await;
     client
-        .created(json!({"name": "hidden", "os_hidden": true}))
+        .create_queued(json!({"name": "hidden", "os_hidden": true}))
         .await;
     // An image name chosen by another user must not send escape sequences to the operator's terminal.
-    client.created(json!({"name": "\u{1b}[31mred"})).await;
+    client.create_queued(json!({"name": "\u{1b}[31mred"})).await;
     let listed = desk.run(&["image", "list"]).await;
     assert!(!listed.stdout.contains('\u{1b}'), "{listed:?}");
     assert_eq!(
-        desk.told(&["image", "show", "hidden"]).await["os_hidden"],
+        desk.json_output(&["image", "show", "hidden"]).await["os_hidden"],
         true
     );
     let told = desk.run(&["image", "show", "twin"]).await;
-    fails(&told, 1, &one);
-    fails(&told, 1, &two);
-    fails(
+    assert_fails(&told, 1, &one);
+    assert_fails(&told, 1, &two);
+    assert_fails(
         &desk.run(&["image", "show", "nobody"]).await,
         1,
         "no image nobody",
@@ -340,28 +348,36 @@ async fn names_stand_for_ids_unless_several_images_have_them() {
         .map(|line| &line["result"])
         .collect();
     assert_eq!(results, ["failed", "deleted", "failed"]);
-    let told = desk.told(&["image", "delete", "twin"]).await;
+    let told = desk.json_output(&["image", "delete", "twin"]).await;
     assert_eq!(told, json!([{"asked": "twin", "result": "deleted"}]));
     client.show(&two).await.expect(404);
 }
 
 #[tokio::test]
 async fn a_download_that_is_cut_goes_on_from_there() {
-    let desk = Desk::new().await;
+    let desk = ImageCli::new().await;
     let data = random_bytes(24 * MIB, 3);
-    let id = desk.node.client().active(json!({}), data.clone()).await;
+    let id = desk
+        .node
+        .client()
+        .create_active(json!({}), data.clone())
+        .await;
     let after = 5 * MIB as u64;
-    let line = Line::start(desk.node.address(), Fault::Cut, after, 3).await;
+    let line = FaultProxy::start(desk.node.address(), Fault::Cut, after, 3).await;
     let words = ["image", "download", &id, "copy"];
     let output = desk.run_at(&line.url(), &words).await;
     assert_eq!(output.code, Some(0), "{}", output.stderr);
     assert!(fs::read(desk.path("copy")).unwrap() == data);
-    assert_eq!(line.left(), 0);
+    assert_eq!(line.faults_remaining(), 0);
     // Restarting from the beginning after each cut would have transferred 39 MiB.
-    assert!(line.moved() < 30 * MIB as u64, "{}", line.moved());
+    assert!(
+        line.bytes_forwarded() < 30 * MIB as u64,
+        "{}",
+        line.bytes_forwarded()
+    );
 
     // Kill a stalled download. The next run resumes it.
-    let line = Line::start(desk.node.address(), Fault::Stand, 16 * MIB as u64, 1).await;
+    let line = FaultProxy::start(desk.node.address(), Fault::Stall, 16 * MIB as u64, 1).await;
     let url = line.url();
     let words = ["image", "download", &id, "second", "--endpoint", &url];
     let mut first = command(desk.folder.path(), &words, &[]).spawn().unwrap();
@@ -371,59 +387,63 @@ async fn a_download_that_is_cut_goes_on_from_there() {
         (there > 12 * MIB as u64).then_some(())
     })
     .await;
-    fails(
+    assert_fails(
         &glimpse(desk.folder.path(), &words, &[]).await,
         1,
         "another command",
     );
     first.kill().await.unwrap();
-    let before = line.moved();
+    let before = line.bytes_forwarded();
     let output = glimpse(desk.folder.path(), &words, &[]).await;
     assert_eq!(output.code, Some(0), "{}", output.stderr);
     assert!(fs::read(desk.path("second")).unwrap() == data);
-    assert!(line.moved() - before < 13 * MIB as u64);
+    assert!(line.bytes_forwarded() - before < 13 * MIB as u64);
 }
 
 #[tokio::test]
 async fn an_upload_that_is_cut_goes_on_from_there() {
-    let mut desk = Desk::new().await;
+    let mut desk = ImageCli::new().await;
     let data = random_bytes(24 * MIB, 7);
     fs::write(desk.path("disk.raw"), &data).unwrap();
-    let line = Line::start(desk.node.address(), Fault::Cut, 5 * MIB as u64, 3).await;
+    let line = FaultProxy::start(desk.node.address(), Fault::Cut, 5 * MIB as u64, 3).await;
     let words = ["image", "upload", "disk.raw", "-o", "json"];
-    let image = told(&desk.run_at(&line.url(), &words).await);
+    let image = json_output(&desk.run_at(&line.url(), &words).await);
     assert_eq!(image["os_hash_value"], sha512_hex(&data));
-    assert_eq!(line.left(), 0);
+    assert_eq!(line.faults_remaining(), 0);
     // Restarting from the beginning after each cut would have transferred 39 MiB.
-    assert!(line.moved() < 30 * MIB as u64, "{}", line.moved());
-    desk.told(&["image", "delete", "disk"]).await;
+    assert!(
+        line.bytes_forwarded() < 30 * MIB as u64,
+        "{}",
+        line.bytes_forwarded()
+    );
+    desk.json_output(&["image", "delete", "disk"]).await;
 
     // Kill a stalled upload. The next run resumes it with the same image.
-    let line = Line::start(desk.node.address(), Fault::Stand, 16 * MIB as u64, 1).await;
+    let line = FaultProxy::start(desk.node.address(), Fault::Stall, 16 * MIB as u64, 1).await;
     let url = line.url();
     let mut first = command(desk.folder.path(), &words, &desk.environment(&url));
     let mut first = first.spawn().unwrap();
     eventually("nothing more comes through", async || {
-        (line.left() == 0).then_some(())
+        (line.faults_remaining() == 0).then_some(())
     })
     .await;
     first.kill().await.unwrap();
-    let before = line.moved();
-    let image = told(&desk.run_at(&url, &words).await);
+    let before = line.bytes_forwarded();
+    let image = json_output(&desk.run_at(&url, &words).await);
     assert_eq!(image["os_hash_value"], sha512_hex(&data));
-    assert!(line.moved() - before < 16 * MIB as u64);
+    assert!(line.bytes_forwarded() - before < 16 * MIB as u64);
     assert_eq!(desk.node.client().list_all("").await.len(), 1);
     // Once the upload has finished, the same command creates a new image.
-    let again = told(&desk.run_at(&url, &words).await);
+    let again = json_output(&desk.run_at(&url, &words).await);
     assert_ne!(again["id"], image["id"]);
 
     // If the node is killed during the upload, it accepts the rest after restarting.
-    let line = Line::start(desk.node.address(), Fault::Stand, 16 * MIB as u64, 1).await;
+    let line = FaultProxy::start(desk.node.address(), Fault::Stall, 16 * MIB as u64, 1).await;
     let url = line.url();
     let mut third = command(desk.folder.path(), &words, &desk.environment(&url));
     let third = third.spawn().unwrap();
     eventually("nothing more comes through", async || {
-        (line.left() == 0).then_some(())
+        (line.faults_remaining() == 0).then_some(())
     })
     .await;
     desk.node.kill();
@@ -436,12 +456,12 @@ async fn an_upload_that_is_cut_goes_on_from_there() {
 
 #[tokio::test]
 async fn a_server_that_offers_no_resumable_uploads_takes_a_plain_one() {
-    let desk = Desk::new().await;
+    let desk = ImageCli::new().await;
     let data = random_bytes(3 * MIB, 8);
     fs::write(desk.path("disk.raw"), &data).unwrap();
-    let line = Line::start(desk.node.address(), Fault::NoOptions, 0, 0).await;
+    let line = FaultProxy::start(desk.node.address(), Fault::NoOptions, 0, 0).await;
     let words = ["image", "upload", "disk.raw", "-o", "json"];
-    let image = told(&desk.run_at(&line.url(), &words).await);
+    let image = json_output(&desk.run_at(&line.url(), &words).await);
     assert_eq!(image["os_hash_value"], sha512_hex(&data));
     let id = image["id"].as_str().unwrap();
     let parts = format!("/v2/images/{id}/uploads/current");
@@ -450,37 +470,41 @@ async fn a_server_that_offers_no_resumable_uploads_takes_a_plain_one() {
 
 #[tokio::test]
 async fn data_that_changes_on_its_way_is_no_download_and_no_upload() {
-    let desk = Desk::new().await;
+    let desk = ImageCli::new().await;
     let data = random_bytes(4 * MIB, 4);
-    let id = desk.node.client().active(json!({}), data.clone()).await;
-    let flipping = || Line::start(desk.node.address(), Fault::Flip, MIB as u64, 1);
+    let id = desk
+        .node
+        .client()
+        .create_active(json!({}), data.clone())
+        .await;
+    let flipping = || FaultProxy::start(desk.node.address(), Fault::Flip, MIB as u64, 1);
     let line = flipping().await;
     let output = desk
         .run_at(&line.url(), &["image", "download", &id, "copy"])
         .await;
-    fails(&output, 1, &sha512_hex(&data));
+    assert_fails(&output, 1, &sha512_hex(&data));
     assert_eq!(fs::read_dir(desk.folder.path()).unwrap().count(), 0);
     fs::write(desk.path("disk.raw"), &data).unwrap();
     let line = flipping().await;
     let output = desk
         .run_at(&line.url(), &["image", "upload", "disk.raw"])
         .await;
-    fails(&output, 1, &sha512_hex(&data));
+    assert_fails(&output, 1, &sha512_hex(&data));
     assert_eq!(desk.node.client().list_all("").await, [id]);
 }
 
 #[tokio::test]
 async fn imports_come_from_the_web_from_a_file_and_from_another_store() {
-    let desk = Desk::of(Setup::new().http_store("web").more_stores("b")).await;
+    let desk = ImageCli::from_setup(Setup::new().http_store("web").add_file_store("b")).await;
     let data = random_bytes(3 * MIB, 5);
-    let web = Web::serve(Page::new(data.clone())).await;
+    let web = WebServer::serve(WebPage::new(data.clone())).await;
     for name in ["web", "file"] {
-        desk.told(&["image", "create", "--name", name, "--disk-format", "raw"])
+        desk.json_output(&["image", "create", "--name", name, "--disk-format", "raw"])
             .await;
     }
     let uri = web.url();
     let image = desk
-        .told(&["image", "import", "web", "--uri", &uri, "--wait"])
+        .json_output(&["image", "import", "web", "--uri", &uri, "--wait"])
         .await;
     assert_eq!(
         (&image["status"], &image["stores"]),
@@ -488,72 +512,75 @@ async fn imports_come_from_the_web_from_a_file_and_from_another_store() {
     );
     assert_eq!(image["os_hash_value"], sha512_hex(&data));
     let image = desk
-        .told(&["image", "import", "web", "--stores", "b", "--wait"])
+        .json_output(&["image", "import", "web", "--stores", "b", "--wait"])
         .await;
     assert_eq!(image["stores"], "local,b");
     fs::write(desk.path("data"), &data).unwrap();
     let words = [
         "image", "import", "file", "--file", "data", "--stores", "b,local", "--wait",
     ];
-    let image = desk.told(&words).await;
+    let image = desk.json_output(&words).await;
     assert_eq!(image["status"], "active");
     assert_eq!(image["os_hash_value"], sha512_hex(&data));
-    let tasks = desk.told(&["task", "list", "--image", "web"]).await;
+    let tasks = desk.json_output(&["task", "list", "--image", "web"]).await;
     assert_eq!(tasks.as_array().unwrap().len(), 2);
 
-    desk.told(&["image", "create", "--name", "gone", "--disk-format", "raw"])
+    desk.json_output(&["image", "create", "--name", "gone", "--disk-format", "raw"])
         .await;
-    let gone = Page {
+    let gone = WebPage {
         status: Some(404),
-        ..Page::new("")
+        ..WebPage::new("")
     };
-    let gone = Web::serve(gone).await;
+    let gone = WebServer::serve(gone).await;
     let uri = gone.url();
     let words = ["image", "import", "gone", "--uri", &uri, "--wait"];
-    fails(&desk.run(&words).await, 1, "404");
+    assert_fails(&desk.run(&words).await, 1, "404");
     let words = ["image", "import", "gone", "--uri", "ftp://127.0.0.1/x"];
-    fails(&desk.run(&words).await, 1, "400 Bad Request: ");
+    assert_fails(&desk.run(&words).await, 1, "400 Bad Request: ");
 }
 
 #[tokio::test]
 async fn tasks_are_listed_shown_and_cancelled() {
-    let desk = Desk::of(Setup::new().http_store("web")).await;
-    let web = Web::serve(Page::new(random_bytes(4 * MIB, 6))).await;
+    let desk = ImageCli::from_setup(Setup::new().http_store("web")).await;
+    let web = WebServer::serve(WebPage::new(random_bytes(4 * MIB, 6))).await;
     let address = format!("127.0.0.1:{}", web.port);
-    let line = Line::start(address, Fault::Stand, MIB as u64, 1).await;
+    let line = FaultProxy::start(address, Fault::Stall, MIB as u64, 1).await;
     let made = desk
-        .told(&["image", "create", "--name", "slow", "--disk-format", "raw"])
+        .json_output(&["image", "create", "--name", "slow", "--disk-format", "raw"])
         .await;
     let uri = format!("{}/image", line.url());
-    let task = desk.told(&["image", "import", "slow", "--uri", &uri]).await;
+    let task = desk
+        .json_output(&["image", "import", "slow", "--uri", &uri])
+        .await;
     let id = task["id"].as_str().unwrap();
     assert_eq!(
-        desk.told(&["task", "show", id]).await["image_id"],
+        desk.json_output(&["task", "show", id]).await["image_id"],
         made["id"]
     );
-    let listed = desk.told(&["task", "list"]).await;
+    let listed = desk.json_output(&["task", "list"]).await;
     assert_eq!(
         (listed.as_array().unwrap().len(), &listed[0]["id"]),
         (1, &task["id"])
     );
     assert_eq!(
-        desk.told(&["task", "list", "--status", "success"]).await,
+        desk.json_output(&["task", "list", "--status", "success"])
+            .await,
         json!([])
     );
-    let told = desk.told(&["task", "cancel", id]).await;
+    let told = desk.json_output(&["task", "cancel", id]).await;
     assert_eq!(told, json!([{"asked": id, "result": "cancelled"}]));
     let ended = desk
         .node
         .client()
-        .task_ends(made["id"].as_str().unwrap())
+        .wait_for_task(made["id"].as_str().unwrap())
         .await;
     assert_eq!(ended["status"], "failure");
-    fails(
+    assert_fails(
         &desk.run(&["task", "cancel", id]).await,
         1,
         "409 Conflict: ",
     );
-    fails(
+    assert_fails(
         &desk.run(&["task", "show", "nobody"]).await,
         1,
         "404 Not Found",
@@ -562,7 +589,7 @@ async fn tasks_are_listed_shown_and_cancelled() {
 
 #[tokio::test]
 async fn what_is_asked_is_found_as_openstack_clients_find_it() {
-    let desk = Desk::new().await;
+    let desk = ImageCli::new().await;
     let folder = desk.folder.path();
     let home = folder.to_string_lossy().into_owned();
     let url = format!("http://{}/v2/", desk.node.address());
@@ -584,11 +611,20 @@ async fn what_is_asked_is_found_as_openstack_clients_find_it() {
         )
         .await
     };
-    assert_eq!(told(&run(&["--os-cloud", "here"], &[]).await), json!([]));
-    assert_eq!(told(&run(&[], &[("OS_CLOUD", "here")]).await), json!([]));
+    assert_eq!(
+        json_output(&run(&["--os-cloud", "here"], &[]).await),
+        json!([])
+    );
+    assert_eq!(
+        json_output(&run(&[], &[("OS_CLOUD", "here")]).await),
+        json!([])
+    );
     let config = desk.node.folder().join("glimpse.toml");
     let config = config.to_string_lossy();
-    assert_eq!(told(&run(&["--config", &config], &[]).await), json!([]));
+    assert_eq!(
+        json_output(&run(&["--config", &config], &[]).await),
+        json!([])
+    );
     for (words, code, told) in [
         (&[][..], 2, "away, here, odd, short"),
         (&["--os-cloud", "none"], 2, "no cloud none"),
@@ -610,18 +646,18 @@ async fn what_is_asked_is_found_as_openstack_clients_find_it() {
             "absent",
         ),
     ] {
-        fails(&run(words, &[]).await, code, told);
+        assert_fails(&run(words, &[]).await, code, told);
     }
 }
 
 #[tokio::test]
 async fn a_deleted_image_is_restored_by_its_id_while_its_data_is_kept() {
-    let desk = Desk::of(Setup::new().set("workers.reaper.keep_deleted", "1h")).await;
+    let desk = ImageCli::from_setup(Setup::new().set("workers.reaper.keep_deleted", "1h")).await;
     let client = desk.node.client();
-    let id = client.active(json!({}), "data").await;
-    fails(&desk.run(&["image", "restore", &id]).await, 1, "failed");
+    let id = client.create_active(json!({}), "data").await;
+    assert_fails(&desk.run(&["image", "restore", &id]).await, 1, "failed");
     client.remove(&id).await.expect(204);
-    let told = desk.told(&["image", "restore", &id]).await;
+    let told = desk.json_output(&["image", "restore", &id]).await;
     assert_eq!(told, json!([{"asked": id, "result": "restored"}]));
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
 }
@@ -630,15 +666,18 @@ async fn a_deleted_image_is_restored_by_its_id_while_its_data_is_kept() {
 async fn deleted_images_that_can_be_restored_are_listed_with_when_they_go_for_good() {
     let setup = Setup::new().set("workers.reaper.keep_deleted", "24h");
     let setup = setup.set("limits.limit_param_default", 2);
-    let desk = Desk::of(setup.set("limits.api_limit_max", 2)).await;
+    let desk = ImageCli::from_setup(setup.set("limits.api_limit_max", 2)).await;
     let (client, mut ids) = (desk.node.client(), Vec::new());
     for _ in 0..4 {
-        let id = client.active(json!({"name": "old"}), "data").await;
+        let id = client.create_active(json!({"name": "old"}), "data").await;
         client.remove(&id).await.expect(204);
         ids.push(id);
     }
-    client.act(&ids.remove(1), "restore").await.expect(204);
-    let told = desk.told(&["image", "deleted"]).await;
+    client
+        .post_action(&ids.remove(1), "restore")
+        .await
+        .expect(204);
+    let told = desk.json_output(&["image", "deleted"]).await;
     let column = |key: &str| {
         let images = told.as_array().unwrap().iter();
         Vec::from_iter(images.map(|image| image[key].as_str().unwrap().to_owned()))

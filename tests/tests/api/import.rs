@@ -11,21 +11,21 @@ fn direct() -> Value {
     json!({"method": {"name": "glance-direct"}})
 }
 
-fn with(mut body: Value, more: Value) -> Value {
+fn merge_json(mut body: Value, more: Value) -> Value {
     body.as_object_mut()
         .unwrap()
         .extend(more.as_object().unwrap().clone());
     body
 }
 
-async fn staged(client: &Client, data: impl Into<bytes::Bytes>) -> String {
-    let id = client.created(json!({})).await;
+async fn create_staged(client: &Client, data: impl Into<bytes::Bytes>) -> String {
+    let id = client.create_queued(json!({})).await;
     client.stage(&id, data).await.expect(204);
     id
 }
 
 /// Waits until staging is empty.
-async fn unstaged(node: &Node) {
+async fn wait_for_empty_staging(node: &Node) {
     eventually("an empty staging", async || {
         node.staged_files().is_empty().then_some(())
     })
@@ -37,10 +37,10 @@ async fn staged_data_becomes_the_image_with_hashes_and_progress() {
     let node = Node::start().await;
     let client = node.client();
     let data = random_bytes(3 * MIB + 5, 1);
-    let id = staged(&client, data.clone()).await;
+    let id = create_staged(&client, data.clone()).await;
     let answer = client.import(&id, direct()).await.expect(202);
     assert_eq!(answer.text(), "");
-    client.reaches(&id, "active").await;
+    client.wait_for_status(&id, "active").await;
     let image = client.show(&id).await.expect(200).json();
     assert_eq!(image["size"], json!(data.len()));
     assert_eq!(image["virtual_size"], json!(data.len()));
@@ -53,8 +53,8 @@ async fn staged_data_becomes_the_image_with_hashes_and_progress() {
         assert!(image.get(gone).is_none(), "{gone}");
     }
     assert_eq!(client.download(&id).await.expect(200).body, data);
-    unstaged(&node).await;
-    let task = client.task_ends(&id).await;
+    wait_for_empty_staging(&node).await;
+    let task = client.wait_for_task(&id).await;
     assert_eq!(
         (&task["status"], &task["image_id"]),
         (&json!("success"), &json!(id))
@@ -66,7 +66,7 @@ async fn staged_data_becomes_the_image_with_hashes_and_progress() {
 #[tokio::test]
 async fn one_import_fills_several_stores_with_equal_data() {
     for at_once in [1, 3] {
-        let setup = Setup::new().more_stores("b").more_stores("c");
+        let setup = Setup::new().add_file_store("b").add_file_store("c");
         let node = setup
             .set("import.max_parallel_stores", at_once)
             .start()
@@ -82,12 +82,12 @@ async fn one_import_fills_several_stores_with_equal_data() {
                 vec!["b", "c", "local"],
             ),
         ] {
-            let id = staged(&client, data.clone()).await;
+            let id = create_staged(&client, data.clone()).await;
             client
-                .import(&id, with(direct(), request.clone()))
+                .import(&id, merge_json(direct(), request.clone()))
                 .await
                 .expect(202);
-            let task = client.task_ends(&id).await;
+            let task = client.wait_for_task(&id).await;
             assert_eq!(task["status"], "success", "{request}: {task}");
             let image = client.show(&id).await.expect(200);
             let shown = image.field("stores");
@@ -102,17 +102,17 @@ async fn one_import_fills_several_stores_with_equal_data() {
                 assert_eq!(std::fs::read(file).unwrap(), data, "{request} {store}");
             }
         }
-        unstaged(&node).await;
+        wait_for_empty_staging(&node).await;
     }
 }
 
 #[tokio::test]
 async fn the_first_check_that_fails_is_the_answer() {
-    let node = Setup::trusted().more_stores("b").start().await;
+    let node = Setup::trusted().add_file_store("b").start().await;
     let owner = node.client_of(&Persona::member("alpha"));
-    let queued = owner.created(json!({})).await;
-    let ready = staged(&owner, "data").await;
-    let active = owner.active(json!({}), "data").await;
+    let queued = owner.create_queued(json!({})).await;
+    let ready = create_staged(&owner, "data").await;
+    let active = owner.create_active(json!({}), "data").await;
     let formless = owner
         .create(json!({"name": "x"}))
         .await
@@ -128,24 +128,28 @@ async fn the_first_check_that_fails_is_the_answer() {
         (&ready, json!({"method": {"name": 7}}), 400),
         (&ready, json!({"method": {"name": "web-upload"}}), 400),
         (&ready, json!({"method": {"name": "glance-download"}}), 400),
-        (&ready, with(direct(), json!({"all_stores": "true"})), 400),
         (
             &ready,
-            with(direct(), json!({"all_stores_must_succeed": 1})),
+            merge_json(direct(), json!({"all_stores": "true"})),
             400,
         ),
-        (&ready, with(direct(), json!({"stores": "b"})), 400),
-        (&ready, with(direct(), json!({"stores": []})), 400),
-        (&ready, with(direct(), json!({"stores": [7]})), 400),
-        // The image's status is checked before the stores.
-        (&queued, with(direct(), all.clone()), 409),
-        (&active, with(direct(), all.clone()), 409),
-        (&formless, direct(), 409),
-        (&ready, json!({"method": {"name": "copy-image"}}), 409),
-        (&ready, with(direct(), all), 400),
         (
             &ready,
-            with(direct(), json!({"stores": ["b", "nowhere"]})),
+            merge_json(direct(), json!({"all_stores_must_succeed": 1})),
+            400,
+        ),
+        (&ready, merge_json(direct(), json!({"stores": "b"})), 400),
+        (&ready, merge_json(direct(), json!({"stores": []})), 400),
+        (&ready, merge_json(direct(), json!({"stores": [7]})), 400),
+        // The image's status is checked before the stores.
+        (&queued, merge_json(direct(), all.clone()), 409),
+        (&active, merge_json(direct(), all.clone()), 409),
+        (&formless, direct(), 409),
+        (&ready, json!({"method": {"name": "copy-image"}}), 409),
+        (&ready, merge_json(direct(), all), 400),
+        (
+            &ready,
+            merge_json(direct(), json!({"stores": ["b", "nowhere"]})),
             409,
         ),
         // Policy is checked before the stores, and only admins may copy.
@@ -158,12 +162,12 @@ async fn the_first_check_that_fails_is_the_answer() {
         let answer = owner.import(id, body.clone()).await;
         assert_eq!(answer.status, status, "{body}: {}", answer.text());
     }
-    let named = owner.with("x-image-meta-store", "b");
-    let both = with(direct(), json!({"stores": ["b"]}));
+    let named = owner.with_header("x-image-meta-store", "b");
+    let both = merge_json(direct(), json!({"stores": ["b"]}));
     named.import(&ready, both).await.expect(400);
-    let all = with(direct(), json!({"all_stores": true}));
+    let all = merge_json(direct(), json!({"all_stores": true}));
     named.import(&ready, all).await.expect(400);
-    let unknown = owner.with("x-image-meta-store", "nowhere");
+    let unknown = owner.with_header("x-image-meta-store", "nowhere");
     unknown.import(&ready, direct()).await.expect(409);
     node.client_of(&Persona::reader("alpha"))
         .import(&ready, direct())
@@ -179,25 +183,25 @@ async fn the_first_check_that_fails_is_the_answer() {
         .expect(404);
     assert_eq!(owner.tasks_of(&ready).await, Vec::<Value>::new());
     named
-        .import(&ready, with(direct(), json!({"unknown": {"key": 1}})))
+        .import(&ready, merge_json(direct(), json!({"unknown": {"key": 1}})))
         .await
         .expect(202);
-    owner.reaches(&ready, "active").await;
+    owner.wait_for_status(&ready, "active").await;
     assert_eq!(owner.show(&ready).await.field("stores"), "b");
 }
 
 #[tokio::test]
 async fn data_that_is_not_what_it_was_declared_is_refused_and_undone() {
-    let node = Setup::trusted().more_stores("b").start().await;
+    let node = Setup::trusted().add_file_store("b").start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let id = owner
-        .created(json!({"disk_format": "qcow2", "visibility": "community"}))
+        .create_queued(json!({"disk_format": "qcow2", "visibility": "community"}))
         .await;
     for evil in [samples::qcow2_with_backing_file(), vec![1; MIB]] {
         owner.stage(&id, evil).await.expect(204);
-        let request = with(direct(), json!({"stores": ["b", "local"]}));
+        let request = merge_json(direct(), json!({"stores": ["b", "local"]}));
         owner.import(&id, request).await.expect(202);
-        let task = owner.task_ends(&id).await;
+        let task = owner.wait_for_task(&id).await;
         assert_eq!(task["status"], "failure");
         let image = owner.show(&id).await.expect(200).json();
         assert_eq!(
@@ -212,8 +216,8 @@ async fn data_that_is_not_what_it_was_declared_is_refused_and_undone() {
         let other = node.client_of(&Persona::member("beta"));
         let seen = other.show(&id).await.expect(200).json();
         assert!(seen.get("os_glance_last_import_error").is_none());
-        unstaged(&node).await;
-        node.keeps(0).await;
+        wait_for_empty_staging(&node).await;
+        node.wait_for_file_count(0).await;
         assert_eq!(node.files_of("b").len(), 0);
     }
     // Only the service may set this property.
@@ -223,7 +227,7 @@ async fn data_that_is_not_what_it_was_declared_is_refused_and_undone() {
     set.expect(403);
     owner.stage(&id, samples::qcow2(1 << 30)).await.expect(204);
     owner.import(&id, direct()).await.expect(202);
-    owner.reaches(&id, "active").await;
+    owner.wait_for_status(&id, "active").await;
     let image = owner.show(&id).await.expect(200).json();
     assert_eq!(image["virtual_size"], json!(1 << 30));
     assert!(image.get("os_glance_last_import_error").is_none());
@@ -232,13 +236,16 @@ async fn data_that_is_not_what_it_was_declared_is_refused_and_undone() {
 #[tokio::test]
 async fn where_not_all_must_succeed_a_store_that_fails_is_named_and_the_rest_counts() {
     for (must_succeed, status, files) in [(false, "active", 1), (true, "queued", 0)] {
-        let node = Setup::new().more_stores("b").start().await;
+        let node = Setup::new().add_file_store("b").start().await;
         let client = node.client();
-        let id = staged(&client, "data").await;
+        let id = create_staged(&client, "data").await;
         // Make the store unavailable by moving its directory away.
         std::fs::rename(node.folder().join("b"), node.folder().join("away")).unwrap();
         let stores = json!({"stores": ["local", "b"], "all_stores_must_succeed": must_succeed});
-        client.import(&id, with(direct(), stores)).await.expect(202);
+        client
+            .import(&id, merge_json(direct(), stores))
+            .await
+            .expect(202);
         eventually("the failure of a store", async || {
             let image = client.show(&id).await.expect(200).json();
             (image["os_glance_failed_import"] == "b").then_some(())
@@ -246,29 +253,29 @@ async fn where_not_all_must_succeed_a_store_that_fails_is_named_and_the_rest_cou
         .await;
         // Bring the store back. The rollback waits for it, because it may hold part of the data.
         std::fs::rename(node.folder().join("away"), node.folder().join("b")).unwrap();
-        client.task_ends(&id).await;
+        client.wait_for_task(&id).await;
         let image = client.show(&id).await.expect(200).json();
         assert_eq!(image["status"], status);
-        node.keeps(files).await;
+        node.wait_for_file_count(files).await;
         assert_eq!(node.files_of("b").len(), 0);
-        unstaged(&node).await;
+        wait_for_empty_staging(&node).await;
     }
 }
 
 #[tokio::test]
 async fn a_copy_adds_stores_to_an_active_image() {
     let node = Setup::trusted()
-        .more_stores("b")
-        .more_stores("c")
+        .add_file_store("b")
+        .add_file_store("c")
         .start()
         .await;
     let owner = node.client_of(&Persona::member("alpha"));
     let admin = node.client_of(&Persona::admin());
     let data = random_bytes(MIB + 1, 3);
-    let id = owner.active(json!({}), data.clone()).await;
+    let id = owner.create_active(json!({}), data.clone()).await;
     let before = owner.show(&id).await.expect(200).json();
     let copy = json!({"method": {"name": "copy-image"}});
-    let to = |stores: Value| with(copy.clone(), stores);
+    let to = |stores: Value| merge_json(copy.clone(), stores);
     owner
         .import(&id, to(json!({"stores": ["b"]})))
         .await
@@ -283,7 +290,7 @@ async fn a_copy_adds_stores_to_an_active_image() {
         .import(&id, to(json!({"stores": ["b"]})))
         .await
         .expect(202);
-    assert_eq!(admin.task_ends(&id).await["status"], "success");
+    assert_eq!(admin.wait_for_task(&id).await["status"], "success");
     let image = owner.show(&id).await.expect(200).json();
     assert_eq!(image["stores"], "local,b");
     for same in [
@@ -303,7 +310,7 @@ async fn a_copy_adds_stores_to_an_active_image() {
         .import(&id, to(json!({"all_stores": true})))
         .await
         .expect(202);
-    assert_eq!(admin.task_ends(&id).await["status"], "success");
+    assert_eq!(admin.wait_for_task(&id).await["status"], "success");
     assert_eq!(owner.show(&id).await.field("stores"), "local,b,c");
     // Every store already has the image, so no task is created.
     admin
@@ -321,13 +328,13 @@ async fn a_copy_adds_stores_to_an_active_image() {
 
 #[tokio::test]
 async fn a_copy_of_damaged_data_fails_and_the_image_stays_as_it_was() {
-    let node = Setup::new().more_stores("b").start().await;
+    let node = Setup::new().add_file_store("b").start().await;
     let client = node.client();
-    let id = client.active(json!({}), random_bytes(MIB, 3)).await;
+    let id = client.create_active(json!({}), random_bytes(MIB, 3)).await;
     std::fs::write(node.images().join(&id), random_bytes(MIB, 4)).unwrap();
     let copy = json!({"method": {"name": "copy-image"}, "stores": ["b"]});
     client.import(&id, copy).await.expect(202);
-    let task = client.task_ends(&id).await;
+    let task = client.wait_for_task(&id).await;
     assert_eq!(task["status"], "failure");
     let image = client.show(&id).await.expect(200).json();
     assert_eq!(
@@ -341,18 +348,18 @@ async fn a_copy_of_damaged_data_fails_and_the_image_stays_as_it_was() {
 #[tokio::test]
 async fn every_store_counts_against_the_quota_before_a_byte_moves() {
     let node = Setup::trusted()
-        .more_stores("b")
+        .add_file_store("b")
         .set("limits.user_storage_quota", "5MiB")
         .start()
         .await;
     let owner = node.client_of(&Persona::member("alpha"));
-    let id = staged(&owner, random_bytes(3 * MIB, 1)).await;
-    let both = with(direct(), json!({"all_stores": true}));
+    let id = create_staged(&owner, random_bytes(3 * MIB, 1)).await;
+    let both = merge_json(direct(), json!({"all_stores": true}));
     owner.import(&id, both).await.expect(413);
     assert_eq!(owner.show(&id).await.field("status"), "uploading");
     owner.import(&id, direct()).await.expect(202);
-    owner.reaches(&id, "active").await;
-    let more = owner.created(json!({})).await;
+    owner.wait_for_status(&id, "active").await;
+    let more = owner.create_queued(json!({})).await;
     owner
         .stage(&more, random_bytes(3 * MIB, 1))
         .await
@@ -361,12 +368,12 @@ async fn every_store_counts_against_the_quota_before_a_byte_moves() {
 
 #[tokio::test]
 async fn ossa_2015_004_an_image_deleted_while_it_is_imported_leaves_nothing() {
-    let node = Setup::new().more_stores("b").start().await;
+    let node = Setup::new().add_file_store("b").start().await;
     let client = node.client();
     for delay in [0, 1, 3, 10, 30, 100] {
-        let id = staged(&client, random_bytes(4 * MIB, delay)).await;
+        let id = create_staged(&client, random_bytes(4 * MIB, delay)).await;
         client
-            .import(&id, with(direct(), json!({"all_stores": true})))
+            .import(&id, merge_json(direct(), json!({"all_stores": true})))
             .await
             .expect(202);
         tokio::time::sleep(std::time::Duration::from_millis(delay)).await;
@@ -393,24 +400,27 @@ async fn ossa_2015_004_an_image_deleted_while_it_is_imported_leaves_nothing() {
 #[tokio::test]
 async fn an_import_that_is_being_undone_keeps_nobody_waiting_and_is_undone_by_the_next_process() {
     let mut node = Setup::new()
-        .more_stores("b")
+        .add_file_store("b")
         .set("import.concurrent_jobs", 1)
         .start()
         .await;
     let client = node.client();
-    let id = staged(&client, "data").await;
+    let id = create_staged(&client, "data").await;
     let (here, away) = (node.folder().join("b"), node.folder().join("away"));
     std::fs::rename(&here, &away).unwrap();
     let stores = json!({"stores": ["local", "b"]});
-    client.import(&id, with(direct(), stores)).await.expect(202);
+    client
+        .import(&id, merge_json(direct(), stores))
+        .await
+        .expect(202);
     eventually("the failure of a store", async || {
         let image = client.show(&id).await.expect(200).json();
         (image["os_glance_failed_import"] == "b").then_some(())
     })
     .await;
-    let other = staged(&client, "other").await;
+    let other = create_staged(&client, "other").await;
     client.import(&other, direct()).await.expect(202);
-    client.reaches(&other, "active").await;
+    client.wait_for_status(&other, "active").await;
     // The import is waiting for the store and keeps the image locked.
     assert_eq!(client.show(&id).await.field("status"), "importing");
     client.import(&id, direct()).await.expect(409);
@@ -418,12 +428,12 @@ async fn an_import_that_is_being_undone_keeps_nobody_waiting_and_is_undone_by_th
     std::fs::rename(&away, &here).unwrap();
     node.restart().await;
     let client = node.client();
-    assert_eq!(client.task_ends(&id).await["status"], "failure");
+    assert_eq!(client.wait_for_task(&id).await["status"], "failure");
     let image = client.show(&id).await.expect(200).json();
     assert_eq!(
         (&image["status"], image.get("stores")),
         (&json!("queued"), None)
     );
-    node.keeps(1).await;
-    unstaged(&node).await;
+    node.wait_for_file_count(1).await;
+    wait_for_empty_staging(&node).await;
 }

@@ -1,14 +1,14 @@
 //! Tests that the security checks on image data apply to every way in which data can enter an image.
 
 use bytes::Bytes;
-use glimpse_tests::{Client, Node, Page, Setup, Web, eventually, random_bytes, samples};
+use glimpse_tests::{Client, Node, Setup, WebPage, WebServer, eventually, random_bytes, samples};
 use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
 
 /// A way in which data can enter an image.
 #[derive(Debug, Clone, Copy)]
-enum Way {
+enum IngestPath {
     /// `PUT /file`
     Upload,
     /// `PUT /file` as a resumable upload.
@@ -21,14 +21,20 @@ enum Way {
     Task,
 }
 
-const WAYS: [Way; 5] = [Way::Upload, Way::Parts, Way::Staged, Way::Web, Way::Task];
+const INGEST_PATHS: [IngestPath; 5] = [
+    IngestPath::Upload,
+    IngestPath::Parts,
+    IngestPath::Staged,
+    IngestPath::Web,
+    IngestPath::Task,
+];
 
-impl Way {
+impl IngestPath {
     /// Sends data with the given disk format. Returns the image's ID, its final status and any error message.
     async fn send(self, client: &Client, format: &str, data: Bytes) -> (String, String, String) {
         let mut said = String::new();
         let attributes = json!({"disk_format": format, "container_format": "bare"});
-        let web = Web::serve(Page::new(data.clone())).await;
+        let web = WebServer::serve(WebPage::new(data.clone())).await;
         let id = match self {
             Self::Task => {
                 let input = json!({
@@ -40,7 +46,7 @@ impl Way {
                 let task = client.post("/v2/tasks", body).await.expect(201);
                 task.field("image_id")
             }
-            _ => client.created(attributes).await,
+            _ => client.create_queued(attributes).await,
         };
         let import = match self {
             Self::Upload => {
@@ -74,11 +80,11 @@ impl Way {
         if let Some(method) = import {
             let asked = client.import(&id, json!({"method": method})).await;
             said = match asked.status {
-                202 => client.task_ends(&id).await["message"].to_string(),
+                202 => client.wait_for_task(&id).await["message"].to_string(),
                 _ => asked.text(),
             };
         } else if matches!(self, Self::Task) {
-            said = client.task_ends(&id).await["message"].to_string();
+            said = client.wait_for_task(&id).await["message"].to_string();
         }
         let status = client.show(&id).await.expect(200).field("status");
         (id, status, said)
@@ -94,14 +100,14 @@ async fn start(more: impl FnOnce(Setup) -> Setup) -> Node {
 
 /// Asserts that no data of the image remains in the stores or in staging, and that it has no size, hash or downloadable
 /// data.
-async fn nothing_is_left(node: &Node, id: &str, what: &str) {
+async fn assert_nothing_left(node: &Node, id: &str, what: &str) {
     let client = node.client();
     let image = client.show(id).await.expect(200).json();
     for unknown in ["size", "checksum", "os_hash_value", "virtual_size"] {
         assert_eq!(image[unknown], Value::Null, "{what}: {unknown}");
     }
     client.download(id).await.expect(204);
-    node.keeps(0).await;
+    node.wait_for_file_count(0).await;
     eventually(&format!("{what}: an empty staging"), async || {
         node.staged_files().is_empty().then_some(())
     })
@@ -124,20 +130,20 @@ async fn unsafe_data_is_refused_on_every_way_as_itself_and_as_raw() {
         ("qed", "raw", samples::qed()),
     ] {
         for declared in [format, "raw"] {
-            for way in WAYS {
+            for way in INGEST_PATHS {
                 let sent = way.send(&client, declared, data.clone().into()).await;
                 let (id, status, said) = sent;
                 let what = format!("{what} as {declared} by {way:?}");
                 assert!(said.contains("failed safety checks"), "{what}: {said}");
                 assert_eq!(status, "queued", "{what}");
-                nothing_is_left(&node, &id, &what).await;
+                assert_nothing_left(&node, &id, &what).await;
                 // The image still accepts valid data afterwards.
-                if matches!(way, Way::Upload) {
+                if matches!(way, IngestPath::Upload) {
                     client.replace(&id, "disk_format", json!("raw")).await;
                     client.upload(&id, "good").await.expect(204);
                 }
                 client.remove(&id).await.expect(204);
-                node.keeps(0).await;
+                node.wait_for_file_count(0).await;
             }
         }
     }
@@ -147,14 +153,14 @@ async fn unsafe_data_is_refused_on_every_way_as_itself_and_as_raw() {
 async fn ossa_2014_028_the_cap_holds_on_every_way() {
     let node = start(|setup| setup.set("limits.image_size_cap", "1MiB")).await;
     let client = node.client();
-    for way in WAYS {
+    for way in INGEST_PATHS {
         let (id, status, said) = way.send(&client, "raw", random_bytes(MIB + 1, 1)).await;
         assert_eq!(status, "queued", "{way:?}: {said}");
-        nothing_is_left(&node, &id, &format!("{way:?}")).await;
+        assert_nothing_left(&node, &id, &format!("{way:?}")).await;
         let (id, status, said) = way.send(&client, "raw", random_bytes(MIB, 1)).await;
         assert_eq!(status, "active", "{way:?}: {said}");
         client.remove(&id).await.expect(204);
-        node.keeps(0).await;
+        node.wait_for_file_count(0).await;
     }
 }
 
@@ -162,23 +168,23 @@ async fn ossa_2014_028_the_cap_holds_on_every_way() {
 async fn the_owners_quota_holds_on_every_way_and_is_given_back() {
     let node = start(|setup| setup.set("limits.user_storage_quota", "1MiB")).await;
     let client = node.client();
-    for way in WAYS {
+    for way in INGEST_PATHS {
         for _ in 0..2 {
             let (id, status, said) = way.send(&client, "raw", random_bytes(MIB + 1, 1)).await;
             assert_eq!(status, "queued", "{way:?}: {said}");
-            nothing_is_left(&node, &id, &format!("{way:?}")).await;
+            assert_nothing_left(&node, &id, &format!("{way:?}")).await;
             client.remove(&id).await.expect(204);
         }
         let (id, status, said) = way.send(&client, "raw", random_bytes(MIB, 1)).await;
         assert_eq!(status, "active", "{way:?}: {said}");
         client.remove(&id).await.expect(204);
-        node.keeps(0).await;
+        node.wait_for_file_count(0).await;
     }
 }
 
 #[tokio::test]
 async fn ossa_2024_003_checksums_are_the_datas_on_every_way() {
-    let node = start(|setup| setup.more_stores("second")).await;
+    let node = start(|setup| setup.add_file_store("second")).await;
     let client = node.client();
     let data = random_bytes(2 * MIB + 7, 3);
     let hashes = |image: Value| (image["checksum"].clone(), image["os_hash_value"].clone());
@@ -186,7 +192,7 @@ async fn ossa_2024_003_checksums_are_the_datas_on_every_way() {
         json!(glimpse_tests::md5_hex(&data)),
         json!(glimpse_tests::sha512_hex(&data)),
     );
-    for way in WAYS {
+    for way in INGEST_PATHS {
         let (id, status, said) = way.send(&client, "raw", data.clone()).await;
         assert_eq!(status, "active", "{way:?}: {said}");
         // Copying the image to a second store does not change its hashes.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_tests::{Client, Node, Raw, Setup, eventually, random_bytes};
+use glimpse_tests::{Client, Node, RawConnection, Setup, eventually, random_bytes};
 use serde_json::json;
 
 const MIB: usize = 1 << 20;
@@ -68,14 +68,19 @@ pub(crate) fn files(folder: &Path) -> Vec<PathBuf> {
 async fn image(node: &Node) -> (Client, String, Bytes) {
     let client = node.client();
     let data = random_bytes(4 * MIB + 1000, 5);
-    let id = client.active(json!({}), data.clone()).await;
+    let id = client.create_active(json!({}), data.clone()).await;
     assert!(client.download(&id).await.expect(200).body == data);
     (client, id, data)
 }
 
 /// Makes `attempts` downloads, alternating between the whole image and a range. Each must return the correct bytes, be
 /// aborted, or fail with a 5xx status. Returns the number that succeeded.
-async fn never_wrong(client: &Client, id: &str, data: &Bytes, attempts: usize) -> usize {
+async fn count_correct_downloads(
+    client: &Client,
+    id: &str,
+    data: &Bytes,
+    attempts: usize,
+) -> usize {
     let mut whole = 0;
     for attempt in 0..attempts {
         let call = client.call("GET", &format!("/v2/images/{id}/file"));
@@ -90,7 +95,7 @@ async fn never_wrong(client: &Client, id: &str, data: &Bytes, attempts: usize) -
             )
         };
         // An aborted transfer shows up as an `Err` from the HTTP client, and is acceptable.
-        if let Ok(answer) = call.attempt().await {
+        if let Ok(answer) = call.try_send().await {
             if matches!(answer.status, 200 | 206) {
                 assert!(answer.body == wanted, "wrong bytes were served as good");
                 whole += 1;
@@ -113,11 +118,11 @@ async fn a_byte_flipped_in_the_pool_is_replaced_from_the_store() {
         "the pool does not hold the chunk"
     );
     node.restart().await;
-    assert_eq!(never_wrong(&client, &id, &data, 6).await, 6);
+    assert_eq!(count_correct_downloads(&client, &id, &data, 6).await, 6);
     assert!(node.metric("cache_corrupt_slots_total").await >= 1.0);
     node.stop().await;
     node.restart().await;
-    assert_eq!(never_wrong(&client, &id, &data, 2).await, 2);
+    assert_eq!(count_correct_downloads(&client, &id, &data, 2).await, 2);
 }
 
 #[tokio::test]
@@ -130,7 +135,7 @@ async fn a_byte_flipped_in_the_store_is_served_from_the_pool_or_not_at_all() {
         1
     );
     node.restart().await;
-    assert_eq!(never_wrong(&client, &id, &data, 4).await, 4);
+    assert_eq!(count_correct_downloads(&client, &id, &data, 4).await, 4);
     assert!(node.metric("cache_corrupt_sources_total").await < 1.0);
 }
 
@@ -138,7 +143,7 @@ async fn a_byte_flipped_in_the_store_is_served_from_the_pool_or_not_at_all() {
 async fn a_byte_flipped_in_the_tables_is_never_served_as_a_record() {
     let mut node = Node::start().await;
     let (client, id, _) = image(&node).await;
-    let other = client.active(json!({}), random_bytes(1000, 6)).await;
+    let other = client.create_active(json!({}), random_bytes(1000, 6)).await;
     let hash = client.show(&id).await.json()["os_hash_value"].clone();
     let hash = hash.as_str().unwrap().to_owned();
     let protect = json!([{"op": "replace", "path": "/protected", "value": true}]);
@@ -205,7 +210,11 @@ async fn a_byte_flipped_below_a_running_node_is_not_served_once_the_audit_is_due
             (found >= f64::from(round)).then_some(())
         })
         .await;
-        assert_eq!(never_wrong(&client, &id, &data, 6).await, 6, "{round}");
+        assert_eq!(
+            count_correct_downloads(&client, &id, &data, 6).await,
+            6,
+            "{round}"
+        );
     }
 }
 
@@ -247,7 +256,7 @@ async fn a_byte_flipped_in_what_lies_only_on_the_disk_is_found_though_nobody_rea
         rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
     }
     node.restart().await;
-    node.logs("the audit found a damaged chunk").await;
+    node.wait_for_log("the audit found a damaged chunk").await;
 }
 
 #[tokio::test]
@@ -259,7 +268,7 @@ async fn with_both_copies_damaged_the_transfer_breaks_and_the_rest_is_served() {
     assert_eq!(flip(&node.images(), needle), 1);
     std::fs::remove_dir_all(node.data().join("cache")).unwrap();
     node.restart().await;
-    assert_eq!(never_wrong(&client, &id, &data, 4).await, 0);
+    assert_eq!(count_correct_downloads(&client, &id, &data, 4).await, 0);
     assert!(node.metric("cache_corrupt_sources_total").await >= 1.0);
     let good = client
         .range(&id, &format!("bytes=0-{}", MIB - 1))
@@ -269,7 +278,7 @@ async fn with_both_copies_damaged_the_transfer_breaks_and_the_rest_is_served() {
     // Once the operator repairs the file, the image is served again.
     let file = node.stored_files().remove(0);
     std::fs::write(file, &data).unwrap();
-    assert_eq!(never_wrong(&client, &id, &data, 2).await, 2);
+    assert_eq!(count_correct_downloads(&client, &id, &data, 2).await, 2);
 }
 
 #[tokio::test]
@@ -288,12 +297,12 @@ async fn a_store_file_cut_short_breaks_the_transfer() {
         std::fs::remove_dir_all(node.data().join("cache")).unwrap();
         node.restart().await;
         let call = client.call("GET", &format!("/v2/images/{id}/file"));
-        if let Ok(answer) = call.attempt().await {
+        if let Ok(answer) = call.try_send().await {
             assert!(answer.status >= 500, "{left} bytes left: {}", answer.status);
         }
         assert!(node.is_running());
         // Every other attempt requests a range in the second MiB, which may have survived the truncation.
-        let whole = never_wrong(&client, &id, &data, 4).await;
+        let whole = count_correct_downloads(&client, &id, &data, 4).await;
         assert_eq!(
             whole,
             if left > 2 * MIB { 2 } else { 0 },
@@ -316,7 +325,7 @@ async fn a_lost_store_file_is_an_error_and_not_an_empty_image() {
             call = call.header("range", range);
         }
         // An aborted transfer shows up as an `Err` from the HTTP client, and is acceptable.
-        if let Ok(answer) = call.attempt().await {
+        if let Ok(answer) = call.try_send().await {
             assert!(answer.status >= 500, "{range:?}: {}", answer.status);
         }
     }
@@ -336,7 +345,7 @@ async fn a_damaged_pool_as_a_whole_costs_misses_only() {
             .unwrap();
     }
     node.restart().await;
-    assert_eq!(never_wrong(&client, &id, &data, 4).await, 4);
+    assert_eq!(count_correct_downloads(&client, &id, &data, 4).await, 4);
 }
 
 #[tokio::test]
@@ -360,7 +369,11 @@ async fn a_lost_or_damaged_manifest_is_made_again_from_the_store() {
             }
         }
         node.restart().await;
-        assert_eq!(never_wrong(&client, &id, &data, 4).await, 4, "{damage}");
+        assert_eq!(
+            count_correct_downloads(&client, &id, &data, 4).await,
+            4,
+            "{damage}"
+        );
         // The manifest is back on disk, so the next start does not need the image data to rebuild it.
         node.stop().await;
         assert!(
@@ -369,7 +382,11 @@ async fn a_lost_or_damaged_manifest_is_made_again_from_the_store() {
         );
         std::fs::remove_file(node.stored_files().remove(0)).unwrap();
         node.restart().await;
-        assert_eq!(never_wrong(&client, &id, &data, 2).await, 2, "{damage}");
+        assert_eq!(
+            count_correct_downloads(&client, &id, &data, 2).await,
+            2,
+            "{damage}"
+        );
     }
 }
 
@@ -400,11 +417,11 @@ async fn a_manifest_is_not_made_of_data_that_is_not_the_images() {
 #[tokio::test]
 async fn bytes_on_their_way_to_a_client_stay_as_they_are_whatever_the_cache_needs_their_slots_for()
 {
-    slots_are_needed_while_bytes_are_on_their_way("0B").await;
-    slots_are_needed_while_bytes_are_on_their_way("4MiB").await;
+    check_slot_reuse_in_flight("0B").await;
+    check_slot_reuse_in_flight("4MiB").await;
 }
 
-async fn slots_are_needed_while_bytes_are_on_their_way(memory: &str) {
+async fn check_slot_reuse_in_flight(memory: &str) {
     const RANGE: usize = 64 << 10;
     // The cache has four slots, and the second image needs each of them as soon as it is free.
     let node = Setup::on_disk()
@@ -414,15 +431,15 @@ async fn slots_are_needed_while_bytes_are_on_their_way(memory: &str) {
         .await;
     let client = node.client();
     let data = random_bytes(4 * MIB, 1);
-    let id = client.active(json!({}), data.clone()).await;
+    let id = client.create_active(json!({}), data.clone()).await;
     let others = random_bytes(16 * MIB, 2);
-    let other = client.active(json!({}), others.clone()).await;
+    let other = client.create_active(json!({}), others.clone()).await;
     assert!(client.download(&id).await.expect(200).body == data);
     let before = node.metric("http_sent_bytes_total").await;
     let mut standing = Vec::new();
     for chunk in 0..4 {
         let from = chunk * MIB + 1000;
-        let mut connection = Raw::connect(&node.address()).await;
+        let mut connection = RawConnection::connect(&node.address()).await;
         let request = format!(
             "GET /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nconnection: close\r\nrange: bytes={from}-{}\r\n\r\n",
             from + RANGE - 1
@@ -440,7 +457,7 @@ async fn slots_are_needed_while_bytes_are_on_their_way(memory: &str) {
     for (from, mut connection) in standing {
         let head = connection.head().await.expect("an answer");
         assert!(head.starts_with("HTTP/1.1 206"), "{head}");
-        assert!(connection.rest().await == data[from..from + RANGE]);
+        assert!(connection.read_to_end().await == data[from..from + RANGE]);
     }
     if memory != "0B" {
         // Data from the memory cache was copied into the sockets, so no slots are busy.

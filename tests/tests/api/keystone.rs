@@ -10,7 +10,7 @@ use std::sync::{
 };
 
 use futures_util::{future::join_all, stream};
-use glimpse_tests::{Client, Node, Page, Setup, Web, eventually};
+use glimpse_tests::{Client, Node, Setup, WebPage, WebServer, eventually};
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -18,14 +18,14 @@ use tokio::{
 };
 
 /// A mock Keystone that sends the same bytes for every validation and issues tokens for the node's service account.
-pub(super) struct Liar {
+pub(super) struct MockKeystone {
     address: String,
     answer: Arc<Mutex<Vec<u8>>>,
     validations: Arc<AtomicUsize>,
     logins: Arc<AtomicUsize>,
 }
 
-impl Liar {
+impl MockKeystone {
     pub(super) async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let liar = Self {
@@ -38,7 +38,7 @@ impl Liar {
         let (validations, logins) = (Arc::clone(&liar.validations), Arc::clone(&liar.logins));
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
-                let login = match head(&mut stream).await.split(' ').next() {
+                let login = match read_request_head(&mut stream).await.split(' ').next() {
                     Some("POST") => true,
                     Some("GET") => false,
                     _ => continue,
@@ -72,14 +72,14 @@ impl Liar {
             .set("auth.keystone.http_request_max_retries", 1)
     }
 
-    pub(super) fn says(&self, status: &str, body: &str) {
-        self.sends(format!(
+    pub(super) fn respond_with(&self, status: &str, body: &str) {
+        self.respond_with_bytes(format!(
             "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         ));
     }
 
-    fn sends(&self, bytes: impl Into<Vec<u8>>) {
+    fn respond_with_bytes(&self, bytes: impl Into<Vec<u8>>) {
         *self.answer.lock().unwrap() = bytes.into();
     }
 
@@ -89,7 +89,7 @@ impl Liar {
 }
 
 /// Reads a request's headers, and also its body if it is a login.
-pub(super) async fn head(stream: &mut TcpStream) -> String {
+pub(super) async fn read_request_head(stream: &mut TcpStream) -> String {
     let mut text = Vec::new();
     let mut buffer = [0; 4096];
     loop {
@@ -118,17 +118,17 @@ pub(super) fn token(fields: Value) -> Value {
 }
 
 /// Returns a client with a new token, which the node cannot have cached.
-pub(super) fn stranger(node: &Node) -> Client {
+pub(super) fn client_with_new_token(node: &Node) -> Client {
     let token = format!("token-{}", uuid::Uuid::new_v4());
-    node.client().with("x-auth-token", &token)
+    node.client().with_header("x-auth-token", &token)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_that_are_no_token_are_503_and_open_nothing() {
-    let liar = Liar::start().await;
+    let liar = MockKeystone::start().await;
     let node = liar.setup().start().await;
-    liar.says("200 OK", &token(json!({})).to_string());
-    stranger(&node).list("").await.expect(200);
+    liar.respond_with("200 OK", &token(json!({})).to_string());
+    client_with_new_token(&node).list("").await.expect(200);
     let long = format!("{{\"token\": \"{}\"}}", "x".repeat(2 << 20));
     for body in [
         "",
@@ -154,8 +154,8 @@ async fn answers_that_are_no_token_are_503_and_open_nothing() {
         &token(json!({"expires_at": "soon"})).to_string(),
         &token(json!({"application_credential": {"access_rules": "all"}})).to_string(),
     ] {
-        liar.says("200 OK", body);
-        let answer = stranger(&node).list("").await;
+        liar.respond_with("200 OK", body);
+        let answer = client_with_new_token(&node).list("").await;
         let start = &body[..body.len().min(80)];
         assert_eq!(answer.status, 503, "{start}");
         assert!(answer.header("retry-after").is_some());
@@ -173,8 +173,12 @@ async fn answers_that_are_no_token_are_503_and_open_nothing() {
         "500 Internal Server Error",
         "503 Service Unavailable",
     ] {
-        liar.says(status, &token(json!({})).to_string());
-        assert_eq!(stranger(&node).list("").await.status, 503, "{status}");
+        liar.respond_with(status, &token(json!({})).to_string());
+        assert_eq!(
+            client_with_new_token(&node).list("").await.status,
+            503,
+            "{status}"
+        );
     }
     for bytes in [
         "",
@@ -182,20 +186,24 @@ async fn answers_that_are_no_token_are_503_and_open_nothing() {
         "HTTP/1.1 200 OK\r\ncontent-length: 5000\r\n\r\n{\"token\":",
         "SSH-2.0-OpenSSH_9.2p1\r\n",
     ] {
-        liar.sends(bytes);
-        assert_eq!(stranger(&node).list("").await.status, 503, "{bytes}");
+        liar.respond_with_bytes(bytes);
+        assert_eq!(
+            client_with_new_token(&node).list("").await.status,
+            503,
+            "{bytes}"
+        );
     }
     // The node recovers as soon as Keystone does.
-    liar.says("200 OK", &token(json!({})).to_string());
-    stranger(&node).list("").await.expect(200);
+    liar.respond_with("200 OK", &token(json!({})).to_string());
+    client_with_new_token(&node).list("").await.expect(200);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_that_are_tokens_give_what_they_say_and_no_more() {
-    let liar = Liar::start().await;
+    let liar = MockKeystone::start().await;
     let node = liar.setup().start().await;
-    liar.says("404 Not Found", "{}");
-    stranger(&node).list("").await.expect(401);
+    liar.respond_with("404 Not Found", "{}");
+    client_with_new_token(&node).list("").await.expect(401);
     for (fields, status) in [
         // An expired token is rejected even if Keystone accepts it.
         (json!({"expires_at": "2020-01-01T00:00:00.000000Z"}), 401),
@@ -212,14 +220,18 @@ async fn answers_that_are_tokens_give_what_they_say_and_no_more() {
         (json!({"roles": []}), 403),
         (json!({"roles": [{"name": "READER"}]}), 200),
     ] {
-        liar.says("200 OK", &token(fields.clone()).to_string());
-        assert_eq!(stranger(&node).list("").await.status, status, "{fields}");
+        liar.respond_with("200 OK", &token(fields.clone()).to_string());
+        assert_eq!(
+            client_with_new_token(&node).list("").await.status,
+            status,
+            "{fields}"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_that_are_bound_to_more_than_their_holder_count_as_it_is_configured() {
-    let liar = Liar::start().await;
+    let liar = MockKeystone::start().await;
     for (mode, by_kerberos, by_other) in [
         ("disabled", 200, 200),
         ("permissive", 401, 200),
@@ -232,9 +244,9 @@ async fn tokens_that_are_bound_to_more_than_their_holder_count_as_it_is_configur
             (json!({"x509": "u"}), by_other),
             (json!({}), 200),
         ] {
-            liar.says("200 OK", &token(json!({"bind": bind})).to_string());
+            liar.respond_with("200 OK", &token(json!({"bind": bind})).to_string());
             assert_eq!(
-                stranger(&node).list("").await.status,
+                client_with_new_token(&node).list("").await.status,
                 status,
                 "{mode} {bind}"
             );
@@ -244,27 +256,27 @@ async fn tokens_that_are_bound_to_more_than_their_holder_count_as_it_is_configur
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_failed_is_asked_again_and_what_was_refused_after_a_while() {
-    let liar = Liar::start().await;
+    let liar = MockKeystone::start().await;
     let node = liar
         .setup()
         .set("auth.keystone.invalid_token_cache_time", "1s")
         .start()
         .await;
-    let client = stranger(&node);
-    liar.says("500 Internal Server Error", "");
+    let client = client_with_new_token(&node);
+    liar.respond_with("500 Internal Server Error", "");
     client.list("").await.expect(503);
     client.list("").await.expect(503);
     assert_eq!(liar.validations(), 2);
     // A 502 is retried within the same client request.
-    liar.says("502 Bad Gateway", "");
+    liar.respond_with("502 Bad Gateway", "");
     client.list("").await.expect(503);
     assert_eq!(liar.validations(), 4);
-    liar.says("404 Not Found", "");
+    liar.respond_with("404 Not Found", "");
     client.list("").await.expect(401);
     let asked = liar.validations();
     client.list("").await.expect(401);
     assert_eq!(liar.validations(), asked);
-    liar.says("200 OK", &token(json!({})).to_string());
+    liar.respond_with("200 OK", &token(json!({})).to_string());
     eventually("the token counts", async || {
         (client.list("").await.status == 200).then_some(())
     })
@@ -288,7 +300,7 @@ async fn more_unknown_tokens_than_may_wait_are_503_at_once() {
         .await;
     let waiting: Vec<_> = (0..2)
         .map(|_| {
-            let client = stranger(&node);
+            let client = client_with_new_token(&node);
             tokio::spawn(async move { client.list("").await.status })
         })
         .collect();
@@ -297,7 +309,7 @@ async fn more_unknown_tokens_than_may_wait_are_503_at_once() {
     })
     .await;
     let begun = std::time::Instant::now();
-    stranger(&node).list("").await.expect(503);
+    client_with_new_token(&node).list("").await.expect(503);
     assert!(begun.elapsed() < std::time::Duration::from_secs(20));
     for task in waiting {
         task.abort();
@@ -306,7 +318,7 @@ async fn more_unknown_tokens_than_may_wait_are_503_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn policy_rules_see_whether_a_token_is_of_the_admin_project() {
-    let (liar, folder) = (Liar::start().await, tempfile::tempdir().unwrap());
+    let (liar, folder) = (MockKeystone::start().await, tempfile::tempdir().unwrap());
     let policy = folder.path().join("policy.yaml");
     std::fs::write(&policy, "get_images: is_admin_project:True").unwrap();
     let setup = liar.setup();
@@ -317,14 +329,14 @@ async fn policy_rules_see_whether_a_token_is_of_the_admin_project() {
         (json!({"is_admin_project": true}), 200),
         (json!({"is_admin_project": false}), 403),
     ] {
-        liar.says("200 OK", &token(fields).to_string());
-        stranger(&node).list("").await.expect(status);
+        liar.respond_with("200 OK", &token(fields).to_string());
+        client_with_new_token(&node).list("").await.expect(status);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unified_limits_with_their_own_account_work_without_keystone_mode() {
-    let liar = Liar::start().await;
+    let liar = MockKeystone::start().await;
     let limit = |count: i64, region: &str| json!({"resource_name": "image_count_total", "default_limit": count, "region_id": region});
     let answer = json!({
         "services": [{"id": "s", "type": "image"}],
@@ -332,7 +344,7 @@ async fn unified_limits_with_their_own_account_work_without_keystone_mode() {
         "registered_limits": [limit(1, "North"), limit(9, "South")],
         "limits": [],
     });
-    liar.says("200 OK", &answer.to_string());
+    liar.respond_with("200 OK", &answer.to_string());
     let url = format!("http://{}", liar.address);
     for (key, value) in [
         ("limits.keystone.region_name", "North"),
@@ -346,7 +358,7 @@ async fn unified_limits_with_their_own_account_work_without_keystone_mode() {
             .start()
             .await;
         let client = node.client_of(&glimpse_tests::Persona::member("alpha"));
-        client.created(json!({})).await;
+        client.create_queued(json!({})).await;
         client.create(json!({})).await.expect(413);
         let shown = client.get("/v2/info/usage").await.expect(200).json();
         let count = &shown["usage"]["image_count_total"];
@@ -356,7 +368,7 @@ async fn unified_limits_with_their_own_account_work_without_keystone_mode() {
 
 /// Returns one response body that serves both as the token of a member of project `p` and as the answer to every limits
 /// lookup.
-fn limited(limits: &[(&str, i64)]) -> String {
+fn token_with_limits(limits: &[(&str, i64)]) -> String {
     let mut answer = token(json!({"roles": [{"name": "member"}, {"name": "reader"}]}));
     answer["catalog"] = json!([{"id": "s", "type": "image"}]);
     let registered = limits
@@ -370,10 +382,10 @@ fn limited(limits: &[(&str, i64)]) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn staged_bytes_have_a_limit_of_their_own_that_nobody_slips_through() {
     const MIB: usize = 1 << 20;
-    let liar = Liar::start().await;
-    liar.says(
+    let liar = MockKeystone::start().await;
+    liar.respond_with(
         "200 OK",
-        &limited(&[
+        &token_with_limits(&[
             ("image_size_total", 100),
             ("image_stage_total", 2),
             ("image_count_total", 100),
@@ -387,13 +399,13 @@ async fn staged_bytes_have_a_limit_of_their_own_that_nobody_slips_through() {
         .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
         .start()
         .await;
-    let client = stranger(&node);
+    let client = client_with_new_token(&node);
     let staged = async || {
         let shown = client.get("/v2/info/usage").await.expect(200).json();
         shown["usage"]["image_stage_total"].clone()
     };
     assert_eq!(staged().await, json!({"usage": 0, "limit": 2}));
-    let first = client.created(json!({})).await;
+    let first = client.create_queued(json!({})).await;
     let much = vec![1; 2 * MIB + 1];
     let refused = client.stage(&first, much.clone()).await.expect(413);
     assert!(
@@ -414,18 +426,18 @@ async fn staged_bytes_have_a_limit_of_their_own_that_nobody_slips_through() {
     // Of four concurrent requests, only one fits in the remaining quota.
     let mut ids = Vec::new();
     for _ in 0..4 {
-        ids.push(client.created(json!({})).await);
+        ids.push(client.create_queued(json!({})).await);
     }
     let answers = join_all(ids.iter().map(|id| client.stage(id, vec![1; MIB]))).await;
     let mut statuses: Vec<u16> = answers.iter().map(|answer| answer.status).collect();
     statuses.sort_unstable();
     assert_eq!(statuses, [204, 413, 413, 413]);
     // `web-download` also counts against the staging quota.
-    let web = Web::serve(Page::new(vec![1; MIB])).await;
-    let fetched = client.created(json!({})).await;
+    let web = WebServer::serve(WebPage::new(vec![1; MIB])).await;
+    let fetched = client.create_queued(json!({})).await;
     let download = json!({"method": {"name": "web-download", "uri": web.url()}});
     client.import(&fetched, download.clone()).await.expect(202);
-    let message = client.task_ends(&fetched).await["message"].clone();
+    let message = client.wait_for_task(&fetched).await["message"].clone();
     assert!(
         message.as_str().unwrap().contains("image_stage_total"),
         "{message}"
@@ -434,11 +446,11 @@ async fn staged_bytes_have_a_limit_of_their_own_that_nobody_slips_through() {
     client.upload(&fetched, vec![1; 3 * MIB]).await.expect(204);
     let direct = json!({"method": {"name": "glance-direct"}});
     client.import(&first, direct).await.expect(202);
-    client.reaches(&first, "active").await;
+    client.wait_for_status(&first, "active").await;
     assert_eq!(staged().await["usage"], 1);
-    let fetched = client.created(json!({})).await;
+    let fetched = client.create_queued(json!({})).await;
     client.import(&fetched, download).await.expect(202);
-    client.reaches(&fetched, "active").await;
+    client.wait_for_status(&fetched, "active").await;
     for id in ids {
         client.remove(&id).await.expect(204);
     }
@@ -447,10 +459,10 @@ async fn staged_bytes_have_a_limit_of_their_own_that_nobody_slips_through() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_that_come_together_ask_for_the_limits_of_their_project_once() {
-    let liar = Liar::start().await;
-    liar.says("200 OK", &limited(&[("image_count_total", 100)]));
+    let liar = MockKeystone::start().await;
+    liar.respond_with("200 OK", &token_with_limits(&[("image_count_total", 100)]));
     let node = liar.setup().set("limits.unified", true).start().await;
-    let client = stranger(&node);
+    let client = client_with_new_token(&node);
     client.list("").await.expect(200);
     assert_eq!(liar.validations(), 1);
     let made = join_all((0..20).map(|_| client.create(json!({})))).await;

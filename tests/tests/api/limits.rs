@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
-use glimpse_tests::{Node, Persona, Raw, Setup, Signal, eventually, exchange, random_bytes};
+use glimpse_tests::{
+    Node, Persona, RawConnection, Setup, Signal, eventually, exchange, random_bytes,
+};
 use serde_json::json;
 
 const MIB: usize = 1 << 20;
@@ -23,7 +25,7 @@ async fn a_json_body_has_a_bound() {
         .send()
         .await
         .expect(413);
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     client
         .replace(&id, "name", json!("y".repeat(5000)))
         .await
@@ -60,7 +62,7 @@ async fn what_is_no_http_is_refused_and_the_node_lives() {
         "POST /v2/images HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\ncontent-length: 6\r\n\r\n",
         "POST /v2/images HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\nzz\r\n",
     ] {
-        let mut connection = Raw::connect(&node.address()).await;
+        let mut connection = RawConnection::connect(&node.address()).await;
         connection.send(junk).await;
         if let Some(head) = connection.head().await {
             assert!(
@@ -77,7 +79,7 @@ async fn beyond_the_connection_bound_the_answer_is_503_with_retry_after() {
     let node = Setup::new().set("limits.connections", 4).start().await;
     let mut held = Vec::new();
     for _ in 0..4 {
-        let mut connection = Raw::connect(&node.address()).await;
+        let mut connection = RawConnection::connect(&node.address()).await;
         connection
             .send("GET /healthcheck HTTP/1.1\r\nhost: a\r\n\r\n")
             .await;
@@ -101,12 +103,12 @@ async fn a_request_head_that_never_ends_is_cut() {
         .set("limits.header_timeout", "1s")
         .start()
         .await;
-    let mut slow = Raw::connect(&node.address()).await;
+    let mut slow = RawConnection::connect(&node.address()).await;
     slow.send("GET /v2/images HTTP/1.1\r\nhost: a\r\nx-slow:")
         .await;
-    let mut idle = Raw::connect(&node.address()).await;
-    assert!(slow.closes().await);
-    assert!(idle.closes().await);
+    let mut idle = RawConnection::connect(&node.address()).await;
+    assert!(slow.wait_for_close().await);
+    assert!(idle.wait_for_close().await);
 }
 
 #[tokio::test]
@@ -116,11 +118,11 @@ async fn an_upload_that_stands_still_is_cut_and_the_image_queued_again() {
         .start()
         .await;
     let client = node.client();
-    let id = client.created(json!({})).await;
-    let mut connection = node.standing_upload(&id, MIB).await;
-    assert!(connection.closes().await);
-    client.reaches(&id, "queued").await;
-    node.keeps(0).await;
+    let id = client.create_queued(json!({})).await;
+    let mut connection = node.stalled_upload(&id, MIB).await;
+    assert!(connection.wait_for_close().await);
+    client.wait_for_status(&id, "queued").await;
+    node.wait_for_file_count(0).await;
     client.upload(&id, "data").await.expect(204);
 }
 
@@ -128,7 +130,7 @@ async fn an_upload_that_stands_still_is_cut_and_the_image_queued_again() {
 async fn json_that_stands_still_is_answered_408_and_closed() {
     let node = Setup::new().set("limits.json_timeout", "1s").start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     for head in [
         "POST /v2/images HTTP/1.1\r\ncontent-length: 100".to_owned(),
         "POST /v2/images HTTP/1.1\r\ntransfer-encoding: chunked".to_owned(),
@@ -138,7 +140,7 @@ async fn json_that_stands_still_is_answered_408_and_closed() {
         ),
         format!("POST /v2/images/{id}/members HTTP/1.1\r\ncontent-length: 100"),
     ] {
-        let mut connection = Raw::connect(&node.address()).await;
+        let mut connection = RawConnection::connect(&node.address()).await;
         let chunk = if head.contains("chunked") {
             "8\r\n"
         } else {
@@ -149,7 +151,7 @@ async fn json_that_stands_still_is_answered_408_and_closed() {
             .await;
         let answer = connection.head().await.unwrap();
         assert!(answer.starts_with("HTTP/1.1 408"), "{head}: {answer}");
-        assert!(connection.closes().await);
+        assert!(connection.wait_for_close().await);
     }
     assert_eq!(client.list_all("").await, [id]);
 }
@@ -161,9 +163,9 @@ async fn beyond_the_upload_bound_the_answer_is_503_and_metadata_goes_on() {
         .start()
         .await;
     let client = node.client();
-    let other = client.created(json!({})).await;
-    let connection = node.standing_upload(&other, MIB).await;
-    let id = client.created(json!({})).await;
+    let other = client.create_queued(json!({})).await;
+    let connection = node.stalled_upload(&other, MIB).await;
+    let id = client.create_queued(json!({})).await;
     let refused = client.upload(&id, "data").await.expect(503);
     assert!(
         refused
@@ -190,14 +192,16 @@ async fn beyond_the_download_bound_the_answer_is_503_and_metadata_goes_on() {
         .start()
         .await;
     let client = node.client();
-    let id = client.active(json!({}), random_bytes(32 * MIB, 1)).await;
+    let id = client
+        .create_active(json!({}), random_bytes(32 * MIB, 1))
+        .await;
     // The image is larger than the socket buffers, so the transfer stalls while the client does not read.
-    let held = node.standing_download(&id).await;
+    let held = node.stalled_download(&id).await;
     let refused = client.download(&id).await.expect(503);
     assert!(refused.header("retry-after").is_some());
     client.show(&id).await.expect(200);
     client.list("").await.expect(200);
-    client.created(json!({})).await;
+    client.create_queued(json!({})).await;
     drop(held);
     eventually("a free place", async || {
         (client.range(&id, "bytes=0-0").await.status == 206).then_some(())
@@ -212,7 +216,7 @@ async fn a_node_that_gets_no_time_refuses_new_downloads_until_it_does() {
         .start()
         .await;
     let client = node.client();
-    let id = client.active(json!({}), random_bytes(1000, 1)).await;
+    let id = client.create_active(json!({}), random_bytes(1000, 1)).await;
     let slowed = async {
         loop {
             node.signal(Signal::STOP);
@@ -238,7 +242,7 @@ async fn a_node_that_gets_no_time_refuses_new_downloads_until_it_does() {
     let text = node.admin().get("/metrics").await.expect(200).text();
     assert!(text.contains("download_refused_total{reason=\"overload\"}"));
     assert!(!text.contains("download_refused_total{reason=\"overload\"} 0"));
-    node.logs("limits.max_lateness").await;
+    node.wait_for_log("limits.max_lateness").await;
 }
 
 #[tokio::test]
@@ -249,13 +253,15 @@ async fn a_client_that_takes_no_byte_is_cut() {
         .start()
         .await;
     let client = node.client();
-    let id = client.active(json!({}), random_bytes(32 * MIB, 1)).await;
-    let mut held = node.standing_download(&id).await;
+    let id = client
+        .create_active(json!({}), random_bytes(32 * MIB, 1))
+        .await;
+    let mut held = node.stalled_download(&id).await;
     eventually("its place to be free", async || {
         (client.range(&id, "bytes=0-0").await.status == 206).then_some(())
     })
     .await;
-    let received = held.rest().await.len();
+    let received = held.read_to_end().await.len();
     assert!(received < 32 * MIB, "the stalled client got everything");
 }
 
@@ -268,13 +274,15 @@ async fn metadata_is_answered_while_every_place_for_transfers_is_taken() {
         .start()
         .await;
     let client = node.client();
-    let id = client.active(json!({}), random_bytes(32 * MIB, 1)).await;
-    let queued = client.created(json!({})).await;
+    let id = client
+        .create_active(json!({}), random_bytes(32 * MIB, 1))
+        .await;
+    let queued = client.create_queued(json!({})).await;
     let mut held = Vec::new();
     for _ in 0..PLACES {
-        let target = client.created(json!({})).await;
-        held.push(node.standing_upload(&target, MIB).await);
-        let download = node.standing_download(&id).await;
+        let target = client.create_queued(json!({})).await;
+        held.push(node.stalled_upload(&target, MIB).await);
+        let download = node.stalled_download(&id).await;
         held.push(download);
     }
     for round in 0..20 {
@@ -286,7 +294,7 @@ async fn metadata_is_answered_while_every_place_for_transfers_is_taken() {
             let after = refused.header("retry-after").expect("Retry-After");
             assert!(after.parse::<u32>().unwrap() > 0, "{after}");
         }
-        let new = client.created(json!({"name": "new"})).await;
+        let new = client.create_queued(json!({"name": "new"})).await;
         client.show(&new).await.expect(200);
         client.show(&id).await.expect(200);
         let name = json!(format!("name-{round}"));
@@ -317,7 +325,7 @@ async fn pages_that_nobody_reads_take_no_more_memory_than_they_may() {
         .start()
         .await;
     let client = node.client();
-    let small = client.created(json!({"name": "small"})).await;
+    let small = client.create_queued(json!({"name": "small"})).await;
     let mut large = json!({"name": "large"});
     for at in 0..14 {
         large[format!("p{at}")] = json!("x".repeat(60_000));
@@ -325,7 +333,7 @@ async fn pages_that_nobody_reads_take_no_more_memory_than_they_may() {
     for _ in 0..32 {
         client.create(large.clone()).await.expect(201);
     }
-    let mut held = Raw::connect(&node.address()).await;
+    let mut held = RawConnection::connect(&node.address()).await;
     held.send("GET /v2/images?limit=1000 HTTP/1.1\r\nhost: a\r\n\r\n")
         .await;
     assert!(held.head().await.unwrap().starts_with("HTTP/1.1 200"));
@@ -334,7 +342,7 @@ async fn pages_that_nobody_reads_take_no_more_memory_than_they_may() {
         assert!(refused.header("retry-after").is_some());
         client.list("name=small").await.expect(200);
         client.show(&small).await.expect(200);
-        client.created(json!({})).await;
+        client.create_queued(json!({})).await;
     }
     assert!(node.metric("http_held_bytes").await > 16.0 * MIB as f64);
     drop(held);
@@ -353,7 +361,7 @@ async fn json_bodies_that_do_not_end_take_no_more_memory_than_they_may() {
         .start()
         .await;
     let client = node.client();
-    let mut held = Raw::connect(&node.address()).await;
+    let mut held = RawConnection::connect(&node.address()).await;
     held.send("POST /v2/images HTTP/1.1\r\nhost: a\r\ncontent-length: 1000000\r\n\r\n")
         .await;
     held.send(" ".repeat(900_000)).await;
@@ -370,7 +378,7 @@ async fn json_bodies_that_do_not_end_take_no_more_memory_than_they_may() {
     for _ in 0..3 {
         assert_eq!(create().await, 503);
     }
-    client.created(json!({})).await;
+    client.create_queued(json!({})).await;
     client.list("").await.expect(200);
     drop(held);
     eventually("room", async || (create().await == 201).then_some(())).await;
@@ -385,8 +393,8 @@ async fn one_project_cannot_take_every_download() {
         .await;
     let admin = node.client_of(&Persona::admin());
     let public = json!({"visibility": "public"});
-    let id = admin.active(public, random_bytes(32 * MIB, 1)).await;
-    let mut held = Raw::connect(&node.address()).await;
+    let id = admin.create_active(public, random_bytes(32 * MIB, 1)).await;
+    let mut held = RawConnection::connect(&node.address()).await;
     held.send(format!(
         "GET /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nx-identity-status: Confirmed\r\n\
          x-project-id: alpha\r\nx-roles: member,reader\r\n\r\n"
@@ -417,7 +425,7 @@ async fn ossn_0057_a_project_that_makes_images_too_fast_is_told_when_to_come_bac
     std::fs::write(&policy, "tasks_api_access: role:member\n").unwrap();
     node.configure("auth.policy_file", policy.to_string_lossy().into_owned());
     let reload = async |node: &Node| {
-        node.rewrite();
+        node.write_config_file();
         node.admin()
             .call("POST", "/reload")
             .send()
@@ -427,7 +435,7 @@ async fn ossn_0057_a_project_that_makes_images_too_fast_is_told_when_to_come_bac
     reload(&node).await;
     let alpha = node.client_of(&Persona::member("alpha"));
     for _ in 0..3 {
-        alpha.created(json!({})).await;
+        alpha.create_queued(json!({})).await;
     }
     // An invalid request gets its 400 first and does not count against the rate limit.
     alpha.create(json!({"min_ram": -1})).await.expect(400);
@@ -447,17 +455,17 @@ async fn ossn_0057_a_project_that_makes_images_too_fast_is_told_when_to_come_bac
     assert_eq!(node.metric("http_refused_creates_total").await, 2.0);
     // Other projects are unaffected, and admins and services are exempt from the limit.
     node.client_of(&Persona::member("beta"))
-        .created(json!({}))
+        .create_queued(json!({}))
         .await;
     for persona in [
         Persona::admin(),
         Persona::new("services", &["service", "member"]),
     ] {
         for _ in 0..5 {
-            node.client_of(&persona).created(json!({})).await;
+            node.client_of(&persona).create_queued(json!({})).await;
         }
     }
     node.configure("limits.create_rate", 0);
     reload(&node).await;
-    alpha.created(json!({})).await;
+    alpha.create_queued(json!({})).await;
 }

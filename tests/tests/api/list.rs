@@ -4,12 +4,12 @@ use glimpse_tests::{Client, Node, Persona, Setup};
 use serde_json::{Value, json};
 
 /// Creates `count` images named `00`, `01`, ...; returns their ids in the order of creation.
-async fn some(client: &Client, count: usize) -> Vec<String> {
+async fn create_numbered(client: &Client, count: usize) -> Vec<String> {
     let mut ids = Vec::new();
     for number in 0..count {
         ids.push(
             client
-                .created(json!({"name": format!("{number:02}")}))
+                .create_queued(json!({"name": format!("{number:02}")}))
                 .await,
         );
     }
@@ -32,7 +32,7 @@ fn sorted(mut list: Vec<String>) -> Vec<String> {
     list
 }
 
-async fn all_refused(client: &Client, queries: &[&str]) {
+async fn assert_all_rejected(client: &Client, queries: &[&str]) {
     for query in queries {
         let answer = client.list(query).await;
         assert_eq!(answer.status, 400, "{query}: {}", answer.text());
@@ -53,7 +53,9 @@ async fn an_empty_list_has_its_links_and_no_next() {
 async fn rows_are_what_show_says() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({"color": "red", "tags": ["t"]})).await;
+    let id = client
+        .create_queued(json!({"color": "red", "tags": ["t"]}))
+        .await;
     let list = client.get("/v2/images").await.expect(200).json();
     assert_eq!(list["images"][0], client.show(&id).await.expect(200).json());
 }
@@ -62,7 +64,7 @@ async fn rows_are_what_show_says() {
 async fn the_newest_comes_first() {
     let node = Node::start().await;
     let client = node.client();
-    let mut ids = some(&client, 10).await;
+    let mut ids = create_numbered(&client, 10).await;
     ids.reverse();
     assert_eq!(client.list_all("").await, ids);
 }
@@ -71,7 +73,7 @@ async fn the_newest_comes_first() {
 async fn pages_follow_each_other_without_gap_or_repeat() {
     let node = Node::start().await;
     let client = node.client();
-    let ids = some(&client, 23).await;
+    let ids = create_numbered(&client, 23).await;
     for limit in [1, 2, 7, 22, 23, 24, 100] {
         for sort in [
             "",
@@ -90,7 +92,7 @@ async fn pages_follow_each_other_without_gap_or_repeat() {
 async fn a_page_without_limit_has_25_and_no_page_more_than_the_maximum() {
     let node = Setup::new().set("limits.api_limit_max", 30).start().await;
     let client = node.client();
-    some(&client, 35).await;
+    create_numbered(&client, 35).await;
     assert_eq!(client.list("").await.expect(200).ids("images").len(), 25);
     let page = client.list("limit=1000").await.expect(200);
     assert_eq!(page.ids("images").len(), 30);
@@ -100,7 +102,7 @@ async fn a_page_without_limit_has_25_and_no_page_more_than_the_maximum() {
 #[tokio::test]
 async fn limit_zero_is_an_empty_page_and_a_bad_limit_400() {
     let node = Node::start().await;
-    some(&node.client(), 2).await;
+    create_numbered(&node.client(), 2).await;
     let page = node.client().list("limit=0").await.expect(200).json();
     assert_eq!(page["images"], json!([]));
     assert_eq!(page.get("next"), None);
@@ -116,7 +118,7 @@ async fn limit_zero_is_an_empty_page_and_a_bad_limit_400() {
 async fn next_is_there_exactly_when_the_page_was_full() {
     let node = Node::start().await;
     let client = node.client();
-    some(&client, 4).await;
+    create_numbered(&client, 4).await;
     assert!(client.list("limit=4").await.expect(200).json()["next"].is_string());
     assert_eq!(
         client.list("limit=5").await.expect(200).json().get("next"),
@@ -130,7 +132,7 @@ async fn links_keep_repeated_keys_and_escape_values() {
     let client = node.client();
     for number in 0..3 {
         client
-            .created(json!({"name": format!("{number}"), "tags": ["a b", "c&d"]}))
+            .create_queued(json!({"name": format!("{number}"), "tags": ["a b", "c&d"]}))
             .await;
     }
     let query =
@@ -152,8 +154,8 @@ async fn a_marker_must_be_an_image_that_the_caller_sees() {
     let node = Setup::trusted().start().await;
     let alpha = node.client_of(&Persona::member("alpha"));
     let beta = node.client_of(&Persona::member("beta"));
-    let ids = some(&alpha, 3).await;
-    let hidden = beta.created(json!({"visibility": "private"})).await;
+    let ids = create_numbered(&alpha, 3).await;
+    let hidden = beta.create_queued(json!({"visibility": "private"})).await;
     alpha.list(&format!("marker={hidden}")).await.expect(400);
     alpha
         .list("marker=11111111-2222-3333-4444-555555555555")
@@ -174,9 +176,15 @@ async fn a_marker_must_be_an_image_that_the_caller_sees() {
 async fn a_marker_that_the_filter_leaves_out_still_marks_its_place() {
     let node = Node::start().await;
     let client = node.client();
-    let first = client.created(json!({"name": "a", "color": "red"})).await;
-    let marker = client.created(json!({"name": "b", "color": "blue"})).await;
-    client.created(json!({"name": "c", "color": "red"})).await;
+    let first = client
+        .create_queued(json!({"name": "a", "color": "red"}))
+        .await;
+    let marker = client
+        .create_queued(json!({"name": "b", "color": "blue"}))
+        .await;
+    client
+        .create_queued(json!({"name": "c", "color": "red"}))
+        .await;
     let after = client
         .list(&format!("color=red&marker={marker}"))
         .await
@@ -233,7 +241,7 @@ async fn several_keys_sort_one_after_the_other() {
     let client = node.client();
     for (name, format) in [("b", "raw"), ("a", "raw"), ("c", "iso"), ("d", "iso")] {
         client
-            .created(json!({"name": name, "disk_format": format}))
+            .create_queued(json!({"name": name, "disk_format": format}))
             .await;
     }
     let by_format_then_name = ["c", "d", "a", "b"];
@@ -273,13 +281,13 @@ async fn columns_and_properties_filter_by_equality() {
     let node = Node::start().await;
     let client = node.client();
     let id = client
-        .created(
+        .create_queued(
             json!({"name": "one", "owner": "x", "min_disk": 5, "min_ram": 7,
                         "color": "red", "disk_format": "iso"}),
         )
         .await;
     let with_data = client
-        .active(json!({"name": "two", "color": "blue"}), "data")
+        .create_active(json!({"name": "two", "color": "blue"}), "data")
         .await;
     let image = client.show(&with_data).await.expect(200);
     let (checksum, hash) = (image.field("checksum"), image.field("os_hash_value"));
@@ -319,7 +327,7 @@ async fn in_and_eq_work_on_text_with_quotes_for_commas() {
     let node = Node::start().await;
     let client = node.client();
     for name in ["a", "b", "c,d", "e:f", "in:g"] {
-        client.created(json!({"name": name})).await;
+        client.create_queued(json!({"name": name})).await;
     }
     for (query, wanted) in [
         ("name=in:a,b", vec!["a", "b"]),
@@ -341,7 +349,7 @@ async fn in_and_eq_work_on_text_with_quotes_for_commas() {
         .list_all(&format!("id=in:{},{}&sort=name:asc", ids[0], ids[1]))
         .await;
     assert_eq!(two, ids[..2]);
-    all_refused(
+    assert_all_rejected(
         &client,
         &[
             "name=in:%22a",
@@ -366,7 +374,7 @@ async fn a_name_may_contain_colons() {
         "IN:a",
         "x:in:y",
     ] {
-        client.created(json!({"name": name})).await;
+        client.create_queued(json!({"name": name})).await;
         let query = format!("name={}", name.replace(' ', "+"));
         assert_eq!(names(&client, &query).await, [name]);
     }
@@ -377,10 +385,10 @@ async fn enumerated_values_and_hashes_match_in_any_letter_case() {
     let node = Node::start().await;
     let client = node.client();
     let id = client
-        .active(json!({"name": "wanted", "visibility": "public"}), "data")
+        .create_active(json!({"name": "wanted", "visibility": "public"}), "data")
         .await;
     let other = json!({"disk_format": "iso", "container_format": "ovf"});
-    client.created(other).await;
+    client.create_queued(other).await;
     let image = client.show(&id).await;
     let upper = |field: &str| format!("{field}={}", image.field(field).to_uppercase());
     for query in [
@@ -411,7 +419,7 @@ async fn name_match_mysql_ignores_case_accents_and_trailing_spaces() {
         "caf",
         "Base:24.04",
     ] {
-        node.client().created(json!({"name": name})).await;
+        node.client().create_queued(json!({"name": name})).await;
     }
     // The index is in memory at first, and on disk after the restart.
     for _ in 0..2 {
@@ -434,7 +442,7 @@ async fn name_match_mysql_ignores_case_accents_and_trailing_spaces() {
 async fn times_compare() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({"name": "now"})).await;
+    let id = client.create_queued(json!({"name": "now"})).await;
     let at = client.show(&id).await.expect(200).field("created_at");
     for (query, found) in [
         (format!("created_at=gte:{at}"), true),
@@ -451,7 +459,7 @@ async fn times_compare() {
         let ids = client.list(&query).await.expect(200).ids("images");
         assert_eq!(!ids.is_empty(), found, "{query}");
     }
-    all_refused(
+    assert_all_rejected(
         &client,
         &[
             "created_at=gt:yesterday",
@@ -468,14 +476,14 @@ async fn ranges_of_numbers() {
     let client = node.client();
     for size in [1, 5, 9] {
         client
-            .active(
+            .create_active(
                 json!({"name": format!("{size}"), "min_disk": size}),
                 "x".repeat(size),
             )
             .await;
     }
     client
-        .created(json!({"name": "empty", "min_disk": 3}))
+        .create_queued(json!({"name": "empty", "min_disk": 3}))
         .await;
     for (query, wanted) in [
         ("size_min=5", vec!["5", "9"]),
@@ -487,7 +495,7 @@ async fn ranges_of_numbers() {
     ] {
         assert_eq!(sorted(names(&client, query).await), wanted, "{query}");
     }
-    all_refused(
+    assert_all_rejected(
         &client,
         &[
             "size_min=x",
@@ -506,10 +514,14 @@ async fn every_named_tag_must_be_there() {
     let node = Node::start().await;
     let client = node.client();
     client
-        .created(json!({"name": "both", "tags": ["a", "b"]}))
+        .create_queued(json!({"name": "both", "tags": ["a", "b"]}))
         .await;
-    client.created(json!({"name": "a", "tags": ["a"]})).await;
-    client.created(json!({"name": "b", "tags": ["b"]})).await;
+    client
+        .create_queued(json!({"name": "a", "tags": ["a"]}))
+        .await;
+    client
+        .create_queued(json!({"name": "b", "tags": ["b"]}))
+        .await;
     assert_eq!(sorted(names(&client, "tag=a").await), ["a", "both"]);
     assert_eq!(names(&client, "tag=a&tag=b").await, ["both"]);
     assert!(names(&client, "tag=a&tag=c").await.is_empty());
@@ -520,10 +532,10 @@ async fn hidden_images_are_listed_only_on_request() {
     let node = Node::start().await;
     let client = node.client();
     client
-        .created(json!({"name": "shown", "protected": true}))
+        .create_queued(json!({"name": "shown", "protected": true}))
         .await;
     let id = client
-        .created(json!({"name": "hidden", "os_hidden": true}))
+        .create_queued(json!({"name": "hidden", "os_hidden": true}))
         .await;
     assert_eq!(names(&client, "").await, ["shown"]);
     assert_eq!(names(&client, "os_hidden=false").await, ["shown"]);
@@ -536,7 +548,7 @@ async fn hidden_images_are_listed_only_on_request() {
             .is_empty()
     );
     client.show(&id).await.expect(200);
-    all_refused(
+    assert_all_rejected(
         &client,
         &[
             "os_hidden=maybe",
@@ -553,7 +565,7 @@ async fn a_list_moves_with_its_images() {
     let node = Node::start().await;
     let client = node.client();
     let id = client
-        .created(json!({"name": "old", "color": "red", "tags": ["a"]}))
+        .create_queued(json!({"name": "old", "color": "red", "tags": ["a"]}))
         .await;
     client
         .patch(
@@ -612,10 +624,10 @@ async fn a_page_is_full_even_when_most_images_are_of_others() {
     let beta = node.client_of(&Persona::member("beta"));
     let mut mine = Vec::new();
     for number in 0..40 {
-        beta.created(json!({"name": "theirs", "visibility": "private"}))
+        beta.create_queued(json!({"name": "theirs", "visibility": "private"}))
             .await;
         if number % 8 == 0 {
-            mine.push(alpha.created(json!({"name": "mine"})).await);
+            mine.push(alpha.create_queued(json!({"name": "mine"})).await);
         }
     }
     let page = alpha.list("limit=3").await.expect(200);
@@ -661,7 +673,7 @@ async fn a_null_is_shown_as_null_and_never_matches() {
 async fn a_list_ends_where_the_policy_hides_a_whole_page() {
     let node = Setup::trusted().start().await;
     let member = node.client_of(&Persona::member("alpha"));
-    let shown = member.created(json!({})).await;
+    let shown = member.create_queued(json!({})).await;
     let admin = node.client_of(&Persona::admin());
     // Images without an owner match everyone's query, but the policy shows them only to admins.
     let hidden = [(); 2].map(|()| json!({"owner": null, "visibility": "private"}));

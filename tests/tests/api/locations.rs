@@ -20,11 +20,11 @@ async fn start() -> (Node, Origin) {
     (setup().start().await, Origin::start().await)
 }
 
-fn at(url: &str) -> Value {
+fn location_json(url: &str) -> Value {
     json!({"url": url, "metadata": {}})
 }
 
-async fn add(client: &Client, id: &str, location: Value) -> glimpse_tests::Answer {
+async fn add(client: &Client, id: &str, location: Value) -> glimpse_tests::TestResponse {
     let operation = json!([{"op": "add", "path": "/locations/-", "value": location}]);
     client.patch(id, operation).await
 }
@@ -34,7 +34,7 @@ async fn post(
     id: &str,
     url: &str,
     hash: Option<(&str, &str)>,
-) -> glimpse_tests::Answer {
+) -> glimpse_tests::TestResponse {
     let mut body = json!({"url": url});
     if let Some((algorithm, value)) = hash {
         body["validation_data"] = json!({"os_hash_algo": algorithm, "os_hash_value": value});
@@ -48,9 +48,9 @@ const SUCCESS: &str = "success";
 const FAILED: &str = "failure";
 
 /// Adds a location with `POST`, waits for the resulting task and returns its final status.
-async fn posted(client: &Client, id: &str, url: &str, hash: Option<(&str, &str)>) -> String {
+async fn post_and_wait(client: &Client, id: &str, url: &str, hash: Option<(&str, &str)>) -> String {
     post(client, id, url, hash).await.expect(202);
-    let task = client.task_ends(id).await;
+    let task = client.wait_for_task(id).await;
     assert_eq!(task["type"], "location_import");
     task["status"].as_str().expect("a status").to_owned()
 }
@@ -71,15 +71,23 @@ async fn patch_follows_its_rules() {
     }
     let url = |name: &str| origin.url(name);
     let patch = async |id: &str, operation: Value| client.patch(id, json!([operation])).await;
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     // A queued image has no location to remove.
     patch(&id, json!({"op": "remove", "path": "/locations/0"}))
         .await
         .expect(409);
-    add(&client, &id, at(&url("a"))).await.expect(200);
-    add(&client, &id, at(&url("a"))).await.expect(400);
-    add(&client, &id, at(&url("missing"))).await.expect(400);
-    add(&client, &id, at(&url("longer"))).await.expect(400);
+    add(&client, &id, location_json(&url("a")))
+        .await
+        .expect(200);
+    add(&client, &id, location_json(&url("a")))
+        .await
+        .expect(400);
+    add(&client, &id, location_json(&url("missing")))
+        .await
+        .expect(400);
+    add(&client, &id, location_json(&url("longer")))
+        .await
+        .expect(400);
     add(
         &client,
         &id,
@@ -87,14 +95,14 @@ async fn patch_follows_its_rules() {
     )
     .await
     .expect(400);
-    let first = json!({"op": "add", "path": "/locations/0", "value": at(&url("b"))});
+    let first = json!({"op": "add", "path": "/locations/0", "value": location_json(&url("b"))});
     let image = patch(&id, first).await.expect(200).json();
     assert_eq!(image["locations"][0]["url"], url("b"));
     assert_eq!(image["stores"], "web,web");
     // The list may be replaced by the same URLs in a different order and with new metadata, but not by other URLs.
     let replace = |value: Value| json!({"op": "replace", "path": "/locations", "value": value});
     let noted = json!({"url": url("a"), "metadata": {"rack": "7"}});
-    let image = patch(&id, replace(json!([noted, at(&url("b"))])))
+    let image = patch(&id, replace(json!([noted, location_json(&url("b"))])))
         .await
         .expect(200)
         .json();
@@ -102,12 +110,15 @@ async fn patch_follows_its_rules() {
         image["locations"][0]["metadata"],
         json!({"rack": "7", "store": "web"})
     );
-    patch(&id, replace(json!([at(&url("a"))])))
+    patch(&id, replace(json!([location_json(&url("a"))])))
         .await
         .expect(400);
-    patch(&id, replace(json!([at(&url("a")), at(&url("c"))])))
-        .await
-        .expect(400);
+    patch(
+        &id,
+        replace(json!([location_json(&url("a")), location_json(&url("c"))])),
+    )
+    .await
+    .expect(400);
     patch(&id, replace(json!([]))).await.expect(403);
     // If the last operation of a patch fails, none of the patch is applied.
     let document = json!([
@@ -130,14 +141,19 @@ async fn patch_follows_its_rules() {
     patch(&id, removed).await.expect(403);
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
     // A queued image accepts a whole list of locations. An image without formats accepts no location.
-    let id = client.created(json!({})).await;
-    let image = patch(&id, replace(json!([at(&url("a")), at(&url("b"))])))
-        .await
-        .expect(200)
-        .json();
+    let id = client.create_queued(json!({})).await;
+    let image = patch(
+        &id,
+        replace(json!([location_json(&url("a")), location_json(&url("b"))])),
+    )
+    .await
+    .expect(200)
+    .json();
     assert_eq!(image["status"], "active");
     let bare = client.create(json!({})).await.expect(201).field("id");
-    add(&client, &bare, at(&url("a"))).await.expect(400);
+    add(&client, &bare, location_json(&url("a")))
+        .await
+        .expect(400);
 }
 
 #[tokio::test]
@@ -151,7 +167,7 @@ async fn hashes_that_come_with_a_location_are_new_for_queued_images_only() {
         json!({"url": origin.url(name), "metadata": {}, "validation_data":
             {"checksum": checksum, "os_hash_algo": algorithm, "os_hash_value": value}})
     };
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let other = sha512_hex(b"other");
     for bad in [
         with("a", &md5, "sha256", &sha512[..64]),
@@ -174,8 +190,10 @@ async fn hashes_that_come_with_a_location_are_new_for_queued_images_only() {
     add(&client, &id, with("b", &md5, "sha512", &sha512))
         .await
         .expect(200);
-    let plain = client.created(json!({})).await;
-    add(&client, &plain, at(&origin.url("a"))).await.expect(200);
+    let plain = client.create_queued(json!({})).await;
+    add(&client, &plain, location_json(&origin.url("a")))
+        .await
+        .expect(200);
     add(&client, &plain, with("b", &md5, "sha512", &sha512))
         .await
         .expect(409);
@@ -190,27 +208,40 @@ async fn there_are_as_many_locations_as_the_quota_says() {
     for name in ["a", "b", "c"] {
         origin.put(name, "data");
     }
-    let id = client.created(json!({})).await;
-    add(&client, &id, at(&origin.url("a"))).await.expect(200);
-    add(&client, &id, at(&origin.url("b"))).await.expect(200);
-    add(&client, &id, at(&origin.url("c"))).await.expect(413);
+    let id = client.create_queued(json!({})).await;
+    add(&client, &id, location_json(&origin.url("a")))
+        .await
+        .expect(200);
+    add(&client, &id, location_json(&origin.url("b")))
+        .await
+        .expect(200);
+    add(&client, &id, location_json(&origin.url("c")))
+        .await
+        .expect(413);
     // With too many locations, the request is rejected before any origin is asked for a size.
-    let before = origin.seen().len();
+    let before = origin.request_targets().len();
     let many: Vec<Value> = (0..50)
-        .map(|number| at(&origin.faulty("ok", &format!("c?{number}"))))
+        .map(|number| location_json(&origin.faulty("ok", &format!("c?{number}"))))
         .collect();
     let answer = client.replace(&id, "locations", json!(many)).await;
     answer.expect(413);
-    assert_eq!(origin.seen().len(), before);
+    assert_eq!(origin.request_targets().len(), before);
     let node = setup().set("limits.user_storage_quota", "6B").start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
-    add(&client, &id, at(&origin.url("a"))).await.expect(200);
-    add(&client, &id, at(&origin.url("b"))).await.expect(413);
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
+    add(&client, &id, location_json(&origin.url("a")))
+        .await
+        .expect(200);
+    add(&client, &id, location_json(&origin.url("b")))
+        .await
+        .expect(413);
+    let id = client.create_queued(json!({})).await;
     // The quota check fails inside the task, because only the task learns the size.
-    assert_eq!(posted(&client, &id, &origin.url("c"), None).await, FAILED);
-    let why = client.task_ends(&id).await["message"].to_string();
+    assert_eq!(
+        post_and_wait(&client, &id, &origin.url("c"), None).await,
+        FAILED
+    );
+    let why = client.wait_for_task(&id).await["message"].to_string();
     assert!(why.contains("quota"), "{why}");
 }
 
@@ -221,9 +252,9 @@ async fn a_posted_location_with_a_hash_is_active_once_the_data_agrees() {
     let data = random_bytes(2 * MIB + 3, 4);
     origin.put("image", &data);
     let hash = sha512_hex(&data);
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let url = origin.url("image");
-    let ended = posted(&client, &id, &url, Some(("sha512", &hash))).await;
+    let ended = post_and_wait(&client, &id, &url, Some(("sha512", &hash))).await;
     assert_eq!(ended, SUCCESS);
     let [task] = &client.tasks_of(&id).await[..] else {
         panic!("one task is one task");
@@ -264,10 +295,10 @@ async fn a_posted_location_with_a_hash_is_active_once_the_data_agrees() {
         .await
         .expect(409);
     // The hash may use an algorithm other than the configured one.
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let md5 = md5_hex(&data);
     assert_eq!(
-        posted(&client, &id, &url, Some(("md5", &md5))).await,
+        post_and_wait(&client, &id, &url, Some(("md5", &md5))).await,
         SUCCESS
     );
     assert_eq!(client.show(&id).await.field("os_hash_value"), md5);
@@ -278,10 +309,10 @@ async fn a_posted_location_whose_data_is_other_data_gives_the_image_nothing() {
     let (node, origin) = start().await;
     let client = node.client();
     origin.put("image", "data");
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let hash = sha512_hex(b"other");
     let url = origin.url("image");
-    let ended = posted(&client, &id, &url, Some(("sha512", &hash))).await;
+    let ended = post_and_wait(&client, &id, &url, Some(("sha512", &hash))).await;
     assert_eq!(ended, FAILED);
     let image = client.show(&id).await.json();
     assert_eq!(
@@ -293,19 +324,19 @@ async fn a_posted_location_whose_data_is_other_data_gives_the_image_nothing() {
     }
     client.download(&id).await.expect(204);
     // New data replaces the rejected location, however it arrives.
-    assert_eq!(posted(&client, &id, &url, None).await, SUCCESS);
+    assert_eq!(post_and_wait(&client, &id, &url, None).await, SUCCESS);
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
     for way in 0..3 {
-        let id = client.created(json!({})).await;
-        posted(&client, &id, &url, Some(("sha512", &hash))).await;
+        let id = client.create_queued(json!({})).await;
+        post_and_wait(&client, &id, &url, Some(("sha512", &hash))).await;
         match way {
             0 => drop(client.upload(&id, "data").await.expect(204)),
-            1 => drop(add(&client, &id, at(&url)).await.expect(200)),
+            1 => drop(add(&client, &id, location_json(&url)).await.expect(200)),
             _ => {
                 client.stage(&id, "data").await.expect(204);
                 let import = json!({"method": {"name": "glance-direct"}});
                 client.import(&id, import).await.expect(202);
-                client.reaches(&id, "active").await;
+                client.wait_for_status(&id, "active").await;
             }
         }
         let image = client.show(&id).await.json();
@@ -321,7 +352,7 @@ async fn a_task_that_adds_a_location_is_cancelled_and_only_its_project_sees_from
     origin.put("image", "data".repeat(99));
     let admin = node.client_of(&Persona::admin());
     let owner = node.client_of(&Persona::member("alpha"));
-    let id = owner.created(json!({})).await;
+    let id = owner.create_queued(json!({})).await;
     admin
         .replace(&id, "visibility", json!("public"))
         .await
@@ -335,7 +366,7 @@ async fn a_task_that_adds_a_location_is_cancelled_and_only_its_project_sees_from
     owner.upload(&id, "mine").await.expect(409);
     post(&owner, &id, &url, None).await.expect(409);
     eventually("the data is read", async || {
-        (origin.seen().len() >= 3).then_some(())
+        (origin.request_targets().len() >= 3).then_some(())
     })
     .await;
     let [task] = &owner.tasks_of(&id).await[..] else {
@@ -346,7 +377,7 @@ async fn a_task_that_adds_a_location_is_cancelled_and_only_its_project_sees_from
     assert!(stranger.tasks_of(&id).await.is_empty());
     let cancel = format!("/v2/tasks/{}/actions/cancel", task["id"].as_str().unwrap());
     owner.call("POST", &cancel).send().await.expect(204);
-    assert_eq!(owner.task_ends(&id).await["status"], FAILED);
+    assert_eq!(owner.wait_for_task(&id).await["status"], FAILED);
     assert_eq!(owner.show(&id).await.field("status"), "queued");
     owner.upload(&id, "mine").await.expect(204);
 }
@@ -356,24 +387,24 @@ async fn a_posted_location_without_a_hash_is_active_at_once_and_hashed_after() {
     let (node, origin) = start().await;
     let client = node.client();
     origin.put("image", "data");
-    let id = client.created(json!({})).await;
-    let ended = posted(&client, &id, &origin.url("image"), None).await;
+    let id = client.create_queued(json!({})).await;
+    let ended = post_and_wait(&client, &id, &origin.url("image"), None).await;
     assert_eq!(ended, SUCCESS);
     let image = client.show(&id).await;
     assert_eq!(image.field("os_hash_value"), sha512_hex(b"data"));
     assert_eq!(image.field("checksum"), md5_hex(b"data"));
     // If the data cannot be read, the image stays active without a hash.
     origin.put("cut", "some more data".repeat(9));
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let cut = origin.faulty("stall:3", "cut");
     post(&client, &id, &cut, None).await.expect(202);
-    client.reaches(&id, "active").await;
+    client.wait_for_status(&id, "active").await;
     let image = client.show(&id).await.json();
     assert_eq!(
         (&image["os_hash_algo"], &image["os_hash_value"]),
         (&json!("sha512"), &Value::Null)
     );
-    let task = client.task_ends(&id).await;
+    let task = client.wait_for_task(&id).await;
     let unread = json!("The data at the location could not be read.");
     assert_eq!(
         (&task["status"], &task["message"]),
@@ -392,10 +423,10 @@ async fn hashing_can_be_off() {
     let origin = Origin::start().await;
     let client = node.client();
     origin.put("image", "data");
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let hash = sha512_hex(b"other");
     let url = origin.url("image");
-    let ended = posted(&client, &id, &url, Some(("sha512", &hash))).await;
+    let ended = post_and_wait(&client, &id, &url, Some(("sha512", &hash))).await;
     assert_eq!(ended, SUCCESS);
     let image = client.show(&id).await.json();
     assert_eq!(
@@ -413,7 +444,7 @@ async fn hashing_goes_on_after_a_kill_and_ends_with_a_delete() {
     origin.put("image", &data);
     let hash = sha512_hex(&data);
     let client = node.client();
-    let waits = client.created(json!({})).await;
+    let waits = client.create_queued(json!({})).await;
     // The origin sends data so slowly that the image stays `importing` until the node is killed.
     post(
         &client,
@@ -427,7 +458,7 @@ async fn hashing_goes_on_after_a_kill_and_ends_with_a_delete() {
     node.kill();
     node.restart().await;
     eventually("another read of it", async || {
-        let seen = origin.seen();
+        let seen = origin.request_targets();
         (seen.iter().filter(|target| target.contains("drip")).count() >= 3).then_some(())
     })
     .await;
@@ -451,7 +482,7 @@ async fn who_may_post_depends_on_role_and_scheme() {
         "alpha",
         &["admin", "service", "member", "reader"],
     ));
-    let id = owner.created(json!({})).await;
+    let id = owner.create_queued(json!({})).await;
     post(&owner, &id, "rbd://a/b/c/d", None).await.expect(403);
     post(&service, &id, "rbd://a/b/c/d", None).await.expect(400);
     node.client_of(&Persona::reader("alpha"));
@@ -495,9 +526,9 @@ async fn ossa_2014_041_2015_002_host_files_are_no_locations_beside_an_http_store
     let (node, origin) = start().await;
     let client = node.client();
     origin.put("image", "data");
-    let queued = client.created(json!({})).await;
-    let active = client.created(json!({})).await;
-    add(&client, &active, at(&origin.url("image")))
+    let queued = client.create_queued(json!({})).await;
+    let active = client.create_queued(json!({})).await;
+    add(&client, &active, location_json(&origin.url("image")))
         .await
         .expect(200);
     for url in [
@@ -514,8 +545,9 @@ async fn ossa_2014_041_2015_002_host_files_are_no_locations_beside_an_http_store
         "http://127.0.0.1/../etc/passwd",
     ] {
         for id in [&queued, &active] {
-            add(&client, id, at(url)).await.expect(400);
-            let replace = json!([{"op": "replace", "path": "/locations", "value": [at(url)]}]);
+            add(&client, id, location_json(url)).await.expect(400);
+            let replace =
+                json!([{"op": "replace", "path": "/locations", "value": [location_json(url)]}]);
             client.patch(id, replace).await.expect(400);
         }
         let status = post(&client, &queued, url, None).await.status;
@@ -535,7 +567,7 @@ async fn ossa_2026_004_lp_2161330_a_location_never_leads_inside() {
         .start()
         .await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let inside = origin.faulty("ok", "image");
     let port = inside
         .split(':')
@@ -555,13 +587,13 @@ async fn ossa_2026_004_lp_2161330_a_location_never_leads_inside() {
         "0.0.0.0",
     ] {
         let url = format!("http://{host}:{port}/ok/image");
-        add(&client, &id, at(&url)).await.expect(400);
+        add(&client, &id, location_json(&url)).await.expect(400);
         post(&client, &id, &url, None).await.expect(400);
     }
     // A redirect cannot reach a forbidden address either.
     let node = setup().start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     for to in [
         format!("http://127.0.0.2:{port}/ok/image"),
         format!("http://2130706433:{port}/ok/image"),
@@ -570,10 +602,10 @@ async fn ossa_2026_004_lp_2161330_a_location_never_leads_inside() {
         "file:///etc/passwd".to_owned(),
     ] {
         let url = format!("{}?{to}", origin.faulty("away", "image"));
-        add(&client, &id, at(&url)).await.expect(400);
-        assert_eq!(posted(&client, &id, &url, None).await, FAILED);
+        add(&client, &id, location_json(&url)).await.expect(400);
+        assert_eq!(post_and_wait(&client, &id, &url, None).await, FAILED);
     }
-    let seen = origin.seen();
+    let seen = origin.request_targets();
     assert!(
         !seen.is_empty() && seen.iter().all(|target| target.starts_with("/away")),
         "{seen:?}"
@@ -584,7 +616,7 @@ async fn ossa_2026_004_lp_2161330_a_location_never_leads_inside() {
 async fn ossn_0078_what_cannot_be_fetched_looks_alike() {
     let (node, origin) = start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     origin.put("empty", "");
     let (mut told, mut tasks) = (Vec::new(), Vec::new());
     for url in [
@@ -597,17 +629,17 @@ async fn ossn_0078_what_cannot_be_fetched_looks_alike() {
         origin.url("empty"),
         "https://127.0.0.1:1/closed".to_owned(),
     ] {
-        let answer = add(&client, &id, at(&url)).await;
+        let answer = add(&client, &id, location_json(&url)).await;
         told.push((answer.status, answer.text()));
-        assert_eq!(posted(&client, &id, &url, None).await, FAILED);
-        tasks.push(client.task_ends(&id).await["message"].clone());
+        assert_eq!(post_and_wait(&client, &id, &url, None).await, FAILED);
+        tasks.push(client.wait_for_task(&id).await["message"].clone());
     }
     assert!(tasks.iter().all(|told| *told == tasks[0]), "{tasks:?}");
     for url in [
         "http://169.254.169.254/filtered",
         "http://no-such-host.invalid/",
     ] {
-        let answer = add(&client, &id, at(url)).await;
+        let answer = add(&client, &id, location_json(url)).await;
         told.push((answer.status, answer.text()));
         post(&client, &id, url, None).await.expect(400);
     }
@@ -627,13 +659,13 @@ async fn unsafe_data_at_a_location_is_never_served() {
     let hash = sha512_hex(&evil);
     for format in ["qcow2", "raw"] {
         let url = origin.url("evil");
-        let id = client.created(json!({"disk_format": format})).await;
+        let id = client.create_queued(json!({"disk_format": format})).await;
         assert_eq!(
-            posted(&client, &id, &url, Some(("sha512", &hash))).await,
+            post_and_wait(&client, &id, &url, Some(("sha512", &hash))).await,
             FAILED
         );
         assert_eq!(client.show(&id).await.field("status"), "queued");
-        posted(&client, &id, &url, None).await;
+        post_and_wait(&client, &id, &url, None).await;
         client.download(&id).await.expect(503);
     }
 }

@@ -12,13 +12,13 @@ use serde_json::json;
 const MIB: usize = 1 << 20;
 
 /// A set of test images, for checking repeatedly that they download correctly.
-struct Images {
+struct TestImages {
     client: Client,
     images: Vec<(String, Bytes)>,
 }
 
-impl Images {
-    fn of(node: &Node) -> Self {
+impl TestImages {
+    fn from_node(node: &Node) -> Self {
         Self {
             client: node.client(),
             images: Vec::new(),
@@ -27,11 +27,11 @@ impl Images {
 
     async fn add(&mut self) {
         let data = random_bytes(3 * MIB + 5, self.images.len() as u64);
-        let id = self.client.active(json!({}), data.clone()).await;
+        let id = self.client.create_active(json!({}), data.clone()).await;
         self.images.push((id, data));
     }
 
-    async fn are_right(&self) {
+    async fn assert_downloads_match(&self) {
         for (id, data) in self.images.iter().chain(&self.images) {
             assert!(self.client.download(id).await.expect(200).body == *data);
         }
@@ -40,7 +40,7 @@ impl Images {
 
 /// Returns whether the status and the metrics report a lost disk cache. Asserts that they agree and that the node is
 /// ready either way.
-async fn is_told(node: &Node) -> bool {
+async fn reports_lost_cache(node: &Node) -> bool {
     node.admin().get("/ready").await.expect(200);
     let status = node.admin().get("/status").await.expect(200).json();
     let warnings = status["warnings"].as_array().unwrap();
@@ -61,21 +61,21 @@ async fn a_pool_that_is_deleted_below_a_running_node_costs_no_download_and_is_ma
     for memory in ["0", "2MiB"] {
         let setup = Setup::on_disk().set("cache.memory", memory);
         let mut node = setup.set("cache.size", "8MiB").start().await;
-        let mut images = Images::of(&node);
+        let mut images = TestImages::from_node(&node);
         for _ in 0..3 {
             images.add().await;
         }
-        images.are_right().await;
-        assert!(!is_told(&node).await);
+        images.assert_downloads_match().await;
+        assert!(!reports_lost_cache(&node).await);
         fs::remove_dir_all(node.data().join("cache")).unwrap();
-        assert!(is_told(&node).await);
-        images.are_right().await;
+        assert!(reports_lost_cache(&node).await);
+        images.assert_downloads_match().await;
         images.add().await;
-        images.are_right().await;
+        images.assert_downloads_match().await;
         assert_eq!(node.stop().await.code(), Some(0));
         node.restart().await;
-        assert!(!is_told(&node).await);
-        images.are_right().await;
+        assert!(!reports_lost_cache(&node).await);
+        images.assert_downloads_match().await;
         assert!(node.metric("cache_slots").await > 0.0);
     }
 }
@@ -90,15 +90,15 @@ async fn a_node_whose_pool_is_on_a_lost_disk_starts_and_serves_from_memory() {
     fs::remove_dir_all(&pool).unwrap();
     symlink(disk.join("pool"), &pool).unwrap();
     node.restart().await;
-    let mut images = Images::of(&node);
+    let mut images = TestImages::from_node(&node);
     for _ in 0..2 {
         images.add().await;
     }
-    images.are_right().await;
-    assert!(is_told(&node).await);
+    images.assert_downloads_match().await;
+    assert!(reports_lost_cache(&node).await);
     assert_eq!(node.metric("cache_slots").await, 0.0);
     assert_eq!(node.metric("cache_used_memory_slots").await, 2.0);
-    node.logs(r#""ERROR""#).await;
+    node.wait_for_log(r#""ERROR""#).await;
     let log = node.log();
     let errors: Vec<_> = log
         .lines()
@@ -112,13 +112,13 @@ async fn a_node_whose_pool_is_on_a_lost_disk_starts_and_serves_from_memory() {
     // The disk is back.
     fs::create_dir_all(disk.join("pool")).unwrap();
     node.restart().await;
-    assert!(!is_told(&node).await);
-    images.are_right().await;
+    assert!(!reports_lost_cache(&node).await);
+    images.assert_downloads_match().await;
     // A cache locked by another process is not a disk failure, so the node refuses to start.
     assert_eq!(node.stop().await.code(), Some(0));
     let lock = File::open(disk.join("pool/LOCK")).unwrap();
     lock.lock().unwrap();
     node.spawn();
     assert_ne!(node.wait_for_exit().await.code(), Some(0));
-    node.logs("the pool is in use").await;
+    node.wait_for_log("the pool is in use").await;
 }

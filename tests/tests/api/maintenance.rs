@@ -3,12 +3,12 @@
 use glimpse_tests::{Origin, Setup, eventually, md5_hex, sha512_hex};
 use serde_json::json;
 
-use crate::cluster::{patient, start_each};
+use crate::cluster::{start_each, with_long_election_timeout};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_image_that_nobody_reads_gets_its_hashes_and_no_registry_has_a_flaw() {
     let setup = || {
-        patient(Setup::new().http_store("web"))
+        with_long_election_timeout(Setup::new().http_store("web"))
             .set("api.show_multiple_locations", true)
             .set("workers.updater.interval", "200ms")
             .set("workers.updater.min_age", "0s")
@@ -17,7 +17,7 @@ async fn an_image_that_nobody_reads_gets_its_hashes_and_no_registry_has_a_flaw()
     let (nodes, origin) = (start_each(3, setup).await, Origin::start().await);
     origin.put("a", "data");
     let client = nodes[0].client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let location = json!({"url": origin.url("a"), "metadata": {}});
     let add = json!([{"op": "add", "path": "/locations/-", "value": location}]);
     client.patch(&id, add).await.expect(200);

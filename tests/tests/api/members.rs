@@ -3,7 +3,7 @@
 use glimpse_tests::{Client, Node, Persona, Setup};
 use serde_json::{Value, json};
 
-struct Cast {
+struct MemberClients {
     node: Node,
     owner: Client,
     member: Client,
@@ -11,8 +11,8 @@ struct Cast {
     admin: Client,
 }
 
-async fn cast() -> Cast {
-    cast_on(Setup::trusted()).await
+async fn start_clients() -> MemberClients {
+    start_clients_with(Setup::trusted()).await
 }
 
 fn with_policy(rules: &str) -> Setup {
@@ -22,9 +22,9 @@ fn with_policy(rules: &str) -> Setup {
     setup.set("auth.policy_file", policy.to_str().unwrap())
 }
 
-async fn cast_on(setup: Setup) -> Cast {
+async fn start_clients_with(setup: Setup) -> MemberClients {
     let node = setup.start().await;
-    Cast {
+    MemberClients {
         owner: node.client_of(&Persona::member("alpha")),
         member: node.client_of(&Persona::member("beta")),
         other: node.client_of(&Persona::member("gamma")),
@@ -35,8 +35,11 @@ async fn cast_on(setup: Setup) -> Cast {
 
 #[tokio::test]
 async fn a_new_member_is_pending_and_answered_with_200() {
-    let cast = cast().await;
-    let id = cast.owner.created(json!({"visibility": "shared"})).await;
+    let cast = start_clients().await;
+    let id = cast
+        .owner
+        .create_queued(json!({"visibility": "shared"}))
+        .await;
     let member = cast.owner.share(&id, "beta").await.expect(200).json();
     assert_eq!(member["member_id"], "beta");
     assert_eq!(member["image_id"], id);
@@ -51,8 +54,11 @@ async fn a_new_member_is_pending_and_answered_with_200() {
 
 #[tokio::test]
 async fn a_malformed_member_is_400_and_a_second_one_409() {
-    let cast = cast().await;
-    let id = cast.owner.created(json!({"visibility": "shared"})).await;
+    let cast = start_clients().await;
+    let id = cast
+        .owner
+        .create_queued(json!({"visibility": "shared"}))
+        .await;
     let path = format!("/v2/images/{id}/members");
     for body in [
         json!({}),
@@ -72,18 +78,34 @@ async fn a_malformed_member_is_400_and_a_second_one_409() {
 
 #[tokio::test]
 async fn the_member_decides_and_the_owner_may_not() {
-    let cast = cast().await;
-    let id = cast.owner.created(json!({"visibility": "shared"})).await;
+    let cast = start_clients().await;
+    let id = cast
+        .owner
+        .create_queued(json!({"visibility": "shared"}))
+        .await;
     cast.owner.share(&id, "beta").await.expect(200);
-    cast.owner.decide(&id, "beta", "accepted").await.expect(403);
+    cast.owner
+        .set_member_status(&id, "beta", "accepted")
+        .await
+        .expect(403);
     for status in ["accepted", "rejected", "pending"] {
-        let member = cast.member.decide(&id, "beta", status).await.expect(200);
+        let member = cast
+            .member
+            .set_member_status(&id, "beta", status)
+            .await
+            .expect(200);
         assert_eq!(member.field("status"), status);
     }
-    cast.admin.decide(&id, "beta", "accepted").await.expect(200);
-    cast.other.decide(&id, "beta", "accepted").await.expect(404);
+    cast.admin
+        .set_member_status(&id, "beta", "accepted")
+        .await
+        .expect(200);
+    cast.other
+        .set_member_status(&id, "beta", "accepted")
+        .await
+        .expect(404);
     cast.member
-        .decide(&id, "gamma", "accepted")
+        .set_member_status(&id, "gamma", "accepted")
         .await
         .expect(404);
     let path = format!("/v2/images/{id}/members/beta");
@@ -100,8 +122,11 @@ async fn the_member_decides_and_the_owner_may_not() {
 
 #[tokio::test]
 async fn a_member_sees_only_its_own_row() {
-    let cast = cast().await;
-    let id = cast.owner.created(json!({"visibility": "shared"})).await;
+    let cast = start_clients().await;
+    let id = cast
+        .owner
+        .create_queued(json!({"visibility": "shared"}))
+        .await;
     cast.owner.share(&id, "beta").await.expect(200);
     cast.owner.share(&id, "gamma").await.expect(200);
     let rows = async |client: &Client| {
@@ -136,8 +161,11 @@ async fn a_member_sees_only_its_own_row() {
 
 #[tokio::test]
 async fn only_the_owner_adds_and_removes_members() {
-    let cast = cast().await;
-    let id = cast.owner.created(json!({"visibility": "shared"})).await;
+    let cast = start_clients().await;
+    let id = cast
+        .owner
+        .create_queued(json!({"visibility": "shared"}))
+        .await;
     cast.owner.share(&id, "beta").await.expect(200);
     cast.member.share(&id, "gamma").await.expect(403);
     cast.other.share(&id, "gamma").await.expect(404);
@@ -151,14 +179,14 @@ async fn only_the_owner_adds_and_removes_members() {
 
 #[tokio::test]
 async fn only_shared_images_have_members_but_rows_outlive_a_change() {
-    let cast = cast().await;
+    let cast = start_clients().await;
     let id = cast
         .owner
-        .active(json!({"visibility": "shared"}), "data")
+        .create_active(json!({"visibility": "shared"}), "data")
         .await;
     cast.owner.share(&id, "beta").await.expect(200);
     cast.member
-        .decide(&id, "beta", "accepted")
+        .set_member_status(&id, "beta", "accepted")
         .await
         .expect(200);
     let members = format!("/v2/images/{id}/members");
@@ -190,7 +218,7 @@ async fn the_quota_counts_members() {
         .start()
         .await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     client.share(&id, "a").await.expect(200);
     client.share(&id, "b").await.expect(200);
     client.share(&id, "c").await.expect(413);
@@ -203,8 +231,11 @@ async fn the_quota_counts_members() {
 
 #[tokio::test]
 async fn members_of_a_deleted_image_are_gone() {
-    let cast = cast().await;
-    let id = cast.owner.created(json!({"visibility": "shared"})).await;
+    let cast = start_clients().await;
+    let id = cast
+        .owner
+        .create_queued(json!({"visibility": "shared"}))
+        .await;
     cast.owner.share(&id, "beta").await.expect(200);
     cast.owner.remove(&id).await.expect(204);
     cast.member
@@ -222,14 +253,20 @@ async fn members_of_a_deleted_image_are_gone() {
 
 #[tokio::test]
 async fn a_change_of_a_member_is_403_where_get_member_refuses() {
-    let cast = cast_on(with_policy("get_member: role:admin\n")).await;
-    let id = cast.owner.created(json!({"visibility": "shared"})).await;
+    let cast = start_clients_with(with_policy("get_member: role:admin\n")).await;
+    let id = cast
+        .owner
+        .create_queued(json!({"visibility": "shared"}))
+        .await;
     cast.owner.share(&id, "beta").await.expect(200);
     for (client, status) in [(&cast.owner, 403), (&cast.member, 403), (&cast.other, 404)] {
         for member in ["beta", "unknown"] {
             let path = format!("/v2/images/{id}/members/{member}");
             client.get(&path).await.expect(404);
-            client.decide(&id, member, "accepted").await.expect(status);
+            client
+                .set_member_status(&id, member, "accepted")
+                .await
+                .expect(status);
             client.delete(&path).await.expect(status);
         }
     }
@@ -241,8 +278,11 @@ async fn no_policy_lets_a_member_see_or_change_another_member() {
         with_policy("get_member: '@'\nmodify_member: '@'\ndelete_member: '@'\n"),
         Setup::trusted().set("auth.enforce_new_defaults", false),
     ] {
-        let cast = cast_on(setup).await;
-        let id = cast.owner.created(json!({"visibility": "shared"})).await;
+        let cast = start_clients_with(setup).await;
+        let id = cast
+            .owner
+            .create_queued(json!({"visibility": "shared"}))
+            .await;
         cast.owner.share(&id, "beta").await.expect(200);
         cast.owner.share(&id, "gamma").await.expect(200);
         let members = format!("/v2/images/{id}/members");
@@ -251,12 +291,12 @@ async fn no_policy_lets_a_member_see_or_change_another_member() {
         let other = format!("{members}/gamma");
         cast.member.get(&other).await.expect(404);
         cast.member
-            .decide(&id, "gamma", "accepted")
+            .set_member_status(&id, "gamma", "accepted")
             .await
             .expect(404);
         cast.member.delete(&other).await.expect(404);
         cast.member
-            .decide(&id, "beta", "accepted")
+            .set_member_status(&id, "beta", "accepted")
             .await
             .expect(200);
     }

@@ -6,10 +6,10 @@ use futures_util::future::join_all;
 use glimpse_tests::{Node, Setup, TestAuthority, eventually, free_port};
 use serde_json::{Value, json};
 
-use crate::cluster::{leader, patient, setup, start};
+use crate::cluster::{leader, setup, start, with_long_election_timeout};
 
 /// Gives the node a name and a cluster address. Returns the configuration and the node's `name@address`.
-pub(crate) fn named(setup: Setup, name: &str) -> (Setup, String) {
+pub(crate) fn named_setup(setup: Setup, name: &str) -> (Setup, String) {
     let address = format!("127.0.0.1:{}", free_port());
     let setup = setup
         .set("node.name", name)
@@ -46,7 +46,7 @@ async fn roles(node: &Node) -> Value {
     Value::Object(roles.collect())
 }
 
-async fn voters(node: &Node, names: &[&str]) {
+async fn wait_for_voters(node: &Node, names: &[&str]) {
     eventually(&format!("{names:?} vote"), async || {
         let roles = roles(node).await;
         let roles = roles.as_object()?;
@@ -71,7 +71,7 @@ pub(crate) async fn join(setup: Setup, member: &str, more: &[&str]) -> Node {
 }
 
 /// Asserts that a new node cannot join under an existing member's name without `--replace`.
-async fn is_refused_its_name(another: &Node, member: &str) {
+async fn assert_name_rejected(another: &Node, member: &str) {
     let refused = another.command(&["cluster", "join", member]).await;
     assert_eq!(refused.code, Some(1));
     assert!(
@@ -85,13 +85,13 @@ async fn is_refused_its_name(another: &Node, member: &str) {
 async fn a_node_that_began_alone_grows_to_three_and_they_go_on_without_it() {
     let shared = tempfile::tempdir().unwrap();
     let mut first = setup(shared.path()).set("node.name", "one").start().await;
-    let id = first.client().active(json!({}), "data").await;
+    let id = first.client().create_active(json!({}), "data").await;
     first.stop().await;
     let address = format!("127.0.0.1:{}", free_port());
     first.configure("cluster.listen", address.as_str());
     first.restart().await;
     let member = format!("one@{address}");
-    let (second, _) = named(setup(shared.path()), "two");
+    let (second, _) = named_setup(setup(shared.path()), "two");
     let second = join(second, &member, &[]).await;
     // The second node stays a learner, because an even number of voters would tolerate no extra failure.
     eventually("the second node learns", async || {
@@ -102,9 +102,9 @@ async fn a_node_that_began_alone_grows_to_three_and_they_go_on_without_it() {
         second.client().download(&id).await.expect(200).text(),
         "data"
     );
-    let (third, _) = named(setup(shared.path()), "three");
+    let (third, _) = named_setup(setup(shared.path()), "three");
     let third = join(third, &member, &[]).await;
-    voters(&third, &["one", "two", "three"]).await;
+    wait_for_voters(&third, &["one", "two", "three"]).await;
     first.kill();
     let made = eventually("a write without the first node", async || {
         let made = second.client().create(json!({})).await;
@@ -116,7 +116,7 @@ async fn a_node_that_began_alone_grows_to_three_and_they_go_on_without_it() {
     // Remove the first node permanently. It is rejected when it comes back.
     let removed = second.command(&["cluster", "remove", "one"]).await;
     assert_eq!(removed.code, Some(0), "{}", removed.stderr);
-    voters(&second, &["two", "three"]).await;
+    wait_for_voters(&second, &["two", "three"]).await;
     first.restart_until(503).await;
     eventually("it hears that it was removed", async || {
         first
@@ -131,23 +131,23 @@ async fn a_node_that_began_alone_grows_to_three_and_they_go_on_without_it() {
 async fn a_dead_node_is_replaced_under_its_name() {
     let (shared, mut nodes) = start(3).await;
     let names = ["node-0", "node-1", "node-2"];
-    voters(&nodes[0], &names).await;
-    let id = nodes[0].client().active(json!({}), "data").await;
+    wait_for_voters(&nodes[0], &names).await;
+    let id = nodes[0].client().create_active(json!({}), "data").await;
     let lost = (leader(&nodes).await + 1) % 3;
     let left = &nodes[(lost + 1) % 3];
     let member = member(left, names[(lost + 1) % 3]).await;
-    let (another, _) = named(setup(shared.path()), names[lost]);
+    let (another, _) = named_setup(setup(shared.path()), names[lost]);
     let another = another.prepare();
-    is_refused_its_name(&another, &member).await;
+    assert_name_rejected(&another, &member).await;
     let replace = ["cluster", "join", &member, "--replace"];
     let refused = another.command(&replace).await;
     assert!(refused.stderr.contains("works"), "{}", refused.stderr);
     drop(another);
     nodes[lost].kill();
     let left = &nodes[(lost + 1) % 3];
-    let (another, _) = named(setup(shared.path()), names[lost]);
+    let (another, _) = named_setup(setup(shared.path()), names[lost]);
     let another = join(another, &member, &["--replace"]).await;
-    voters(left, &names).await;
+    wait_for_voters(left, &names).await;
     assert_eq!(
         another.client().download(&id).await.expect(200).text(),
         "data"
@@ -160,15 +160,15 @@ async fn a_first_node_that_never_came_is_seen_and_replaced() {
     let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
     let there = (0..2).map(|number| setup(shared.path()).member(&ports, number).start());
     let mut there = join_all(there).await;
-    voters(&there[0], &["node-0", "node-1", "node-2"]).await;
+    wait_for_voters(&there[0], &["node-0", "node-1", "node-2"]).await;
     let member = member(&there[0], "node-0").await;
-    let (another, _) = named(setup(shared.path()), "node-2");
+    let (another, _) = named_setup(setup(shared.path()), "node-2");
     let another = another.prepare();
-    is_refused_its_name(&another, &member).await;
+    assert_name_rejected(&another, &member).await;
     drop(another);
-    let (another, _) = named(setup(shared.path()), "node-2");
+    let (another, _) = named_setup(setup(shared.path()), "node-2");
     let another = join(another, &member, &["--replace"]).await;
-    voters(&there[1], &["node-0", "node-1", "node-2"]).await;
+    wait_for_voters(&there[1], &["node-0", "node-1", "node-2"]).await;
     // The two remaining nodes form a quorum only if the replacement has taken the vote of the node that never started.
     there[0].kill();
     eventually("a write without the first node", async || {
@@ -181,7 +181,7 @@ async fn a_first_node_that_never_came_is_seen_and_replaced() {
 #[tokio::test(flavor = "multi_thread")]
 async fn who_is_removed_works_on_while_the_others_cannot_do_without_it() {
     let (_shared, mut nodes) = start(3).await;
-    voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
+    wait_for_voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
     let leads = leader(&nodes).await;
     let (leaves, away) = ((leads + 1) % 3, (leads + 2) % 3);
     nodes[away].kill();
@@ -203,42 +203,42 @@ async fn who_is_removed_works_on_while_the_others_cannot_do_without_it() {
     // Keep writing for longer than it takes nodes to disconnect and a leader to step down.
     let begun = std::time::Instant::now();
     while begun.elapsed() < std::time::Duration::from_secs(5) {
-        client.created(json!({})).await;
+        client.create_queued(json!({})).await;
     }
     assert_eq!(roles(&nodes[leads]).await[&name], "leaving");
     nodes[away].restart().await;
     let stay = [format!("node-{leads}"), format!("node-{away}")];
-    voters(&nodes[leads], &[&stay[0], &stay[1]]).await;
-    client.created(json!({})).await;
+    wait_for_voters(&nodes[leads], &[&stay[0], &stay[1]]).await;
+    client.create_queued(json!({})).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_began_alone_moves_to_another_machine() {
     let shared = tempfile::tempdir().unwrap();
-    let (first, member) = named(setup(shared.path()), "one");
+    let (first, member) = named_setup(setup(shared.path()), "one");
     let mut first = first.start().await;
-    let id = first.client().active(json!({}), "data").await;
+    let id = first.client().create_active(json!({}), "data").await;
     eventually("a refusal, since it is the last one", async || {
         let refused = first.command(&["cluster", "remove", "one"]).await;
         assert_eq!(refused.code, Some(1));
         refused.stderr.contains("no other node").then_some(())
     })
     .await;
-    let (second, _) = named(setup(shared.path()), "two");
+    let (second, _) = named_setup(setup(shared.path()), "two");
     let second = join(second, &member, &[]).await;
     let removed = second.command(&["cluster", "remove", "one"]).await;
     assert_eq!(removed.code, Some(0), "{}", removed.stderr);
-    voters(&second, &["two"]).await;
+    wait_for_voters(&second, &["two"]).await;
     first.stop().await;
     let client = second.client();
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
-    client.created(json!({})).await;
+    client.create_queued(json!({})).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_was_restarted_leads_without_a_pause() {
     let (_shared, mut nodes) = start(3).await;
-    voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
+    wait_for_voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
     let before = leader(&nodes).await;
     let (next, third) = ((before + 1) % 3, (before + 2) % 3);
     nodes[next].stop().await;
@@ -251,7 +251,7 @@ async fn a_node_that_was_restarted_leads_without_a_pause() {
     })
     .await;
     let begun = std::time::Instant::now();
-    nodes[third].client().created(json!({})).await;
+    nodes[third].client().create_queued(json!({})).await;
     // The write must not wait for `registry.timeout`, as it would if it had been sent to the node's previous process.
     assert!(begun.elapsed() < std::time::Duration::from_secs(5));
 }
@@ -260,7 +260,7 @@ async fn a_node_that_was_restarted_leads_without_a_pause() {
 async fn a_node_moves_to_another_address() {
     let (_shared, mut nodes) = start(3).await;
     let names = ["node-0", "node-1", "node-2"];
-    voters(&nodes[0], &names).await;
+    wait_for_voters(&nodes[0], &names).await;
     let moves = (leader(&nodes).await + 1) % 3;
     nodes[moves].stop().await;
     let address = format!("127.0.0.1:{}", free_port());
@@ -268,7 +268,7 @@ async fn a_node_moves_to_another_address() {
     // `cluster.bootstrap` applies only to the first start.
     nodes[moves].configure("cluster.bootstrap", Vec::<String>::new());
     nodes[moves].restart().await;
-    nodes[moves].client().created(json!({})).await;
+    nodes[moves].client().create_queued(json!({})).await;
     let stays = &nodes[(moves + 1) % 3];
     eventually("its address is known", async || {
         let told = stays.command(&["cluster", "status"]).await;
@@ -280,7 +280,7 @@ async fn a_node_moves_to_another_address() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_stops_hands_over_and_no_write_fails() {
     let (_shared, mut nodes) = start(3).await;
-    voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
+    wait_for_voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
     for _ in 0..3 {
         let old = leader(&nodes).await;
         let others: Vec<_> = (0..3)
@@ -308,7 +308,7 @@ async fn a_leader_that_stops_hands_over_and_no_write_fails() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_older_state_of_a_disk_is_not_let_in() {
     let (_shared, mut nodes) = start(3).await;
-    voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
+    wait_for_voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
     let restored = (leader(&nodes).await + 1) % 3;
     nodes[restored].stop().await;
     let (data, backup) = (
@@ -317,7 +317,7 @@ async fn an_older_state_of_a_disk_is_not_let_in() {
     );
     copy(&data, &backup);
     nodes[restored].restart().await;
-    nodes[restored].client().created(json!({})).await;
+    nodes[restored].client().create_queued(json!({})).await;
     nodes[restored].stop().await;
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::rename(&backup, &data).unwrap();
@@ -327,23 +327,23 @@ async fn an_older_state_of_a_disk_is_not_let_in() {
         kept.log().contains("is older than it was").then_some(())
     })
     .await;
-    kept.client().created(json!({})).await;
+    kept.client().create_queued(json!({})).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_was_removed_or_has_lost_its_disk_says_so_and_takes_no_clients() {
     let shared = tempfile::tempdir().unwrap();
-    let (first, member) = named(setup(shared.path()), "one");
+    let (first, member) = named_setup(setup(shared.path()), "one");
     let first = first.start().await;
-    first.client().created(json!({})).await;
-    let (second, _) = named(setup(shared.path()), "two");
+    first.client().create_queued(json!({})).await;
+    let (second, _) = named_setup(setup(shared.path()), "two");
     let second = join(second, &member, &[]).await;
-    let (third, _) = named(patient(Setup::new()), "three");
+    let (third, _) = named_setup(with_long_election_timeout(Setup::new()), "three");
     let mut third = join(third, &member, &[]).await;
-    voters(&first, &["one", "two", "three"]).await;
+    wait_for_voters(&first, &["one", "two", "three"]).await;
     let not_ready = async |node: &Node, cause: &str| {
         eventually(cause, async || {
-            let ready = node.admin().call("GET", "/ready").attempt().await.ok()?;
+            let ready = node.admin().call("GET", "/ready").try_send().await.ok()?;
             (ready.status == 503 && ready.text().contains(cause)).then_some(())
         })
         .await;
@@ -374,13 +374,13 @@ fn copy(from: &Path, to: &Path) {
 async fn nodes_know_each_other_by_certificates_for_their_names() {
     let (shared, authority) = (tempfile::tempdir().unwrap(), TestAuthority::generate());
     let certified = |name: &str, authority: &TestAuthority, for_name: &str| {
-        let (setup, member) = named(setup(shared.path()), name);
+        let (setup, member) = named_setup(setup(shared.path()), name);
         let tls = authority.write(setup.folder(), for_name);
         (setup.set("cluster.tls", tls), member)
     };
     let (first, member) = certified("one", &authority, "one");
     let first = first.start().await;
-    let id = first.client().active(json!({}), "data").await;
+    let id = first.client().create_active(json!({}), "data").await;
     for (name, signed_by, for_name, told) in [
         ("two", &authority, "other", "not for its name"),
         ("two", &TestAuthority::generate(), "two", "one"),
@@ -393,12 +393,12 @@ async fn nodes_know_each_other_by_certificates_for_their_names() {
         assert!(!stranger.data().exists());
     }
     // A node without a certificate is rejected too.
-    let (plain, _) = named(setup(shared.path()), "two");
+    let (plain, _) = named_setup(setup(shared.path()), "two");
     let refused = plain.prepare().command(&["cluster", "join", &member]).await;
     assert_eq!(refused.code, Some(1));
     let second = join(certified("two", &authority, "two").0, &member, &[]).await;
     let third = join(certified("three", &authority, "three").0, &member, &[]).await;
-    voters(&second, &["one", "two", "three"]).await;
+    wait_for_voters(&second, &["one", "two", "three"]).await;
     assert_eq!(
         third.client().download(&id).await.expect(200).text(),
         "data"
@@ -420,7 +420,7 @@ async fn nodes_know_each_other_by_certificates_for_their_names() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_connects_from_many_addresses_and_says_nothing_keeps_no_node_out() {
-    let (setup, member) = named(Setup::new(), "one");
+    let (setup, member) = named_setup(Setup::new(), "one");
     let node = setup.set("cluster.requests", 1).start().await;
     let (_, address) = member.split_once('@').unwrap();
     let mut silent = Vec::new();
@@ -439,9 +439,9 @@ async fn who_connects_from_many_addresses_and_says_nothing_keeps_no_node_out() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_asks_another_port_than_that_between_nodes_is_told_so() {
-    let (setup, _) = named(Setup::new(), "one");
+    let (setup, _) = named_setup(Setup::new(), "one");
     let node = setup.start().await;
-    let (another, _) = named(Setup::new(), "two");
+    let (another, _) = named_setup(Setup::new(), "two");
     let another = another.prepare();
     let member = format!("one@{}", node.address());
     let refused = another.command(&["cluster", "join", &member]).await;

@@ -7,13 +7,13 @@ mod files;
 mod lists;
 mod namespaces;
 
-use glimpse_tests::{Answer, Client, Node, Persona, Setup};
+use glimpse_tests::{Client, Node, Persona, Setup, TestResponse};
 use serde_json::{Value, json};
 
 const NAMESPACES: &str = "/v2/metadefs/namespaces";
 
 /// A node and a client for each kind of caller.
-struct Cast {
+struct MetadefClients {
     node: Node,
     /// An admin in project `operators`.
     admin: Client,
@@ -27,13 +27,13 @@ struct Cast {
     nobody: Client,
 }
 
-async fn cast() -> Cast {
-    cast_of(Setup::trusted()).await
+async fn start_clients() -> MetadefClients {
+    start_clients_with(Setup::trusted()).await
 }
 
-async fn cast_of(setup: Setup) -> Cast {
+async fn start_clients_with(setup: Setup) -> MetadefClients {
     let node = setup.start().await;
-    Cast {
+    MetadefClients {
         admin: node.client_of(&Persona::admin()),
         member: node.client_of(&Persona::member("alpha")),
         reader: node.client_of(&Persona::reader("alpha")),
@@ -44,16 +44,16 @@ async fn cast_of(setup: Setup) -> Cast {
 }
 
 /// Returns the path of a resource within a namespace.
-fn of(namespace: &str, rest: &str) -> String {
+fn namespace_path(namespace: &str, rest: &str) -> String {
     format!("{NAMESPACES}/{namespace}{rest}")
 }
 
-async fn create(client: &Client, body: Value) -> Answer {
+async fn create(client: &Client, body: Value) -> TestResponse {
     client.post(NAMESPACES, body).await
 }
 
 /// Returns a namespace document that contains every kind of definition.
-fn whole(name: &str) -> Value {
+fn full_namespace(name: &str) -> Value {
     json!({
         "namespace": name,
         "display_name": "Display",
@@ -83,7 +83,7 @@ fn whole(name: &str) -> Value {
 }
 
 /// Removes all timestamps from a JSON value, so that it can be compared.
-fn timeless(mut value: Value) -> Value {
+fn without_timestamps(mut value: Value) -> Value {
     fn strip(value: &mut Value) {
         match value {
             Value::Object(members) => {
@@ -100,7 +100,7 @@ fn timeless(mut value: Value) -> Value {
 }
 
 /// Returns the string under `key` for each item of the named list.
-fn names(answer: &Answer, list: &str, key: &str) -> Vec<String> {
+fn names(answer: &TestResponse, list: &str, key: &str) -> Vec<String> {
     let json = answer.json();
     let items = json[list].as_array().expect("a list").iter();
     let names = items.map(|item| item[key].as_str().expect("a name").to_owned());

@@ -7,7 +7,7 @@ use glimpse_tests::{Client, MARKER, Node, Setup, eventually, random_bytes};
 use serde_json::json;
 
 /// Returns the configuration for a node that scans for orphans constantly and removes them almost immediately.
-pub(crate) fn eager() -> Setup {
+pub(crate) fn with_fast_orphan_scan() -> Setup {
     Setup::new()
         .set("workers.reaper.sweep_interval", "50ms")
         .set("workers.reaper.orphan_grace", "100ms")
@@ -22,7 +22,7 @@ async fn images(node: &mut Node) -> Vec<(String, Bytes)> {
     let mut all = Vec::new();
     for seed in 0..3 {
         let data = random_bytes(1_500_000, seed);
-        let id = node.client().active(json!({}), data.clone()).await;
+        let id = node.client().create_active(json!({}), data.clone()).await;
         all.push((id, data));
     }
     node.stop().await;
@@ -33,8 +33,8 @@ async fn images(node: &mut Node) -> Vec<(String, Bytes)> {
 
 /// Waits until the reaper has scanned the store in `folder`, by planting a file for a deleted image and waiting for its
 /// removal.
-pub(crate) async fn swept(client: &Client, folder: &Path) {
-    let id = client.created(json!({})).await;
+pub(crate) async fn wait_for_orphan_scan(client: &Client, folder: &Path) {
+    let id = client.create_queued(json!({})).await;
     client.remove(&id).await.expect(204);
     let orphan = folder.join(id);
     for _ in 0..2 {
@@ -46,7 +46,7 @@ pub(crate) async fn swept(client: &Client, folder: &Path) {
     }
 }
 
-async fn all_there(client: &Client, images: &[(String, Bytes)]) {
+async fn assert_all_served(client: &Client, images: &[(String, Bytes)]) {
     for (id, data) in images {
         assert!(client.download(id).await.expect(200).body == *data, "{id}");
         assert_eq!(client.show(id).await.expect(200).field("status"), "active");
@@ -57,14 +57,14 @@ async fn all_there(client: &Client, images: &[(String, Bytes)]) {
 #[tokio::test]
 async fn a_moved_data_directory_keeps_the_data_in_it() {
     // Use the default store path, which is inside the data directory.
-    let mut node = eager().store("path", "").start().await;
+    let mut node = with_fast_orphan_scan().store("path", "").start().await;
     let kept = images(&mut node).await;
     let moved = node.folder().join("moved");
     std::fs::rename(node.data(), &moved).unwrap();
     node.configure("node.data_dir", text(&moved));
     node.restart().await;
-    swept(&node.client(), &moved.join("images")).await;
-    all_there(&node.client(), &kept).await;
+    wait_for_orphan_scan(&node.client(), &moved.join("images")).await;
+    assert_all_served(&node.client(), &kept).await;
     // Deletion removes the files from their new location.
     for (id, _) in &kept {
         node.client().remove(id).await.expect(204);
@@ -79,10 +79,10 @@ async fn a_moved_data_directory_keeps_the_data_in_it() {
 
 #[tokio::test]
 async fn a_moved_data_directory_keeps_its_staged_data() {
-    let mut node = eager().start().await;
+    let mut node = with_fast_orphan_scan().start().await;
     let (imported, deleted) = (
-        node.client().created(json!({})).await,
-        node.client().created(json!({})).await,
+        node.client().create_queued(json!({})).await,
+        node.client().create_queued(json!({})).await,
     );
     for id in [&imported, &deleted] {
         node.client().stage(id, "staged").await.expect(204);
@@ -93,13 +93,13 @@ async fn a_moved_data_directory_keeps_its_staged_data() {
     node.configure("node.data_dir", text(&moved));
     node.restart().await;
     let (client, staging) = (node.client(), moved.join("staging"));
-    swept(&client, &staging).await;
+    wait_for_orphan_scan(&client, &staging).await;
     client.remove(&deleted).await.expect(204);
     client
         .import(&imported, json!({"method": {"name": "glance-direct"}}))
         .await
         .expect(202);
-    assert_eq!(client.task_ends(&imported).await["status"], "success");
+    assert_eq!(client.wait_for_task(&imported).await["status"], "success");
     assert_eq!(
         client.download(&imported).await.expect(200).text(),
         "staged"
@@ -115,27 +115,27 @@ async fn a_moved_data_directory_keeps_its_staged_data() {
 
 #[tokio::test]
 async fn a_moved_store_keeps_its_data() {
-    let mut node = eager().start().await;
+    let mut node = with_fast_orphan_scan().start().await;
     let kept = images(&mut node).await;
     let moved = node.folder().join("moved");
     std::fs::rename(node.images(), &moved).unwrap();
     node.configure_store("path", text(&moved));
     node.restart().await;
-    swept(&node.client(), &moved).await;
-    all_there(&node.client(), &kept).await;
+    wait_for_orphan_scan(&node.client(), &moved).await;
+    assert_all_served(&node.client(), &kept).await;
 }
 
 #[tokio::test]
 async fn a_store_under_another_name_is_told_and_loses_nothing() {
-    let mut node = eager().start().await;
+    let mut node = with_fast_orphan_scan().start().await;
     let kept = images(&mut node).await;
     node.configure_store("name", "renamed");
     node.restart().await;
-    swept(&node.client(), &node.images()).await;
+    wait_for_orphan_scan(&node.client(), &node.images()).await;
     // Treating the renamed store as a new copy target would overwrite the only copy.
     let copy = json!({"method": {"name": "copy-image"}, "stores": ["renamed"]});
     node.client().import(&kept[0].0, copy).await.expect(400);
-    all_there(&node.client(), &kept).await;
+    assert_all_served(&node.client(), &kept).await;
     // A listing shows the persisted records, which have the new store name.
     let listed = node.client().list("").await.json();
     for number in 0..kept.len() {
@@ -152,13 +152,13 @@ async fn a_store_under_another_name_is_told_and_loses_nothing() {
     node.stop().await;
     node.configure_store("name", "local");
     node.restart().await;
-    swept(&node.client(), &node.images()).await;
-    all_there(&node.client(), &kept).await;
+    wait_for_orphan_scan(&node.client(), &node.images()).await;
+    assert_all_served(&node.client(), &kept).await;
 }
 
 #[tokio::test]
 async fn a_store_whose_disk_is_not_mounted_costs_nothing_but_the_wait_for_it() {
-    let mut node = eager().start().await;
+    let mut node = with_fast_orphan_scan().start().await;
     let kept = images(&mut node).await;
     let aside = node.folder().join("aside");
     std::fs::rename(node.images(), &aside).unwrap();
@@ -173,7 +173,7 @@ async fn a_store_whose_disk_is_not_mounted_costs_nothing_but_the_wait_for_it() {
     })
     .await;
     assert!(reason.contains(&text(&node.images())), "{reason}");
-    let queued = client.created(json!({})).await;
+    let queued = client.create_queued(json!({})).await;
     client.upload(&queued, "data").await.expect(503);
     // Data deleted while the disk is missing must not be considered removed yet.
     let (deleted, rest) = kept.split_first().unwrap();
@@ -188,7 +188,7 @@ async fn a_store_whose_disk_is_not_mounted_costs_nothing_but_the_wait_for_it() {
         (node.stored_files().len() == rest.len()).then_some(())
     })
     .await;
-    all_there(&client, rest).await;
+    assert_all_served(&client, rest).await;
 }
 
 /// Copies a directory except for its `.log` files, and returns the number of files skipped.
@@ -210,7 +210,7 @@ fn copy_without_log(from: &Path, to: &Path) -> usize {
 
 #[tokio::test]
 async fn a_lost_registry_is_refused_and_costs_no_data() {
-    let mut node = eager().start().await;
+    let mut node = with_fast_orphan_scan().start().await;
     let kept = images(&mut node).await;
     let registry = node.data().join("registry");
     let aside = node.folder().join("aside");
@@ -233,7 +233,7 @@ async fn a_lost_registry_is_refused_and_costs_no_data() {
         }
         std::fs::rename(&aside, &registry).unwrap();
         node.restart().await;
-        all_there(&node.client(), &kept).await;
+        assert_all_served(&node.client(), &kept).await;
         node.stop().await;
     }
 }

@@ -12,7 +12,7 @@ use glimpse_tests::{Node, Setup, random_bytes};
 use serde_json::json;
 use toml::Table;
 
-use self::client::Nbd;
+use self::client::NbdClient;
 
 const MIB: usize = 1 << 20;
 
@@ -25,7 +25,7 @@ fn data() -> Bytes {
 /// Starts a node with one test image and returns the node and the image ID.
 async fn upstream() -> (Node, String) {
     let node = Node::start().await;
-    let id = node.client().active(json!({}), data()).await;
+    let id = node.client().create_active(json!({}), data()).await;
     (node, id)
 }
 
@@ -35,7 +35,7 @@ fn url(node: &Node) -> String {
 
 /// Returns the configuration for an edge with one NBD listener at [`socket`]. `keys` are extra settings for the
 /// listener.
-fn edge_of(upstream: &str, keys: &[(&str, &str)]) -> Setup {
+fn edge_setup(upstream: &str, keys: &[(&str, &str)]) -> Setup {
     let setup = Setup::new()
         .set("edge.upstream", upstream)
         .set("edge.health_timeout", "1m");
@@ -54,6 +54,6 @@ fn socket(edge: &Node) -> PathBuf {
     edge.folder().join("nbd")
 }
 
-async fn connect(edge: &Node) -> Nbd {
-    Nbd::unix(&socket(edge)).await
+async fn connect(edge: &Node) -> NbdClient {
+    NbdClient::unix(&socket(edge)).await
 }

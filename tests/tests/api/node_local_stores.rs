@@ -6,15 +6,15 @@ use glimpse_tests::{Node, Setup, eventually, free_port, random_bytes};
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::{patient, start_each},
-    membership::{join, member, named},
+    cluster::{start_each, with_long_election_timeout},
+    membership::{join, member, named_setup},
 };
 
 const MIB: usize = 1 << 20;
 
 async fn start() -> Vec<Node> {
     let setup = || {
-        patient(Setup::new().more_stores("second"))
+        with_long_election_timeout(Setup::new().add_file_store("second"))
             .set("api.show_multiple_locations", true)
             .set("workers.reaper.interval", "100ms")
             .set("workers.reaper.sweep_interval", "500ms")
@@ -39,7 +39,7 @@ async fn copy_to_second(node: &Node, id: &str) {
 async fn data_on_one_node_is_served_and_copied_by_others_and_goes_when_any_deletes_it() {
     let mut nodes = start().await;
     let data = random_bytes(3 * MIB + 17, 1);
-    let id = nodes[0].client().created(json!({})).await;
+    let id = nodes[0].client().create_queued(json!({})).await;
     nodes[0]
         .client()
         .upload(&id, data.clone())
@@ -71,7 +71,8 @@ async fn data_on_one_node_is_served_and_copied_by_others_and_goes_when_any_delet
     .await;
     // While the node that holds the data is down, only images that another node has cached can be downloaded.
     let ids = join_all(
-        ["cached", "not read"].map(async |text| nodes[0].client().active(json!({}), text).await),
+        ["cached", "not read"]
+            .map(async |text| nodes[0].client().create_active(json!({}), text).await),
     )
     .await;
     nodes[1].client().download(&ids[0]).await.expect(200);
@@ -98,7 +99,7 @@ async fn data_on_one_node_is_served_and_copied_by_others_and_goes_when_any_delet
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_is_not_removed_while_only_it_has_the_data_of_images() {
     let mut nodes = start().await;
-    let id = nodes[2].client().active(json!({}), "data").await;
+    let id = nodes[2].client().create_active(json!({}), "data").await;
     // The removal is also refused when the command runs on the node to be removed.
     for asked in [&nodes[0], &nodes[2]] {
         let told = format!("the data of image {id}");
@@ -111,7 +112,10 @@ async fn a_node_is_not_removed_while_only_it_has_the_data_of_images() {
         .await;
     }
     copy_to_second(&nodes[1], &id).await;
-    let lost = nodes[2].client().active(json!({}), "other data").await;
+    let lost = nodes[2]
+        .client()
+        .create_active(json!({}), "other data")
+        .await;
     let forced = ["cluster", "remove", "node-2", "--lose-data"];
     let removed = nodes[0].command(&forced).await;
     assert_eq!(removed.code, Some(0), "{}", removed.stderr);
@@ -130,10 +134,10 @@ async fn a_node_is_not_removed_while_only_it_has_the_data_of_images() {
 #[tokio::test(flavor = "multi_thread")]
 async fn who_replaces_a_node_is_told_what_only_that_one_had() {
     let mut nodes = start().await;
-    let id = nodes[2].client().active(json!({}), "data").await;
+    let id = nodes[2].client().create_active(json!({}), "data").await;
     nodes[2].kill();
     let member = member(&nodes[0], "node-0").await;
-    let (another, _) = named(Setup::new().more_stores("second"), "node-2");
+    let (another, _) = named_setup(Setup::new().add_file_store("second"), "node-2");
     let join = ["cluster", "join", &member, "--replace"];
     let joined = another.prepare().command(&join).await;
     assert_eq!(joined.code, Some(0), "{}", joined.stderr);
@@ -143,13 +147,16 @@ async fn who_replaces_a_node_is_told_what_only_that_one_had() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_node_has_from_the_time_when_it_was_alone_counts_as_its_own() {
-    let mut first = patient(Setup::new()).set("node.name", "one").start().await;
-    let id = first.client().active(json!({}), "data").await;
+    let mut first = with_long_election_timeout(Setup::new())
+        .set("node.name", "one")
+        .start()
+        .await;
+    let id = first.client().create_active(json!({}), "data").await;
     first.stop().await;
     let address = format!("127.0.0.1:{}", free_port());
     first.configure("cluster.listen", address.as_str());
     first.restart().await;
-    let second = named(patient(Setup::new()), "two").0;
+    let second = named_setup(with_long_election_timeout(Setup::new()), "two").0;
     let second = join(second, &format!("one@{address}"), &[]).await;
     let refused = second.command(&["cluster", "remove", "one"]).await;
     assert_eq!(refused.code, Some(1));
@@ -163,11 +170,14 @@ async fn what_a_node_has_from_the_time_when_it_was_alone_counts_as_its_own() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_replaced_node_had_does_not_count_as_a_copy() {
     let mut nodes = start().await;
-    let id = nodes[0].client().active(json!({}), "data").await;
+    let id = nodes[0].client().create_active(json!({}), "data").await;
     copy_to_second(&nodes[2], &id).await;
     let member = member(&nodes[1], "node-1").await;
     nodes[2].kill();
-    let (another, _) = named(patient(Setup::new().more_stores("second")), "node-2");
+    let (another, _) = named_setup(
+        with_long_election_timeout(Setup::new().add_file_store("second")),
+        "node-2",
+    );
     let _another = join(another, &member, &["--replace"]).await;
     // Retry: at first the check may query the dead node and be unable to tell whether it has a copy.
     eventually("a refusal that says why", async || {
@@ -183,7 +193,7 @@ async fn an_upload_in_parts_goes_on_through_any_node() {
     let nodes = start().await;
     let [first, second, third] = [0, 1, 2].map(|number: usize| nodes[number].client());
     let data = random_bytes(2 * MIB, 2);
-    let id = first.created(json!({})).await;
+    let id = first.create_queued(json!({})).await;
     let begun = first.file(&id).header("upload-complete", "?0");
     let begun = begun.body(data.slice(..MIB)).send().await.expect(201);
     let location = begun.header("location").unwrap();

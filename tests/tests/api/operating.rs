@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use glimpse_tests::{Node, Persona, Raw, Setup, eventually, random_bytes};
+use glimpse_tests::{Node, Persona, RawConnection, Setup, eventually, random_bytes};
 use serde_json::json;
 
 const MIB: usize = 1 << 20;
@@ -13,7 +13,7 @@ async fn a_second_start_on_the_same_data_is_refused_with_the_holders_pid() {
     let (code, output) = node.start_second().await;
     assert!(code.is_some_and(|code| code != 0), "{code:?}");
     assert!(output.contains(&node.pid().to_string()), "{output}");
-    node.client().created(json!({})).await;
+    node.client().create_queued(json!({})).await;
 }
 
 #[tokio::test]
@@ -32,7 +32,7 @@ async fn an_unknown_key_is_refused_by_name() {
         ("nodes.name", 1),
         ("api.port", 9292),
     ] {
-        let refusal = Setup::new().set(key, value).refused().await;
+        let refusal = Setup::new().set(key, value).start_expecting_failure().await;
         assert_eq!(refusal.code, Some(2), "{}", refusal.output);
         let name = key.split('.').next_back().unwrap();
         assert!(
@@ -56,7 +56,7 @@ async fn a_wrong_value_is_refused_with_its_key() {
         ("api.listen", "nowhere"),
         ("api.hashing_algorithm", "crc"),
     ] {
-        let refusal = Setup::new().set(key, value).refused().await;
+        let refusal = Setup::new().set(key, value).start_expecting_failure().await;
         assert_eq!(refusal.code, Some(2), "{key}: {}", refusal.output);
         let name = key.split('.').next_back().unwrap();
         assert!(refusal.output.contains(name), "{key}: {}", refusal.output);
@@ -70,7 +70,7 @@ async fn the_environment_overrides_the_file() {
         .start()
         .await;
     for _ in 0..3 {
-        node.client().created(json!({})).await;
+        node.client().create_queued(json!({})).await;
     }
     assert_eq!(
         node.client().list("").await.expect(200).ids("images").len(),
@@ -78,7 +78,7 @@ async fn the_environment_overrides_the_file() {
     );
     let refusal = Setup::new()
         .env("GLIMPSE_LIMITS__NO_SUCH_KEY", "2")
-        .refused()
+        .start_expecting_failure()
         .await;
     assert_eq!(refusal.code, Some(2), "{}", refusal.output);
     assert!(
@@ -94,7 +94,7 @@ async fn insecure_modes_are_refused_beyond_loopback() {
         let setup = Setup::new()
             .set("auth.mode", mode)
             .set("api.listen", "0.0.0.0:0");
-        let refusal = setup.refused().await;
+        let refusal = setup.start_expecting_failure().await;
         assert_eq!(refusal.code, Some(2), "{mode}: {}", refusal.output);
         assert!(
             refusal.output.contains("allow_insecure"),
@@ -107,7 +107,7 @@ async fn insecure_modes_are_refused_beyond_loopback() {
 #[tokio::test]
 async fn a_data_directory_of_an_unknown_format_is_refused_untouched() {
     let mut node = Node::start().await;
-    node.client().active(json!({}), "data").await;
+    node.client().create_active(json!({}), "data").await;
     node.stop().await;
     let path = node.data().join("FORMAT");
     let text = std::fs::read_to_string(&path).unwrap();
@@ -164,8 +164,8 @@ async fn sigterm_lets_running_transfers_end_and_takes_no_new_ones() {
     let mut node = Node::start().await;
     let client = node.client();
     let data = random_bytes(32 * MIB, 1);
-    let id = client.active(json!({}), data.clone()).await;
-    let mut transfer = Raw::connect(&node.address()).await;
+    let id = client.create_active(json!({}), data.clone()).await;
+    let mut transfer = RawConnection::connect(&node.address()).await;
     transfer
         .send(format!(
             "GET /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n"
@@ -176,7 +176,7 @@ async fn sigterm_lets_running_transfers_end_and_takes_no_new_ones() {
     eventually("no new connections", async || {
         client
             .call("GET", "/v2/images")
-            .attempt()
+            .try_send()
             .await
             .is_err()
             .then_some(())
@@ -184,7 +184,7 @@ async fn sigterm_lets_running_transfers_end_and_takes_no_new_ones() {
     .await;
     assert!(node.is_running(), "it ended while a transfer ran");
     assert!(
-        transfer.rest().await == data,
+        transfer.read_to_end().await == data,
         "the transfer did not end well"
     );
     let status = node.wait_for_exit().await;
@@ -197,12 +197,12 @@ async fn sigterm_lets_running_transfers_end_and_takes_no_new_ones() {
 async fn a_transfer_that_outlives_the_drain_is_cut() {
     let mut node = Setup::new().set("limits.drain_timeout", "1s").start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
-    let _upload = node.standing_upload(&id, MIB).await;
+    let id = client.create_queued(json!({})).await;
+    let _upload = node.stalled_upload(&id, MIB).await;
     let status = node.stop().await;
     assert!(status.code().is_some(), "{status}");
     node.restart().await;
-    client.reaches(&id, "queued").await;
+    client.wait_for_status(&id, "queued").await;
     client.upload(&id, "data").await.expect(204);
 }
 
@@ -213,10 +213,13 @@ async fn everything_is_there_after_a_stop_and_after_a_kill() {
     let other = node.client_of(&Persona::member("beta"));
     let data = random_bytes(3 * MIB, 1);
     let id = owner
-        .active(json!({"color": "red", "tags": ["t"]}), data.clone())
+        .create_active(json!({"color": "red", "tags": ["t"]}), data.clone())
         .await;
     owner.share(&id, "beta").await.expect(200);
-    other.decide(&id, "beta", "accepted").await.expect(200);
+    other
+        .set_member_status(&id, "beta", "accepted")
+        .await
+        .expect(200);
     let before = owner.show(&id).await.expect(200);
     for kill in [false, true] {
         if kill {
@@ -257,7 +260,7 @@ async fn the_admin_listener_tells_life_readiness_and_metrics() {
 }
 
 /// Returns the metric names that `ops/METRICS.md` documents.
-fn documented() -> BTreeSet<String> {
+fn documented_metrics() -> BTreeSet<String> {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/METRICS.md");
     let text = std::fs::read_to_string(path).unwrap();
     let rows = text.lines().filter_map(|line| line.strip_prefix("| `"));
@@ -268,11 +271,13 @@ fn documented() -> BTreeSet<String> {
 #[tokio::test]
 async fn every_metric_that_is_shown_is_documented_and_the_other_way_round() {
     // Some metrics exist only for remote stores. The store does not have to be reachable.
-    let away = Setup::new().more_stores("away").last_store("type", "rbd");
+    let away = Setup::new()
+        .add_file_store("away")
+        .last_store("type", "rbd");
     let rbd = toml::toml! { ceph_conf = "/nonexistent" };
     let node = away.last_store("rbd", rbd).start().await;
     // Metrics with a route label appear only after the first request.
-    node.client().created(json!({})).await;
+    node.client().create_queued(json!({})).await;
     let text = node.admin().get("/metrics").await.expect(200).text();
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     let shown: BTreeSet<String> = types
@@ -282,7 +287,7 @@ async fn every_metric_that_is_shown_is_documented_and_the_other_way_round() {
             Some(format!("{name}{suffix}"))
         })
         .collect();
-    assert_eq!(shown, documented());
+    assert_eq!(shown, documented_metrics());
 }
 
 #[tokio::test]
@@ -290,7 +295,7 @@ async fn metrics_move_with_what_happens() {
     let node = Node::start().await;
     let id = node
         .client()
-        .active(json!({}), random_bytes(100_000, 1))
+        .create_active(json!({}), random_bytes(100_000, 1))
         .await;
     let before = node.metric("http_requests_total").await;
     for _ in 0..5 {
@@ -303,7 +308,7 @@ async fn metrics_move_with_what_happens() {
 }
 
 /// Returns the log line for the request with the given ID, and asserts that there is exactly one.
-async fn line_of(node: &Node, id: &str) -> serde_json::Value {
+async fn request_log_line(node: &Node, id: &str) -> serde_json::Value {
     let of_id = || -> Vec<serde_json::Value> {
         let log = node.log();
         let lines = log.lines().filter(|line| line.contains(id));
@@ -324,7 +329,7 @@ async fn each_request_is_one_line_of_json_that_says_what_was_asked_and_answered(
     let mut node = Node::start().await;
     let client = node.client();
     let data = random_bytes(2 * MIB + 5, 1);
-    let id = client.active(json!({}), data).await;
+    let id = client.create_active(json!({}), data).await;
     node.stop().await;
     std::fs::remove_dir_all(node.data().join("cache")).unwrap();
     node.restart().await;
@@ -359,7 +364,7 @@ async fn each_request_is_one_line_of_json_that_says_what_was_asked_and_answered(
             .header("x-openstack-request-id", &name);
         let answer = call.send().await.expect(status);
         assert_eq!(answer.header("x-openstack-request-id"), Some(&*name));
-        let line = line_of(&node, &name).await;
+        let line = request_log_line(&node, &name).await;
         assert_eq!(line["message"], "request", "{line}");
         assert_eq!(line["http.method"], method, "{line}");
         assert_eq!(line["http.route"], route, "{line}");
@@ -386,9 +391,11 @@ async fn the_log_says_why_a_transfer_did_not_come_to_its_end() {
         .start()
         .await;
     let client = node.client();
-    let id = client.active(json!({}), random_bytes(32 * MIB, 1)).await;
+    let id = client
+        .create_active(json!({}), random_bytes(32 * MIB, 1))
+        .await;
     let begin = async |name: &str| {
-        let mut download = Raw::connect(&node.address()).await;
+        let mut download = RawConnection::connect(&node.address()).await;
         download
             .send(format!(
                 "GET /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\n\
@@ -399,7 +406,7 @@ async fn the_log_says_why_a_transfer_did_not_come_to_its_end() {
         download
     };
     let told = async |name: &str, outcome: &str| {
-        let line = line_of(&node, &format!("req-{name}")).await;
+        let line = request_log_line(&node, &format!("req-{name}")).await;
         assert_eq!(line["outcome"], outcome, "{line}");
         assert_eq!(line["image.id"], *id, "{line}");
         assert_eq!(line["project.id"], "default", "{line}");
@@ -415,7 +422,7 @@ async fn the_log_says_why_a_transfer_did_not_come_to_its_end() {
     let mut dripping = begin("dripping").await;
     node.terminate();
     // This client keeps reading slowly, so only the drain timeout can end its download.
-    let drip = tokio::spawn(async move { while dripping.some().await {} });
+    let drip = tokio::spawn(async move { while dripping.read_slowly().await {} });
     told("dripping", "drained").await;
     drip.await.unwrap();
     assert!(node.wait_for_exit().await.code().is_some());
@@ -428,7 +435,9 @@ async fn the_cause_of_a_refusal_is_in_the_log_when_it_is_asked_for() {
         .start()
         .await;
     let owner = node.client_of(&Persona::member("alpha"));
-    let id = owner.created(json!({"visibility": "community"})).await;
+    let id = owner
+        .create_queued(json!({"visibility": "community"}))
+        .await;
     let other = node.client_of(&Persona::member("beta"));
     for (client, name, status, words) in [
         (node.client(), "req-nobody", 401, ["not confirmed", ""]),
@@ -455,7 +464,10 @@ async fn a_wrong_policy_ends_the_start_as_a_wrong_configuration_does() {
     let path = setup.folder().join("policy.yaml");
     std::fs::write(&path, "[").unwrap();
     let path = path.to_string_lossy().into_owned();
-    let refusal = setup.set("auth.policy_file", path).refused().await;
+    let refusal = setup
+        .set("auth.policy_file", path)
+        .start_expecting_failure()
+        .await;
     assert_eq!(refusal.code, Some(2), "{}", refusal.output);
 }
 
@@ -503,7 +515,7 @@ async fn a_folder_of_someone_else_is_not_taken_as_data_directory() {
     let data = setup.folder().join("data");
     std::fs::create_dir_all(&data).unwrap();
     std::fs::write(data.join("thesis.txt"), "years of work").unwrap();
-    let refusal = setup.refused().await;
+    let refusal = setup.start_expecting_failure().await;
     assert!(refusal.code.is_some_and(|code| code != 0));
     assert!(refusal.output.contains("thesis.txt"), "{}", refusal.output);
     let left: Vec<_> = std::fs::read_dir(&data)
@@ -530,7 +542,7 @@ async fn bytes_of_the_pool_are_sent_by_the_kernel_from_where_they_lie_unless_tha
             .await;
         let client = node.client();
         let data = random_bytes(4 * MIB, 3);
-        let id = client.active(json!({}), data.clone()).await;
+        let id = client.create_active(json!({}), data.clone()).await;
         assert!(client.download(&id).await.expect(200).body == data);
         // `wchar` counts bytes written from the process's memory, but not bytes spliced through a pipe.
         let written = || {

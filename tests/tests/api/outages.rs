@@ -5,12 +5,12 @@ use bytes::Bytes;
 use glimpse_tests::{Client, Origin, Setup, eventually, random_bytes};
 use serde_json::json;
 
-use crate::http_store::{located, patient};
+use crate::http_store::{create_with_location, start_with_long_timeout};
 
 const MIB: usize = 1 << 20;
 
 /// Requests 100 ranges in the second chunk and asserts that each fails with a 503 that mentions `cause`.
-async fn refused(client: &Client, id: &str, cause: &str) {
+async fn assert_ranges_fail(client: &Client, id: &str, cause: &str) {
     for number in 0..100 {
         let from = MIB + 1000 * number;
         let range = format!("bytes={from}-{}", from + 9);
@@ -21,7 +21,10 @@ async fn refused(client: &Client, id: &str, cause: &str) {
 
 #[tokio::test]
 async fn a_hundred_requests_for_what_is_gone_short_or_damaged_cost_its_origin_few() {
-    let (node, origin) = (patient(Setup::new()).await, Origin::start().await);
+    let (node, origin) = (
+        start_with_long_timeout(Setup::new()).await,
+        Origin::start().await,
+    );
     let client = node.client();
     let data = random_bytes(2 * MIB + 7, 1);
     for (name, cause, left) in [
@@ -30,16 +33,16 @@ async fn a_hundred_requests_for_what_is_gone_short_or_damaged_cost_its_origin_fe
         ("other", "damaged", Some(random_bytes(2 * MIB + 7, 2))),
     ] {
         origin.put(name, &data);
-        let id = located(&client, &origin.faulty("ok", name)).await;
+        let id = create_with_location(&client, &origin.faulty("ok", name)).await;
         assert!(client.download(&id).await.expect(200).body == data);
         client.delete("/v2/cache").await.expect(204);
         match &left {
             Some(left) => origin.put(name, left),
             None => origin.remove(name),
         }
-        let before = origin.seen().len();
-        refused(&client, &id, cause).await;
-        let asked = origin.seen().len() - before;
+        let before = origin.request_targets().len();
+        assert_ranges_fail(&client, &id, cause).await;
+        let asked = origin.request_targets().len() - before;
         // Corrupt data is read three times per attempt.
         let most = if name == "other" { 60 } else { 30 };
         assert!((1..=most).contains(&asked), "{name}: {asked} requests");
@@ -55,21 +58,24 @@ async fn a_hundred_requests_for_what_is_gone_short_or_damaged_cost_its_origin_fe
 
 #[tokio::test]
 async fn where_one_copy_is_damaged_another_serves_all_chunks_and_is_asked_first_from_then_on() {
-    let (node, origin) = (patient(Setup::new()).await, Origin::start().await);
+    let (node, origin) = (
+        start_with_long_timeout(Setup::new()).await,
+        Origin::start().await,
+    );
     let client = node.client();
     let data: Bytes = random_bytes(24 * MIB, 3);
     origin.put("bad", &data);
     origin.put("good", &data);
-    let id = located(&client, &origin.faulty("ok", "bad")).await;
+    let id = create_with_location(&client, &origin.faulty("ok", "bad")).await;
     assert!(client.download(&id).await.expect(200).body == data);
     let value = json!({"url": origin.faulty("ok", "good"), "metadata": {}});
     let add = json!([{"op": "add", "path": "/locations/-", "value": value}]);
     client.patch(&id, add).await.expect(200);
     origin.put("bad", random_bytes(24 * MIB, 4));
     client.delete("/v2/cache").await.expect(204);
-    let before = origin.seen().len();
+    let before = origin.request_targets().len();
     assert!(client.download(&id).await.expect(200).body == data);
-    let seen = origin.seen().split_off(before);
+    let seen = origin.request_targets().split_off(before);
     let bad = seen.iter().filter(|url| url.ends_with("bad")).count();
     assert!((1..=18).contains(&bad), "{bad} of 24 chunks");
 }

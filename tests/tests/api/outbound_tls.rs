@@ -19,7 +19,7 @@ impl Source {
             .set("api.tls.key", key.to_str().unwrap());
         let node = setup.start().await;
         let client = Client::secure(&format!("https://{}", node.address()), certificate, None);
-        let image = client.active(json!({}), "data").await;
+        let image = client.create_active(json!({}), "data").await;
         Self { node, image }
     }
 
@@ -46,21 +46,21 @@ fn setup() -> Setup {
 
 /// Returns whether the URL is accepted by each of `web-download`, a `PATCH` of the locations, and a `POST` of a
 /// location.
-async fn taken(client: &Client, url: &str) -> [bool; 3] {
-    let fetched = client.created(json!({})).await;
+async fn accepted_by_each_method(client: &Client, url: &str) -> [bool; 3] {
+    let fetched = client.create_queued(json!({})).await;
     let download = json!({"method": {"name": "web-download", "uri": url}});
     client.import(&fetched, download).await.expect(202);
-    let task = client.task_ends(&fetched).await;
+    let task = client.wait_for_task(&fetched).await;
     let is_fetched = task["status"] == "success";
     if !is_fetched {
         // The message is the same as for a closed port, so it cannot be used for port scanning (OSSN-0078).
         assert_eq!(task["message"], "The source cannot be reached.");
     }
-    let patched = client.created(json!({})).await;
+    let patched = client.create_queued(json!({})).await;
     let location = json!({"url": url, "metadata": {}});
     let operation = json!([{"op": "add", "path": "/locations/-", "value": location}]);
     let patch = client.patch(&patched, operation).await;
-    let posted = client.created(json!({})).await;
+    let posted = client.create_queued(json!({})).await;
     let path = format!("/v2/images/{posted}/locations");
     let post = client.post(&path, json!({"url": url})).await;
     for refused in [&patch, &post] {
@@ -70,7 +70,7 @@ async fn taken(client: &Client, url: &str) -> [bool; 3] {
     if patch.status == 200 {
         assert_eq!(client.download(&patched).await.expect(200).text(), "data");
     }
-    let is_added = post.status == 202 && client.task_ends(&posted).await["status"] == "success";
+    let is_added = post.status == 202 && client.wait_for_task(&posted).await["status"] == "success";
     [is_fetched, patch.status == 200, is_added]
 }
 
@@ -84,20 +84,38 @@ async fn ossa_2013_018_a_source_must_prove_to_be_its_host_unless_the_operator_sa
 
     // The system trust store contains the certificate.
     let node = setup().env("SSL_CERT_FILE", file).start().await;
-    assert_eq!(taken(&node.client(), &right).await, [true; 3]);
-    assert_eq!(taken(&node.client(), &wrong).await, [false; 3]);
+    assert_eq!(
+        accepted_by_each_method(&node.client(), &right).await,
+        [true; 3]
+    );
+    assert_eq!(
+        accepted_by_each_method(&node.client(), &wrong).await,
+        [false; 3]
+    );
 
     // The system does not trust the certificate. Then only the store is configured to trust it.
     let node = setup().start().await;
-    assert_eq!(taken(&node.client(), &right).await, [false; 3]);
+    assert_eq!(
+        accepted_by_each_method(&node.client(), &right).await,
+        [false; 3]
+    );
     assert!(!node.log().contains("https_insecure"), "{}", node.log());
     let trusting = setup().last_store("https_ca_certificates_file", file);
     let node = trusting.start().await;
-    assert_eq!(taken(&node.client(), &right).await, [false, true, true]);
-    assert_eq!(taken(&node.client(), &wrong).await, [false; 3]);
+    assert_eq!(
+        accepted_by_each_method(&node.client(), &right).await,
+        [false, true, true]
+    );
+    assert_eq!(
+        accepted_by_each_method(&node.client(), &wrong).await,
+        [false; 3]
+    );
 
     // A store that skips verification is logged at startup, and the setting affects only that store.
     let node = setup().last_store("https_insecure", true).start().await;
-    node.logs("https_insecure").await;
-    assert_eq!(taken(&node.client(), &wrong).await, [false, true, true]);
+    node.wait_for_log("https_insecure").await;
+    assert_eq!(
+        accepted_by_each_method(&node.client(), &wrong).await,
+        [false, true, true]
+    );
 }

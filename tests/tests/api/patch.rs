@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 #[tokio::test]
 async fn other_media_types_are_415_and_told_the_right_ones() {
     let node = Node::start().await;
-    let id = node.client().created(json!({})).await;
+    let id = node.client().create_queued(json!({})).await;
     for media_type in [
         "application/json",
         "application/json-patch+json",
@@ -30,7 +30,7 @@ async fn both_forms_add_replace_and_remove() {
     let node = Node::start().await;
     let client = node.client();
     let id = client
-        .created(json!({"name": "old", "color": "red", "size_of_box": "xl"}))
+        .create_queued(json!({"name": "old", "color": "red", "size_of_box": "xl"}))
         .await;
     let image = client
         .patch(
@@ -76,7 +76,7 @@ async fn both_forms_add_replace_and_remove() {
 async fn an_empty_document_changes_nothing() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let before = client.show(&id).await.expect(200).json();
     assert_eq!(
         client.patch(&id, json!([])).await.expect(200).json(),
@@ -88,7 +88,9 @@ async fn an_empty_document_changes_nothing() {
 async fn malformed_documents_are_400_and_change_nothing() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({"color": "red", "tags": ["t"]})).await;
+    let id = client
+        .create_queued(json!({"color": "red", "tags": ["t"]}))
+        .await;
     let before = client.show(&id).await.expect(200).json();
     for document in [
         json!({"op": "replace", "path": "/name", "value": "x"}),
@@ -154,7 +156,7 @@ async fn malformed_documents_are_400_and_change_nothing() {
 async fn a_failing_operation_takes_those_before_it_back() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({"name": "old"})).await;
+    let id = client.create_queued(json!({"name": "old"})).await;
     let before = client.show(&id).await.expect(200);
     client
         .patch(
@@ -176,7 +178,7 @@ async fn a_failing_operation_takes_those_before_it_back() {
 async fn operations_see_what_those_before_them_did() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let image = client
         .patch(
             &id,
@@ -198,7 +200,7 @@ async fn operations_see_what_those_before_them_did() {
 async fn absent_properties_are_conflicts() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     client
         .patch(&id, json!([{"op": "remove", "path": "/color"}]))
         .await
@@ -210,7 +212,7 @@ async fn absent_properties_are_conflicts() {
 async fn pointers_are_unescaped() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let document = json!([{"op": "add", "path": "/a~1b~0c", "value": "x"}]);
     let image = client.patch(&id, document).await.expect(200).json();
     assert_eq!(image["a/b~c"], "x");
@@ -220,7 +222,7 @@ async fn pointers_are_unescaped() {
 async fn what_belongs_to_the_service_is_403_and_stays() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let before = client.show(&id).await.expect(200).json();
     for (key, value) in [
         ("created_at", json!("2020-01-01T00:00:00Z")),
@@ -259,7 +261,7 @@ async fn what_belongs_to_the_service_is_403_and_stays() {
 async fn base_attributes_cannot_be_removed() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     for key in [
         "name",
         "visibility",
@@ -278,7 +280,7 @@ async fn base_attributes_cannot_be_removed() {
 async fn attributes_take_null_where_they_may_be_unset() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({"name": "x"})).await;
+    let id = client.create_queued(json!({"name": "x"})).await;
     let image = client
         .replace(&id, "name", Value::Null)
         .await
@@ -291,7 +293,7 @@ async fn attributes_take_null_where_they_may_be_unset() {
 async fn tags_are_replaced_as_a_whole() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({"tags": ["a", "b"]})).await;
+    let id = client.create_queued(json!({"tags": ["a", "b"]})).await;
     let image = client
         .replace(&id, "tags", json!(["c", "c"]))
         .await
@@ -310,7 +312,7 @@ async fn tags_are_replaced_as_a_whole() {
 async fn formats_change_only_before_data_arrives() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     client
         .replace(&id, "disk_format", json!("iso"))
         .await
@@ -341,7 +343,7 @@ async fn the_property_quota_is_checked_when_keys_are_added() {
         .start()
         .await;
     let client = node.client();
-    let id = client.created(json!({"a": "1", "b": "2"})).await;
+    let id = client.create_queued(json!({"a": "1", "b": "2"})).await;
     let add = |key: &str| json!([{"op": "add", "path": format!("/{key}"), "value": "x"}]);
     client.patch(&id, add("c")).await.expect(413);
     client.patch(&id, add("b")).await.expect(200);
@@ -358,7 +360,7 @@ async fn the_property_quota_is_checked_when_keys_are_added() {
 async fn locations_are_hidden_from_patch_unless_configured() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     for document in [
         json!([{"op": "add", "path": "/locations/-",
                 "value": {"url": "http://example.org/x", "metadata": {}}}]),
@@ -375,7 +377,7 @@ async fn ownership_and_visibility_follow_the_policies() {
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
     let admin = node.client_of(&Persona::admin());
-    let id = owner.created(json!({})).await;
+    let id = owner.create_queued(json!({})).await;
     owner.replace(&id, "owner", json!("beta")).await.expect(403);
     owner
         .replace(&id, "visibility", json!("public"))
@@ -411,7 +413,7 @@ async fn ownership_and_visibility_follow_the_policies() {
 async fn updated_at_moves_and_created_at_stays() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let before = client.show(&id).await.expect(200);
     let after = client.replace(&id, "name", json!("x")).await.expect(200);
     assert_eq!(after.field("created_at"), before.field("created_at"));
@@ -425,7 +427,7 @@ async fn locations_are_shown_where_configured_and_none_are_taken_without_a_store
         .start()
         .await;
     let client = node.client();
-    let id = client.active(json!({}), "bytes").await;
+    let id = client.create_active(json!({}), "bytes").await;
     let shown = client.show(&id).await.expect(200).json()["locations"].clone();
     assert_eq!(shown.as_array().map(Vec::len), Some(1));
     for (document, status) in [

@@ -11,18 +11,22 @@ use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
 
-fn with(plugins: &[&str]) -> Setup {
+fn with_plugins(plugins: &[&str]) -> Setup {
     let plugins: Vec<String> = plugins.iter().map(|&plugin| plugin.to_owned()).collect();
     Setup::trusted().set("import.plugins", plugins)
 }
 
 /// Stages and imports `data`, then returns the finished task and the image.
-async fn imported(client: &Client, attributes: Value, data: impl Into<Bytes>) -> (Value, Value) {
-    let id = client.created(attributes).await;
+async fn stage_and_import(
+    client: &Client,
+    attributes: Value,
+    data: impl Into<Bytes>,
+) -> (Value, Value) {
+    let id = client.create_queued(attributes).await;
     client.stage(&id, data).await.expect(204);
     let body = json!({"method": {"name": "glance-direct"}});
     client.import(&id, body).await.expect(202);
-    let task = client.task_ends(&id).await;
+    let task = client.wait_for_task(&id).await;
     (task, client.show(&id).await.expect(200).json())
 }
 
@@ -32,7 +36,7 @@ pub(crate) fn gzip(data: &[u8]) -> Vec<u8> {
     encoder.finish().expect("a write to memory")
 }
 
-async fn nothing_staged(node: &Node) {
+async fn assert_nothing_staged(node: &Node) {
     eventually("an empty staging", async || {
         node.staged_files().is_empty().then_some(())
     })
@@ -44,13 +48,13 @@ async fn properties_are_injected_but_for_exempt_roles_and_not_those_of_the_servi
     let properties = ["team=one", "os_glance_x=y", "url=a=b"]
         .map(str::to_owned)
         .to_vec();
-    let setup = with(&["no_op", "inject_image_metadata"]);
+    let setup = with_plugins(&["no_op", "inject_image_metadata"]);
     let node = setup
         .set("import.inject.properties", properties)
         .start()
         .await;
     let owner = node.client_of(&Persona::member("alpha"));
-    let (task, image) = imported(&owner, json!({"team": "two", "kept": "x"}), "data").await;
+    let (task, image) = stage_and_import(&owner, json!({"team": "two", "kept": "x"}), "data").await;
     assert_eq!(task["status"], "success");
     assert_eq!(
         (&image["team"], &image["url"], &image["kept"]),
@@ -58,7 +62,7 @@ async fn properties_are_injected_but_for_exempt_roles_and_not_those_of_the_servi
     );
     assert!(image.get("os_glance_x").is_none());
     let admin = node.client_of(&Persona::admin());
-    let (_, image) = imported(&admin, json!({}), "data").await;
+    let (_, image) = stage_and_import(&admin, json!({}), "data").await;
     assert!(image.get("team").is_none());
 }
 
@@ -71,21 +75,21 @@ async fn what_expands_too_far_fails_within_its_bounds() {
         ("limits.user_storage_quota", "64MiB"),
         ("import.decompression.max_ratio", "2"),
     ] {
-        let setup = with(&["image_decompression"]);
+        let setup = with_plugins(&["image_decompression"]);
         let setup = match value.parse::<i64>() {
             Ok(number) => setup.set(key, number),
             Err(_) => setup.set(key, value),
         };
         let node = setup.start().await;
         let client = node.client_of(&Persona::member("alpha"));
-        let (task, image) = imported(&client, json!({}), bomb.clone()).await;
+        let (task, image) = stage_and_import(&client, json!({}), bomb.clone()).await;
         assert_eq!(
             (&task["status"], &image["status"]),
             (&json!("failure"), &json!("queued")),
             "{key}"
         );
-        nothing_staged(&node).await;
-        node.keeps(0).await;
+        assert_nothing_staged(&node).await;
+        node.wait_for_file_count(0).await;
         client
             .upload(image["id"].as_str().unwrap(), "data")
             .await
@@ -101,14 +105,14 @@ async fn without_the_plugin_a_compressed_disk_fails_to_import_but_can_be_uploade
         ["image_conversion", "image_decompression"],
     ] {
         // The data is rejected before the conversion program would run, so a dummy program is enough.
-        let node = with(&plugins)
+        let node = with_plugins(&plugins)
             .set("import.conversion.program", "/bin/true")
             .start()
             .await;
         let client = node.client_of(&Persona::member("alpha"));
         for format in ["raw", "qcow2"] {
             let (task, image) =
-                imported(&client, json!({"disk_format": format}), packed.clone()).await;
+                stage_and_import(&client, json!({"disk_format": format}), packed.clone()).await;
             assert_eq!(image["status"], "queued", "{task}");
             let message = task["message"].as_str().unwrap();
             assert!(
@@ -116,15 +120,15 @@ async fn without_the_plugin_a_compressed_disk_fails_to_import_but_can_be_uploade
                 "{message}"
             );
         }
-        nothing_staged(&node).await;
-        let id = client.created(json!({})).await;
+        assert_nothing_staged(&node).await;
+        let id = client.create_queued(json!({})).await;
         client.upload(&id, packed.clone()).await.expect(204);
     }
 }
 
 #[tokio::test]
 async fn plugins_leave_alone_what_is_not_a_disk() {
-    let setup = with(&["image_decompression", "image_conversion"])
+    let setup = with_plugins(&["image_decompression", "image_conversion"])
         .set("import.conversion.output_format", "qcow2");
     let node = setup
         .set("import.conversion.program", "/bin/true")
@@ -148,7 +152,7 @@ async fn plugins_leave_alone_what_is_not_a_disk() {
         ("qcow2", "bare", Vec::new()),
     ] {
         let attributes = json!({"disk_format": format, "container_format": container});
-        let (task, image) = imported(&client, attributes, data.clone()).await;
+        let (task, image) = stage_and_import(&client, attributes, data.clone()).await;
         assert_eq!(task["status"], "success", "{format} {container}: {task}");
         assert_eq!(
             (&image["disk_format"], &image["size"]),
@@ -159,7 +163,7 @@ async fn plugins_leave_alone_what_is_not_a_disk() {
 
 #[tokio::test]
 async fn conversion_refuses_a_backing_file_even_in_data_that_it_does_not_convert() {
-    let node = with(&["image_conversion"])
+    let node = with_plugins(&["image_conversion"])
         .set("import.conversion.program", "/bin/true")
         .start()
         .await;
@@ -173,7 +177,8 @@ async fn conversion_refuses_a_backing_file_even_in_data_that_it_does_not_convert
         ("raw", "ari"),
     ] {
         let attributes = json!({"disk_format": format, "container_format": container});
-        let (task, image) = imported(&client, attributes, samples::qcow2_with_backing_file()).await;
+        let (task, image) =
+            stage_and_import(&client, attributes, samples::qcow2_with_backing_file()).await;
         assert_eq!(image["status"], "queued", "{format} {container}: {task}");
         let message = task["message"].as_str().unwrap();
         assert!(message.contains("safety checks"), "{message}");

@@ -89,11 +89,16 @@ async fn with_the_old_defaults_nobody_changes_what_is_anothers() {
     let owner = node.client_of(&Persona::member("alpha"));
     let admin = node.client_of(&Persona::admin());
     for visibility in ["public", "community", "shared"] {
-        let id = owner.active(json!({"visibility": "shared"}), "data").await;
+        let id = owner
+            .create_active(json!({"visibility": "shared"}), "data")
+            .await;
         owner.share(&id, "beta").await.expect(200);
         // The owner cannot accept the image on the member's behalf.
-        owner.decide(&id, "beta", "accepted").await.expect(403);
-        let queued = owner.created(json!({})).await;
+        owner
+            .set_member_status(&id, "beta", "accepted")
+            .await
+            .expect(403);
+        let queued = owner.create_queued(json!({})).await;
         for id in [&id, &queued] {
             admin.replace(id, "visibility", json!(visibility)).await;
         }
@@ -136,8 +141,10 @@ async fn rules_may_look_at_any_attribute_and_property_of_an_image() {
     )
     .await;
     let owner = node.client_of(&Persona::member("alpha"));
-    let kept = owner.active(json!({"name": "secret"}), "data").await;
-    let other = owner.active(json!({"disposable": "yes"}), "data").await;
+    let kept = owner.create_active(json!({"name": "secret"}), "data").await;
+    let other = owner
+        .create_active(json!({"disposable": "yes"}), "data")
+        .await;
     owner.download(&kept).await.expect(403);
     owner.download(&other).await.expect(200);
     owner.remove(&kept).await.expect(403);

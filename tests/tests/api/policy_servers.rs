@@ -11,23 +11,23 @@ use tokio::{
 };
 
 /// The path, content type and body of every request that the policy server received.
-type Asked = Arc<Mutex<Vec<(String, String, String)>>>;
+type RequestLog = Arc<Mutex<Vec<(String, String, String)>>>;
 
 /// Starts a policy server whose response depends on the request path. Returns its address and its request log.
-async fn server() -> (String, Asked) {
+async fn server() -> (String, RequestLog) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let asked = Asked::default();
+    let asked = RequestLog::default();
     let seen = Arc::clone(&asked);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(answer(stream, Arc::clone(&seen)));
+            tokio::spawn(serve_connection(stream, Arc::clone(&seen)));
         }
     });
     (address, asked)
 }
 
-async fn answer(stream: TcpStream, asked: Asked) -> Option<()> {
+async fn serve_connection(stream: TcpStream, asked: RequestLog) -> Option<()> {
     let mut stream = BufReader::new(stream);
     let mut line = String::new();
     stream.read_line(&mut line).await.ok()?;
@@ -94,11 +94,11 @@ async fn a_server_allows_by_true_alone_and_is_asked_only_where_it_decides() {
     });
     let node = node(Setup::trusted(), &text.concat()).await;
     let member = node.client_of(&Persona::member("alpha"));
-    let id = member.created(json!({"kind": "a&b"})).await;
+    let id = member.create_queued(json!({"kind": "a&b"})).await;
     member.list("").await.expect(200);
     member.remove(&id).await.expect(403);
-    member.act(&id, "deactivate").await.expect(403);
-    member.act(&id, "reactivate").await.expect(403);
+    member.post_action(&id, "deactivate").await.expect(403);
+    member.post_action(&id, "reactivate").await.expect(403);
     member.upload(&id, "data").await.expect(403);
     member.download(&id).await.expect(403);
     let questions = std::mem::take(&mut *asked.lock().await);
@@ -158,7 +158,7 @@ async fn a_server_that_is_late_or_gone_refuses_below_a_not_as_well_and_holds_nob
     let member = node.client_of(&Persona::member("alpha"));
     let mut ids = Vec::new();
     for _ in 0..20 {
-        ids.push(member.created(json!({})).await);
+        ids.push(member.create_queued(json!({})).await);
     }
     let before = Instant::now();
     // Every image is hidden because its check times out, but the node does not wait for one timeout per image.
@@ -181,7 +181,7 @@ async fn a_server_that_is_late_or_gone_refuses_below_a_not_as_well_and_holds_nob
     }
     let open = node.client_of(&Persona::admin());
     open.remove(&ids[0]).await.expect(404);
-    node.logs("gave no answer: refused").await;
+    node.wait_for_log("gave no answer: refused").await;
 }
 
 #[tokio::test]
@@ -191,7 +191,7 @@ async fn settings_that_cannot_be_used_keep_the_node_from_starting() {
         ("auth.remote.ssl_client_crt_file", "/nowhere/crt.pem"),
         ("auth.remote.content_type", "text/plain"),
     ] {
-        let refusal = Setup::new().set(key, value).refused().await;
+        let refusal = Setup::new().set(key, value).start_expecting_failure().await;
         assert_eq!(refusal.code, Some(2), "{key}: {}", refusal.output);
         let name = key.rsplit('.').next().unwrap();
         assert!(refusal.output.contains(name), "{key}: {}", refusal.output);

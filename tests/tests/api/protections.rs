@@ -51,7 +51,7 @@ async fn node(text: &str, format: &str, policy: &str) -> Node {
 }
 
 /// Returns two clients in the same project: a plain member, and a member with the `billing` role.
-fn people(node: &Node) -> (Client, Client) {
+fn member_clients(node: &Node) -> (Client, Client) {
     let billing = Persona::new("alpha", &["member", "reader", "billing"]);
     (
         node.client_of(&Persona::member("alpha")),
@@ -66,7 +66,7 @@ fn operation(op: &str, name: &str, value: &str) -> Value {
 #[tokio::test]
 async fn a_property_is_created_only_by_those_who_may_on_create_as_by_patch() {
     let node = node(ROLES, "roles", "").await;
-    let (member, billing) = people(&node);
+    let (member, billing) = member_clients(&node);
     for (name, by_member, by_billing) in [
         ("x_owner_a", 201, 201),
         ("x_billing_code", 403, 201),
@@ -79,7 +79,7 @@ async fn a_property_is_created_only_by_those_who_may_on_create_as_by_patch() {
         for (client, status) in [(&member, by_member), (&billing, by_billing)] {
             let answer = client.create(json!({name: "v"})).await;
             assert_eq!(answer.status, status, "POST {name}");
-            let id = client.created(json!({})).await;
+            let id = client.create_queued(json!({})).await;
             let patched = client.patch(&id, operation("add", name, "v")).await;
             let wanted = if status == 201 { 200 } else { 403 };
             assert_eq!(patched.status, wanted, "PATCH {name}");
@@ -89,7 +89,7 @@ async fn a_property_is_created_only_by_those_who_may_on_create_as_by_patch() {
         }
     }
     // A patch with one forbidden operation changes nothing.
-    let id = member.created(json!({})).await;
+    let id = member.create_queued(json!({})).await;
     let both = json!([
         {"op": "add", "path": "/x_open", "value": "v"},
         {"op": "add", "path": "/x_billing", "value": "v"},
@@ -106,9 +106,9 @@ async fn a_property_is_created_only_by_those_who_may_on_create_as_by_patch() {
 #[tokio::test]
 async fn what_a_caller_may_not_read_is_neither_shown_nor_found_nor_touched() {
     let node = node(ROLES, "roles", "").await;
-    let (member, billing) = people(&node);
+    let (member, billing) = member_clients(&node);
     let id = billing
-        .created(json!({"x_billing_code": "4711", "x_owner_a": "o", "a_secret": "s"}))
+        .create_queued(json!({"x_billing_code": "4711", "x_owner_a": "o", "a_secret": "s"}))
         .await;
     let seen = async |client: &Client| {
         let image = client.show(&id).await.expect(200).json();
@@ -159,8 +159,8 @@ async fn what_a_caller_may_not_read_is_neither_shown_nor_found_nor_touched() {
 async fn rules_of_the_policy_decide_in_the_other_format_and_changes_hold_at_once() {
     let text = "[^x_]\ncreate = makers\nread = @\nupdate = makers\ndelete = !\n";
     let node = node(text, "policies", "makers: role:billing\n").await;
-    let (member, billing) = people(&node);
-    let id = billing.created(json!({"x_a": "1"})).await;
+    let (member, billing) = member_clients(&node);
+    let id = billing.create_queued(json!({"x_a": "1"})).await;
     assert_eq!(member.show(&id).await.expect(200).json()["x_a"], "1");
     member.replace(&id, "x_a", json!("2")).await.expect(403);
     billing.replace(&id, "x_a", json!("2")).await.expect(200);
@@ -214,7 +214,7 @@ async fn a_wrong_file_of_protections_keeps_the_node_from_starting() {
                 file.to_string_lossy().into_owned(),
             )
             .set("auth.property_protection_rule_format", format)
-            .refused()
+            .start_expecting_failure()
             .await;
         assert_eq!(refusal.code, Some(2), "{text:?}: {}", refusal.output);
         assert!(refusal.output.contains("protections"), "{}", refusal.output);

@@ -75,7 +75,7 @@ async fn options_is_answered_empty_and_an_unroutable_method_is_501() {
 async fn no_method_on_any_path_is_a_failure_of_the_node() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.active(json!({}), "data").await;
+    let id = client.create_active(json!({}), "data").await;
     let words = [
         "images",
         &id,
@@ -120,7 +120,7 @@ async fn no_method_on_any_path_is_a_failure_of_the_node() {
 #[tokio::test]
 async fn unroutable_paths_and_trailing_slashes_are_not_found() {
     let node = Node::start().await;
-    let id = node.client().created(json!({})).await;
+    let id = node.client().create_queued(json!({})).await;
     for path in [
         format!("/v2/images/{id}/"),
         "/v2/images/".to_owned(),
@@ -137,7 +137,7 @@ async fn unroutable_paths_and_trailing_slashes_are_not_found() {
 async fn a_body_where_none_belongs_is_refused() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let of_image = |rest: &str| format!("/v2/images/{id}{rest}");
     for (method, path) in [
         ("GET", of_image("")),
@@ -182,7 +182,7 @@ async fn a_body_where_none_belongs_is_refused() {
 async fn a_body_where_it_does_no_harm_is_ignored() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     for path in ["/v2/images", "/v2/info/usage"] {
         for _ in 0..2 {
             let answer = client.call("GET", path).body("surprise").send().await;
@@ -263,7 +263,7 @@ async fn errors_come_in_the_form_that_accept_asks_for() {
     for accept in ["text/html", "*/*"] {
         let html = node
             .client()
-            .with("accept", accept)
+            .with_header("accept", accept)
             .get(&path)
             .await
             .expect(404);
@@ -296,7 +296,7 @@ async fn what_an_error_repeats_is_escaped_in_html() {
     let node = Node::start().await;
     let answer = node
         .client()
-        .with("accept", "text/html")
+        .with_header("accept", "text/html")
         .get("/v2/images?sort_key=%3Cscript%3Ealert(1)%3C%2Fscript%3E")
         .await
         .expect(400);
@@ -319,7 +319,7 @@ async fn every_answer_carries_a_request_id_and_adopts_the_callers() {
         "ids repeat"
     );
     for (sent, shown) in [("abc", "req-abc"), ("req-abc", "req-abc")] {
-        let client = node.client().with("x-openstack-request-id", sent);
+        let client = node.client().with_header("x-openstack-request-id", sent);
         for path in ["/v2/images", "/v2/images/unknown"] {
             let answer = client.get(path).await;
             assert_eq!(
@@ -336,13 +336,13 @@ async fn an_over_long_request_id_is_431() {
     let node = Node::start().await;
     let longest = format!("req-{}", "x".repeat(60));
     node.client()
-        .with("x-openstack-request-id", &longest)
+        .with_header("x-openstack-request-id", &longest)
         .get("/v2/images")
         .await
         .expect(200);
     let longer = format!("req-{}", "x".repeat(61));
     node.client()
-        .with("x-openstack-request-id", &longer)
+        .with_header("x-openstack-request-id", &longer)
         .get("/v2/images")
         .await
         .expect(431);
@@ -352,7 +352,7 @@ async fn an_over_long_request_id_is_431() {
 async fn characters_beyond_the_basic_plane_are_refused_on_write() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({"visibility": "shared"})).await;
+    let id = client.create_queued(json!({"visibility": "shared"})).await;
     for body in [
         json!({"name": "grin 😀"}),
         json!({"tags": ["😀"]}),
@@ -377,19 +377,19 @@ async fn trusted_headers_without_a_confirmed_identity_are_401() {
     node.client().get("/v2/images").await.expect(401);
     let invalid = node
         .client()
-        .with("x-identity-status", "Invalid")
-        .with("x-project-id", "p");
+        .with_header("x-identity-status", "Invalid")
+        .with_header("x-project-id", "p");
     invalid
-        .with("x-roles", "admin")
+        .with_header("x-roles", "admin")
         .get("/v2/images")
         .await
         .expect(401);
     let old_name = node
         .client()
-        .with("x-identity-status", "Confirmed")
-        .with("x-user-id", "u")
-        .with("x-tenant-id", "p")
-        .with("x-roles", "member,reader");
+        .with_header("x-identity-status", "Confirmed")
+        .with_header("x-user-id", "u")
+        .with_header("x-tenant-id", "p")
+        .with_header("x-roles", "member,reader");
     let image = old_name.create(json!({})).await.expect(201);
     assert_eq!(image.field("owner"), "p");
 }
@@ -406,8 +406,8 @@ async fn without_auth_every_caller_is_an_admin_of_project_default() {
     // Identity headers are ignored when authentication is off.
     let client = node
         .client()
-        .with("x-project-id", "other")
-        .with("x-roles", "reader");
+        .with_header("x-project-id", "other")
+        .with_header("x-roles", "reader");
     let image = client.create(json!({})).await.expect(201);
     assert_eq!(image.field("owner"), "default");
 }
@@ -490,9 +490,9 @@ async fn the_healthcheck_is_503_while_the_disable_file_is_there() {
 async fn links_follow_forwarded_headers_only_where_a_proxy_is_believed() {
     let forwarded = |node: &Node| {
         node.client()
-            .with("x-forwarded-proto", "https")
-            .with("x-forwarded-host", "images.example.org")
-            .with("x-forwarded-prefix", "/image")
+            .with_header("x-forwarded-proto", "https")
+            .with_header("x-forwarded-host", "images.example.org")
+            .with_header("x-forwarded-prefix", "/image")
     };
     let href = async |client: glimpse_tests::Client| {
         let document = client.get("/versions").await.expect(200).json();
@@ -521,7 +521,7 @@ async fn links_follow_forwarded_headers_only_where_a_proxy_is_believed() {
     );
     let first = "proto=https;host=\"a.example.org:8\", host=b.example.org";
     assert_eq!(
-        href(node.client().with("forwarded", first)).await,
+        href(node.client().with_header("forwarded", first)).await,
         "https://a.example.org:8/v2/"
     );
     for name in [
@@ -529,7 +529,7 @@ async fn links_follow_forwarded_headers_only_where_a_proxy_is_believed() {
         "x-forwarded-proto",
         "x-forwarded-prefix",
     ] {
-        let client = node.client().with(name, "evil.example.org/\"x");
+        let client = node.client().with_header(name, "evil.example.org/\"x");
         assert_eq!(href(client).await, plain, "{name}");
     }
 }

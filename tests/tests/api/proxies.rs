@@ -1,7 +1,7 @@
 //! Tests for fetching through HTTP proxies (Glance's `http_proxy_information`), using host names that only the proxy
 //! can resolve.
 
-use glimpse_tests::{Client, Page, Setup, TestCertificate, Web};
+use glimpse_tests::{Client, Setup, TestCertificate, WebPage, WebServer};
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional},
@@ -43,8 +43,8 @@ fn setup() -> Setup {
 }
 
 /// Adds `url` as the location of a new image. Returns the response status and, on success, the downloaded data.
-async fn located(client: &Client, url: &str) -> (u16, Option<String>) {
-    let id = client.created(json!({})).await;
+async fn try_location(client: &Client, url: &str) -> (u16, Option<String>) {
+    let id = client.create_queued(json!({})).await;
     let location = json!({"url": url, "metadata": {}});
     let operation = json!([{"op": "add", "path": "/locations/-", "value": location}]);
     let added = client.patch(&id, operation).await.status;
@@ -57,7 +57,7 @@ async fn located(client: &Client, url: &str) -> (u16, Option<String>) {
 
 #[tokio::test]
 async fn what_lies_elsewhere_is_fetched_through_the_proxy_of_its_scheme() {
-    let web = Web::serve(Page::new("plain")).await;
+    let web = WebServer::serve(WebPage::new("plain")).await;
     let source = Source::start(&TestCertificate::generate()).await;
     let plain = "http://images.invalid/image";
     let secure = source.url("images.invalid");
@@ -65,21 +65,27 @@ async fn what_lies_elsewhere_is_fetched_through_the_proxy_of_its_scheme() {
     let https_proxy = proxy_to(source.address()).await;
 
     let node = setup().start().await;
-    assert_eq!(located(&node.client(), plain).await, (400, None));
+    assert_eq!(try_location(&node.client(), plain).await, (400, None));
     let node = setup().set("outbound.http_proxy", http_proxy);
     let node = node.start().await;
     let client = node.client();
-    assert_eq!(located(&client, plain).await, (200, Some("plain".into())));
-    let fetched = client.created(json!({})).await;
+    assert_eq!(
+        try_location(&client, plain).await,
+        (200, Some("plain".into()))
+    );
+    let fetched = client.create_queued(json!({})).await;
     let download = json!({"method": {"name": "web-download", "uri": plain}});
     client.import(&fetched, download).await.expect(202);
-    client.reaches(&fetched, "active").await;
-    assert_eq!(located(&client, &secure).await, (400, None));
+    client.wait_for_status(&fetched, "active").await;
+    assert_eq!(try_location(&client, &secure).await, (400, None));
     let node = setup().set("outbound.https_proxy", https_proxy);
     let node = node.start().await;
     let client = node.client();
-    assert_eq!(located(&client, &secure).await, (200, Some("data".into())));
+    assert_eq!(
+        try_location(&client, &secure).await,
+        (200, Some("data".into()))
+    );
     // A URL that the filter rejects is not sent to the proxy either.
     let other = secure.replace("images.invalid", "other.invalid");
-    assert_eq!(located(&client, &other).await, (400, None));
+    assert_eq!(try_location(&client, &other).await, (400, None));
 }

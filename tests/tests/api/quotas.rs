@@ -40,7 +40,7 @@ async fn an_image_over_the_cap_is_413_and_leaves_nothing() {
         .start()
         .await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     client
         .upload(&id, random_bytes(MIB + 1, 1))
         .await
@@ -59,7 +59,7 @@ async fn an_image_over_the_cap_is_413_and_leaves_nothing() {
         (&json!("queued"), &Value::Null)
     );
     client.download(&id).await.expect(204);
-    node.keeps(0).await;
+    node.wait_for_file_count(0).await;
     client.upload_chunked(&id, pieces(MIB, 1)).await.expect(204);
 }
 
@@ -77,7 +77,7 @@ async fn a_quota_below_zero_is_none() {
         image[format!("p{number}")] = json!("x");
     }
     image["tags"] = (0..200).map(|number| format!("t{number}")).collect();
-    let id = client.created(image).await;
+    let id = client.create_queued(image).await;
     for number in 0..130 {
         client.share(&id, &format!("m{number}")).await.expect(200);
     }
@@ -92,8 +92,10 @@ async fn the_quota_counts_an_owners_images_and_forgets_deleted_ones() {
         .await;
     let alpha = node.client_of(&Persona::member("alpha"));
     let beta = node.client_of(&Persona::member("beta"));
-    let first = alpha.active(json!({}), random_bytes(2 * MIB, 1)).await;
-    let id = alpha.created(json!({})).await;
+    let first = alpha
+        .create_active(json!({}), random_bytes(2 * MIB, 1))
+        .await;
+    let id = alpha.create_queued(json!({})).await;
     alpha
         .upload(&id, random_bytes(MIB + 1, 2))
         .await
@@ -102,9 +104,10 @@ async fn the_quota_counts_an_owners_images_and_forgets_deleted_ones() {
         .upload_chunked(&id, pieces(MIB + 1, 2))
         .await
         .expect(413);
-    beta.active(json!({}), random_bytes(3 * MIB, 3)).await;
+    beta.create_active(json!({}), random_bytes(3 * MIB, 3))
+        .await;
     alpha.upload(&id, random_bytes(MIB, 2)).await.expect(204);
-    let more = alpha.created(json!({})).await;
+    let more = alpha.create_queued(json!({})).await;
     alpha.upload(&more, "x").await.expect(413);
     alpha.remove(&first).await.expect(204);
     alpha
@@ -126,7 +129,7 @@ async fn concurrent_uploads_never_overshoot_the_quota() {
     for round in 0..6 {
         let mut ids = Vec::new();
         for _ in 0..10 {
-            ids.push(client.created(json!({})).await);
+            ids.push(client.create_queued(json!({})).await);
         }
         let uploads = ids.iter().enumerate().map(|(number, id)| {
             let client = &client;
@@ -164,12 +167,14 @@ async fn concurrent_uploads_never_overshoot_the_quota() {
         for id in ids {
             client.remove(&id).await.expect(204);
         }
-        node.keeps(0).await;
+        node.wait_for_file_count(0).await;
     }
     assert!(accepted_once);
     // The quota that rejected and deleted uploads had reserved has been released.
     for seed in 0..4 {
-        client.active(json!({}), random_bytes(2 * MIB, seed)).await;
+        client
+            .create_active(json!({}), random_bytes(2 * MIB, seed))
+            .await;
     }
 }
 
@@ -180,10 +185,10 @@ async fn a_cut_upload_gives_its_reservation_back() {
         .start()
         .await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     for _ in 0..5 {
-        drop(node.standing_upload(&id, 2 * MIB).await);
-        client.reaches(&id, "queued").await;
+        drop(node.stalled_upload(&id, 2 * MIB).await);
+        client.wait_for_status(&id, "queued").await;
     }
     client
         .upload(&id, random_bytes(2 * MIB, 1))
@@ -198,11 +203,11 @@ async fn a_kill_during_an_upload_gives_its_reservation_back() {
         .start()
         .await;
     let client = node.client();
-    let id = client.created(json!({})).await;
-    let _connection = node.standing_upload(&id, 2 * MIB).await;
+    let id = client.create_queued(json!({})).await;
+    let _connection = node.stalled_upload(&id, 2 * MIB).await;
     node.kill();
     node.restart().await;
-    client.reaches(&id, "queued").await;
+    client.wait_for_status(&id, "queued").await;
     client
         .upload(&id, random_bytes(2 * MIB, 1))
         .await

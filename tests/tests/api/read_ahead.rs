@@ -3,18 +3,18 @@
 use bytes::Bytes;
 use glimpse_tests::{Client, Node, Origin, Setup, eventually, random_bytes};
 
-use crate::http_store::{located, patient};
+use crate::http_store::{create_with_location, start_with_long_timeout};
 
 const MIB: usize = 1 << 20;
 const CHUNKS: usize = 24;
 
 /// Creates an image at a slow origin. The node has its manifest, but none of its chunks is cached.
-async fn cold(setup: Setup) -> (Node, Origin, Client, String, Bytes) {
-    let (node, origin) = (patient(setup).await, Origin::start().await);
+async fn create_cold_image(setup: Setup) -> (Node, Origin, Client, String, Bytes) {
+    let (node, origin) = (start_with_long_timeout(setup).await, Origin::start().await);
     let client = node.client();
     let data = random_bytes(CHUNKS * MIB, 21);
     origin.put("image", &data);
-    let id = located(&client, &origin.faulty("delay:20", "image")).await;
+    let id = create_with_location(&client, &origin.faulty("delay:20", "image")).await;
     assert!(client.download(&id).await.expect(200).body == data);
     client.delete("/v2/cache").await.expect(204);
     (node, origin, client, id, data)
@@ -31,8 +31,8 @@ async fn read(client: &Client, id: &str, data: &Bytes, from: usize, bytes: usize
 
 #[tokio::test]
 async fn who_reads_range_by_range_finds_the_next_chunks_there_and_each_was_read_once() {
-    let (node, origin, client, id, data) = cold(Setup::new()).await;
-    let before = origin.seen().len();
+    let (node, origin, client, id, data) = create_cold_image(Setup::new()).await;
+    let before = origin.request_targets().len();
     let filled = async || node.metric("cache_fill_bytes_total").await;
     let filled_before = filled().await;
     // Read the way QEMU does: in pieces smaller than a chunk, alternating between connections.
@@ -50,34 +50,35 @@ async fn who_reads_range_by_range_finds_the_next_chunks_there_and_each_was_read_
         let was_there = read(&clients[number % 2], &id, &data, at, part).await;
         assert_eq!(was_there, number > 0, "at {at}");
     }
-    assert_eq!(origin.seen().len() - before, CHUNKS);
+    assert_eq!(origin.request_targets().len() - before, CHUNKS);
 }
 
 #[tokio::test]
 async fn who_jumps_costs_no_reads_beyond_the_chunks_that_he_wants() {
-    let (_node, origin, client, id, data) = cold(Setup::new()).await;
-    let before = origin.seen().len();
+    let (_node, origin, client, id, data) = create_cold_image(Setup::new()).await;
+    let before = origin.request_targets().len();
     let mut wanted = 0;
     for number in (0..CHUNKS).rev().step_by(2).chain((0..CHUNKS).step_by(2)) {
         wanted += 1;
         for part in [5000, 1000, 900_000] {
             read(&client, &id, &data, number * MIB + part, 3000).await;
-            let seen = origin.seen().len() - before;
+            let seen = origin.request_targets().len() - before;
             assert_eq!(seen, wanted, "in chunk {number}");
         }
     }
 }
 
 /// Checks that a read-ahead chunk that is queued behind many other reads is promoted once a client requests it.
-async fn who_comes_for_it_waits_no_longer(from: usize, bytes: usize) {
+async fn assert_prefetch_is_promoted(from: usize, bytes: usize) {
     let setup = Setup::new().set("cache.max_fills", 1);
-    let (node, origin, client, id, data) = cold(setup.set("cache.read_ahead", 1)).await;
+    let (node, origin, client, id, data) =
+        create_cold_image(setup.set("cache.read_ahead", 1)).await;
     origin.put("open", "");
     let mut others = Vec::new();
     for number in 0..6 {
         let name = format!("other{number}");
         origin.put(&name, random_bytes(9 * MIB, 30 + number));
-        let id = located(&client, &origin.faulty("held", &name)).await;
+        let id = create_with_location(&client, &origin.faulty("held", &name)).await;
         client.download(&id).await.expect(200);
         others.push(id);
     }
@@ -92,7 +93,7 @@ async fn who_comes_for_it_waits_no_longer(from: usize, bytes: usize) {
     })
     .await;
     origin.remove("open");
-    let seen = origin.seen().len();
+    let seen = origin.request_targets().len();
     let misses = async || node.metric("cache_misses_total").await;
     let before = misses().await;
     let downloads = others.into_iter().map(|id| {
@@ -124,7 +125,7 @@ async fn who_comes_for_it_waits_no_longer(from: usize, bytes: usize) {
     for download in downloads {
         download.await.unwrap();
     }
-    let seen = origin.seen().split_off(seen);
+    let seen = origin.request_targets().split_off(seen);
     let at = seen.iter().position(|target| target.ends_with("/image"));
     // One read already held the permit, and a lower-priority read is occasionally let through first.
     assert!(at.is_some_and(|at| at <= 2), "{seen:?}");
@@ -132,10 +133,10 @@ async fn who_comes_for_it_waits_no_longer(from: usize, bytes: usize) {
 
 #[tokio::test]
 async fn what_was_fetched_ahead_behind_all_others_is_urgent_once_its_client_comes_for_it() {
-    who_comes_for_it_waits_no_longer(3 * MIB, MIB).await;
+    assert_prefetch_is_promoted(3 * MIB, MIB).await;
 }
 
 #[tokio::test]
 async fn it_is_as_urgent_for_who_wants_it_and_has_nothing_fetched_ahead() {
-    who_comes_for_it_waits_no_longer(3 * MIB + 5000, 10).await;
+    assert_prefetch_is_promoted(3 * MIB + 5000, 10).await;
 }

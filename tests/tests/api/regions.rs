@@ -5,14 +5,14 @@
 
 use std::path::Path;
 
-use glimpse_tests::{Client, Node, Page, Setup, Web, random_bytes};
+use glimpse_tests::{Client, Node, Setup, WebPage, WebServer, random_bytes};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-use super::keystone::{Liar, stranger, token};
+use super::keystone::{MockKeystone, client_with_new_token, token};
 
 /// Returns the configuration for the importing node, which may fetch from loopback.
-fn here(liar: &Liar) -> Setup {
+fn importing_node(liar: &MockKeystone) -> Setup {
     liar.setup()
         .set("import.methods", vec!["glance-download"])
         .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
@@ -20,7 +20,7 @@ fn here(liar: &Liar) -> Setup {
 }
 
 /// Makes the mock Keystone accept every token and list an image service at `address` in its catalog.
-fn region(liar: &Liar, address: &str) {
+fn region(liar: &MockKeystone, address: &str) {
     let endpoint = |interface: &str| {
         let url = format!("http://{address}");
         json!({"interface": interface, "region_id": "north", "region": "north", "url": url})
@@ -30,7 +30,7 @@ fn region(liar: &Liar, address: &str) {
     // One response serves both the token validation and the catalog lookup.
     let mut answer = token(json!({}));
     answer["catalog"] = catalog;
-    liar.says("200 OK", &answer.to_string());
+    liar.respond_with("200 OK", &answer.to_string());
 }
 
 fn import(region: &str, image: &str) -> Value {
@@ -41,14 +41,14 @@ fn import(region: &str, image: &str) -> Value {
 }
 
 /// Creates an image whose formats and properties differ from those of the remote image.
-async fn described(client: &Client) -> String {
+async fn create_with_other_metadata(client: &Client) -> String {
     let image = json!({"disk_format": "iso", "container_format": "ovf", "hw_cpu_cores": "1"});
-    client.created(image).await
+    client.create_queued(image).await
 }
 
 /// Waits for the import to fail, asserts that the image is unchanged, and returns the task's message.
-async fn fails(client: &Client, id: &str) -> String {
-    let task = client.task_ends(id).await;
+async fn wait_for_failure(client: &Client, id: &str) -> String {
+    let task = client.wait_for_task(id).await;
     assert_eq!(task["status"], "failure");
     let image = client.show(id).await.expect(200).json();
     for (name, value) in [
@@ -65,7 +65,7 @@ async fn fails(client: &Client, id: &str) -> String {
 
 #[tokio::test]
 async fn an_image_of_another_region_is_taken_over_with_what_it_says_of_itself() {
-    let liar = Liar::start().await;
+    let liar = MockKeystone::start().await;
     let remote = liar
         .setup()
         .set("api.hashing_algorithm", "sha256")
@@ -73,19 +73,19 @@ async fn an_image_of_another_region_is_taken_over_with_what_it_says_of_itself() 
         .start()
         .await;
     region(&liar, &remote.address());
-    let node = here(&liar).start().await;
-    let (there, client) = (stranger(&remote), stranger(&node));
+    let node = importing_node(&liar).start().await;
+    let (there, client) = (client_with_new_token(&remote), client_with_new_token(&node));
     let data = random_bytes(3 << 20, 8);
     let described_there = json!({
         "hw_cpu_cores": "5", "trait:STORAGE_DISK_SSD": "required", "os_distro": "rhel", "speed": "88mph",
     });
-    let source = there.active(described_there, data.clone()).await;
-    let id = described(&client).await;
+    let source = there.create_active(described_there, data.clone()).await;
+    let id = create_with_other_metadata(&client).await;
     client
         .import(&id, import("North", &source))
         .await
         .expect(202);
-    let task = client.task_ends(&id).await;
+    let task = client.wait_for_task(&id).await;
     assert_eq!(task["status"], "success", "{task}");
     let image = client.show(&id).await.expect(200).json();
     for (name, value) in [
@@ -105,25 +105,25 @@ async fn an_image_of_another_region_is_taken_over_with_what_it_says_of_itself() 
     // The remote metadata is copied along with the data. When the data is then rejected, the original metadata is
     // restored.
     let untrue = json!({"disk_format": "qcow2", "os_distro": "rhel"});
-    let source = there.active(untrue, "text").await;
-    let id = described(&client).await;
+    let source = there.create_active(untrue, "text").await;
+    let id = create_with_other_metadata(&client).await;
     client
         .import(&id, import("north", &source))
         .await
         .expect(202);
-    fails(&client, &id).await;
+    wait_for_failure(&client, &id).await;
     assert!(node.staged_files().is_empty());
 }
 
 #[tokio::test]
 async fn what_the_other_region_does_not_give_leaves_the_image_as_it_was() {
-    let liar = Liar::start().await;
+    let liar = MockKeystone::start().await;
     let remote = liar.setup().start().await;
     region(&liar, &remote.address());
-    let node = here(&liar).start().await;
-    let (there, client) = (stranger(&remote), stranger(&node));
-    let queued = there.created(json!({"os_distro": "rhel"})).await;
-    let id = described(&client).await;
+    let node = importing_node(&liar).start().await;
+    let (there, client) = (client_with_new_token(&remote), client_with_new_token(&node));
+    let queued = there.create_queued(json!({"os_distro": "rhel"})).await;
+    let id = create_with_other_metadata(&client).await;
     let missing = "36d4b546-64a2-4bb9-bdd0-ba676aa48f2c";
     let mut odd = import("north", missing);
     odd["method"]["glance_service_interface"] = json!("no interface");
@@ -134,7 +134,7 @@ async fn what_the_other_region_does_not_give_leaves_the_image_as_it_was() {
         (import("north", &queued), "not active"),
     ] {
         client.import(&id, asked).await.expect(202);
-        let told = fails(&client, &id).await;
+        let told = wait_for_failure(&client, &id).await;
         assert!(told.contains(why), "{told}");
     }
     for (key, value) in [
@@ -148,7 +148,7 @@ async fn what_the_other_region_does_not_give_leaves_the_image_as_it_was() {
         assert!(told.contains("UUID") || told.contains(key), "{told}");
     }
     // Reject data that does not match its metadata, and reject a redirect, which would leak the token.
-    let elsewhere = Web::serve(Page::new("x")).await;
+    let elsewhere = WebServer::serve(WebPage::new("x")).await;
     for (size, redirect, why) in [
         (0, None, "hash"),
         (1, None, "bytes"),
@@ -163,31 +163,31 @@ async fn what_the_other_region_does_not_give_leaves_the_image_as_it_was() {
         };
         // The server returns the same body for the metadata and for the data.
         let length = record(100).len();
-        let mut page = Page::new(record(length + size));
+        let mut page = WebPage::new(record(length + size));
         page.redirect = redirect;
-        let liars = Web::serve(page).await;
+        let liars = WebServer::serve(page).await;
         region(&liar, &format!("127.0.0.1:{}", liars.port));
         client
             .import(&id, import("north", missing))
             .await
             .expect(202);
-        let told = fails(&client, &id).await;
+        let told = wait_for_failure(&client, &id).await;
         assert!(told.contains(why), "{told}");
     }
-    assert_eq!(elsewhere.asked(), 0);
+    assert_eq!(elsewhere.connection_count(), 0);
 }
 
 #[tokio::test]
 async fn a_token_is_in_no_file_and_a_killed_node_ends_what_needs_it() {
-    let liar = Liar::start().await;
+    let liar = MockKeystone::start().await;
     // This server accepts connections but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     region(&liar, &silent.local_addr().expect("an address").to_string());
-    let mut node = here(&liar).start().await;
+    let mut node = importing_node(&liar).start().await;
     let secret = "gAAAAABsecretsecretsecret";
-    let with_token = |node: &Node| node.client().with("x-auth-token", secret);
+    let with_token = |node: &Node| node.client().with_header("x-auth-token", secret);
     let client = with_token(&node);
-    let id = described(&client).await;
+    let id = create_with_other_metadata(&client).await;
     let missing = "36d4b546-64a2-4bb9-bdd0-ba676aa48f2c";
     client
         .import(&id, import("north", missing))
@@ -195,20 +195,20 @@ async fn a_token_is_in_no_file_and_a_killed_node_ends_what_needs_it() {
         .expect(202);
     silent.accept().await.expect("the node asks");
     node.kill();
-    assert!(!holds(node.folder(), secret.as_bytes()));
+    assert!(!any_file_contains(node.folder(), secret.as_bytes()));
     assert!(!node.log().contains(secret));
     node.restart().await;
     let client = with_token(&node);
-    let told = fails(&client, &id).await;
+    let told = wait_for_failure(&client, &id).await;
     assert!(told.contains("keeps no token"), "{told}");
 }
 
 /// Returns whether any file under `folder` contains `bytes`. Skips the disk cache, which holds only image data.
-fn holds(folder: &Path, bytes: &[u8]) -> bool {
+fn any_file_contains(folder: &Path, bytes: &[u8]) -> bool {
     std::fs::read_dir(folder).expect("a folder").any(|entry| {
         let path = entry.expect("an entry").path();
         match path.is_dir() {
-            true => !path.ends_with("cache") && holds(&path, bytes),
+            true => !path.ends_with("cache") && any_file_contains(&path, bytes),
             false => {
                 std::fs::read(path).is_ok_and(|text| text.windows(bytes.len()).any(|w| w == bytes))
             }

@@ -4,7 +4,7 @@ use glimpse_tests::{Node, Output, Persona, Setup, Signal, eventually, glimpse};
 use serde_json::{Value, json};
 
 async fn reload(node: &Node) -> Output {
-    node.rewrite();
+    node.write_config_file();
     let words = ["reload", "--config", "glimpse.toml", "-o", "json"];
     glimpse(node.folder(), &words, &[]).await
 }
@@ -27,7 +27,7 @@ async fn what_can_change_does_and_what_cannot_is_named_by_the_command_and_the_lo
         .await;
     let client = node.client();
     for _ in 0..3 {
-        client.created(json!({})).await;
+        client.create_queued(json!({})).await;
     }
     node.configure("limits.limit_param_default", 2);
     node.configure("limits.image_tag_quota", 1);
@@ -75,7 +75,7 @@ async fn a_broken_configuration_changes_nothing_and_says_why() {
     node.configure("limits.limit_param_default", 1);
     let member = node.client_of(&Persona::member("alpha"));
     for _ in 0..2 {
-        member.created(json!({})).await;
+        member.create_queued(json!({})).await;
     }
     // The policy is invalid, so the valid change to the limit is not applied either.
     let output = reload(&node).await;
@@ -134,7 +134,7 @@ async fn a_hangup_reloads_policy_and_log_level_and_the_node_goes_on() {
     std::fs::write(&policy, "get_images: role:auditor\n").unwrap();
     node.configure("auth.policy_file", policy.to_string_lossy().into_owned());
     node.configure("log.level", "info");
-    node.rewrite();
+    node.write_config_file();
     node.signal(Signal::HUP);
     eventually("the rules hold", async || {
         (member.list("").await.status == 403).then_some(())
@@ -158,7 +158,7 @@ async fn a_reload_beyond_the_limit_leaves_the_policy_as_it_was() {
     let admin = node.admin();
     for round in 0..1100 {
         node.configure("limits.limit_param_default", 1 + round % 2);
-        node.rewrite();
+        node.write_config_file();
         if admin.call("POST", "/reload").send().await.status != 200 {
             break;
         }

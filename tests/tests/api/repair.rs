@@ -11,12 +11,12 @@ use bytes::Bytes;
 use glimpse_tests::{Node, Origin, Persona, Setup, eventually, random_bytes};
 use serde_json::{Value, json};
 
-use crate::http_store::{located, patient};
+use crate::http_store::{create_with_location, start_with_long_timeout};
 
 const MIB: usize = 1 << 20;
 
 /// Shortens the workers' intervals and backoffs, so that they react quickly.
-pub(crate) fn brisk(setup: Setup) -> Setup {
+pub(crate) fn with_fast_workers(setup: Setup) -> Setup {
     setup
         .set("workers.first_backoff", "50ms")
         .set("workers.max_backoff", "500ms")
@@ -30,52 +30,55 @@ pub(crate) fn brisk(setup: Setup) -> Setup {
 }
 
 /// Adds `[[placement]]` rules to the configuration.
-pub(crate) fn placing(setup: Setup, rules: Value) -> Setup {
+pub(crate) fn with_placement(setup: Setup, rules: Value) -> Setup {
     setup.set("placement", toml::Value::try_from(rules).unwrap())
 }
 
 /// Returns a configuration that places every image in both of two stores.
 fn two_stores() -> Setup {
     let rules = json!([{"store": "local"}, {"store": "second"}]);
-    placing(brisk(Setup::new().more_stores("second")), rules)
+    with_placement(
+        with_fast_workers(Setup::new().add_file_store("second")),
+        rules,
+    )
 }
 
 /// Creates an image and waits until both copies are recorded. Returns its ID and the paths of the two files.
-async fn twice(node: &Node, data: &Bytes) -> (String, [PathBuf; 2]) {
-    let id = node.client().active(json!({}), data.clone()).await;
-    shows(node, &id, "stores", json!("local,second")).await;
+async fn image_in_two_stores(node: &Node, data: &Bytes) -> (String, [PathBuf; 2]) {
+    let id = node.client().create_active(json!({}), data.clone()).await;
+    wait_for_field(node, &id, "stores", json!("local,second")).await;
     let files = [node.images(), node.folder().join("second")].map(|folder| folder.join(&id));
     (id, files)
 }
 
-async fn shows(node: &Node, id: &str, field: &str, value: Value) {
+async fn wait_for_field(node: &Node, id: &str, field: &str, value: Value) {
     eventually(&format!("{field} of {id} is {value}"), async || {
         (node.client().show(id).await.expect(200).json()[field] == value).then_some(())
     })
     .await;
 }
 
-async fn counts(node: &Node, metric: &str, count: f64) {
+async fn wait_for_metric(node: &Node, metric: &str, count: f64) {
     eventually(&format!("{metric} is {count}"), async || {
         (node.metric(metric).await == count).then_some(())
     })
     .await;
 }
 
-pub(crate) async fn holds(file: &PathBuf, data: &Bytes) {
+pub(crate) async fn wait_for_content(file: &PathBuf, data: &Bytes) {
     eventually(&format!("{file:?} is sound"), async || {
         fs::read(file).ok().filter(|found| found == data)
     })
     .await;
 }
 
-pub(crate) fn rot(file: &PathBuf, at: usize) {
+pub(crate) fn corrupt_file(file: &PathBuf, at: usize) {
     let mut data = fs::read(file).unwrap();
     data[at] ^= 1;
     fs::write(file, data).unwrap();
 }
 
-async fn order(node: &Node, words: &str) -> String {
+async fn run_command(node: &Node, words: &str) -> String {
     let told = node.command(&Vec::from_iter(words.split(' '))).await;
     assert_eq!(told.code, Some(0), "{words}: {}", told.stderr);
     told.stdout
@@ -84,16 +87,16 @@ async fn order(node: &Node, words: &str) -> String {
 #[tokio::test]
 async fn lost_cut_and_rotten_copies_are_made_anew_even_where_both_have_rotted() {
     let (node, data) = (two_stores().start().await, random_bytes(2 * MIB + 1, 1));
-    let image = async || twice(&node, &data).await.1;
+    let image = async || image_in_two_stores(&node, &data).await.1;
     let (lost, cut, rotten, both) = tokio::join!(image(), image(), image(), image());
     fs::remove_file(&lost[0]).unwrap();
     fs::write(&cut[1], &data[..MIB]).unwrap();
-    rot(&rotten[0], MIB);
-    rot(&both[0], 0);
-    rot(&both[1], 2 * MIB);
-    order(&node, "worker run store-auditor").await;
+    corrupt_file(&rotten[0], MIB);
+    corrupt_file(&both[0], 0);
+    corrupt_file(&both[1], 2 * MIB);
+    run_command(&node, "worker run store-auditor").await;
     for file in [lost, cut, rotten, both].as_flattened() {
-        holds(file, &data).await;
+        wait_for_content(file, &data).await;
     }
     eventually("the doctor finds nothing", async || {
         (node.command(&["doctor"]).await.code == Some(0)).then_some(())
@@ -109,29 +112,29 @@ async fn lost_cut_and_rotten_copies_are_made_anew_even_where_both_have_rotted() 
 #[tokio::test]
 async fn a_sole_copy_is_made_anew_from_the_cache() {
     let (node, data) = (
-        brisk(Setup::new()).start().await,
+        with_fast_workers(Setup::new()).start().await,
         random_bytes(2 * MIB + 1, 2),
     );
-    let id = node.client().active(json!({}), data.clone()).await;
+    let id = node.client().create_active(json!({}), data.clone()).await;
     node.client().download(&id).await.expect(200);
     let file = node.images().join(&id);
     fs::remove_file(&file).unwrap();
-    order(&node, "worker run store-scanner").await;
-    holds(&file, &data).await;
-    rot(&file, MIB);
-    order(&node, "worker run store-auditor").await;
-    holds(&file, &data).await;
-    shows(&node, &id, "os_glance_data_error", Value::Null).await;
+    run_command(&node, "worker run store-scanner").await;
+    wait_for_content(&file, &data).await;
+    corrupt_file(&file, MIB);
+    run_command(&node, "worker run store-auditor").await;
+    wait_for_content(&file, &data).await;
+    wait_for_field(&node, &id, "os_glance_data_error", Value::Null).await;
 }
 
 #[tokio::test]
 async fn a_download_that_meets_a_defect_has_it_healed_without_waiting_for_a_pass() {
     let (node, data) = (two_stores().start().await, random_bytes(2 * MIB + 1, 4));
-    let (id, files) = twice(&node, &data).await;
-    rot(&files[0], MIB + 5);
+    let (id, files) = image_in_two_stores(&node, &data).await;
+    corrupt_file(&files[0], MIB + 5);
     assert!(node.client().download(&id).await.expect(200).body == data);
-    holds(&files[0], &data).await;
-    node.logs("in 1 of 3 chunks, the first at byte 1048576")
+    wait_for_content(&files[0], &data).await;
+    node.wait_for_log("in 1 of 3 chunks, the first at byte 1048576")
         .await;
     let audited = node.worker("store-auditor", |_| true).await;
     assert_eq!(audited["report"]["passes"], 0);
@@ -140,18 +143,18 @@ async fn a_download_that_meets_a_defect_has_it_healed_without_waiting_for_a_pass
 #[tokio::test]
 async fn the_only_good_chunk_is_kept_though_it_lay_in_no_copy_and_nothing_was_marked() {
     let node = two_stores().start().await;
-    order(&node, "worker pause replicator").await;
-    order(&node, "worker pause store-auditor").await;
+    run_command(&node, "worker pause replicator").await;
+    run_command(&node, "worker pause store-auditor").await;
     let data = random_bytes(MIB + 1, 5);
-    let id = node.client().active(json!({}), data.clone()).await;
+    let id = node.client().create_active(json!({}), data.clone()).await;
     let files = [node.images(), node.folder().join("second")].map(|folder| folder.join(&id));
     fs::write(&files[1], &data).unwrap();
-    rot(&files[0], 0);
-    rot(&files[1], MIB);
-    order(&node, "worker resume replicator").await;
-    holds(&files[1], &data).await;
-    order(&node, "worker resume store-auditor").await;
-    holds(&files[0], &data).await;
+    corrupt_file(&files[0], 0);
+    corrupt_file(&files[1], MIB);
+    run_command(&node, "worker resume replicator").await;
+    wait_for_content(&files[1], &data).await;
+    run_command(&node, "worker resume store-auditor").await;
+    wait_for_content(&files[0], &data).await;
 }
 
 #[tokio::test]
@@ -161,32 +164,32 @@ async fn a_deleted_image_that_can_be_restored_is_healed_and_keeps_its_time_of_de
         .start()
         .await;
     let (client, data) = (node.client(), random_bytes(MIB + 1, 11));
-    let (id, files) = twice(&node, &data).await;
+    let (id, files) = image_in_two_stores(&node, &data).await;
     client.remove(&id).await.expect(204);
     let deleted = client.get("/v2/deleted_images").await.expect(200).json();
-    rot(&files[0], 0);
-    order(&node, "worker run store-auditor").await;
-    holds(&files[0], &data).await;
+    corrupt_file(&files[0], 0);
+    run_command(&node, "worker run store-auditor").await;
+    wait_for_content(&files[0], &data).await;
     fs::remove_file(&files[1]).unwrap();
-    order(&node, "worker run store-scanner").await;
-    holds(&files[1], &data).await;
+    run_command(&node, "worker run store-scanner").await;
+    wait_for_content(&files[1], &data).await;
     client.show(&id).await.expect(404);
     assert_eq!(client.get("/v2/deleted_images").await.json(), deleted);
-    client.act(&id, "restore").await.expect(204);
+    client.post_action(&id, "restore").await.expect(204);
     assert!(client.download(&id).await.expect(200).body == data);
 }
 
 #[tokio::test]
 async fn a_delete_that_comes_late_and_takes_the_new_copy_loses_nothing_also_after_a_restart() {
-    let setup = brisk(Setup::new()).set("workers.replicator.keep_spooled", "1h");
+    let setup = with_fast_workers(Setup::new()).set("workers.replicator.keep_spooled", "1h");
     let (mut node, data) = (setup.start().await, random_bytes(MIB + 1, 6));
-    let id = node.client().active(json!({}), data.clone()).await;
+    let id = node.client().create_active(json!({}), data.clone()).await;
     node.client().download(&id).await.expect(200);
     let file = node.images().join(&id);
-    rot(&file, 0);
-    order(&node, "worker run store-auditor").await;
-    holds(&file, &data).await;
-    shows(&node, &id, "os_glance_data_error", Value::Null).await;
+    corrupt_file(&file, 0);
+    run_command(&node, "worker run store-auditor").await;
+    wait_for_content(&file, &data).await;
+    wait_for_field(&node, &id, "os_glance_data_error", Value::Null).await;
 
     node.kill();
     fs::remove_dir_all(node.data().join("cache")).unwrap();
@@ -194,8 +197,8 @@ async fn a_delete_that_comes_late_and_takes_the_new_copy_loses_nothing_also_afte
     let spools = |count| move |status: &Value| status["report"]["details"]["spooled"] == count;
     node.worker("replicator", spools(1)).await;
     fs::remove_file(&file).unwrap();
-    order(&node, "worker run store-scanner").await;
-    holds(&file, &data).await;
+    run_command(&node, "worker run store-scanner").await;
+    wait_for_content(&file, &data).await;
 
     node.client().remove(&id).await.expect(204);
     node.worker("replicator", spools(0)).await;
@@ -205,36 +208,36 @@ async fn a_delete_that_comes_late_and_takes_the_new_copy_loses_nothing_also_afte
 #[tokio::test]
 async fn a_spooled_image_stays_while_no_copy_is_found_sound_and_while_it_has_chunks_that_none_has()
 {
-    let setup = brisk(Setup::new()).set("workers.store_auditor.interval", "0s");
+    let setup = with_fast_workers(Setup::new()).set("workers.store_auditor.interval", "0s");
     let (mut node, data) = (setup.start().await, random_bytes(MIB + 1, 7));
-    let id = node.client().active(json!({}), data.clone()).await;
-    order(&node, "worker pause store-auditor").await;
+    let id = node.client().create_active(json!({}), data.clone()).await;
+    run_command(&node, "worker pause store-auditor").await;
     node.kill();
     let (file, spool) = (node.images().join(&id), node.data().join("spool"));
     fs::create_dir(&spool).unwrap();
     fs::write(spool.join(".glimpse-store"), "").unwrap();
     let spooled = spool.join(&id);
     fs::write(&spooled, &data).unwrap();
-    rot(&file, 0);
-    rot(&spooled, MIB);
+    corrupt_file(&file, 0);
+    corrupt_file(&spooled, MIB);
     node.restart().await;
-    node.logs("is not found sound").await;
+    node.wait_for_log("is not found sound").await;
 
-    order(&node, "worker resume store-auditor").await;
-    node.logs("no copy and no cache gives the chunk at byte 0")
+    run_command(&node, "worker resume store-auditor").await;
+    node.wait_for_log("no copy and no cache gives the chunk at byte 0")
         .await;
-    rot(&spooled, MIB);
-    holds(&file, &data).await;
+    corrupt_file(&spooled, MIB);
+    wait_for_content(&file, &data).await;
     eventually("an empty spool", async || (!spooled.exists()).then_some(())).await;
 }
 
 #[tokio::test]
 async fn what_a_dry_auditor_finds_is_not_marked_and_what_waits_for_a_window_is_not_copied() {
     let node = two_stores().start().await;
-    let (id, files) = twice(&node, &"data".into()).await;
-    order(&node, "worker set store-scanner dry_run=true").await;
+    let (id, files) = image_in_two_stores(&node, &"data".into()).await;
+    run_command(&node, "worker set store-scanner dry_run=true").await;
     fs::remove_file(&files[0]).unwrap();
-    order(&node, "worker run store-scanner").await;
+    run_command(&node, "worker run store-scanner").await;
     node.worker("store-scanner", |status| status["report"]["found"] == 1)
         .await;
     assert_eq!(node.command(&["doctor", "copies"]).await.code, Some(0));
@@ -245,38 +248,38 @@ async fn what_a_dry_auditor_finds_is_not_marked_and_what_waits_for_a_window_is_n
         status["activity"] == "outside_window"
     })
     .await;
-    order(&node, "worker set store-scanner dry_run=").await;
+    run_command(&node, "worker set store-scanner dry_run=").await;
     eventually("the copy is marked", async || {
         let told = node.command(&["doctor", "copies"]).await;
         told.stdout.contains(&id).then_some(())
     })
     .await;
     assert!(!files[0].exists());
-    order(&node, "worker set replicator window=").await;
-    holds(&files[0], &"data".into()).await;
+    run_command(&node, "worker set replicator window=").await;
+    wait_for_content(&files[0], &"data".into()).await;
 }
 
 #[tokio::test]
 async fn a_lost_image_is_counted_and_its_wait_is_measured_until_it_is_deleted() {
-    let node = brisk(Setup::new()).start().await;
-    let id = node.client().active(json!({}), "data").await;
+    let node = with_fast_workers(Setup::new()).start().await;
+    let id = node.client().create_active(json!({}), "data").await;
     fs::remove_file(node.images().join(&id)).unwrap();
-    order(&node, "worker run store-scanner").await;
-    counts(&node, "images_lost", 1.0).await;
+    run_command(&node, "worker run store-scanner").await;
+    wait_for_metric(&node, "images_lost", 1.0).await;
     eventually("the backlog has an age", async || {
-        let age = node.metric_of("worker_backlog_age_seconds", &["replicator"]);
+        let age = node.metric_with_labels("worker_backlog_age_seconds", &["replicator"]);
         (age.await > 0.0).then_some(())
     })
     .await;
     node.client().remove(&id).await.expect(204);
-    order(&node, "worker run replicator").await;
-    counts(&node, "images_lost", 0.0).await;
+    run_command(&node, "worker run replicator").await;
+    wait_for_metric(&node, "images_lost", 0.0).await;
 }
 
 #[tokio::test]
 async fn an_image_without_a_sound_copy_tells_its_owner_and_keeps_what_is_left_until_one_is_put_back()
  {
-    let node = brisk(Setup::trusted()).start().await;
+    let node = with_fast_workers(Setup::trusted()).start().await;
     let (owner, other) = (Persona::member("p"), Persona::member("q"));
     let (owner, other, data) = (
         node.client_of(&owner),
@@ -284,12 +287,12 @@ async fn an_image_without_a_sound_copy_tells_its_owner_and_keeps_what_is_left_un
         random_bytes(MIB, 3),
     );
     let id = owner
-        .active(json!({"visibility": "community"}), data.clone())
+        .create_active(json!({"visibility": "community"}), data.clone())
         .await;
     let file = node.images().join(&id);
-    rot(&file, 7);
+    corrupt_file(&file, 7);
     let rotten = fs::read(&file).unwrap();
-    order(&node, "worker run store-auditor").await;
+    run_command(&node, "worker run store-auditor").await;
     node.worker("replicator", |status| status["report"]["quarantined"] == 1)
         .await;
     let seen = owner.show(&id).await.expect(200).json();
@@ -314,11 +317,11 @@ async fn an_image_without_a_sound_copy_tells_its_owner_and_keeps_what_is_left_un
         doctor.stdout
     );
 
-    counts(&node, "images_lost", 1.0).await;
+    wait_for_metric(&node, "images_lost", 1.0).await;
 
     fs::write(&file, &data).unwrap();
-    order(&node, "worker run replicator").await;
-    counts(&node, "images_lost", 0.0).await;
+    run_command(&node, "worker run replicator").await;
+    wait_for_metric(&node, "images_lost", 0.0).await;
     eventually("the mark is gone", async || {
         (!owner.show(&id).await.text().contains("os_glance")).then_some(())
     })
@@ -328,43 +331,50 @@ async fn an_image_without_a_sound_copy_tells_its_owner_and_keeps_what_is_left_un
 #[tokio::test]
 async fn rules_place_the_images_that_they_select_and_a_dry_run_only_says_so() {
     let rules = json!([{"store": "second", "properties": {"tier": "gold"}}]);
-    let node = placing(brisk(Setup::new().more_stores("second")), rules)
-        .start()
+    let node = with_placement(
+        with_fast_workers(Setup::new().add_file_store("second")),
+        rules,
+    )
+    .start()
+    .await;
+    run_command(&node, "worker set replicator dry_run=true").await;
+    let plain = node.client().create_active(json!({}), "plain").await;
+    let gold = node
+        .client()
+        .create_active(json!({"tier": "gold"}), "gold")
         .await;
-    order(&node, "worker set replicator dry_run=true").await;
-    let plain = node.client().active(json!({}), "plain").await;
-    let gold = node.client().active(json!({"tier": "gold"}), "gold").await;
     node.worker("replicator", |status| {
         status["report"]["findings"].to_string().contains(&gold)
     })
     .await;
     assert!(node.files_of("second").is_empty());
-    counts(&node, "images_short_of_copies", 1.0).await;
+    wait_for_metric(&node, "images_short_of_copies", 1.0).await;
 
-    order(&node, "worker set replicator dry_run=").await;
-    shows(&node, &gold, "stores", json!("local,second")).await;
+    run_command(&node, "worker set replicator dry_run=").await;
+    wait_for_field(&node, &gold, "stores", json!("local,second")).await;
     assert_eq!(node.client().show(&plain).await.field("stores"), "local");
     assert_eq!(node.files_of("second").len(), 1);
-    counts(&node, "images_short_of_copies", 0.0).await;
+    wait_for_metric(&node, "images_short_of_copies", 0.0).await;
 }
 
 #[tokio::test]
 async fn a_source_that_is_too_slow_holds_up_no_other_image() {
-    let setup = placing(
-        brisk(Setup::new().more_stores("second")),
+    let setup = with_placement(
+        with_fast_workers(Setup::new().add_file_store("second")),
         json!([{"store": "second"}]),
     );
     let (node, origin) = (
-        patient(setup.set("workers.replicator.patience", "2s")).await,
+        start_with_long_timeout(setup.set("workers.replicator.patience", "2s")).await,
         Origin::start().await,
     );
     origin.put("image", "slow");
-    let slow = located(&node.client(), &origin.faulty("held:0", "image")).await;
-    let other = node.client().active(json!({}), "data").await;
-    shows(&node, &other, "stores", json!("local,second")).await;
-    node.logs("slower than workers.replicator.min_rate").await;
+    let slow = create_with_location(&node.client(), &origin.faulty("held:0", "image")).await;
+    let other = node.client().create_active(json!({}), "data").await;
+    wait_for_field(&node, &other, "stores", json!("local,second")).await;
+    node.wait_for_log("slower than workers.replicator.min_rate")
+        .await;
     origin.put("open", "");
-    shows(&node, &slow, "stores", json!("web,second")).await;
+    wait_for_field(&node, &slow, "stores", json!("web,second")).await;
 }
 
 #[tokio::test]
@@ -373,7 +383,7 @@ async fn clients_neither_see_nor_set_what_is_known_of_a_copy() {
         .set("api.show_multiple_locations", true)
         .start()
         .await;
-    let id = node.client().active(json!({}), "data").await;
+    let id = node.client().create_active(json!({}), "data").await;
     let mut locations = node.client().show(&id).await.json()["locations"].take();
     let before = locations.clone();
     locations[0]["metadata"]["os_glance_defect"] = json!("missing");
@@ -392,7 +402,7 @@ async fn clients_neither_see_nor_set_what_is_known_of_a_copy() {
 
 #[tokio::test]
 async fn when_too_much_looks_orphaned_nothing_goes_until_that_is_confirmed() {
-    let setup = brisk(Setup::new())
+    let setup = with_fast_workers(Setup::new())
         .set("workers.reaper.max_orphans", 2)
         .set("workers.reaper.orphan_grace", "1ms");
     let node = setup.start().await;
@@ -406,20 +416,20 @@ async fn when_too_much_looks_orphaned_nothing_goes_until_that_is_confirmed() {
     let searches_twice = async || {
         for _ in 0..2 {
             let before = passes(&node.worker("reaper", |_| true).await);
-            order(&node, "worker run reaper").await;
+            run_command(&node, "worker run reaper").await;
             node.worker("reaper", |status| passes(status) > before)
                 .await;
         }
     };
-    node.client().active(json!({}), "data").await;
+    node.client().create_active(json!({}), "data").await;
     for _ in 0..3 {
-        let id = node.client().created(json!({})).await;
+        let id = node.client().create_queued(json!({})).await;
         node.client().remove(&id).await.expect(204);
         fs::write(node.images().join(id), "another cloud's").unwrap();
     }
     searches_twice().await;
     assert_eq!(node.stored_files().len(), 4);
-    node.logs("too much looks orphaned").await;
+    node.wait_for_log("too much looks orphaned").await;
     let doctor = node.command(&["doctor", "orphans"]).await;
     assert!(
         doctor.code == Some(1) && doctor.stdout.contains("3 of 4 objects"),
@@ -427,40 +437,40 @@ async fn when_too_much_looks_orphaned_nothing_goes_until_that_is_confirmed() {
         doctor.stdout
     );
 
-    order(&node, "worker confirm reaper").await;
-    node.keeps(1).await;
+    run_command(&node, "worker confirm reaper").await;
+    node.wait_for_file_count(1).await;
 }
 
 #[tokio::test]
 async fn a_dry_reaper_names_what_it_would_remove_and_what_is_overdue() {
     for (overdue, expected) in [("1h", "would remove it"), ("1ms", "overdue for removal")] {
-        let node = brisk(Setup::new())
+        let node = with_fast_workers(Setup::new())
             .set("workers.reaper.overdue", overdue)
             .start()
             .await;
-        order(&node, "worker set reaper dry_run=true").await;
-        let id = node.client().active(json!({}), "data").await;
+        run_command(&node, "worker set reaper dry_run=true").await;
+        let id = node.client().create_active(json!({}), "data").await;
         node.client().remove(&id).await.expect(204);
         let tells = |status: &Value| status["report"]["findings"].to_string().contains(expected);
         assert_eq!(node.worker("reaper", tells).await["report"]["backlog"], 1);
         assert_eq!(node.stored_files().len(), 1);
-        order(&node, "worker set reaper dry_run=").await;
-        node.keeps(0).await;
+        run_command(&node, "worker set reaper dry_run=").await;
+        node.wait_for_file_count(0).await;
     }
 }
 
 #[tokio::test]
 async fn the_doctor_names_all_that_is_left_behind_or_missing_and_changes_nothing() {
-    let setup = brisk(Setup::new())
+    let setup = with_fast_workers(Setup::new())
         .set("workers.reaper.overdue", "1ms")
         .set("workers.reaper.max_orphans", 0);
     let node = setup.start().await;
     for worker in ["reaper", "importer"] {
-        order(&node, &format!("worker pause {worker}")).await;
+        run_command(&node, &format!("worker pause {worker}")).await;
         node.worker(worker, |it| it["activity"] == "paused").await;
     }
     let client = node.client();
-    let image = || client.active(json!({}), "data");
+    let image = || client.create_active(json!({}), "data");
     let (deleted, lost) = (image().await, image().await);
     client.remove(&deleted).await.expect(204);
     fs::remove_file(node.images().join(&lost)).unwrap();
@@ -483,29 +493,29 @@ async fn the_doctor_names_all_that_is_left_behind_or_missing_and_changes_nothing
         (2, 1)
     );
 
-    order(&node, "worker resume importer").await;
-    order(&node, "worker run importer").await;
+    run_command(&node, "worker resume importer").await;
+    run_command(&node, "worker run importer").await;
     eventually("the staged file is gone", async || {
         node.staged_files().is_empty().then_some(())
     })
     .await;
-    order(&node, "worker resume reaper").await;
-    node.logs("has waited too long").await;
-    node.keeps(1).await;
+    run_command(&node, "worker resume reaper").await;
+    node.wait_for_log("has waited too long").await;
+    node.wait_for_file_count(1).await;
 }
 
 #[tokio::test]
 async fn the_reaper_keeps_to_its_pace_and_tells_of_what_it_cannot_remove() {
-    let setup = brisk(Setup::new())
+    let setup = with_fast_workers(Setup::new())
         .set("workers.quarantine_after", 2)
         .set("workers.reaper.first_backoff", "10ms")
         .set("workers.reaper.removals_per_second", 1)
         .set("workers.reaper.batch", 2);
     let node = setup.start().await;
-    order(&node, "worker pause reaper").await;
+    run_command(&node, "worker pause reaper").await;
     let mut ids = Vec::new();
     for _ in 0..40 {
-        ids.push(node.client().active(json!({}), "data").await);
+        ids.push(node.client().create_active(json!({}), "data").await);
     }
     // Replace one object with a non-empty directory, so that deleting it always fails.
     let stuck = node.images().join(&ids[0]);
@@ -515,18 +525,18 @@ async fn the_reaper_keeps_to_its_pace_and_tells_of_what_it_cannot_remove() {
         node.client().remove(id).await.expect(204);
     }
     let resumed = Instant::now();
-    order(&node, "worker resume reaper").await;
+    run_command(&node, "worker resume reaper").await;
     let has_second_batch = |it: &Value| it["report"]["healed"].as_u64() > Some(2);
     let status = node.worker("reaper", has_second_batch).await;
     // Check only a lower bound, which holds however busy the machine is.
     assert!(resumed.elapsed() > Duration::from_secs(1), "{status}");
 
-    order(&node, "worker set reaper items_per_second=0").await;
+    run_command(&node, "worker set reaper items_per_second=0").await;
     let is_done = |it: &Value| it["report"]["healed"] == 39 && it["report"]["quarantined"] == 1;
     let report = node.worker("reaper", is_done).await["report"].take();
     assert!(report["findings"].to_string().contains(&ids[0]), "{report}");
     assert!(report["last_pass"].as_str().unwrap() < report["next_pass"].as_str().unwrap());
-    let metric = async |name| node.metric_of(name, &["reaper"]).await;
+    let metric = async |name| node.metric_with_labels(name, &["reaper"]).await;
     for (name, count) in [
         ("worker_items_total", 39.0),
         ("worker_healed_total", 39.0),
@@ -546,7 +556,7 @@ async fn the_reaper_keeps_to_its_pace_and_tells_of_what_it_cannot_remove() {
 #[tokio::test]
 async fn copies_are_kept_made_while_stores_come_and_go() {
     let (mut node, data) = (two_stores().start().await, random_bytes(1000, 9));
-    let (id, [file, _]) = twice(&node, &data).await;
+    let (id, [file, _]) = image_in_two_stores(&node, &data).await;
     node.stop().await;
     let store = |name: &str, path| json!({"name": name, "type": "file", "path": path, "default": name == "local"});
     let third = node.folder().join("third");
@@ -557,10 +567,10 @@ async fn copies_are_kept_made_while_stores_come_and_go() {
         toml::Value::try_from(json!([{"store": "third"}])).unwrap(),
     );
     node.restart().await;
-    holds(&third.join(&id), &data).await;
-    rot(&file, 0);
-    order(&node, "worker run store-auditor").await;
-    holds(&file, &data).await;
+    wait_for_content(&third.join(&id), &data).await;
+    corrupt_file(&file, 0);
+    run_command(&node, "worker run store-auditor").await;
+    wait_for_content(&file, &data).await;
 }
 
 #[tokio::test]
@@ -577,7 +587,9 @@ async fn a_rule_that_cannot_hold_is_refused_by_its_key() {
             "placement[0].nodes",
         ),
     ] {
-        let refusal = placing(Setup::new(), json!([rule])).refused().await;
+        let refusal = with_placement(Setup::new(), json!([rule]))
+            .start_expecting_failure()
+            .await;
         assert!(refusal.output.contains(key), "{}", refusal.output);
     }
 }

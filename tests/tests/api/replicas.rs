@@ -7,18 +7,19 @@ use glimpse_tests::{Node, Setup, eventually, free_port, random_bytes};
 use serde_json::json;
 
 use crate::{
-    cluster::{self, patient, start_each},
-    membership::{join, member, named},
-    repair::{brisk, holds, placing, rot},
+    cluster::{self, start_each, with_long_election_timeout},
+    membership::{join, member, named_setup},
+    repair::{corrupt_file, wait_for_content, with_fast_workers, with_placement},
 };
 
 const MIB: usize = 1 << 20;
 
 type Images = Vec<(String, Bytes)>;
 
-fn twice(setup: Setup) -> Setup {
-    let setup = brisk(patient(setup)).set("workers.duty_lease", "2s");
-    placing(setup, json!([{"store": "local", "copies": 2}]))
+fn with_two_copies(setup: Setup) -> Setup {
+    let setup =
+        with_fast_workers(with_long_election_timeout(setup)).set("workers.duty_lease", "2s");
+    with_placement(setup, json!([{"store": "local", "copies": 2}]))
 }
 
 /// Uploads `count` images, round-robin through the nodes.
@@ -33,19 +34,22 @@ async fn upload(nodes: &[Node], count: usize) -> Images {
             },
             number as u64,
         );
-        images.push((node.client().active(json!({}), data.clone()).await, data));
+        images.push((
+            node.client().create_active(json!({}), data.clone()).await,
+            data,
+        ));
     }
     images
 }
 
-fn held_by(node: &Node) -> BTreeSet<String> {
+fn images_stored_on(node: &Node) -> BTreeSet<String> {
     let name = |file: std::path::PathBuf| file.file_name().unwrap().to_str().unwrap().to_owned();
     node.stored_files().into_iter().map(name).collect()
 }
 
 /// Waits until the nodes hold exactly `copies` intact copies of each image and no other files, and no replicator has a
 /// backlog.
-async fn settled(nodes: &[Node], images: &Images, copies: usize) {
+async fn wait_for_copies(nodes: &[Node], images: &Images, copies: usize) {
     eventually(&format!("{copies} copies of each image"), async || {
         for node in nodes {
             let doctor = node.admin().call("POST", "/doctor/copies").send().await;
@@ -58,14 +62,14 @@ async fn settled(nodes: &[Node], images: &Images, copies: usize) {
                 |node: &&Node| fs::read(node.images().join(id)).is_ok_and(|found| found == *data);
             nodes.iter().filter(sound).count() == copies
         };
-        let files: usize = nodes.iter().map(|node| held_by(node).len()).sum();
+        let files: usize = nodes.iter().map(|node| images_stored_on(node).len()).sum();
         (images.iter().all(is_kept) && files == copies * images.len()).then_some(())
     })
     .await;
 }
 
 /// Requests a drain of `node-1` until the command reports `why` as the obstacle.
-async fn drain_waits(asked: &Node, why: &str) {
+async fn wait_for_drain_obstacle(asked: &Node, why: &str) {
     eventually(why, async || {
         let drain = ["cluster", "drain", "node-1", "--no-wait"];
         asked
@@ -79,7 +83,7 @@ async fn drain_waits(asked: &Node, why: &str) {
 }
 
 /// Asserts that every node serves every image, once the cluster has a leader.
-async fn are_served(nodes: &[Node], images: &Images) {
+async fn assert_all_served(nodes: &[Node], images: &Images) {
     for node in nodes {
         for (id, data) in images {
             let client = node.client();
@@ -94,10 +98,10 @@ async fn are_served(nodes: &[Node], images: &Images) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_is_destroyed_with_its_disk_and_replaced_and_no_image_is_ever_missed() {
-    let setup = || twice(Setup::new()).set("workers.absence", "3s");
+    let setup = || with_two_copies(Setup::new()).set("workers.absence", "3s");
     let mut nodes = start_each(3, setup).await;
     let images = upload(&nodes, 18).await;
-    settled(&nodes, &images, 2).await;
+    wait_for_copies(&nodes, &images, 2).await;
 
     // Move leadership to a node that survives. Without a leader no node responds, whatever is on its disk.
     eventually("the first node leads", async || {
@@ -118,19 +122,19 @@ async fn a_node_is_destroyed_with_its_disk_and_replaced_and_no_image_is_ever_mis
     });
     let mut destroyed = nodes.pop().unwrap();
     destroyed.kill();
-    assert!(!held_by(&destroyed).is_empty());
+    assert!(!images_stored_on(&destroyed).is_empty());
     fs::remove_dir_all(destroyed.data()).unwrap();
-    are_served(&nodes, &images).await;
-    settled(&nodes, &images, 2).await;
+    assert_all_served(&nodes, &images).await;
+    wait_for_copies(&nodes, &images, 2).await;
 
     let door = member(&nodes[0], "node-0").await;
-    nodes.push(join(named(setup(), "node-2").0, &door, &["--replace"]).await);
+    nodes.push(join(named_setup(setup(), "node-2").0, &door, &["--replace"]).await);
     eventually("the new node is being filled", async || {
-        (!held_by(&nodes[2]).is_empty()).then_some(())
+        (!images_stored_on(&nodes[2]).is_empty()).then_some(())
     })
     .await;
-    are_served(&nodes, &images).await;
-    settled(&nodes, &images, 2).await;
+    assert_all_served(&nodes, &images).await;
+    wait_for_copies(&nodes, &images, 2).await;
     stop.send(()).expect("a download has failed");
     reader.await.unwrap();
 
@@ -138,22 +142,22 @@ async fn a_node_is_destroyed_with_its_disk_and_replaced_and_no_image_is_ever_mis
         nodes[1].client().remove(id).await.expect(204);
     }
     for node in &nodes {
-        node.keeps(0).await;
+        node.wait_for_file_count(0).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_that_rots_on_one_node_is_made_anew_from_another() {
-    let nodes = start_each(2, || twice(Setup::new())).await;
+    let nodes = start_each(2, || with_two_copies(Setup::new())).await;
     let images = upload(&nodes, 2).await;
-    settled(&nodes, &images, 2).await;
+    wait_for_copies(&nodes, &images, 2).await;
     for (node, (id, data)) in nodes.iter().zip(&images) {
         let file = node.images().join(id);
-        rot(&file, 0);
+        corrupt_file(&file, 0);
         node.command(&["worker", "run", "store-auditor"]).await;
-        holds(&file, data).await;
+        wait_for_content(&file, data).await;
     }
-    settled(&nodes, &images, 2).await;
+    wait_for_copies(&nodes, &images, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -161,7 +165,13 @@ async fn a_sole_copy_is_made_anew_from_the_cache_of_another_node() {
     // Pin the image to this node. Otherwise the other node would take the image over if this node were killed before
     // the registry knew about it.
     let rule = json!([{"store": "local", "nodes": ["node-0"]}]);
-    let mut nodes = start_each(2, || placing(brisk(patient(Setup::new())), rule.clone())).await;
+    let mut nodes = start_each(2, || {
+        with_placement(
+            with_fast_workers(with_long_election_timeout(Setup::new())),
+            rule.clone(),
+        )
+    })
+    .await;
     let (id, data) = &upload(&nodes, 1).await[0];
     nodes[1].client().download(id).await.expect(200);
     nodes[0].kill();
@@ -170,17 +180,20 @@ async fn a_sole_copy_is_made_anew_from_the_cache_of_another_node() {
     let file = nodes[0].images().join(id);
     fs::remove_file(&file).unwrap();
     nodes[0].command(&["worker", "run", "store-scanner"]).await;
-    holds(&file, data).await;
+    wait_for_content(&file, data).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rules_that_name_nodes_put_a_copy_into_each_rack() {
     let rack = |nodes: &[&str]| json!({"store": "local", "nodes": nodes});
     let rules = json!([rack(&["node-0", "node-1"]), rack(&["node-2", "nod-3"])]);
-    let nodes = start_each(3, || placing(twice(Setup::new()), rules.clone())).await;
+    let nodes = start_each(3, || {
+        with_placement(with_two_copies(Setup::new()), rules.clone())
+    })
+    .await;
     let images = upload(&nodes, 9).await;
-    settled(&nodes, &images, 2).await;
-    assert_eq!(held_by(&nodes[2]).len(), images.len());
+    wait_for_copies(&nodes, &images, 2).await;
+    assert_eq!(images_stored_on(&nodes[2]).len(), images.len());
     let told = nodes[0].command(&["doctor", "copies"]).await.stdout;
     assert!(told.contains(r#""nod-3" is no member"#), "{told}");
     eventually("the last of a rack is not drained", async || {
@@ -189,13 +202,13 @@ async fn rules_that_name_nodes_put_a_copy_into_each_rack() {
         told.stdout.contains("needs 2 nodes").then_some(())
     })
     .await;
-    assert_eq!(held_by(&nodes[2]).len(), images.len());
+    assert_eq!(images_stored_on(&nodes[2]).len(), images.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_disk_is_full_is_passed_over() {
     let setup = || {
-        twice(Setup::new())
+        with_two_copies(Setup::new())
             .set("workers.absence", "4s")
             .set("workers.quarantine", "1h")
     };
@@ -205,41 +218,44 @@ async fn a_node_whose_disk_is_full_is_passed_over() {
     nodes[2].restart().await;
     cluster::leader(&nodes).await;
     let images = upload(&nodes[..2], 16).await;
-    settled(&nodes, &images, 2).await;
-    assert!(held_by(&nodes[2]).is_empty());
-    nodes[2].logs("node.keep_free").await;
+    wait_for_copies(&nodes, &images, 2).await;
+    assert!(images_stored_on(&nodes[2]).is_empty());
+    nodes[2].wait_for_log("node.keep_free").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drain_moves_a_deleted_image_that_could_be_restored_only_from_that_node() {
-    let setup = || brisk(patient(Setup::new())).set("workers.reaper.keep_deleted", "1h");
+    let setup = || {
+        with_fast_workers(with_long_election_timeout(Setup::new()))
+            .set("workers.reaper.keep_deleted", "1h")
+    };
     let nodes = start_each(2, setup).await;
     let images = upload(&nodes[1..], 1).await;
     let id = images[0].0.as_str();
     nodes[1].client().remove(id).await.expect(204);
-    drain_waits(&nodes[0], "holds no copies").await;
-    nodes[1].keeps(0).await;
+    wait_for_drain_obstacle(&nodes[0], "holds no copies").await;
+    nodes[1].wait_for_file_count(0).await;
     let restored = nodes[0].command(&["image", "restore", id]).await;
     assert_eq!(restored.code, Some(0), "{}", restored.stderr);
-    settled(&nodes[..1], &images, 1).await;
-    are_served(&nodes[..1], &images).await;
+    wait_for_copies(&nodes[..1], &images, 1).await;
+    assert_all_served(&nodes[..1], &images).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drain_believes_no_record_of_a_deleted_image_and_waits_for_the_spool() {
     let setup = || {
-        brisk(patient(Setup::new()))
+        with_fast_workers(with_long_election_timeout(Setup::new()))
             .set("workers.absence", "2s")
             .set("workers.reaper.keep_deleted", "1h")
             .set("workers.replicator.keep_spooled", "1h")
     };
     let copies = |count: usize| json!([{"store": "local", "copies": count}]);
-    let mut nodes = start_each(2, || placing(setup(), copies(2))).await;
+    let mut nodes = start_each(2, || with_placement(setup(), copies(2))).await;
     let images = upload(&nodes, 1).await;
-    settled(&nodes, &images, 2).await;
+    wait_for_copies(&nodes, &images, 2).await;
     let (id, data) = &images[0];
     nodes[0].client().remove(id).await.expect(204);
-    drain_waits(&nodes[0], "needs 2 nodes").await;
+    wait_for_drain_obstacle(&nodes[0], "needs 2 nodes").await;
 
     // With only one copy required, the drain can proceed. But the other copy that the image record lists is gone.
     let other = nodes[0].images().join(id);
@@ -249,7 +265,7 @@ async fn a_drain_believes_no_record_of_a_deleted_image_and_waits_for_the_spool()
         node.configure("placement", toml::Value::try_from(copies(1)).unwrap());
     }
     futures_util::future::join_all(nodes.iter_mut().map(Node::restart)).await;
-    nodes[1].keeps(0).await;
+    nodes[1].wait_for_file_count(0).await;
     assert!(fs::read(&other).unwrap() == *data);
 
     nodes[1].kill();
@@ -258,19 +274,20 @@ async fn a_drain_believes_no_record_of_a_deleted_image_and_waits_for_the_spool()
     fs::write(spool.join(".glimpse-store"), "").unwrap();
     fs::write(spool.join(id), data).unwrap();
     nodes[1].restart().await;
-    drain_waits(&nodes[0], "in its spool").await;
+    wait_for_drain_obstacle(&nodes[0], "in its spool").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drained_node_gives_its_copies_to_the_others_and_can_leave() {
     for copies in [1, 2] {
         let setup = || match copies {
-            1 => brisk(patient(Setup::new())).set("workers.duty_lease", "2s"),
-            _ => twice(Setup::new()),
+            1 => with_fast_workers(with_long_election_timeout(Setup::new()))
+                .set("workers.duty_lease", "2s"),
+            _ => with_two_copies(Setup::new()),
         };
         let mut nodes = start_each(3, setup).await;
         let images = upload(&nodes, 12).await;
-        settled(&nodes, &images, copies).await;
+        wait_for_copies(&nodes, &images, copies).await;
         let drained = nodes[0].command(&["cluster", "drain", "node-2"]).await;
         assert!(
             drained
@@ -279,31 +296,34 @@ async fn a_drained_node_gives_its_copies_to_the_others_and_can_leave() {
             "{}",
             drained.stderr
         );
-        nodes[2].keeps(0).await;
+        nodes[2].wait_for_file_count(0).await;
         let removed = nodes[0].command(&["cluster", "remove", "node-2"]).await;
         assert_eq!(removed.code, Some(0), "{}", removed.stderr);
         nodes.pop().unwrap().kill();
-        settled(&nodes, &images, copies).await;
-        are_served(&nodes, &images).await;
+        wait_for_copies(&nodes, &images, copies).await;
+        assert_all_served(&nodes, &images).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_node_had_alone_is_copied_to_who_joins_and_is_not_drained_below_the_rule() {
-    let mut first = twice(Setup::new()).set("node.name", "one").start().await;
+    let mut first = with_two_copies(Setup::new())
+        .set("node.name", "one")
+        .start()
+        .await;
     let images = upload(std::slice::from_ref(&first), 3).await;
     first.stop().await;
     let address = format!("127.0.0.1:{}", free_port());
     first.configure("cluster.listen", address.as_str());
     first.restart().await;
     let second = join(
-        named(twice(Setup::new()), "two").0,
+        named_setup(with_two_copies(Setup::new()), "two").0,
         &format!("one@{address}"),
         &[],
     )
     .await;
     let nodes = [first, second];
-    settled(&nodes, &images, 2).await;
+    wait_for_copies(&nodes, &images, 2).await;
 
     let told = nodes[1]
         .command(&["cluster", "drain", "one", "--no-wait"])
@@ -319,13 +339,13 @@ async fn what_a_node_had_alone_is_copied_to_who_joins_and_is_not_drained_below_t
     nodes[1]
         .command(&["cluster", "drain", "one", "--cancel"])
         .await;
-    settled(&nodes, &images, 2).await;
+    wait_for_copies(&nodes, &images, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_that_all_nodes_mount_is_one_copy_and_no_drain_takes_it_away() {
     let shared = tempfile::tempdir().unwrap();
-    let nodes = start_each(3, || twice(cluster::setup(shared.path()))).await;
+    let nodes = start_each(3, || with_two_copies(cluster::setup(shared.path()))).await;
     let first = upload(&nodes, 1).await;
     for node in &nodes {
         eventually("the doctor knows that it is one directory", async || {

@@ -3,9 +3,9 @@
 use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
 
 use glimpse_tests::{
-    Client, Fault, Line, Node, Setup, TestCertificate, command, eventually, free_port, glimpse,
-    random_bytes,
-    sites::{Mixed, replicate, seen},
+    Client, Fault, FaultProxy, Node, Setup, TestCertificate, command, eventually, free_port,
+    glimpse, random_bytes,
+    sites::{MixedImages, comparable_image, replicate},
 };
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -16,12 +16,12 @@ fn url(node: &Node) -> String {
     format!("http://{}", node.address())
 }
 
-async fn two() -> (Node, Node) {
+async fn start_two_nodes() -> (Node, Node) {
     tokio::join!(Node::start(), Node::start())
 }
 
 /// Returns an image's entry in a report, formatted as `result: detail`.
-fn about(report: &Value, id: &str) -> String {
+fn report_entry(report: &Value, id: &str) -> String {
     let mut lines = report["images"].as_array().unwrap().iter();
     let line = lines
         .find(|line| line["id"] == id)
@@ -35,45 +35,45 @@ fn about(report: &Value, id: &str) -> String {
 
 #[tokio::test]
 async fn mixed_images_arrive_equal_though_the_command_is_killed_and_a_second_run_moves_nothing() {
-    let (a, b) = two().await;
-    let images = Mixed::make(&a.client(), 20).await;
+    let (a, b) = start_two_nodes().await;
+    let images = MixedImages::create(&a.client(), 20).await;
     images.copy_interrupted(&url(&a), b.address(), 5).await;
-    images.are_equal(&a.client(), &b.client()).await;
+    images.assert_replicated(&a.client(), &b.client()).await;
     let size = replicate(&["size", &url(&b)], 0).await;
     assert_eq!(size, json!({"images": 20, "bytes": images.bytes()}));
 }
 
 #[tokio::test]
 async fn only_chunks_that_the_target_lacks_cross_either_line() {
-    let (a, b) = two().await;
+    let (a, b) = start_two_nodes().await;
     let base = random_bytes(3 * MIB, 0);
     let data = |seed| [&base[..], &vec![0; MIB], &random_bytes(1000, seed)].concat();
-    let from = Line::start(a.address(), Fault::Cut, 0, 0).await;
-    let to = Line::start(b.address(), Fault::Cut, 0, 0).await;
+    let from = FaultProxy::start(a.address(), Fault::Cut, 0, 0).await;
+    let to = FaultProxy::start(b.address(), Fault::Cut, 0, 0).await;
     // Within one run, images that share chunks wait for each other. A later run finds the chunks already at the
     // target.
     for seeds in [1..5, 5..6] {
-        let mut images = Mixed(Vec::new());
+        let mut images = MixedImages(Vec::new());
         for data in seeds.map(data) {
-            let id = a.client().active(json!({}), data.clone()).await;
+            let id = a.client().create_active(json!({}), data.clone()).await;
             images.0.push((id, Some(data.into())));
         }
         replicate(&["livecopy", &from.url(), &to.url()], 0).await;
-        images.are_equal(&a.client(), &b.client()).await;
+        images.assert_replicated(&a.client(), &b.client()).await;
     }
     for line in [from, to] {
-        assert_eq!(line.moved() / MIB as u64, 3);
+        assert_eq!(line.bytes_forwarded() / MIB as u64, 3);
     }
 }
 
 #[tokio::test]
 async fn differences_are_told_and_a_dry_run_changes_nothing_and_the_next_run_ends_them() {
-    let (a, b) = two().await;
+    let (a, b) = start_two_nodes().await;
     let (source, target, from, to) = (a.client(), b.client(), url(&a), url(&b));
-    let id = source.active(json!({"old": "1"}), "data").await;
+    let id = source.create_active(json!({"old": "1"}), "data").await;
     source.share(&id, "leaves").await.expect(200);
     replicate(&["livecopy", &from, &to], 0).await;
-    assert_eq!(seen(&target, &id).await["members"], json!({}));
+    assert_eq!(comparable_image(&target, &id).await["members"], json!({}));
     replicate(&["livecopy", &from, &to, "--members"], 0).await;
     replicate(&["compare", &from, &to, "--members"], 0).await;
 
@@ -85,17 +85,17 @@ async fn differences_are_told_and_a_dry_run_changes_nothing_and_the_next_run_end
         .delete(&format!("/v2/images/{id}/members/leaves"))
         .await
         .expect(204);
-    source.act(&id, "deactivate").await.expect(204);
-    let new = source.active(json!({}), "new").await;
-    let extra = target.active(json!({}), "extra").await;
+    source.post_action(&id, "deactivate").await.expect(204);
+    let new = source.create_active(json!({}), "new").await;
+    let extra = target.create_active(json!({}), "extra").await;
     replicate(&["livecopy", &from, &to, "--members", "--dry-run"], 0).await;
     let report = replicate(&["compare", &from, &to, "--members"], 1).await;
     assert_eq!(
-        about(&report, &id),
+        report_entry(&report, &id),
         "differs: deactivate, set /old, members"
     );
-    assert_eq!(about(&report, &new), "missing: create, data");
-    assert_eq!(about(&report, &extra), "extra: ");
+    assert_eq!(report_entry(&report, &new), "missing: create, data");
+    assert_eq!(report_entry(&report, &extra), "extra: ");
 
     let told = glimpse(
         a.folder(),
@@ -107,7 +107,10 @@ async fn differences_are_told_and_a_dry_run_changes_nothing_and_the_next_run_end
         told.stdout.ends_with("1 copied, 1 updated, 3 B moved\n"),
         "{told:?}"
     );
-    assert_eq!(seen(&target, &id).await, seen(&source, &id).await);
+    assert_eq!(
+        comparable_image(&target, &id).await,
+        comparable_image(&source, &id).await
+    );
     target.download(&extra).await.expect(200);
 }
 
@@ -116,12 +119,14 @@ async fn filters_choose_images() {
     let node = Node::start().await;
     let (client, site) = (node.client(), url(&node));
     let id = client
-        .active(json!({"owner": "p", "os_hidden": true}), "1")
+        .create_active(json!({"owner": "p", "os_hidden": true}), "1")
         .await;
     client
-        .active(json!({"visibility": "community", "k": "v"}), "22")
+        .create_active(json!({"visibility": "community", "k": "v"}), "22")
         .await;
-    client.active(json!({"owner": "q", "k": "w"}), "4444").await;
+    client
+        .create_active(json!({"owner": "q", "k": "w"}), "4444")
+        .await;
     for (words, bytes) in [
         (&["--image", &id][..], 1),
         (&["--project", "p", "--project", "q"], 5),
@@ -138,27 +143,27 @@ async fn filters_choose_images() {
 
 #[tokio::test]
 async fn what_cannot_be_copied_is_named_and_left_alone_and_stops_nothing_else() {
-    let (a, b) = two().await;
+    let (a, b) = start_two_nodes().await;
     let (source, target, from, to) = (a.client(), b.client(), url(&a), url(&b));
     let mut ids = Vec::new();
     for _ in 0..5 {
-        ids.push(source.active(json!({}), "ours").await);
+        ids.push(source.create_active(json!({}), "ours").await);
     }
     let [other, squatted, deleted, saving, sound] = &ids[..] else {
         unreachable!()
     };
     target
-        .active(json!({"id": other, "name": "theirs"}), "else")
+        .create_active(json!({"id": other, "name": "theirs"}), "else")
         .await;
     target
-        .created(json!({"id": squatted, "owner": "squatter"}))
+        .create_queued(json!({"id": squatted, "owner": "squatter"}))
         .await;
     for id in [deleted, saving] {
-        target.created(json!({"id": id})).await;
+        target.create_queued(json!({"id": id})).await;
     }
     target.remove(deleted).await.expect(204);
-    let standing = b.standing_upload(saving, 100).await;
-    target.reaches(saving, "saving").await;
+    let standing = b.stalled_upload(saving, 100).await;
+    target.wait_for_status(saving, "saving").await;
 
     let report = replicate(&["livecopy", &from, &to, "--retry-for", "0"], 1).await;
     for (id, begins) in [
@@ -171,7 +176,7 @@ async fn what_cannot_be_copied_is_named_and_left_alone_and_stops_nothing_else() 
         (saving, "failed: the image is saving"),
         (sound, "copied"),
     ] {
-        assert!(about(&report, id).starts_with(begins), "{report}");
+        assert!(report_entry(&report, id).starts_with(begins), "{report}");
     }
     assert_eq!(target.download(other).await.text(), "else");
     assert_eq!(target.show(other).await.field("name"), "theirs");
@@ -184,31 +189,31 @@ async fn what_cannot_be_copied_is_named_and_left_alone_and_stops_nothing_else() 
 
 #[tokio::test]
 async fn a_cut_is_tried_again_and_a_turned_bit_makes_no_image() {
-    let (a, b) = two().await;
+    let (a, b) = start_two_nodes().await;
     let data = random_bytes(2 * MIB, 1);
-    let id = a.client().active(json!({}), data.clone()).await;
-    let flips = Line::start(a.address(), Fault::Flip, MIB as u64, 1).await;
+    let id = a.client().create_active(json!({}), data.clone()).await;
+    let flips = FaultProxy::start(a.address(), Fault::Flip, MIB as u64, 1).await;
     let report = replicate(&["livecopy", &flips.url(), &url(&b), "--retry-for", "0"], 1).await;
     assert!(
-        about(&report, &id).contains("not what its name says"),
+        report_entry(&report, &id).contains("not what its name says"),
         "{report}"
     );
-    b.client().reaches(&id, "queued").await;
+    b.client().wait_for_status(&id, "queued").await;
 
-    let cuts = Line::start(b.address(), Fault::Cut, MIB as u64, 2).await;
+    let cuts = FaultProxy::start(b.address(), Fault::Cut, MIB as u64, 2).await;
     replicate(&["livecopy", &url(&a), &cuts.url()], 0).await;
-    assert_eq!(cuts.left(), 0);
+    assert_eq!(cuts.faults_remaining(), 0);
     assert!(b.client().download(&id).await.body == data);
 }
 
 /// Runs `glimpse replicate` over a connection that is cut after `after` bytes, so that the command fails.
-async fn cut_short(words: &[&str], target: &Node, after: usize) {
-    let line = Line::start(target.address(), Fault::Cut, after as u64, 1).await;
+async fn replicate_interrupted(words: &[&str], target: &Node, after: usize) {
+    let line = FaultProxy::start(target.address(), Fault::Cut, after as u64, 1).await;
     replicate(&[words, &[&line.url(), "--retry-for", "0"]].concat(), 1).await;
 }
 
 /// Waits until the node has more than `least` bytes of a resumable upload, and returns the upload's offset.
-async fn has_more_than(node: &Node, id: &str, least: usize) -> usize {
+async fn wait_for_offset(node: &Node, id: &str, least: usize) -> usize {
     let staged = || {
         Vec::from_iter(
             node.staged_files()
@@ -232,24 +237,24 @@ async fn an_upload_that_was_cut_goes_on_at_its_byte_in_the_next_run_through_any_
  {
     let ports = [free_port(), free_port(), free_port()];
     let member = |number| {
-        crate::cluster::patient(Setup::new())
+        crate::cluster::with_long_election_timeout(Setup::new())
             .member(&ports, number)
             .start()
     };
     let (a, b, other, _third) = tokio::join!(Node::start(), member(0), member(1), member(2));
     let (own, common) = (random_bytes(3 * MIB, 1), random_bytes(MIB + 5, 2));
-    b.client().active(json!({}), common.clone()).await;
+    b.client().create_active(json!({}), common.clone()).await;
     let data = [&own[..], &vec![0; MIB], &common].concat();
-    let id = a.client().active(json!({}), data.clone()).await;
+    let id = a.client().create_active(json!({}), data.clone()).await;
     let words = ["livecopy", "--resumable-size", "3MiB", &url(&a)];
-    cut_short(&words, &b, 3 * MIB / 2).await;
-    let kept = has_more_than(&b, &id, MIB).await;
+    replicate_interrupted(&words, &b, 3 * MIB / 2).await;
+    let kept = wait_for_offset(&b, &id, MIB).await;
     a.client()
         .replace(&id, "name", json!("new"))
         .await
         .expect(200);
     let report = replicate(&[&words[..], &[&url(&other)]].concat(), 0).await;
-    assert_eq!(about(&report, &id), "copied: set /name, data");
+    assert_eq!(report_entry(&report, &id), "copied: set /name, data");
     assert_eq!(report["bytes_moved"], own.len() - kept);
     assert!(b.client().download(&id).await.body == data);
 }
@@ -257,17 +262,17 @@ async fn an_upload_that_was_cut_goes_on_at_its_byte_in_the_next_run_through_any_
 #[tokio::test]
 async fn a_load_gets_through_a_line_that_never_carries_a_whole_image_and_trusts_no_parts_that_it_finds()
  {
-    let (a, b) = two().await;
+    let (a, b) = start_two_nodes().await;
     let (data, dump) = (random_bytes(3 * MIB, 1), a.folder().join("dump"));
-    let id = a.client().active(json!({}), data.clone()).await;
+    let id = a.client().create_active(json!({}), data.clone()).await;
     let dump = dump.to_str().unwrap();
     replicate(&["dump", &url(&a), dump], 0).await;
-    b.client().created(json!({"id": id})).await;
+    b.client().create_queued(json!({"id": id})).await;
     let forged = b.client().file(&id).header("upload-complete", "?0");
     let forged = forged.header("upload-length", &data.len().to_string());
     forged.body("other bytes").send().await.expect(201);
 
-    let line = Line::start(b.address(), Fault::Cut, 2 * MIB as u64, usize::MAX).await;
+    let line = FaultProxy::start(b.address(), Fault::Cut, 2 * MIB as u64, usize::MAX).await;
     let words = [
         "replicate",
         "load",
@@ -291,14 +296,14 @@ async fn a_target_that_bounds_its_parts_gets_more_of_them_or_the_whole() {
         .set("limits.resumable_max_append", "1MiB")
         .set("import.staging_size", "2MiB");
     let (a, b) = tokio::join!(Node::start(), bounded.start());
-    let mut images = Mixed(Vec::new());
+    let mut images = MixedImages(Vec::new());
     for data in [random_bytes(3 * MIB / 2, 1), random_bytes(3 * MIB, 2)] {
-        let id = a.client().active(json!({}), data.clone()).await;
+        let id = a.client().create_active(json!({}), data.clone()).await;
         images.0.push((id, Some(data)));
     }
     let words = ["livecopy", &url(&a), &url(&b), "--resumable-size", "1B"];
     replicate(&words, 0).await;
-    images.are_equal(&a.client(), &b.client()).await;
+    images.assert_replicated(&a.client(), &b.client()).await;
 }
 
 #[tokio::test]
@@ -333,15 +338,15 @@ async fn what_is_no_site_or_no_dump_is_refused_at_once() {
 #[tokio::test]
 async fn a_source_that_is_cut_goes_on_at_the_byte_and_a_rotten_image_at_the_target_keeps_no_other_out()
  {
-    let (a, b) = two().await;
+    let (a, b) = start_two_nodes().await;
     let data = random_bytes(3 * MIB, 1);
-    b.client().active(json!({}), data.clone()).await;
+    b.client().create_active(json!({}), data.clone()).await;
     fs::write(&b.stored_files()[0], vec![7; data.len()]).unwrap();
-    let id = a.client().active(json!({}), data.clone()).await;
-    let cuts = Line::start(a.address(), Fault::Cut, MIB as u64, 2).await;
+    let id = a.client().create_active(json!({}), data.clone()).await;
+    let cuts = FaultProxy::start(a.address(), Fault::Cut, MIB as u64, 2).await;
     let report = replicate(&["livecopy", &cuts.url(), &url(&b)], 0).await;
     assert_eq!(
-        (cuts.left(), &report["bytes_moved"]),
+        (cuts.faults_remaining(), &report["bytes_moved"]),
         (0, &data.len().into())
     );
     assert!(b.client().download(&id).await.body == data);
@@ -349,21 +354,24 @@ async fn a_source_that_is_cut_goes_on_at_the_byte_and_a_rotten_image_at_the_targ
 
 #[tokio::test]
 async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded() {
-    let (a, b) = two().await;
+    let (a, b) = start_two_nodes().await;
     let (dump, from, to) = (a.folder().join("dump"), url(&a), url(&b));
     let (folder, file) = (dump.to_str().unwrap(), |id: &str, kind: &str| {
         dump.join(format!("{id}.{kind}"))
     });
-    let mut images = Mixed::make(&a.client(), 10).await;
+    let mut images = MixedImages::create(&a.client(), 10).await;
     let large = images.0[0].0.clone();
-    let line = Line::start(a.address(), Fault::Stand, MIB as u64 / 2, 1).await;
+    let line = FaultProxy::start(a.address(), Fault::Stall, MIB as u64 / 2, 1).await;
     let words = ["replicate", "dump", &line.url(), folder, "--image", &large];
     let mut running = command(a.folder(), &words, &[]).spawn().unwrap();
     let written = || fs::metadata(file(&large, "part")).map_or(0, |part| part.len());
     eventually("a part", async || (written() > 0).then_some(())).await;
     running.kill().await.unwrap();
     let report = replicate(&["load", folder, &to], 1).await;
-    assert_eq!(about(&report, &large), "failed: its dump was broken off");
+    assert_eq!(
+        report_entry(&report, &large),
+        "failed: its dump was broken off"
+    );
 
     let (left, words) = (
         images.bytes() - written(),
@@ -382,17 +390,17 @@ async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded()
     .await;
     assert_eq!(report["counts"], json!({"copied": 9, "failed": 1}));
     assert!(
-        about(&report, &rotten).contains("its sha512 is"),
+        report_entry(&report, &rotten).contains("its sha512 is"),
         "{report}"
     );
-    b.client().reaches(&rotten, "queued").await;
-    images.are_equal(&a.client(), &b.client()).await;
+    b.client().wait_for_status(&rotten, "queued").await;
+    images.assert_replicated(&a.client(), &b.client()).await;
 
     let hasty = replicate(&[&words[..], &["--size-only"]].concat(), 0).await;
     assert_eq!(hasty["counts"], json!({"equal": 10}));
     let report = replicate(&words, 0).await;
     assert_eq!(
-        about(&report, &rotten),
+        report_entry(&report, &rotten),
         "copied: its data in the dump was lost or damaged"
     );
     assert_eq!(report["bytes_moved"], data.len());
@@ -410,7 +418,7 @@ async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded()
 async fn a_damaged_dump_is_kept_until_the_source_has_given_better() {
     let a = Node::start().await;
     let (dump, from) = (a.folder().join("dump"), url(&a));
-    let id = a.client().active(json!({}), "data").await;
+    let id = a.client().create_active(json!({}), "data").await;
     let words = ["dump", &from, dump.to_str().unwrap(), "--retry-for", "0"];
     replicate(&words, 0).await;
     let [data, damaged] = ["data", "damaged"].map(|kind| dump.join(format!("{id}.{kind}")));
@@ -431,7 +439,7 @@ async fn a_damaged_dump_is_kept_until_the_source_has_given_better() {
 
 #[tokio::test]
 async fn a_copy_is_not_told_to_take_the_key_of_its_original_with_it() {
-    let (a, b) = two().await;
+    let (a, b) = start_two_nodes().await;
     let (key, policy) = (
         "cinder_encryption_key_id",
         "cinder_encryption_key_deletion_policy",
@@ -439,7 +447,7 @@ async fn a_copy_is_not_told_to_take_the_key_of_its_original_with_it() {
     let secret = "3f0e1f2a-7b1c-4d5e-8f90-123456789abc";
     let id = a
         .client()
-        .active(json!({key: secret, policy: "on_image_deletion"}), "data")
+        .create_active(json!({key: secret, policy: "on_image_deletion"}), "data")
         .await;
     replicate(&["livecopy", &url(&a), &url(&b)], 0).await;
     let copy = b.client().show(&id).await.expect(200).json();
@@ -456,7 +464,7 @@ async fn each_site_is_a_cloud_with_its_own_trust() {
         .set("api.tls.key", key.to_str().unwrap())
         .start()
         .await;
-    let id = a.client().active(json!({}), "data").await;
+    let id = a.client().create_active(json!({}), "data").await;
     let to = format!("https://{}", b.address());
     let clouds = json!({"clouds": {
         "here": {"auth_type": "none", "endpoint": url(&a)},

@@ -4,30 +4,31 @@
 use bytes::Bytes;
 use futures_util::{future::join_all, stream};
 use glimpse_tests::{
-    Answer, Call, Client, Node, Persona, Raw, Setup, eventually, md5_hex, random_bytes,
+    Client, Node, Persona, RawConnection, Setup, TestRequest, TestResponse, eventually, md5_hex,
+    random_bytes,
 };
 use serde_json::json;
 
 const MIB: usize = 1 << 20;
 
 /// Builds the `PUT .../file` request that starts a resumable upload.
-fn begin(client: &Client, id: &str, complete: &str) -> Call {
+fn begin(client: &Client, id: &str, complete: &str) -> TestRequest {
     client.file(id).header("upload-complete", complete)
 }
 
 /// Returns the path from the response's `Location` header.
-fn place(answer: &Answer) -> String {
+fn upload_path(answer: &TestResponse) -> String {
     let location = answer.header("location").expect("a Location");
     let path = location.find("/v2/").expect("a path of the API");
     location[path..].to_owned()
 }
 
 /// Starts a resumable upload without any data and returns its path.
-async fn begun(client: &Client, id: &str) -> String {
-    place(&begin(client, id, "?0").send().await.expect(201))
+async fn start_empty_upload(client: &Client, id: &str) -> String {
+    upload_path(&begin(client, id, "?0").send().await.expect(201))
 }
 
-fn part(client: &Client, path: &str, offset: usize, complete: &str) -> Call {
+fn part(client: &Client, path: &str, offset: usize, complete: &str) -> TestRequest {
     client
         .call("PATCH", path)
         .header("content-type", "application/partial-upload")
@@ -35,7 +36,7 @@ fn part(client: &Client, path: &str, offset: usize, complete: &str) -> Call {
         .header("upload-complete", complete)
 }
 
-async fn look(client: &Client, path: &str) -> (usize, bool) {
+async fn upload_state(client: &Client, path: &str) -> (usize, bool) {
     let answer = client.call("HEAD", path).send().await.expect(204);
     assert_eq!(answer.header("cache-control"), Some("no-store"));
     assert!(answer.header("upload-limit").is_some());
@@ -54,7 +55,7 @@ async fn assert_active(client: &Client, id: &str, data: &Bytes) {
 
 /// Asserts that the image is `queued` again and that none of the uploaded data remains.
 async fn assert_nothing_left(node: &Node, client: &Client, id: &str) {
-    client.reaches(id, "queued").await;
+    client.wait_for_status(id, "queued").await;
     assert_eq!(client.show(id).await.json()["size"], json!(null));
     assert_eq!(
         (node.staged_files().len(), node.stored_files().len()),
@@ -64,10 +65,10 @@ async fn assert_nothing_left(node: &Node, client: &Client, id: &str) {
 
 #[tokio::test]
 async fn parts_become_the_image_with_its_hashes() {
-    let node = Setup::new().more_stores("b").start().await;
+    let node = Setup::new().add_file_store("b").start().await;
     let client = node.client();
     let data = random_bytes(3 * MIB + 17, 1);
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let first = begin(&client, &id, "?0")
         .header("upload-length", &data.len().to_string())
         .header("x-image-meta-store", "b")
@@ -76,8 +77,8 @@ async fn parts_become_the_image_with_its_hashes() {
     assert_eq!(first.header("upload-offset"), Some("1048576"));
     assert_eq!(first.header("upload-complete"), Some("?0"));
     assert_eq!(client.show(&id).await.field("status"), "saving");
-    let path = place(&first);
-    assert_eq!(look(&client, &path).await, (MIB, false));
+    let path = upload_path(&first);
+    assert_eq!(upload_state(&client, &path).await, (MIB, false));
     let head = client.get(&path).await.expect(204);
     assert_eq!(head.header("upload-length"), Some("3145745"));
     assert_eq!(head.header("content-location"), Some(&*path));
@@ -99,12 +100,12 @@ async fn all_in_one_request_or_none_of_it_is_an_upload_too() {
     let node = Node::start().await;
     let client = node.client();
     let data = random_bytes(2 * MIB + 1, 2);
-    let whole = client.created(json!({})).await;
+    let whole = client.create_queued(json!({})).await;
     let answer = begin(&client, &whole, "?1").body(data.clone()).send().await;
     assert_eq!(answer.expect(204).header("upload-complete"), Some("?1"));
     assert_active(&client, &whole, &data).await;
-    let empty = client.created(json!({})).await;
-    let path = begun(&client, &empty).await;
+    let empty = client.create_queued(json!({})).await;
+    let path = start_empty_upload(&client, &empty).await;
     part(&client, &path, 0, "?1").send().await.expect(204);
     assert_active(&client, &empty, &Bytes::new()).await;
     // A request is a plain upload if `Upload-Complete` is missing or invalid, or if it sends all the data under a
@@ -113,7 +114,7 @@ async fn all_in_one_request_or_none_of_it_is_an_upload_too() {
         ("upload-complete", "yes"),
         ("upload-draft-interop-version", "3"),
     ] {
-        let plain = client.created(json!({})).await;
+        let plain = client.create_queued(json!({})).await;
         let call = client.file(&plain).header(name, value);
         let call = match name {
             "upload-complete" => call,
@@ -134,7 +135,7 @@ async fn what_can_be_asked_is_found_before_an_upload_begins() {
         .start()
         .await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let answer = client.call("OPTIONS", &format!("/v2/images/{id}/file"));
     assert_eq!(
         answer.send().await.expect(200).header("upload-limit"),
@@ -151,7 +152,7 @@ async fn what_can_be_asked_is_found_before_an_upload_begins() {
             .header("upload-limit")
             .is_some()
     );
-    let path = begun(&client, &id).await;
+    let path = start_empty_upload(&client, &id).await;
     // When a part is too large, the bytes received before the limit was hit are kept.
     let pieces = (0..48).map(|at| random_bytes(MIB / 16, at));
     let large = part(&client, &path, 0, "?0").stream(stream::iter(pieces.collect::<Vec<_>>()));
@@ -159,7 +160,7 @@ async fn what_can_be_asked_is_found_before_an_upload_begins() {
         large.send().await.expect(413).header("upload-complete"),
         Some("?0")
     );
-    let (offset, complete) = look(&client, &path).await;
+    let (offset, complete) = upload_state(&client, &path).await;
     assert!(offset > MIB && offset <= 2 * MIB && !complete, "{offset}");
     // The last part may be small.
     part(&client, &path, offset, "?1")
@@ -174,8 +175,8 @@ async fn a_client_that_was_cut_goes_on_where_it_was() {
     let node = Node::start().await;
     let client = node.client();
     let data = random_bytes(2 * MIB, 3);
-    let id = client.created(json!({})).await;
-    let mut connection = Raw::connect(&node.address()).await;
+    let id = client.create_queued(json!({})).await;
+    let mut connection = RawConnection::connect(&node.address()).await;
     connection
         .send(format!(
             "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nupload-complete: ?1\r\n\
@@ -184,11 +185,11 @@ async fn a_client_that_was_cut_goes_on_where_it_was() {
         ))
         .await;
     connection.send(&data[..MIB + 3]).await;
-    connection.end().await;
-    assert!(connection.closes().await);
+    connection.shutdown_write().await;
+    assert!(connection.wait_for_close().await);
     // The client never received the upload's URL, so it uses `current`.
     let path = format!("/v2/images/{id}/uploads/current");
-    assert_eq!(look(&client, &path).await, (MIB + 3, false));
+    assert_eq!(upload_state(&client, &path).await, (MIB + 3, false));
     let rest = part(&client, &path, MIB + 3, "?1").body(data.slice(MIB + 3..));
     rest.send().await.expect(204);
     assert_active(&client, &id, &data).await;
@@ -199,8 +200,8 @@ async fn who_speaks_the_draft_is_told_the_place_before_the_data_has_come() {
     let node = Node::start().await;
     let client = node.client();
     for round in 0..20 {
-        let id = client.created(json!({})).await;
-        let mut connection = Raw::connect(&node.address()).await;
+        let id = client.create_queued(json!({})).await;
+        let mut connection = RawConnection::connect(&node.address()).await;
         let head = format!(
             "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nupload-complete: ?1\r\n\
              content-type: application/octet-stream\r\ncontent-length: 4\r\n"
@@ -235,7 +236,7 @@ async fn who_speaks_the_draft_is_told_the_place_before_the_data_has_come() {
             connection.send("da").await;
             drop(connection);
             eventually("the upload to be gone on with", async || {
-                let (offset, _) = look(&client, &path).await;
+                let (offset, _) = upload_state(&client, &path).await;
                 let rest = part(&client, &path, offset, "?1").body("data"[offset..].to_owned());
                 (rest.send().await.status == 204).then_some(())
             })
@@ -253,9 +254,9 @@ async fn who_speaks_the_draft_is_told_the_place_before_the_data_has_come() {
 async fn asking_for_the_offset_ends_a_request_that_stands() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
-    let path = begun(&client, &id).await;
-    let mut standing = Raw::connect(&node.address()).await;
+    let id = client.create_queued(json!({})).await;
+    let path = start_empty_upload(&client, &id).await;
+    let mut standing = RawConnection::connect(&node.address()).await;
     standing
         .send(format!(
             "PATCH {path} HTTP/1.1\r\nhost: a\r\nupload-complete: ?1\r\nupload-offset: 0\r\n\
@@ -265,7 +266,7 @@ async fn asking_for_the_offset_ends_a_request_that_stands() {
     let data = Bytes::from_static(b"abcdefghij");
     // Retry like a client whose connection was cut, which cannot know whether its last request has arrived yet.
     eventually("the upload to be gone on with", async || {
-        let (offset, _) = look(&client, &path).await;
+        let (offset, _) = upload_state(&client, &path).await;
         let rest = part(&client, &path, offset, "?1").body(data.slice(offset..));
         (rest.send().await.status == 204).then_some(())
     })
@@ -281,8 +282,8 @@ async fn of_several_parts_at_once_one_is_taken_and_the_others_are_told() {
     let client = node.client();
     for round in 0..5 {
         let data = random_bytes(2 * MIB + 7, round);
-        let id = client.created(json!({})).await;
-        let path = begun(&client, &id).await;
+        let id = client.create_queued(json!({})).await;
+        let path = start_empty_upload(&client, &id).await;
         let all = (0..6).map(|_| part(&client, &path, 0, "?1").body(data.clone()).send());
         let mut statuses: Vec<u16> = join_all(all).await.iter().map(|a| a.status).collect();
         statuses.sort_unstable();
@@ -296,9 +297,9 @@ async fn requests_that_do_not_fit_are_refused_and_change_nothing() {
     let node = Node::start().await;
     let client = node.client();
     let data = random_bytes(100, 4);
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let first = begin(&client, &id, "?0").header("upload-length", "100");
-    let path = place(&first.body(data.slice(..10)).send().await.expect(201));
+    let path = upload_path(&first.body(data.slice(..10)).send().await.expect(201));
 
     let wrong = part(&client, &path, 9, "?0")
         .body("x")
@@ -372,11 +373,11 @@ async fn requests_that_do_not_fit_are_refused_and_change_nothing() {
     stale.send().await.expect(412);
     client.upload(&id, "plain").await.expect(409);
     begin(&client, &id, "?0").send().await.expect(409);
-    let old = client.created(json!({})).await;
+    let old = client.create_queued(json!({})).await;
     let old = begin(&client, &old, "?0").header("upload-draft-interop-version", "3");
     old.body("x").send().await.expect(400);
 
-    assert_eq!(look(&client, &path).await, (10, false));
+    assert_eq!(upload_state(&client, &path).await, (10, false));
     let rest = part(&client, &path, 10, "?1").body(data.slice(10..));
     rest.send().await.expect(204);
     assert_active(&client, &id, &data).await;
@@ -387,11 +388,11 @@ async fn requests_that_do_not_fit_are_refused_and_change_nothing() {
 async fn more_data_than_was_told_ends_the_upload() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let first = begin(&client, &id, "?0")
         .header("upload-length", "10")
         .send();
-    let path = place(&first.await.expect(201));
+    let path = upload_path(&first.await.expect(201));
     let pieces = stream::iter([Bytes::from_static(b"12345"), Bytes::from_static(b"678901")]);
     let over = part(&client, &path, 0, "?0").stream(pieces).send().await;
     assert_eq!(over.expect(400).header("upload-complete"), Some("?1"));
@@ -402,14 +403,14 @@ async fn more_data_than_was_told_ends_the_upload() {
 async fn a_final_answer_that_was_lost_is_given_again() {
     let node = Node::start().await;
     let client = node.client();
-    let good = client.created(json!({})).await;
-    let path = begun(&client, &good).await;
+    let good = client.create_queued(json!({})).await;
+    let path = start_empty_upload(&client, &good).await;
     part(&client, &path, 0, "?1")
         .body("data")
         .send()
         .await
         .expect(204);
-    assert_eq!(look(&client, &path).await, (4, true));
+    assert_eq!(upload_state(&client, &path).await, (4, true));
     let again = part(&client, &path, 4, "?1").send().await.expect(204);
     assert_eq!(again.header("upload-complete"), Some("?1"));
     // The upload is complete, so further changes conflict.
@@ -426,17 +427,17 @@ async fn a_final_answer_that_was_lost_is_given_again() {
     client.delete(&path).await.expect(409);
     assert_active(&client, &good, &Bytes::from_static(b"data")).await;
 
-    let bad = client.created(json!({"disk_format": "qcow2"})).await;
-    let path = begun(&client, &bad).await;
+    let bad = client.create_queued(json!({"disk_format": "qcow2"})).await;
+    let path = start_empty_upload(&client, &bad).await;
     let refused = part(&client, &path, 0, "?1")
         .body(random_bytes(MIB, 1))
         .send()
         .await;
     assert_eq!(refused.expect(415).header("upload-complete"), Some("?1"));
-    assert_eq!(look(&client, &path).await, (MIB, true));
+    assert_eq!(upload_state(&client, &path).await, (MIB, true));
     let again = part(&client, &path, MIB, "?1").send().await.expect(415);
     assert_eq!(again.header("upload-complete"), Some("?1"));
-    client.reaches(&bad, "queued").await;
+    client.wait_for_status(&bad, "queued").await;
     client.download(&bad).await.expect(204);
     // There is no `current` upload, so a client without the upload's URL starts over.
     let current = format!("/v2/images/{bad}/uploads/current");
@@ -446,9 +447,9 @@ async fn a_final_answer_that_was_lost_is_given_again() {
         (0, 1)
     );
     // A new attempt creates a new upload with a different URL.
-    let next = begun(&client, &bad).await;
+    let next = start_empty_upload(&client, &bad).await;
     client.call("HEAD", &path).send().await.expect(404);
-    assert_eq!(look(&client, &next).await, (0, false));
+    assert_eq!(upload_state(&client, &next).await, (0, false));
 }
 
 #[tokio::test]
@@ -460,7 +461,7 @@ async fn what_is_given_up_leaves_nothing() {
         .await;
     let client = node.client_of(&Persona::member("alpha"));
     for round in 0..3 {
-        let id = client.created(json!({})).await;
+        let id = client.create_queued(json!({})).await;
         let first = begin(&client, &id, "?0").header("upload-length", "3145728");
         let first = first
             .body(random_bytes(MIB, round))
@@ -468,21 +469,25 @@ async fn what_is_given_up_leaves_nothing() {
             .await
             .expect(201);
         // The declared length is reserved against the quota.
-        let other = client.created(json!({})).await;
+        let other = client.create_queued(json!({})).await;
         begin(&client, &other, "?1")
             .body("x")
             .send()
             .await
             .expect(413);
-        client.delete(&place(&first)).await.expect(204);
+        client.delete(&upload_path(&first)).await.expect(204);
         assert_nothing_left(&node, &client, &id).await;
-        client.call("HEAD", &place(&first)).send().await.expect(404);
+        client
+            .call("HEAD", &upload_path(&first))
+            .send()
+            .await
+            .expect(404);
         client
             .upload(&id, random_bytes(3 * MIB, round))
             .await
             .expect(204);
         client.remove(&id).await.expect(204);
-        node.keeps(0).await;
+        node.wait_for_file_count(0).await;
     }
 }
 
@@ -495,10 +500,10 @@ async fn deleting_the_image_ends_its_upload_and_hoards_nothing() {
         .await;
     let client = node.client_of(&Persona::member("alpha"));
     for round in 0..4 {
-        let id = client.created(json!({})).await;
+        let id = client.create_queued(json!({})).await;
         let first = begin(&client, &id, "?0").body(random_bytes(2 * MIB, round));
-        let path = place(&first.send().await.expect(201));
-        let mut standing = Raw::connect(&node.address()).await;
+        let path = upload_path(&first.send().await.expect(201));
+        let mut standing = RawConnection::connect(&node.address()).await;
         if round % 2 == 1 {
             let head = Persona::member("alpha").headers().into_iter();
             let head: String = head
@@ -519,14 +524,14 @@ async fn deleting_the_image_ends_its_upload_and_hoards_nothing() {
         })
         .await;
         // The whole quota becomes available again.
-        let next = client.created(json!({})).await;
+        let next = client.create_queued(json!({})).await;
         eventually("the quota to be free", async || {
             let whole = client.upload(&next, random_bytes(3 * MIB, 9)).await;
             (whole.status == 204).then_some(())
         })
         .await;
         client.remove(&next).await.expect(204);
-        node.keeps(0).await;
+        node.wait_for_file_count(0).await;
     }
 }
 
@@ -537,8 +542,8 @@ async fn an_upload_that_nobody_goes_on_with_is_given_up() {
         .start()
         .await;
     let client = node.client();
-    let id = client.created(json!({})).await;
-    let path = begun(&client, &id).await;
+    let id = client.create_queued(json!({})).await;
+    let path = start_empty_upload(&client, &id).await;
     part(&client, &path, 0, "?0")
         .body("data")
         .send()
@@ -553,9 +558,9 @@ async fn an_upload_that_nobody_goes_on_with_is_given_up() {
 async fn only_who_may_upload_sees_an_upload_or_goes_on_with_it() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
-    let id = owner.created(json!({"visibility": "shared"})).await;
+    let id = owner.create_queued(json!({"visibility": "shared"})).await;
     owner.share(&id, "beta").await.expect(200);
-    let path = begun(&owner, &id).await;
+    let path = start_empty_upload(&owner, &id).await;
     let current = format!("/v2/images/{id}/uploads/current");
     for (persona, status) in [
         (Persona::member("gamma"), 404),
@@ -599,10 +604,10 @@ async fn the_bounds_of_an_upload_hold_over_all_of_its_parts() {
         .start()
         .await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let long = begin(&client, &id, "?0").header("upload-length", "3145729");
     long.send().await.expect(413);
-    let path = begun(&client, &id).await;
+    let path = start_empty_upload(&client, &id).await;
     part(&client, &path, 0, "?0")
         .body(random_bytes(2 * MIB, 1))
         .send()
@@ -616,17 +621,17 @@ async fn the_bounds_of_an_upload_hold_over_all_of_its_parts() {
     assert_nothing_left(&node, &client, &id).await;
     // The limit on staging space.
     let first = begin(&client, &id, "?0").header("upload-length", "3145728");
-    let first = place(&first.send().await.expect(201));
-    let second = client.created(json!({})).await;
+    let first = upload_path(&first.send().await.expect(201));
+    let second = client.create_queued(json!({})).await;
     let full = begin(&client, &second, "?0").header("upload-length", "1048577");
     full.send().await.expect(413);
-    client.reaches(&second, "queued").await;
-    begun(&client, &second).await;
+    client.wait_for_status(&second, "queued").await;
+    start_empty_upload(&client, &second).await;
     // The limit on the number of resumable uploads.
-    let third = client.created(json!({})).await;
+    let third = client.create_queued(json!({})).await;
     begin(&client, &third, "?0").send().await.expect(503);
     client.delete(&first).await.expect(204);
-    begun(&client, &third).await;
+    start_empty_upload(&client, &third).await;
 }
 
 #[tokio::test]
@@ -637,15 +642,15 @@ async fn what_was_told_survives_a_kill_and_is_gone_on_with() {
         .await;
     let client = node.client();
     let data = random_bytes(5 * MIB + 11, 5);
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let first = begin(&client, &id, "?0").body(data.slice(..MIB));
-    let path = place(&first.send().await.expect(201));
+    let path = upload_path(&first.send().await.expect(201));
     // Kill the node between two parts, and then in the middle of a part.
     node.kill();
     node.restart().await;
     let client = node.client();
-    assert_eq!(look(&client, &path).await, (MIB, false));
-    let mut connection = Raw::connect(&node.address()).await;
+    assert_eq!(upload_state(&client, &path).await, (MIB, false));
+    let mut connection = RawConnection::connect(&node.address()).await;
     connection
         .send(format!(
             "PATCH {path} HTTP/1.1\r\nhost: a\r\nupload-complete: ?1\r\nupload-offset: {MIB}\r\n\
@@ -658,7 +663,7 @@ async fn what_was_told_survives_a_kill_and_is_gone_on_with() {
     node.restart().await;
     let client = node.client();
     assert_eq!(client.show(&id).await.field("status"), "saving");
-    let (offset, complete) = look(&client, &path).await;
+    let (offset, complete) = upload_state(&client, &path).await;
     assert!((MIB..=5 * MIB).contains(&offset) && !complete, "{offset}");
     let rest = part(&client, &path, offset, "?1").body(data.slice(offset..));
     rest.send().await.expect(204);
@@ -667,7 +672,7 @@ async fn what_was_told_survives_a_kill_and_is_gone_on_with() {
     node.kill();
     node.restart().await;
     let client = node.client();
-    assert_eq!(look(&client, &path).await, (data.len(), true));
+    assert_eq!(upload_state(&client, &path).await, (data.len(), true));
     part(&client, &path, data.len(), "?1")
         .send()
         .await

@@ -16,7 +16,7 @@ const MIB: usize = 1 << 20;
 /// The number of clients. Each sends one request per interval and catches up if it falls behind, for 500 requests per
 /// second in total if the machine can sustain that.
 const CLIENTS: usize = 20;
-const EVERY: Duration = Duration::from_millis(40);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_request_fails_while_nodes_are_restarted_one_by_one() {
@@ -26,13 +26,16 @@ async fn no_request_fails_while_nodes_are_restarted_one_by_one() {
     let mut nodes = start_each(3, setup).await;
     let balancer = Balancer::start(nodes.iter().map(|node| node.address()).collect()).await;
     let data = random_bytes(24 * MIB, 1);
-    let image = nodes[0].client().active(json!({}), data.clone()).await;
+    let image = nodes[0]
+        .client()
+        .create_active(json!({}), data.clone())
+        .await;
     let (ended, calls) = (AtomicBool::new(false), AtomicUsize::new(0));
     let callers = (0..CLIENTS).map(async |number| {
         let client = Client::new(&balancer.url());
-        let own = client.created(json!({})).await;
+        let own = client.create_queued(json!({})).await;
         let mut round = 0;
-        let mut turn = interval(EVERY);
+        let mut turn = interval(REQUEST_INTERVAL);
         while !ended.load(Ordering::Relaxed) {
             turn.tick().await;
             round += 1;

@@ -444,7 +444,7 @@ const ROWS: &[Row] = &[
 /// Rules that have no row. No route checks them directly: either other rules refer to them, or Glance does not check
 /// them either. The exception is `set_image_location`, which is unreachable because this node's configuration refuses
 /// every `PATCH` of `/locations`.
-const UNASKED: [&str; 11] = [
+const UNCHECKED_RULES: [&str; 11] = [
     "default",
     "context_is_admin",
     "service_api",
@@ -468,14 +468,18 @@ async fn every_rule_of_the_code_has_a_row_here_or_a_reason_to_have_none() {
         .map(|rule| rule["name"].as_str().unwrap())
         .collect();
     assert_eq!(rules.len(), 67);
-    let rows = ROWS.iter().map(|(rule, ..)| *rule).chain(UNASKED);
+    let rows = ROWS.iter().map(|(rule, ..)| *rule).chain(UNCHECKED_RULES);
     assert_eq!(rules, rows.collect());
-    assert_eq!(ROWS.len() + UNASKED.len(), 67, "a rule has two rows");
+    assert_eq!(
+        ROWS.len() + UNCHECKED_RULES.len(),
+        67,
+        "a rule has two rows"
+    );
 }
 
 /// Returns the configuration for a node with two stores.
 fn setup() -> Setup {
-    Setup::trusted().more_stores("other")
+    Setup::trusted().add_file_store("other")
 }
 
 /// Creates the fixture that a row needs, using a fully privileged client. Returns the image ID and the namespace name.
@@ -495,7 +499,7 @@ async fn prepare(root: &Client, needed: &str, number: usize) -> (String, String)
         return (String::new(), namespace);
     }
     let id = root
-        .created(json!({"owner": "alpha", "visibility": "shared"}))
+        .create_queued(json!({"owner": "alpha", "visibility": "shared"}))
         .await;
     root.share(&id, "beta").await.expect(200);
     if needed != "queued" {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 const EACH_SECOND: &str = "* * * * * *";
 
 /// Waits until exactly the given images are cached, each with the given pinned flag.
-async fn holds(node: &Node, wanted: &[(&str, bool)]) {
+async fn wait_for_cached(node: &Node, wanted: &[(&str, bool)]) {
     let wanted = BTreeMap::from_iter(wanted.iter().copied());
     eventually(&format!("the cache holds {wanted:?}"), async || {
         let state = node.client().get("/v2/cache?detail=true").await.json();
@@ -32,12 +32,12 @@ async fn a_set_pins_what_its_query_finds_and_lets_go_of_nothing_that_was_pinned_
         .start()
         .await;
     let (client, golden) = (node.client(), json!({"tags": ["golden"]}));
-    client.active(json!({}), "other").await;
-    client.created(golden.clone()).await;
-    let leaves = client.active(golden.clone(), "leaves").await;
-    let stays = client.active(golden.clone(), "stays").await;
-    let by_hand = client.active(golden, "by hand").await;
-    holds(&node, &[(&leaves, true), (&stays, true), (&by_hand, true)]).await;
+    client.create_active(json!({}), "other").await;
+    client.create_queued(golden.clone()).await;
+    let leaves = client.create_active(golden.clone(), "leaves").await;
+    let stays = client.create_active(golden.clone(), "stays").await;
+    let by_hand = client.create_active(golden, "by hand").await;
+    wait_for_cached(&node, &[(&leaves, true), (&stays, true), (&by_hand, true)]).await;
     let is_done = |status: &Value| status["report"]["healed"] == 3;
     let status = node.worker("prefetcher", is_done).await;
     assert_eq!(
@@ -52,12 +52,12 @@ async fn a_set_pins_what_its_query_finds_and_lets_go_of_nothing_that_was_pinned_
             .await
             .expect(204);
     }
-    holds(&node, &[(&leaves, false), (&stays, true), (&by_hand, true)]).await;
+    wait_for_cached(&node, &[(&leaves, false), (&stays, true), (&by_hand, true)]).await;
 
     node.stop().await;
     node.configure("workers.prefetcher.pinned_sets", Vec::<String>::new());
     node.restart().await;
-    holds(
+    wait_for_cached(
         &node,
         &[(&leaves, false), (&stays, false), (&by_hand, true)],
     )
@@ -76,17 +76,17 @@ async fn the_cleaner_drops_what_nobody_reads_but_no_pin_and_nothing_in_a_dry_run
         assert_eq!(told.code, Some(0), "{}", told.stderr);
     };
     set("dry_run=true").await;
-    let pinned = node.client().active(json!({}), "pinned").await;
-    let unread = node.client().active(json!({}), "unread").await;
+    let pinned = node.client().create_active(json!({}), "pinned").await;
+    let unread = node.client().create_active(json!({}), "unread").await;
     pin(&node, &pinned).await;
     node.client().download(&unread).await.expect(200);
     let subject = format!("image {unread}");
     let would_drop = |status: &Value| status["report"]["findings"][0]["subject"] == subject;
     node.worker("cleaner", would_drop).await;
-    holds(&node, &[(&pinned, true), (&unread, false)]).await;
+    wait_for_cached(&node, &[(&pinned, true), (&unread, false)]).await;
 
     set("dry_run=").await;
-    holds(&node, &[(&pinned, true)]).await;
+    wait_for_cached(&node, &[(&pinned, true)]).await;
 }
 
 #[tokio::test]
@@ -103,8 +103,10 @@ async fn in_a_dry_run_the_prefetcher_tells_what_it_would_fetch_and_fetches_it_af
     };
     order(&["set", "prefetcher", "dry_run=true"]).await;
     let client = node.client();
-    let golden = client.active(json!({"tags": ["golden"]}), "golden").await;
-    let queued = client.active(json!({}), "queued").await;
+    let golden = client
+        .create_active(json!({"tags": ["golden"]}), "golden")
+        .await;
+    let queued = client.create_active(json!({}), "queued").await;
     let queue = client.call("PUT", &format!("/v2/cache/{queued}"));
     queue.send().await.expect(202);
     order(&["run", "prefetcher"]).await;
@@ -114,10 +116,10 @@ async fn in_a_dry_run_the_prefetcher_tells_what_it_would_fetch_and_fetches_it_af
     };
     let status = node.worker("prefetcher", names_both).await;
     assert_eq!(status["done"]["bytes"], 0);
-    holds(&node, &[]).await;
+    wait_for_cached(&node, &[]).await;
 
     order(&["set", "prefetcher", "dry_run="]).await;
-    holds(&node, &[(&golden, true), (&queued, false)]).await;
+    wait_for_cached(&node, &[(&golden, true), (&queued, false)]).await;
     node.worker("prefetcher", |it| it["report"]["findings"] == json!([]))
         .await;
 }

@@ -149,7 +149,7 @@ async fn any_authenticated_caller_may_read_schemas() {
 async fn the_stores_are_told_with_flags_as_strings() {
     let node = Setup::new()
         .store("description", "the local disk")
-        .more_stores("second")
+        .add_file_store("second")
         .start()
         .await;
     let stores = node
@@ -172,7 +172,7 @@ async fn store_details_are_for_operators_and_services() {
     let node = Setup::trusted()
         .store("thin_provisioning", true)
         .store("weight", 7)
-        .more_stores("second")
+        .add_file_store("second")
         .start()
         .await;
     for caller in [Persona::admin(), Persona::new("services", &["service"])] {
@@ -308,7 +308,7 @@ async fn a_broken_file_of_properties_is_refused_at_start() {
     std::fs::write(&path, r#"{"team": {"type": "integer"}}"#).unwrap();
     let refusal = setup
         .set("image_format.schema_file", path.to_str().unwrap())
-        .refused()
+        .start_expecting_failure()
         .await;
     for said in ["image_format.schema_file", "schema-image.json", "team"] {
         assert!(refusal.output.contains(said), "{}", refusal.output);

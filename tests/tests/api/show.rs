@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 async fn an_active_image_shows_size_hashes_and_its_stores() {
     let node = Node::start().await;
     let data = random_bytes(100_000, 1);
-    let id = node.client().active(json!({}), data.clone()).await;
+    let id = node.client().create_active(json!({}), data.clone()).await;
     let image = node.client().show(&id).await.expect(200).json();
     assert_eq!(image["status"], "active");
     assert_eq!(image["size"], 100_000);
@@ -28,14 +28,14 @@ async fn locations_and_direct_url_are_shown_only_when_configured() {
         .set("api.show_multiple_locations", true)
         .start()
         .await;
-    let id = node.client().active(json!({}), "bytes").await;
+    let id = node.client().create_active(json!({}), "bytes").await;
     let image = node.client().show(&id).await.expect(200).json();
     let url = image["direct_url"].as_str().unwrap();
     assert!(url.starts_with("file:///") && url.ends_with(&id), "{url}");
     let locations = image["locations"].as_array().unwrap();
     assert_eq!(locations.len(), 1);
     assert_eq!(locations[0]["url"], url);
-    let queued = node.client().created(json!({})).await;
+    let queued = node.client().create_queued(json!({})).await;
     let image = node.client().show(&queued).await.expect(200).json();
     assert_eq!(image["locations"], json!([]));
     assert_eq!(image.get("direct_url"), None);
@@ -53,10 +53,13 @@ async fn every_project_that_sees_an_image_sees_its_locations() {
     let admin = node.client_of(&Persona::admin());
     for visibility in ["public", "community", "shared"] {
         let attributes = json!({"visibility": visibility, "owner": "alpha"});
-        let id = admin.active(attributes, "data").await;
+        let id = admin.create_active(attributes, "data").await;
         if visibility == "shared" {
             admin.share(&id, "beta").await.expect(200);
-            admin.decide(&id, "beta", "accepted").await.expect(200);
+            admin
+                .set_member_status(&id, "beta", "accepted")
+                .await
+                .expect(200);
         }
         let expected = admin.show(&id).await.expect(200).json();
         assert_eq!(expected["locations"][0]["url"], expected["direct_url"]);
@@ -67,7 +70,7 @@ async fn every_project_that_sees_an_image_sees_its_locations() {
             let list = client.list(&format!("visibility={visibility}")).await;
             assert_eq!(list.expect(200).json()["images"][0], expected);
         }
-        admin.act(&id, "deactivate").await.expect(204);
+        admin.post_action(&id, "deactivate").await.expect(204);
         let client = node.client_of(&Persona::member("beta"));
         let deactivated = client.show(&id).await.expect(200).json();
         assert_eq!(deactivated["locations"], json!([]));
@@ -80,7 +83,9 @@ async fn an_anonymous_caller_sees_no_locations() {
     let setup = showing_locations().set("auth.allow_anonymous", true);
     let node = setup.start().await;
     let admin = node.client_of(&Persona::admin());
-    let id = admin.active(json!({"visibility": "public"}), "data").await;
+    let id = admin
+        .create_active(json!({"visibility": "public"}), "data")
+        .await;
     let anonymous = node.client();
     let shown = anonymous.show(&id).await.expect(200).json();
     let listed = anonymous.list("").await.expect(200).json();
@@ -99,7 +104,7 @@ async fn an_override_of_get_image_location_decides_who_sees_locations() {
     let node = setup.start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let id = owner
-        .active(json!({"visibility": "community"}), "data")
+        .create_active(json!({"visibility": "community"}), "data")
         .await;
     for (persona, is_shown) in [
         (Persona::member("alpha"), false),
@@ -118,7 +123,7 @@ async fn another_configured_hash_is_computed_and_named() {
         .set("api.hashing_algorithm", "sha256")
         .start()
         .await;
-    let id = node.client().active(json!({}), "hello").await;
+    let id = node.client().create_active(json!({}), "hello").await;
     let image = node.client().show(&id).await.expect(200).json();
     assert_eq!(image["os_hash_algo"], "sha256");
     assert_eq!(
@@ -133,7 +138,7 @@ async fn an_answer_is_json_and_says_so() {
     let node = Node::start().await;
     let id = node
         .client()
-        .created(json!({"name": "quo\"te \\ <b>\u{7}"}))
+        .create_queued(json!({"name": "quo\"te \\ <b>\u{7}"}))
         .await;
     let answer = node.client().show(&id).await.expect(200);
     assert!(
@@ -150,16 +155,18 @@ async fn an_answer_is_json_and_says_so() {
 async fn json_is_compressed_where_configured_and_accepted() {
     let node = Setup::new().set("api.gzip", true).start().await;
     let client = node.client();
-    let id = client.active(json!({}), "data").await;
+    let id = client.create_active(json!({}), "data").await;
     // Make the page larger than 64 KiB, so that it is compressed on another thread.
     for _ in 0..3 {
-        client.created(json!({"text": "x".repeat(30_000)})).await;
+        client
+            .create_queued(json!({"text": "x".repeat(30_000)}))
+            .await;
     }
     for path in [format!("/v2/images/{id}"), "/v2/images".to_owned()] {
         let plain = client.get(&path).await.expect(200);
         assert_eq!(plain.header("content-encoding"), None);
         for accepted in ["gzip", "deflate, GZIP;q=0.5", "*"] {
-            let client = client.with("accept-encoding", accepted);
+            let client = client.with_header("accept-encoding", accepted);
             let answer = client.get(&path).await.expect(200);
             assert_eq!(answer.header("content-encoding"), Some("gzip"));
             assert_eq!(answer.header("vary"), Some("Accept-Encoding"));
@@ -170,18 +177,21 @@ async fn json_is_compressed_where_configured_and_accepted() {
             assert_eq!(text, plain.text());
         }
         for refused in ["identity", "br", "gzip;q=0", "*, gzip; q=0.0", "gzip;q=x"] {
-            let client = client.with("accept-encoding", refused);
+            let client = client.with_header("accept-encoding", refused);
             assert_eq!(client.get(&path).await.body, plain.body, "{refused}");
         }
     }
-    let download = client.with("accept-encoding", "gzip").download(&id).await;
+    let download = client
+        .with_header("accept-encoding", "gzip")
+        .download(&id)
+        .await;
     assert_eq!(download.expect(200).text(), "data");
 }
 
 #[tokio::test]
 async fn json_is_not_compressed_by_default() {
     let node = Node::start().await;
-    let client = node.client().with("accept-encoding", "gzip");
+    let client = node.client().with_header("accept-encoding", "gzip");
     let answer = client.list("").await.expect(200);
     assert_eq!(answer.header("content-encoding"), None);
     assert_eq!(answer.json()["images"], json!([]));

@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use glimpse_tests::{Client, Node, Page, Persona, Raw, Setup, Web};
+use glimpse_tests::{Client, Node, Persona, RawConnection, Setup, WebPage, WebServer};
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -22,28 +22,28 @@ use uuid::Uuid;
 const TOKEN: &str = "a-token-of-somebody";
 
 /// The status and body of a mock response, or `None` to never respond.
-type Said = Option<(u16, Vec<u8>)>;
+type MockResponse = Option<(u16, Vec<u8>)>;
 
 /// A mock key manager that serves secrets by ID and records the requests it receives.
-struct StandIn {
+struct MockKeyManager {
     port: u16,
-    secrets: Arc<Mutex<HashMap<String, Said>>>,
+    secrets: Arc<Mutex<HashMap<String, MockResponse>>>,
     asked: Arc<Mutex<Vec<String>>>,
     task: JoinHandle<()>,
 }
 
-impl StandIn {
+impl MockKeyManager {
     async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let secrets = Arc::<Mutex<HashMap<String, Said>>>::default();
+        let secrets = Arc::<Mutex<HashMap<String, MockResponse>>>::default();
         let asked = Arc::<Mutex<Vec<String>>>::default();
         let (known, log) = (Arc::clone(&secrets), Arc::clone(&asked));
         let task = tokio::spawn(async move {
             while let Ok((connection, _)) = listener.accept().await {
                 let (known, log) = (Arc::clone(&known), Arc::clone(&log));
                 // Ignore errors, which only mean that the client disconnected.
-                tokio::spawn(async move { drop(answer(connection, &known, &log).await) });
+                tokio::spawn(async move { drop(serve_connection(connection, &known, &log).await) });
             }
         });
         Self {
@@ -65,7 +65,7 @@ impl StandIn {
     }
 
     /// Registers the response for a new secret and returns the secret's ID.
-    fn keep(&self, said: Said) -> String {
+    fn add_secret(&self, said: MockResponse) -> String {
         let id = Uuid::new_v4().to_string();
         self.secrets.lock().unwrap().insert(id.clone(), said);
         id
@@ -73,30 +73,30 @@ impl StandIn {
 
     fn certificate(&self, vector: &Value) -> String {
         let pem = vector["certificate"].as_str().unwrap();
-        self.keep(Some((200, pem.as_bytes().to_vec())))
+        self.add_secret(Some((200, pem.as_bytes().to_vec())))
     }
 
     /// Returns the method and path of every request received.
-    fn asked(&self) -> Vec<String> {
+    fn requests(&self) -> Vec<String> {
         self.asked.lock().unwrap().clone()
     }
 
     /// Returns the IDs of the secrets for which a `DELETE` was received.
     fn deleted(&self) -> Vec<String> {
         let id = |call: &String| Some(call.strip_prefix("DELETE /v1/secrets/")?.to_owned());
-        self.asked().iter().filter_map(id).collect()
+        self.requests().iter().filter_map(id).collect()
     }
 }
 
-impl Drop for StandIn {
+impl Drop for MockKeyManager {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-async fn answer(
+async fn serve_connection(
     mut connection: TcpStream,
-    secrets: &Mutex<HashMap<String, Said>>,
+    secrets: &Mutex<HashMap<String, MockResponse>>,
     asked: &Mutex<Vec<String>>,
 ) -> std::io::Result<()> {
     let mut head = Vec::new();
@@ -136,11 +136,11 @@ fn vectors() -> Value {
 }
 
 fn caller(node: &Node) -> Client {
-    node.client().with("x-auth-token", TOKEN)
+    node.client().with_header("x-auth-token", TOKEN)
 }
 
 /// Returns the properties that make `key` be deleted along with the image.
-fn encrypted(key: &str) -> Value {
+fn encryption_properties(key: &str) -> Value {
     json!({
         "cinder_encryption_key_id": key,
         "cinder_encryption_key_deletion_policy": "on_image_deletion",
@@ -158,7 +158,7 @@ fn properties(vector: &Value, method: &str, certificate: &str) -> Value {
 }
 
 /// Returns the properties for an elliptic-curve signature, with some values overridden.
-fn changed(certificate: &str, changes: &[(&str, &str)]) -> Value {
+fn overridden_properties(certificate: &str, changes: &[(&str, &str)]) -> Value {
     let vectors = vectors();
     let mut properties = properties(&vectors["good"][4], "SHA-256", certificate);
     for (name, value) in changes {
@@ -173,7 +173,7 @@ fn data() -> String {
 
 #[tokio::test]
 async fn a_signed_image_takes_the_data_that_was_signed_and_no_other() {
-    let manager = StandIn::start().await;
+    let manager = MockKeyManager::start().await;
     let node = manager.setup().start().await;
     let client = caller(&node);
     let vectors = vectors();
@@ -182,7 +182,7 @@ async fn a_signed_image_takes_the_data_that_was_signed_and_no_other() {
         let certificate = manager.certificate(vector);
         for method in vector["signatures"].as_object().unwrap().keys() {
             let id = client
-                .created(properties(vector, method, &certificate))
+                .create_queued(properties(vector, method, &certificate))
                 .await;
             let refused = client.upload(&id, "other data").await.expect(400);
             assert!(
@@ -195,9 +195,9 @@ async fn a_signed_image_takes_the_data_that_was_signed_and_no_other() {
                 (&image["status"], &image["size"]),
                 (&json!("queued"), &Value::Null)
             );
-            node.keeps(images).await;
+            node.wait_for_file_count(images).await;
             client.upload(&id, data()).await.expect(204);
-            client.reaches(&id, "active").await;
+            client.wait_for_status(&id, "active").await;
             images += 1;
         }
     }
@@ -207,10 +207,10 @@ async fn a_signed_image_takes_the_data_that_was_signed_and_no_other() {
 
 #[tokio::test]
 async fn the_target_of_a_replication_verifies_a_signature_with_the_token_of_its_own_cloud() {
-    let manager = StandIn::start().await;
+    let manager = MockKeyManager::start().await;
     let (source, target) = tokio::join!(manager.setup().start(), manager.setup().start());
-    let signed = changed(&manager.certificate(&vectors()["good"][4]), &[]);
-    let id = caller(&source).active(signed, data()).await;
+    let signed = overridden_properties(&manager.certificate(&vectors()["good"][4]), &[]);
+    let id = caller(&source).create_active(signed, data()).await;
     let [from, to] = [&source, &target].map(|node| format!("http://{}", node.address()));
     let clouds = json!({"clouds": {"there": {"token": TOKEN, "endpoint": to}}});
     std::fs::write(source.folder().join("clouds.yaml"), clouds.to_string()).unwrap();
@@ -218,13 +218,13 @@ async fn the_target_of_a_replication_verifies_a_signature_with_the_token_of_its_
         let words = ["replicate", "livecopy", &from, to, "--retry-for", "0"];
         let told = glimpse_tests::glimpse(source.folder(), &words, &[]).await;
         assert_eq!(told.code, Some(code), "{told:?}");
-        target.client().reaches(&id, status).await;
+        target.client().wait_for_status(&id, status).await;
     }
 }
 
 #[tokio::test]
 async fn data_that_was_not_signed_leaves_no_bytes_in_the_quota() {
-    let manager = StandIn::start().await;
+    let manager = MockKeyManager::start().await;
     let size = i64::try_from(data().len()).unwrap();
     let node = manager
         .setup()
@@ -233,7 +233,9 @@ async fn data_that_was_not_signed_leaves_no_bytes_in_the_quota() {
         .await;
     let client = caller(&node);
     let certificate = manager.certificate(&vectors()["good"][4]);
-    let id = client.created(changed(&certificate, &[])).await;
+    let id = client
+        .create_queued(overridden_properties(&certificate, &[]))
+        .await;
     for _ in 0..3 {
         let wrong = "x".repeat(data().len());
         client.upload(&id, wrong).await.expect(400);
@@ -243,21 +245,21 @@ async fn data_that_was_not_signed_leaves_no_bytes_in_the_quota() {
 
 #[tokio::test]
 async fn without_one_of_the_four_properties_nobody_is_asked() {
-    let manager = StandIn::start().await;
+    let manager = MockKeyManager::start().await;
     let node = manager.setup().start().await;
     let client = caller(&node);
-    let all = changed(&Uuid::new_v4().to_string(), &[]);
+    let all = overridden_properties(&Uuid::new_v4().to_string(), &[]);
     for left_out in all.as_object().unwrap().keys() {
         let mut properties = all.clone();
         properties.as_object_mut().unwrap().remove(left_out);
-        client.active(properties, "any data").await;
+        client.create_active(properties, "any data").await;
     }
-    assert_eq!(manager.asked(), [""; 0]);
+    assert_eq!(manager.requests(), [""; 0]);
 }
 
 #[tokio::test]
 async fn ossn_0061_md5_is_no_hash_of_a_signature() {
-    let manager = StandIn::start().await;
+    let manager = MockKeyManager::start().await;
     let node = manager.setup().start().await;
     let client = caller(&node);
     let id = manager.certificate(&vectors()["good"][4]);
@@ -275,38 +277,46 @@ async fn ossn_0061_md5_is_no_hash_of_a_signature() {
             "img_signature_certificate_uuid",
         ),
     ] {
-        let image = client.created(changed(&id, &[changes])).await;
+        let image = client
+            .create_queued(overridden_properties(&id, &[changes]))
+            .await;
         let refused = client.upload(&image, data()).await.expect(400).text();
         assert!(refused.contains(named), "{changes:?}: {refused}");
-        client.reaches(&image, "queued").await;
+        client.wait_for_status(&image, "queued").await;
     }
-    assert_eq!(manager.asked(), [""; 0]);
-    node.keeps(0).await;
+    assert_eq!(manager.requests(), [""; 0]);
+    node.wait_for_file_count(0).await;
 }
 
 #[tokio::test]
 async fn a_certificate_that_cannot_be_used_is_400_and_says_why() {
-    let manager = StandIn::start().await;
+    let manager = MockKeyManager::start().await;
     let node = manager.setup().start().await;
     let vectors = vectors();
     let refusal = async |client: Client, properties: Value| {
-        let image = client.created(properties).await;
+        let image = client.create_queued(properties).await;
         let refused = client.upload(&image, data()).await.expect(400).text();
-        client.reaches(&image, "queued").await;
+        client.wait_for_status(&image, "queued").await;
         refused
     };
     let expired = manager.certificate(&vectors["expired"]);
     let expired = properties(&vectors["expired"], "SHA-256", &expired);
     let other = manager.certificate(&vectors["other_curve"]);
     let other = properties(&vectors["other_curve"], "SHA-256", &other);
-    let forbidden = manager.keep(Some((403, b"secret words".to_vec())));
-    let text = manager.keep(Some((200, b"secret words".to_vec())));
+    let forbidden = manager.add_secret(Some((403, b"secret words".to_vec())));
+    let text = manager.add_secret(Some((200, b"secret words".to_vec())));
     for (properties, why) in [
         (expired, "period of validity"),
         (other, "ECC_SECP384R1"),
-        (changed(&Uuid::new_v4().to_string(), &[]), "no such secret"),
-        (changed(&forbidden, &[]), "refuses the caller"),
-        (changed(&text, &[]), "not an X.509 certificate"),
+        (
+            overridden_properties(&Uuid::new_v4().to_string(), &[]),
+            "no such secret",
+        ),
+        (overridden_properties(&forbidden, &[]), "refuses the caller"),
+        (
+            overridden_properties(&text, &[]),
+            "not an X.509 certificate",
+        ),
     ] {
         let refused = refusal(caller(&node), properties).await;
         assert!(refused.contains(why), "{why}: {refused}");
@@ -314,18 +324,18 @@ async fn a_certificate_that_cannot_be_used_is_400_and_says_why() {
     }
     // The node forwards the caller's own token, so a caller without one is rejected.
     let certificate = manager.certificate(&vectors["good"][4]);
-    let refused = refusal(node.client(), changed(&certificate, &[])).await;
+    let refused = refusal(node.client(), overridden_properties(&certificate, &[])).await;
     assert!(refused.contains("refuses the caller"), "{refused}");
     assert!(!node.log().contains("secret words"));
 
     let alone = Node::start().await;
-    let refused = refusal(caller(&alone), changed(&certificate, &[])).await;
+    let refused = refusal(caller(&alone), overridden_properties(&certificate, &[])).await;
     assert!(refused.contains("no key manager"), "{refused}");
 }
 
 #[tokio::test]
 async fn a_key_manager_that_fails_is_503_before_a_byte_is_read() {
-    let manager = StandIn::start().await;
+    let manager = MockKeyManager::start().await;
     let node = manager.setup().start().await;
     let client = caller(&node);
     for said in [
@@ -335,9 +345,9 @@ async fn a_key_manager_that_fails_is_503_before_a_byte_is_read() {
         Some((200, vec![b'x'; 100 << 10])),
     ] {
         let what = said.as_ref().map(|(status, _)| *status);
-        let id = manager.keep(said);
-        let image = client.created(changed(&id, &[])).await;
-        let mut connection = Raw::connect(&node.address()).await;
+        let id = manager.add_secret(said);
+        let image = client.create_queued(overridden_properties(&id, &[])).await;
+        let mut connection = RawConnection::connect(&node.address()).await;
         connection
             .send(format!(
                 "PUT /v2/images/{image}/file HTTP/1.1\r\nhost: a\r\nx-auth-token: {TOKEN}\r\n\
@@ -347,45 +357,50 @@ async fn a_key_manager_that_fails_is_503_before_a_byte_is_read() {
         let head = connection.head().await.unwrap().to_lowercase();
         assert!(head.starts_with("http/1.1 503"), "{what:?}: {head}");
         assert!(head.contains("\r\nretry-after: "), "{what:?}: {head}");
-        client.reaches(&image, "queued").await;
+        client.wait_for_status(&image, "queued").await;
     }
 }
 
 /// Stages and imports `data`, then returns the finished task and the image.
-async fn imported(client: &Client, properties: Value, data: &[u8], more: Value) -> (Value, Value) {
-    let id = client.created(properties).await;
+async fn stage_and_import(
+    client: &Client,
+    properties: Value,
+    data: &[u8],
+    more: Value,
+) -> (Value, Value) {
+    let id = client.create_queued(properties).await;
     client.stage(&id, data.to_vec()).await.expect(204);
     let mut body = json!({"method": {"name": "glance-direct"}});
     for (key, value) in more.as_object().unwrap() {
         body[key] = value.clone();
     }
     client.import(&id, body).await.expect(202);
-    let task = client.task_ends(&id).await;
+    let task = client.wait_for_task(&id).await;
     (task, client.show(&id).await.expect(200).json())
 }
 
 #[tokio::test]
 async fn an_import_verifies_what_goes_to_stores_and_keeps_nothing_else() {
-    let manager = StandIn::start().await;
-    let setup = manager.setup().more_stores("b");
+    let manager = MockKeyManager::start().await;
+    let setup = manager.setup().add_file_store("b");
     let node = setup
         .set("import.plugins", vec!["image_decompression"])
         .start()
         .await;
     let client = caller(&node);
     let certificate = manager.certificate(&vectors()["good"][4]);
-    let signed = || changed(&certificate, &[]);
+    let signed = || overridden_properties(&certificate, &[]);
 
-    let (task, image) = imported(&client, signed(), data().as_bytes(), json!({})).await;
+    let (task, image) = stage_and_import(&client, signed(), data().as_bytes(), json!({})).await;
     assert_eq!(
         (&task["status"], &image["status"]),
         (&json!("success"), &json!("active"))
     );
     // The certificate was fetched only once, when the import was requested.
-    assert_eq!(manager.asked().len(), 1);
+    assert_eq!(manager.requests().len(), 1);
     // Plugins run before the signature is verified.
     let packed = crate::plugins::gzip(data().as_bytes());
-    let (task, _) = imported(&client, signed(), &packed, json!({"all_stores": true})).await;
+    let (task, _) = stage_and_import(&client, signed(), &packed, json!({"all_stores": true})).await;
     assert_eq!(task["status"], "success", "{task}");
 
     let (here, there) = (node.stored_files().len(), node.files_of("b").len());
@@ -393,7 +408,7 @@ async fn an_import_verifies_what_goes_to_stores_and_keeps_nothing_else() {
         json!({}),
         json!({"all_stores": true, "all_stores_must_succeed": false}),
     ] {
-        let (task, image) = imported(&client, signed(), b"other data", more.clone()).await;
+        let (task, image) = stage_and_import(&client, signed(), b"other data", more.clone()).await;
         assert_eq!(task["status"], "failure", "{more}");
         let message = task["message"].as_str().unwrap();
         assert!(
@@ -413,25 +428,28 @@ async fn an_import_verifies_what_goes_to_stores_and_keeps_nothing_else() {
         let id = image["id"].as_str().unwrap();
         client.upload(id, data()).await.expect(204);
         client.remove(id).await.expect(204);
-        node.keeps(here).await;
+        node.wait_for_file_count(here).await;
     }
 
     // An import whose signature cannot be checked is rejected before it starts.
     let id = client
-        .created(changed(&certificate, &[("_hash_method", "MD5")]))
+        .create_queued(overridden_properties(
+            &certificate,
+            &[("_hash_method", "MD5")],
+        ))
         .await;
     client.stage(&id, data()).await.expect(204);
     let body = json!({"method": {"name": "glance-direct"}});
     client.import(&id, body).await.expect(400);
-    client.reaches(&id, "uploading").await;
+    client.wait_for_status(&id, "uploading").await;
 }
 
 #[tokio::test]
 async fn fetched_data_and_copies_are_verified_too() {
-    let manager = StandIn::start().await;
+    let manager = MockKeyManager::start().await;
     let node = manager
         .setup()
-        .more_stores("b")
+        .add_file_store("b")
         .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
         .set("import.uri_filter.allowed_ports", Vec::<toml::Value>::new())
         .start()
@@ -439,14 +457,18 @@ async fn fetched_data_and_copies_are_verified_too() {
     let client = caller(&node);
     let certificate = manager.certificate(&vectors()["good"][4]);
     for (data, status) in [(data(), "success"), ("other data".to_owned(), "failure")] {
-        let web = Web::serve(Page::new(data)).await;
-        let id = client.created(changed(&certificate, &[])).await;
+        let web = WebServer::serve(WebPage::new(data)).await;
+        let id = client
+            .create_queued(overridden_properties(&certificate, &[]))
+            .await;
         let body = json!({"method": {"name": "web-download", "uri": web.url()}});
         client.import(&id, body).await.expect(202);
-        assert_eq!(client.task_ends(&id).await["status"], status);
+        assert_eq!(client.wait_for_task(&id).await["status"], status);
     }
 
-    let id = client.created(changed(&certificate, &[])).await;
+    let id = client
+        .create_queued(overridden_properties(&certificate, &[]))
+        .await;
     client.upload(&id, data()).await.expect(204);
     let copy = json!({"method": {"name": "copy-image"}, "stores": ["b"]});
     let other = &vectors()["good"][4]["signatures"]["SHA-512"];
@@ -455,25 +477,25 @@ async fn fetched_data_and_copies_are_verified_too() {
         .await
         .expect(200);
     client.import(&id, copy.clone()).await.expect(202);
-    assert_eq!(client.task_ends(&id).await["status"], "failure");
-    client.reaches(&id, "active").await;
+    assert_eq!(client.wait_for_task(&id).await["status"], "failure");
+    client.wait_for_status(&id, "active").await;
     let right = &vectors()["good"][4]["signatures"]["SHA-256"];
     client
         .replace(&id, "img_signature", right.clone())
         .await
         .expect(200);
     client.import(&id, copy).await.expect(202);
-    assert_eq!(client.task_ends(&id).await["status"], "success");
+    assert_eq!(client.wait_for_task(&id).await["status"], "success");
 }
 
 #[tokio::test]
 async fn an_encryption_key_goes_with_its_image_where_cinder_says_so() {
-    let manager = StandIn::start().await;
+    let manager = MockKeyManager::start().await;
     let node = manager.setup().start().await;
     let client = caller(&node);
-    let key = manager.keep(Some((204, Vec::new())));
+    let key = manager.add_secret(Some((204, Vec::new())));
     let url = format!("http://keys.example.org/v1/secrets/{key}");
-    let broken = manager.keep(None);
+    let broken = manager.add_secret(None);
     for (id, policy, deleted) in [
         (key.as_str(), Some("on_image_deletion"), Some(&key)),
         (url.as_str(), Some("on_image_deletion"), Some(&key)),
@@ -487,7 +509,7 @@ async fn an_encryption_key_goes_with_its_image_where_cinder_says_so() {
         if let Some(policy) = policy {
             properties["cinder_encryption_key_deletion_policy"] = json!(policy);
         }
-        let image = client.created(properties).await;
+        let image = client.create_queued(properties).await;
         let before = manager.deleted().len();
         client.remove(&image).await.expect(204);
         client.show(&image).await.expect(404);
@@ -500,7 +522,7 @@ async fn an_encryption_key_goes_with_its_image_where_cinder_says_so() {
 async fn an_admin_deletes_no_key_that_is_not_known_to_be_of_the_images_project() {
     // Cover both cases: the key is deleted during the request, or later by the purger.
     for keep in ["0s", "1ms"] {
-        let manager = StandIn::start().await;
+        let manager = MockKeyManager::start().await;
         let node = manager
             .setup()
             .set("auth.mode", "trusted-headers")
@@ -508,20 +530,23 @@ async fn an_admin_deletes_no_key_that_is_not_known_to_be_of_the_images_project()
             .set("workers.reaper.keep_deleted", keep)
             .start()
             .await;
-        let [operators, foreign, own] = [(); 3].map(|()| manager.keep(Some((204, Vec::new()))));
+        let [operators, foreign, own] =
+            [(); 3].map(|()| manager.add_secret(Some((204, Vec::new()))));
         let hidden = (format!("{foreign}/acl"), Some((403, Vec::new())));
         manager.secrets.lock().unwrap().extend([hidden]);
         let tenant = node.client_of(&Persona::member("a"));
         for (key, project) in [(&operators, "operators"), (&foreign, "a"), (&own, "a")] {
-            let image = tenant.active(encrypted(key), "data").await;
+            let image = tenant
+                .create_active(encryption_properties(key), "data")
+                .await;
             let admin = node.client_of(&Persona::new(project, &["admin", "member", "reader"]));
             admin
-                .with("x-auth-token", TOKEN)
+                .with_header("x-auth-token", TOKEN)
                 .remove(&image)
                 .await
                 .expect(204);
         }
-        node.logs(&operators).await;
+        node.wait_for_log(&operators).await;
         if keep == "0s" {
             assert_eq!(node.metric("purger_left_keys_total").await, 2.0);
         } else {
@@ -536,7 +561,7 @@ async fn an_admin_deletes_no_key_that_is_not_known_to_be_of_the_images_project()
 
 #[tokio::test]
 async fn one_project_does_not_take_the_room_that_the_keys_of_others_are_remembered_in() {
-    let manager = StandIn::start().await;
+    let manager = MockKeyManager::start().await;
     let node = manager
         .setup()
         .set("auth.mode", "trusted-headers")
@@ -548,7 +573,11 @@ async fn one_project_does_not_take_the_room_that_the_keys_of_others_are_remember
         let client = node.client_of(&Persona::member(project));
         let mut images = Vec::new();
         for _ in 0..count {
-            images.push(client.active(encrypted(&manager.keep(None)), "data").await);
+            images.push(
+                client
+                    .create_active(encryption_properties(&manager.add_secret(None)), "data")
+                    .await,
+            );
         }
         for answer in join_all(images.iter().map(|image| client.remove(image))).await {
             answer.expect(204);
@@ -559,14 +588,16 @@ async fn one_project_does_not_take_the_room_that_the_keys_of_others_are_remember
 
 #[tokio::test]
 async fn a_key_stays_for_as_long_as_its_image_can_be_restored() {
-    let manager = StandIn::start().await;
+    let manager = MockKeyManager::start().await;
     let setup = |keep: &str| {
         let setup = manager.setup().set("workers.reaper.interval", "20ms");
         setup.set("workers.reaper.keep_deleted", keep)
     };
     let deleted = async |node: &Node| {
-        let key = manager.keep(Some((204, Vec::new())));
-        let image = caller(node).active(encrypted(&key), "data").await;
+        let key = manager.add_secret(Some((204, Vec::new())));
+        let image = caller(node)
+            .create_active(encryption_properties(&key), "data")
+            .await;
         caller(node).remove(&image).await.expect(204);
         (image, key)
     };
@@ -578,7 +609,10 @@ async fn a_key_stays_for_as_long_as_its_image_can_be_restored() {
         .await;
     let status = keeping.worker("purger", |_| true).await;
     assert_eq!(status["report"]["findings"], json!([]));
-    caller(&keeping).act(&kept, "restore").await.expect(204);
+    caller(&keeping)
+        .post_action(&kept, "restore")
+        .await
+        .expect(204);
     keeping
         .worker("purger", |it| {
             it["report"].to_string().contains("not deleted yet")
@@ -589,7 +623,7 @@ async fn a_key_stays_for_as_long_as_its_image_can_be_restored() {
 
 #[tokio::test]
 async fn a_key_is_deleted_after_an_outage_and_told_of_where_a_kill_took_its_token() {
-    let manager = StandIn::start().await;
+    let manager = MockKeyManager::start().await;
     let setup = manager.setup().set("workers.reaper.interval", "20ms");
     let setup = setup
         .set("workers.first_backoff", "20ms")
@@ -598,8 +632,10 @@ async fn a_key_is_deleted_after_an_outage_and_told_of_where_a_kill_took_its_toke
     let mut node = setup.start().await;
     let mut keys = Vec::new();
     for _ in 0..2 {
-        let key = manager.keep(Some((503, Vec::new())));
-        let image = caller(&node).created(encrypted(&key)).await;
+        let key = manager.add_secret(Some((503, Vec::new())));
+        let image = caller(&node)
+            .create_queued(encryption_properties(&key))
+            .await;
         caller(&node).remove(&image).await.expect(204);
         keys.push(key);
     }
@@ -622,7 +658,7 @@ async fn a_key_is_deleted_after_an_outage_and_told_of_where_a_kill_took_its_toke
 
 #[tokio::test]
 async fn a_killed_import_of_a_signed_image_is_verified_without_its_caller_or_the_key_manager() {
-    let manager = StandIn::start().await;
+    let manager = MockKeyManager::start().await;
     let mut node = manager
         .setup()
         .set("import.concurrent_jobs", 1)
@@ -634,7 +670,7 @@ async fn a_killed_import_of_a_signed_image_is_verified_without_its_caller_or_the
     // A source that never responds keeps the later imports queued.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let uri = format!("http://{}/image", silent.local_addr().unwrap());
-    let first = client.created(json!({})).await;
+    let first = client.create_queued(json!({})).await;
     let body = json!({"method": {"name": "web-download", "uri": uri}});
     client.import(&first, body).await.expect(202);
     let (_held, _) = silent.accept().await.unwrap();
@@ -642,7 +678,9 @@ async fn a_killed_import_of_a_signed_image_is_verified_without_its_caller_or_the
     let certificate = manager.certificate(&vectors()["good"][4]);
     let mut images = Vec::new();
     for data in [data(), "other data".to_owned()] {
-        let id = client.created(changed(&certificate, &[])).await;
+        let id = client
+            .create_queued(overridden_properties(&certificate, &[]))
+            .await;
         client.stage(&id, data).await.expect(204);
         let body = json!({"method": {"name": "glance-direct"}});
         client.import(&id, body).await.expect(202);
@@ -654,18 +692,20 @@ async fn a_killed_import_of_a_signed_image_is_verified_without_its_caller_or_the
     node.restart().await;
     let client = caller(&node);
     for (id, status) in images.iter().zip(["success", "failure"]) {
-        let task = client.task_ends(id).await;
+        let task = client.wait_for_task(id).await;
         assert_eq!(task["status"], status, "{task}");
     }
 }
 
 #[tokio::test]
 async fn an_upload_in_parts_is_verified_as_a_whole() {
-    let manager = StandIn::start().await;
+    let manager = MockKeyManager::start().await;
     let node = manager.setup().start().await;
     let client = caller(&node);
     let certificate = manager.certificate(&vectors()["good"][4]);
-    let id = client.created(changed(&certificate, &[])).await;
+    let id = client
+        .create_queued(overridden_properties(&certificate, &[]))
+        .await;
     for (data, status) in [("other data".to_owned(), 400), (data(), 204)] {
         client
             .call("PUT", &format!("/v2/images/{id}/file"))
@@ -685,5 +725,5 @@ async fn an_upload_in_parts_is_verified_as_a_whole() {
             .await;
         answer.expect(status);
     }
-    client.reaches(&id, "active").await;
+    client.wait_for_status(&id, "active").await;
 }

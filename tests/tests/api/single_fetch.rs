@@ -8,7 +8,7 @@ use glimpse_tests::{Client, Node, Origin, Setup, eventually, random_bytes};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::cluster::{patient, start_each};
+use crate::cluster::{start_each, with_long_election_timeout};
 
 const MIB: usize = 1 << 20;
 
@@ -16,7 +16,7 @@ const MIB: usize = 1 << 20;
 /// read twice.
 pub(crate) async fn start(count: usize, set: impl Fn(Setup) -> Setup) -> Vec<Node> {
     let setup = || {
-        let setup = patient(Setup::new()).http_store("web");
+        let setup = with_long_election_timeout(Setup::new()).http_store("web");
         let setup = setup.set("api.show_multiple_locations", true);
         set(setup
             .set("outbound.idle_timeout", "1m")
@@ -26,8 +26,8 @@ pub(crate) async fn start(count: usize, set: impl Fn(Setup) -> Setup) -> Vec<Nod
 }
 
 /// Creates an image whose only location is `url`.
-async fn located(client: &Client, url: &str) -> String {
-    let id = client.created(json!({})).await;
+async fn create_with_location(client: &Client, url: &str) -> String {
+    let id = client.create_queued(json!({})).await;
     let value = json!({"url": url, "metadata": {}});
     let add = json!([{"op": "add", "path": "/locations/-", "value": value}]);
     client.patch(&id, add).await.expect(200);
@@ -61,14 +61,14 @@ async fn download_whole(nodes: &[Node], id: &str, data: &Bytes, clients: usize) 
     download(nodes, id, data, parts).await;
 }
 
-async fn forget_all(nodes: &[Node]) {
+async fn clear_caches(nodes: &[Node]) {
     for node in nodes {
         node.client().delete("/v2/cache").await.expect(204);
     }
 }
 
 /// Waits until any node's log contains `text`.
-async fn one_logs(nodes: &[Node], text: &str) {
+async fn wait_for_log_on_any(nodes: &[Node], text: &str) {
     let has_it = |node: &Node| node.log().contains(text);
     eventually(text, async || nodes.iter().any(has_it).then_some(())).await;
 }
@@ -82,15 +82,16 @@ async fn clients_of_all_nodes_cost_one_reading_of_the_origin() {
     let data = Bytes::from(data);
     origin.put("image", &data);
     // The origin cuts off every response after 2.5 MB, and no node has the manifest yet.
-    let id = located(&nodes[0].client(), &origin.faulty("close:2500000", "image")).await;
+    let id =
+        create_with_location(&nodes[0].client(), &origin.faulty("close:2500000", "image")).await;
     download_whole(&nodes, &id, &data, CLIENTS).await;
-    assert_eq!(origin.sent(), data.len());
+    assert_eq!(origin.bytes_sent(), data.len());
     // This time the manifest is known, but no node has any chunk cached.
-    forget_all(&nodes).await;
+    clear_caches(&nodes).await;
     let parts = (0..CLIENTS).map(|number| number * 1013..data.len() - number * 777);
     download(&nodes, &id, &data, parts.collect()).await;
     let zeros = 2 * MIB;
-    assert_eq!(origin.sent(), 2 * data.len() - zeros);
+    assert_eq!(origin.bytes_sent(), 2 * data.len() - zeros);
     let mut from_nodes = 0.0;
     for node in &nodes {
         from_nodes += node.metric("cache_from_nodes_bytes_total").await;
@@ -104,16 +105,16 @@ async fn what_any_node_holds_is_not_read_from_the_store_again() {
     let (mut nodes, origin) = (start(3, set).await, Origin::start().await);
     let data = random_bytes(8 * MIB, 4);
     origin.put("image", &data);
-    let id = located(&nodes[0].client(), &origin.faulty("ok", "image")).await;
+    let id = create_with_location(&nodes[0].client(), &origin.faulty("ok", "image")).await;
     download_whole(&nodes[..1], &id, &data, 1).await;
     // Leave the chunks on only one node, and restart the others so that they forget what their peers have cached.
-    forget_all(&nodes[1..]).await;
+    clear_caches(&nodes[1..]).await;
     for node in &mut nodes[1..] {
         node.stop().await;
         node.restart().await;
     }
     download_whole(&nodes[1..], &id, &data, 2).await;
-    assert_eq!(origin.sent(), data.len());
+    assert_eq!(origin.bytes_sent(), data.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -121,11 +122,11 @@ async fn a_chunk_that_all_nodes_want_is_not_all_its_owners_work() {
     let (nodes, origin) = (start(5, |setup| setup).await, Origin::start().await);
     let data = random_bytes(MIB, 5);
     origin.put("image", &data);
-    let id = located(&nodes[0].client(), &origin.faulty("ok", "image")).await;
+    let id = create_with_location(&nodes[0].client(), &origin.faulty("ok", "image")).await;
     for node in &nodes {
         download_whole(std::slice::from_ref(node), &id, &data, 1).await;
     }
-    assert_eq!(origin.sent(), data.len());
+    assert_eq!(origin.bytes_sent(), data.len());
     let given = nodes
         .iter()
         .map(|node| node.metric("cache_to_nodes_bytes_total"));
@@ -146,10 +147,10 @@ async fn a_node_that_is_stopped_or_dead_is_passed_over() {
     let (mut nodes, origin) = (start(3, set).await, Origin::start().await);
     let data = random_bytes(24 * MIB, 2);
     origin.put("image", &data);
-    let id = located(&nodes[0].client(), &origin.url("image")).await;
+    let id = create_with_location(&nodes[0].client(), &origin.url("image")).await;
     download_whole(&nodes[..2], &id, &data, 2).await;
-    let another = located(&nodes[0].client(), &origin.url("image")).await;
-    forget_all(&nodes).await;
+    let another = create_with_location(&nodes[0].client(), &origin.url("image")).await;
+    clear_caches(&nodes).await;
     // A stopped process still accepts connections but never responds.
     nodes[2].signal(Signal::STOP);
     eventually("a leader among the others", async || {
@@ -159,10 +160,10 @@ async fn a_node_that_is_stopped_or_dead_is_passed_over() {
     .await;
     download_whole(&nodes[..2], &id, &data, 2).await;
     download_whole(&nodes[..2], &another, &data, 2).await;
-    one_logs(&nodes[..2], "a node does not answer").await;
+    wait_for_log_on_any(&nodes[..2], "a node does not answer").await;
     nodes[2].signal(Signal::CONT);
     nodes[2].kill();
-    forget_all(&nodes[..2]).await;
+    clear_caches(&nodes[..2]).await;
     download_whole(&nodes[..2], &id, &data, 2).await;
 }
 
@@ -172,7 +173,7 @@ async fn a_node_that_works_and_gets_nowhere_is_passed_over() {
     let (mut nodes, origin) = (start(3, set).await, Origin::start().await);
     let data = random_bytes(24 * MIB, 7);
     origin.put("image", &data);
-    let id = located(&nodes[0].client(), &origin.faulty("ok", "image")).await;
+    let id = create_with_location(&nodes[0].client(), &origin.faulty("ok", "image")).await;
     download_whole(&nodes, &id, &data, 3).await;
     // Give one node an HTTP proxy that accepts connections but never responds, so that its reads of the store hang.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -180,13 +181,13 @@ async fn a_node_that_works_and_gets_nowhere_is_passed_over() {
     nodes[2].stop().await;
     nodes[2].configure("outbound.http_proxy", nowhere);
     nodes[2].restart().await;
-    forget_all(&nodes).await;
-    let before = origin.sent();
+    clear_caches(&nodes).await;
+    let before = origin.bytes_sent();
     download_whole(&nodes[..2], &id, &data, 8).await;
     // The other nodes waited for the slow node, whose own read has not failed yet.
-    one_logs(&nodes[..2], "a node is slow").await;
+    wait_for_log_on_any(&nodes[..2], "a node is slow").await;
     assert!(!nodes[2].log().contains("reading a chunk failed"));
-    let sent = origin.sent() - before;
+    let sent = origin.bytes_sent() - before;
     assert!(sent <= data.len() / 4 * 5, "{sent}");
 }
 
@@ -196,7 +197,7 @@ async fn what_cannot_be_read_is_held_against_no_node() {
     origin.put("image", random_bytes(2 * MIB, 6));
     // Repeat with several images, so that different nodes own the chunks.
     for _ in 0..4 {
-        let id = located(&nodes[0].client(), &origin.url("image")).await;
+        let id = create_with_location(&nodes[0].client(), &origin.url("image")).await;
         origin.remove("image");
         for node in &nodes {
             node.client().download(&id).await.expect(503);
@@ -215,9 +216,9 @@ async fn damaged_bytes_of_another_node_are_refused_and_read_from_the_store() {
     let (nodes, origin) = (start(3, set).await, Origin::start().await);
     let data = random_bytes(12 * MIB, 3);
     origin.put("image", &data);
-    let id = located(&nodes[0].client(), &origin.url("image")).await;
+    let id = create_with_location(&nodes[0].client(), &origin.url("image")).await;
     download_whole(&nodes[..1], &id, &data, 1).await;
-    forget_all(&nodes[2..]).await;
+    clear_caches(&nodes[2..]).await;
     for node in &nodes[..2] {
         let segments = node.data().join("cache/segments");
         for segment in std::fs::read_dir(segments).unwrap() {

@@ -1,8 +1,8 @@
 //! Tests for the `site-replicator` worker: `[[sites]]`, and the `[[placement]]` rules that refer to them.
 
 use glimpse_tests::{
-    Client, Fault, Line, Node, Setup, eventually, free_port, random_bytes,
-    sites::{Mixed, WORKER, replicate, seen, settles, to_site},
+    Client, Fault, FaultProxy, Node, Setup, eventually, free_port, random_bytes,
+    sites::{MixedImages, WORKER, comparable_image, replicate, to_site, wait_for_backlog},
 };
 use serde_json::{Value, json};
 
@@ -10,11 +10,11 @@ fn url(node: &Node) -> String {
     format!("http://{}", node.address())
 }
 
-fn wanted() -> Value {
+fn replicated_properties() -> Value {
     json!({"os_distro": "debian"})
 }
 
-async fn answers(site: &Client, id: &str, status: u16) {
+async fn wait_for_show_status(site: &Client, id: &str, status: u16) {
     eventually("an image to come or go", async || {
         (site.show(id).await.status == status).then_some(())
     })
@@ -29,11 +29,11 @@ async fn wanted_images_go_to_the_site_and_changes_follow_them_also_when_no_rule_
         .start()
         .await;
     let (here, there) = (node.client(), far.client());
-    let mut images = Mixed::make(&here, 10).await;
+    let mut images = MixedImages::create(&here, 10).await;
     let (queued, _) = images.0.remove(3);
-    let unwanted = here.active(json!({}), "stays").await;
-    settles(&node, 0).await;
-    images.are_equal(&here, &there).await;
+    let unwanted = here.create_active(json!({}), "stays").await;
+    wait_for_backlog(&node, 0).await;
+    images.assert_replicated(&here, &there).await;
     for id in [&queued, &unwanted] {
         there.show(id).await.expect(404);
     }
@@ -45,36 +45,41 @@ async fn wanted_images_go_to_the_site_and_changes_follow_them_also_when_no_rule_
     here.replace(id(0), "visibility", json!("private"))
         .await
         .expect(200);
-    here.decide(id(1), "pending", "accepted").await.expect(200);
-    settles(&node, 0).await;
-    images.are_equal(&here, &there).await;
+    here.set_member_status(id(1), "pending", "accepted")
+        .await
+        .expect(200);
+    wait_for_backlog(&node, 0).await;
+    images.assert_replicated(&here, &there).await;
 
     there
         .replace(id(2), "name", json!("meddled"))
         .await
         .expect(200);
     assert_eq!(node.command(&["worker", "run", WORKER]).await.code, Some(0));
-    settles(&node, 0).await;
-    assert_eq!(seen(&there, id(2)).await, seen(&here, id(2)).await);
+    wait_for_backlog(&node, 0).await;
+    assert_eq!(
+        comparable_image(&there, id(2)).await,
+        comparable_image(&here, id(2)).await
+    );
 }
 
 #[tokio::test]
 async fn a_delete_waits_out_an_outage_and_a_crash_and_takes_only_what_was_put_there() {
     let far = Node::start().await;
-    let line = Line::start(far.address(), Fault::Cut, 0, 0).await;
+    let line = FaultProxy::start(far.address(), Fault::Cut, 0, 0).await;
     let setup = to_site(Setup::new(), &line.url(), "").set("workers.quarantine_after", 1);
     let mut node = setup.start().await;
     let (here, there) = (node.client(), far.client());
     let put = here
-        .active(json!({"os_distro": "debian", "protected": true}), "put")
+        .create_active(json!({"os_distro": "debian", "protected": true}), "put")
         .await;
-    let theirs = there.active(json!({"name": "theirs"}), "same").await;
-    let other = there.active(json!({}), "other").await;
+    let theirs = there.create_active(json!({"name": "theirs"}), "same").await;
+    let other = there.create_active(json!({}), "other").await;
     for id in [&theirs, &other] {
-        here.active(json!({"id": id, "os_distro": "debian"}), "same")
+        here.create_active(json!({"id": id, "os_distro": "debian"}), "same")
             .await;
     }
-    let findings = settles(&node, 1).await["findings"].to_string();
+    let findings = wait_for_backlog(&node, 1).await["findings"].to_string();
     assert!(
         findings.contains(&other) && findings.contains("other data"),
         "{findings}"
@@ -99,8 +104,8 @@ async fn a_delete_waits_out_an_outage_and_a_crash_and_takes_only_what_was_put_th
         .await;
     there.show(&put).await.expect(200);
 
-    line.mend();
-    settles(&node, 0).await;
+    line.end_outage();
+    wait_for_backlog(&node, 0).await;
     for (id, status) in [(&put, 404), (&theirs, 200), (&other, 200)] {
         there.show(id).await.expect(status);
     }
@@ -110,41 +115,48 @@ async fn a_delete_waits_out_an_outage_and_a_crash_and_takes_only_what_was_put_th
 async fn an_upload_that_is_cut_goes_on_and_holds_up_no_delete() {
     const MIB: usize = 1 << 20;
     let far = Node::start().await;
-    let line = Line::start(far.address(), Fault::Cut, 2 * MIB as u64, usize::MAX).await;
+    let line = FaultProxy::start(far.address(), Fault::Cut, 2 * MIB as u64, usize::MAX).await;
     let setup = to_site(Setup::new(), &line.url(), "");
     let setup = setup.set("workers.site_replicator.resumable_size", "1MiB");
     let node = setup.start().await;
     let (here, there, data) = (node.client(), far.client(), random_bytes(3 * MIB, 1));
-    let id = here.active(wanted(), data.clone()).await;
-    settles(&node, 0).await;
+    let id = here
+        .create_active(replicated_properties(), data.clone())
+        .await;
+    wait_for_backlog(&node, 0).await;
     assert!(there.download(&id).await.body == data);
 
     line.fail_after(Fault::Cut, MIB as u64);
-    let id = here.active(wanted(), random_bytes(3 * MIB, 2)).await;
+    let id = here
+        .create_active(replicated_properties(), random_bytes(3 * MIB, 2))
+        .await;
     node.worker(WORKER, |status| status["failures"].as_u64() > Some(0))
         .await;
     assert_eq!(there.show(&id).await.field("status"), "saving");
     here.remove(&id).await.expect(204);
-    line.mend();
-    answers(&there, &id, 404).await;
+    line.end_outage();
+    wait_for_show_status(&there, &id, 404).await;
 }
 
 #[tokio::test]
 async fn a_registry_that_is_empty_deletes_nothing_and_one_that_adopts_takes_over() {
     let far = Node::start().await;
     let first = to_site(Setup::new(), &url(&far), "").start().await;
-    let id = first.client().active(wanted(), "data").await;
-    settles(&first, 0).await;
+    let id = first
+        .client()
+        .create_active(replicated_properties(), "data")
+        .await;
+    wait_for_backlog(&first, 0).await;
     drop(first);
 
     let node = to_site(Setup::new(), &url(&far), ", adopt = true")
         .start()
         .await;
-    settles(&node, 0).await;
+    wait_for_backlog(&node, 0).await;
     replicate(&["livecopy", &url(&far), &url(&node)], 0).await;
-    settles(&node, 0).await;
+    wait_for_backlog(&node, 0).await;
     node.client().remove(&id).await.expect(204);
-    answers(&far.client(), &id, 404).await;
+    wait_for_show_status(&far.client(), &id, 404).await;
 }
 
 #[tokio::test]
@@ -158,11 +170,17 @@ async fn a_dry_run_tells_what_would_go_and_sends_nothing() {
         )
     };
     set("dry_run=true").await;
-    let id = node.client().active(wanted(), "data").await;
-    assert_eq!(settles(&node, 1).await["findings"][0]["remedy"], "copied");
+    let id = node
+        .client()
+        .create_active(replicated_properties(), "data")
+        .await;
+    assert_eq!(
+        wait_for_backlog(&node, 1).await["findings"][0]["remedy"],
+        "copied"
+    );
     far.client().show(&id).await.expect(404);
     set("dry_run=").await;
-    answers(&far.client(), &id, 200).await;
+    wait_for_show_status(&far.client(), &id, 200).await;
 }
 
 #[tokio::test]
@@ -170,7 +188,7 @@ async fn one_node_of_a_cluster_acts_and_another_deletes_what_that_one_has_put() 
     let (far, ports) = (Node::start().await, [free_port(), free_port(), free_port()]);
     let member = |number| {
         let setup = to_site(
-            crate::cluster::patient(Setup::new()).member(&ports, number),
+            crate::cluster::with_long_election_timeout(Setup::new()).member(&ports, number),
             &url(&far),
             "",
         );
@@ -178,9 +196,12 @@ async fn one_node_of_a_cluster_acts_and_another_deletes_what_that_one_has_put() 
     };
     let mut nodes: [Node; 3] = tokio::join!(member(0), member(1), member(2)).into();
     let data = random_bytes(100_000, 1);
-    let id = nodes[0].client().active(wanted(), data.clone()).await;
-    answers(&far.client(), &id, 200).await;
-    far.client().reaches(&id, "active").await;
+    let id = nodes[0]
+        .client()
+        .create_active(replicated_properties(), data.clone())
+        .await;
+    wait_for_show_status(&far.client(), &id, 200).await;
+    far.client().wait_for_status(&id, "active").await;
     assert!(far.client().download(&id).await.body == data);
 
     let acting = eventually("one node to act", async || {
@@ -198,7 +219,7 @@ async fn one_node_of_a_cluster_acts_and_another_deletes_what_that_one_has_put() 
         matches!(survivor.remove(&id).await.status, 204 | 404).then_some(())
     })
     .await;
-    answers(&far.client(), &id, 404).await;
+    wait_for_show_status(&far.client(), &id, 404).await;
 }
 
 #[tokio::test]
@@ -217,13 +238,15 @@ async fn a_site_that_is_described_wrongly_is_refused_by_its_key() {
             "sites[1].name",
         ),
     ] {
-        let refusal = to_site(Setup::new(), url, more).refused().await;
+        let refusal = to_site(Setup::new(), url, more)
+            .start_expecting_failure()
+            .await;
         assert!(refusal.output.contains(told), "{}", refusal.output);
     }
     let without = to_site(Setup::new(), "http://far", "").set("sites", Vec::<String>::new());
     assert!(
         without
-            .refused()
+            .start_expecting_failure()
             .await
             .output
             .contains("placement[0].sites")

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 const MIB: usize = 1 << 20;
 
 /// Waits until staging holds exactly `files` files.
-async fn stages(node: &Node, files: usize) {
+async fn wait_for_staged_files(node: &Node, files: usize) {
     eventually(&format!("{files} staged files"), async || {
         (node.staged_files().len() == files).then_some(())
     })
@@ -46,7 +46,7 @@ async fn staged_data_makes_the_image_uploading_with_its_size_and_nothing_else() 
         client.patch(&id, change).await.expect(403);
     }
     client.import(&id, direct).await.expect(202);
-    client.reaches(&id, "active").await;
+    client.wait_for_status(&id, "active").await;
 }
 
 #[tokio::test]
@@ -57,19 +57,19 @@ async fn a_deleted_image_leaves_nothing_in_staging_and_no_usage() {
         .await;
     let client = node.client_of(&Persona::member("alpha"));
     for round in 0..3 {
-        let id = client.created(json!({})).await;
+        let id = client.create_queued(json!({})).await;
         client
             .stage(&id, random_bytes(2 * MIB, round))
             .await
             .expect(204);
         // Staged data counts against the quota.
-        let other = client.created(json!({})).await;
+        let other = client.create_queued(json!({})).await;
         client
             .stage(&other, random_bytes(2 * MIB, 9))
             .await
             .expect(413);
         client.remove(&id).await.expect(204);
-        stages(&node, 0).await;
+        wait_for_staged_files(&node, 0).await;
     }
 }
 
@@ -81,12 +81,12 @@ async fn staging_is_bounded_and_its_bytes_come_back() {
         .start()
         .await;
     let client = node.client();
-    let first = client.created(json!({})).await;
+    let first = client.create_queued(json!({})).await;
     client
         .stage(&first, random_bytes(3 * MIB, 1))
         .await
         .expect(204);
-    let second = client.created(json!({})).await;
+    let second = client.create_queued(json!({})).await;
     client
         .stage(&second, random_bytes(2 * MIB, 2))
         .await
@@ -97,9 +97,9 @@ async fn staging_is_bounded_and_its_bytes_come_back() {
         .header("content-type", "application/octet-stream")
         .stream(futures_util::stream::iter(pieces.collect::<Vec<_>>()));
     chunked.send().await.expect(413);
-    client.reaches(&second, "queued").await;
+    client.wait_for_status(&second, "queued").await;
     client.remove(&first).await.expect(204);
-    stages(&node, 0).await;
+    wait_for_staged_files(&node, 0).await;
     // The node releases the space once the removal is durable, a moment after the file has disappeared.
     let staged = eventually("space for the second image", async || {
         let staged = client.stage(&second, random_bytes(4 * MIB, 2)).await;
@@ -115,7 +115,7 @@ async fn who_may_not_change_the_image_stages_nothing_and_bad_requests_are_told()
         .start()
         .await;
     let owner = node.client_of(&Persona::member("alpha"));
-    let id = owner.created(json!({"visibility": "shared"})).await;
+    let id = owner.create_queued(json!({"visibility": "shared"})).await;
     owner.share(&id, "beta").await.expect(200);
     let member = node.client_of(&Persona::member("beta"));
     member.stage(&id, "x").await.expect(403);
@@ -124,7 +124,7 @@ async fn who_may_not_change_the_image_stages_nothing_and_bad_requests_are_told()
     let typeless = owner.call("PUT", &format!("/v2/images/{id}/stage"));
     typeless.body("x").send().await.expect(415);
     owner.stage(&id, random_bytes(MIB + 1, 1)).await.expect(413);
-    owner.reaches(&id, "queued").await;
+    owner.wait_for_status(&id, "queued").await;
     owner.stage(&id, "x").await.expect(204);
 }
 
@@ -132,17 +132,17 @@ async fn who_may_not_change_the_image_stages_nothing_and_bad_requests_are_told()
 async fn a_killed_node_leaves_no_half_staged_data_and_keeps_what_was_staged() {
     let mut node = Node::start().await;
     let client = node.client();
-    let whole = client.created(json!({})).await;
+    let whole = client.create_queued(json!({})).await;
     client.stage(&whole, random_bytes(MIB, 1)).await.expect(204);
-    let half = client.created(json!({})).await;
-    let mut connection = glimpse_tests::Raw::connect(&node.address()).await;
+    let half = client.create_queued(json!({})).await;
+    let mut connection = glimpse_tests::RawConnection::connect(&node.address()).await;
     connection
         .send(format!(
             "PUT /v2/images/{half}/stage HTTP/1.1\r\nhost: a\r\n\
              content-type: application/octet-stream\r\ncontent-length: 1000\r\n\r\nabc"
         ))
         .await;
-    client.reaches(&half, "uploading").await;
+    client.wait_for_status(&half, "uploading").await;
     node.kill();
     let orphan = node
         .data()
@@ -150,13 +150,13 @@ async fn a_killed_node_leaves_no_half_staged_data_and_keeps_what_was_staged() {
     std::fs::write(orphan, "nobody's").unwrap();
     node.restart().await;
     let client = node.client();
-    client.reaches(&half, "queued").await;
-    stages(&node, 1).await;
+    client.wait_for_status(&half, "queued").await;
+    wait_for_staged_files(&node, 1).await;
     let image = client.show(&whole).await.expect(200).json();
     assert_eq!(image["status"], "uploading");
     let body = json!({"method": {"name": "glance-direct"}});
     client.import(&whole, body).await.expect(202);
-    client.reaches(&whole, "active").await;
+    client.wait_for_status(&whole, "active").await;
     let data = client.download(&whole).await.expect(200);
     assert_eq!(data.body, random_bytes(MIB, 1));
     client.stage(&half, "anew").await.expect(204);

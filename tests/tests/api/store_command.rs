@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 /// Configuration for remote stores that are unreachable, because nothing listens on port 1.
-const AWAY: &str = r#"
+const UNREACHABLE_STORES: &str = r#"
 [[stores]]
 name = "bucket"
 type = "s3"
@@ -34,7 +34,7 @@ type = "http"
 fn folder_with(local: &str) -> TempDir {
     let folder = tempfile::tempdir().unwrap();
     fs::create_dir(folder.path().join("images")).unwrap();
-    let text = format!("[[stores]]\ndefault = true\n{local}{AWAY}");
+    let text = format!("[[stores]]\ndefault = true\n{local}{UNREACHABLE_STORES}");
     fs::write(folder.path().join("glimpse.toml"), text).unwrap();
     folder
 }
@@ -54,7 +54,7 @@ fn parsed(output: &Output) -> Value {
 }
 
 /// Returns the given field of every item in a JSON array.
-fn each(list: &Value, field: &str) -> Value {
+fn field_of_each(list: &Value, field: &str) -> Value {
     list.as_array()
         .unwrap()
         .iter()
@@ -71,15 +71,15 @@ async fn the_list_has_the_heaviest_first_and_says_who_answers() {
     let folder = folder_with("path = 'images'");
     let list = parsed(&store(&folder, &["list", "-o", "json"], 0).await);
     assert_eq!(
-        each(&list, "name"),
+        field_of_each(&list, "name"),
         json!(["bucket", "local", "container", "pool", "web"])
     );
     assert_eq!(
-        each(&list, "answers"),
+        field_of_each(&list, "answers"),
         json!([false, true, false, false, null])
     );
     assert_eq!(
-        each(&list, "default"),
+        field_of_each(&list, "default"),
         json!([false, true, false, false, false])
     );
     assert_eq!(list[0]["where"], "bucket b at http://127.0.0.1:1");
@@ -94,7 +94,7 @@ async fn a_check_without_a_node_proves_every_step_and_makes_no_marker_and_no_dat
     let checks = parsed(&store(&folder, &["check", "local", "-o", "json"], 0).await);
     let steps = "reach write write-parts stat read range list abort delete";
     assert_eq!(
-        each(&checks[0]["steps"], "step"),
+        field_of_each(&checks[0]["steps"], "step"),
         Value::from_iter(steps.split(' '))
     );
     assert_eq!(entries(&folder.path().join("images")), 0);
@@ -104,7 +104,7 @@ async fn a_check_without_a_node_proves_every_step_and_makes_no_marker_and_no_dat
 #[tokio::test]
 async fn a_check_beside_a_running_node_leaves_its_store_as_it_was() {
     let node = Node::start().await;
-    node.client().active(json!({}), "data").await;
+    node.client().create_active(json!({}), "data").await;
     let state = || {
         (
             entries(&node.images()),
@@ -123,10 +123,10 @@ async fn a_server_that_is_away_fails_the_check_and_the_others_are_checked_all_th
     let folder = folder_with("path = 'images'");
     let checks = parsed(&store(&folder, &["check", "-o", "json"], 1).await);
     assert_eq!(
-        each(&checks, "ok"),
+        field_of_each(&checks, "ok"),
         json!([false, true, false, false, true])
     );
-    assert_eq!(each(&checks[0]["steps"], "step"), json!(["reach"]));
+    assert_eq!(field_of_each(&checks[0]["steps"], "step"), json!(["reach"]));
     assert_eq!(checks[0]["steps"][0]["needs"], Value::Null);
     assert_eq!(checks[4]["steps"], json!([]));
     store(&folder, &["check", "no-such-store"], 2).await;
@@ -140,7 +140,7 @@ async fn each_directory_is_checked_and_none_that_is_missing_or_another_nodes_is_
         other.images()
     ));
     let checks = parsed(&store(&folder, &["check", "local", "-o", "json"], 1).await);
-    assert_eq!(each(&checks, "ok"), json!([true, false, false]));
+    assert_eq!(field_of_each(&checks, "ok"), json!([true, false, false]));
     assert!(!folder.path().join("absent").exists());
     let first = checks[2]["steps"][0].to_string();
     assert!(first.contains("belongs to store"), "{first}");
@@ -159,7 +159,7 @@ async fn stat_finds_the_store_of_a_location_and_its_size() {
     let origin = Origin::start().await;
     origin.put("disk", "remote");
     let node = Setup::new().http_store("web").start().await;
-    let id = node.client().active(json!({}), "data").await;
+    let id = node.client().create_active(json!({}), "data").await;
     let file = format!("file://{}/{id}", node.images().display());
     for (url, name, size) in [(file, "local", 4), (origin.url("disk"), "web", 6)] {
         let found = parsed(&node.command(&["store", "stat", &url, "-o", "json"]).await);

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 /// Creates an image, uploads `data` to the named store and returns the image ID.
 async fn upload_to(client: &Client, store: &str, data: &'static str) -> String {
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let call = client.file(&id).header("x-image-meta-store", store);
     call.body(data).send().await.expect(204);
     id
@@ -26,13 +26,18 @@ fn files(node: &Node, folder: &str) -> usize {
 }
 
 /// Creates an image with one copy in `local` and one in the HTTP store `web`.
-async fn twice(client: &Client, origin: &Origin, data: &'static str) -> String {
-    twice_as(client, origin, data, "local,web").await
+async fn image_in_two_stores(client: &Client, origin: &Origin, data: &'static str) -> String {
+    image_in_two_stores_ordered(client, origin, data, "local,web").await
 }
 
 /// Makes an image with a copy in `local` and one in `web`, and checks the order of its `stores`.
-async fn twice_as(client: &Client, origin: &Origin, data: &'static str, stores: &str) -> String {
-    let id = client.active(json!({}), data).await;
+async fn image_in_two_stores_ordered(
+    client: &Client,
+    origin: &Origin,
+    data: &'static str,
+    stores: &str,
+) -> String {
+    let id = client.create_active(json!({}), data).await;
     origin.put(&id, data);
     let value = json!({"url": origin.url(&id), "metadata": {}});
     let operation = json!([{"op": "add", "path": "/locations/-", "value": value}]);
@@ -50,8 +55,8 @@ fn with_web() -> Setup {
 #[tokio::test]
 async fn an_upload_goes_to_the_store_it_names_and_a_delete_finds_it_there() {
     let node = Setup::new()
-        .more_stores("second")
-        .more_stores("third")
+        .add_file_store("second")
+        .add_file_store("third")
         .start()
         .await;
     let client = node.client();
@@ -62,7 +67,7 @@ async fn an_upload_goes_to_the_store_it_names_and_a_delete_finds_it_there() {
     );
     let second = upload_to(&client, "second", "two").await;
     let third = upload_to(&client, "third", "three").await;
-    let first = client.active(json!({}), "one").await;
+    let first = client.create_active(json!({}), "one").await;
     assert_eq!(
         ["images", "second", "third"].map(|folder| files(&node, folder)),
         [1, 1, 1]
@@ -75,7 +80,7 @@ async fn an_upload_goes_to_the_store_it_names_and_a_delete_finds_it_there() {
         assert_eq!(client.show(id).await.field("stores"), store);
         assert_eq!(client.download(id).await.expect(200).text(), data);
     }
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let call = client.file(&id).header("x-image-meta-store", "nowhere");
     call.body("data").send().await.expect(400);
     for id in [&first, &second, &third] {
@@ -94,7 +99,7 @@ async fn a_download_falls_back_to_the_next_store() {
     for (weight, stores) in [(-1, "local,web"), (1, "web,local")] {
         let mut node = with_web().last_store("weight", weight).start().await;
         let client = node.client();
-        let id = twice_as(&client, &origin, "data", stores).await;
+        let id = image_in_two_stores_ordered(&client, &origin, "data", stores).await;
         // Restart with an empty disk cache, so that the data has to come from a store.
         node.stop().await;
         std::fs::remove_dir_all(node.data().join("cache")).unwrap();
@@ -114,9 +119,9 @@ async fn a_download_falls_back_to_the_next_store() {
 
 #[tokio::test]
 async fn prefer_names_stores_that_there_are_cached_or_not() {
-    let node = Setup::trusted().more_stores("second").start().await;
+    let node = Setup::trusted().add_file_store("second").start().await;
     let client = node.client_of(&Persona::member("alpha"));
-    let id = client.active(json!({}), "data").await;
+    let id = client.create_active(json!({}), "data").await;
     let with = |query: &str| format!("/v2/images/{id}/file?prefer={query}");
     for _ in 0..2 {
         client.get(&with("nowhere")).await.expect(400);
@@ -139,7 +144,7 @@ async fn prefer_needs_a_right_of_its_own() {
         .start()
         .await;
     let client = node.client_of(&Persona::member("alpha"));
-    let id = client.active(json!({}), "data").await;
+    let id = client.create_active(json!({}), "data").await;
     client.download(&id).await.expect(200);
     let path = format!("/v2/images/{id}/file?prefer=local");
     client.get(&path).await.expect(403);
@@ -153,11 +158,11 @@ async fn prefer_needs_a_right_of_its_own() {
 async fn one_copy_of_two_is_removed_and_the_last_one_stays() {
     let (node, origin) = (with_web().start().await, Origin::start().await);
     let client = node.client();
-    let id = twice(&client, &origin, "data").await;
+    let id = image_in_two_stores(&client, &origin, "data").await;
     let path = |store: &str| format!("/v2/stores/{store}/{id}");
     client.delete(&path("nowhere")).await.expect(409);
     client.delete(&path("local")).await.expect(204);
-    node.keeps(0).await;
+    node.wait_for_file_count(0).await;
     assert_eq!(client.show(&id).await.field("stores"), "web");
     // OSSA-2016-006: the last location cannot be removed by any route.
     client.delete(&path("web")).await.expect(403);
@@ -170,10 +175,10 @@ async fn one_copy_of_two_is_removed_and_the_last_one_stays() {
 
 #[tokio::test]
 async fn a_store_without_the_image_has_no_copy_to_remove() {
-    let setup = with_web().more_stores("second");
+    let setup = with_web().add_file_store("second");
     let (node, origin) = (setup.start().await, Origin::start().await);
     let client = node.client();
-    let id = twice(&client, &origin, "data").await;
+    let id = image_in_two_stores(&client, &origin, "data").await;
     client
         .delete(&format!("/v2/stores/second/{id}"))
         .await
@@ -188,7 +193,7 @@ async fn the_direct_url_is_that_of_the_heaviest_store() {
     let setup = with_web().last_store("weight", 5);
     let node = setup.set("api.show_image_direct_url", true).start().await;
     let client = node.client();
-    let id = twice_as(&client, &origin, "data", "web,local").await;
+    let id = image_in_two_stores_ordered(&client, &origin, "data", "web,local").await;
     assert_eq!(client.show(&id).await.field("direct_url"), origin.url(&id));
 }
 
@@ -197,7 +202,7 @@ async fn locations_are_shown_and_indexed_by_store_weight() {
     let origin = Origin::start().await;
     let node = with_web().last_store("weight", 5).start().await;
     let client = node.client();
-    let id = twice_as(&client, &origin, "data", "web,local").await;
+    let id = image_in_two_stores_ordered(&client, &origin, "data", "web,local").await;
     let shown = client.show(&id).await.expect(200).json();
     assert_eq!(shown["locations"][0]["url"], origin.url(&id));
     let listed = client.get(&format!("/v2/images/{id}/locations")).await;
@@ -209,7 +214,7 @@ async fn locations_are_shown_and_indexed_by_store_weight() {
 
 #[tokio::test]
 async fn stores_are_listed_in_the_order_of_the_configuration() {
-    let setup = Setup::new().more_stores("zeta").more_stores("alpha");
+    let setup = Setup::new().add_file_store("zeta").add_file_store("alpha");
     let node = setup.start().await;
     let client = node.client();
     for path in ["/v2/info/stores", "/v2/info/stores/detail"] {
@@ -226,7 +231,7 @@ async fn stores_are_listed_in_the_order_of_the_configuration() {
 #[tokio::test]
 async fn a_store_of_several_directories_is_one_store() {
     let setup = Setup::new()
-        .more_stores("spread")
+        .add_file_store("spread")
         .last_store("path", "")
         .set("api.show_multiple_locations", true);
     let root = setup.folder().to_owned();
@@ -289,13 +294,13 @@ async fn a_store_of_several_directories_is_one_store() {
 async fn reserved_stores_are_not_shown_and_no_request_can_name_them() {
     let node = Setup::new().start().await;
     let client = node.client();
-    let active = client.active(json!({}), "data").await;
-    let queued = client.created(json!({})).await;
+    let active = client.create_active(json!({}), "data").await;
+    let queued = client.create_queued(json!({})).await;
     for name in ["os_glance_staging_store", "os_glance_tasks_store"] {
         for path in ["/v2/info/stores", "/v2/info/stores/detail"] {
             assert!(!client.get(path).await.expect(200).text().contains(name));
         }
-        let there = client.with("x-image-meta-store", name);
+        let there = client.with_header("x-image-meta-store", name);
         there.upload(&queued, "data").await.expect(400);
         let copy = json!({"method": {"name": "copy-image"}, "stores": [name]});
         client.import(&active, copy).await.expect(409);

@@ -14,7 +14,7 @@ async fn tags(client: &glimpse_tests::Client, id: &str) -> Vec<String> {
 async fn a_tag_is_added_once_however_often_it_is_put() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({"tags": ["old"]})).await;
+    let id = client.create_queued(json!({"tags": ["old"]})).await;
     client.tag(&id, "new").await.expect(204);
     client.tag(&id, "new").await.expect(204);
     assert_eq!(tags(&client, &id).await, ["new", "old"]);
@@ -33,7 +33,7 @@ async fn a_tag_is_added_once_however_often_it_is_put() {
 async fn a_tag_is_what_the_path_says_once_decoded() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     client.tag(&id, "with%20space").await.expect(204);
     client.tag(&id, "%C3%BC").await.expect(204);
     assert_eq!(tags(&client, &id).await, ["with space", "ü"]);
@@ -46,7 +46,7 @@ async fn a_tag_is_what_the_path_says_once_decoded() {
 async fn the_quota_counts_tags() {
     let node = Setup::new().set("limits.image_tag_quota", 2).start().await;
     let client = node.client();
-    let id = client.created(json!({"tags": ["a"]})).await;
+    let id = client.create_queued(json!({"tags": ["a"]})).await;
     client.tag(&id, "b").await.expect(204);
     client.tag(&id, "c").await.expect(413);
     client.tag(&id, "b").await.expect(204);
@@ -66,8 +66,10 @@ async fn only_those_who_may_modify_may_tag() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
-    let id = owner.created(json!({"visibility": "community"})).await;
-    let private = owner.created(json!({"visibility": "private"})).await;
+    let id = owner
+        .create_queued(json!({"visibility": "community"}))
+        .await;
+    let private = owner.create_queued(json!({"visibility": "private"})).await;
     other.tag(&id, "x").await.expect(403);
     other.tag(&private, "x").await.expect(404);
     node.client_of(&Persona::reader("alpha"))
@@ -85,7 +87,7 @@ async fn only_those_who_may_modify_may_tag() {
 async fn tagging_moves_updated_at_and_the_version() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let before = client.show(&id).await.expect(200);
     client.tag(&id, "x").await.expect(204);
     let after = client.show(&id).await.expect(200);

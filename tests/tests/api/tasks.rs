@@ -1,6 +1,6 @@
 //! Tests for listing, showing, cancelling and expiring tasks.
 
-use glimpse_tests::{Page, Persona, Setup, Web, eventually, random_bytes};
+use glimpse_tests::{Persona, Setup, WebPage, WebServer, eventually, random_bytes};
 use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
@@ -16,11 +16,11 @@ async fn a_task_is_listed_shown_and_found_at_its_image() {
     let admin = node.client_of(&Persona::admin());
     let mut ids = Vec::new();
     for _ in 0..3 {
-        let id = owner.created(json!({})).await;
+        let id = owner.create_queued(json!({})).await;
         owner.stage(&id, "data").await.expect(204);
-        let asked = owner.with("x-openstack-request-id", "req-mine");
+        let asked = owner.with_header("x-openstack-request-id", "req-mine");
         asked.import(&id, direct()).await.expect(202);
-        owner.task_ends(&id).await;
+        owner.wait_for_task(&id).await;
         ids.push(id);
     }
     let row = owner.tasks_of(&ids[0]).await.remove(0);
@@ -106,14 +106,14 @@ async fn a_task_is_listed_shown_and_found_at_its_image() {
 async fn a_task_that_waits_or_runs_is_cancelled_and_undone() {
     // Run one import at a time, so that the last task stays queued.
     let node = Setup::trusted()
-        .more_stores("b")
+        .add_file_store("b")
         .set("import.concurrent_jobs", 1)
         .start()
         .await;
     let owner = node.client_of(&Persona::member("alpha"));
     let mut tasks = Vec::new();
     for seed in 0..4 {
-        let id = owner.created(json!({})).await;
+        let id = owner.create_queued(json!({})).await;
         owner
             .stage(&id, random_bytes(24 * MIB, seed))
             .await
@@ -138,12 +138,12 @@ async fn a_task_that_waits_or_runs_is_cancelled_and_undone() {
         let answer = owner.call("POST", cancel).send().await;
         assert!(matches!(answer.status, 204 | 409), "{}", answer.status);
     }
-    let ended = owner.task_ends(&last).await;
+    let ended = owner.wait_for_task(&last).await;
     assert_eq!(ended["status"], "failure");
     assert_eq!(ended["message"], "The task was cancelled.");
     owner.call("POST", &cancel).send().await.expect(409);
     for (id, _) in tasks.iter().chain([&(last, cancel)]) {
-        let task = owner.task_ends(id).await;
+        let task = owner.wait_for_task(id).await;
         let image = owner.show(id).await.expect(200).json();
         let status = match task["status"] == "success" {
             true => "active",
@@ -181,7 +181,7 @@ async fn a_task_whose_source_never_answers_ends_when_it_is_cancelled_and_metrics
     // The kernel accepts connections into the listen backlog, but nothing ever responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let uri = format!("http://{}/", silent.local_addr().unwrap());
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let download = json!({"method": {"name": "web-download", "uri": uri}});
     client.import(&id, download).await.expect(202);
     eventually("a task that runs and grows old", async || {
@@ -192,7 +192,7 @@ async fn a_task_whose_source_never_answers_ends_when_it_is_cancelled_and_metrics
     let task = client.tasks_of(&id).await.remove(0);
     let cancel = format!("/v2/tasks/{}/actions/cancel", task["id"].as_str().unwrap());
     client.call("POST", &cancel).send().await.expect(204);
-    let task = client.task_ends(&id).await;
+    let task = client.wait_for_task(&id).await;
     assert_eq!(task["message"], "The task was cancelled.");
     eventually("nothing that runs", async || {
         (node.metric("task_running").await == 0.0).then_some(())
@@ -201,7 +201,7 @@ async fn a_task_whose_source_never_answers_ends_when_it_is_cancelled_and_metrics
     assert_eq!(node.metric("task_oldest_seconds").await, 0.0);
     client.stage(&id, random_bytes(MIB, 1)).await.expect(204);
     client.import(&id, direct()).await.expect(202);
-    client.reaches(&id, "active").await;
+    client.wait_for_status(&id, "active").await;
     eventually("an end that is counted", async || {
         (ended("success").await == 1).then_some(())
     })
@@ -217,10 +217,10 @@ async fn ended_tasks_expire() {
         .start()
         .await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     client.stage(&id, "data").await.expect(204);
     client.import(&id, direct()).await.expect(202);
-    client.reaches(&id, "active").await;
+    client.wait_for_status(&id, "active").await;
     eventually("an expired task", async || {
         client.tasks_of(&id).await.is_empty().then_some(())
     })
@@ -239,7 +239,7 @@ async fn a_task_of_type_import_makes_an_image_and_fetches_it_within_the_filter()
     let node = open.start().await;
     let admin = node.client_of(&Persona::admin());
     let data = random_bytes(MIB, 1);
-    let web = Web::serve(Page::new(data.clone())).await;
+    let web = WebServer::serve(WebPage::new(data.clone())).await;
     let body = |uri: &str, properties: Value| {
         json!({"type": "import", "input": {
             "import_from": uri, "import_from_format": "raw", "image_properties": properties,
@@ -260,7 +260,7 @@ async fn a_task_of_type_import_makes_an_image_and_fetches_it_within_the_filter()
         (&json!("import"), &json!(web.url()))
     );
     let id = task["image_id"].as_str().unwrap();
-    admin.reaches(id, "active").await;
+    admin.wait_for_status(id, "active").await;
     let image = admin.show(id).await.expect(200).json();
     assert_eq!(
         (&image["name"], &image["disk_format"]),
@@ -274,7 +274,7 @@ async fn a_task_of_type_import_makes_an_image_and_fetches_it_within_the_filter()
     .await;
     let list = admin.get("/v2/tasks?type=import").await.expect(200);
     assert_eq!(list.ids("tasks").len(), 1);
-    let asked = web.asked();
+    let asked = web.connection_count();
     for bad in [
         body("http://169.254.169.254/latest", json!({})),
         body("ftp://127.0.0.1/x", json!({})),
@@ -293,7 +293,7 @@ async fn a_task_of_type_import_makes_an_image_and_fetches_it_within_the_filter()
             answer.text()
         );
     }
-    assert_eq!(web.asked(), asked);
+    assert_eq!(web.connection_count(), asked);
     assert_eq!(admin.list_all("limit=100").await.len(), 1);
     let owner = node.client_of(&Persona::member("alpha"));
     owner
@@ -306,7 +306,9 @@ async fn a_task_of_type_import_makes_an_image_and_fetches_it_within_the_filter()
 async fn what_a_task_was_asked_for_is_told_to_its_project_and_the_images_owner_only() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
-    let id = owner.created(json!({"visibility": "community"})).await;
+    let id = owner
+        .create_queued(json!({"visibility": "community"}))
+        .await;
     let secret = "http://user:secret@192.0.2.1/image?signature=secret";
     let body = json!({"method": {"name": "web-download", "uri": secret}});
     owner.import(&id, body).await.expect(202);
@@ -320,7 +322,7 @@ async fn what_a_task_was_asked_for_is_told_to_its_project_and_the_images_owner_o
 async fn an_import_names_no_more_stores_than_there_can_be() {
     let node = Setup::new().start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let names: Vec<String> = (0..100_000).map(|number| number.to_string()).collect();
     let with = |stores: Value| {
         let mut body = direct();
@@ -331,6 +333,6 @@ async fn an_import_names_no_more_stores_than_there_can_be() {
     client.stage(&id, "data").await.expect(204);
     let twice = with(json!(["local", "local"]));
     client.import(&id, twice).await.expect(202);
-    let task = client.task_ends(&id).await;
+    let task = client.wait_for_task(&id).await;
     assert_eq!(task["input"]["import_req"]["stores"], json!(["local"]));
 }

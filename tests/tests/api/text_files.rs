@@ -7,7 +7,7 @@ use glimpse_tests::{Node, Setup, glimpse};
 use serde_json::json;
 
 /// Returns the text with a byte-order mark and CRLF line endings.
-fn as_windows_saves_it(text: &str) -> String {
+fn with_bom_and_crlf(text: &str) -> String {
     format!("\u{feff}{}", text.replace('\n', "\r\n"))
 }
 
@@ -16,7 +16,7 @@ async fn json_and_yaml_files_may_have_a_byte_order_mark_and_crlf() {
     let folder = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| {
         let path = folder.path().join(name);
-        fs::write(&path, as_windows_saves_it(text)).unwrap();
+        fs::write(&path, with_bom_and_crlf(text)).unwrap();
         path.to_str().unwrap().to_owned()
     };
     let schema = write("schema.json", "{\"colour\": {\"type\": \"string\"}}\n");
@@ -46,7 +46,7 @@ async fn names_keys_and_values_cannot_control_the_terminal() {
     let text = "x\u{1b}[31m\u{9b}\u{202e}\nstatus";
     let mut image = json!({"name": text, "note": text});
     image[text] = json!("active");
-    let id = node.client().created(image).await;
+    let id = node.client().create_queued(image).await;
     let endpoint = format!("http://{}", node.address());
     for command in [
         &["show", id.as_str()][..],

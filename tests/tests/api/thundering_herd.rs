@@ -9,7 +9,7 @@ use glimpse_tests::{Client, Node, Origin, Setup, eventually, random_bytes};
 use tokio::{sync::Mutex, task::JoinHandle};
 
 use crate::{
-    http_store::{located, patient, web},
+    http_store::{create_with_location, start_with_long_timeout, web},
     single_fetch,
 };
 
@@ -18,7 +18,7 @@ const CLIENTS: usize = 1000;
 
 /// Serializes the tests that use this many clients. Two of them at once would exhaust the kernel's TCP memory, which
 /// all tests share.
-static CROWD: Mutex<()> = Mutex::const_new(());
+static MANY_CLIENTS_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// Returns the byte range for client `number` in an image of `length` bytes. The ranges overlap and are not aligned to
 /// chunks.
@@ -49,7 +49,12 @@ async fn read(client: &Client, id: &str, data: &[u8], range: &Range<usize>) -> O
 
 /// Spawns clients that retry until their download succeeds. Half request a range and half the whole image. One client
 /// in five disconnects after the first bytes.
-fn storm(node: &Node, id: &str, data: &Bytes, clients: Range<usize>) -> Vec<JoinHandle<()>> {
+fn spawn_clients(
+    node: &Node,
+    id: &str,
+    data: &Bytes,
+    clients: Range<usize>,
+) -> Vec<JoinHandle<()>> {
     let client = node.client();
     let clients = clients.map(|number| {
         let (client, id, data) = (client.clone(), id.to_owned(), data.clone());
@@ -70,7 +75,7 @@ fn storm(node: &Node, id: &str, data: &Bytes, clients: Range<usize>) -> Vec<Join
     clients.collect()
 }
 
-async fn ended(clients: Vec<JoinHandle<()>>) {
+async fn join_clients(clients: Vec<JoinHandle<()>>) {
     for client in join_all(clients).await {
         client.unwrap();
     }
@@ -78,20 +83,23 @@ async fn ended(clients: Vec<JoinHandle<()>>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
-    let _alone = CROWD.lock().await;
-    let (node, origin) = (patient(Setup::new()).await, Origin::start().await);
+    let _alone = MANY_CLIENTS_LOCK.lock().await;
+    let (node, origin) = (
+        start_with_long_timeout(Setup::new()).await,
+        Origin::start().await,
+    );
     let client = node.client();
     let data = random_bytes(3 * MIB + 77, 10);
     origin.put("image", &data);
     // The origin cuts off every response after the given number of bytes.
     for (fault, parts) in [("close:900000", false), ("close:700000", true)] {
-        let id = located(&client, &origin.faulty(fault, "image")).await;
+        let id = create_with_location(&client, &origin.faulty(fault, "image")).await;
         if parts {
             // Let the node build the manifest, then drop the cached chunks.
             assert!(client.download(&id).await.expect(200).body == data);
             client.delete(&format!("/v2/cache/{id}")).await.expect(204);
         }
-        let before = origin.sent();
+        let before = origin.bytes_sent();
         let all = (0..CLIENTS).map(|number| {
             let (client, id, data) = (client.clone(), id.clone(), data.clone());
             let range = match parts {
@@ -101,8 +109,8 @@ async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
             // Every download must succeed on the first attempt.
             tokio::spawn(async move { read(&client, &id, &data, &range).await.unwrap() })
         });
-        ended(all.collect()).await;
-        assert_eq!(origin.sent() - before, data.len(), "{fault}");
+        join_clients(all.collect()).await;
+        assert_eq!(origin.bytes_sent() - before, data.len(), "{fault}");
         client.remove(&id).await.expect(204);
         client.delete("/v2/cache").await.expect(204);
     }
@@ -110,7 +118,7 @@ async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_origin_that_errs_cuts_and_stalls_is_read_once_though_those_leave_who_began_it() {
-    let _alone = CROWD.lock().await;
+    let _alone = MANY_CLIENTS_LOCK.lock().await;
     let setup = web(Setup::new())
         .set("cache.manifest_rebuild_pause", "100ms")
         .set("outbound.idle_timeout", "4s");
@@ -118,11 +126,11 @@ async fn an_origin_that_errs_cuts_and_stalls_is_read_once_though_those_leave_who
     let client = node.client();
     let data = random_bytes(3 * MIB + 77, 13);
     origin.put("image", &data);
-    let id = located(&client, &origin.faulty("mixed:600000", "image")).await;
+    let id = create_with_location(&client, &origin.faulty("mixed:600000", "image")).await;
     for round in ["unknown", "known"] {
-        let before = origin.sent();
-        ended(storm(&node, &id, &data, 0..CLIENTS)).await;
-        let sent = origin.sent() - before;
+        let before = origin.bytes_sent();
+        join_clients(spawn_clients(&node, &id, &data, 0..CLIENTS)).await;
+        let sent = origin.bytes_sent() - before;
         assert!(
             sent >= data.len() && sent <= data.len() / 100 * 101,
             "{round}: {sent}"
@@ -132,7 +140,7 @@ async fn an_origin_that_errs_cuts_and_stalls_is_read_once_though_those_leave_who
 }
 
 /// Returns the index of the node that has read the most directly from the store.
-async fn reader(nodes: &[Node]) -> usize {
+async fn busiest_reader(nodes: &[Node]) -> usize {
     let read = nodes.iter().map(async |node| {
         let filled = node.metric("cache_fill_bytes_total").await;
         filled - node.metric("cache_from_nodes_bytes_total").await
@@ -155,7 +163,7 @@ async fn a_node_that_is_killed_while_it_reads_for_all_costs_what_it_had_read() {
     for (fault, is_known) in [("stall:4000000", false), ("mixed:600000", true)] {
         let (mut nodes, origin) = (single_fetch::start(3, set).await, Origin::start().await);
         origin.put("image", &data);
-        let id = located(&nodes[0].client(), &origin.faulty(fault, "image")).await;
+        let id = create_with_location(&nodes[0].client(), &origin.faulty(fault, "image")).await;
         if is_known {
             let all = async || read(&nodes[0].client(), &id, &data, &(0..data.len())).await;
             eventually("a first download", all).await;
@@ -163,22 +171,23 @@ async fn a_node_that_is_killed_while_it_reads_for_all_costs_what_it_had_read() {
                 node.client().delete("/v2/cache").await.expect(204);
             }
         }
-        let before = origin.sent();
+        let before = origin.bytes_sent();
         let clients = nodes.iter().enumerate();
-        let clients = clients.map(|(n, node)| storm(node, &id, &data, 100 * n..100 * (n + 1)));
+        let clients =
+            clients.map(|(n, node)| spawn_clients(node, &id, &data, 100 * n..100 * (n + 1)));
         let mut clients: Vec<_> = clients.collect();
         eventually("the storm is under way", async || {
-            let sent = origin.sent() - before;
+            let sent = origin.bytes_sent() - before;
             (sent > MIB).then_some(())
         })
         .await;
-        let lost = reader(&nodes).await;
+        let lost = busiest_reader(&nodes).await;
         clients.remove(lost).iter().for_each(JoinHandle::abort);
         nodes[lost].kill();
         // Measure only after the kill, because the node kept reading while the test was identifying it.
-        let had_read = origin.sent() - before;
-        ended(clients.into_iter().flatten().collect()).await;
-        let sent = origin.sent() - before;
+        let had_read = origin.bytes_sent() - before;
+        join_clients(clients.into_iter().flatten().collect()).await;
+        let sent = origin.bytes_sent() - before;
         // Chunks that the killed node had hashed but not passed on are read again for their clients, in addition to
         // the new full read.
         let named = if is_known { 0 } else { had_read / MIB * MIB };

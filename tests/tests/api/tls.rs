@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use glimpse_tests::{
-    Client, Node, Raw, Setup, TestCertificate, TlsVersion, eventually, glimpse, random_bytes,
+    Client, Node, RawConnection, Setup, TestCertificate, TlsVersion, eventually, glimpse,
+    random_bytes,
 };
 use serde_json::json;
 
 const MIB: usize = 1 << 20;
 
 /// Writes the certificate into the node's directory and enables TLS with it.
-fn secured(setup: Setup, certificate: &TestCertificate) -> Setup {
+fn with_tls(setup: Setup, certificate: &TestCertificate) -> Setup {
     let (cert, key) = certificate.write(setup.folder());
     setup
         .set("api.tls.cert", cert.to_str().unwrap())
@@ -26,7 +27,7 @@ fn client(node: &Node, certificate: &TestCertificate) -> Client {
 #[tokio::test]
 async fn tls_1_2_and_1_3_are_spoken_and_links_say_so() {
     let certificate = TestCertificate::generate();
-    let node = secured(Setup::new(), &certificate).start().await;
+    let node = with_tls(Setup::new(), &certificate).start().await;
     let base = format!("https://{}", node.address());
     for version in [TlsVersion::V12, TlsVersion::V13] {
         let client = Client::secure(&base, &certificate, Some(version));
@@ -44,7 +45,7 @@ async fn tls_1_2_and_1_3_are_spoken_and_links_say_so() {
 #[tokio::test]
 async fn text_around_a_pem_block_may_be_in_any_encoding() {
     let certificate = TestCertificate::generate();
-    let setup = secured(Setup::new(), &certificate);
+    let setup = with_tls(Setup::new(), &certificate);
     let (cert, key) = certificate.write(setup.folder());
     for (path, pem) in [(cert, &certificate.cert), (key, &certificate.key)] {
         let comment: &[u8] = b"Bag Attributes\n    friendlyName: M\xfcller\n";
@@ -60,8 +61,8 @@ async fn text_around_a_pem_block_may_be_in_any_encoding() {
 #[tokio::test]
 async fn who_does_not_speak_tls_or_does_not_trust_the_node_gets_nothing() {
     let certificate = TestCertificate::generate();
-    let node = secured(Setup::new(), &certificate).start().await;
-    let plain = node.client().call("GET", "/versions").attempt().await;
+    let node = with_tls(Setup::new(), &certificate).start().await;
+    let plain = node.client().call("GET", "/versions").try_send().await;
     assert!(plain.is_err());
     eventually("a line about it", async || {
         let told = node.log().contains("TLS: received corrupt message");
@@ -69,7 +70,7 @@ async fn who_does_not_speak_tls_or_does_not_trust_the_node_gets_nothing() {
     })
     .await;
     let stranger = client(&node, &TestCertificate::generate());
-    assert!(stranger.call("GET", "/versions").attempt().await.is_err());
+    assert!(stranger.call("GET", "/versions").try_send().await.is_err());
     client(&node, &certificate)
         .get("/versions")
         .await
@@ -81,10 +82,10 @@ async fn who_does_not_speak_tls_or_does_not_trust_the_node_gets_nothing() {
 #[tokio::test]
 async fn data_comes_back_as_it_was_sent_over_tls() {
     let certificate = TestCertificate::generate();
-    let node = secured(Setup::on_disk(), &certificate).start().await;
+    let node = with_tls(Setup::on_disk(), &certificate).start().await;
     let client = client(&node, &certificate);
     let data = random_bytes(5 * MIB + 4321, 7);
-    let id = client.active(json!({}), data.clone()).await;
+    let id = client.create_active(json!({}), data.clone()).await;
     for _ in 0..3 {
         assert!(client.download(&id).await.expect(200).body == data);
     }
@@ -99,9 +100,9 @@ mod with_tools {
     #[ignore = "needs curl: cargo xtask test --stage tools"]
     async fn curl_downloads_over_tls_from_the_store_and_from_the_cache() {
         let certificate = TestCertificate::generate();
-        let node = secured(Setup::on_disk(), &certificate).start().await;
+        let node = with_tls(Setup::on_disk(), &certificate).start().await;
         let data = random_bytes(5 * MIB + 4321, 7);
-        let id = (client(&node, &certificate).active(json!({}), data.clone())).await;
+        let id = (client(&node, &certificate).create_active(json!({}), data.clone())).await;
         for _ in 0..4 {
             let curl = tokio::process::Command::new("curl")
                 .args(["--silent", "--show-error", "--fail", "--noproxy", "*"])
@@ -120,31 +121,34 @@ mod with_tools {
 #[tokio::test]
 async fn a_renewed_certificate_is_taken_and_running_connections_go_on() {
     let old = TestCertificate::generate();
-    let node = secured(Setup::new(), &old).start().await;
+    let node = with_tls(Setup::new(), &old).start().await;
     let before = client(&node, &old);
     let data = random_bytes(24 * MIB, 3);
-    let id = before.active(json!({}), data.clone()).await;
+    let id = before.create_active(json!({}), data.clone()).await;
     let running = before.call("GET", &format!("/v2/images/{id}/file"));
     let running = running.open().await;
     let new = TestCertificate::generate();
     new.write(node.folder());
     eventually("the new certificate", async || {
         let fresh = client(&node, &new);
-        let answer = fresh.call("GET", "/versions").attempt().await;
+        let answer = fresh.call("GET", "/versions").try_send().await;
         answer.is_ok().then_some(())
     })
     .await;
     assert!(running.bytes().await.unwrap() == data);
     // An existing connection keeps working.
     before.get("/versions").await.expect(200);
-    let stranger = client(&node, &old).call("GET", "/versions").attempt().await;
+    let stranger = client(&node, &old)
+        .call("GET", "/versions")
+        .try_send()
+        .await;
     assert!(stranger.is_err());
 }
 
 #[tokio::test]
 async fn a_broken_new_certificate_leaves_the_old_one_and_is_told() {
     let certificate = TestCertificate::generate();
-    let node = secured(Setup::new(), &certificate).start().await;
+    let node = with_tls(Setup::new(), &certificate).start().await;
     std::fs::write(node.folder().join("cert.pem"), "nonsense").unwrap();
     eventually("a line about it", async || {
         let told = node.log().contains("the new certificate is not taken");
@@ -159,7 +163,7 @@ async fn a_broken_new_certificate_leaves_the_old_one_and_is_told() {
 #[tokio::test]
 async fn a_reload_takes_the_new_certificate_at_once_and_tells_of_a_broken_one() {
     let old = TestCertificate::generate();
-    let setup = secured(Setup::new(), &old);
+    let setup = with_tls(Setup::new(), &old);
     let node = setup.set("api.tls.reload_interval", "1h").start().await;
     let new = TestCertificate::generate();
     new.write(node.folder());
@@ -180,21 +184,21 @@ async fn a_reload_takes_the_new_certificate_at_once_and_tells_of_a_broken_one() 
 #[tokio::test]
 async fn a_handshake_that_stands_still_is_cut() {
     let certificate = TestCertificate::generate();
-    let setup = secured(Setup::new(), &certificate);
+    let setup = with_tls(Setup::new(), &certificate);
     let node = setup
         .set("api.tls.handshake_timeout", "200ms")
         .start()
         .await;
-    let mut silent = Raw::connect(&node.address()).await;
-    let end = tokio::time::timeout(Duration::from_secs(30), silent.rest());
+    let mut silent = RawConnection::connect(&node.address()).await;
+    let end = tokio::time::timeout(Duration::from_secs(30), silent.read_to_end());
     assert_eq!(end.await.expect("the end of the connection").len(), 0);
 }
 
 #[tokio::test]
 async fn a_node_stops_at_once_though_a_handshake_stands_still() {
     let certificate = TestCertificate::generate();
-    let mut node = secured(Setup::new(), &certificate).start().await;
-    let _silent = Raw::connect(&node.address()).await;
+    let mut node = with_tls(Setup::new(), &certificate).start().await;
+    let _silent = RawConnection::connect(&node.address()).await;
     eventually("the connection", async || {
         (node.metric("http_connections").await == 1.0).then_some(())
     })
@@ -222,7 +226,9 @@ async fn a_pair_that_cannot_be_used_is_refused_at_the_start_by_its_key() {
             "no private key in PEM form",
         ),
     ] {
-        let refusal = secured(Setup::new(), &certificate).refused().await;
+        let refusal = with_tls(Setup::new(), &certificate)
+            .start_expecting_failure()
+            .await;
         assert_eq!(refusal.code, Some(2), "{}", refusal.output);
         assert!(refusal.output.contains(words), "{}", refusal.output);
     }
@@ -230,7 +236,7 @@ async fn a_pair_that_cannot_be_used_is_refused_at_the_start_by_its_key() {
     let (cert, _) = one.write(setup.folder());
     let refusal = setup
         .set("api.tls.cert", cert.to_str().unwrap())
-        .refused()
+        .start_expecting_failure()
         .await;
     assert_eq!(refusal.code, Some(2), "{}", refusal.output);
     assert!(refusal.output.contains("api.tls.key"), "{}", refusal.output);

@@ -4,7 +4,7 @@
 use glimpse_tests::{Client, Node, Persona, Setup};
 use serde_json::{Value, json};
 
-async fn cast() -> (Node, Client, Client, Client) {
+async fn start_clients() -> (Node, Client, Client, Client) {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
@@ -17,7 +17,7 @@ async fn without_import_methods_none_can_be_named_and_nothing_staged() {
     let setup = Setup::trusted().set("import.methods", Vec::<String>::new());
     let node = setup.start().await;
     let owner = node.client_of(&Persona::member("alpha"));
-    let id = owner.created(json!({})).await;
+    let id = owner.create_queued(json!({})).await;
     let path = format!("/v2/images/{id}/import");
     for body in [
         json!({}),
@@ -42,8 +42,8 @@ async fn without_import_methods_none_can_be_named_and_nothing_staged() {
 
 #[tokio::test]
 async fn an_image_has_no_tasks_and_only_who_sees_it_is_told() {
-    let (node, owner, other, _admin) = cast().await;
-    let id = owner.created(json!({"visibility": "private"})).await;
+    let (node, owner, other, _admin) = start_clients().await;
+    let id = owner.create_queued(json!({"visibility": "private"})).await;
     let path = format!("/v2/images/{id}/tasks");
     let reader = node.client_of(&Persona::reader("alpha"));
     for client in [&owner, &reader] {
@@ -57,7 +57,7 @@ async fn an_image_has_no_tasks_and_only_who_sees_it_is_told() {
 
 #[tokio::test]
 async fn tasks_are_for_admins_and_there_are_none() {
-    let (_node, owner, _other, admin) = cast().await;
+    let (_node, owner, _other, admin) = start_clients().await;
     let one = "/v2/tasks/11111111-2222-3333-4444-555555555555";
     let list = admin.get("/v2/tasks").await.expect(200).json();
     assert_eq!(list["tasks"], json!([]));
@@ -92,7 +92,7 @@ async fn where_the_cache_has_no_api_only_admins_are_told() {
     let node = Setup::trusted().set("cache.api", false).start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let admin = node.client_of(&Persona::admin());
-    let id = owner.active(json!({}), "data").await;
+    let id = owner.create_active(json!({}), "data").await;
     for (method, path) in [
         ("GET", "/v2/cache".to_owned()),
         ("DELETE", "/v2/cache".to_owned()),
@@ -109,13 +109,13 @@ async fn where_the_cache_has_no_api_only_admins_are_told() {
 
 #[tokio::test]
 async fn locations_are_for_services_and_nothing_is_added() {
-    let (node, owner, _other, admin) = cast().await;
+    let (node, owner, _other, admin) = start_clients().await;
     let service = node.client_of(&Persona::new(
         "operators",
         &["admin", "service", "member", "reader"],
     ));
-    let queued = owner.created(json!({})).await;
-    let active = owner.active(json!({}), "data").await;
+    let queued = owner.create_queued(json!({})).await;
+    let active = owner.create_active(json!({}), "data").await;
     let path = |id: &str| format!("/v2/images/{id}/locations");
     assert_eq!(
         admin.get(&path(&queued)).await.expect(200).json(),
@@ -167,11 +167,11 @@ async fn locations_are_for_services_and_nothing_is_added() {
 
 #[tokio::test]
 async fn the_only_copy_is_not_removed_from_its_store() {
-    let (_node, owner, other, admin) = cast().await;
+    let (_node, owner, other, admin) = start_clients().await;
     let id = owner
-        .active(json!({"visibility": "community"}), "data")
+        .create_active(json!({"visibility": "community"}), "data")
         .await;
-    let queued = owner.created(json!({})).await;
+    let queued = owner.create_queued(json!({})).await;
     let path = |store: &str, id: &str| format!("/v2/stores/{store}/{id}");
     admin.delete(&path("nowhere", &id)).await.expect(409);
     admin.delete(&path("local", &queued)).await.expect(409);

@@ -9,20 +9,20 @@ use serde_json::json;
 
 use crate::{
     cluster::setup,
-    membership::{join, named},
+    membership::{join, named_setup},
 };
 
 /// Pairs of an image ID and a text that is both the image's data and its `text` property.
-type Known = Vec<(String, String)>;
+type KnownImages = Vec<(String, String)>;
 
 /// Creates, updates and deletes images through each node, and checks that every node sees the changes.
-async fn work(nodes: &[Node], known: &mut Known) {
+async fn run_workload(nodes: &[Node], known: &mut KnownImages) {
     for node in nodes {
         let (client, text) = (node.client(), format!("data {}", known.len()));
-        let id = client.active(json!({}), text.clone()).await;
+        let id = client.create_active(json!({}), text.clone()).await;
         let change = json!([{"op": "add", "path": "/text", "value": text}]);
         client.patch(&id, change).await.expect(200);
-        let gone = client.created(json!({})).await;
+        let gone = client.create_queued(json!({})).await;
         client.remove(&gone).await.expect(204);
         for other in nodes {
             check(other, &id, &text).await;
@@ -38,7 +38,7 @@ async fn check(node: &Node, id: &str, text: &str) {
     assert_eq!(client.download(id).await.expect(200).text(), text);
 }
 
-async fn lead(node: &Node, name: &str) {
+async fn transfer_leadership(node: &Node, name: &str) {
     eventually("that it leads", async || {
         let moved = node.command(&["cluster", "transfer", name]).await;
         (moved.code == Some(0)).then_some(())
@@ -47,10 +47,10 @@ async fn lead(node: &Node, name: &str) {
 }
 
 /// Makes each node the leader in turn and runs the workload under each.
-async fn lead_in_turn(nodes: &[Node], known: &mut Known) {
+async fn lead_in_turn(nodes: &[Node], known: &mut KnownImages) {
     for (number, node) in nodes.iter().enumerate() {
-        lead(node, &format!("node-{number}")).await;
-        work(nodes, known).await;
+        transfer_leadership(node, &format!("node-{number}")).await;
+        run_workload(nodes, known).await;
     }
     for node in nodes {
         for (id, text) in known.iter() {
@@ -81,7 +81,7 @@ async fn upgrade_and_roll_back(is_release: bool) {
     let setup = || {
         let setup = setup(shared.path())
             // Not every earlier version has this key.
-            .without_store("cache")
+            .unset_store_key("cache")
             .set("registry.checkpoint_interval", "1s")
             .set("registry.keep_entries", 1);
         // Disable load shedding, so that a busy machine does not make a node refuse downloads. Only the release has
@@ -94,26 +94,31 @@ async fn upgrade_and_roll_back(is_release: bool) {
     let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
     let start = |number| setup().binary(&before).member(&ports, number).start();
     let mut nodes = futures_util::future::join_all((0..3).map(start)).await;
-    let mut known = Known::new();
+    let mut known = KnownImages::new();
     lead_in_turn(&nodes, &mut known).await;
     let member = |number: usize| format!("node-{number}@127.0.0.1:{}", ports[number]);
     for (number, program) in [(0, None), (0, Some(&*before)), (0, None), (1, None)] {
         nodes[number].stop().await;
-        nodes[number].runs(program);
+        nodes[number].set_binary(program);
         nodes[number].restart().await;
         lead_in_turn(&nodes, &mut known).await;
     }
     // Node 2 still runs the old version and is the leader.
-    let new = join(named(setup(), "new").0, &member(2), &[]).await;
-    lead(&nodes[0], "node-0").await;
-    let old = join(named(setup().binary(&before), "old").0, &member(0), &[]).await;
+    let new = join(named_setup(setup(), "new").0, &member(2), &[]).await;
+    transfer_leadership(&nodes[0], "node-0").await;
+    let old = join(
+        named_setup(setup().binary(&before), "old").0,
+        &member(0),
+        &[],
+    )
+    .await;
     for node in [&new, &old] {
         for (id, text) in &known {
             check(node, id, text).await;
         }
     }
     nodes.extend([new, old]);
-    work(&nodes, &mut known).await;
+    run_workload(&nodes, &mut known).await;
     let pause = ["worker", "pause", "reaper"];
     let paused = nodes[0].command(&pause).await;
     if is_release {
@@ -125,13 +130,13 @@ async fn upgrade_and_roll_back(is_release: bool) {
         assert!(paused.stderr.contains("updated"), "{}", paused.stderr);
     }
     assert_eq!(nodes[0].audit().await, json!({}));
-    work(&nodes, &mut known).await;
+    run_workload(&nodes, &mut known).await;
     for node in [2, 4] {
         nodes[node].stop().await;
-        nodes[node].runs(None);
+        nodes[node].set_binary(None);
         nodes[node].restart().await;
     }
-    work(&nodes, &mut known).await;
+    run_workload(&nodes, &mut known).await;
     eventually("a pause is taken", async || {
         (nodes[0].command(&pause).await.code == Some(0)).then_some(())
     })

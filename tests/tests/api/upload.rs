@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::stream;
 use glimpse_tests::{
-    Client, Node, Persona, Raw, Setup, eventually, md5_hex, random_bytes, sha512_hex,
+    Client, Node, Persona, RawConnection, Setup, eventually, md5_hex, random_bytes, sha512_hex,
 };
 use serde_json::{Value, json};
 
@@ -22,7 +22,7 @@ async fn assert_untouched(node: &Node, client: &Client, id: &str) {
         assert_eq!(image[key], Value::Null, "{key}");
     }
     client.download(id).await.expect(204);
-    node.keeps(0).await;
+    node.wait_for_file_count(0).await;
 }
 
 #[tokio::test]
@@ -31,7 +31,7 @@ async fn every_size_around_a_chunk_comes_back_whole_with_its_hashes() {
     let client = node.client();
     for size in [0, 1, 511, 512, MIB - 1, MIB, MIB + 1, 3 * MIB, 5 * MIB + 17] {
         let data = random_bytes(size, size as u64);
-        let id = client.active(json!({}), data.clone()).await;
+        let id = client.create_active(json!({}), data.clone()).await;
         let image = client.show(&id).await.expect(200).json();
         assert_eq!(image["size"], size, "{size}");
         let virtual_size = if size > 0 { json!(size) } else { Value::Null };
@@ -56,13 +56,13 @@ async fn chunked_encoding_in_odd_pieces_is_the_same_upload() {
         at = end;
         length = length * 3 + 1;
     }
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     client
         .upload_chunked(&id, stream::iter(pieces))
         .await
         .expect(204);
     assert!(client.download(&id).await.expect(200).body == data);
-    let empty = client.created(json!({})).await;
+    let empty = client.create_queued(json!({})).await;
     client
         .upload_chunked(&empty, stream::iter([]))
         .await
@@ -84,9 +84,9 @@ async fn zeros_and_repeats_come_back_as_they_were() {
         data[2 * MIB + 5] = 1;
         data[4 * MIB..5 * MIB].copy_from_slice(&random_bytes(MIB, 1));
         let data = Bytes::from(data);
-        let id = client.active(json!({}), data.clone()).await;
-        let again = client.active(json!({}), data.clone()).await;
-        let zeros = client.active(json!({}), vec![0; 3 * MIB]).await;
+        let id = client.create_active(json!({}), data.clone()).await;
+        let again = client.create_active(json!({}), data.clone()).await;
+        let zeros = client.create_active(json!({}), vec![0; 3 * MIB]).await;
         assert!(
             client.download(&id).await.expect(200).body == data,
             "thin {thin}"
@@ -97,7 +97,7 @@ async fn zeros_and_repeats_come_back_as_they_were() {
         );
         assert!(client.download(&zeros).await.expect(200).body == vec![0; 3 * MIB]);
         client.remove(&id).await.expect(204);
-        node.keeps(2).await;
+        node.wait_for_file_count(2).await;
         assert!(
             client.download(&again).await.expect(200).body == data,
             "thin {thin}"
@@ -109,7 +109,7 @@ async fn zeros_and_repeats_come_back_as_they_were() {
 async fn the_content_type_must_be_octet_stream() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let path = format!("/v2/images/{id}/file");
     client
         .call("PUT", &path)
@@ -143,7 +143,7 @@ async fn formats_must_be_set_before() {
 async fn data_is_taken_once() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.active(json!({}), "first").await;
+    let id = client.create_active(json!({}), "first").await;
     let refused = client.upload(&id, "second").await.expect(409);
     assert!(refused.text().contains("active"), "{}", refused.text());
     assert_eq!(client.download(&id).await.expect(200).text(), "first");
@@ -154,7 +154,7 @@ async fn of_two_uploads_at_once_one_wins_and_the_other_leaves_nothing() {
     let node = Node::start().await;
     let client = node.client();
     for round in 0..10 {
-        let id = client.created(json!({})).await;
+        let id = client.create_queued(json!({})).await;
         let data = [
             random_bytes(300_000, round),
             random_bytes(300_000, round + 100),
@@ -171,14 +171,14 @@ async fn of_two_uploads_at_once_one_wins_and_the_other_leaves_nothing() {
         let winner = usize::from(statuses[0] != 204);
         assert!(client.download(&id).await.expect(200).body == data[winner]);
     }
-    node.keeps(10).await;
+    node.wait_for_file_count(10).await;
 }
 
 #[tokio::test]
 async fn the_declared_size_must_be_the_real_one() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     for declared in ["3", "5", "x", "-1", "1.5", ""] {
         let pieces = stream::iter([Bytes::from_static(b"data")]);
         let call = client.file(&id).header("x-openstack-image-size", declared);
@@ -194,9 +194,9 @@ async fn the_declared_size_must_be_the_real_one() {
 
 #[tokio::test]
 async fn the_store_can_be_chosen_and_must_exist() {
-    let node = Setup::new().more_stores("second").start().await;
+    let node = Setup::new().add_file_store("second").start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     client
         .file(&id)
         .header("x-image-meta-store", "third")
@@ -230,8 +230,8 @@ async fn a_cut_at_any_byte_leaves_the_image_queued_and_a_second_put_works() {
         (true, 0),
         (true, 2 * MIB),
     ] {
-        let id = client.created(json!({})).await;
-        let mut connection = Raw::connect(&node.address()).await;
+        let id = client.create_queued(json!({})).await;
+        let mut connection = RawConnection::connect(&node.address()).await;
         let framing = if chunked {
             "transfer-encoding: chunked".to_owned()
         } else {
@@ -249,14 +249,14 @@ async fn a_cut_at_any_byte_leaves_the_image_queued_and_a_second_put_works() {
         connection.send(&data[..sent]).await;
         // The headers alone start the upload. Wait for that, or the `queued` check below could pass before the upload
         // began.
-        client.reaches(&id, "saving").await;
+        client.wait_for_status(&id, "saving").await;
         drop(connection);
-        client.reaches(&id, "queued").await;
+        client.wait_for_status(&id, "queued").await;
         assert_untouched(&node, &client, &id).await;
         client.upload(&id, data.clone()).await.expect(204);
         assert!(client.download(&id).await.expect(200).body == data);
         client.remove(&id).await.expect(204);
-        node.keeps(0).await;
+        node.wait_for_file_count(0).await;
     }
 }
 
@@ -264,7 +264,7 @@ async fn a_cut_at_any_byte_leaves_the_image_queued_and_a_second_put_works() {
 async fn deleting_during_an_upload_leaves_nothing() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let (sender, receiver) = tokio::sync::mpsc::channel::<Bytes>(1);
     let upload = tokio::spawn({
         let (client, id) = (client.clone(), id.clone());
@@ -272,7 +272,7 @@ async fn deleting_during_an_upload_leaves_nothing() {
             let pieces = stream::unfold(receiver, |mut receiver| async move {
                 receiver.recv().await.map(|piece| (piece, receiver))
             });
-            client.file(&id).stream(pieces).attempt().await
+            client.file(&id).stream(pieces).try_send().await
         }
     });
     sender.send(random_bytes(2 * MIB, 1)).await.unwrap();
@@ -289,7 +289,7 @@ async fn deleting_during_an_upload_leaves_nothing() {
     upload.await.unwrap().unwrap().expect(410);
     drop(sender);
     client.show(&id).await.expect(404);
-    node.keeps(0).await;
+    node.wait_for_file_count(0).await;
 }
 
 #[tokio::test]
@@ -297,8 +297,10 @@ async fn only_those_who_may_modify_may_upload() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
-    let private = owner.created(json!({"visibility": "private"})).await;
-    let community = owner.created(json!({"visibility": "community"})).await;
+    let private = owner.create_queued(json!({"visibility": "private"})).await;
+    let community = owner
+        .create_queued(json!({"visibility": "community"}))
+        .await;
     other.upload(&private, "x").await.expect(404);
     other.upload(&community, "x").await.expect(403);
     node.client_of(&Persona::reader("alpha"))
@@ -312,8 +314,8 @@ async fn only_those_who_may_modify_may_upload() {
 async fn expect_100_continue_is_answered() {
     let node = Node::start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
-    let mut connection = Raw::connect(&node.address()).await;
+    let id = client.create_queued(json!({})).await;
+    let mut connection = RawConnection::connect(&node.address()).await;
     connection
         .send(format!(
             "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\

@@ -129,7 +129,7 @@ async fn the_accept_header_can_name_the_version() {
     let node = Node::start().await;
     let client = node
         .client()
-        .with("accept", "application/vnd.openstack.images-v2.5");
+        .with_header("accept", "application/vnd.openstack.images-v2.5");
     let answer = client.get("/images").await.expect(200);
     assert!(answer.json()["images"].is_array());
 }
@@ -139,7 +139,7 @@ async fn healthcheck_answers_in_the_form_that_accept_asks_for() {
     let node = Node::start().await;
     let text = node
         .client()
-        .with("accept", "text/plain")
+        .with_header("accept", "text/plain")
         .get("/healthcheck")
         .await
         .expect(200);

@@ -5,7 +5,7 @@ use serde_json::json;
 
 /// Returns the statuses that a caller gets for show and download, and whether the image is in the caller's default
 /// listing.
-async fn seen(client: &Client, id: &str) -> (u16, u16, bool) {
+async fn observed_access(client: &Client, id: &str) -> (u16, u16, bool) {
     let list = client.list_all("").await.contains(&id.to_owned());
     (
         client.show(id).await.status,
@@ -29,10 +29,12 @@ async fn trusted() -> (Node, Client, Client, Client) {
 #[tokio::test]
 async fn private_is_for_the_owner_and_admins() {
     let (_node, owner, other, admin) = trusted().await;
-    let id = owner.active(json!({"visibility": "private"}), "x").await;
-    assert_eq!(seen(&owner, &id).await, (200, 200, true));
-    assert_eq!(seen(&other, &id).await, (404, 404, false));
-    assert_eq!(seen(&admin, &id).await, (200, 200, true));
+    let id = owner
+        .create_active(json!({"visibility": "private"}), "x")
+        .await;
+    assert_eq!(observed_access(&owner, &id).await, (200, 200, true));
+    assert_eq!(observed_access(&other, &id).await, (404, 404, false));
+    assert_eq!(observed_access(&admin, &id).await, (200, 200, true));
     assert!(!lists(&other, &id, "visibility=all").await);
     assert!(!lists(&other, &id, "visibility=private").await);
     assert!(lists(&owner, &id, "visibility=private").await);
@@ -41,9 +43,11 @@ async fn private_is_for_the_owner_and_admins() {
 #[tokio::test]
 async fn public_is_for_all() {
     let (_node, owner, other, admin) = trusted().await;
-    let id = admin.active(json!({"visibility": "public"}), "x").await;
-    assert_eq!(seen(&owner, &id).await, (200, 200, true));
-    assert_eq!(seen(&other, &id).await, (200, 200, true));
+    let id = admin
+        .create_active(json!({"visibility": "public"}), "x")
+        .await;
+    assert_eq!(observed_access(&owner, &id).await, (200, 200, true));
+    assert_eq!(observed_access(&other, &id).await, (200, 200, true));
     assert!(lists(&other, &id, "visibility=public").await);
     assert!(!lists(&other, &id, "visibility=shared").await);
 }
@@ -51,9 +55,11 @@ async fn public_is_for_all() {
 #[tokio::test]
 async fn community_is_for_all_who_ask_for_it() {
     let (_node, owner, other, _admin) = trusted().await;
-    let id = owner.active(json!({"visibility": "community"}), "x").await;
-    assert_eq!(seen(&owner, &id).await, (200, 200, true));
-    assert_eq!(seen(&other, &id).await, (200, 200, false));
+    let id = owner
+        .create_active(json!({"visibility": "community"}), "x")
+        .await;
+    assert_eq!(observed_access(&owner, &id).await, (200, 200, true));
+    assert_eq!(observed_access(&other, &id).await, (200, 200, false));
     assert!(lists(&other, &id, "visibility=community").await);
     assert!(lists(&other, &id, "visibility=all").await);
 }
@@ -61,13 +67,22 @@ async fn community_is_for_all_who_ask_for_it() {
 #[tokio::test]
 async fn shared_is_for_its_members_whatever_they_decided() {
     let (node, owner, other, _admin) = trusted().await;
-    let id = owner.active(json!({"visibility": "shared"}), "x").await;
-    assert_eq!(seen(&owner, &id).await, (200, 200, true));
-    assert_eq!(seen(&other, &id).await, (404, 404, false));
+    let id = owner
+        .create_active(json!({"visibility": "shared"}), "x")
+        .await;
+    assert_eq!(observed_access(&owner, &id).await, (200, 200, true));
+    assert_eq!(observed_access(&other, &id).await, (404, 404, false));
     owner.share(&id, "beta").await.expect(200);
     for (status, listed) in [("pending", false), ("accepted", true), ("rejected", false)] {
-        other.decide(&id, "beta", status).await.expect(200);
-        assert_eq!(seen(&other, &id).await, (200, 200, listed), "{status}");
+        other
+            .set_member_status(&id, "beta", status)
+            .await
+            .expect(200);
+        assert_eq!(
+            observed_access(&other, &id).await,
+            (200, 200, listed),
+            "{status}"
+        );
         for asked in ["pending", "accepted", "rejected"] {
             let query = format!("member_status={asked}");
             assert_eq!(
@@ -104,10 +119,10 @@ async fn an_image_without_owner_is_for_all_but_where_it_is_private() {
         ("private", (404, 404, false)),
     ] {
         let id = admin
-            .active(json!({"owner": null, "visibility": visibility}), "x")
+            .create_active(json!({"owner": null, "visibility": visibility}), "x")
             .await;
-        assert_eq!(seen(&other, &id).await, wanted, "{visibility}");
-        assert_eq!(seen(&admin, &id).await.0, 200, "{visibility}");
+        assert_eq!(observed_access(&other, &id).await, wanted, "{visibility}");
+        assert_eq!(observed_access(&admin, &id).await.0, 200, "{visibility}");
         nobody.show(&id).await.expect(404);
         let refusal = if wanted.0 == 200 { 403 } else { 404 };
         let renamed = other.replace(&id, "name", json!("mine")).await;
@@ -125,10 +140,14 @@ async fn an_image_without_owner_is_for_all_but_where_it_is_private() {
 async fn a_reader_sees_and_may_not_download() {
     let (node, owner, _other, admin) = trusted().await;
     let reader = node.client_of(&Persona::reader("alpha"));
-    let id = owner.active(json!({"visibility": "private"}), "x").await;
-    assert_eq!(seen(&reader, &id).await, (200, 403, true));
-    let public = admin.active(json!({"visibility": "public"}), "x").await;
-    assert_eq!(seen(&reader, &public).await, (200, 403, true));
+    let id = owner
+        .create_active(json!({"visibility": "private"}), "x")
+        .await;
+    assert_eq!(observed_access(&reader, &id).await, (200, 403, true));
+    let public = admin
+        .create_active(json!({"visibility": "public"}), "x")
+        .await;
+    assert_eq!(observed_access(&reader, &public).await, (200, 403, true));
     reader.range(&id, "bytes=0-0").await.expect(403);
     reader.upload(&id, "y").await.expect(403);
 }
@@ -137,8 +156,12 @@ async fn a_reader_sees_and_may_not_download() {
 async fn without_a_role_nothing_is_shown() {
     let (node, owner, _other, admin) = trusted().await;
     let nobody = node.client_of(&Persona::nobody("alpha"));
-    let own = owner.active(json!({"visibility": "private"}), "x").await;
-    let public = admin.active(json!({"visibility": "public"}), "x").await;
+    let own = owner
+        .create_active(json!({"visibility": "private"}), "x")
+        .await;
+    let public = admin
+        .create_active(json!({"visibility": "public"}), "x")
+        .await;
     for id in [own, public] {
         assert!(matches!(nobody.show(&id).await.status, 403 | 404));
         assert!(matches!(nobody.download(&id).await.status, 403 | 404));
@@ -148,8 +171,8 @@ async fn without_a_role_nothing_is_shown() {
 #[tokio::test]
 async fn an_admin_lists_every_project() {
     let (_node, owner, other, admin) = trusted().await;
-    let a = owner.created(json!({"visibility": "private"})).await;
-    let b = other.created(json!({"visibility": "shared"})).await;
+    let a = owner.create_queued(json!({"visibility": "private"})).await;
+    let b = other.create_queued(json!({"visibility": "shared"})).await;
     let mut all = admin.list_all("").await;
     all.sort();
     let mut wanted = vec![a.clone(), b];
@@ -162,7 +185,7 @@ async fn an_admin_lists_every_project() {
 async fn revoking_takes_effect_at_once() {
     let (_node, owner, other, _admin) = trusted().await;
     let id = owner
-        .active(json!({"visibility": "shared"}), "secret")
+        .create_active(json!({"visibility": "shared"}), "secret")
         .await;
     owner.share(&id, "beta").await.expect(200);
     assert_eq!(other.download(&id).await.expect(200).text(), "secret");

@@ -2,7 +2,9 @@
 
 mod servers;
 
-use glimpse_tests::{Node, Origin, Page, Persona, Setup, Web, eventually, random_bytes, samples};
+use glimpse_tests::{
+    Node, Origin, Persona, Setup, WebPage, WebServer, eventually, random_bytes, samples,
+};
 use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
@@ -12,7 +14,7 @@ fn download(uri: &str) -> Value {
 }
 
 /// Returns the configuration for a node that may fetch from loopback.
-fn open() -> Setup {
+fn allowing_loopback() -> Setup {
     Setup::trusted()
         .set(
             "import.uri_filter.allowed_hosts",
@@ -22,7 +24,7 @@ fn open() -> Setup {
 }
 
 /// Waits until staging and the store are empty.
-async fn nothing(node: &Node) {
+async fn wait_until_nothing_stored(node: &Node) {
     eventually("nothing left", async || {
         (node.staged_files().is_empty() && node.stored_files().is_empty()).then_some(())
     })
@@ -31,23 +33,23 @@ async fn nothing(node: &Node) {
 
 #[tokio::test]
 async fn data_is_fetched_with_or_without_a_length_and_resumed_where_it_is_cut() {
-    let node = open().more_stores("b").start().await;
+    let node = allowing_loopback().add_file_store("b").start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let data = random_bytes(5 * MIB + 3, 1);
     for (length, cuts) in [(true, 0), (false, 0), (true, 2), (false, 1)] {
-        let page = Page {
-            length,
+        let page = WebPage {
+            sends_length: length,
             cuts,
-            ..Page::new(data.clone())
+            ..WebPage::new(data.clone())
         };
-        let web = Web::serve(page).await;
-        let id = client.created(json!({})).await;
+        let web = WebServer::serve(page).await;
+        let id = client.create_queued(json!({})).await;
         let mut body = download(&web.url());
         body["all_stores"] = json!(true);
         client.import(&id, body).await.expect(202);
-        let task = client.task_ends(&id).await;
+        let task = client.wait_for_task(&id).await;
         assert_eq!(task["status"], "success", "{length} {cuts}: {task}");
-        assert_eq!(web.asked(), 1 + cuts);
+        assert_eq!(web.connection_count(), 1 + cuts);
         let image = client.show(&id).await.expect(200).json();
         assert_eq!(
             (&image["status"], &image["stores"]),
@@ -55,7 +57,7 @@ async fn data_is_fetched_with_or_without_a_length_and_resumed_where_it_is_cut() 
         );
         assert_eq!(client.download(&id).await.expect(200).body, data);
         client.remove(&id).await.expect(204);
-        nothing(&node).await;
+        wait_until_nothing_stored(&node).await;
     }
 }
 
@@ -63,8 +65,8 @@ async fn data_is_fetched_with_or_without_a_length_and_resumed_where_it_is_cut() 
 async fn what_may_not_be_fetched_is_400_and_nothing_is_asked() {
     let node = Setup::trusted().start().await;
     let client = node.client_of(&Persona::member("alpha"));
-    let web = Web::serve(Page::new("secret")).await;
-    let id = client.created(json!({})).await;
+    let web = WebServer::serve(WebPage::new("secret")).await;
+    let id = client.create_queued(json!({})).await;
     for uri in [
         web.url(),
         "ftp://example.org/x".to_owned(),
@@ -83,54 +85,54 @@ async fn what_may_not_be_fetched_is_400_and_nothing_is_asked() {
     client.import(&id, without).await.expect(400);
     let long = download(&format!("http://example.org/{}", "x".repeat(4000)));
     client.import(&id, long).await.expect(400);
-    assert_eq!(web.asked(), 0);
+    assert_eq!(web.connection_count(), 0);
     assert_eq!(client.show(&id).await.field("status"), "queued");
     assert_eq!(client.tasks_of(&id).await, Vec::<Value>::new());
 }
 
 #[tokio::test]
 async fn a_fetch_that_fails_leaves_nothing_and_says_no_more_than_it_may() {
-    let node = open()
+    let node = allowing_loopback()
         .set("limits.image_size_cap", "2MiB")
         .set("outbound.connect_timeout", "2s")
         .start()
         .await;
     let client = node.client_of(&Persona::member("alpha"));
     let to_metadata = "http://169.254.169.254/latest".to_owned();
-    let big = |length| Page {
-        length,
-        ..Page::new(random_bytes(2 * MIB + 1, 1))
+    let big = |length| WebPage {
+        sends_length: length,
+        ..WebPage::new(random_bytes(2 * MIB + 1, 1))
     };
     let closed = {
-        let web = Web::serve(Page::new("gone")).await;
+        let web = WebServer::serve(WebPage::new("gone")).await;
         web.url()
     };
     let mut said = Vec::new();
     for page in [
         Some(big(true)),
         Some(big(false)),
-        Some(Page {
+        Some(WebPage {
             status: Some(404),
-            ..Page::new("")
+            ..WebPage::new("")
         }),
-        Some(Page {
+        Some(WebPage {
             redirect: Some(to_metadata),
-            ..Page::new("")
+            ..WebPage::new("")
         }),
-        Some(Page {
+        Some(WebPage {
             cuts: usize::MAX,
-            ..Page::new(random_bytes(MIB, 1))
+            ..WebPage::new(random_bytes(MIB, 1))
         }),
         None,
     ] {
         let web = match page {
-            Some(page) => Some(Web::serve(page).await),
+            Some(page) => Some(WebServer::serve(page).await),
             None => None,
         };
-        let uri = web.as_ref().map_or_else(|| closed.clone(), Web::url);
-        let id = client.created(json!({})).await;
+        let uri = web.as_ref().map_or_else(|| closed.clone(), WebServer::url);
+        let id = client.create_queued(json!({})).await;
         client.import(&id, download(&uri)).await.expect(202);
-        let task = client.task_ends(&id).await;
+        let task = client.wait_for_task(&id).await;
         assert_eq!(task["status"], "failure");
         let message = task["message"].as_str().unwrap().to_owned();
         assert!(
@@ -145,29 +147,29 @@ async fn a_fetch_that_fails_leaves_nothing_and_says_no_more_than_it_may() {
         assert_eq!(image["os_glance_last_import_error"], json!(message));
         assert_eq!(image["os_glance_failed_import"], "local");
         said.push(message);
-        nothing(&node).await;
+        wait_until_nothing_stored(&node).await;
     }
     assert_eq!(said[0], said[1]);
 }
 
 #[tokio::test]
 async fn a_source_that_drips_holds_no_place_for_long() {
-    let setup = open().set("outbound.idle_timeout", "1s");
+    let setup = allowing_loopback().set("outbound.idle_timeout", "1s");
     let node = setup.set("outbound.resumes", 1).start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let origin = Origin::start().await;
     origin.put("image", random_bytes(MIB, 1));
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let body = download(&origin.faulty("drip:50", "image"));
     client.import(&id, body).await.expect(202);
-    assert_eq!(client.task_ends(&id).await["status"], "failure");
-    client.reaches(&id, "queued").await;
-    nothing(&node).await;
+    assert_eq!(client.wait_for_task(&id).await["status"], "failure");
+    client.wait_for_status(&id, "queued").await;
+    wait_until_nothing_stored(&node).await;
 }
 
 #[tokio::test]
 async fn what_is_fetched_is_judged_and_counted_as_an_upload_is() {
-    let node = open()
+    let node = allowing_loopback()
         .set("limits.user_storage_quota", "1MiB")
         .start()
         .await;
@@ -180,17 +182,17 @@ async fn what_is_fetched_is_judged_and_counted_as_an_upload_is() {
         ("qcow2", random_bytes(MIB, 1)),
         ("raw", random_bytes(MIB + 1, 1)),
     ] {
-        let web = Web::serve(Page::new(data)).await;
-        let id = client.created(json!({"disk_format": format})).await;
+        let web = WebServer::serve(WebPage::new(data)).await;
+        let id = client.create_queued(json!({"disk_format": format})).await;
         client.import(&id, download(&web.url())).await.expect(202);
-        assert_eq!(client.task_ends(&id).await["status"], "failure");
-        client.reaches(&id, "queued").await;
-        nothing(&node).await;
+        assert_eq!(client.wait_for_task(&id).await["status"], "failure");
+        client.wait_for_status(&id, "queued").await;
+        wait_until_nothing_stored(&node).await;
     }
-    let web = Web::serve(Page::new(random_bytes(MIB, 1))).await;
-    let id = client.created(json!({})).await;
+    let web = WebServer::serve(WebPage::new(random_bytes(MIB, 1))).await;
+    let id = client.create_queued(json!({})).await;
     client.import(&id, download(&web.url())).await.expect(202);
-    client.reaches(&id, "active").await;
+    client.wait_for_status(&id, "active").await;
     // Only a `queued` image can be imported into.
     client.import(&id, download(&web.url())).await.expect(409);
 }

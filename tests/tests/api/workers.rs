@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf};
 use glimpse_tests::{Node, Setup, eventually, random_bytes};
 use serde_json::{Value, json};
 
-use crate::cluster::{patient, start_each};
+use crate::cluster::{start_each, with_long_election_timeout};
 
 const MIB: usize = 1 << 20;
 const AUDITOR: &str = "store-auditor";
@@ -23,12 +23,12 @@ fn file(node: &Node, id: &str) -> PathBuf {
     files.find(|file| file.ends_with(id)).unwrap()
 }
 
-async fn order(node: &Node, order: &str, worker: &str) {
+async fn worker_command(node: &Node, order: &str, worker: &str) {
     let told = node.command(&["worker", order, worker]).await;
     assert_eq!(told.code, Some(0), "{}", told.stderr);
 }
 
-async fn rests(node: &Node, worker: &str) {
+async fn wait_until_paused(node: &Node, worker: &str) {
     node.worker(worker, |status| status["activity"] == "paused")
         .await;
 }
@@ -36,12 +36,12 @@ async fn rests(node: &Node, worker: &str) {
 #[tokio::test]
 async fn what_is_lost_cut_or_rotten_is_found_though_the_cache_has_it_and_after_a_kill() {
     let mut node = setup().start().await;
-    order(&node, "pause", "replicator").await;
+    worker_command(&node, "pause", "replicator").await;
     let (client, data) = (node.client(), random_bytes(2 * MIB + 1, 1));
-    let image = async || client.active(json!({}), data.clone()).await;
+    let image = async || client.create_active(json!({}), data.clone()).await;
     let (lost, cut, rotten, _sound) = tokio::join!(image(), image(), image(), image());
-    client.active(json!({}), "").await;
-    client.created(json!({})).await;
+    client.create_active(json!({}), "").await;
+    client.create_queued(json!({})).await;
     client.download(&rotten).await.expect(200);
     assert_eq!(node.audit().await, json!({}));
 
@@ -60,7 +60,7 @@ async fn what_is_lost_cut_or_rotten_is_found_though_the_cache_has_it_and_after_a
         .unwrap();
     node.worker(AUDITOR, |status| status["steps"].as_u64() > Some(steps + 1))
         .await;
-    order(&node, "pause", AUDITOR).await;
+    worker_command(&node, "pause", AUDITOR).await;
     node.kill();
     node.restart().await;
     assert_eq!(node.metric("audit_defective_copies").await, 3.0);
@@ -70,7 +70,7 @@ async fn what_is_lost_cut_or_rotten_is_found_though_the_cache_has_it_and_after_a
         "{shown}"
     );
 
-    order(&node, "resume", AUDITOR).await;
+    worker_command(&node, "resume", AUDITOR).await;
     fs::write(file(&node, &rotten), &data).unwrap();
     node.client().remove(&lost).await.expect(204);
     assert_eq!(node.audit().await, json!({&cut: "wrong_size"}));
@@ -84,7 +84,7 @@ async fn passes_come_by_themselves_and_confirm_nothing_too_soon_nor_remember_too
         .set("workers.store_auditor.max_findings", 3);
     let node = setup.start().await;
     for _ in 0..2 {
-        let id = node.client().active(json!({}), "data").await;
+        let id = node.client().create_active(json!({}), "data").await;
         fs::remove_file(file(&node, &id)).unwrap();
     }
     let passes = |status: &Value| status["report"]["passes"].as_u64().unwrap();
@@ -98,7 +98,7 @@ async fn passes_come_by_themselves_and_confirm_nothing_too_soon_nor_remember_too
 
     // With this many suspected copies, the pass pauses until they have been rechecked, so that none is dropped.
     for _ in 0..2 {
-        let id = node.client().active(json!({}), "data").await;
+        let id = node.client().create_active(json!({}), "data").await;
         fs::remove_file(file(&node, &id)).unwrap();
     }
     let findings = |status: &Value| status["report"]["findings"].as_array().unwrap().len();
@@ -115,9 +115,11 @@ async fn a_pass_goes_on_after_a_kill_where_it_was() {
         .set("workers.store_auditor.rate", "1MiB")
         .set("workers.store_auditor.checkpoint_interval", "1ms");
     let mut node = slow.start().await;
-    node.client().active(json!({}), "first").await;
-    node.client().active(json!({}), vec![1; 30 * MIB]).await;
-    order(&node, "run", AUDITOR).await;
+    node.client().create_active(json!({}), "first").await;
+    node.client()
+        .create_active(json!({}), vec![1; 30 * MIB])
+        .await;
+    worker_command(&node, "run", AUDITOR).await;
     eventually("the second image is being read", async || {
         (node.metric("audit_bytes_total").await as usize > 2 * MIB).then_some(())
     })
@@ -134,11 +136,11 @@ async fn a_pass_goes_on_after_a_kill_where_it_was() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_node_audits_what_lies_on_its_own_disk() {
-    let nodes = start_each(3, || patient(setup())).await;
+    let nodes = start_each(3, || with_long_election_timeout(setup())).await;
     let mut ids = Vec::new();
     for node in &nodes {
-        node.client().active(json!({}), "sound").await;
-        let id = node.client().active(json!({}), "data").await;
+        node.client().create_active(json!({}), "sound").await;
+        let id = node.client().create_active(json!({}), "data").await;
         fs::write(file(node, &id), "date").unwrap();
         ids.push(id);
     }
@@ -154,9 +156,14 @@ async fn a_paused_reaper_removes_nothing_on_any_node_nor_after_a_kill() {
     for count in [1, 3] {
         let mut nodes = match count {
             1 => vec![setup().start().await],
-            _ => start_each(count, || patient(setup()).set("workers.duty_lease", "2s")).await,
+            _ => {
+                start_each(count, || {
+                    with_long_election_timeout(setup()).set("workers.duty_lease", "2s")
+                })
+                .await
+            }
         };
-        let id = nodes[0].client().active(json!({}), "data").await;
+        let id = nodes[0].client().create_active(json!({}), "data").await;
         eventually("the nodes have said what they know", async || {
             let told = nodes[count - 1]
                 .command(&["worker", "pause", "reaper"])
@@ -168,14 +175,14 @@ async fn a_paused_reaper_removes_nothing_on_any_node_nor_after_a_kill() {
         nodes[0].kill();
         nodes[0].restart().await;
         for node in &nodes {
-            rests(node, "reaper").await;
+            wait_until_paused(node, "reaper").await;
             assert_eq!(node.metric("worker_paused").await, 1.0);
         }
         let refused = nodes[0].command(&["worker", "run", "reaper"]).await;
         assert!(refused.stderr.contains("resume it"), "{}", refused.stderr);
         assert_eq!(nodes[0].stored_files().len(), 1);
-        order(&nodes[0], "resume", "reaper").await;
-        nodes[0].keeps(0).await;
+        worker_command(&nodes[0], "resume", "reaper").await;
+        nodes[0].wait_for_file_count(0).await;
     }
 }
 
@@ -185,14 +192,14 @@ async fn the_reaper_searches_for_orphans_when_it_is_told_to() {
         .set("workers.reaper.orphan_grace", "1ms")
         .start()
         .await;
-    let id = node.client().active(json!({}), "data").await;
+    let id = node.client().create_active(json!({}), "data").await;
     let (place, aside) = (file(&node, &id), node.folder().join("aside"));
     fs::hard_link(&place, &aside).unwrap();
     node.client().remove(&id).await.expect(204);
-    node.keeps(0).await;
+    node.wait_for_file_count(0).await;
     fs::rename(aside, &place).unwrap();
     eventually("the orphan is gone", async || {
-        order(&node, "run", "reaper").await;
+        worker_command(&node, "run", "reaper").await;
         (!place.exists()).then_some(())
     })
     .await;
@@ -200,7 +207,7 @@ async fn the_reaper_searches_for_orphans_when_it_is_told_to() {
 
 #[tokio::test]
 async fn workers_are_listed_and_a_wrong_order_is_told_why() {
-    let node = setup().more_stores("second").start().await;
+    let node = setup().add_file_store("second").start().await;
     let listed = node.command(&["worker", "list", "-o", "json"]).await;
     let listed: Vec<Value> = serde_json::from_str(&listed.stdout).unwrap();
     let reapers = listed.iter().filter(|one| one["name"] == "reaper");
@@ -215,7 +222,7 @@ async fn workers_are_listed_and_a_wrong_order_is_told_why() {
         assert_eq!(told.code, Some(code), "{words:?}");
         assert!(told.stderr.contains(why), "{}", told.stderr);
     }
-    let page = node.admin().with("origin", "https://example.org");
+    let page = node.admin().with_header("origin", "https://example.org");
     page.call("POST", "/workers/reaper/pause")
         .send()
         .await
@@ -226,7 +233,9 @@ async fn workers_are_listed_and_a_wrong_order_is_told_why() {
 #[tokio::test]
 async fn what_is_set_holds_at_once_and_after_a_kill_until_it_is_taken_back() {
     let mut node = setup().start().await;
-    node.client().active(json!({}), vec![1; 3 * MIB]).await;
+    node.client()
+        .create_active(json!({}), vec![1; 3 * MIB])
+        .await;
     let set = async |node: &Node, words: &[&str]| {
         let told = node.command(&[&["worker", "set"], words].concat()).await;
         (told.code, told.stderr)
@@ -253,7 +262,7 @@ async fn what_is_set_holds_at_once_and_after_a_kill_until_it_is_taken_back() {
     assert_eq!(status["pace"]["rate"], 1);
     assert!(status["window_opens"].is_string());
 
-    order(&node, "run", AUDITOR).await;
+    worker_command(&node, "run", AUDITOR).await;
     let has_read = |status: &Value| status["done"]["bytes"] != 0;
     node.worker(AUDITOR, has_read).await;
     assert_eq!(node.worker(AUDITOR, has_read).await["report"]["passes"], 0);

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use glimpse_tests::{
-    Answer, Call, Client, PATCH_V21, Random,
+    Client, PATCH_V21, Random, TestRequest, TestResponse,
     history::{Name, Operation},
 };
 use rand::Rng as _;
@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use crate::Shared;
 
 /// How long a client waits for a response before giving up.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size of each upload, in bytes.
 const UPLOAD: usize = 200_000;
 
@@ -32,15 +32,15 @@ pub struct Caller {
 }
 
 /// Sends a request. Returns `None` if the outcome is unknown: a timeout, a transport error or a 5xx status.
-async fn ask(call: Call) -> Option<Answer> {
-    let answer = timeout(PATIENCE, call.attempt()).await.ok()?.ok()?;
+async fn try_request(call: TestRequest) -> Option<TestResponse> {
+    let answer = timeout(REQUEST_TIMEOUT, call.try_send()).await.ok()?.ok()?;
     (answer.status < 500).then_some(answer)
 }
 
 /// The `ETag` and name of an image, as a client read them.
-type Seen = (String, Name);
+type ObservedVersion = (String, Name);
 
-fn seen(answer: &Answer) -> Option<Seen> {
+fn observed_version(answer: &TestResponse) -> Option<ObservedVersion> {
     let tag = answer.header("etag")?.to_owned();
     Some((tag, answer.field("name").parse().ok()?))
 }
@@ -61,7 +61,7 @@ impl Caller {
         while !self.shared.ended.load(Relaxed) {
             match self.random.below(12) {
                 0 => self.upload().await,
-                _ => self.watched().await,
+                _ => self.recorded_operation().await,
             }
             let pause = self.random.below(60);
             sleep(Duration::from_millis(pause as u64)).await;
@@ -71,13 +71,14 @@ impl Caller {
 
     async fn upload(&mut self) {
         let body = json!({"name": "1", "disk_format": "raw", "container_format": "bare"});
-        let Some(made) = ask(self.client.call("POST", "/v2/images").json(&body)).await else {
+        let Some(made) = try_request(self.client.call("POST", "/v2/images").json(&body)).await
+        else {
             return;
         };
         let id = made.expect(201).field("id");
         let data = self.random.bytes(UPLOAD);
         let call = self.client.file(&id).body(data.clone());
-        let stored = ask(call).await;
+        let stored = try_request(call).await;
         if let Some(answer) = stored
             && answer.status == 204
         {
@@ -86,7 +87,7 @@ impl Caller {
     }
 
     /// Performs and records one operation on one of the two images that all clients are using during this second.
-    async fn watched(&mut self) {
+    async fn recorded_operation(&mut self) {
         let window = self.began.elapsed().as_secs();
         let number = u128::from(2 * window) + self.random.below(2) as u128;
         let id = uuid::Uuid::from_u128((1 << 100) + number).to_string();
@@ -94,20 +95,20 @@ impl Caller {
         let name = self.random.source.next_u64();
         let choice = self.random.below(20);
         let shared = Arc::clone(&self.shared);
-        let note = |operation| shared.history.lock().ask(number, operation);
+        let note = |operation| shared.history.lock().record_request(number, operation);
         let (call, told) = match choice {
             0..4 => {
                 let body = json!({"id": id, "name": name.to_string()});
                 let call = note(Operation::Create { name, done: None });
-                let answer = ask(self.client.call("POST", "/v2/images").json(&body)).await;
-                let done = answer.map(|answer| done(&answer, 201, 409));
+                let answer = try_request(self.client.call("POST", "/v2/images").json(&body)).await;
+                let done = answer.map(|answer| took_effect(&answer, 201, 409));
                 (call, done.map(|done| Operation::Create { name, done }))
             }
             4..11 => {
                 // Read the image first, then update it on the condition that it has not changed.
-                let shown = ask(self.client.call("GET", &path)).await;
+                let shown = try_request(self.client.call("GET", &path)).await;
                 let shown = shown.filter(|answer| answer.status == 200);
-                let Some((tag, seen)) = shown.as_ref().and_then(seen) else {
+                let Some((tag, seen)) = shown.as_ref().and_then(observed_version) else {
                     return;
                 };
                 let pause = self.random.below(20);
@@ -121,38 +122,45 @@ impl Caller {
                     .header("if-match", &tag)
                     .header("content-type", PATCH_V21)
                     .body(patch.to_string());
-                let answer = ask(patch).await;
-                (call, answer.map(|answer| update(done(&answer, 200, 412))))
+                let answer = try_request(patch).await;
+                (
+                    call,
+                    answer.map(|answer| update(took_effect(&answer, 200, 412))),
+                )
             }
             11 => {
                 let call = note(Operation::Delete { done: None });
-                let answer = ask(self.client.call("DELETE", &path)).await;
-                let done = answer.map(|answer| done(&answer, 204, 404));
+                let answer = try_request(self.client.call("DELETE", &path)).await;
+                let done = answer.map(|answer| took_effect(&answer, 204, 404));
                 (call, done.map(|done| Operation::Delete { done }))
             }
             _ => {
                 let call = note(Operation::Read(None));
-                let answer = ask(self.client.call("GET", &path)).await;
+                let answer = try_request(self.client.call("GET", &path)).await;
                 let found = answer.map(|answer| match answer.status {
                     404 => None,
-                    _ => seen(&answer.expect(200)).map(|(_, name)| name),
+                    _ => observed_version(&answer.expect(200)).map(|(_, name)| name),
                 });
                 (call, found.map(Operation::Read))
             }
         };
         if let Some(operation) = told {
-            self.shared.history.lock().answer(call, operation);
+            self.shared.history.lock().record_response(call, operation);
         }
     }
 }
 
 /// Returns whether a write took effect, or `None` if that is unknown. A 404 shows only that the image no longer exists
 /// (`SEMANTICS.md`, "Several nodes").
-fn done(answer: &Answer, yes: u16, no: u16) -> Option<bool> {
+fn took_effect(answer: &TestResponse, yes: u16, no: u16) -> Option<bool> {
     match answer.status {
         status if status == yes => Some(true),
         status if status == no => Some(false),
         404 => None,
-        status => panic!("{} answered {status}: {}", answer.asked, answer.text()),
+        status => panic!(
+            "{} answered {status}: {}",
+            answer.request_line,
+            answer.text()
+        ),
     }
 }

@@ -71,7 +71,7 @@ impl Faults {
     }
 
     /// Returns how often each fault was injected.
-    pub fn told(&self) -> String {
+    pub fn summary(&self) -> String {
         format!("{:?}", self.counts)
     }
 

@@ -1,6 +1,6 @@
 //! Tests an upload from a real browser, using a page served from a different origin (`tests/clients/upload.html`).
 
-use glimpse_tests::{Page, Setup, Web, random_bytes, sha512_hex};
+use glimpse_tests::{Setup, WebPage, WebServer, random_bytes, sha512_hex};
 
 use super::{folder, script};
 
@@ -8,8 +8,8 @@ use super::{folder, script};
 #[ignore = "needs Chromium: cargo xtask test --stage clients"]
 async fn a_browser_uploads_a_file_from_a_page_of_an_allowed_origin_and_of_no_other() {
     let html = std::fs::read(folder("GLIMPSE_CLIENT_SCRIPTS").join("upload.html")).unwrap();
-    let allowed = Web::serve(Page::new(html.clone())).await;
-    let other = Web::serve(Page::new(html)).await;
+    let allowed = WebServer::serve(WebPage::new(html.clone())).await;
+    let other = WebServer::serve(WebPage::new(html)).await;
     let data = random_bytes((5 << 20) + 7, 1);
     for (page, wanted) in [(allowed.url(), "active"), (other.url(), "refused")] {
         let origin = format!("http://127.0.0.1:{}", allowed.port);

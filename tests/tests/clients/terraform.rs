@@ -8,29 +8,31 @@
 
 use bytes::Bytes;
 use futures_util::stream;
-use glimpse_tests::{Answer, Client, Node, PATCH_V21, Page, Persona, Setup, Web, md5_hex};
+use glimpse_tests::{
+    Client, Node, PATCH_V21, Persona, Setup, TestResponse, WebPage, WebServer, md5_hex,
+};
 use serde_json::{Value, json};
 
 /// The body of a request.
-enum Sends {
+enum RequestBody {
     Nothing,
     Json(Value),
     Patch(Value),
     /// A file, which Go sends with chunked encoding and no length.
     File(Bytes),
 }
-use Sends::{File, Json, Nothing, Patch};
+use RequestBody::{File, Json, Nothing, Patch};
 
 /// The client, method, path and body of a request, the only accepted status, and the fields that the response must
 /// contain.
-type Row<'a> = (&'a Client, &'static str, String, Sends, u16, Value);
+type Row<'a> = (&'a Client, &'static str, String, RequestBody, u16, Value);
 
 /// Returns a client that sends the same headers as gophercloud.
 fn provider(node: &Node, project: &str) -> Client {
     let agent = "HashiCorp Terraform/1.9.8 (+https://www.terraform.io) gophercloud/v2.8.0";
     node.client_of(&Persona::member(project))
-        .with("user-agent", agent)
-        .with("x-auth-token", "a-token")
+        .with_header("user-agent", agent)
+        .with_header("x-auth-token", "a-token")
 }
 
 async fn replay(table: Vec<Row<'_>>) {
@@ -51,13 +53,13 @@ async fn replay(table: Vec<Row<'_>>) {
             assert_eq!(answer.json()[key], *value, "{method} {path}: {key}");
         }
         if shows["id"].is_string() {
-            decodes(&answer.json());
+            assert_go_decodes(&answer.json());
         }
     }
 }
 
 /// Fails wherever Go's JSON decoder would: each field must be null or have the expected type.
-fn decodes(image: &Value) {
+fn assert_go_decodes(image: &Value) {
     let time = |value: &Value| {
         let text = value.as_str().unwrap_or_default().as_bytes();
         text.len() == 20 && text[10] == b'T' && text[19] == b'Z'
@@ -81,7 +83,7 @@ fn decodes(image: &Value) {
 }
 
 /// Waits for the image to become active the way the provider does, treating any unexpected status as an error.
-async fn active(client: &Client, id: &str) -> Answer {
+async fn wait_until_active(client: &Client, id: &str) -> TestResponse {
     loop {
         let image = client.show(id).await.expect(200);
         match image.field("status").as_str() {
@@ -122,7 +124,7 @@ async fn terraform_creates_reads_updates_shares_and_deletes_an_image() {
         (&owner, "PUT", format!("{image}/file"), File(data.clone()), 204, Value::Null),
     ];
     replay(made).await;
-    let shown = active(&owner, id).await.json();
+    let shown = wait_until_active(&owner, id).await.json();
     assert_eq!(shown["checksum"], md5_hex(&data));
     assert_eq!(shown["size"], data.len());
     for (key, value) in first
@@ -192,7 +194,7 @@ async fn terraform_has_an_image_downloaded_and_its_data_source_finds_it_page_by_
     let node = node().await;
     let owner = provider(&node, "alpha");
     let data = glimpse_tests::random_bytes(3 << 20, 8);
-    let web = Web::serve(Page::new(data.clone())).await;
+    let web = WebServer::serve(WebPage::new(data.clone())).await;
     let mut made = Vec::new();
     for _ in 0..2 {
         let body = json!({
@@ -212,8 +214,8 @@ async fn terraform_has_an_image_downloaded_and_its_data_source_finds_it_page_by_
             Value::Null,
         )])
         .await;
-        let shown = active(&owner, &id).await.json();
-        decodes(&shown);
+        let shown = wait_until_active(&owner, &id).await.json();
+        assert_go_decodes(&shown);
         assert_eq!(shown["checksum"], md5_hex(&data));
         made.push(id);
     }

@@ -9,17 +9,17 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use glimpse_tests::{Client, Node, Page, Random, Setup, Web, eventually};
+use glimpse_tests::{Client, Node, Random, Setup, WebPage, WebServer, eventually};
 use serde_json::{Value, json};
 
 /// The number of images per round.
 const IMAGES: usize = 8;
 /// The maximum size of an image, in bytes.
-const LARGEST: usize = 6 << 20;
+const MAX_IMAGE_BYTES: usize = 6 << 20;
 
 /// The kind of import to run for an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum ImportKind {
     Direct,
     Web,
     /// A `web-download` into a single store, which bypasses staging.
@@ -35,7 +35,7 @@ async fn imports_that_are_killed_go_on_or_are_undone() {
     let kills = kills.and_then(|kills| kills.parse().ok()).unwrap_or(200);
     let rounds = (kills / 20).max(1);
     let mut node = Setup::new()
-        .more_stores("b")
+        .add_file_store("b")
         .set("import.max_parallel_stores", 2)
         .set(
             "import.uri_filter.allowed_hosts",
@@ -51,11 +51,16 @@ async fn imports_that_are_killed_go_on_or_are_undone() {
         let mut begun = Vec::new();
         let mut sources = Vec::new();
         for _ in 0..IMAGES {
-            let length = random.below(LARGEST);
+            let length = random.below(MAX_IMAGE_BYTES);
             let bytes = random.bytes(length);
-            let way = *random.pick(&[Way::Direct, Way::Web, Way::Straight, Way::Copy]);
-            let id = prepared(&client, way, &bytes).await;
-            let web = Web::serve(Page::new(bytes.clone())).await;
+            let way = *random.pick(&[
+                ImportKind::Direct,
+                ImportKind::Web,
+                ImportKind::Straight,
+                ImportKind::Copy,
+            ]);
+            let id = prepare_image(&client, way, &bytes).await;
+            let web = WebServer::serve(WebPage::new(bytes.clone())).await;
             data.insert(id.clone(), bytes);
             begun.push((id, way, web.url()));
             sources.push(web);
@@ -88,27 +93,29 @@ async fn imports_that_are_killed_go_on_or_are_undone() {
 }
 
 /// Creates an image that is ready for the given kind of import.
-async fn prepared(client: &Client, way: Way, data: &Bytes) -> String {
+async fn prepare_image(client: &Client, way: ImportKind, data: &Bytes) -> String {
     let attributes = json!({"disk_format": "ami"});
-    let id = client.created(attributes).await;
+    let id = client.create_queued(attributes).await;
     match way {
-        Way::Direct => drop(client.stage(&id, data.clone()).await.expect(204)),
-        Way::Copy => drop(client.upload(&id, data.clone()).await.expect(204)),
-        Way::Web | Way::Straight => {}
+        ImportKind::Direct => drop(client.stage(&id, data.clone()).await.expect(204)),
+        ImportKind::Copy => drop(client.upload(&id, data.clone()).await.expect(204)),
+        ImportKind::Web | ImportKind::Straight => {}
     }
     id
 }
 
-async fn start(client: &Client, id: &str, way: Way, url: &str) {
+async fn start(client: &Client, id: &str, way: ImportKind, url: &str) {
     let body = match way {
-        Way::Direct => json!({"method": {"name": "glance-direct"}, "all_stores": true}),
-        Way::Web => json!({
+        ImportKind::Direct => json!({"method": {"name": "glance-direct"}, "all_stores": true}),
+        ImportKind::Web => json!({
             "method": {"name": "web-download", "uri": url},
             "stores": ["b", "local"],
             "all_stores_must_succeed": false,
         }),
-        Way::Straight => json!({"method": {"name": "web-download", "uri": url}, "stores": ["b"]}),
-        Way::Copy => json!({"method": {"name": "copy-image"}, "all_stores": true}),
+        ImportKind::Straight => {
+            json!({"method": {"name": "web-download", "uri": url}, "stores": ["b"]})
+        }
+        ImportKind::Copy => json!({"method": {"name": "copy-image"}, "all_stores": true}),
     };
     client.import(id, body).await.expect(202);
 }

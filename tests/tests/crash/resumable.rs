@@ -12,7 +12,7 @@ use serde_json::json;
 /// The number of concurrent uploads.
 const UPLOADS: usize = 4;
 /// The maximum size of an upload, in bytes.
-const LARGEST: usize = 8 << 20;
+const MAX_UPLOAD_BYTES: usize = 8 << 20;
 
 /// One upload and its client's state.
 struct Sender {
@@ -35,14 +35,14 @@ impl Sender {
 
     async fn attempt(&mut self, client: &Client) -> Option<()> {
         loop {
-            let head = client.call("HEAD", &self.path()).attempt().await.ok()?;
+            let head = client.call("HEAD", &self.path()).try_send().await.ok()?;
             if head.status == 404 {
                 assert_eq!(self.told, 0, "{}: what was told is gone", self.id);
                 let first = client.file(&self.id).header("upload-complete", "?0");
                 let first = first.header("upload-length", &self.data.len().to_string());
                 // A 409 means that an earlier request to create the upload, whose response was lost, is still being
                 // resolved.
-                let answer = first.attempt().await.ok()?;
+                let answer = first.try_send().await.ok()?;
                 assert!(matches!(answer.status, 201 | 409), "{}", answer.text());
                 continue;
             }
@@ -67,7 +67,7 @@ impl Sender {
                 .header("upload-offset", &offset.to_string())
                 .header("upload-complete", complete)
                 .body(self.data.slice(offset..offset + length));
-            let answer = part.attempt().await.ok()?.expect(204);
+            let answer = part.try_send().await.ok()?.expect(204);
             if answer.header("upload-complete") == Some("?1") {
                 return Some(());
             }
@@ -91,9 +91,12 @@ async fn uploads_in_parts_are_gone_on_with_after_every_kill() {
     for _ in 0..rounds {
         let mut senders = Vec::new();
         for _ in 0..UPLOADS {
-            let length = random.below(LARGEST);
+            let length = random.below(MAX_UPLOAD_BYTES);
             senders.push(Sender {
-                id: node.client().created(json!({"disk_format": "ami"})).await,
+                id: node
+                    .client()
+                    .create_queued(json!({"disk_format": "ami"}))
+                    .await,
                 data: random.bytes(length),
                 random: Random::new(random.seed.wrapping_add(length as u64)),
                 told: 0,
@@ -138,7 +141,7 @@ async fn check(node: &Node, senders: &[Sender]) {
         assert!(data.body == sender.data, "{}: other bytes", sender.id);
         client.remove(&sender.id).await.expect(204);
     }
-    node.keeps(0).await;
+    node.wait_for_file_count(0).await;
     eventually("no parts to be left", async || {
         node.staged_files().is_empty().then_some(())
     })

@@ -108,7 +108,7 @@ impl Files {
     }
 
     /// Replaces the node's state with this copy, and empties `node.log`.
-    pub fn put_back(&self, node: &Node) {
+    pub fn restore(&self, node: &Node) {
         let folder = node.folder();
         for root in ROOTS {
             fs::remove_dir_all(folder.join(root)).unwrap();

@@ -25,12 +25,12 @@ const FIELDS: [&str; 7] = [
 ];
 
 /// A node that refuses to start must suggest one of these recovery steps.
-const WAYS_OUT: [&str; 3] = ["a backup", "start the node again", "join --replace"];
+const RECOVERY_HINTS: [&str; 3] = ["a backup", "start the node again", "join --replace"];
 
 /// The number of bytes that the unfinished resumable upload has received.
 const FIRST_PART: usize = 3000;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {
@@ -91,7 +91,7 @@ impl Service {
                 json!({"name": format!("image-{number}"), "note": "kept"}),
                 random_bytes(70_000, number),
             );
-            let id = client.active(attributes, data.clone()).await;
+            let id = client.create_active(attributes, data.clone()).await;
             active.push((id.clone(), data));
             id
         };
@@ -106,14 +106,14 @@ impl Service {
         nodes[0].restart().await;
 
         let client = nodes[0].client();
-        let deleted = client.created(json!({})).await;
+        let deleted = client.create_queued(json!({})).await;
         client.remove(&deleted).await.expect(204);
         let staged = (
-            client.created(json!({"name": "staged"})).await,
+            client.create_queued(json!({"name": "staged"})).await,
             random_bytes(5000, 7),
         );
         client.stage(&staged.0, staged.1.clone()).await.expect(204);
-        let resumable = (client.created(json!({})).await, random_bytes(5000, 8));
+        let resumable = (client.create_queued(json!({})).await, random_bytes(5000, 8));
         let first = client.file(&resumable.0).header("upload-complete", "?0");
         let first = first
             .body(resumable.1.slice(..FIRST_PART))
@@ -124,7 +124,7 @@ impl Service {
         let upload_path = location[location.find("/v2/").unwrap()..].to_owned();
         ids.extend([
             staged.0.clone(),
-            client.created(json!({"name": "queued"})).await,
+            client.create_queued(json!({"name": "queued"})).await,
         ]);
         for number in 2..4 {
             ids.push(upload(&client, number).await);
@@ -176,14 +176,14 @@ impl Service {
                 .filter(|file| !file.ends_with(&damage.file)),
         );
         self.nodes.iter_mut().for_each(Node::spawn);
-        let outcome = match self.refusal(damage, context).await {
+        let outcome = match self.start_failure(damage, context).await {
             Some(said) => {
                 assert!(
                     damage.is_named_in(&said),
                     "{context}: the file is not named: {said}"
                 );
                 assert!(
-                    WAYS_OUT.iter().any(|way| said.contains(way)),
+                    RECOVERY_HINTS.iter().any(|way| said.contains(way)),
                     "{context}: no way out: {said}"
                 );
                 if let Some(other) = self.nodes.get(1) {
@@ -191,7 +191,7 @@ impl Service {
                         (other
                             .admin()
                             .call("GET", "/ready")
-                            .attempt()
+                            .try_send()
                             .await
                             .ok()?
                             .status
@@ -223,8 +223,8 @@ impl Service {
 
     /// Waits for the damaged node to start. Returns `None` if it becomes ready, or else the reason why it exited or is
     /// not ready.
-    async fn refusal(&mut self, damage: &Damage, context: &str) -> Option<String> {
-        let (node, deadline) = (&mut self.nodes[0], Instant::now() + PATIENCE);
+    async fn start_failure(&mut self, damage: &Damage, context: &str) -> Option<String> {
+        let (node, deadline) = (&mut self.nodes[0], Instant::now() + START_TIMEOUT);
         let admin = node.admin();
         loop {
             if !node.is_running() {
@@ -235,7 +235,7 @@ impl Service {
                 );
                 return log.lines().last().map(str::to_owned);
             }
-            match admin.call("GET", "/ready").attempt().await {
+            match admin.call("GET", "/ready").try_send().await {
                 Ok(ready) if ready.status == 200 => return None,
                 Ok(ready) if ready.text().contains(damage.file_name()) => {
                     return Some(ready.text());
@@ -284,7 +284,7 @@ impl Service {
         self.check_records(&client, context).await;
         let direct = json!({"method": {"name": "glance-direct"}});
         if client.import(&self.staged.0, direct).await.status == 202 {
-            client.task_ends(&self.staged.0).await;
+            client.wait_for_task(&self.staged.0).await;
         }
         let rest = client
             .call("PATCH", &self.upload_path)
@@ -327,7 +327,7 @@ impl Service {
 async fn download(client: &Client, id: &str) -> Option<Bytes> {
     let answer = client
         .call("GET", &format!("/v2/images/{id}/file"))
-        .attempt()
+        .try_send()
         .await
         .ok()?;
     (answer.status == 200).then_some(answer.body)

@@ -9,17 +9,17 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use glimpse_tests::{Answer, Client, Database, Node, Persona, Script, Setup, eventually};
+use glimpse_tests::{Client, Database, Node, Persona, Script, Setup, TestResponse, eventually};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
 
-use crate::{assert_sound, on_both};
+use crate::{assert_consistent, on_both};
 
 on_both!(the_reference_takes_a_schema_that_was_made_here_for_its_own);
 
 const KEY: &str = "a key of 24 bytes, as is";
 
-pub(crate) struct Reference {
+pub(crate) struct Glance {
     _script: Script,
     pub(crate) client: Client,
     folder: PathBuf,
@@ -31,7 +31,7 @@ fn venv() -> PathBuf {
         .into()
 }
 
-impl Reference {
+impl Glance {
     pub(crate) async fn start(folder: &Path, database: &Database) -> Self {
         let more = format!(
             "[DEFAULT]\nmetadata_encryption_key = {}\n[database]\nconnection = {}\n",
@@ -74,9 +74,9 @@ impl Reference {
     }
 
     /// Starts a node that shares Glance's database and first store.
-    pub(crate) async fn neighbour(&self, database: &Database) -> Node {
+    pub(crate) async fn start_node_alongside(&self, database: &Database) -> Node {
         let key = self.folder.join("key");
-        let mut node = self.setup().on(database).prepare();
+        let mut node = self.setup().with_database(database).prepare();
         node.configure("registry.worker_self_reference_url", "http://node");
         std::fs::write(&key, "not the same key").unwrap();
         let refused = node.command(&["registry", "migrate"]).await;
@@ -95,7 +95,7 @@ impl Reference {
 
 /// Makes one random change to an image through Glance or the node. Both respond alike, so the possible rejections are
 /// known.
-async fn change(client: &Client, id: &str, random: &mut StdRng) -> Answer {
+async fn change(client: &Client, id: &str, random: &mut StdRng) -> TestResponse {
     let (word, path) = (
         ["a", "b", "\u{e4}"][random.random_range(0..3)],
         format!("/v2/images/{id}"),
@@ -119,12 +119,12 @@ async fn change(client: &Client, id: &str, random: &mut StdRng) -> Answer {
         4 => client.tag(id, plain).await,
         5 => client.delete(&format!("{path}/tags/{plain}")).await,
         6 | 7 => client.share(id, plain).await,
-        8 => client.decide(id, plain, "accepted").await,
+        8 => client.set_member_status(id, plain, "accepted").await,
         9 => client.delete(&format!("{path}/members/{plain}")).await,
         10 | 11 => client.upload(id, id.to_owned()).await,
         12 => {
             client
-                .act(id, ["deactivate", "reactivate"][random.random_range(0..2)])
+                .post_action(id, ["deactivate", "reactivate"][random.random_range(0..2)])
                 .await
         }
         _ => {
@@ -137,11 +137,11 @@ async fn change(client: &Client, id: &str, random: &mut StdRng) -> Answer {
 
 /// Creates and changes images through either service at random, and checks after each change that both agree. Returns
 /// the image IDs and the number of successful changes.
-async fn mix(both: &[Client; 2], seed: u64, until: Instant) -> (Vec<String>, usize) {
+async fn run_mixed_changes(both: &[Client; 2], seed: u64, until: Instant) -> (Vec<String>, usize) {
     let (mut random, mut ids, mut changes) = (StdRng::seed_from_u64(seed), Vec::new(), 0);
     while Instant::now() < until || ids.len() < 4 {
         let id = both[random.random_range(0..2)]
-            .created(json!({"a": "0"}))
+            .create_queued(json!({"a": "0"}))
             .await;
         for _ in 0..8 {
             let answer = change(&both[random.random_range(0..2)], &id, &mut random).await;
@@ -207,12 +207,12 @@ async fn assert_same_image(both: &[Client; 2], id: &str) -> Value {
 async fn whatever_is_changed_through_either_is_the_same_through_both() {
     let database = Database::mysql();
     let folder = tempfile::tempdir().unwrap();
-    let reference = Reference::start(folder.path(), &database).await;
+    let reference = Glance::start(folder.path(), &database).await;
     let old = reference
         .client
-        .active(json!({"tags": ["old"]}), "old data")
+        .create_active(json!({"tags": ["old"]}), "old data")
         .await;
-    let node = reference.neighbour(&database).await;
+    let node = reference.start_node_alongside(&database).await;
     let both = [reference.client.clone(), node.client_of(&Persona::admin())];
     assert_eq!(both[1].download(&old).await.expect(200).text(), "old data");
 
@@ -221,7 +221,7 @@ async fn whatever_is_changed_through_either_is_the_same_through_both() {
     let until =
         Instant::now() + Duration::from_secs(number("GLIMPSE_BESIDE_SECONDS").unwrap_or(10));
     println!("GLIMPSE_BESIDE_SEED={seed}");
-    let mixed = join_all((0..3).map(|client| mix(&both, seed ^ client, until))).await;
+    let mixed = join_all((0..3).map(|client| run_mixed_changes(&both, seed ^ client, until))).await;
     println!("{} changes", mixed.iter().map(|it| it.1).sum::<usize>());
     let ids = Vec::from_iter(mixed.into_iter().flat_map(|it| it.0));
     for id in &ids {
@@ -244,7 +244,7 @@ async fn whatever_is_changed_through_either_is_the_same_through_both() {
     imports(&both).await;
     staging(&reference, &both, &database).await;
     definitions(&reference, &both).await;
-    assert_sound(&node).await;
+    assert_consistent(&node).await;
 
     both[1].remove(&old).await.expect(204);
     assert!(reference.manage(&["check"]).await.contains("up to date"));
@@ -274,7 +274,7 @@ async fn whatever_is_changed_through_either_is_the_same_through_both() {
     theirs.sort();
     ours.sort();
     assert_eq!(theirs, ours);
-    assert_sound(&node).await;
+    assert_consistent(&node).await;
 }
 
 /// On SQLite the two services must take turns, because Glance aborts a transaction if another process has written to
@@ -283,14 +283,14 @@ async fn whatever_is_changed_through_either_is_the_same_through_both() {
 #[ignore = "needs the reference: cargo xtask test --servers --stage database"]
 async fn on_sqlite_they_take_turns() {
     let (folder, database) = (tempfile::tempdir().unwrap(), Database::sqlite());
-    let reference = Reference::start(folder.path(), &database).await;
+    let reference = Glance::start(folder.path(), &database).await;
     let theirs = reference
         .client
-        .active(json!({"tags": ["t"]}), "theirs")
+        .create_active(json!({"tags": ["t"]}), "theirs")
         .await;
-    let mut node = reference.neighbour(&database).await;
+    let mut node = reference.start_node_alongside(&database).await;
     let both = [reference.client.clone(), node.client_of(&Persona::admin())];
-    let ours = both[1].active(json!({"os": "a"}), "ours").await;
+    let ours = both[1].create_active(json!({"os": "a"}), "ours").await;
     assert_same(&both, "/v2/images").await;
 
     node.stop().await;
@@ -299,13 +299,13 @@ async fn on_sqlite_they_take_turns() {
     both[0].remove(&theirs).await.expect(204);
     node.restart().await;
     assert_same(&both, "/v2/images").await;
-    assert_sound(&node).await;
+    assert_consistent(&node).await;
 }
 
 /// Imports an image through each service and checks that both show the same task.
 async fn imports(both: &[Client; 2]) {
     for client in both {
-        let id = client.created(json!({})).await;
+        let id = client.create_queued(json!({})).await;
         client.stage(&id, "imported").await.expect(204);
         client
             .import(&id, json!({"method": {"name": "glance-direct"}}))
@@ -329,9 +329,9 @@ async fn imports(both: &[Client; 2]) {
 
 /// Checks that a node forwards requests about data that Glance has staged, and records itself as the host of its own
 /// staged data. Forwarding by Glance needs a token, so Tempest covers that direction.
-async fn staging(reference: &Reference, [theirs, ours]: &[Client; 2], database: &Database) {
+async fn staging(reference: &Glance, [theirs, ours]: &[Client; 2], database: &Database) {
     let staged = async |client: &Client| {
-        let id = client.created(json!({})).await;
+        let id = client.create_queued(json!({})).await;
         client.stage(&id, "staged").await.expect(204);
         id
     };
@@ -352,7 +352,7 @@ async fn staging(reference: &Reference, [theirs, ours]: &[Client; 2], database: 
 
     for id in [&imported, &own] {
         ours.import(id, direct()).await.expect(202);
-        assert_eq!(ours.task_ends(id).await["status"], "success");
+        assert_eq!(ours.wait_for_task(id).await["status"], "success");
         assert_eq!(theirs.download(id).await.expect(200).text(), "staged");
     }
     assert_eq!(host(&own), "");
@@ -367,7 +367,7 @@ async fn staging(reference: &Reference, [theirs, ours]: &[Client; 2], database: 
     ours.remove(&lost).await.expect(204);
 }
 
-async fn definitions(reference: &Reference, both: &[Client; 2]) {
+async fn definitions(reference: &Glance, both: &[Client; 2]) {
     const NAMESPACES: &str = "/v2/metadefs/namespaces";
     let stock = venv().join("etc/glance/metadefs");
     reference
@@ -407,7 +407,7 @@ async fn definitions(reference: &Reference, both: &[Client; 2]) {
 }
 
 /// Returns the columns, keys and indexes of Glance's tables, as the database reports them.
-fn shape(database: &Database) -> String {
+fn schema_dump(database: &Database) -> String {
     database.sql(match database.kind() {
         "mysql" => {
             "SELECT table_name, column_name, column_type, is_nullable, column_default, extra, collation_name \
@@ -457,7 +457,7 @@ async fn the_reference_takes_a_schema_that_was_made_here_for_its_own(database: D
             "{output:?}"
         );
     }
-    let (theirs, ours) = (shape(&database), shape(&ours));
+    let (theirs, ours) = (schema_dump(&database), schema_dump(&ours));
     let differs = theirs
         .lines()
         .zip(ours.lines())

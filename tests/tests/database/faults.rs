@@ -6,27 +6,35 @@ use futures_util::future::join_all;
 use glimpse_tests::{Database, MariaDb, Setup, SmallDisk, TestAuthority, eventually};
 use serde_json::json;
 
-use crate::{assert_sound, id, new_image, readiness, sql_fault_proxy::Cutter, started};
+use crate::{
+    assert_consistent, id, migrate_and_start, new_image, readiness, sql_fault_proxy::SqlFaultProxy,
+};
 
 /// Returns the configuration for a node with a short database timeout.
-fn impatient(database: &Database) -> Setup {
-    Setup::new().set("registry.timeout", "4s").on(database)
+fn with_short_timeout(database: &Database) -> Setup {
+    Setup::new()
+        .set("registry.timeout", "4s")
+        .with_database(database)
 }
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn wherever_the_connection_is_cut_each_call_is_done_once_and_answered() {
     let database = Database::mysql().migrated();
-    let line = Cutter::to(database.ports()[0]).await;
+    let line = SqlFaultProxy::start(database.ports()[0]).await;
     let setup = Setup::new()
-        .on(&database)
+        .with_database(&database)
         .set("registry.url", database.url_at(line.port));
     let node = setup.set("registry.timeout", "60s").start().await;
     let client = node.client();
 
     for arrives in [false, true] {
         // Both operations would be rejected if they were applied twice.
-        let create = async || client.created(json!({"os": "a", "tags": ["t"]})).await;
+        let create = async || {
+            client
+                .create_queued(json!({"os": "a", "tags": ["t"]}))
+                .await
+        };
         for messages in 0..60 {
             line.cut_after(messages, arrives);
             while !line.was_cut() {
@@ -52,17 +60,19 @@ async fn wherever_the_connection_is_cut_each_call_is_done_once_and_answered() {
         first.ends_with("|1") && counts.lines().all(|it| it == first),
         "{counts}"
     );
-    assert_sound(&node).await;
+    assert_consistent(&node).await;
 }
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn a_write_that_loses_a_deadlock_is_done_again_and_only_so_often() {
     let database = Arc::new(Database::mysql().migrated());
-    let setup = Setup::new().on(&database).set("registry.retries", 3);
+    let setup = Setup::new()
+        .with_database(&database)
+        .set("registry.retries", 3);
     let node = setup.set("registry.timeout", "60s").start().await;
     let (client, rival) = (node.client(), Arc::clone(&database));
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     // Provoke a deadlock. The rival locks the image, waits until the node holds `glimpse_head` and is blocked, and
     // then locks `glimpse_head` too. The server aborts the node's transaction, because it has written less.
     let rival = tokio::task::spawn_blocking(move || {
@@ -96,43 +106,43 @@ async fn a_write_that_loses_a_deadlock_is_done_again_and_only_so_often() {
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn a_trigger_that_the_server_has_misread_is_read_again_for_everybody() {
-    let (node, database) = started(Database::mysql()).await;
+    let (node, database) = migrate_and_start(Database::mysql()).await;
     // The trigger is so long that the statement timeout fires while the server is parsing it.
     database.sql(&format!(
         "DELIMITER //\nCREATE TRIGGER lengthy BEFORE DELETE ON images FOR EACH ROW BEGIN {} END//",
         "DO 1;".repeat(5000)
     ));
     let write = "UPDATE images SET min_ram = min_ram + 1";
-    node.client().created(json!({})).await;
+    node.client().create_queued(json!({})).await;
     eventually("the server misreads it", async || {
-        database.refusal_if_any(
+        database.try_sql_error(
             "FLUSH TABLE images; SET max_statement_time = 0.002; SELECT 1 FROM images",
         );
-        let refusal = database.refusal_if_any(write)?;
+        let refusal = database.try_sql_error(write)?;
         assert!(refusal.contains("has an error in its body"), "{refusal}");
         Some(())
     })
     .await;
-    database.refusal(write);
+    database.sql_error(write);
 
-    node.client().created(json!({})).await;
+    node.client().create_queued(json!({})).await;
 
     database.sql(write);
-    assert_sound(&node).await;
+    assert_consistent(&node).await;
 }
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn a_show_and_a_page_take_one_statement_each_and_a_node_two_connections() {
     let database = Database::mysql().migrated();
-    let line = Cutter::to(database.ports()[0]).await;
+    let line = SqlFaultProxy::start(database.ports()[0]).await;
     let node = Setup::new()
-        .on(&database)
+        .with_database(&database)
         .set("registry.url", database.url_at(line.port))
         .start()
         .await;
     let client = node.client();
-    join_all((0..25).map(|_| client.created(json!({"os": "a", "tags": ["t"]})))).await;
+    join_all((0..25).map(|_| client.create_queued(json!({"os": "a", "tags": ["t"]})))).await;
     join_all((0..25).map(|_| client.list(""))).await;
     let connections = "SELECT COUNT(*) FROM information_schema.processlist WHERE db = DATABASE() AND user = 'image'";
     // The connection from the node's initial check may not have closed yet.
@@ -140,7 +150,7 @@ async fn a_show_and_a_page_take_one_statement_each_and_a_node_two_connections() 
         (database.sql(connections) == "2").then_some(())
     })
     .await;
-    let show = format!("/v2/images/{}", client.created(json!({})).await);
+    let show = format!("/v2/images/{}", client.create_queued(json!({})).await);
 
     for path in ["/v2/images?limit=25", &show] {
         let mut counts = Vec::new();
@@ -159,13 +169,13 @@ async fn a_show_and_a_page_take_one_statement_each_and_a_node_two_connections() 
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn without_its_server_a_node_says_so_and_serves_only_what_may_be_old() {
     let database = Database::mysql().migrated();
-    let line = Cutter::to(database.ports()[0]).await;
-    let node = impatient(&database)
+    let line = SqlFaultProxy::start(database.ports()[0]).await;
+    let node = with_short_timeout(&database)
         .set("registry.url", database.url_at(line.port))
         .start()
         .await;
     let client = node.client();
-    let id = client.active(json!({}), "data").await;
+    let id = client.create_active(json!({}), "data").await;
 
     line.set_down(true);
     let (write, read) = tokio::join!(client.create(json!({})), client.show(&id));
@@ -174,7 +184,7 @@ async fn without_its_server_a_node_says_so_and_serves_only_what_may_be_old() {
         read.expect(503).field("message"),
         "The database cannot be used now; try again later"
     );
-    let lenient = client.with("cache-control", "max-stale=60");
+    let lenient = client.with_header("cache-control", "max-stale=60");
     assert_eq!(lenient.download(&id).await.expect(200).text(), "data");
     assert!(
         readiness(&node, 503)
@@ -191,13 +201,13 @@ async fn without_its_server_a_node_says_so_and_serves_only_what_may_be_old() {
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn a_database_that_lacks_commits_is_not_used_until_it_has_them_even_if_it_has_others() {
     let database = Database::mysql().migrated();
-    let line = Cutter::to(database.ports()[0]).await;
-    let node = impatient(&database)
+    let line = SqlFaultProxy::start(database.ports()[0]).await;
+    let node = with_short_timeout(&database)
         .set("registry.url", database.url_at(line.port))
         .start()
         .await;
     let (client, lagging) = (node.client(), database.dump());
-    let id = client.active(json!({}), "data").await;
+    let id = client.create_active(json!({}), "data").await;
     // Simulate a failover: the same address leads to a server with different contents.
     let fail_over = async |to: &str| {
         line.set_down(true);
@@ -209,11 +219,12 @@ async fn a_database_that_lacks_commits_is_not_used_until_it_has_them_even_if_it_
     };
 
     let whole = fail_over(&lagging).await;
-    node.logs("the database lacks what it had committed").await;
+    node.wait_for_log("the database lacks what it had committed")
+        .await;
     client.show(&id).await.expect(503);
-    let unaware = Setup::new().on(&database).start().await;
+    let unaware = Setup::new().with_database(&database).start().await;
     for _ in 0..30 {
-        unaware.client().created(json!({})).await;
+        unaware.client().create_queued(json!({})).await;
     }
     drop(unaware);
     client.list("").await.expect(503);
@@ -233,7 +244,7 @@ async fn after_a_failover_to_a_replica_that_lags_a_node_waits_until_it_has_caugh
         MariaDb::start("server-id = 2"),
     ];
     let primary = servers[0].database();
-    let replica = servers[1].namesake_of(&primary);
+    let replica = servers[1].database_named_like(&primary);
     replica.sql(&format!(
         "SET GLOBAL gtid_slave_pos = '{}'; CHANGE MASTER TO MASTER_HOST = '127.0.0.1', MASTER_PORT = {}, \
          MASTER_USER = 'root', MASTER_USE_GTID = slave_pos; START SLAVE",
@@ -248,22 +259,23 @@ async fn after_a_failover_to_a_replica_that_lags_a_node_waits_until_it_has_caugh
         ));
         assert_eq!(waited, "0", "{}", replica.sql("SHOW SLAVE STATUS"));
     };
-    let line = Cutter::to(primary.ports()[0]).await;
-    let setup = impatient(&primary).set("registry.url", primary.url_at(line.port));
+    let line = SqlFaultProxy::start(primary.ports()[0]).await;
+    let setup = with_short_timeout(&primary).set("registry.url", primary.url_at(line.port));
     let node = setup.start().await;
     let client = node.client();
-    let early = client.created(json!({"os": "a"})).await;
+    let early = client.create_queued(json!({"os": "a"})).await;
     catches_up();
     replica.sql("STOP SLAVE");
-    let late = client.active(json!({}), "data").await;
+    let late = client.create_active(json!({}), "data").await;
     primary.sql(&new_image(&id(1), "queued", "2020-01-01 00:00:00"));
 
-    line.lead_to(replica.ports()[0]);
+    line.redirect_to(replica.ports()[0]);
     line.set_down(true);
     readiness(&node, 503).await;
     line.set_down(false);
 
-    node.logs("the database lacks what it had committed").await;
+    node.wait_for_log("the database lacks what it had committed")
+        .await;
     client.show(&early).await.expect(503);
     client.create(json!({})).await.expect(503);
     replica.sql("START SLAVE");
@@ -271,24 +283,24 @@ async fn after_a_failover_to_a_replica_that_lags_a_node_waits_until_it_has_caugh
     readiness(&node, 200).await;
     assert_eq!(client.download(&late).await.expect(200).text(), "data");
     client.show(&id(1)).await.expect(200);
-    client.created(json!({})).await;
+    client.create_queued(json!({})).await;
     assert_eq!(replica.sql("SELECT COUNT(*) FROM images"), "4");
-    assert_sound(&node).await;
+    assert_consistent(&node).await;
 }
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn reads_ask_the_replica_and_never_lack_what_their_node_has_written() {
     let (database, replica) = (Database::mysql().migrated(), Database::mysql());
-    let line = Cutter::to(database.ports()[0]).await;
-    let setup = impatient(&database).set("registry.url", database.url_at(line.port));
+    let line = SqlFaultProxy::start(database.ports()[0]).await;
+    let setup = with_short_timeout(&database).set("registry.url", database.url_at(line.port));
     let mut node = setup.start().await;
     node.stop().await;
     // A replica that has stopped replicating.
     replica.sql(&database.dump());
     node.configure("registry.read_url", replica.url());
     node.restart().await;
-    let id = node.client().created(json!({})).await;
+    let id = node.client().create_queued(json!({})).await;
 
     line.set_down(true);
     node.client().show(&id).await.expect(200);
@@ -301,9 +313,9 @@ async fn a_server_that_is_read_only_has_small_packets_or_a_wrong_clock_serves_wh
     let server = MariaDb::start(
         "max-allowed-packet = 256K\ndefault-time-zone = +09:00\ninit-connect = 'SET timestamp = 86400'",
     );
-    let (node, database) = started(server.database()).await;
+    let (node, database) = migrate_and_start(server.database()).await;
     let client = node.client();
-    let id = client.active(json!({}), "data").await;
+    let id = client.create_active(json!({}), "data").await;
     let created_at = database
         .sql("SELECT created_at FROM images")
         .replace(' ', "T")
@@ -333,7 +345,7 @@ async fn a_server_that_is_read_only_has_small_packets_or_a_wrong_clock_serves_wh
     };
     database.sql(&String::from_iter((0..5).map(row)));
     client.tag(&id, "t").await.expect(204);
-    node.logs("served without its properties").await;
+    node.wait_for_log("served without its properties").await;
     assert_eq!(
         database.sql("SELECT COUNT(*) FROM image_properties WHERE deleted = 0"),
         "7"
@@ -341,7 +353,7 @@ async fn a_server_that_is_read_only_has_small_packets_or_a_wrong_clock_serves_wh
 
     database.sql("SET GLOBAL read_only = 1");
     client.create(json!({})).await.expect(503);
-    node.logs("the database is read-only").await;
+    node.wait_for_log("the database is read-only").await;
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
     node.admin().get("/ready").await.expect(200);
     database.sql("SET GLOBAL read_only = 0");
@@ -349,10 +361,10 @@ async fn a_server_that_is_read_only_has_small_packets_or_a_wrong_clock_serves_wh
 }
 
 /// Writes until the full disk makes a write fail. MariaDB may shut down at that point, and is then restarted.
-async fn fills_up(database: Database, disk: &SmallDisk, server: Option<&MariaDb>) {
-    let (node, _database) = started(database).await;
+async fn write_until_full(database: Database, disk: &SmallDisk, server: Option<&MariaDb>) {
+    let (node, _database) = migrate_and_start(database).await;
     let (client, mut made) = (node.client(), Vec::new());
-    made.push(client.active(json!({}), "data").await);
+    made.push(client.create_active(json!({}), "data").await);
 
     disk.fill();
     let refused = loop {
@@ -371,10 +383,14 @@ async fn fills_up(database: Database, disk: &SmallDisk, server: Option<&MariaDb>
     if let Some(server) = server {
         server.restart().await;
     }
-    made.push(client.created(json!({"large": "v".repeat(60_000)})).await);
+    made.push(
+        client
+            .create_queued(json!({"large": "v".repeat(60_000)}))
+            .await,
+    );
     let there = client.list_all("").await;
     assert!(made.iter().all(|id| there.contains(id)));
-    assert_sound(&node).await;
+    assert_consistent(&node).await;
 }
 
 #[tokio::test]
@@ -383,9 +399,9 @@ async fn a_full_disk_refuses_writes_and_loses_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let place = folder.path().join("disk");
     let disk = SmallDisk::mount(place.clone(), "128m");
-    fills_up(Database::sqlite_in(&place), &disk, None).await;
+    write_until_full(Database::sqlite_in(&place), &disk, None).await;
     let server = MariaDb::start_in(&place, "");
-    fills_up(server.database(), &disk, Some(&server)).await;
+    write_until_full(server.database(), &disk, Some(&server)).await;
 }
 
 #[tokio::test]
@@ -412,20 +428,26 @@ async fn the_server_is_proved_by_tls_and_the_password_comes_from_its_file() {
             authority["ca"].as_str().unwrap()
         );
         Setup::new()
-            .on(&database)
+            .with_database(&database)
             .set("registry.url", url)
             .set("registry.password_file", password.to_str().unwrap())
     };
 
-    let refused = setup(&others, "imagepass\n").refused().await.output;
+    let refused = setup(&others, "imagepass\n")
+        .start_expecting_failure()
+        .await
+        .output;
     assert!(refused.contains("certificate"), "{refused}");
-    let refused = setup(&files, "wrong").refused().await.output;
+    let refused = setup(&files, "wrong")
+        .start_expecting_failure()
+        .await
+        .output;
     assert!(refused.contains("Access denied"), "{refused}");
     setup(&files, "imagepass\n")
         .start()
         .await
         .client()
-        .created(json!({}))
+        .create_queued(json!({}))
         .await;
 }
 
@@ -435,15 +457,15 @@ async fn a_new_node_reads_all_though_its_connection_is_cut_again_and_again() {
     let database = Database::mysql().migrated();
     let setup = || {
         Setup::new()
-            .on(&database)
+            .with_database(&database)
             .set("registry.history", 8)
             .set("registry.page", 1)
     };
     let first = setup().start().await;
     for _ in 0..200 {
-        first.client().created(json!({})).await;
+        first.client().create_queued(json!({})).await;
     }
-    let line = Cutter::to(database.ports()[0]).await;
+    let line = SqlFaultProxy::start(database.ports()[0]).await;
     let setup = setup().set("registry.url", database.url_at(line.port));
 
     line.cut_every(70);
@@ -460,18 +482,18 @@ async fn a_new_node_reads_all_though_its_connection_is_cut_again_and_again() {
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn a_primary_that_is_demoted_is_left_for_the_one_that_its_address_leads_to() {
     let (old, new) = (MariaDb::start(""), Database::mysql());
-    let was = old.namesake_of(&new).migrated();
-    let line = Cutter::to(was.ports()[0]).await;
+    let was = old.database_named_like(&new).migrated();
+    let line = SqlFaultProxy::start(was.ports()[0]).await;
     let node = Setup::new()
-        .on(&was)
+        .with_database(&was)
         .set("registry.url", was.url_at(line.port))
         .start()
         .await;
-    let id = node.client().created(json!({})).await;
+    let id = node.client().create_queued(json!({})).await;
 
     was.sql("SET GLOBAL read_only = 1");
     new.sql(&was.dump());
-    line.lead_to(new.ports()[0]);
+    line.redirect_to(new.ports()[0]);
     new.sql("UPDATE images SET name = 'since'");
 
     assert_eq!(
@@ -489,7 +511,9 @@ async fn a_primary_that_is_demoted_is_left_for_the_one_that_its_address_leads_to
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn while_much_is_to_be_taken_over_no_answer_lacks_any_of_it() {
     let database = Database::mysql().migrated();
-    let setup = Setup::new().on(&database).set("registry.timeout", "2s");
+    let setup = Setup::new()
+        .with_database(&database)
+        .set("registry.timeout", "2s");
     let node = setup.set("registry.page", 1).start().await;
 
     database.sql(

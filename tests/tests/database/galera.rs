@@ -6,10 +6,12 @@ use futures_util::future::join_all;
 use glimpse_tests::{Database, Node, Setup, eventually};
 use serde_json::json;
 
-use crate::{assert_sound, sql_fault_proxy::Cutter};
+use crate::{assert_consistent, sql_fault_proxy::SqlFaultProxy};
 
-fn at(database: &Database, port: u16) -> Setup {
-    let setup = Setup::new().on(database).set("registry.timeout", "60s");
+fn setup_for_server(database: &Database, port: u16) -> Setup {
+    let setup = Setup::new()
+        .with_database(database)
+        .set("registry.timeout", "60s");
     setup.set("registry.url", database.url_at(port))
 }
 
@@ -18,15 +20,17 @@ fn at(database: &Database, port: u16) -> Setup {
 async fn a_node_without_causal_reads_may_read_late_and_loses_no_update() {
     let database = Database::mysql().migrated();
     let start = |port: &u16| {
-        at(&database, *port)
+        setup_for_server(&database, *port)
             .set("registry.causal_reads", false)
             .start()
     };
     // Start a node on each server first, so that every server is known to have the tables.
-    let first = at(&database, database.ports()[0]).start().await;
-    let id = first.client().created(json!({})).await;
+    let first = setup_for_server(&database, database.ports()[0])
+        .start()
+        .await;
+    let id = first.client().create_queued(json!({})).await;
     for port in database.ports() {
-        at(&database, *port).start().await;
+        setup_for_server(&database, *port).start().await;
     }
     let nodes = join_all(database.ports().iter().map(start)).await;
     let counts = async |node: &Node| {
@@ -34,7 +38,9 @@ async fn a_node_without_causal_reads_may_read_late_and_loses_no_update() {
             eventually("an update", async || {
                 let read = node.client().show(&id).await.expect(200);
                 let next = json!(read.json()["min_ram"].as_u64().unwrap() + 1);
-                let client = node.client().with("if-match", read.header("etag").unwrap());
+                let client = node
+                    .client()
+                    .with_header("if-match", read.header("etag").unwrap());
                 match client.replace(&id, "min_ram", next).await {
                     written if written.status == 200 => Some(()),
                     refused => Some(refused.expect(412)).and(None),
@@ -56,7 +62,7 @@ async fn a_write_that_fails_its_certification_is_done_again() {
     let nodes = join_all(
         database.ports()[..2]
             .iter()
-            .map(|port| at(&database, *port).start()),
+            .map(|port| setup_for_server(&database, *port).start()),
     )
     .await;
     let lost = || {
@@ -68,7 +74,7 @@ async fn a_write_that_fails_its_certification_is_done_again() {
     let (before, made) = (lost(), Cell::new(0));
 
     eventually("a write that loses", async || {
-        let create = async |node: &Node| node.client().created(json!({})).await;
+        let create = async |node: &Node| node.client().create_queued(json!({})).await;
         made.set(
             made.get()
                 + join_all(nodes.iter().cycle().take(8).map(create))
@@ -89,14 +95,16 @@ async fn a_write_that_fails_its_certification_is_done_again() {
 #[ignore = "needs Galera: cargo xtask test --servers --stage database"]
 async fn a_transaction_that_is_rolled_back_without_a_word_is_done_again_whole() {
     let database = Database::mysql().migrated();
-    let line = Cutter::to(database.ports()[0]).await;
-    let node = at(&database, line.port).start().await;
+    let line = SqlFaultProxy::start(database.ports()[0]).await;
+    let node = setup_for_server(&database, line.port).start().await;
     let (client, mut made) = (node.client(), 0);
 
     for commands in 0..40 {
         line.roll_back_after(commands);
         while !line.was_cut() {
-            let id = client.created(json!({"os": "a", "tags": ["t"]})).await;
+            let id = client
+                .create_queued(json!({"os": "a", "tags": ["t"]}))
+                .await;
             client.remove(&id).await.expect(204);
             made += 1;
         }
@@ -106,7 +114,7 @@ async fn a_transaction_that_is_rolled_back_without_a_word_is_done_again_whole() 
         let rows = database.sql(&format!("SELECT COUNT(*), MIN(deleted) FROM {table}"));
         assert_eq!(rows, format!("{made}|1"), "{table}");
     }
-    assert_sound(&node).await;
+    assert_consistent(&node).await;
 }
 
 #[tokio::test]
@@ -114,17 +122,17 @@ async fn a_transaction_that_is_rolled_back_without_a_word_is_done_again_whole() 
 async fn when_a_server_is_killed_each_write_is_done_once_at_another() {
     let database = Database::mysql().migrated();
     let [first, second, third] = database.ports().try_into().expect("three servers");
-    let line = Cutter::to(third).await;
+    let line = SqlFaultProxy::start(third).await;
     let (nodes, made) = (
         [
-            at(&database, first).start().await,
-            at(&database, line.port).start().await,
+            setup_for_server(&database, first).start().await,
+            setup_for_server(&database, line.port).start().await,
         ],
         RefCell::new(Vec::new()),
     );
     let write = async |node: &Node| {
         for _ in 0..60 {
-            let id = node.client().created(json!({"os": "a"})).await;
+            let id = node.client().create_queued(json!({"os": "a"})).await;
             made.borrow_mut().push(id);
         }
     };
@@ -133,7 +141,7 @@ async fn when_a_server_is_killed_each_write_is_done_once_at_another() {
             (made.borrow().len() >= 10).then_some(())
         })
         .await;
-        line.lead_to(second);
+        line.redirect_to(second);
         Database::kill_server(third);
     };
 
@@ -146,5 +154,5 @@ async fn when_a_server_is_killed_each_write_is_done_once_at_another() {
         made.join("\n")
     );
     assert_eq!(nodes[1].client().list_all("").await.len(), 180);
-    assert_sound(&nodes[0]).await;
+    assert_consistent(&nodes[0]).await;
 }

@@ -7,11 +7,11 @@ use glimpse_tests::{Client, Database, MariaDb, Node, Setup, eventually};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::json;
 
-use crate::assert_sound;
+use crate::assert_consistent;
 
 /// The acknowledged state of one image.
 #[derive(Debug)]
-struct Told {
+struct AcknowledgedImage {
     id: String,
     /// The last acknowledged step. The image's column, property and tag must all be at least this value.
     step: u64,
@@ -21,20 +21,24 @@ struct Told {
 
 /// Creates and changes images until told to stop. Each change sets a column, a property and a tag to the same number,
 /// so that a partial write is detectable.
-async fn write(client: Client, goes_on: &Cell<bool>, answers: &Cell<u64>) -> Vec<Told> {
+async fn write(
+    client: Client,
+    goes_on: &Cell<bool>,
+    answers: &Cell<u64>,
+) -> Vec<AcknowledgedImage> {
     let mut all = Vec::new();
     while goes_on.get() {
         let body = json!({"min_ram": 0, "step": "0", "tags": ["0"]});
         let made = client
             .call("POST", "/v2/images")
             .json(&body)
-            .attempt()
+            .try_send()
             .await;
         let Some(made) = made.ok().filter(|answer| answer.status == 201) else {
             tokio::time::sleep(Duration::from_millis(10)).await;
             continue;
         };
-        let mut told = Told {
+        let mut told = AcknowledgedImage {
             id: made.field("id"),
             step: 0,
             is_deleted: Some(false),
@@ -54,7 +58,7 @@ async fn write(client: Client, goes_on: &Cell<bool>, answers: &Cell<u64>) -> Vec
                 .header("content-type", glimpse_tests::PATCH_V21);
             if call
                 .body(body.to_string())
-                .attempt()
+                .try_send()
                 .await
                 .is_ok_and(|it| it.status == 200)
             {
@@ -62,7 +66,7 @@ async fn write(client: Client, goes_on: &Cell<bool>, answers: &Cell<u64>) -> Vec
             }
         }
         if all.len() % 3 == 0 {
-            let deleted = client.call("DELETE", &path).attempt().await;
+            let deleted = client.call("DELETE", &path).try_send().await;
             told.is_deleted = deleted.is_ok_and(|it| it.status == 204).then_some(true);
         }
         answers.set(answers.get() + 1);
@@ -71,7 +75,7 @@ async fn write(client: Client, goes_on: &Cell<bool>, answers: &Cell<u64>) -> Vec
     all
 }
 
-async fn survives(database: &Database, server: Option<&MariaDb>) {
+async fn assert_survives_kills(database: &Database, server: Option<&MariaDb>) {
     let number = |name| std::env::var(name).ok().and_then(|it| it.parse().ok());
     let (seed, rounds) = (
         number("GLIMPSE_KILL_SEED").unwrap_or_else(rand::random),
@@ -79,7 +83,7 @@ async fn survives(database: &Database, server: Option<&MariaDb>) {
     );
     println!("GLIMPSE_KILL_SEED={seed}");
     let setup = Setup::new().set("registry.checkpoint_interval", "100ms");
-    let mut node = setup.on(database).start().await;
+    let mut node = setup.with_database(database).start().await;
     let (mut random, goes_on, answers) =
         (StdRng::seed_from_u64(seed), Cell::new(true), Cell::new(0));
     let writers = join_all(
@@ -112,10 +116,10 @@ async fn survives(database: &Database, server: Option<&MariaDb>) {
         goes_on.set(false);
     };
     let (told, ()) = tokio::join!(writers, killer);
-    judge(&node, told.into_iter().flatten().collect()).await;
+    check_acknowledged(&node, told.into_iter().flatten().collect()).await;
 }
 
-async fn judge(node: &Node, told: Vec<Told>) {
+async fn check_acknowledged(node: &Node, told: Vec<AcknowledgedImage>) {
     let client = node.client();
     let there = BTreeSet::from_iter(client.list_all("limit=1000").await);
     for id in &there {
@@ -134,18 +138,18 @@ async fn judge(node: &Node, told: Vec<Told>) {
     for one in &told {
         assert_ne!(one.is_deleted, Some(there.contains(&one.id)), "{one:?}");
     }
-    assert_sound(node).await;
+    assert_consistent(node).await;
 }
 
 #[tokio::test]
 #[ignore = "cargo xtask test --servers --stage database"]
 async fn no_acknowledged_write_is_lost_and_none_is_half_on_sqlite() {
-    survives(&Database::sqlite().migrated(), None).await;
+    assert_survives_kills(&Database::sqlite().migrated(), None).await;
 }
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn no_acknowledged_write_is_lost_and_none_is_half_on_mariadb() {
     let server = MariaDb::start("");
-    survives(&server.database().migrated(), Some(&server)).await;
+    assert_survives_kills(&server.database().migrated(), Some(&server)).await;
 }

@@ -38,15 +38,18 @@ macro_rules! on_both {
 use on_both;
 
 /// Migrates the database and starts a node on it.
-async fn started(database: Database) -> (Node, Database) {
+async fn migrate_and_start(database: Database) -> (Node, Database) {
     let database = database.migrated();
-    (Setup::new().on(&database).start().await, database)
+    (
+        Setup::new().with_database(&database).start().await,
+        database,
+    )
 }
 
 /// Waits until `/ready` returns the given status, and returns the response body.
 async fn readiness(node: &Node, status: u16) -> String {
     eventually("another answer of /ready", async || {
-        let answer = node.admin().call("GET", "/ready").attempt().await.ok()?;
+        let answer = node.admin().call("GET", "/ready").try_send().await.ok()?;
         (answer.status == status).then(|| answer.text())
     })
     .await
@@ -62,7 +65,7 @@ async fn findings(node: &Node) -> String {
 }
 
 /// Asserts that the node's records match the table rows and that the rows satisfy all invariants.
-async fn assert_sound(node: &Node) {
+async fn assert_consistent(node: &Node) {
     assert_eq!(findings(node).await, "0 findings\n");
 }
 

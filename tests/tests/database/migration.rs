@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 use crate::{
-    assert_sound, findings, id, new_image, on_both, readiness, sql_fault_proxy::Cutter, started,
+    assert_consistent, findings, id, migrate_and_start, new_image, on_both, readiness,
+    sql_fault_proxy::SqlFaultProxy,
 };
 
 on_both!(
@@ -32,7 +33,7 @@ pub(crate) async fn registry(node: &Node, words: &[&str]) -> Value {
 }
 
 /// Runs a `glimpse registry` command that must fail with `said` in its error message.
-async fn refused(node: &Node, words: &[&str], said: &str) -> Output {
+async fn assert_command_fails(node: &Node, words: &[&str], said: &str) -> Output {
     let output = node.command(&[&["registry"], words].concat()).await;
     assert!(
         output.code == Some(1) && output.stderr.contains(said),
@@ -49,7 +50,7 @@ pub(crate) async fn assert_equal(node: &Node, a: &str, b: &str) {
 }
 
 /// Returns the configuration for a node that shares the store of `node`.
-fn beside(node: &Node) -> Setup {
+fn sharing_store_of(node: &Node) -> Setup {
     Setup::new().store("path", node.images().to_str().unwrap())
 }
 
@@ -61,19 +62,19 @@ async fn assert_closed(node: &Node, said: &str) {
 }
 
 /// Creates one record of every kind. Returns the IDs of an image with data and of a deleted image.
-async fn furnish(client: &Client, name: &str) -> [String; 2] {
+async fn populate_registry(client: &Client, name: &str) -> [String; 2] {
     let kept = client
-        .active(json!({"os": "\u{e4}", "tags": ["a", "b"]}), "data")
+        .create_active(json!({"os": "\u{e4}", "tags": ["a", "b"]}), "data")
         .await;
     client.share(&kept, "other").await.expect(200);
-    let imported = client.created(json!({})).await;
+    let imported = client.create_queued(json!({})).await;
     client.stage(&imported, "imported").await.expect(204);
     (client
         .import(&imported, json!({"method": {"name": "glance-direct"}}))
         .await)
         .expect(202);
-    client.task_ends(&imported).await;
-    let gone = client.created(json!({})).await;
+    client.wait_for_task(&imported).await;
+    let gone = client.create_queued(json!({})).await;
     client.remove(&gone).await.expect(204);
     let namespace = json!({
         "namespace": name, "tags": [{"name": "t"}], "properties": {"p": {"type": "string", "title": "t"}},
@@ -84,7 +85,7 @@ async fn furnish(client: &Client, name: &str) -> [String; 2] {
 }
 
 /// Returns everything that a client can read, including the images' `ETag`s.
-async fn all(client: &Client) -> Vec<Value> {
+async fn readable_state(client: &Client) -> Vec<Value> {
     let mut paths =
         Vec::from(["/v2/images", "/v2/tasks", "/v2/metadefs/resource_types"].map(str::to_owned));
     for id in client.list_all("").await {
@@ -114,19 +115,19 @@ const CACHED: &str = "SELECT image_id, hits, size, node_reference_url FROM cache
 
 /// Asserts that the database is fenced, so that Glance's next write would fail.
 fn assert_fenced(database: &Database) {
-    let said = database.refusal(&new_image(&id(9), "queued", "2020-01-01 00:00:00"));
+    let said = database.sql_error(&new_image(&id(9), "queued", "2020-01-01 00:00:00"));
     assert!(said.contains("registry has moved"), "{said}");
 }
 
 async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Database) {
-    let (mut old, database) = started(database).await;
-    let [kept, gone] = furnish(&old.client(), "A").await;
+    let (mut old, database) = migrate_and_start(database).await;
+    let [kept, gone] = populate_registry(&old.client(), "A").await;
     database.sql(&format!(
         "INSERT INTO node_reference (node_reference_url) VALUES ('http://worker'); \
          INSERT INTO cached_images (image_id, last_accessed, last_modified, size, hits, node_reference_id) \
          VALUES ('{kept}', '2020-01-01 00:00:00', '2020-01-01 00:00:00', 4, 7, 1);"
     ));
-    let (mut new, url) = (beside(&old).prepare(), database.url());
+    let (mut new, url) = (sharing_store_of(&old).prepare(), database.url());
 
     let seen = registry(&new, &["import", "--from", &url, "--dry-run"]).await;
     assert_eq!(
@@ -140,25 +141,25 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
     let copied = registry(&new, &["import", "--from", &url]).await;
     assert!(copied["next"].as_str().unwrap().contains("STOP GLANCE NOW"));
     new.spawn();
-    new.logs("waiting for").await;
+    new.wait_for_log("waiting for").await;
     old.client().tag(&kept, "late").await.expect(204);
     database.sql(&new_image(&id(1), "queued", "2020-01-01 00:00:00"));
-    let before = all(&old.client()).await;
+    let before = readable_state(&old.client()).await;
     registry(&new, &["import", "--from", &url, "--cut-over"]).await;
     readiness(&new, 200).await;
 
     assert_closed(&old, "has moved").await;
-    refused(&old, &["backup", "stale"], "has moved").await;
+    assert_command_fails(&old, &["backup", "stale"], "has moved").await;
     assert!(findings(&old).await.contains("it is closed"));
     assert_fenced(&database);
     assert_equal(&new, "this", &url).await;
-    assert_sound(&new).await;
+    assert_consistent(&new).await;
     let client = new.client();
-    assert_eq!(all(&client).await, before);
+    assert_eq!(readable_state(&client).await, before);
     assert_eq!(client.download(&kept).await.expect(200).text(), "data");
     client.create(json!({"id": gone})).await.expect(409);
-    refused(
-        &beside(&old).prepare(),
+    assert_command_fails(
+        &sharing_store_of(&old).prepare(),
         &["import", "--from", &url],
         "not by this import",
     )
@@ -169,7 +170,7 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
         .put(&format!("{NAMESPACES}/A"), json!({"namespace": "B"}))
         .await)
         .expect(200);
-    let [second, _] = furnish(&client, "A").await;
+    let [second, _] = populate_registry(&client, "A").await;
     client.remove(&id(1)).await.expect(204);
     let rows = || {
         database.sql("SELECT id, status FROM images ORDER BY 1; SELECT version FROM glimpse_head")
@@ -183,10 +184,10 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
     );
     assert_ne!(rows(), untouched);
     assert_closed(&old, "has not ended").await;
-    refused(&old, &["reopen", "--yes"], "only a part").await;
+    assert_command_fails(&old, &["reopen", "--yes"], "only a part").await;
     assert_fenced(&database);
     client.tag(&second, "late").await.expect(204);
-    let before = all(&client).await;
+    let before = readable_state(&client).await;
     for _ in 0..2 {
         assert_eq!(
             registry(&new, &["export", "--to", &url, "--cut-over"]).await["cut_over"],
@@ -195,17 +196,17 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
     }
 
     assert_closed(&new, "has moved").await;
-    refused(&new, &["backup", "stale"], "has moved").await;
+    assert_command_fails(&new, &["backup", "stale"], "has moved").await;
     assert!(findings(&new).await.contains("it is closed"));
     assert_equal(&new, &url, "this").await;
-    assert_eq!(all(&old.client()).await, before);
+    assert_eq!(readable_state(&old.client()).await, before);
     assert_eq!(
         old.client().download(&second).await.expect(200).text(),
         "data"
     );
-    assert_sound(&old).await;
+    assert_consistent(&old).await;
     let elsewhere = Database::sqlite();
-    refused(&new, &["export", "--to", &elsewhere.url()], "has moved").await;
+    assert_command_fails(&new, &["export", "--to", &elsewhere.url()], "has moved").await;
     new.kill();
     new.restart_until(503).await;
     assert_closed(&new, "has moved").await;
@@ -214,7 +215,7 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
     old.stop().await;
     database.sql(&new_image(&id(9), "queued", "2020-01-01 00:00:00"));
     registry(&new, &["reopen", "--yes"]).await;
-    refused(&new, &["export", "--to", &url], "it is in use").await;
+    assert_command_fails(&new, &["export", "--to", &url], "it is in use").await;
     let empty = if database.kind() == "mysql" {
         Database::mysql()
     } else {
@@ -227,14 +228,14 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
     new.configure("registry.type", empty.kind());
     new.configure("registry.url", empty.url());
     new.restart().await;
-    assert_eq!(all(&new.client()).await, before);
+    assert_eq!(readable_state(&new.client()).await, before);
     new.client().tag(&kept, "goes on").await.expect(204);
-    assert_sound(&new).await;
+    assert_consistent(&new).await;
 }
 
 async fn a_database_that_was_closed_can_be_opened_again_as_it_was(database: Database) {
-    let (old, database) = started(database).await;
-    let kept = old.client().created(json!({})).await;
+    let (old, database) = migrate_and_start(database).await;
+    let kept = old.client().create_queued(json!({})).await;
     old.client().upload(&kept, "data").await.expect(204);
     let import = ["import", "--from", &database.url(), "--cut-over"];
     let foreseen = registry(
@@ -246,15 +247,15 @@ async fn a_database_that_was_closed_can_be_opened_again_as_it_was(database: Data
         foreseen["flaws"].to_string().contains("none of its files"),
         "{foreseen}"
     );
-    let elsewhere = refused(&Setup::new().prepare(), &import, "--accept-flaws").await;
+    let elsewhere = assert_command_fails(&Setup::new().prepare(), &import, "--accept-flaws").await;
     assert!(
         elsewhere.stdout.contains("none of its files"),
         "{elsewhere:?}"
     );
-    let mut new = beside(&old).prepare();
+    let mut new = sharing_store_of(&old).prepare();
     registry(&new, &import).await;
     assert_closed(&old, "has moved").await;
-    refused(
+    assert_command_fails(
         &new,
         &["import", "--from", &database.url()],
         "replicated registry already",
@@ -265,7 +266,8 @@ async fn a_database_that_was_closed_can_be_opened_again_as_it_was(database: Data
     new.configure("registry.url", database.url());
     new.spawn();
     assert_eq!(new.wait_for_exit().await.code(), Some(1));
-    new.logs("data directory of a replicated registry").await;
+    new.wait_for_log("data directory of a replicated registry")
+        .await;
 
     registry(&old, &["reopen", "--yes"]).await;
 
@@ -295,27 +297,30 @@ async fn of_two_imports_at_once_one_gets_the_registry(database: Database) {
 
 async fn a_backup_of_either_home_begins_either(database: Database) {
     let mut first = Node::start().await;
-    let [kept, _] = furnish(&first.client(), "A").await;
-    let (before, file) = (all(&first.client()).await, first.folder().join("one"));
+    let [kept, _] = populate_registry(&first.client(), "A").await;
+    let (before, file) = (
+        readable_state(&first.client()).await,
+        first.folder().join("one"),
+    );
     let file = file.to_str().unwrap();
     assert_eq!(registry(&first, &["backup", file]).await["images"], 2);
-    refused(&first, &["backup", file], "exists already").await;
+    assert_command_fails(&first, &["backup", file], "exists already").await;
     assert_eq!(registry(&first, &["stats"]).await["tasks"], 1);
     assert_equal(&first, "this", file).await;
     first.stop().await;
-    refused(&first, &["check"], "no node runs").await;
+    assert_command_fails(&first, &["check"], "no node runs").await;
 
-    let mut second = beside(&first).on(&database).prepare();
+    let mut second = sharing_store_of(&first).with_database(&database).prepare();
     registry(&second, &["restore", file]).await;
     assert_equal(&second, file, "this").await;
-    refused(
-        &Setup::new().on(&database).prepare(),
+    assert_command_fails(
+        &Setup::new().with_database(&database).prepare(),
         &["restore", file],
         "it is in use",
     )
     .await;
     second.restart().await;
-    assert_eq!(all(&second.client()).await, before);
+    assert_eq!(readable_state(&second.client()).await, before);
     assert_eq!(
         second.client().download(&kept).await.expect(200).text(),
         "data"
@@ -328,7 +333,7 @@ async fn a_backup_of_either_home_begins_either(database: Database) {
     let file = format!("{file}.2");
     registry(&second, &["backup", &file]).await;
 
-    let mut third = beside(&first).prepare();
+    let mut third = sharing_store_of(&first).prepare();
     registry(&third, &["restore", &file]).await;
     third.restart().await;
     assert_equal(&third, "this", &database.url()).await;
@@ -337,12 +342,12 @@ async fn a_backup_of_either_home_begins_either(database: Database) {
         third.client().download(&kept).await.expect(200).text(),
         "data"
     );
-    assert_sound(&third).await;
+    assert_consistent(&third).await;
 }
 
 async fn compare_names_what_differs_and_no_value(database: Database) {
-    let (node, database) = started(database).await;
-    let [kept, gone] = furnish(&node.client(), "A").await;
+    let (node, database) = migrate_and_start(database).await;
+    let [kept, gone] = populate_registry(&node.client(), "A").await;
     registry(&node, &["backup", "before"]).await;
     database.sql(&format!(
         "UPDATE image_properties SET value = 'secret' WHERE name = 'os'; UPDATE image_members SET status = 'accepted'; \
@@ -379,7 +384,7 @@ async fn compare_names_what_differs_and_no_value(database: Database) {
 async fn compare_passes_over_no_row_wherever_its_pages_end(database: Database) {
     let database = database.migrated();
     let node = Setup::new()
-        .on(&database)
+        .with_database(&database)
         .set("registry.page", 3)
         .start()
         .await;
@@ -387,7 +392,7 @@ async fn compare_passes_over_no_row_wherever_its_pages_end(database: Database) {
     for _ in 0..10 {
         let id = node
             .client()
-            .created(json!({"os": "a", "tags": ["t"]}))
+            .create_queued(json!({"os": "a", "tags": ["t"]}))
             .await;
         expected.push(format!("image/{id}: differs in tags, properties"));
     }
@@ -412,10 +417,10 @@ async fn compare_passes_over_no_row_wherever_its_pages_end(database: Database) {
 
 async fn rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted(database: Database) {
     let (mut node, url) = (Setup::new().prepare(), database.url());
-    refused(&node, &["import", "--from", &url], "the database").await;
+    assert_command_fails(&node, &["import", "--from", &url], "the database").await;
     let database = database.migrated();
     registry(
-        &Setup::new().on(&database).prepare(),
+        &Setup::new().with_database(&database).prepare(),
         &["unmigrate", "--yes"],
     )
     .await;
@@ -425,9 +430,9 @@ async fn rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted(dat
         seen["flaws"][0].as_str().unwrap().contains(&id(1)),
         "{seen}"
     );
-    database.refusal("SELECT * FROM glimpse_head");
+    database.sql_error("SELECT * FROM glimpse_head");
 
-    let output = refused(
+    let output = assert_command_fails(
         &node,
         &["import", "--from", &url, "--cut-over"],
         "--accept-flaws",
@@ -445,24 +450,24 @@ async fn rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted(dat
     assert_eq!(registry(&node, &["stats"]).await["images"], 2);
     let compared = node.command(&["registry", "compare", "this", &url]).await;
     assert!(compared.stdout.contains("breaks the rules"), "{compared:?}");
-    assert_sound(&node).await;
+    assert_consistent(&node).await;
 }
 
 async fn an_export_touches_no_database_that_has_another_registry(database: Database) {
-    let (node, (mut other, database)) = (Node::start().await, started(database).await);
+    let (node, (mut other, database)) = (Node::start().await, migrate_and_start(database).await);
     let (theirs, export) = (
-        other.client().created(json!({})).await,
+        other.client().create_queued(json!({})).await,
         ["export", "--to", &database.url(), "--cut-over"],
     );
 
-    refused(&node, &export, "another cluster").await;
+    assert_command_fails(&node, &export, "another cluster").await;
     other.stop().await;
     registry(&other, &["unmigrate", "--yes"]).await;
-    refused(&node, &export, "has not come from there").await;
+    assert_command_fails(&node, &export, "has not come from there").await;
 
     assert_eq!(database.sql("SELECT id FROM images"), theirs);
-    database.refusal("SELECT * FROM glimpse_head");
-    node.client().created(json!({})).await;
+    database.sql_error("SELECT * FROM glimpse_head");
+    node.client().create_queued(json!({})).await;
 }
 
 #[tokio::test]
@@ -473,17 +478,22 @@ async fn what_the_database_does_not_take_is_named_and_the_registry_goes_on() {
         node.client(),
         ["export", "--to", &database.url(), "--cut-over"],
     );
-    client.created(json!({})).await;
-    let twins = client.created(json!({"key": "a", "KEY": "b"})).await;
-    client.created(json!({})).await;
+    client.create_queued(json!({})).await;
+    let twins = client.create_queued(json!({"key": "a", "KEY": "b"})).await;
+    client.create_queued(json!({})).await;
 
-    let output = refused(&node, &export, "does not take these").await;
+    let output = assert_command_fails(&node, &export, "does not take these").await;
 
     registry(&node, &["backup", "twins"]).await;
     let (file, other) = (node.folder().join("twins"), Database::mysql());
     let restore = ["restore", file.to_str().unwrap()];
-    refused(&Setup::new().on(&other).prepare(), &restore, "made anew").await;
-    refused(
+    assert_command_fails(
+        &Setup::new().with_database(&other).prepare(),
+        &restore,
+        "made anew",
+    )
+    .await;
+    assert_command_fails(
         &node,
         &["export", "--to", &other.url()],
         "restore has not ended",
@@ -513,18 +523,18 @@ async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_w
         file.to_str().unwrap().to_owned()
     });
     let mut old = Setup::new()
-        .on(&database)
+        .with_database(&database)
         .set("registry.encryption_key_file", &*key)
         .prepare();
     registry(&old, &["migrate"]).await;
     old.restart().await;
-    let kept = old.client().active(json!({}), "data").await;
+    let kept = old.client().create_active(json!({}), "data").await;
     old.stop().await;
     database.sql(
         "INSERT INTO images (id, status, created_at, deleted, min_disk, min_ram, visibility) \
          SELECT UUID(), 'queued', '2024-01-01', 0, 0, 0, 'public' FROM seq_1_to_300",
     );
-    let line = Cutter::to(database.ports()[0]).await;
+    let line = SqlFaultProxy::start(database.ports()[0]).await;
     let url = database.url_at(line.port).replace(":imagepass", "");
     let import = [
         "import",
@@ -535,9 +545,9 @@ async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_w
         "--encryption-key-file",
         &key,
     ];
-    let mut new = beside(&old).set("registry.page", 1).prepare();
-    refused(&new, &import[..3], "--password-file").await;
-    refused(&new, &import[..5], "another key").await;
+    let mut new = sharing_store_of(&old).set("registry.page", 1).prepare();
+    assert_command_fails(&new, &import[..3], "--password-file").await;
+    assert_command_fails(&new, &import[..5], "another key").await;
     let mut messages = line.messages();
     let mut more_messages = || line.messages() - std::mem::replace(&mut messages, line.messages());
 
@@ -584,13 +594,13 @@ async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
     let (mut nodes, mut ids, url) = (Vec::new(), Vec::new(), database.url());
     for (number, port) in ports.iter().enumerate() {
         let setup = Setup::new()
-            .on(&database)
+            .with_database(&database)
             .set("node.name", format!("node-{number}"));
         let node = setup
             .set("cluster.listen", format!("127.0.0.1:{port}"))
             .start()
             .await;
-        ids.push(node.client().active(json!({}), "data").await);
+        ids.push(node.client().create_active(json!({}), "data").await);
         nodes.push(node);
     }
     let rehome = async |node: &mut Node, kind: &str, url: &str| {
@@ -600,7 +610,7 @@ async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
     };
     let all_serve_all = async |nodes: &[Node], ids: &mut Vec<String>| {
         for node in nodes {
-            ids.push(node.client().active(json!({}), "data").await);
+            ids.push(node.client().create_active(json!({}), "data").await);
         }
         for (node, id) in nodes
             .iter()
@@ -613,15 +623,15 @@ async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
         }
     };
 
-    let staged = nodes[1].client().created(json!({})).await;
+    let staged = nodes[1].client().create_queued(json!({})).await;
     nodes[1].client().stage(&staged, "data").await.expect(204);
     let import = ["import", "--from", &url, "--cut-over"];
-    refused(&Setup::new().prepare(), &import, "cluster.listen").await;
+    assert_command_fails(&Setup::new().prepare(), &import, "cluster.listen").await;
     let member = format!("127.0.0.1:{}", free_port());
     let namesake = Setup::new()
         .set("node.name", "node-0")
         .set("cluster.listen", &*member);
-    refused(&namesake.prepare(), &import, "another node.name").await;
+    assert_command_fails(&namesake.prepare(), &import, "another node.name").await;
     let mut new = Setup::new()
         .set("node.name", "new")
         .set("cluster.listen", &*member)
@@ -648,7 +658,7 @@ async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
         .import(&staged, json!({"method": {"name": "glance-direct"}}))
         .await)
         .expect(202);
-    new.client().reaches(&staged, "active").await;
+    new.client().wait_for_status(&staged, "active").await;
     nodes.push(new);
     all_serve_all(&nodes, &mut ids).await;
     nodes[2].kill();
@@ -663,7 +673,7 @@ async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
         node.restart().await;
     }
     all_serve_all(&nodes, &mut ids).await;
-    assert_sound(&nodes[0]).await;
+    assert_consistent(&nodes[0]).await;
 
     // Repeat the migration, with one of the existing nodes as the first member.
     rehome(&mut nodes[0], "replicated", "").await;

@@ -11,8 +11,8 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::json;
 
 use crate::{
-    alongside_glance::Reference,
-    assert_sound,
+    alongside_glance::Glance,
+    assert_consistent,
     migration::{assert_equal, registry},
 };
 
@@ -27,7 +27,7 @@ async fn write(sides: &[&Client], acknowledged: &Acknowledged) {
                 .call(method, path)
                 .header("content-type", kind)
                 .body(body.to_string());
-            match call.attempt().await {
+            match call.try_send().await {
                 Ok(answer) if answer.status < 300 => return answer,
                 Ok(answer) => drop(answer.expect(503)),
                 Err(_) => {}
@@ -59,7 +59,7 @@ async fn write(sides: &[&Client], acknowledged: &Acknowledged) {
 }
 
 /// Runs `work` to completion while `writing` runs concurrently.
-async fn during<T>(writing: impl Future<Output = ()>, work: impl Future<Output = T>) -> T {
+async fn while_writing<T>(writing: impl Future<Output = ()>, work: impl Future<Output = T>) -> T {
     tokio::select! {
         () = writing => unreachable!("it never ends"),
         done = work => done,
@@ -68,13 +68,13 @@ async fn during<T>(writing: impl Future<Output = ()>, work: impl Future<Output =
 
 /// Runs a `glimpse registry` command repeatedly, killing it a little later each time, until it succeeds or `is_done`
 /// returns true. Returns the number of kills.
-async fn insist(
+async fn run_with_kills(
     node: &Node,
     words: &[&str],
     random: &mut StdRng,
     is_done: impl Fn() -> bool,
 ) -> usize {
-    node.rewrite();
+    node.write_config_file();
     let words = [&["registry", "--config", "glimpse.toml"], words].concat();
     let (mut patience, mut kills) = (Duration::from_millis(20), 0);
     while !is_done() {
@@ -139,10 +139,10 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
     println!("GLIMPSE_FIRE_SEED={seed}");
     let (database, folder) = (Database::mysql(), tempfile::tempdir().unwrap());
     let (reference, url) = (
-        Reference::start(folder.path(), &database).await,
+        Glance::start(folder.path(), &database).await,
         database.url(),
     );
-    let with_data = reference.client.active(json!({}), "old data").await;
+    let with_data = reference.client.create_active(json!({}), "old data").await;
     database.sql(&format!(
         "INSERT INTO images (id, name, status, created_at, updated_at, deleted_at, deleted, min_disk, min_ram, visibility, owner) \
          SELECT UUID(), 'old', IF(seq % 10, 'queued', 'deleted'), '2024-01-01' + INTERVAL seq MINUTE, '2025-01-01', \
@@ -151,7 +151,7 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
          SELECT id, CONCAT('p', seq), 'v', created_at, deleted FROM images, seq_1_to_3; \
          INSERT INTO image_members (image_id, `member`, can_share, created_at, deleted) SELECT id, 'm', 0, created_at, deleted FROM images"
     ));
-    let mut old = reference.neighbour(&database).await;
+    let mut old = reference.start_node_alongside(&database).await;
     let mut new = reference.setup().prepare();
     let ours = [&old, &new].map(|node| node.client_of(&Persona::admin()));
     let (acknowledged, mut random) = (Acknowledged::default(), StdRng::seed_from_u64(seed));
@@ -159,15 +159,15 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
 
     let import = ["import", "--from", &url];
     // Do not write to the new node yet, so that the two registries can be compared afterwards.
-    during(write(&nodes[..1], &acknowledged), async {
-        let kills = during(
+    while_writing(write(&nodes[..1], &acknowledged), async {
+        let kills = while_writing(
             write(&theirs, &acknowledged),
-            insist(&new, &import, &mut random, || false),
+            run_with_kills(&new, &import, &mut random, || false),
         )
         .await;
         new.spawn();
         let has_ended = || !new.data().join("IMPORT").exists();
-        let more = insist(
+        let more = run_with_kills(
             &new,
             &[&import[..], &["--cut-over"]].concat(),
             &mut random,
@@ -181,7 +181,7 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
     let answers = async || {
         ours[1]
             .call("GET", "/v2/images")
-            .attempt()
+            .try_send()
             .await
             .ok()
             .filter(|it| it.status == 200)
@@ -193,18 +193,18 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
     assert_eq!(registry(&new, &["stats"]).await["deleted_rows"], deleted);
     assert!(reference.client.create(json!({})).await.status >= 500);
     assert_kept(&ours[1], &acknowledged, 1).await;
-    assert_sound(&new).await;
+    assert_consistent(&new).await;
 
     let export = ["export", "--to", &url];
-    let kills = during(
+    let kills = while_writing(
         write(&nodes[1..], &acknowledged),
-        insist(&new, &export, &mut random, || false),
+        run_with_kills(&new, &export, &mut random, || false),
     )
     .await;
     let cut_over = [&export[..], &["--cut-over"]].concat();
-    let more = during(
+    let more = while_writing(
         write(&nodes[1..], &acknowledged),
-        insist(&new, &cut_over, &mut random, || false),
+        run_with_kills(&new, &cut_over, &mut random, || false),
     )
     .await;
     println!(
@@ -220,7 +220,7 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
         assert_kept(&reference.client, &acknowledged, every).await;
         let data = reference.client.download(&with_data).await;
         assert_eq!(data.expect(200).text(), "old data");
-        reference.client.created(json!({})).await
+        reference.client.create_queued(json!({})).await
     };
     let late = serves_all(7).await;
 

@@ -4,19 +4,25 @@ use futures_util::future::join_all;
 use glimpse_tests::{Database, Node, Setup, free_port};
 use serde_json::json;
 
-use crate::assert_sound;
+use crate::assert_consistent;
 
-async fn three(database: &Database, setup: impl Fn(usize) -> Setup) -> Vec<Node> {
+async fn start_three_nodes(database: &Database, setup: impl Fn(usize) -> Setup) -> Vec<Node> {
     let url = |number: usize| database.url_at(database.ports()[number % database.ports().len()]);
-    join_all((0..3).map(|it| setup(it).on(database).set("registry.url", url(it)).start())).await
+    join_all((0..3).map(|it| {
+        setup(it)
+            .with_database(database)
+            .set("registry.url", url(it))
+            .start()
+    }))
+    .await
 }
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn each_reads_what_another_has_written_and_no_update_is_lost() {
     let database = Database::mysql().migrated();
-    let nodes = three(&database, |_| Setup::new().set("registry.timeout", "60s")).await;
-    let id = nodes[0].client().created(json!({})).await;
+    let nodes = start_three_nodes(&database, |_| Setup::new().set("registry.timeout", "60s")).await;
+    let id = nodes[0].client().create_queued(json!({})).await;
 
     for number in 0..30 {
         let written = nodes[number % 3]
@@ -36,7 +42,7 @@ async fn each_reads_what_another_has_written_and_no_update_is_lost() {
             let read = client.show(&id).await.expect(200);
             let next = json!(read.json()["min_ram"].as_u64().unwrap() + 1);
             match client
-                .with("if-match", read.header("etag").unwrap())
+                .with_header("if-match", read.header("etag").unwrap())
                 .replace(&id, "min_ram", next)
                 .await
             {
@@ -48,7 +54,7 @@ async fn each_reads_what_another_has_written_and_no_update_is_lost() {
     join_all(nodes.iter().map(counts)).await;
 
     assert_eq!(database.sql("SELECT min_ram FROM images"), "24");
-    assert_sound(&nodes[0]).await;
+    assert_consistent(&nodes[0]).await;
 }
 
 #[tokio::test]
@@ -59,8 +65,8 @@ async fn they_find_each_other_there_and_serve_what_lies_on_the_disk_of_another()
         let setup = Setup::new().set("node.name", format!("node-{number}"));
         setup.set("cluster.listen", format!("127.0.0.1:{}", free_port()))
     };
-    let mut nodes = three(&database, member).await;
-    let id = nodes[0].client().active(json!({}), "data").await;
+    let mut nodes = start_three_nodes(&database, member).await;
+    let id = nodes[0].client().create_active(json!({}), "data").await;
 
     for node in &nodes {
         assert_eq!(node.client().download(&id).await.expect(200).text(), "data");
@@ -74,7 +80,7 @@ async fn they_find_each_other_there_and_serve_what_lies_on_the_disk_of_another()
     );
     nodes[2].client().remove(&id).await.expect(204);
     for node in &nodes {
-        node.keeps(0).await;
+        node.wait_for_file_count(0).await;
     }
 }
 
@@ -88,7 +94,10 @@ async fn a_replicated_node_cannot_join_them_and_is_told_what_to_do() {
             .set("cluster.listen", at)
     };
     let database = Database::mysql().migrated();
-    let node = member("shared", &theirs).on(&database).start().await;
+    let node = member("shared", &theirs)
+        .with_database(&database)
+        .start()
+        .await;
 
     let join = ["cluster", "join", &format!("shared@{theirs}")];
     let refused = member("stranger", &own).prepare().command(&join).await;
@@ -114,23 +123,23 @@ async fn an_upload_is_left_to_its_node_while_that_lives_and_cleared_up_by_anothe
             .set("limits.upload_lease", "12s")
             .set("workers.duty_lease", "4s")
     };
-    let mut nodes = three(&database, setup).await;
+    let mut nodes = start_three_nodes(&database, setup).await;
     let client = nodes[1].client();
     let (whole, dead) = (
-        client.created(json!({})).await,
-        client.created(json!({})).await,
+        client.create_queued(json!({})).await,
+        client.create_queued(json!({})).await,
     );
 
-    let mut going_on = nodes[1].standing_upload(&whole, 4).await;
-    let _standing = nodes[0].standing_upload(&dead, 4).await;
+    let mut going_on = nodes[1].stalled_upload(&whole, 4).await;
+    let _standing = nodes[0].stalled_upload(&dead, 4).await;
     nodes[2].kill();
     nodes[2].restart().await;
     nodes[0].kill();
-    client.reaches(&dead, "queued").await;
+    client.wait_for_status(&dead, "queued").await;
 
     assert_eq!(database.sql("SELECT COUNT(*) FROM glimpse_records WHERE name = 'cluster' AND INSTR(record, 'reaper')"), "1");
 
     going_on.send("d").await;
-    client.reaches(&whole, "active").await;
+    client.wait_for_status(&whole, "active").await;
     assert_eq!(nodes[2].client().download(&whole).await.text(), "abcd");
 }

@@ -3,7 +3,7 @@
 use glimpse_tests::{Database, Setup, eventually};
 use serde_json::json;
 
-use crate::{assert_sound, findings, id, new_image, on_both, started};
+use crate::{assert_consistent, findings, id, migrate_and_start, new_image, on_both};
 
 on_both!(
     rows_are_marked_as_deleted_and_come_back_as_in_glance,
@@ -22,10 +22,10 @@ on_both!(
 const LONG_AGO: &str = "2020-01-01 00:00:00";
 
 async fn rows_are_marked_as_deleted_and_come_back_as_in_glance(database: Database) {
-    let (node, database) = started(database).await;
+    let (node, database) = migrate_and_start(database).await;
     let client = node.client();
     let id = client
-        .active(json!({"os": "a", "tags": ["t"]}), "data")
+        .create_active(json!({"os": "a", "tags": ["t"]}), "data")
         .await;
     let (tag, member) = (
         format!("/v2/images/{id}/tags/t"),
@@ -40,7 +40,10 @@ async fn rows_are_marked_as_deleted_and_come_back_as_in_glance(database: Databas
     };
     let location = r#"{"store":"local"}"#;
     client.share(&id, "m").await.expect(200);
-    client.decide(&id, "m", "accepted").await.expect(200);
+    client
+        .set_member_status(&id, "m", "accepted")
+        .await
+        .expect(200);
 
     client
         .patch(&id, json!([{"op": "remove", "path": "/os"}]))
@@ -70,8 +73,8 @@ async fn rows_are_marked_as_deleted_and_come_back_as_in_glance(database: Databas
         format!("os|b|1|0\nt|1\nt|1\nm|pending|1\ndeleted|1|{location}\ndeleted|1|0")
     );
     client.create(json!({"id": id})).await.expect(409);
-    node.keeps(0).await;
-    assert_sound(&node).await;
+    node.wait_for_file_count(0).await;
+    assert_consistent(&node).await;
 }
 
 async fn a_delayed_delete_is_left_for_the_scrubber_and_a_restore_brings_all_back(
@@ -79,10 +82,10 @@ async fn a_delayed_delete_is_left_for_the_scrubber_and_a_restore_brings_all_back
 ) {
     let database = database.migrated();
     let setup = Setup::new().set("workers.reaper.keep_deleted", "1h");
-    let node = setup.on(&database).start().await;
+    let node = setup.with_database(&database).start().await;
     let client = node.client();
     let id = client
-        .active(json!({"os": "a", "tags": ["t"]}), "data")
+        .create_active(json!({"os": "a", "tags": ["t"]}), "data")
         .await;
     let rows = || {
         database.sql(
@@ -93,24 +96,24 @@ async fn a_delayed_delete_is_left_for_the_scrubber_and_a_restore_brings_all_back
 
     client.remove(&id).await.expect(204);
     assert_eq!(rows(), "pending_delete|1\npending_delete|1\n1\n0");
-    assert_sound(&node).await;
+    assert_consistent(&node).await;
 
-    client.act(&id, "restore").await.expect(204);
+    client.post_action(&id, "restore").await.expect(204);
     assert_eq!(rows(), "active|0\nactive|0\n0\n1");
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
-    assert_sound(&node).await;
+    assert_consistent(&node).await;
 }
 
 async fn the_lock_of_an_import_is_deleted_for_good_and_its_task_has_rows(database: Database) {
-    let (node, database) = started(database).await;
+    let (node, database) = migrate_and_start(database).await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     client.stage(&id, "data").await.expect(204);
     client
         .import(&id, json!({"method": {"name": "glance-direct"}}))
         .await
         .expect(202);
-    assert_eq!(client.task_ends(&id).await["status"], "success");
+    assert_eq!(client.wait_for_task(&id).await["status"], "success");
 
     let properties =
         database.sql("SELECT name, value, deleted FROM image_properties ORDER BY name");
@@ -123,13 +126,13 @@ async fn the_lock_of_an_import_is_deleted_for_good_and_its_task_has_rows(databas
         task,
         format!(r#"api_image_import|success|{id}|1|{{"image_id": "{id}"}}"#)
     );
-    assert_sound(&node).await;
+    assert_consistent(&node).await;
 }
 
 async fn a_change_by_somebody_else_is_seen_at_once_and_moves_the_etag(database: Database) {
-    let (node, database) = started(database).await;
+    let (node, database) = migrate_and_start(database).await;
     let client = node.client();
-    let id = client.created(json!({"os": "a"})).await;
+    let id = client.create_queued(json!({"os": "a"})).await;
     let etag = async || client.show(&id).await.header("etag").unwrap().to_owned();
 
     // None of these statements changes `updated_at`.
@@ -155,7 +158,7 @@ async fn a_change_by_somebody_else_is_seen_at_once_and_moves_the_etag(database: 
     ] {
         let before = etag().await;
         database.sql(&change);
-        let stale = client.with("if-match", &before);
+        let stale = client.with_header("if-match", &before);
         stale.replace(&id, "min_ram", json!(1)).await.expect(412);
         assert_eq!(client.show(&id).await.json()[field], value);
         assert_ne!(etag().await, before, "{change}");
@@ -174,7 +177,7 @@ async fn a_change_by_somebody_else_is_seen_at_once_and_moves_the_etag(database: 
 async fn images_of_others_are_found_by_their_time_of_creation_whenever_they_came(
     database: Database,
 ) {
-    let (node, database) = started(database).await;
+    let (node, database) = migrate_and_start(database).await;
     let client = node.client();
     let years = [2010, 2014, 2099, 2012, 2016, 2011, 2098, 2018];
     for year in years {
@@ -203,7 +206,7 @@ async fn images_of_others_are_found_by_their_time_of_creation_whenever_they_came
 async fn rows_that_break_the_rules_are_named_and_left_as_they_are_and_the_rest_is_served(
     database: Database,
 ) {
-    let (node, database) = started(database).await;
+    let (node, database) = migrate_and_start(database).await;
     let client = node.client();
     let (odd, broken, nul, upper) = (id(1), id(2), id(3), id(4));
     let is_mysql = database.kind() == "mysql";
@@ -258,7 +261,7 @@ async fn rows_that_break_the_rules_are_named_and_left_as_they_are_and_the_rest_i
     let found = findings(&node).await;
     assert!(wanted.iter().all(|line| found.contains(line)), "{found}");
     assert_eq!(found.lines().count(), wanted.len() + 1, "{found}");
-    node.logs("melting").await;
+    node.wait_for_log("melting").await;
     assert!(node.command(&["doctor"]).await.stdout.contains("melting"));
 
     database.sql("UPDATE images SET status = 'queued' WHERE status = 'melting'");
@@ -269,12 +272,12 @@ async fn rows_that_break_the_rules_are_named_and_left_as_they_are_and_the_rest_i
 async fn placeholders_are_not_shown_and_stay(database: Database) {
     let database = database.migrated();
     let setup = Setup::new().set("api.show_multiple_locations", true);
-    let node = setup.on(&database).start().await;
+    let node = setup.with_database(&database).start().await;
     let (client, row) = (
         node.client(),
         "INSERT INTO image_locations (image_id, value, meta_data, status, created_at, deleted) VALUES",
     );
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     database.sql(&format!(
         "{row} ('{id}', 'pending://a', '{{}}', 'pending', '{LONG_AGO}', 0), ('{id}', 'pending://b', '{{}}', 'uploading', '{LONG_AGO}', 0)"
     ));
@@ -301,11 +304,11 @@ async fn placeholders_are_not_shown_and_stay(database: Database) {
 async fn a_change_that_went_past_the_triggers_is_found_and_not_overwritten(database: Database) {
     let database = database.migrated();
     let setup = Setup::new().set("registry.poll_interval", "1h");
-    let mut node = setup.on(&database).start().await;
+    let mut node = setup.with_database(&database).start().await;
     let client = node.client();
     let (first, second) = (
-        client.created(json!({})).await,
-        client.created(json!({})).await,
+        client.create_queued(json!({})).await,
+        client.create_queued(json!({})).await,
     );
     node.stop().await;
     database.sql("UPDATE images SET protected = 1; DELETE FROM glimpse_inbox");
@@ -325,7 +328,7 @@ async fn a_change_that_went_past_the_triggers_is_found_and_not_overwritten(datab
         Some(0)
     );
     assert_eq!(client.show(&second).await.json()["protected"], true);
-    assert_sound(&node).await;
+    assert_consistent(&node).await;
 }
 
 async fn what_others_have_begun_is_left_to_them(database: Database) {
@@ -334,7 +337,7 @@ async fn what_others_have_begun_is_left_to_them(database: Database) {
         .set("workers.reaper.orphan_grace", "1ms")
         .set("workers.reaper.sweep_interval", "50ms")
         .set("import.max_jobs", 1);
-    let node = setup.on(&database).start().await;
+    let node = setup.with_database(&database).start().await;
     let client = node.client();
     let (saving, deleted, task) = (id(1), id(2), id(3));
     database.sql(&[
@@ -349,13 +352,13 @@ async fn what_others_have_begun_is_left_to_them(database: Database) {
 
     let is_reaped = async || (!node.images().join(&deleted).exists()).then_some(());
     eventually("the orphan goes", is_reaped).await;
-    let own = client.created(json!({})).await;
+    let own = client.create_queued(json!({})).await;
     client.stage(&own, "data").await.expect(204);
     client
         .import(&own, json!({"method": {"name": "glance-direct"}}))
         .await
         .expect(202);
-    client.reaches(&own, "active").await;
+    client.wait_for_status(&own, "active").await;
 
     assert!(node.images().join(&saving).exists());
     assert_eq!(
@@ -372,10 +375,10 @@ async fn what_others_have_begun_is_left_to_them(database: Database) {
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn what_the_collation_or_a_column_does_not_take_is_refused_and_nothing_else_with_it() {
-    let (node, database) = started(Database::mysql()).await;
+    let (node, database) = migrate_and_start(Database::mysql()).await;
     let client = node.client();
     let id = client
-        .created(json!({"Colour": "red", "tags": ["a", "A"]}))
+        .create_queued(json!({"Colour": "red", "tags": ["a", "A"]}))
         .await;
 
     let twins = (0..24).map(|number| match number % 8 {
@@ -411,15 +414,15 @@ async fn what_the_collation_or_a_column_does_not_take_is_refused_and_nothing_els
     client.share(&id, "\u{c9}").await.expect(409);
     assert_eq!(client.list_all("tag=A").await, [id.as_str()]);
     client.remove(&id).await.expect(204);
-    assert_sound(&node).await;
+    assert_consistent(&node).await;
 }
 
 async fn a_delete_that_glance_has_delayed_keeps_its_data_and_can_be_taken_back(database: Database) {
-    let (mut node, database) = started(database).await;
+    let (mut node, database) = migrate_and_start(database).await;
     let client = node.client();
     let (id, other) = (
-        client.active(json!({}), "data").await,
-        client.active(json!({}), "other").await,
+        client.create_active(json!({}), "data").await,
+        client.create_active(json!({}), "other").await,
     );
 
     // Replay Glance's three transactions for a delayed delete, and let the node see each one.
@@ -438,16 +441,16 @@ async fn a_delete_that_glance_has_delayed_keeps_its_data_and_can_be_taken_back(d
     node.stop().await;
     node.restart().await;
     client.remove(&other).await.expect(204);
-    node.keeps(1).await;
+    node.wait_for_file_count(1).await;
 
-    client.act(&id, "restore").await.expect(204);
+    client.post_action(&id, "restore").await.expect(204);
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
 }
 
 async fn the_name_that_glance_has_for_a_store_stays(database: Database) {
-    let (node, database) = started(database).await;
+    let (node, database) = migrate_and_start(database).await;
     let client = node.client();
-    let id = client.active(json!({}), "data").await;
+    let id = client.create_active(json!({}), "data").await;
 
     for (theirs, after) in [
         (r#"{"store": "ceph"}"#, r#"{"store": "ceph"}"#),
@@ -464,10 +467,10 @@ async fn the_name_that_glance_has_for_a_store_stays(database: Database) {
 #[tokio::test]
 #[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
 async fn an_id_in_another_case_takes_no_image_over() {
-    let (node, database) = started(Database::sqlite()).await;
+    let (node, database) = migrate_and_start(Database::sqlite()).await;
     let (client, id) = (node.client(), id(1));
     client
-        .active(json!({"id": id, "name": "ours"}), "data")
+        .create_active(json!({"id": id, "name": "ours"}), "data")
         .await;
 
     for twin in [id.to_uppercase(), id.replacen('a', "A", 1)] {

@@ -3,7 +3,7 @@
 use glimpse_tests::{Database, MariaDb, Node, Setup};
 use serde_json::json;
 
-use crate::{assert_sound, id, migration::registry, new_image, on_both, started};
+use crate::{assert_consistent, id, migrate_and_start, migration::registry, new_image, on_both};
 
 on_both!(
     the_doctor_finds_a_trigger_that_is_gone,
@@ -14,8 +14,11 @@ on_both!(
     a_snapshot_of_a_node_on_a_database_begins_a_replicated_registry,
 );
 
-async fn refusal(database: &Database) -> String {
-    let refused = Setup::new().on(database).refused().await;
+async fn start_failure(database: &Database) -> String {
+    let refused = Setup::new()
+        .with_database(database)
+        .start_expecting_failure()
+        .await;
     assert_eq!(refused.code, Some(1), "{}", refused.output);
     assert!(!refused.output.contains("imagepass"), "{}", refused.output);
     refused.output
@@ -23,12 +26,12 @@ async fn refusal(database: &Database) -> String {
 
 async fn a_database_that_is_not_as_it_must_be_is_refused_by_what_is_wrong(database: Database) {
     assert!(
-        refusal(&database)
+        start_failure(&database)
             .await
             .contains("run `glimpse registry migrate`")
     );
     let database = database.migrated();
-    let node = Setup::new().on(&database).prepare();
+    let node = Setup::new().with_database(&database).prepare();
     let revision = |name| format!("UPDATE alembic_version SET version_num = '{name}'");
     let (half, whole) = ("2024_1_expand01", "2024_1_contract01");
 
@@ -52,7 +55,7 @@ async fn a_database_that_is_not_as_it_must_be_is_refused_by_what_is_wrong(databa
     ] {
         database.sql(damage);
         let (start, migrate) = (
-            refusal(&database).await,
+            start_failure(&database).await,
             node.command(&["registry", "migrate"]).await,
         );
         assert!(
@@ -74,16 +77,19 @@ async fn a_database_that_is_not_as_it_must_be_is_refused_by_what_is_wrong(databa
         ),
     ] {
         database.sql(damage);
-        let start = refusal(&database).await;
+        let start = start_failure(&database).await;
         assert!(start.contains(words), "{start}");
         assert_eq!(node.command(&["registry", "migrate"]).await.code, Some(0));
-        assert_sound(&node).await;
+        assert_consistent(&node).await;
     }
 }
 
 async fn all_that_was_there_before_the_migration_is_served_newest_first(database: Database) {
     let database = database.migrated();
-    let mut node = Setup::new().set("registry.page", 7).on(&database).prepare();
+    let mut node = Setup::new()
+        .set("registry.page", 7)
+        .with_database(&database)
+        .prepare();
     assert_eq!(node.command(&["registry", "unmigrate"]).await.code, Some(2));
     assert_eq!(
         node.command(&["registry", "unmigrate", "--yes"]).await.code,
@@ -128,13 +134,13 @@ async fn a_node_that_has_lost_its_mirror_or_missed_too_much_reads_all_anew(datab
         Setup::new()
             .set("registry.history", 8)
             .set("registry.page", 3)
-            .on(&database)
+            .with_database(&database)
     };
     let (mut away, other) = tokio::join!(setup().start(), setup().start());
     let (client, theirs) = (away.client(), other.client());
     let (kept, purged) = (
-        client.active(json!({}), "data").await,
-        client.created(json!({})).await,
+        client.create_active(json!({}), "data").await,
+        client.create_queued(json!({})).await,
     );
     let etag = async || client.show(&kept).await.header("etag").unwrap().to_owned();
     let before = etag().await;
@@ -142,14 +148,14 @@ async fn a_node_that_has_lost_its_mirror_or_missed_too_much_reads_all_anew(datab
     away.stop().await;
     database.sql(&format!("DELETE FROM images WHERE id = '{purged}'"));
     for _ in 0..30 {
-        theirs.created(json!({})).await;
+        theirs.create_queued(json!({})).await;
     }
     assert_eq!(
         database.sql("SELECT COUNT(*) FROM glimpse_records WHERE record IS NULL"),
         "0"
     );
     away.restart().await;
-    away.logs("too far behind").await;
+    away.wait_for_log("too far behind").await;
     assert_eq!(client.list_all("").await, theirs.list_all("").await);
 
     away.stop().await;
@@ -161,9 +167,9 @@ async fn a_node_that_has_lost_its_mirror_or_missed_too_much_reads_all_anew(datab
 }
 
 async fn a_snapshot_of_a_node_on_a_database_begins_a_replicated_registry(database: Database) {
-    let (mut node, _database) = started(database).await;
+    let (mut node, _database) = migrate_and_start(database).await;
     let client = node.client();
-    let id = client.active(json!({"os": "a"}), "data").await;
+    let id = client.create_active(json!({"os": "a"}), "data").await;
     let before = client.show(&id).await.json();
     assert_eq!(
         node.command(&["cluster", "snapshot", "save", "all"])
@@ -184,7 +190,8 @@ async fn a_snapshot_of_a_node_on_a_database_begins_a_replicated_registry(databas
     node.configure("registry.url", "");
     node.spawn();
     assert_eq!(node.wait_for_exit().await.code(), Some(1));
-    node.logs("is the data directory of a database").await;
+    node.wait_for_log("is the data directory of a database")
+        .await;
     std::fs::remove_dir_all(node.data()).unwrap();
     let restored = node
         .command(&["cluster", "snapshot", "restore", "all"])
@@ -200,7 +207,7 @@ async fn a_snapshot_of_a_node_on_a_database_begins_a_replicated_registry(databas
 #[tokio::test]
 #[ignore = "cargo xtask test --servers --stage database"]
 async fn the_data_directory_of_another_registry_is_refused() {
-    let (mut on_database, _first) = started(Database::sqlite()).await;
+    let (mut on_database, _first) = migrate_and_start(Database::sqlite()).await;
     let (mut replicated, second) = (Node::start().await, Database::sqlite().migrated());
     for (node, words) in [
         (&mut on_database, "another database"),
@@ -211,12 +218,12 @@ async fn the_data_directory_of_another_registry_is_refused() {
         node.configure("registry.url", second.url());
         node.spawn();
         assert_eq!(node.wait_for_exit().await.code(), Some(1));
-        node.logs(words).await;
+        node.wait_for_log(words).await;
     }
 }
 
 async fn the_doctor_finds_a_trigger_that_is_gone(database: Database) {
-    let (node, database) = started(database).await;
+    let (node, database) = migrate_and_start(database).await;
     assert_eq!(node.command(&["doctor"]).await.code, Some(0));
 
     database.sql("DROP TRIGGER glimpse_images_update");
@@ -230,7 +237,7 @@ async fn the_doctor_finds_a_trigger_that_is_gone(database: Database) {
 
 async fn the_schemas_of_earlier_releases_are_served_and_imported(database: Database) {
     let database = database.migrated();
-    let mut node = Setup::new().on(&database).prepare();
+    let mut node = Setup::new().with_database(&database).prepare();
     registry(&node, &["unmigrate", "--yes"]).await;
     database.sql("DROP TABLE cached_images; DROP TABLE node_reference");
     database.sql(&new_image(&id(1), "queued", "2020-01-01 00:00:00"));
@@ -242,14 +249,14 @@ async fn the_schemas_of_earlier_releases_are_served_and_imported(database: Datab
     }
     node.restart().await;
     node.client().show(&id(1)).await.expect(200);
-    assert_sound(&node).await;
+    assert_consistent(&node).await;
     registry(&node, &["stats"]).await;
 
     let (successor, url) = (Setup::new().prepare(), database.url());
     let imported = registry(&successor, &["import", "--from", &url]).await;
     assert_eq!(imported["carried"]["images"], 1, "{imported}");
     // Glance's own `db sync` creates the cache tables later, and would fail if they existed.
-    database.refusal("SELECT 1 FROM cached_images");
+    database.sql_error("SELECT 1 FROM cached_images");
 }
 
 #[tokio::test]
@@ -267,7 +274,7 @@ async fn a_missing_privilege_for_triggers_is_found_before_anything_is_changed() 
         let has_advice = output.stderr.contains("until the cut-over has ended");
         assert!(output.code == Some(1) && has_advice, "{output:?}");
     };
-    let node = Setup::new().on(&database).prepare();
+    let node = Setup::new().with_database(&database).prepare();
     assert_refused(&node, &["migrate"]).await;
     assert_eq!(database.sql("SHOW TABLES"), "");
     trust("ON");
@@ -307,13 +314,19 @@ async fn a_version_1_certificate_is_refused_with_a_way_out_that_works() {
     ));
 
     let database = server.database();
-    let output = Setup::new().on(&database).refused().await.output;
+    let output = Setup::new()
+        .with_database(&database)
+        .start_expecting_failure()
+        .await
+        .output;
     let names_both = output.contains("X.509 version 1") && output.contains("ssl_mode=disabled");
     assert!(names_both, "{output}");
     let url = format!("{}?ssl_mode=disabled", database.url());
-    let setup = Setup::new().on(&database).set("registry.url", url);
+    let setup = Setup::new()
+        .with_database(&database)
+        .set("registry.url", url);
     let mut node = setup.prepare();
     registry(&node, &["migrate"]).await;
     node.restart().await;
-    node.client().created(json!({})).await;
+    node.client().create_queued(json!({})).await;
 }

@@ -5,7 +5,7 @@ use glimpse_tests::{Database, Node, Setup};
 use serde_json::json;
 
 use crate::{
-    assert_sound, id,
+    assert_consistent, id,
     migration::{assert_equal, registry},
     new_image, on_both,
 };
@@ -19,12 +19,12 @@ on_both!(
 const TIMES: &str = "created_at, updated_at, deleted_at, deleted";
 const GONE: &str = "'2020-01-01 01:02:03', '2020-02-02 00:00:00', '2020-03-03 00:00:00', 1";
 
-/// The number of soft-deleted rows that [`with_a_past`] creates.
+/// The number of soft-deleted rows that [`with_soft_deleted_rows`] creates.
 const ROWS: usize = 18;
 
 /// Fills the database with soft-deleted rows. Image 1 is deleted, image 2 is live and image 3 is pending deletion. Each
 /// has soft-deleted rows in every child table. Task 4 is deleted.
-fn with_a_past(database: Database) -> Database {
+fn with_soft_deleted_rows(database: Database) -> Database {
     let (database, [gone, living, pending, task]) = (database.migrated(), [1, 2, 3, 4].map(id));
     database.sql(&format!(
         "INSERT INTO images (id, name, status, visibility, protected, os_hidden, owner, disk_format, container_format, min_disk, min_ram, \
@@ -52,7 +52,7 @@ fn with_a_past(database: Database) -> Database {
 
 /// Returns all columns of the soft-deleted rows except their serial IDs, in a form that is the same for both SQL
 /// dialects.
-fn past(database: &Database) -> Vec<String> {
+fn soft_deleted_rows(database: &Database) -> Vec<String> {
     let old = "WHERE deleted_at < '2021-01-01'";
     let own = format!("SELECT * FROM images {old}; SELECT * FROM tasks; SELECT * FROM task_info");
     let children = ["properties", "tags", "members", "locations"]
@@ -88,33 +88,36 @@ async fn export(node: &Node, to: &Database) {
 }
 
 async fn deleted_rows_reach_an_empty_database_column_by_column(database: Database) {
-    let (database, mut node) = (with_a_past(database), replicated());
-    let (before, old) = (past(&database), Setup::new().on(&database).prepare());
+    let (database, mut node) = (with_soft_deleted_rows(database), replicated());
+    let (before, old) = (
+        soft_deleted_rows(&database),
+        Setup::new().with_database(&database).prepare(),
+    );
     assert_eq!(before.len(), ROWS);
     assert_eq!(
         registry(&old, &["backup", "all"]).await["deleted_rows"],
         ROWS
     );
     assert_eq!(import(&mut node, &database).await, ROWS);
-    assert_sound(&node).await;
+    assert_consistent(&node).await;
 
     for empty in [Database::sqlite(), Database::mysql()] {
         for _ in 0..2 {
             export(&node, &empty).await;
-            assert_eq!(past(&empty), before);
+            assert_eq!(soft_deleted_rows(&empty), before);
         }
         assert_eq!(empty.sql("SELECT COUNT(*) FROM image_tags"), "7");
     }
 
     let (restored, file) = (Database::sqlite(), old.folder().join("all"));
-    let other = Setup::new().on(&restored).prepare();
+    let other = Setup::new().with_database(&restored).prepare();
     registry(&other, &["restore", file.to_str().unwrap()]).await;
-    assert_eq!(past(&restored), before);
-    assert_sound(&other).await;
+    assert_eq!(soft_deleted_rows(&restored), before);
+    assert_consistent(&other).await;
 }
 
 async fn the_database_of_before_gets_no_deleted_row_twice(database: Database) {
-    let (database, mut node, living) = (with_a_past(database), replicated(), id(2));
+    let (database, mut node, living) = (with_soft_deleted_rows(database), replicated(), id(2));
     import(&mut node, &database).await;
     let revival = json!([{"op": "add", "path": "/os", "value": "again"}]);
     node.client().patch(&living, revival).await.expect(200);
@@ -123,7 +126,7 @@ async fn the_database_of_before_gets_no_deleted_row_twice(database: Database) {
     for to in [database, Database::sqlite()] {
         export(&node, &to).await;
 
-        assert_eq!(past(&to).len(), ROWS - 2);
+        assert_eq!(soft_deleted_rows(&to).len(), ROWS - 2);
         for table in ["image_properties", "image_members"] {
             let sql = format!("SELECT deleted FROM {table} WHERE image_id = '{living}'");
             assert_eq!(to.sql(&sql), "0");
@@ -134,12 +137,12 @@ async fn the_database_of_before_gets_no_deleted_row_twice(database: Database) {
 async fn what_is_purged_before_the_cut_over_stays_behind_and_a_later_purge_is_a_difference(
     database: Database,
 ) {
-    let (database, mut node) = (with_a_past(database), replicated());
+    let (database, mut node) = (with_soft_deleted_rows(database), replicated());
     registry(&node, &["import", "--from", &database.url()]).await;
     database.sql("DELETE FROM image_members; DELETE FROM task_info; DELETE FROM tasks");
     assert_eq!(import(&mut node, &database).await, ROWS - 5);
     registry(&node, &["export", "--to", &database.url(), "--cut-over"]).await;
-    assert_eq!(past(&database).len(), ROWS - 5);
+    assert_eq!(soft_deleted_rows(&database).len(), ROWS - 5);
 
     let [gone, living] = [1, 2].map(id);
     database.sql(&format!(
@@ -158,7 +161,7 @@ async fn what_is_purged_before_the_cut_over_stays_behind_and_a_later_purge_is_a_
 #[tokio::test]
 #[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
 async fn what_is_deleted_at_the_last_moment_of_the_cut_over_comes_along() {
-    let database = with_a_past(Database::sqlite());
+    let database = with_soft_deleted_rows(Database::sqlite());
     database.sql(&format!(
         "CREATE TRIGGER last AFTER INSERT ON glimpse_records WHEN NEW.name = 'note/closed' BEGIN \
          UPDATE images SET status = 'deleted', deleted = 1 WHERE id = '{living}'; \
@@ -172,7 +175,7 @@ async fn what_is_deleted_at_the_last_moment_of_the_cut_over_comes_along() {
 #[tokio::test]
 #[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
 async fn rows_under_another_spelling_of_an_id_do_not_become_that_images() {
-    let database = with_a_past(Database::sqlite());
+    let database = with_soft_deleted_rows(Database::sqlite());
     database.sql(&new_image(
         &id(1).to_uppercase(),
         "deleted",
@@ -191,7 +194,10 @@ async fn rows_under_another_spelling_of_an_id_do_not_become_that_images() {
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn deleted_rows_that_a_database_does_not_take_are_named_and_stop_nothing() {
-    let (from, to) = (with_a_past(Database::sqlite()), Database::mysql());
+    let (from, to) = (
+        with_soft_deleted_rows(Database::sqlite()),
+        Database::mysql(),
+    );
     let (mut node, [gone, task]) = (replicated(), [1, 4].map(id));
     from.sql(&format!(
         "UPDATE tasks SET owner = '\u{1f600}'; INSERT INTO image_properties (image_id, name, {TIMES}) VALUES ('{gone}', 'OS', {GONE})"
@@ -209,13 +215,16 @@ async fn deleted_rows_that_a_database_does_not_take_are_named_and_stop_nothing()
     ];
     assert_eq!(said["left_out"], json!(expected));
     assert_eq!(said["cut_over"], true);
-    assert_eq!(past(&to).len(), ROWS - 2);
+    assert_eq!(soft_deleted_rows(&to).len(), ROWS - 2);
 }
 
 #[tokio::test]
 #[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
 async fn deleted_locations_are_encrypted_where_the_database_has_a_key() {
-    let (from, to) = (with_a_past(Database::sqlite()), Database::sqlite());
+    let (from, to) = (
+        with_soft_deleted_rows(Database::sqlite()),
+        Database::sqlite(),
+    );
     let (mut node, url) = (replicated(), to.url());
     let earlier = "under an earlier key";
     from.sql(&format!(
@@ -241,7 +250,10 @@ async fn deleted_locations_are_encrypted_where_the_database_has_a_key() {
 #[tokio::test]
 #[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
 async fn the_rows_of_an_image_go_when_its_id_is_freed() {
-    let (from, to) = (with_a_past(Database::sqlite()), Database::sqlite());
+    let (from, to) = (
+        with_soft_deleted_rows(Database::sqlite()),
+        Database::sqlite(),
+    );
     let mut node = replicated();
     import(&mut node, &from).await;
     node.stop().await;
@@ -254,7 +266,7 @@ async fn the_rows_of_an_image_go_when_its_id_is_freed() {
     .await;
 
     export(&node, &to).await;
-    let mut expected = past(&from);
+    let mut expected = soft_deleted_rows(&from);
     expected.retain(|row| !row.starts_with(&id(1)));
-    assert_eq!(past(&to), expected);
+    assert_eq!(soft_deleted_rows(&to), expected);
 }

@@ -11,7 +11,7 @@ use tokio::{
 };
 
 /// The running proxy. It stops when dropped.
-pub struct Cutter {
+pub struct SqlFaultProxy {
     pub port: u16,
     state: Arc<Mutex<State>>,
     task: JoinHandle<()>,
@@ -36,14 +36,14 @@ struct State {
 /// A `ROLLBACK` statement as a MySQL packet: length, sequence number, `COM_QUERY` and the text.
 const ROLLBACK: &[u8] = b"\x09\0\0\0\x03ROLLBACK";
 
-impl Cutter {
-    pub async fn to(server: u16) -> Self {
+impl SqlFaultProxy {
+    pub async fn start(server: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (port, state) = (listener.local_addr().unwrap().port(), Arc::default());
         let shared = Arc::clone(&state);
         let task = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                tokio::spawn(pass(client, server, Arc::clone(&shared)));
+                tokio::spawn(forward_connection(client, server, Arc::clone(&shared)));
             }
         });
         Self { port, state, task }
@@ -83,7 +83,7 @@ impl Cutter {
     }
 
     /// Sends new connections to the server on the given port.
-    pub fn lead_to(&self, server: u16) {
+    pub fn redirect_to(&self, server: u16) {
         self.state.lock().other_server = Some(server);
     }
 
@@ -94,7 +94,7 @@ impl Cutter {
 }
 
 impl State {
-    fn rolls_back(&mut self, message: &[u8]) -> bool {
+    fn should_roll_back(&mut self, message: &[u8]) -> bool {
         // Commands have sequence number 0. Login packets do not.
         let is_command = message.get(3) == Some(&0);
         let Some(left) = self.rollback.take_if(|_| is_command) else {
@@ -107,7 +107,7 @@ impl State {
 
     /// Returns `Some` if the connection must be cut at this message. The value says whether the server still receives
     /// the message.
-    fn cuts(&mut self, message: &[u8]) -> Option<bool> {
+    fn should_cut(&mut self, message: &[u8]) -> Option<bool> {
         self.messages += 1;
         if let Some(arrives) = self.at_commit.take_if(|_| message.ends_with(b"COMMIT")) {
             self.was_cut = true;
@@ -125,7 +125,11 @@ impl State {
     }
 }
 
-async fn pass(mut client: TcpStream, server: u16, state: Arc<Mutex<State>>) -> std::io::Result<()> {
+async fn forward_connection(
+    mut client: TcpStream,
+    server: u16,
+    state: Arc<Mutex<State>>,
+) -> std::io::Result<()> {
     let server = state.lock().other_server.unwrap_or(server);
     let mut server = TcpStream::connect(("127.0.0.1", server)).await?;
     client.set_nodelay(true)?;
@@ -135,12 +139,12 @@ async fn pass(mut client: TcpStream, server: u16, state: Arc<Mutex<State>>) -> s
         tokio::select! {
             read = client.read(&mut up) => {
                 let message = &up[..read?];
-                let cut = state.lock().cuts(message);
+                let cut = state.lock().should_cut(message);
                 if message.is_empty() || cut == Some(false) {
                     return Ok(());
                 }
                 is_last |= cut.is_some();
-                if state.lock().rolls_back(message) {
+                if state.lock().should_roll_back(message) {
                     server.write_all(ROLLBACK).await?;
                     assert_ne!(server.read(&mut down).await?, 0);
                 }
@@ -157,7 +161,7 @@ async fn pass(mut client: TcpStream, server: u16, state: Arc<Mutex<State>>) -> s
     }
 }
 
-impl Drop for Cutter {
+impl Drop for SqlFaultProxy {
     fn drop(&mut self) {
         self.task.abort();
     }

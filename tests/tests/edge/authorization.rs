@@ -6,15 +6,16 @@ use glimpse_tests::{Client, Keystone, Setup};
 use serde_json::json;
 
 use crate::{
-    cloud::{COLLEAGUE, Cloud, OWNER, READER, STRANGER, Upstream, keystone, token},
-    fresh_data, gets, is_hit, warms,
+    assert_downloads,
+    cloud::{COLLEAGUE, Cloud, OUTSIDER, OWNER, READER, Upstream, keystone, token},
+    fresh_data, is_hit, warm_cache,
 };
 
-const RIGHT_TTL: Duration = Duration::from_secs(1);
+const AUTH_TTL: Duration = Duration::from_secs(1);
 
 /// Returns the configuration for an edge with `auth.mode = "none"`.
 fn plain(_: &Keystone) -> Setup {
-    Setup::new().set("edge.right_ttl", format!("{}s", RIGHT_TTL.as_secs()))
+    Setup::new().set("edge.right_ttl", format!("{}s", AUTH_TTL.as_secs()))
 }
 
 /// Returns the configuration for an edge that validates tokens with Keystone itself and does not cache the results.
@@ -23,7 +24,7 @@ fn verifying(keystone: &Keystone) -> Setup {
 }
 
 /// Asserts that both a full download and a range request fail with the given status.
-async fn is_refused(client: &Client, id: &str, status: u16) {
+async fn assert_refused(client: &Client, id: &str, status: u16) {
     client.download(id).await.expect(status);
     client.range(id, "bytes=1-9").await.expect(status);
 }
@@ -31,27 +32,27 @@ async fn is_refused(client: &Client, id: &str, status: u16) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
 async fn the_private_image_of_another_project_is_404_cold_and_warm() {
-    Cloud::each(plain, async |cloud| {
+    Cloud::for_each_upstream(plain, async |cloud| {
         let (id, data) = cloud.image("private").await;
-        let (owner, stranger) = (cloud.login(OWNER).await, cloud.login(STRANGER).await);
-        is_refused(&stranger, &id, 404).await;
+        let (owner, stranger) = (cloud.login(OWNER).await, cloud.login(OUTSIDER).await);
+        assert_refused(&stranger, &id, 404).await;
 
-        assert!(!is_hit(&gets(&owner, &id, &data).await));
+        assert!(!is_hit(&assert_downloads(&owner, &id, &data).await));
         let proof = match cloud.upstream {
             Upstream::Reference => "hash",
             Upstream::Glimpse => "chunks",
         };
-        assert_eq!(warms(&owner, &id, &data).await, proof);
-        is_refused(&stranger, &id, 404).await;
+        assert_eq!(warm_cache(&owner, &id, &data).await, proof);
+        assert_refused(&stranger, &id, 404).await;
         stranger.show(&id).await.expect(404);
         let project = owner.show(&id).await.expect(200).field("owner");
         let forged = stranger
-            .with("x-identity-status", "Confirmed")
-            .with("x-roles", "admin")
-            .with("x-project-id", &project);
-        is_refused(&forged, &id, 404).await;
-        is_refused(&cloud.edge.client(), &id, 401).await;
-        is_refused(&cloud.with_token("made-up"), &id, 401).await;
+            .with_header("x-identity-status", "Confirmed")
+            .with_header("x-roles", "admin")
+            .with_header("x-project-id", &project);
+        assert_refused(&forged, &id, 404).await;
+        assert_refused(&cloud.edge.client(), &id, 401).await;
+        assert_refused(&cloud.with_token("made-up"), &id, 401).await;
     })
     .await;
 }
@@ -59,15 +60,15 @@ async fn the_private_image_of_another_project_is_404_cold_and_warm() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
 async fn a_reader_sees_the_record_and_cannot_download_cold_or_warm() {
-    Cloud::each(plain, async |cloud| {
+    Cloud::for_each_upstream(plain, async |cloud| {
         let (id, data) = cloud.image("private").await;
         let reader = cloud.login(READER).await;
-        is_refused(&reader, &id, 403).await;
-        warms(&cloud.login(OWNER).await, &id, &data).await;
+        assert_refused(&reader, &id, 403).await;
+        warm_cache(&cloud.login(OWNER).await, &id, &data).await;
         reader.show(&id).await.expect(200);
-        is_refused(&reader, &id, 403).await;
+        assert_refused(&reader, &id, 403).await;
         let colleague = cloud.login(COLLEAGUE).await;
-        assert!(is_hit(&gets(&colleague, &id, &data).await));
+        assert!(is_hit(&assert_downloads(&colleague, &id, &data).await));
     })
     .await;
 }
@@ -75,22 +76,22 @@ async fn a_reader_sees_the_record_and_cannot_download_cold_or_warm() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
 async fn an_image_without_data_or_deactivated_is_answered_as_by_the_upstream() {
-    Cloud::each(plain, async |cloud| {
+    Cloud::for_each_upstream(plain, async |cloud| {
         let owner = cloud.login(OWNER).await;
-        let empty = owner.created(json!({})).await;
+        let empty = owner.create_queued(json!({})).await;
         owner.download(&empty).await.expect(204);
         owner.upload(&empty, "").await.expect(204);
-        let directly = cloud.directly(&token(OWNER).await);
+        let directly = cloud.upstream_client(&token(OWNER).await);
         let status = directly.download(&empty).await.status;
         assert_eq!(owner.download(&empty).await.expect(status).text(), "");
 
         let (id, data) = cloud.image("private").await;
-        warms(&owner, &id, &data).await;
-        directly.act(&id, "deactivate").await.expect(204);
-        tokio::time::sleep(RIGHT_TTL).await;
-        is_refused(&owner, &id, 403).await;
-        directly.act(&id, "reactivate").await.expect(204);
-        gets(&owner, &id, &data).await;
+        warm_cache(&owner, &id, &data).await;
+        directly.post_action(&id, "deactivate").await.expect(204);
+        tokio::time::sleep(AUTH_TTL).await;
+        assert_refused(&owner, &id, 403).await;
+        directly.post_action(&id, "reactivate").await.expect(204);
+        assert_downloads(&owner, &id, &data).await;
     })
     .await;
 }
@@ -98,20 +99,20 @@ async fn an_image_without_data_or_deactivated_is_answered_as_by_the_upstream() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
 async fn a_revoked_token_stops_within_right_ttl_and_does_not_come_back_with_a_cut() {
-    Cloud::each(plain, async |cloud| {
+    Cloud::for_each_upstream(plain, async |cloud| {
         let (id, data) = cloud.image("private").await;
         let token = token(OWNER).await;
         let (revoked, other) = (cloud.with_token(&token), cloud.login(OWNER).await);
-        warms(&revoked, &id, &data).await;
+        warm_cache(&revoked, &id, &data).await;
         keystone().await.revoke(&token).await;
         // Test the exact limit: the very first request after the TTL must be refused.
-        tokio::time::sleep(RIGHT_TTL).await;
-        is_refused(&revoked, &id, 401).await;
-        assert!(is_hit(&gets(&other, &id, &data).await));
+        tokio::time::sleep(AUTH_TTL).await;
+        assert_refused(&revoked, &id, 401).await;
+        assert!(is_hit(&assert_downloads(&other, &id, &data).await));
 
-        cloud.cut().await;
-        is_refused(&revoked, &id, 503).await;
-        gets(&other, &id, &data).await;
+        cloud.cut_link().await;
+        assert_refused(&revoked, &id, 503).await;
+        assert_downloads(&other, &id, &data).await;
     })
     .await;
 }
@@ -121,16 +122,16 @@ async fn a_revoked_token_stops_within_right_ttl_and_does_not_come_back_with_a_cu
 async fn a_token_that_is_revoked_during_a_cut_stops_with_the_return_of_the_link() {
     // Use a long TTL, so that the cached authorization cannot simply expire.
     let patient = |_: &Keystone| Setup::new().set("edge.right_ttl", "30m");
-    Cloud::each(patient, async |cloud| {
+    Cloud::for_each_upstream(patient, async |cloud| {
         let (id, data) = cloud.image("private").await;
         let token = token(OWNER).await;
         let client = cloud.with_token(&token);
-        warms(&client, &id, &data).await;
-        cloud.cut().await;
+        warm_cache(&client, &id, &data).await;
+        cloud.cut_link().await;
         keystone().await.revoke(&token).await;
-        gets(&client, &id, &data).await;
-        cloud.mend().await;
-        is_refused(&client, &id, 401).await;
+        assert_downloads(&client, &id, &data).await;
+        cloud.restore_link().await;
+        assert_refused(&client, &id, 401).await;
     })
     .await;
 }
@@ -138,25 +139,25 @@ async fn a_token_that_is_revoked_during_a_cut_stops_with_the_return_of_the_link(
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
 async fn cut_off_without_keystone_a_confirmed_token_reads_and_no_new_one_does() {
-    Cloud::each(plain, async |cloud| {
+    Cloud::for_each_upstream(plain, async |cloud| {
         let owner = cloud.login(OWNER).await;
         let images = [cloud.image("private").await, cloud.image("public").await];
         for (id, data) in &images {
-            warms(&owner, id, data).await;
+            warm_cache(&owner, id, data).await;
         }
-        cloud.cut().await;
-        tokio::time::sleep(RIGHT_TTL).await;
-        let newcomers = [cloud.login(OWNER).await, cloud.login(STRANGER).await];
+        cloud.cut_link().await;
+        tokio::time::sleep(AUTH_TTL).await;
+        let newcomers = [cloud.login(OWNER).await, cloud.login(OUTSIDER).await];
         for (id, data) in &images {
-            let answer = gets(&owner, id, data).await;
+            let answer = assert_downloads(&owner, id, data).await;
             assert!(answer.header("glimpse-offline").is_some());
             for newcomer in &newcomers {
-                is_refused(newcomer, id, 503).await;
+                assert_refused(newcomer, id, 503).await;
             }
         }
-        cloud.mend().await;
+        cloud.restore_link().await;
         let (id, data) = &images[0];
-        assert!(is_hit(&gets(&newcomers[0], id, data).await));
+        assert!(is_hit(&assert_downloads(&newcomers[0], id, data).await));
     })
     .await;
 }
@@ -164,23 +165,23 @@ async fn cut_off_without_keystone_a_confirmed_token_reads_and_no_new_one_does() 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
 async fn cut_off_with_keystone_a_new_token_reads_what_its_project_owns_and_what_is_public() {
-    Cloud::each(verifying, async |cloud| {
+    Cloud::for_each_upstream(verifying, async |cloud| {
         let (private, public) = (cloud.image("private").await, cloud.image("public").await);
         let (unseen, _) = cloud.image("public").await;
         for (id, data) in [&private, &public] {
-            warms(&cloud.login(OWNER).await, id, data).await;
+            warm_cache(&cloud.login(OWNER).await, id, data).await;
         }
-        cloud.cut().await;
+        cloud.cut_link().await;
         for (user, (id, data)) in [
             (OWNER, &private),
             (COLLEAGUE, &private),
-            (STRANGER, &public),
+            (OUTSIDER, &public),
         ] {
             let client = cloud.login(user).await;
-            let answer = gets(&client, id, data).await;
+            let answer = assert_downloads(&client, id, data).await;
             assert!(answer.header("glimpse-offline").is_some());
             assert_eq!(client.show(id).await.expect(200).field("id"), *id);
-            is_refused(&client, &unseen, 503).await;
+            assert_refused(&client, &unseen, 503).await;
         }
     })
     .await;
@@ -189,22 +190,22 @@ async fn cut_off_with_keystone_a_new_token_reads_what_its_project_owns_and_what_
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
 async fn cut_off_with_keystone_another_project_a_reader_and_a_revoked_token_read_nothing() {
-    Cloud::each(verifying, async |cloud| {
+    Cloud::for_each_upstream(verifying, async |cloud| {
         let (id, data) = cloud.image("private").await;
-        warms(&cloud.login(OWNER).await, &id, &data).await;
-        cloud.cut().await;
-        let stranger = cloud.login(STRANGER).await;
-        is_refused(&stranger, &id, 503).await;
+        warm_cache(&cloud.login(OWNER).await, &id, &data).await;
+        cloud.cut_link().await;
+        let stranger = cloud.login(OUTSIDER).await;
+        assert_refused(&stranger, &id, 503).await;
         stranger.show(&id).await.expect(503);
         assert!(!stranger.list("").await.text().contains(&id));
-        is_refused(&cloud.login(READER).await, &id, 503).await;
-        is_refused(&cloud.edge.client(), &id, 503).await;
-        is_refused(&cloud.with_token("made-up"), &id, 503).await;
+        assert_refused(&cloud.login(READER).await, &id, 503).await;
+        assert_refused(&cloud.edge.client(), &id, 503).await;
+        assert_refused(&cloud.with_token("made-up"), &id, 503).await;
 
         let token = token(OWNER).await;
-        gets(&cloud.with_token(&token), &id, &data).await;
+        assert_downloads(&cloud.with_token(&token), &id, &data).await;
         keystone().await.revoke(&token).await;
-        is_refused(&cloud.with_token(&token), &id, 503).await;
+        assert_refused(&cloud.with_token(&token), &id, 503).await;
     })
     .await;
 }
@@ -213,18 +214,18 @@ async fn cut_off_with_keystone_another_project_a_reader_and_a_revoked_token_read
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
 async fn no_token_is_in_the_log_or_the_data_directory_of_an_edge() {
     let talkative = |keystone: &Keystone| verifying(keystone).set("log.level", "trace");
-    Cloud::each(talkative, async |mut cloud| {
+    Cloud::for_each_upstream(talkative, async |mut cloud| {
         let (id, data) = cloud.image("private").await;
         let mut tokens = Vec::new();
-        for user in [OWNER, COLLEAGUE, STRANGER, OWNER] {
+        for user in [OWNER, COLLEAGUE, OUTSIDER, OWNER] {
             tokens.push(token(user).await);
         }
-        let owner = (cloud.with_token(&tokens[0])).with("x-service-token", &tokens[1]);
-        owner.active(json!({}), fresh_data()).await;
-        warms(&owner, &id, &data).await;
-        is_refused(&cloud.with_token(&tokens[2]), &id, 404).await;
-        cloud.cut().await;
-        gets(&cloud.with_token(&tokens[3]), &id, &data).await;
+        let owner = (cloud.with_token(&tokens[0])).with_header("x-service-token", &tokens[1]);
+        owner.create_active(json!({}), fresh_data()).await;
+        warm_cache(&owner, &id, &data).await;
+        assert_refused(&cloud.with_token(&tokens[2]), &id, 404).await;
+        cloud.cut_link().await;
+        assert_downloads(&cloud.with_token(&tokens[3]), &id, &data).await;
         owner.remove(&id).await.expect(503);
         for page in ["/status", "/metrics"] {
             let text = cloud.edge.admin().get(page).await.expect(200).body;

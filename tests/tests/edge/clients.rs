@@ -9,9 +9,9 @@ use serde_json::json;
 use tokio::{process::Command, sync::Mutex};
 
 use crate::{
-    SIZE,
+    SIZE, assert_downloads,
     cloud::{Cloud, OWNER, keystone, token},
-    fresh_data, gets, variable, warms,
+    fresh_data, variable, warm_cache,
 };
 
 /// A client's upload and download command lines, with `ID` and `FILE` as placeholders for the image ID and the file.
@@ -43,7 +43,10 @@ async fn publish(cloud: &Cloud) {
     static CATALOG: Mutex<()> = Mutex::const_new(());
     let _turn = CATALOG.lock().await;
     let url = format!("http://{}", cloud.edge.address());
-    (keystone().await.publish("public", &region(cloud), &url)).await;
+    (keystone()
+        .await
+        .add_image_endpoint("public", &region(cloud), &url))
+    .await;
 }
 
 async fn run(cloud: &Cloud, line: &str, id: &str) {
@@ -77,61 +80,70 @@ async fn run(cloud: &Cloud, line: &str, id: &str) {
 
 impl Program {
     /// Downloads the image with this client, checks the data, and returns the number of bytes that crossed the link.
-    async fn downloads(&self, cloud: &Cloud, id: &str, data: &Bytes) -> usize {
-        let (file, before) = (cloud.edge.folder().join("FILE"), cloud.line.moved());
+    async fn check_download(&self, cloud: &Cloud, id: &str, data: &Bytes) -> usize {
+        let (file, before) = (
+            cloud.edge.folder().join("FILE"),
+            cloud.line.bytes_forwarded(),
+        );
         std::fs::remove_file(&file).ok();
         run(cloud, self.download, id).await;
         assert!(std::fs::read(file).unwrap() == *data, "other bytes");
-        usize::try_from(cloud.line.moved() - before).unwrap()
+        usize::try_from(cloud.line.bytes_forwarded() - before).unwrap()
     }
 
-    async fn works(&self, cloud: Cloud) {
+    async fn check_client(&self, cloud: Cloud) {
         publish(&cloud).await;
         let (uploaded, own) = (uuid::Uuid::new_v4().to_string(), fresh_data());
         std::fs::write(cloud.edge.folder().join("FILE"), &own).unwrap();
         run(&cloud, self.upload, &uploaded).await;
-        gets(&cloud.directly(&token(OWNER).await), &uploaded, &own).await;
+        assert_downloads(&cloud.upstream_client(&token(OWNER).await), &uploaded, &own).await;
 
         let (id, data) = cloud.image("private").await;
-        let cold = self.downloads(&cloud, &id, &data).await;
+        let cold = self.check_download(&cloud, &id, &data).await;
         assert!((SIZE..SIZE + SIZE / 10).contains(&cold), "{cold} bytes");
-        let warm = self.downloads(&cloud, &id, &data).await;
+        let warm = self.check_download(&cloud, &id, &data).await;
         assert!(warm < SIZE / 10, "{warm} bytes");
 
         // An image uploaded through the edge is cached there, even though it has never been downloaded from the edge.
-        cloud.cut().await;
-        self.downloads(&cloud, &uploaded, &own).await;
+        cloud.cut_link().await;
+        self.check_download(&cloud, &uploaded, &own).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the clients and their cloud: cargo xtask test --stage edge"]
 async fn the_openstack_command_uploads_and_downloads_cold_warm_and_cut_off() {
-    Cloud::each(Keystone::setup, async |cloud| OPENSTACK.works(cloud).await).await;
+    Cloud::for_each_upstream(Keystone::setup, async |cloud| {
+        OPENSTACK.check_client(cloud).await
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the clients and their cloud: cargo xtask test --stage edge"]
 async fn the_glance_command_uploads_and_downloads_cold_warm_and_cut_off() {
-    Cloud::each(Keystone::setup, async |cloud| GLANCE.works(cloud).await).await;
+    Cloud::for_each_upstream(Keystone::setup, async |cloud| {
+        GLANCE.check_client(cloud).await
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the clients and their cloud: cargo xtask test --stage edge"]
 async fn openstacksdk_uploads_and_downloads_cold_warm_and_cut_off() {
-    Cloud::each(Keystone::setup, async |cloud| SDK.works(cloud).await).await;
+    Cloud::for_each_upstream(Keystone::setup, async |cloud| SDK.check_client(cloud).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the clients and their cloud: cargo xtask test --stage edge"]
 async fn clients_that_first_come_during_a_cut_get_what_the_edge_holds() {
-    Cloud::each(Keystone::setup, async |cloud| {
+    Cloud::for_each_upstream(Keystone::setup, async |cloud| {
         publish(&cloud).await;
         let (id, data) = cloud.image("private").await;
-        warms(&cloud.login(OWNER).await, &id, &data).await;
-        cloud.cut().await;
+        warm_cache(&cloud.login(OWNER).await, &id, &data).await;
+        cloud.cut_link().await;
         for program in [OPENSTACK, SDK, GLANCE] {
-            program.downloads(&cloud, &id, &data).await;
+            program.check_download(&cloud, &id, &data).await;
         }
     })
     .await;
@@ -140,7 +152,7 @@ async fn clients_that_first_come_during_a_cut_get_what_the_edge_holds() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
 async fn version_discovery_and_new_images_point_at_the_edge_whatever_the_upstream_calls_itself() {
-    Cloud::each(Keystone::setup, async |cloud| {
+    Cloud::for_each_upstream(Keystone::setup, async |cloud| {
         let base = format!("http://{}", cloud.edge.address());
         let discovers = async || {
             for (path, status) in [("/", 300), ("/versions", 200)] {
@@ -156,7 +168,7 @@ async fn version_discovery_and_new_images_point_at_the_edge_whatever_the_upstrea
         let made = cloud.login(OWNER).await.create(json!({})).await.expect(201);
         let location = format!("{base}/v2/images/{}", made.field("id"));
         assert_eq!(made.header("location"), Some(location.as_str()));
-        cloud.cut().await;
+        cloud.cut_link().await;
         discovers().await;
     })
     .await;

@@ -5,13 +5,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glimpse_tests::{Fault, Line, Node, Setup, eventually};
+use glimpse_tests::{Fault, FaultProxy, Node, Setup, eventually};
 use serde_json::json;
 
-use crate::{edge_of, fresh_data, gets, status, variable};
+use crate::{assert_downloads, edge_setup, fresh_data, status, variable};
 
 /// Sets the clock offset. The file is replaced atomically, because libfaketime reads it on every clock access.
-fn set(clock: &Path, offset: &str) {
+fn set_clock_offset(clock: &Path, offset: &str) {
     let next = clock.with_extension("next");
     fs::write(&next, offset).unwrap();
     fs::rename(next, clock).unwrap();
@@ -20,8 +20,8 @@ fn set(clock: &Path, offset: &str) {
 /// Starts an edge under libfaketime, and returns it with the path of the file that holds its clock offset.
 async fn edge_with_clock(setup: Setup, url: &str) -> (Node, PathBuf) {
     let clock = setup.folder().join("clock");
-    set(&clock, "+0");
-    let edge = edge_of(setup, url)
+    set_clock_offset(&clock, "+0");
+    let edge = edge_setup(setup, url)
         .env("LD_PRELOAD", variable("GLIMPSE_FAKETIME").to_str().unwrap())
         .env("FAKETIME_TIMESTAMP_FILE", clock.to_str().unwrap())
         .env("FAKETIME_NO_CACHE", "1")
@@ -41,7 +41,7 @@ fn years(edge: &Node) -> [i32; 2] {
     [years[0], years[years.len() - 1]]
 }
 
-async fn cut(line: &Line, edge: &Node) {
+async fn cut_link(line: &FaultProxy, edge: &Node) {
     line.fail_after(Fault::Cut, 0);
     eventually("the edge is cut off", || async {
         status(edge).await["offline_seconds"].as_u64()
@@ -53,13 +53,13 @@ async fn cut(line: &Line, edge: &Node) {
 #[ignore = "needs libfaketime: cargo xtask test --stage edge"]
 async fn a_clock_that_jumps_ahead_ends_no_right() {
     let (origin, data) = (Node::start().await, fresh_data());
-    let id = origin.client().active(json!({}), data.clone()).await;
-    let line = Line::start(origin.address(), Fault::Cut, 0, 0).await;
+    let id = origin.client().create_active(json!({}), data.clone()).await;
+    let line = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
     let (edge, clock) = edge_with_clock(Setup::new(), &line.url()).await;
-    gets(&edge.client(), &id, &data).await;
-    set(&clock, "+20y");
-    cut(&line, &edge).await;
-    let answer = gets(&edge.client(), &id, &data).await;
+    assert_downloads(&edge.client(), &id, &data).await;
+    set_clock_offset(&clock, "+20y");
+    cut_link(&line, &edge).await;
+    let answer = assert_downloads(&edge.client(), &id, &data).await;
     for seconds in ["age", "glimpse-offline"] {
         assert!(answer.header(seconds).unwrap().parse::<u32>().unwrap() < 3600);
     }
@@ -74,15 +74,15 @@ async fn a_clock_that_jumps_back_makes_no_right_last_longer() {
         Setup::new().set("api.chunks", false).start().await,
         fresh_data(),
     );
-    let line = Line::start(origin.address(), Fault::Cut, 0, 0).await;
+    let line = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
     let setup = Setup::new()
         .set("edge.right_ttl", "2s")
         .set("edge.offline_grace", "4s");
     let (edge, clock) = edge_with_clock(setup, &line.url()).await;
     let (client, mut ids) = (edge.client(), Vec::new());
     for _ in 0..2 {
-        let id = origin.client().active(json!({}), data.clone()).await;
-        gets(&client, &id, &data).await;
+        let id = origin.client().create_active(json!({}), data.clone()).await;
+        assert_downloads(&client, &id, &data).await;
         ids.push(id);
     }
     let comes_to = async |id: &str, wanted: u16| {
@@ -90,9 +90,9 @@ async fn a_clock_that_jumps_back_makes_no_right_last_longer() {
         eventually("the right has ended", is_so).await;
     };
     origin.client().remove(&ids[0]).await.expect(204);
-    set(&clock, "-20y");
+    set_clock_offset(&clock, "-20y");
     comes_to(&ids[0], 404).await;
-    cut(&line, &edge).await;
+    cut_link(&line, &edge).await;
     comes_to(&ids[1], 503).await;
     let [first, last] = years(&edge);
     assert!(first - last > 15, "the clock has not jumped");

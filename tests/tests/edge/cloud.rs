@@ -3,11 +3,11 @@
 use std::{path::Path, process::Command};
 
 use bytes::Bytes;
-use glimpse_tests::{Client, Fault, Keystone, Line, Node, Script, Setup, eventually};
+use glimpse_tests::{Client, Fault, FaultProxy, Keystone, Node, Script, Setup, eventually};
 use serde_json::json;
 use tokio::sync::OnceCell;
 
-use crate::{edge_of, fresh_data, status, variable};
+use crate::{edge_setup, fresh_data, status, variable};
 
 /// A Keystone user that has a single role in one project.
 #[derive(Clone, Copy)]
@@ -28,7 +28,7 @@ const fn user(name: &'static str, project: &'static str, role: &'static str) -> 
 pub const OWNER: User = user("owner", "owners", "member");
 pub const COLLEAGUE: User = user("colleague", "owners", "member");
 pub const READER: User = user("looker", "owners", "reader");
-pub const STRANGER: User = user("stranger", "strangers", "member");
+pub const OUTSIDER: User = user("stranger", "strangers", "member");
 
 /// The public endpoint that both upstreams advertise, as if they were behind a load balancer. Nothing listens there.
 const PUBLIC_ENDPOINT: &str = "http://127.0.0.1:1";
@@ -39,12 +39,12 @@ pub async fn keystone() -> &'static Keystone {
     SHARED
         .get_or_init(async || {
             let keystone = Keystone::start().await;
-            for user in [OWNER, COLLEAGUE, READER, STRANGER] {
+            for user in [OWNER, COLLEAGUE, READER, OUTSIDER] {
                 keystone.user(user.name, user.project, &[user.role]).await;
             }
             // Glance looks up the identity endpoint in the catalog.
             let url = keystone.url();
-            (keystone.offer_as("identity", "internal", "RegionOne", &url)).await;
+            (keystone.add_service_endpoint("identity", "internal", "RegionOne", &url)).await;
             keystone
         })
         .await
@@ -56,7 +56,7 @@ pub async fn token(user: User) -> String {
 }
 
 /// Returns the `host:port` of the Glance service that all tests share.
-async fn reference() -> String {
+async fn glance_address() -> String {
     static SHARED: OnceCell<(Script, String)> = OnceCell::const_new();
     let start = async || {
         let configuration = include_str!("../../edge/reference.conf")
@@ -83,14 +83,14 @@ pub enum Upstream {
 pub struct Cloud {
     pub upstream: Upstream,
     pub edge: Node,
-    pub line: Line,
+    pub line: FaultProxy,
     address: String,
     _node: Option<Node>,
 }
 
 impl Cloud {
     /// Runs a test once for each kind of upstream, each time with a new edge configured by `setup`.
-    pub async fn each(setup: impl Fn(&Keystone) -> Setup, test: impl AsyncFn(Self)) {
+    pub async fn for_each_upstream(setup: impl Fn(&Keystone) -> Setup, test: impl AsyncFn(Self)) {
         for upstream in [Upstream::Glimpse, Upstream::Reference] {
             println!("upstream: {upstream:?}");
             test(Self::start(upstream, setup(keystone().await)).await).await;
@@ -99,7 +99,7 @@ impl Cloud {
 
     async fn start(upstream: Upstream, edge: Setup) -> Self {
         let (address, node) = match upstream {
-            Upstream::Reference => (reference().await, None),
+            Upstream::Reference => (glance_address().await, None),
             Upstream::Glimpse => {
                 let node = (keystone().await.setup())
                     .set("auth.keystone.token_cache_time", "0s")
@@ -108,10 +108,10 @@ impl Cloud {
                 (node.address(), Some(node))
             }
         };
-        let line = Line::start(address.clone(), Fault::Cut, 0, 0).await;
+        let line = FaultProxy::start(address.clone(), Fault::Cut, 0, 0).await;
         Self {
             upstream,
-            edge: edge_of(edge, &line.url()).start().await,
+            edge: edge_setup(edge, &line.url()).start().await,
             line,
             address,
             _node: node,
@@ -120,7 +120,7 @@ impl Cloud {
 
     /// Returns a client of the edge that uses the given token.
     pub fn with_token(&self, token: &str) -> Client {
-        self.edge.client().with("x-auth-token", token)
+        self.edge.client().with_header("x-auth-token", token)
     }
 
     /// Returns a client of the edge with a newly issued token.
@@ -129,33 +129,33 @@ impl Cloud {
     }
 
     /// Returns a client that talks directly to the upstream.
-    pub fn directly(&self, token: &str) -> Client {
-        Client::new(&format!("http://{}", self.address)).with("x-auth-token", token)
+    pub fn upstream_client(&self, token: &str) -> Client {
+        Client::new(&format!("http://{}", self.address)).with_header("x-auth-token", token)
     }
 
     /// Creates an image owned by [`OWNER`] directly at the upstream, and returns its ID and data.
     pub async fn image(&self, visibility: &str) -> (String, Bytes) {
-        let (owner, data) = (self.directly(&token(OWNER).await), fresh_data());
-        let id = owner.active(json!({}), data.clone()).await;
-        let admin = self.directly(&keystone().await.admin().await);
+        let (owner, data) = (self.upstream_client(&token(OWNER).await), fresh_data());
+        let id = owner.create_active(json!({}), data.clone()).await;
+        let admin = self.upstream_client(&keystone().await.admin_token().await);
         let changed = admin.replace(&id, "visibility", visibility.into()).await;
         changed.expect(200);
         (id, data)
     }
 
     /// Cuts the link and waits until the edge is offline.
-    pub async fn cut(&self) {
+    pub async fn cut_link(&self) {
         self.line.fail_after(Fault::Cut, 0);
-        self.becomes_offline(true).await;
+        self.wait_for_offline_state(true).await;
     }
 
     /// Restores the link and waits until the edge is back online.
-    pub async fn mend(&self) {
-        self.line.mend();
-        self.becomes_offline(false).await;
+    pub async fn restore_link(&self) {
+        self.line.end_outage();
+        self.wait_for_offline_state(false).await;
     }
 
-    async fn becomes_offline(&self, offline: bool) {
+    async fn wait_for_offline_state(&self, offline: bool) {
         eventually("the edge knows how its link is", async || {
             let is_offline = !status(&self.edge).await["offline_seconds"].is_null();
             (is_offline == offline).then_some(())

@@ -14,7 +14,7 @@ use glimpse_tests::{
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::{SIZE, edge_of, fresh_data, gets, is_hit, status, warms};
+use crate::{SIZE, assert_downloads, edge_setup, fresh_data, is_hit, status, warm_cache};
 
 const ID: &str = "0b0e8f6c-5a43-4c0e-9a55-3f1d1c7a9e21";
 
@@ -89,11 +89,11 @@ impl Nginx {
 
     fn edge(&self, scheme: &str, prefix: &str) -> Setup {
         let url = format!("{scheme}://127.0.0.1:{}{prefix}", self.port);
-        edge_of(Setup::new(), &url)
+        edge_setup(Setup::new(), &url)
     }
 
     /// Returns the protocol and body size of each response that nginx has sent.
-    fn answers(&self) -> Vec<(String, usize)> {
+    fn logged_responses(&self) -> Vec<(String, usize)> {
         let log = fs::read_to_string(self.dir.path().join("answers")).unwrap();
         let lines = log.lines().filter_map(|line| line.split_once(' '));
         lines
@@ -103,20 +103,20 @@ impl Nginx {
 
     /// Reads a range of the uncached image through the edge, then downloads the whole image until it is a cache hit
     /// verified by its hash.
-    async fn is_read_through(&self, edge: &Node) {
+    async fn assert_read_through(&self, edge: &Node) {
         let client = caller(edge);
         let part = client.range(ID, "bytes=3145000-3146999").await.expect(206);
         assert!(part.body == self.data[3_145_000..3_147_000] && !is_hit(&part));
-        assert_eq!(warms(&client, ID, &self.data).await, "hash");
+        assert_eq!(warm_cache(&client, ID, &self.data).await, "hash");
         assert_eq!(client.show(ID).await.expect(200).json()["size"], SIZE);
         let unknown = uuid::Uuid::new_v4().to_string();
         client.download(&unknown).await.expect(404);
     }
 
     /// Reads the image through the edge, and asserts that nginx sent the data only once and over the given protocol.
-    async fn is_read_once_through(&self, edge: &Node, protocol: &str) {
-        self.is_read_through(edge).await;
-        let answers = self.answers();
+    async fn assert_fetched_once(&self, edge: &Node, protocol: &str) {
+        self.assert_read_through(edge).await;
+        let answers = self.logged_responses();
         assert!(answers.iter().all(|one| one.0 == protocol), "{answers:?}");
         let sent: usize = answers.iter().map(|(_, bytes)| bytes).sum();
         assert!((SIZE..SIZE + SIZE / 10).contains(&sent), "{answers:?}");
@@ -131,7 +131,7 @@ impl Drop for Nginx {
 }
 
 fn caller(edge: &Node) -> Client {
-    edge.client().with("x-auth-token", "any")
+    edge.client().with_header("x-auth-token", "any")
 }
 
 #[tokio::test]
@@ -144,7 +144,7 @@ async fn a_file_at_the_url_of_an_image_is_fetched_once_also_below_a_path_prefix(
         };
         let nginx = Nginx::start(options).await;
         let edge = nginx.edge("http", prefix).start().await;
-        nginx.is_read_once_through(&edge, "HTTP/1.1").await;
+        nginx.assert_fetched_once(&edge, "HTTP/1.1").await;
     }
 }
 
@@ -159,7 +159,7 @@ async fn with_tls_of_a_private_authority_http2_is_spoken_where_it_is_offered() {
         let nginx = Nginx::start(options).await;
         let edge = nginx.edge("https", "");
         let edge = edge.set("edge.ca_file", &*nginx.authority).start().await;
-        nginx.is_read_once_through(&edge, protocol).await;
+        nginx.assert_fetched_once(&edge, protocol).await;
     }
 }
 
@@ -172,7 +172,7 @@ async fn http2_without_tls_is_spoken_on_wish() {
     };
     let nginx = Nginx::start(options).await;
     let edge = nginx.edge("http", "").set("edge.http2_only", true);
-    (nginx.is_read_once_through(&edge.start().await, "HTTP/2.0")).await;
+    (nginx.assert_fetched_once(&edge.start().await, "HTTP/2.0")).await;
 }
 
 #[tokio::test]
@@ -193,7 +193,7 @@ async fn with_http2_clients_that_take_nothing_hold_up_no_other() {
         standing.push(download);
     }
     assert!(caller(&edge).get(&path).await.expect(200).body == nginx.data);
-    nginx.is_read_through(&edge).await;
+    nginx.assert_read_through(&edge).await;
 }
 
 #[tokio::test]
@@ -207,9 +207,9 @@ async fn an_upstream_without_ranges_gives_ranges_at_the_edge() {
     let directly = Client::new(&format!("http://127.0.0.1:{}", nginx.port));
     directly.range(ID, "bytes=1-9").await.expect(200);
     let edge = nginx.edge("http", "").start().await;
-    nginx.is_read_through(&edge).await;
-    let another = edge.client().with("x-auth-token", "another");
-    assert!(is_hit(&gets(&another, ID, &nginx.data).await));
+    nginx.assert_read_through(&edge).await;
+    let another = edge.client().with_header("x-auth-token", "another");
+    assert!(is_hit(&assert_downloads(&another, ID, &nginx.data).await));
 }
 
 #[tokio::test]
@@ -240,6 +240,6 @@ async fn no_request_goes_to_a_certificate_of_an_unknown_authority_or_for_another
         assert!(cause.contains("certificate"), "{cause}");
         caller(&edge).download(ID).await.expect(503);
         caller(&edge).list("").await;
-        assert_eq!(nginx.answers(), []);
+        assert_eq!(nginx.logged_responses(), []);
     }
 }

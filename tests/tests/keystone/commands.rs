@@ -3,8 +3,8 @@
 use std::fs;
 
 use glimpse_tests::{
-    Fault, Keystone, Line, Node, Output, PASSWORD, Page, Setup, TestCertificate, Web, eventually,
-    free_port, glimpse, random_bytes,
+    Fault, FaultProxy, Keystone, Node, Output, PASSWORD, Setup, TestCertificate, WebPage,
+    WebServer, eventually, free_port, glimpse, random_bytes,
 };
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -30,22 +30,24 @@ async fn run(folder: &TempDir, words: &[&str], environment: &[(&str, &str)]) -> 
     output
 }
 
-fn told(output: &Output) -> Value {
+fn json_output(output: &Output) -> Value {
     assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
     serde_json::from_str(&output.stdout).unwrap()
 }
 
-fn fails(output: &Output, words: &str) {
+fn assert_fails(output: &Output, words: &str) {
     assert_eq!(output.code, Some(1), "{}", output.stdout);
     assert!(output.stderr.contains(words), "{}", output.stderr);
 }
 
 /// Registers the node as the public endpoint of a region, along with an unreachable internal endpoint.
-async fn publish(keystone: &Keystone, node: &Node, region: &str) {
+async fn register_endpoint(keystone: &Keystone, node: &Node, region: &str) {
     let url = format!("http://{}", node.address());
-    keystone.publish("public", region, &url).await;
+    keystone.add_image_endpoint("public", region, &url).await;
     let nowhere = "http://127.0.0.1:1";
-    keystone.publish("internal", region, nowhere).await;
+    keystone
+        .add_image_endpoint("internal", region, nowhere)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -54,7 +56,7 @@ async fn commands_log_in_by_every_way_and_find_the_node_in_the_catalog() {
     let keystone = shared().await;
     let (user, project) = keystone.user("operator", "office", &["member"]).await;
     let node = keystone.setup().start().await;
-    publish(keystone, &node, "Here").await;
+    register_endpoint(keystone, &node, "Here").await;
     let token = keystone.token("operator", "office").await;
     let path = format!("/users/{user}/application_credentials");
     let body = json!({"application_credential": {"name": "cli"}});
@@ -90,7 +92,7 @@ async fn commands_log_in_by_every_way_and_find_the_node_in_the_catalog() {
         ("OS_PROJECT_DOMAIN_ID", "default"),
         ("OS_REGION_NAME", "Here"),
     ];
-    let image = told(&run(&folder, &words, &variables).await);
+    let image = json_output(&run(&folder, &words, &variables).await);
     assert_eq!(
         (&image["owner"], &image["size"]),
         (&json!(project), &json!(4))
@@ -101,30 +103,30 @@ async fn commands_log_in_by_every_way_and_find_the_node_in_the_catalog() {
         run(&folder, &[&words, more].concat(), variables).await
     };
     for cloud in ["password", "credential"] {
-        let found = told(&shown(&["--os-cloud", cloud], &[]).await);
+        let found = json_output(&shown(&["--os-cloud", cloud], &[]).await);
         assert_eq!(found["id"], image["id"], "{cloud}");
     }
     let regions = [("OS_CLOUD", "regions")];
-    told(&shown(&["--os-region-name", "Here"], &regions).await);
-    fails(&shown(&[], &regions).await, "no public endpoint");
+    json_output(&shown(&["--os-region-name", "Here"], &regions).await);
+    assert_fails(&shown(&[], &regions).await, "no public endpoint");
     let internal = ["--os-cloud", "password", "--os-interface", "internal"];
-    fails(&shown(&internal, &[]).await, "http://127.0.0.1:1: ");
+    assert_fails(&shown(&internal, &[]).await, "http://127.0.0.1:1: ");
     let token = [
         ("OS_AUTH_URL", url.as_str()),
         ("OS_TOKEN", &token),
         ("OS_REGION_NAME", "Here"),
     ];
-    told(&shown(&[], &token).await);
+    json_output(&shown(&[], &token).await);
     let project = [&token[..], &[("OS_PROJECT_NAME", "office")]].concat();
-    told(&shown(&[], &project).await);
+    json_output(&shown(&[], &project).await);
     let direct = format!("http://{}", node.address());
-    told(&shown(&["--endpoint", &direct], &token[1..2]).await);
-    fails(
+    json_output(&shown(&["--endpoint", &direct], &token[1..2]).await);
+    assert_fails(
         &shown(&["--endpoint", &direct], &[]).await,
         "401 Unauthorized",
     );
     let wrong = [&variables[..], &[("OS_PASSWORD", "guessed")]].concat();
-    fails(
+    assert_fails(
         &shown(&[], &wrong).await,
         "refuses the login: 401 Unauthorized: The request you have made",
     );
@@ -144,18 +146,18 @@ async fn commands_log_in_by_every_way_and_find_the_node_in_the_catalog() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
 async fn a_member_follows_an_import_past_its_token_and_cancels_it() {
-    let keystone = Keystone::with_tokens_of(8).await;
+    let keystone = Keystone::with_token_lifetime(8).await;
     keystone.user("operator", "office", &["member"]).await;
     let node = keystone.setup().http_store("web").start().await;
-    publish(&keystone, &node, "RegionOne").await;
+    register_endpoint(&keystone, &node, "RegionOne").await;
     let url = keystone.url();
     let auth = json!({
         "auth_url": url, "username": "operator", "project_name": "office", "password": PASSWORD,
     });
     let folder = folder(&json!({"only": {"auth": auth}}));
-    let web = Web::serve(Page::new(random_bytes(4 * MIB, 1))).await;
+    let web = WebServer::serve(WebPage::new(random_bytes(4 * MIB, 1))).await;
     let address = format!("127.0.0.1:{}", web.port);
-    let line = Line::start(address, Fault::Stand, MIB as u64, 1).await;
+    let line = FaultProxy::start(address, Fault::Stall, MIB as u64, 1).await;
     let uri = format!("{}/image", line.url());
     let create = [
         "image",
@@ -167,12 +169,12 @@ async fn a_member_follows_an_import_past_its_token_and_cancels_it() {
         "-o",
         "json",
     ];
-    told(&run(&folder, &create, &[]).await);
+    json_output(&run(&folder, &create, &[]).await);
     let import = ["image", "import", "slow", "--uri", &uri, "--wait"];
     let cancelled = async {
         let list = ["task", "list", "--image", "slow", "-o", "json"];
         let task = eventually("a task", async || {
-            let tasks = told(&run(&folder, &list, &[]).await);
+            let tasks = json_output(&run(&folder, &list, &[]).await);
             tasks[0]["id"].as_str().map(str::to_owned)
         })
         .await;
@@ -186,7 +188,7 @@ async fn a_member_follows_an_import_past_its_token_and_cancels_it() {
         assert_eq!(output.code, Some(0), "{}", output.stdout);
     };
     let (output, ()) = tokio::join!(run(&folder, &import, &[]), cancelled);
-    fails(&output, "The task was cancelled.");
+    assert_fails(&output, "The task was cancelled.");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -203,7 +205,7 @@ async fn a_node_with_a_certificate_of_its_own_is_trusted_by_cacert_only() {
         .start()
         .await;
     let url = format!("https://{}/v2", node.address());
-    keystone.publish("public", "Secure", &url).await;
+    keystone.add_image_endpoint("public", "Secure", &url).await;
     let auth = json!({
         "auth_url": keystone.url(), "username": "operator", "project_name": "office",
         "password": PASSWORD,
@@ -221,7 +223,7 @@ async fn a_node_with_a_certificate_of_its_own_is_trusted_by_cacert_only() {
         )
         .await
     };
-    fails(&list(&["plain"]).await, "certificate");
+    assert_fails(&list(&["plain"]).await, "certificate");
     for words in [
         &["plain", "--cacert", &text(&cert)][..],
         &["plain", "--insecure"],
@@ -239,7 +241,7 @@ async fn an_edge_is_set_up_from_the_catalog_and_filled_by_a_login() {
     let keystone = shared().await;
     keystone.user("placer", "branch", &["member"]).await;
     let node = keystone.setup().start().await;
-    publish(keystone, &node, "Centre").await;
+    register_endpoint(keystone, &node, "Centre").await;
     let auth = json!({"auth_url": keystone.url(), "username": "placer", "password": PASSWORD, "project_name": "branch"});
     let folder = folder(&json!({"centre": {"auth": auth, "region_name": "Centre"}}));
     let [listen, admin] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
@@ -254,10 +256,12 @@ async fn an_edge_is_set_up_from_the_catalog_and_filled_by_a_login() {
     let edge = Setup::new().set("edge.upstream", upstream).start().await;
     let token = keystone.token("placer", "branch").await;
     let private = json!({"name": "disk", "visibility": "private"});
-    with_token(&node, &token).active(private, "data").await;
+    with_token(&node, &token)
+        .create_active(private, "data")
+        .await;
     let url = format!("http://{}", edge.address());
     let words = ["edge", "prefetch", "disk", "--edge", &url, "-o", "json"];
     assert_eq!(run(&folder, &words, &[]).await.code, Some(1));
-    let report = told(&run(&folder, &words, &[("OS_CLOUD", "centre")]).await);
+    let report = json_output(&run(&folder, &words, &[("OS_CLOUD", "centre")]).await);
     assert_eq!(report[0]["result"], "held");
 }

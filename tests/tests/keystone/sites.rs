@@ -3,8 +3,8 @@
 use std::fs;
 
 use glimpse_tests::{
-    Client, Fault, Line, PASSWORD, TestCertificate, command, eventually, random_bytes,
-    sites::{seen, settles, to_site},
+    Client, Fault, FaultProxy, PASSWORD, TestCertificate, command, eventually, random_bytes,
+    sites::{comparable_image, to_site, wait_for_backlog},
 };
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -34,9 +34,9 @@ async fn command_and_worker_log_in_to_each_site_by_itself_and_again_when_their_t
         .set("api.tls.key", key.to_str().unwrap())
         .start()
         .await;
-    let line = Line::start(far.address(), Fault::Cut, 0, 0).await;
+    let line = FaultProxy::start(far.address(), Fault::Cut, 0, 0).await;
     let secure = line.url().replace("http:", "https:");
-    keystone.publish("public", "Far", &secure).await;
+    keystone.add_image_endpoint("public", "Far", &secure).await;
     let clouds = far.folder().join("clouds.yaml");
     let text = json!({"clouds": {
         "near": {"region_name": "Near", "auth": {
@@ -52,22 +52,27 @@ async fn command_and_worker_log_in_to_each_site_by_itself_and_again_when_their_t
     let near = to_site(setup(), "", &format!(", credentials = {clouds:?}"));
     let near = near.start().await;
     let plain = format!("http://{}", near.address());
-    keystone.publish("public", "Near", &plain).await;
+    keystone.add_image_endpoint("public", "Near", &plain).await;
     let watcher = keystone.token("watcher", "sites").await;
     let here = with_token(&near, &watcher);
     let there = Client::secure(&format!("https://{}", far.address()), &certificate, None);
-    let (anybody, there) = (there.clone(), there.with("x-auth-token", &watcher));
+    let (anybody, there) = (there.clone(), there.with_header("x-auth-token", &watcher));
 
-    let kept = here.active(json!({"os_distro": "debian"}), "data").await;
-    settles(&near, 0).await;
-    assert_eq!(seen(&there, &kept).await, seen(&here, &kept).await);
+    let kept = here
+        .create_active(json!({"os_distro": "debian"}), "data")
+        .await;
+    wait_for_backlog(&near, 0).await;
+    assert_eq!(
+        comparable_image(&there, &kept).await,
+        comparable_image(&here, &kept).await
+    );
 
     // Cut the link in the middle of an upload. While the command waits to retry, invalidate all tokens of both of its
     // users.
     let data = random_bytes(2 * MIB, 1);
-    let id = here.active(json!({}), data.clone()).await;
+    let id = here.create_active(json!({}), data.clone()).await;
     line.fail_after(Fault::Cut, MIB as u64);
-    let until = line.moved() + MIB as u64 / 2;
+    let until = line.bytes_forwarded() + MIB as u64 / 2;
     let words = [
         "replicate",
         "livecopy",
@@ -78,16 +83,16 @@ async fn command_and_worker_log_in_to_each_site_by_itself_and_again_when_their_t
     ];
     let running = command(far.folder(), &words, &[]).spawn().unwrap();
     eventually("data to cross", async || {
-        (line.moved() > until).then_some(())
+        (line.bytes_forwarded() > until).then_some(())
     })
     .await;
-    let admin = keystone.admin().await;
+    let admin = keystone.admin_token().await;
     for (user, name, site) in [
         (reader, "fetcher", near.client()),
         (writer, "bringer", anybody),
     ] {
         // The node caches this token later than the command's, so once this one is rejected, the command's is too.
-        let later = site.with("x-auth-token", &keystone.token(name, "sites").await);
+        let later = site.with_header("x-auth-token", &keystone.token(name, "sites").await);
         later.list("").await.expect(200);
         let (path, change) = (
             format!("/users/{user}"),
@@ -102,18 +107,18 @@ async fn command_and_worker_log_in_to_each_site_by_itself_and_again_when_their_t
         .await;
         // Keystone's timestamps have one-second resolution, so it also revokes tokens issued in the same second.
         eventually("a new token to hold", async || {
-            let new = site.with("x-auth-token", &keystone.token(name, "sites").await);
+            let new = site.with_header("x-auth-token", &keystone.token(name, "sites").await);
             (new.list("").await.status == 200).then_some(())
         })
         .await;
     }
-    line.mend();
+    line.end_outage();
     let output = running.wait_with_output().await.unwrap();
     assert!(output.status.success(), "{output:?}");
     assert!(there.download(&id).await.body == data);
 
     here.remove(&kept).await.expect(204);
-    settles(&near, 0).await;
+    wait_for_backlog(&near, 0).await;
     there.show(&kept).await.expect(404);
     let secret = made.get("secret").and_then(Value::as_str).unwrap();
     let said = format!("{}{}", near.log(), String::from_utf8_lossy(&output.stderr));

@@ -3,10 +3,10 @@
 use glimpse_tests::{Client, Persona};
 use serde_json::Value;
 
-use super::Rules;
+use super::Model;
 use crate::step::Listing;
 
-impl Rules {
+impl Model {
     /// Asserts that listing and showing every image as this caller matches the model.
     pub(crate) async fn compare_all(&self, client: &Client, who: &Persona) {
         for (sort, limit, query) in [
@@ -21,7 +21,7 @@ impl Rules {
                 ..Listing::default()
             };
             let listed = client.list_all(query).await;
-            let wanted = self.walked(who, &listing);
+            let wanted = self.all_pages(who, &listing);
             assert_eq!(listed, wanted, "{} {query}", who.user);
         }
         for id in self.ids() {

@@ -4,16 +4,19 @@ use std::cmp::Ordering;
 
 use glimpse_tests::Persona;
 
-use super::{Body, Image, PAGE, Rules, Wanted, answered, finds, is_admin, owns, refused, sees};
+use super::{
+    Expected, ExpectedBody, Image, Model, PAGE, can_see, expect_error, expect_success, is_admin,
+    lookup_finds, owns,
+};
 use crate::step::Listing;
 
-impl Rules {
-    pub(super) fn list(&self, who: &Persona, listing: &Listing) -> Wanted {
+impl Model {
+    pub(super) fn list(&self, who: &Persona, listing: &Listing) -> Expected {
         let mut rows = self.rows(who, listing);
         if let Some(marker) = &listing.marker {
             let marker = self.images.get(marker);
-            let Some(marker) = marker.filter(|image| finds(who, image)) else {
-                return refused(&[400]);
+            let Some(marker) = marker.filter(|image| lookup_finds(who, image)) else {
+                return expect_error(&[400]);
             };
             // The marker defines the position even if the filters exclude the marker image.
             rows.retain(|image| self.order_of(listing, image, marker).is_gt());
@@ -22,23 +25,23 @@ impl Rules {
         let full = limit > 0 && rows.len() >= limit;
         rows.truncate(limit);
         // Images that the policy hides are removed from the page and not replaced.
-        rows.retain(|image| sees(who, image));
+        rows.retain(|image| can_see(who, image));
         let ids: Vec<String> = rows.into_iter().map(|image| image.id.clone()).collect();
         // A full page has a `next` link, even if the next page is empty. If the policy hides a whole page, the listing
         // ends there even though more images may follow.
         let next = full && !ids.is_empty();
-        answered(200, Body::Ids { ids, next })
+        expect_success(200, ExpectedBody::Ids { ids, next })
     }
 
     /// Returns the IDs that a client gets by following all pages of a listing.
-    pub(crate) fn walked(&self, who: &Persona, listing: &Listing) -> Vec<String> {
+    pub(crate) fn all_pages(&self, who: &Persona, listing: &Listing) -> Vec<String> {
         let rows = self.rows(who, listing);
         let (mut ids, mut at) = (Vec::new(), 0);
         loop {
             let page = &rows[at..rows.len().min(at + listing.limit)];
-            let shown = page.iter().filter(|image| sees(who, image));
+            let shown = page.iter().filter(|image| can_see(who, image));
             ids.extend(shown.map(|image| image.id.clone()));
-            match page.iter().rposition(|image| sees(who, image)) {
+            match page.iter().rposition(|image| can_see(who, image)) {
                 Some(last) if page.len() == listing.limit => at += last + 1,
                 _ => return ids,
             }
@@ -47,9 +50,9 @@ impl Rules {
 
     /// Returns the images that the listing's query finds, in sort order, before the policy is applied.
     fn rows(&self, who: &Persona, listing: &Listing) -> Vec<&Image> {
-        let member_status = listing.asked("member_status").unwrap_or("accepted");
-        let visibility = listing.asked("visibility").unwrap_or_default();
-        let hidden = listing.asked("os_hidden") == Some("true");
+        let member_status = listing.filter_value("member_status").unwrap_or("accepted");
+        let visibility = listing.filter_value("visibility").unwrap_or_default();
+        let hidden = listing.filter_value("os_hidden") == Some("true");
         let listed = self.images.values().filter(|image| {
             let own = owns(who, image);
             let shared = image.visibility == "shared"

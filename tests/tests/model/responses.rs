@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use glimpse_tests::{Answer, md5_hex, sha512_hex};
+use glimpse_tests::{TestResponse, md5_hex, sha512_hex};
 use serde_json::{Value, json};
 
-use super::{Body, Image, Rules, Wanted};
+use super::{Expected, ExpectedBody, Image, Model};
 
-impl Wanted {
+impl Expected {
     /// Returns an error that describes the first difference between the response and the expectation.
-    pub(crate) fn compare(&self, answer: &Answer, rules: &Rules) -> Result<(), String> {
+    pub(crate) fn compare(&self, answer: &TestResponse, rules: &Model) -> Result<(), String> {
         if !self.statuses.contains(&answer.status) {
             return Err(format!("the model wants {:?}", self.statuses));
         }
@@ -17,8 +17,8 @@ impl Wanted {
             return Ok(());
         }
         match &self.body {
-            Body::Any => Ok(()),
-            Body::Image(id) => {
+            ExpectedBody::Any => Ok(()),
+            ExpectedBody::Image(id) => {
                 let id = if id.is_empty() {
                     answer.field("id")
                 } else {
@@ -30,9 +30,11 @@ impl Wanted {
                     .ok_or("no such image")?
                     .compare(&answer.json())
             }
-            Body::Bytes(bytes) if answer.body == bytes[..] => Ok(()),
-            Body::Bytes(bytes) => Err(format!("other bytes than the {} uploaded", bytes.len())),
-            Body::Ids { ids, next } => {
+            ExpectedBody::Bytes(bytes) if answer.body == bytes[..] => Ok(()),
+            ExpectedBody::Bytes(bytes) => {
+                Err(format!("other bytes than the {} uploaded", bytes.len()))
+            }
+            ExpectedBody::Ids { ids, next } => {
                 if &answer.ids("images") != ids {
                     return Err(format!("the model lists {ids:?}"));
                 }
@@ -43,7 +45,7 @@ impl Wanted {
                     Err(format!("next is there: {has_next}"))
                 }
             }
-            Body::Members(rows) => {
+            ExpectedBody::Members(rows) => {
                 let json = answer.json();
                 let shown = json["members"].as_array().ok_or("no members")?;
                 let text = |row: &Value, key: &str| row[key].as_str().unwrap_or("").to_owned();

@@ -1,15 +1,15 @@
 //! An in-memory model of the Image API: which caller may do what in which state, and with what result.
 //!
 //! When a request breaks several rules at once, it is not always specified which error wins, so an expectation is a set
-//! of statuses. [`Rules::apply`] prepares a change, and [`Rules::learn`] commits it once the node reports success.
+//! of statuses. [`Model::apply`] prepares a change, and [`Model::commit`] commits it once the node reports success.
 
-mod responses;
 mod final_check;
 mod listing;
+mod responses;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use glimpse_tests::{Answer, Persona, Setup};
+use glimpse_tests::{Persona, Setup, TestResponse};
 use serde_json::Value;
 
 use crate::step::{Operation, Step};
@@ -40,13 +40,13 @@ pub(crate) struct Image {
 }
 
 /// The expected response to a request.
-pub(crate) struct Wanted {
+pub(crate) struct Expected {
     statuses: Vec<u16>,
-    body: Body,
+    body: ExpectedBody,
 }
 
 /// The expected body of a successful response.
-enum Body {
+enum ExpectedBody {
     Any,
     Image(String),
     Bytes(Vec<u8>),
@@ -60,7 +60,7 @@ enum Body {
 
 /// The model's state of the whole service.
 #[derive(Default)]
-pub(crate) struct Rules {
+pub(crate) struct Model {
     /// The projects that can own images.
     projects: Vec<String>,
     /// The storage quota of each project, in bytes.
@@ -72,14 +72,14 @@ pub(crate) struct Rules {
     /// The strong `ETag`s seen for each image, oldest first.
     tags: BTreeMap<String, Vec<String>>,
     /// For each image, whether the last `ETag` seen is still current.
-    currency: BTreeMap<String, Currency>,
+    currency: BTreeMap<String, EtagFreshness>,
     /// The change that the current step makes if it succeeds.
     pending: Option<Pending>,
 }
 
 /// What the model knows about the last `ETag` seen for an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Currency {
+enum EtagFreshness {
     /// The `ETag` belongs to the current version of the record.
     Current,
     /// A no-op update followed, and it is unspecified whether that changes the `ETag`.
@@ -111,12 +111,12 @@ fn may_modify(who: &Persona, image: &Image) -> bool {
     is_admin(who) || (is_member(who) && owns(who, image))
 }
 
-/// Returns whether the lookup finds the image for this caller. The policy check in [`sees`] comes afterwards.
-fn finds(who: &Persona, image: &Image) -> bool {
-    image.owner.is_none() || sees(who, image)
+/// Returns whether the lookup finds the image for this caller. The policy check in [`can_see`] comes afterwards.
+fn lookup_finds(who: &Persona, image: &Image) -> bool {
+    image.owner.is_none() || can_see(who, image)
 }
 
-fn sees(who: &Persona, image: &Image) -> bool {
+fn can_see(who: &Persona, image: &Image) -> bool {
     is_admin(who)
         || owns(who, image)
         || matches!(image.visibility.as_str(), "public" | "community")
@@ -124,21 +124,21 @@ fn sees(who: &Persona, image: &Image) -> bool {
             && (image.owner.is_none() || image.members.contains_key(&who.project)))
 }
 
-fn refused(statuses: &[u16]) -> Wanted {
-    Wanted {
+fn expect_error(statuses: &[u16]) -> Expected {
+    Expected {
         statuses: statuses.to_vec(),
-        body: Body::Any,
+        body: ExpectedBody::Any,
     }
 }
 
-fn answered(status: u16, body: Body) -> Wanted {
-    Wanted {
+fn expect_success(status: u16, body: ExpectedBody) -> Expected {
+    Expected {
         statuses: vec![status],
         body,
     }
 }
 
-impl Rules {
+impl Model {
     /// Creates the model of a service that has no images yet.
     pub(crate) fn new(projects: Vec<String>, storage_quota: usize) -> Self {
         Self {
@@ -149,7 +149,7 @@ impl Rules {
     }
 
     /// Configures a node with the limits that the model assumes.
-    pub(crate) fn limit(setup: Setup, storage_quota: usize) -> Setup {
+    pub(crate) fn apply_limits(setup: Setup, storage_quota: usize) -> Setup {
         let number = |value: usize| i64::try_from(value).expect("a small number");
         setup
             .set("limits.image_tag_quota", number(TAG_QUOTA))
@@ -182,11 +182,11 @@ impl Rules {
 
     /// Returns the image if it is visible to the caller.
     pub(crate) fn visible(&self, who: &Persona, id: &str) -> Option<&Image> {
-        self.images.get(id).filter(|image| sees(who, image))
+        self.images.get(id).filter(|image| can_see(who, image))
     }
 
     /// Returns the `ETag`s seen for an image, oldest first.
-    pub(crate) fn tags_seen(&self, id: &str) -> &[String] {
+    pub(crate) fn etags_seen(&self, id: &str) -> &[String] {
         self.tags.get(id).map_or(&[], Vec::as_slice)
     }
 
@@ -196,18 +196,18 @@ impl Rules {
     }
 
     /// Commits the step's pending change if the response reports success.
-    pub(crate) fn learn(&mut self, step: &Step, answer: &Answer) {
+    pub(crate) fn commit(&mut self, step: &Step, answer: &TestResponse) {
         let pending = self.pending.take();
         if !(200..300).contains(&answer.status) {
             return;
         }
         if let Some(pending) = pending {
-            self.take_over(pending, step, answer);
+            self.commit_pending(pending, step, answer);
         }
         if let (Step::Show { id } | Step::Patch { id, .. }, Some(tag)) =
             (step, answer.header("etag"))
         {
-            self.currency.insert(id.clone(), Currency::Current);
+            self.currency.insert(id.clone(), EtagFreshness::Current);
             let seen = self.tags.entry(id.clone()).or_default();
             if seen.last().is_none_or(|last| last != tag) {
                 seen.push(tag.to_owned());
@@ -215,7 +215,7 @@ impl Rules {
         }
     }
 
-    fn take_over(&mut self, pending: Pending, step: &Step, answer: &Answer) {
+    fn commit_pending(&mut self, pending: Pending, step: &Step, answer: &TestResponse) {
         match pending {
             Pending::Put(mut image) => {
                 if matches!(step, Step::Create { .. }) {
@@ -229,7 +229,7 @@ impl Rules {
                     Step::Share { .. } | Step::Unshare { .. } | Step::Decide { .. }
                 );
                 if !of_members {
-                    self.outdate(&image);
+                    self.mark_etag_stale(&image);
                 }
                 self.images.insert(image.id.clone(), *image);
             }
@@ -250,19 +250,21 @@ impl Rules {
     }
 
     /// Records how a change to `image` affects the last `ETag` seen.
-    fn outdate(&mut self, image: &Image) {
+    fn mark_etag_stale(&mut self, image: &Image) {
         let same = self.images.get(&image.id) == Some(image);
         let currency = self.currency.entry(image.id.clone());
         currency.and_modify(|known| {
             *known = match known {
-                Currency::Current | Currency::Unknown if same => Currency::Unknown,
-                Currency::Current | Currency::Unknown | Currency::Past => Currency::Past,
+                EtagFreshness::Current | EtagFreshness::Unknown if same => EtagFreshness::Unknown,
+                EtagFreshness::Current | EtagFreshness::Unknown | EtagFreshness::Past => {
+                    EtagFreshness::Past
+                }
             }
         });
     }
 
     /// Returns the expected response to a step for this caller, and prepares the step's change.
-    pub(crate) fn apply(&mut self, who: &Persona, step: &Step) -> Wanted {
+    pub(crate) fn apply(&mut self, who: &Persona, step: &Step) -> Expected {
         let mut wanted = self.unconditional(who, step);
         let (Step::Patch { id, tag, .. } | Step::Delete { id, tag }) = step else {
             return wanted;
@@ -270,27 +272,27 @@ impl Rules {
         let (Some(tag), Some(_)) = (tag, self.visible(who, id)) else {
             return wanted;
         };
-        let last = self.tags_seen(id).last() == Some(tag);
+        let last = self.etags_seen(id).last() == Some(tag);
         match self.currency.get(id) {
-            Some(Currency::Current) if last => {}
+            Some(EtagFreshness::Current) if last => {}
             // A change based on a stale `ETag` must be rejected.
-            Some(Currency::Current | Currency::Past) => {
+            Some(EtagFreshness::Current | EtagFreshness::Past) => {
                 wanted.statuses.retain(|status| *status >= 400);
                 wanted.statuses.push(412);
                 self.pending = None;
             }
             // An `ETag` older than the last one seen can never be current again.
-            Some(Currency::Unknown) if !last => {
+            Some(EtagFreshness::Unknown) if !last => {
                 wanted.statuses.retain(|status| *status >= 400);
                 wanted.statuses.push(412);
                 self.pending = None;
             }
-            Some(Currency::Unknown) | None => wanted.statuses.push(412),
+            Some(EtagFreshness::Unknown) | None => wanted.statuses.push(412),
         }
         wanted
     }
 
-    fn unconditional(&mut self, who: &Persona, step: &Step) -> Wanted {
+    fn unconditional(&mut self, who: &Persona, step: &Step) -> Expected {
         self.pending = None;
         match step {
             Step::Create { body } => self.create(who, body),
@@ -313,22 +315,25 @@ impl Rules {
                     Step::Patch { id, operations, .. } => {
                         // A change to a read-only attribute is rejected before the lookup. A change of owner is
                         // rejected before the policy hides an image that has no owner.
-                        let is_found = self.images.get(id).is_some_and(|image| finds(who, image));
+                        let is_found = self
+                            .images
+                            .get(id)
+                            .is_some_and(|image| lookup_finds(who, image));
                         let is_first = |one: &Operation| {
                             one.key == "status" || (one.key == "owner" && is_found)
                         };
                         match operations.iter().any(is_first) {
-                            true => refused(&[403, 404]),
-                            false => refused(&[404]),
+                            true => expect_error(&[403, 404]),
+                            false => expect_error(&[404]),
                         }
                     }
-                    _ => refused(&[404]),
+                    _ => expect_error(&[404]),
                 },
             },
         }
     }
 
-    fn create(&mut self, who: &Persona, body: &Value) -> Wanted {
+    fn create(&mut self, who: &Persona, body: &Value) -> Expected {
         let text = |key: &str| body.get(key).and_then(Value::as_str).map(str::to_owned);
         let flag = |key: &str| body.get(key).and_then(Value::as_bool).unwrap_or(false);
         let mut image = Image {
@@ -371,7 +376,7 @@ impl Rules {
             errors.push(413);
         }
         if !errors.is_empty() {
-            return refused(&errors);
+            return expect_error(&errors);
         }
         let id = image.id.clone();
         self.pending = Some(if id.is_empty() {
@@ -379,53 +384,53 @@ impl Rules {
         } else {
             Pending::Put(Box::new(image))
         });
-        answered(201, Body::Image(id))
+        expect_success(201, ExpectedBody::Image(id))
     }
 
-    fn on_image(&mut self, who: &Persona, step: &Step, mut image: Image) -> Wanted {
+    fn on_image(&mut self, who: &Persona, step: &Step, mut image: Image) -> Expected {
         let modify = may_modify(who, &image);
         let wanted = match step {
-            Step::Show { id } => return answered(200, Body::Image(id.clone())),
+            Step::Show { id } => return expect_success(200, ExpectedBody::Image(id.clone())),
             Step::Download { range, .. } => return download(who, &image, *range),
             Step::Members { .. } => return members(who, &image),
             Step::Decide {
                 project, status, ..
-            } => decide(who, &mut image, project, status),
-            _ if !modify => return refused(&self.refusals(step, &image)),
+            } => set_member_status(who, &mut image, project, status),
+            _ if !modify => return expect_error(&self.denied_statuses(step, &image)),
             Step::Patch { operations, .. } => patch(who, &mut image, operations),
-            Step::Delete { .. } if image.protected => return refused(&[403]),
+            Step::Delete { .. } if image.protected => return expect_error(&[403]),
             Step::Delete { id, .. } => {
                 self.pending = Some(Pending::Remove(id.clone()));
-                return answered(204, Body::Any);
+                return expect_success(204, ExpectedBody::Any);
             }
             Step::Upload { data, .. } => self.upload(&mut image, data),
             Step::Tag { tag, .. } => {
                 if !image.tags.contains(tag) && image.tags.len() >= TAG_QUOTA {
-                    return refused(&[413]);
+                    return expect_error(&[413]);
                 }
                 image.tags.insert(tag.clone());
-                answered(204, Body::Any)
+                expect_success(204, ExpectedBody::Any)
             }
-            Step::Untag { tag, .. } if !image.tags.remove(tag) => return refused(&[404]),
-            Step::Untag { .. } => answered(204, Body::Any),
+            Step::Untag { tag, .. } if !image.tags.remove(tag) => return expect_error(&[404]),
+            Step::Untag { .. } => expect_success(204, ExpectedBody::Any),
             Step::Share { .. } | Step::Unshare { .. } if image.visibility != "shared" => {
-                return refused(&[403, 404]);
+                return expect_error(&[403, 404]);
             }
             Step::Share { project, .. } => share(&mut image, project),
             Step::Unshare { project, .. } if image.members.remove(project).is_none() => {
-                return refused(&[404]);
+                return expect_error(&[404]);
             }
-            Step::Unshare { .. } => answered(204, Body::Any),
+            Step::Unshare { .. } => expect_success(204, ExpectedBody::Any),
             Step::Deactivate { .. } | Step::Reactivate { .. } if image.status == "queued" => {
-                return refused(&[403]);
+                return expect_error(&[403]);
             }
             Step::Deactivate { .. } => {
                 image.status = "deactivated";
-                answered(204, Body::Any)
+                expect_success(204, ExpectedBody::Any)
             }
             Step::Reactivate { .. } => {
                 image.status = "active";
-                answered(204, Body::Any)
+                expect_success(204, ExpectedBody::Any)
             }
             Step::Create { .. } | Step::List(_) => unreachable!("names no image"),
         };
@@ -440,7 +445,7 @@ impl Rules {
     }
 
     /// Returns the acceptable statuses for a caller that can see the image but may not modify it.
-    fn refusals(&self, step: &Step, image: &Image) -> Vec<u16> {
+    fn denied_statuses(&self, step: &Step, image: &Image) -> Vec<u16> {
         match step {
             Step::Unshare { project, .. } if !image.members.contains_key(project) => vec![403, 404],
             // A member may not learn about other members.
@@ -449,7 +454,7 @@ impl Rules {
         }
     }
 
-    fn upload(&self, image: &mut Image, data: &[u8]) -> Wanted {
+    fn upload(&self, image: &mut Image, data: &[u8]) -> Expected {
         let mut errors = Vec::new();
         if image.status != "queued" {
             errors.push(409);
@@ -468,50 +473,50 @@ impl Rules {
             errors.push(413);
         }
         if !errors.is_empty() {
-            return refused(&errors);
+            return expect_error(&errors);
         }
         image.status = "active";
         image.data = Some(data.to_vec());
-        answered(204, Body::Any)
+        expect_success(204, ExpectedBody::Any)
     }
 }
 
-fn download(who: &Persona, image: &Image, range: Option<(usize, usize)>) -> Wanted {
+fn download(who: &Persona, image: &Image, range: Option<(usize, usize)>) -> Expected {
     if !is_member(who) && !is_admin(who) {
-        return refused(&[403]);
+        return expect_error(&[403]);
     }
     let Some(data) = &image.data else {
-        return answered(204, Body::Any);
+        return expect_success(204, ExpectedBody::Any);
     };
     if image.status == "deactivated" && !is_admin(who) {
-        return refused(&[403]);
+        return expect_error(&[403]);
     }
     match range {
-        None => answered(200, Body::Bytes(data.clone())),
-        Some((from, _)) if from >= data.len() => refused(&[416]),
-        Some((from, to)) => answered(
+        None => expect_success(200, ExpectedBody::Bytes(data.clone())),
+        Some((from, _)) if from >= data.len() => expect_error(&[416]),
+        Some((from, to)) => expect_success(
             206,
-            Body::Bytes(data[from..=to.min(data.len() - 1)].to_vec()),
+            ExpectedBody::Bytes(data[from..=to.min(data.len() - 1)].to_vec()),
         ),
     }
 }
 
-fn members(who: &Persona, image: &Image) -> Wanted {
+fn members(who: &Persona, image: &Image) -> Expected {
     if image.visibility != "shared" {
-        return refused(&[403]);
+        return expect_error(&[403]);
     }
     let all = is_admin(who) || owns(who, image);
     let rows = image
         .members
         .iter()
         .filter(|(project, _)| all || **project == who.project);
-    answered(
+    expect_success(
         200,
-        Body::Members(rows.map(|(a, b)| (a.clone(), b.clone())).collect()),
+        ExpectedBody::Members(rows.map(|(a, b)| (a.clone(), b.clone())).collect()),
     )
 }
 
-fn share(image: &mut Image, project: &str) -> Wanted {
+fn share(image: &mut Image, project: &str) -> Expected {
     let mut errors = Vec::new();
     if image.members.contains_key(project) {
         errors.push(409);
@@ -520,37 +525,37 @@ fn share(image: &mut Image, project: &str) -> Wanted {
         errors.push(413);
     }
     if !errors.is_empty() {
-        return refused(&errors);
+        return expect_error(&errors);
     }
     image
         .members
         .insert(project.to_owned(), "pending".to_owned());
-    answered(200, Body::Any)
+    expect_success(200, ExpectedBody::Any)
 }
 
-fn decide(who: &Persona, image: &mut Image, project: &str, status: &str) -> Wanted {
+fn set_member_status(who: &Persona, image: &mut Image, project: &str, status: &str) -> Expected {
     if image.visibility != "shared" {
-        return refused(&[403, 404]);
+        return expect_error(&[403, 404]);
     }
     let admin = is_admin(who);
     let own_row = who.project == project;
     let Some(row) = image.members.get_mut(project) else {
-        return refused(&[403, 404]);
+        return expect_error(&[403, 404]);
     };
     let may_decide = admin || (is_member(who) && own_row);
     if !may_decide {
         // The owner can see the membership but may not set its status. Other callers cannot even see it.
         return if owns(who, image) {
-            refused(&[403])
+            expect_error(&[403])
         } else {
-            refused(&[403, 404])
+            expect_error(&[403, 404])
         };
     }
     status.clone_into(row);
-    answered(200, Body::Any)
+    expect_success(200, ExpectedBody::Any)
 }
 
-fn patch(who: &Persona, image: &mut Image, operations: &[Operation]) -> Wanted {
+fn patch(who: &Persona, image: &mut Image, operations: &[Operation]) -> Expected {
     let mut errors = Vec::new();
     let mut was_over = false;
     for one in operations {
@@ -609,12 +614,12 @@ fn patch(who: &Persona, image: &mut Image, operations: &[Operation]) -> Wanted {
         errors.push(413);
     }
     if !errors.is_empty() {
-        return refused(&errors);
+        return expect_error(&errors);
     }
     // It is unspecified whether a quota that is exceeded only partway through the patch causes a rejection.
     let statuses = if was_over { vec![200, 413] } else { vec![200] };
-    Wanted {
+    Expected {
         statuses,
-        body: Body::Image(image.id.clone()),
+        body: ExpectedBody::Image(image.id.clone()),
     }
 }

@@ -1,9 +1,9 @@
 //! Generates the model test's random requests and sends them over HTTP.
 
-use glimpse_tests::{Answer, Client, Random};
+use glimpse_tests::{Client, Random, TestResponse};
 use serde_json::{Value, json};
 
-use crate::rules::Rules;
+use crate::rules::Model;
 
 /// Words for names, tags and property values. There are few, so that steps often interact.
 const WORDS: [&str; 5] = ["red", "green", "blue", "black", "white"];
@@ -86,7 +86,7 @@ pub(crate) struct Listing {
 
 impl Listing {
     /// Returns the value of the first filter with the given key.
-    pub(crate) fn asked(&self, key: &str) -> Option<&str> {
+    pub(crate) fn filter_value(&self, key: &str) -> Option<&str> {
         let mut pairs = self.filters.iter();
         let (_, value) = pairs.find(|(name, _)| name == key)?;
         Some(value)
@@ -103,7 +103,7 @@ pub(crate) struct Operation {
 
 impl Step {
     /// Generates a random request, biased toward requests that can succeed.
-    pub(crate) fn random(random: &mut Random, rules: &Rules) -> Self {
+    pub(crate) fn random(random: &mut Random, rules: &Model) -> Self {
         let known = rules.ids();
         let id = if known.is_empty() || random.one_in(30) {
             any_id(random)
@@ -125,7 +125,7 @@ impl Step {
                     .iter()
                     .rev()
                     .take(8)
-                    .filter(|id| !rules.tags_seen(id).is_empty())
+                    .filter(|id| !rules.etags_seen(id).is_empty())
                     .collect();
                 let id = if read.is_empty() || random.one_in(2) {
                     id
@@ -189,7 +189,7 @@ impl Step {
     }
 
     /// Sends the request.
-    pub(crate) async fn call(&self, client: &Client) -> Answer {
+    pub(crate) async fn call(&self, client: &Client) -> TestResponse {
         match self {
             Self::Create { body } => client.create(body.clone()).await,
             Self::Show { id } => client.show(id).await,
@@ -231,10 +231,10 @@ impl Step {
                 id,
                 project,
                 status,
-            } => client.decide(id, project, status).await,
+            } => client.set_member_status(id, project, status).await,
             Self::Members { id } => client.get(&format!("/v2/images/{id}/members")).await,
-            Self::Deactivate { id } => client.act(id, "deactivate").await,
-            Self::Reactivate { id } => client.act(id, "reactivate").await,
+            Self::Deactivate { id } => client.post_action(id, "deactivate").await,
+            Self::Reactivate { id } => client.post_action(id, "reactivate").await,
             Self::List(listing) => {
                 let mut query = format!("limit={}", listing.limit);
                 for (key, value) in &listing.filters {
@@ -255,14 +255,14 @@ impl Step {
 
 fn if_match(client: &Client, tag: Option<&String>) -> Client {
     match tag {
-        Some(tag) => client.with("if-match", tag),
+        Some(tag) => client.with_header("if-match", tag),
         None => client.clone(),
     }
 }
 
 /// Picks an `If-Match` value: none, or an `ETag` seen for this image, usually the latest.
-fn tag(random: &mut Random, rules: &Rules, id: &str) -> Option<String> {
-    let seen = rules.tags_seen(id);
+fn tag(random: &mut Random, rules: &Model, id: &str) -> Option<String> {
+    let seen = rules.etags_seen(id);
     if seen.is_empty() || random.one_in(4) {
         return None;
     }
@@ -281,7 +281,7 @@ fn any_id(random: &mut Random) -> String {
         .to_string()
 }
 
-fn new_image(random: &mut Random, rules: &Rules, known: &[String]) -> Value {
+fn new_image(random: &mut Random, rules: &Model, known: &[String]) -> Value {
     let mut body = json!({});
     if random.one_in(4) {
         let id = if random.one_in(2) && !known.is_empty() {
@@ -321,7 +321,7 @@ fn new_image(random: &mut Random, rules: &Rules, known: &[String]) -> Value {
 }
 
 /// Returns a random project, or null for no owner.
-fn owner(random: &mut Random, rules: &Rules) -> Value {
+fn owner(random: &mut Random, rules: &Model) -> Value {
     if random.one_in(3) {
         Value::Null
     } else {
@@ -329,7 +329,7 @@ fn owner(random: &mut Random, rules: &Rules) -> Value {
     }
 }
 
-fn operation(random: &mut Random, rules: &Rules) -> Operation {
+fn operation(random: &mut Random, rules: &Model) -> Operation {
     let (key, value) = match random.below(12) {
         0 => ("name", json!(random.pick(&WORDS))),
         1 | 2 => ("visibility", json!(random.pick(&VISIBILITIES))),
@@ -352,7 +352,7 @@ fn operation(random: &mut Random, rules: &Rules) -> Operation {
     }
 }
 
-fn listing(random: &mut Random, rules: &Rules, id: String) -> Listing {
+fn listing(random: &mut Random, rules: &Model, id: String) -> Listing {
     let keys = ["id", "name", "status", "size", "disk_format", "created_at"];
     let mut filters: Vec<(String, String)> = Vec::new();
     for _ in 0..random.below(4) {
@@ -370,7 +370,7 @@ fn listing(random: &mut Random, rules: &Rules, id: String) -> Listing {
     }
 }
 
-fn filter(random: &mut Random, rules: &Rules, id: &str) -> (String, String) {
+fn filter(random: &mut Random, rules: &Model, id: &str) -> (String, String) {
     let word = (*random.pick(&WORDS)).to_owned();
     let (key, value) = match random.below(15) {
         0 => ("name", word),

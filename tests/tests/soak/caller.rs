@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_tests::{Answer, Client, Keystone, Node};
+use glimpse_tests::{Client, Keystone, Node, TestResponse};
 use tokio::{sync::RwLock, time::sleep};
 
 /// The lifetime of a token, which is longer than any Keystone outage.
@@ -20,7 +20,7 @@ pub(crate) const CACHED_SECONDS: u32 = 8;
 const SLACK: Duration = Duration::from_secs(2);
 
 /// State shared by all tasks of the soak test.
-pub(crate) struct World {
+pub(crate) struct SoakState {
     pub(crate) node: Node,
     /// The task that kills Keystone holds the write lock, so that no other task calls Keystone during the outage.
     pub(crate) keystone: RwLock<Keystone>,
@@ -69,7 +69,7 @@ impl fmt::Display for Counts {
     }
 }
 
-impl World {
+impl SoakState {
     pub(crate) fn new(node: Node, keystone: Keystone) -> Self {
         Self {
             node,
@@ -87,13 +87,13 @@ impl World {
     }
 
     /// Returns whether the load should continue.
-    pub(crate) fn goes_on(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.end.get().is_none_or(|end| Instant::now() < *end)
     }
 
     /// Returns whether the response is a 503 that a Keystone outage explains. `outages` is the counter's value when the
     /// request was sent. Any other 503 is a failure.
-    pub(crate) fn is_away(&self, answer: &Answer, outages: u64) -> bool {
+    pub(crate) fn is_keystone_outage(&self, answer: &TestResponse, outages: u64) -> bool {
         let away = outages % 2 == 1 || self.outages.load(Relaxed) != outages;
         if answer.status != 503 || !away {
             return false;
@@ -106,7 +106,7 @@ impl World {
 
 /// A user of one project.
 pub(crate) struct Caller<'w> {
-    pub(crate) world: &'w World,
+    pub(crate) world: &'w SoakState,
     /// The project's ID.
     pub(crate) project: String,
     /// The user name and the project name.
@@ -116,7 +116,12 @@ pub(crate) struct Caller<'w> {
 }
 
 impl<'w> Caller<'w> {
-    pub(crate) async fn new(world: &'w World, user: &str, project: &str, roles: &[&str]) -> Self {
+    pub(crate) async fn new(
+        world: &'w SoakState,
+        user: &str,
+        project: &str,
+        roles: &[&str],
+    ) -> Self {
         let keystone = world.keystone.read().await;
         let (_, id) = keystone.user(user, project, roles).await;
         Self {
@@ -143,7 +148,7 @@ impl<'w> Caller<'w> {
             }
         }
         let client = self.world.node.client();
-        client.with("x-auth-token", &self.token)
+        client.with_header("x-auth-token", &self.token)
     }
 
     async fn renew(&mut self, keystone: &Keystone) {
@@ -165,13 +170,16 @@ impl<'w> Caller<'w> {
     }
 
     /// Sends a request, retrying as long as it fails because of a Keystone outage.
-    pub(crate) async fn ask(&mut self, say: impl AsyncFn(Client) -> Answer) -> Answer {
+    pub(crate) async fn send_with_retry(
+        &mut self,
+        say: impl AsyncFn(Client) -> TestResponse,
+    ) -> TestResponse {
         loop {
             let client = self.client().await;
             let outages = self.world.outages.load(Relaxed);
             let answer = say(client).await;
             self.world.counts.calls.fetch_add(1, Relaxed);
-            if !self.world.is_away(&answer, outages) {
+            if !self.world.is_keystone_outage(&answer, outages) {
                 return answer;
             }
             sleep(Duration::from_millis(50)).await;

@@ -8,24 +8,24 @@ use serde_json::json;
 
 use crate::{
     STORAGE_QUOTA,
-    caller::{Caller, World},
-    rules::Rules,
+    caller::{Caller, SoakState},
+    rules::Model,
     step::{Operation, Step},
 };
 
 /// The number of images at which a lane starts deleting some.
-const MANY: usize = 40;
+const MAX_IMAGES_PER_LANE: usize = 40;
 
 /// An independent stream of requests from two projects, with its own images and model. A lane never sees other lanes'
 /// images, because it skips the listings that would include them.
 pub(crate) struct Lane<'w> {
     callers: Vec<(Persona, Caller<'w>)>,
-    rules: Rules,
+    rules: Model,
     random: Random,
 }
 
 impl<'w> Lane<'w> {
-    pub(crate) async fn new(world: &'w World, number: u64, random: Random) -> Self {
+    pub(crate) async fn new(world: &'w SoakState, number: u64, random: Random) -> Self {
         let mut callers = Vec::new();
         let mut projects = Vec::new();
         for (name, roles) in [
@@ -48,23 +48,26 @@ impl<'w> Lane<'w> {
         }
         Self {
             callers,
-            rules: Rules::new(projects, STORAGE_QUOTA),
+            rules: Model::new(projects, STORAGE_QUOTA),
             random,
         }
     }
 
     pub(crate) async fn run(&mut self) {
-        while self.callers[0].1.world.goes_on() {
+        while self.callers[0].1.world.is_running() {
             let who = self.random.below(self.callers.len());
             let step = Step::random(&mut self.random, &self.rules);
             if let Step::List(listing) = &step
-                && matches!(listing.asked("visibility"), Some("community" | "all"))
+                && matches!(
+                    listing.filter_value("visibility"),
+                    Some("community" | "all")
+                )
             {
                 continue;
             }
             self.call(who, &step).await;
             let ids = self.rules.ids();
-            if ids.len() > MANY {
+            if ids.len() > MAX_IMAGES_PER_LANE {
                 self.remove(&ids[0]).await;
             }
         }
@@ -72,9 +75,11 @@ impl<'w> Lane<'w> {
 
     async fn call(&mut self, who: usize, step: &Step) {
         let (persona, caller) = &mut self.callers[who];
-        let answer = caller.ask(async |client| step.call(&client).await).await;
+        let answer = caller
+            .send_with_retry(async |client| step.call(&client).await)
+            .await;
         let wanted = self.rules.apply(persona, step);
-        self.rules.learn(step, &answer);
+        self.rules.commit(step, &answer);
         if let Err(difference) = wanted.compare(&answer, &self.rules) {
             let (status, text) = (answer.status, answer.text());
             panic!(
@@ -115,7 +120,7 @@ impl<'w> Lane<'w> {
 }
 
 /// A project that uploads, downloads and deletes larger images.
-pub(crate) struct Carrier<'w> {
+pub(crate) struct BulkClient<'w> {
     caller: Caller<'w>,
     /// The buffer from which upload data is sliced.
     bytes: Bytes,
@@ -123,8 +128,8 @@ pub(crate) struct Carrier<'w> {
     kept: Option<(String, Bytes)>,
 }
 
-impl<'w> Carrier<'w> {
-    pub(crate) async fn new(world: &'w World, number: u64, mut random: Random) -> Self {
+impl<'w> BulkClient<'w> {
+    pub(crate) async fn new(world: &'w SoakState, number: u64, mut random: Random) -> Self {
         // Clear the top bit of each byte, so that the data cannot contain a partition table signature.
         let bytes = random
             .bytes(12 << 20)
@@ -141,7 +146,7 @@ impl<'w> Carrier<'w> {
     }
 
     pub(crate) async fn run(&mut self) {
-        while self.caller.world.goes_on() {
+        while self.caller.world.is_running() {
             let from = self.random.below(6 << 20);
             let data = self
                 .bytes
@@ -149,12 +154,12 @@ impl<'w> Carrier<'w> {
             let body = json!({"name": "a", "disk_format": "raw", "container_format": "bare"});
             let made = self
                 .caller
-                .ask(async |client| client.create(body.clone()).await)
+                .send_with_retry(async |client| client.create(body.clone()).await)
                 .await;
             let id = made.expect(201).field("id");
             let sent = self
                 .caller
-                .ask(async |client| client.upload(&id, data.clone()).await)
+                .send_with_retry(async |client| client.upload(&id, data.clone()).await)
                 .await;
             sent.expect(204);
             for _ in 0..8 {
@@ -163,13 +168,13 @@ impl<'w> Carrier<'w> {
                 let range = format!("bytes={from}-{to}");
                 let part = self
                     .caller
-                    .ask(async |client| client.range(&id, &range).await)
+                    .send_with_retry(async |client| client.range(&id, &range).await)
                     .await;
                 assert!(part.expect(206).body == data[from..=to], "{id}: {range}");
             }
             let whole = self
                 .caller
-                .ask(async |client| client.download(&id).await)
+                .send_with_retry(async |client| client.download(&id).await)
                 .await;
             assert!(whole.expect(200).body == data, "{id}: other data");
             let moved = &self.caller.world.counts.bytes_moved;
@@ -177,17 +182,17 @@ impl<'w> Carrier<'w> {
             if let Some((old, data)) = self.kept.replace((id, data)) {
                 let shown = self
                     .caller
-                    .ask(async |client| client.show(&old).await)
+                    .send_with_retry(async |client| client.show(&old).await)
                     .await;
                 assert_eq!(shown.expect(200).field("checksum"), md5_hex(&data));
                 let gone = self
                     .caller
-                    .ask(async |client| client.remove(&old).await)
+                    .send_with_retry(async |client| client.remove(&old).await)
                     .await;
                 gone.expect(204);
                 let shown = self
                     .caller
-                    .ask(async |client| client.show(&old).await)
+                    .send_with_retry(async |client| client.show(&old).await)
                     .await;
                 shown.expect(404);
             }
@@ -195,7 +200,7 @@ impl<'w> Carrier<'w> {
     }
 
     /// Returns the number of images that this project currently has.
-    pub(crate) fn kept(&self) -> usize {
+    pub(crate) fn image_count(&self) -> usize {
         usize::from(self.kept.is_some())
     }
 }

@@ -8,20 +8,20 @@ use std::{
 use glimpse_tests::{Client, Random, Signal, eventually};
 use tokio::time::sleep;
 
-use crate::caller::{CACHED_SECONDS, Caller, World};
+use crate::caller::{CACHED_SECONDS, Caller, SoakState};
 
 /// A route that only [`Faults`] requests, so that its policy rule can change without affecting the other callers.
 const PROBE: &str = "/v2/metadefs/namespaces";
 
 /// The task that injects the faults.
 pub(crate) struct Faults<'w> {
-    world: &'w World,
+    world: &'w SoakState,
     caller: Caller<'w>,
     random: Random,
 }
 
 impl<'w> Faults<'w> {
-    pub(crate) async fn new(world: &'w World, random: Random) -> Self {
+    pub(crate) async fn new(world: &'w SoakState, random: Random) -> Self {
         Self {
             world,
             caller: Caller::new(world, "prober", "prober", &["member"]).await,
@@ -30,7 +30,7 @@ impl<'w> Faults<'w> {
     }
 
     pub(crate) async fn run(&mut self) {
-        while self.world.goes_on() {
+        while self.world.is_running() {
             self.policy().await;
             self.keystone().await;
             sleep(Duration::from_millis(500)).await;
@@ -46,7 +46,7 @@ impl<'w> Faults<'w> {
             .collect();
         let closed = format!("get_metadef_namespaces: '!'\n{rules}of_100: '!'\n");
         self.write(&closed);
-        self.answers(&client, 403).await;
+        self.wait_for_probe_status(&client, 403).await;
         // Three kinds of broken policy: a half-written file, a syntax error in a rule, and a reference to an undefined
         // rule.
         let broken: &[&str] = &[
@@ -66,7 +66,7 @@ impl<'w> Faults<'w> {
         .await;
         client.get(PROBE).await.expect(403);
         self.write("{}\n");
-        self.answers(&client, 200).await;
+        self.wait_for_probe_status(&client, 200).await;
         eventually("the policy is the new one", async || stale(0.0).await).await;
         self.world.counts.policies.fetch_add(3, Relaxed);
     }
@@ -79,7 +79,7 @@ impl<'w> Faults<'w> {
         self.world.node.signal(Signal::HUP);
     }
 
-    async fn answers(&self, client: &Client, status: u16) {
+    async fn wait_for_probe_status(&self, client: &Client, status: u16) {
         eventually(&format!("{PROBE} is {status}"), async || {
             let answer = client.get(PROBE).await;
             assert!([200, 403].contains(&answer.status), "{answer:?}");
@@ -92,7 +92,7 @@ impl<'w> Faults<'w> {
     async fn keystone(&mut self) {
         let mut keystone = self.world.keystone.write().await;
         let node = &self.world.node;
-        let with = |token: &str| node.client().with("x-auth-token", token);
+        let with = |token: &str| node.client().with_header("x-auth-token", token);
         let new = with(&keystone.token("prober", "prober").await);
         let remembered = with(&keystone.token("prober", "prober").await);
         let asked = Instant::now();
@@ -120,8 +120,8 @@ impl<'w> Faults<'w> {
 }
 
 /// Keeps sending revoked, expired and made-up tokens, and asserts that none is accepted.
-pub(crate) async fn try_dead_tokens(world: &World, mut random: Random) {
-    while world.goes_on() {
+pub(crate) async fn try_dead_tokens(world: &SoakState, mut random: Random) {
+    while world.is_running() {
         let token = {
             let dead = world.dead.lock().expect("a lock");
             let now = Instant::now();
@@ -136,9 +136,9 @@ pub(crate) async fn try_dead_tokens(world: &World, mut random: Random) {
             }
         };
         let outages = world.outages.load(Relaxed);
-        let client = world.node.client().with("x-auth-token", &token);
+        let client = world.node.client().with_header("x-auth-token", &token);
         let answer = client.list("").await;
-        if !world.is_away(&answer, outages) {
+        if !world.is_keystone_outage(&answer, outages) {
             answer.expect(401);
             world.counts.dead_refused.fetch_add(1, Relaxed);
         }

@@ -5,14 +5,14 @@ use glimpse_tests::{Fault, free_port, random_bytes};
 use serde_json::{Value, json};
 
 use crate::{
-    backend::Place,
-    helpers::{MIB, is_up, large, setup, to},
+    backend::TestBackend,
+    helpers::{MIB, large, setup, uploading_to, wait_for_store_state},
 };
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found() {
-    let (places, ports) = (Place::all().await, [free_port(), free_port()]);
+    let (places, ports) = (TestBackend::all().await, [free_port(), free_port()]);
     let start = |number| {
         setup(&places)
             .set("registry.election_ticks", 30)
@@ -25,19 +25,19 @@ async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found(
             .start()
     };
     let nodes = join_all([0, 1].map(start)).await;
-    let spoil = async |place: &Place, defect, size: Option<usize>| {
-        let client = to(&nodes[0].client(), place.kind);
-        let id = client.active(json!({}), random_bytes(MIB, 1)).await;
+    let spoil = async |place: &TestBackend, defect, size: Option<usize>| {
+        let client = uploading_to(&nodes[0].client(), place.kind);
+        let id = client.create_active(json!({}), random_bytes(MIB, 1)).await;
         place.remove(&id).await;
         if let Some(size) = size {
             place.put(&id, &random_bytes(size, 2)).await;
         }
         (id, defect)
     };
-    let fill = async |place: &Place| {
-        let client = to(&nodes[1].client(), place.kind);
-        client.active(json!({}), large()).await;
-        client.active(json!({}), "").await;
+    let fill = async |place: &TestBackend| {
+        let client = uploading_to(&nodes[1].client(), place.kind);
+        client.create_active(json!({}), large()).await;
+        client.create_active(json!({}), "").await;
         let ways = [
             ("missing", None),
             ("wrong_size", Some(MIB - 1)),
@@ -65,21 +65,23 @@ async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found(
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_pass_waits_for_a_store_that_is_away_but_not_for_ever() {
     for (patience, unchecked) in [("1h", 0), ("0s", 1)] {
-        let place = Place::s3().await.with("probe_interval", "1s");
+        let place = TestBackend::s3().await.with_setting("probe_interval", "1s");
         let node = setup([&place])
             .set("workers.store_auditor.outage_patience", patience)
             .set("workers.store_auditor.checkpoint_interval", "100ms")
             .start()
             .await;
-        to(&node.client(), "s3").active(json!({}), "data").await;
-        place.line().fail_after(Fault::Cut, 0);
-        is_up(&node, "s3", false).await;
+        uploading_to(&node.client(), "s3")
+            .create_active(json!({}), "data")
+            .await;
+        place.proxy().fail_after(Fault::Cut, 0);
+        wait_for_store_state(&node, "s3", false).await;
         node.command(&["worker", "run", "store-auditor"]).await;
         node.worker("store-auditor", |status| {
             status["report"]["details"]["pass"].is_object() || status["report"]["passes"] == 1
         })
         .await;
-        place.line().mend();
+        place.proxy().end_outage();
         let status = node
             .worker("store-auditor", |status| status["report"]["passes"] == 1)
             .await;

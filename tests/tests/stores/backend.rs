@@ -4,7 +4,7 @@
 use std::{io::Write as _, process::Stdio};
 
 use bytes::Bytes;
-use glimpse_tests::{Client, Fault, Line, eventually};
+use glimpse_tests::{Client, Fault, FaultProxy, eventually};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
@@ -36,7 +36,7 @@ pub async fn tool(line: &str) -> String {
 }
 
 /// Sends an S3 request signed by curl.
-async fn ask_s3(words: &str, path: &str) -> String {
+async fn s3_request(words: &str, path: &str) -> String {
     let [url, user, key] =
         ["ENDPOINT", "ACCESS_KEY", "SECRET_KEY"].map(|name| variable(&format!("RGW_S3_{name}")));
     let signed = "--aws-sigv4 aws:amz:us-east-1:s3 -H x-amz-content-sha256:UNSIGNED-PAYLOAD";
@@ -51,9 +51,9 @@ fn new_name() -> String {
 }
 
 /// Starts a fault-injecting proxy to the server of `url`, with no faults scheduled.
-async fn line_to(url: &str) -> Line {
+async fn proxy_to(url: &str) -> FaultProxy {
     let address = url.split('/').nth(2).unwrap();
-    Line::start(address.to_owned(), Fault::Cut, 0, 0).await
+    FaultProxy::start(address.to_owned(), Fault::Cut, 0, 0).await
 }
 
 pub enum Server {
@@ -63,7 +63,7 @@ pub enum Server {
     Swift(Client),
 }
 
-pub struct Place {
+pub struct TestBackend {
     pub server: Server,
     /// The store's type, which is also used as the store's name.
     pub kind: &'static str,
@@ -73,11 +73,11 @@ pub struct Place {
     pub store: Value,
     /// The proxy between the node and the server. RBD has none, because Ceph clients connect wherever the monitors
     /// direct them.
-    line: Option<Line>,
+    line: Option<FaultProxy>,
 }
 
-impl Place {
-    fn new(server: Server, name: String, keys: Value, line: Option<Line>) -> Self {
+impl TestBackend {
+    fn new(server: Server, name: String, keys: Value, line: Option<FaultProxy>) -> Self {
         let (kind, part_size) = match server {
             Server::Rbd => ("rbd", "4MiB"),
             Server::S3 => ("s3", "5MiB"),
@@ -113,8 +113,8 @@ impl Place {
     }
 
     pub async fn s3() -> Self {
-        let (name, line) = (new_name(), line_to(&variable("RGW_S3_ENDPOINT")).await);
-        ask_s3("-X PUT", &name).await;
+        let (name, line) = (new_name(), proxy_to(&variable("RGW_S3_ENDPOINT")).await);
+        s3_request("-X PUT", &name).await;
         let keys = json!({
             "endpoint": line.url(), "bucket": name,
             "access_key": variable("RGW_S3_ACCESS_KEY"), "secret_key": variable("RGW_S3_SECRET_KEY"),
@@ -124,11 +124,16 @@ impl Place {
 
     pub async fn swift() -> Self {
         let [url, user, key] = ["SWIFT_AUTH_URL", "SWIFT_USER", "SWIFT_KEY"].map(variable);
-        let login = Client::new(&url).with("x-auth-user", &user);
-        let login = login.with("x-auth-key", &key).get("").await.expect(200);
+        let login = Client::new(&url).with_header("x-auth-user", &user);
+        let login = login
+            .with_header("x-auth-key", &key)
+            .get("")
+            .await
+            .expect(200);
         let told = |name| login.header(name).unwrap();
-        let account = Client::new(told("x-storage-url")).with("x-auth-token", told("x-auth-token"));
-        let line = line_to(&url).await;
+        let account =
+            Client::new(told("x-storage-url")).with_header("x-auth-token", told("x-auth-token"));
+        let line = proxy_to(&url).await;
         let keys = json!({"auth_url": line.url() + "/auth/v1.0", "auth_version": 1, "user": user, "key": key});
         let mut place = Self::container(account, keys).await;
         place.line = Some(line);
@@ -145,7 +150,7 @@ impl Place {
     }
 
     /// Sets a key in the store's configuration.
-    pub fn with(mut self, key: &str, value: impl Into<Value>) -> Self {
+    pub fn with_setting(mut self, key: &str, value: impl Into<Value>) -> Self {
         self.store[key] = value.into();
         self
     }
@@ -161,7 +166,7 @@ impl Place {
     }
 
     /// Returns the proxy between the node and the server.
-    pub fn line(&self) -> &Line {
+    pub fn proxy(&self) -> &FaultProxy {
         self.line.as_ref().unwrap()
     }
 
@@ -192,9 +197,9 @@ impl Place {
         match &self.server {
             Server::Rbd => {
                 tool(&format!("rbd import {source} {path}")).await;
-                self.seal(object).await;
+                self.create_protected_snapshot(object).await;
             }
-            Server::S3 => drop(ask_s3(&format!("-T {source}"), &path).await),
+            Server::S3 => drop(s3_request(&format!("-T {source}"), &path).await),
             Server::Swift(account) => {
                 let put = account.call("PUT", &format!("/{path}"));
                 put.body(data.clone()).send().await.expect(201);
@@ -208,13 +213,13 @@ impl Place {
         match &self.server {
             Server::Rbd => {
                 tool(&format!("rbd cp {source} {path}")).await;
-                self.seal(to).await;
+                self.create_protected_snapshot(to).await;
             }
             Server::S3 => {
-                ask_s3(&format!("-X PUT -H x-amz-copy-source:{source}"), &path).await;
+                s3_request(&format!("-X PUT -H x-amz-copy-source:{source}"), &path).await;
             }
             Server::Swift(account) => {
-                let from = account.with("x-copy-from", &source);
+                let from = account.with_header("x-copy-from", &source);
                 let put = from.call("PUT", &format!("/{path}"));
                 put.header("content-length", "0").send().await.expect(201);
             }
@@ -231,13 +236,13 @@ impl Place {
                 }
                 tool(&format!("rbd rm {path}")).await;
             }
-            Server::S3 => drop(ask_s3("-X DELETE", &path).await),
+            Server::S3 => drop(s3_request("-X DELETE", &path).await),
             Server::Swift(account) => drop(account.delete(&format!("/{path}")).await.expect(204)),
         }
     }
 
     /// Creates and protects the snapshot that an RBD image's location refers to.
-    pub async fn seal(&self, image: &str) {
+    pub async fn create_protected_snapshot(&self, image: &str) {
         for step in ["create", "protect"] {
             tool(&format!("rbd snap {step} {}/{image}@snap", self.name)).await;
         }
@@ -245,7 +250,7 @@ impl Place {
 
     /// Lists everything that takes up space: objects, segments, unfinished multipart uploads and the objects of RBD
     /// images.
-    pub async fn held(&self) -> Vec<String> {
+    pub async fn stored_objects(&self) -> Vec<String> {
         let name = &self.name;
         let mut names: Vec<String> = match &self.server {
             Server::Rbd => {
@@ -255,8 +260,8 @@ impl Place {
                 of_images.map(str::to_owned).collect()
             }
             Server::S3 => {
-                let uploads = ask_s3("-G", &format!("{name}?uploads=")).await;
-                let all = uploads + &ask_s3("-G", name).await;
+                let uploads = s3_request("-G", &format!("{name}?uploads=")).await;
+                let all = uploads + &s3_request("-G", name).await;
                 let keys = all.split('<').filter_map(|tag| tag.strip_prefix("Key>"));
                 keys.map(str::to_owned).collect()
             }
@@ -271,25 +276,32 @@ impl Place {
     }
 
     /// Waits until the server holds some data of the image, or none if `something` is false.
-    pub async fn has(&self, id: &str, something: bool) {
+    pub async fn wait_for_objects_of(&self, id: &str, something: bool) {
         let what = format!("{} has something of {id}: {something}", self.kind);
         eventually(&what, async || {
-            let found = self.held().await.iter().any(|name| name.contains(id));
+            let found = self
+                .stored_objects()
+                .await
+                .iter()
+                .any(|name| name.contains(id));
             (found == something).then_some(())
         })
         .await;
     }
 
     /// Waits until the pool, bucket or container is empty.
-    pub async fn empties(&self) {
+    pub async fn wait_until_empty(&self) {
         let what = format!("nothing is left in {} {}", self.kind, self.name);
-        eventually(&what, async || self.held().await.is_empty().then_some(())).await;
+        eventually(&what, async || {
+            self.stored_objects().await.is_empty().then_some(())
+        })
+        .await;
     }
 }
 
 /// Removes an RBD pool, because every pool adds load to the Ceph cluster. Buckets and containers disappear with their
 /// servers.
-impl Drop for Place {
+impl Drop for TestBackend {
     fn drop(&mut self) {
         if matches!(self.server, Server::Rbd) {
             let removed = std::process::Command::new("ceph")

@@ -4,17 +4,17 @@ use glimpse_tests::Output;
 use tempfile::NamedTempFile;
 
 use crate::{
-    backend::{Place, Server, run, tool, variable},
-    helpers::{is_up, setup},
+    backend::{Server, TestBackend, run, tool, variable},
+    helpers::{setup, wait_for_store_state},
 };
 
-async fn check(place: &Place) -> Output {
+async fn check(place: &TestBackend) -> Output {
     let node = setup([place]).prepare();
     node.command(&["store", "check", place.kind]).await
 }
 
 /// Switches the store to read-only credentials. `file` is used where the credentials need a file.
-async fn restrict(place: &mut Place, file: &str) {
+async fn restrict(place: &mut TestBackend, file: &str) {
     let name = place.name.clone();
     match &place.server {
         Server::Rbd => {
@@ -65,10 +65,10 @@ async fn a_check_leaves_nothing_and_names_the_permission_that_is_missing() {
         "s3:PutObject",
         "X-Container-Write",
     ];
-    for (mut place, needed) in Place::all().await.into_iter().zip(needed) {
+    for (mut place, needed) in TestBackend::all().await.into_iter().zip(needed) {
         let output = check(&place).await;
         assert_eq!(output.code, Some(0), "{output:?}");
-        place.empties().await;
+        place.wait_until_empty().await;
 
         restrict(&mut place, file.path().to_str().unwrap()).await;
         let output = check(&place).await;
@@ -80,11 +80,11 @@ async fn a_check_leaves_nothing_and_names_the_permission_that_is_missing() {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_store_without_its_bucket_or_container_is_not_up() {
-    let (mut s3, mut swift) = tokio::join!(Place::s3(), Place::swift());
+    let (mut s3, mut swift) = tokio::join!(TestBackend::s3(), TestBackend::swift());
     s3.set_key("bucket", "misspelled");
     swift.set_key("container", "misspelled");
     let node = setup([&s3, &swift]).start().await;
-    is_up(&node, "s3", false).await;
-    is_up(&node, "swift", false).await;
-    node.logs("is not there").await;
+    wait_for_store_state(&node, "s3", false).await;
+    wait_for_store_state(&node, "swift", false).await;
+    node.wait_for_log("is not there").await;
 }

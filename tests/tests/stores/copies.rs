@@ -4,8 +4,11 @@ use glimpse_tests::{Client, Fault};
 use serde_json::json;
 
 use crate::{
-    backend::Place,
-    helpers::{chill, everywhere, import, large, serves, setup, small, was_read_once},
+    backend::TestBackend,
+    helpers::{
+        assert_read_once, assert_serves, import, import_to_all_stores, large,
+        restart_with_cold_cache, setup, small,
+    },
 };
 
 async fn stores_of(client: &Client, id: &str) -> Vec<String> {
@@ -18,78 +21,78 @@ async fn stores_of(client: &Client, id: &str) -> Vec<String> {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_import_fills_all_stores_and_the_preferred_or_heaviest_one_is_read() {
-    let [rbd, s3, swift] = Place::all().await;
+    let [rbd, s3, swift] = TestBackend::all().await;
     let places = [
-        rbd.with("weight", 1),
-        s3.with("weight", 3),
-        swift.with("weight", 2),
+        rbd.with_setting("weight", 1),
+        s3.with_setting("weight", 3),
+        swift.with_setting("weight", 2),
     ];
     let (mut node, data) = (setup(&places).start().await, large());
-    let id = everywhere(&node.client(), &data).await;
+    let id = import_to_all_stores(&node.client(), &data).await;
     for (query, store) in [
         ("", "s3"),
         ("?prefer=rbd,s3", "rbd"),
         ("?prefer=swift", "swift"),
     ] {
-        let client = chill(&mut node).await;
+        let client = restart_with_cold_cache(&mut node).await;
         let answer = client.get(&format!("/v2/images/{id}/file{query}")).await;
         assert!(answer.expect(200).body == data, "{store}");
-        was_read_once(&node, store, data.len()).await;
+        assert_read_once(&node, store, data.len()).await;
     }
     node.client().remove(&id).await.expect(204);
     for place in &places {
-        place.empties().await;
+        place.wait_until_empty().await;
     }
-    node.keeps(0).await;
+    node.wait_for_file_count(0).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_image_moves_through_all_stores_by_copying_and_removing() {
-    let places = Place::all().await;
+    let places = TestBackend::all().await;
     let (mut node, data) = (setup(&places).start().await, large());
-    let id = node.client().active(json!({}), data.clone()).await;
+    let id = node.client().create_active(json!({}), data.clone()).await;
     for (from, into) in [
         ("local", "rbd"),
         ("rbd", "s3"),
         ("s3", "swift"),
         ("swift", "local"),
     ] {
-        let client = chill(&mut node).await;
+        let client = restart_with_cold_cache(&mut node).await;
         let copy = json!({"method": {"name": "copy-image"}, "stores": [into]});
         client.import(&id, copy).await.expect(202);
-        let task = client.task_ends(&id).await;
+        let task = client.wait_for_task(&id).await;
         assert_eq!(task["status"], "success", "{task}");
         let old = format!("/v2/stores/{from}/{id}");
         client.delete(&old).await.expect(204);
         assert_eq!(stores_of(&client, &id).await, [into]);
     }
     for place in &places {
-        place.empties().await;
+        place.wait_until_empty().await;
     }
-    serves(&chill(&mut node).await, &id, &data).await;
+    assert_serves(&restart_with_cold_cache(&mut node).await, &id, &data).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_store_that_fails_undoes_an_import_only_where_all_must_succeed() {
-    let places = Place::all().await;
+    let places = TestBackend::all().await;
     let [rbd, s3, swift] = &places;
     let (node, data) = (setup(&places).start().await, small());
     let client = node.client();
-    swift.line().fail_after(Fault::Cut, 0);
+    swift.proxy().fail_after(Fault::Cut, 0);
 
     let (id, task) = import(&client, &data, true).await;
     assert_eq!(task["status"], "failure");
     assert_ne!(client.show(&id).await.field("status"), "active");
-    rbd.empties().await;
-    s3.empties().await;
-    node.keeps(0).await;
+    rbd.wait_until_empty().await;
+    s3.wait_until_empty().await;
+    node.wait_for_file_count(0).await;
 
     let (id, task) = import(&client, &data, false).await;
     assert_eq!(task["status"], "success", "{task}");
     assert_eq!(stores_of(&client, &id).await, ["local", "rbd", "s3"]);
     let failed = client.show(&id).await.field("os_glance_failed_import");
     assert_eq!(failed, "swift");
-    serves(&client, &id, &data).await;
+    assert_serves(&client, &id, &data).await;
 }

@@ -5,20 +5,23 @@ use glimpse_tests::eventually;
 use serde_json::json;
 
 use crate::{
-    backend::Place,
-    helpers::{add, chill, is_up, large, post, serves, setup, small, to},
+    backend::TestBackend,
+    helpers::{
+        add, assert_serves, large, post, restart_with_cold_cache, setup, small, uploading_to,
+        wait_for_store_state,
+    },
 };
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_object_is_refused_to_a_second_image_and_while_its_delete_is_queued() {
-    let places = Place::all().await;
+    let places = TestBackend::all().await;
     let node = setup(&places).start().await;
     let client = node.client();
     for place in &places {
         let (first, second) = (
-            client.created(json!({})).await,
-            client.created(json!({})).await,
+            client.create_queued(json!({})).await,
+            client.create_queued(json!({})).await,
         );
         place.put("golden", &small()).await;
         let url = place.url("golden").await;
@@ -36,14 +39,14 @@ async fn an_object_is_refused_to_a_second_image_and_while_its_delete_is_queued()
             node.command(&["worker", "resume", "reaper"]).await.code,
             Some(0)
         );
-        place.empties().await;
+        place.wait_until_empty().await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_object_that_two_images_have_stays_until_the_last_of_them_is_deleted() {
-    let places = Place::all().await;
+    let places = TestBackend::all().await;
     let mut node = setup(&places).start().await;
     for place in &places {
         for first_deleted in 0..2 {
@@ -51,9 +54,9 @@ async fn an_object_that_two_images_have_stays_until_the_last_of_them_is_deleted(
             // refers to that object.
             let (client, data, id) = (node.client(), small(), uuid::Uuid::new_v4().to_string());
             place.put(&id, &data).await;
-            let (url, other) = (place.url(&id).await, client.created(json!({})).await);
+            let (url, other) = (place.url(&id).await, client.create_queued(json!({})).await);
             add(&client, &other, place.kind, &url).await.expect(200);
-            client.created(json!({"id": id})).await;
+            client.create_queued(json!({"id": id})).await;
             add(&client, &id, place.kind, &url).await.expect(200);
 
             let ids = [id, other];
@@ -61,10 +64,13 @@ async fn an_object_that_two_images_have_stays_until_the_last_of_them_is_deleted(
             let is_reaped =
                 async || (node.metric("reaper_pending_deletes").await == 0.0).then_some(());
             eventually("an empty queue", is_reaped).await;
-            let (client, last) = (chill(&mut node).await, &ids[1 - first_deleted]);
-            serves(&client, last, &data).await;
+            let (client, last) = (
+                restart_with_cold_cache(&mut node).await,
+                &ids[1 - first_deleted],
+            );
+            assert_serves(&client, last, &data).await;
             client.remove(last).await.expect(204);
-            place.empties().await;
+            place.wait_until_empty().await;
         }
     }
 }
@@ -72,12 +78,12 @@ async fn an_object_that_two_images_have_stays_until_the_last_of_them_is_deleted(
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
-    let (places, data) = (Place::all().await, small());
+    let (places, data) = (TestBackend::all().await, small());
     let (mut old, mut ids) = (setup(&places).start().await, Vec::new());
     for place in &places {
         ids.push(
-            to(&old.client(), place.kind)
-                .active(json!({}), data.clone())
+            uploading_to(&old.client(), place.kind)
+                .create_active(json!({}), data.clone())
                 .await,
         );
     }
@@ -101,9 +107,9 @@ async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
         assert_eq!(restored.code, Some(0), "{restored:?}");
         new.restart().await;
         for (place, id) in places.iter().zip(&ids) {
-            let client = to(&old.client(), place.kind);
+            let client = uploading_to(&old.client(), place.kind);
             client
-                .upload(&client.created(json!({})).await, "late")
+                .upload(&client.create_queued(json!({})).await, "late")
                 .await
                 .expect(503);
             client.remove(id).await.expect(204);
@@ -116,11 +122,13 @@ async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
             .then_some(())
         };
         eventually("the deletes are refused", are_refused).await;
-        chill(&mut old).await;
+        restart_with_cold_cache(&mut old).await;
         for (place, id) in places.iter().zip(&ids) {
-            is_up(&old, place.kind, false).await;
-            serves(&new.client(), id, &data).await;
-            to(&new.client(), place.kind).active(json!({}), "new").await;
+            wait_for_store_state(&old, place.kind, false).await;
+            assert_serves(&new.client(), id, &data).await;
+            uploading_to(&new.client(), place.kind)
+                .create_active(json!({}), "new")
+                .await;
         }
         assert!(
             old.command(&["status"])
@@ -135,7 +143,7 @@ async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_object_that_an_older_registry_does_not_know_is_quarantined_and_can_be_fetched() {
-    let (places, data) = (Place::all().await, large());
+    let (places, data) = (TestBackend::all().await, large());
     let mut node = setup(&places)
         .set("workers.reaper.orphan_quarantine", "1d")
         .set("workers.reaper.sweep_interval", "1s")
@@ -144,7 +152,7 @@ async fn an_object_that_an_older_registry_does_not_know_is_quarantined_and_can_b
         .await;
     let mut ids = Vec::new();
     for _ in &places {
-        ids.push(node.client().created(json!({})).await);
+        ids.push(node.client().create_queued(json!({})).await);
     }
     node.stop().await;
     let [registry, older] = [node.data().join("registry"), node.folder().join("older")]
@@ -152,7 +160,7 @@ async fn an_object_that_an_older_registry_does_not_know_is_quarantined_and_can_b
     crate::backend::run("cp", &["-a", &registry, &older]).await;
     node.restart().await;
     for (place, id) in places.iter().zip(&ids) {
-        to(&node.client(), place.kind)
+        uploading_to(&node.client(), place.kind)
             .upload(id, data.clone())
             .await
             .expect(204);
@@ -176,7 +184,7 @@ async fn an_object_that_an_older_registry_does_not_know_is_quarantined_and_can_b
         let got = node.command(&["store", "get", &url, place.kind]).await;
         assert_eq!(got.code, Some(0), "{got:?}");
         assert!(std::fs::read(node.folder().join(place.kind)).unwrap() == data);
-        let client = to(&node.client(), place.kind);
+        let client = uploading_to(&node.client(), place.kind);
         eventually("the image takes data again", async || {
             (client.upload(id, "again").await.status == 204).then_some(())
         })

@@ -11,15 +11,15 @@ use glimpse_tests::{Client, Persona, Script};
 use serde_json::json;
 
 use crate::{
+    backend::{TestBackend, variable},
+    helpers::{MIB, add, assert_serves, large, location, setup, small, uploading_to},
     keystone::{Tenant, shared},
-    backend::{Place, variable},
-    helpers::{MIB, add, large, location, serves, setup, small, to},
     tenants::{User, segmented},
 };
 
 /// Starts Glance with stores of the same names as the node's, configured so that [`large`] data spans several parts
 /// there too.
-async fn reference(folder: &Path, [rbd, s3, swift]: &[Place; 3]) -> (Script, Client) {
+async fn start_glance(folder: &Path, [rbd, s3, swift]: &[TestBackend; 3]) -> (Script, Client) {
     let [url, user, key, container] =
         ["auth_url", "user", "key", "container"].map(|key| swift.key(key));
     let login = format!("[ref1]\nauth_address = {url}\nuser = {user}\nkey = {key}\n");
@@ -83,16 +83,19 @@ async fn upload(writer: &Client, id: &str, kind: &str, data: &Bytes) {
 }
 
 /// Uploads an image through `writer`, then registers it with `reader` by location, under the same ID.
-async fn hand_over(writer: &Client, reader: &Client, place: &Place, data: &Bytes) -> String {
-    let (writer, id) = (to(writer, place.kind), writer.created(json!({})).await);
+async fn hand_over(writer: &Client, reader: &Client, place: &TestBackend, data: &Bytes) -> String {
+    let (writer, id) = (
+        uploading_to(writer, place.kind),
+        writer.create_queued(json!({})).await,
+    );
     upload(&writer, &id, place.kind, data).await;
-    place.has(&id, true).await;
+    place.wait_for_objects_of(&id, true).await;
     let url = match place.kind {
         // Neither service accepts a `swift+config` URL from a client.
         "swift" => place.url(&id).await,
         _ => location(&writer, &id).await,
     };
-    reader.created(json!({"id": id})).await;
+    reader.create_queued(json!({"id": id})).await;
     let image = add(reader, &id, place.kind, &url).await.expect(200);
     assert_eq!(image.json()["size"], data.len(), "{url}");
     id
@@ -102,10 +105,16 @@ async fn hand_over(writer: &Client, reader: &Client, place: &Place, data: &Bytes
 #[ignore = "needs Ceph, Swift and the reference: cargo xtask test --stage exchange"]
 async fn each_serves_and_deletes_what_the_other_has_written() {
     // Glance can log in to Swift only through Keystone.
-    let swift = async { Tenant::new(shared().await, "exchange").await.place().await };
-    let places: [Place; 3] = tokio::join!(Place::rbd(), Place::s3(), swift).into();
+    let swift = async {
+        Tenant::new(shared().await, "exchange")
+            .await
+            .create_container()
+            .await
+    };
+    let places: [TestBackend; 3] =
+        tokio::join!(TestBackend::rbd(), TestBackend::s3(), swift).into();
     let node = setup(&places).start().await;
-    let (_script, theirs) = reference(node.folder(), &places).await;
+    let (_script, theirs) = start_glance(node.folder(), &places).await;
     let (ours, theirs) = (node.client(), theirs.as_persona(&Persona::admin()));
     let both_ways = async |place| {
         for make in [small, large] {
@@ -113,16 +122,16 @@ async fn each_serves_and_deletes_what_the_other_has_written() {
             let id = hand_over(&theirs, &ours, place, &data).await;
             let spelling = location(&theirs, &id).await;
             assert_eq!(location(&ours, &id).await, spelling);
-            serves(&ours, &id, &data).await;
+            assert_serves(&ours, &id, &data).await;
             ours.remove(&id).await.expect(204);
-            place.empties().await;
+            place.wait_until_empty().await;
 
             let next = hand_over(&ours, &theirs, place, &data).await;
             assert_eq!(location(&ours, &next).await, spelling.replace(&id, &next));
             // Glance does not support range requests for these stores.
             assert!(theirs.download(&next).await.expect(200).body == data);
             theirs.remove(&next).await.expect(204);
-            place.empties().await;
+            place.wait_until_empty().await;
         }
     };
     join_all(places.iter().map(both_ways)).await;
@@ -147,29 +156,31 @@ swift_store_large_object_chunk_size = 1
 ";
     let (_script, theirs) = serve(node.folder(), stores).await;
     let catalog = json!([{"type": "object-store", "endpoints": [{"publicURL": owner.url}]}]);
-    let theirs = to(&theirs, "swift")
+    let theirs = uploading_to(&theirs, "swift")
         .as_persona(&Persona::new(
             &owner.project,
             &["admin", "member", "reader"],
         ))
-        .with("x-auth-token", &owner.token)
-        .with("x-service-catalog", &catalog.to_string());
-    let ours = owner.at(&node);
+        .with_header("x-auth-token", &owner.token)
+        .with_header("x-service-catalog", &catalog.to_string());
+    let ours = owner.client_for(&node);
     for (writer, reader, has_ranges) in [(&ours, &theirs, false), (&theirs, &ours, true)] {
         for data in [small(), segmented()] {
-            let id = writer.created(json!({"visibility": "community"})).await;
+            let id = writer
+                .create_queued(json!({"visibility": "community"}))
+                .await;
             upload(writer, &id, "swift", &data).await;
-            owner.grants(&id, "read", "*:*").await;
+            owner.wait_for_acl(&id, "read", "*:*").await;
             let url = location(writer, &id).await;
             assert_eq!(url, owner.location(&id));
-            reader.created(json!({"id": id})).await;
+            reader.create_queued(json!({"id": id})).await;
             add(reader, &id, "swift", &url).await.expect(200);
             match has_ranges {
-                true => serves(reader, &id, &data).await,
+                true => assert_serves(reader, &id, &data).await,
                 false => assert!(reader.download(&id).await.expect(200).body == data),
             }
             reader.remove(&id).await.expect(204);
-            owner.loses(&id).await;
+            owner.wait_for_container_removal(&id).await;
         }
     }
 }

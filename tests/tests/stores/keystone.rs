@@ -6,8 +6,11 @@ use serde_json::json;
 use tokio::sync::OnceCell;
 
 use crate::{
-    backend::Place,
-    helpers::{MIB, begin, chill, finish, is_up, large, serves, setup, small, to},
+    backend::TestBackend,
+    helpers::{
+        MIB, assert_serves, begin, finish, large, restart_with_cold_cache, setup, small,
+        uploading_to, wait_for_store_state,
+    },
 };
 
 /// Returns the Swift shared by tests that do not disrupt it, because starting one takes seconds. It stops when this
@@ -15,7 +18,7 @@ use crate::{
 pub async fn shared() -> &'static Swift {
     static SHARED: OnceCell<Swift> = OnceCell::const_new();
     SHARED
-        .get_or_init(async || Swift::behind(Keystone::start().await).await)
+        .get_or_init(async || Swift::start_with_keystone(Keystone::start().await).await)
         .await
 }
 
@@ -39,10 +42,10 @@ impl<'a> Tenant<'a> {
     }
 
     /// Creates a container in the tenant's account, with a store configuration that uses the tenant's password.
-    pub async fn place(&self) -> Place {
+    pub async fn create_container(&self) -> TestBackend {
         let (url, user) = (self.swift.keystone.url(), format!("{0}:{0}", self.name));
         let keys = json!({"auth_url": url, "user": user, "key": PASSWORD});
-        Place::container(self.login().await, keys).await
+        TestBackend::container(self.login().await, keys).await
     }
 
     /// Returns a client for the tenant's account with a new token.
@@ -56,21 +59,21 @@ async fn is_refused(account: &Client) -> bool {
     account.get("").await.status == 401
 }
 
-async fn keeps_an_image(place: &Place) {
+async fn assert_stores_image(place: &TestBackend) {
     let (mut node, data) = (setup([place]).start().await, small());
-    let id = to(&node.client(), "swift")
-        .active(json!({}), data.clone())
+    let id = uploading_to(&node.client(), "swift")
+        .create_active(json!({}), data.clone())
         .await;
-    place.has(&id, true).await;
-    serves(&chill(&mut node).await, &id, &data).await;
+    place.wait_for_objects_of(&id, true).await;
+    assert_serves(&restart_with_cold_cache(&mut node).await, &id, &data).await;
     node.client().remove(&id).await.expect(204);
-    place.empties().await;
+    place.wait_until_empty().await;
 }
 
 /// Starts a node with a store that it cannot use, and returns the body of `/ready`.
-async fn complaint(place: &Place) -> String {
+async fn readiness_with_broken_store(place: &TestBackend) -> String {
     let node = setup([place]).start().await;
-    is_up(&node, "swift", false).await;
+    wait_for_store_state(&node, "swift", false).await;
     node.admin().get("/ready").await.text()
 }
 
@@ -78,10 +81,10 @@ async fn complaint(place: &Place) -> String {
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn the_node_logs_in_by_password_or_application_credential() {
     let tenant = Tenant::new(shared().await, "logins").await;
-    let mut place = tenant.place().await;
-    keeps_an_image(&place).await;
+    let mut place = tenant.create_container().await;
+    assert_stores_image(&place).await;
     place.set_key("key", "a secret");
-    assert!(complaint(&place).await.contains("401"));
+    assert!(readiness_with_broken_store(&place).await.contains("401"));
 
     let keystone = &tenant.swift.keystone;
     let token = keystone.token("logins", "logins").await;
@@ -91,7 +94,7 @@ async fn the_node_logs_in_by_password_or_application_credential() {
     let id = made["application_credential"]["id"].as_str().unwrap();
     place.set_key("user", "");
     place.set_key("application_credential_id", id);
-    keeps_an_image(&place).await;
+    assert_stores_image(&place).await;
 }
 
 #[tokio::test]
@@ -107,22 +110,26 @@ async fn the_account_is_that_of_one_service_region_and_interface_of_the_catalog(
         let url = swift.url(project);
         swift
             .keystone
-            .offer_as("archive", interface, region, &url)
+            .add_service_endpoint("archive", interface, region, &url)
             .await;
     }
-    let mut place = tenant.place().await;
+    let mut place = tenant.create_container().await;
     place.set_key("service_type", "archive");
     place.set_key("interface", "internal");
-    assert!(complaint(&place).await.contains("2 endpoints"));
+    assert!(
+        readiness_with_broken_store(&place)
+            .await
+            .contains("2 endpoints")
+    );
     place.set_key("region", "RegionTwo");
-    keeps_an_image(&place).await;
+    assert_stores_image(&place).await;
 }
 
 /// Runs an upload that stores one segment before `meanwhile` and two segments after it.
-async fn upload_across(tenant: &Tenant<'_>, place: &Place, meanwhile: impl AsyncFnOnce()) {
+async fn upload_across(tenant: &Tenant<'_>, place: &TestBackend, meanwhile: impl AsyncFnOnce()) {
     let (mut node, data) = (setup([place]).start().await, large());
     let (id, upload) = begin(&node, "swift", &data, 8 * MIB).await;
-    place.has(&id, true).await;
+    place.wait_for_objects_of(&id, true).await;
     // This token is newer than the node's, so once it is rejected, the node's is too.
     let witness = tenant.login().await;
     // Use the token now, so that Swift's cache entry for it is also newer than the node's.
@@ -134,7 +141,7 @@ async fn upload_across(tenant: &Tenant<'_>, place: &Place, meanwhile: impl Async
     })
     .await;
     finish(upload, &data[8 * MIB..], 204).await;
-    serves(&chill(&mut node).await, &id, &data).await;
+    assert_serves(&restart_with_cold_cache(&mut node).await, &id, &data).await;
 }
 
 #[tokio::test]
@@ -142,10 +149,10 @@ async fn upload_across(tenant: &Tenant<'_>, place: &Place, meanwhile: impl Async
 async fn an_upload_outlasts_the_revocation_of_its_token() {
     let tenant = Tenant::new(shared().await, "revoked").await;
     // Setting a password revokes all of the user's tokens.
-    upload_across(&tenant, &tenant.place().await, async || {
+    upload_across(&tenant, &tenant.create_container().await, async || {
         let (keystone, path) = (&tenant.swift.keystone, format!("/users/{}", tenant.user));
         let (admin, body) = (
-            keystone.admin().await,
+            keystone.admin_token().await,
             json!({"user": {"password": PASSWORD}}),
         );
         keystone.call(&admin, Method::PATCH, &path, &[], body).await;
@@ -156,9 +163,9 @@ async fn an_upload_outlasts_the_revocation_of_its_token() {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_upload_outlasts_the_time_of_its_token() {
-    let mut swift = Swift::behind(Keystone::start().await).await;
+    let mut swift = Swift::start_with_keystone(Keystone::start().await).await;
     let tenant = Tenant::new(&swift, "expired").await;
-    let place = tenant.place().await;
+    let place = tenant.create_container().await;
     let (name, user, project) = ("expired", tenant.user, tenant.project);
     // Shorten the tokens only after the setup, which can take longer than that on freshly started servers.
     swift.keystone.shorten_tokens(10).await;

@@ -6,12 +6,15 @@ use glimpse_tests::{Fault, Node, eventually};
 use serde_json::json;
 
 use crate::{
-    backend::Place,
-    helpers::{A_PART, begin, chill, finish, large, serves, setup, small, to},
+    backend::TestBackend,
+    helpers::{
+        FIRST_PART_BYTES, assert_serves, begin, finish, large, restart_with_cold_cache, setup,
+        small, uploading_to,
+    },
 };
 
 /// Starts a node that scans its stores constantly and removes orphans immediately.
-async fn sweeping(places: &[Place]) -> Node {
+async fn start_with_fast_orphan_scan(places: &[TestBackend]) -> Node {
     let setup = setup(places).set("workers.reaper.sweep_interval", "1s");
     setup
         .set("workers.reaper.orphan_grace", "1ms")
@@ -22,15 +25,15 @@ async fn sweeping(places: &[Place]) -> Node {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_upload_whose_client_goes_away_leaves_nothing() {
-    let places = Place::all().await;
+    let places = TestBackend::all().await;
     let node = setup(&places).start().await;
     for place in &places {
-        let (id, upload) = begin(&node, place.kind, &large(), A_PART).await;
-        place.has(&id, true).await;
+        let (id, upload) = begin(&node, place.kind, &large(), FIRST_PART_BYTES).await;
+        place.wait_for_objects_of(&id, true).await;
         drop(upload);
-        node.client().reaches(&id, "queued").await;
-        place.empties().await;
-        let client = to(&node.client(), place.kind);
+        node.client().wait_for_status(&id, "queued").await;
+        place.wait_until_empty().await;
+        let client = uploading_to(&node.client(), place.kind);
         client.upload(&id, small()).await.expect(204);
     }
 }
@@ -38,26 +41,29 @@ async fn an_upload_whose_client_goes_away_leaves_nothing() {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_upload_whose_server_goes_away_leaves_nothing_once_that_is_back() {
-    let places = [Place::s3().await, Place::swift().await];
-    let (node, data) = (sweeping(&places).await, large());
+    let places = [TestBackend::s3().await, TestBackend::swift().await];
+    let (node, data) = (start_with_fast_orphan_scan(&places).await, large());
     for place in &places {
-        let (id, upload) = begin(&node, place.kind, &data, A_PART).await;
-        place.has(&id, true).await;
-        place.line().fail_after(Fault::Cut, 0);
-        finish(upload, &data[A_PART..], 503).await;
-        place.line().mend();
-        node.client().reaches(&id, "queued").await;
-        place.empties().await;
+        let (id, upload) = begin(&node, place.kind, &data, FIRST_PART_BYTES).await;
+        place.wait_for_objects_of(&id, true).await;
+        place.proxy().fail_after(Fault::Cut, 0);
+        finish(upload, &data[FIRST_PART_BYTES..], 503).await;
+        place.proxy().end_outage();
+        node.client().wait_for_status(&id, "queued").await;
+        place.wait_until_empty().await;
     }
 }
 
 /// Kills a node during uploads at three stages: just started, after the first stored part, and while finishing.
-async fn kill_within_uploads(place: &Place) {
-    let (mut node, data) = (sweeping(std::slice::from_ref(place)).await, large());
+async fn kill_within_uploads(place: &TestBackend) {
+    let (mut node, data) = (
+        start_with_fast_orphan_scan(std::slice::from_ref(place)).await,
+        large(),
+    );
     let last = data.len() - 1;
-    let points = [3, A_PART, last, last, last];
+    let points = [3, FIRST_PART_BYTES, last, last, last];
     let mut uploads = join_all(points.map(|sent| begin(&node, place.kind, &data, sent))).await;
-    place.has(&uploads[1].0, true).await;
+    place.wait_for_objects_of(&uploads[1].0, true).await;
     for (_, upload) in &mut uploads[2..] {
         upload.send(&data[last..]).await;
     }
@@ -77,45 +83,50 @@ async fn kill_within_uploads(place: &Place) {
             (status != "saving").then_some(status)
         });
         if status.await == "active" || number == through {
-            serves(&chill(&mut node).await, id, &data).await;
+            assert_serves(&restart_with_cold_cache(&mut node).await, id, &data).await;
             node.client().remove(id).await.expect(204);
         }
     }
-    place.empties().await;
+    place.wait_until_empty().await;
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_node_that_is_killed_within_uploads_leaves_whole_images_or_nothing() {
     // Allow more retries, because the servers may briefly reject some of these concurrent uploads.
-    let places = Place::all().await.map(|place| place.with("retries", 8));
+    let places = TestBackend::all()
+        .await
+        .map(|place| place.with_setting("retries", 8));
     join_all(places.iter().map(kill_within_uploads)).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn what_another_service_has_put_under_the_id_of_an_image_is_never_removed() {
-    let places = Place::all().await;
-    let node = sweeping(&places).await;
-    let stays = async |place: &Place| {
-        let client = to(&node.client(), place.kind);
-        let id = client.created(json!({})).await;
+    let places = TestBackend::all().await;
+    let node = start_with_fast_orphan_scan(&places).await;
+    let stays = async |place: &TestBackend| {
+        let client = uploading_to(&node.client(), place.kind);
+        let id = client.create_queued(json!({})).await;
         place.put(&id, &small()).await;
-        let before = place.held().await;
+        let before = place.stored_objects().await;
         client.upload(&id, "data").await.expect(409);
-        searched(&node, place.kind).await;
+        wait_for_two_scans(&node, place.kind).await;
         client.remove(&id).await.expect(204);
-        searched(&node, place.kind).await;
-        assert_eq!(place.held().await, before, "{}", place.kind);
+        wait_for_two_scans(&node, place.kind).await;
+        assert_eq!(place.stored_objects().await, before, "{}", place.kind);
     };
     join_all(places.iter().map(stays)).await;
 }
 
 /// Waits for two orphan scans: the first would flag an object, and the second would remove it.
-async fn searched(node: &Node, store: &str) {
+async fn wait_for_two_scans(node: &Node, store: &str) {
     /// More list calls than two scans of a store with one object need.
     const CALLS: f64 = 12.0;
-    let lists = async || node.metric_of("store_calls_total", &[store, "list"]).await;
+    let lists = async || {
+        node.metric_with_labels("store_calls_total", &[store, "list"])
+            .await
+    };
     let enough = lists().await + CALLS;
     eventually("two searches", async || {
         (lists().await > enough).then_some(())

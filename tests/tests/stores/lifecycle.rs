@@ -5,19 +5,22 @@ use glimpse_tests::{Origin, md5_hex, random_bytes};
 use serde_json::json;
 
 use crate::{
-    backend::{Place, run, tool},
-    helpers::{MIB, add, chill, large, read_from, serves, setup, small, to, was_read_once},
+    backend::{TestBackend, run, tool},
+    helpers::{
+        MIB, add, assert_read_once, assert_serves, bytes_read_from, large, restart_with_cold_cache,
+        setup, small, uploading_to,
+    },
 };
 
-async fn life(place: Place) {
+async fn check_lifecycle(place: TestBackend) {
     let mut node = setup([&place]).start().await;
-    let client = to(&node.client(), place.kind);
+    let client = uploading_to(&node.client(), place.kind);
     let mut images = Vec::new();
     for make in [small, large] {
         let (sized, chunked) = (make(), make());
-        images.push((client.active(json!({}), sized.clone()).await, sized));
+        images.push((client.create_active(json!({}), sized.clone()).await, sized));
         let (id, pieces) = (
-            client.created(json!({})).await,
+            client.create_queued(json!({})).await,
             stream::iter([chunked.clone()]),
         );
         client.upload_chunked(&id, pieces).await.expect(204);
@@ -25,46 +28,46 @@ async fn life(place: Place) {
     }
     let total: usize = images.iter().map(|(_, data)| data.len()).sum();
     let written = node
-        .metric_of("store_bytes_total", &[place.kind, "write"])
+        .metric_with_labels("store_bytes_total", &[place.kind, "write"])
         .await;
     assert_eq!(written as usize, total);
 
-    let client = chill(&mut node).await;
+    let client = restart_with_cold_cache(&mut node).await;
     for (id, data) in &images {
         let image = client.show(id).await;
         assert_eq!(image.field("stores"), place.kind);
         assert_eq!(image.field("checksum"), md5_hex(data));
-        place.has(id, true).await;
-        serves(&client, id, data).await;
+        place.wait_for_objects_of(id, true).await;
+        assert_serves(&client, id, data).await;
         client.remove(id).await.expect(204);
     }
-    was_read_once(&node, place.kind, total).await;
-    place.empties().await;
+    assert_read_once(&node, place.kind, total).await;
+    place.wait_until_empty().await;
     assert_eq!(node.metric("store_failures_total").await, 0.0);
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_image_in_rbd_is_served_cold_and_deleted_without_a_rest() {
-    life(Place::rbd().await).await;
+    check_lifecycle(TestBackend::rbd().await).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_image_in_s3_is_served_cold_and_deleted_without_a_rest() {
-    life(Place::s3().await).await;
+    check_lifecycle(TestBackend::s3().await).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_image_in_swift_is_served_cold_and_deleted_without_a_rest() {
-    life(Place::swift().await).await;
+    check_lifecycle(TestBackend::swift().await).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn qemu_reads_a_cold_image_from_each_store() {
-    let places = Place::all().await;
+    let places = TestBackend::all().await;
     let mut node = setup(&places).http_store("web").start().await;
     let [raw, qcow2] = ["raw", "qcow2"].map(|name| node.folder().join(name).display().to_string());
     std::fs::write(&raw, random_bytes(6 * MIB, 1)).unwrap();
@@ -72,29 +75,31 @@ async fn qemu_reads_a_cold_image_from_each_store() {
     let (origin, data) = (Origin::start().await, std::fs::read(&qcow2).unwrap());
     origin.put("image", &data);
     for kind in ["rbd", "s3", "swift", "local", "web"] {
-        let client = to(&node.client(), kind);
-        let id = client.created(json!({"disk_format": "qcow2"})).await;
+        let client = uploading_to(&node.client(), kind);
+        let id = client.create_queued(json!({"disk_format": "qcow2"})).await;
         match kind {
             "web" => add(&client, &id, kind, &origin.url("image"))
                 .await
                 .expect(200),
             _ => client.upload(&id, data.clone()).await.expect(204),
         };
-        chill(&mut node).await;
+        restart_with_cold_cache(&mut node).await;
         let url = format!("http://{}/v2/images/{id}/file", node.address());
         run("qemu-img", &["compare", "-f", "qcow2", &url, &raw]).await;
-        assert!(read_from(&node, kind).await >= 6 * MIB, "{kind}");
+        assert!(bytes_read_from(&node, kind).await >= 6 * MIB, "{kind}");
     }
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn the_details_of_the_stores_say_where_they_are() {
-    let places = Place::all().await;
+    let places = TestBackend::all().await;
     let [rbd, _, swift] = &places;
     let node = setup(&places).start().await;
     // The node learns the Ceph cluster's ID only after it has connected.
-    to(&node.client(), "rbd").active(json!({}), small()).await;
+    uploading_to(&node.client(), "rbd")
+        .create_active(json!({}), small())
+        .await;
     let all = node.client().get("/v2/info/stores/detail").await.json();
     let of = |kind: &str| {
         let mut stores = all["stores"].as_array().unwrap().iter();

@@ -6,17 +6,20 @@ use glimpse_tests::{Persona, free_port, random_bytes, sha512_hex};
 use serde_json::{Value, json};
 
 use crate::{
-    backend::{Place, tool},
-    helpers::{MIB, add, chill, everywhere, location, post, read_from, serves, setup, small, to},
+    backend::{TestBackend, tool},
+    helpers::{
+        MIB, add, assert_serves, bytes_read_from, import_to_all_stores, location, post,
+        restart_with_cold_cache, setup, small, uploading_to,
+    },
 };
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_clone_keeps_its_image_from_being_deleted_and_becomes_an_image_itself() {
-    let (rbd, vms) = tokio::join!(Place::rbd(), Place::rbd());
+    let (rbd, vms) = tokio::join!(TestBackend::rbd(), TestBackend::rbd());
     let (mut node, data) = (setup([&rbd]).start().await, random_bytes(5 * MIB, 1));
     let (client, pool) = (node.client(), &rbd.name);
-    let base = everywhere(&client, &data).await;
+    let base = import_to_all_stores(&client, &data).await;
     let url = rbd.url(&base).await;
     let stat = async || {
         let output = node.command(&["store", "stat", &url, "-o", "json"]).await;
@@ -29,28 +32,28 @@ async fn a_clone_keeps_its_image_from_being_deleted_and_becomes_an_image_itself(
     client.remove(&base).await.expect(409);
     let copy = format!("/v2/stores/rbd/{base}");
     client.delete(&copy).await.expect(409);
-    serves(&client, &base, &data).await;
+    assert_serves(&client, &base, &data).await;
 
-    let snapshot = client.created(json!({})).await;
+    let snapshot = client.create_queued(json!({})).await;
     tool(&format!("rbd clone {pool}/{base}@snap {pool}/{snapshot}")).await;
     tool(&format!("rbd rm {}/disk", vms.name)).await;
     client.remove(&base).await.expect(409);
     tool(&format!("rbd flatten {pool}/{snapshot}")).await;
-    rbd.seal(&snapshot).await;
+    rbd.create_protected_snapshot(&snapshot).await;
     let url = rbd.url(&snapshot).await;
     add(&client, &snapshot, "rbd", &url).await.expect(200);
     client.remove(&base).await.expect(204);
-    rbd.has(&base, false).await;
-    let client = chill(&mut node).await;
-    serves(&client, &snapshot, &data).await;
+    rbd.wait_for_objects_of(&base, false).await;
+    let client = restart_with_cold_cache(&mut node).await;
+    assert_serves(&client, &snapshot, &data).await;
     client.remove(&snapshot).await.expect(204);
-    rbd.empties().await;
+    rbd.wait_until_empty().await;
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_service_names_an_object_on_a_server_and_a_member_does_not() {
-    let places = Place::all().await;
+    let places = TestBackend::all().await;
     let node = setup(&places)
         .set("auth.mode", "trusted-headers")
         .start()
@@ -58,33 +61,35 @@ async fn a_service_names_an_object_on_a_server_and_a_member_does_not() {
     let member = node.client_of(&Persona::member("alpha"));
     let service = node.client_of(&Persona::new("alpha", &["service", "member", "reader"]));
     for place in &places {
-        let (id, data) = (member.created(json!({})).await, small());
+        let (id, data) = (member.create_queued(json!({})).await, small());
         place.put(&id, &data).await;
         let url = place.url(&id).await;
         post(&member, &id, &url).await.expect(403);
         add(&member, &id, place.kind, &url).await.expect(400);
 
         post(&service, &id, &url).await.expect(202);
-        let task = member.task_ends(&id).await;
+        let task = member.wait_for_task(&id).await;
         assert_eq!(task["status"], "success", "{task}");
         let image = member.show(&id).await;
         assert_eq!(image.field("stores"), place.kind);
         assert_eq!(image.field("os_hash_value"), sha512_hex(&data));
-        serves(&member, &id, &data).await;
+        assert_serves(&member, &id, &data).await;
         member.remove(&id).await.expect(204);
-        place.empties().await;
+        place.wait_until_empty().await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn not_even_an_admin_names_the_object_of_another_image_or_the_login_of_the_node() {
-    let places = Place::all().await;
+    let places = TestBackend::all().await;
     let node = setup(&places).start().await;
     let client = node.client();
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     for place in &places {
-        let other = to(&client, place.kind).active(json!({}), small()).await;
+        let other = uploading_to(&client, place.kind)
+            .create_active(json!({}), small())
+            .await;
         let url = place.url(&other).await;
         add(&client, &id, place.kind, &url).await.expect(400);
         post(&client, &id, &url).await.expect(403);
@@ -104,7 +109,10 @@ async fn not_even_an_admin_names_the_object_of_another_image_or_the_login_of_the
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_cluster_reads_an_object_that_was_named_once() {
-    let (s3, ports) = (Place::s3().await, [free_port(), free_port(), free_port()]);
+    let (s3, ports) = (
+        TestBackend::s3().await,
+        [free_port(), free_port(), free_port()],
+    );
     let nodes = join_all((0..ports.len()).map(|number| {
         // Use long timeouts, because a chunk request that timed out on a busy machine would cause a second read.
         let patient = setup([&s3])
@@ -114,16 +122,16 @@ async fn a_cluster_reads_an_object_that_was_named_once() {
     }))
     .await;
     let (client, data) = (nodes[0].client(), random_bytes(4 * MIB + 7, 2));
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     s3.put(&id, &data).await;
     add(&client, &id, "s3", &s3.url(&id).await)
         .await
         .expect(200);
     for node in &nodes {
-        serves(&node.client(), &id, &data).await;
+        assert_serves(&node.client(), &id, &data).await;
     }
-    let read = join_all(nodes.iter().map(|node| read_from(node, "s3"))).await;
+    let read = join_all(nodes.iter().map(|node| bytes_read_from(node, "s3"))).await;
     assert_eq!(read.iter().sum::<usize>(), data.len(), "{read:?}");
     client.remove(&id).await.expect(204);
-    s3.empties().await;
+    s3.wait_until_empty().await;
 }

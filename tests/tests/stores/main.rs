@@ -5,17 +5,17 @@
 //! scripts in `tests/servers`.
 
 mod audit;
+mod backend;
 mod check;
 mod copies;
 mod data_loss;
 mod glance_interop;
-mod repair;
+mod helpers;
 mod keystone;
 mod leftovers;
 mod lifecycle;
 mod locations;
 mod outages;
-mod backend;
-mod helpers;
+mod repair;
 mod secrets;
 mod tenants;

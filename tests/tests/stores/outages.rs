@@ -5,52 +5,75 @@ use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use crate::{
-    backend::{Place, tool, variable},
-    helpers::{MIB, chill, everywhere, is_up, large, read_from, serves, setup, small, to},
+    backend::{TestBackend, tool, variable},
+    helpers::{
+        MIB, assert_serves, bytes_read_from, import_to_all_stores, large, restart_with_cold_cache,
+        setup, small, uploading_to, wait_for_store_state,
+    },
 };
 
 /// Injects a fault into the connection to the first store during a download, which must continue from the second.
 /// Returns the number of failed calls to the first store.
-async fn fail_over(first: Place, second: Place, fault: Fault) -> f64 {
-    let (first, second) = (first.with("weight", 2), second.with("weight", 1));
+async fn fail_over(first: TestBackend, second: TestBackend, fault: Fault) -> f64 {
+    let (first, second) = (
+        first.with_setting("weight", 2),
+        second.with_setting("weight", 1),
+    );
     // Fetch one chunk at a time, so that some chunks are complete before the fault.
     let setup = setup([&first, &second]).set("cache.max_fills", 1);
     let (mut node, data) = (setup.start().await, large());
-    let id = everywhere(&node.client(), &data).await;
-    let client = chill(&mut node).await;
-    first.line().fail_after(fault, 7 * MIB as u64 / 2);
+    let id = import_to_all_stores(&node.client(), &data).await;
+    let client = restart_with_cold_cache(&mut node).await;
+    first.proxy().fail_after(fault, 7 * MIB as u64 / 2);
     assert!(client.download(&id).await.expect(200).body == data);
     for store in [first.kind, second.kind] {
-        assert!(read_from(&node, store).await > 0, "{store}");
+        assert!(bytes_read_from(&node, store).await > 0, "{store}");
     }
-    node.metric_of("store_failures_total", &[first.kind]).await
+    node.metric_with_labels("store_failures_total", &[first.kind])
+        .await
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_download_goes_on_from_the_next_copy_when_its_store_is_cut_off() {
-    assert!(fail_over(Place::s3().await, Place::swift().await, Fault::Cut).await > 0.0);
-    assert!(fail_over(Place::swift().await, Place::rbd().await, Fault::Cut).await > 0.0);
+    assert!(
+        fail_over(
+            TestBackend::s3().await,
+            TestBackend::swift().await,
+            Fault::Cut
+        )
+        .await
+            > 0.0
+    );
+    assert!(
+        fail_over(
+            TestBackend::swift().await,
+            TestBackend::rbd().await,
+            Fault::Cut
+        )
+        .await
+            > 0.0
+    );
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_download_does_not_wait_until_a_store_that_hangs_has_failed() {
-    let first = Place::s3().await.with("hedge_after", "3s");
-    let failures = fail_over(first, Place::swift().await, Fault::Stand).await;
+    let first = TestBackend::s3().await.with_setting("hedge_after", "3s");
+    let failures = fail_over(first, TestBackend::swift().await, Fault::Stall).await;
     assert_eq!(failures, 0.0);
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_pool_that_hangs_holds_up_neither_downloads_nor_the_end_of_the_node() {
-    let rbd = Place::rbd()
+    let rbd = TestBackend::rbd()
         .await
-        .with("weight", 1)
-        .with("hedge_after", "100ms");
+        .with_setting("weight", 1)
+        .with_setting("hedge_after", "100ms");
     let (mut node, data) = (setup([&rbd]).start().await, large());
-    let id = everywhere(&node.client(), &data).await;
-    let client = chill(&mut node).await;
+    let id = import_to_all_stores(&node.client(), &data).await;
+    let client = restart_with_cold_cache(&mut node).await;
     // Make the pool hang: it requires a second replica, which the single OSD cannot provide.
     for key in ["size", "min_size"] {
         tool(&format!("ceph osd pool set {} {key} 2", rbd.name)).await;
@@ -68,8 +91,8 @@ async fn a_pool_that_hangs_holds_up_neither_downloads_nor_the_end_of_the_node() 
         state.contains("peered").then_some(())
     })
     .await;
-    serves(&client, &id, &data).await;
-    assert!(read_from(&node, "rbd").await < data.len());
+    assert_serves(&client, &id, &data).await;
+    assert!(bytes_read_from(&node, "rbd").await < data.len());
     assert_eq!(node.metric("store_failures_total").await, 0.0);
     assert_eq!(node.stop().await.code(), Some(0));
 }
@@ -77,9 +100,9 @@ async fn a_pool_that_hangs_holds_up_neither_downloads_nor_the_end_of_the_node() 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_node_starts_without_its_servers_and_takes_each_up_when_it_is_back() {
-    let mut places = Place::all()
+    let mut places = TestBackend::all()
         .await
-        .map(|place| place.with("probe_interval", "300ms"));
+        .map(|place| place.with_setting("probe_interval", "300ms"));
     let ceph_conf = NamedTempFile::new().unwrap();
     let real = std::fs::read_to_string(variable("RBD_STORE_CEPH_CONF")).unwrap();
     std::fs::write(&ceph_conf, real.replace("127.0.0.1", "127.0.0.2")).unwrap();
@@ -87,26 +110,26 @@ async fn a_node_starts_without_its_servers_and_takes_each_up_when_it_is_back() {
     rbd.set_key("ceph_conf", ceph_conf.path().to_str().unwrap());
     rbd.store["timeout"] = json!("2s");
     rbd.store["retries"] = json!(0);
-    s3.line().fail_after(Fault::Cut, 0);
-    swift.line().fail_after(Fault::Cut, 0);
+    s3.proxy().fail_after(Fault::Cut, 0);
+    swift.proxy().fail_after(Fault::Cut, 0);
 
     let node = setup(&places).start().await;
-    node.client().active(json!({}), small()).await;
+    node.client().create_active(json!({}), small()).await;
     for place in &places {
-        is_up(&node, place.kind, false).await;
-        let client = to(&node.client(), place.kind);
-        let id = client.created(json!({})).await;
+        wait_for_store_state(&node, place.kind, false).await;
+        let client = uploading_to(&node.client(), place.kind);
+        let id = client.create_queued(json!({})).await;
         client.upload(&id, "data").await.expect(503);
         match place.kind {
             "rbd" => std::fs::write(&ceph_conf, &real).unwrap(),
-            _ => place.line().mend(),
+            _ => place.proxy().end_outage(),
         }
-        is_up(&node, place.kind, true).await;
-        client.reaches(&id, "queued").await;
+        wait_for_store_state(&node, place.kind, true).await;
+        client.wait_for_status(&id, "queued").await;
         // Retry, because such a short timeout can also expire on a busy machine and leave an image in `saving` for a
         // while.
         eventually("an upload is taken", async || {
-            let id = client.created(json!({})).await;
+            let id = client.create_queued(json!({})).await;
             (client.upload(&id, "data").await.status == 204).then_some(())
         })
         .await;
@@ -116,33 +139,35 @@ async fn a_node_starts_without_its_servers_and_takes_each_up_when_it_is_back() {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_node_starts_without_cephs_library_and_says_so() {
-    let (rbd, folder) = (Place::rbd().await, tempfile::tempdir().unwrap());
+    let (rbd, folder) = (TestBackend::rbd().await, tempfile::tempdir().unwrap());
     // The loader finds this empty library first and does not search further.
     std::fs::write(folder.path().join("librbd.so.1"), "").unwrap();
     let setup = setup([&rbd]).env("LD_LIBRARY_PATH", folder.path().to_str().unwrap());
     let node = setup.start().await;
-    is_up(&node, "rbd", false).await;
-    node.logs("librbd.so.1 of Ceph 15 or later is not installed")
+    wait_for_store_state(&node, "rbd", false).await;
+    node.wait_for_log("librbd.so.1 of Ceph 15 or later is not installed")
         .await;
-    node.client().active(json!({}), small()).await;
+    node.client().create_active(json!({}), small()).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn what_a_store_could_not_serve_or_delete_while_it_was_away_it_does_afterwards() {
-    let s3 = Place::s3().await.with("probe_interval", "100ms");
+    let s3 = TestBackend::s3()
+        .await
+        .with_setting("probe_interval", "100ms");
     let (mut node, data) = (setup([&s3]).start().await, small());
-    let client = to(&node.client(), "s3");
-    let kept = client.active(json!({}), data.clone()).await;
-    let deleted = client.active(json!({}), small()).await;
-    let client = chill(&mut node).await;
+    let client = uploading_to(&node.client(), "s3");
+    let kept = client.create_active(json!({}), data.clone()).await;
+    let deleted = client.create_active(json!({}), small()).await;
+    let client = restart_with_cold_cache(&mut node).await;
 
-    s3.line().fail_after(Fault::Cut, 0);
-    is_up(&node, "s3", false).await;
+    s3.proxy().fail_after(Fault::Cut, 0);
+    wait_for_store_state(&node, "s3", false).await;
     client.download(&kept).await.expect(503);
     client.remove(&deleted).await.expect(204);
-    s3.line().mend();
-    is_up(&node, "s3", true).await;
-    s3.has(&deleted, false).await;
-    serves(&client, &kept, &data).await;
+    s3.proxy().end_outage();
+    wait_for_store_state(&node, "s3", true).await;
+    s3.wait_for_objects_of(&deleted, false).await;
+    assert_serves(&client, &kept, &data).await;
 }

@@ -8,12 +8,14 @@ use glimpse_tests::{Node, eventually, free_port, random_bytes};
 use serde_json::{Value, json};
 
 use crate::{
-    backend::{Place, tool, variable},
-    helpers::{A_PART, MIB, begin, everywhere, large, setup, small, to},
+    backend::{TestBackend, tool, variable},
+    helpers::{
+        FIRST_PART_BYTES, MIB, begin, import_to_all_stores, large, setup, small, uploading_to,
+    },
 };
 
 /// Runs a full audit on every node and returns whether it finds exactly `copies` copies, all intact.
-async fn are_sound(nodes: &[Node], copies: u64) -> bool {
+async fn audit_is_clean(nodes: &[Node], copies: u64) -> bool {
     let mut sound = 0;
     for node in nodes {
         let passes = |status: &Value| status["report"]["passes"].as_u64();
@@ -50,29 +52,34 @@ async fn kill_at_random(nodes: &mut [Node], times: usize) {
     }
 }
 
-async fn becomes_sound(nodes: &[Node], copies: u64) {
+async fn wait_until_repaired(nodes: &[Node], copies: u64) {
     // Wait for each step separately, so that each gets a full timeout. The storage servers share this machine.
     for node in nodes {
         node.worker("replicator", |status| status["report"]["backlog"] == 0)
             .await;
     }
     eventually("all copies are sound", async || {
-        are_sound(nodes, copies).await.then_some(())
+        audit_is_clean(nodes, copies).await.then_some(())
     })
     .await;
 }
 
 /// Deletes an image and pauses the reaper. On each server, it then restores the image's object as an orphan and leaves
 /// a partial upload by killing the node. Returns the image IDs of those uploads.
-async fn leave_behind(node: &mut Node, places: &[Place], id: &str) -> Vec<String> {
+async fn plant_orphans(node: &mut Node, places: &[TestBackend], id: &str) -> Vec<String> {
     join_all(places.iter().map(|place| place.copy(id, "aside"))).await;
     node.client().remove(id).await.expect(204);
-    join_all(places.iter().map(|place| place.has(id, false))).await;
+    join_all(
+        places
+            .iter()
+            .map(|place| place.wait_for_objects_of(id, false)),
+    )
+    .await;
     node.command(&["worker", "pause", "reaper"]).await;
     let data = large();
     let uploads = join_all(places.iter().map(async |place| {
-        let upload = begin(node, place.kind, &data, A_PART).await;
-        place.has(&upload.0, true).await;
+        let upload = begin(node, place.kind, &data, FIRST_PART_BYTES).await;
+        place.wait_for_objects_of(&upload.0, true).await;
         place.copy("aside", id).await;
         place.remove("aside").await;
         upload
@@ -86,7 +93,10 @@ async fn leave_behind(node: &mut Node, places: &[Place], id: &str) -> Vec<String
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
-    let (places, ports) = (Place::all().await, [free_port(), free_port(), free_port()]);
+    let (places, ports) = (
+        TestBackend::all().await,
+        [free_port(), free_port(), free_port()],
+    );
     let stores = places.iter().map(|place| place.kind).chain(["local"]);
     let rules = Value::from_iter(stores.map(|store| json!({"store": store})));
     let start = |number| {
@@ -118,14 +128,17 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
         Bytes::new(),
     ] {
         images.push((
-            nodes[0].client().active(json!({}), data.clone()).await,
+            nodes[0]
+                .client()
+                .create_active(json!({}), data.clone())
+                .await,
             data,
         ));
     }
-    let deleted = nodes[0].client().active(json!({}), small()).await;
+    let deleted = nodes[0].client().create_active(json!({}), small()).await;
     kill_at_random(&mut nodes, 2).await;
-    becomes_sound(&nodes, 4 * 6).await;
-    let mut leftovers = leave_behind(&mut nodes[0], &places, &deleted).await;
+    wait_until_repaired(&nodes, 4 * 6).await;
+    let mut leftovers = plant_orphans(&mut nodes[0], &places, &deleted).await;
     leftovers.push(deleted.clone());
 
     // Each of four images keeps one intact copy, in a different store for each image. Its other copies are lost,
@@ -173,26 +186,31 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
         nodes[0].command(&["worker", "resume", worker]).await;
     }
     kill_at_random(&mut nodes, 4).await;
-    becomes_sound(&nodes, 4 * 5).await;
+    wait_until_repaired(&nodes, 4 * 5).await;
     eventually("the orphan and the staged file are gone", async || {
         (!orphan.exists() && !staged.exists()).then_some(())
     })
     .await;
     for id in &leftovers {
-        join_all(places.iter().map(|place| place.has(id, false))).await;
+        join_all(
+            places
+                .iter()
+                .map(|place| place.wait_for_objects_of(id, false)),
+        )
+        .await;
     }
     for (id, data) in &images {
         assert!(nodes[2].client().download(id).await.expect(200).body == *data);
         nodes[2].client().remove(id).await.expect(204);
     }
     // Nothing remains of the operations that the kills interrupted.
-    join_all(places.iter().map(Place::empties)).await;
+    join_all(places.iter().map(TestBackend::wait_until_empty)).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn one_bucket_under_two_names_is_not_taken_for_two_copies() {
-    let place = Place::s3().await;
+    let place = TestBackend::s3().await;
     let mut alias = place.store.clone();
     alias["name"] = json!("alias");
     alias["s3"]["endpoint"] = json!(variable("RGW_S3_ENDPOINT"));
@@ -204,15 +222,17 @@ async fn one_bucket_under_two_names_is_not_taken_for_two_copies() {
         )
         .start()
         .await;
-    let id = to(&node.client(), "s3").active(json!({}), small()).await;
-    node.logs("is in the way").await;
+    let id = uploading_to(&node.client(), "s3")
+        .create_active(json!({}), small())
+        .await;
+    node.wait_for_log("is in the way").await;
     assert_eq!(node.client().show(&id).await.field("stores"), "s3");
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_defective_image_in_ceph_is_not_given_up_while_it_has_clones() {
-    let place = Place::rbd().await;
+    let place = TestBackend::rbd().await;
     let node = setup([&place])
         .set("workers.quarantine", "1s")
         .set("workers.replicator.poll", "100ms")
@@ -221,7 +241,7 @@ async fn a_defective_image_in_ceph_is_not_given_up_while_it_has_clones() {
         .start()
         .await;
     let (data, pool) = (small(), &place.name);
-    let id = everywhere(&node.client(), &data).await;
+    let id = import_to_all_stores(&node.client(), &data).await;
     node.command(&["worker", "pause", "replicator"]).await;
     place.remove(&id).await;
     place.put(&id, &small()).await;

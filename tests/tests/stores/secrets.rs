@@ -5,16 +5,19 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 
 use crate::{
-    backend::{Place, tool},
-    helpers::{add, chill, everywhere, import, is_up, post, setup, small, to},
+    backend::{TestBackend, tool},
+    helpers::{
+        add, import, import_to_all_stores, post, restart_with_cold_cache, setup, small,
+        uploading_to, wait_for_store_state,
+    },
 };
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
-    let mut places = Place::all()
+    let mut places = TestBackend::all()
         .await
-        .map(|place| place.with("probe_interval", "300ms"));
+        .map(|place| place.with_setting("probe_interval", "300ms"));
     let ceph_conf = NamedTempFile::new().unwrap();
     let usual = std::fs::read_to_string(places[0].key("ceph_conf")).unwrap();
     std::fs::write(&ceph_conf, &usual).unwrap();
@@ -23,16 +26,18 @@ async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
     let setup = setup(&places).set("api.show_image_direct_url", true);
     let mut node = setup.set("log.level", "trace").start().await;
     let (client, mut answers) = (node.client(), Vec::new());
-    everywhere(&client, &small()).await;
-    let in_rbd = to(&client, "rbd").active(json!({}), small()).await;
+    import_to_all_stores(&client, &small()).await;
+    let in_rbd = uploading_to(&client, "rbd")
+        .create_active(json!({}), small())
+        .await;
 
     // Legacy location URLs contain credentials. Add them with both `PATCH` and `POST`, for existing and missing
     // objects.
     let mut located = vec![in_rbd];
     for (place, is_there) in [(s3, true), (s3, false), (swift, true), (swift, false)] {
         let (patched, posted) = (
-            client.created(json!({})).await,
-            client.created(json!({})).await,
+            client.create_queued(json!({})).await,
+            client.create_queued(json!({})).await,
         );
         if is_there {
             place.put(&patched, &small()).await;
@@ -44,19 +49,22 @@ async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
         post(&client, &posted, &place.url(&posted).await)
             .await
             .expect(202);
-        let task = client.task_ends(&posted).await;
+        let task = client.wait_for_task(&posted).await;
         assert_eq!(task["status"] == "success", is_there, "{task}");
     }
 
     let wrong_cephx = tool("ceph-authtool --gen-print-key").await;
     std::fs::write(&ceph_conf, format!("{usual}key = {wrong_cephx}\n")).unwrap();
-    let client = chill(&mut node).await;
-    s3.line().fail_after(Fault::Cut, 0);
-    swift.line().fail_after(Fault::Cut, 0);
+    let client = restart_with_cold_cache(&mut node).await;
+    s3.proxy().fail_after(Fault::Cut, 0);
+    swift.proxy().fail_after(Fault::Cut, 0);
     for (place, id) in places.iter().zip(&located) {
-        is_up(&node, place.kind, false).await;
+        wait_for_store_state(&node, place.kind, false).await;
         answers.push(client.download(id).await.expect(503));
-        let (client, id) = (to(&client, place.kind), client.created(json!({})).await);
+        let (client, id) = (
+            uploading_to(&client, place.kind),
+            client.create_queued(json!({})).await,
+        );
         answers.push(client.upload(&id, "data").await.expect(503));
     }
     assert_eq!(import(&client, &small(), true).await.1["status"], "failure");

@@ -2,14 +2,18 @@
 
 use bytes::Bytes;
 use glimpse_tests::{
-    Client, Fault, Line, Node, PASSWORD, Raw, Setup, eventually, free_port, random_bytes,
+    Client, Fault, FaultProxy, Node, PASSWORD, RawConnection, Setup, eventually, free_port,
+    random_bytes,
 };
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::{
+    helpers::{
+        MIB, add, assert_serves, import_to_all_stores, location, restart_with_cold_cache, small,
+        uploading_to, wait_for_store_state,
+    },
     keystone::shared,
-    helpers::{MIB, add, chill, everywhere, is_up, location, serves, small, to},
 };
 
 /// A user who has logged in to a project.
@@ -26,10 +30,10 @@ pub struct User {
 impl User {
     /// Creates a user in a project with the same name.
     pub async fn new(name: &str, roles: &[&str]) -> Self {
-        Self::of(name, name, roles).await
+        Self::login(name, name, roles).await
     }
 
-    async fn of(project: &str, name: &str, roles: &[&str]) -> Self {
+    async fn login(project: &str, name: &str, roles: &[&str]) -> Self {
         let swift = shared().await;
         let (id, project_id) = swift.keystone.user(name, project, roles).await;
         let token = swift.keystone.token(name, project).await;
@@ -62,8 +66,8 @@ impl User {
     }
 
     /// Returns this user's client for `node`, with uploads going to the `swift` store.
-    pub fn at(&self, node: &Node) -> Client {
-        to(&node.client(), "swift").with("x-auth-token", &self.token)
+    pub fn client_for(&self, node: &Node) -> Client {
+        uploading_to(&node.client(), "swift").with_header("x-auth-token", &self.token)
     }
 
     /// Returns the location URL of an image in this user's project.
@@ -72,7 +76,7 @@ impl User {
     }
 
     /// Waits until the image's container has been deleted.
-    pub async fn loses(&self, id: &str) {
+    pub async fn wait_for_container_removal(&self, id: &str) {
         eventually("the container is gone", async || {
             (self.account.get(&format!("/glance_{id}")).await.status == 404).then_some(())
         })
@@ -80,7 +84,7 @@ impl User {
     }
 
     /// Waits until the image's container has the given ACL for `right`, which is `read` or `write`.
-    pub async fn grants(&self, id: &str, right: &str, acl: &str) {
+    pub async fn wait_for_acl(&self, id: &str, right: &str, acl: &str) {
         eventually(&format!("{acl:?} may {right}"), async || {
             let answer = self.account.get(&format!("/glance_{id}")).await.expect(200);
             let told = answer.header(&format!("x-container-{right}"));
@@ -98,7 +102,7 @@ impl User {
         call.body(body.to_owned()).send().await.expect(201);
     }
 
-    async fn ask_keystone(&self, method: Method, path: &str, body: Value) -> Value {
+    async fn keystone_request(&self, method: Method, path: &str, body: Value) -> Value {
         let keystone = &shared().await.keystone;
         keystone.call(&self.token, method, path, &[], body).await.1
     }
@@ -106,13 +110,13 @@ impl User {
     /// Returns the Keystone path of the only trust that this user has created.
     async fn trust(&self) -> String {
         let path = format!("/OS-TRUST/trusts?trustor_user_id={}", self.id);
-        let all = &self.ask_keystone(Method::GET, &path, Value::Null).await["trusts"];
+        let all = &self.keystone_request(Method::GET, &path, Value::Null).await["trusts"];
         assert_eq!(all.as_array().unwrap().len(), 1);
         format!("/OS-TRUST/trusts/{}", all[0]["id"].as_str().unwrap())
     }
 }
 
-/// Returns data that spans two segments, whose boundary lies within the range that [`serves`] requests.
+/// Returns data that spans two segments, whose boundary lies within the range that [`assert_serves`] requests.
 pub fn segmented() -> Bytes {
     random_bytes(2 * MIB, rand::random())
 }
@@ -121,35 +125,42 @@ pub fn segmented() -> Bytes {
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn images_lie_with_their_owner_and_are_reached_by_any_trust_that_is_left() {
     let service = User::new("trustee", &["member"]).await;
-    let first = User::of("team", "first", &["admin"]).await;
-    let second = User::of("team", "second", &["member"]).await;
+    let first = User::login("team", "first", &["admin"]).await;
+    let second = User::login("team", "second", &["member"]).await;
     let setup = service.setup(json!({})).await.set("log.level", "trace");
     let (mut node, data) = (setup.start().await, segmented());
 
     // An application credential cannot create a trust, so it depends on trusts that other users have created.
     let path = format!("/users/{}/application_credentials", second.id);
     let body = json!({"application_credential": {"name": "robot", "secret": "s"}});
-    let made = second.ask_keystone(Method::POST, &path, body).await;
+    let made = second.keystone_request(Method::POST, &path, body).await;
     let credential = made["application_credential"]["id"].as_str().unwrap();
     let token = (shared().await.keystone)
         .token_of_credential(credential, "s")
         .await;
-    let robot = |node: &Node| to(&node.client(), "swift").with("x-auth-token", &token);
-    let id = robot(&node).created(json!({})).await;
+    let robot =
+        |node: &Node| uploading_to(&node.client(), "swift").with_header("x-auth-token", &token);
+    let id = robot(&node).create_queued(json!({})).await;
     robot(&node).upload(&id, "data").await.expect(503);
-    robot(&node).reaches(&id, "queued").await;
-    let imported = everywhere(&node.client().with("x-auth-token", &first.token), &small()).await;
+    robot(&node).wait_for_status(&id, "queued").await;
+    let imported = import_to_all_stores(
+        &node.client().with_header("x-auth-token", &first.token),
+        &small(),
+    )
+    .await;
     robot(&node).upload(&id, data.clone()).await.expect(204);
     assert_eq!(location(&robot(&node), &id).await, first.location(&id));
     let object = first.account.get(&format!("/glance_{id}/{id}")).await;
     assert!(object.expect(200).body == data);
 
     // The trust is stored in Keystone, so it survives a restart. It delegates no more roles than necessary.
-    chill(&mut node).await;
-    serves(&robot(&node), &id, &data).await;
-    first.at(&node).tag(&id, "again").await.expect(204);
+    restart_with_cold_cache(&mut node).await;
+    assert_serves(&robot(&node), &id, &data).await;
+    first.client_for(&node).tag(&id, "again").await.expect(204);
     let trust = first.trust().await;
-    let given = first.ask_keystone(Method::GET, &trust, Value::Null).await;
+    let given = first
+        .keystone_request(Method::GET, &trust, Value::Null)
+        .await;
     let roles = given["trust"]["roles"].to_string();
     assert!(
         roles.contains("member") && !roles.contains("admin"),
@@ -157,16 +168,16 @@ async fn images_lie_with_their_owner_and_are_reached_by_any_trust_that_is_left()
     );
 
     first
-        .ask_keystone(Method::DELETE, &trust, Value::Null)
+        .keystone_request(Method::DELETE, &trust, Value::Null)
         .await;
     eventually("the node has no way in", async || {
-        let id = robot(&node).created(json!({})).await;
+        let id = robot(&node).create_queued(json!({})).await;
         (robot(&node).upload(&id, "data").await.status == 503).then_some(())
     })
     .await;
     for id in [id, imported] {
-        second.at(&node).remove(&id).await.expect(204);
-        second.loses(&id).await;
+        second.client_for(&node).remove(&id).await.expect(204);
+        second.wait_for_container_removal(&id).await;
     }
     // All tokens start with this prefix, so this checks for any token.
     assert!(!node.log().contains(&token[..6]) && !node.log().contains(PASSWORD));
@@ -178,50 +189,50 @@ async fn ossn_0025_acls_follow_the_image_across_outages_and_the_public_one_can_b
     let service = User::new("sharer", &["member"]).await;
     let owner = User::new("sharing", &["admin"]).await;
     let address = service.url.split('/').nth(2).unwrap();
-    let line = Line::start(address.to_owned(), Fault::Cut, 0, 0).await;
+    let line = FaultProxy::start(address.to_owned(), Fault::Cut, 0, 0).await;
     let endpoint = format!("{}/v1/KEY_{}", line.url(), service.project);
     let keys = json!({"endpoint": endpoint, "admin_tenants": ["a", "b"]});
     let mut node = service.setup(keys).await.start().await;
-    let client = owner.at(&node);
-    let id = client.active(json!({}), small()).await;
-    owner.grants(&id, "write", "a:*,b:*").await;
-    let member = Client::new(&owner.url).with("x-auth-token", &service.token);
+    let client = owner.client_for(&node);
+    let id = client.create_active(json!({}), small()).await;
+    owner.wait_for_acl(&id, "write", "a:*,b:*").await;
+    let member = Client::new(&owner.url).with_header("x-auth-token", &service.token);
     let object = format!("/glance_{id}/{id}");
     member.get(&object).await.expect(403);
     client.share(&id, &service.project).await.expect(200);
     owner
-        .grants(&id, "read", &format!("{}:*", service.project))
+        .wait_for_acl(&id, "read", &format!("{}:*", service.project))
         .await;
     member.get(&object).await.expect(200);
 
     line.fail_after(Fault::Cut, 0);
-    is_up(&node, "swift", false).await;
+    wait_for_store_state(&node, "swift", false).await;
     let membership = format!("/v2/images/{id}/members/{}", service.project);
     client.delete(&membership).await.expect(204);
     node.kill();
     node.restart().await;
-    is_up(&node, "swift", false).await;
-    line.mend();
-    owner.grants(&id, "read", "").await;
+    wait_for_store_state(&node, "swift", false).await;
+    line.end_outage();
+    owner.wait_for_acl(&id, "read", "").await;
 
-    let client = owner.at(&node);
+    let client = owner.client_for(&node);
     client
         .replace(&id, "visibility", json!("public"))
         .await
         .expect(200);
-    owner.grants(&id, "read", "*:*").await;
-    client.act(&id, "deactivate").await.expect(204);
-    owner.grants(&id, "read", "").await;
+    owner.wait_for_acl(&id, "read", "*:*").await;
+    client.post_action(&id, "deactivate").await.expect(204);
+    owner.wait_for_acl(&id, "read", "").await;
 
     let keys = json!({"public_acl": false, "admin_tenants": ["a"]});
     // In a cluster, the ACLs are updated by a singleton task.
     let setup = service.setup(keys).await.member(&[free_port()], 0);
     let node = setup.start().await;
     let public = json!({"visibility": "public"});
-    let id = owner.at(&node).active(public, small()).await;
+    let id = owner.client_for(&node).create_active(public, small()).await;
     // One request sets both ACLs, so once the write ACL is there, the read ACL is final.
-    owner.grants(&id, "write", "a:*").await;
-    owner.grants(&id, "read", "").await;
+    owner.wait_for_acl(&id, "write", "a:*").await;
+    owner.wait_for_acl(&id, "read", "").await;
 }
 
 #[tokio::test]
@@ -234,10 +245,10 @@ async fn a_killed_upload_leaves_no_container_even_where_its_image_is_deleted() {
         .set("workers.reaper.orphan_grace", "1ms")
         .start()
         .await;
-    let client = owner.at(&node);
+    let client = owner.client_for(&node);
     let begin = async || {
-        let id = client.created(json!({})).await;
-        let mut upload = Raw::connect(&node.address()).await;
+        let id = client.create_queued(json!({})).await;
+        let mut upload = RawConnection::connect(&node.address()).await;
         let head = format!(
             "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nx-image-meta-store: swift\r\nx-auth-token: {}\r\n\
              content-type: application/octet-stream\r\ncontent-length: 9999999\r\n\r\n",
@@ -255,17 +266,17 @@ async fn a_killed_upload_leaves_no_container_even_where_its_image_is_deleted() {
     // Simulate two more killed uploads: one before its first segment was stored, and one before its location was
     // recorded.
     let (empty, orphan) = (
-        client.created(json!({})).await,
-        client.created(json!({})).await,
+        client.create_queued(json!({})).await,
+        client.create_queued(json!({})).await,
     );
-    let kept = client.active(json!({}), small()).await;
+    let kept = client.create_active(json!({}), small()).await;
     let object = format!("/glance_{kept}/{kept}");
     let head = owner.account.get(&object).await;
     let note = "x-object-meta-glimpse-put";
     let mark = head.header(note).unwrap().replace(&kept, &orphan);
     client.remove(&orphan).await.expect(204);
     // The node may clean up after `deleted` before it is killed. `missed` simulates the case in which it did not.
-    let missed = client.created(json!({})).await;
+    let missed = client.create_queued(json!({})).await;
     let listing = owner
         .account
         .get(&format!("/glance_{deleted}"))
@@ -292,9 +303,12 @@ async fn a_killed_upload_leaves_no_container_even_where_its_image_is_deleted() {
     node.configure("workers.reaper.sweep_interval", "1s");
     node.restart().await;
     for id in [&queued, &deleted, &missed, &empty, &orphan] {
-        owner.loses(id).await;
+        owner.wait_for_container_removal(id).await;
     }
-    owner.at(&node).reaches(&queued, "queued").await;
+    owner
+        .client_for(&node)
+        .wait_for_status(&queued, "queued")
+        .await;
     owner.account.get(&object).await.expect(200);
     owner.account.get("/glance_unknown").await.expect(200);
 }
@@ -311,17 +325,19 @@ async fn no_link_or_manifest_of_a_user_leads_the_rights_of_a_reseller_out_of_the
         .await;
     let check = node.command(&["store", "check", "swift"]).await;
     assert_eq!(check.code, Some(0), "{}", check.stdout);
-    let (admin, client) = (service.at(&node), thief.at(&node));
+    let (admin, client) = (service.client_for(&node), thief.client_for(&node));
     for user in [&service, &thief] {
         user.put("/private", &[], "").await;
         user.put("/private/secret", &[], "secret").await;
     }
-    let own = admin.active(json!({"owner": thief.project}), small()).await;
+    let own = admin
+        .create_active(json!({"owner": thief.project}), small())
+        .await;
     assert_eq!(location(&admin, &own).await, thief.location(&own));
 
     // Images registered by location have no hash, so substituted data would not fail verification.
     let taken_over = async || {
-        let id = client.created(json!({})).await;
+        let id = client.create_queued(json!({})).await;
         let object = format!("/glance_{id}/{id}");
         thief.put(&format!("/glance_{id}"), &[], "").await;
         thief.put(&object, &[], "honest").await;
@@ -358,13 +374,13 @@ async fn no_link_or_manifest_of_a_user_leads_the_rights_of_a_reseller_out_of_the
     for (id, expected) in [(linked, None), (dynamic, Some("filler")), (outward, None)] {
         let answer = client
             .call("GET", &format!("/v2/images/{id}/file"))
-            .attempt()
+            .try_send()
             .await
             .ok();
         let data = answer.filter(|answer| answer.status == 200);
         assert_eq!(data.map(|answer| answer.text()).as_deref(), expected);
         client.remove(&id).await.expect(204);
-        thief.loses(&id).await;
+        thief.wait_for_container_removal(&id).await;
     }
     for user in [&service, &thief] {
         user.account.get("/private/secret").await.expect(200);

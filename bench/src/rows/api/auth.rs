@@ -8,12 +8,12 @@ use anyhow::Result;
 use crate::{
     Options,
     api::Api,
-    glance::Reference,
+    glance::Glance,
     glimpse::Glimpse,
     keystone::Keystone,
-    load::{self, Ask},
+    load::{self, RequestPattern},
     process,
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
 };
 
 const CONNECTIONS: usize = 8;
@@ -24,27 +24,27 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         return Ok(());
     }
     let keystone = Keystone::start(&options.dir)?;
-    let data = super::super::fresh(options, "glimpse-auth")?;
-    let node = Glimpse::start_with(options, &data, &keystone.of_glimpse())?;
-    let ours = keystone.asked(node.api)?;
+    let data = super::super::fresh_data_dir(options, "glimpse-auth")?;
+    let node = Glimpse::start_with(options, &data, &keystone.glimpse_settings())?;
+    let ours = keystone.with_admin_token(node.api)?;
     if cold {
         new_tokens(options, &keystone, ours, rows)?;
     }
     if show {
-        let reference = Reference::start_with(&options.dir, &keystone.of_reference(), "{}\n")
+        let reference = Glance::start_with(&options.dir, &keystone.glance_settings(), "{}\n")
             .inspect_err(|e| eprintln!("the reference service did not start: {e:#}"))
             .ok();
         let mut sides = vec![(node.process.pid(), ours)];
         if let Some(peer) = &reference {
-            sides.push((peer.process.pid(), asked_with(peer.api, &keystone.token()?)));
+            sides.push((peer.process.pid(), with_token(peer.api, &keystone.token()?)));
         }
         known_token(options, &sides, rows)?;
     }
     Ok(())
 }
 
-fn asked_with(api: Api, token: &str) -> Api {
-    api.with(format!("X-Auth-Token: {token}\r\n"))
+fn with_token(api: Api, token: &str) -> Api {
+    api.with_headers(format!("X-Auth-Token: {token}\r\n"))
 }
 
 /// Measures the rate of repeated requests for one image with the same token.
@@ -53,14 +53,14 @@ fn known_token(options: &Options, sides: &[(u32, Api)], rows: &mut Vec<Row>) -> 
     for &(_, api) in sides {
         paths.push(format!("/v2/images/{}", api.create("shown")?));
     }
-    process::pin(std::process::id(), super::super::PINNED)?;
+    process::pin(std::process::id(), super::super::PINNED_CPU)?;
     for &(pid, _) in sides {
-        process::pin(pid, super::super::PINNED)?;
+        process::pin(pid, super::super::PINNED_CPU)?;
     }
     let mut rates = [Vec::new(), Vec::new()];
     for _ in 0..options.rounds {
         for ((&(pid, api), path), rate) in sides.iter().zip(&paths).zip(&mut rates) {
-            let ask = Ask::Same(path.clone());
+            let ask = RequestPattern::Same(path.clone());
             let figures = load::load(pid, api, CONNECTIONS, options.seconds(), &ask)?;
             rate.push(figures.requests_per_second());
         }
@@ -73,7 +73,7 @@ fn known_token(options: &Options, sides: &[(u32, Api)], rows: &mut Vec<Row>) -> 
         "1/s",
         &ours,
         &peer,
-        Bar::AtLeast(50.0),
+        PassCriterion::AtLeast(50.0),
     ));
     Ok(())
 }
@@ -100,9 +100,9 @@ fn new_tokens(
     };
     let (mut we, mut they) = (Vec::new(), Vec::new());
     for (one, other) in &tokens {
-        we.push(timed(asked_with(ours, one), &path)?);
+        we.push(timed(with_token(ours, one), &path)?);
         let direct = format!("X-Auth-Token: {service}\r\nX-Subject-Token: {other}\r\n");
-        they.push(timed(keystone.api.with(direct), "/v3/auth/tokens")?);
+        they.push(timed(keystone.api.with_headers(direct), "/v3/auth/tokens")?);
     }
     rows.push(Row::new(
         "auth-cold",
@@ -110,7 +110,7 @@ fn new_tokens(
         "ms",
         &we,
         &they,
-        Bar::AtMost(1.1),
+        PassCriterion::AtMost(1.1),
     ));
     Ok(())
 }

@@ -8,20 +8,20 @@ use anyhow::Result;
 use crate::{
     Options,
     api::Api,
-    glance::Reference,
+    glance::Glance,
     glimpse::Glimpse,
     keystone::Keystone,
     process,
-    row::{Bar, Row},
-    web::Server,
+    row::{PassCriterion, Row},
+    web::HttpServer,
 };
 
 pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     if !options.wants("import") && !options.wants("convert") {
         return Ok(());
     }
-    let object = super::super::object(options)?;
-    let nginx = Server::nginx(&options.dir, &options.dir.join("www"))?;
+    let object = super::super::object_file(options)?;
+    let nginx = HttpServer::nginx(&options.dir, &options.dir.join("www"))?;
     let keystone = Keystone::start(&options.dir)?;
     let peers = (&nginx, &keystone);
     if options.wants("import") {
@@ -49,7 +49,7 @@ fn convert(from: &Path, to: &Path) -> Result<()> {
 
 fn row(
     options: &Options,
-    (nginx, keystone): (&Server, &Keystone),
+    (nginx, keystone): (&HttpServer, &Keystone),
     id: &'static str,
     what: &str,
     object: &str,
@@ -62,19 +62,19 @@ fn row(
     } else {
         "no_op"
     };
-    let data = super::super::fresh(options, "glimpse-import")?;
+    let data = super::super::fresh_data_dir(options, "glimpse-import")?;
     let settings = format!(
         "[import]\nmethods = [\"web-download\"]\nplugins = [\"{plugin}\"]
 [import.uri_filter]\nallowed_hosts = [\"127.0.0.1\"]\nallowed_ports = []\n{}",
-        keystone.of_glimpse()
+        keystone.glimpse_settings()
     );
     let ours = Glimpse::start_with(options, &data, &settings)?;
     let settings = format!(
         "[import_filtering_opts]\nallowed_hosts = [127.0.0.1]\nallowed_ports = []
 [image_import_opts]\nimage_import_plugins = ['{plugin}']\n[image_conversion]\noutput_format = raw\n{}",
-        keystone.of_reference()
+        keystone.glance_settings()
     );
-    let peer = Reference::start_with(&options.dir, &settings, "{}\n")
+    let peer = Glance::start_with(&options.dir, &settings, "{}\n")
         .inspect_err(|e| eprintln!("the reference service did not start: {e:#}"))
         .ok();
     let url = format!("http://127.0.0.1:{}/{object}", nginx.api.port);
@@ -89,9 +89,9 @@ fn row(
     };
     let (mut we, mut they) = (Vec::new(), Vec::new());
     for _ in 0..options.rounds {
-        we.push(once(keystone.asked(ours.api)?)?);
+        we.push(once(keystone.with_admin_token(ours.api)?)?);
         if let Some(peer) = &peer {
-            they.push(once(keystone.asked(peer.api)?)?);
+            they.push(once(keystone.with_admin_token(peer.api)?)?);
         }
     }
     rows.push(Row::new(
@@ -100,7 +100,7 @@ fn row(
         "MB/s",
         &we,
         &they,
-        Bar::AtLeast(bar),
+        PassCriterion::AtLeast(bar),
     ));
     Ok(())
 }

@@ -6,33 +6,33 @@ use anyhow::Result;
 use crate::{
     Options,
     glimpse::{self, Glimpse},
-    load::{self, Ask},
+    load::{self, RequestPattern},
     process,
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
 };
 
 /// Number of images that the listing project owns.
-const OWN: usize = 1000;
+const OWNED_IMAGES: usize = 1000;
 const CONNECTIONS: usize = 4;
 
 pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     if !options.wants("list-auth") {
         return Ok(());
     }
-    let many = options.many();
-    let few = glimpse::filled_as(options, "glimpse-projects", OWN, 1)?;
-    let data = glimpse::filled_as(options, "glimpse-projects", many, many / OWN)?;
-    process::pin(std::process::id(), super::super::PINNED)?;
+    let many = options.large_image_count();
+    let few = glimpse::named_filled_dir(options, "glimpse-projects", OWNED_IMAGES, 1)?;
+    let data = glimpse::named_filled_dir(options, "glimpse-projects", many, many / OWNED_IMAGES)?;
+    process::pin(std::process::id(), super::super::PINNED_CPU)?;
     let settings = "[auth]\nmode = \"trusted-headers\"\n";
     let few = Glimpse::start_with(options, &few, settings)?;
     let data = Glimpse::start_with(options, &data, settings)?;
     let member = "X-Identity-Status: Confirmed\r\nX-User-Id: user\r\nX-Project-Id: project-0\r\n\
                   X-Roles: member,reader\r\n";
-    let ask = Ask::Same("/v2/images?limit=25".to_owned());
+    let ask = RequestPattern::Same("/v2/images?limit=25".to_owned());
     let (mut ours, mut peer) = (Vec::new(), Vec::new());
     for _ in 0..options.rounds {
         for (node, rate) in [(&data, &mut ours), (&few, &mut peer)] {
-            let api = node.api.with(member.to_owned());
+            let api = node.api.with_headers(member.to_owned());
             let figures = load::load(
                 node.process.pid(),
                 api,
@@ -46,11 +46,11 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     process::pin(std::process::id(), None)?;
     rows.push(Row::new(
         "list-auth",
-        format!("page of a project with {OWN} of {many} images, of {OWN} in all"),
+        format!("page of a project with {OWNED_IMAGES} of {many} images, of {OWNED_IMAGES} in all"),
         "1/s",
         &ours,
         &peer,
-        Bar::AtLeast(0.7),
+        PassCriterion::AtLeast(0.7),
     ));
     Ok(())
 }

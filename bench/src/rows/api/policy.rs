@@ -9,9 +9,9 @@ use crate::{
     Options,
     api::Api,
     glimpse::Glimpse,
-    load::{self, Ask},
+    load::{self, RequestPattern},
     process,
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
 };
 
 const RULES: usize = 100;
@@ -24,14 +24,18 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     let file = options.dir.join("policy-bench.yaml");
     std::fs::write(&file, policy())?;
     let settings = format!("[auth]\nmode = \"trusted-headers\"\npolicy_file = {file:?}\n");
-    process::pin(std::process::id(), super::super::PINNED)?;
-    let data = super::super::fresh(options, "glimpse-policy")?;
+    process::pin(std::process::id(), super::super::PINNED_CPU)?;
+    let data = super::super::fresh_data_dir(options, "glimpse-policy")?;
     let with = Glimpse::start_with(options, &data, &settings)?;
-    let data = super::super::fresh(options, "glimpse-none")?;
+    let data = super::super::fresh_data_dir(options, "glimpse-none")?;
     let without = Glimpse::start(options, &data)?;
     let member = "X-Identity-Status: Confirmed\r\nX-User-Id: user\r\nX-Project-Id: project\r\n\
                   X-Roles: member,reader\r\n";
-    let with = (with.process.pid(), with.api.with(member.to_owned()), with);
+    let with = (
+        with.process.pid(),
+        with.api.with_headers(member.to_owned()),
+        with,
+    );
     let without = (without.process.pid(), without.api, without);
     let mut rates = [Vec::new(), Vec::new()];
     let mut paths = Vec::new();
@@ -41,7 +45,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     for _ in 0..options.rounds {
         let sides = [(with.0, with.1), (without.0, without.1)];
         for (((pid, api), path), rate) in sides.into_iter().zip(&paths).zip(&mut rates) {
-            let ask = Ask::Same(path.clone());
+            let ask = RequestPattern::Same(path.clone());
             let figures = load::load(pid, api, CONNECTIONS, options.seconds(), &ask)?;
             rate.push(figures.requests_per_second());
         }
@@ -54,7 +58,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         "1/s",
         &ours,
         &none,
-        Bar::AtLeast(0.8),
+        PassCriterion::AtLeast(0.8),
     ));
     Ok(())
 }

@@ -10,19 +10,19 @@ use std::{
 
 use anyhow::Result;
 
-use super::{located, settings};
+use super::{create_remote_image, settings};
 use crate::{
     Options, load,
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
     rows::nodes::Nodes,
-    web::Server,
+    web::HttpServer,
 };
 
 const CLIENTS: usize = 30;
 const DEADLINE: Duration = Duration::from_secs(300);
 const MIB: u64 = 1 << 20;
 
-pub(super) fn run(options: &Options, origin: &Server, rows: &mut Vec<Row>) -> Result<()> {
+pub(super) fn run(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -> Result<()> {
     if options.wants("cluster-storm") {
         storm(options, origin, rows)?;
     }
@@ -46,7 +46,7 @@ fn start(options: &Options, count: usize, more: &str) -> Result<Nodes> {
 }
 
 /// Measures clients on all nodes downloading an uncached image from an origin that is slower than they are.
-fn storm(options: &Options, origin: &Server, rows: &mut Vec<Row>) -> Result<()> {
+fn storm(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -> Result<()> {
     let mut alone = Vec::new();
     for count in [1, 3, 5] {
         // Cache in memory only, because these nodes share one disk and real nodes do not.
@@ -57,13 +57,13 @@ fn storm(options: &Options, origin: &Server, rows: &mut Vec<Row>) -> Result<()> 
         )?;
         let (mut last, mut read) = (Vec::new(), Vec::new());
         for _ in 0..options.rounds {
-            let id = located(nodes.all[0].api, origin, "slow/object")?;
-            let before = origin.sent()?;
+            let id = create_remote_image(nodes.all[0].api, origin, "slow/object")?;
+            let before = origin.bytes_sent()?;
             let path = format!("/v2/images/{id}/file");
             let got = load::fan_in(&nodes.servers(), CLIENTS, &path, DEADLINE)?;
             // The origin logs a response only after it has been sent completely.
             std::thread::sleep(Duration::from_millis(300));
-            read.push((origin.sent()? - before) as f64 / options.object_bytes() as f64);
+            read.push((origin.bytes_sent()? - before) as f64 / options.object_bytes() as f64);
             last.push(got.last);
             println!(
                 "cluster-storm {count} nodes: first byte {:>6.1} ms, last {:>6.2} s, {:>6.2} CPU s",
@@ -80,15 +80,29 @@ fn storm(options: &Options, origin: &Server, rows: &mut Vec<Row>) -> Result<()> 
         let id = "cluster-storm";
         let what =
             format!("{count} nodes, {CLIENTS} clients, cold: what the origin sent, in objects");
-        rows.push(Row::new(id, what, "x", &read, &[1.0], Bar::AtMost(1.01)));
+        rows.push(Row::new(
+            id,
+            what,
+            "x",
+            &read,
+            &[1.0],
+            PassCriterion::AtMost(1.01),
+        ));
         let what = format!("{count} nodes: last byte of the last, one node");
-        rows.push(Row::new(id, what, "s", &last, &alone, Bar::AtMost(1.5)));
+        rows.push(Row::new(
+            id,
+            what,
+            "s",
+            &last,
+            &alone,
+            PassCriterion::AtMost(1.5),
+        ));
     }
     Ok(())
 }
 
 /// Returns the bytes in the first node's disk cache, and the total bytes that the nodes have sent to each other.
-fn held(nodes: &Nodes) -> Result<[f64; 2]> {
+fn cached_and_sent(nodes: &Nodes) -> Result<[f64; 2]> {
     let mut sent = 0.0;
     for node in &nodes.all {
         sent += node.admin.metric("cache_to_nodes_bytes_total")?;
@@ -100,23 +114,23 @@ fn held(nodes: &Nodes) -> Result<[f64; 2]> {
 /// Downloads the images through the first node, and returns the increase in its cached bytes and in the bytes sent
 /// between nodes. The images' chunk digests must be known, but their chunks not cached.
 fn read(nodes: &Nodes, ids: &[String]) -> Result<[f64; 2]> {
-    let before = held(nodes)?;
+    let before = cached_and_sent(nodes)?;
     let first = &nodes.servers()[..1];
     for id in ids {
         load::fan_in(first, 1, &format!("/v2/images/{id}/file"), DEADLINE)?;
     }
     // Wait for the chunks in memory to be written to disk in the background.
     std::thread::sleep(Duration::from_secs(3));
-    let after = held(nodes)?;
+    let after = cached_and_sent(nodes)?;
     Ok([after[0] - before[0], after[1] - before[1]])
 }
 
 /// Creates an image for each path and reads it so that its chunk digests are known, then clears the cache of every
 /// node. Returns the image IDs.
-fn learn(nodes: &Nodes, origin: &Server, paths: &[String]) -> Result<Vec<String>> {
+fn build_manifests(nodes: &Nodes, origin: &HttpServer, paths: &[String]) -> Result<Vec<String>> {
     let mut ids = Vec::new();
     for path in paths {
-        let id = located(nodes.all[0].api, origin, path)?;
+        let id = create_remote_image(nodes.all[0].api, origin, path)?;
         let file = format!("/v2/images/{id}/file");
         load::fan_in(&nodes.servers(), nodes.all.len(), &file, DEADLINE)?;
         ids.push(id);
@@ -130,7 +144,7 @@ fn learn(nodes: &Nodes, origin: &Server, paths: &[String]) -> Result<Vec<String>
 
 /// Measures deduplication across ten versions of an image. Each differs from the previous version in one chunk out
 /// of 20.
-fn dedup(options: &Options, origin: &Server, nodes: &Nodes, rows: &mut Vec<Row>) -> Result<()> {
+fn dedup(options: &Options, origin: &HttpServer, nodes: &Nodes, rows: &mut Vec<Row>) -> Result<()> {
     const VERSIONS: u64 = 10;
     const CHUNKS: u64 = 200;
     let www = options.dir.join("www");
@@ -147,7 +161,7 @@ fn dedup(options: &Options, origin: &Server, nodes: &Nodes, rows: &mut Vec<Row>)
         File::create(www.join(&name))?.write_all(&data)?;
         paths.push(name);
     }
-    let ids = learn(nodes, origin, &paths)?;
+    let ids = build_manifests(nodes, origin, &paths)?;
     let one = read(nodes, &ids[..1])?;
     let more = read(nodes, &ids[1..])?;
     for (what, at) in [("bytes in the pool", 0), ("bytes between three nodes", 1)] {
@@ -159,7 +173,7 @@ fn dedup(options: &Options, origin: &Server, nodes: &Nodes, rows: &mut Vec<Row>)
             "MB",
             &[all],
             &[one],
-            Bar::AtMost(1.6),
+            PassCriterion::AtMost(1.6),
         ));
     }
     paths
@@ -169,7 +183,12 @@ fn dedup(options: &Options, origin: &Server, nodes: &Nodes, rows: &mut Vec<Row>)
 }
 
 /// Measures a sparse image: one eighth is data, in pieces spread over the whole image, and the rest is zeros.
-fn sparse(options: &Options, origin: &Server, nodes: &Nodes, rows: &mut Vec<Row>) -> Result<()> {
+fn sparse(
+    options: &Options,
+    origin: &HttpServer,
+    nodes: &Nodes,
+    rows: &mut Vec<Row>,
+) -> Result<()> {
     let data = options.object_bytes();
     let path = options.dir.join("www").join("sparse");
     let file = File::create(&path)?;
@@ -182,7 +201,7 @@ fn sparse(options: &Options, origin: &Server, nodes: &Nodes, rows: &mut Vec<Row>
         std::io::Read::read_exact(&mut random, &mut piece)?;
         file.write_all_at(&piece, 8 * at)?;
     }
-    let ids = learn(nodes, origin, &["sparse".to_owned()])?;
+    let ids = build_manifests(nodes, origin, &["sparse".to_owned()])?;
     let [pool, sent] = read(nodes, &ids)?;
     for (what, bytes) in [
         ("bytes in the pool", pool),
@@ -196,7 +215,7 @@ fn sparse(options: &Options, origin: &Server, nodes: &Nodes, rows: &mut Vec<Row>
             "MB",
             &ours,
             &peer,
-            Bar::AtMost(1.02),
+            PassCriterion::AtMost(1.02),
         ));
     }
     fs::remove_file(path)?;

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::{Side, Stage};
+use super::{CacheFixture, Side};
 use crate::{
     Options,
     load::{self, FanIn},
-    row::{Bar, Row, median},
-    web::{SLICE, Server},
+    row::{PassCriterion, Row, median},
+    web::{HttpServer, SLICE},
 };
 
 const CLIENTS: usize = 32;
@@ -29,32 +29,38 @@ impl Rounds {
         self.all.iter().map(figure).collect()
     }
 
-    fn middle(&self, figure: impl Fn(&FanIn) -> f64) -> f64 {
+    fn median(&self, figure: impl Fn(&FanIn) -> f64) -> f64 {
         median(&self.all(figure)).unwrap_or(0.0)
     }
 
-    fn run(&mut self, options: &Options, stage: &Stage, side: &Side, clients: usize) -> Result<()> {
-        let before = stage.origin.sent()?;
+    fn run(
+        &mut self,
+        options: &Options,
+        stage: &CacheFixture,
+        side: &Side,
+        clients: usize,
+    ) -> Result<()> {
+        let before = stage.origin.bytes_sent()?;
         let path = &side.path;
         let got = load::fan_in(&[(side.pid, side.api)], clients, path, DEADLINE)?;
         // The origin logs a response only after it has been sent completely.
         std::thread::sleep(Duration::from_millis(300));
-        let read = stage.origin.sent()? - before;
+        let read = stage.origin.bytes_sent()? - before;
         self.read.push(read as f64 / options.object_bytes() as f64);
         self.all.push(got);
         Ok(())
     }
 }
 
-pub(super) fn run(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Result<()> {
+pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) -> Result<()> {
     let kinds = [("cold-storm", CLIENTS), ("fill", 1), ("first", 1)];
     if !kinds.iter().any(|(id, _)| options.wants(id)) {
         return Ok(());
     }
-    let slices = Server::nginx_slices(&options.dir, stage.origin.api.address(), SLICE)?;
-    let varnish = Server::varnish(&options.dir, stage.origin.api.address())?;
+    let slices = HttpServer::nginx_slices(&options.dir, stage.origin.api.address(), SLICE)?;
+    let varnish = HttpServer::varnish(&options.dir, stage.origin.api.address())?;
     // Read the image once so that the node has its manifest.
-    stage.ours(&stage.id).whole(1, 0.1)?;
+    stage.glimpse_side(&stage.id).download_whole(1, 0.1)?;
     let mut last = stage.id.clone();
     let gib = options.object_bytes() as f64 / f64::from(1u32 << 30);
     let gigabytes = options.object_bytes() as f64 / 1e9;
@@ -68,19 +74,19 @@ pub(super) fn run(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Resu
                 last = stage.image()?;
             }
             let image = last.clone();
-            ours.run(options, stage, &stage.ours(&image), clients)?;
+            ours.run(options, stage, &stage.glimpse_side(&image), clients)?;
             let cold = format!("/object?{id}-{round}");
-            let side = Side::of(names[1], &slices.process, slices.api, &cold);
+            let side = Side::from_process(names[1], &slices.process, slices.api, &cold);
             nginx.run(options, stage, &side, clients)?;
-            let side = Side::of(names[2], &varnish.process, varnish.api, &cold);
+            let side = Side::from_process(names[2], &varnish.process, varnish.api, &cold);
             other.run(options, stage, &side, clients)?;
         }
         for (name, rounds) in names.iter().zip([&ours, &nginx, &other]) {
             println!(
                 "{id:<10} {name:<16} first byte {:>6.1} ms, last {:>6.2} s, {:>6.3} CPU s/GiB sent, origin read {:.3} x",
-                rounds.middle(|r| r.first),
-                rounds.middle(|r| r.last),
-                rounds.middle(|r| r.server_cpu) / gib / clients as f64,
+                rounds.median(|r| r.first),
+                rounds.median(|r| r.last),
+                rounds.median(|r| r.server_cpu) / gib / clients as f64,
                 median(&rounds.read).unwrap_or(0.0),
             );
         }
@@ -92,14 +98,14 @@ pub(super) fn run(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Resu
             "x",
             &ours.read,
             &once,
-            Bar::AtMost(1.001),
+            PassCriterion::AtMost(1.001),
         ));
         if clients == 1 {
             let rate = |rounds: &Rounds| rounds.all(|r| gigabytes / r.last);
             let cpu = |rounds: &Rounds| rounds.all(|r| r.server_cpu / gib);
             let bars = match id {
-                "fill" => (Bar::AtLeast(1.0), Bar::AtMost(1.0)),
-                _ => (Bar::Shown, Bar::Shown),
+                "fill" => (PassCriterion::AtLeast(1.0), PassCriterion::AtMost(1.0)),
+                _ => (PassCriterion::Informational, PassCriterion::Informational),
             };
             let what = "one client, cold, nginx with slices";
             rows.push(Row::new(
@@ -130,19 +136,26 @@ pub(super) fn run(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Resu
             ),
             ("first byte", "ms", 2.0, |r| r.first),
         ] {
-            let (name, best) = match nginx.middle(figure) < other.middle(figure) {
+            let (name, best) = match nginx.median(figure) < other.median(figure) {
                 true => (names[1], &nginx),
                 false => (names[2], &other),
             };
             let what = format!("{clients} clients, cold: {what}, {name}");
             let (we, they) = (ours.all(figure), best.all(figure));
-            rows.push(Row::new(id, what, unit, &we, &they, Bar::AtMost(bar)));
+            rows.push(Row::new(
+                id,
+                what,
+                unit,
+                &we,
+                &they,
+                PassCriterion::AtMost(bar),
+            ));
         }
     }
     Ok(())
 }
 
-impl Stage {
+impl CacheFixture {
     /// Evicts an image's data from the node's cache.
     fn evict(&self, id: &str) -> Result<()> {
         let path = format!("/v2/cache/{id}");

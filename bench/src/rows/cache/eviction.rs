@@ -5,8 +5,8 @@ use std::path::Path;
 use anyhow::Result;
 
 use crate::{
-    replay::{POLICIES, RULES, SHAPES, Trace, draw, fetched_images, offline, traffic},
-    row::{Bar, Row},
+    replay::{POLICIES, RULES, Trace, WORKLOADS, belady_optimal, draw, fetched_images, traffic},
+    row::{PassCriterion, Row},
 };
 
 /// Runs the benchmark, and also writes a chart to `eviction.svg` in `dir`.
@@ -14,17 +14,17 @@ pub(super) fn run(dir: &Path, rows: &mut Vec<Row>) -> Result<()> {
     // Miss ratios, indexed by policy and then by workload.
     let mut missed = vec![Vec::new(); POLICIES.len()];
     let (mut best, mut fetched) = (Vec::new(), Vec::new());
-    let traces = SHAPES.each_ref().map(Trace::of);
+    let traces = WORKLOADS.each_ref().map(Trace::from_workload);
     for trace in &traces {
         let part = |misses: usize| misses as f64 / trace.reads.len() as f64;
         for ((_, policy), missed) in POLICIES.iter().zip(&mut missed) {
             missed.push(part(policy(trace)));
         }
-        best.push(part(offline(trace)));
+        best.push(part(belady_optimal(trace)));
         fetched.push(part(fetched_images(trace)));
     }
     print!("{:<14}", "byte misses");
-    for shape in &SHAPES {
+    for shape in &WORKLOADS {
         print!(" {:>14}", shape.name);
     }
     println!(" {:>8}", "mean");
@@ -33,7 +33,7 @@ pub(super) fn run(dir: &Path, rows: &mut Vec<Row>) -> Result<()> {
         .chain(["offline best"])
         .zip(missed.iter().chain([&best]));
     let all: Vec<(&str, &[f64])> = all.map(|(name, missed)| (name, &**missed)).collect();
-    let shapes = SHAPES.each_ref().map(|shape| shape.name);
+    let shapes = WORKLOADS.each_ref().map(|shape| shape.name);
     draw(&dir.join("eviction.svg"), &shapes, &all)?;
     for (name, missed) in all {
         print!("{name:<14}");
@@ -44,10 +44,13 @@ pub(super) fn run(dir: &Path, rows: &mut Vec<Row>) -> Result<()> {
     }
     admission(&traces);
     let ours = mean(&missed[0]);
-    for (at, bar) in [(1, Bar::AtMost(0.7)), (2, Bar::AtMost(0.9))] {
+    for (at, bar) in [
+        (1, PassCriterion::AtMost(0.7)),
+        (2, PassCriterion::AtMost(0.9)),
+    ] {
         let what = format!(
             "byte misses, mean over {} traces; {}",
-            SHAPES.len(),
+            WORKLOADS.len(),
             POLICIES[at].0
         );
         rows.push(Row::new(
@@ -70,7 +73,14 @@ pub(super) fn run(dir: &Path, rows: &mut Vec<Row>) -> Result<()> {
         ),
     ] {
         let others = [mean(parts)];
-        rows.push(Row::new("eviction", what, "", &[ours], &others, Bar::Shown));
+        rows.push(Row::new(
+            "eviction",
+            what,
+            "",
+            &[ours],
+            &others,
+            PassCriterion::Informational,
+        ));
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ use anyhow::Result;
 use serde_json::json;
 
 use super::side::Side;
-use crate::{Options, api::Api, glimpse::Glimpse, process, row::Row, web::Server};
+use crate::{Options, api::Api, glimpse::Glimpse, process, row::Row, web::HttpServer};
 
 /// The CPU to which the origin is pinned.
 const ORIGIN_CPU: Option<usize> = Some(1);
@@ -29,8 +29,8 @@ pub(crate) fn cache(options: &Options) -> Result<Vec<Row>> {
             return Ok(rows);
         }
     }
-    let stage = Stage::set(options)?;
-    let mut told = |id, result| super::tell(&mut failed, id, result);
+    let stage = CacheFixture::start(options)?;
+    let mut told = |id, result| super::record_failure(&mut failed, id, result);
     told("warm", warm::run(options, &stage, &mut rows));
     told("cold", cold::run(options, &stage, &mut rows));
     process::pin(std::process::id(), None)?;
@@ -38,7 +38,7 @@ pub(crate) fn cache(options: &Options) -> Result<Vec<Row>> {
     drop(stage.node);
     told("held", overhead::run(options, &origin, &mut rows));
     told("cluster", cluster::run(options, &origin, &mut rows));
-    rows.extend(failed.into_iter().map(Row::broken));
+    rows.extend(failed.into_iter().map(Row::from_error));
     Ok(rows)
 }
 
@@ -52,7 +52,7 @@ fn settings(images: &Path) -> String {
 }
 
 /// Creates an image whose location is `path` on the origin, and returns its ID.
-pub(super) fn located(api: Api, origin: &Server, path: &str) -> Result<String> {
+pub(super) fn create_remote_image(api: Api, origin: &HttpServer, path: &str) -> Result<String> {
     let id = api.create("object")?;
     let url = format!("http://127.0.0.1:{}/{path}", origin.api.port);
     let add = json!([{"op": "add", "path": "/locations/-", "value": {"url": url, "metadata": {}}}]);
@@ -63,20 +63,20 @@ pub(super) fn located(api: Api, origin: &Server, path: &str) -> Result<String> {
 }
 
 /// The fixture of the cache benchmarks: an origin, and a node with one image that is stored at the origin.
-struct Stage {
-    origin: Server,
+struct CacheFixture {
+    origin: HttpServer,
     node: Glimpse,
     id: String,
 }
 
-impl Stage {
-    fn set(options: &Options) -> Result<Self> {
-        super::object(options)?;
+impl CacheFixture {
+    fn start(options: &Options) -> Result<Self> {
+        super::object_file(options)?;
         // Child processes inherit the CPU affinity of their parent.
         process::pin(std::process::id(), ORIGIN_CPU)?;
-        let origin = Server::origin(&options.dir, &options.dir.join("www"))?;
-        process::pin(std::process::id(), super::PINNED)?;
-        let data = super::fresh(options, "glimpse-cache")?;
+        let origin = HttpServer::origin(&options.dir, &options.dir.join("www"))?;
+        process::pin(std::process::id(), super::PINNED_CPU)?;
+        let data = super::fresh_data_dir(options, "glimpse-cache")?;
         let node = Glimpse::start_with(options, &data, &settings(&data.join("images")))?;
         let mut stage = Self {
             origin,
@@ -89,11 +89,11 @@ impl Stage {
 
     /// Creates a new, unread image that points to the same object.
     fn image(&self) -> Result<String> {
-        located(self.node.api, &self.origin, "object")
+        create_remote_image(self.node.api, &self.origin, "object")
     }
 
-    fn ours(&self, id: &str) -> Side {
+    fn glimpse_side(&self, id: &str) -> Side {
         let path = format!("/v2/images/{id}/file");
-        Side::of("glimpse", &self.node.process, self.node.api, &path)
+        Side::from_process("glimpse", &self.node.process, self.node.api, &path)
     }
 }

@@ -4,29 +4,32 @@ use std::{thread::sleep, time::Duration};
 
 use anyhow::Result;
 
-use super::{located, settings};
+use super::{create_remote_image, settings};
 use crate::{
     Options,
     glimpse::Glimpse,
     load, process,
-    row::{Bar, Row},
-    rows::{fresh, restart},
-    web::Server,
+    row::{PassCriterion, Row},
+    rows::{fresh_data_dir, restart},
+    web::HttpServer,
 };
 
 /// The node's audit interval. A chunk that was last verified longer ago than this is verified again.
-const AUDIT: Duration = Duration::from_secs(10);
+const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
 const SLOW_READERS: usize = 1000;
 const DEADLINE: Duration = Duration::from_secs(60);
 const ENTRIES: u64 = 100_000;
 
-pub(super) fn run(options: &Options, origin: &Server, rows: &mut Vec<Row>) -> Result<()> {
+pub(super) fn run(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -> Result<()> {
     if options.wants("verify") || options.wants("idle-readers") {
-        let data = fresh(options, "glimpse-held")?;
+        let data = fresh_data_dir(options, "glimpse-held")?;
         let settings = settings(&data.join("images"));
-        let audited = format!("{settings}[cache]\naudit_interval = \"{AUDIT:?}\"\n");
+        let audited = format!("{settings}[cache]\naudit_interval = \"{AUDIT_INTERVAL:?}\"\n");
         let node = Glimpse::start_with(options, &data, &audited)?;
-        let path = format!("/v2/images/{}/file", located(node.api, origin, "object")?);
+        let path = format!(
+            "/v2/images/{}/file",
+            create_remote_image(node.api, origin, "object")?
+        );
         let server = [(node.process.pid(), node.api)];
         let pass = || load::fan_in(&server, 1, &path, DEADLINE);
         // Warm up until the whole image is in memory.
@@ -38,7 +41,7 @@ pub(super) fn run(options: &Options, origin: &Server, rows: &mut Vec<Row>) -> Re
             let gib = options.object_bytes() as f64 / f64::from(1u32 << 30);
             let mut more = Vec::new();
             for _ in 0..options.rounds {
-                sleep(AUDIT);
+                sleep(AUDIT_INTERVAL);
                 let (first, second) = (pass()?.server_cpu / gib, pass()?.server_cpu / gib);
                 println!("verify     first pass {first:.3}, second {second:.3} CPU s/GiB");
                 more.push(first - second);
@@ -50,13 +53,13 @@ pub(super) fn run(options: &Options, origin: &Server, rows: &mut Vec<Row>) -> Re
                 "s/GiB",
                 &more,
                 &[0.2],
-                Bar::AtMost(1.0),
+                PassCriterion::AtMost(1.0),
             ));
         }
         if options.wants("idle-readers") {
             let memory = || process::rss_anon(node.process.pid()) as f64 / f64::from(1 << 20);
             let idle = memory();
-            let stalled = load::stalled(node.api, SLOW_READERS, &path, || {
+            let stalled = load::with_stalled_clients(node.api, SLOW_READERS, &path, || {
                 sleep(Duration::from_secs(5));
                 memory()
             });
@@ -68,7 +71,7 @@ pub(super) fn run(options: &Options, origin: &Server, rows: &mut Vec<Row>) -> Re
                 "MiB",
                 &more,
                 &[64.0],
-                Bar::AtMost(1.0),
+                PassCriterion::AtMost(1.0),
             ));
         }
     }
@@ -76,7 +79,7 @@ pub(super) fn run(options: &Options, origin: &Server, rows: &mut Vec<Row>) -> Re
         // Measure this process, because the cache runs inside it.
         let own = || process::rss_anon(std::process::id()) as f64;
         let before = own();
-        let cache = restart::fill_pool(&fresh(options, "pool")?, ENTRIES)?;
+        let cache = restart::fill_pool(&fresh_data_dir(options, "pool")?, ENTRIES)?;
         let each = (own() - before) / ENTRIES as f64;
         drop(cache);
         let what = format!("memory for each of {ENTRIES} chunks in the pool; the bar");
@@ -86,9 +89,9 @@ pub(super) fn run(options: &Options, origin: &Server, rows: &mut Vec<Row>) -> Re
             "B",
             &[each],
             &[256.0],
-            Bar::AtMost(1.0),
+            PassCriterion::AtMost(1.0),
         ));
-        drop(fresh(options, "pool")?);
+        drop(fresh_data_dir(options, "pool")?);
     }
     Ok(())
 }

@@ -3,12 +3,12 @@
 
 use anyhow::Result;
 
-use super::{Side, Stage};
+use super::{CacheFixture, Side};
 use crate::{
     Options,
-    load::Figures,
-    row::{Bar, Row, median},
-    web::Server,
+    load::LoadStats,
+    row::{PassCriterion, Row, median},
+    web::HttpServer,
 };
 
 const RANGE_CONNECTIONS: usize = 32;
@@ -18,22 +18,22 @@ const RANGE_CONNECTIONS: usize = 32;
 const WARM_UP: f64 = 27.0;
 
 /// One server's measurements from each round.
-struct Measured {
+struct ServerRounds {
     name: &'static str,
-    rounds: Vec<Figures>,
+    rounds: Vec<LoadStats>,
 }
 
-impl Measured {
-    fn all(&self, figure: fn(&Figures) -> f64) -> Vec<f64> {
+impl ServerRounds {
+    fn all(&self, figure: fn(&LoadStats) -> f64) -> Vec<f64> {
         self.rounds.iter().map(figure).collect()
     }
 
-    fn middle(&self, figure: fn(&Figures) -> f64) -> f64 {
+    fn median(&self, figure: fn(&LoadStats) -> f64) -> f64 {
         median(&self.all(figure)).unwrap_or(0.0)
     }
 }
 
-pub(super) fn run(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Result<()> {
+pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) -> Result<()> {
     if options.wants("warm-local") {
         local(options, stage, rows)?;
     }
@@ -45,33 +45,36 @@ pub(super) fn run(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Resu
     }
     let (dir, files) = (&options.dir, options.dir.join("www"));
     let servers = [
-        ("nginx", Server::nginx(dir, &files)?),
-        ("nginx, buffered", Server::nginx_buffered(dir, &files)?),
-        ("Varnish", Server::varnish(dir, stage.origin.api.address())?),
-        ("lighttpd", Server::lighttpd(dir, &files)?),
+        ("nginx", HttpServer::nginx(dir, &files)?),
+        ("nginx, buffered", HttpServer::nginx_buffered(dir, &files)?),
+        (
+            "Varnish",
+            HttpServer::varnish(dir, stage.origin.api.address())?,
+        ),
+        ("lighttpd", HttpServer::lighttpd(dir, &files)?),
     ];
-    let mut sides = vec![stage.ours(&stage.id)];
-    let side = |(name, server): &(&'static str, Server)| {
-        Side::of(name, &server.process, server.api, "/object")
+    let mut sides = vec![stage.glimpse_side(&stage.id)];
+    let side = |(name, server): &(&'static str, HttpServer)| {
+        Side::from_process(name, &server.process, server.api, "/object")
     };
     sides.extend(servers.iter().map(side));
     for side in &sides {
-        side.whole(1, WARM_UP)?;
+        side.download_whole(1, WARM_UP)?;
     }
     for (id, connections) in whole.into_iter().filter(|(id, _)| wants(id)) {
         let (ours, peers) = measure(options, &sides, id, |side| {
-            side.whole(connections, options.seconds())
+            side.download_whole(connections, options.seconds())
         })?;
         match connections {
-            1 => one(id, &ours, &peers, rows),
-            _ => many(id, &ours, &peers, rows),
+            1 => single_connection_rows(id, &ours, &peers, rows),
+            _ => many_connections_row(id, &ours, &peers, rows),
         }
     }
     for (id, len) in ranges.into_iter().filter(|(id, _)| wants(id)) {
         let (ours, peers) = measure(options, &sides, id, |side| {
             side.ranges(len, options, RANGE_CONNECTIONS)
         })?;
-        let rate = |figures: &Figures| figures.requests_per_second();
+        let rate = |figures: &LoadStats| figures.requests_per_second();
         let bars = if len < 1 << 20 {
             (0.95, 1.4)
         } else {
@@ -79,10 +82,17 @@ pub(super) fn run(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Resu
         };
         let nginx = peers.get(..1).unwrap_or_default();
         for (peers, bar) in [(peers.as_slice(), bars.0), (nginx, bars.1)] {
-            if let Some(best) = best(peers, |peer| peer.middle(rate)) {
+            if let Some(best) = best(peers, |peer| peer.median(rate)) {
                 let what = format!("warm random ranges, 32 connections, {}", best.name);
                 let (we, they) = (ours.all(rate), best.all(rate));
-                rows.push(Row::new(id, what, "1/s", &we, &they, Bar::AtLeast(bar)));
+                rows.push(Row::new(
+                    id,
+                    what,
+                    "1/s",
+                    &we,
+                    &they,
+                    PassCriterion::AtLeast(bar),
+                ));
             }
         }
     }
@@ -90,28 +100,28 @@ pub(super) fn run(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Resu
 }
 
 /// Compares the CPU cost of serving a cached image from a local store with that of one from a remote store.
-fn local(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Result<()> {
+fn local(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) -> Result<()> {
     let id = stage.node.api.create("near")?;
     let file = super::super::random_file(options, "near")?;
     stage.node.api.upload(&id, &file)?;
     let near = Side {
         name: "glimpse, local",
-        ..stage.ours(&id)
+        ..stage.glimpse_side(&id)
     };
-    let sides = [near, stage.ours(&stage.id)];
+    let sides = [near, stage.glimpse_side(&stage.id)];
     // From its second read on, the local image is served from the same cache as the remote one.
     for _ in 0..3 {
         for side in &sides {
-            side.whole(1, WARM_UP / 3.0)?;
+            side.download_whole(1, WARM_UP / 3.0)?;
         }
     }
     let (near, far) = measure(options, &sides, "warm-local", |side| {
-        side.whole(1, options.seconds())
+        side.download_whole(1, options.seconds())
     })?;
-    let cpu = Figures::cpu_per_gib;
+    let cpu = LoadStats::cpu_per_gib;
     let far = far.first().map(|far| far.all(cpu)).unwrap_or_default();
     let what = "warm 1 GiB of a local store, server CPU, of a remote one";
-    let bar = Bar::AtMost(1.1);
+    let bar = PassCriterion::AtMost(1.1);
     rows.push(Row::new(
         "warm-local",
         what,
@@ -128,10 +138,10 @@ fn measure(
     options: &Options,
     sides: &[Side],
     id: &str,
-    load: impl Fn(&Side) -> Result<Figures>,
-) -> Result<(Measured, Vec<Measured>)> {
-    let mut all: Vec<Measured> = Vec::new();
-    all.extend(sides.iter().map(|side| Measured {
+    load: impl Fn(&Side) -> Result<LoadStats>,
+) -> Result<(ServerRounds, Vec<ServerRounds>)> {
+    let mut all: Vec<ServerRounds> = Vec::new();
+    all.extend(sides.iter().map(|side| ServerRounds {
         name: side.name,
         rounds: Vec::new(),
     }));
@@ -144,41 +154,65 @@ fn measure(
         println!(
             "{id:<10} {:<16} {:>6.2} GB/s {:>7.4} CPU s/GiB {:>8.0} requests/s",
             measured.name,
-            measured.middle(Figures::gigabytes_per_second),
-            measured.middle(Figures::cpu_per_gib),
-            measured.middle(|figures| figures.requests_per_second()),
+            measured.median(LoadStats::gigabytes_per_second),
+            measured.median(LoadStats::cpu_per_gib),
+            measured.median(|figures| figures.requests_per_second()),
         );
     }
     Ok((all.remove(0), all))
 }
 
 /// Returns the server with the highest `merit`.
-fn best(peers: &[Measured], merit: impl Fn(&Measured) -> f64) -> Option<&Measured> {
+fn best(peers: &[ServerRounds], merit: impl Fn(&ServerRounds) -> f64) -> Option<&ServerRounds> {
     peers.iter().max_by(|a, b| merit(a).total_cmp(&merit(b)))
 }
 
 /// Adds the rows for one connection. CPU cost and throughput are each compared with the server that is best at it.
-fn one(id: &'static str, ours: &Measured, peers: &[Measured], rows: &mut Vec<Row>) {
-    let (cpu, rate) = (Figures::cpu_per_gib, Figures::gigabytes_per_second);
-    if let Some(peer) = best(peers, |peer| -peer.middle(cpu)) {
+fn single_connection_rows(
+    id: &'static str,
+    ours: &ServerRounds,
+    peers: &[ServerRounds],
+    rows: &mut Vec<Row>,
+) {
+    let (cpu, rate) = (LoadStats::cpu_per_gib, LoadStats::gigabytes_per_second);
+    if let Some(peer) = best(peers, |peer| -peer.median(cpu)) {
         let what = format!("warm 1 GiB, one connection, server CPU, {}", peer.name);
         let (we, they) = (ours.all(cpu), peer.all(cpu));
-        rows.push(Row::new(id, what, "s/GiB", &we, &they, Bar::AtMost(1.05)));
+        rows.push(Row::new(
+            id,
+            what,
+            "s/GiB",
+            &we,
+            &they,
+            PassCriterion::AtMost(1.05),
+        ));
     }
-    if let Some(peer) = best(peers, |peer| peer.middle(rate)) {
+    if let Some(peer) = best(peers, |peer| peer.median(rate)) {
         let what = format!("warm 1 GiB, one connection, {}", peer.name);
         let (we, they) = (ours.all(rate), peer.all(rate));
-        rows.push(Row::new(id, what, "GB/s", &we, &they, Bar::AtLeast(0.95)));
+        rows.push(Row::new(
+            id,
+            what,
+            "GB/s",
+            &we,
+            &they,
+            PassCriterion::AtLeast(0.95),
+        ));
     }
 }
 
 /// Adds the row for many connections: the largest factor by which another server beats Glimpse in both CPU cost and
 /// throughput.
-fn many(id: &'static str, ours: &Measured, peers: &[Measured], rows: &mut Vec<Row>) {
-    let (cpu, rate) = (Figures::cpu_per_gib, Figures::gigabytes_per_second);
-    let lead = |peer: &Measured| {
-        let by_cpu = ours.middle(cpu) / peer.middle(cpu);
-        by_cpu.min(peer.middle(rate) / ours.middle(rate))
+fn many_connections_row(
+    id: &'static str,
+    ours: &ServerRounds,
+    peers: &[ServerRounds],
+    rows: &mut Vec<Row>,
+) {
+    let (cpu, rate) = (LoadStats::cpu_per_gib, LoadStats::gigabytes_per_second);
+    let lead = |peer: &ServerRounds| {
+        let by_cpu = ours.median(cpu) / peer.median(cpu);
+        by_cpu.min(peer.median(rate) / ours.median(rate))
     };
     if let Some(peer) = best(peers, lead) {
         let what = format!("how far {} leads in CPU and GB/s both", peer.name);
@@ -188,7 +222,7 @@ fn many(id: &'static str, ours: &Measured, peers: &[Measured], rows: &mut Vec<Ro
             "x",
             &[lead(peer)],
             &[1.0],
-            Bar::AtMost(1.05),
+            PassCriterion::AtMost(1.05),
         ));
     }
 }

@@ -16,16 +16,16 @@ use crate::{api::Api, harness::Content};
 const PIECE: u64 = 256 << 10;
 
 /// Socket timeout. It is long because a cache without range support fetches the whole image before it responds.
-const SILENCE: Duration = Duration::from_secs(300);
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Clone)]
-pub(super) struct Image {
+pub(super) struct EdgeImage {
     pub(super) id: String,
     pub(super) size: u64,
     content: Content,
 }
 
-impl Image {
+impl EdgeImage {
     /// Creates an image record with unique content, without uploading the data.
     pub(super) fn create(api: Api, size: u64) -> Result<Self> {
         Ok(Self {
@@ -41,7 +41,7 @@ impl Image {
 
     /// Fails unless `bytes` match the image's content at `offset`.
     pub(super) fn check(&self, offset: u64, bytes: &[u8]) -> Result<()> {
-        let wrong = self.content.wrong(offset, bytes);
+        let wrong = self.content.count_mismatches(offset, bytes);
         ensure!(wrong == 0, "{wrong} WRONG BYTES from {offset} on");
         Ok(())
     }
@@ -54,48 +54,48 @@ impl Image {
     }
 
     fn write(&self, to: &mut impl Write) -> Result<()> {
-        self.pieces(|offset, piece| {
+        self.for_each_piece(|offset, piece| {
             self.content.fill(offset, piece);
             Ok(to.write_all(piece)?)
         })
     }
 
-    fn pieces(&self, mut each: impl FnMut(u64, &mut [u8]) -> Result<()>) -> Result<()> {
+    fn for_each_piece(&self, mut each: impl FnMut(u64, &mut [u8]) -> Result<()>) -> Result<()> {
         let mut room = vec![0; PIECE as usize];
         let mut offsets = (0..self.size).step_by(room.len());
         offsets.try_for_each(|at| each(at, &mut room[..PIECE.min(self.size - at) as usize]))
     }
 }
 
-pub(super) struct Client {
+pub(super) struct VerifyingClient {
     stream: BufReader<TcpStream>,
     /// Header lines that are sent with every request.
-    lines: String,
+    headers: String,
 }
 
-impl Client {
+impl VerifyingClient {
     /// Connects to a server on the loopback interface.
-    pub(super) fn of(api: Api) -> Result<Self> {
-        Self::at(api.address(), api.headers)
+    pub(super) fn from_api(api: Api) -> Result<Self> {
+        Self::connect(api.address(), api.headers)
     }
 
-    pub(super) fn at(address: SocketAddr, headers: &str) -> Result<Self> {
+    pub(super) fn connect(address: SocketAddr, headers: &str) -> Result<Self> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(SILENCE))?;
-        stream.set_write_timeout(Some(SILENCE))?;
+        stream.set_read_timeout(Some(SOCKET_TIMEOUT))?;
+        stream.set_write_timeout(Some(SOCKET_TIMEOUT))?;
         Ok(Self {
             stream: BufReader::new(stream),
-            lines: format!("Host: {address}\r\n{headers}"),
+            headers: format!("Host: {address}\r\n{headers}"),
         })
     }
 
     /// Downloads and verifies the whole image, and returns the seconds taken.
-    pub(super) fn download(mut self, image: &Image) -> Result<f64> {
+    pub(super) fn download(mut self, image: &EdgeImage) -> Result<f64> {
         let begun = Instant::now();
-        self.ask("GET", image, "")?;
-        self.answer("200", image.size)?;
-        image.pieces(|offset, piece| {
+        self.send_request("GET", image, "")?;
+        self.read_response("200", image.size)?;
+        image.for_each_piece(|offset, piece| {
             let read = self.stream.read_exact(piece);
             read.with_context(|| format!("the download broke after {offset} bytes"))?;
             image.check(offset, piece)
@@ -104,35 +104,40 @@ impl Client {
     }
 
     /// Uploads the image's content and returns the seconds until the server acknowledged it.
-    pub(super) fn upload(mut self, image: &Image) -> Result<f64> {
+    pub(super) fn upload(mut self, image: &EdgeImage) -> Result<f64> {
         let (begun, size) = (Instant::now(), image.size);
         let lines = format!("Content-Type: application/octet-stream\r\nContent-Length: {size}\r\n");
-        self.ask("PUT", image, &lines)?;
+        self.send_request("PUT", image, &lines)?;
         image.write(self.stream.get_mut())?;
-        self.answer("204", 0)?;
+        self.read_response("204", 0)?;
         Ok(begun.elapsed().as_secs_f64())
     }
 
     /// Reads a range into `into` and returns the response headers in lower case. The caller must verify the data.
-    pub(super) fn range(&mut self, image: &Image, offset: u64, into: &mut [u8]) -> Result<String> {
+    pub(super) fn range(
+        &mut self,
+        image: &EdgeImage,
+        offset: u64,
+        into: &mut [u8],
+    ) -> Result<String> {
         let length = into.len() as u64;
         let range = format!("Range: bytes={offset}-{}\r\n", offset + length - 1);
-        self.ask("GET", image, &range)?;
-        let head = self.answer("206", length)?;
+        self.send_request("GET", image, &range)?;
+        let head = self.read_response("206", length)?;
         self.stream.read_exact(into)?;
         Ok(head)
     }
 
-    fn ask(&mut self, method: &str, image: &Image, more: &str) -> Result<()> {
+    fn send_request(&mut self, method: &str, image: &EdgeImage, more: &str) -> Result<()> {
         let head = format!(
             "{method} {} HTTP/1.1\r\n{}{more}\r\n",
             image.path(),
-            self.lines
+            self.headers
         );
         Ok(self.stream.get_mut().write_all(head.as_bytes())?)
     }
 
-    fn answer(&mut self, status: &str, length: u64) -> Result<String> {
+    fn read_response(&mut self, status: &str, length: u64) -> Result<String> {
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             if self.stream.read_line(&mut head)? == 0 {

@@ -8,20 +8,26 @@ use anyhow::Result;
 use super::{
     MIB,
     network::Host,
-    nodes::{Node, OPEN},
-    until,
+    nodes::{ALL_ADMINS, Node},
+    wait_until,
 };
 use crate::{
     Options,
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
 };
 
 /// A long authorization TTL, so that only an invalidation event can end a cached authorization.
-const LONG_RIGHTS: &str = "right_ttl = \"10m\"\n";
+const LONG_AUTH_TTL: &str = "right_ttl = \"10m\"\n";
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
-    let upstream = Node::upstream(options, Host::HERE, OPEN)?;
-    let edge = Node::edge(options, "told", Host::HERE, upstream.address(), LONG_RIGHTS)?;
+    let upstream = Node::upstream(options, Host::LOCAL, ALL_ADMINS)?;
+    let edge = Node::edge(
+        options,
+        "told",
+        Host::LOCAL,
+        upstream.address(),
+        LONG_AUTH_TTL,
+    )?;
     let mut slowest = 0.0_f64;
     for round in 0..4 * options.rounds as u64 {
         let image = upstream.image(MIB)?;
@@ -30,7 +36,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         std::thread::sleep(Duration::from_millis(round * 70 % 500));
         upstream.api.delete(&image.id)?;
         let begun = Instant::now();
-        until("the refusal", || {
+        wait_until("the refusal", || {
             Ok(edge.client()?.range(&image, 0, &mut [0; 1]).is_err())
         })?;
         slowest = slowest.max(begun.elapsed().as_secs_f64());
@@ -42,6 +48,6 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         "s",
         &[slowest],
         &[1.0],
-        Bar::AtMost(1.0),
+        PassCriterion::AtMost(1.0),
     )])
 }

@@ -30,14 +30,14 @@ use crate::{Options, row::Row};
 const MIB: u64 = 1 << 20;
 
 /// Bandwidth of a site's link in Mbit/s.
-const LINK: u32 = 100;
+const LINK_MBITS: u32 = 100;
 
-/// The CPU that a server and its clients share in CPU-bound benchmarks. Everything else runs on `FAR`.
-const NEAR: usize = 0;
-const FAR: usize = 1;
+/// The CPU that a server and its clients share in CPU-bound benchmarks. Everything else runs on `BACKGROUND_CPU`.
+const MEASURED_CPU: usize = 0;
+const BACKGROUND_CPU: usize = 1;
 
 /// Timeout for waiting on a condition. Anything slower is considered to hang.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs the `edge` suite and returns its rows.
 pub(crate) fn edge(options: &Options) -> Result<Vec<Row>> {
@@ -48,8 +48,8 @@ pub(crate) fn edge(options: &Options) -> Result<Vec<Row>> {
         (&["site-cut"], site::cut),
         (&["site-kill"], site::kill),
         (&["cold-boot", "set-boot"], boot::run),
-        (&["warm"], warm::cached),
-        (&["pass"], warm::passed),
+        (&["warm"], warm::run_cached),
+        (&["pass"], warm::run_proxied),
         (&["upload"], upload::run),
         (&["nbd"], nbd::run),
         (&["overload"], overload::run),
@@ -64,17 +64,17 @@ pub(crate) fn edge(options: &Options) -> Result<Vec<Row>> {
     for (ids, run) in all {
         if let Some(id) = ids.iter().find(|id| options.wants(id)) {
             let begun = Instant::now();
-            super::tell(&mut failed, id, run(options).map(|more| rows.extend(more)));
+            super::record_failure(&mut failed, id, run(options).map(|more| rows.extend(more)));
             println!("{id} took {:.0} s", begun.elapsed().as_secs_f64());
         }
     }
-    rows.extend(failed.into_iter().map(Row::broken));
+    rows.extend(failed.into_iter().map(Row::from_error));
     Ok(rows)
 }
 
 /// Runs `work` pinned to one CPU. Any processes that it starts inherit the pinning.
 fn on_cpu<T: Send>(cpu: usize, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-    aside(|| {
+    on_new_thread(|| {
         let mut only = CpuSet::new();
         only.set(cpu);
         sched_setaffinity(None, &only)?;
@@ -83,17 +83,17 @@ fn on_cpu<T: Send>(cpu: usize, work: impl FnOnce() -> Result<T> + Send) -> Resul
 }
 
 /// Runs `work` on a new thread, so that changes to the thread's CPU affinity or namespace end with it.
-fn aside<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-    std::thread::scope(|threads| joined(threads.spawn(work)))
+fn on_new_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    std::thread::scope(|threads| join_thread(threads.spawn(work)))
 }
 
-fn joined<T>(thread: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
+fn join_thread<T>(thread: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
     thread.join().map_err(|_| anyhow!("a thread panicked"))?
 }
 
 /// Measures every side in each round and returns the results by side. Every second round runs in reverse order, so that
 /// no side always follows the same one.
-fn by_turns<S, T, const N: usize>(
+fn measure_interleaved<S, T, const N: usize>(
     options: &Options,
     sides: &[S; N],
     mut measure: impl FnMut(&S) -> Result<T>,
@@ -109,14 +109,14 @@ fn by_turns<S, T, const N: usize>(
 }
 
 /// Extracts one value from each round.
-fn each<T>(rounds: &[T], figure: impl Fn(&T) -> f64) -> Vec<f64> {
+fn per_round<T>(rounds: &[T], figure: impl Fn(&T) -> f64) -> Vec<f64> {
     rounds.iter().map(figure).collect()
 }
 
-fn until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
+fn wait_until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
     let begun = Instant::now();
     while !is_so()? {
-        ensure!(begun.elapsed() < PATIENCE, "waited in vain for {what}");
+        ensure!(begun.elapsed() < WAIT_TIMEOUT, "waited in vain for {what}");
         std::thread::sleep(Duration::from_millis(50));
     }
     Ok(())

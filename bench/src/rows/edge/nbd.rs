@@ -16,17 +16,17 @@ use anyhow::{Result, bail, ensure};
 use glimpse_replication::random::Random;
 
 use super::{
-    MIB, NEAR, PATIENCE, by_turns,
-    client::Image,
-    joined,
+    MEASURED_CPU, MIB, WAIT_TIMEOUT,
+    client::EdgeImage,
+    join_thread, measure_interleaved,
     network::Host,
-    nodes::{Node, OPEN},
+    nodes::{ALL_ADMINS, Node},
     on_cpu,
 };
 use crate::{
     Options,
     process::{self, Process},
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
 };
 
 const BLOCK: usize = 4 << 10;
@@ -48,19 +48,19 @@ const TYPE_OFFSET_DATA: u16 = 1;
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     process::install("qemu-nbd", &["qemu-utils"])?;
-    let upstream = Node::upstream(options, Host::HERE, OPEN)?;
+    let upstream = Node::upstream(options, Host::LOCAL, ALL_ADMINS)?;
     let image = upstream.image(if options.quick { 64 * MIB } else { 1024 * MIB })?;
     let file = options.dir.join("edge-nbd.raw");
     image.save(&file)?;
     let [ours, threads] = process::free_ports()?;
     let ports = [ours, threads, process::free_port()?];
     let time = Duration::from_secs_f64(options.seconds() / 3.0);
-    let rows = on_cpu(NEAR, || {
+    let rows = on_cpu(MEASURED_CPU, || {
         let export = format!(
             "[[edge.nbd]]\nlisten = \"127.0.0.1:{ours}\"\nimage = {:?}\n",
             image.id
         );
-        let edge = Node::edge(options, "nbd", Host::HERE, upstream.address(), &export)?;
+        let edge = Node::edge(options, "nbd", Host::LOCAL, upstream.address(), &export)?;
         let qemu = |port: u16, aio| {
             let mut command = Command::new("qemu-nbd");
             command.args(["--read-only", "--persistent", "--shared=0", "--format=raw"]);
@@ -74,7 +74,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
             command.args(["--export-name", &image.id]).arg(&file);
             let mut qemu =
                 Process::start(command, &options.dir.join(format!("qemu-nbd-{aio}.log")))?;
-            qemu.wait_port(port, PATIENCE)?;
+            qemu.wait_port(port, WAIT_TIMEOUT)?;
             anyhow::Ok(qemu)
         };
         let _peers = [qemu(ports[1], "threads")?, qemu(ports[2], "io_uring")?];
@@ -85,10 +85,10 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         let mut rows = Vec::new();
         for (connections, depth) in LOADS {
             let load = |port: &u16| load(*port, &image, connections, depth, time);
-            let [ours, threads, ring] = by_turns(options, &ports, load)?;
+            let [ours, threads, ring] = measure_interleaved(options, &ports, load)?;
             for (peer, theirs, bar) in [
-                ("qemu-nbd", threads, Bar::AtLeast(0.9)),
-                ("with io_uring", ring, Bar::Shown),
+                ("qemu-nbd", threads, PassCriterion::AtLeast(0.9)),
+                ("with io_uring", ring, PassCriterion::Informational),
             ] {
                 let what =
                     format!("4 KiB reads, connections x depth {connections} x {depth}, {peer}");
@@ -102,24 +102,31 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
 }
 
 /// Reads from the server on `port` for `time` and returns the number of reads per second.
-fn load(port: u16, image: &Image, connections: usize, depth: usize, time: Duration) -> Result<f64> {
-    let clients = (0..connections).map(|_| Client::open(port, &image.id));
+fn load(
+    port: u16,
+    image: &EdgeImage,
+    connections: usize,
+    depth: usize,
+    time: Duration,
+) -> Result<f64> {
+    let clients = (0..connections).map(|_| NbdClient::open(port, &image.id));
     let (clients, begun) = (clients.collect::<Result<Vec<_>>>()?, Instant::now());
     let reads: Result<u64> = scope(|threads| {
-        let read = |client: Client| threads.spawn(move || client.read(image, depth, begun + time));
+        let read =
+            |client: NbdClient| threads.spawn(move || client.read(image, depth, begun + time));
         let all = Vec::from_iter(clients.into_iter().map(read));
-        all.into_iter().map(joined).sum()
+        all.into_iter().map(join_thread).sum()
     });
     Ok(reads? as f64 / begun.elapsed().as_secs_f64())
 }
 
-struct Client(BufReader<TcpStream>);
+struct NbdClient(BufReader<TcpStream>);
 
-impl Client {
+impl NbdClient {
     fn open(port: u16, export: &str) -> Result<Self> {
         let stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         let mut client = Self(BufReader::with_capacity(128 << 10, stream));
         let greeting: [u8; 18] = client.take()?;
         ensure!(
@@ -152,7 +159,7 @@ impl Client {
 
     /// Keeps `depth` random reads in flight until `end` and returns how many completed. Each request uses its offset as
     /// its cookie.
-    fn read(mut self, image: &Image, depth: usize, end: Instant) -> Result<u64> {
+    fn read(mut self, image: &EdgeImage, depth: usize, end: Instant) -> Result<u64> {
         let mut numbers = Random::new(uuid::Uuid::new_v4().as_u64_pair().0);
         let (mut under_way, mut answered, mut bytes) = (0, 0, 0);
         loop {

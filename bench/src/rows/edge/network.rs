@@ -40,7 +40,7 @@ pub(super) struct Host {
 
 impl Host {
     /// The real machine, reached over loopback.
-    pub(super) const HERE: Self = Self {
+    pub(super) const LOCAL: Self = Self {
         namespace: None,
         address: Ipv4Addr::LOCALHOST,
     };
@@ -51,7 +51,7 @@ impl Host {
         let Some(namespace) = &self.namespace else {
             return work();
         };
-        super::aside(|| {
+        super::on_new_thread(|| {
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
             work()
         })
@@ -80,15 +80,15 @@ fn namespace() -> Result<Arc<File>> {
 
 /// Returns the `tc` command that limits a device's outgoing bandwidth. The token bucket is large enough for the biggest
 /// packet that the kernel passes to a device, and for two kernel ticks of traffic.
-fn shape(device: &str, megabits: u32) -> String {
+fn tc_command(device: &str, megabits: u32) -> String {
     let burst = megabits.max(100) * 1000;
     format!("tc qdisc add dev {device} root tbf rate {megabits}mbit burst {burst} latency 50ms\n")
 }
 
 /// A simulated core network to which hosts and sites are attached.
 pub(super) struct Network {
-    wires: Host,
-    numbers: AtomicU16,
+    bridge_host: Host,
+    next_number: AtomicU16,
 }
 
 impl Network {
@@ -100,8 +100,8 @@ impl Network {
         };
         wires.run(&format!("ip link add name {CORE} up type bridge"))?;
         Ok(Self {
-            wires,
-            numbers: 1.into(),
+            bridge_host: wires,
+            next_number: 1.into(),
         })
     }
 
@@ -112,9 +112,9 @@ impl Network {
 
     /// Adds an empty site whose link to the core carries `megabits` Mbit/s in each direction.
     pub(super) fn site(&self, megabits: u32) -> Result<Site<'_>> {
-        let n = self.numbers.fetch_add(1, Ordering::Relaxed);
-        let shaped = ["down", "up"].map(|way| shape(&format!("{way}{n}"), megabits));
-        self.wires.run(&format!(
+        let n = self.next_number.fetch_add(1, Ordering::Relaxed);
+        let shaped = ["down", "up"].map(|way| tc_command(&format!("{way}{n}"), megabits));
+        self.bridge_host.run(&format!(
             "ip link add name site{n} up type bridge
 ip link add name down{n} type veth peer name up{n}
 ip link set dev down{n} master {CORE} up
@@ -128,15 +128,18 @@ ip link set dev up{n} master site{n} up\n{}",
     }
 
     fn host_at(&self, bridge: &str, megabits: Option<u32>) -> Result<Host> {
-        let (n, namespace) = (self.numbers.fetch_add(1, Ordering::Relaxed), namespace()?);
+        let (n, namespace) = (
+            self.next_number.fetch_add(1, Ordering::Relaxed),
+            namespace()?,
+        );
         let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.as_raw_fd());
         let ([high, low], port) = (n.to_be_bytes(), format!("port{n}"));
         let host = Host {
             namespace: Some(namespace),
             address: Ipv4Addr::new(10, 9, high, low),
         };
-        let shaped = |device| megabits.map_or(String::new(), |rate| shape(device, rate));
-        self.wires.run(&format!(
+        let shaped = |device| megabits.map_or(String::new(), |rate| tc_command(device, rate));
+        self.bridge_host.run(&format!(
             "ip link add name {port} type veth peer name eth0 netns {path}
 ip link set dev {port} master {bridge} up\n{}",
             shaped(&port)
@@ -167,21 +170,21 @@ impl Site<'_> {
     /// retransmissions.
     pub(super) fn received(&self) -> Result<u64> {
         let show = format!("tc -s -j qdisc show dev down{}", self.number);
-        let all: Value = serde_json::from_str(&self.network.wires.run(&show)?)?;
+        let all: Value = serde_json::from_str(&self.network.bridge_host.run(&show)?)?;
         all[0]["bytes"].as_u64().context("tc tells no bytes")
     }
 
     /// Makes the link silently drop all traffic.
-    pub(super) fn cut(&self) -> Result<()> {
-        self.set("nomaster")
+    pub(super) fn cut_link(&self) -> Result<()> {
+        self.set_link("nomaster")
     }
 
-    pub(super) fn mend(&self) -> Result<()> {
-        self.set(&format!("master {CORE}"))
+    pub(super) fn restore_link(&self) -> Result<()> {
+        self.set_link(&format!("master {CORE}"))
     }
 
-    fn set(&self, how: &str) -> Result<()> {
+    fn set_link(&self, how: &str) -> Result<()> {
         let set = format!("ip link set dev down{} {how}", self.number);
-        self.network.wires.run(&set).map(drop)
+        self.network.bridge_host.run(&set).map(drop)
     }
 }

@@ -9,16 +9,16 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 
 use super::{
-    client::{Client, Image},
+    client::{EdgeImage, VerifyingClient},
     network::Host,
 };
-use crate::{Options, api::Api, glimpse::Glimpse, rows::fresh};
+use crate::{Options, api::Api, glimpse::Glimpse, rows::fresh_data_dir};
 
 /// Turns off the access log, because the baseline servers do not write one either.
 const NO_ACCESS_LOG: &str = "[log]\naccess = false\n";
 
 /// Settings for an upstream that treats every caller as an admin.
-pub(super) const OPEN: &str = "[auth]\nallow_insecure = true\n";
+pub(super) const ALL_ADMINS: &str = "[auth]\nallow_insecure = true\n";
 
 /// A running upstream or edge. On drop it is killed with SIGKILL and its data is deleted.
 pub(super) struct Node {
@@ -57,9 +57,9 @@ impl Node {
         listen: Ipv4Addr,
         settings: &str,
     ) -> Result<Self> {
-        let data = fresh(options, &format!("edge-{name}"))?;
+        let data = fresh_data_dir(options, &format!("edge-{name}"))?;
         let settings = format!("{settings}{NO_ACCESS_LOG}");
-        let glimpse = host.enter(|| Glimpse::listening(options, &data, listen, &settings));
+        let glimpse = host.enter(|| Glimpse::start_on_address(options, &data, listen, &settings));
         let log = || format!("see {}", data.with_extension("log").display());
         let glimpse = glimpse.with_context(log)?;
         Ok(Self {
@@ -80,13 +80,13 @@ impl Node {
     }
 
     /// Connects a client from the node's own host.
-    pub(super) fn client(&self) -> Result<Client> {
-        self.host.enter(|| Client::of(self.api))
+    pub(super) fn client(&self) -> Result<VerifyingClient> {
+        self.host.enter(|| VerifyingClient::from_api(self.api))
     }
 
     /// Creates an image of `size` bytes and uploads its data.
-    pub(super) fn image(&self, size: u64) -> Result<Image> {
-        let image = self.host.enter(|| Image::create(self.api, size))?;
+    pub(super) fn image(&self, size: u64) -> Result<EdgeImage> {
+        let image = self.host.enter(|| EdgeImage::create(self.api, size))?;
         self.client()?.upload(&image)?;
         Ok(image)
     }
@@ -97,7 +97,7 @@ impl Node {
         Ok(serde_json::from_slice(&self.host.enter(ask)?.1).unwrap_or_default())
     }
 
-    pub(super) fn is_cut_off(&self) -> Result<bool> {
+    pub(super) fn is_offline(&self) -> Result<bool> {
         Ok(self.admin("GET", "/status")?["edge"]["offline_seconds"].is_number())
     }
 }

@@ -11,53 +11,56 @@
 use anyhow::{Result, ensure};
 
 use super::{
-    FAR, LINK, MIB, NEAR, each,
+    BACKGROUND_CPU, LINK_MBITS, MEASURED_CPU, MIB,
     network::Network,
-    nodes::{Node, OPEN},
-    on_cpu, until,
+    nodes::{ALL_ADMINS, Node},
+    on_cpu, per_round, wait_until,
 };
 use crate::{
     Options,
-    idle_poll::Awake,
-    load::{self, Ask},
-    row::{Bar, Row},
+    idle_poll::IdlePollGuard,
+    load::{self, RequestPattern},
+    row::{PassCriterion, Row},
 };
 
 const CONNECTIONS: usize = 32;
 const RANGE: u64 = 64 << 10;
 
-/// Length of one interval in seconds. `SPELLS` is the number of intervals for each second that other benchmarks
+/// Length of one interval in seconds. `INTERVALS_PER_SECOND` is the number of intervals for each second that other benchmarks
 /// measure.
-const SPELL: f64 = 0.2;
-const SPELLS: f64 = 10.0;
+const INTERVAL_SECONDS: f64 = 0.2;
+const INTERVALS_PER_SECOND: f64 = 10.0;
 
 /// An authorization TTL that is shorter than the time an edge needs to notice that it is offline.
-const SHORT_RIGHTS: &str = "right_ttl = \"2s\"\n";
+const SHORT_AUTH_TTL: &str = "right_ttl = \"2s\"\n";
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let size = if options.quick { 16 * MIB } else { 64 * MIB };
     let network = Network::new()?;
-    let upstream = Node::upstream(options, network.host()?, OPEN)?;
+    let upstream = Node::upstream(options, network.host()?, ALL_ADMINS)?;
     let (image, origin) = (upstream.image(size)?, upstream.address());
-    let (near, far) = (network.site(LINK)?, network.site(LINK)?);
-    let start =
-        |name, host, settings| on_cpu(NEAR, || Node::edge(options, name, host, origin, settings));
+    let (near, far) = (network.site(LINK_MBITS)?, network.site(LINK_MBITS)?);
+    let start = |name, host, settings| {
+        on_cpu(MEASURED_CPU, || {
+            Node::edge(options, name, host, origin, settings)
+        })
+    };
     let connected = start("connected", near.host(None)?, "")?;
-    let cut_off = start("cut-off", far.host(None)?, SHORT_RIGHTS)?;
+    let cut_off = start("cut-off", far.host(None)?, SHORT_AUTH_TTL)?;
     let check = |edge: &Node| edge.client()?.download(&image);
     check(&cut_off)?;
-    far.cut()?;
+    far.cut_link()?;
     check(&connected)?;
-    until("the edge to notice the cut", || cut_off.is_cut_off())?;
-    let ask = Ask::Ranges {
+    wait_until("the edge to notice the cut", || cut_off.is_offline())?;
+    let ask = RequestPattern::Ranges {
         path: image.path(),
         len: RANGE,
         size,
     };
-    let _awake = Awake::new()?;
+    let _awake = IdlePollGuard::new()?;
     let peak = |edge: &Node| {
         let load = || load::load(edge.pid(), edge.api, CONNECTIONS, 1.0, &ask);
-        anyhow::Ok(on_cpu(FAR, || edge.host.enter(load))?.requests_per_second())
+        anyhow::Ok(on_cpu(BACKGROUND_CPU, || edge.host.enter(load))?.requests_per_second())
     };
     // Give both edges the same load. Take the best of several tries, because the host may steal CPU time during any of
     // them.
@@ -74,23 +77,23 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
             let says_so = head.contains("\nglimpse-offline:");
             ensure!(says_so == is_cut_off, "an edge errs about its link: {head}");
         }
-        for spell in 0..(options.seconds() * SPELLS) as usize {
+        for spell in 0..(options.seconds() * INTERVALS_PER_SECOND) as usize {
             // Alternate the order so that no side always follows the same one.
             for side in [[0, 1, 2], [0, 2, 1]][spell % 2] {
                 let (edge, took) = (sides[side].0, &mut took[side]);
                 let server = [(edge.pid(), edge.api)];
-                let times = edge
-                    .host
-                    .enter(|| load::paced_times(&server, CONNECTIONS, rate, SPELL, &ask))?;
+                let times = edge.host.enter(|| {
+                    load::latencies_at_rate(&server, CONNECTIONS, rate, INTERVAL_SECONDS, &ask)
+                })?;
                 // Drop the first quarter of the samples, which reflect the cost of new connections.
                 took.extend_from_slice(&times[times.len() / 4..]);
             }
         }
         Ok(took.map(|mut took| load::percentile(&mut took, 99)))
     };
-    let runs = (0..options.rounds).map(|_| on_cpu(FAR, run));
+    let runs = (0..options.rounds).map(|_| on_cpu(BACKGROUND_CPU, run));
     let runs = runs.collect::<Result<Vec<_>>>()?;
-    let [ours, peer, control] = [0, 1, 2].map(|side| each(&runs, |run| run[side]));
+    let [ours, peer, control] = [0, 1, 2].map(|side| per_round(&runs, |run| run[side]));
     println!("p99 in ms, cut off: {ours:.2?}; connected: {peer:.2?}, and {control:.2?}");
     check(&cut_off)?;
     check(&connected)?;
@@ -99,7 +102,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         Row::new("cut", what, "ms", ours, &peer, bar)
     };
     Ok(vec![
-        row("cut off", &ours, Bar::AtMost(1.1)),
-        row("connected", &control, Bar::Shown),
+        row("cut off", &ours, PassCriterion::AtMost(1.1)),
+        row("connected", &control, PassCriterion::Informational),
     ])
 }

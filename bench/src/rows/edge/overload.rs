@@ -23,37 +23,36 @@ use tokio::{
 };
 
 use super::{
-    FAR, MIB, NEAR,
-    client::Image,
-    each,
+    BACKGROUND_CPU, MEASURED_CPU, MIB,
+    client::EdgeImage,
     network::Host,
-    nodes::{Node, OPEN},
-    on_cpu, until,
+    nodes::{ALL_ADMINS, Node},
+    on_cpu, per_round, wait_until,
 };
 use crate::{
     Options, process,
-    row::{Bar, Row, median},
+    row::{PassCriterion, Row, median},
 };
 
 const SIZE: u64 = 128 * MIB;
 const RANGE: u64 = 8 * MIB;
-const TIMES: f64 = 3.0;
+const OVERLOAD_FACTOR: f64 = 3.0;
 
 /// Turns off `sendfile`. With it, the clients do more work than the edge, so the measured peak would be theirs.
-const COPYING: &str = "[cache]\nsendfile = false\n";
+const NO_SENDFILE: &str = "[cache]\nsendfile = false\n";
 
 /// Number of closed-loop clients that measure the peak rate.
 const CLIENTS: u64 = 8;
 
 /// The client timeout. The overload also runs for this long before it is measured, so that all queues are full.
-const PATIENCE: Duration = Duration::from_secs(2);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The results of one round, in downloads per second. `busy` is the fraction of its CPU that the server used.
 struct Round {
     peak: f64,
     offered: f64,
-    good: f64,
-    refused: f64,
+    goodput: f64,
+    rejected: f64,
     busy: f64,
 }
 
@@ -61,42 +60,50 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files)?;
-    let upstream = Node::upstream(options, Host::HERE, OPEN)?;
+    let upstream = Node::upstream(options, Host::LOCAL, ALL_ADMINS)?;
     let (image, origin) = (upstream.image(SIZE)?, upstream.address());
-    let start = || Node::edge(options, "overload", Host::HERE, origin, COPYING);
+    let start = || Node::edge(options, "overload", Host::LOCAL, origin, NO_SENDFILE);
     let (edge, time) = (
-        on_cpu(NEAR, start)?,
+        on_cpu(MEASURED_CPU, start)?,
         Duration::from_secs_f64(options.seconds()),
     );
     let mut all = Vec::new();
     edge.client()?.download(&image)?;
     for _ in 0..options.rounds {
-        all.push(on_cpu(FAR, || {
+        all.push(on_cpu(BACKGROUND_CPU, || {
             round(edge.pid(), edge.api.address(), &image, time)
         })?);
-        until("the edge to recover", || {
+        wait_until("the edge to recover", || {
             Ok(edge.client()?.range(&image, 0, &mut [0; 1]).is_ok())
         })?;
         edge.client()?.download(&image)?;
     }
-    let middle = |figure: fn(&Round) -> f64| median(&each(&all, figure)).unwrap_or_default();
+    let middle = |figure: fn(&Round) -> f64| median(&per_round(&all, figure)).unwrap_or_default();
     let times = middle(|round| round.offered / round.peak);
-    ensure!(times > 0.95 * TIMES, "only {times:.1} x the peak was asked");
+    ensure!(
+        times > 0.95 * OVERLOAD_FACTOR,
+        "only {times:.1} x the peak was asked"
+    );
     let what = format!(
         "goodput at {times:.1} x the peak ({:.0}/s refused, {:.0} % CPU), peak",
-        middle(|round| round.refused),
+        middle(|round| round.rejected),
         middle(|round| 100.0 * round.busy)
     );
     let (good, peak) = (
-        each(&all, |round| round.good),
-        each(&all, |round| round.peak),
+        per_round(&all, |round| round.goodput),
+        per_round(&all, |round| round.peak),
     );
-    let bar = Bar::AtLeast(0.9);
+    let bar = PassCriterion::AtLeast(0.9);
     Ok(vec![Row::new("overload", what, "1/s", &good, &peak, bar)])
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn round(server: u32, address: SocketAddr, image: &Image, time: Duration) -> Result<Round> {
+async fn round(
+    server: u32,
+    address: SocketAddr,
+    image: &EdgeImage,
+    time: Duration,
+) -> Result<Round> {
     let request = |number: u64| {
         let first = number * RANGE % SIZE;
         let (path, last) = (image.path(), first + RANGE - 1);
@@ -117,9 +124,9 @@ async fn round(server: u32, address: SocketAddr, image: &Image, time: Duration) 
     let peak = f64::from(served?) / time.as_secs_f64();
 
     let (mut flood, begun, cpu) = (JoinSet::new(), Instant::now(), process::cpu_seconds(server));
-    let measured = begun + PATIENCE..begun + PATIENCE + time;
+    let measured = begun + CLIENT_TIMEOUT..begun + CLIENT_TIMEOUT + time;
     for number in 0.. {
-        let due = begun + Duration::from_secs_f64(number as f64 / (TIMES * peak));
+        let due = begun + Duration::from_secs_f64(number as f64 / (OVERLOAD_FACTOR * peak));
         if due >= measured.end || Instant::now() >= measured.end {
             break;
         }
@@ -127,7 +134,7 @@ async fn round(server: u32, address: SocketAddr, image: &Image, time: Duration) 
         let request = request(number);
         flood.spawn(async move {
             let asked = Instant::now();
-            let end = timeout_at((due + PATIENCE).into(), download(address, &request)).await;
+            let end = timeout_at((due + CLIENT_TIMEOUT).into(), download(address, &request)).await;
             (asked, end.ok().and_then(Result::ok), Instant::now())
         });
     }
@@ -144,8 +151,8 @@ async fn round(server: u32, address: SocketAddr, image: &Image, time: Duration) 
     Ok(Round {
         peak,
         offered: rate(all.iter().filter(|one| measured.contains(&one.0)).count()),
-        good: ended(true),
-        refused: ended(false),
+        goodput: ended(true),
+        rejected: ended(false),
         busy,
     })
 }

@@ -11,16 +11,16 @@ use anyhow::{Result, ensure};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 
 use super::{
-    LINK, MIB,
-    client::{Client, Image},
-    each, joined,
+    LINK_MBITS, MIB,
+    client::{EdgeImage, VerifyingClient},
+    join_thread,
     network::{Host, Network, Site},
-    nodes::{Node, OPEN},
-    until,
+    nodes::{ALL_ADMINS, Node},
+    per_round, wait_until,
 };
 use crate::{
     Options,
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
 };
 
 const EDGES: usize = 10;
@@ -29,7 +29,7 @@ const SITE_NAME: &str = "edge.site";
 
 /// The adverse condition that is applied to the site.
 #[derive(Clone, Copy, PartialEq)]
-enum Trouble {
+enum SiteFault {
     None,
     /// Each host's port is as slow as the site's link.
     Narrow,
@@ -47,45 +47,45 @@ struct Transfer {
 }
 
 pub(super) fn storm(options: &Options) -> Result<Vec<Row>> {
-    run(options, "site-storm", "all well", Trouble::None)
+    run(options, "site-storm", "all well", SiteFault::None)
 }
 
 pub(super) fn narrow(options: &Options) -> Result<Vec<Row>> {
-    run(options, "site-narrow", "slow ports", Trouble::Narrow)
+    run(options, "site-narrow", "slow ports", SiteFault::Narrow)
 }
 
 pub(super) fn cut(options: &Options) -> Result<Vec<Row>> {
-    run(options, "site-cut", "link cut", Trouble::Cut)
+    run(options, "site-cut", "link cut", SiteFault::Cut)
 }
 
 pub(super) fn kill(options: &Options) -> Result<Vec<Row>> {
-    run(options, "site-kill", "one killed", Trouble::Kill)
+    run(options, "site-kill", "one killed", SiteFault::Kill)
 }
 
-fn run(options: &Options, id: &'static str, how: &str, trouble: Trouble) -> Result<Vec<Row>> {
+fn run(options: &Options, id: &'static str, how: &str, trouble: SiteFault) -> Result<Vec<Row>> {
     let size = match (options.quick, trouble) {
         (true, _) => 32 * MIB,
-        (false, Trouble::None) => 1024 * MIB,
+        (false, SiteFault::None) => 1024 * MIB,
         (false, _) => 256 * MIB,
     };
     // Data that is in flight during a failure is transferred again. That overhead does not depend on the image size.
     let bar = match trouble {
-        Trouble::None | Trouble::Narrow => 1.02,
-        Trouble::Cut | Trouble::Kill => 1.0 + (32 * MIB) as f64 / size as f64,
+        SiteFault::None | SiteFault::Narrow => 1.02,
+        SiteFault::Cut | SiteFault::Kill => 1.0 + (32 * MIB) as f64 / size as f64,
     };
     let network = Network::new()?;
-    let upstream = Node::upstream(options, network.host()?, OPEN)?;
+    let upstream = Node::upstream(options, network.host()?, ALL_ADMINS)?;
     let image = upstream.image(size)?;
     let (mut ours, mut plain) = (Vec::new(), Vec::new());
     for _ in 0..options.rounds {
-        let (site, beside) = (network.site(LINK)?, network.site(LINK)?);
+        let (site, beside) = (network.site(LINK_MBITS)?, network.site(LINK_MBITS)?);
         let edges = edges(options, &site, &upstream, trouble)?;
         let host = beside.host(None)?;
         scope(|threads| {
-            let client = host.enter(|| Client::at(upstream.address(), ""))?;
+            let client = host.enter(|| VerifyingClient::connect(upstream.address(), ""))?;
             let download = threads.spawn(|| client.download(&image));
-            ours.push(together(&site, edges, &image, trouble)?);
-            let (seconds, bytes) = (joined(download)?, beside.received()?);
+            ours.push(download_on_all(&site, edges, &image, trouble)?);
+            let (seconds, bytes) = (join_thread(download)?, beside.received()?);
             plain.push(Transfer { bytes, seconds });
             anyhow::Ok(())
         })?;
@@ -99,24 +99,29 @@ fn run(options: &Options, id: &'static str, how: &str, trouble: Trouble) -> Resu
             id,
             what,
             unit,
-            &each(&ours, figure),
-            &each(&plain, figure),
+            &per_round(&ours, figure),
+            &per_round(&plain, figure),
             bar,
         )
     };
     let mebibytes = |transfer: &Transfer| transfer.bytes as f64 / MIB as f64;
     Ok(vec![
-        row("link", "MiB", mebibytes, Bar::AtMost(bar)),
-        row("last byte", "s", |transfer| transfer.seconds, Bar::Shown),
+        row("link", "MiB", mebibytes, PassCriterion::AtMost(bar)),
+        row(
+            "last byte",
+            "s",
+            |transfer| transfer.seconds,
+            PassCriterion::Informational,
+        ),
     ])
 }
 
 /// Downloads the image through every edge concurrently, while injecting the given fault.
-fn together(
+fn download_on_all(
     site: &Site,
     mut edges: Vec<Node>,
-    image: &Image,
-    trouble: Trouble,
+    image: &EdgeImage,
+    trouble: SiteFault,
 ) -> Result<Transfer> {
     let clients = edges.iter().map(Node::client);
     let clients = clients.collect::<Result<Vec<_>>>()?;
@@ -124,34 +129,34 @@ fn together(
     let _hosts = Vec::from_iter(edges.iter().map(|edge| edge.host.clone()));
     let before = site.received()?;
     scope(|threads| {
-        let download = |client: Client| threads.spawn(|| client.download(image));
+        let download = |client: VerifyingClient| threads.spawn(|| client.download(image));
         let mut downloads = Vec::from_iter(clients.into_iter().map(download));
-        if matches!(trouble, Trouble::Cut | Trouble::Kill) {
-            until("half of the image", || {
+        if matches!(trouble, SiteFault::Cut | SiteFault::Kill) {
+            wait_until("half of the image", || {
                 let is_over = downloads.iter().all(|download| download.is_finished());
                 Ok(is_over || site.received()? - before >= image.size / 2)
             })?;
         }
-        if trouble == Trouble::Cut {
-            site.cut()?;
+        if trouble == SiteFault::Cut {
+            site.cut_link()?;
             ensure!(
                 site.received()? - before < image.size,
                 "the cut came too late"
             );
             for edge in &edges {
-                until("an edge to notice the cut", || edge.is_cut_off())?;
+                wait_until("an edge to notice the cut", || edge.is_offline())?;
             }
-            site.mend()?;
+            site.restore_link()?;
         }
-        if trouble == Trouble::Kill {
+        if trouble == SiteFault::Kill {
             edges.pop();
-            let ended = downloads.pop().map(joined).transpose();
+            let ended = downloads.pop().map(join_thread).transpose();
             ensure!(
                 ended.as_ref().is_err_and(|error| error.is::<io::Error>()),
                 "the download from a killed edge did not just break: {ended:?}"
             );
         }
-        let all = downloads.into_iter().map(joined);
+        let all = downloads.into_iter().map(join_thread);
         let seconds = all.collect::<Result<Vec<_>>>()?;
         Ok(Transfer {
             bytes: site.received()? - before,
@@ -161,13 +166,13 @@ fn together(
 }
 
 /// Starts the edges of a site and waits until each has found all the others.
-fn edges(options: &Options, site: &Site, upstream: &Node, trouble: Trouble) -> Result<Vec<Node>> {
-    let port = (trouble == Trouble::Narrow).then_some(LINK);
+fn edges(options: &Options, site: &Site, upstream: &Node, trouble: SiteFault) -> Result<Vec<Node>> {
+    let port = (trouble == SiteFault::Narrow).then_some(LINK_MBITS);
     let hosts = (0..EDGES).map(|_| site.host(port));
     let hosts = hosts.collect::<Result<Vec<_>>>()?;
     let listen = |host: &Host| format!("{}:{SITE_PORT}", host.address);
     let (peers, tls) = (Vec::from_iter(hosts.iter().map(listen)), tls(&options.dir)?);
-    let health = match options.quick && trouble == Trouble::Cut {
+    let health = match options.quick && trouble == SiteFault::Cut {
         true => "health_interval = \"500ms\"\nhealth_timeout = \"2s\"\n",
         false => "",
     };
@@ -183,7 +188,7 @@ fn edges(options: &Options, site: &Site, upstream: &Node, trouble: Trouble) -> R
     let edges = hosts.into_iter().enumerate().map(start);
     let edges = edges.collect::<Result<Vec<_>>>()?;
     for edge in &edges {
-        until("an edge to find the others", || {
+        wait_until("an edge to find the others", || {
             let status = edge.admin("GET", "/status")?;
             let peers = status["edge"]["site"]["peers"].as_array();
             let is_up = |peer: &serde_json::Value| peer["up"] == true;

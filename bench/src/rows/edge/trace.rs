@@ -9,26 +9,26 @@ use std::{collections::BTreeSet, time::Instant};
 use anyhow::Result;
 use glimpse_replication::random::Random;
 
-use super::{MIB, client::Image};
+use super::{MIB, client::EdgeImage};
 
 pub(super) const FULL_SIZE: u64 = 2048 * MIB;
 const BYTES: u64 = 100_000_000;
 /// Maximum number of chunks that the trace touches.
-const CHUNKS: u64 = 180;
+const MAX_CHUNKS: u64 = 180;
 const KERNEL_CHUNKS: u64 = 40;
 const PAGE: u64 = 4 << 10;
-const LONGEST: u64 = 256 << 10;
+const MAX_READ_BYTES: u64 = 256 << 10;
 
 /// The reads of a boot, as offset and length.
-pub(super) struct Trace(Vec<(u64, u64)>);
+pub(super) struct BootTrace(Vec<(u64, u64)>);
 
-impl Trace {
+impl BootTrace {
     /// Generates the trace for an image of `size` bytes. The result depends only on `size`.
-    pub(super) fn of(size: u64) -> Self {
+    pub(super) fn from_size(size: u64) -> Self {
         let (mut numbers, part) = (Random::new(1), |full| full * size / FULL_SIZE);
         let first = size / MIB / 16;
         let kernel = first..first + part(KERNEL_CHUNKS);
-        let (mut others, most) = (BTreeSet::from([0]), part(CHUNKS) - part(KERNEL_CHUNKS));
+        let (mut others, most) = (BTreeSet::from([0]), part(MAX_CHUNKS) - part(KERNEL_CHUNKS));
         while (others.len() as u64) < most {
             let place = kernel.end + numbers.below(size / MIB - kernel.end - 7);
             others.extend(place..place + (1 + numbers.below(7)).min(most - others.len() as u64));
@@ -43,9 +43,9 @@ impl Trace {
             }
         }
         scattered.sort_unstable();
-        let in_a_row = (kernel.start * MIB..kernel.end * MIB).step_by(LONGEST as usize);
+        let in_a_row = (kernel.start * MIB..kernel.end * MIB).step_by(MAX_READ_BYTES as usize);
         let mut reads = vec![(0, PAGE)];
-        reads.extend(in_a_row.map(|at| (at, LONGEST)));
+        reads.extend(in_a_row.map(|at| (at, MAX_READ_BYTES)));
         reads.extend(scattered.into_iter().map(|(_, at, length)| (at, length)));
         let mut bytes = 0;
         reads.retain(|(_, length)| {
@@ -67,7 +67,7 @@ impl Trace {
     /// measured time.
     pub(super) fn replay(
         &self,
-        image: &Image,
+        image: &EdgeImage,
         mut read: impl FnMut(u64, &mut [u8]) -> Result<()>,
     ) -> Result<f64> {
         // Fill the buffer with non-zero bytes so that its pages are already allocated, and align it for direct I/O.
@@ -95,11 +95,15 @@ mod tests {
 
     #[test]
     fn the_boot_is_what_its_rows_say() {
-        let trace = Trace::of(FULL_SIZE);
+        let trace = BootTrace::from_size(FULL_SIZE);
         assert_eq!(trace.chunks(), 179);
-        assert!((BYTES..BYTES + LONGEST).contains(&trace.bytes()));
+        assert!((BYTES..BYTES + MAX_READ_BYTES).contains(&trace.bytes()));
         let mut reads = trace.0;
-        assert!(reads.iter().all(|read| (PAGE..=LONGEST).contains(&read.1)));
+        assert!(
+            reads
+                .iter()
+                .all(|read| (PAGE..=MAX_READ_BYTES).contains(&read.1))
+        );
         reads.sort_unstable();
         reads.push((FULL_SIZE, 0));
         assert!(reads.windows(2).all(|two| two[0].0 + two[0].1 <= two[1].0));

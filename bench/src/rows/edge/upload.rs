@@ -7,36 +7,43 @@ use anyhow::Result;
 
 use super::{
     MIB,
-    client::{Client, Image},
-    joined,
+    client::{EdgeImage, VerifyingClient},
+    join_thread,
     network::Network,
-    nodes::{Node, OPEN},
+    nodes::{ALL_ADMINS, Node},
 };
 use crate::{
     Options,
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
 };
 
 /// Bandwidth of each link in Mbit/s.
-const LINK: u32 = 400;
+const LINK_MBITS: u32 = 400;
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let size = if options.quick { 64 * MIB } else { 1024 * MIB };
     let network = Network::new()?;
-    let upstream = Node::upstream(options, network.host()?, OPEN)?;
-    let (site, beside) = (network.site(LINK)?, network.site(LINK)?.host(None)?);
+    let upstream = Node::upstream(options, network.host()?, ALL_ADMINS)?;
+    let (site, beside) = (
+        network.site(LINK_MBITS)?,
+        network.site(LINK_MBITS)?.host(None)?,
+    );
     let edge = Node::edge(options, "upload", site.host(None)?, upstream.address(), "")?;
     let mut rates = [Vec::new(), Vec::new()];
     for _ in 0..options.rounds {
-        let create = || upstream.host.enter(|| Image::create(upstream.api, size));
+        let create = || {
+            upstream
+                .host
+                .enter(|| EdgeImage::create(upstream.api, size))
+        };
         let images = [create()?, create()?];
         let (through, direct) = (
             edge.client()?,
-            beside.enter(|| Client::at(upstream.address(), ""))?,
+            beside.enter(|| VerifyingClient::connect(upstream.address(), ""))?,
         );
         let seconds = scope(|threads| {
             let direct = threads.spawn(|| direct.upload(&images[1]));
-            anyhow::Ok([through.upload(&images[0])?, joined(direct)?])
+            anyhow::Ok([through.upload(&images[0])?, join_thread(direct)?])
         })?;
         for (rates, seconds) in rates.iter_mut().zip(seconds) {
             rates.push(size as f64 * 8e-6 / seconds);
@@ -50,8 +57,8 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
             upstream.host.enter(|| upstream.api.delete(&image.id))?;
         }
     }
-    let what = format!("{} MiB over {LINK} Mbit/s, direct", size / MIB);
-    let ([ours, direct], bar) = (rates, Bar::AtLeast(0.9));
+    let what = format!("{} MiB over {LINK_MBITS} Mbit/s, direct", size / MIB);
+    let ([ours, direct], bar) = (rates, PassCriterion::AtLeast(0.9));
     Ok(vec![Row::new(
         "upload", what, "Mbit/s", &ours, &direct, bar,
     )])

@@ -6,20 +6,20 @@ use std::fs;
 use anyhow::{Result, ensure};
 
 use super::{
-    FAR, NEAR, by_turns,
-    client::Client,
-    each,
+    BACKGROUND_CPU, MEASURED_CPU,
+    client::VerifyingClient,
+    measure_interleaved,
     network::Host,
-    nodes::{Node, OPEN},
-    on_cpu,
+    nodes::{ALL_ADMINS, Node},
+    on_cpu, per_round,
 };
 use crate::{
     Options,
     keystone::Keystone,
-    load::Figures,
-    row::{Bar, Row},
+    load::LoadStats,
+    row::{PassCriterion, Row},
     rows::side::Side,
-    web::{NO_SLICES, SLICE, Server},
+    web::{HttpServer, NO_SLICES, SLICE},
 };
 
 const CONNECTIONS: usize = 32;
@@ -31,30 +31,31 @@ const WARM_UP: f64 = 27.0;
 
 /// Runs the `warm` benchmark on cached data. The edge has its upstream validate a token from a real Keystone, whereas
 /// the baseline caches check no token.
-pub(super) fn cached(options: &Options) -> Result<Vec<Row>> {
-    let (_keystone, upstream) = on_cpu(FAR, || {
+pub(super) fn run_cached(options: &Options) -> Result<Vec<Row>> {
+    let (_keystone, upstream) = on_cpu(BACKGROUND_CPU, || {
         let keystone = Keystone::start(&options.dir)?;
-        let mut upstream = Node::upstream(options, Host::HERE, &keystone.of_glimpse())?;
-        upstream.api = keystone.asked(upstream.api)?;
+        let mut upstream = Node::upstream(options, Host::LOCAL, &keystone.glimpse_settings())?;
+        upstream.api = keystone.with_admin_token(upstream.api)?;
         Ok((keystone, upstream))
     })?;
     let image = upstream.image(options.object_bytes())?;
     let (dir, origin, path) = (&options.dir, upstream.address(), image.path());
-    on_cpu(NEAR, || {
-        let edge = Node::edge(options, "warm", Host::HERE, origin, "")?;
+    on_cpu(MEASURED_CPU, || {
+        let edge = Node::edge(options, "warm", Host::LOCAL, origin, "")?;
         let peers = [
             (
                 "nginx proxy_cache",
-                Server::nginx_slices(dir, origin, NO_SLICES)?,
+                HttpServer::nginx_slices(dir, origin, NO_SLICES)?,
             ),
             (
                 "nginx proxy_cache, slices",
-                Server::nginx_slices(dir, origin, SLICE)?,
+                HttpServer::nginx_slices(dir, origin, SLICE)?,
             ),
-            ("Varnish", Server::varnish(dir, origin)?),
+            ("Varnish", HttpServer::varnish(dir, origin)?),
         ];
-        let peer =
-            |(name, peer): &(&'static str, Server)| Side::of(name, &peer.process, peer.api, &path);
+        let peer = |(name, peer): &(&'static str, HttpServer)| {
+            Side::from_process(name, &peer.process, peer.api, &path)
+        };
         let [whole, sliced, varnish] = peers.each_ref().map(peer);
         let mut sides = [side(&edge, &path), whole, sliced, varnish];
         for side in &mut sides {
@@ -62,20 +63,26 @@ pub(super) fn cached(options: &Options) -> Result<Vec<Row>> {
         }
         let check = || {
             let mut all = sides.iter();
-            all.try_for_each(|side| Client::of(side.api)?.download(&image).map(drop))
+            all.try_for_each(|side| {
+                VerifyingClient::from_api(side.api)?
+                    .download(&image)
+                    .map(drop)
+            })
         };
         check()?;
         let is_refused = edge.client()?.download(&image).is_err();
         ensure!(is_refused, "the edge serves callers without a token");
         // Flush the data from the cache fills, so that writeback does not disturb a measurement.
         rustix::fs::sync();
-        sides[0].whole(1, if options.quick { 1.0 } else { WARM_UP })?;
-        let wholes = by_turns(options, &sides, |side| side.whole(1, options.seconds()))?;
-        let ranges = by_turns(options, &sides, |side| {
+        sides[0].download_whole(1, if options.quick { 1.0 } else { WARM_UP })?;
+        let wholes = measure_interleaved(options, &sides, |side| {
+            side.download_whole(1, options.seconds())
+        })?;
+        let ranges = measure_interleaved(options, &sides, |side| {
             side.ranges(RANGE, options, CONNECTIONS)
         })?;
         check()?;
-        let (cpu, rate) = (Figures::cpu_per_gib, Figures::requests_per_second);
+        let (cpu, rate) = (LoadStats::cpu_per_gib, LoadStats::requests_per_second);
         let mut rows = Vec::new();
         for (what, unit, figure, all, bar) in [
             (
@@ -83,26 +90,32 @@ pub(super) fn cached(options: &Options) -> Result<Vec<Row>> {
                 "s/GiB",
                 cpu as fn(&_) -> _,
                 &wholes,
-                Bar::AtMost(1.1),
+                PassCriterion::AtMost(1.1),
             ),
             (
                 "64 KiB ranges, server CPU",
                 "s/GiB",
                 cpu,
                 &ranges,
-                Bar::AtMost(1.1),
+                PassCriterion::AtMost(1.1),
             ),
-            ("64 KiB ranges", "1/s", rate, &ranges, Bar::AtLeast(1.0)),
+            (
+                "64 KiB ranges",
+                "1/s",
+                rate,
+                &ranges,
+                PassCriterion::AtLeast(1.0),
+            ),
         ] {
-            let ours = each(&all[0], figure);
-            for (peer, bar) in [(1, bar), (2, bar), (3, Bar::Shown)] {
+            let ours = per_round(&all[0], figure);
+            for (peer, bar) in [(1, bar), (2, bar), (3, PassCriterion::Informational)] {
                 let (what, theirs) = (format!("{what}, {}", sides[peer].name), &all[peer]);
                 rows.push(Row::new(
                     "warm",
                     what,
                     unit,
                     &ours,
-                    &each(theirs, figure),
+                    &per_round(theirs, figure),
                     bar,
                 ));
             }
@@ -113,36 +126,43 @@ pub(super) fn cached(options: &Options) -> Result<Vec<Row>> {
 
 /// Runs the `pass` benchmark on proxied requests. The upstream is an nginx that serves an image's metadata from a file,
 /// because a slower upstream would hide the cost of the proxies.
-pub(super) fn passed(options: &Options) -> Result<Vec<Row>> {
+pub(super) fn run_proxied(options: &Options) -> Result<Vec<Row>> {
     let (path, record) = {
-        let node = Node::upstream(options, Host::HERE, OPEN)?;
+        let node = Node::upstream(options, Host::LOCAL, ALL_ADMINS)?;
         let path = format!("/v2/images/{}", node.image(RANGE)?.id);
         let record = node.api.get_bytes(&path)?;
         (path, record)
     };
-    let root = crate::rows::fresh(options, "edge-records")?;
+    let root = crate::rows::fresh_data_dir(options, "edge-records")?;
     fs::create_dir_all(root.join("v2/images"))?;
     fs::write(root.join(path.trim_start_matches('/')), &record)?;
-    let origin = on_cpu(FAR, || Server::nginx(&options.dir, &root))?;
-    let [ours, theirs] = on_cpu(NEAR, || {
-        let edge = Node::edge(options, "pass", Host::HERE, origin.api.address(), "")?;
-        let nginx = Server::nginx_proxy(&options.dir, origin.api.address())?;
+    let origin = on_cpu(BACKGROUND_CPU, || HttpServer::nginx(&options.dir, &root))?;
+    let [ours, theirs] = on_cpu(MEASURED_CPU, || {
+        let edge = Node::edge(options, "pass", Host::LOCAL, origin.api.address(), "")?;
+        let nginx = HttpServer::nginx_proxy(&options.dir, origin.api.address())?;
         let sides = [
             side(&edge, &path),
-            Side::of("nginx", &nginx.process, nginx.api, &path),
+            Side::from_process("nginx", &nginx.process, nginx.api, &path),
         ];
-        by_turns(options, &sides, |side| {
+        measure_interleaved(options, &sides, |side| {
             ensure!(side.api.get_bytes(&path)? == record, "another record came");
-            side.whole(CONNECTIONS, options.seconds())
+            side.download_whole(CONNECTIONS, options.seconds())
         })
     })?;
-    let row = |what, unit, figure: fn(&Figures) -> f64| {
+    let row = |what, unit, figure: fn(&LoadStats) -> f64| {
         let what = format!("{} bytes of JSON, {what}, nginx proxy_pass", record.len());
-        let (ours, theirs) = (each(&ours, figure), each(&theirs, figure));
-        Row::new("pass", what, unit, &ours, &theirs, Bar::AtLeast(0.6))
+        let (ours, theirs) = (per_round(&ours, figure), per_round(&theirs, figure));
+        Row::new(
+            "pass",
+            what,
+            unit,
+            &ours,
+            &theirs,
+            PassCriterion::AtLeast(0.6),
+        )
     };
     Ok(vec![
-        row("requests", "1/s", Figures::requests_per_second),
+        row("requests", "1/s", LoadStats::requests_per_second),
         row("requests by CPU time", "1/CPU s", |all| {
             1.0 / all.cpu_per_request()
         }),

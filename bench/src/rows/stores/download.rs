@@ -4,43 +4,46 @@
 use anyhow::{Result, ensure};
 
 use super::{
-    fixture::Stage,
-    rounds::{Cost, OURS, REFERENCE, Rounds},
+    fixture::StoreFixture,
+    rounds::{Cost, GLANCE, GLIMPSE, TransferRounds},
     store::Store,
 };
 use crate::{
     load::cold_reads,
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
     rows::side::Side,
 };
 
-pub(super) fn rate(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<Row>> {
+pub(super) fn rate(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
     let size = stage.options.object_bytes();
     let image = stage.image(stage.node.api, store)?;
     let words = ["download", &image.object, &size.to_string()];
-    let mut rounds = Rounds::new(id, size);
+    let mut rounds = TransferRounds::new(id, size);
     for _ in 0..stage.options.rounds {
-        both(stage, store, &mut rounds)?;
-        rounds.add_clients(stage.places.client(store, &words)?);
+        measure_both(stage, store, &mut rounds)?;
+        rounds.add_clients(stage.containers.client(store, &words)?);
     }
     rounds.rates("cold download")
 }
 
-pub(super) fn cpu(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<Row>> {
-    let Stage { options, node, .. } = stage;
-    let ours = Side::of(
+pub(super) fn cpu(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
+    let StoreFixture { options, node, .. } = stage;
+    let ours = Side::from_process(
         "glimpse, warm",
         &node.process,
         node.api,
         &stage.image(node.api, store)?.path,
     );
-    let (mut rounds, mut warm) = (Rounds::new(id, options.object_bytes()), Vec::new());
+    let (mut rounds, mut warm) = (TransferRounds::new(id, options.object_bytes()), Vec::new());
     for _ in 0..options.rounds {
-        both(stage, store, &mut rounds)?;
-        let before = stage.filled()?;
+        measure_both(stage, store, &mut rounds)?;
+        let before = stage.filled_bytes()?;
         // Download repeatedly, because a single download takes only a few ticks of the CPU clock.
-        let got = ours.whole(1, options.seconds())?;
-        ensure!(stage.filled()? == before, "not warm: the store was read");
+        let got = ours.download_whole(1, options.seconds())?;
+        ensure!(
+            stage.filled_bytes()? == before,
+            "not warm: the store was read"
+        );
         rounds.print(
             ours.name,
             got.gigabytes_per_second() * 1e3,
@@ -49,10 +52,10 @@ pub(super) fn cpu(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<R
         warm.push(got.cpu_per_gib());
     }
     let [cold, they] =
-        [OURS, REFERENCE].map(|side| rounds.all(side, |cost| rounds.cpu_per_gib(cost)));
+        [GLIMPSE, GLANCE].map(|side| rounds.all(side, |cost| rounds.cpu_per_gib(cost)));
     let row = |how, we, bar| {
         let what = format!("server CPU, {how}, reference without a cache");
-        Row::new(id, what, "s/GiB", we, &they, Bar::AtMost(bar))
+        Row::new(id, what, "s/GiB", we, &they, PassCriterion::AtMost(bar))
     };
     Ok(vec![
         row("cold with the fill", &cold, 0.5),
@@ -61,14 +64,16 @@ pub(super) fn cpu(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<R
 }
 
 /// Measures one cold download from each service, of an image that the service itself stored.
-fn both(stage: &Stage, store: Store, rounds: &mut Rounds) -> Result<()> {
-    let (node, reference) = (&stage.node, stage.reference()?);
+fn measure_both(stage: &StoreFixture, store: Store, rounds: &mut TransferRounds) -> Result<()> {
+    let (node, reference) = (&stage.node, stage.glance()?);
     let size = stage.options.object_bytes();
     let ours = stage.image(node.api, store)?;
     let theirs = stage.image(reference.api, store)?;
-    let ((), cost) = stage.cold(size, || cold_reads::whole(node.api, &ours.path, size))?;
-    rounds.add(OURS, cost);
-    let download = || cold_reads::whole(reference.api, &theirs.path, size);
-    rounds.add(REFERENCE, Cost::of(reference.process.pid(), download)?.1);
+    let ((), cost) = stage.measure_cold(size, || {
+        cold_reads::download_whole(node.api, &ours.path, size)
+    })?;
+    rounds.add(GLIMPSE, cost);
+    let download = || cold_reads::download_whole(reference.api, &theirs.path, size);
+    rounds.add(GLANCE, Cost::measure(reference.process.pid(), download)?.1);
     Ok(())
 }

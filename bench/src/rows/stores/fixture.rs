@@ -16,23 +16,23 @@ use super::{rounds::Cost, servers::Servers, store::Store};
 use crate::{
     Options,
     api::Api,
-    glance::{self, Reference},
+    glance::{self, Glance},
     glimpse::Glimpse,
     process,
-    rows::{cache::located, fresh, random_file},
-    web::Server,
+    rows::{cache::create_remote_image, fresh_data_dir, random_file},
+    web::HttpServer,
 };
 
 /// A pool, bucket or container in each selected store. Each starts empty and is removed on drop.
-pub(super) struct Places {
+pub(super) struct StoreContainers {
     stores: BTreeSet<Store>,
     python: PathBuf,
-    origin: Option<Server>,
+    origin: Option<HttpServer>,
     servers: Servers,
 }
 
-impl Places {
-    fn make(options: &Options, stores: BTreeSet<Store>) -> Result<Self> {
+impl StoreContainers {
+    fn create(options: &Options, stores: BTreeSet<Store>) -> Result<Self> {
         let dir = &options.dir;
         let has = |driver| stores.iter().any(|store| store.driver() == driver);
         let mut servers = Servers::new(dir);
@@ -50,7 +50,7 @@ impl Places {
         if has("swift") {
             servers.swift(dir)?;
         }
-        let origin = has("http").then(|| Server::nginx(dir, &dir.join("www")));
+        let origin = has("http").then(|| HttpServer::nginx(dir, &dir.join("www")));
         let places = Self {
             python: venv.join("bin/python"),
             origin: origin.transpose()?,
@@ -64,7 +64,7 @@ impl Places {
         Ok(places)
     }
 
-    pub(super) fn origin(&self) -> Result<&Server> {
+    pub(super) fn origin(&self) -> Result<&HttpServer> {
         self.origin.as_ref().context("no origin runs")
     }
 
@@ -72,7 +72,7 @@ impl Places {
     pub(super) fn client<T: DeserializeOwned>(&self, store: Store, words: &[&str]) -> Result<T> {
         let place = match store == Store::Http {
             true => format!("http://127.0.0.1:{}", self.origin()?.api.port),
-            false => store.place(),
+            false => store.container_name(),
         };
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/src/rows/stores/clients.py");
         let mut command = Command::new(&self.python);
@@ -82,11 +82,11 @@ impl Places {
     }
 }
 
-impl Drop for Places {
+impl Drop for StoreContainers {
     fn drop(&mut self) {
         for &store in &self.stores {
             if let Err(error) = self.client::<()>(store, &["clear"]) {
-                eprintln!("{} is left: {error:#}", store.place());
+                eprintln!("{} is left: {error:#}", store.container_name());
             }
         }
     }
@@ -94,7 +94,7 @@ impl Drop for Places {
 
 /// An image with data.
 #[derive(Clone)]
-pub(super) struct Image {
+pub(super) struct StoredImage {
     /// The download path in the service's API.
     pub(super) path: String,
     /// The name of the object in the store.
@@ -102,22 +102,22 @@ pub(super) struct Image {
 }
 
 /// Everything that the store benchmarks run on. The field order ensures that the services stop before their stores.
-pub(super) struct Stage<'a> {
+pub(super) struct StoreFixture<'a> {
     pub(super) options: &'a Options,
     pub(super) node: Glimpse,
-    pub(super) reference: Option<Reference>,
-    pub(super) places: Places,
+    pub(super) glance: Option<Glance>,
+    pub(super) containers: StoreContainers,
     /// The images created so far, keyed by the service's port and the store.
-    images: RefCell<BTreeMap<(u16, Store), Image>>,
+    images: RefCell<BTreeMap<(u16, Store), StoredImage>>,
 }
 
-impl<'a> Stage<'a> {
-    pub(super) fn set(
+impl<'a> StoreFixture<'a> {
+    pub(super) fn start(
         options: &'a Options,
         stores: BTreeSet<Store>,
         with_reference: bool,
     ) -> Result<Self> {
-        let places = Places::make(options, stores)?;
+        let places = StoreContainers::create(options, stores)?;
         let each = places
             .stores
             .iter()
@@ -131,23 +131,24 @@ impl<'a> Stage<'a> {
         for store in &places.stores {
             theirs += &format!(",{}:{}", store.name(), store.driver());
         }
-        let node = Glimpse::start_with(options, &fresh(options, "glimpse-stores")?, &ours)?;
-        let start = || Reference::start_with(&options.dir, &theirs, glance::ALL_ADMINS);
+        let node =
+            Glimpse::start_with(options, &fresh_data_dir(options, "glimpse-stores")?, &ours)?;
+        let start = || Glance::start_with(&options.dir, &theirs, glance::ALL_ADMINS);
         Ok(Self {
             options,
             node,
-            reference: with_reference.then(start).transpose()?,
-            places,
+            glance: with_reference.then(start).transpose()?,
+            containers: places,
             images: RefCell::default(),
         })
     }
 
-    pub(super) fn reference(&self) -> Result<&Reference> {
-        self.reference.as_ref().context("no reference runs")
+    pub(super) fn glance(&self) -> Result<&Glance> {
+        self.glance.as_ref().context("no reference runs")
     }
 
     /// Returns the test image of a service in a store, creating it on first use.
-    pub(super) fn image(&self, api: Api, store: Store) -> Result<Image> {
+    pub(super) fn image(&self, api: Api, store: Store) -> Result<StoredImage> {
         if let Some(image) = self.images.borrow().get(&(api.port, store)) {
             return Ok(image.clone());
         }
@@ -160,10 +161,13 @@ impl<'a> Stage<'a> {
         };
         let file = random_file(self.options, name)?;
         let (id, object) = if store == Store::Http {
-            (located(api, self.places.origin()?, name)?, name.to_owned())
+            (
+                create_remote_image(api, self.containers.origin()?, name)?,
+                name.to_owned(),
+            )
         } else {
             let id = api.create(name)?;
-            store.named_to(api).upload(&id, &file)?;
+            store.with_store_header(api).upload(&id, &file)?;
             (id.clone(), id)
         };
         let path = format!("/v2/images/{id}/file");
@@ -174,7 +178,7 @@ impl<'a> Stage<'a> {
             data == std::fs::read(file)?,
             "other bytes came back: {head}"
         );
-        let image = Image { path, object };
+        let image = StoredImage { path, object };
         self.images
             .borrow_mut()
             .insert((api.port, store), image.clone());
@@ -183,19 +187,19 @@ impl<'a> Stage<'a> {
 
     /// Clears the node's cache, runs `read` and returns its result and cost. Fails unless at least `bytes` bytes came
     /// from the store. The CPU time includes writing them to the disk cache.
-    pub(super) fn cold<T>(
+    pub(super) fn measure_cold<T>(
         &self,
         bytes: u64,
         read: impl FnOnce() -> Result<T>,
     ) -> Result<(T, Cost)> {
-        self.settle()?;
+        self.wait_until_idle()?;
         self.node.api.exchange("DELETE", "/v2/cache", "", b"")?;
         let pid = self.node.process.pid();
-        let (before, cpu) = (self.filled()?, process::cpu_seconds(pid));
-        let (result, mut cost) = Cost::of(pid, read)?;
-        self.settle()?;
+        let (before, cpu) = (self.filled_bytes()?, process::cpu_seconds(pid));
+        let (result, mut cost) = Cost::measure(pid, read)?;
+        self.wait_until_idle()?;
         cost.cpu = process::cpu_seconds(pid) - cpu;
-        let filled = self.filled()? - before;
+        let filled = self.filled_bytes()? - before;
         ensure!(
             filled >= bytes as f64,
             "not cold: {filled} of {bytes} bytes came from the store"
@@ -204,28 +208,28 @@ impl<'a> Stage<'a> {
     }
 
     /// Returns the total bytes that the node has read from stores into its cache.
-    pub(super) fn filled(&self) -> Result<f64> {
+    pub(super) fn filled_bytes(&self) -> Result<f64> {
         self.node.admin.metric("cache_fill_bytes_total")
     }
 
     /// Returns the number of chunks that the node is currently reading from `store`.
-    pub(super) fn reading(&self, store: Store) -> Result<f64> {
+    pub(super) fn reads_in_flight(&self, store: Store) -> Result<f64> {
         self.node
             .admin
             .metric(&format!("store_reads{{store={:?}}}", store.name()))
     }
 
     /// Waits until the node has no read-ahead or background cache writes in progress.
-    pub(super) fn settle(&self) -> Result<()> {
-        for &store in &self.places.stores {
-            until("reads end", || Ok(self.reading(store)? == 0.0))?;
+    pub(super) fn wait_until_idle(&self) -> Result<()> {
+        for &store in &self.containers.stores {
+            wait_until("reads end", || Ok(self.reads_in_flight(store)? == 0.0))?;
         }
         let behind = || self.node.admin.metric("cache_behind_chunks");
-        until("the pool is written", || Ok(behind()? == 0.0))
+        wait_until("the pool is written", || Ok(behind()? == 0.0))
     }
 }
 
-pub(super) fn until(what: &str, holds: impl Fn() -> Result<bool>) -> Result<()> {
+pub(super) fn wait_until(what: &str, holds: impl Fn() -> Result<bool>) -> Result<()> {
     let end = Instant::now() + Duration::from_secs(60);
     while !holds()? {
         ensure!(Instant::now() < end, "waited in vain until {what}");

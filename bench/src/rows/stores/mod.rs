@@ -15,12 +15,12 @@ mod upload;
 use anyhow::{Result, ensure};
 
 use self::{
-    fixture::Stage,
+    fixture::StoreFixture,
     store::Store::{self, Http, Rbd, S3, Swift, Thin},
 };
 use crate::{Options, row::Row};
 
-type Measure = fn(&Stage, &'static str, Store) -> Result<Vec<Row>>;
+type Measure = fn(&StoreFixture, &'static str, Store) -> Result<Vec<Row>>;
 
 /// For each benchmark: its ID, its function, the stores that it needs (starting with the one under test), and whether
 /// it needs Glance.
@@ -58,12 +58,12 @@ pub(crate) fn stores(options: &Options) -> Result<Vec<Row>> {
         .flat_map(|(_, _, stores, _)| stores)
         .copied()
         .collect();
-    let stage = Stage::set(options, stores, wanted().any(|(.., reference)| reference))?;
+    let stage = StoreFixture::start(options, stores, wanted().any(|(.., reference)| reference))?;
     let (mut rows, mut failed) = (Vec::new(), Vec::new());
     for (id, measure, stores, _) in wanted() {
         let measured = measure(&stage, id, stores[0]);
-        super::tell(&mut failed, id, measured.map(|new| rows.extend(new)));
+        super::record_failure(&mut failed, id, measured.map(|new| rows.extend(new)));
     }
-    rows.extend(failed.into_iter().map(Row::broken));
+    rows.extend(failed.into_iter().map(Row::from_error));
     Ok(rows)
 }

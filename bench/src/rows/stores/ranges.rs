@@ -5,76 +5,105 @@ use anyhow::{Context, Result, ensure};
 use reqwest::Url;
 
 use super::{
-    fixture::{Stage, until},
-    rounds::{Cost, OURS, Rounds},
+    fixture::{StoreFixture, wait_until},
+    rounds::{Cost, GLIMPSE, TransferRounds},
     store::Store,
 };
 use crate::{
     api::Api,
     load::{
-        cold_reads::{self, RANGE, Times},
+        cold_reads::{self, RANGE, ResponseTimes},
         percentile,
     },
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
 };
 
-const OWN: &str = "own client";
+const NATIVE_CLIENT: &str = "own client";
 /// Number of closed-loop clients.
 const CLIENTS: usize = 8;
 /// Number of connections for fixed-rate requests, and also the number of clients that wait on a hung store.
-const MANY: usize = 64;
+const MANY_CLIENTS: usize = 64;
 
-pub(super) fn rate(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<Row>> {
+pub(super) fn rate(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
     // Read only half of the chunks, so that wasted read-ahead does not pay off later.
     let count = chunks(stage) / 2;
-    let mut rounds = Rounds::new(id, count * RANGE);
+    let mut rounds = TransferRounds::new(id, count * RANGE);
     for _ in 0..stage.options.rounds {
-        let starts = starts(stage, count);
-        rounds.add(OURS, ours(stage, store, &starts, CLIENTS, None)?.1);
-        rounds.add(OWN, own(stage, store, &starts, CLIENTS)?.1);
+        let starts = chunk_offsets(stage, count);
+        rounds.add(
+            GLIMPSE,
+            read_via_node(stage, store, &starts, CLIENTS, None)?.1,
+        );
+        rounds.add(
+            NATIVE_CLIENT,
+            read_directly(stage, store, &starts, CLIENTS)?.1,
+        );
     }
-    let [we, they] = [OURS, OWN].map(|side| rounds.all(side, |cost| count as f64 / cost.seconds));
-    let what = format!("cold ranges of 1 MiB, {CLIENTS} at once, {OWN}");
+    let [we, they] =
+        [GLIMPSE, NATIVE_CLIENT].map(|side| rounds.all(side, |cost| count as f64 / cost.seconds));
+    let what = format!("cold ranges of 1 MiB, {CLIENTS} at once, {NATIVE_CLIENT}");
     Ok(vec![Row::new(
         id,
         what,
         "1/s",
         &we,
         &they,
-        Bar::AtLeast(0.9),
+        PassCriterion::AtLeast(0.9),
     )])
 }
 
-pub(super) fn first_byte(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<Row>> {
+pub(super) fn first_byte(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
     let (mut we, mut they) = (Vec::new(), Vec::new());
     for _ in 0..stage.options.rounds {
-        let starts = starts(stage, chunks(stage) / 8);
-        let first = percentile(&mut ours(stage, store, &starts, 1, None)?.0.first, 50);
-        let last = percentile(&mut own(stage, store, &starts, 1)?.0, 50);
-        println!("{id:<16} {OURS} {first:.2} ms, {OWN} {last:.2} ms");
+        let starts = chunk_offsets(stage, chunks(stage) / 8);
+        let first = percentile(
+            &mut read_via_node(stage, store, &starts, 1, None)?.0.first,
+            50,
+        );
+        let last = percentile(&mut read_directly(stage, store, &starts, 1)?.0, 50);
+        println!("{id:<16} {GLIMPSE} {first:.2} ms, {NATIVE_CLIENT} {last:.2} ms");
         we.push(first);
         they.push(last);
     }
-    let what = format!("first byte of a cold 1 MiB, p50, last byte of {OWN}");
-    Ok(vec![Row::new(id, what, "ms", &we, &they, Bar::AtMost(1.3))])
+    let what = format!("first byte of a cold 1 MiB, p50, last byte of {NATIVE_CLIENT}");
+    Ok(vec![Row::new(
+        id,
+        what,
+        "ms",
+        &we,
+        &they,
+        PassCriterion::AtMost(1.3),
+    )])
 }
 
 /// Measures the read latency of one store while another, the HTTP origin, hangs. The baseline run does not read from
 /// the origin at all, because that would take CPU time away from it.
-pub(super) fn isolate(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<Row>> {
-    let (api, origin) = (stage.node.api, &stage.places.origin()?.process);
+pub(super) fn isolate(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
+    let (api, origin) = (stage.node.api, &stage.containers.origin()?.process);
     let (healthy, other) = (stage.image(api, store)?, stage.image(api, Store::Http)?);
-    let starts = starts(stage, chunks(stage));
-    let peak = starts.len() as f64 / ours(stage, store, &starts, CLIENTS, None)?.1.seconds;
+    let starts = chunk_offsets(stage, chunks(stage));
+    let peak = starts.len() as f64
+        / read_via_node(stage, store, &starts, CLIENTS, None)?
+            .1
+            .seconds;
     let rate = peak / 2.0;
     let beside_hung = || {
         std::thread::scope(|scope| {
-            origin.paused(|| {
+            origin.while_paused(|| {
                 // It does not matter whether these requests eventually succeed or time out.
-                scope.spawn(|| cold_reads::ranges(api, &other.path, &starts[..MANY], MANY, None));
-                let hangs = || Ok(stage.reading(Store::Http)? > 0.0);
-                until("the origin is asked", hangs)?;
-                let times = cold_reads::ranges(api, &healthy.path, &starts, MANY, Some(rate))?;
+                scope.spawn(|| {
+                    cold_reads::read_ranges(
+                        api,
+                        &other.path,
+                        &starts[..MANY_CLIENTS],
+                        MANY_CLIENTS,
+                        None,
+                    )
+                });
+                let hangs = || Ok(stage.reads_in_flight(Store::Http)? > 0.0);
+                wait_until("the origin is asked", hangs)?;
+                let times =
+                    cold_reads::read_ranges(api, &healthy.path, &starts, MANY_CLIENTS, Some(rate))?;
                 ensure!(hangs()?, "nobody waited for the origin to the end");
                 Ok(times)
             })
@@ -82,8 +111,8 @@ pub(super) fn isolate(stage: &Stage, id: &'static str, store: Store) -> Result<V
     };
     let (mut we, mut they) = (Vec::new(), Vec::new());
     for _ in 0..stage.options.rounds {
-        let well = ours(stage, store, &starts, MANY, Some(rate))?;
-        let hung = stage.cold(stage.options.object_bytes(), beside_hung)?;
+        let well = read_via_node(stage, store, &starts, MANY_CLIENTS, Some(rate))?;
+        let hung = stage.measure_cold(stage.options.object_bytes(), beside_hung)?;
         let [well, hung] = [well, hung].map(|(mut times, _)| percentile(&mut times.last, 99));
         println!("{id:<16} {rate:.0}/s: p99 {hung:.2} ms while one hangs, else {well:.2} ms");
         we.push(hung);
@@ -93,37 +122,49 @@ pub(super) fn isolate(stage: &Stage, id: &'static str, store: Store) -> Result<V
         "p99 of cold ranges of {} while http hangs, both well",
         store.name()
     );
-    Ok(vec![Row::new(id, what, "ms", &we, &they, Bar::AtMost(1.2))])
+    Ok(vec![Row::new(
+        id,
+        what,
+        "ms",
+        &we,
+        &they,
+        PassCriterion::AtMost(1.2),
+    )])
 }
 
-fn chunks(stage: &Stage) -> u64 {
+fn chunks(stage: &StoreFixture) -> u64 {
     stage.options.object_bytes() / RANGE
 }
 
 /// Returns the offsets of `count` distinct chunks, in random order.
-fn starts(stage: &Stage, count: u64) -> Vec<u64> {
+fn chunk_offsets(stage: &StoreFixture, count: u64) -> Vec<u64> {
     let mut all: Vec<_> = (0..chunks(stage)).map(|chunk| chunk * RANGE).collect();
     all.sort_by_cached_key(|_| uuid::Uuid::new_v4());
     all.truncate(count as usize);
     all
 }
 
-fn ours(
-    stage: &Stage,
+fn read_via_node(
+    stage: &StoreFixture,
     store: Store,
     starts: &[u64],
     clients: usize,
     rate: Option<f64>,
-) -> Result<(Times, Cost)> {
+) -> Result<(ResponseTimes, Cost)> {
     let api = stage.node.api;
     let path = stage.image(api, store)?.path;
-    let read = || cold_reads::ranges(api, &path, starts, clients, rate);
-    stage.cold(starts.len() as u64 * RANGE, read)
+    let read = || cold_reads::read_ranges(api, &path, starts, clients, rate);
+    stage.measure_cold(starts.len() as u64 * RANGE, read)
 }
 
 /// Reads the ranges directly from the node's object in the store, and returns each latency in milliseconds with the
 /// total cost. Uses librbd for RBD, and otherwise the same HTTP client that reads from the node.
-fn own(stage: &Stage, store: Store, starts: &[u64], clients: usize) -> Result<(Vec<f64>, Cost)> {
+fn read_directly(
+    stage: &StoreFixture,
+    store: Store,
+    starts: &[u64],
+    clients: usize,
+) -> Result<(Vec<f64>, Cost)> {
     let object = stage.image(stage.node.api, store)?.object;
     if store == Store::Rbd {
         let words = [
@@ -132,13 +173,13 @@ fn own(stage: &Stage, store: Store, starts: &[u64], clients: usize) -> Result<(V
             &clients.to_string(),
             &serde_json::to_string(starts)?,
         ];
-        return stage.places.client(store, &words);
+        return stage.containers.client(store, &words);
     }
-    let (url, headers): (String, String) = stage.places.client(store, &["address", &object])?;
+    let (url, headers): (String, String) = stage.containers.client(store, &["address", &object])?;
     let parsed = Url::parse(&url)?;
-    let api = Api::at(parsed.port().context("no port")?).with(headers);
+    let api = Api::from_port(parsed.port().context("no port")?).with_headers(headers);
     let path = url.trim_start_matches(&parsed.origin().ascii_serialization());
-    Cost::of(std::process::id(), || {
-        Ok(cold_reads::ranges(api, path, starts, clients, None)?.last)
+    Cost::measure(std::process::id(), || {
+        Ok(cold_reads::read_ranges(api, path, starts, clients, None)?.last)
     })
 }

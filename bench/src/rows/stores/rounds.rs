@@ -7,14 +7,14 @@ use serde::Deserialize;
 
 use crate::{
     process,
-    row::{Bar, Row, median},
+    row::{PassCriterion, Row, median},
 };
 
 pub(super) const GIB: f64 = (1u64 << 30) as f64;
 
 /// The names of the two services. Every other side is a native client of a store.
-pub(super) const OURS: &str = "glimpse";
-pub(super) const REFERENCE: &str = "reference";
+pub(super) const GLIMPSE: &str = "glimpse";
+pub(super) const GLANCE: &str = "reference";
 
 #[derive(Clone, Copy, Deserialize)]
 pub(super) struct Cost {
@@ -25,10 +25,10 @@ pub(super) struct Cost {
 
 impl Cost {
     /// Runs `work` and returns its result, with the elapsed time and the CPU time that process `pid` used.
-    pub(super) fn of<T>(pid: u32, work: impl FnOnce() -> Result<T>) -> Result<(T, Self)> {
+    pub(super) fn measure<T>(pid: u32, work: impl FnOnce() -> Result<T>) -> Result<(T, Self)> {
         // For this process, exclude the children, because they are the servers.
         let used = match pid == std::process::id() {
-            true => process::cpu_seconds_alone,
+            true => process::own_cpu_seconds,
             false => process::cpu_seconds,
         };
         let (before, begin) = (used(pid), Instant::now());
@@ -38,13 +38,13 @@ impl Cost {
     }
 }
 
-pub(super) struct Rounds {
+pub(super) struct TransferRounds {
     id: &'static str,
     bytes: f64,
     sides: BTreeMap<String, Vec<Cost>>,
 }
 
-impl Rounds {
+impl TransferRounds {
     pub(super) fn new(id: &'static str, bytes: u64) -> Self {
         Self {
             id,
@@ -92,7 +92,7 @@ impl Rounds {
         let rates = |side: &str| self.all(side, |cost| self.rate(cost));
         let middle = |side: &str| median(&rates(side)).unwrap_or(0.0);
         let sides = self.sides.keys().map(String::as_str);
-        let clients = sides.filter(|side| ![OURS, REFERENCE].contains(side));
+        let clients = sides.filter(|side| ![GLIMPSE, GLANCE].contains(side));
         let best = clients.max_by(|a, b| middle(a).total_cmp(&middle(b)));
         let row = |peer, bar| {
             let what = format!("{what}, {peer}");
@@ -100,14 +100,14 @@ impl Rounds {
                 self.id,
                 what,
                 "MB/s",
-                &rates(OURS),
+                &rates(GLIMPSE),
                 &rates(peer),
-                Bar::AtLeast(bar),
+                PassCriterion::AtLeast(bar),
             )
         };
         Ok(vec![
             row(best.context("no client ran")?, 0.9),
-            row(REFERENCE, 2.0),
+            row(GLANCE, 2.0),
         ])
     }
 }

@@ -51,12 +51,14 @@ impl Servers {
         self.set("SWIFT_KEYSTONE_PROJECT", "admin");
         self.set("SWIFT_KEYSTONE_PASSWORD", PASSWORD);
         self.start("swift")?;
-        let projects = keystone.asked(keystone.api)?.get("/v3/auth/projects")?;
+        let projects = keystone
+            .with_admin_token(keystone.api)?
+            .get("/v3/auth/projects")?;
         let project = projects["projects"][0]["id"]
             .as_str()
             .context("no project")?;
         let account = self.get("SWIFT_KEYSTONE_STORAGE_PREFIX")? + project;
-        keystone.announce("object-store", &account)?;
+        keystone.register_service("object-store", &account)?;
         self.set("OS_STORAGE_URL", account);
         self.set("OS_AUTH_TOKEN", keystone.token()?);
         self.keystone = Some(keystone);

@@ -36,18 +36,18 @@ impl Store {
     }
 
     /// Returns the name of the store's pool, bucket or container. The benchmark deletes it with all its contents.
-    pub(super) fn place(self) -> String {
+    pub(super) fn container_name(self) -> String {
         format!("glimpse-bench-{}", self.name())
     }
 
     /// Returns a copy of `api` that directs uploads to this store.
-    pub(super) fn named_to(self, api: Api) -> Api {
-        api.with(format!("X-Image-Meta-Store: {}\r\n", self.name()))
+    pub(super) fn with_store_header(self, api: Api) -> Api {
+        api.with_headers(format!("X-Image-Meta-Store: {}\r\n", self.name()))
     }
 
     /// Returns the store's configuration for Glimpse and for Glance.
     pub(super) fn settings(self, servers: &Servers) -> Result<(String, String)> {
-        let (name, driver, place) = (self.name(), self.driver(), self.place());
+        let (name, driver, place) = (self.name(), self.driver(), self.container_name());
         let (ours, theirs) = match self {
             Self::Swift => {
                 let login = servers.get("SWIFT_KEYSTONE_URL")?;

@@ -5,59 +5,59 @@ use std::{fs::File, os::unix::fs::FileExt, path::Path};
 use anyhow::{Result, ensure};
 
 use super::{
-    fixture::Stage,
-    rounds::{Cost, GIB, OURS, REFERENCE, Rounds},
+    fixture::StoreFixture,
+    rounds::{Cost, GIB, GLANCE, GLIMPSE, TransferRounds},
     store::Store,
 };
 use crate::{
-    row::{Bar, Row},
-    rows::object,
+    row::{PassCriterion, Row},
+    rows::object_file,
 };
 
-/// Ratio of a sparse image's size to the data in it. The data is stored in runs of [`RUN`] bytes.
-const SPARSE: usize = 8;
-const RUN: usize = 16 << 20;
+/// Ratio of a sparse image's size to the data in it. The data is stored in runs of [`DATA_RUN_BYTES`] bytes.
+const SPARSE_RATIO: usize = 8;
+const DATA_RUN_BYTES: usize = 16 << 20;
 
-pub(super) fn whole(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<Row>> {
-    let file = object(stage.options)?;
-    let mut rounds = Rounds::new(id, stage.options.object_bytes());
+pub(super) fn whole(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
+    let file = object_file(stage.options)?;
+    let mut rounds = TransferRounds::new(id, stage.options.object_bytes());
     for _ in 0..stage.options.rounds {
-        both(stage, store, &file, &mut rounds, |_, _| Ok(()))?;
+        measure_both(stage, store, &file, &mut rounds, |_, _| Ok(()))?;
         rounds.add_clients(
             stage
-                .places
+                .containers
                 .client(store, &["upload", &file.to_string_lossy()])?,
         );
     }
     rounds.rates("upload with MD5 and SHA-512")
 }
 
-pub(super) fn thin(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<Row>> {
+pub(super) fn thin(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
     let data = stage.options.object_bytes();
-    let (path, size) = (stage.options.dir.join("sparse"), data * SPARSE as u64);
+    let (path, size) = (stage.options.dir.join("sparse"), data * SPARSE_RATIO as u64);
     let file = File::create(&path)?;
     file.set_len(size)?;
-    for (number, run) in std::fs::read(object(stage.options)?)?
-        .chunks(RUN)
+    for (number, run) in std::fs::read(object_file(stage.options)?)?
+        .chunks(DATA_RUN_BYTES)
         .enumerate()
     {
-        file.write_all_at(run, (number * RUN * SPARSE) as u64)?;
+        file.write_all_at(run, (number * DATA_RUN_BYTES * SPARSE_RATIO) as u64)?;
     }
     file.sync_all()?;
     // Read the file once. Even holes need pages on their first read, and the first side should not pay for that.
     std::io::copy(&mut File::open(&path)?, &mut std::io::sink())?;
-    let (mut rounds, mut written) = (Rounds::new(id, size), Vec::new());
+    let (mut rounds, mut written) = (TransferRounds::new(id, size), Vec::new());
     for _ in 0..stage.options.rounds {
-        both(stage, store, &path, &mut rounds, |side, image| {
-            let bytes: u64 = stage.places.client(store, &["written", image])?;
+        measure_both(stage, store, &path, &mut rounds, |side, image| {
+            let bytes: u64 = stage.containers.client(store, &["written", image])?;
             println!("{id:<16} {side:<16} {:>7} MiB written", bytes >> 20);
             ensure!(bytes >= data, "less was written than there is data");
-            written.extend((side == OURS).then_some(bytes as f64 / GIB));
+            written.extend((side == GLIMPSE).then_some(bytes as f64 / GIB));
             Ok(())
         })?;
     }
     std::fs::remove_file(path)?;
-    let [we, they] = [OURS, REFERENCE].map(|side| rounds.all(side, |cost| cost.seconds));
+    let [we, they] = [GLIMPSE, GLANCE].map(|side| rounds.all(side, |cost| cost.seconds));
     let what = |peer| format!("upload of {} GiB, sparse: {peer}", size >> 30);
     Ok(vec![
         Row::new(
@@ -66,7 +66,7 @@ pub(super) fn thin(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<
             "GiB",
             &written,
             &[data as f64 / GIB],
-            Bar::AtMost(1.02),
+            PassCriterion::AtMost(1.02),
         ),
         Row::new(
             id,
@@ -74,37 +74,39 @@ pub(super) fn thin(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<
             "s",
             &we,
             &they,
-            Bar::AtMost(0.5),
+            PassCriterion::AtMost(0.5),
         ),
     ])
 }
 
 /// Measures one upload to each service. `look` is called with the side's name and the image ID before the image is
 /// deleted.
-fn both(
-    stage: &Stage,
+fn measure_both(
+    stage: &StoreFixture,
     store: Store,
     file: &Path,
-    rounds: &mut Rounds,
+    rounds: &mut TransferRounds,
     mut look: impl FnMut(&str, &str) -> Result<()>,
 ) -> Result<()> {
-    let (node, reference) = (&stage.node, stage.reference()?);
+    let (node, reference) = (&stage.node, stage.glance()?);
     for (side, process, api) in [
-        (OURS, &node.process, node.api),
-        (REFERENCE, &reference.process, reference.api),
+        (GLIMPSE, &node.process, node.api),
+        (GLANCE, &reference.process, reference.api),
     ] {
         let image = api.create("upload")?;
-        let ((), cost) = Cost::of(process.pid(), || store.named_to(api).upload(&image, file))?;
+        let ((), cost) = Cost::measure(process.pid(), || {
+            store.with_store_header(api).upload(&image, file)
+        })?;
         rounds.add(side, cost);
-        let stored: u64 = stage.places.client(store, &["size", &image])?;
+        let stored: u64 = stage.containers.client(store, &["size", &image])?;
         ensure!(
             stored == file.metadata()?.len(),
             "{side} stored {stored} bytes"
         );
         look(side, &image)?;
         api.delete(&image)?;
-        stage.places.client::<()>(store, &["gone", &image])?;
-        stage.settle()?;
+        stage.containers.client::<()>(store, &["gone", &image])?;
+        stage.wait_until_idle()?;
     }
     Ok(())
 }

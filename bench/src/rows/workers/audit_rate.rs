@@ -6,33 +6,36 @@ use std::{fs::File, path::PathBuf, process::Command, time::Instant};
 use anyhow::{Result, ensure};
 use rustix::fs::{Advice, fadvise};
 
-use super::{STORE_AUDITOR, Worker, stored, uploaded};
+use super::{STORE_AUDITOR, WorkerHandle, stored_path, upload_image};
 use crate::{
     Options,
     glimpse::Glimpse,
     process,
-    row::{Bar, Row},
-    rows::{fresh, object},
+    row::{PassCriterion, Row},
+    rows::{fresh_data_dir, object_file},
 };
 
 const IMAGES: u64 = 2;
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     process::install("b3sum", &["b3sum"])?;
-    let (data, object) = (fresh(options, "glimpse-audit")?, object(options)?);
+    let (data, object) = (
+        fresh_data_dir(options, "glimpse-audit")?,
+        object_file(options)?,
+    );
     let node = Glimpse::start(options, &data)?;
-    let files = (0..IMAGES).map(|_| Ok(stored(&data, &uploaded(&node, &object)?)));
+    let files = (0..IMAGES).map(|_| Ok(stored_path(&data, &upload_image(&node, &object)?)));
     let files = files.collect::<Result<Vec<_>>>()?;
     let (auditor, bytes) = (
-        Worker(&node, STORE_AUDITOR),
+        WorkerHandle(&node, STORE_AUDITOR),
         IMAGES * options.object_bytes(),
     );
-    auditor.unbind()?;
+    auditor.remove_rate_limits()?;
     let (mut ours, mut peer) = (Vec::new(), Vec::new());
     for _ in 0..options.rounds {
         drop_pages(&files)?;
         let before = auditor.count("/done/bytes")?;
-        ours.push(bytes as f64 / 1e9 / auditor.pass(|| ())?);
+        ours.push(bytes as f64 / 1e9 / auditor.time_pass(|| ())?);
         let read = auditor.count("/done/bytes")? - before;
         ensure!(read == bytes, "a pass has read {read} of {bytes} bytes");
 
@@ -54,7 +57,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         "GB/s",
         &ours,
         &peer,
-        Bar::AtLeast(0.7),
+        PassCriterion::AtLeast(0.7),
     )])
 }
 

@@ -11,10 +11,10 @@ use std::{fs, io::Read as _, path::PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
-use super::{Worker, stored, until, uploaded};
+use super::{WorkerHandle, stored_path, upload_image, wait_until};
 use crate::{
     Options,
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
     rows::nodes::Nodes,
 };
 
@@ -28,7 +28,7 @@ const RATE: usize = 200_000_000;
 
 /// The part of the guaranteed repair time that is spent waiting, in seconds: 1.25 `absence` + 2 `duty_lease` + 2
 /// `reaper.interval` + 4 `replicator.poll`.
-const WAITS: f64 = 1.25 * 16.0 + 2.0 * 16.0 + 2.0 + 4.0;
+const WAIT_SECONDS: f64 = 1.25 * 16.0 + 2.0 * 16.0 + 2.0 + 4.0;
 
 const SETTINGS: &str = "[cache]\nsize = \"64MiB\"\nmemory = \"64MiB\"\n[log]\naccess = false
 [[placement]]\nstore = \"local\"\ncopies = 2
@@ -48,23 +48,23 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
 }
 
 fn lose_copies(options: &Options, nodes: &Nodes, count: usize) -> Result<(Vec<String>, Row)> {
-    let everywhere = |name| nodes.all.iter().map(move |node| Worker(node, name));
+    let everywhere = |name| nodes.all.iter().map(move |node| WorkerHandle(node, name));
     let sum = |name, figure| {
         everywhere(name)
             .map(|worker| worker.count(figure))
             .sum::<Result<u64>>()
     };
-    let replicator = Worker(&nodes.all[0], REPLICATOR);
-    until("all nodes to take settings", || {
-        Ok(replicator.order("set?rate=0").is_ok())
+    let replicator = WorkerHandle(&nodes.all[0], REPLICATOR);
+    wait_until("all nodes to take settings", || {
+        Ok(replicator.send_command("set?rate=0").is_ok())
     })?;
     let ids = upload(options, nodes, count)?;
     let is_whole = || ids.iter().all(|id| copies(nodes, id).len() == 2);
-    until("the second copies", || {
+    wait_until("the second copies", || {
         Ok(is_whole() && sum(REPLICATOR, "/report/backlog")? == 0)
     })?;
 
-    replicator.order(&format!("set?rate={}", RATE / NODES))?;
+    replicator.send_command(&format!("set?rate={}", RATE / NODES))?;
     for (number, id) in ids.iter().enumerate() {
         fs::remove_file(
             copies(nodes, id)
@@ -73,8 +73,8 @@ fn lose_copies(options: &Options, nodes: &Nodes, count: usize) -> Result<(Vec<St
         )?;
     }
     let before = sum(REPLICATOR, "/report/healed")?;
-    everywhere(SCANNER).try_for_each(|scanner| scanner.order("run"))?;
-    let took = until("all to be whole", || {
+    everywhere(SCANNER).try_for_each(|scanner| scanner.send_command("run"))?;
+    let took = wait_until("all to be whole", || {
         Ok(sum(REPLICATOR, "/report/healed")? >= before + count as u64 && is_whole())
     })?;
     for id in &ids {
@@ -84,20 +84,31 @@ fn lose_copies(options: &Options, nodes: &Nodes, count: usize) -> Result<(Vec<St
     }
     let floor = (count * SIZE) as f64 / RATE as f64;
     let what = format!("{count} lost copies of 16 MiB, 3 nodes / their bytes at 200 MB/s");
-    let row = Row::new("heal", what, "s", &[took], &[floor], Bar::AtMost(1.3));
+    let row = Row::new(
+        "heal",
+        what,
+        "s",
+        &[took],
+        &[floor],
+        PassCriterion::AtMost(1.3),
+    );
     Ok((ids, row))
 }
 
 /// Destroys the first node, which is the leader, and measures the time until every image has two copies again.
 fn lose_node(nodes: &mut Nodes, ids: &[String]) -> Result<Row> {
     nodes.all[0].process.kill();
-    fs::remove_dir_all(&nodes.datas[0])?;
-    let lacks = |data: &PathBuf| ids.iter().filter(|id| !stored(data, id).exists()).count();
-    let most = nodes.datas[1..].iter().map(lacks).max().unwrap_or(0);
-    let took = until("all to be there twice", || {
-        Ok(nodes.datas[1..].iter().all(|data| lacks(data) == 0))
+    fs::remove_dir_all(&nodes.data_dirs[0])?;
+    let lacks = |data: &PathBuf| {
+        ids.iter()
+            .filter(|id| !stored_path(data, id).exists())
+            .count()
+    };
+    let most = nodes.data_dirs[1..].iter().map(lacks).max().unwrap_or(0);
+    let took = wait_until("all to be there twice", || {
+        Ok(nodes.data_dirs[1..].iter().all(|data| lacks(data) == 0))
     })?;
-    let promised = WAITS + 4.0 * (most * SIZE) as f64 / (RATE / NODES) as f64;
+    let promised = WAIT_SECONDS + 4.0 * (most * SIZE) as f64 / (RATE / NODES) as f64;
     let what = "a node is destroyed: until all is there twice / T + U".to_owned();
     Ok(Row::new(
         "heal",
@@ -105,7 +116,7 @@ fn lose_node(nodes: &mut Nodes, ids: &[String]) -> Result<Row> {
         "s",
         &[took],
         &[promised],
-        Bar::AtMost(1.0),
+        PassCriterion::AtMost(1.0),
     ))
 }
 
@@ -118,12 +129,12 @@ fn upload(options: &Options, nodes: &Nodes, count: usize) -> Result<Vec<String>>
             chunk[..size_of::<usize>()].copy_from_slice(&number.to_le_bytes());
         }
         fs::write(&file, &bytes)?;
-        uploaded(&nodes.all[number % NODES], &file)
+        upload_image(&nodes.all[number % NODES], &file)
     };
     (0..count).map(image).collect()
 }
 
 fn copies(nodes: &Nodes, id: &str) -> Vec<PathBuf> {
-    let places = nodes.datas.iter().map(|data| stored(data, id));
+    let places = nodes.data_dirs.iter().map(|data| stored_path(data, id));
     places.filter(|file| file.exists()).collect()
 }

@@ -10,19 +10,19 @@ use glimpse_registry::{
     image::{Image, ImageId, UploadId},
 };
 
-use super::{Worker, pausable, stored, uploaded};
+use super::{WorkerHandle, pausable_workers, stored_path, upload_image};
 use crate::{
     Options,
     glimpse::{self, Glimpse},
     process,
-    row::{Bar, Row},
+    row::{PassCriterion, Row},
 };
 
 const REAPER: &str = "reaper";
 const MIB: f64 = (1 << 20) as f64;
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
-    let count = options.many();
+    let count = options.large_image_count();
     let data = options
         .dir
         .join(format!("glimpse-objects-{count}-{TABLE_FORMAT}"));
@@ -31,7 +31,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         fs::write(data.with_extension("filled"), b"")?;
     }
     // Plant one orphan, to verify that the pass really searches the store.
-    let orphan = stored(&data, &uuid::Uuid::new_v4().to_string());
+    let orphan = stored_path(&data, &uuid::Uuid::new_v4().to_string());
     fs::write(&orphan, b"")?;
     let rows = measure(&Glimpse::start(options, &data)?, count);
     fs::remove_file(orphan)?;
@@ -40,13 +40,13 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
 
 /// Measures one pass of the reaper. All of the node's workers must be paused, and they are left paused.
 fn measure(node: &Glimpse, count: usize) -> Result<Vec<Row>> {
-    let (reaper, pid) = (Worker(node, REAPER), node.process.pid());
+    let (reaper, pid) = (WorkerHandle(node, REAPER), node.process.pid());
     let idle = process::rss(pid);
     let mut most = idle;
-    reaper.order("resume")?;
-    let took = reaper.pass(|| most = most.max(process::rss(pid)));
+    reaper.send_command("resume")?;
+    let took = reaper.time_pass(|| most = most.max(process::rss(pid)));
     let report = reaper.status()?["report"]["details"]["searched"]["local"].take();
-    reaper.order("pause")?;
+    reaper.send_command("pause")?;
     ensure!(
         report["unknown"] == 1 && report["objects"].as_u64() > Some(count as u64),
         "not all was seen: {report}"
@@ -62,7 +62,7 @@ fn measure(node: &Glimpse, count: usize) -> Result<Vec<Row>> {
             "s",
             &[took?],
             &[60.0],
-            Bar::AtMost(1.0),
+            PassCriterion::AtMost(1.0),
         ),
         Row::new(
             "list-1m",
@@ -70,7 +70,7 @@ fn measure(node: &Glimpse, count: usize) -> Result<Vec<Row>> {
             "MiB",
             &[more],
             &[128.0],
-            Bar::AtMost(1.0),
+            PassCriterion::AtMost(1.0),
         ),
     ])
 }
@@ -82,19 +82,19 @@ fn fill(options: &Options, data: &Path, count: usize) -> Result<()> {
     let mut node = Glimpse::start(options, data)?;
     let empty = data.with_extension("empty");
     fs::write(&empty, b"")?;
-    let model: ImageId = uploaded(&node, &empty)?.parse().ok().context("no id")?;
-    for name in pausable(&node)? {
-        Worker(&node, &name).order("pause")?;
+    let model: ImageId = upload_image(&node, &empty)?.parse().ok().context("no id")?;
+    for name in pausable_workers(&node)? {
+        WorkerHandle(&node, &name).send_command("pause")?;
     }
     node.process.stop();
     glimpse::fill(data, count - 1, |registry: Registry, id, _| {
-        let file = stored(data, &id.to_string());
+        let file = stored_path(data, &id.to_string());
         async move {
             let model = registry
                 .read_local()
                 .image(model)?
                 .context("the model is gone")?;
-            let uploaded = like(&model, id).context("the model has no data")?;
+            let uploaded = clone_upload(&model, id).context("the model has no data")?;
             let (upload, store) = (
                 UploadId(u128::from_le_bytes(id.0)),
                 uploaded.location.store.clone(),
@@ -108,7 +108,7 @@ fn fill(options: &Options, data: &Path, count: usize) -> Result<()> {
     })
 }
 
-fn like(model: &Image, id: ImageId) -> Option<UploadedData> {
+fn clone_upload(model: &Image, id: ImageId) -> Option<UploadedData> {
     let mut location = model.locations.first()?.clone();
     location.url = location.url.replace(&model.id.to_string(), &id.to_string());
     Some(UploadedData {

@@ -18,11 +18,11 @@ use anyhow::{Result, ensure};
 use crate::{
     Options,
     api::Api,
-    glance::Reference,
+    glance::Glance,
     glimpse::Glimpse,
     process,
-    row::{Bar, Row},
-    rows::fresh,
+    row::{PassCriterion, Row},
+    rows::fresh_data_dir,
 };
 
 const MIB: u64 = 1 << 20;
@@ -30,34 +30,44 @@ const IMAGE: u64 = 64 * MIB;
 
 /// Copies images between two nodes and measures the traffic to the source and to the target separately.
 pub(super) fn between_nodes(options: &Options) -> Result<Vec<Row>> {
-    let source = Glimpse::start(options, &fresh(options, "livecopy-source")?)?;
-    let target = Glimpse::start(options, &fresh(options, "livecopy-target")?)?;
+    let source = Glimpse::start(options, &fresh_data_dir(options, "livecopy-source")?)?;
+    let target = Glimpse::start(options, &fresh_data_dir(options, "livecopy-target")?)?;
     let ids = fill(options, source.api)?;
-    let (from, to) = (Counted::to(source.api)?, Counted::to(target.api)?);
+    let (from, to) = (
+        CountingProxy::start(source.api)?,
+        CountingProxy::start(target.api)?,
+    );
     livecopy(options, from.api, to.api, ids.len())?;
     let all = [(ids.len() as u64 * IMAGE / MIB) as f64];
-    let row = |(line, which): (Counted, &str)| {
+    let row = |(line, which): (CountingProxy, &str)| {
         let what = format!(
             "{} images, 90 % shared: on the line to the {which}",
             ids.len()
         );
-        let moved = line.moved.load(Ordering::Relaxed) as f64 / MIB as f64;
-        Row::new("livecopy", what, "MiB", &[moved], &all, Bar::AtMost(0.15))
+        let moved = line.bytes_forwarded.load(Ordering::Relaxed) as f64 / MIB as f64;
+        Row::new(
+            "livecopy",
+            what,
+            "MiB",
+            &[moved],
+            &all,
+            PassCriterion::AtMost(0.15),
+        )
     };
     drop((source, target));
-    fresh(options, "livecopy-source")?;
-    fresh(options, "livecopy-target")?;
+    fresh_data_dir(options, "livecopy-source")?;
+    fresh_data_dir(options, "livecopy-target")?;
     Ok([(from, "source"), (to, "target")].map(row).into())
 }
 
 /// Copies images from Glance to an empty node, in rounds that alternate between `livecopy` and the `openstack` client.
-pub(super) fn from_reference(options: &Options) -> Result<Vec<Row>> {
+pub(super) fn from_glance(options: &Options) -> Result<Vec<Row>> {
     let packages = ["python-openstackclient==10.5.0"];
     let clients = process::venv(&options.dir, "venv-openstack", "openstack", &packages)?;
-    let reference = Reference::start(&options.dir)?;
+    let reference = Glance::start(&options.dir)?;
     let ids = fill(options, reference.api)?;
     let rate = |copy: &dyn Fn(Api) -> Result<()>| -> Result<f64> {
-        let target = Glimpse::start(options, &fresh(options, "livecopy-target")?)?;
+        let target = Glimpse::start(options, &fresh_data_dir(options, "livecopy-target")?)?;
         let begun = Instant::now();
         copy(target.api)?;
         Ok((ids.len() as u64 * IMAGE) as f64 / 1e6 / begun.elapsed().as_secs_f64())
@@ -71,7 +81,7 @@ pub(super) fn from_reference(options: &Options) -> Result<Vec<Row>> {
         };
         peer.push(rate(&each)?);
     }
-    fresh(options, "livecopy-target")?;
+    fresh_data_dir(options, "livecopy-target")?;
     let what = format!(
         "{} images from the reference; save | create, one by one",
         ids.len()
@@ -82,7 +92,7 @@ pub(super) fn from_reference(options: &Options) -> Result<Vec<Row>> {
         "MB/s",
         &ours,
         &peer,
-        Bar::AtLeast(3.0),
+        PassCriterion::AtLeast(3.0),
     )])
 }
 
@@ -141,15 +151,18 @@ fn pipe(clients: &Path, from: Api, to: Api, id: &str) -> Result<()> {
 }
 
 /// A TCP proxy to a server that counts the bytes in both directions.
-struct Counted {
+struct CountingProxy {
     api: Api,
-    moved: Arc<AtomicU64>,
+    bytes_forwarded: Arc<AtomicU64>,
 }
 
-impl Counted {
-    fn to(server: Api) -> Result<Self> {
+impl CountingProxy {
+    fn start(server: Api) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        let (api, moved) = (Api::at(listener.local_addr()?.port()), Arc::default());
+        let (api, moved) = (
+            Api::from_port(listener.local_addr()?.port()),
+            Arc::default(),
+        );
         let counter = Arc::clone(&moved);
         std::thread::spawn(move || -> io::Result<()> {
             loop {
@@ -157,15 +170,18 @@ impl Counted {
                 let far = TcpStream::connect(("127.0.0.1", server.port))?;
                 for (from, to) in [(near.try_clone()?, far.try_clone()?), (far, near)] {
                     let counter = Arc::clone(&counter);
-                    std::thread::spawn(move || pass(from, to, &counter));
+                    std::thread::spawn(move || forward_bytes(from, to, &counter));
                 }
             }
         });
-        Ok(Self { api, moved })
+        Ok(Self {
+            api,
+            bytes_forwarded: moved,
+        })
     }
 }
 
-fn pass(mut from: TcpStream, mut to: TcpStream, moved: &AtomicU64) -> io::Result<()> {
+fn forward_bytes(mut from: TcpStream, mut to: TcpStream, moved: &AtomicU64) -> io::Result<()> {
     to.set_nodelay(true)?;
     let mut buffer = vec![0; 256 << 10];
     while let Ok(count @ 1..) = from.read(&mut buffer) {

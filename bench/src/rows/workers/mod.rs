@@ -20,7 +20,7 @@ use crate::{Options, glimpse::Glimpse, row::Row};
 const STORE_AUDITOR: &str = "store-auditor";
 
 /// Timeout for waiting on a condition. Anything slower is considered to hang.
-const PATIENCE: Duration = Duration::from_secs(1800);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Runs the `workers` suite and returns its rows.
 pub(crate) fn workers(options: &Options) -> Result<Vec<Row>> {
@@ -31,22 +31,22 @@ pub(crate) fn workers(options: &Options) -> Result<Vec<Row>> {
         ("heal", heal::run),
         ("list-1m", listing::run),
         ("livecopy", livecopy::between_nodes),
-        ("livecopy-ref", livecopy::from_reference),
+        ("livecopy-ref", livecopy::from_glance),
     ];
     let (mut rows, mut failed) = (Vec::new(), Vec::new());
     for (id, run) in all.into_iter().filter(|(id, _)| options.wants(id)) {
-        super::tell(&mut failed, id, run(options).map(|more| rows.extend(more)));
+        super::record_failure(&mut failed, id, run(options).map(|more| rows.extend(more)));
     }
-    rows.extend(failed.into_iter().map(Row::broken));
+    rows.extend(failed.into_iter().map(Row::from_error));
     Ok(rows)
 }
 
 /// A handle that controls one background worker of a node through the admin API.
 #[derive(Clone, Copy)]
-struct Worker<'a>(&'a Glimpse, &'a str);
+struct WorkerHandle<'a>(&'a Glimpse, &'a str);
 
-impl Worker<'_> {
-    fn order(self, order: &str) -> Result<()> {
+impl WorkerHandle<'_> {
+    fn send_command(self, order: &str) -> Result<()> {
         let path = format!("/workers/{}/{order}", self.1);
         self.0.admin.exchange("POST", &path, "", b"").map(drop)
     }
@@ -62,20 +62,20 @@ impl Worker<'_> {
     }
 
     /// Removes the worker's rate limits.
-    fn unbind(self) -> Result<()> {
+    fn remove_rate_limits(self) -> Result<()> {
         for bound in ["rate", "items_per_second"] {
             if !self.status()?["pace"][bound].is_null() {
-                self.order(&format!("set?{bound}=0"))?;
+                self.send_command(&format!("set?{bound}=0"))?;
             }
         }
         Ok(())
     }
 
     /// Triggers a pass and returns the seconds until it finishes. Calls `meanwhile` repeatedly while it waits.
-    fn pass(self, mut meanwhile: impl FnMut()) -> Result<f64> {
+    fn time_pass(self, mut meanwhile: impl FnMut()) -> Result<f64> {
         let before = self.count("/report/passes")?;
-        self.order("run")?;
-        until("a pass", || {
+        self.send_command("run")?;
+        wait_until("a pass", || {
             meanwhile();
             Ok(self.count("/report/passes")? > before)
         })
@@ -83,7 +83,7 @@ impl Worker<'_> {
 }
 
 /// Returns the names of the node's workers that can be paused.
-fn pausable(node: &Glimpse) -> Result<Vec<String>> {
+fn pausable_workers(node: &Glimpse) -> Result<Vec<String>> {
     let all = node.admin.get("/workers")?;
     let all = all.as_array().context("no workers")?.iter();
     let those = all.filter(|worker| worker["can_pause"] == true);
@@ -93,10 +93,10 @@ fn pausable(node: &Glimpse) -> Result<Vec<String>> {
 }
 
 /// Polls until `is_so` returns true, and returns the seconds taken.
-fn until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<f64> {
+fn wait_until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<f64> {
     let begun = Instant::now();
     while !is_so()? {
-        ensure!(begun.elapsed() < PATIENCE, "waited in vain for {what}");
+        ensure!(begun.elapsed() < WAIT_TIMEOUT, "waited in vain for {what}");
         // Keep the interval small relative to the measured time, but long enough to add no load.
         std::thread::sleep(
             (begun.elapsed() / 100).clamp(Duration::from_millis(5), Duration::from_millis(100)),
@@ -106,12 +106,12 @@ fn until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<f64> {
 }
 
 /// Returns the path of an image's data in the default store of a node.
-fn stored(data: &Path, id: &str) -> PathBuf {
+fn stored_path(data: &Path, id: &str) -> PathBuf {
     data.join("images").join(id)
 }
 
 /// Creates an image, uploads `file` to it and returns its ID.
-fn uploaded(node: &Glimpse, file: &Path) -> Result<String> {
+fn upload_image(node: &Glimpse, file: &Path) -> Result<String> {
     let id = node.api.create("object")?;
     node.api.upload(&id, file)?;
     Ok(id)

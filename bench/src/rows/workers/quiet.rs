@@ -11,20 +11,20 @@ use std::{path::Path, time::Duration};
 
 use anyhow::{Result, anyhow, ensure};
 
-use super::{STORE_AUDITOR, Worker, pausable, until, uploaded};
+use super::{STORE_AUDITOR, WorkerHandle, pausable_workers, upload_image, wait_until};
 use crate::{
     Options,
     glimpse::Glimpse,
-    idle_poll::Awake,
-    load::{self, Ask},
-    row::{Bar, Row, median},
-    rows::{IMAGES, fresh, object},
+    idle_poll::IdlePollGuard,
+    load::{self, RequestPattern},
+    row::{PassCriterion, Row, median},
+    rows::{IMAGES, fresh_data_dir, object_file},
 };
 
 const CONNECTIONS: usize = 32;
 const RANGE: u64 = 64 << 10;
 /// Clients read only this many bytes at the start of the image, which fit in the memory cache.
-const READ: u64 = 128 << 20;
+const HOT_BYTES: u64 = 128 << 20;
 const REPLICATOR: &str = "replicator";
 /// Length of one measurement in seconds.
 const SECONDS: f64 = 3.0;
@@ -34,12 +34,12 @@ const WARM_UP: f64 = 1.5;
 const RUN_EVERY: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, PartialEq)]
-enum Workers {
+enum WorkerMode {
     Paused,
     Busy,
 }
 
-struct Run {
+struct QuietRound {
     p99: f64,
     /// Bytes audited and bytes copied.
     bytes: [u64; 2],
@@ -48,18 +48,18 @@ struct Run {
 }
 
 /// Returns the average audit rate and copy rate, in MB/s.
-fn speeds(runs: &[Run]) -> [f64; 2] {
+fn speeds(runs: &[QuietRound]) -> [f64; 2] {
     let bytes = |worker: usize| runs.iter().map(|run| run.bytes[worker]).sum::<u64>();
     [0, 1].map(|worker| bytes(worker) as f64 / 1e6 / SECONDS / runs.len() as f64)
 }
 
 /// Total and stolen clock ticks of all CPUs since boot; see proc_stat(5).
-struct Ticks {
+struct CpuTicks {
     all: u64,
     stolen: u64,
 }
 
-impl Ticks {
+impl CpuTicks {
     fn now() -> Result<Self> {
         let stat = std::fs::read_to_string("/proc/stat")?;
         let ticks = stat.split_whitespace().skip(1).take(8).map(str::parse);
@@ -87,57 +87,57 @@ fn settings(data: &Path) -> String {
 }
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
-    let data = fresh(options, "glimpse-quiet")?;
+    let data = fresh_data_dir(options, "glimpse-quiet")?;
     let node = Glimpse::start_with(options, &data, &settings(&data))?;
-    let id = uploaded(&node, &object(options)?)?;
+    let id = upload_image(&node, &object_file(options)?)?;
     let path = format!("/v2/images/{id}/file");
     let records = (0..IMAGES).map(|_| Ok(format!("/v2/images/{}", node.api.create("record")?)));
-    let shows = Ask::Paths(records.collect::<Result<_>>()?);
-    let ranges = Ask::Ranges {
+    let shows = RequestPattern::Paths(records.collect::<Result<_>>()?);
+    let ranges = RequestPattern::Ranges {
         path,
         len: RANGE,
-        size: READ,
+        size: HOT_BYTES,
     };
-    let (names, server) = (pausable(&node)?, [(node.process.pid(), node.api)]);
-    let bytes = |name| Worker(&node, name).count("/done/bytes");
+    let (names, server) = (pausable_workers(&node)?, [(node.process.pid(), node.api)]);
+    let bytes = |name| WorkerHandle(&node, name).count("/done/bytes");
     let done = || anyhow::Ok([bytes(STORE_AUDITOR)?, bytes(REPLICATOR)?]);
-    let (mut rows, _awake) = (Vec::new(), Awake::new()?);
+    let (mut rows, _awake) = (Vec::new(), IdlePollGuard::new()?);
     for (kind, ask) in [("ranges", ranges), ("shows", shows)] {
-        set(&node, &names, Workers::Paused)?;
-        let peak = || load::spread(&server, CONNECTIONS, 1.0, &ask);
+        set_worker_mode(&node, &names, WorkerMode::Paused)?;
+        let peak = || load::load_servers(&server, CONNECTIONS, 1.0, &ask);
         // Take the best of several tries. The first one fills the cache, and the host may steal CPU time during any of
         // them.
         let mut rate = 0.0_f64;
         for _ in 0..5 {
             rate = rate.max(peak()?.requests_per_second() / 2.0);
         }
-        let load = |seconds| load::paced(&server, CONNECTIONS, rate, seconds, &ask);
+        let load = |seconds| load::load_at_rate(&server, CONNECTIONS, rate, seconds, &ask);
         let run = |workers| {
             let measure = || {
                 load(WARM_UP)?;
-                let (before, ticks) = (done()?, Ticks::now()?);
+                let (before, ticks) = (done()?, CpuTicks::now()?);
                 let p99 = load(SECONDS)?.p99;
                 let (stolen, after) = (ticks.stolen_since()?, done()?);
                 let bytes = [0, 1].map(|worker| after[worker] - before[worker]);
-                Ok(Run { p99, bytes, stolen })
+                Ok(QuietRound { p99, bytes, stolen })
             };
             let prepare = || {
-                set(&node, &names, workers)?;
-                if workers != Workers::Paused {
+                set_worker_mode(&node, &names, workers)?;
+                if workers != WorkerMode::Paused {
                     // This returns 404 if the copy does not exist yet.
                     let copy = format!("/v2/stores/second/{id}");
                     drop(node.api.exchange("DELETE", &copy, "", b""));
                 }
                 Ok(())
             };
-            driven(&node, &names, prepare, measure)
+            with_triggered_workers(&node, &names, prepare, measure)
         };
         let mut runs = [const { Vec::new() }; 3];
         for round in 0..options.rounds {
             // Alternate the order so that no series always follows the same one.
             for turn in 0..3 {
                 let which = if round % 2 == 0 { turn } else { 2 - turn };
-                let workers = [Workers::Paused, Workers::Busy, Workers::Paused][which];
+                let workers = [WorkerMode::Paused, WorkerMode::Busy, WorkerMode::Paused][which];
                 runs[which].push(run(workers)?);
             }
         }
@@ -152,8 +152,8 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
             "paused workers have worked"
         );
         for (how, busy, bar) in [
-            ("busy", busy, Bar::AtMost(1.15)),
-            ("paused", control, Bar::Shown),
+            ("busy", busy, PassCriterion::AtMost(1.15)),
+            ("paused", control, PassCriterion::Informational),
         ] {
             let [read, copied] = speeds(&busy);
             let both = Vec::from_iter(busy.iter().chain(&paused).map(|run| 100.0 * run.stolen));
@@ -173,19 +173,19 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
 
 /// Pauses or resumes the named workers. Returns once the auditor and the replicator, whose steps take longest, have
 /// complied.
-fn set(node: &Glimpse, names: &[String], workers: Workers) -> Result<()> {
+fn set_worker_mode(node: &Glimpse, names: &[String], workers: WorkerMode) -> Result<()> {
     for name in names {
-        let worker = Worker(node, name);
-        worker.order(if workers == Workers::Paused {
+        let worker = WorkerHandle(node, name);
+        worker.send_command(if workers == WorkerMode::Paused {
             "pause"
         } else {
             "resume"
         })?;
     }
     for name in [STORE_AUDITOR, REPLICATOR] {
-        until("a worker to heed its order", || {
-            let is_paused = Worker(node, name).status()?["activity"] == "paused";
-            Ok(is_paused == (workers == Workers::Paused))
+        wait_until("a worker to heed its order", || {
+            let is_paused = WorkerHandle(node, name).status()?["activity"] == "paused";
+            Ok(is_paused == (workers == WorkerMode::Paused))
         })?;
     }
     Ok(())
@@ -193,7 +193,7 @@ fn set(node: &Glimpse, names: &[String], workers: Workers) -> Result<()> {
 
 /// Runs `load` on another thread. Meanwhile, calls `prepare` and then repeatedly triggers all workers. Paused workers
 /// are triggered just as often, and refuse.
-fn driven<T: Send>(
+fn with_triggered_workers<T: Send>(
     node: &Glimpse,
     names: &[String],
     prepare: impl FnOnce() -> Result<()>,
@@ -204,7 +204,7 @@ fn driven<T: Send>(
         prepare()?;
         while !load.is_finished() {
             for name in names {
-                drop(Worker(node, name).order("run"));
+                drop(WorkerHandle(node, name).send_command("run"));
             }
             std::thread::sleep(RUN_EVERY);
         }

@@ -5,19 +5,19 @@ use std::{
     sync::Arc,
 };
 
-use glimpse_data::cached::{self, CachedImage, Failure, Survey};
+use glimpse_data::cached::{self, CacheSurvey, CachedImage, PrefetchFailure};
 use glimpse_http::error::ApiError;
 use glimpse_registry::image::ImageId;
 use http::{Method, request::Parts};
 use serde::{Deserialize, Serialize};
 
-use super::fan_out::Others;
+use super::fan_out::PeerResponses;
 use crate::{common::concurrency, state::ApiState};
 
 /// The response body of `GET /v2/cache?detail=true`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Contents {
+pub(super) struct CacheContents {
     /// Images that are fully cached on at least one node.
     pub(super) cached_images: Vec<Entry>,
     /// IDs of images queued for fetching.
@@ -25,7 +25,7 @@ pub(super) struct Contents {
     /// Images that are partly cached on some node and fully cached on none.
     partial_images: Vec<Entry>,
     /// Fetches that failed and were abandoned.
-    failed_images: Vec<Failed>,
+    failed_images: Vec<FailedFetch>,
     /// Number of images skipped because scanning them would have taken too long.
     images_left_out: usize,
 }
@@ -50,7 +50,7 @@ pub(super) struct Entry {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Failed {
+struct FailedFetch {
     image_id: String,
     message: String,
     failed_at: f64,
@@ -60,16 +60,16 @@ struct Failed {
 
 /// Merges the peers' lists into `contents` if the request has `everywhere=true`. Each peer is sent a GET for the path
 /// `list` with the caller's credentials.
-pub(super) async fn with_others(
-    mut contents: Contents,
+pub(super) async fn merge_peers(
+    mut contents: CacheContents,
     app: &ApiState,
     request: &Parts,
     list: &str,
-) -> (Contents, Others) {
-    let others = Others::ask(app, request, &Method::GET, list).await;
-    for answer in &others.answers {
+) -> (CacheContents, PeerResponses) {
+    let others = PeerResponses::relay_if_requested(app, request, &Method::GET, list).await;
+    for answer in &others.bodies {
         match serde_json::from_slice(answer) {
-            Ok(other) => contents.add(other),
+            Ok(other) => contents.merge(other),
             Err(error) => {
                 tracing::warn!(%error, "a node's list of cached images is not understood")
             }
@@ -79,32 +79,33 @@ pub(super) async fn with_others(
 }
 
 /// Returns only this node's fetch queue, which avoids the cost of scanning the cache.
-pub(super) fn queue_of_this(app: &ApiState) -> Contents {
+pub(super) fn local_queue(app: &ApiState) -> CacheContents {
     let queue = app.data.cached.queue();
-    Contents {
+    CacheContents {
         queued_images: queue.iter().map(ImageId::to_string).collect(),
-        ..Contents::default()
+        ..CacheContents::default()
     }
 }
 
 /// Returns all of this node's lists.
-pub(super) async fn of_this(app: &Arc<ApiState>) -> Result<Contents, ApiError> {
+pub(super) async fn local_contents(app: &Arc<ApiState>) -> Result<CacheContents, ApiError> {
     // Read the queue first, so that an image fetched in the meantime appears in both lists rather than in neither.
-    let queued = queue_of_this(app);
-    let Survey {
+    let queued = local_queue(app);
+    let CacheSurvey {
         cached,
         partial,
         left_out,
-    } = surveyed(app).await?;
+    } = survey_cache(app).await?;
     let node = &app.config.node.name;
-    let entries = |images: Vec<CachedImage>| images.iter().map(|i| Entry::of(i, node)).collect();
-    let failed = |failure: &Failure| Failed {
+    let entries =
+        |images: Vec<CachedImage>| images.iter().map(|i| Entry::from_cached(i, node)).collect();
+    let failed = |failure: &PrefetchFailure| FailedFetch {
         image_id: failure.image.to_string(),
         message: failure.cause.clone(),
-        failed_at: seconds(failure.at.0),
+        failed_at: epoch_seconds(failure.at.0),
         node: node.clone(),
     };
-    Ok(Contents {
+    Ok(CacheContents {
         cached_images: entries(cached),
         partial_images: entries(partial),
         failed_images: app.data.cached.failures().iter().map(failed).collect(),
@@ -113,13 +114,13 @@ pub(super) async fn of_this(app: &Arc<ApiState>) -> Result<Contents, ApiError> {
     })
 }
 
-async fn surveyed(app: &Arc<ApiState>) -> Result<Survey, ApiError> {
+async fn survey_cache(app: &Arc<ApiState>) -> Result<CacheSurvey, ApiError> {
     let view = app.registry.read().await?;
-    let near = cached::whole_near(app, &view).await?;
-    let turn = Arc::clone(&app.data.cached.surveys).acquire_owned();
-    let one = concurrency::turn(app, turn).await?;
+    let near = cached::verified_local_images(app, &view).await?;
+    let turn = Arc::clone(&app.data.cached.survey_limiter).acquire_owned();
+    let one = concurrency::acquire_with_timeout(app, turn).await?;
     let app = Arc::clone(app);
-    concurrency::blocking(move || {
+    concurrency::run_blocking(move || {
         // The scan continues if the client disconnects, so it must own the permit.
         let _one = one;
         cached::survey(&app, &view, &near)
@@ -128,11 +129,11 @@ async fn surveyed(app: &Arc<ApiState>) -> Result<Survey, ApiError> {
     .map_err(ApiError::from)
 }
 
-impl Contents {
+impl CacheContents {
     /// Merges in another node's lists.
-    fn add(&mut self, other: Self) {
-        join(&mut self.cached_images, other.cached_images);
-        join(&mut self.partial_images, other.partial_images);
+    fn merge(&mut self, other: Self) {
+        merge_entries(&mut self.cached_images, other.cached_images);
+        merge_entries(&mut self.partial_images, other.partial_images);
         let whole = self.cached_images.iter();
         let whole: HashSet<&str> = whole.map(|entry| entry.image_id.as_str()).collect();
         self.partial_images
@@ -147,7 +148,7 @@ impl Contents {
 }
 
 impl Entry {
-    fn of(cached: &CachedImage, node: &str) -> Self {
+    fn from_cached(cached: &CachedImage, node: &str) -> Self {
         let CachedImage {
             account,
             image,
@@ -158,8 +159,8 @@ impl Entry {
         Self {
             image_id: image.id.to_string(),
             hits: account.hits,
-            last_accessed: seconds(account.accessed),
-            last_modified: seconds(account.modified),
+            last_accessed: epoch_seconds(account.accessed),
+            last_modified: epoch_seconds(account.modified),
             size: image.size,
             checksum: image.checksum.clone(),
             chunks: *chunks,
@@ -170,7 +171,7 @@ impl Entry {
     }
 }
 
-fn join(ours: &mut Vec<Entry>, theirs: Vec<Entry>) {
+fn merge_entries(ours: &mut Vec<Entry>, theirs: Vec<Entry>) {
     let places = ours.iter().enumerate();
     let places: HashMap<String, usize> = places
         .map(|(at, entry)| (entry.image_id.clone(), at))
@@ -192,7 +193,7 @@ fn join(ours: &mut Vec<Entry>, theirs: Vec<Entry>) {
 
 /// Converts microseconds to fractional seconds since the Unix epoch, the time format that clients of these lists
 /// expect.
-pub(super) fn seconds(micros: u64) -> f64 {
+pub(super) fn epoch_seconds(micros: u64) -> f64 {
     micros as f64 / 1e6
 }
 
@@ -202,7 +203,7 @@ mod tests {
 
     use super::*;
 
-    fn told(list: &str, id: &str, hits: u64, held: usize, node: &str) -> Contents {
+    fn node_contents(list: &str, id: &str, hits: u64, held: usize, node: &str) -> CacheContents {
         let entry = json!({"image_id": id, "hits": hits, "last_accessed": hits, "last_modified": 1.0,
             "size": 7, "checksum": null, "chunks": 4, "chunks_cached": held, "nodes": [node]});
         serde_json::from_value(json!({ list: [entry], "queued_images": ["q"] })).unwrap()
@@ -210,11 +211,11 @@ mod tests {
 
     #[test]
     fn an_image_that_one_node_has_whole_is_cached_and_its_hits_are_those_of_all() {
-        let mut all = told("partial_images", "a", 1, 2, "n1");
-        all.add(told("cached_images", "a", 5, 4, "n2"));
-        all.add(told("cached_images", "a", 3, 4, "n3"));
-        all.add(told("partial_images", "b", 0, 1, "n3"));
-        all.add(told("partial_images", "b", 0, 3, "n2"));
+        let mut all = node_contents("partial_images", "a", 1, 2, "n1");
+        all.merge(node_contents("cached_images", "a", 5, 4, "n2"));
+        all.merge(node_contents("cached_images", "a", 3, 4, "n3"));
+        all.merge(node_contents("partial_images", "b", 0, 1, "n3"));
+        all.merge(node_contents("partial_images", "b", 0, 3, "n2"));
         let all = serde_json::to_value(all).unwrap();
         let [cached, partial] = ["cached_images", "partial_images"].map(|list| {
             let rows = all[list].as_array().unwrap();

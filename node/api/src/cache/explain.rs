@@ -9,19 +9,19 @@ use glimpse_cache::{ChunkRef, ManifestName, Whereabouts};
 use glimpse_cluster::wire::Relayed;
 use glimpse_data::download::locations::Locations;
 use glimpse_http::error::ApiError;
-use glimpse_protocol::chunk_use::Run;
+use glimpse_protocol::chunk_use::ChunkRun;
 use glimpse_registry::image::ImageId;
 use http::{Method, request::Parts};
 use serde::{Deserialize, Serialize};
 
-use super::{check, contents::seconds, fan_out::Others};
+use super::{check, contents::epoch_seconds, fan_out::PeerResponses};
 use crate::{authorize, common::concurrency, resource::Resource, state::ApiState};
 
 /// Maximum number of chunk runs reported for one image.
-const MOST_RUNS: usize = 10_000;
+const MAX_RUNS: usize = 10_000;
 
 #[derive(Default, Serialize, Deserialize)]
-struct Explained {
+struct ExplainResponse {
     explained: Vec<Explanation>,
 }
 
@@ -42,12 +42,12 @@ struct Explanation {
     /// Why a download was rejected or interrupted, or why an image's chunks cannot be listed.
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
-    chunks: Vec<Chunks>,
+    chunks: Vec<ChunkStateRun>,
 }
 
 /// A run of consecutive chunks with the same state.
 #[derive(PartialEq, Serialize, Deserialize)]
-struct Chunks {
+struct ChunkStateRun {
     first: u32,
     count: u32,
     /// For an image: `memory`, `disk`, `store` (a local store), `zero`, `evicted` or `absent`. For a download: where
@@ -58,8 +58,8 @@ struct Chunks {
     from: Option<String>,
 }
 
-impl From<Run> for Chunks {
-    fn from(run: Run) -> Self {
+impl From<ChunkRun> for ChunkStateRun {
+    fn from(run: ChunkRun) -> Self {
         Self {
             first: run.first,
             count: run.count,
@@ -77,19 +77,19 @@ pub(super) async fn explain(
 ) -> Result<Response, ApiError> {
     check(app, context, "cache_list")?;
     let explained = match id.parse::<ImageId>() {
-        Ok(_) => vec![image(app, context, id).await?],
-        Err(_) => downloads(app, context, id).await?,
+        Ok(_) => vec![explain_image(app, context, id).await?],
+        Err(_) => explain_downloads(app, context, id).await?,
     };
-    let mut all = Explained { explained };
-    let others = Others::ask(
+    let mut all = ExplainResponse { explained };
+    let others = PeerResponses::relay_if_requested(
         app,
         request,
         &Method::GET,
         &Resource::CacheExplain(id).path(),
     )
     .await;
-    for answer in &others.answers {
-        if let Ok(other) = serde_json::from_slice::<Explained>(answer) {
+    for answer in &others.bodies {
+        if let Ok(other) = serde_json::from_slice::<ExplainResponse>(answer) {
             all.explained.extend(other.explained);
         }
     }
@@ -99,14 +99,14 @@ pub(super) async fn explain(
             "No download is remembered by the request id {id}. Either it was refused or answered without image data, which \
              its line in the log says; or it was never seen, has not ended yet, or is none of the last {most} of a node any \
              more.{}",
-            others.silence()
+            others.missed_nodes_message()
         )));
     }
     others.json(app, &all)
 }
 
 /// Reports the recent downloads with this request ID, for images that the caller can see.
-async fn downloads(
+async fn explain_downloads(
     app: &Arc<ApiState>,
     context: &Context,
     request: &str,
@@ -118,22 +118,31 @@ async fn downloads(
     let explanations = seen.map(|recent| Explanation {
         node: app.config.node.name.clone(),
         image_id: recent.image.to_string(),
-        ended_at: Some(seconds(recent.at.0)),
+        ended_at: Some(epoch_seconds(recent.at.0)),
         held: Some(recent.chunks.held()),
         missed: recent.chunks.seen().map(|(_, missed)| missed),
         error: recent.chunks.failure(),
-        chunks: recent.chunks.runs().into_iter().map(Chunks::from).collect(),
+        chunks: recent
+            .chunks
+            .runs()
+            .into_iter()
+            .map(ChunkStateRun::from)
+            .collect(),
     });
     Ok(explanations.collect())
 }
 
 /// Reports where each chunk of an image is on this node.
-async fn image(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Explanation, ApiError> {
+async fn explain_image(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+) -> Result<Explanation, ApiError> {
     let image = authorize::find_current(app, context, id).await?;
     let near = Locations::of(&image, &app.stores, &[]).are_near();
     let app = Arc::clone(app);
-    concurrency::blocking(move || {
-        let mut chunks: Vec<Chunks> = Vec::new();
+    concurrency::run_blocking(move || {
+        let mut chunks: Vec<ChunkStateRun> = Vec::new();
         let name = image.manifest.as_ref().map(|known| known.name);
         let manifest = name.and_then(|name| app.manifests.get(ManifestName(name)).ok()?);
         let all = manifest.iter().flat_map(|manifest| {
@@ -153,8 +162,8 @@ async fn image(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Expla
             let known = chunks.len();
             match chunks.last_mut() {
                 Some(last) if last.state == state => last.count += 1,
-                _ if known == MOST_RUNS => break,
-                _ => chunks.push(Chunks {
+                _ if known == MAX_RUNS => break,
+                _ => chunks.push(ChunkStateRun {
                     first: index,
                     count: 1,
                     state: state.to_owned(),

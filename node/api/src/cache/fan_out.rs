@@ -20,31 +20,36 @@ use tokio::time::timeout;
 use crate::{common::responses, state::ApiState};
 
 /// The response header that lists the nodes that did not carry out the request, each with a reason.
-const MISSED: HeaderName = HeaderName::from_static("x-glimpse-missed-nodes");
+const MISSED_NODES_HEADER: HeaderName = HeaderName::from_static("x-glimpse-missed-nodes");
 
 /// Maximum size in bytes of a peer's response.
-const MOST: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// The peers' responses to a relayed request.
 #[derive(Default)]
-pub(super) struct Others {
+pub(super) struct PeerResponses {
     /// The bodies of the successful responses.
-    pub(super) answers: Vec<Bytes>,
+    pub(super) bodies: Vec<Bytes>,
     missed: Vec<String>,
 }
 
-impl Others {
+impl PeerResponses {
     /// Sends `method` and `path` to all peers on the caller's behalf if the request has `everywhere=true`.
-    pub(super) async fn ask(app: &ApiState, request: &Parts, method: &Method, path: &str) -> Self {
+    pub(super) async fn relay_if_requested(
+        app: &ApiState,
+        request: &Parts,
+        method: &Method,
+        path: &str,
+    ) -> Self {
         let asked = request.uri.query().unwrap_or_default();
         match asked.split('&').any(|pair| pair == "everywhere=true") {
-            true => Self::ask_always(app, request, method, path).await,
+            true => Self::relay(app, request, method, path).await,
             false => Self::default(),
         }
     }
 
     /// Sends `method` and `path` to all peers on the caller's behalf, unless the request was itself relayed by a peer.
-    pub(super) async fn ask_always(
+    pub(super) async fn relay(
         app: &ApiState,
         request: &Parts,
         method: &Method,
@@ -59,14 +64,14 @@ impl Others {
         }
         let peers = cluster.others(None);
         let asked = peers.iter().map(|peer| {
-            let passed = passed_on(request, method, path);
-            ask(cluster, peer, passed)
+            let passed = relayed_request(request, method, path);
+            relay_to_peer(cluster, peer, passed)
         });
         for (peer, answer) in peers.iter().zip(join_all(asked).await) {
             match answer {
-                Ok(answer) => others.answers.extend(answer),
+                Ok(answer) => others.bodies.extend(answer),
                 Err(error) => {
-                    others.miss(&peer.name, &error);
+                    others.record_miss(&peer.name, &error);
                     tracing::warn!(
                         peer.name = peer.name,
                         path,
@@ -80,12 +85,12 @@ impl Others {
     }
 
     /// Records that a node did not carry out the request.
-    pub(super) fn miss(&mut self, node: &str, cause: &str) {
+    pub(super) fn record_miss(&mut self, node: &str, cause: &str) {
         self.missed.push(format!("{node}: {cause}"));
     }
 
     /// Returns a sentence naming the missed nodes, to append to an error message. Empty if no node was missed.
-    pub(super) fn silence(&self) -> String {
+    pub(super) fn missed_nodes_message(&self) -> String {
         match self.missed.is_empty() {
             true => String::new(),
             false => format!(
@@ -103,22 +108,22 @@ impl Others {
     ) -> Result<Response, ApiError> {
         let text = serde_json::to_vec(found);
         let text = text.map_err(|error| ApiError::unavailable(error.to_string()))?;
-        Ok(self.told(responses::large(app.memory.room(), text)?))
+        Ok(self.with_missed_header(responses::budgeted_json(app.memory.reservation(), text)?))
     }
 
     /// Adds the missed-nodes header to a response if any node was missed.
-    pub(super) fn told(&self, mut response: Response) -> Response {
+    pub(super) fn with_missed_header(&self, mut response: Response) -> Response {
         if !self.missed.is_empty()
             && let Ok(names) = HeaderValue::from_str(&self.missed.join("; "))
         {
-            response.headers_mut().insert(MISSED, names);
+            response.headers_mut().insert(MISSED_NODES_HEADER, names);
         }
         response
     }
 }
 
 /// Builds the request to relay. It has the caller's headers but no body, since cache requests do not use one.
-fn passed_on(request: &Parts, method: &Method, path: &str) -> Option<Request<Body>> {
+fn relayed_request(request: &Parts, method: &Method, path: &str) -> Option<Request<Body>> {
     let mut passed = Request::new(Body::empty());
     *passed.method_mut() = method.clone();
     *passed.uri_mut() = path.parse().ok()?;
@@ -132,12 +137,12 @@ fn passed_on(request: &Parts, method: &Method, path: &str) -> Option<Request<Bod
 }
 
 /// Relays the request to one peer and returns the response body, or `None` if the peer responds with 404.
-async fn ask(
+async fn relay_to_peer(
     cluster: &Arc<Cluster>,
     peer: &Peer,
     request: Option<Request<Body>>,
 ) -> Result<Option<Bytes>, String> {
-    if !cluster.answers(peer) {
+    if !cluster.is_responsive(peer) {
         return Err("silent".to_owned());
     }
     let request = request.ok_or("there is no such path")?;
@@ -145,7 +150,7 @@ async fn ask(
         let answer = cluster.relay(peer.raft_id, request).await;
         let answer = answer.map_err(|error| error.to_string())?;
         let status = answer.status();
-        let body = to_bytes(answer.into_body(), MOST).await;
+        let body = to_bytes(answer.into_body(), MAX_RESPONSE_BYTES).await;
         let body = body.map_err(|error| error.to_string())?;
         match status {
             _ if status.is_success() => Ok(Some(body)),
@@ -153,7 +158,7 @@ async fn ask(
             _ => Err(status.to_string()),
         }
     };
-    let patience: Duration = cluster.patience();
+    let patience: Duration = cluster.request_timeout();
     let answer = timeout(patience, answer).await;
     answer.unwrap_or_else(|_| Err("too slow".to_owned()))
 }

@@ -10,10 +10,10 @@ use serde_json::json;
 
 use super::{
     check_active, clear_pool,
-    contents::{self, Contents},
-    enqueue,
-    fan_out::Others,
-    forget, save,
+    contents::{self, CacheContents},
+    enqueue, evict_images,
+    fan_out::PeerResponses,
+    save,
 };
 use crate::{authorize, common::responses, state::ApiState};
 
@@ -40,7 +40,7 @@ pub(super) async fn clear_cached(
     let (contents, _) = cached_everywhere(app, request).await?;
     clear_pool(app).await?;
     save(app).await?;
-    Ok(deleted(contents.cached_images.len()))
+    Ok(deleted_count_response(contents.cached_images.len()))
 }
 
 /// `DELETE /v2/cached_images/{id}`
@@ -53,7 +53,7 @@ pub(super) async fn drop_cached(
     // As with dequeuing, deleting an entry that does not exist succeeds.
     if let Ok(id) = id.parse() {
         let waited = app.data.cached.queue().contains(&id);
-        forget(app, vec![id]).await?;
+        evict_images(app, vec![id]).await?;
         if waited {
             app.data.cached.enqueue(id);
             save(app).await?;
@@ -83,7 +83,7 @@ pub(super) async fn clear_queue(
     let (contents, _) = queued_everywhere(app, request).await;
     app.data.cached.clear_queue();
     save(app).await?;
-    Ok(deleted(contents.queued_images.len()))
+    Ok(deleted_count_response(contents.queued_images.len()))
 }
 
 /// `PUT /v2/queued_images/{id}`
@@ -116,16 +116,16 @@ pub(super) async fn dequeue(
 async fn cached_everywhere(
     app: &Arc<ApiState>,
     request: &Parts,
-) -> Result<(Contents, Others), ApiError> {
-    let own = contents::of_this(app).await?;
-    Ok(contents::with_others(own, app, request, "/v2/cached_images").await)
+) -> Result<(CacheContents, PeerResponses), ApiError> {
+    let own = contents::local_contents(app).await?;
+    Ok(contents::merge_peers(own, app, request, "/v2/cached_images").await)
 }
 
-async fn queued_everywhere(app: &ApiState, request: &Parts) -> (Contents, Others) {
-    let own = contents::queue_of_this(app);
-    contents::with_others(own, app, request, "/v2/queued_images").await
+async fn queued_everywhere(app: &ApiState, request: &Parts) -> (CacheContents, PeerResponses) {
+    let own = contents::local_queue(app);
+    contents::merge_peers(own, app, request, "/v2/queued_images").await
 }
 
-fn deleted(count: usize) -> Response {
+fn deleted_count_response(count: usize) -> Response {
     responses::json(json!({ "num_deleted": count }).to_string())
 }

@@ -27,7 +27,7 @@ use glimpse_registry::{
 use http::{HeaderMap, Method, StatusCode, request::Parts};
 use serde_json::json;
 
-use self::fan_out::Others;
+use self::fan_out::PeerResponses;
 use crate::{
     authorize,
     common::{concurrency, responses},
@@ -37,13 +37,13 @@ use crate::{
 };
 
 /// The path requested from peers to build a cluster-wide listing.
-const LIST: &str = "/v2/cache?detail=true";
+const LIST_PATH: &str = "/v2/cache?detail=true";
 
 /// The request header that selects what `DELETE /v2/cache` clears: the cache, the queue or both.
-const TARGET: &str = "x-image-cache-clear-target";
+const CLEAR_TARGET_HEADER: &str = "x-image-cache-clear-target";
 
 /// Dispatches a cache API request.
-pub(crate) async fn answer(
+pub(crate) async fn handle_request(
     api: &Api,
     context: &Context,
     resource: Resource<'_>,
@@ -91,15 +91,16 @@ pub(crate) async fn answer(
     if changed.as_ref().is_err_and(refused) {
         return changed;
     }
-    let mut others = Others::ask(app, request, &request.method, &resource.path()).await;
+    let mut others =
+        PeerResponses::relay_if_requested(app, request, &request.method, &resource.path()).await;
     match changed {
-        Err(error) if !others.answers.is_empty() => {
+        Err(error) if !others.bodies.is_empty() => {
             if is_full(&error) {
-                others.miss(&app.config.node.name, &error.message);
+                others.record_miss(&app.config.node.name, &error.message);
             }
-            Ok(others.told(responses::no_content()))
+            Ok(others.with_missed_header(responses::no_content()))
         }
-        changed => changed.map(|answer| others.told(answer)),
+        changed => changed.map(|answer| others.with_missed_header(answer)),
     }
 }
 
@@ -110,8 +111,8 @@ async fn list(
     request: &Parts,
 ) -> Result<Response, ApiError> {
     check(app, context, "cache_list")?;
-    let own = contents::of_this(app).await?;
-    let (contents, others) = contents::with_others(own, app, request, LIST).await;
+    let own = contents::local_contents(app).await?;
+    let (contents, others) = contents::merge_peers(own, app, request, LIST_PATH).await;
     let asked = request.uri.query().unwrap_or_default();
     if asked.split('&').any(|pair| pair == "detail=true") {
         return others.json(app, &contents);
@@ -130,7 +131,9 @@ async fn clear(
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
     check(app, context, "cache_delete")?;
-    let target = headers.get(TARGET).map(|value| value.as_bytes());
+    let target = headers
+        .get(CLEAR_TARGET_HEADER)
+        .map(|value| value.as_bytes());
     let target = target.unwrap_or_default().to_ascii_lowercase();
     let (pool, queue) = match target.as_slice() {
         b"" => (true, true),
@@ -138,7 +141,7 @@ async fn clear(
         b"queue" => (false, true),
         _ => {
             return Err(ApiError::bad_request(format!(
-                "If provided '{TARGET}' must be 'cache', 'queue' or empty string."
+                "If provided '{CLEAR_TARGET_HEADER}' must be 'cache', 'queue' or empty string."
             )));
         }
     };
@@ -154,7 +157,7 @@ async fn clear(
 
 /// `PUT /v2/cache/{id}`
 async fn queue(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Response, ApiError> {
-    let image = to_cache(app, context, id).await?;
+    let image = find_cacheable(app, context, id).await?;
     enqueue(app, &image).await?;
     Ok(StatusCode::ACCEPTED.into_response())
 }
@@ -165,14 +168,14 @@ async fn drop_image(
     context: &Context,
     id: &str,
 ) -> Result<Response, ApiError> {
-    let id = known(app, context, id).await?;
-    forget(app, vec![id]).await?;
+    let id = find_evictable(app, context, id).await?;
+    evict_images(app, vec![id]).await?;
     Ok(responses::no_content())
 }
 
 /// `PUT /v2/cache/pins/{id}`: queues the image for fetching and protects it from eviction.
 async fn pin(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Response, ApiError> {
-    let image = to_cache(app, context, id).await?;
+    let image = find_cacheable(app, context, id).await?;
     if Locations::of(&image, &app.stores, &[]).keep() == Keep::Memory {
         return Err(ApiError::conflict(
             "The image lies in a store of which the cache keeps nothing on disk.",
@@ -194,7 +197,7 @@ async fn pin(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Respons
 
 /// `DELETE /v2/cache/pins/{id}`: makes the image evictable again.
 async fn unpin(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Response, ApiError> {
-    let id = known(app, context, id).await?;
+    let id = find_evictable(app, context, id).await?;
     app.data.cached.pin(id, false);
     apply_pins(app).await?;
     save(app).await?;
@@ -214,15 +217,15 @@ async fn nodes(
         .await?
         .id
         .to_string();
-    let own = contents::of_this(app).await?.cached_images;
+    let own = contents::local_contents(app).await?.cached_images;
     let here = own.iter().any(|entry| entry.image_id == image);
     let mut nodes: Vec<String> = Vec::new();
     if here {
-        nodes.push(api.own_base(&request.headers));
+        nodes.push(api.node_base_url(&request.headers));
     }
     let path = Resource::CacheNodes(&image).path();
-    let others = Others::ask_always(app, request, &Method::GET, &path).await;
-    for answer in &others.answers {
+    let others = PeerResponses::relay(app, request, &Method::GET, &path).await;
+    for answer in &others.bodies {
         nodes.extend(serde_json::from_slice::<Vec<String>>(answer).unwrap_or_default());
     }
     others.json(app, &nodes)
@@ -234,8 +237,8 @@ async fn clean(app: &Arc<ApiState>, context: &Context) -> Result<Response, ApiEr
     check(app, context, "cache_clean")?;
     let known = app.data.cached.known();
     let view = app.registry.read().await?;
-    let gone = cached::gone(&view, known)?;
-    forget(app, gone).await?;
+    let gone = cached::unreadable_images(&view, known)?;
+    evict_images(app, gone).await?;
     Ok(Response::new(Body::empty()))
 }
 
@@ -251,11 +254,11 @@ fn prune(app: &ApiState, context: &Context) -> Result<Response, ApiError> {
 /// Fails with 403 if the policy denies `rule`, or otherwise with 404 if the cache API is disabled.
 fn check(app: &ApiState, context: &Context, rule: &str) -> Result<(), ApiError> {
     check_project(&app.policy, rule, context)?;
-    offered(app, context, rule)
+    check_api_enabled(app, context, rule)
 }
 
 /// Fails if the cache API is disabled: with 404 if the caller passes `rule`, and otherwise with 403.
-fn offered(app: &ApiState, context: &Context, rule: &str) -> Result<(), ApiError> {
+fn check_api_enabled(app: &ApiState, context: &Context, rule: &str) -> Result<(), ApiError> {
     if app.config.cache.api {
         return Ok(());
     }
@@ -266,8 +269,12 @@ fn offered(app: &ApiState, context: &Context, rule: &str) -> Result<(), ApiError
 }
 
 /// Looks up an active image that the caller is allowed to cache.
-async fn to_cache(app: &ApiState, context: &Context, id: &str) -> Result<Arc<Image>, ApiError> {
-    offered(app, context, "cache_image")?;
+async fn find_cacheable(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> Result<Arc<Image>, ApiError> {
+    check_api_enabled(app, context, "cache_image")?;
     let image = authorize::find_current(app, context, id).await?;
     authorize::check(&app.policy, "cache_image", context, &image)?;
     check_active(&image)?;
@@ -284,8 +291,8 @@ fn check_active(image: &Image) -> Result<(), ApiError> {
 }
 
 /// Resolves the ID of an image that the caller may evict. The image must exist or still be tracked by the cache.
-async fn known(app: &ApiState, context: &Context, id: &str) -> Result<ImageId, ApiError> {
-    offered(app, context, "cache_delete")?;
+async fn find_evictable(app: &ApiState, context: &Context, id: &str) -> Result<ImageId, ApiError> {
+    check_api_enabled(app, context, "cache_delete")?;
     let view = app.registry.read().await?;
     let found = authorize::find(&view, context, id);
     match &found {
@@ -305,14 +312,14 @@ async fn enqueue(app: &Arc<ApiState>, image: &Image) -> Result<(), ApiError> {
     save(app).await
 }
 
-async fn forget(app: &Arc<ApiState>, images: Vec<ImageId>) -> Result<(), ApiError> {
+async fn evict_images(app: &Arc<ApiState>, images: Vec<ImageId>) -> Result<(), ApiError> {
     drop(app.registry.read().await?);
-    let turn = Arc::clone(&app.data.cached.surveys).acquire_owned();
-    let one = concurrency::turn(app, turn).await?;
+    let turn = Arc::clone(&app.data.cached.survey_limiter).acquire_owned();
+    let one = concurrency::acquire_with_timeout(app, turn).await?;
     let working = Arc::clone(app);
-    let dropped = concurrency::blocking(move || {
+    let dropped = concurrency::run_blocking(move || {
         let _one = one;
-        cached::forget(&working, &images)
+        cached::evict_images(&working, &images)
     });
     dropped.await??;
     apply_pins(app).await?;
@@ -323,7 +330,7 @@ async fn clear_pool(app: &Arc<ApiState>) -> Result<(), ApiError> {
     app.data.cached.clear();
     apply_pins(app).await?;
     let working = Arc::clone(app);
-    let bytes = concurrency::blocking(move || working.cache.clear()).await?;
+    let bytes = concurrency::run_blocking(move || working.cache.clear()).await?;
     tracing::info!(bytes, "the cache was cleared");
     Ok(())
 }
@@ -332,13 +339,13 @@ async fn apply_pins(app: &Arc<ApiState>) -> Result<(), ApiError> {
     let known = app.data.cached.pins();
     let view = app.registry.read().await?;
     let app = Arc::clone(app);
-    Ok(concurrency::blocking(move || cached::apply_pins(&app, &view, &known)).await??)
+    Ok(concurrency::run_blocking(move || cached::apply_pins(&app, &view, &known)).await??)
 }
 
 /// Persists the cache's state. A change must be saved before its response is sent.
 async fn save(app: &Arc<ApiState>) -> Result<(), ApiError> {
     let app = Arc::clone(app);
-    let saved = concurrency::blocking(move || app.data.cached.save()).await?;
+    let saved = concurrency::run_blocking(move || app.data.cached.save()).await?;
     saved.map_err(|cause| {
         tracing::warn!(cause, "what is known of cached images was not written");
         ApiError::unavailable("The change could not be written to disk.")

@@ -12,12 +12,12 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::{
-    memory::{Memory, Room, SMALL},
+    memory::{MAX_UNCOUNTED_BYTES, MemoryBudget, MemoryReservation},
     state::ApiState,
 };
 
 /// Returns whether the request has a body: a nonzero `Content-Length`, or a `Transfer-Encoding` on POST, PUT or PATCH.
-pub(crate) fn present(method: &Method, headers: &HeaderMap) -> bool {
+pub(crate) fn has_body(method: &Method, headers: &HeaderMap) -> bool {
     let coded = headers.contains_key(header::TRANSFER_ENCODING)
         && matches!(*method, Method::POST | Method::PUT | Method::PATCH);
     coded
@@ -28,7 +28,7 @@ pub(crate) fn present(method: &Method, headers: &HeaderMap) -> bool {
 
 /// A rejected body is still read and discarded, up to this multiple of the size limit, so that the client receives the
 /// error instead of a closed connection. This covers honest mistakes. Beyond it, the connection is closed.
-const DRAINED: usize = 8;
+const DRAIN_LIMIT_FACTOR: usize = 8;
 
 /// Reads the body as a JSON object or array, within `limits.json_body` and `limits.json_timeout`. Also returns its
 /// memory reservation, which the caller holds while handling the request.
@@ -39,23 +39,27 @@ const DRAINED: usize = 8;
 pub(crate) async fn json(
     request: Request<Body>,
     app: &ApiState,
-) -> Result<(Value, Room), ApiError> {
-    bounded(request, &app.config.limits, &app.memory).await
+) -> Result<(Value, MemoryReservation), ApiError> {
+    read_bounded(request, &app.config.limits, &app.memory).await
 }
 
-async fn bounded(
+async fn read_bounded(
     request: Request<Body>,
     limits: &Limits,
-    memory: &Arc<Memory>,
-) -> Result<(Value, Room), ApiError> {
-    if !present(request.method(), request.headers()) {
+    memory: &Arc<MemoryBudget>,
+) -> Result<(Value, MemoryReservation), ApiError> {
+    if !has_body(request.method(), request.headers()) {
         return Err(ApiError::bad_request("Body expected in request."));
     }
-    let mut room = memory.room();
+    let mut room = memory.reservation();
     let read = read(request.into_body(), limits.json_body_bytes, &mut room);
     let bytes = match timeout(limits.json_timeout, read).await {
         Ok(read) => read?,
-        Err(_) => return Err(incomplete("The request body did not arrive in time.")),
+        Err(_) => {
+            return Err(incomplete_body_error(
+                "The request body did not arrive in time.",
+            ));
+        }
     };
     match serde_json::from_slice(&bytes) {
         Ok(value @ (Value::Object(_) | Value::Array(_))) => Ok((value, room)),
@@ -68,14 +72,18 @@ async fn bounded(
     }
 }
 
-async fn read(mut body: Body, limit: usize, room: &mut Room) -> Result<Vec<u8>, ApiError> {
+async fn read(
+    mut body: Body,
+    limit: usize,
+    room: &mut MemoryReservation,
+) -> Result<Vec<u8>, ApiError> {
     let announced = body.size_hint().exact();
     let announced = announced.and_then(|bytes| usize::try_from(bytes).ok());
     let mut bytes = Vec::new();
     let mut length = 0_usize;
     let mut refused = None;
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(broken)?;
+        let frame = frame.map_err(body_read_error)?;
         let Ok(data) = frame.into_data() else {
             continue;
         };
@@ -87,7 +95,7 @@ async fn read(mut body: Body, limit: usize, room: &mut Room) -> Result<Vec<u8>, 
             // Release the buffer and its reservation while discarding the rest.
             bytes = Vec::new();
             room.resize(0)?;
-            if length > limit.saturating_mul(DRAINED) {
+            if length > limit.saturating_mul(DRAIN_LIMIT_FACTOR) {
                 break;
             }
         }
@@ -105,7 +113,7 @@ fn append(
     data: &[u8],
     announced: Option<usize>,
     limit: usize,
-    room: &mut Room,
+    room: &mut MemoryReservation,
 ) -> Result<(), ApiError> {
     let length = bytes.len().saturating_add(data.len());
     if length > limit {
@@ -115,7 +123,9 @@ fn append(
     }
     if length > bytes.capacity() {
         let doubled = bytes.capacity().saturating_mul(2);
-        let wanted = announced.filter(|_| length > SMALL).unwrap_or(doubled);
+        let wanted = announced
+            .filter(|_| length > MAX_UNCOUNTED_BYTES)
+            .unwrap_or(doubled);
         let capacity = length.max(wanted).min(limit);
         room.resize(capacity)?;
         bytes.reserve_exact(capacity - bytes.len());
@@ -125,7 +135,7 @@ fn append(
 }
 
 /// Maps a body read error to 400 for malformed framing or 408 for a truncated body. Both close the connection.
-fn broken(error: axum::Error) -> ApiError {
+fn body_read_error(error: axum::Error) -> ApiError {
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(&error);
     while let Some(error) = cause {
         let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
@@ -136,11 +146,11 @@ fn broken(error: axum::Error) -> ApiError {
         }
         cause = error.source();
     }
-    incomplete("The request body ended before it was complete.")
+    incomplete_body_error("The request body ended before it was complete.")
 }
 
 /// Builds a 408 that closes the connection without waiting for the rest of the body.
-fn incomplete(message: &str) -> ApiError {
+fn incomplete_body_error(message: &str) -> ApiError {
     ApiError::new(StatusCode::REQUEST_TIMEOUT, message)
         .with_header(header::CONNECTION, HeaderValue::from_static("close"))
 }
@@ -155,7 +165,7 @@ mod tests {
 
     /// Reads a JSON body with an ample memory budget.
     async fn json(request: Request<Body>, limits: &Limits) -> Result<Value, ApiError> {
-        let read = bounded(request, limits, &Memory::new(64 << 20)).await;
+        let read = read_bounded(request, limits, &MemoryBudget::new(64 << 20)).await;
         read.map(|(value, _)| value)
     }
 
@@ -216,9 +226,9 @@ mod tests {
 
     #[tokio::test]
     async fn bodies_hold_no_more_memory_than_they_may() {
-        let memory = Memory::new(4 * SMALL);
-        let limits = limits(4 * SMALL);
-        let piece = || Ok::<_, io::Error>(vec![b' '; 2 * SMALL - 1]);
+        let memory = MemoryBudget::new(4 * MAX_UNCOUNTED_BYTES);
+        let limits = limits(4 * MAX_UNCOUNTED_BYTES);
+        let piece = || Ok::<_, io::Error>(vec![b' '; 2 * MAX_UNCOUNTED_BYTES - 1]);
         let request = |body| {
             Request::post("/")
                 .header(header::TRANSFER_ENCODING, "chunked")
@@ -227,25 +237,25 @@ mod tests {
         };
         // A body that stalls keeps the reservation for what it has sent so far.
         let begun = stream::iter([piece(), piece()]).chain(stream::pending());
-        let standing = bounded(request(Body::from_stream(begun)), &limits, &memory);
+        let standing = read_bounded(request(Body::from_stream(begun)), &limits, &memory);
         let mut standing = Box::pin(standing);
         assert!(futures_util::poll!(&mut standing).is_pending());
         let held = memory.held();
-        assert!(held >= 3 * SMALL as u64, "{held}");
+        assert!(held >= 3 * MAX_UNCOUNTED_BYTES as u64, "{held}");
         // Another large body is read to its end and rejected, but a small one is accepted.
         let large = stream::iter([piece(), Ok(b"{}".to_vec())]);
-        let error = bounded(request(Body::from_stream(large)), &limits, &memory)
+        let error = read_bounded(request(Body::from_stream(large)), &limits, &memory)
             .await
             .unwrap_err();
         assert_eq!(error.status, 503);
         assert!(error.retry_after.is_some());
         assert_eq!(memory.held(), held);
-        let small = bounded(request(Body::from("{}")), &limits, &memory).await;
+        let small = read_bounded(request(Body::from("{}")), &limits, &memory).await;
         assert_eq!(small.unwrap().0, serde_json::json!({}));
         drop(standing);
         assert_eq!(memory.held(), 0);
         let large = stream::iter([piece(), Ok(b"{}".to_vec())]);
-        let read = bounded(request(Body::from_stream(large)), &limits, &memory).await;
+        let read = read_bounded(request(Body::from_stream(large)), &limits, &memory).await;
         // The reservation lasts until the result is dropped.
         assert!(memory.held() > 0);
         drop(read.unwrap());
@@ -301,14 +311,14 @@ mod tests {
     #[test]
     fn a_transfer_coding_counts_only_where_the_method_takes_a_body() {
         let mut headers = HeaderMap::new();
-        assert!(!present(&Method::POST, &headers));
+        assert!(!has_body(&Method::POST, &headers));
         headers.insert(header::TRANSFER_ENCODING, "chunked".parse().unwrap());
-        assert!(present(&Method::POST, &headers));
-        assert!(!present(&Method::DELETE, &headers));
+        assert!(has_body(&Method::POST, &headers));
+        assert!(!has_body(&Method::DELETE, &headers));
         headers.clear();
         headers.insert(header::CONTENT_LENGTH, "0".parse().unwrap());
-        assert!(!present(&Method::GET, &headers));
+        assert!(!has_body(&Method::GET, &headers));
         headers.insert(header::CONTENT_LENGTH, "7".parse().unwrap());
-        assert!(present(&Method::GET, &headers));
+        assert!(has_body(&Method::GET, &headers));
     }
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use glimpse_auth::{AuthError, Call, Context};
+use glimpse_auth::{AuthError, AuthRequest, Context};
 use glimpse_http::error::ApiError;
 use http::{HeaderValue, Method, StatusCode, header};
 
@@ -11,10 +11,13 @@ use crate::state::ApiState;
 
 /// Authenticates the caller, or fails with a 401 that names the identity service. Anonymous callers may only use GET
 /// and HEAD.
-pub(crate) async fn identify(app: &ApiState, call: &Call<'_>) -> Result<Arc<Context>, ApiError> {
+pub(crate) async fn authenticate_caller(
+    app: &ApiState,
+    call: &AuthRequest<'_>,
+) -> Result<Arc<Context>, ApiError> {
     let context = match app.auth.caller(call, &app.policy).await {
         Ok(context) => context,
-        Err(cause) => return Err(refused(app, &cause)),
+        Err(cause) => return Err(auth_error(app, &cause)),
     };
     if context.read_only && !matches!(*call.method, Method::GET | Method::HEAD) {
         return Err(ApiError::forbidden("Anonymous callers may only read."));
@@ -22,7 +25,7 @@ pub(crate) async fn identify(app: &ApiState, call: &Call<'_>) -> Result<Arc<Cont
     Ok(context)
 }
 
-fn refused(app: &ApiState, cause: &AuthError) -> ApiError {
+fn auth_error(app: &ApiState, cause: &AuthError) -> ApiError {
     let error = match cause {
         AuthError::Unauthorized(_) => ApiError::new(StatusCode::UNAUTHORIZED, ""),
         AuthError::Unavailable(_) => {

@@ -8,26 +8,28 @@ use crate::state::ApiState;
 
 /// Number of retry locks, which are shared among images by ID. Few images are contended at once, so collisions are
 /// rare, and a lock costs only a few bytes.
-const QUEUES: usize = 64;
+const RETRY_LOCK_COUNT: usize = 64;
 
 /// Locks that serialize the retries of updates after a version conflict, so that many clients changing one image
 /// through this node succeed in turn instead of conflicting repeatedly.
-pub(crate) struct Turns([Mutex<()>; QUEUES]);
+pub(crate) struct RetryLocks([Mutex<()>; RETRY_LOCK_COUNT]);
 
-impl Turns {
+impl RetryLocks {
     pub(crate) fn new() -> Self {
         Self(std::array::from_fn(|_| Mutex::new(())))
     }
 
-    pub(crate) fn queue(&self, id: ImageId) -> &Mutex<()> {
+    pub(crate) fn lock_for(&self, id: ImageId) -> &Mutex<()> {
         let Self([first, ..]) = self;
         let [.., last] = id.0;
-        self.0.get(usize::from(last) % QUEUES).unwrap_or(first)
+        self.0
+            .get(usize::from(last) % RETRY_LOCK_COUNT)
+            .unwrap_or(first)
     }
 }
 
 /// Waits for a lock or permit, or fails with 503 after `limits.turn_timeout`.
-pub(crate) async fn turn<T>(
+pub(crate) async fn acquire_with_timeout<T>(
     app: &ApiState,
     waiting: impl Future<Output = T>,
 ) -> Result<T, ApiError> {
@@ -41,7 +43,7 @@ pub(crate) async fn turn<T>(
 }
 
 /// Runs `work` on the blocking thread pool. A panic in it is propagated to the request handler.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
     match tokio::task::spawn_blocking(work).await {

@@ -16,8 +16,8 @@ pub(crate) struct Forwarded<'a> {
 impl<'a> Forwarded<'a> {
     /// Reads the first element of `Forwarded`, falling back to `X-Forwarded-Proto` and `X-Forwarded-Host` if that
     /// header is absent. `X-Forwarded-Prefix` applies in both cases.
-    pub(crate) fn of(headers: &'a HeaderMap) -> Self {
-        let (proto, host) = match text(headers, "forwarded") {
+    pub(crate) fn from_headers(headers: &'a HeaderMap) -> Self {
+        let (proto, host) = match header_text(headers, "forwarded") {
             Some(all) => {
                 let (mut proto, mut host) = (None, None);
                 for pair in all.split(',').next().unwrap_or_default().split(';') {
@@ -33,8 +33,8 @@ impl<'a> Forwarded<'a> {
                 (proto, host)
             }
             None => (
-                text(headers, "x-forwarded-proto"),
-                text(headers, "x-forwarded-host"),
+                header_text(headers, "x-forwarded-proto"),
+                header_text(headers, "x-forwarded-host"),
             ),
         };
         let of_a_path = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~%".contains(&byte);
@@ -45,7 +45,7 @@ impl<'a> Forwarded<'a> {
                     .find(|scheme| proto.eq_ignore_ascii_case(scheme))
             }),
             host: host.filter(|host| !host.is_empty() && framing::is_authority(host.as_bytes())),
-            prefix: text(headers, "x-forwarded-prefix")
+            prefix: header_text(headers, "x-forwarded-prefix")
                 .filter(|path| path.starts_with('/') && path.bytes().all(of_a_path))
                 .map(|path| path.trim_end_matches('/')),
         }
@@ -53,7 +53,7 @@ impl<'a> Forwarded<'a> {
 }
 
 /// Returns a header's value if it is non-empty text.
-pub(crate) fn text<'a>(headers: &'a HeaderMap, name: &'static str) -> Option<&'a str> {
+pub(crate) fn header_text<'a>(headers: &'a HeaderMap, name: &'static str) -> Option<&'a str> {
     let value = headers.get(name)?.to_str().ok()?;
     (!value.is_empty()).then_some(value)
 }
@@ -71,7 +71,7 @@ mod tests {
             for (name, value) in sent {
                 headers.append(*name, HeaderValue::from_static(value));
             }
-            let found = Forwarded::of(&headers);
+            let found = Forwarded::from_headers(&headers);
             (
                 found.scheme,
                 found.host.map(str::to_owned),

@@ -16,7 +16,7 @@ use http_body::Body as _;
 
 use crate::{
     common::concurrency,
-    memory::{self, Memory},
+    memory::{self, MemoryBudget},
 };
 
 /// Returns whether `Accept-Encoding` allows gzip. An explicit `gzip` entry overrides `*` (RFC 9110 12.5.3).
@@ -43,7 +43,7 @@ pub(crate) fn is_accepted(request: &HeaderMap) -> bool {
 /// Adds `Vary` to a JSON response and compresses it if the client accepts gzip. The response is sent uncompressed if
 /// the compressed copy does not fit in `limits.json_memory`.
 pub(crate) async fn encode(
-    memory: &Arc<Memory>,
+    memory: &Arc<MemoryBudget>,
     mut response: Response,
     is_accepted: bool,
 ) -> Result<Response, ApiError> {
@@ -58,19 +58,19 @@ pub(crate) async fn encode(
     let (mut head, body) = response.into_parts();
     let plain = to_bytes(body, usize::MAX).await;
     let plain = plain.map_err(|error| ApiError::unavailable(error.to_string()))?;
-    let compressed = if plain.len() <= memory::SMALL {
+    let compressed = if plain.len() <= memory::MAX_UNCOUNTED_BYTES {
         compress(&plain)
     } else {
         let plain = plain.clone();
-        concurrency::blocking(move || compress(&plain)).await?
+        concurrency::run_blocking(move || compress(&plain)).await?
     };
-    let mut room = memory.room();
+    let mut room = memory.reservation();
     let body = match compressed {
         Ok(compressed) if room.resize(compressed.len()).is_ok() => {
             head.headers.remove(header::CONTENT_LENGTH);
             let gzip = HeaderValue::from_static("gzip");
             head.headers.insert(header::CONTENT_ENCODING, gzip);
-            room.hold(compressed)
+            room.attach(compressed)
         }
         Ok(_) | Err(_) => plain,
     };

@@ -5,6 +5,6 @@ pub(crate) mod caller;
 pub(crate) mod concurrency;
 pub(crate) mod forwarded;
 pub(crate) mod gzip;
-pub mod precondition;
+pub(crate) mod precondition;
 pub(crate) mod responses;
 pub(crate) mod staleness;

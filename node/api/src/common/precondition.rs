@@ -13,15 +13,15 @@ use http::{HeaderMap, HeaderValue, Method, header};
 
 /// A precondition failed. The response is 412 and nothing is changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Failed;
+pub struct PreconditionFailed;
 
 /// The outcome of a conditional read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Read {
+pub(crate) enum ReadOutcome {
     /// Send the record.
-    Whole,
+    Modified,
     /// Send 304, because the client's copy is current.
-    Unchanged,
+    NotModified,
 }
 
 /// Formats a record version as an `ETag`.
@@ -31,36 +31,39 @@ pub(crate) fn etag(version: Version) -> HeaderValue {
 }
 
 /// Returns whether the request has `If-Match` or `If-None-Match`.
-pub(crate) fn conditional(headers: &HeaderMap) -> bool {
+pub(crate) fn is_conditional(headers: &HeaderMap) -> bool {
     headers.contains_key(header::IF_MATCH) || headers.contains_key(header::IF_NONE_MATCH)
 }
 
 /// Evaluates the preconditions of a GET.
-pub(crate) fn read(headers: &HeaderMap, version: Version) -> Result<Read, Failed> {
-    match judge(&Method::GET, headers, version) {
-        Condition::Proceed => Ok(Read::Whole),
-        Condition::NotModified => Ok(Read::Unchanged),
-        Condition::Failed => Err(Failed),
+pub(crate) fn check_read(
+    headers: &HeaderMap,
+    version: Version,
+) -> Result<ReadOutcome, PreconditionFailed> {
+    match evaluate_conditions(&Method::GET, headers, version) {
+        Condition::Proceed => Ok(ReadOutcome::Modified),
+        Condition::NotModified => Ok(ReadOutcome::NotModified),
+        Condition::Failed => Err(PreconditionFailed),
     }
 }
 
 /// Evaluates the preconditions of a PATCH or DELETE.
-pub(crate) fn write(headers: &HeaderMap, version: Version) -> Result<(), Failed> {
-    match judge(&Method::PATCH, headers, version) {
+pub(crate) fn check_write(headers: &HeaderMap, version: Version) -> Result<(), PreconditionFailed> {
+    match evaluate_conditions(&Method::PATCH, headers, version) {
         Condition::Proceed => Ok(()),
-        Condition::NotModified | Condition::Failed => Err(Failed),
+        Condition::NotModified | Condition::Failed => Err(PreconditionFailed),
     }
 }
 
 /// Returns the registry handle for a write to an image's subresource (members, tags, data or actions). With `If-Match`,
 /// the handle writes only while the record is still at the version that the client knows. `If-None-Match` is ignored,
 /// because it would refer to the subresource, which has no `ETag`.
-pub(crate) fn hold(
+pub(crate) fn guarded_registry(
     registry: &Registry,
     headers: &HeaderMap,
     image: &Image,
-) -> Result<Registry, Failed> {
-    write_below(headers, image)?;
+) -> Result<Registry, PreconditionFailed> {
+    check_subresource_write(headers, image)?;
     Ok(match headers.get(header::IF_MATCH) {
         Some(tags) if tags != "*" => registry.while_at(image.id, image.version),
         Some(_) | None => registry.clone(),
@@ -69,15 +72,18 @@ pub(crate) fn hold(
 
 /// Checks `If-Match` for a write to an image's subresource without guarding the write itself. This is enough for a
 /// write during which nothing else changes the record.
-pub(crate) fn write_below(headers: &HeaderMap, image: &Image) -> Result<(), Failed> {
+pub(crate) fn check_subresource_write(
+    headers: &HeaderMap,
+    image: &Image,
+) -> Result<(), PreconditionFailed> {
     match conditional::if_match_holds(headers, Some(&quoted(image.version))) {
         true => Ok(()),
-        false => Err(Failed),
+        false => Err(PreconditionFailed),
     }
 }
 
-fn judge(method: &Method, headers: &HeaderMap, version: Version) -> Condition {
-    if !conditional(headers) {
+fn evaluate_conditions(method: &Method, headers: &HeaderMap, version: Version) -> Condition {
+    if !is_conditional(headers) {
         return Condition::Proceed;
     }
     conditional::evaluate(method, headers, Some(&quoted(version)))
@@ -87,8 +93,8 @@ fn quoted(version: Version) -> String {
     format!("\"{version}\"")
 }
 
-impl From<Failed> for ApiError {
-    fn from(_: Failed) -> Self {
+impl From<PreconditionFailed> for ApiError {
+    fn from(_: PreconditionFailed) -> Self {
         Self::record_changed()
     }
 }
@@ -127,8 +133,8 @@ mod tests {
             ("\"77\"", false),
         ] {
             let headers = headers(&[(header::IF_MATCH, value)]);
-            assert_eq!(write(&headers, 7).is_ok(), holds, "{value}");
-            assert_eq!(read(&headers, 7).is_ok(), holds, "{value}");
+            assert_eq!(check_write(&headers, 7).is_ok(), holds, "{value}");
+            assert_eq!(check_read(&headers, 7).is_ok(), holds, "{value}");
         }
     }
 
@@ -142,19 +148,19 @@ mod tests {
         ] {
             let headers = headers(&[(header::IF_NONE_MATCH, value)]);
             let expected = if matches {
-                Read::Unchanged
+                ReadOutcome::NotModified
             } else {
-                Read::Whole
+                ReadOutcome::Modified
             };
-            assert_eq!(read(&headers, 7), Ok(expected), "{value}");
-            assert_eq!(write(&headers, 7).is_err(), matches, "{value}");
+            assert_eq!(check_read(&headers, 7), Ok(expected), "{value}");
+            assert_eq!(check_write(&headers, 7).is_err(), matches, "{value}");
         }
     }
 
     #[test]
     fn tags_are_found_over_several_lines() {
         let both = headers(&[(header::IF_MATCH, "\"1\""), (header::IF_MATCH, "\"7\"")]);
-        assert_eq!(write(&both, 7), Ok(()));
+        assert_eq!(check_write(&both, 7), Ok(()));
     }
 
     #[test]
@@ -163,8 +169,8 @@ mod tests {
             (header::IF_MATCH, "\"8\""),
             (header::IF_NONE_MATCH, "\"7\""),
         ]);
-        assert_eq!(read(&both, 7), Err(Failed));
-        assert_eq!(read(&headers(&[]), 7), Ok(Read::Whole));
-        assert!(!conditional(&headers(&[])));
+        assert_eq!(check_read(&both, 7), Err(PreconditionFailed));
+        assert_eq!(check_read(&headers(&[]), 7), Ok(ReadOutcome::Modified));
+        assert!(!is_conditional(&headers(&[])));
     }
 }

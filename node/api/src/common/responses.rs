@@ -7,16 +7,19 @@ use axum::{
 use glimpse_http::error::ApiError;
 use http::{HeaderValue, StatusCode, header};
 
-use crate::memory::{self, Room};
+use crate::memory::{self, MemoryReservation};
 
 /// Builds a 200 response with a JSON body of any size. The body counts against the memory budget until it has been
 /// sent.
-pub(crate) fn large(mut room: Room, mut out: Vec<u8>) -> Result<Response, ApiError> {
-    if out.capacity() > memory::SMALL {
+pub(crate) fn budgeted_json(
+    mut room: MemoryReservation,
+    mut out: Vec<u8>,
+) -> Result<Response, ApiError> {
+    if out.capacity() > memory::MAX_UNCOUNTED_BYTES {
         out.shrink_to_fit();
     }
     room.resize(out.len())?;
-    Ok(json(room.hold(out)))
+    Ok(json(room.attach(out)))
 }
 
 /// Builds a 200 JSON response outside the memory budget. The body must be small or shared between responses.
@@ -35,7 +38,7 @@ pub(crate) fn no_content() -> Response {
 }
 
 /// Adds `Connection: close` to an error, because a connection with a partly read body cannot be reused.
-pub(crate) fn closing(mut error: ApiError) -> ApiError {
+pub(crate) fn with_connection_close(mut error: ApiError) -> ApiError {
     error
         .headers
         .push((header::CONNECTION, HeaderValue::from_static("close")));

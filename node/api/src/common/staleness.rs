@@ -19,7 +19,7 @@ pub(crate) struct Age(Option<Instant>);
 
 impl Age {
     /// Adds the `Age` header to the response if the request allowed a stale read.
-    pub(crate) fn told(self, mut response: Response) -> Response {
+    pub(crate) fn add_header(self, mut response: Response) -> Response {
         if let Self(Some(since)) = self {
             let seconds = since.elapsed().as_millis().div_ceil(1000);
             let seconds = u64::try_from(seconds).unwrap_or(u64::MAX);
@@ -32,7 +32,7 @@ impl Age {
 /// Returns a registry view that includes every write acknowledged by any node, or a slightly stale view if the request
 /// allows it.
 pub(crate) async fn read(app: &ApiState, headers: &HeaderMap) -> Result<(View, Age), ApiError> {
-    match allowed(headers, app.config.limits.max_staleness) {
+    match allowed_staleness(headers, app.config.limits.max_staleness) {
         None => Ok((app.registry.read().await?, Age::default())),
         Some(most) => read_within(&app.registry, most).await,
     }
@@ -49,7 +49,7 @@ pub(crate) async fn read_within(
 
 /// Returns the staleness that the request allows, capped at `most`. `max-stale` without a value would mean any age, and
 /// is ignored.
-pub(crate) fn allowed(headers: &HeaderMap, most: Duration) -> Option<Duration> {
+pub(crate) fn allowed_staleness(headers: &HeaderMap, most: Duration) -> Option<Duration> {
     let values = headers.get_all(header::CACHE_CONTROL).iter();
     let mut directives = values
         .filter_map(|value| value.to_str().ok())
@@ -81,7 +81,7 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(header::CACHE_CONTROL, value.parse().unwrap());
-            let within = |most| allowed(&headers, Duration::from_secs(most));
+            let within = |most| allowed_staleness(&headers, Duration::from_secs(most));
             assert_eq!(within(60), expected.map(Duration::from_secs), "{value}");
             assert_eq!(within(0), None);
         }

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 
 use axum::{body::Body, response::Response};
 use glimpse_config::{ApiConfig, Network};
-use glimpse_http::error::{ApiError, Form, preferred};
+use glimpse_http::error::{ApiError, ErrorFormat, preferred_format};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
 /// Headers that mark a request as having come through a proxy.
-const PROXIED: [&str; 5] = [
+const PROXY_HEADERS: [&str; 5] = [
     "x-forwarded",
     "x-forwarded-proto",
     "x-forwarded-host",
@@ -19,7 +19,7 @@ const PROXIED: [&str; 5] = [
 
 /// Responds to a health check with 200 in the format that `Accept` selects, or 204 for HEAD. Both become 503 while the
 /// configured marker files disable the node. Clients that the configuration excludes get 404.
-pub(crate) async fn answer(
+pub(crate) async fn handle_request(
     method: &Method,
     headers: &HeaderMap,
     client: Option<IpAddr>,
@@ -30,9 +30,9 @@ pub(crate) async fn answer(
     let meant = networks.is_empty()
         || client.is_some_and(|client| {
             let mut networks = networks.iter().filter_map(|text| Network::parse(text));
-            networks.any(|network| network.has(client))
+            networks.any(|network| network.contains(client))
         });
-    let proxied = || PROXIED.iter().any(|name| headers.contains_key(*name));
+    let proxied = || PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
     if !meant || config.healthcheck_ignore_proxied && proxied() {
         return Err(ApiError::new(
             StatusCode::NOT_FOUND,
@@ -40,7 +40,7 @@ pub(crate) async fn answer(
         ));
     }
     let unavailable = StatusCode::SERVICE_UNAVAILABLE;
-    let (reason, get, head) = match failing(config).await {
+    let (reason, get, head) = match failure_reason(config).await {
         Some(reason) => (reason, unavailable, unavailable),
         None => ("OK", StatusCode::OK, StatusCode::NO_CONTENT),
     };
@@ -51,19 +51,21 @@ pub(crate) async fn answer(
             Ok(response)
         }
         Method::GET => {
-            let (content_type, body) = match preferred(accept) {
-                Form::Json => (
+            let (content_type, body) = match preferred_format(accept) {
+                ErrorFormat::Json => (
                     "application/json",
                     format!("{{\"detailed\":false,\"reasons\":[\"{reason}\"]}}"),
                 ),
-                Form::Html if explicit_html(accept) => (
+                ErrorFormat::Html if explicit_html(accept) => (
                     "text/html; charset=UTF-8",
                     format!(
                         "<!DOCTYPE html>\n<html><head><title>Healthcheck Status</title></head>\n\
                          <body><h1>Result of 1 checks:</h1><p>{reason}</p></body></html>\n"
                     ),
                 ),
-                Form::Html | Form::Plain => ("text/plain; charset=UTF-8", reason.to_owned()),
+                ErrorFormat::Html | ErrorFormat::Plain => {
+                    ("text/plain; charset=UTF-8", reason.to_owned())
+                }
             };
             let mut response = Response::new(Body::from(body));
             *response.status_mut() = get;
@@ -78,7 +80,7 @@ pub(crate) async fn answer(
 
 /// Returns the reason if the configured marker files make the health check fail. As in Glance, a file that cannot be
 /// accessed counts as missing.
-async fn failing(config: &ApiConfig) -> Option<&'static str> {
+async fn failure_reason(config: &ApiConfig) -> Option<&'static str> {
     let exists = async |path| tokio::fs::try_exists(path).await.unwrap_or(false);
     if let Some(path) = &config.healthcheck_disable_file
         && exists(path).await
@@ -112,7 +114,7 @@ mod tests {
         if let Some(accept) = accept {
             headers.insert(header::ACCEPT, HeaderValue::from_static(accept));
         }
-        answer(&method, &headers, None, &ApiConfig::default()).await
+        handle_request(&method, &headers, None, &ApiConfig::default()).await
     }
 
     async fn body(accept: Option<&'static str>) -> String {

@@ -48,14 +48,14 @@ pub(crate) async fn usage(app: &ApiState, context: &Context) -> Result<Response,
 
 /// `GET /v2/info/stores`
 pub(crate) fn stores(app: &ApiState) -> Response {
-    answer(configured_stores(app).map(|store| brief(app, store)))
+    stores_response(configured_stores(app).map(|store| store_summary(app, store)))
 }
 
 /// `GET /v2/info/stores/detail`
 pub(crate) fn stores_detail(app: &ApiState, context: &Context) -> Result<Response, ApiError> {
     check_project(&app.policy, "stores_info_detail", context)?;
-    Ok(answer(configured_stores(app).map(|store| {
-        let mut shown = brief(app, store);
+    Ok(stores_response(configured_stores(app).map(|store| {
+        let mut shown = store_summary(app, store);
         shown.insert("type".into(), store.store.kind().into());
         shown.insert("weight".into(), store.weight.into());
         shown.insert("properties".into(), properties(app, store));
@@ -75,12 +75,12 @@ pub(crate) fn configured_stores(app: &ApiState) -> impl Iterator<Item = &NamedSt
     stores.into_iter()
 }
 
-fn answer(stores: impl Iterator<Item = Map<String, Value>>) -> Response {
+fn stores_response(stores: impl Iterator<Item = Map<String, Value>>) -> Response {
     let stores: Vec<Value> = stores.map(Value::Object).collect();
     responses::json(json!({ "stores": stores }).to_string())
 }
 
-fn brief(app: &ApiState, store: &NamedStore) -> Map<String, Value> {
+fn store_summary(app: &ApiState, store: &NamedStore) -> Map<String, Value> {
     let mut shown = Map::new();
     shown.insert("id".into(), store.name.as_str().into());
     if !store.description.is_empty() {

@@ -11,32 +11,32 @@ use crate::common::responses;
 const MEDIA_TYPE: &str = "application/vnd.openstack.images-";
 
 /// The API versions, newest first, with the feature that each requires. The first available one is reported as current.
-const VERSIONS: [(&str, Needs); 19] = [
-    ("v2.18", Needs::CacheApi),
-    ("v2.17", Needs::Nothing),
-    ("v2.16", Needs::CacheApi),
-    ("v2.15", Needs::Nothing),
-    ("v2.14", Needs::CacheApi),
-    ("v2.13", Needs::Nothing),
-    ("v2.12", Needs::Nothing),
-    ("v2.11", Needs::Nothing),
-    ("v2.10", Needs::Nothing),
-    ("v2.9", Needs::Nothing),
-    ("v2.8", Needs::Nothing),
-    ("v2.7", Needs::Nothing),
-    ("v2.6", Needs::Nothing),
-    ("v2.5", Needs::Nothing),
-    ("v2.4", Needs::Nothing),
-    ("v2.3", Needs::Nothing),
-    ("v2.2", Needs::Nothing),
-    ("v2.1", Needs::Nothing),
-    ("v2.0", Needs::Nothing),
+const VERSIONS: [(&str, RequiredFeature); 19] = [
+    ("v2.18", RequiredFeature::CacheApi),
+    ("v2.17", RequiredFeature::Nothing),
+    ("v2.16", RequiredFeature::CacheApi),
+    ("v2.15", RequiredFeature::Nothing),
+    ("v2.14", RequiredFeature::CacheApi),
+    ("v2.13", RequiredFeature::Nothing),
+    ("v2.12", RequiredFeature::Nothing),
+    ("v2.11", RequiredFeature::Nothing),
+    ("v2.10", RequiredFeature::Nothing),
+    ("v2.9", RequiredFeature::Nothing),
+    ("v2.8", RequiredFeature::Nothing),
+    ("v2.7", RequiredFeature::Nothing),
+    ("v2.6", RequiredFeature::Nothing),
+    ("v2.5", RequiredFeature::Nothing),
+    ("v2.4", RequiredFeature::Nothing),
+    ("v2.3", RequiredFeature::Nothing),
+    ("v2.2", RequiredFeature::Nothing),
+    ("v2.1", RequiredFeature::Nothing),
+    ("v2.0", RequiredFeature::Nothing),
 ];
 
 /// The feature that must be enabled for a version to be listed and accepted. Versions that require multi-store support
 /// in Glance (2.8, 2.10 to 2.13) require nothing here, because stores are always named, even if there is only one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Needs {
+enum RequiredFeature {
     Nothing,
     /// Requires `cache.api`, the counterpart of Glance's `image_cache_dir`.
     CacheApi,
@@ -44,13 +44,13 @@ enum Needs {
 
 /// The enabled features that decide which API versions a node offers.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Offer {
+pub(crate) struct OfferedVersions {
     cache_api: bool,
 }
 
-impl Offer {
+impl OfferedVersions {
     /// Reads the enabled features from the configuration.
-    pub(crate) const fn of(config: &Config) -> Self {
+    pub(crate) const fn from_config(config: &Config) -> Self {
         Self {
             cache_api: config.cache.api,
         }
@@ -58,8 +58,8 @@ impl Offer {
 
     fn versions(self) -> impl Iterator<Item = &'static str> {
         let offered = move |needs| match needs {
-            Needs::Nothing => true,
-            Needs::CacheApi => self.cache_api,
+            RequiredFeature::Nothing => true,
+            RequiredFeature::CacheApi => self.cache_api,
         };
         VERSIONS
             .into_iter()
@@ -67,14 +67,14 @@ impl Offer {
     }
 
     /// Returns whether `version` is `v2` or an offered version.
-    fn knows(self, version: &str) -> bool {
+    fn supports(self, version: &str) -> bool {
         version == "v2" || self.versions().any(|listed| listed == version)
     }
 }
 
 /// The result of version negotiation, before any resource is looked up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Asked<'p> {
+pub(crate) enum Negotiated<'p> {
     /// Respond with the version document: 200 for `/versions`, and otherwise 300.
     Versions(StatusCode),
     /// The path is `/v2` without a trailing slash. Redirect to `/v2/` with 302.
@@ -84,35 +84,39 @@ pub(crate) enum Asked<'p> {
 }
 
 /// Takes the API version from `Accept` if it names one, and otherwise from the start of the decoded path.
-pub(crate) fn negotiate<'p>(path: &'p str, headers: &HeaderMap, offer: Offer) -> Asked<'p> {
+pub(crate) fn negotiate<'p>(
+    path: &'p str,
+    headers: &HeaderMap,
+    offer: OfferedVersions,
+) -> Negotiated<'p> {
     let trimmed = path.trim_start_matches('/');
     let (first, rest) = match trimmed.split_once('/') {
         Some((first, rest)) => (first, Some(rest)),
         None => (trimmed, None),
     };
     if first == "versions" {
-        return Asked::Versions(StatusCode::OK);
+        return Negotiated::Versions(StatusCode::OK);
     }
     let by_accept = headers
         .get(header::ACCEPT)
         .and_then(|value| value.to_str().ok())
         .and_then(|accept| accept.strip_prefix(MEDIA_TYPE));
     if let Some(version) = by_accept {
-        return if offer.knows(version) {
-            Asked::Resource(path.strip_prefix('/').unwrap_or(path))
+        return if offer.supports(version) {
+            Negotiated::Resource(path.strip_prefix('/').unwrap_or(path))
         } else {
-            Asked::Versions(StatusCode::MULTIPLE_CHOICES)
+            Negotiated::Versions(StatusCode::MULTIPLE_CHOICES)
         };
     }
-    match (offer.knows(first), rest) {
-        (false, _) => Asked::Versions(StatusCode::MULTIPLE_CHOICES),
-        (true, None) => Asked::Root,
-        (true, Some(rest)) => Asked::Resource(rest),
+    match (offer.supports(first), rest) {
+        (false, _) => Negotiated::Versions(StatusCode::MULTIPLE_CHOICES),
+        (true, None) => Negotiated::Root,
+        (true, Some(rest)) => Negotiated::Resource(rest),
     }
 }
 
 /// Builds the version discovery response, with links based on `base`.
-pub(crate) fn document(status: StatusCode, base: &str, offer: Offer) -> Response {
+pub(crate) fn document(status: StatusCode, base: &str, offer: OfferedVersions) -> Response {
     let href = format!("{base}/v2/");
     let row = |(at, id): (usize, &str)| {
         serde_json::json!({
@@ -134,10 +138,10 @@ mod tests {
 
     use super::*;
 
-    const ALL: Offer = Offer { cache_api: true };
-    const PLAIN: Offer = Offer { cache_api: false };
+    const ALL: OfferedVersions = OfferedVersions { cache_api: true };
+    const PLAIN: OfferedVersions = OfferedVersions { cache_api: false };
 
-    fn asked(path: &str) -> Asked<'_> {
+    fn negotiate_path(path: &str) -> Negotiated<'_> {
         negotiate(path, &HeaderMap::new(), PLAIN)
     }
 
@@ -145,13 +149,22 @@ mod tests {
     fn every_version_leads_to_the_same_resource() {
         for version in PLAIN.versions() {
             let path = format!("/{version}/images/x");
-            assert_eq!(asked(&path), Asked::Resource("images/x"));
+            assert_eq!(negotiate_path(&path), Negotiated::Resource("images/x"));
         }
-        assert_eq!(asked("/v2/images/x"), Asked::Resource("images/x"));
-        assert_eq!(asked("//v2/images/"), Asked::Resource("images/"));
-        assert_eq!(asked("/v2//images"), Asked::Resource("/images"));
-        assert_eq!(asked("/v2/"), Asked::Resource(""));
-        assert_eq!(asked("/v2"), Asked::Root);
+        assert_eq!(
+            negotiate_path("/v2/images/x"),
+            Negotiated::Resource("images/x")
+        );
+        assert_eq!(
+            negotiate_path("//v2/images/"),
+            Negotiated::Resource("images/")
+        );
+        assert_eq!(
+            negotiate_path("/v2//images"),
+            Negotiated::Resource("/images")
+        );
+        assert_eq!(negotiate_path("/v2/"), Negotiated::Resource(""));
+        assert_eq!(negotiate_path("/v2"), Negotiated::Root);
     }
 
     #[test]
@@ -175,13 +188,19 @@ mod tests {
             "/images",
         ] {
             assert_eq!(
-                asked(path),
-                Asked::Versions(StatusCode::MULTIPLE_CHOICES),
+                negotiate_path(path),
+                Negotiated::Versions(StatusCode::MULTIPLE_CHOICES),
                 "{path}"
             );
         }
-        assert_eq!(asked("/versions"), Asked::Versions(StatusCode::OK));
-        assert_eq!(asked("/versions/"), Asked::Versions(StatusCode::OK));
+        assert_eq!(
+            negotiate_path("/versions"),
+            Negotiated::Versions(StatusCode::OK)
+        );
+        assert_eq!(
+            negotiate_path("/versions/"),
+            Negotiated::Versions(StatusCode::OK)
+        );
     }
 
     #[test]
@@ -197,7 +216,7 @@ mod tests {
                 &headers("application/vnd.openstack.images-v2.1"),
                 ALL
             ),
-            Asked::Resource("images")
+            Negotiated::Resource("images")
         );
         assert_eq!(
             negotiate(
@@ -205,11 +224,11 @@ mod tests {
                 &headers("application/vnd.openstack.images-v9"),
                 ALL
             ),
-            Asked::Versions(StatusCode::MULTIPLE_CHOICES)
+            Negotiated::Versions(StatusCode::MULTIPLE_CHOICES)
         );
         assert_eq!(
             negotiate("/v2/images", &headers("application/json"), ALL),
-            Asked::Resource("images")
+            Negotiated::Resource("images")
         );
     }
 

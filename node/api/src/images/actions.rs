@@ -21,7 +21,7 @@ pub(crate) async fn deactivate(
     id: &str,
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
-    set(app, context, id, headers, "deactivate", Status::Deactivated).await
+    set_active(app, context, id, headers, "deactivate", Status::Deactivated).await
 }
 
 /// Reactivates an image. Also returns 204 if it is already active.
@@ -31,7 +31,7 @@ pub(crate) async fn reactivate(
     id: &str,
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
-    set(app, context, id, headers, "reactivate", Status::Active).await
+    set_active(app, context, id, headers, "reactivate", Status::Active).await
 }
 
 /// Restores a deleted image whose data is still retained. Non-admins get 404.
@@ -49,7 +49,7 @@ pub(crate) async fn restore(
     }
 }
 
-async fn set(
+async fn set_active(
     app: &ApiState,
     context: &Context,
     id: &str,
@@ -67,7 +67,7 @@ async fn set(
             image.status.as_str()
         )));
     }
-    precondition::hold(&app.registry, headers, &image)?
+    precondition::guarded_registry(&app.registry, headers, &image)?
         .set_status(image.id, to)
         .await
         .map_err(|error| ApiError::moving(error, StatusCode::FORBIDDEN))?;

@@ -35,15 +35,16 @@ pub(crate) async fn list(
     }
     let (view, limit) = (app.registry.read().await?, limit.min(limits.api_limit_max));
     let page = view.pending_delete_images_from(first, Timestamp(u64::MAX), limit)?;
-    let mut answer = json!({"images": Value::from_iter(page.iter().map(|it| shown(app, it)))});
+    let mut answer =
+        json!({"images": Value::from_iter(page.iter().map(|it| render_deleted(app, it)))});
     if let Some(last) = page.last().filter(|_| page.len() == limit) {
         let marker = last.row.saturating_add(1);
         answer["next"] = format!("/v2/deleted_images?limit={limit}&marker={marker}").into();
     }
-    responses::large(app.memory.room(), answer.to_string().into_bytes())
+    responses::budgeted_json(app.memory.reservation(), answer.to_string().into_bytes())
 }
 
-fn shown(app: &ApiState, image: &Image) -> Value {
+fn render_deleted(app: &ApiState, image: &Image) -> Value {
     let kept_until = image
         .updated_at
         .plus(app.config.workers.reaper.keep_deleted);

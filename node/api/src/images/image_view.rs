@@ -16,14 +16,14 @@ use glimpse_registry::{
 use crate::{authorize, state::ApiState};
 
 /// Internal properties that are never shown to clients.
-const HIDDEN: [&str; 2] = [glimpse_registry::task::STAGE_HOST, "os_glance_hash_op_host"];
+const HIDDEN_PROPERTIES: [&str; 2] = [glimpse_registry::task::STAGE_HOST, "os_glance_hash_op_host"];
 
 /// Initial buffer capacity for a typical image record.
-pub(crate) const USUAL_BYTES: usize = 1024;
+pub(crate) const TYPICAL_JSON_BYTES: usize = 1024;
 
 /// Returns an upper bound on the bytes that [`write()`] appends for an image with these attributes, assuming locations
 /// of typical size.
-pub(crate) fn most_bytes(attributes: &Attributes) -> usize {
+pub(crate) fn max_json_bytes(attributes: &Attributes) -> usize {
     /// Allowance for the fields that have their own limits (names, tags, hashes, locations) and for JSON punctuation.
     const REST: usize = 16 << 10;
     /// Worst-case expansion of one byte: a control character is escaped like `\u0001`.
@@ -48,62 +48,64 @@ pub(crate) fn write(out: &mut Vec<u8>, app: &ApiState, context: &Context, image:
     out.extend_from_slice(b"{\"id\":\"");
     out.extend_from_slice(id);
     out.extend_from_slice(b"\",\"name\":");
-    optional(out, attributes.name.as_deref());
+    write_optional_string(out, attributes.name.as_deref());
     out.extend_from_slice(b",\"status\":\"");
     out.extend_from_slice(image.status.as_str().as_bytes());
     out.extend_from_slice(b"\",\"visibility\":\"");
     out.extend_from_slice(attributes.visibility.as_str().as_bytes());
     out.extend_from_slice(b"\",\"protected\":");
-    boolean(out, attributes.protected);
+    write_bool(out, attributes.protected);
     out.extend_from_slice(b",\"os_hidden\":");
-    boolean(out, attributes.os_hidden);
+    write_bool(out, attributes.os_hidden);
     out.extend_from_slice(b",\"owner\":");
-    optional(out, attributes.owner.as_deref());
+    write_optional_string(out, attributes.owner.as_deref());
     out.extend_from_slice(b",\"disk_format\":");
-    optional(out, attributes.disk_format.as_deref());
+    write_optional_string(out, attributes.disk_format.as_deref());
     out.extend_from_slice(b",\"container_format\":");
-    optional(out, attributes.container_format.as_deref());
+    write_optional_string(out, attributes.container_format.as_deref());
     out.extend_from_slice(b",\"min_disk\":");
-    number(out, u64::from(attributes.min_disk));
+    write_number(out, u64::from(attributes.min_disk));
     out.extend_from_slice(b",\"min_ram\":");
-    number(out, u64::from(attributes.min_ram));
+    write_number(out, u64::from(attributes.min_ram));
     out.extend_from_slice(b",\"size\":");
-    optional_number(out, image.size);
+    write_optional_number(out, image.size);
     out.extend_from_slice(b",\"virtual_size\":");
-    optional_number(out, image.virtual_size);
+    write_optional_number(out, image.virtual_size);
     out.extend_from_slice(b",\"checksum\":");
-    optional(out, image.checksum.as_deref());
+    write_optional_string(out, image.checksum.as_deref());
     out.extend_from_slice(b",\"os_hash_algo\":");
-    optional(out, image.os_hash_algo.as_deref());
+    write_optional_string(out, image.os_hash_algo.as_deref());
     out.extend_from_slice(b",\"os_hash_value\":");
-    optional(out, image.os_hash_value.as_deref());
+    write_optional_string(out, image.os_hash_value.as_deref());
     out.extend_from_slice(b",\"created_at\":\"");
     timestamp::write(out, image.created_at);
     out.extend_from_slice(b"\",\"updated_at\":\"");
     timestamp::write(out, image.updated_at);
     out.extend_from_slice(b"\",\"tags\":[");
-    separated(out, &attributes.tags, |out, tag| string(out, tag));
+    write_separated(out, &attributes.tags, |out, tag| write_string(out, tag));
     out.extend_from_slice(b"],\"self\":\"/v2/images/");
     out.extend_from_slice(id);
     out.extend_from_slice(b"\",\"file\":\"/v2/images/");
     out.extend_from_slice(id);
     out.extend_from_slice(b"/file\",\"schema\":\"/v2/schemas/image\"");
     for (name, value) in &attributes.properties {
-        if HIDDEN.contains(&name.as_str()) || !app.policy.may(Action::Read, name, context) {
+        if HIDDEN_PROPERTIES.contains(&name.as_str())
+            || !app.policy.may(Action::Read, name, context)
+        {
             continue;
         }
         out.push(b',');
-        string(out, name);
+        write_string(out, name);
         out.push(b':');
-        optional(out, value.as_deref());
+        write_optional_string(out, value.as_deref());
     }
     if let Some(import) = &image.import {
-        imports(out, context, image, import);
+        write_import_properties(out, context, image, import);
     }
     if image.is_lost() && is_owner(context, image) {
-        loss(out, image);
+        write_data_error(out, image);
     }
-    locations(out, app, context, image);
+    write_locations(out, app, context, image);
     out.push(b'}');
 }
 
@@ -115,19 +117,19 @@ fn is_owner(context: &Context, image: &Image) -> bool {
 
 /// Appends `os_glance_data_error`, which explains why an active image cannot be downloaded. The image is otherwise
 /// unchanged, because a copy may still be restored.
-fn loss(out: &mut Vec<u8>, image: &Image) {
+fn write_data_error(out: &mut Vec<u8>, image: &Image) {
     out.extend_from_slice(b",\"os_glance_data_error\":\"No sound copy of the data is left: ");
-    separated(out, &image.locations, |out, location| {
-        inner(out, location.defect().unwrap_or_default());
-        inner(out, " in store ");
-        inner(out, &location.store);
+    write_separated(out, &image.locations, |out, location| {
+        write_escaped(out, location.defect().unwrap_or_default());
+        write_escaped(out, " in store ");
+        write_escaped(out, &location.store);
     });
     out.push(b'"');
 }
 
 /// Appends the import properties. Everyone sees the progress and the task holding the lock, but only the owner and
 /// admins see why the last import failed.
-fn imports(out: &mut Vec<u8>, context: &Context, image: &Image, import: &Import) {
+fn write_import_properties(out: &mut Vec<u8>, context: &Context, image: &Image, import: &Import) {
     if let Some(progress) = &import.progress {
         for (name, stores) in [
             ("os_glance_importing_to_stores", &progress.importing),
@@ -136,13 +138,13 @@ fn imports(out: &mut Vec<u8>, context: &Context, image: &Image, import: &Import)
             out.extend_from_slice(b",\"");
             out.extend_from_slice(name.as_bytes());
             out.extend_from_slice(b"\":\"");
-            separated(out, stores, |out, store| inner(out, store));
+            write_separated(out, stores, |out, store| write_escaped(out, store));
             out.push(b'"');
         }
     }
     if let Some(task) = import.task {
         out.extend_from_slice(b",\"os_glance_import_task\":");
-        string(out, &task.to_string());
+        write_string(out, &task.to_string());
     }
     if let Some(failure) = &import.failure
         && is_owner(context, image)
@@ -150,13 +152,13 @@ fn imports(out: &mut Vec<u8>, context: &Context, image: &Image, import: &Import)
         out.extend_from_slice(b",\"");
         out.extend_from_slice(LAST_IMPORT_ERROR.as_bytes());
         out.extend_from_slice(b"\":");
-        string(out, failure);
+        write_string(out, failure);
     }
 }
 
 /// Appends `stores`, `direct_url` and `locations` if the caller may see them. Only admins see the locations of a
 /// deactivated image.
-fn locations(out: &mut Vec<u8>, app: &ApiState, context: &Context, image: &Image) {
+fn write_locations(out: &mut Vec<u8>, app: &ApiState, context: &Context, image: &Image) {
     let withheld = image.status == Status::Deactivated && !context.is_admin;
     let sorted;
     let locations: &[Location] = if withheld {
@@ -167,13 +169,13 @@ fn locations(out: &mut Vec<u8>, app: &ApiState, context: &Context, image: &Image
     {
         &image.locations
     } else {
-        sorted = by_weight(app, image.locations.clone());
+        sorted = sort_by_weight(app, image.locations.clone());
         &sorted
     };
     if !locations.is_empty() {
         out.extend_from_slice(b",\"stores\":\"");
-        separated(out, locations, |out, location| {
-            inner(out, &location.store);
+        write_separated(out, locations, |out, location| {
+            write_escaped(out, &location.store);
         });
         out.push(b'"');
     }
@@ -181,23 +183,23 @@ fn locations(out: &mut Vec<u8>, app: &ApiState, context: &Context, image: &Image
     if !api.show_image_direct_url && !api.show_multiple_locations {
         return;
     }
-    let may_see = authorize::sees_locations(&app.policy, context, image);
+    let may_see = authorize::may_see_locations(&app.policy, context, image);
     let locations = if may_see { locations } else { &[] };
     if api.show_image_direct_url
         && let Some(best) = locations.first()
     {
         out.extend_from_slice(b",\"direct_url\":");
-        string(out, &without_credentials(&best.url));
+        write_string(out, &without_credentials(&best.url));
     }
     if api.show_multiple_locations {
         out.extend_from_slice(b",\"locations\":[");
-        separated(out, locations, location);
+        write_separated(out, locations, write_location);
         out.push(b']');
     }
 }
 
 /// Sorts locations as clients see them: highest store weight first, equal weights in stored order.
-pub(crate) fn by_weight(app: &ApiState, mut locations: Vec<Location>) -> Vec<Location> {
+pub(crate) fn sort_by_weight(app: &ApiState, mut locations: Vec<Location>) -> Vec<Location> {
     locations.sort_by_key(|location| rank(app, location));
     locations
 }
@@ -209,26 +211,26 @@ fn rank(app: &ApiState, location: &Location) -> Reverse<i64> {
 }
 
 /// Appends `{"url":..., "metadata":{...}}`.
-pub(crate) fn location(out: &mut Vec<u8>, location: &Location) {
+pub(crate) fn write_location(out: &mut Vec<u8>, location: &Location) {
     out.extend_from_slice(b"{\"url\":");
-    string(out, &without_credentials(&location.url));
+    write_string(out, &without_credentials(&location.url));
     out.extend_from_slice(b",\"metadata\":{\"store\":");
-    string(out, &location.store);
+    write_string(out, &location.store);
     for (name, value) in location
         .metadata
         .iter()
         .filter(|(name, _)| *name != "store" && !is_internal(name))
     {
         out.push(b',');
-        string(out, name);
+        write_string(out, name);
         out.push(b':');
-        string(out, value);
+        write_string(out, value);
     }
     out.extend_from_slice(b"}}");
 }
 
 /// Appends the items with commas between them.
-pub(crate) fn separated<T>(
+pub(crate) fn write_separated<T>(
     out: &mut Vec<u8>,
     items: impl IntoIterator<Item = T>,
     mut write: impl FnMut(&mut Vec<u8>, T),
@@ -242,14 +244,14 @@ pub(crate) fn separated<T>(
 }
 
 /// Appends a JSON string.
-pub(crate) fn string(out: &mut Vec<u8>, text: &str) {
+pub(crate) fn write_string(out: &mut Vec<u8>, text: &str) {
     out.push(b'"');
-    inner(out, text);
+    write_escaped(out, text);
     out.push(b'"');
 }
 
 /// Appends `text` with JSON escaping but without the surrounding quotes (RFC 8259 7).
-fn inner(out: &mut Vec<u8>, text: &str) {
+fn write_escaped(out: &mut Vec<u8>, text: &str) {
     const HEX: &[u8; 16] = b"0123456789abcdef";
     if !text
         .bytes()
@@ -276,26 +278,26 @@ fn inner(out: &mut Vec<u8>, text: &str) {
     }
 }
 
-fn optional(out: &mut Vec<u8>, text: Option<&str>) {
+fn write_optional_string(out: &mut Vec<u8>, text: Option<&str>) {
     match text {
-        Some(text) => string(out, text),
+        Some(text) => write_string(out, text),
         None => out.extend_from_slice(b"null"),
     }
 }
 
-fn boolean(out: &mut Vec<u8>, value: bool) {
+fn write_bool(out: &mut Vec<u8>, value: bool) {
     out.extend_from_slice(if value { b"true" } else { b"false" });
 }
 
-fn number(out: &mut Vec<u8>, value: u64) {
+fn write_number(out: &mut Vec<u8>, value: u64) {
     use std::io::Write;
     // Writing to a `Vec` cannot fail.
     let _ = write!(out, "{value}");
 }
 
-fn optional_number(out: &mut Vec<u8>, value: Option<u64>) {
+fn write_optional_number(out: &mut Vec<u8>, value: Option<u64>) {
     match value {
-        Some(value) => number(out, value),
+        Some(value) => write_number(out, value),
         None => out.extend_from_slice(b"null"),
     }
 }
@@ -310,7 +312,7 @@ mod tests {
         #[test]
         fn strings_read_back_as_they_were(text in any::<String>()) {
             let mut out = Vec::new();
-            string(&mut out, &text);
+            write_string(&mut out, &text);
             let read: String = serde_json::from_slice(&out).unwrap();
             prop_assert_eq!(read, text);
         }
@@ -319,7 +321,7 @@ mod tests {
     #[test]
     fn control_characters_are_escaped() {
         let mut out = Vec::new();
-        string(&mut out, "a\"\\\n\r\t\u{1}\u{1f}é");
+        write_string(&mut out, "a\"\\\n\r\t\u{1}\u{1f}é");
         assert_eq!(
             String::from_utf8(out).unwrap(),
             "\"a\\\"\\\\\\n\\r\\t\\u0001\\u001fé\""
@@ -332,7 +334,7 @@ mod tests {
         let metadata = [("store", "other"), ("k", "v")]
             .map(|(k, v)| (k.to_owned(), v.to_owned()))
             .into();
-        location(
+        write_location(
             &mut out,
             &Location {
                 url: "file:///x".into(),
@@ -356,7 +358,7 @@ mod tests {
                 metadata: [].into(),
             };
             let mut out = Vec::new();
-            location(&mut out, &old);
+            write_location(&mut out, &old);
             let shown: serde_json::Value = serde_json::from_slice(&out).unwrap();
             assert_eq!(shown["url"], format!("{scheme}://host/a/b"));
         }

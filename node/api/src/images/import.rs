@@ -8,7 +8,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use glimpse_auth::{Context, signatures};
-use glimpse_data::{imports::Caller, stores::projects::entrust};
+use glimpse_data::{imports::Caller, stores::projects::ensure_trust};
 use glimpse_http::error::ApiError;
 use glimpse_registry::{
     Error as RegistryError,
@@ -29,19 +29,19 @@ use crate::{
 
 /// Maximum size in bytes of a string in an import request. It leaves room for URLs that contain a signature and a
 /// token.
-pub(crate) const TEXT: usize = 16 << 10;
+pub(crate) const MAX_STRING_BYTES: usize = 16 << 10;
 /// Maximum number of store names in an import request.
-const STORES: usize = 256;
+const MAX_STORES: usize = 256;
 
 /// A parsed import request.
-pub(crate) struct Asked {
+pub(crate) struct ImportRequest {
     source: Source,
     /// The `stores` list of the request body, if given.
     stores: Option<Vec<String>>,
     all_stores: bool,
     must_succeed: bool,
     /// The request as it is shown in the task's input.
-    shown: Value,
+    task_input: Value,
 }
 
 /// `POST .../import`
@@ -63,30 +63,31 @@ pub(crate) async fn start(
     };
     authorize::check(&app.policy, rule, context, &image)?;
     check_lock(app, &image)?;
-    let Some(stores) = targets(app, &image, &asked, &headers)? else {
+    let Some(stores) = target_stores(app, &image, &asked, &headers)? else {
         return Ok(accepted());
     };
-    if let Some(host) = stage_host::of(app, &image, &headers) {
-        precondition::write(&headers, image.version)?;
+    if let Some(host) = stage_host::find_stage_host(app, &image, &headers) {
+        precondition::check_write(&headers, image.version)?;
         let request = (Method::POST, "/import");
-        return stage_host::ask(app, (host, &image), request, &headers, Some(&body)).await;
+        return stage_host::forward_request(app, (host, &image), request, &headers, Some(&body))
+            .await;
     }
     if let Source::Web { uri } = &asked.source {
         check_uri(app, uri).await?;
     }
     let input = json!({
         "image_id": image.id.to_string(),
-        "import_req": asked.shown,
+        "import_req": asked.task_input,
         "backend": stores,
     });
-    let making = Making {
+    let making = ImportTaskSpec {
         kind: TaskKind::ApiImageImport,
         input,
         source: asked.source,
         stores,
         must_succeed: asked.must_succeed,
     };
-    begin(app, context, &image, making, &headers).await?;
+    create_task(app, context, &image, making, &headers).await?;
     Ok(accepted())
 }
 
@@ -122,7 +123,7 @@ pub(crate) async fn check_uri(app: &ApiState, uri: &str) -> Result<(), ApiError>
 }
 
 /// The parameters of a new import task.
-pub(crate) struct Making {
+pub(crate) struct ImportTaskSpec {
     /// The task type shown to clients.
     pub(crate) kind: TaskKind,
     /// The task input shown to clients.
@@ -136,11 +137,11 @@ pub(crate) struct Making {
 }
 
 /// Creates an import task and wakes the job runner.
-pub(crate) async fn begin(
+pub(crate) async fn create_task(
     app: &ApiState,
     context: &Context,
     image: &Image,
-    making: Making,
+    making: ImportTaskSpec,
     headers: &HeaderMap,
 ) -> Result<Task, ApiError> {
     let config = &app.config.import;
@@ -150,10 +151,10 @@ pub(crate) async fn begin(
         // As in Glance, adding a location does not verify signatures.
         true => None,
         false => {
-            signatures::of_image(image, &app.key_manager, glimpse_auth::token(headers)).await?
+            signatures::from_image(image, &app.key_manager, glimpse_auth::token(headers)).await?
         }
     };
-    entrust(app, context, headers, image, &making.stores).await;
+    ensure_trust(app, context, headers, image, &making.stores).await;
     let task = NewTask {
         kind: making.kind,
         owner: context.project_id.clone(),
@@ -178,7 +179,7 @@ pub(crate) async fn begin(
         },
     };
     let id = TaskId::from_random(rand::random());
-    let held = precondition::hold(&app.registry, headers, image)?;
+    let held = precondition::guarded_registry(&app.registry, headers, image)?;
     let region = matches!(task.plan.origin(), Source::Region { .. });
     let allowed = app.allowed(image.attributes.owner.as_deref()).await?;
     let most = u64::try_from(config.max_jobs).unwrap_or(u64::MAX);
@@ -211,7 +212,7 @@ pub(crate) async fn begin(
 }
 
 /// Parses an import request. Unknown keys are ignored and not stored.
-fn parse(app: &ApiState, body: &Value) -> Result<Asked, ApiError> {
+fn parse(app: &ApiState, body: &Value) -> Result<ImportRequest, ApiError> {
     let bad = |text: &str| Err(ApiError::bad_request(text));
     let Some(method) = body.get("method") else {
         return bad("Import request requires a 'method' field.");
@@ -228,7 +229,7 @@ fn parse(app: &ApiState, body: &Value) -> Result<Asked, ApiError> {
             },
             None => return bad("'uri' needs to be set for web-download import method"),
         },
-        Some("glance-download") => region(method)?,
+        Some("glance-download") => parse_region_source(method)?,
         _ => {
             let name = name
                 .as_str()
@@ -249,7 +250,7 @@ fn parse(app: &ApiState, body: &Value) -> Result<Asked, ApiError> {
     let all_stores = flag("all_stores", false)?;
     let stores = match body.get("stores") {
         None => None,
-        Some(stores) => Some(names(stores)?),
+        Some(stores) => Some(parse_store_names(stores)?),
     };
     let mut shown = Map::new();
     for key in ["method", "stores", "all_stores", "all_stores_must_succeed"] {
@@ -261,18 +262,18 @@ fn parse(app: &ApiState, body: &Value) -> Result<Asked, ApiError> {
         };
         shown.insert(key.to_owned(), value);
     }
-    Ok(Asked {
+    Ok(ImportRequest {
         source,
         stores,
         all_stores,
         must_succeed,
-        shown: Value::Object(shown),
+        task_input: Value::Object(shown),
     })
 }
 
 /// Parses the source of a `glance-download` import, an image in another region. It does not check that the image
 /// exists.
-fn region(method: &Value) -> Result<Source, ApiError> {
+fn parse_region_source(method: &Value) -> Result<Source, ApiError> {
     let text = |key: &str| method.get(key).and_then(Value::as_str);
     let needed = |key: &str| {
         text(key).ok_or_else(|| {
@@ -298,14 +299,14 @@ fn region(method: &Value) -> Result<Source, ApiError> {
 }
 
 /// Parses a non-empty list of store names, dropping duplicates.
-fn names(value: &Value) -> Result<Vec<String>, ApiError> {
+fn parse_store_names(value: &Value) -> Result<Vec<String>, ApiError> {
     let bad = || ApiError::bad_request("'stores' must be a list of names of stores");
     let mut names: Vec<String> = Vec::new();
-    let asked = value.as_array().filter(|names| names.len() <= STORES);
+    let asked = value.as_array().filter(|names| names.len() <= MAX_STORES);
     for name in asked.ok_or_else(bad)? {
         let name = name
             .as_str()
-            .filter(|name| name.len() <= TEXT)
+            .filter(|name| name.len() <= MAX_STRING_BYTES)
             .ok_or_else(bad)?;
         if !names.iter().any(|known| known == name) {
             names.push(name.to_owned());
@@ -330,12 +331,12 @@ fn known_keys(method: &Value) -> Result<Value, ApiError> {
     for key in KEYS {
         match method.get(key) {
             None => {}
-            Some(Value::String(text)) if text.len() <= TEXT => {
+            Some(Value::String(text)) if text.len() <= MAX_STRING_BYTES => {
                 known.insert(key.to_owned(), text.as_str().into());
             }
             Some(_) => {
                 return Err(ApiError::bad_request(format!(
-                    "'{key}' must be a text of {TEXT} bytes at most"
+                    "'{key}' must be a text of {MAX_STRING_BYTES} bytes at most"
                 )));
             }
         }
@@ -400,10 +401,10 @@ fn check_lock(app: &ApiState, image: &Image) -> Result<(), ApiError> {
 }
 
 /// Returns the stores to import into, or `None` if there is nothing to do.
-fn targets(
+fn target_stores(
     app: &ApiState,
     image: &Image,
-    asked: &Asked,
+    asked: &ImportRequest,
     headers: &HeaderMap,
 ) -> Result<Option<Vec<String>>, ApiError> {
     let header = headers

@@ -15,16 +15,16 @@ use glimpse_store::Located;
 use crate::state::ApiState;
 
 /// Length of an image ID in characters. The names of an image's segments start with its ID.
-const ID: usize = 36;
+const IMAGE_ID_LENGTH: usize = 36;
 
 /// A caller that is adding locations to an image, together with the image as it was before the request.
 #[derive(Clone, Copy)]
-pub(crate) struct Namer<'a> {
+pub(crate) struct LocationAuthorizer<'a> {
     context: &'a Context,
     image: &'a Image,
 }
 
-impl<'a> Namer<'a> {
+impl<'a> LocationAuthorizer<'a> {
     pub(crate) fn new(context: &'a Context, image: &'a Image) -> Self {
         Self { context, image }
     }
@@ -41,7 +41,7 @@ impl<'a> Namer<'a> {
 
     /// Finds a store that accepts the URL from this caller, and returns it with the URL in its stored form. If `named`
     /// is set, only that store is considered. Otherwise healthy stores are preferred, and then the highest weight.
-    pub(crate) fn find<'b>(
+    pub(crate) fn find_store<'b>(
         self,
         app: &'b ApiState,
         url: &str,
@@ -52,7 +52,7 @@ impl<'a> Namer<'a> {
         let fit = fit.filter_map(|store| {
             let Located { url, name } = store.store.locate(url)?;
             let refusal =
-                name.map(|name| self.refusal(&app.registry.read_local(), &store.name, &name));
+                name.map(|name| self.denial_reason(&app.registry.read_local(), &store.name, &name));
             if let Some(cause) = refusal.transpose().ok()?.flatten() {
                 tracing::info!(store = store.name, url, cause, "a location is refused");
                 return None;
@@ -65,9 +65,14 @@ impl<'a> Namer<'a> {
     }
 
     /// Returns the reason why the caller may not use this store object as a location, or `None` if it may.
-    fn refusal(self, view: &View, store: &str, name: &str) -> Result<Option<&'static str>, Error> {
+    fn denial_reason(
+        self,
+        view: &View,
+        store: &str,
+        name: &str,
+    ) -> Result<Option<&'static str>, Error> {
         let Self { context, image } = self;
-        let other = name.get(..ID).and_then(|id| id.parse().ok());
+        let other = name.get(..IMAGE_ID_LENGTH).and_then(|id| id.parse().ok());
         Ok(if !context.is_admin && !self.is_service() {
             Some("the caller is neither an admin nor a service")
         } else if let Some(other) = other.filter(|other| *other != image.id)
@@ -87,16 +92,22 @@ impl<'a> Namer<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use glimpse_data::testing::{Fixture, person};
+    use glimpse_data::testing::{Fixture, user_context};
 
     #[tokio::test]
     async fn no_object_is_named_while_its_delete_is_queued() {
-        let (rig, admin) = (Fixture::open(), person("p", &["admin"], true));
+        let (rig, admin) = (Fixture::open(), user_context("p", &["admin"], true));
         let (id, registry) = (rig.image().await, &rig.services.registry);
         rig.locate(id, &[("ceph", "rbd://x")]).await;
         rig.locate(id, &[("web", "http://host/x")]).await;
         let image = rig.record(id);
-        let refusal = || Namer::new(&admin, &image).refusal(&registry.read_local(), "ceph", "x");
+        let refusal = || {
+            LocationAuthorizer::new(&admin, &image).denial_reason(
+                &registry.read_local(),
+                "ceph",
+                "x",
+            )
+        };
         assert!(refusal().unwrap().unwrap().contains("being deleted"));
         let queued = registry.read_local().pending_deletes(0, 1).unwrap();
         registry

@@ -17,14 +17,14 @@ use glimpse_registry::{command::ImageData, copies::is_internal, image::Location,
 use http::StatusCode;
 use serde_json::{Map, Value};
 
-use crate::{images::location_access::Namer, state::ApiState};
+use crate::{images::location_access::LocationAuthorizer, state::ApiState};
 
 /// The reason a location change is rejected. The messages never contain a URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadLocation {
     /// The value does not match the schema.
     #[error("Provided object does not match schema 'image': locations: {0}")]
-    Form(&'static str),
+    Malformed(&'static str),
     /// No store accepts the URL, it may not be fetched, or its data is missing or of the wrong size.
     #[error("Invalid location")]
     Invalid,
@@ -36,7 +36,7 @@ pub enum BadLocation {
     Duplicate,
     /// A replacement list has different URLs from the current list.
     #[error("Original locations is not empty: only their metadata can be replaced.")]
-    NotTheSame,
+    UrlsDiffer,
     /// `api.show_multiple_locations` is off.
     #[error("It's not allowed to change locations if locations are invisible.")]
     Hidden,
@@ -64,7 +64,7 @@ pub enum BadLocation {
 
 /// A location as submitted by a client.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Wanted {
+pub(crate) struct RequestedLocation {
     url: String,
     metadata: BTreeMap<String, String>,
     /// Whichever of `checksum`, `os_hash_algo` and `os_hash_value` the client supplied.
@@ -75,36 +75,42 @@ pub(crate) struct Wanted {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum LocationChange {
     /// Inserts a location at an index, or appends it if the index is `None`.
-    Add(Option<usize>, Wanted),
+    Add(Option<usize>, RequestedLocation),
     /// Replaces the whole list.
-    Replace(Vec<Wanted>),
+    Replace(Vec<RequestedLocation>),
     /// Removes the location at an index, or the last one if the index is `None`.
     Remove(Option<usize>),
 }
 
 impl LocationChange {
     /// Parses an `add` at `position`, or a `replace` if there is no position.
-    pub(crate) fn write(position: Option<&str>, value: &Value) -> Result<Self, BadLocation> {
+    pub(crate) fn parse_write(position: Option<&str>, value: &Value) -> Result<Self, BadLocation> {
         if let Some(position) = position {
-            return Ok(Self::Add(index(position)?, Wanted::parse(value)?));
+            return Ok(Self::Add(
+                index(position)?,
+                RequestedLocation::parse(value)?,
+            ));
         }
         let values = value
             .as_array()
-            .ok_or(BadLocation::Form("must be an array"))?;
+            .ok_or(BadLocation::Malformed("must be an array"))?;
         if values.is_empty() {
             return Err(BadLocation::Empty);
         }
-        let wanted = values.iter().map(Wanted::parse).collect::<Result<_, _>>()?;
+        let wanted = values
+            .iter()
+            .map(RequestedLocation::parse)
+            .collect::<Result<_, _>>()?;
         Ok(Self::Replace(wanted))
     }
 
     /// Parses a `remove` at `position`.
-    pub(crate) fn remove(position: Option<&str>) -> Result<Self, BadLocation> {
+    pub(crate) fn parse_remove(position: Option<&str>) -> Result<Self, BadLocation> {
         Ok(Self::Remove(index(position.unwrap_or_default())?))
     }
 
     /// Returns the number of locations after this change, given that there are `now` before it.
-    pub(crate) fn count(&self, now: usize) -> usize {
+    pub(crate) fn count_after(&self, now: usize) -> usize {
         match self {
             Self::Add(..) => now.saturating_add(1),
             Self::Replace(wanted) => wanted.len(),
@@ -132,25 +138,25 @@ fn index(position: &str) -> Result<Option<usize>, BadLocation> {
     }
 }
 
-impl Wanted {
+impl RequestedLocation {
     fn parse(value: &Value) -> Result<Self, BadLocation> {
-        let form = |what| BadLocation::Form(what);
+        let form = |what| BadLocation::Malformed(what);
         let members = value.as_object().ok_or(form("each must be an object"))?;
         let url = members.get("url").and_then(Value::as_str);
         let url = url.ok_or(form("'url' must be a string"))?;
-        if url.chars().count() > 255 || attribute::narrow(url).is_err() {
+        if url.chars().count() > 255 || attribute::reject_4_byte_chars(url).is_err() {
             return Err(form("'url' is too long or has characters above U+FFFF"));
         }
         let metadata = members.get("metadata").and_then(Value::as_object);
         let metadata = metadata.ok_or(form("'metadata' must be an object"))?;
-        let metadata = texts(metadata).ok_or(form("values of 'metadata' must be strings"))?;
+        let metadata = string_map(metadata).ok_or(form("values of 'metadata' must be strings"))?;
         let validation = match members.get("validation_data") {
             None => BTreeMap::new(),
             Some(value) => {
                 let known = |key: &String| {
                     matches!(key.as_str(), "checksum" | "os_hash_algo" | "os_hash_value")
                 };
-                let data = value.as_object().and_then(texts);
+                let data = value.as_object().and_then(string_map);
                 let data = data.ok_or(form("'validation_data' must be an object of strings"))?;
                 if !data.keys().all(known)
                     || !data.contains_key("os_hash_algo")
@@ -171,12 +177,12 @@ impl Wanted {
     }
 }
 
-fn texts(members: &Map<String, Value>) -> Option<BTreeMap<String, String>> {
+fn string_map(members: &Map<String, Value>) -> Option<BTreeMap<String, String>> {
     let text = |(key, value): (&String, &Value)| {
-        attribute::narrow(key).ok()?;
+        attribute::reject_4_byte_chars(key).ok()?;
         let value = value
             .as_str()
-            .filter(|text| attribute::narrow(text).is_ok())?;
+            .filter(|text| attribute::reject_4_byte_chars(text).is_ok())?;
         Some((key.clone(), value.to_owned()))
     };
     members.iter().map(text).collect()
@@ -185,16 +191,16 @@ fn texts(members: &Map<String, Value>) -> Option<BTreeMap<String, String>> {
 /// Applies the location changes of one request. It remembers the size of each URL, so that a retry does not query it
 /// again.
 #[derive(Default)]
-pub(crate) struct Placement {
+pub(crate) struct LocationPatcher {
     sizes: BTreeMap<String, u64>,
 }
 
-impl Placement {
+impl LocationPatcher {
     /// Applies one location change to the metadata of an image's data.
     pub(crate) async fn apply(
         &mut self,
         app: &ApiState,
-        namer: Namer<'_>,
+        namer: LocationAuthorizer<'_>,
         change: &LocationChange,
         data: &mut ImageData,
     ) -> Result<(), BadLocation> {
@@ -229,21 +235,21 @@ impl Placement {
                     .map_err(|_| BadLocation::InUse)?;
             }
             LocationChange::Add(at, wanted) => {
-                validate(data, std::slice::from_ref(wanted), algorithm)?;
-                let location = self.admit(app, namer, wanted, data).await?;
+                apply_validation_data(data, std::slice::from_ref(wanted), algorithm)?;
+                let location = self.validate_new(app, namer, wanted, data).await?;
                 let end = data.locations.len();
                 data.locations
                     .insert(at.map_or(end, |at| at.min(end)), location);
             }
             LocationChange::Replace(wanted) => {
-                validate(data, wanted, algorithm)?;
+                apply_validation_data(data, wanted, algorithm)?;
                 if data.locations.is_empty() {
                     for wanted in wanted {
-                        let location = self.admit(app, namer, wanted, data).await?;
+                        let location = self.validate_new(app, namer, wanted, data).await?;
                         data.locations.push(location);
                     }
                 } else {
-                    data.locations = restated(&data.locations, wanted)?;
+                    data.locations = replace_metadata(&data.locations, wanted)?;
                 }
             }
         }
@@ -252,14 +258,14 @@ impl Placement {
     }
 
     /// Validates a new location. It must not be a duplicate or in use, and its data must match the image's size.
-    async fn admit(
+    async fn validate_new(
         &mut self,
         app: &ApiState,
-        namer: Namer<'_>,
-        wanted: &Wanted,
+        namer: LocationAuthorizer<'_>,
+        wanted: &RequestedLocation,
         data: &mut ImageData,
     ) -> Result<Location, BadLocation> {
-        let found = namer.find(app, &wanted.url, wanted.metadata.get("store"));
+        let found = namer.find_store(app, &wanted.url, wanted.metadata.get("store"));
         let url = found.as_ref().map_or(&wanted.url, |(_, url)| url);
         if data.locations.iter().any(|location| location.url == *url) {
             return Err(BadLocation::Duplicate);
@@ -301,16 +307,19 @@ impl Placement {
 
 /// Builds a replacement list that may change only the order and metadata of the locations. A URL matches with or
 /// without its credentials, and each location keeps its store.
-fn restated(before: &[Location], wanted: &[Wanted]) -> Result<Vec<Location>, BadLocation> {
+fn replace_metadata(
+    before: &[Location],
+    wanted: &[RequestedLocation],
+) -> Result<Vec<Location>, BadLocation> {
     let new: BTreeSet<&str> = wanted.iter().map(|wanted| wanted.url.as_str()).collect();
     if new.len() != wanted.len() {
         return Err(BadLocation::Duplicate);
     }
     if wanted.len() != before.len() {
-        return Err(BadLocation::NotTheSame);
+        return Err(BadLocation::UrlsDiffer);
     }
     let mut left = Vec::from_iter(before);
-    let restate = |wanted: &Wanted| {
+    let restate = |wanted: &RequestedLocation| {
         let is_it =
             |at: &&Location| at.url == wanted.url || without_credentials(&at.url) == wanted.url;
         let location = left.swap_remove(left.iter().position(is_it)?);
@@ -325,14 +334,14 @@ fn restated(before: &[Location], wanted: &[Wanted]) -> Result<Vec<Location>, Bad
         })
     };
     let all: Option<_> = wanted.iter().map(restate).collect();
-    all.ok_or(BadLocation::NotTheSame)
+    all.ok_or(BadLocation::UrlsDiffer)
 }
 
 /// Applies the hashes in `validation_data`. Values equal to the image's are always accepted, but new ones only while
 /// the image is queued.
-fn validate(
+fn apply_validation_data(
     data: &mut ImageData,
-    wanted: &[Wanted],
+    wanted: &[RequestedLocation],
     algorithm: Algorithm,
 ) -> Result<(), BadLocation> {
     let bad = |text: String| Err(BadLocation::Validation(text));
@@ -388,11 +397,11 @@ fn validate(
 impl From<BadLocation> for ApiError {
     fn from(bad: BadLocation) -> Self {
         let status = match &bad {
-            BadLocation::Form(_)
+            BadLocation::Malformed(_)
             | BadLocation::Invalid
             | BadLocation::Position
             | BadLocation::Duplicate
-            | BadLocation::NotTheSame => StatusCode::BAD_REQUEST,
+            | BadLocation::UrlsDiffer => StatusCode::BAD_REQUEST,
             BadLocation::Hidden | BadLocation::Empty | BadLocation::Last => StatusCode::FORBIDDEN,
             BadLocation::InUse | BadLocation::Status { .. } | BadLocation::Validation(_) => {
                 StatusCode::CONFLICT

@@ -24,9 +24,9 @@ use crate::{
     common::{body, precondition, responses},
     images::{
         self,
-        image_view::{self, separated},
+        image_view::{self, write_separated},
         import,
-        location_access::Namer,
+        location_access::LocationAuthorizer,
         location_patch::BadLocation,
     },
     state::ApiState,
@@ -41,16 +41,16 @@ pub(crate) async fn list(
     let image = authorize::find_current(app, context, id).await?;
     authorize::check(&app.policy, "fetch_image_location", context, &image)?;
     let withheld = image.status == Status::Deactivated && !context.is_admin;
-    let locations = image_view::by_weight(app, image.locations.clone());
+    let locations = image_view::sort_by_weight(app, image.locations.clone());
     let mut out = Vec::with_capacity(256);
     out.push(b'[');
-    separated(
+    write_separated(
         &mut out,
         locations.iter().filter(|_| !withheld),
-        image_view::location,
+        image_view::write_location,
     );
     out.push(b']');
-    responses::large(app.memory.room(), out)
+    responses::budgeted_json(app.memory.reservation(), out)
 }
 
 /// `POST /v2/images/{id}/locations`: creates a task that adds the location (see `jobs/locate.rs`).
@@ -64,7 +64,8 @@ pub(crate) async fn add(
     let (Value::Object(members), _room) = body::json(request, app).await? else {
         return Err(ApiError::bad_request("A location must be a JSON object."));
     };
-    let New { url, hash } = New::parse(&members).map_err(ApiError::bad_request)?;
+    let AddLocationRequest { url, hash } =
+        AddLocationRequest::parse(&members).map_err(ApiError::bad_request)?;
     let image = authorize::find_current(app, context, id).await?;
     if image.status != Status::Queued {
         return Err(ApiError::conflict(format!(
@@ -73,8 +74,8 @@ pub(crate) async fn add(
         )));
     }
     authorize::check(&app.policy, "add_image_location", context, &image)?;
-    let namer = Namer::new(context, &image);
-    let found = namer.find(app, &url, None);
+    let namer = LocationAuthorizer::new(context, &image);
+    let found = namer.find_store(app, &url, None);
     if !namer.is_service() && found.is_none() {
         return Err(ApiError::forbidden(
             "http store must be enabled to use location API by normal user.",
@@ -85,7 +86,7 @@ pub(crate) async fn add(
         return Err(BadLocation::InUse.into());
     }
     attribute::check_locations(0, 1, &app.config.limits)?;
-    external::filter(app, store, &url)
+    external::check_outbound_filter(app, store, &url)
         .await
         .map_err(|refused| ApiError {
             cause: refused.to_string(),
@@ -101,38 +102,38 @@ pub(crate) async fn add(
         metadata: [("store".to_owned(), store.name.clone())].into(),
         store: store.name.clone(),
     };
-    let making = import::Making {
+    let making = import::ImportTaskSpec {
         kind: TaskKind::LocationImport,
         input,
         source: Source::Location { location, hash },
         stores: Vec::new(),
         must_succeed: true,
     };
-    import::begin(app, context, &image, making, &headers).await?;
+    import::create_task(app, context, &image, making, &headers).await?;
     Ok(import::accepted())
 }
 
 /// A location to add.
-struct New {
+struct AddLocationRequest {
     url: String,
     /// The expected hash, as algorithm name and hex digest.
     hash: Option<(String, String)>,
 }
 
-impl New {
+impl AddLocationRequest {
     /// Parses and validates the request body.
     fn parse(members: &Map<String, Value>) -> Result<Self, String> {
         let url = members.get("url").and_then(Value::as_str);
         let url = url.ok_or("A location needs a 'url', a string.")?;
         Ok(Self {
             url: url.to_owned(),
-            hash: hash(members)?,
+            hash: parse_validation_data(members)?,
         })
     }
 }
 
 /// Parses `validation_data`, which must have both `os_hash_algo` and `os_hash_value` or neither.
-fn hash(members: &Map<String, Value>) -> Result<Option<(String, String)>, String> {
+fn parse_validation_data(members: &Map<String, Value>) -> Result<Option<(String, String)>, String> {
     let data = match members.get("validation_data") {
         None => return Ok(None),
         Some(Value::Object(data)) => data,
@@ -180,11 +181,11 @@ pub(crate) async fn remove_from_store(
             "The selected store {store} is not available on this node."
         )));
     }
-    for _ in 0..images::ATTEMPTS {
+    for _ in 0..images::MAX_ATTEMPTS {
         let image = authorize::find_current(app, context, id).await?;
         authorize::check(&app.policy, "get_image_location", context, &image)?;
         authorize::check(&app.policy, "delete_image_location", context, &image)?;
-        precondition::hold(&app.registry, headers, &image)?;
+        precondition::guarded_registry(&app.registry, headers, &image)?;
         if image.status != Status::Active {
             return Err(ApiError::conflict(
                 "It's not allowed to remove image data from store if image status is not 'active'",
@@ -223,7 +224,7 @@ pub(crate) async fn remove_from_store(
             Err(error) => return Err(error.into()),
         }
     }
-    Err(images::contended())
+    Err(images::contention_error())
 }
 
 #[cfg(test)]
@@ -234,7 +235,7 @@ mod tests {
 
     #[test]
     fn a_location_has_a_url_and_both_hash_fields_or_none() {
-        let check = |body: Value| New::parse(body.as_object().unwrap()).is_ok();
+        let check = |body: Value| AddLocationRequest::parse(body.as_object().unwrap()).is_ok();
         let md5 = "d41d8cd98f00b204e9800998ecf8427e";
         assert!(check(json!({"url": "http://x/y"})));
         assert!(check(json!({"url": "x", "validation_data": {}})));

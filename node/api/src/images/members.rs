@@ -18,12 +18,12 @@ use serde_json::Value;
 use crate::{
     authorize,
     common::{body, precondition, responses},
-    images::image_view::{separated, string},
+    images::image_view::{write_separated, write_string},
     state::ApiState,
 };
 
 /// Maximum length of a member's project ID, in characters.
-const MEMBER_LENGTH: usize = 255;
+const MAX_MEMBER_LENGTH: usize = 255;
 
 /// `GET .../members`
 pub(crate) async fn list(
@@ -33,17 +33,17 @@ pub(crate) async fn list(
 ) -> Result<Response, ApiError> {
     let view = app.registry.read().await?;
     let image = authorize::find(&view, context, id)?;
-    shared(app, context, &image)?;
+    check_shared(app, context, &image)?;
     authorize::check(&app.policy, "get_members", context, &image)?;
     let members = view.members(image.id)?;
     let mut out = Vec::with_capacity(64 + members.len() * 256);
     out.extend_from_slice(b"{\"members\":[");
     let visible = members
         .iter()
-        .filter(|member| sees(app, context, &image, &member.member_id));
-    separated(&mut out, visible, write);
+        .filter(|member| may_see_member(app, context, &image, &member.member_id));
+    write_separated(&mut out, visible, write);
     out.extend_from_slice(b"],\"schema\":\"/v2/schemas/members\"}");
-    responses::large(app.memory.room(), out)
+    responses::budgeted_json(app.memory.reservation(), out)
 }
 
 /// `POST .../members`
@@ -54,7 +54,7 @@ pub(crate) async fn create(
     request: Request<Body>,
 ) -> Result<Response, ApiError> {
     let headers = request.headers().clone();
-    let member = text(
+    let member = read_string_field(
         app,
         request,
         "member",
@@ -64,17 +64,17 @@ pub(crate) async fn create(
     if member.is_empty() {
         return Err(ApiError::bad_request("Member can't be empty"));
     }
-    if member.chars().count() > MEMBER_LENGTH {
+    if member.chars().count() > MAX_MEMBER_LENGTH {
         return Err(ApiError::bad_request(format!(
-            "Member can't be longer than {MEMBER_LENGTH} characters"
+            "Member can't be longer than {MAX_MEMBER_LENGTH} characters"
         )));
     }
-    attribute::narrow(&member)?;
+    attribute::reject_4_byte_chars(&member)?;
     let image = authorize::find_current(app, context, id).await?;
-    shared(app, context, &image)?;
+    check_shared(app, context, &image)?;
     authorize::check(&app.policy, "add_member", context, &image)?;
     let quota = app.config.limits.image_member_quota;
-    let added = precondition::hold(&app.registry, &headers, &image)?
+    let added = precondition::guarded_registry(&app.registry, &headers, &image)?
         .add_member(image.id, member.clone(), quota)
         .await;
     match added {
@@ -99,7 +99,7 @@ pub(crate) async fn show(
 ) -> Result<Response, ApiError> {
     let view = app.registry.read().await?;
     let image = authorize::find(&view, context, id)?;
-    shared(app, context, &image)
+    check_shared(app, context, &image)
         .and_then(|()| look_up(app, context, &view, &image, member))
         .map(|found| render(&found))
         .map_err(|error| match error.status {
@@ -117,21 +117,21 @@ pub(crate) async fn update(
     request: Request<Body>,
 ) -> Result<Response, ApiError> {
     let headers = request.headers().clone();
-    let status = text(
+    let status = read_string_field(
         app,
         request,
         "status",
         "Expected a status in the form: {\"status\": \"status\"}",
     )
     .await?;
-    let image = existing(app, context, id, member).await?;
+    let image = find_with_member(app, context, id, member).await?;
     authorize::check_member(&app.policy, "modify_member", context, &image, member)?;
     let status = MemberStatus::parse(&status).ok_or_else(|| {
         ApiError::bad_request(
             "Incorrect request: Status must be \"pending\", \"accepted\" or \"rejected\".",
         )
     })?;
-    let updated = precondition::hold(&app.registry, &headers, &image)?
+    let updated = precondition::guarded_registry(&app.registry, &headers, &image)?
         .set_member_status(image.id, member.to_owned(), status)
         .await?;
     Ok(render(&updated))
@@ -145,16 +145,16 @@ pub(crate) async fn delete(
     member: &str,
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
-    let image = existing(app, context, id, member).await?;
+    let image = find_with_member(app, context, id, member).await?;
     authorize::check_member(&app.policy, "delete_member", context, &image, member)?;
-    precondition::hold(&app.registry, headers, &image)?
+    precondition::guarded_registry(&app.registry, headers, &image)?
         .remove_member(image.id, member.to_owned())
         .await?;
     Ok(responses::no_content())
 }
 
 /// Looks up a shared image and checks that it has this member and that the caller may see the member.
-async fn existing(
+async fn find_with_member(
     app: &ApiState,
     context: &Context,
     id: &str,
@@ -162,7 +162,7 @@ async fn existing(
 ) -> Result<Arc<Image>, ApiError> {
     let view = app.registry.read().await?;
     let image = authorize::find(&view, context, id)?;
-    shared(app, context, &image)?;
+    check_shared(app, context, &image)?;
     // Like Glance, return 403 before looking up the member, so that the response does not reveal whether it exists.
     authorize::check(&app.policy, "get_member", context, &image)?;
     look_up(app, context, &view, &image, member)?;
@@ -176,7 +176,7 @@ fn look_up(
     image: &Image,
     member: &str,
 ) -> Result<Member, ApiError> {
-    let found = if sees(app, context, image, member) {
+    let found = if may_see_member(app, context, image, member) {
         view.member(image.id, member)?
     } else {
         None
@@ -191,7 +191,7 @@ fn look_up(
 
 /// Whether the caller sees a member. The owner and admins see all members, and any other project
 /// only itself. As in Glance, `get_member` can narrow this but not widen it.
-fn sees(app: &ApiState, context: &Context, image: &Image, member: &str) -> bool {
+fn may_see_member(app: &ApiState, context: &Context, image: &Image, member: &str) -> bool {
     let is_involved = context.project_id.as_deref().is_some_and(|project| {
         project == member || image.attributes.owner.as_deref() == Some(project)
     });
@@ -201,7 +201,7 @@ fn sees(app: &ApiState, context: &Context, image: &Image, member: &str) -> bool 
 
 /// Fails with 403 unless the image is shared. `get_image` is checked first, so that the error reveals nothing about an
 /// image that the caller may not see.
-fn shared(app: &ApiState, context: &Context, image: &Image) -> Result<(), ApiError> {
+fn check_shared(app: &ApiState, context: &Context, image: &Image) -> Result<(), ApiError> {
     authorize::check(&app.policy, "get_image", context, image)?;
     if image.attributes.visibility == Visibility::Shared {
         Ok(())
@@ -211,7 +211,7 @@ fn shared(app: &ApiState, context: &Context, image: &Image) -> Result<(), ApiErr
 }
 
 /// Reads a JSON object from the request body and returns its string field `name`.
-async fn text(
+async fn read_string_field(
     app: &ApiState,
     request: Request<Body>,
     name: &str,
@@ -235,7 +235,7 @@ fn render(member: &Member) -> Response {
 
 fn write(out: &mut Vec<u8>, member: &Member) {
     out.extend_from_slice(b"{\"member_id\":");
-    string(out, &member.member_id);
+    write_string(out, &member.member_id);
     out.extend_from_slice(b",\"image_id\":\"");
     out.extend_from_slice(member.image_id.to_string().as_bytes());
     out.extend_from_slice(b"\",\"status\":\"");

@@ -2,7 +2,7 @@
 
 use glimpse_config::Limits;
 use glimpse_protocol::{
-    attribute::{self, Invalid},
+    attribute::{self, AttributeError},
     image_format::ImageFormatConfig,
 };
 use glimpse_registry::image::{Attributes, ImageId, Visibility};
@@ -25,16 +25,17 @@ pub(crate) fn parse(
     project: Option<&str>,
     formats: &ImageFormatConfig,
     limits: &Limits,
-) -> Result<NewImage, Invalid> {
+) -> Result<NewImage, AttributeError> {
     for name in body.keys().filter(|name| *name != "id") {
-        if let Err(refusal @ (Invalid::ReadOnly(_) | Invalid::Reserved(_))) = attribute::kind(name)
+        if let Err(refusal @ (AttributeError::ReadOnly(_) | AttributeError::Reserved(_))) =
+            attribute::kind(name)
         {
             return Err(refusal);
         }
     }
     let mut required = formats.properties.required().iter();
     if let Some(name) = required.find(|name| !body.contains_key(*name)) {
-        return Err(Invalid::schema(name, "is required"));
+        return Err(AttributeError::schema(name, "is required"));
     }
     let mut attributes = Attributes {
         owner: project.map(str::to_owned),
@@ -236,7 +237,7 @@ mod tests {
         after.properties.insert("p".into(), Some("123456".into()));
         assert!(matches!(
             check(&after),
-            Err(Invalid::Length { limit: 5, .. })
+            Err(AttributeError::Length { limit: 5, .. })
         ));
         after.properties.insert("p".into(), Some("1".into()));
         assert!(check(&after).is_ok());

@@ -3,7 +3,7 @@
 
 use glimpse_http::error::ApiError;
 use glimpse_protocol::{
-    attribute::{self, Invalid, Kind},
+    attribute::{self, AttributeError, AttributeKind},
     image_format::ImageFormatConfig,
 };
 use glimpse_registry::{image::Attributes, status::Status};
@@ -30,7 +30,7 @@ pub enum BadPatch {
     Location(#[from] BadLocation),
     /// An operation violates the rules for its attribute.
     #[error(transparent)]
-    Invalid(#[from] Invalid),
+    Invalid(#[from] AttributeError),
 }
 
 fn malformed(message: impl Into<String>) -> BadPatch {
@@ -127,11 +127,11 @@ pub(crate) fn parse(
     let mut trial = attribute::defaults();
     operations
         .into_iter()
-        .map(|operation| parse_one(media, operation, &mut trial, formats))
+        .map(|operation| parse_operation(media, operation, &mut trial, formats))
         .collect()
 }
 
-fn parse_one(
+fn parse_operation(
     media: MediaType,
     operation: Value,
     trial: &mut Attributes,
@@ -180,7 +180,7 @@ fn parse_one(
     let pointer = pointer
         .as_str()
         .ok_or_else(|| malformed("The path of an operation must be a string."))?;
-    let path = decode(pointer)?;
+    let path = decode_pointer(pointer)?;
     let (name, position) = match (path.as_slice(), kind) {
         ([root], Operation::Replace) if root == "locations" => (root.clone(), None),
         ([root, at], Operation::Add | Operation::Remove) if root == "locations" => {
@@ -196,7 +196,7 @@ fn parse_one(
     };
     let change = match kind {
         Operation::Remove if name == "locations" => {
-            Change::Locations(LocationChange::remove(position)?)
+            Change::Locations(LocationChange::parse_remove(position)?)
         }
         Operation::Remove => Change::Remove { name },
         Operation::Add | Operation::Replace => {
@@ -204,7 +204,7 @@ fn parse_one(
                 .remove("value")
                 .ok_or_else(|| malformed("The operation requires a member named \"value\"."))?;
             if name == "locations" {
-                Change::Locations(LocationChange::write(position, &value)?)
+                Change::Locations(LocationChange::parse_write(position, &value)?)
             } else if kind == Operation::Add {
                 let fresh = media == MediaType::V20;
                 Change::Add { name, value, fresh }
@@ -223,7 +223,7 @@ fn parse_one(
 }
 
 /// Splits a JSON pointer into unescaped tokens. Whitespace around a token is trimmed, and empty tokens are rejected.
-fn decode(pointer: &str) -> Result<Vec<String>, BadPatch> {
+fn decode_pointer(pointer: &str) -> Result<Vec<String>, BadPatch> {
     let Some(path) = pointer.strip_prefix('/') else {
         return Err(malformed(format!(
             "Pointer `{pointer:.64}` does not start with \"/\"."
@@ -267,14 +267,16 @@ pub(crate) fn apply(
     formats: &ImageFormatConfig,
 ) -> Result<(), BadPatch> {
     let name = change.name();
-    let base = attribute::kind(name)? == Kind::Base;
+    let base = attribute::kind(name)? == AttributeKind::Base;
     let present = base || attributes.properties.contains_key(name);
     match change {
-        Change::Remove { .. } if base => Err(Invalid::NotRemovable(name.to_owned()).into()),
+        Change::Remove { .. } if base => Err(AttributeError::NotRemovable(name.to_owned()).into()),
         Change::Remove { .. } | Change::Replace { .. } if !present => {
-            Err(Invalid::Absent(name.to_owned()).into())
+            Err(AttributeError::Absent(name.to_owned()).into())
         }
-        Change::Add { fresh: true, .. } if present => Err(Invalid::Present(name.to_owned()).into()),
+        Change::Add { fresh: true, .. } if present => {
+            Err(AttributeError::Present(name.to_owned()).into())
+        }
         Change::Remove { .. } => {
             attributes.properties.remove(name);
             Ok(())
@@ -289,7 +291,7 @@ pub(crate) fn apply(
                 _ => None,
             };
             if format.is_some_and(|known| !status.takes_format(known.is_some())) {
-                return Err(Invalid::FormatsFrozen(name.to_owned()).into());
+                return Err(AttributeError::FormatsFrozen(name.to_owned()).into());
             }
             Ok(attribute::set(attributes, name, value, formats)?)
         }

@@ -5,7 +5,7 @@ use glimpse_auth::{
     Context,
     policy::{Policy, protection::Action},
 };
-use glimpse_protocol::attribute::Invalid;
+use glimpse_protocol::attribute::AttributeError;
 use glimpse_registry::{image::Attributes, query::Filter};
 
 use crate::images::patch::Change;
@@ -18,11 +18,11 @@ pub(crate) fn check_create<'n>(
     policy: &Policy,
     context: &Context,
     names: impl IntoIterator<Item = &'n String>,
-) -> Result<(), Invalid> {
+) -> Result<(), AttributeError> {
     let mut names = names.into_iter();
     match names.find(|name| !policy.may(Action::Create, name, context)) {
         None => Ok(()),
-        Some(name) => Err(Invalid::Reserved(name.clone())),
+        Some(name) => Err(AttributeError::Reserved(name.clone())),
     }
 }
 
@@ -36,11 +36,12 @@ pub(crate) fn check_change(
     context: &Context,
     attributes: &Attributes,
     change: &Change,
-) -> Result<(), Invalid> {
+) -> Result<(), AttributeError> {
     let name = change.name();
     // Protections apply only to custom properties, never to base attributes.
     if !policy.rules().protects()
-        || glimpse_protocol::attribute::kind(name) != Ok(glimpse_protocol::attribute::Kind::Custom)
+        || glimpse_protocol::attribute::kind(name)
+            != Ok(glimpse_protocol::attribute::AttributeKind::Custom)
     {
         return Ok(());
     }
@@ -48,7 +49,7 @@ pub(crate) fn check_change(
     let there = attributes.properties.contains_key(name);
     let allowed = match change {
         Change::Remove { .. } | Change::Replace { .. } if there && !may(Action::Read) => {
-            return Err(Invalid::Absent(name.to_owned()));
+            return Err(AttributeError::Absent(name.to_owned()));
         }
         // A missing property is reported when the change is applied.
         Change::Remove { .. } | Change::Replace { .. } if !there => true,
@@ -59,13 +60,13 @@ pub(crate) fn check_change(
     };
     match allowed {
         true => Ok(()),
-        false => Err(Invalid::Reserved(name.to_owned())),
+        false => Err(AttributeError::Reserved(name.to_owned())),
     }
 }
 
 /// Makes filters on properties that the caller may not read match nothing, so that the results do not reveal their
 /// values.
-pub(crate) fn blind(policy: &Policy, context: &Context, filters: &mut [Filter]) {
+pub(crate) fn mask_unreadable_filters(policy: &Policy, context: &Context, filters: &mut [Filter]) {
     for filter in filters {
         if let Filter::Property(name, _) = filter
             && !policy.may(Action::Read, name, context)

@@ -5,7 +5,7 @@ use axum::{
     body::Body,
     response::{IntoResponse as _, Response},
 };
-use glimpse_auth::keystone::transport::{Reach, Transport};
+use glimpse_auth::keystone::transport::{Transport, TransportSettings};
 use glimpse_http::error::ApiError;
 use glimpse_registry::{image::Image, status::Status, task::STAGE_HOST};
 use http::{HeaderMap, Method, StatusCode, header};
@@ -17,11 +17,15 @@ use crate::state::ApiState;
 const VIA: &str = "1.1 glimpse-stage";
 /// The headers to forward, which identify the caller and the target store. Without an identity service, all `x-`
 /// headers are forwarded.
-const PASSED: [&str; 3] = ["x-auth-token", "x-service-token", "x-image-meta-store"];
+const FORWARDED_HEADERS: [&str; 3] = ["x-auth-token", "x-service-token", "x-image-meta-store"];
 
 /// Returns the URL of the Glance worker that holds the image's staged data, if the request should be forwarded. Clients
 /// cannot set this URL through either Glance or Glimpse.
-pub(crate) fn of<'i>(app: &ApiState, image: &'i Image, headers: &HeaderMap) -> Option<&'i str> {
+pub(crate) fn find_stage_host<'i>(
+    app: &ApiState,
+    image: &'i Image,
+    headers: &HeaderMap,
+) -> Option<&'i str> {
     let is_ours = image.import.as_ref().is_some_and(|it| it.staged.is_some());
     if !app.config.registry.is_database() || image.status != Status::Uploading || is_ours {
         return None;
@@ -37,7 +41,7 @@ pub(crate) fn of<'i>(app: &ApiState, image: &'i Image, headers: &HeaderMap) -> O
 /// # Errors
 /// 504 if the worker does not respond within the `outbound` timeouts, or the worker's own status if it rejects the
 /// request.
-pub(crate) async fn ask(
+pub(crate) async fn forward_request(
     app: &ApiState,
     (host, image): (&str, &Image),
     (method, rest): (Method, &str),
@@ -49,7 +53,7 @@ pub(crate) async fn ask(
         ..ApiError::new(StatusCode::GATEWAY_TIMEOUT, "Stage host is unavailable")
     };
     let bounds = &app.config.outbound;
-    let reach = Reach {
+    let reach = TransportSettings {
         section: "outbound",
         base: host.trim_end_matches('/').to_owned(),
         plain: host.starts_with("http://"),
@@ -59,12 +63,13 @@ pub(crate) async fn ask(
         connect_timeout: bounds.connect_timeout,
         retries: 0,
         concurrent_calls: 1,
-        answer_size: app.config.limits.json_body_bytes,
+        max_response_bytes: app.config.limits.json_body_bytes,
     };
     let transport = Transport::new(reach).map_err(|cause| away(cause.to_string()))?;
     let believes_headers = app.auth.tokens().is_none();
     let passed = headers.iter().filter(|(name, _)| {
-        PASSED.contains(&name.as_str()) || (believes_headers && name.as_str().starts_with("x-"))
+        FORWARDED_HEADERS.contains(&name.as_str())
+            || (believes_headers && name.as_str().starts_with("x-"))
     });
     let passed: HeaderMap = passed
         .map(|(name, value)| (name.clone(), value.clone()))

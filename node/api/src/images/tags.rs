@@ -22,7 +22,7 @@ pub(crate) async fn add(
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
     attribute::check_tag(tag)?;
-    let (image, registry) = modifiable(app, context, id, headers).await?;
+    let (image, registry) = check_modifiable(app, context, id, headers).await?;
     let quota = app.config.limits.image_tag_quota;
     match registry.add_tag(image, tag.to_owned(), quota).await {
         Err(RegistryError::Rejected(Rejection::CountQuota {
@@ -45,14 +45,14 @@ pub(crate) async fn remove(
     tag: &str,
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
-    let (image, registry) = modifiable(app, context, id, headers).await?;
+    let (image, registry) = check_modifiable(app, context, id, headers).await?;
     registry.remove_tag(image, tag.to_owned()).await?;
     Ok(responses::no_content())
 }
 
 /// Checks that the caller may modify the image. Returns its ID and a registry handle that enforces the request's
 /// `If-Match`.
-async fn modifiable(
+async fn check_modifiable(
     app: &ApiState,
     context: &Context,
     id: &str,
@@ -60,6 +60,6 @@ async fn modifiable(
 ) -> Result<(ImageId, Registry), ApiError> {
     let image = authorize::find_current(app, context, id).await?;
     authorize::check(&app.policy, "modify_image", context, &image)?;
-    let registry = precondition::hold(&app.registry, headers, &image)?;
+    let registry = precondition::guarded_registry(&app.registry, headers, &image)?;
     Ok((image.id, registry))
 }

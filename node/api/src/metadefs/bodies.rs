@@ -4,14 +4,14 @@ use std::sync::LazyLock;
 
 use axum::body::Body;
 use glimpse_http::error::ApiError;
-use glimpse_protocol::attribute::{self, Invalid};
+use glimpse_protocol::attribute::{self, AttributeError};
 use glimpse_registry::metadef::{Kind, NamespaceAttributes, NewDefinition};
 use http::Request;
 use serde_json::{Map, Value};
 
 use crate::{
     common::body,
-    memory::Room,
+    memory::MemoryReservation,
     schemas::{MetadefBodies, metadef_bodies, schema_check},
     state::ApiState,
 };
@@ -20,7 +20,7 @@ use crate::{
 static SCHEMAS: LazyLock<MetadefBodies> = LazyLock::new(metadef_bodies);
 
 /// Maximum length of a name, in characters.
-const NAME_LENGTH: usize = 80;
+const MAX_NAME_LENGTH: usize = 80;
 
 /// Read-only fields of namespaces and objects.
 const READ_ONLY: [&str; 4] = ["self", "schema", "created_at", "updated_at"];
@@ -37,7 +37,7 @@ pub(super) struct NewNamespace {
     /// The definitions as the client sent them, to echo in the response.
     pub(super) children: Map<String, Value>,
     /// The body's memory reservation, held until the request ends.
-    pub(super) _room: Room,
+    pub(super) _reservation: MemoryReservation,
 }
 
 /// Parses a namespace from the request body.
@@ -57,7 +57,7 @@ pub(super) async fn namespace(
         attributes,
         definitions,
         children,
-        _room: room,
+        _reservation: room,
     })
 }
 
@@ -77,7 +77,7 @@ pub(super) async fn definition(
         Kind::ResourceType => (&READ_ONLY_TIMES, &SCHEMAS.resource_type),
     };
     let (members, _room) = read(app, request, read_only, schema).await?;
-    named(kind, members)
+    to_definition(kind, members)
 }
 
 /// Parses a request body of the form `{"tags": [{"name": ...}]}`.
@@ -89,7 +89,7 @@ pub(super) async fn tags(
     request: Request<Body>,
 ) -> Result<Vec<NewDefinition>, ApiError> {
     let (members, _room) = read(app, request, &READ_ONLY_TIMES, &SCHEMAS.tags).await?;
-    each(members.get("tags"), |tag| named(Kind::Tag, tag)).collect()
+    parse_each(members.get("tags"), |tag| to_definition(Kind::Tag, tag)).collect()
 }
 
 /// Builds a tag definition from a name.
@@ -110,7 +110,7 @@ async fn read(
     request: Request<Body>,
     read_only: &[&str],
     schema: &Value,
-) -> Result<(Map<String, Value>, Room), ApiError> {
+) -> Result<(Map<String, Value>, MemoryReservation), ApiError> {
     let (value, room) = body::json(request, app).await?;
     if let Some(name) = read_only.iter().find(|name| value.get(**name).is_some()) {
         return Err(ApiError::forbidden(format!(
@@ -130,7 +130,7 @@ fn attributes(
     project: Option<&str>,
 ) -> Result<NamespaceAttributes, ApiError> {
     let mut text = |name: &str| match members.remove(name) {
-        Some(Value::String(text)) => attribute::narrow(&text).map(|()| Some(text)),
+        Some(Value::String(text)) => attribute::reject_4_byte_chars(&text).map(|()| Some(text)),
         _ => Ok(None),
     };
     let attributes = NamespaceAttributes {
@@ -160,7 +160,7 @@ fn definitions(members: &mut Map<String, Value>) -> Result<Vec<NewDefinition>, A
                 item.retain(|name, _| !READ_ONLY.contains(&name.as_str()));
             }
         }
-        for new in each(members.get(key), |item| named(kind, item)) {
+        for new in parse_each(members.get(key), |item| to_definition(kind, item)) {
             found.push(new?);
         }
     }
@@ -182,7 +182,7 @@ fn definitions(members: &mut Map<String, Value>) -> Result<Vec<NewDefinition>, A
     Ok(found)
 }
 
-fn each<T>(
+fn parse_each<T>(
     list: Option<&Value>,
     read: impl Fn(Map<String, Value>) -> T,
 ) -> impl Iterator<Item = T> {
@@ -192,7 +192,7 @@ fn each<T>(
 
 /// Converts a validated body into a definition. The name is stored separately from the body. A property also keeps it
 /// in the body, because lists show it there.
-fn named(kind: Kind, mut body: Map<String, Value>) -> Result<NewDefinition, ApiError> {
+fn to_definition(kind: Kind, mut body: Map<String, Value>) -> Result<NewDefinition, ApiError> {
     let name = match kind {
         Kind::Property => body.get("name").cloned(),
         Kind::ResourceType | Kind::Object | Kind::Tag => body.remove("name"),
@@ -202,7 +202,7 @@ fn named(kind: Kind, mut body: Map<String, Value>) -> Result<NewDefinition, ApiE
     };
     check_name(&name)?;
     if let Some(Value::String(description)) = body.get("description") {
-        attribute::narrow(description)?;
+        attribute::reject_4_byte_chars(description)?;
     }
     Ok(NewDefinition {
         kind,
@@ -213,7 +213,7 @@ fn named(kind: Kind, mut body: Map<String, Value>) -> Result<NewDefinition, ApiE
 
 /// Validates a name. Empty names and names with a slash are rejected, because no URL path could address them.
 fn check_name(name: &str) -> Result<(), ApiError> {
-    attribute::narrow(name).map_err(|_: Invalid| {
+    attribute::reject_4_byte_chars(name).map_err(|_: AttributeError| {
         ApiError::bad_request("Name can't contain 4 byte unicode characters.")
     })?;
     if name.is_empty() || name.contains('/') {
@@ -221,9 +221,9 @@ fn check_name(name: &str) -> Result<(), ApiError> {
             "A name must not be empty and must not contain '/'.",
         ));
     }
-    if name.chars().count() > NAME_LENGTH {
+    if name.chars().count() > MAX_NAME_LENGTH {
         return Err(ApiError::bad_request(format!(
-            "A name can't be longer than {NAME_LENGTH} characters."
+            "A name can't be longer than {MAX_NAME_LENGTH} characters."
         )));
     }
     Ok(())

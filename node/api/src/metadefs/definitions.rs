@@ -13,14 +13,14 @@ use http::{HeaderMap, Request};
 use serde_json::{Value, json};
 
 use super::{
-    answer_json, answer_record, bodies, bounds, check, created, expected, find, list::Listing,
-    refused, render, says_yes, with_etag,
+    bodies, check, created, expected_version, find, json_response, list::Listing,
+    map_registry_error, metadef_limits, parse_bool_header, record_response, render, with_etag,
 };
 use crate::{common::responses, state::ApiState};
 
 /// The name used in error messages and the policy rules for one kind of definition.
-struct Words {
-    what: &'static str,
+struct KindRules {
+    label: &'static str,
     list: &'static str,
     get: &'static str,
     add: &'static str,
@@ -28,34 +28,34 @@ struct Words {
     remove: &'static str,
 }
 
-const fn words(kind: Kind) -> Words {
+const fn kind_rules(kind: Kind) -> KindRules {
     match kind {
-        Kind::Object => Words {
-            what: "metadata object",
+        Kind::Object => KindRules {
+            label: "metadata object",
             list: "get_metadef_objects",
             get: "get_metadef_object",
             add: "add_metadef_object",
             modify: "modify_metadef_object",
             remove: "delete_metadef_object",
         },
-        Kind::Property => Words {
-            what: "property",
+        Kind::Property => KindRules {
+            label: "property",
             list: "get_metadef_properties",
             get: "get_metadef_property",
             add: "add_metadef_property",
             modify: "modify_metadef_property",
             remove: "remove_metadef_property",
         },
-        Kind::Tag => Words {
-            what: "metadata tag",
+        Kind::Tag => KindRules {
+            label: "metadata tag",
             list: "get_metadef_tags",
             get: "get_metadef_tag",
             add: "add_metadef_tag",
             modify: "modify_metadef_tag",
             remove: "delete_metadef_tag",
         },
-        Kind::ResourceType => Words {
-            what: "resource type",
+        Kind::ResourceType => KindRules {
+            label: "resource type",
             list: "list_metadef_resource_types",
             get: "get_metadef_resource_type",
             add: "add_metadef_resource_type_association",
@@ -75,10 +75,10 @@ pub(super) async fn list(
     query: &str,
 ) -> Result<Response, ApiError> {
     let listing = match kind {
-        Kind::Tag => Some(Listing::of_tags(query)?),
+        Kind::Tag => Some(Listing::for_tags(query)?),
         Kind::Object => {
             // The query is validated but otherwise ignored: all objects are returned.
-            if Listing::of_tags(query)?.limit == 0 {
+            if Listing::for_tags(query)?.limit == 0 {
                 return Err(list_query::BadQuery::Limit("positive").into());
             }
             None
@@ -86,7 +86,7 @@ pub(super) async fn list(
         Kind::Property | Kind::ResourceType => None,
     };
     let (view, namespace) = find(app, context, name).await?;
-    check(app, words(kind).list, context, &namespace)?;
+    check(app, kind_rules(kind).list, context, &namespace)?;
     let mut found = view.definitions(namespace.id, kind)?;
     if let Some(listing) = listing {
         let marker = match &listing.marker {
@@ -101,13 +101,13 @@ pub(super) async fn list(
     // Only these two lists are also filtered by a per-item rule. All items have the same policy target, so one check
     // is enough.
     let hides = matches!(kind, Kind::Object | Kind::ResourceType);
-    if hides && check(app, words(kind).get, context, &namespace).is_err() {
+    if hides && check(app, kind_rules(kind).get, context, &namespace).is_err() {
         found.clear();
     }
-    answer_json(app, &list_of(&namespace, kind, &found))
+    json_response(app, &render_list(&namespace, kind, &found))
 }
 
-fn list_of(namespace: &Namespace, kind: Kind, found: &[Definition]) -> Value {
+fn render_list(namespace: &Namespace, kind: Kind, found: &[Definition]) -> Value {
     match kind {
         Kind::Object => {
             let objects = found.iter();
@@ -139,11 +139,11 @@ pub(super) async fn add(
 ) -> Result<Response, ApiError> {
     let definition = bodies::definition(app, request, kind).await?;
     let (_, namespace) = find(app, context, name).await?;
-    check(app, words(kind).add, context, &namespace)?;
+    check(app, kind_rules(kind).add, context, &namespace)?;
     let command = MetadefCommand::AddDefinition {
         id: namespace.id,
         definition,
-        bounds: bounds(app),
+        bounds: metadef_limits(app),
     };
     change(app, &namespace, kind, "", command)
         .await
@@ -163,7 +163,7 @@ pub(super) async fn add_tag(
     let command = MetadefCommand::AddDefinition {
         id: namespace.id,
         definition,
-        bounds: bounds(app),
+        bounds: metadef_limits(app),
     };
     change(app, &namespace, Kind::Tag, tag, command)
         .await
@@ -178,7 +178,7 @@ pub(super) async fn add_tags(
     name: &str,
     request: Request<Body>,
 ) -> Result<Response, ApiError> {
-    let append = says_yes(request.headers().get("x-openstack-append"));
+    let append = parse_bool_header(request.headers().get("x-openstack-append"));
     let definitions = bodies::tags(app, request).await?;
     let (_, namespace) = find(app, context, name).await?;
     check(app, "add_metadef_tags", context, &namespace)?;
@@ -189,12 +189,12 @@ pub(super) async fn add_tags(
             id: namespace.id,
             replace: (!append).then_some(Kind::Tag),
             definitions,
-            bounds: bounds(app),
+            bounds: metadef_limits(app),
         };
         let added = app.registry.change_metadefs(command).await;
-        added.map_err(|error| of_change(error, &namespace, Kind::Tag, ""))?;
+        added.map_err(|error| map_change_error(error, &namespace, Kind::Tag, ""))?;
     }
-    answer_json(app, &shown).map(created)
+    json_response(app, &shown).map(created)
 }
 
 /// `GET .../{part}/{name}`. With `?resource_type=`, a property's name must include that resource type's prefix.
@@ -212,7 +212,7 @@ pub(super) async fn show(
         kind == Kind::Property && name == "resource_type" && !value.is_empty()
     });
     let (view, namespace) = find(app, context, name).await?;
-    check(app, words(kind).get, context, &namespace)?;
+    check(app, kind_rules(kind).get, context, &namespace)?;
     let mut wanted = item;
     if let Some((_, resource_type)) = resource_type {
         check(app, "get_metadef_resource_type", context, &namespace)?;
@@ -234,8 +234,8 @@ pub(super) async fn show(
     let found = view
         .definition(namespace.id, kind, wanted)?
         .ok_or_else(|| not_found(kind, wanted))?;
-    let shown = one(&namespace, kind, &found);
-    answer_record(app, headers, found.version, &shown)
+    let shown = render_definition(&namespace, kind, &found);
+    record_response(app, headers, found.version, &shown)
 }
 
 /// `PUT .../{part}/{name}`
@@ -250,16 +250,16 @@ pub(super) async fn update(
     let headers = request.headers().clone();
     let definition = bodies::definition(app, request, kind).await?;
     let (view, namespace) = find(app, context, name).await?;
-    check(app, words(kind).modify, context, &namespace)?;
+    check(app, kind_rules(kind).modify, context, &namespace)?;
     let found = view
         .definition(namespace.id, kind, item)?
         .ok_or_else(|| not_found(kind, item))?;
     let command = MetadefCommand::UpdateDefinition {
         id: namespace.id,
         name: item.to_owned(),
-        expected: expected(&headers, found.version)?,
+        expected: expected_version(&headers, found.version)?,
         definition,
-        bounds: bounds(app),
+        bounds: metadef_limits(app),
     };
     change(app, &namespace, kind, item, command).await
 }
@@ -274,7 +274,7 @@ pub(super) async fn remove(
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
     let (view, namespace) = find(app, context, name).await?;
-    check(app, words(kind).remove, context, &namespace)?;
+    check(app, kind_rules(kind).remove, context, &namespace)?;
     let found = view
         .definition(namespace.id, kind, item)?
         .ok_or_else(|| not_found(kind, item))?;
@@ -282,10 +282,10 @@ pub(super) async fn remove(
         id: namespace.id,
         kind,
         name: item.to_owned(),
-        expected: expected(headers, found.version)?,
+        expected: expected_version(headers, found.version)?,
     };
     let removed = app.registry.change_metadefs(command).await;
-    removed.map_err(|error| of_change(error, &namespace, kind, item))?;
+    removed.map_err(|error| map_change_error(error, &namespace, kind, item))?;
     Ok(responses::no_content())
 }
 
@@ -306,7 +306,7 @@ pub(super) async fn clear(
         kind,
     };
     let cleared = app.registry.change_metadefs(command).await;
-    cleared.map_err(|error| refused(error, name))?;
+    cleared.map_err(|error| map_registry_error(error, name))?;
     Ok(responses::no_content())
 }
 
@@ -319,16 +319,18 @@ async fn change(
     command: MetadefCommand,
 ) -> Result<Response, ApiError> {
     let changed = app.registry.change_definition(command).await;
-    let changed = changed.map_err(|error| of_change(error, namespace, kind, item))?;
+    let changed = changed.map_err(|error| map_change_error(error, namespace, kind, item))?;
     let shown = match kind {
         Kind::Object => render::changed_object(namespace, &changed),
-        Kind::Property | Kind::Tag | Kind::ResourceType => one(namespace, kind, &changed),
+        Kind::Property | Kind::Tag | Kind::ResourceType => {
+            render_definition(namespace, kind, &changed)
+        }
     };
-    let response = answer_json(app, &shown)?;
+    let response = json_response(app, &shown)?;
     Ok(with_etag(response, changed.version))
 }
 
-fn one(namespace: &Namespace, kind: Kind, definition: &Definition) -> Value {
+fn render_definition(namespace: &Namespace, kind: Kind, definition: &Definition) -> Value {
     match kind {
         Kind::Object => render::object(namespace, definition, ""),
         Kind::Property => render::property(definition),
@@ -338,10 +340,15 @@ fn one(namespace: &Namespace, kind: Kind, definition: &Definition) -> Value {
 }
 
 fn not_found(kind: Kind, name: &str) -> ApiError {
-    ApiError::not_found(format!("Could not find {} {name}", words(kind).what))
+    ApiError::not_found(format!("Could not find {} {name}", kind_rules(kind).label))
 }
 
-fn of_change(error: RegistryError, namespace: &Namespace, kind: Kind, item: &str) -> ApiError {
+fn map_change_error(
+    error: RegistryError,
+    namespace: &Namespace,
+    kind: Kind,
+    item: &str,
+) -> ApiError {
     let of = &namespace.attributes.name;
     if let RegistryError::Rejected(Rejection::DefinitionNotFound) = error {
         return not_found(kind, item);
@@ -349,8 +356,8 @@ fn of_change(error: RegistryError, namespace: &Namespace, kind: Kind, item: &str
     if let RegistryError::Rejected(Rejection::DefinitionExists { name }) = error {
         return ApiError::conflict(format!(
             "A {} with name={name} already exists in namespace={of}.",
-            words(kind).what
+            kind_rules(kind).label
         ));
     }
-    refused(error, of)
+    map_registry_error(error, of)
 }

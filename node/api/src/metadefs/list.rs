@@ -24,15 +24,15 @@ pub(super) enum SortValue {
 }
 
 /// An item that can be sorted and paginated.
-pub(super) trait Listed {
+pub(super) trait ListItem {
     /// Returns the item's value for a sort key, or `None` if the key is unknown.
-    fn value(&self, key: &str) -> Option<SortValue>;
+    fn sort_value(&self, key: &str) -> Option<SortValue>;
     /// Returns the item's creation time and position, which are unique within a list and break ties.
-    fn age(&self) -> (Timestamp, u32);
+    fn creation_order(&self) -> (Timestamp, u32);
 }
 
-impl Listed for Namespace {
-    fn value(&self, key: &str) -> Option<SortValue> {
+impl ListItem for Namespace {
+    fn sort_value(&self, key: &str) -> Option<SortValue> {
         let attributes = &self.attributes;
         Some(match key {
             "namespace" => SortValue::Text(Some(attributes.name.clone())),
@@ -47,13 +47,13 @@ impl Listed for Namespace {
         })
     }
 
-    fn age(&self) -> (Timestamp, u32) {
+    fn creation_order(&self) -> (Timestamp, u32) {
         (self.created_at, 0)
     }
 }
 
-impl Listed for Definition {
-    fn value(&self, key: &str) -> Option<SortValue> {
+impl ListItem for Definition {
+    fn sort_value(&self, key: &str) -> Option<SortValue> {
         Some(match key {
             "name" => SortValue::Text(Some(self.name.clone())),
             "created_at" | "id" => SortValue::Time(self.created_at),
@@ -62,7 +62,7 @@ impl Listed for Definition {
         })
     }
 
-    fn age(&self) -> (Timestamp, u32) {
+    fn creation_order(&self) -> (Timestamp, u32) {
         (self.created_at, self.position)
     }
 }
@@ -84,7 +84,7 @@ const NAMESPACE_KEYS: [&str; 9] = [
 const TAG_KEYS: [&str; 4] = ["name", "created_at", "updated_at", "id"];
 
 /// Parameters for which only the first occurrence applies.
-const ONCE: [&str; 4] = ["marker", "limit", "sort_key", "sort_dir"];
+const SINGLE_VALUE_PARAMETERS: [&str; 4] = ["marker", "limit", "sort_key", "sort_dir"];
 
 /// A parsed metadefs list request.
 pub(super) struct Listing {
@@ -105,7 +105,7 @@ impl Listing {
     ///
     /// # Errors
     /// 400 if the query is invalid.
-    pub(super) fn of_namespaces(query: &str, limits: &Limits) -> Result<Self, ApiError> {
+    pub(super) fn for_namespaces(query: &str, limits: &Limits) -> Result<Self, ApiError> {
         let listing = Self::parse(query, &NAMESPACE_KEYS, &["public", "private"])?;
         let limit = match listing.limit {
             usize::MAX => limits.limit_param_default,
@@ -121,7 +121,7 @@ impl Listing {
     ///
     /// # Errors
     /// 400 if the query is invalid.
-    pub(super) fn of_tags(query: &str) -> Result<Self, ApiError> {
+    pub(super) fn for_tags(query: &str) -> Result<Self, ApiError> {
         Self::parse(query, &TAG_KEYS, &["public", "private", "shared"])
     }
 
@@ -139,7 +139,9 @@ impl Listing {
         for (place, (name, value)) in parameters.iter().enumerate() {
             // The first occurrence wins, as in Glance.
             let mut before = parameters.iter().take(place);
-            if ONCE.contains(&name.as_str()) && before.any(|(known, _)| known == name) {
+            if SINGLE_VALUE_PARAMETERS.contains(&name.as_str())
+                && before.any(|(known, _)| known == name)
+            {
                 continue;
             }
             match name.as_str() {
@@ -206,7 +208,7 @@ impl Listing {
     }
 
     /// Sorts `found` and reduces it to the page after `marker`.
-    pub(super) fn page<T: Listed>(&self, found: &mut Vec<T>, marker: Option<&T>) {
+    pub(super) fn page<T: ListItem>(&self, found: &mut Vec<T>, marker: Option<&T>) {
         if let Some(marker) = marker {
             found.retain(|one| self.order(one, marker).is_gt());
         }
@@ -214,8 +216,9 @@ impl Listing {
         found.truncate(self.limit);
     }
 
-    fn order<T: Listed>(&self, a: &T, b: &T) -> Ordering {
-        let ascending = (a.value(&self.key), a.age()).cmp(&(b.value(&self.key), b.age()));
+    fn order<T: ListItem>(&self, a: &T, b: &T) -> Ordering {
+        let ascending = (a.sort_value(&self.key), a.creation_order())
+            .cmp(&(b.sort_value(&self.key), b.creation_order()));
         match self.descending {
             true => ascending.reverse(),
             false => ascending,
@@ -247,24 +250,24 @@ mod tests {
     fn links_keep_every_parameter_but_the_marker() {
         let limits = Limits::default();
         let query = "limit=2&foo=b%C3%A9+r&marker=x&resource_types=A::B,C&foo=2";
-        let listing = Listing::of_namespaces(query, &limits).unwrap();
+        let listing = Listing::for_namespaces(query, &limits).unwrap();
         let first = "/p?limit=2&foo=b%C3%A9+r&resource_types=A%3A%3AB%2CC&foo=2";
         assert_eq!(listing.link("/p", None), first);
         assert_eq!(
             listing.link("/p", Some("a/b")),
             format!("{first}&marker=a%2Fb")
         );
-        let plain = Listing::of_namespaces("", &limits).unwrap();
+        let plain = Listing::for_namespaces("", &limits).unwrap();
         assert_eq!(plain.link("/p", None), "/p");
         assert_eq!(plain.limit, limits.limit_param_default);
-        let twice = Listing::of_namespaces("marker=a&marker=b&limit=1&limit=x", &limits).unwrap();
+        let twice = Listing::for_namespaces("marker=a&marker=b&limit=1&limit=x", &limits).unwrap();
         assert_eq!((twice.marker.as_deref(), twice.limit), (Some("a"), 1));
     }
 
     #[test]
     fn limits_are_capped_and_bad_words_refused() {
         let limits = Limits::default();
-        let of = |query: &str| Listing::of_namespaces(query, &limits);
+        let of = |query: &str| Listing::for_namespaces(query, &limits);
         assert_eq!(of("limit=100000").unwrap().limit, limits.api_limit_max);
         assert_eq!(of("limit=0").unwrap().limit, 0);
         for bad in [
@@ -277,7 +280,7 @@ mod tests {
         ] {
             assert_eq!(of(bad).map(|_| ()).unwrap_err().status, 400, "{bad}");
         }
-        assert!(Listing::of_tags("visibility=shared&sort_key=name").is_ok());
-        assert!(Listing::of_tags("sort_key=namespace").is_err());
+        assert!(Listing::for_tags("visibility=shared&sort_key=name").is_ok());
+        assert!(Listing::for_tags("sort_key=namespace").is_err());
     }
 }

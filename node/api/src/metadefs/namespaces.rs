@@ -17,8 +17,8 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value, json};
 
 use super::{
-    answer_json, answer_record, bodies, bounds, check, created, expected, find, list::Listing,
-    no_namespace, refused, render, with_etag,
+    bodies, check, created, expected_version, find, json_response, list::Listing,
+    map_registry_error, metadef_limits, no_namespace, record_response, render, with_etag,
 };
 use crate::{common::responses, state::ApiState};
 
@@ -28,7 +28,7 @@ pub(super) async fn list(
     context: &Context,
     query: &str,
 ) -> Result<Response, ApiError> {
-    let listing = Listing::of_namespaces(query, &app.config.limits)?;
+    let listing = Listing::for_namespaces(query, &app.config.limits)?;
     check_project(&app.policy, "get_metadef_namespaces", context)?;
     check_project(&app.policy, "list_metadef_resource_types", context)?;
     let view = app.registry.read().await?;
@@ -47,7 +47,7 @@ pub(super) async fn list(
     listing.filter_namespaces(&view, &mut found)?;
     listing.page(&mut found, marker.as_ref());
     let mut full = !found.is_empty() && found.len() == listing.limit;
-    found.retain(|namespace| metadef::sees(&app.policy, context, namespace));
+    found.retain(|namespace| metadef::is_listed(&app.policy, context, namespace));
     let (mut shown, mut bytes, mut last) = (Vec::new(), 0, None);
     for namespace in &found {
         // End the page early if the namespaces are large.
@@ -71,7 +71,7 @@ pub(super) async fn list(
         let marker = Some(last.attributes.name.as_str());
         answer["next"] = listing.link("/v2/metadefs/namespaces", marker).into();
     }
-    answer_json(app, &answer)
+    json_response(app, &answer)
 }
 
 /// `POST /v2/metadefs/namespaces`: atomically creates a namespace and its definitions. `base` is the base URL for the
@@ -99,10 +99,12 @@ pub(super) async fn create(
         id: NamespaceId(rand::random()),
         attributes: new.attributes,
         definitions: new.definitions,
-        bounds: bounds(app),
+        bounds: metadef_limits(app),
     };
     let made = match app.registry.change_namespace(command).await {
-        Err(RegistryError::Rejected(Rejection::NamespaceExists)) => return Err(exists(&name)),
+        Err(RegistryError::Rejected(Rejection::NamespaceExists)) => {
+            return Err(already_exists(&name));
+        }
         Err(RegistryError::Rejected(Rejection::DefinitionExists { name: twice })) => {
             return Err(ApiError::conflict(format!(
                 "A metadata definition with name={twice} already exists in namespace={name}."
@@ -112,7 +114,7 @@ pub(super) async fn create(
     };
     let mut shown = render::namespace(&made);
     shown.extend(new.children);
-    let mut response = created(answer_json(app, &Value::Object(shown))?);
+    let mut response = created(json_response(app, &Value::Object(shown))?);
     let name = utf8_percent_encode(&name, NON_ALPHANUMERIC);
     if let Ok(location) = HeaderValue::try_from(format!("{base}/v2/metadefs/namespaces/{name}")) {
         response.headers_mut().insert(header::LOCATION, location);
@@ -159,12 +161,16 @@ pub(super) async fn show(
         }
         None => None,
     };
-    let shown = whole(&view, &namespace, &prefix.unwrap_or_default())?;
-    answer_record(app, headers, namespace.version, &Value::Object(shown))
+    let shown = render_full(&view, &namespace, &prefix.unwrap_or_default())?;
+    record_response(app, headers, namespace.version, &Value::Object(shown))
 }
 
 /// Renders a namespace with all its definitions, prepending `prefix` to property names.
-fn whole(view: &View, namespace: &Namespace, prefix: &str) -> Result<Map<String, Value>, ApiError> {
+fn render_full(
+    view: &View,
+    namespace: &Namespace,
+    prefix: &str,
+) -> Result<Map<String, Value>, ApiError> {
     let mut shown = render::namespace(namespace);
     let id = namespace.id;
     let objects = view.definitions(id, Kind::Object)?;
@@ -215,15 +221,17 @@ pub(super) async fn update(
     let wanted = new.attributes.name.clone();
     let command = MetadefCommand::UpdateNamespace {
         id: namespace.id,
-        expected: expected(&headers, namespace.version)?,
+        expected: expected_version(&headers, namespace.version)?,
         attributes: new.attributes,
     };
     let updated = match app.registry.change_namespace(command).await {
-        Err(RegistryError::Rejected(Rejection::NamespaceExists)) => return Err(exists(&wanted)),
-        result => result.map_err(|error| refused(error, name))?,
+        Err(RegistryError::Rejected(Rejection::NamespaceExists)) => {
+            return Err(already_exists(&wanted));
+        }
+        result => result.map_err(|error| map_registry_error(error, name))?,
     };
     let shown = Value::Object(render::namespace(&updated));
-    Ok(with_etag(answer_json(app, &shown)?, updated.version))
+    Ok(with_etag(json_response(app, &shown)?, updated.version))
 }
 
 /// `DELETE /v2/metadefs/namespaces/{namespace}`: deletes the namespace and all its definitions.
@@ -237,14 +245,14 @@ pub(super) async fn delete(
     check(app, "delete_metadef_namespace", context, &namespace)?;
     let command = MetadefCommand::DeleteNamespace {
         id: namespace.id,
-        expected: expected(headers, namespace.version)?,
+        expected: expected_version(headers, namespace.version)?,
     };
     let deleted = app.registry.change_metadefs(command).await;
-    deleted.map_err(|error| refused(error, name))?;
+    deleted.map_err(|error| map_registry_error(error, name))?;
     Ok(responses::no_content())
 }
 
-fn exists(name: &str) -> ApiError {
+fn already_exists(name: &str) -> ApiError {
     ApiError::conflict(format!(
         "The metadata definition namespace={name} already exists."
     ))

@@ -41,7 +41,7 @@ fn path(namespace: &Namespace) -> String {
 
 /// Renders an object for the response to a create or update, omitting the fields that the client did not send.
 pub(super) fn changed_object(of: &Namespace, definition: &Definition) -> Value {
-    whole_object(of, definition, body(definition))
+    full_object(of, definition, body(definition))
 }
 
 /// Renders an object, prepending `prefix` to its property names.
@@ -62,10 +62,10 @@ pub(super) fn object(of: &Namespace, definition: &Definition, prefix: &str) -> V
         .map(|(name, property)| (format!("{prefix}{name}"), property));
     shown.insert("required".to_owned(), required);
     shown.insert("properties".to_owned(), properties.collect());
-    whole_object(of, definition, shown)
+    full_object(of, definition, shown)
 }
 
-fn whole_object(of: &Namespace, definition: &Definition, mut shown: Map<String, Value>) -> Value {
+fn full_object(of: &Namespace, definition: &Definition, mut shown: Map<String, Value>) -> Value {
     name_and_times(&mut shown, definition);
     let link = format!("{}/objects/{}", path(of), definition.name);
     shown.insert("self".to_owned(), link.into());

@@ -24,13 +24,13 @@ pub(crate) const PATH: &str = "/openapi.json";
 
 /// Error statuses that any operation can return: 401 if unauthenticated, and 503 if the node is overloaded or a
 /// dependency is unavailable.
-const ALWAYS: [u16; 2] = [401, 503];
+const COMMON_ERROR_STATUSES: [u16; 2] = [401, 503];
 
 /// Generates the OpenAPI document for a node with this configuration.
 pub(crate) fn document(config: &Config, schemas: &Schemas) -> Bytes {
     let mut paths = Map::new();
     for path in PATHS {
-        if Resource::find(path).is_some_and(|resource| resource.is_switched_off(config)) {
+        if Resource::find(path).is_some_and(|resource| resource.is_disabled(config)) {
             continue;
         }
         let described = operations::all().filter(|op| op.path == *path);
@@ -40,7 +40,7 @@ pub(crate) fn document(config: &Config, schemas: &Schemas) -> Bytes {
         item.insert("parameters".into(), path_parameters(path));
         paths.insert(format!("/v2/{path}"), item.into());
     }
-    unversioned(&mut paths);
+    add_unversioned_paths(&mut paths);
     let document = json!({
         "openapi": "3.1.0",
         "info": {
@@ -64,15 +64,15 @@ pub(crate) fn document(config: &Config, schemas: &Schemas) -> Bytes {
 
 fn operation(op: &Operation) -> Value {
     let mut answers = Map::new();
-    for (status, body) in op.answers.iter().filter(|(status, _)| *status != 0) {
+    for (status, body) in op.responses.iter().filter(|(status, _)| *status != 0) {
         let mut answer = json!({"description": title(*status)});
         if let Some(content) = content(*body) {
             answer["content"] = content;
         }
         answers.insert(status.to_string(), answer);
     }
-    for status in op.failures.iter().chain(&ALWAYS) {
-        answers.insert(status.to_string(), failure(*status));
+    for status in op.error_statuses.iter().chain(&COMMON_ERROR_STATUSES) {
+        answers.insert(status.to_string(), error_response(*status));
     }
     let parameters: Vec<Value> = op.parameters.iter().map(parameter).collect();
     let mut shown = json!({
@@ -112,7 +112,7 @@ fn reference(name: &str) -> Value {
 }
 
 /// Describes an error response in each format that `Accept` can select.
-fn failure(status: u16) -> Value {
+fn error_response(status: u16) -> Value {
     json!({
         "description": title(status),
         "content": {
@@ -158,7 +158,7 @@ fn path_parameters(path: &str) -> Value {
 }
 
 /// Adds the unauthenticated paths outside `/v2/`.
-fn unversioned(paths: &mut Map<String, Value>) {
+fn add_unversioned_paths(paths: &mut Map<String, Value>) {
     let versions = |status: u16| {
         json!({"get": {
             "summary": "List the versions of the API",
@@ -178,7 +178,7 @@ fn unversioned(paths: &mut Map<String, Value>) {
         json!({"get": {
             "summary": "Ask whether the node should get requests",
             "security": [],
-            "responses": {"200": failure(200), "503": failure(503)},
+            "responses": {"200": error_response(200), "503": error_response(503)},
         }}),
     );
     paths.insert(

@@ -15,12 +15,12 @@ pub(super) struct Operation {
     /// The request body.
     pub(super) body: Body,
     /// The successful responses. Unused slots have status 0.
-    pub(super) answers: [(u16, Body); MAX_ANSWERS],
+    pub(super) responses: [(u16, Body); MAX_RESPONSES],
     /// Error statuses in addition to those that any operation can return.
-    pub(super) failures: &'static [u16],
+    pub(super) error_statuses: &'static [u16],
 }
 
-const MAX_ANSWERS: usize = 4;
+const MAX_RESPONSES: usize = 4;
 
 /// The content of a request or response body.
 #[derive(Clone, Copy)]
@@ -64,37 +64,37 @@ pub(super) const fn op(
         rule,
         parameters: &[],
         body: Body::Nothing,
-        answers: [(0, Body::Nothing); MAX_ANSWERS],
-        failures: &[],
+        responses: [(0, Body::Nothing); MAX_RESPONSES],
+        error_statuses: &[],
     }
 }
 
 impl Operation {
     /// Sets the parameters.
-    pub(super) const fn with(mut self, parameters: &'static [Parameter]) -> Self {
+    pub(super) const fn with_parameters(mut self, parameters: &'static [Parameter]) -> Self {
         self.parameters = parameters;
         self
     }
 
     /// Sets the request body.
-    pub(super) const fn takes(mut self, body: Body) -> Self {
+    pub(super) const fn with_body(mut self, body: Body) -> Self {
         self.body = body;
         self
     }
 
     /// Adds a successful response. Adding more than four is a compile-time error.
-    pub(super) const fn gives(mut self, status: u16, body: Body) -> Self {
+    pub(super) const fn with_response(mut self, status: u16, body: Body) -> Self {
         let mut at = 0;
-        while self.answers[at].0 != 0 {
+        while self.responses[at].0 != 0 {
             at += 1;
         }
-        self.answers[at] = (status, body);
+        self.responses[at] = (status, body);
         self
     }
 
     /// Sets the error statuses.
-    pub(super) const fn fails(mut self, statuses: &'static [u16]) -> Self {
-        self.failures = statuses;
+    pub(super) const fn with_errors(mut self, statuses: &'static [u16]) -> Self {
+        self.error_statuses = statuses;
         self
     }
 }

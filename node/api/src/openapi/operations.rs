@@ -37,7 +37,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static Operation> {
 /// All operations except those on metadata definitions, in the order of the router's table.
 const OPERATIONS: &[Operation] = &[
     op(GET, "images", "List images", "get_images")
-        .with(&[
+        .with_parameters(&[
             Integer("limit", "Images of the page at most"),
             Query("marker", "Id of the last image of the page before"),
             Query("sort", "Keys with directions: name:asc,created_at:desc"),
@@ -63,54 +63,54 @@ const OPERATIONS: &[Operation] = &[
             Query("updated_at", "A time, or an operator and a time"),
             MAX_STALE,
         ])
-        .gives(200, Json("images"))
-        .fails(&[400, 403]),
+        .with_response(200, Json("images"))
+        .with_errors(&[400, 403]),
     op(POST, "images", "Create an image", "add_image")
-        .takes(Json("image"))
-        .gives(201, Json("image"))
-        .fails(&[400, 403, 408, 409, 413, 429]),
+        .with_body(Json("image"))
+        .with_response(201, Json("image"))
+        .with_errors(&[400, 403, 408, 409, 413, 429]),
     op(GET, "images/{id}", "Show an image", "get_image")
-        .with(&[
+        .with_parameters(&[
             Header("If-None-Match", "Answer 304 if the record has this tag"),
             MAX_STALE,
         ])
-        .gives(200, Json("image"))
-        .gives(304, Nothing)
-        .fails(&[400, 404, 412]),
+        .with_response(200, Json("image"))
+        .with_response(304, Nothing)
+        .with_errors(&[400, 404, 412]),
     op(PATCH, "images/{id}", "Change an image", "modify_image")
-        .with(&[Header("If-Match", IF_MATCH)])
-        .takes(Patch)
-        .gives(200, Json("image"))
-        .fails(&[400, 403, 404, 408, 409, 412, 413, 415]),
+        .with_parameters(&[Header("If-Match", IF_MATCH)])
+        .with_body(Patch)
+        .with_response(200, Json("image"))
+        .with_errors(&[400, 403, 404, 408, 409, 412, 413, 415]),
     op(DELETE, "images/{id}", "Delete an image", "delete_image")
-        .with(&[Header("If-Match", IF_MATCH)])
-        .gives(204, Nothing)
-        .fails(&[400, 403, 404, 409, 412]),
+        .with_parameters(&[Header("If-Match", IF_MATCH)])
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404, 409, 412]),
     op(
         GET,
         "images/{id}/file",
         "Download image data",
         "download_image",
     )
-    .with(DOWNLOAD)
-    .gives(200, Data)
-    .gives(206, Data)
-    .gives(204, Nothing)
-    .gives(304, Nothing)
-    .fails(&[400, 403, 404, 412, 416]),
+    .with_parameters(DOWNLOAD)
+    .with_response(200, Data)
+    .with_response(206, Data)
+    .with_response(204, Nothing)
+    .with_response(304, Nothing)
+    .with_errors(&[400, 403, 404, 412, 416]),
     op(
         HEAD,
         "images/{id}/file",
         "Ask about image data",
         "download_image",
     )
-    .with(DOWNLOAD)
-    .gives(200, Nothing)
-    .gives(204, Nothing)
-    .gives(304, Nothing)
-    .fails(&[400, 403, 404, 412, 416]),
+    .with_parameters(DOWNLOAD)
+    .with_response(200, Nothing)
+    .with_response(204, Nothing)
+    .with_response(304, Nothing)
+    .with_errors(&[400, 403, 404, 412, 416]),
     op(PUT, "images/{id}/file", "Upload image data", "upload_image")
-        .with(&[
+        .with_parameters(&[
             Header("If-Match", IF_MATCH),
             Header("x-image-meta-store", "The store that takes the data"),
             Header("x-openstack-image-size", "Bytes that will come"),
@@ -120,295 +120,295 @@ const OPERATIONS: &[Operation] = &[
             ),
             Header("Upload-Length", "Bytes of the whole"),
         ])
-        .takes(Data)
-        .gives(204, Nothing)
-        .gives(201, Nothing)
-        .fails(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
+        .with_body(Data)
+        .with_response(204, Nothing)
+        .with_response(201, Nothing)
+        .with_errors(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
     op(
         GET,
         "images/{id}/uploads/{upload}",
         "Ask how much of an upload is here",
         "upload_image",
     )
-    .gives(204, Nothing)
-    .fails(&[400, 403, 404]),
+    .with_response(204, Nothing)
+    .with_errors(&[400, 403, 404]),
     op(
         HEAD,
         "images/{id}/uploads/{upload}",
         "Ask how much of an upload is here",
         "upload_image",
     )
-    .gives(204, Nothing)
-    .fails(&[400, 403, 404]),
+    .with_response(204, Nothing)
+    .with_errors(&[400, 403, 404]),
     op(
         PATCH,
         "images/{id}/uploads/{upload}",
         "Go on with an upload",
         "upload_image",
     )
-    .with(&[
+    .with_parameters(&[
         Header("If-Match", IF_MATCH),
         Header("Upload-Offset", "Where the part goes on"),
         Header("Upload-Complete", "?1: the data is whole with this part; ?0"),
         Header("Upload-Length", "Bytes of the whole"),
         Header("x-glimpse-hashes", "With the last part, what the whole must hash to: md5=HEX, sha512=HEX. Needed if any part is a delta"),
     ])
-    .takes(Part)
-    .gives(204, Nothing)
-    .fails(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
+    .with_body(Part)
+    .with_response(204, Nothing)
+    .with_errors(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
     op(
         DELETE,
         "images/{id}/uploads/{upload}",
         "Give an upload up",
         "upload_image",
     )
-    .with(&[Header("If-Match", IF_MATCH)])
-    .gives(204, Nothing)
-    .fails(&[400, 403, 404, 409, 412]),
+    .with_parameters(&[Header("If-Match", IF_MATCH)])
+    .with_response(204, Nothing)
+    .with_errors(&[400, 403, 404, 409, 412]),
     op(
         GET,
         "images/{id}/glimpse/v1/manifest",
         "Get the names of the chunks of image data",
         "download_image",
     )
-    .with(&[Query("wait", "false: 204 where they would have to be found by reading the data")])
-    .gives(200, Data)
-    .gives(204, Nothing)
-    .fails(&[400, 403, 404]),
+    .with_parameters(&[Query("wait", "false: 204 where they would have to be found by reading the data")])
+    .with_response(200, Data)
+    .with_response(204, Nothing)
+    .with_errors(&[400, 403, 404]),
     op(
         PUT,
         "images/{id}/glimpse/v1/delta",
         "Upload image data, of which chunks may be those of images that the caller may download",
         "upload_image",
     )
-    .with(&[
+    .with_parameters(&[
         Header("If-Match", IF_MATCH),
         Header("x-image-meta-store", "The store that takes the data"),
         Header("x-openstack-image-size", "Bytes of the image; 400 without it"),
     ])
-    .takes(Data)
-    .gives(204, Nothing)
-    .fails(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
+    .with_body(Data)
+    .with_response(204, Nothing)
+    .with_errors(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
     op(
         GET,
         "images/{id}/glimpse/v1/chunks",
         "Get chunks of image data, each as index (u32), coding (u8: plain, zstd, zeros), length (u32) and bytes, little-endian",
         "download_image",
     )
-    .with(&[Query("at", "1 to 64 indexes, such as 3,4,9; 400 without it")])
-    .gives(200, Data)
-    .gives(204, Nothing)
-    .fails(&[400, 403, 404]),
+    .with_parameters(&[Query("at", "1 to 64 indexes, such as 3,4,9; 400 without it")])
+    .with_response(200, Data)
+    .with_response(204, Nothing)
+    .with_errors(&[400, 403, 404]),
     op(
         GET,
         "images/{id}/glimpse/v1/bootset",
         "Get the chunks that the last boots of an image have read",
         "download_image",
     )
-    .gives(200, Json("boot_set"))
-    .fails(&[400, 403, 404]),
+    .with_response(200, Json("boot_set"))
+    .with_errors(&[400, 403, 404]),
     op(
         POST,
         "images/{id}/glimpse/v1/bootset",
         "Report the chunks that a boot has read",
         "download_image",
     )
-    .takes(Json("boot"))
-    .gives(200, Json("boot_set"))
-    .fails(&[400, 403, 404, 408, 409, 413]),
+    .with_body(Json("boot"))
+    .with_response(200, Json("boot_set"))
+    .with_errors(&[400, 403, 404, 408, 409, 413]),
     op(
         POST,
         "glimpse/v1/events",
         "Hear the id of each image whose ticket (Glimpse-Ticket: ?1 on a download) is outdated, until none is left; needs no token",
         "",
     )
-    .takes(Json("tickets"))
-    .gives(200, Lines)
-    .fails(&[400, 408]),
+    .with_body(Json("tickets"))
+    .with_response(200, Lines)
+    .with_errors(&[400, 408]),
     op(
         PUT,
         "images/{id}/stage",
         "Stage image data for an import",
         "modify_image",
     )
-    .with(&[Header("If-Match", IF_MATCH)])
-    .takes(Data)
-    .gives(204, Nothing)
-    .fails(&[400, 403, 404, 408, 409, 412, 413, 415]),
+    .with_parameters(&[Header("If-Match", IF_MATCH)])
+    .with_body(Data)
+    .with_response(204, Nothing)
+    .with_errors(&[400, 403, 404, 408, 409, 412, 413, 415]),
     op(
         POST,
         "images/{id}/import",
         "Import image data",
         "modify_image",
     )
-    .with(&[Header("If-Match", IF_MATCH)])
-    .takes(Json("import"))
-    .gives(202, Nothing)
-    .fails(&[400, 403, 404, 408, 409, 412, 413]),
+    .with_parameters(&[Header("If-Match", IF_MATCH)])
+    .with_body(Json("import"))
+    .with_response(202, Nothing)
+    .with_errors(&[400, 403, 404, 408, 409, 412, 413]),
     op(
         GET,
         "images/{id}/tasks",
         "List the tasks of an image",
         "get_image",
     )
-    .gives(200, Json("image_tasks"))
-    .fails(&[400, 404]),
+    .with_response(200, Json("image_tasks"))
+    .with_errors(&[400, 404]),
     op(
         GET,
         "images/{id}/locations",
         "List the locations of an image",
         "fetch_image_location",
     )
-    .gives(200, Json("locations"))
-    .fails(&[403, 404]),
+    .with_response(200, Json("locations"))
+    .with_errors(&[403, 404]),
     op(
         POST,
         "images/{id}/locations",
         "Add a location to an image",
         "add_image_location",
     )
-    .with(&[Header("If-Match", IF_MATCH)])
-    .takes(Json("location"))
-    .gives(202, Nothing)
-    .fails(&[400, 403, 404, 408, 409, 412, 413]),
+    .with_parameters(&[Header("If-Match", IF_MATCH)])
+    .with_body(Json("location"))
+    .with_response(202, Nothing)
+    .with_errors(&[400, 403, 404, 408, 409, 412, 413]),
     op(
         POST,
         "images/{id}/actions/deactivate",
         "Withhold image data",
         "deactivate",
     )
-    .with(&[Header("If-Match", IF_MATCH)])
-    .gives(204, Nothing)
-    .fails(&[400, 403, 404, 409, 412]),
+    .with_parameters(&[Header("If-Match", IF_MATCH)])
+    .with_response(204, Nothing)
+    .with_errors(&[400, 403, 404, 409, 412]),
     op(
         POST,
         "images/{id}/actions/reactivate",
         "Give image data again",
         "reactivate",
     )
-    .with(&[Header("If-Match", IF_MATCH)])
-    .gives(204, Nothing)
-    .fails(&[400, 403, 404, 409, 412]),
+    .with_parameters(&[Header("If-Match", IF_MATCH)])
+    .with_response(204, Nothing)
+    .with_errors(&[400, 403, 404, 409, 412]),
     op(
         POST,
         "images/{id}/actions/restore",
         "Bring a deleted image back while its data is kept",
         "context_is_admin",
     )
-    .gives(204, Nothing)
-    .fails(&[400, 404]),
+    .with_response(204, Nothing)
+    .with_errors(&[400, 404]),
     op(
         GET,
         "deleted_images",
         "List deleted images that can be brought back",
         "context_is_admin",
     )
-    .with(&[
+    .with_parameters(&[
         Integer("limit", "Images of the page at most"),
         Integer("marker", "Where the page begins, as the link to it says"),
     ])
-    .gives(200, Json("deleted_images"))
-    .fails(&[400, 403]),
+    .with_response(200, Json("deleted_images"))
+    .with_errors(&[400, 403]),
     op(
         PUT,
         "images/{id}/tags/{tag}",
         "Tag an image",
         "modify_image",
     )
-    .with(&[Header("If-Match", IF_MATCH)])
-    .gives(204, Nothing)
-    .fails(&[400, 403, 404, 409, 412, 413]),
+    .with_parameters(&[Header("If-Match", IF_MATCH)])
+    .with_response(204, Nothing)
+    .with_errors(&[400, 403, 404, 409, 412, 413]),
     op(
         DELETE,
         "images/{id}/tags/{tag}",
         "Take a tag off an image",
         "modify_image",
     )
-    .with(&[Header("If-Match", IF_MATCH)])
-    .gives(204, Nothing)
-    .fails(&[400, 403, 404, 409, 412]),
+    .with_parameters(&[Header("If-Match", IF_MATCH)])
+    .with_response(204, Nothing)
+    .with_errors(&[400, 403, 404, 409, 412]),
     op(
         GET,
         "images/{id}/members",
         "List the members of an image",
         "get_members",
     )
-    .gives(200, Json("members"))
-    .fails(&[400, 403, 404]),
+    .with_response(200, Json("members"))
+    .with_errors(&[400, 403, 404]),
     op(
         POST,
         "images/{id}/members",
         "Share an image with a project",
         "add_member",
     )
-    .with(&[Header("If-Match", IF_MATCH)])
-    .takes(Json("new_member"))
-    .gives(200, Json("member"))
-    .fails(&[400, 403, 404, 408, 409, 412, 413]),
+    .with_parameters(&[Header("If-Match", IF_MATCH)])
+    .with_body(Json("new_member"))
+    .with_response(200, Json("member"))
+    .with_errors(&[400, 403, 404, 408, 409, 412, 413]),
     op(
         GET,
         "images/{id}/members/{member}",
         "Show a member",
         "get_member",
     )
-    .gives(200, Json("member"))
-    .fails(&[400, 403, 404]),
+    .with_response(200, Json("member"))
+    .with_errors(&[400, 403, 404]),
     op(
         PUT,
         "images/{id}/members/{member}",
         "Accept or reject an image",
         "modify_member",
     )
-    .with(&[Header("If-Match", IF_MATCH)])
-    .takes(Json("member_status"))
-    .gives(200, Json("member"))
-    .fails(&[400, 403, 404, 408, 412, 413]),
+    .with_parameters(&[Header("If-Match", IF_MATCH)])
+    .with_body(Json("member_status"))
+    .with_response(200, Json("member"))
+    .with_errors(&[400, 403, 404, 408, 412, 413]),
     op(
         DELETE,
         "images/{id}/members/{member}",
         "End the sharing with a project",
         "delete_member",
     )
-    .with(&[Header("If-Match", IF_MATCH)])
-    .gives(204, Nothing)
-    .fails(&[400, 403, 404, 412]),
+    .with_parameters(&[Header("If-Match", IF_MATCH)])
+    .with_response(204, Nothing)
+    .with_errors(&[400, 403, 404, 412]),
     op(
         DELETE,
         "stores/{store}/{id}",
         "Delete an image's data from one store",
         "delete_image_location",
     )
-    .with(&[Header("If-Match", IF_MATCH)])
-    .gives(204, Nothing)
-    .fails(&[400, 403, 404, 409, 412]),
+    .with_parameters(&[Header("If-Match", IF_MATCH)])
+    .with_response(204, Nothing)
+    .with_errors(&[400, 403, 404, 409, 412]),
     op(
         GET,
         "schemas/metadefs/{name}",
         "Show a schema of metadata definitions",
         "",
     )
-    .gives(200, Json("schema"))
-    .fails(&[400, 404]),
+    .with_response(200, Json("schema"))
+    .with_errors(&[400, 404]),
     op(GET, "schemas/{name}", "Show a schema", "")
-        .gives(200, Json("schema"))
-        .fails(&[400, 404]),
+        .with_response(200, Json("schema"))
+        .with_errors(&[400, 404]),
     op(GET, "info/import", "List the import methods", "")
-        .gives(200, Json("import_methods"))
-        .fails(&[400]),
+        .with_response(200, Json("import_methods"))
+        .with_errors(&[400]),
     op(GET, "info/stores", "List the stores", "")
-        .gives(200, Json("stores"))
-        .fails(&[400, 404]),
+        .with_response(200, Json("stores"))
+        .with_errors(&[400, 404]),
     op(
         GET,
         "info/stores/detail",
         "List the stores with their properties",
         "stores_info_detail",
     )
-    .gives(200, Json("stores"))
-    .fails(&[400, 403, 404]),
-    op(GET, "info/usage", "Show the usage of limits", "").gives(200, Json("usage")),
+    .with_response(200, Json("stores"))
+    .with_errors(&[400, 403, 404]),
+    op(GET, "info/usage", "Show the usage of limits", "").with_response(200, Json("usage")),
     op(GET, "tasks", "List tasks", "tasks_api_access")
-        .with(&[
+        .with_parameters(&[
             Integer("limit", "Tasks of the page at most"),
             Query("marker", "Id of the last task of the page before"),
             Query("status", "pending, processing, success or failure"),
@@ -416,186 +416,186 @@ const OPERATIONS: &[Operation] = &[
             Query("sort_key", "created_at: the order is that of their making"),
             Query("sort_dir", "asc or desc"),
         ])
-        .gives(200, Json("tasks"))
-        .fails(&[400, 403]),
+        .with_response(200, Json("tasks"))
+        .with_errors(&[400, 403]),
     op(POST, "tasks", "Make a task", "tasks_api_access")
-        .takes(Json("new_task"))
-        .gives(201, Json("task"))
-        .fails(&[400, 403, 408, 413, 429]),
+        .with_body(Json("new_task"))
+        .with_response(201, Json("task"))
+        .with_errors(&[400, 403, 408, 413, 429]),
     op(GET, "tasks/{id}", "Show a task", "tasks_api_access")
-        .gives(200, Json("task"))
-        .fails(&[403, 404]),
+        .with_response(200, Json("task"))
+        .with_errors(&[403, 404]),
     op(
         DELETE,
         "tasks/{id}",
         "Never: tasks expire by themselves",
         "tasks_api_access",
     )
-    .fails(&[403, 404, 405]),
+    .with_errors(&[403, 404, 405]),
     op(
         POST,
         "tasks/{id}/actions/cancel",
         "End a task",
         "tasks_api_access",
     )
-    .gives(204, Nothing)
-    .fails(&[400, 403, 404, 409]),
+    .with_response(204, Nothing)
+    .with_errors(&[400, 403, 404, 409]),
     op(
         GET,
         "cache",
         "List what the cache holds and is to fetch",
         "cache_list",
     )
-    .with(&[
+    .with_parameters(&[
         Query(
             "detail",
             "true: also what is there in part, and what could not be fetched",
         ),
         EVERYWHERE,
     ])
-    .gives(200, Json("cache"))
-    .fails(&[400, 403, 404]),
+    .with_response(200, Json("cache"))
+    .with_errors(&[400, 403, 404]),
     op(
         DELETE,
         "cache",
         "Clear the cache, its queue, or both",
         "cache_delete",
     )
-    .with(&[
+    .with_parameters(&[
         Header(
             "x-image-cache-clear-target",
             "cache, queue, or empty for both",
         ),
         EVERYWHERE,
     ])
-    .gives(204, Nothing)
-    .fails(&[400, 403, 404]),
+    .with_response(204, Nothing)
+    .with_errors(&[400, 403, 404]),
     op(
         POST,
         "cache/clean",
         "Forget images that are gone",
         "cache_clean",
     )
-    .with(&[EVERYWHERE])
-    .gives(200, Nothing)
-    .fails(&[403, 404]),
+    .with_parameters(&[EVERYWHERE])
+    .with_response(200, Nothing)
+    .with_errors(&[403, 404]),
     op(
         POST,
         "cache/prune",
         "Bring the cache below its bound",
         "cache_prune",
     )
-    .gives(200, Json("pruned"))
-    .fails(&[403, 404]),
+    .with_response(200, Json("pruned"))
+    .with_errors(&[403, 404]),
     op(
         PUT,
         "cache/{id}",
         "Queue an image for the cache",
         "cache_image",
     )
-    .with(&[EVERYWHERE])
-    .gives(202, Nothing)
-    .fails(&[400, 403, 404]),
+    .with_parameters(&[EVERYWHERE])
+    .with_response(202, Nothing)
+    .with_errors(&[400, 403, 404]),
     op(
         DELETE,
         "cache/{id}",
         "Drop an image from cache and queue",
         "cache_delete",
     )
-    .with(&[EVERYWHERE])
-    .gives(204, Nothing)
-    .fails(&[403, 404]),
+    .with_parameters(&[EVERYWHERE])
+    .with_response(204, Nothing)
+    .with_errors(&[403, 404]),
     op(
         GET,
         "cache/nodes/{id}",
         "List the nodes that have an image cached",
         "list_cached_nodes",
     )
-    .gives(200, Json("nodes"))
-    .fails(&[400, 403, 404]),
+    .with_response(200, Json("nodes"))
+    .with_errors(&[400, 403, 404]),
     op(
         PUT,
         "cache/pins/{id}",
         "Fetch an image into the cache, and keep it there",
         "cache_image",
     )
-    .with(&[EVERYWHERE])
-    .gives(202, Nothing)
-    .fails(&[400, 403, 404, 409]),
+    .with_parameters(&[EVERYWHERE])
+    .with_response(202, Nothing)
+    .with_errors(&[400, 403, 404, 409]),
     op(
         DELETE,
         "cache/pins/{id}",
         "Let an image leave the cache again",
         "cache_delete",
     )
-    .with(&[EVERYWHERE])
-    .gives(204, Nothing)
-    .fails(&[400, 403, 404]),
+    .with_parameters(&[EVERYWHERE])
+    .with_response(204, Nothing)
+    .with_errors(&[400, 403, 404]),
     op(
         GET,
         "cache/explain/{id}",
         "Where the chunks of an image are, or came from for a request",
         "cache_list",
     )
-    .with(&[EVERYWHERE])
-    .gives(200, Json("explained"))
-    .fails(&[400, 403, 404]),
+    .with_parameters(&[EVERYWHERE])
+    .with_response(200, Json("explained"))
+    .with_errors(&[400, 403, 404]),
     op(
         GET,
         "cached_images",
         "List cached images",
         "manage_image_cache",
     )
-    .gives(200, Json("cached_images"))
-    .fails(&[403]),
+    .with_response(200, Json("cached_images"))
+    .with_errors(&[403]),
     op(
         DELETE,
         "cached_images",
         "Clear the cache",
         "manage_image_cache",
     )
-    .gives(200, Json("deleted"))
-    .fails(&[403]),
+    .with_response(200, Json("deleted"))
+    .with_errors(&[403]),
     op(
         DELETE,
         "cached_images/{id}",
         "Drop an image from the cache",
         "manage_image_cache",
     )
-    .gives(200, Json("null"))
-    .fails(&[403]),
+    .with_response(200, Json("null"))
+    .with_errors(&[403]),
     op(
         GET,
         "queued_images",
         "List queued images",
         "manage_image_cache",
     )
-    .gives(200, Json("queued_images"))
-    .fails(&[403]),
+    .with_response(200, Json("queued_images"))
+    .with_errors(&[403]),
     op(
         DELETE,
         "queued_images",
         "Clear the queue",
         "manage_image_cache",
     )
-    .gives(200, Json("deleted"))
-    .fails(&[403]),
+    .with_response(200, Json("deleted"))
+    .with_errors(&[403]),
     op(
         PUT,
         "queued_images/{id}",
         "Queue an image",
         "manage_image_cache",
     )
-    .gives(200, Json("null"))
-    .fails(&[400, 403, 404]),
+    .with_response(200, Json("null"))
+    .with_errors(&[400, 403, 404]),
     op(
         DELETE,
         "queued_images/{id}",
         "Drop an image from the queue",
         "manage_image_cache",
     )
-    .gives(200, Json("null"))
-    .fails(&[403]),
+    .with_response(200, Json("null"))
+    .with_errors(&[403]),
 ];
 
 const DOWNLOAD: &[Parameter] = &[

@@ -22,7 +22,7 @@ pub(super) fn components(schemas: &Schemas) -> Value {
         }
         all.insert(name, schema);
     }
-    for more in [others(), of_edges()] {
+    for more in [other_schemas(), edge_schemas()] {
         if let Value::Object(more) = more {
             all.extend(more);
         }
@@ -30,7 +30,7 @@ pub(super) fn components(schemas: &Schemas) -> Value {
     all.into()
 }
 
-fn of_edges() -> Value {
+fn edge_schemas() -> Value {
     let index = json!({"type": "integer", "minimum": 0});
     let chunks = json!({"type": "array", "items": index, "minItems": 1});
     json!({
@@ -65,7 +65,7 @@ fn deleted_images() -> Value {
     })
 }
 
-fn others() -> Value {
+fn other_schemas() -> Value {
     let reference = |name: &str| json!({"$ref": format!("#/components/schemas/{name}")});
     let ids = json!({"type": "array", "items": {"type": "string", "format": "uuid"}});
     let list = |item: Value| json!({"type": "array", "items": item});
@@ -228,7 +228,7 @@ fn others() -> Value {
             "properties": {"queued_images": ids},
         },
         "nodes": list(json!({"type": "string"})),
-        "explained": explained(),
+        "explained": explain_schema(),
         "deleted_images": deleted_images(),
         "pruned": {
             "type": "object",
@@ -256,7 +256,7 @@ fn others() -> Value {
 }
 
 /// Returns the response schema of `GET /v2/cache/explain/{id}`.
-fn explained() -> Value {
+fn explain_schema() -> Value {
     let chunks = json!({
         "type": "object",
         "required": ["first", "count", "state"],

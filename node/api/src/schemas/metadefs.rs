@@ -6,39 +6,42 @@ use super::collection;
 
 /// Returns all metadefs schema documents with their paths below `/v2/schemas/`.
 pub(super) fn documents() -> [(&'static str, Value); 10] {
-    let namespace = closed("namespace", &["namespace"], namespace());
-    let object = closed("object", &["name"], object());
-    let property = closed("property", &["type", "title", "name"], property());
-    let unnamed = closed("property", &["type", "title"], self::property());
-    let tag = closed("tag", &["name"], tag());
-    let resource_type = closed("resource_type_association", &["name"], resource_type());
+    let namespace = closed_schema("namespace", &["namespace"], namespace());
+    let object = closed_schema("object", &["name"], object());
+    let property = closed_schema("property", &["type", "title", "name"], property());
+    let unnamed = closed_schema("property", &["type", "title"], self::property());
+    let tag = closed_schema("tag", &["name"], tag());
+    let resource_type = closed_schema("resource_type_association", &["name"], resource_type());
     let mut properties = collection("properties", Value::Null);
     properties["properties"]["properties"] =
         json!({"type": "object", "additionalProperties": unnamed});
     [
         (
             "metadefs/namespaces",
-            defined(
+            with_definitions(
                 collection("namespaces", namespace.clone()),
                 object_definitions(),
             ),
         ),
         (
             "metadefs/namespace",
-            defined(namespace, object_definitions()),
+            with_definitions(namespace, object_definitions()),
         ),
         (
             "metadefs/objects",
-            defined(collection("objects", object.clone()), object_definitions()),
+            with_definitions(collection("objects", object.clone()), object_definitions()),
         ),
-        ("metadefs/object", defined(object, object_definitions())),
+        (
+            "metadefs/object",
+            with_definitions(object, object_definitions()),
+        ),
         (
             "metadefs/properties",
-            defined(properties, property_definitions()),
+            with_definitions(properties, property_definitions()),
         ),
         (
             "metadefs/property",
-            defined(property, property_definitions()),
+            with_definitions(property, property_definitions()),
         ),
         ("metadefs/tags", collection("tags", tag.clone())),
         ("metadefs/tag", tag),
@@ -94,27 +97,27 @@ pub(crate) fn bodies() -> MetadefBodies {
     }
     let tags = item("name", json!({"name": {"type": "string", "maxLength": 80}}));
     MetadefBodies {
-        namespace: defined(
-            closed("namespace", &["namespace"], whole),
+        namespace: with_definitions(
+            closed_schema("namespace", &["namespace"], whole),
             definitions.clone(),
         ),
-        object: defined(closed("object", &["name"], object()), definitions),
-        property: defined(
-            closed("property", &["type", "title", "name"], definition),
+        object: with_definitions(closed_schema("object", &["name"], object()), definitions),
+        property: with_definitions(
+            closed_schema("property", &["type", "title", "name"], definition),
             property_definitions(),
         ),
-        tag: closed("tag", &["name"], tag()),
-        tags: closed(
+        tag: closed_schema("tag", &["name"], tag()),
+        tags: closed_schema(
             "tags",
             &["tags"],
             json!({"tags": {"type": "array", "items": tags}}),
         ),
-        resource_type: closed("resource_type_association", &["name"], resource_type()),
+        resource_type: closed_schema("resource_type_association", &["name"], resource_type()),
     }
 }
 
 /// Builds a schema that allows no additional properties.
-fn closed(name: &str, required: &[&str], properties: Value) -> Value {
+fn closed_schema(name: &str, required: &[&str], properties: Value) -> Value {
     json!({
         "name": name,
         "properties": properties,
@@ -123,7 +126,7 @@ fn closed(name: &str, required: &[&str], properties: Value) -> Value {
     })
 }
 
-fn defined(mut schema: Value, definitions: Value) -> Value {
+fn with_definitions(mut schema: Value, definitions: Value) -> Value {
     schema["definitions"] = definitions;
     schema
 }

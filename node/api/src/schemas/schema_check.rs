@@ -9,7 +9,7 @@ pub(crate) type Mismatch = String;
 
 /// Validates `value` against `schema`. References are resolved against the schema's own `definitions`.
 pub(crate) fn check(schema: &Value, value: &Value) -> Result<(), Mismatch> {
-    let root = Root {
+    let root = RootSchema {
         name: text(schema, "name"),
         definitions: schema.get("definitions"),
     };
@@ -21,12 +21,12 @@ pub(crate) fn check(schema: &Value, value: &Value) -> Result<(), Mismatch> {
     })
 }
 
-struct Root<'s> {
+struct RootSchema<'s> {
     name: &'s str,
     definitions: Option<&'s Value>,
 }
 
-impl Root<'_> {
+impl RootSchema<'_> {
     fn check(&self, schema: &Value, value: &Value, at: &str) -> Result<(), Mismatch> {
         if let Some(name) = text(schema, "$ref").strip_prefix("#/definitions/") {
             let definition = self.definitions.and_then(|all| all.get(name));
@@ -36,19 +36,27 @@ impl Root<'_> {
             self.check(part, value, at)?;
         }
         let kind = text(schema, "type");
-        if !kind.is_empty() && !is(kind, value) {
-            return Err(format!("{}{} is not of type '{kind}'", at, show(value)));
+        if !kind.is_empty() && !has_type(kind, value) {
+            return Err(format!(
+                "{}{} is not of type '{kind}'",
+                at,
+                quote_value(value)
+            ));
         }
         let allowed = list(schema, "enum");
         if !allowed.is_empty() && !allowed.contains(value) {
             let allowed = Value::from(allowed.to_vec());
-            return Err(format!("{}{} is not one of {allowed}", at, show(value)));
+            return Err(format!(
+                "{}{} is not one of {allowed}",
+                at,
+                quote_value(value)
+            ));
         }
         match value {
             Value::String(text) => {
                 let longest = schema.get("maxLength").and_then(Value::as_u64);
                 if longest.is_some_and(|longest| text.chars().count() as u64 > longest) {
-                    return Err(format!("{}{} is too long", at, show(value)));
+                    return Err(format!("{}{} is too long", at, quote_value(value)));
                 }
                 Ok(())
             }
@@ -123,7 +131,7 @@ fn trimmed(at: &str) -> &str {
     at.strip_suffix(": ").unwrap_or(at)
 }
 
-fn is(kind: &str, value: &Value) -> bool {
+fn has_type(kind: &str, value: &Value) -> bool {
     match value {
         Value::Null => kind == "null",
         Value::Bool(_) => kind == "boolean",
@@ -138,10 +146,10 @@ fn is(kind: &str, value: &Value) -> bool {
 }
 
 /// Maximum number of characters of a value to quote in an error.
-const SHOWN: usize = 100;
+const MAX_QUOTED_CHARS: usize = 100;
 
-fn show(value: &Value) -> String {
-    value.to_string().chars().take(SHOWN).collect()
+fn quote_value(value: &Value) -> String {
+    value.to_string().chars().take(MAX_QUOTED_CHARS).collect()
 }
 
 fn text<'v>(value: &'v Value, name: &str) -> &'v str {

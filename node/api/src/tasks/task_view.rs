@@ -8,7 +8,7 @@ use glimpse_registry::{
 use serde_json::{Map, Value, json};
 
 /// Renders the summary used in task lists, which omits the input, result and message.
-pub(crate) fn stub(task: &Task) -> Map<String, Value> {
+pub(crate) fn render_summary(task: &Task) -> Map<String, Value> {
     let mut shown = Map::new();
     let mut put = |key: &str, value: Value| shown.insert(key.to_owned(), value);
     put("id", task.id.to_string().into());
@@ -26,8 +26,8 @@ pub(crate) fn stub(task: &Task) -> Map<String, Value> {
 }
 
 /// Renders a task in full.
-pub(crate) fn whole(task: &Task) -> Value {
-    let mut shown = stub(task);
+pub(crate) fn render_full(task: &Task) -> Value {
+    let mut shown = render_summary(task);
     let mut put = |key: &str, value: Value| shown.insert(key.to_owned(), value);
     put("input", input(task));
     put("result", result(task));
@@ -43,7 +43,7 @@ pub(crate) fn whole(task: &Task) -> Value {
 }
 
 /// Renders a task like Glance's database row, whose timestamps have microseconds and no time zone.
-pub(crate) fn row(task: &Task) -> Value {
+pub(crate) fn render_row(task: &Task) -> Value {
     json!({
         "id": task.id.to_string(),
         "type": task.made.kind.as_str(),

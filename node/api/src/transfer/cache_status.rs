@@ -4,18 +4,18 @@
 use std::ops::Range;
 
 use glimpse_cache::{CHUNK_SIZE, ChunkRef};
-use glimpse_data::{download::locations::Locations, manifests::pass_progress::Names};
+use glimpse_data::{download::locations::Locations, manifests::pass_progress::ChunkDigests};
 use http::HeaderValue;
 
 use crate::state::ApiState;
 
 /// Maximum number of chunks to look up. Longer downloads get no `Cache-Status` header.
-const MOST: u64 = 4096;
+const MAX_CHUNKS: u64 = 4096;
 
 /// Returns the `Cache-Status` value for a byte range of an image.
-pub(crate) fn of(
+pub(crate) fn header_value(
     app: &ApiState,
-    names: &Names,
+    names: &ChunkDigests,
     bytes: &Range<u64>,
     locations: &Locations,
 ) -> Option<HeaderValue> {
@@ -25,11 +25,11 @@ pub(crate) fn of(
     let size = u64::from(CHUNK_SIZE);
     let first = bytes.start / size;
     let end = bytes.end.div_ceil(size);
-    if end - first > MOST {
+    if end - first > MAX_CHUNKS {
         return None;
     }
     let wanted = match names {
-        Names::Known(known) => {
+        ChunkDigests::Known(known) => {
             let chunks = (first..end).filter_map(|index| u32::try_from(index).ok());
             let chunks = chunks.map(|index| known.manifest.chunk(index));
             let data = chunks.filter_map(|chunk| match chunk {
@@ -38,7 +38,7 @@ pub(crate) fn of(
             });
             data.collect::<Vec<_>>()
         }
-        Names::Coming(_) => return Some(HeaderValue::from_static("glimpse; fwd=miss")),
+        ChunkDigests::Coming(_) => return Some(HeaderValue::from_static("glimpse; fwd=miss")),
     };
     let held = match locations.are_near() {
         true => wanted.len(),

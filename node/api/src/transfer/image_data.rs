@@ -13,15 +13,15 @@ use glimpse_auth::{
 };
 use glimpse_data::{
     download::open::DownloadOptions,
-    stores::{location_repair, named::NamedStore, projects::entrust},
-    upload::{self, Job, pipeline::Broken},
+    stores::{location_repair, named::NamedStore, projects::ensure_trust},
+    upload::{self, UploadJob, pipeline::TransferError},
 };
 use glimpse_http::{
     conditional,
     delivery::Delivery,
     error::ApiError,
     serve::Client,
-    slots::{Slot, Taken},
+    slots::{Slot, SlotsExhausted},
 };
 use glimpse_protocol::chunk_use::ChunkUse;
 use glimpse_registry::{
@@ -35,11 +35,11 @@ use percent_encoding::percent_decode_str;
 
 use crate::{
     authorize,
-    common::{precondition, responses::closing, staleness},
+    common::{precondition, responses::with_connection_close, staleness},
     state::ApiState,
     transfer::{
         cache_status,
-        chunks::tickets::{self, Issuer},
+        chunks::tickets::{self, TicketIssuer},
     },
 };
 
@@ -50,7 +50,7 @@ pub async fn upload(
     id: &str,
     request: http::Request<Body>,
 ) -> Result<Response, ApiError> {
-    receive(app, context, id, request, Target::Store).await
+    receive(app, context, id, request, UploadTarget::Store).await
 }
 
 /// `PUT /v2/images/{id}/stage`: uploads data to the staging area for a later import.
@@ -60,12 +60,12 @@ pub(crate) async fn stage(
     id: &str,
     request: http::Request<Body>,
 ) -> Result<Response, ApiError> {
-    receive(app, context, id, request, Target::Staging).await
+    receive(app, context, id, request, UploadTarget::Staging).await
 }
 
 /// The destination of an upload.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Target {
+pub(crate) enum UploadTarget {
     Store,
     Staging,
 }
@@ -75,27 +75,27 @@ async fn receive(
     context: &Context,
     id: &str,
     request: http::Request<Body>,
-    target: Target,
+    target: UploadTarget,
 ) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
     let expects_continue = parts.headers.contains_key(header::EXPECT);
     let declared = declared_size(&parts.headers);
     let accepted = accept_upload(app, context, id, &parts.headers, declared, target).await;
     match accepted {
-        Ok(accepted) => take(app, id, accepted, body, expects_continue).await,
-        Err(error) => Err(unread(app, error, body, expects_continue)),
+        Ok(accepted) => store_upload(app, id, accepted, body, expects_continue).await,
+        Err(error) => Err(reject_unread_body(app, error, body, expects_continue)),
     }
 }
 
 /// Stores the request body as the image's data.
-pub(crate) async fn take(
+pub(crate) async fn store_upload(
     app: &Arc<ApiState>,
     id: &str,
-    accepted: Accepted,
+    accepted: AcceptedUpload,
     body: Body,
     expects_continue: bool,
 ) -> Result<Response, ApiError> {
-    let Accepted {
+    let AcceptedUpload {
         image,
         registry,
         store,
@@ -103,7 +103,7 @@ pub(crate) async fn take(
         signature,
         slot,
     } = accepted;
-    let job = Job {
+    let job = UploadJob {
         image,
         registry,
         store,
@@ -116,12 +116,12 @@ pub(crate) async fn take(
     };
     match upload::run(Arc::clone(app), job, slot).await {
         Ok(()) => Ok(StatusCode::NO_CONTENT.into_response()),
-        Err(error) => Err(closing(ApiError::of_upload(error, id))),
+        Err(error) => Err(with_connection_close(ApiError::of_upload(error, id))),
     }
 }
 
 /// An upload that has passed all checks on its request headers.
-pub(crate) struct Accepted {
+pub(crate) struct AcceptedUpload {
     pub(crate) image: Arc<Image>,
     pub(crate) registry: Registry,
     pub(crate) store: NamedStore,
@@ -138,9 +138,9 @@ pub(crate) async fn accept_upload(
     id: &str,
     headers: &HeaderMap,
     declared: Result<Option<u64>, ApiError>,
-    target: Target,
-) -> Result<Accepted, ApiError> {
-    let staging = target == Target::Staging;
+    target: UploadTarget,
+) -> Result<AcceptedUpload, ApiError> {
+    let staging = target == UploadTarget::Staging;
     if staging && !app.config.import.offers("glance-direct") {
         return Err(ApiError::not_found(
             "Staging needs the import method glance-direct, which is not enabled.",
@@ -153,14 +153,14 @@ pub(crate) async fn accept_upload(
         ));
     }
     let (rule, to) = match target {
-        Target::Store => ("upload_image", Status::Saving),
-        Target::Staging => ("modify_image", Status::Uploading),
+        UploadTarget::Store => ("upload_image", Status::Saving),
+        UploadTarget::Staging => ("modify_image", Status::Uploading),
     };
     let image = find(app, context, id, &[rule]).await?;
-    let registry = precondition::hold(&app.registry, headers, &image)?;
+    let registry = precondition::guarded_registry(&app.registry, headers, &image)?;
     let store = match target {
-        Target::Store => target_store(app, headers)?,
-        Target::Staging => app.staging.named.clone(),
+        UploadTarget::Store => target_store(app, headers)?,
+        UploadTarget::Staging => app.staging.named.clone(),
     };
     let declared = declared?;
     if image.status != Status::Queued {
@@ -176,20 +176,20 @@ pub(crate) async fn accept_upload(
     }
     let cap = app.config.limits.image_size_cap;
     if declared.is_some_and(|size| size > cap) {
-        return Err(Broken::TooLarge { cap }.into());
+        return Err(TransferError::TooLarge { cap }.into());
     }
     let signature = match target {
-        Target::Store => {
+        UploadTarget::Store => {
             let token = glimpse_auth::token(headers);
-            signatures::of_image(&image, &app.key_manager, token).await?
+            signatures::from_image(&image, &app.key_manager, token).await?
         }
         // The signature of staged data is verified during import.
-        Target::Staging => None,
+        UploadTarget::Staging => None,
     };
-    let slot = upload_slot(app, context)?;
+    let slot = upload_permit(app, context)?;
     let stores = std::slice::from_ref(&store.name);
-    entrust(app, context, headers, &image, stores).await;
-    Ok(Accepted {
+    ensure_trust(app, context, headers, &image, stores).await;
+    Ok(AcceptedUpload {
         image,
         registry,
         store,
@@ -200,13 +200,13 @@ pub(crate) async fn accept_upload(
 }
 
 /// Takes an upload permit, or fails with 503 if the node or the project is at its limit.
-pub(crate) fn upload_slot(app: &ApiState, context: &Context) -> Result<Slot, ApiError> {
+pub(crate) fn upload_permit(app: &ApiState, context: &Context) -> Result<Slot, ApiError> {
     let slot = app.upload_slots.take(context.project_id.as_deref());
     slot.map_err(|taken| {
         app.metrics.refuse_upload("slots");
         ApiError::busy(match taken {
-            Taken::Node => "uploads",
-            Taken::Project => "uploads of the project",
+            SlotsExhausted::Node => "uploads",
+            SlotsExhausted::Project => "uploads of the project",
         })
     })
 }
@@ -228,10 +228,11 @@ pub async fn download(
         context,
         client: request.extensions.get::<Client>().map(Client::address),
         prefer: &prefer,
-        is_plain_get: request.method == Method::GET && conditional::is_plain(&request.headers),
+        is_plain_get: request.method == Method::GET
+            && conditional::is_unconditional(&request.headers),
     };
     let Some(download) = app.open_download(&image, options).await? else {
-        return Ok(age.told(StatusCode::NO_CONTENT.into_response()));
+        return Ok(age.add_header(StatusCode::NO_CONTENT.into_response()));
     };
 
     let delivery = Delivery {
@@ -239,20 +240,22 @@ pub async fn download(
         etag: download.etag(),
         checksum: image.checksum.as_deref(),
     };
-    let mut response = match delivery.wanted(&request)? {
+    let mut response = match delivery.requested_range(&request)? {
         None => delivery.not_modified(),
         Some(wanted) => {
             let range = download.select(&wanted);
             let had = match context.read_only {
                 true => None,
-                false => cache_status::of(app, &range.names, &range.bytes, &range.locations),
+                false => {
+                    cache_status::header_value(app, &range.names, &range.bytes, &range.locations)
+                }
             };
             let chunks = request.extensions.get::<Arc<ChunkUse>>();
             let body = match request.method == Method::HEAD {
                 true => Body::empty(),
                 false => range.body(chunks.cloned().unwrap_or_default()).await?,
             };
-            let mut response = delivery.answer(&wanted, body);
+            let mut response = delivery.build_response(&wanted, body);
             let had = had.map(|had| (header::HeaderName::from_static("cache-status"), had));
             response.headers_mut().extend(had);
             response
@@ -263,7 +266,7 @@ pub async fn download(
             .headers_mut()
             .insert(glimpse_protocol::tickets::HEADER, ticket);
     }
-    Ok(age.told(response))
+    Ok(age.add_header(response))
 }
 
 /// Runs the checks that precede a download. Their order matters, because it decides which error the client sees.
@@ -281,26 +284,26 @@ async fn authorize_download(
     };
     let (view, age) = staleness::read(app, headers).await?;
     let image = authorize::find(&view, context, id)?;
-    let issuer = tickets::is_asked(app, headers).then(|| Issuer::new(app, view));
+    let issuer = tickets::is_requested(app, headers).then(|| TicketIssuer::new(app, view));
     check(app, context, &image, rules)?;
     let ticket = match issuer {
         Some(issuer) => issuer?.header(image.id)?,
         None => None,
     };
-    let image = location_repair::heal(app, image).await;
-    check_not_withheld(context, &image)?;
+    let image = location_repair::repair_and_save(app, image).await;
+    check_not_deactivated(context, &image)?;
     if let Some(unknown) = prefer.iter().find(|name| app.stores.get(name).is_none()) {
         return Err(ApiError::new(
             StatusCode::BAD_REQUEST,
             format!("store {unknown:?} is not configured"),
         ));
     }
-    note_rejected(app, context, &image)?;
+    log_rejected_member(app, context, &image)?;
     Ok((image, age, ticket))
 }
 
 /// Fails with 403 if the image is deactivated and the caller is not an admin.
-pub(crate) fn check_not_withheld(context: &Context, image: &Image) -> Result<(), ApiError> {
+pub(crate) fn check_not_deactivated(context: &Context, image: &Image) -> Result<(), ApiError> {
     if image.status == Status::Deactivated && !context.is_admin {
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
@@ -311,7 +314,7 @@ pub(crate) fn check_not_withheld(context: &Context, image: &Image) -> Result<(),
 }
 
 /// Logs a download by a member project that has rejected the image. Such downloads are allowed, as in Glance.
-fn note_rejected(app: &ApiState, context: &Context, image: &Image) -> Result<(), ApiError> {
+fn log_rejected_member(app: &ApiState, context: &Context, image: &Image) -> Result<(), ApiError> {
     let Some(project) = context.project_id.as_deref() else {
         return Ok(());
     };
@@ -429,7 +432,7 @@ fn preferred_stores(query: &str) -> Vec<String> {
 }
 
 /// Rejects a request whose body has not been read. The body is drained unless the client is waiting for `100 Continue`.
-pub(crate) fn unread(
+pub(crate) fn reject_unread_body(
     app: &ApiState,
     error: ApiError,
     body: Body,
@@ -438,5 +441,5 @@ pub(crate) fn unread(
     if !expects_continue {
         upload::drain(app, body);
     }
-    closing(error)
+    with_connection_close(error)
 }

@@ -15,12 +15,12 @@ use glimpse_cluster::wire::Relayed;
 use glimpse_config::Config;
 use glimpse_data::upload::{
     self,
-    parts::{self, Told},
-    pipeline::Broken,
-    resumable::{self, Append, Found, Outcome},
+    parts::{self, FinalResponse},
+    pipeline::TransferError,
+    resumable::{self, AppendOutcome, AppendRequest, FoundUpload},
 };
 use glimpse_http::{error::ApiError, fields, serve::Client, slots::Slot};
-use glimpse_protocol::{delta, expected::Expected};
+use glimpse_protocol::{delta, expected::ExpectedHashes};
 use glimpse_registry::image::{Image, ImageId, UploadId};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Version, header,
@@ -31,12 +31,12 @@ use serde_json::json;
 use crate::{
     common::{
         body, precondition,
-        responses::{self, closing},
+        responses::{self, with_connection_close},
     },
     state::ApiState,
     transfer::{
         chunks::Expansion,
-        image_data::{self, Accepted, Target, unread},
+        image_data::{self, AcceptedUpload, UploadTarget, reject_unread_body},
     },
 };
 
@@ -48,7 +48,7 @@ const ACCEPT_PATCH: HeaderName = HeaderName::from_static("accept-patch");
 const VERSION: HeaderName = HeaderName::from_static("upload-draft-interop-version");
 
 /// The supported interop version of the draft.
-const SPOKEN: u64 = 8;
+const INTEROP_VERSION: u64 = 8;
 /// The media type of an appended part.
 const MEDIA_TYPE: &str = "application/partial-upload";
 /// The alias in a URL for the image's current upload.
@@ -56,12 +56,13 @@ const CURRENT: &str = "current";
 
 /// Returns whether a `PUT` of image data starts a resumable upload. As the draft requires, a request that carries all
 /// the data but declares another interop version is a regular upload.
-pub(crate) fn is_asked(headers: &HeaderMap) -> bool {
-    fields::boolean(headers, &COMPLETE).is_some_and(|complete| !complete || is_spoken(headers))
+pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
+    fields::boolean(headers, &COMPLETE)
+        .is_some_and(|complete| !complete || is_supported_version(headers))
 }
 
-fn is_spoken(headers: &HeaderMap) -> bool {
-    fields::integer(headers, &VERSION).is_none_or(|version| version == SPOKEN)
+fn is_supported_version(headers: &HeaderMap) -> bool {
+    fields::integer(headers, &VERSION).is_none_or(|version| version == INTEROP_VERSION)
 }
 
 /// `PUT /v2/images/{id}/file` with `Upload-Complete`. `base` is the base URL for the `Location` header.
@@ -73,7 +74,7 @@ pub(crate) async fn create(
     base: &str,
 ) -> Result<Response, ApiError> {
     let (head, body) = request.into_parts();
-    let part = Part::of(&head, 0);
+    let part = PartHeaders::parse(&head, 0);
     let accepted = accept(app, context, id, &head, &part).await;
     let begun = match accepted {
         Ok(accepted) => begin(app, id, accepted).await,
@@ -81,10 +82,10 @@ pub(crate) async fn create(
     };
     let (upload, signature, slot) = match begun {
         Ok(begun) => begun,
-        Err(error) => return Err(unread(app, error, body, part.expects_continue)),
+        Err(error) => return Err(reject_unread_body(app, error, body, part.expects_continue)),
     };
-    let place = place(base, upload.image, upload.upload);
-    announce(&app.config, &head, &place).await;
+    let place = upload_url(base, upload.image, upload.upload);
+    send_interim_response(&app.config, &head, &place).await;
     let outcome = resumable::append(
         Arc::clone(app),
         upload,
@@ -93,14 +94,14 @@ pub(crate) async fn create(
         slot,
     )
     .await;
-    let outcome = outcome.map_err(|error| closing(ApiError::of_upload(error, id)))?;
-    answer(&app.config, outcome, 0, Some(&place))
+    let outcome = outcome.map_err(|error| with_connection_close(ApiError::of_upload(error, id)))?;
+    append_response(&app.config, outcome, 0, Some(&place))
 }
 
 /// Sends a 104 interim response with the upload's URL before the data is read, if the client declared the supported
 /// interop version.
-async fn announce(config: &Config, head: &Parts, place: &str) {
-    let speaks = fields::integer(&head.headers, &VERSION) == Some(SPOKEN);
+async fn send_interim_response(config: &Config, head: &Parts, place: &str) {
+    let speaks = fields::integer(&head.headers, &VERSION) == Some(INTEROP_VERSION);
     let client = head.extensions.get::<Client>();
     // The interim response bypasses hyper, so validate the URL here.
     let plain = place.bytes().all(|byte| byte.is_ascii_graphic());
@@ -109,12 +110,12 @@ async fn announce(config: &Config, head: &Parts, place: &str) {
         && plain
         && head.version == Version::HTTP_11
     {
-        let limits = offer(config);
+        let limits = new_upload_limits(config);
         let limits = limits.to_str().unwrap_or_default();
         client
             .interim(format!(
                 "HTTP/1.1 104 Upload Resumption Supported\r\nLocation: {place}\r\n\
-                 Upload-Limit: {limits}\r\nUpload-Draft-Interop-Version: {SPOKEN}\r\n\r\n"
+                 Upload-Limit: {limits}\r\nUpload-Draft-Interop-Version: {INTEROP_VERSION}\r\n\r\n"
             ))
             .await;
     }
@@ -123,9 +124,9 @@ async fn announce(config: &Config, head: &Parts, place: &str) {
 async fn begin(
     app: &Arc<ApiState>,
     id: &str,
-    accepted: Accepted,
-) -> Result<(Arc<parts::Part>, Option<Arc<Signature>>, Slot), ApiError> {
-    let Accepted {
+    accepted: AcceptedUpload,
+) -> Result<(Arc<parts::ResumableUpload>, Option<Arc<Signature>>, Slot), ApiError> {
+    let AcceptedUpload {
         image,
         registry,
         store,
@@ -144,16 +145,17 @@ async fn accept(
     context: &Context,
     id: &str,
     head: &Parts,
-    part: &Part,
-) -> Result<Accepted, ApiError> {
-    if !is_spoken(&head.headers) {
+    part: &PartHeaders,
+) -> Result<AcceptedUpload, ApiError> {
+    if !is_supported_version(&head.headers) {
         return Err(ApiError::bad_request(format!(
-            "Upload-Draft-Interop-Version {SPOKEN} is spoken here, no other."
+            "Upload-Draft-Interop-Version {INTEROP_VERSION} is spoken here, no other."
         )));
     }
     let length = part.length.clone();
     let accepted =
-        image_data::accept_upload(app, context, id, &head.headers, length, Target::Store).await?;
+        image_data::accept_upload(app, context, id, &head.headers, length, UploadTarget::Store)
+            .await?;
     part.check(&app.config)?;
     // Resumable uploads hold their slots for a long time, so one owner may use only about three quarters of them.
     let (parts, most) = (&app.staging.parts, app.config.limits.resumable_uploads);
@@ -165,7 +167,7 @@ async fn accept(
 }
 
 /// Handles `/v2/images/{id}/uploads/{upload}`, relaying the request if another node holds the data received so far.
-pub(crate) async fn call(
+pub(crate) async fn handle_request(
     app: &Arc<ApiState>,
     context: &Arc<Context>,
     id: &str,
@@ -174,7 +176,7 @@ pub(crate) async fn call(
 ) -> Result<Response, ApiError> {
     if let Some(cluster) = &app.cluster
         && request.extensions().get::<Relayed>().is_none()
-        && let Some(node) = holder(app, id, name).await?
+        && let Some(node) = owning_node(app, id, name).await?
         && cluster.others(None).iter().any(|peer| peer.raft_id == node)
     {
         // Use the canonical path, however the client selected the API version.
@@ -183,20 +185,20 @@ pub(crate) async fn call(
         *request.uri_mut() = path.parse().map_err(|_| no_upload())?;
         return cluster.relay(node, request).await.map_err(|error| {
             tracing::warn!(image.id = id, peer.id = node, %error, "a request for an upload was not passed on");
-            closing(ApiError::unavailable("The node that has this upload does not answer."))
+            with_connection_close(ApiError::unavailable("The node that has this upload does not answer."))
         });
     }
     match *request.method() {
         Method::PATCH => append(app, context, id, name, request).await,
         Method::DELETE => cancel(app, context, id, name, request.headers()).await,
-        _ => look(app, context, id, name).await,
+        _ => upload_status(app, context, id, name).await,
     }
 }
 
 /// Returns the ID of the node that holds an upload's parts.
-async fn holder(app: &ApiState, id: &str, name: &str) -> Result<Option<u64>, ApiError> {
+async fn owning_node(app: &ApiState, id: &str, name: &str) -> Result<Option<u64>, ApiError> {
     if name != CURRENT {
-        return Ok(named(name).map(resumable::node_of));
+        return Ok(parse_upload_id(name).map(resumable::node_of));
     }
     let Ok(id) = id.parse() else { return Ok(None) };
     let image = app.registry.read().await?.image(id)?;
@@ -213,10 +215,10 @@ async fn append(
 ) -> Result<Response, ApiError> {
     let (head, body) = request.into_parts();
     let offset = fields::integer(&head.headers, &OFFSET);
-    let part = Part::of(&head, offset.unwrap_or(0));
+    let part = PartHeaders::parse(&head, offset.unwrap_or(0));
     let accepted = async {
         let is_delta = part.is_delta && app.config.api.chunks;
-        if !is_delta && !is_sent_as(&head.headers, MEDIA_TYPE) {
+        if !is_delta && !has_media_type(&head.headers, MEDIA_TYPE) {
             let error = ApiError::new(
                 StatusCode::UNSUPPORTED_MEDIA_TYPE,
                 format!("a part must be sent as Content-Type {MEDIA_TYPE}"),
@@ -233,20 +235,20 @@ async fn append(
             return Err(ApiError::bad_request("Upload-Complete must be ?0 or ?1"));
         }
         let (image, found) = find(app, context, id, name).await?;
-        precondition::write_below(&head.headers, &image)?;
+        precondition::check_subresource_write(&head.headers, &image)?;
         if part.length.clone()?.is_none() && part.is_delta {
             return Err(ApiError::bad_request("A delta needs Upload-Length."));
         }
         part.check(&app.config)?;
         // The signature covers the whole image and is resolved with the token of the request that sends the last part.
         let signature = match &found {
-            Found::Open(_) if part.complete => {
+            FoundUpload::Open(_) if part.complete => {
                 let token = glimpse_auth::token(&head.headers);
-                signatures::of_image(&image, &app.key_manager, token).await?
+                signatures::from_image(&image, &app.key_manager, token).await?
             }
-            Found::Open(_) | Found::Ended(_) => None,
+            FoundUpload::Open(_) | FoundUpload::Ended(_) => None,
         };
-        let slot = image_data::upload_slot(app, context)?;
+        let slot = image_data::upload_permit(app, context)?;
         Ok((
             offset,
             found,
@@ -256,11 +258,11 @@ async fn append(
     };
     let (offset, found, signature, slot) = match accepted.await {
         Ok(accepted) => accepted,
-        Err(error) => return Err(unread(app, error, body, part.expects_continue)),
+        Err(error) => return Err(reject_unread_body(app, error, body, part.expects_continue)),
     };
     let append = part.append(offset, signature);
     let outcome = match found {
-        Found::Open(part) if append.is_delta => {
+        FoundUpload::Open(part) if append.is_delta => {
             let rest = offset..append.length.unwrap_or_default();
             let (app, context) = (Arc::clone(app), Arc::clone(context));
             let expansion = Expansion::new(Arc::clone(&app), context, head.headers, body, rest);
@@ -268,24 +270,28 @@ async fn append(
             let outcome = resumable::append(Arc::clone(&app.plane), part, append, data, slot).await;
             match (outcome, refusal.try_recv()) {
                 // The upload only knows that its body failed, so prefer the expansion's more specific error.
-                (Ok(Outcome::Failed(_)), Ok(error)) => Ok(Outcome::Failed(told(error))),
+                (Ok(AppendOutcome::Failed(_)), Ok(error)) => {
+                    Ok(AppendOutcome::Failed(to_failure(error)))
+                }
                 (outcome, _) => outcome,
             }
         }
-        Found::Open(part) => resumable::append(Arc::clone(app), part, append, body, slot).await,
-        Found::Ended(state) => {
+        FoundUpload::Open(part) => {
+            resumable::append(Arc::clone(app), part, append, body, slot).await
+        }
+        FoundUpload::Ended(state) => {
             if !append.expects_continue {
                 upload::drain(app, body);
             }
-            Ok(resumable::again(&append, &state))
+            Ok(resumable::outcome_for_retry(&append, &state))
         }
     };
-    let outcome = outcome.map_err(|error| closing(ApiError::of_upload(error, id)))?;
-    answer(&app.config, outcome, offset, None)
+    let outcome = outcome.map_err(|error| with_connection_close(ApiError::of_upload(error, id)))?;
+    append_response(&app.config, outcome, offset, None)
 }
 
 /// `GET` and `HEAD`: reports an upload's offset and whether it is complete.
-async fn look(
+async fn upload_status(
     app: &ApiState,
     context: &Context,
     id: &str,
@@ -293,21 +299,21 @@ async fn look(
 ) -> Result<Response, ApiError> {
     let (image, found) = find(app, context, id, name).await?;
     let state = match &found {
-        Found::Open(part) => resumable::look(part).await,
-        Found::Ended(state) => state.clone(),
+        FoundUpload::Open(part) => resumable::current_state(part).await,
+        FoundUpload::Ended(state) => state.clone(),
     };
     let until = image.upload.as_ref().map_or(0, |row| row.lease_until.0);
     let left = Duration::from_micros(until.saturating_sub(app.registry.clock().0));
     let mut response = responses::no_content();
     let headers = response.headers_mut();
     headers.insert(OFFSET, state.offset.into());
-    headers.insert(COMPLETE, shown(state.ended.is_some()));
+    headers.insert(COMPLETE, complete_header(state.ended.is_some()));
     if let Some(length) = state.length {
         headers.insert(LENGTH, length.into());
     }
-    headers.insert(LIMIT, limits(&app.config, left));
+    headers.insert(LIMIT, limit_header(&app.config, left));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    if let Ok(place) = HeaderValue::try_from(place("", image.id, state.upload)) {
+    if let Ok(place) = HeaderValue::try_from(upload_url("", image.id, state.upload)) {
         headers.insert(header::CONTENT_LOCATION, place);
     }
     Ok(response)
@@ -322,21 +328,21 @@ async fn cancel(
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
     let (image, found) = find(app, context, id, name).await?;
-    precondition::write_below(headers, &image)?;
+    precondition::check_subresource_write(headers, &image)?;
     let cancelled = match found {
-        Found::Open(part) => resumable::cancel(app, &part).await,
-        Found::Ended(_) => Ok(false),
+        FoundUpload::Open(part) => resumable::cancel(app, &part).await,
+        FoundUpload::Ended(_) => Ok(false),
     };
     match cancelled.map_err(|error| ApiError::of_upload(error, id))? {
         true => Ok(responses::no_content()),
         false => Err(ApiError::conflict("The upload has come to its end.")
-            .with_header(COMPLETE, shown(true))),
+            .with_header(COMPLETE, complete_header(true))),
     }
 }
 
 /// Returns the `Upload-Limit` header value that applies to a new upload.
-pub(crate) fn offer(config: &Config) -> HeaderValue {
-    limits(config, config.limits.resumable_max_age)
+pub(crate) fn new_upload_limits(config: &Config) -> HeaderValue {
+    limit_header(config, config.limits.resumable_max_age)
 }
 
 /// Looks up the upload named in the path, checking that the caller may upload to the image.
@@ -345,11 +351,11 @@ async fn find(
     context: &Context,
     id: &str,
     name: &str,
-) -> Result<(Arc<Image>, Found), ApiError> {
+) -> Result<(Arc<Image>, FoundUpload), ApiError> {
     let image = image_data::find(app, context, id, &["upload_image"]).await?;
     let wanted = match name {
         CURRENT => None,
-        name => Some(named(name).ok_or_else(no_upload)?),
+        name => Some(parse_upload_id(name).ok_or_else(no_upload)?),
     };
     let found = resumable::find(app, &image, wanted).await;
     let found = found.map_err(|error| ApiError::of_upload(error, id))?;
@@ -361,42 +367,42 @@ fn no_upload() -> ApiError {
 }
 
 /// Parses the upload ID in a URL, which is 32 hex digits.
-fn named(name: &str) -> Option<UploadId> {
+fn parse_upload_id(name: &str) -> Option<UploadId> {
     let plain = name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
     let id = u128::from_str_radix(name, 16).ok()?;
     plain.then_some(UploadId(id))
 }
 
-fn place(base: &str, image: ImageId, upload: UploadId) -> String {
+fn upload_url(base: &str, image: ImageId, upload: UploadId) -> String {
     format!("{base}/v2/images/{image}/uploads/{:032x}", upload.0)
 }
 
 /// What a request's headers declare about the part in its body.
-struct Part {
+struct PartHeaders {
     complete: bool,
     /// The total size of the upload in bytes, or an error if the headers disagree.
     length: Result<Option<u64>, ApiError>,
     /// The size of this part in bytes, if known.
-    coming: Option<u64>,
+    part_size: Option<u64>,
     expects_continue: bool,
     /// Whether the body holds delta entries (see `data/delta.rs`) rather than image data.
     is_delta: bool,
     /// The expected hashes of the whole image. `Some(None)` means that the header is malformed.
-    expected: Option<Option<Expected>>,
+    expected: Option<Option<ExpectedHashes>>,
 }
 
-fn is_sent_as(headers: &HeaderMap, media_type: &str) -> bool {
+fn has_media_type(headers: &HeaderMap, media_type: &str) -> bool {
     let sent = headers.get(header::CONTENT_TYPE);
     sent.is_some_and(|sent| sent.as_bytes().eq_ignore_ascii_case(media_type.as_bytes()))
 }
 
-impl Part {
-    fn of(head: &Parts, offset: u64) -> Self {
+impl PartHeaders {
+    fn parse(head: &Parts, offset: u64) -> Self {
         let headers = &head.headers;
         let complete = fields::boolean(headers, &COMPLETE).unwrap_or(false);
-        let is_delta = is_sent_as(headers, delta::MEDIA_TYPE);
-        let expected = headers.get(Expected::HEADER);
-        let coming = match body::present(&head.method, headers) {
+        let is_delta = has_media_type(headers, delta::MEDIA_TYPE);
+        let expected = headers.get(ExpectedHashes::HEADER);
+        let coming = match body::has_body(&head.method, headers) {
             true if is_delta => None,
             true => fields::integer(headers, &header::CONTENT_LENGTH),
             false => Some(0),
@@ -414,12 +420,12 @@ impl Part {
             complete,
             length: match told.all(|other| Some(other) == length) {
                 true => Ok(length),
-                false => Err(inconsistent()),
+                false => Err(inconsistent_length()),
             },
-            coming,
+            part_size: coming,
             expects_continue: headers.contains_key(header::EXPECT),
             is_delta,
-            expected: expected.map(|text| Expected::parse(text.to_str().ok()?)),
+            expected: expected.map(|text| ExpectedHashes::parse(text.to_str().ok()?)),
         }
     }
 
@@ -428,42 +434,42 @@ impl Part {
         if self.expected == Some(None) {
             return Err(ApiError::bad_request(format!(
                 "{} must be md5=HEX, and may have other hashes after commas",
-                Expected::HEADER
+                ExpectedHashes::HEADER
             )));
         }
         let limits = &config.limits;
-        let coming = self.coming.unwrap_or(0);
+        let coming = self.part_size.unwrap_or(0);
         if coming > limits.resumable_max_append {
-            return Err(too_much(config));
+            return Err(too_large_error(config));
         }
         if !self.complete && coming > 0 && coming < limits.resumable_min_append {
             let least = limits.resumable_min_append;
             return Err(ApiError::bad_request(format!(
                 "a part that is not the last must have at least {least} bytes"
             ))
-            .with_header(LIMIT, offer(config)));
+            .with_header(LIMIT, new_upload_limits(config)));
         }
         Ok(())
     }
 
-    fn append(self, offset: u64, signature: Option<Arc<Signature>>) -> Append {
-        Append {
+    fn append(self, offset: u64, signature: Option<Arc<Signature>>) -> AppendRequest {
+        AppendRequest {
             expects_continue: self.expects_continue,
             offset,
             complete: self.complete,
             length: self.length.ok().flatten(),
-            coming: self.coming,
+            coming: self.part_size,
             signature,
             expected: self.expected.flatten(),
             is_delta: self.is_delta,
-            tell: |error| told(ApiError::of_upload(error, "of the upload")),
+            tell: |error| to_failure(ApiError::of_upload(error, "of the upload")),
         }
     }
 }
 
 /// Converts an error into the status and message that report a failed upload to the client.
-fn told(error: ApiError) -> Told {
-    Told {
+fn to_failure(error: ApiError) -> FinalResponse {
+    FinalResponse {
         status: error.status.as_u16(),
         message: error.message,
     }
@@ -471,73 +477,76 @@ fn told(error: ApiError) -> Told {
 
 /// Builds the response to an append. `created` is the upload's URL if this request started it, and `offset` is the
 /// offset at which the request appended.
-fn answer(
+fn append_response(
     config: &Config,
-    outcome: Outcome,
+    outcome: AppendOutcome,
     offset: u64,
     created: Option<&str>,
 ) -> Result<Response, ApiError> {
     let location = created.and_then(|place| HeaderValue::try_from(place).ok());
     let (error, complete) = match outcome {
-        Outcome::Open(offset) => {
+        AppendOutcome::Open(offset) => {
             let mut response = responses::no_content();
             if created.is_some() {
                 *response.status_mut() = StatusCode::CREATED;
             }
             let headers = response.headers_mut();
-            headers.insert(COMPLETE, shown(false));
+            headers.insert(COMPLETE, complete_header(false));
             headers.insert(OFFSET, offset.into());
-            headers.insert(LIMIT, offer(config));
+            headers.insert(LIMIT, new_upload_limits(config));
             let media_types = HeaderValue::try_from(format!("{MEDIA_TYPE}, {}", delta::MEDIA_TYPE));
             headers.extend(media_types.ok().map(|types| (ACCEPT_PATCH, types)));
             headers.extend(location.map(|place| (header::LOCATION, place)));
             return Ok(response);
         }
-        Outcome::Ended(told) if told == Told::done() => {
+        AppendOutcome::Ended(told) if told == FinalResponse::done() => {
             let mut response = responses::no_content();
-            response.headers_mut().insert(COMPLETE, shown(true));
+            response
+                .headers_mut()
+                .insert(COMPLETE, complete_header(true));
             return Ok(response);
         }
-        Outcome::Ended(told) => (refusal(told), true),
-        Outcome::Failed(told) => (refusal(told), false),
-        Outcome::Busy => {
+        AppendOutcome::Ended(told) => (failure_to_error(told), true),
+        AppendOutcome::Failed(told) => (failure_to_error(told), false),
+        AppendOutcome::Busy => {
             let text = "Another request is at work on this upload; ask for its offset.";
             (ApiError::conflict(text), false)
         }
-        Outcome::Elsewhere(expected) => (elsewhere(expected, offset), false),
-        Outcome::TooMuch => (too_much(config), false),
-        Outcome::Length => (inconsistent(), false),
-        Outcome::NoHashes => {
+        AppendOutcome::Elsewhere(expected) => (offset_mismatch(expected, offset), false),
+        AppendOutcome::TooMuch => (too_large_error(config), false),
+        AppendOutcome::Length => (inconsistent_length(), false),
+        AppendOutcome::NoHashes => {
             let text = format!(
                 "The last part of an upload with a delta needs {}.",
-                Expected::HEADER
+                ExpectedHashes::HEADER
             );
             (ApiError::bad_request(text), false)
         }
-        Outcome::Over => (ApiError::conflict("The upload is complete."), false),
-        Outcome::Gone => (no_upload(), true),
+        AppendOutcome::Over => (ApiError::conflict("The upload is complete."), false),
+        AppendOutcome::Gone => (no_upload(), true),
     };
-    let mut error = closing(error).with_header(COMPLETE, shown(complete));
+    let mut error = with_connection_close(error).with_header(COMPLETE, complete_header(complete));
     if let Some(place) = location.filter(|_| !complete) {
         error = error.with_header(header::LOCATION, place);
     }
     Err(error)
 }
 
-fn refusal(told: Told) -> ApiError {
+fn failure_to_error(told: FinalResponse) -> ApiError {
     match StatusCode::from_u16(told.status) {
         Ok(StatusCode::SERVICE_UNAVAILABLE) | Err(_) => ApiError::unavailable(told.message),
         Ok(status) => ApiError::new(status, told.message),
     }
 }
 
-fn too_much(config: &Config) -> ApiError {
+fn too_large_error(config: &Config) -> ApiError {
     let most = config.limits.resumable_max_append;
-    ApiError::from(Broken::TooLarge { cap: most }).with_header(LIMIT, offer(config))
+    ApiError::from(TransferError::TooLarge { cap: most })
+        .with_header(LIMIT, new_upload_limits(config))
 }
 
 /// Builds the 409 with the draft's `mismatching-upload-offset` problem type.
-fn elsewhere(expected: u64, provided: u64) -> ApiError {
+fn offset_mismatch(expected: u64, provided: u64) -> ApiError {
     let title = "offset from request does not match offset of resource";
     let mut error = ApiError::conflict(title).with_header(OFFSET, expected.into());
     error.problem = Some(json!({
@@ -551,9 +560,9 @@ fn elsewhere(expected: u64, provided: u64) -> ApiError {
 }
 
 /// Builds the 400 with the draft's `inconsistent-upload-length` problem type.
-fn inconsistent() -> ApiError {
+fn inconsistent_length() -> ApiError {
     let title = "inconsistent length values for upload";
-    let mut error = ApiError::bad_request(title).with_header(COMPLETE, shown(false));
+    let mut error = ApiError::bad_request(title).with_header(COMPLETE, complete_header(false));
     error.problem = Some(json!({
         "type": "https://iana.org/assignments/http-problem-types#inconsistent-upload-length",
         "title": title,
@@ -562,7 +571,7 @@ fn inconsistent() -> ApiError {
     error
 }
 
-fn shown(complete: bool) -> HeaderValue {
+fn complete_header(complete: bool) -> HeaderValue {
     HeaderValue::from_static(match complete {
         true => "?1",
         false => "?0",
@@ -570,7 +579,7 @@ fn shown(complete: bool) -> HeaderValue {
 }
 
 /// Builds the `Upload-Limit` header value for an upload that expires after `age`.
-fn limits(config: &Config, age: Duration) -> HeaderValue {
+fn limit_header(config: &Config, age: Duration) -> HeaderValue {
     /// The largest integer that an HTTP structured field can hold.
     const MOST: u64 = 999_999_999_999_999;
     let limits = &config.limits;

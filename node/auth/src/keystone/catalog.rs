@@ -4,7 +4,7 @@ use http::{HeaderValue, StatusCode};
 use reqwest::Method;
 use serde::{Deserialize, de::DeserializeOwned};
 
-use super::{AUTH_TOKEN, Error, Keystone, transport::Answer};
+use super::{AUTH_TOKEN, Error, Keystone, transport::BufferedResponse};
 
 #[derive(Deserialize)]
 pub(super) struct Catalog {
@@ -52,11 +52,11 @@ impl Keystone {
             Ok(answer) => answer.map_err(Error::from),
             Err(_) => Err(Error::Late),
         };
-        let answer = self.noted(answer)?;
+        let answer = self.track_health(answer)?;
         if answer.status == StatusCode::UNAUTHORIZED {
             return Ok(None);
         }
-        let Catalog { catalog } = parsed(&answer, "/auth/catalog")?;
+        let Catalog { catalog } = parse_response(&answer, "/auth/catalog")?;
         let services = catalog.into_iter().filter(|service| service.kind == kind);
         let mut endpoints = services.flat_map(|service| service.endpoints);
         let found = endpoints.find(|endpoint| {
@@ -68,7 +68,10 @@ impl Keystone {
 }
 
 /// Parses the JSON body of a response, and fails unless the status is 200. `what` names the request in errors.
-pub(super) fn parsed<T: DeserializeOwned>(answer: &Answer, what: &str) -> Result<T, Error> {
+pub(super) fn parse_response<T: DeserializeOwned>(
+    answer: &BufferedResponse,
+    what: &str,
+) -> Result<T, Error> {
     if answer.status != StatusCode::OK {
         return Err(Error::Answer(format!("{what} with {}", answer.status)));
     }

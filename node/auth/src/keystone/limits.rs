@@ -9,7 +9,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{
     Error, Keystone, SetupError,
-    catalog::{Catalog, Service, parsed},
+    catalog::{Catalog, Service, parse_response},
     own_token::OwnToken,
 };
 
@@ -17,12 +17,12 @@ use super::{
 pub type Limits = BTreeMap<String, i64>;
 
 #[derive(Deserialize)]
-struct Registered {
+struct RegisteredLimits {
     registered_limits: Vec<Limit>,
 }
 
 #[derive(Deserialize)]
-struct Own {
+struct ProjectLimits {
     limits: Vec<Limit>,
 }
 
@@ -41,11 +41,11 @@ struct Services {
 
 #[derive(Deserialize)]
 struct EndpointBody {
-    endpoint: Endpoint,
+    endpoint: LimitsEndpoint,
 }
 
 #[derive(Deserialize)]
-struct Endpoint {
+struct LimitsEndpoint {
     service_id: String,
     region_id: Option<String>,
 }
@@ -59,7 +59,7 @@ impl Keystone {
         let mut client = Self::from_section("limits.keystone", &account)?;
         let has_project = !(account.project_id.is_empty() && account.project_name.is_empty());
         if has_project || account.has_application_credential() {
-            client.system = OwnToken::new(&account);
+            client.system_token = OwnToken::new(&account);
         }
         client.limits_endpoint = Some(config.limits.keystone.endpoint_id.clone());
         Ok(Some(client))
@@ -68,7 +68,7 @@ impl Keystone {
     /// Returns a project's limits, falling back to the registered defaults. The service user needs a system-scoped role
     /// to read them.
     pub async fn limits(&self, project: &str) -> Result<Limits, Error> {
-        self.noted(self.limits_of(project).await)
+        self.track_health(self.project_limits(project).await)
     }
 
     /// Returns this service's ID in Keystone and the region whose limits apply. An empty region means any.
@@ -76,19 +76,19 @@ impl Keystone {
         let kind = &self.service_type;
         let services = match self.limits_endpoint.as_deref() {
             None => {
-                let found: Catalog = self.read(&self.own, "/auth/catalog").await?;
+                let found: Catalog = self.read(&self.project_token, "/auth/catalog").await?;
                 found.catalog
             }
             // Keystone returns no catalog at `/auth/catalog` for a system-scoped token.
             Some("") => {
                 let kind = utf8_percent_encode(kind, NON_ALPHANUMERIC);
                 let path = format!("/services?type={kind}");
-                let found: Services = self.read(&self.system, &path).await?;
+                let found: Services = self.read(&self.system_token, &path).await?;
                 found.services
             }
             Some(id) => {
                 let path = format!("/endpoints/{}", utf8_percent_encode(id, NON_ALPHANUMERIC));
-                let EndpointBody { endpoint } = self.read(&self.system, &path).await?;
+                let EndpointBody { endpoint } = self.read(&self.system_token, &path).await?;
                 return Ok((endpoint.service_id, endpoint.region_id.unwrap_or_default()));
             }
         };
@@ -100,15 +100,15 @@ impl Keystone {
         }
     }
 
-    async fn limits_of(&self, project: &str) -> Result<Limits, Error> {
+    async fn project_limits(&self, project: &str) -> Result<Limits, Error> {
         let (service_id, own_region) = self.find_service().await?;
         let service = utf8_percent_encode(&service_id, NON_ALPHANUMERIC);
         let project = utf8_percent_encode(project, NON_ALPHANUMERIC);
         let registered = format!("/registered_limits?service_id={service}");
         let own = format!("/limits?service_id={service}&project_id={project}");
-        let (Registered { registered_limits }, Own { limits }) = tokio::try_join!(
-            self.read(&self.system, &registered),
-            self.read(&self.system, &own)
+        let (RegisteredLimits { registered_limits }, ProjectLimits { limits }) = tokio::try_join!(
+            self.read(&self.system_token, &registered),
+            self.read(&self.system_token, &own)
         )?;
         let here = |limit: &Limit| {
             let region = limit.region_id.as_deref();
@@ -126,6 +126,6 @@ impl Keystone {
     /// projects need a system-scoped one.
     async fn read<T: DeserializeOwned>(&self, account: &OwnToken, path: &str) -> Result<T, Error> {
         let answer = self.call(account, Method::GET, path, &[]).await?;
-        parsed(&answer, path.split('?').next().unwrap_or_default())
+        parse_response(&answer, path.split('?').next().unwrap_or_default())
     }
 }

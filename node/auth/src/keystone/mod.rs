@@ -16,11 +16,11 @@ use std::{
 };
 
 use glimpse_config::KeystoneConfig;
-use glimpse_host::single_flight::NoAnswer;
+use glimpse_host::single_flight::FlightError;
 use http::{HeaderName, HeaderValue, StatusCode};
 use own_token::OwnToken;
 use reqwest::Method;
-use transport::{Answer, Reach, Transport};
+use transport::{BufferedResponse, Transport, TransportSettings};
 
 pub use limits::Limits;
 pub use token::{AccessRule, Project, Scope, Token, User};
@@ -53,11 +53,11 @@ pub enum Error {
     Busy,
 }
 
-impl From<NoAnswer> for Error {
-    fn from(none: NoAnswer) -> Self {
+impl From<FlightError> for Error {
+    fn from(none: FlightError) -> Self {
         match none {
-            NoAnswer::Full => Self::Busy,
-            NoAnswer::Broken(cause) => Self::Unreachable(cause),
+            FlightError::Full => Self::Busy,
+            FlightError::Aborted(cause) => Self::Unreachable(cause),
         }
     }
 }
@@ -78,8 +78,8 @@ pub struct SetupError {
 #[derive(Debug)]
 pub struct Keystone {
     transport: Transport,
-    own: OwnToken,
-    system: OwnToken,
+    project_token: OwnToken,
+    system_token: OwnToken,
     /// This service's type in the catalog.
     service_type: String,
     /// The region whose limits apply. Empty means any region.
@@ -100,7 +100,7 @@ impl Keystone {
 
     fn from_section(section: &'static str, config: &KeystoneConfig) -> Result<Self, SetupError> {
         let bare = config.auth_url.trim_end_matches('/');
-        let reach = Reach {
+        let reach = TransportSettings {
             section,
             base: match bare.ends_with("/v3") {
                 true => bare.to_owned(),
@@ -113,12 +113,12 @@ impl Keystone {
             connect_timeout: config.http_connect_timeout,
             retries: config.http_request_max_retries,
             concurrent_calls: config.concurrent_calls,
-            answer_size: config.answer_size,
+            max_response_bytes: config.answer_size,
         };
         Ok(Self {
             transport: Transport::new(reach)?,
-            own: OwnToken::new(config),
-            system: OwnToken::of_system(config),
+            project_token: OwnToken::new(config),
+            system_token: OwnToken::system_scoped(config),
             service_type: config.service_type.clone(),
             region: config.region_name.clone(),
             limits_endpoint: None,
@@ -133,7 +133,7 @@ impl Keystone {
     }
 
     /// Passes a result through, and logs when Keystone starts failing and when it recovers.
-    fn noted<T>(&self, answer: Result<T, Error>) -> Result<T, Error> {
+    fn track_health<T>(&self, answer: Result<T, Error>) -> Result<T, Error> {
         match &answer {
             Ok(_) => {
                 if self.failing.swap(false, Ordering::Relaxed) {
@@ -170,10 +170,10 @@ impl Keystone {
         token: &HeaderValue,
         allow_expired: bool,
     ) -> Result<Option<(Token, bool)>, Error> {
-        self.noted(self.ask(token, allow_expired).await)
+        self.track_health(self.request_validation(token, allow_expired).await)
     }
 
-    async fn ask(
+    async fn request_validation(
         &self,
         token: &HeaderValue,
         allow_expired: bool,
@@ -186,7 +186,9 @@ impl Keystone {
             (SUBJECT_TOKEN, token.clone()),
             (ACCESS_RULES, HeaderValue::from_static("1")),
         ];
-        let answer = self.call(&self.own, Method::GET, path, &headers).await?;
+        let answer = self
+            .call(&self.project_token, Method::GET, path, &headers)
+            .await?;
         match answer.status {
             StatusCode::OK => {
                 let token = Token::parse(&answer.body).map_err(Error::Answer)?;
@@ -200,7 +202,8 @@ impl Keystone {
 
     /// Returns the node's own token, for calling another service.
     pub async fn own_token(&self) -> Result<HeaderValue, Error> {
-        let own = tokio::time::timeout(self.timeout, self.own.get(&self.transport, None)).await;
+        let own =
+            tokio::time::timeout(self.timeout, self.project_token.get(&self.transport, None)).await;
         Ok(own.map_err(|_| Error::Late)??.value.clone())
     }
 
@@ -211,8 +214,8 @@ impl Keystone {
         method: Method,
         path: &str,
         headers: &[(HeaderName, HeaderValue)],
-    ) -> Result<Answer, Error> {
-        let answer = self.authorized(own, method, path, headers);
+    ) -> Result<BufferedResponse, Error> {
+        let answer = self.send_authorized(own, method, path, headers);
         match tokio::time::timeout(self.timeout, answer).await {
             Ok(done) => done,
             Err(_) => Err(Error::Late),
@@ -220,13 +223,13 @@ impl Keystone {
     }
 
     /// Sends a request with the node's own token. On a 401, renews the token and retries once.
-    async fn authorized(
+    async fn send_authorized(
         &self,
         account: &OwnToken,
         method: Method,
         path: &str,
         headers: &[(HeaderName, HeaderValue)],
-    ) -> Result<Answer, Error> {
+    ) -> Result<BufferedResponse, Error> {
         let mut refused = None;
         loop {
             let own = account.get(&self.transport, refused.as_ref()).await?;

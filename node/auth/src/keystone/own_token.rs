@@ -16,20 +16,20 @@ use serde_json::{Value, json};
 use super::{Error, SUBJECT_TOKEN, Token, transport::Transport};
 
 /// A token is renewed when less than a fifth of its lifetime remains.
-const LAST_PART: u32 = 5;
+const RENEWAL_DIVISOR: u32 = 5;
 /// A token is not used in the last twentieth of its lifetime or its last 15 seconds, whichever is shorter, because it
 /// must stay valid for a whole call.
-const LAST_MOMENT: u32 = 20;
-const LAST_SECONDS: Duration = Duration::from_secs(15);
+const EXPIRY_MARGIN_DIVISOR: u32 = 20;
+const MAX_EXPIRY_MARGIN: Duration = Duration::from_secs(15);
 
 /// A token issued to this node, with its lifetime.
-pub(super) struct Held {
+pub(super) struct IssuedToken {
     pub(super) value: HeaderValue,
-    made: SystemTime,
+    issued_at: SystemTime,
     expires: SystemTime,
 }
 
-impl fmt::Debug for Held {
+impl fmt::Debug for IssuedToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Held")
             .field("expires", &self.expires)
@@ -37,22 +37,26 @@ impl fmt::Debug for Held {
     }
 }
 
-impl Held {
-    fn left(&self, now: SystemTime) -> Duration {
+impl IssuedToken {
+    fn remaining(&self, now: SystemTime) -> Duration {
         self.expires.duration_since(now).unwrap_or_default()
     }
 
-    fn life(&self) -> Duration {
-        self.expires.duration_since(self.made).unwrap_or_default()
+    fn lifetime(&self) -> Duration {
+        self.expires
+            .duration_since(self.issued_at)
+            .unwrap_or_default()
     }
 
-    fn holds(&self, now: SystemTime) -> bool {
+    fn is_usable(&self, now: SystemTime) -> bool {
         // Distrust the token if the clock was set back, which would make it look newer than it is.
-        now >= self.made && self.left(now) > (self.life() / LAST_MOMENT).min(LAST_SECONDS)
+        now >= self.issued_at
+            && self.remaining(now)
+                > (self.lifetime() / EXPIRY_MARGIN_DIVISOR).min(MAX_EXPIRY_MARGIN)
     }
 
-    fn ages(&self, now: SystemTime) -> bool {
-        self.left(now) < self.life() / LAST_PART
+    fn needs_renewal(&self, now: SystemTime) -> bool {
+        self.remaining(now) < self.lifetime() / RENEWAL_DIVISOR
     }
 }
 
@@ -60,9 +64,9 @@ impl Held {
 #[derive(Debug)]
 pub(super) struct OwnToken {
     account: Account,
-    current: Mutex<Option<Arc<Held>>>,
+    current: Mutex<Option<Arc<IssuedToken>>>,
     /// Held while a token is requested, so that concurrent callers share one request.
-    making: tokio::sync::Mutex<()>,
+    renewal_lock: tokio::sync::Mutex<()>,
 }
 
 /// The credentials used to request a token.
@@ -108,7 +112,7 @@ impl Account {
 
 /// Builds a Keystone reference to a user or project: by ID if there is one, or else by name and domain. The domain is
 /// likewise given by ID or by name.
-fn named(id: &str, name: &str, domain_id: &str, domain_name: &str) -> Value {
+fn id_or_name(id: &str, name: &str, domain_id: &str, domain_name: &str) -> Value {
     match (id, domain_id) {
         ("", "") => json!({"name": name, "domain": {"name": domain_name}}),
         ("", domain) => json!({"name": name, "domain": {"id": domain}}),
@@ -117,7 +121,7 @@ fn named(id: &str, name: &str, domain_id: &str, domain_name: &str) -> Value {
 }
 
 fn user(config: &KeystoneConfig) -> Value {
-    named(
+    id_or_name(
         &config.user_id,
         &config.username,
         &config.user_domain_id,
@@ -132,18 +136,18 @@ impl OwnToken {
                 "" => json!({"name": config.application_credential_name, "user": user(config)}),
                 id => json!({"id": id}),
             };
-            return Self::of(Account::ApplicationCredential {
+            return Self::from_account(Account::ApplicationCredential {
                 credential,
                 secret: config.application_credential_secret.clone(),
             });
         }
-        let project = named(
+        let project = id_or_name(
             &config.project_id,
             &config.project_name,
             &config.project_domain_id,
             &config.project_domain_name,
         );
-        Self::of(Account::Password {
+        Self::from_account(Account::Password {
             user: user(config),
             password: config.password.clone(),
             scope: json!({"project": project}),
@@ -152,19 +156,19 @@ impl OwnToken {
 
     /// Creates a token cache with system scope instead of project scope, for data that a project-scoped token cannot
     /// read.
-    pub(super) fn of_system(config: &KeystoneConfig) -> Self {
-        Self::of(Account::Password {
+    pub(super) fn system_scoped(config: &KeystoneConfig) -> Self {
+        Self::from_account(Account::Password {
             user: user(config),
             password: config.password.clone(),
             scope: json!({"system": {"all": true}}),
         })
     }
 
-    fn of(account: Account) -> Self {
+    fn from_account(account: Account) -> Self {
         Self {
             account,
             current: Mutex::new(None),
-            making: tokio::sync::Mutex::new(()),
+            renewal_lock: tokio::sync::Mutex::new(()),
         }
     }
 
@@ -173,30 +177,30 @@ impl OwnToken {
     pub(super) async fn get(
         &self,
         transport: &Transport,
-        refused: Option<&Arc<Held>>,
-    ) -> Result<Arc<Held>, Error> {
+        refused: Option<&Arc<IssuedToken>>,
+    ) -> Result<Arc<IssuedToken>, Error> {
         let current = || {
             let now = SystemTime::now();
             let held = self.current.lock().clone();
-            held.filter(|held| held.holds(now))
+            held.filter(|held| held.is_usable(now))
                 .filter(|held| refused.is_none_or(|refused| !Arc::ptr_eq(held, refused)))
         };
         let _making = match current() {
-            Some(held) if !held.ages(SystemTime::now()) => return Ok(held),
-            Some(held) => match self.making.try_lock() {
+            Some(held) if !held.needs_renewal(SystemTime::now()) => return Ok(held),
+            Some(held) => match self.renewal_lock.try_lock() {
                 Ok(making) => making,
                 Err(_) => return Ok(held),
             },
-            None => self.making.lock().await,
+            None => self.renewal_lock.lock().await,
         };
         // Another task may have renewed the token in the meantime.
         let old = current();
         if let Some(held) = &old
-            && !held.ages(SystemTime::now())
+            && !held.needs_renewal(SystemTime::now())
         {
             return Ok(Arc::clone(held));
         }
-        match (self.make(transport).await, old) {
+        match (self.request_token(transport).await, old) {
             (Ok(held), _) => {
                 let held = Arc::new(held);
                 *self.current.lock() = Some(Arc::clone(&held));
@@ -210,7 +214,7 @@ impl OwnToken {
         }
     }
 
-    async fn make(&self, transport: &Transport) -> Result<Held, Error> {
+    async fn request_token(&self, transport: &Transport) -> Result<IssuedToken, Error> {
         let made = SystemTime::now();
         let request = self.account.request();
         let answer = transport
@@ -236,9 +240,9 @@ impl OwnToken {
             .cloned()
             .ok_or_else(|| Error::Answer("without a token".to_owned()))?;
         value.set_sensitive(true);
-        Ok(Held {
+        Ok(IssuedToken {
             value,
-            made,
+            issued_at: made,
             expires: token.expires_at,
         })
     }

@@ -66,12 +66,12 @@ pub struct AccessRule {
 }
 
 #[derive(Deserialize)]
-struct Body {
-    token: Raw,
+struct TokenBody {
+    token: RawToken,
 }
 
 #[derive(Deserialize)]
-struct Raw {
+struct RawToken {
     expires_at: String,
     user: RawNamed,
     project: Option<RawNamed>,
@@ -107,9 +107,10 @@ struct RawCredential {
 impl Token {
     /// Parses a response body. The error describes the problem without quoting the body.
     pub(super) fn parse(body: &[u8]) -> Result<Self, String> {
-        let Body { token } = serde_json::from_slice(body)
+        let TokenBody { token } = serde_json::from_slice(body)
             .map_err(|error| format!("not a token at byte {}", error.column()))?;
-        let expires_at = time(&token.expires_at).ok_or("a time of expiry that is none")?;
+        let expires_at =
+            parse_timestamp(&token.expires_at).ok_or("a time of expiry that is none")?;
         if token.user.id.is_empty() {
             return Err("a user without id".to_owned());
         }
@@ -154,7 +155,7 @@ fn domain(named: Option<RawId>) -> Option<String> {
 }
 
 /// Parses a timestamp such as `2026-01-31T23:59:59.000000Z`.
-fn time(text: &str) -> Option<SystemTime> {
+fn parse_timestamp(text: &str) -> Option<SystemTime> {
     let micros = u64::try_from(timestamp::parse(text)?).ok()?;
     SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(micros))
 }

@@ -4,7 +4,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use glimpse_http::outbound::chain;
+use glimpse_http::outbound::format_request_error;
 use glimpse_tls::Trust;
 use http::{HeaderMap, StatusCode};
 use reqwest::{Method, RequestBuilder};
@@ -13,10 +13,10 @@ use tokio::sync::Semaphore;
 use super::{Error, SetupError};
 
 /// The delay before the first retry. It doubles for each further retry.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The connection settings for a service.
-pub struct Reach<'a> {
+pub struct TransportSettings<'a> {
     /// The configuration section that the settings come from, for error messages.
     pub section: &'static str,
     /// The base URL that is prepended to every path.
@@ -36,12 +36,12 @@ pub struct Reach<'a> {
     /// Maximum number of concurrent calls.
     pub concurrent_calls: usize,
     /// Maximum size of a response body, in bytes.
-    pub answer_size: usize,
+    pub max_response_bytes: usize,
 }
 
 /// A fully buffered HTTP response.
 #[derive(Debug)]
-pub struct Answer {
+pub struct BufferedResponse {
     /// The response's status code.
     pub status: StatusCode,
     /// The response's headers.
@@ -52,7 +52,7 @@ pub struct Answer {
 
 /// Why a call produced no usable response.
 #[derive(Debug, thiserror::Error)]
-pub enum Failure {
+pub enum TransportError {
     /// The service could not be reached, for the given reason.
     #[error("{0}")]
     Unreachable(String),
@@ -61,11 +61,11 @@ pub enum Failure {
     TooLong(usize),
 }
 
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Self {
+impl From<TransportError> for Error {
+    fn from(failure: TransportError) -> Self {
         match failure {
-            Failure::Unreachable(cause) => Self::Unreachable(cause),
-            Failure::TooLong(_) => Self::Answer(failure.to_string()),
+            TransportError::Unreachable(cause) => Self::Unreachable(cause),
+            TransportError::TooLong(_) => Self::Answer(failure.to_string()),
         }
     }
 }
@@ -75,14 +75,14 @@ impl From<Failure> for Error {
 pub struct Transport {
     http: reqwest::Client,
     base: String,
-    turns: Semaphore,
+    permits: Semaphore,
     retries: u32,
-    answer_bytes: usize,
+    max_response_bytes: usize,
 }
 
 impl Transport {
     /// Creates the client from its connection settings. Makes no network calls.
-    pub fn new(reach: Reach<'_>) -> Result<Self, SetupError> {
+    pub fn new(reach: TransportSettings<'_>) -> Result<Self, SetupError> {
         let failed = |key, cause| SetupError {
             section: reach.section,
             key,
@@ -110,9 +110,9 @@ impl Transport {
             .build();
         Ok(Self {
             http: http.map_err(|error| failed("cafile", error.to_string()))?,
-            turns: Semaphore::new(reach.concurrent_calls.min(Semaphore::MAX_PERMITS)),
+            permits: Semaphore::new(reach.concurrent_calls.min(Semaphore::MAX_PERMITS)),
             retries: reach.retries,
-            answer_bytes: reach.answer_size,
+            max_response_bytes: reach.max_response_bytes,
             base: reach.base,
         })
     }
@@ -125,14 +125,17 @@ impl Transport {
     /// Sends the request that `make` builds, and retries with backoff after a transient failure.
     ///
     /// Every request sent this way must be safe to repeat.
-    pub async fn call(&self, make: impl Fn() -> RequestBuilder) -> Result<Answer, Failure> {
-        let turn = self.turns.acquire().await;
-        let _turn = turn.map_err(|error| Failure::Unreachable(error.to_string()))?;
-        let mut pause = FIRST_PAUSE;
+    pub async fn call(
+        &self,
+        make: impl Fn() -> RequestBuilder,
+    ) -> Result<BufferedResponse, TransportError> {
+        let turn = self.permits.acquire().await;
+        let _turn = turn.map_err(|error| TransportError::Unreachable(error.to_string()))?;
+        let mut pause = INITIAL_BACKOFF;
         for _ in 0..self.retries {
             match self.attempt(make()).await {
-                Err(Failure::Unreachable(_)) => {}
-                Ok(answer) if passes(answer.status) => {}
+                Err(TransportError::Unreachable(_)) => {}
+                Ok(answer) if is_transient(answer.status) => {}
                 done => return done,
             }
             tokio::time::sleep(pause).await;
@@ -141,16 +144,16 @@ impl Transport {
         self.attempt(make()).await
     }
 
-    async fn attempt(&self, request: RequestBuilder) -> Result<Answer, Failure> {
-        let mut response = request.send().await.map_err(failed)?;
+    async fn attempt(&self, request: RequestBuilder) -> Result<BufferedResponse, TransportError> {
+        let mut response = request.send().await.map_err(to_transport_error)?;
         let mut body = BytesMut::new();
-        while let Some(piece) = response.chunk().await.map_err(failed)? {
-            if body.len() + piece.len() > self.answer_bytes {
-                return Err(Failure::TooLong(self.answer_bytes));
+        while let Some(piece) = response.chunk().await.map_err(to_transport_error)? {
+            if body.len() + piece.len() > self.max_response_bytes {
+                return Err(TransportError::TooLong(self.max_response_bytes));
             }
             body.extend_from_slice(&piece);
         }
-        Ok(Answer {
+        Ok(BufferedResponse {
             status: response.status(),
             headers: std::mem::take(response.headers_mut()),
             body: body.freeze(),
@@ -159,11 +162,11 @@ impl Transport {
 }
 
 /// Returns true if the status indicates a transient failure.
-fn passes(status: StatusCode) -> bool {
+fn is_transient(status: StatusCode) -> bool {
     matches!(status.as_u16(), 502..=504)
 }
 
 /// Converts a client error, omitting the URL, which is in the configuration anyway.
-fn failed(error: reqwest::Error) -> Failure {
-    Failure::Unreachable(chain(error))
+fn to_transport_error(error: reqwest::Error) -> TransportError {
+    TransportError::Unreachable(format_request_error(error))
 }

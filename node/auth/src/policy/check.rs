@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use glimpse_registry::image::Image;
 
-use super::{Target, encoded, remote::Remote, rules::Rules};
+use super::{Target, remote::RemoteChecker, rules::Rules, url_encode};
 use crate::Context;
 
 /// A node in the expression tree of a rule.
@@ -37,12 +37,12 @@ pub(super) enum Subject {
     /// A literal, such as `'community'`.
     Literal(Box<str>),
     /// An attribute of the caller, such as `project_id`.
-    Caller(Caller),
+    Caller(CallerAttribute),
 }
 
 /// An attribute of the caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Caller {
+pub(super) enum CallerAttribute {
     UserId,
     UserDomainId,
     ProjectId,
@@ -58,7 +58,7 @@ pub(super) enum Caller {
     Service(&'static str),
 }
 
-impl Caller {
+impl CallerAttribute {
     /// The caller attributes that rules may use.
     pub(super) const NAMES: [&'static str; 10] = [
         "user_id",
@@ -130,7 +130,7 @@ pub(super) enum Attribute {
 
 impl Attribute {
     /// The image attributes that have no variant of their own. Any other name refers to a custom property.
-    pub(super) const OF_IMAGES: [&'static str; 13] = [
+    pub(super) const IMAGE_ATTRIBUTES: [&'static str; 13] = [
         "name",
         "status",
         "disk_format",
@@ -167,13 +167,13 @@ impl Attribute {
     }
 
     /// Returns the attribute's value as text, or `None` if it is missing or null in the target.
-    fn of<'a>(&self, target: &Target<'a>) -> Option<Cow<'a, str>> {
+    fn value_in<'a>(&self, target: &Target<'a>) -> Option<Cow<'a, str>> {
         match self {
             Self::Owner => target.owner.map(Cow::Borrowed),
             Self::Visibility => target.visibility.map(Cow::Borrowed),
             Self::MemberId => target.member_id.map(Cow::Borrowed),
             Self::Id => target.id.map(|id| id.to_string().into()),
-            Self::Image(name) => of_image(target.image?, name),
+            Self::Image(name) => image_value(target.image?, name),
         }
     }
 
@@ -181,23 +181,23 @@ impl Attribute {
     fn is_null(&self, target: &Target<'_>) -> bool {
         let exists = target.image.is_some_and(|image| match self {
             Self::Image(name) => {
-                Self::OF_IMAGES.contains(&&**name)
+                Self::IMAGE_ATTRIBUTES.contains(&&**name)
                     || image.attributes.properties.contains_key(&**name)
             }
             Self::Owner => true,
             Self::Visibility | Self::MemberId | Self::Id => false,
         });
-        exists && self.of(target).is_none()
+        exists && self.value_in(target).is_none()
     }
 }
 
-/// Returns one of [`Attribute::OF_IMAGES`] or a custom property, formatted as Python would.
-pub(super) fn of_image<'a>(image: &'a Image, name: &str) -> Option<Cow<'a, str>> {
+/// Returns one of [`Attribute::IMAGE_ATTRIBUTES`] or a custom property, formatted as Python would.
+pub(super) fn image_value<'a>(image: &'a Image, name: &str) -> Option<Cow<'a, str>> {
     fn text(text: Option<&String>) -> Option<Cow<'_, str>> {
         text.map(|text| Cow::Borrowed(text.as_str()))
     }
     let number = |number: u64| Some(Cow::from(number.to_string()));
-    let boolean = |value: bool| Some(Cow::Borrowed(python(value)));
+    let boolean = |value: bool| Some(Cow::Borrowed(python_bool(value)));
     let attributes = &image.attributes;
     match name {
         "name" => text(attributes.name.as_ref()),
@@ -217,7 +217,7 @@ pub(super) fn of_image<'a>(image: &'a Image, name: &str) -> Option<Cow<'a, str>>
     }
 }
 
-const fn python(value: bool) -> &'static str {
+const fn python_bool(value: bool) -> &'static str {
     if value { "True" } else { "False" }
 }
 
@@ -250,10 +250,10 @@ impl Template {
         for part in &self.0 {
             match part {
                 Part::Literal(text) => url.push_str(text),
-                Part::Attribute(attribute) => match attribute.of(target)? {
+                Part::Attribute(attribute) => match attribute.value_in(target)? {
                     // These would act as relative path segments even if percent-encoded.
                     dots if dots == "." || dots == ".." => return None,
-                    text => url.push_str(&encoded(&text)),
+                    text => url.push_str(&url_encode(&text)),
                 },
             }
         }
@@ -261,12 +261,12 @@ impl Template {
     }
 
     /// Returns true if the expanded template equals `value`. Returns false if the target lacks any of the attributes.
-    fn is(&self, value: &str, target: &Target<'_>, same: fn(&str, &str) -> bool) -> bool {
+    fn expands_to(&self, value: &str, target: &Target<'_>, same: fn(&str, &str) -> bool) -> bool {
         let mut rest = value;
         for part in &self.0 {
             let text = match part {
                 Part::Literal(text) => Cow::Borrowed(&**text),
-                Part::Attribute(attribute) => match attribute.of(target) {
+                Part::Attribute(attribute) => match attribute.value_in(target) {
                     Some(text) => text,
                     None => return false,
                 },
@@ -282,10 +282,10 @@ impl Template {
 
 /// Returns `Some(true)` if any check evaluates to `outcome`, `Some(false)` if all evaluate to the opposite, and `None`
 /// if that is undecided.
-fn first(checks: &[Check], question: &Question<'_>, outcome: bool) -> Option<bool> {
+fn any_evaluates_to(checks: &[Check], question: &EvalContext<'_>, outcome: bool) -> Option<bool> {
     let mut found = Some(false);
     for check in checks {
-        match check.holds(question) {
+        match check.evaluate(question) {
             Some(holds) if holds == outcome => return Some(true),
             Some(_) => {}
             None => found = None,
@@ -294,17 +294,17 @@ fn first(checks: &[Check], question: &Question<'_>, outcome: bool) -> Option<boo
     found
 }
 
-fn exactly(a: &str, b: &str) -> bool {
+fn eq_exact(a: &str, b: &str) -> bool {
     a == b
 }
 
-fn any_case(a: &str, b: &str) -> bool {
+fn eq_ignore_case(a: &str, b: &str) -> bool {
     a.eq_ignore_ascii_case(b) || (!a.is_ascii() && a.to_lowercase() == b.to_lowercase())
 }
 
 /// The inputs for evaluating a check.
 #[derive(Clone, Copy)]
-pub(super) struct Question<'a> {
+pub(super) struct EvalContext<'a> {
     /// The rule set in which `rule:` references are resolved.
     pub(super) rules: &'a Rules,
     /// The name of the rule being enforced, which is sent to remote servers.
@@ -314,14 +314,14 @@ pub(super) struct Question<'a> {
     /// The object being accessed.
     pub(super) target: &'a Target<'a>,
     /// The client for remote checks. Without it, they are undecided.
-    pub(super) remote: Option<&'a Remote>,
+    pub(super) remote: Option<&'a RemoteChecker>,
 }
 
 impl Check {
     /// Evaluates the check. Returns `None` if the result depends on a remote server that was not asked or did not
     /// respond. The recursion terminates because [`Rules`] have no cycles.
-    pub(super) fn holds(&self, question: &Question<'_>) -> Option<bool> {
-        let Question {
+    pub(super) fn evaluate(&self, question: &EvalContext<'_>) -> Option<bool> {
+        let EvalContext {
             rules,
             context,
             target,
@@ -330,32 +330,41 @@ impl Check {
         Some(match self {
             Self::Always => true,
             Self::Never => false,
-            Self::Not(check) => !check.holds(question)?,
-            Self::And(all) => !first(all, question, false)?,
-            Self::Or(any) => return first(any, question, true),
-            Self::Rule(index) => return rules.rule(*index)?.check.holds(question),
+            Self::Not(check) => !check.evaluate(question)?,
+            Self::And(all) => !any_evaluates_to(all, question, false)?,
+            Self::Or(any) => return any_evaluates_to(any, question, true),
+            Self::Rule(index) => return rules.rule(*index)?.check.evaluate(question),
             Self::Role(name) => any_role(&context.roles, name, target),
-            Self::Remote(url) => return question.remote?.ask(&url.url(target)?, question),
+            Self::Remote(url) => return question.remote?.evaluate(&url.url(target)?, question),
             Self::Equal(Subject::Literal(text), matched) => {
-                matched.is(text, target, exactly) || (&**text == "None" && matched.is_null(target))
+                matched.expands_to(text, target, eq_exact)
+                    || (&**text == "None" && matched.is_null(target))
             }
             Self::Equal(Subject::Caller(attribute), matched) => match attribute {
-                Caller::UserId => matches_one(context.user_id.as_deref(), matched, target),
-                Caller::UserDomainId => {
+                CallerAttribute::UserId => matches_one(context.user_id.as_deref(), matched, target),
+                CallerAttribute::UserDomainId => {
                     matches_one(context.user_domain_id.as_deref(), matched, target)
                 }
-                Caller::ProjectId => matches_one(context.project_id.as_deref(), matched, target),
-                Caller::ProjectDomainId => {
+                CallerAttribute::ProjectId => {
+                    matches_one(context.project_id.as_deref(), matched, target)
+                }
+                CallerAttribute::ProjectDomainId => {
                     matches_one(context.project_domain_id.as_deref(), matched, target)
                 }
-                Caller::Scope(_) => !context.foreign_scope && matched.is_none_literal(),
-                Caller::Service(_) => context.service_roles.is_empty() && matched.is_none_literal(),
-                Caller::IsAdminProject => {
-                    matched.is(python(!context.outside_admin_project), target, exactly)
+                CallerAttribute::Scope(_) => !context.foreign_scope && matched.is_none_literal(),
+                CallerAttribute::Service(_) => {
+                    context.service_roles.is_empty() && matched.is_none_literal()
                 }
-                Caller::Roles => any_role(&context.roles, matched, target),
-                Caller::ServiceRoles => any_role(&context.service_roles, matched, target),
-                Caller::IsAdmin => matched.is(python(context.is_admin), target, exactly),
+                CallerAttribute::IsAdminProject => matched.expands_to(
+                    python_bool(!context.outside_admin_project),
+                    target,
+                    eq_exact,
+                ),
+                CallerAttribute::Roles => any_role(&context.roles, matched, target),
+                CallerAttribute::ServiceRoles => any_role(&context.service_roles, matched, target),
+                CallerAttribute::IsAdmin => {
+                    matched.expands_to(python_bool(context.is_admin), target, eq_exact)
+                }
             },
         })
     }
@@ -427,11 +436,13 @@ impl std::fmt::Display for Template {
 /// Unlike in oslo.policy, two nulls do not match: a caller without a project does not own the images without an owner.
 fn matches_one(value: Option<&str>, matched: &Template, target: &Target<'_>) -> bool {
     match value {
-        Some(value) => matched.is(value, target, exactly),
+        Some(value) => matched.expands_to(value, target, eq_exact),
         None => matched.is_none_literal(),
     }
 }
 
 fn any_role(roles: &[String], name: &Template, target: &Target<'_>) -> bool {
-    roles.iter().any(|role| name.is(role, target, any_case))
+    roles
+        .iter()
+        .any(|role| name.expands_to(role, target, eq_ignore_case))
 }

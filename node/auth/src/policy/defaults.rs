@@ -50,7 +50,7 @@ const ADMIN_OR_SERVICE: &str = "rule:context_is_admin or rule:service_api";
 
 /// Returns the extra condition that a rule needs when the legacy defaults are enabled. Those ignore ownership, so
 /// Glance checks in code that only owners and admins change an image, and that an owner does not set a member's status.
-pub(super) fn beside_old(rule: &str) -> Option<&'static str> {
+pub(super) fn legacy_ownership_check(rule: &str) -> Option<&'static str> {
     match rule {
         "add_image"
         | "modify_image"
@@ -70,7 +70,7 @@ pub(super) fn beside_old(rule: &str) -> Option<&'static str> {
 
 impl DefaultRule {
     /// Sets the rule's legacy default.
-    const fn was(self, check: &'static str) -> Self {
+    const fn with_legacy(self, check: &'static str) -> Self {
         Self {
             deprecated: Some(check),
             ..self
@@ -95,7 +95,11 @@ const fn rule(
 }
 
 /// Builds a base rule, which exists for other rules to refer to and needs no project scope.
-const fn base(name: &'static str, check: &'static str, description: &'static str) -> DefaultRule {
+const fn base_rule(
+    name: &'static str,
+    check: &'static str,
+    description: &'static str,
+) -> DefaultRule {
     DefaultRule {
         project_scoped: false,
         ..rule(name, check, description, &[])
@@ -109,53 +113,53 @@ pub(super) fn find(name: &str) -> Option<&'static DefaultRule> {
 
 /// All default rules.
 pub const RULES: [DefaultRule; 67] = [
-    base(
+    base_rule(
         "default",
         ALWAYS,
         "Rules that historically had an empty rule",
     )
-    .was(ADMIN),
-    base(
+    .with_legacy(ADMIN),
+    base_rule(
         "context_is_admin",
         ROLE_ADMIN,
         "Whether the caller is an admin",
     ),
-    base("service_api", ROLE_SERVICE, "Calls between services"),
+    base_rule("service_api", ROLE_SERVICE, "Calls between services"),
     rule(
         "add_image",
         ADMIN_OR_MEMBER_CREATES,
         "Create an image",
         &["POST /v2/images"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "delete_image",
         ADMIN_OR_MEMBER,
         "Delete an image",
         &["DELETE /v2/images/{image_id}"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "get_image",
         ADMIN_OR_READER_SEES,
         "Show an image",
         &["GET /v2/images/{image_id}"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "get_images",
         ADMIN_OR_READER,
         "List images",
         &["GET /v2/images"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "modify_image",
         ADMIN_OR_MEMBER,
         "Change an image",
         &["PATCH /v2/images/{image_id}"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "publicize_image",
         ADMIN,
@@ -168,14 +172,14 @@ pub const RULES: [DefaultRule; 67] = [
         "Make an image community",
         &["POST /v2/images", "PATCH /v2/images/{image_id}"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "download_image",
         ADMIN_OR_MEMBER_SEES,
         "Download the data of an image",
         &["GET /v2/images/{image_id}/file"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "download_from_store",
         ADMIN_OR_MEMBER_SEES,
@@ -188,7 +192,7 @@ pub const RULES: [DefaultRule; 67] = [
         "Upload the data of an image",
         &["PUT /v2/images/{image_id}/file"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "delete_image_location",
         ADMIN,
@@ -198,21 +202,21 @@ pub const RULES: [DefaultRule; 67] = [
             "DELETE /v2/stores/{store_id}/{image_id}",
         ],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "get_image_location",
         ADMIN_OR_READER,
         "Read the locations of an image",
         &["GET /v2/images/{image_id}"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "set_image_location",
         ADMIN_OR_MEMBER,
         "Set a location of an image",
         &["PATCH /v2/images/{image_id}"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "add_image_location",
         SERVICE_OR_MEMBER,
@@ -231,35 +235,35 @@ pub const RULES: [DefaultRule; 67] = [
         "Share an image",
         &["POST /v2/images/{image_id}/members"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "delete_member",
         ADMIN_OR_MEMBER,
         "Unshare an image",
         &["DELETE /v2/images/{image_id}/members/{member_id}"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "get_member",
         ADMIN_OR_READER_OR_SHARED,
         "Show a member of an image",
         &["GET /v2/images/{image_id}/members/{member_id}"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "get_members",
         ADMIN_OR_READER_OR_SHARED,
         "List the members of an image",
         &["GET /v2/images/{image_id}/members"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "modify_member",
         ADMIN_OR_SHARED,
         "Answer to being made a member",
         &["PUT /v2/images/{image_id}/members/{member_id}"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule("manage_image_cache", ADMIN, "Manage the image cache", &[]),
     rule(
         "deactivate",
@@ -267,14 +271,14 @@ pub const RULES: [DefaultRule; 67] = [
         "Deactivate an image",
         &["POST /v2/images/{image_id}/actions/deactivate"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "reactivate",
         ADMIN_OR_MEMBER,
         "Reactivate an image",
         &["POST /v2/images/{image_id}/actions/reactivate"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "copy_image",
         ADMIN,
@@ -293,21 +297,21 @@ pub const RULES: [DefaultRule; 67] = [
         "Show a task (checked inside other operations)",
         &["GET /v2/tasks/{task_id}"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "get_tasks",
         DEFAULT,
         "List tasks (checked inside other operations)",
         &["GET /v2/tasks"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "add_task",
         DEFAULT,
         "Create a task (checked inside other operations)",
         &["POST /v2/tasks"],
     )
-    .was(DEFAULT),
+    .with_legacy(DEFAULT),
     rule(
         "modify_task",
         DEFAULT,
@@ -325,12 +329,12 @@ pub const RULES: [DefaultRule; 67] = [
             "DELETE /v2/tasks/{task_id}",
         ],
     ),
-    base(
+    base_rule(
         "metadef_default",
         ALWAYS,
         "Metadata definitions: rules that historically had an empty rule",
     ),
-    base(
+    base_rule(
         "metadef_admin",
         ADMIN,
         "Metadata definitions: whether the caller manages them",
@@ -341,14 +345,14 @@ pub const RULES: [DefaultRule; 67] = [
         "Show a namespace",
         &["GET /v2/metadefs/namespaces/{namespace_name}"],
     )
-    .was(METADEF_DEFAULT),
+    .with_legacy(METADEF_DEFAULT),
     rule(
         "get_metadef_namespaces",
         ADMIN_OR_READER,
         "List namespaces",
         &["GET /v2/metadefs/namespaces"],
     )
-    .was(METADEF_DEFAULT),
+    .with_legacy(METADEF_DEFAULT),
     rule(
         "modify_metadef_namespace",
         METADEF_ADMIN,
@@ -373,14 +377,14 @@ pub const RULES: [DefaultRule; 67] = [
         "Show an object of a namespace",
         &["GET /v2/metadefs/namespaces/{namespace_name}/objects/{object_name}"],
     )
-    .was(METADEF_DEFAULT),
+    .with_legacy(METADEF_DEFAULT),
     rule(
         "get_metadef_objects",
         ADMIN_OR_READER_SEES_METADEF,
         "List the objects of a namespace",
         &["GET /v2/metadefs/namespaces/{namespace_name}/objects"],
     )
-    .was(METADEF_DEFAULT),
+    .with_legacy(METADEF_DEFAULT),
     rule(
         "modify_metadef_object",
         METADEF_ADMIN,
@@ -405,14 +409,14 @@ pub const RULES: [DefaultRule; 67] = [
         "List resource types",
         &["GET /v2/metadefs/resource_types"],
     )
-    .was(METADEF_DEFAULT),
+    .with_legacy(METADEF_DEFAULT),
     rule(
         "get_metadef_resource_type",
         ADMIN_OR_READER_SEES_METADEF,
         "Show resource types of a namespace",
         &["GET /v2/metadefs/namespaces/{namespace_name}/resource_types"],
     )
-    .was(METADEF_DEFAULT),
+    .with_legacy(METADEF_DEFAULT),
     rule(
         "add_metadef_resource_type_association",
         METADEF_ADMIN,
@@ -431,14 +435,14 @@ pub const RULES: [DefaultRule; 67] = [
         "Show a property definition",
         &["GET /v2/metadefs/namespaces/{namespace_name}/properties/{property_name}"],
     )
-    .was(METADEF_DEFAULT),
+    .with_legacy(METADEF_DEFAULT),
     rule(
         "get_metadef_properties",
         ADMIN_OR_READER_SEES_METADEF,
         "List property definitions",
         &["GET /v2/metadefs/namespaces/{namespace_name}/properties"],
     )
-    .was(METADEF_DEFAULT),
+    .with_legacy(METADEF_DEFAULT),
     rule(
         "modify_metadef_property",
         METADEF_ADMIN,
@@ -463,14 +467,14 @@ pub const RULES: [DefaultRule; 67] = [
         "Show a tag definition",
         &["GET /v2/metadefs/namespaces/{namespace_name}/tags/{tag_name}"],
     )
-    .was(METADEF_DEFAULT),
+    .with_legacy(METADEF_DEFAULT),
     rule(
         "get_metadef_tags",
         ADMIN_OR_READER_SEES_METADEF,
         "List tag definitions",
         &["GET /v2/metadefs/namespaces/{namespace_name}/tags"],
     )
-    .was(METADEF_DEFAULT),
+    .with_legacy(METADEF_DEFAULT),
     rule(
         "modify_metadef_tag",
         METADEF_ADMIN,
@@ -507,21 +511,21 @@ pub const RULES: [DefaultRule; 67] = [
         "Queue an image for caching",
         &["PUT /v2/cache/{image_id}"],
     )
-    .was(MANAGE_IMAGE_CACHE),
+    .with_legacy(MANAGE_IMAGE_CACHE),
     rule(
         "cache_list",
         ADMIN,
         "Show the state of the cache",
         &["GET /v2/cache"],
     )
-    .was(MANAGE_IMAGE_CACHE),
+    .with_legacy(MANAGE_IMAGE_CACHE),
     rule(
         "cache_delete",
         ADMIN,
         "Remove images from the cache or its queue",
         &["DELETE /v2/cache", "DELETE /v2/cache/{image_id}"],
     )
-    .was(MANAGE_IMAGE_CACHE),
+    .with_legacy(MANAGE_IMAGE_CACHE),
     rule(
         "cache_clean",
         ADMIN,
@@ -540,5 +544,5 @@ pub const RULES: [DefaultRule; 67] = [
         "Show details of the stores",
         &["GET /v2/info/stores/detail"],
     )
-    .was(ADMIN),
+    .with_legacy(ADMIN),
 ];

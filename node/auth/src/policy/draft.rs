@@ -5,11 +5,11 @@
 
 use std::collections::HashMap;
 
-use glimpse_config::nearest;
+use glimpse_config::nearest_name;
 
 use super::{
     PolicyError, Rule, Rules,
-    check::{Attribute, Caller, Check, Subject},
+    check::{Attribute, CallerAttribute, Check, Subject},
     defaults,
     language::{self, SyntaxError},
 };
@@ -23,38 +23,38 @@ pub(super) const MAX_CHECKS: usize = 100_000;
 
 /// The rules that have been defined or referenced so far.
 #[derive(Default)]
-pub(super) struct Draft {
+pub(super) struct RulesBuilder {
     by_name: HashMap<Box<str>, usize>,
-    rules: Vec<DraftRule>,
+    rules: Vec<PendingRule>,
 }
 
-struct DraftRule {
+struct PendingRule {
     name: Box<str>,
     /// The definition, or `None` if the rule has only been referenced so far.
-    defined: Option<Defined>,
-    besides: Option<Check>,
+    definition: Option<RuleDefinition>,
+    extra_check: Option<Check>,
     /// The first rule that refers to this one.
     referrer: Option<usize>,
 }
 
-struct Defined {
+struct RuleDefinition {
     /// Where the rule is defined, for error messages.
-    place: String,
+    origin: String,
     text: Box<str>,
     check: Check,
 }
 
-impl Draft {
+impl RulesBuilder {
     fn intern(&mut self, name: &str, referrer: Option<usize>) -> usize {
         let index = match self.by_name.get(name) {
             Some(index) => *index,
             None => {
                 let index = self.rules.len();
                 self.by_name.insert(name.into(), index);
-                self.rules.push(DraftRule {
+                self.rules.push(PendingRule {
                     name: name.into(),
-                    defined: None,
-                    besides: None,
+                    definition: None,
+                    extra_check: None,
                     referrer: None,
                 });
                 index
@@ -78,8 +78,8 @@ impl Draft {
         match parse(&mut |reference| self.intern(reference, Some(index))) {
             Ok(check) => {
                 if let Some(rule) = self.rules.get_mut(index) {
-                    rule.defined = Some(Defined {
-                        place,
+                    rule.definition = Some(RuleDefinition {
+                        origin: place,
                         text: text.into(),
                         check,
                     });
@@ -105,13 +105,13 @@ impl Draft {
             source,
         })?;
         if let Some(rule) = self.rules.get_mut(index) {
-            rule.besides = Some(besides);
+            rule.extra_check = Some(besides);
         }
         Ok(())
     }
 
     /// Marks a rule as used by something other than a rule, so that it is not reported as unused.
-    pub(super) fn asked_for(&mut self, index: usize) {
+    pub(super) fn mark_used(&mut self, index: usize) {
         if let Some(rule) = self.rules.get_mut(index) {
             rule.referrer = Some(index);
         }
@@ -119,10 +119,10 @@ impl Draft {
 
     /// Validates the references and builds the compiled rules.
     pub(super) fn compile(self) -> Result<Rules, PolicyError> {
-        if let Some(missing) = self.rules.iter().find(|rule| rule.defined.is_none()) {
+        if let Some(missing) = self.rules.iter().find(|rule| rule.definition.is_none()) {
             let referrer = missing.referrer.and_then(|index| self.rules.get(index));
             return Err(PolicyError::UnknownReference {
-                place: referrer.map(DraftRule::place).unwrap_or_default(),
+                place: referrer.map(PendingRule::origin).unwrap_or_default(),
                 rule: referrer
                     .map(|rule| rule.name.to_string())
                     .unwrap_or_default(),
@@ -131,20 +131,24 @@ impl Draft {
         }
         let mut heights = vec![None; self.rules.len()];
         for index in 0..self.rules.len() {
-            self.height(index, &mut Vec::new(), &mut heights)?;
+            self.chain_length(index, &mut Vec::new(), &mut heights)?;
         }
         let mut counts = vec![None; self.rules.len()];
         for (index, rule) in self.rules.iter().enumerate() {
             if self.count_checks(&Check::Rule(index), &mut counts) > MAX_CHECKS {
                 return Err(PolicyError::TooManyChecks {
-                    place: rule.place(),
+                    place: rule.origin(),
                     rule: rule.name.to_string(),
                 });
             }
         }
-        let warnings = self.rules.iter().flat_map(DraftRule::slips).collect();
+        let warnings = self.rules.iter().flat_map(PendingRule::warnings).collect();
         let rules = self.rules.into_iter().filter_map(|rule| {
-            let Defined { place, text, check } = rule.defined?;
+            let RuleDefinition {
+                origin: place,
+                text,
+                check,
+            } = rule.definition?;
             let project_scoped = defaults::find(&rule.name).is_some_and(|rule| rule.project_scoped);
             Some(Rule {
                 name: rule.name,
@@ -152,7 +156,7 @@ impl Draft {
                 place: place.into(),
                 project_scoped,
                 check,
-                besides: rule.besides,
+                extra_check: rule.extra_check,
             })
         });
         Ok(Rules {
@@ -176,7 +180,10 @@ impl Draft {
         if let Some(count) = counts.get(index).copied().flatten() {
             return count;
         }
-        let defined = self.rules.get(index).and_then(|rule| rule.defined.as_ref());
+        let defined = self
+            .rules
+            .get(index)
+            .and_then(|rule| rule.definition.as_ref());
         let count = defined.map_or(0, |defined| self.count_checks(&defined.check, counts));
         if let Some(slot) = counts.get_mut(index) {
             *slot = Some(count);
@@ -186,7 +193,7 @@ impl Draft {
 
     /// Returns the length of the longest reference chain that starts at this rule. `path` is the chain that led to it,
     /// for detecting cycles.
-    fn height(
+    fn chain_length(
         &self,
         index: usize,
         path: &mut Vec<usize>,
@@ -202,28 +209,28 @@ impl Draft {
             let names = path.iter().skip(start).chain([&index]);
             let names = names.filter_map(|i| self.rules.get(*i)).map(|r| &*r.name);
             return Err(PolicyError::Circle {
-                place: rule.place(),
+                place: rule.origin(),
                 rule: rule.name.to_string(),
                 circle: names.collect::<Vec<_>>().join(" -> "),
             });
         }
         path.push(index);
         let mut below = Vec::new();
-        if let Some(defined) = &rule.defined {
-            references(&defined.check, &mut below);
+        if let Some(defined) = &rule.definition {
+            collect_references(&defined.check, &mut below);
         }
         let mut height = 1;
         for reference in below {
             // This also limits the recursion of this function.
             if path.len() < MAX_CHAIN {
-                height = height.max(1 + self.height(reference, path, heights)?);
+                height = height.max(1 + self.chain_length(reference, path, heights)?);
             } else {
                 height = MAX_CHAIN + 1;
             }
         }
         if height > MAX_CHAIN {
             return Err(PolicyError::TooDeep {
-                place: rule.place(),
+                place: rule.origin(),
                 rule: rule.name.to_string(),
             });
         }
@@ -235,50 +242,50 @@ impl Draft {
     }
 }
 
-impl DraftRule {
-    fn place(&self) -> String {
-        self.defined
+impl PendingRule {
+    fn origin(&self) -> String {
+        self.definition
             .as_ref()
-            .map(|defined| defined.place.clone())
+            .map(|defined| defined.origin.clone())
             .unwrap_or_default()
     }
 
     /// Returns warnings about likely mistakes in this rule.
-    fn slips(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<String> {
         let mut names = Vec::new();
-        if let Some(defined) = &self.defined {
-            properties(&defined.check, &mut names);
+        if let Some(defined) = &self.definition {
+            collect_properties(&defined.check, &mut names);
         }
         let property = names.into_iter().map(|name| {
             format!(
                 "{}: rule `{}`: no image has an attribute `{name}`: `%({name})s` is the custom \
                  property of that name",
-                self.place(),
+                self.origin(),
                 self.name
             )
         });
         let service = self
-            .defined
+            .definition
             .as_ref()
             .and_then(|defined| find_service_id(&defined.check));
         let service = service.map(|name| {
             format!(
                 "{}: rule `{}`: `{name}` is not supported and matches no id; use `service_roles`",
-                self.place(),
+                self.origin(),
                 self.name
             )
         });
-        let quoted = self.defined.as_ref();
+        let quoted = self.definition.as_ref();
         let quoted = quoted.filter(|defined| matches!(defined.check, Check::Never));
         let quoted = quoted.and_then(|defined| language::find_quoted_check(&defined.text));
         let quoted = quoted.map(|check| {
             format!(
                 "{}: rule `{}` always denies, as in Glance: remove the quotes after the colon in `{check}`",
-                self.place(),
+                self.origin(),
                 self.name
             )
         });
-        self.unused()
+        self.unused_warning()
             .into_iter()
             .chain(property)
             .chain(service)
@@ -287,50 +294,50 @@ impl DraftRule {
     }
 
     /// Returns a warning if nothing uses this rule.
-    fn unused(&self) -> Option<String> {
+    fn unused_warning(&self) -> Option<String> {
         if self.referrer.is_some() || defaults::find(&self.name).is_some() {
             return None;
         }
         let names = defaults::RULES.iter().map(|default| default.name);
-        let meant = nearest(names, &self.name)
+        let meant = nearest_name(names, &self.name)
             .map(|name| format!("; did you mean `{name}`?"))
             .unwrap_or_default();
         Some(format!(
             "{}: rule `{}` has no effect: this service has none of that name, and no other rule \
              refers to it{meant}",
-            self.place(),
+            self.origin(),
             self.name
         ))
     }
 }
 
-fn references(check: &Check, found: &mut Vec<usize>) {
+fn collect_references(check: &Check, found: &mut Vec<usize>) {
     if let Check::Rule(index) = check {
         found.push(*index);
     }
     for child in check.children() {
-        references(child, found);
+        collect_references(child, found);
     }
 }
 
 /// Returns the first ID attribute of a service token that the check compares.
 fn find_service_id(check: &Check) -> Option<&'static str> {
-    if let Check::Equal(Subject::Caller(Caller::Service(name)), _) = check {
+    if let Check::Equal(Subject::Caller(CallerAttribute::Service(name)), _) = check {
         return Some(*name);
     }
     check.children().iter().find_map(find_service_id)
 }
 
 /// Collects the `%(name)s` placeholders that refer to custom properties.
-fn properties<'c>(check: &'c Check, found: &mut Vec<&'c str>) {
+fn collect_properties<'c>(check: &'c Check, found: &mut Vec<&'c str>) {
     for attribute in check.attributes() {
         if let Attribute::Image(name) = attribute
-            && !Attribute::OF_IMAGES.contains(&&**name)
+            && !Attribute::IMAGE_ATTRIBUTES.contains(&&**name)
         {
             found.push(name);
         }
     }
     for child in check.children() {
-        properties(child, found);
+        collect_properties(child, found);
     }
 }

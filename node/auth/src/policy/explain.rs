@@ -6,14 +6,14 @@ use serde::Serialize;
 
 use super::{
     Target,
-    check::{Check, Question},
+    check::{Check, EvalContext},
     rules::Rules,
 };
 use crate::Context;
 
 /// A check with its outcome and its sub-checks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Explained {
+pub struct Explanation {
     /// The check in policy syntax, or the operator.
     pub check: String,
     /// Whether the check holds for this caller and target. `None` if that depends on a remote server, which is not
@@ -21,15 +21,20 @@ pub struct Explained {
     pub holds: Option<bool>,
     /// The operands of an operator, or the body of a referenced rule.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub below: Vec<Explained>,
+    pub below: Vec<Explanation>,
 }
 
 impl Rules {
     /// Evaluates a rule for a caller and target, and returns the tree of its checks with their outcomes. Returns `None`
     /// if the rule does not exist, in which case it would deny every request.
-    pub fn explain(&self, rule: &str, context: &Context, target: &Target<'_>) -> Option<Explained> {
+    pub fn explain(
+        &self,
+        rule: &str,
+        context: &Context,
+        target: &Target<'_>,
+    ) -> Option<Explanation> {
         let found = self.named(rule)?;
-        let question = Question {
+        let question = EvalContext {
             rules: self,
             rule,
             context,
@@ -41,11 +46,11 @@ impl Rules {
             true => " (needs a token scoped to a project)",
             false => "",
         };
-        let checks = found.besides.iter().chain([&found.check]);
-        let below: Vec<Explained> = checks.map(|check| explain(check, &question)).collect();
+        let checks = found.extra_check.iter().chain([&found.check]);
+        let below: Vec<Explanation> = checks.map(|check| explain(check, &question)).collect();
         let refused = foreign || below.iter().any(|check| check.holds == Some(false));
         let asked = below.iter().any(|check| check.holds.is_none());
-        Some(Explained {
+        Some(Explanation {
             check: format!("{rule}{scope}"),
             holds: match (refused, asked) {
                 (true, _) => Some(false),
@@ -57,8 +62,8 @@ impl Rules {
     }
 }
 
-fn explain(check: &Check, question: &Question<'_>) -> Explained {
-    let mut below: Vec<Explained> = Vec::new();
+fn explain(check: &Check, question: &EvalContext<'_>) -> Explanation {
+    let mut below: Vec<Explanation> = Vec::new();
     if let Check::Rule(index) = check
         && let Some(rule) = question.rules.rule(*index)
     {
@@ -66,28 +71,31 @@ fn explain(check: &Check, question: &Question<'_>) -> Explained {
     }
     let children = check.children().iter();
     below.extend(children.map(|child| explain(child, question)));
-    Explained {
+    Explanation {
         check: check.label(question.rules),
-        holds: check.holds(question),
+        holds: check.evaluate(question),
         below,
     }
 }
 
-impl Explained {
+impl Explanation {
     fn write(&self, f: &mut fmt::Formatter<'_>, depth: usize) -> fmt::Result {
         let outcome = match self.holds {
             Some(true) => "yes",
             Some(false) => "no ",
             None => "?  ",
         };
-        let (check, below) = (glimpse_host::terminal::plain(&self.check), &self.below);
+        let (check, below) = (
+            glimpse_host::terminal::escape_inline(&self.check),
+            &self.below,
+        );
         writeln!(f, "{outcome} {:indent$}{check}", "", indent = depth * 2)?;
         below.iter().try_for_each(|below| below.write(f, depth + 1))
     }
 }
 
 /// Prints one indented line per check.
-impl Display for Explained {
+impl Display for Explanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.write(f, 0)
     }

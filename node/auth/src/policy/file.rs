@@ -8,7 +8,7 @@ pub(super) const MAX_BYTES: u64 = 1 << 20;
 
 /// A named rule in a policy file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct FileEntry {
     pub(super) line: usize,
     pub(super) name: String,
     pub(super) rule: RuleText,
@@ -39,7 +39,7 @@ impl std::fmt::Display for RuleText {
 }
 
 /// Parses the entries in file order, including repeated names. An empty file has no entries.
-pub(super) fn read(text: &str) -> Result<Vec<Entry>, Error> {
+pub(super) fn read(text: &str) -> Result<Vec<FileEntry>, Error> {
     let Node { line, kind } = yaml::read(text)?;
     match kind {
         Kind::Null => Ok(Vec::new()),
@@ -51,7 +51,7 @@ pub(super) fn read(text: &str) -> Result<Vec<Entry>, Error> {
     }
 }
 
-fn read_entry(member: Member) -> Result<Entry, Error> {
+fn read_entry(member: Member) -> Result<FileEntry, Error> {
     let Member {
         line,
         key: name,
@@ -70,7 +70,7 @@ fn read_entry(member: Member) -> Result<Entry, Error> {
     } else {
         RuleText::Text(read_text(value, &format!("rule `{name}`"))?)
     };
-    Ok(Entry { line, name, rule })
+    Ok(FileEntry { line, name, rule })
 }
 
 /// Reads one item of a rule in the list form: the checks that must all hold. oslo.policy skips an empty item.

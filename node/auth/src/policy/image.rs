@@ -14,7 +14,7 @@ use super::{Policy, Target};
 use crate::Context;
 
 /// The rule that decides whether a caller can see an image at all.
-const SEES: &str = "get_image";
+const VISIBILITY_RULE: &str = "get_image";
 
 /// Why access is denied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -29,7 +29,7 @@ pub enum Denied {
 
 impl Denied {
     /// Creates the denial for a rule that does not hold.
-    pub(super) fn by(rule: &str) -> Self {
+    pub(super) fn by_rule(rule: &str) -> Self {
         Self::Forbidden(format!("the policy's {rule:?} does not hold"))
     }
 }
@@ -51,9 +51,9 @@ pub fn is_visible(context: &Context, image: &Image, is_member: bool) -> bool {
 
 /// Returns true if a listing shows the image to the caller: it is visible and `get_image` allows access. Does not
 /// allocate.
-pub fn sees(policy: &Policy, context: &Context, image: &Image, is_member: bool) -> bool {
+pub fn is_listed(policy: &Policy, context: &Context, image: &Image, is_member: bool) -> bool {
     is_visible(context, image, is_member)
-        && policy.allows(SEES, context, &target(context, image, is_member))
+        && policy.allows(VISIBILITY_RULE, context, &target(context, image, is_member))
 }
 
 /// Evaluates a rule on an image that is already known to be visible to the caller.
@@ -76,13 +76,13 @@ pub fn check(
     image: &Image,
     is_member: bool,
 ) -> Result<(), Denied> {
-    scoped(context)?;
+    require_project_scope(context)?;
     if is_visible(context, image, is_member) && allows(policy, rule, context, image, is_member) {
         return Ok(());
     }
     // Reveal nothing about an image that the caller cannot see.
-    match rule != SEES && sees(policy, context, image, is_member) {
-        true => Err(Denied::by(rule)),
+    match rule != VISIBILITY_RULE && is_listed(policy, context, image, is_member) {
+        true => Err(Denied::by_rule(rule)),
         false => Err(Denied::NotFound),
     }
 }
@@ -98,7 +98,7 @@ pub fn check_visibility(
 ) -> Result<(), Denied> {
     match visibility_rule(wanted) {
         Some(rule) => check(policy, rule, context, image, is_member),
-        None => visible(policy, context, image, is_member),
+        None => require_visible(policy, context, image, is_member),
     }
 }
 
@@ -119,7 +119,7 @@ pub fn check_create(
     let mut rules = rules.into_iter().flatten();
     match rules.find(|rule| !policy.allows(rule, context, &target)) {
         None => Ok(()),
-        Some(rule) => Err(Denied::by(rule)),
+        Some(rule) => Err(Denied::by_rule(rule)),
     }
 }
 
@@ -133,7 +133,7 @@ pub fn check_project(policy: &Policy, rule: &str, context: &Context) -> Result<(
     };
     match policy.allows(rule, context, &target) {
         true => Ok(()),
-        false => Err(Denied::by(rule)),
+        false => Err(Denied::by_rule(rule)),
     }
 }
 
@@ -147,7 +147,7 @@ pub fn check_member(
     is_member: bool,
     asked: &str,
 ) -> Result<(), Denied> {
-    visible(policy, context, image, is_member)?;
+    require_visible(policy, context, image, is_member)?;
     let target = Target {
         member_id: Some(asked),
         ..target(context, image, is_member)
@@ -157,21 +157,21 @@ pub fn check_member(
     }
     match policy.allows(rule, context, &target) {
         true => Ok(()),
-        false => Err(Denied::by(rule)),
+        false => Err(Denied::by_rule(rule)),
     }
 }
 
 /// Fails unless the caller can see the image.
-fn visible(
+fn require_visible(
     policy: &Policy,
     context: &Context,
     image: &Image,
     is_member: bool,
 ) -> Result<(), Denied> {
-    check(policy, SEES, context, image, is_member)
+    check(policy, VISIBILITY_RULE, context, image, is_member)
 }
 
-fn scoped(context: &Context) -> Result<(), Denied> {
+fn require_project_scope(context: &Context) -> Result<(), Denied> {
     match context.foreign_scope {
         true => Err(Denied::Forbidden(
             "the token's scope is no project".to_owned(),

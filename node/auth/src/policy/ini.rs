@@ -5,7 +5,7 @@
 
 /// A parse error with its line number.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Malformed {
+pub(super) struct IniError {
     pub(super) line: usize,
     pub(super) message: String,
 }
@@ -29,9 +29,9 @@ impl Section {
 }
 
 /// Parses the sections in file order.
-pub(super) fn read(text: &str) -> Result<Vec<Section>, Malformed> {
+pub(super) fn read(text: &str) -> Result<Vec<Section>, IniError> {
     let mut sections: Vec<Section> = Vec::new();
-    let wrong = |line: usize, message: String| Malformed { line, message };
+    let wrong = |line: usize, message: String| IniError { line, message };
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     for (index, raw) in text.lines().enumerate() {
         let line = index + 1;

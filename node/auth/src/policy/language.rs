@@ -11,7 +11,7 @@
 //! Glance logs an unparsable rule and then always denies it. Glimpse treats it as an error at load time, except for the
 //! mistake that [`find_quoted_check`] finds.
 
-use super::check::{Attribute, Caller, Check, Part, Subject, Template};
+use super::check::{Attribute, CallerAttribute, Check, Part, Subject, Template};
 
 /// The maximum nesting depth of a rule. It is limited because parsing and evaluation are recursive.
 pub(super) const MAX_DEPTH: usize = 64;
@@ -38,7 +38,7 @@ pub enum SyntaxError {
     #[error("`{0}` is no URL of a server")]
     Remote(String),
     /// The kind is not a known attribute of the caller.
-    #[error("the caller has no attribute `{0}`; it has {known}", known = Caller::NAMES.join(", "))]
+    #[error("the caller has no attribute `{0}`; it has {known}", known = CallerAttribute::NAMES.join(", "))]
     UnknownCaller(String),
     /// A placeholder has no name (`%()s`).
     #[error("`{0}`: a name is missing in `%()s`")]
@@ -62,7 +62,7 @@ pub(super) fn parse(text: &str, intern: &mut Intern<'_>) -> Result<Check, Syntax
     if find_quoted_check(text).is_some() {
         return Ok(Check::Never);
     }
-    let tokens = tokens(text)?;
+    let tokens = tokenize_rule(text)?;
     if tokens.is_empty() {
         return Err(SyntaxError::Blank);
     }
@@ -71,10 +71,10 @@ pub(super) fn parse(text: &str, intern: &mut Intern<'_>) -> Result<Check, Syntax
         next: 0,
         intern,
     };
-    let check = parser.or(0)?;
+    let check = parser.parse_or(0)?;
     match parser.peek() {
         None => Ok(check),
-        Some(Token::Close) => Err(SyntaxError::Parentheses),
+        Some(RuleToken::Close) => Err(SyntaxError::Parentheses),
         Some(token) => Err(SyntaxError::MissingOperator(token.to_string())),
     }
 }
@@ -100,17 +100,17 @@ pub(super) fn parse_list(
     }
     let mut any = Vec::new();
     for all in alternatives.iter().filter(|all| !all.is_empty()) {
-        let checks = all.iter().map(|text| single(text, intern));
-        any.push(joined(checks.collect::<Result<_, _>>()?, Check::And));
+        let checks = all.iter().map(|text| parse_check(text, intern));
+        any.push(join_checks(checks.collect::<Result<_, _>>()?, Check::And));
     }
     Ok(match any.is_empty() {
         true => Check::Never,
-        false => joined(any, Check::Or),
+        false => join_checks(any, Check::Or),
     })
 }
 
 /// Combines checks with the operator `node`. A single check is returned as is.
-fn joined(mut checks: Vec<Check>, node: fn(Vec<Check>) -> Check) -> Check {
+fn join_checks(mut checks: Vec<Check>, node: fn(Vec<Check>) -> Check) -> Check {
     match (checks.len(), checks.pop()) {
         (1, Some(only)) => only,
         (_, last) => {
@@ -121,7 +121,7 @@ fn joined(mut checks: Vec<Check>, node: fn(Vec<Check>) -> Check) -> Check {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Token<'t> {
+enum RuleToken<'t> {
     Open,
     Close,
     And,
@@ -130,7 +130,7 @@ enum Token<'t> {
     Check(&'t str),
 }
 
-impl std::fmt::Display for Token<'_> {
+impl std::fmt::Display for RuleToken<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Open => "(",
@@ -144,11 +144,14 @@ impl std::fmt::Display for Token<'_> {
 }
 
 /// Splits a rule into tokens. Parentheses at either end of a word are tokens; those inside it belong to `%(name)s`.
-fn tokens(text: &str) -> Result<Vec<Token<'_>>, SyntaxError> {
+fn tokenize_rule(text: &str) -> Result<Vec<RuleToken<'_>>, SyntaxError> {
     let mut tokens = Vec::new();
     for word in text.split_whitespace() {
         let rest = word.trim_start_matches('(');
-        tokens.extend(std::iter::repeat_n(Token::Open, word.len() - rest.len()));
+        tokens.extend(std::iter::repeat_n(
+            RuleToken::Open,
+            word.len() - rest.len(),
+        ));
         // oslo.policy treats a word enclosed in quotes, such as `'admin'`, as a string and then rejects the whole
         // rule.
         if unquote(rest).is_some() {
@@ -157,59 +160,62 @@ fn tokens(text: &str) -> Result<Vec<Token<'_>>, SyntaxError> {
         let check = rest.trim_end_matches(')');
         match check {
             "" => {}
-            _ if check.eq_ignore_ascii_case("and") => tokens.push(Token::And),
-            _ if check.eq_ignore_ascii_case("or") => tokens.push(Token::Or),
-            _ if check.eq_ignore_ascii_case("not") => tokens.push(Token::Not),
-            _ => tokens.push(Token::Check(check)),
+            _ if check.eq_ignore_ascii_case("and") => tokens.push(RuleToken::And),
+            _ if check.eq_ignore_ascii_case("or") => tokens.push(RuleToken::Or),
+            _ if check.eq_ignore_ascii_case("not") => tokens.push(RuleToken::Not),
+            _ => tokens.push(RuleToken::Check(check)),
         }
-        tokens.extend(std::iter::repeat_n(Token::Close, rest.len() - check.len()));
+        tokens.extend(std::iter::repeat_n(
+            RuleToken::Close,
+            rest.len() - check.len(),
+        ));
     }
     Ok(tokens)
 }
 
 struct Parser<'t, 'i, 'n> {
-    tokens: &'t [Token<'t>],
+    tokens: &'t [RuleToken<'t>],
     next: usize,
     intern: &'i mut Intern<'n>,
 }
 
 impl Parser<'_, '_, '_> {
-    fn peek(&self) -> Option<Token<'_>> {
+    fn peek(&self) -> Option<RuleToken<'_>> {
         self.tokens.get(self.next).copied()
     }
 
-    fn take(&mut self, token: Token<'_>) -> bool {
+    fn take(&mut self, token: RuleToken<'_>) -> bool {
         let found = self.peek() == Some(token);
         self.next += usize::from(found);
         found
     }
 
-    fn or(&mut self, depth: usize) -> Result<Check, SyntaxError> {
-        let mut any = vec![self.and(depth)?];
-        while self.take(Token::Or) {
-            any.push(self.and(depth)?);
+    fn parse_or(&mut self, depth: usize) -> Result<Check, SyntaxError> {
+        let mut any = vec![self.parse_and(depth)?];
+        while self.take(RuleToken::Or) {
+            any.push(self.parse_and(depth)?);
         }
-        Ok(joined(any, Check::Or))
+        Ok(join_checks(any, Check::Or))
     }
 
-    fn and(&mut self, depth: usize) -> Result<Check, SyntaxError> {
-        let mut all = vec![self.not(depth)?];
-        while self.take(Token::And) {
-            all.push(self.not(depth)?);
+    fn parse_and(&mut self, depth: usize) -> Result<Check, SyntaxError> {
+        let mut all = vec![self.parse_not(depth)?];
+        while self.take(RuleToken::And) {
+            all.push(self.parse_not(depth)?);
         }
-        Ok(joined(all, Check::And))
+        Ok(join_checks(all, Check::And))
     }
 
-    fn not(&mut self, depth: usize) -> Result<Check, SyntaxError> {
+    fn parse_not(&mut self, depth: usize) -> Result<Check, SyntaxError> {
         if depth >= MAX_DEPTH {
             return Err(SyntaxError::TooDeep);
         }
-        if self.take(Token::Not) {
-            return Ok(Check::Not(Box::new(self.not(depth + 1)?)));
+        if self.take(RuleToken::Not) {
+            return Ok(Check::Not(Box::new(self.parse_not(depth + 1)?)));
         }
-        if self.take(Token::Open) {
-            let check = self.or(depth + 1)?;
-            return match self.take(Token::Close) {
+        if self.take(RuleToken::Open) {
+            let check = self.parse_or(depth + 1)?;
+            return match self.take(RuleToken::Close) {
                 true => Ok(check),
                 false => match self.peek() {
                     None => Err(SyntaxError::Parentheses),
@@ -218,9 +224,9 @@ impl Parser<'_, '_, '_> {
             };
         }
         match self.tokens.get(self.next).copied() {
-            Some(Token::Check(text)) => {
+            Some(RuleToken::Check(text)) => {
                 self.next += 1;
-                single(text, self.intern)
+                parse_check(text, self.intern)
             }
             Some(token) => Err(SyntaxError::MissingCheck(format!("before `{token}`"))),
             None => Err(SyntaxError::MissingCheck("at the end".into())),
@@ -229,7 +235,7 @@ impl Parser<'_, '_, '_> {
 }
 
 /// Parses a single check.
-fn single(text: &str, intern: &mut Intern<'_>) -> Result<Check, SyntaxError> {
+fn parse_check(text: &str, intern: &mut Intern<'_>) -> Result<Check, SyntaxError> {
     match text {
         "@" => return Ok(Check::Always),
         "!" => return Ok(Check::Never),
@@ -242,16 +248,16 @@ fn single(text: &str, intern: &mut Intern<'_>) -> Result<Check, SyntaxError> {
         "" => Err(SyntaxError::NotACheck(text.into())),
         "rule" if matched.is_empty() => Err(SyntaxError::NotACheck(text.into())),
         "rule" => Ok(Check::Rule(intern(matched))),
-        "role" => Ok(Check::Role(template(matched)?)),
-        "http" | "https" => remote(text),
-        _ => Ok(Check::Equal(subject(kind)?, template(matched)?)),
+        "role" => Ok(Check::Role(parse_template(matched)?)),
+        "http" | "https" => parse_remote(text),
+        _ => Ok(Check::Equal(parse_subject(kind)?, parse_template(matched)?)),
     }
 }
 
 /// Parses an `http:` or `https:` check. The host must be a literal; only what follows it may depend on the target.
-fn remote(text: &str) -> Result<Check, SyntaxError> {
+fn parse_remote(text: &str) -> Result<Check, SyntaxError> {
     let bad = || SyntaxError::Remote(text.into());
-    let url = template(text)?;
+    let url = parse_template(text)?;
     let fixed = match url.0.first() {
         Some(Part::Literal(fixed)) => fixed,
         Some(Part::Attribute(_)) | None => return Err(bad()),
@@ -268,7 +274,7 @@ fn remote(text: &str) -> Result<Check, SyntaxError> {
 
 /// Parses the left side of `kind:match`: a quoted literal, `True`, `False`, `None`, an integer or an attribute of the
 /// caller.
-fn subject(kind: &str) -> Result<Subject, SyntaxError> {
+fn parse_subject(kind: &str) -> Result<Subject, SyntaxError> {
     if let Some(text) = unquote(kind) {
         return Ok(Subject::Literal(text.into()));
     }
@@ -278,7 +284,7 @@ fn subject(kind: &str) -> Result<Subject, SyntaxError> {
     if let Ok(number) = kind.parse::<i64>() {
         return Ok(Subject::Literal(number.to_string().into()));
     }
-    Caller::parse(kind)
+    CallerAttribute::parse(kind)
         .map(Subject::Caller)
         .ok_or_else(|| SyntaxError::UnknownCaller(kind.into()))
 }
@@ -290,7 +296,7 @@ fn unquote(text: &str) -> Option<&str> {
 }
 
 /// Parses the right side of `kind:match`: literal text with `%(name)s` placeholders, where `%%` stands for `%`.
-fn template(text: &str) -> Result<Template, SyntaxError> {
+fn parse_template(text: &str) -> Result<Template, SyntaxError> {
     let bad = || SyntaxError::Template(text.into());
     let mut parts = Vec::new();
     let mut literal = String::new();

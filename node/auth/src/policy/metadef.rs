@@ -18,8 +18,9 @@ pub fn is_visible(context: &Context, namespace: &Namespace) -> bool {
 }
 
 /// Returns true if a listing shows the namespace to the caller.
-pub fn sees(policy: &Policy, context: &Context, namespace: &Namespace) -> bool {
-    is_visible(context, namespace) && holds(policy, "get_metadef_namespace", context, namespace)
+pub fn is_listed(policy: &Policy, context: &Context, namespace: &Namespace) -> bool {
+    is_visible(context, namespace)
+        && rule_allows(policy, "get_metadef_namespace", context, namespace)
 }
 
 /// Enforces a rule on a namespace or on an item in it.
@@ -37,11 +38,11 @@ pub fn check(
     if !is_visible(context, namespace) {
         return Err(Denied::NotFound);
     }
-    if holds(policy, rule, context, namespace) {
+    if rule_allows(policy, rule, context, namespace) {
         return Ok(());
     }
-    match holds(policy, "get_metadef_namespace", context, namespace) {
-        true => Err(Denied::by(rule)),
+    match rule_allows(policy, "get_metadef_namespace", context, namespace) {
+        true => Err(Denied::by_rule(rule)),
         false => Err(Denied::NotFound),
     }
 }
@@ -57,7 +58,7 @@ pub fn check_project(policy: &Policy, rule: &str, context: &Context) -> Result<(
     }
 }
 
-fn holds(policy: &Policy, rule: &str, context: &Context, namespace: &Namespace) -> bool {
+fn rule_allows(policy: &Policy, rule: &str, context: &Context, namespace: &Namespace) -> bool {
     let attributes = &namespace.attributes;
     let target = Target {
         owner: attributes.owner.as_deref(),

@@ -34,7 +34,7 @@ use crate::Context;
 
 pub use error::PolicyError;
 pub use language::SyntaxError;
-pub use remote::Remote;
+pub use remote::RemoteChecker;
 pub use rules::{Rule, Rules};
 pub use sources::Sources;
 
@@ -58,22 +58,22 @@ pub struct Target<'a> {
 pub struct Policy {
     rules: ArcSwap<Rules>,
     /// The client for remote checks. Without it, rules that depend on them deny.
-    remote: Option<Remote>,
-    watched: Mutex<Watched>,
+    remote: Option<RemoteChecker>,
+    watched: Mutex<WatchedFiles>,
 }
 
 #[derive(Debug)]
-struct Watched {
+struct WatchedFiles {
     sources: Sources,
     /// The metadata of the files when they were last read.
-    stamps: Vec<sources::Stamp>,
+    stamps: Vec<sources::FileStamp>,
     /// Why the current files cannot be loaded. While this is set, the previous rules stay in effect.
-    failed: Option<String>,
+    load_error: Option<String>,
 }
 
 /// The result of [`Policy::reread`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Reread {
+pub enum ReloadOutcome {
     /// No file has changed.
     Unchanged,
     /// The rules were replaced.
@@ -84,7 +84,7 @@ pub enum Reread {
 
 /// The policy of a configuration could not be set up.
 #[derive(Debug, thiserror::Error)]
-pub enum SetupError {
+pub enum PolicySetupError {
     /// A policy or protections file is unusable.
     #[error("{}: {_0}", .0.key())]
     File(PolicyError),
@@ -95,10 +95,11 @@ pub enum SetupError {
 
 impl Policy {
     /// Loads the policy files that `config` names, and sets up remote checks.
-    pub fn from_config(config: &AuthConfig, metrics: &Metrics) -> Result<Self, SetupError> {
+    pub fn from_config(config: &AuthConfig, metrics: &Metrics) -> Result<Self, PolicySetupError> {
         let failures = metrics.policy_remote_failures.clone();
-        let remote = Remote::new(&config.remote, failures).map_err(SetupError::Remote)?;
-        let policy = Self::load(Sources::of(config)).map_err(SetupError::File)?;
+        let remote =
+            RemoteChecker::new(&config.remote, failures).map_err(PolicySetupError::Remote)?;
+        let policy = Self::load(Sources::of(config)).map_err(PolicySetupError::File)?;
         Ok(policy.asking(remote))
     }
 
@@ -133,23 +134,23 @@ impl Policy {
         // Take the stamps before reading, so that a concurrent change is detected next time.
         let stamps = sources.stamps();
         let rules = Rules::load(&sources)?;
-        Ok(Self::of(rules, sources, stamps))
+        Ok(Self::from_rules(rules, sources, stamps))
     }
 
-    fn of(rules: Rules, sources: Sources, stamps: Vec<sources::Stamp>) -> Self {
+    fn from_rules(rules: Rules, sources: Sources, stamps: Vec<sources::FileStamp>) -> Self {
         Self {
             rules: ArcSwap::from_pointee(rules),
             remote: None,
-            watched: Mutex::new(Watched {
+            watched: Mutex::new(WatchedFiles {
                 sources,
                 stamps,
-                failed: None,
+                load_error: None,
             }),
         }
     }
 
     /// Sets the client for remote checks.
-    pub fn asking(self, remote: Remote) -> Self {
+    pub fn asking(self, remote: RemoteChecker) -> Self {
         Self {
             remote: Some(remote),
             ..self
@@ -160,8 +161,8 @@ impl Policy {
     #[cfg(test)]
     pub(crate) fn parse(text: &str, path: &std::path::Path) -> Result<Self, PolicyError> {
         let sources = Sources::none();
-        let rules = Rules::merged(&sources::parse(text, path, &mut Vec::new())?, &sources)?;
-        Ok(Self::of(rules, sources, Vec::new()))
+        let rules = Rules::from_entries(&sources::parse(text, path, &mut Vec::new())?, &sources)?;
+        Ok(Self::from_rules(rules, sources, Vec::new()))
     }
 
     /// Returns a snapshot of the current rules, which later reloads do not affect.
@@ -184,7 +185,7 @@ impl Policy {
 
     /// Returns warnings about likely mistakes in the files, and about files that can no longer be loaded.
     pub fn warnings(&self) -> Vec<Problem> {
-        let failed = self.watched.lock().failed.clone().map(|cause| {
+        let failed = self.watched.lock().load_error.clone().map(|cause| {
             format!("cannot be used as it is now, and the rules of before hold: {cause}")
         });
         let rules = self.rules.load();
@@ -198,32 +199,32 @@ impl Policy {
 
     /// Returns true if the current files cannot be loaded, so that older rules are in effect.
     pub fn is_stale(&self) -> bool {
-        self.watched.lock().failed.is_some()
+        self.watched.lock().load_error.is_some()
     }
 
     /// Reloads the files if they have changed. Blocks on disk I/O.
-    pub fn reread(&self) -> Reread {
+    pub fn reread(&self) -> ReloadOutcome {
         let mut watched = self.watched.lock();
         let stamps = watched.sources.stamps();
         let changed = stamps != watched.stamps;
         // Always retry after a failure, because fixing its cause may not change any stamp.
-        if !changed && watched.failed.is_none() {
-            return Reread::Unchanged;
+        if !changed && watched.load_error.is_none() {
+            return ReloadOutcome::Unchanged;
         }
         watched.stamps = stamps;
         match Rules::load(&watched.sources) {
             Ok(rules) => {
-                watched.failed = None;
+                watched.load_error = None;
                 self.rules.store(Arc::new(rules));
-                Reread::Replaced
+                ReloadOutcome::Replaced
             }
             Err(cause) => {
                 let cause = cause.to_string();
-                let told = !changed && watched.failed.as_ref() == Some(&cause);
-                watched.failed = Some(cause.clone());
+                let told = !changed && watched.load_error.as_ref() == Some(&cause);
+                watched.load_error = Some(cause.clone());
                 match told {
-                    true => Reread::Unchanged,
-                    false => Reread::Kept(cause),
+                    true => ReloadOutcome::Unchanged,
+                    false => ReloadOutcome::Kept(cause),
                 }
             }
         }
@@ -237,10 +238,10 @@ impl Policy {
         let mut watched = self.watched.lock();
         let stamps = sources.stamps();
         let rules = Rules::load(&sources)?;
-        *watched = Watched {
+        *watched = WatchedFiles {
             sources,
             stamps,
-            failed: None,
+            load_error: None,
         };
         self.rules.store(Arc::new(rules));
         Ok(())
@@ -257,7 +258,7 @@ pub(crate) fn is_admin(policy: &Policy, context: &Context) -> bool {
 }
 
 /// Percent-encodes text for a URL or a form.
-fn encoded(text: &str) -> String {
+fn url_encode(text: &str) -> String {
     percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
 

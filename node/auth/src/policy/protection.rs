@@ -9,20 +9,20 @@ use regex::{Regex, RegexBuilder};
 
 use super::{
     PolicyError, Target,
-    draft::Draft,
-    ini::{self, Malformed},
+    draft::RulesBuilder,
+    ini::{self, IniError},
     language,
-    remote::Remote,
+    remote::RemoteChecker,
     rules::Rules,
     sources::{self, Sources},
 };
 use crate::Context;
 
 /// The maximum size of a compiled pattern, in bytes.
-const PATTERN_BYTES: usize = 1 << 20;
+const MAX_PATTERN_BYTES: usize = 1 << 20;
 
 /// The prefix of the service's own properties. Those that it exposes to clients are readable by everyone.
-const OWN: &str = "os_glance";
+const RESERVED_PREFIX: &str = "os_glance";
 
 /// An operation on a custom property.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,17 +42,17 @@ const ACTIONS: [&str; 4] = ["create", "read", "update", "delete"];
 
 /// The sections of the property protection file, in order.
 #[derive(Debug)]
-pub(super) struct Protections(Vec<Section>);
+pub(super) struct Protections(Vec<ProtectionSection>);
 
 #[derive(Debug)]
-struct Section {
+struct ProtectionSection {
     pattern: Regex,
     /// The permission for each action, indexed by [`Action`].
-    permits: [Permit; 4],
+    permissions: [Permission; 4],
 }
 
 #[derive(Debug)]
-enum Permit {
+enum Permission {
     Nobody,
     Everybody,
     /// Callers with any of these roles, given in lower case.
@@ -64,7 +64,10 @@ enum Permit {
 impl Protections {
     /// Loads the property protection file, if one is configured. As in Glance, each reference to a policy rule becomes
     /// a rule named `pattern:action`, so it is validated like any other.
-    pub(super) fn load(sources: &Sources, draft: &mut Draft) -> Result<Option<Self>, PolicyError> {
+    pub(super) fn load(
+        sources: &Sources,
+        draft: &mut RulesBuilder,
+    ) -> Result<Option<Self>, PolicyError> {
         let Some((path, format)) = &sources.protection else {
             return Ok(None);
         };
@@ -83,58 +86,58 @@ impl Protections {
         text: &str,
         path: &Path,
         format: RuleFormat,
-        draft: &mut Draft,
+        draft: &mut RulesBuilder,
     ) -> Result<Self, PolicyError> {
         let place = |line: usize| format!("{}:{line}", path.display());
-        let wrong = |Malformed { line, message }| PolicyError::Protection {
+        let wrong = |IniError { line, message }| PolicyError::Protection {
             place: place(line),
             message,
         };
-        let mut sections = vec![Section {
-            pattern: compile(OWN, 0).map_err(wrong)?,
-            permits: std::array::from_fn(|_| Permit::Everybody),
+        let mut sections = vec![ProtectionSection {
+            pattern: compile(RESERVED_PREFIX, 0).map_err(wrong)?,
+            permissions: std::array::from_fn(|_| Permission::Everybody),
         }];
         for section in ini::read(text).map_err(wrong)? {
-            if section.name.starts_with(OWN) {
+            if section.name.starts_with(RESERVED_PREFIX) {
                 continue;
             }
             if let Some((key, _, line)) =
                 (section.keys.iter()).find(|(key, ..)| !ACTIONS.contains(&&**key))
             {
                 let message = format!("`{key}` is none of {}", ACTIONS.join(", "));
-                return Err(wrong(Malformed {
+                return Err(wrong(IniError {
                     line: *line,
                     message,
                 }));
             }
-            let mut permits: [Permit; 4] = std::array::from_fn(|_| Permit::Nobody);
+            let mut permits: [Permission; 4] = std::array::from_fn(|_| Permission::Nobody);
             for (permit, action) in permits.iter_mut().zip(ACTIONS) {
                 let Some((value, line)) = section.get(action) else {
-                    return Err(wrong(Malformed {
+                    return Err(wrong(IniError {
                         line: section.line,
                         message: format!("[{}] has no `{action}`", section.name),
                     }));
                 };
-                *permit = match Written::read(value, format) {
-                    Ok(Written::Permit(permit)) => permit,
-                    Ok(Written::Rule(rule)) => {
+                *permit = match RawPermission::read(value, format) {
+                    Ok(RawPermission::Resolved(permit)) => permit,
+                    Ok(RawPermission::Rule(rule)) => {
                         let name = format!("{}:{action}", section.name);
                         let text = format!("rule:{rule}");
                         let index = draft.define(&name, &text, place(line), |intern| {
                             language::parse(&text, intern)
                         })?;
-                        draft.asked_for(index);
-                        Permit::Rule(index)
+                        draft.mark_used(index);
+                        Permission::Rule(index)
                     }
                     Err(message) => {
                         let message = format!("[{}] {action}: {message}", section.name);
-                        return Err(wrong(Malformed { line, message }));
+                        return Err(wrong(IniError { line, message }));
                     }
                 };
             }
-            sections.push(Section {
+            sections.push(ProtectionSection {
                 pattern: compile(&section.name, section.line).map_err(wrong)?,
-                permits,
+                permissions: permits,
             });
         }
         Ok(Self(sections))
@@ -142,12 +145,12 @@ impl Protections {
 }
 
 /// A parsed value from the file, before its rule name is resolved.
-enum Written {
-    Permit(Permit),
+enum RawPermission {
+    Resolved(Permission),
     Rule(String),
 }
 
-impl Written {
+impl RawPermission {
     fn read(value: &str, format: RuleFormat) -> Result<Self, String> {
         let names = value.split([',', '\n']).map(str::trim);
         let names: Vec<&str> = names.filter(|name| !name.is_empty()).collect();
@@ -160,21 +163,21 @@ impl Written {
             return Err(format!("takes the name of one rule; {hint}"));
         }
         Ok(match names.as_slice() {
-            [] => Self::Permit(Permit::Nobody),
-            _ if has("!") => Self::Permit(Permit::Nobody),
-            _ if has("@") => Self::Permit(Permit::Everybody),
+            [] => Self::Resolved(Permission::Nobody),
+            _ if has("!") => Self::Resolved(Permission::Nobody),
+            _ if has("@") => Self::Resolved(Permission::Everybody),
             [rule, ..] if format == RuleFormat::Policies => Self::Rule((*rule).to_owned()),
             roles => {
                 let roles = roles.iter().map(|role| role.to_lowercase());
-                Self::Permit(Permit::Roles(roles.collect()))
+                Self::Resolved(Permission::Roles(roles.collect()))
             }
         })
     }
 }
 
-fn compile(pattern: &str, line: usize) -> Result<Regex, Malformed> {
+fn compile(pattern: &str, line: usize) -> Result<Regex, IniError> {
     RegexBuilder::new(pattern)
-        .size_limit(PATTERN_BYTES)
+        .size_limit(MAX_PATTERN_BYTES)
         .build()
         .map_err(|cause| {
             // The regex error spans several lines that show the pattern. Only the last describes the problem.
@@ -182,7 +185,7 @@ fn compile(pattern: &str, line: usize) -> Result<Regex, Malformed> {
             let cause = cause.lines().last().unwrap_or_default();
             let cause = cause.trim_start_matches("error: ");
             let message = format!("[{pattern}] is no pattern: {cause}");
-            Malformed { line, message }
+            IniError { line, message }
         })
 }
 
@@ -194,22 +197,22 @@ impl Rules {
         action: Action,
         property: &str,
         context: &Context,
-        remote: Option<&Remote>,
+        remote: Option<&RemoteChecker>,
     ) -> bool {
         let Some(Protections(sections)) = &self.protections else {
             return true;
         };
         let section = sections.iter().find(|s| s.pattern.is_match(property));
-        let permit = section.and_then(|section| section.permits.get(action as usize));
+        let permit = section.and_then(|section| section.permissions.get(action as usize));
         match permit {
-            None | Some(Permit::Nobody) => false,
-            Some(Permit::Everybody) => true,
+            None | Some(Permission::Nobody) => false,
+            Some(Permission::Everybody) => true,
             // The roles of a service token count too.
-            Some(Permit::Roles(roles)) => {
+            Some(Permission::Roles(roles)) => {
                 let mut own = context.roles.iter().chain(&context.service_roles);
                 own.any(|role| roles.contains(role))
             }
-            Some(Permit::Rule(index)) => self.rule(*index).is_some_and(|rule| {
+            Some(Permission::Rule(index)) => self.rule(*index).is_some_and(|rule| {
                 let target = Target::default();
                 self.decide(&rule.name, &rule.check, context, &target, remote)
             }),

@@ -22,30 +22,30 @@ use tokio::{
 };
 
 use super::{
-    check::{Attribute, Question, of_image},
-    encoded,
+    check::{Attribute, EvalContext, image_value},
+    url_encode,
 };
 
 /// How long a server is skipped after a timeout. A listing makes one call per image, and would otherwise wait for each.
-const PAUSE: Duration = Duration::from_secs(1);
+const TIMEOUT_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The maximum number of timed-out servers that are tracked.
-const MOST_LATE: usize = 64;
+const MAX_TIMED_OUT_SERVERS: usize = 64;
 
 /// Reading a response stops once it exceeds this many bytes; `True` needs only 4.
-const ANSWER_BYTES: usize = 64;
+const MAX_RESPONSE_BYTES: usize = 64;
 
 /// The HTTP client for remote policy checks.
 #[derive(Debug)]
-pub struct Remote {
+pub struct RemoteChecker {
     client: Client,
     config: RemoteConfig,
-    turns: Semaphore,
-    late: Mutex<HashMap<String, Instant>>,
+    permits: Semaphore,
+    timed_out: Mutex<HashMap<String, Instant>>,
     failures: Counter,
 }
 
-impl Remote {
+impl RemoteChecker {
     /// Creates the client. Failed calls are counted in `failures`.
     ///
     /// # Errors
@@ -53,16 +53,16 @@ impl Remote {
     pub fn new(config: &RemoteConfig, failures: Counter) -> Result<Self, String> {
         glimpse_host::tls::use_ring();
         Ok(Self {
-            client: client(config)?,
-            turns: Semaphore::new(config.concurrency.min(Semaphore::MAX_PERMITS)),
+            client: build_client(config)?,
+            permits: Semaphore::new(config.concurrency.min(Semaphore::MAX_PERMITS)),
             config: config.clone(),
-            late: Mutex::default(),
+            timed_out: Mutex::default(),
             failures,
         })
     }
 
     /// Returns whether the server responds with `True`, or `None` if the call fails or times out.
-    pub(super) fn ask(&self, url: &str, question: &Question<'_>) -> Option<bool> {
+    pub(super) fn evaluate(&self, url: &str, question: &EvalContext<'_>) -> Option<bool> {
         let answer = self.attempt(url, question);
         if let Err(cause) = &answer {
             self.failures.inc();
@@ -75,7 +75,7 @@ impl Remote {
         answer.ok()
     }
 
-    fn attempt(&self, url: &str, question: &Question<'_>) -> Result<bool, String> {
+    fn attempt(&self, url: &str, question: &EvalContext<'_>) -> Result<bool, String> {
         let url = Url::parse(url).map_err(|cause| cause.to_string())?;
         let host = format!(
             "{}:{}",
@@ -84,7 +84,7 @@ impl Remote {
         );
         let now = Instant::now();
         if self
-            .late
+            .timed_out
             .lock()
             .get(&host)
             .is_some_and(|until| *until > now)
@@ -100,22 +100,22 @@ impl Remote {
             Ok(Ok(text)) => Ok(text.trim_matches('"') == "True"),
             Ok(Err(cause)) => Err(cause),
             Err(_) => {
-                let mut late = self.late.lock();
+                let mut late = self.timed_out.lock();
                 late.retain(|_, until| *until > now);
-                if late.len() < MOST_LATE {
-                    late.insert(host.clone(), Instant::now() + PAUSE);
+                if late.len() < MAX_TIMED_OUT_SERVERS {
+                    late.insert(host.clone(), Instant::now() + TIMEOUT_BACKOFF);
                 }
                 Err(format!("{host}: no answer in time (auth.remote.timeout)"))
             }
         }
     }
 
-    async fn exchange(&self, url: Url, question: &Question<'_>) -> Result<String, String> {
+    async fn exchange(&self, url: Url, question: &EvalContext<'_>) -> Result<String, String> {
         let text = |cause: reqwest::Error| cause.without_url().to_string();
         // The wait for a permit counts towards the timeout.
-        let turn = self.turns.acquire().await;
+        let turn = self.permits.acquire().await;
         let _turn = turn.map_err(|cause| cause.to_string())?;
-        let (kind, body) = self.body(question);
+        let (kind, body) = self.request_body(question);
         let request = self.client.post(url).header(CONTENT_TYPE, kind).body(body);
         let mut response = request.send().await.map_err(text)?;
         if !response.status().is_success() {
@@ -124,7 +124,7 @@ impl Remote {
         let mut answer = Vec::new();
         while let Some(piece) = response.chunk().await.map_err(text)? {
             answer.extend_from_slice(&piece);
-            if answer.len() > ANSWER_BYTES {
+            if answer.len() > MAX_RESPONSE_BYTES {
                 // A response this long cannot be `True`.
                 break;
             }
@@ -134,7 +134,7 @@ impl Remote {
 
     /// Builds the content type and body of the request as Glance does: the rule, the target and the credentials, each
     /// as JSON, in a form or in a single object.
-    fn body(&self, question: &Question<'_>) -> (&'static str, String) {
+    fn request_body(&self, question: &EvalContext<'_>) -> (&'static str, String) {
         let parts = [
             ("rule", Value::from(question.rule)),
             ("target", target(question)),
@@ -148,14 +148,14 @@ impl Remote {
             }
             RemoteContent::Form => {
                 let pairs =
-                    parts.map(|(name, value)| format!("{name}={}", encoded(&value.to_string())));
+                    parts.map(|(name, value)| format!("{name}={}", url_encode(&value.to_string())));
                 ("application/x-www-form-urlencoded", pairs.join("&"))
             }
         }
     }
 }
 
-fn credentials(question: &Question<'_>) -> Value {
+fn credentials(question: &EvalContext<'_>) -> Value {
     let context = question.context;
     json!({
         "user_id": context.user_id,
@@ -169,7 +169,7 @@ fn credentials(question: &Question<'_>) -> Value {
     })
 }
 
-fn target(question: &Question<'_>) -> Value {
+fn target(question: &EvalContext<'_>) -> Value {
     let target = question.target;
     let id = target.id.map(|id| id.to_string());
     let mut all = Map::from_iter([
@@ -181,14 +181,14 @@ fn target(question: &Question<'_>) -> Value {
     ]);
     if let Some(image) = target.image {
         let properties = image.attributes.properties.keys().map(String::as_str);
-        for name in Attribute::OF_IMAGES.into_iter().chain(properties) {
-            all.entry(name).or_insert(json!(of_image(image, name)));
+        for name in Attribute::IMAGE_ATTRIBUTES.into_iter().chain(properties) {
+            all.entry(name).or_insert(json!(image_value(image, name)));
         }
     }
     Value::Object(all)
 }
 
-fn client(config: &RemoteConfig) -> Result<Client, String> {
+fn build_client(config: &RemoteConfig) -> Result<Client, String> {
     let insecure = !config.ssl_verify_server_crt;
     let trust = Trust::new(config.ssl_ca_crt_file.as_deref(), insecure);
     let certificate = config.ssl_client_crt_file.as_deref();

@@ -4,17 +4,17 @@ use std::{collections::HashMap, sync::OnceLock};
 
 use super::{
     PolicyError, Target,
-    check::{Check, Question},
+    check::{Check, EvalContext},
     defaults, draft, file, language,
     protection::Protections,
-    remote::Remote,
-    sources::{Entry, Sources},
+    remote::RemoteChecker,
+    sources::{SourcedRule, Sources},
 };
 use crate::Context;
 
-/// The values of [`Rule::place`] for built-in rules.
+/// The values of [`Rule::origin`] for built-in rules.
 const DEFAULTS: &str = "the default rules";
-const DEFAULTS_WITH_OLD: &str = "the default rules, old ones included";
+const DEFAULTS_WITH_LEGACY: &str = "the default rules, old ones included";
 
 /// One compiled rule.
 #[derive(Debug)]
@@ -29,13 +29,13 @@ pub struct Rule {
     pub project_scoped: bool,
     pub(super) check: Check,
     /// An extra condition that applies when this rule is enforced directly, but not when another rule refers to it.
-    pub(super) besides: Option<Check>,
+    pub(super) extra_check: Option<Check>,
 }
 
 impl Rule {
     /// Whether the rule is built in, that is, no policy file overrides it.
     pub fn is_default(&self) -> bool {
-        matches!(&*self.place, DEFAULTS | DEFAULTS_WITH_OLD)
+        matches!(&*self.place, DEFAULTS | DEFAULTS_WITH_LEGACY)
     }
 }
 
@@ -58,13 +58,16 @@ impl Rules {
     /// See [`PolicyError`].
     pub fn load(sources: &Sources) -> Result<Self, PolicyError> {
         let mut warnings = Vec::new();
-        let mut rules = Self::merged(&sources.entries(&mut warnings)?, sources)?;
+        let mut rules = Self::from_entries(&sources.entries(&mut warnings)?, sources)?;
         rules.warnings.append(&mut warnings);
         Ok(rules)
     }
 
-    pub(super) fn merged(entries: &[Entry], sources: &Sources) -> Result<Self, PolicyError> {
-        let mut draft = draft::Draft::default();
+    pub(super) fn from_entries(
+        entries: &[SourcedRule],
+        sources: &Sources,
+    ) -> Result<Self, PolicyError> {
+        let mut draft = draft::RulesBuilder::default();
         for default in &defaults::RULES {
             if entries.iter().any(|entry| entry.name == default.name) {
                 continue;
@@ -73,7 +76,7 @@ impl Rules {
                 // An empty rule already allows everything, so it needs no legacy alternative.
                 Some(old) if !sources.enforce_new_defaults && !default.check.is_empty() => {
                     let text = format!("({}) or ({old})", default.check);
-                    (text, DEFAULTS_WITH_OLD)
+                    (text, DEFAULTS_WITH_LEGACY)
                 }
                 _ => (default.check.to_owned(), DEFAULTS),
             };
@@ -81,7 +84,12 @@ impl Rules {
                 language::parse(&text, intern)
             })?;
         }
-        for Entry { name, rule, place } in entries {
+        for SourcedRule {
+            name,
+            rule,
+            origin: place,
+        } in entries
+        {
             draft.define(
                 name,
                 &rule.to_string(),
@@ -96,7 +104,7 @@ impl Rules {
             .iter()
             .filter(|_| !sources.enforce_new_defaults)
         {
-            if let Some(text) = defaults::beside_old(default.name) {
+            if let Some(text) = defaults::legacy_ownership_check(default.name) {
                 draft.require(default.name, text)?;
             }
         }
@@ -113,7 +121,7 @@ impl Rules {
     pub fn digest(&self) -> blake3::Hash {
         *self.digest.get_or_init(|| {
             let said =
-                |rule: &Rule| format!("{:?}", (&rule.name, &rule.text, rule.besides.is_some()));
+                |rule: &Rule| format!("{:?}", (&rule.name, &rule.text, rule.extra_check.is_some()));
             let mut all: Vec<String> = self.rules.iter().map(said).collect();
             all.sort_unstable();
             blake3::hash(all.concat().as_bytes())
@@ -130,12 +138,12 @@ impl Rules {
         rule: &str,
         context: &Context,
         target: &Target<'_>,
-        remote: Option<&Remote>,
+        remote: Option<&RemoteChecker>,
     ) -> bool {
         self.named(rule).is_some_and(|rule| {
             let holds = |check| self.decide(&rule.name, check, context, target, remote);
             !(rule.project_scoped && context.foreign_scope)
-                && rule.besides.as_ref().is_none_or(holds)
+                && rule.extra_check.as_ref().is_none_or(holds)
                 && holds(&rule.check)
         })
     }
@@ -148,17 +156,17 @@ impl Rules {
         check: &Check,
         context: &Context,
         target: &Target<'_>,
-        remote: Option<&Remote>,
+        remote: Option<&RemoteChecker>,
     ) -> bool {
-        let question = Question {
+        let question = EvalContext {
             rules: self,
             rule,
             context,
             target,
             remote: None,
         };
-        let decided = check.holds(&question);
-        let asked = || check.holds(&Question { remote, ..question });
+        let decided = check.evaluate(&question);
+        let asked = || check.evaluate(&EvalContext { remote, ..question });
         decided.or_else(asked).unwrap_or(false)
     }
 

@@ -30,16 +30,16 @@ pub struct Sources {
 
 /// A rule from a policy file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct SourcedRule {
     pub(super) name: String,
     pub(super) rule: file::RuleText,
     /// The file and line where the rule is defined.
-    pub(super) place: String,
+    pub(super) origin: String,
 }
 
 /// A path and the metadata used to detect changes to it: inode, size, and ctime in seconds and nanoseconds, which
 /// covers both content and mode. The metadata is `None` if the file is missing.
-pub(super) type Stamp = (PathBuf, Option<(u64, u64, i64, i64)>);
+pub(super) type FileStamp = (PathBuf, Option<(u64, u64, i64, i64)>);
 
 impl Sources {
     /// Takes the sources from the `[auth]` configuration.
@@ -64,14 +64,17 @@ impl Sources {
     fn files(&self) -> Result<Vec<PathBuf>, PolicyError> {
         let mut files: Vec<PathBuf> = self.file.iter().cloned().collect();
         for dir in &self.dirs {
-            files.extend(files_of(dir)?);
+            files.extend(list_files(dir)?);
         }
         Ok(files)
     }
 
     /// Returns the rules of all files; a later file overrides an earlier one. Adds likely mistakes to `warnings`.
-    pub(super) fn entries(&self, warnings: &mut Vec<String>) -> Result<Vec<Entry>, PolicyError> {
-        let mut all: Vec<Entry> = Vec::new();
+    pub(super) fn entries(
+        &self,
+        warnings: &mut Vec<String>,
+    ) -> Result<Vec<SourcedRule>, PolicyError> {
+        let mut all: Vec<SourcedRule> = Vec::new();
         for path in self.files()? {
             if self.file.as_ref() != Some(&path) && path.to_string_lossy().ends_with('~') {
                 let path = path.display();
@@ -88,7 +91,7 @@ impl Sources {
     }
 
     /// Returns the current metadata of all source files and directories, without reading the files.
-    pub(super) fn stamps(&self) -> Vec<Stamp> {
+    pub(super) fn stamps(&self) -> Vec<FileStamp> {
         // Ignore errors here: an unreadable directory has a stamp of its own, and loading reports the error.
         let files = self.files().unwrap_or_default();
         let protection = self.protection.iter().map(|(path, _)| path);
@@ -102,14 +105,14 @@ impl Sources {
     }
 }
 
-fn stamp(path: PathBuf) -> Stamp {
+fn stamp(path: PathBuf) -> FileStamp {
     let data = path.metadata().ok();
     let stamp = data.map(|data| (data.ino(), data.len(), data.ctime(), data.ctime_nsec()));
     (path, stamp)
 }
 
 /// Returns the files of a directory that are not hidden, sorted by name.
-fn files_of(dir: &Path) -> Result<Vec<PathBuf>, PolicyError> {
+fn list_files(dir: &Path) -> Result<Vec<PathBuf>, PolicyError> {
     let unreadable = |source| PolicyError::Unreadable {
         file: dir.to_owned(),
         source,
@@ -156,14 +159,14 @@ pub(super) fn parse(
     text: &str,
     path: &Path,
     warnings: &mut Vec<String>,
-) -> Result<Vec<Entry>, PolicyError> {
+) -> Result<Vec<SourcedRule>, PolicyError> {
     let found = file::read(text).map_err(|wrong| PolicyError::Malformed {
         file: path.to_owned(),
         line: wrong.line,
         message: wrong.message,
     })?;
     let (mut entries, mut lines) = (Vec::new(), HashMap::new());
-    for file::Entry { line, name, rule } in found.into_iter().rev() {
+    for file::FileEntry { line, name, rule } in found.into_iter().rev() {
         let place = format!("{}:{line}", path.display());
         if let Some(last) = lines.get(&name) {
             warnings.push(format!(
@@ -172,7 +175,11 @@ pub(super) fn parse(
             continue;
         }
         lines.insert(name.clone(), line);
-        entries.push(Entry { name, rule, place });
+        entries.push(SourcedRule {
+            name,
+            rule,
+            origin: place,
+        });
     }
     entries.reverse();
     Ok(entries)

@@ -20,7 +20,7 @@ use x509_cert::{
     spki::SubjectPublicKeyInfoOwned,
 };
 
-use super::Unusable;
+use super::InvalidSignature;
 
 /// The OIDs `rsaEncryption` and `id-RSASSA-PSS`.
 const RSA: [ObjectIdentifier; 2] = [
@@ -57,12 +57,12 @@ impl KeyType {
         }
     }
 
-    pub(super) fn parse(name: &str) -> Result<Self, Unusable> {
+    pub(super) fn parse(name: &str) -> Result<Self, InvalidSignature> {
         if name.starts_with("ECC_SECT") {
-            return Err(Unusable::Curve(name.to_owned()));
+            return Err(InvalidSignature::Curve(name.to_owned()));
         }
         let known = Self::ALL.into_iter().find(|kind| kind.as_str() == name);
-        known.ok_or_else(|| Unusable::KeyType(name.to_owned()))
+        known.ok_or_else(|| InvalidSignature::KeyType(name.to_owned()))
     }
 }
 
@@ -74,14 +74,14 @@ impl fmt::Display for KeyType {
 
 /// A public key.
 #[derive(Debug)]
-pub(super) enum Key {
+pub(super) enum VerificationKey {
     Rsa(Box<rsa::PublicKey>),
     Dsa(Box<dsa::VerifyingKey>),
     P384(Box<p384::ecdsa::VerifyingKey>),
     P521(Box<p521::ecdsa::VerifyingKey>),
 }
 
-impl Key {
+impl VerificationKey {
     /// Reads a certificate's public key. Returns `None` if it is malformed or not of type `kind`.
     pub(super) fn read(kind: KeyType, info: &SubjectPublicKeyInfoOwned) -> Option<Self> {
         let bytes = info.subject_public_key.as_bytes()?;

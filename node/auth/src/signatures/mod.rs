@@ -19,7 +19,7 @@ use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use uuid::Uuid;
 use x509_cert::{Certificate, der::Decode as _};
 
-use self::key::{Key, KeyType};
+use self::key::{KeyType, VerificationKey};
 use crate::key_manager::{self, KeyManager};
 
 const SIGNATURE: &str = "img_signature";
@@ -29,7 +29,7 @@ const CERTIFICATE: &str = "img_signature_certificate_uuid";
 
 /// Why a signature cannot match any data.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unusable {
+pub enum InvalidSignature {
     /// A signature property exists but has no value.
     #[error("{0} has no value")]
     Missing(&'static str),
@@ -74,7 +74,7 @@ pub enum Unusable {
 pub enum Error {
     /// The signature is unusable (400).
     #[error("Signature verification failed: {0}")]
-    Unusable(#[from] Unusable),
+    Unusable(#[from] InvalidSignature),
     /// The key manager is unavailable (503).
     #[error(transparent)]
     KeyManager(key_manager::Error),
@@ -84,22 +84,22 @@ pub enum Error {
 #[derive(Debug)]
 pub struct Signature {
     method: Algorithm,
-    key: Key,
+    key: VerificationKey,
     value: Vec<u8>,
 }
 
 impl Signature {
     /// Parses a recorded signature and its certificate.
-    pub fn new(signed: &Signed) -> Result<Self, Unusable> {
-        let method = method(&signed.hash_method)?;
-        let value = decoded(&signed.signature)?;
+    pub fn new(signed: &Signed) -> Result<Self, InvalidSignature> {
+        let method = parse_hash_method(&signed.hash_method)?;
+        let value = decode_signature(&signed.signature)?;
         let kind = KeyType::parse(&signed.key_type)?;
         let certificate = Certificate::from_der(&signed.certificate);
-        let certificate = certificate.map_err(|_| Unusable::Key(kind))?;
+        let certificate = certificate.map_err(|_| InvalidSignature::Key(kind))?;
         let key = certificate.tbs_certificate().subject_public_key_info();
         Ok(Self {
             method,
-            key: Key::read(kind, key).ok_or(Unusable::Key(kind))?,
+            key: VerificationKey::read(kind, key).ok_or(InvalidSignature::Key(kind))?,
             value,
         })
     }
@@ -124,7 +124,7 @@ pub fn is_signed(image: &Image) -> bool {
 
 /// Reads an image's signature properties and fetches its certificate. Returns `None` if the image is not signed, and
 /// fails if the signature is unusable.
-pub async fn of_image(
+pub async fn from_image(
     image: &Image,
     manager: &KeyManager,
     token: Option<&HeaderValue>,
@@ -134,7 +134,7 @@ pub async fn of_image(
     }
     let property = |name| {
         let value = image.attributes.properties.get(name).cloned().flatten();
-        value.ok_or(Unusable::Missing(name))
+        value.ok_or(InvalidSignature::Missing(name))
     };
     let mut signed = Signed {
         signature: property(SIGNATURE)?,
@@ -143,14 +143,14 @@ pub async fn of_image(
         certificate: Vec::new(),
     };
     // Validate the properties before calling the key manager.
-    method(&signed.hash_method)?;
-    decoded(&signed.signature)?;
+    parse_hash_method(&signed.hash_method)?;
+    decode_signature(&signed.signature)?;
     KeyType::parse(&signed.key_type)?;
-    let id = secret_id(&property(CERTIFICATE)?).ok_or(Unusable::Id)?;
+    let id = secret_id(&property(CERTIFICATE)?).ok_or(InvalidSignature::Id)?;
     let payload = match manager.payload(id, token).await {
         Ok(payload) => payload,
         Err(error @ key_manager::Error::Unavailable(_)) => return Err(Error::KeyManager(error)),
-        Err(cause) => return Err(Unusable::NoCertificate { id, cause }.into()),
+        Err(cause) => return Err(InvalidSignature::NoCertificate { id, cause }.into()),
     };
     signed.certificate = match CertificateDer::from_pem_slice(&payload) {
         Ok(certificate) => certificate.to_vec(),
@@ -158,7 +158,7 @@ pub async fn of_image(
         Err(_) => payload.to_vec(),
     };
     let certificate = Certificate::from_der(&signed.certificate);
-    let certificate = certificate.map_err(|_| Unusable::NotACertificate(id))?;
+    let certificate = certificate.map_err(|_| InvalidSignature::NotACertificate(id))?;
     let validity = certificate.tbs_certificate().validity();
     let now = SystemTime::now();
     // Check the validity period only for new data. Existing data was signed when it arrived.
@@ -167,7 +167,7 @@ pub async fn of_image(
         && !(validity.not_before.to_system_time()..=validity.not_after.to_system_time())
             .contains(&now)
     {
-        return Err(Unusable::Dates.into());
+        return Err(InvalidSignature::Dates.into());
     }
     let signature = Signature::new(&signed)?;
     Ok(Some((signed, Arc::new(signature))))
@@ -179,23 +179,23 @@ pub fn secret_id(text: &str) -> Option<Uuid> {
     Uuid::try_parse(id).ok()
 }
 
-fn method(name: &str) -> Result<Algorithm, Unusable> {
+fn parse_hash_method(name: &str) -> Result<Algorithm, InvalidSignature> {
     match name {
         "SHA-224" => Ok(Algorithm::Sha224),
         "SHA-256" => Ok(Algorithm::Sha256),
         "SHA-384" => Ok(Algorithm::Sha384),
         "SHA-512" => Ok(Algorithm::Sha512),
         // MD5 is deliberately not supported (OSSN-0061).
-        other => Err(Unusable::HashMethod(other.to_owned())),
+        other => Err(InvalidSignature::HashMethod(other.to_owned())),
     }
 }
 
 /// Decodes a Base64 signature. Whitespace is ignored, because many tools wrap lines.
-fn decoded(text: &str) -> Result<Vec<u8>, Unusable> {
+fn decode_signature(text: &str) -> Result<Vec<u8>, InvalidSignature> {
     let plain: String = text.split_ascii_whitespace().collect();
     let value = BASE64_STANDARD.decode(plain);
     value
         .ok()
         .filter(|value| !value.is_empty())
-        .ok_or(Unusable::Encoding)
+        .ok_or(InvalidSignature::Encoding)
 }

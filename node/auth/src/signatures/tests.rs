@@ -71,7 +71,7 @@ fn a_certificate_counts_for_its_own_kind_of_key_only() {
     }
     let other = &vectors["other_curve"];
     let read = Signature::new(&signed(other, "SHA-256", der(other)));
-    assert_eq!(read.unwrap_err(), Unusable::Key(KeyType::P384));
+    assert_eq!(read.unwrap_err(), InvalidSignature::Key(KeyType::P384));
 }
 
 #[test]

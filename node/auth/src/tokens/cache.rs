@@ -15,49 +15,49 @@ use parking_lot::RwLock;
 const SHARDS: usize = 16;
 
 /// A cache key: the hash of the item that was looked up.
-pub(crate) type Key = [u8; 32];
+pub(crate) type CacheKey = [u8; 32];
 
 /// A sharded map in which each entry has its own expiry time.
 #[derive(Debug)]
-pub(crate) struct Cache<V> {
+pub(crate) struct TtlCache<V> {
     shards: [RwLock<Shard<V>>; SHARDS],
     /// The maximum number of entries per shard.
-    most: usize,
+    max_per_shard: usize,
 }
 
-type Shard<V> = HashMap<Key, (Instant, V), BuildHasherDefault<First>>;
+type Shard<V> = HashMap<CacheKey, (Instant, V), BuildHasherDefault<PrefixHasher>>;
 
-impl<V: Clone> Cache<V> {
+impl<V: Clone> TtlCache<V> {
     /// Creates a cache with approximately the given capacity.
     pub(crate) fn new(most: usize) -> Self {
         Self {
             shards: std::array::from_fn(|_| RwLock::default()),
-            most: most.div_ceil(SHARDS),
+            max_per_shard: most.div_ceil(SHARDS),
         }
     }
 
-    fn shard(&self, key: &Key) -> &RwLock<Shard<V>> {
+    fn shard(&self, key: &CacheKey) -> &RwLock<Shard<V>> {
         // Use the last byte, because the hash map uses the first ones.
         &self.shards[usize::from(key[31]) % SHARDS]
     }
 
     /// Returns the value for a key, unless it has expired at `now`.
-    pub(crate) fn get(&self, key: &Key, now: Instant) -> Option<V> {
+    pub(crate) fn get(&self, key: &CacheKey, now: Instant) -> Option<V> {
         let shard = self.shard(key).read();
         let (until, value) = shard.get(key)?;
         (now < *until).then(|| value.clone())
     }
 
     /// Inserts a value. If the shard is full, evicts its expired entries, or an arbitrary entry if none has expired.
-    pub(crate) fn put(&self, key: Key, until: Instant, value: V) {
+    pub(crate) fn put(&self, key: CacheKey, until: Instant, value: V) {
         let now = Instant::now();
         if until <= now {
             return;
         }
         let mut shard = self.shard(&key).write();
-        if shard.len() >= self.most && !shard.contains_key(&key) {
+        if shard.len() >= self.max_per_shard && !shard.contains_key(&key) {
             shard.retain(|_, (until, _)| now < *until);
-            if shard.len() >= self.most
+            if shard.len() >= self.max_per_shard
                 && let Some(any) = shard.keys().next().copied()
             {
                 shard.remove(&any);
@@ -74,9 +74,9 @@ impl<V: Clone> Cache<V> {
 
 /// A hasher that takes the first eight bytes of the key, which is already a hash.
 #[derive(Debug, Default)]
-struct First(u64);
+struct PrefixHasher(u64);
 
-impl Hasher for First {
+impl Hasher for PrefixHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -97,13 +97,13 @@ mod tests {
 
     use super::*;
 
-    fn key(number: u64) -> Key {
+    fn key(number: u64) -> CacheKey {
         *blake3::hash(&number.to_le_bytes()).as_bytes()
     }
 
     #[test]
     fn a_value_is_known_until_its_time_and_no_longer() {
-        let cache = Cache::new(64);
+        let cache = TtlCache::new(64);
         let now = Instant::now();
         let until = now + Duration::from_secs(60);
         cache.put(key(1), until, 'a');
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn no_more_are_held_than_there_is_room_for_and_the_newest_is_among_them() {
-        let cache = Cache::new(64);
+        let cache = TtlCache::new(64);
         let until = Instant::now() + Duration::from_secs(60);
         for number in 0..1000 {
             cache.put(key(number), until, number);

@@ -12,64 +12,64 @@ use std::{
     time::{Instant, SystemTime},
 };
 
-use cache::{Cache, Key};
+use cache::{CacheKey, TtlCache};
 use glimpse_config::KeystoneConfig;
-use glimpse_host::{metrics::Metrics, single_flight::Flights};
+use glimpse_host::{metrics::Metrics, single_flight::SingleFlight};
 use http::{HeaderMap, HeaderValue};
 
 use crate::{
-    AuthError, Call, Context, Unauthorized,
+    AuthError, AuthRequest, Context, Unauthorized,
     keystone::{AccessRule, Error, Keystone, Scope, Token},
     policy::{Policy, is_admin},
 };
 
 /// The cached details of a valid token.
 #[derive(Debug)]
-struct Known {
+struct ValidatedToken {
     /// The caller's context as a non-admin and as an admin. The choice is made per request, because the policy may have
     /// been reloaded.
     contexts: [Arc<Context>; 2],
     access_rules: Option<Vec<AccessRule>>,
     /// Whether the token has one of the `service_token_roles`.
-    service: bool,
+    has_service_role: bool,
     expires_at: SystemTime,
 }
 
 /// The result of a validation. `Ok(None)` means that the token is invalid.
-type Verdict = Result<Option<Arc<Known>>, Error>;
+type ValidationResult = Result<Option<Arc<ValidatedToken>>, Error>;
 
 /// Validates tokens with Keystone and caches the results. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Tokens(Arc<Inner>);
+pub struct TokenValidator(Arc<ValidatorState>);
 
 #[derive(Debug)]
-struct Inner {
+struct ValidatorState {
     keystone: Arc<Keystone>,
     config: KeystoneConfig,
     metrics: Arc<Metrics>,
     /// The key of the hash that identifies tokens in the caches.
     secret: [u8; 32],
-    valid: Cache<Arc<Known>>,
+    valid: TtlCache<Arc<ValidatedToken>>,
     /// Invalid tokens have their own cache, so that a flood of made-up tokens cannot evict valid ones.
-    invalid: Cache<()>,
-    flights: Flights<Result<Option<Arc<Known>>, Error>>,
+    invalid: TtlCache<()>,
+    flights: SingleFlight<Result<Option<Arc<ValidatedToken>>, Error>>,
 }
 
-impl Tokens {
+impl TokenValidator {
     /// Creates a validator with empty caches.
     pub(crate) fn new(
         keystone: Arc<Keystone>,
         config: &KeystoneConfig,
         metrics: &Arc<Metrics>,
     ) -> Self {
-        Self(Arc::new(Inner {
+        Self(Arc::new(ValidatorState {
             keystone,
             config: config.clone(),
             metrics: Arc::clone(metrics),
             secret: rand::random(),
-            valid: Cache::new(config.cached_tokens),
-            invalid: Cache::new(config.cached_tokens),
-            flights: Flights::new(config.queued_validations),
+            valid: TtlCache::new(config.cached_tokens),
+            invalid: TtlCache::new(config.cached_tokens),
+            flights: SingleFlight::new(config.queued_validations),
         }))
     }
 
@@ -84,20 +84,22 @@ impl Tokens {
     }
 
     /// Authenticates a request from its user token and optional service token.
-    pub(crate) async fn caller(
+    pub(crate) async fn authenticate(
         &self,
-        call: &Call<'_>,
+        call: &AuthRequest<'_>,
         policy: &Policy,
     ) -> Result<Arc<Context>, AuthError> {
         let user = user_token(call.headers)?.ok_or(Unauthorized::NoToken)?;
-        let service = match one(call.headers, "x-service-token")? {
+        let service = match single_token_header(call.headers, "x-service-token")? {
             // An invalid service token is ignored: it neither grants anything nor fails the request.
-            Some(token) => self.known(token, false).await?,
+            Some(token) => self.get_or_validate(token, false).await?,
             None => None,
         };
-        let is_service = service.as_ref().is_some_and(|service| service.service);
+        let is_service = service
+            .as_ref()
+            .is_some_and(|service| service.has_service_role);
         let known = self
-            .known(user, is_service)
+            .get_or_validate(user, is_service)
             .await?
             .ok_or(Unauthorized::InvalidToken)?;
         // Access rules do not apply when a service acts for the user, because the service makes other calls than the
@@ -125,25 +127,25 @@ impl Tokens {
     }
 
     /// Returns a token's details from the cache, or validates the token with Keystone on a miss.
-    async fn known(
+    async fn get_or_validate(
         &self,
         token: &HeaderValue,
         allow_expired: bool,
-    ) -> Result<Option<Arc<Known>>, AuthError> {
+    ) -> Result<Option<Arc<ValidatedToken>>, AuthError> {
         let key = self.key(token, allow_expired);
-        if let Some(verdict) = self.0.remembered(&key, allow_expired) {
+        if let Some(verdict) = self.0.cached(&key, allow_expired) {
             self.0.metrics.auth_cache_hits.inc();
             return Ok(verdict);
         }
         self.0.metrics.auth_cache_misses.inc();
         let (inner, token) = (Arc::clone(&self.0), token.clone());
         let ask = || async move { inner.validate(key, &token, allow_expired).await };
-        let known = || self.0.remembered(&key, allow_expired).map(Ok);
-        let answer = self.0.flights.answer(key, known, ask).await;
+        let known = || self.0.cached(&key, allow_expired).map(Ok);
+        let answer = self.0.flights.run(key, known, ask).await;
         Ok(answer.unwrap_or_else(|none| Err(none.into()))?)
     }
 
-    fn key(&self, token: &HeaderValue, allow_expired: bool) -> Key {
+    fn key(&self, token: &HeaderValue, allow_expired: bool) -> CacheKey {
         let mut hasher = blake3::Hasher::new_keyed(&self.0.secret);
         hasher.update(&[u8::from(allow_expired)]);
         hasher.update(token.as_bytes());
@@ -151,8 +153,8 @@ impl Tokens {
     }
 }
 
-impl Inner {
-    fn remembered(&self, key: &Key, allow_expired: bool) -> Option<Option<Arc<Known>>> {
+impl ValidatorState {
+    fn cached(&self, key: &CacheKey, allow_expired: bool) -> Option<Option<Arc<ValidatedToken>>> {
         let now = Instant::now();
         if let Some(known) = self.valid.get(key, now) {
             // Use the wall clock, because the monotonic clock stops while the machine is suspended.
@@ -162,7 +164,12 @@ impl Inner {
         self.invalid.get(key, now).map(|()| None)
     }
 
-    async fn validate(&self, key: Key, token: &HeaderValue, allow_expired: bool) -> Verdict {
+    async fn validate(
+        &self,
+        key: CacheKey,
+        token: &HeaderValue,
+        allow_expired: bool,
+    ) -> ValidationResult {
         // The TTL starts when the request is sent, because the response may not reflect a revocation made in the
         // meantime.
         let begun = Instant::now();
@@ -181,13 +188,13 @@ impl Inner {
         };
         self.metrics.count_validation(outcome);
         let Some((token, is_admin_project)) =
-            said?.filter(|(token, _)| !self.config.enforce_token_bind.refuses(&token.binds))
+            said?.filter(|(token, _)| !self.config.enforce_token_bind.rejects(&token.binds))
         else {
             self.invalid
                 .put(key, begun + self.config.invalid_token_cache_time, ());
             return Ok(None);
         };
-        let known = Arc::new(self.understood(token, is_admin_project));
+        let known = Arc::new(self.to_cache_entry(token, is_admin_project));
         self.valid.put(
             key,
             begun + self.config.token_cache_time,
@@ -197,7 +204,7 @@ impl Inner {
     }
 
     /// Converts a validated token into its cache entry.
-    fn understood(&self, token: Token, is_admin_project: bool) -> Known {
+    fn to_cache_entry(&self, token: Token, is_admin_project: bool) -> ValidatedToken {
         let roles: Vec<String> = token.roles.iter().map(|role| role.to_lowercase()).collect();
         let is_service = |role: &String| {
             let of_service = &self.config.service_token_roles;
@@ -231,9 +238,9 @@ impl Inner {
             is_admin: true,
             ..plain.clone()
         };
-        Known {
+        ValidatedToken {
             contexts: [Arc::new(plain), Arc::new(admin)],
-            service,
+            has_service_role: service,
             access_rules: token.access_rules,
             expires_at: token.expires_at,
         }
@@ -242,14 +249,14 @@ impl Inner {
 
 /// Returns the user's token from `X-Auth-Token`, or failing that from `X-Storage-Token`.
 pub(crate) fn user_token(headers: &HeaderMap) -> Result<Option<&HeaderValue>, Unauthorized> {
-    match one(headers, "x-auth-token")? {
+    match single_token_header(headers, "x-auth-token")? {
         Some(token) => Ok(Some(token)),
-        None => one(headers, "x-storage-token"),
+        None => single_token_header(headers, "x-storage-token"),
     }
 }
 
 /// Reads a token header. A repeated header is rejected as ambiguous, and so is a value that is not visible ASCII.
-fn one<'h>(
+fn single_token_header<'h>(
     headers: &'h HeaderMap,
     name: &'static str,
 ) -> Result<Option<&'h HeaderValue>, Unauthorized> {

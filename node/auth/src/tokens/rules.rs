@@ -15,7 +15,7 @@ pub(super) fn allow(rules: &[AccessRule], service: &str, method: &Method, path: 
 }
 
 /// One element of a path template.
-enum Piece {
+enum TemplateElement {
     /// A literal byte.
     Byte(u8),
     /// `{name}` or `*`, which matches one or more bytes other than a slash.
@@ -25,20 +25,20 @@ enum Piece {
 }
 
 /// Splits a template into its first element and the remainder.
-fn piece(template: &[u8]) -> Option<(Piece, &[u8])> {
+fn split_element(template: &[u8]) -> Option<(TemplateElement, &[u8])> {
     let (first, rest) = template.split_first()?;
     if let Some(rest) = template.strip_prefix(b"**") {
-        return Some((Piece::Rest, rest));
+        return Some((TemplateElement::Rest, rest));
     }
     if *first == b'*' {
-        return Some((Piece::Segment, rest));
+        return Some((TemplateElement::Segment, rest));
     }
     if *first == b'{'
         && let Some(end) = rest.iter().position(|byte| *byte == b'}')
     {
-        return Some((Piece::Segment, &rest[end + 1..]));
+        return Some((TemplateElement::Segment, &rest[end + 1..]));
     }
-    Some((Piece::Byte(*first), rest))
+    Some((TemplateElement::Byte(*first), rest))
 }
 
 /// Returns true if the whole path matches the template. Tracks every path offset at which the template so far can end,
@@ -46,21 +46,21 @@ fn piece(template: &[u8]) -> Option<(Piece, &[u8])> {
 fn matches(mut template: &[u8], path: &[u8]) -> bool {
     let mut ends = vec![false; path.len() + 1];
     ends[0] = true;
-    while let Some((piece, rest)) = piece(template) {
+    while let Some((piece, rest)) = split_element(template) {
         template = rest;
         let mut next = vec![false; ends.len()];
         let mut open = false;
         for place in 0..ends.len() {
             match piece {
-                Piece::Byte(byte) => {
+                TemplateElement::Byte(byte) => {
                     next[place] = place > 0 && ends[place - 1] && path[place - 1] == byte;
                 }
-                Piece::Segment => {
+                TemplateElement::Segment => {
                     let of_segment = place > 0 && path[place - 1] != b'/';
                     open = of_segment && (open || ends[place - 1]);
                     next[place] = open;
                 }
-                Piece::Rest => {
+                TemplateElement::Rest => {
                     open |= ends[place];
                     next[place] = open;
                 }

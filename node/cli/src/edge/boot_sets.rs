@@ -8,13 +8,13 @@ use glimpse_registry::image::ImageId;
 use serde_json::Value;
 
 use super::{
-    prefetch::{Part, Prefetch},
+    prefetch::{Prefetch, PrefetchScope},
     status::{count, items, text},
 };
 use crate::{
-    arguments::{ConfigFile, OutputFormat, USAGE},
+    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
     output::{Output, columns, fail, print, print_json},
-    status::{PATIENCE, call},
+    status::{ADMIN_TIMEOUT, call},
 };
 
 /// The subcommands of `glimpse edge bootset`.
@@ -48,7 +48,7 @@ pub enum BootSetCommand {
 /// Runs `glimpse edge bootset`.
 pub fn run(command: &BootSetCommand) -> ExitCode {
     let (image, config, output) = match command {
-        BootSetCommand::Pin(prefetch) => return prefetch.run(Part::BootSet),
+        BootSetCommand::Pin(prefetch) => return prefetch.run(PrefetchScope::BootSet),
         BootSetCommand::Show {
             image,
             config,
@@ -58,19 +58,19 @@ pub fn run(command: &BootSetCommand) -> ExitCode {
     };
     let config = match config.load_edge() {
         Ok(config) => config,
-        Err(error) => return fail(USAGE, &error),
+        Err(error) => return fail(EXIT_USAGE, &error),
     };
     if matches!(command, BootSetCommand::Learn { .. })
-        && let Err(cause) = ask(&config, "POST /boot-sets/learn")
+        && let Err(cause) = query_edge(&config, "POST /boot-sets/learn")
     {
         return fail(1, &cause);
     }
     show(&config, image, output.output).unwrap_or_else(|cause| fail(1, &cause))
 }
 
-fn ask(config: &Config, request: &str) -> Result<Value, String> {
+fn query_edge(config: &Config, request: &str) -> Result<Value, String> {
     let listen = &config.admin.listen;
-    match call(config, request, 6 * PATIENCE)? {
+    match call(config, request, 6 * ADMIN_TIMEOUT)? {
         (200..300, answer) => Ok(answer),
         (404, _) => Err(format!("the node at {listen} is no edge")),
         (other, _) => Err(format!("{listen} answered {other}")),
@@ -78,7 +78,7 @@ fn ask(config: &Config, request: &str) -> Result<Value, String> {
 }
 
 fn show(config: &Config, image: Option<ImageId>, output: Output) -> Result<ExitCode, String> {
-    let answer = ask(config, "GET /boot-sets")?;
+    let answer = query_edge(config, "GET /boot-sets")?;
     let mut sets: Vec<&Value> = items(&answer["boot_sets"]).collect();
     if let Some(image) = image {
         sets.retain(|set| set["image"] == image.to_string());

@@ -8,9 +8,9 @@ use std::{collections::HashSet, process::ExitCode, time::Duration};
 
 use clap::Args;
 use futures_util::future::join_all;
-use glimpse_client::{Client, escape, failed, read_answer};
+use glimpse_client::{Client, escape, format_request_error, read_response};
 use glimpse_host::{
-    terminal::plain,
+    terminal::escape_inline,
     values::{parse_duration, parse_size},
 };
 use indicatif::{BinaryBytes, MultiProgress, ProgressBar};
@@ -21,33 +21,33 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use super::{
-    selection::Choice,
+    selection::ImageSelection,
     status::{count, text},
 };
 use crate::{
-    client::{Server, block_on},
+    client::{ServerOptions, block_on},
     image::id,
-    output::{Failure, Output, columns, print, print_json, say},
+    output::{CommandError, Output, columns, print, print_json, print_message},
     progress,
 };
 
 /// The maximum length of a progress line, in bytes.
-const LINE_BYTES: usize = 64 << 10;
+const MAX_LINE_BYTES: usize = 64 << 10;
 
 /// How often the clock is checked while waiting for the start time, since the clock may be adjusted or the machine
 /// suspended.
-const LOOK_AT_CLOCK: Duration = Duration::from_secs(10);
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The arguments of `glimpse edge prefetch` and `glimpse edge bootset pin`.
 #[derive(Debug, Args)]
 pub struct Prefetch {
     #[command(flatten)]
-    choice: Choice,
+    choice: ImageSelection,
     /// An edge; may be repeated [default: the endpoint, as for `glimpse image`]
     #[arg(long = "edge", value_name = "URL", conflicts_with = "endpoint")]
     edges: Vec<String>,
     /// Begin then: 03:00 (the next one, UTC) or 2031-05-17T03:00+02:00
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| moment(text, Timestamp::now()))]
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_start_time(text, Timestamp::now()))]
     at: Option<Timestamp>,
     /// Bytes a second at each edge at most, such as 10MiB
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
@@ -56,12 +56,12 @@ pub struct Prefetch {
     #[arg(long, value_name = "INTERVAL", num_args = 0..=1, require_equals = true, default_missing_value = "1m", value_parser = parse_duration)]
     follow: Option<Duration>,
     #[command(flatten)]
-    server: Server,
+    server: ServerOptions,
 }
 
 /// Which part of an image to fetch.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Part {
+pub enum PrefetchScope {
     /// All of the image's data.
     Whole,
     /// Only the chunks that are read during boot.
@@ -70,7 +70,7 @@ pub enum Part {
 
 /// The result of prefetching one image at one edge.
 #[derive(Serialize)]
-struct Outcome {
+struct PrefetchOutcome {
     edge: String,
     /// The image ID, or the requested name if the lookup failed. Empty if the edge could not be queried.
     image: String,
@@ -82,9 +82,9 @@ struct Outcome {
 }
 
 const FAILED: &str = "failed";
-const NO_SET: &str = "no boot set";
+const NO_BOOT_SET: &str = "no boot set";
 
-impl Outcome {
+impl PrefetchOutcome {
     fn failed(edge: &str, image: String, cause: String) -> Self {
         Self {
             edge: edge.to_owned(),
@@ -99,7 +99,7 @@ impl Outcome {
 
 impl Prefetch {
     /// Has each edge fetch `part` of the selected images, and prints the results.
-    pub fn run(&self, part: Part) -> ExitCode {
+    pub fn run(&self, part: PrefetchScope) -> ExitCode {
         let mut edges: Vec<_> = self.edges.iter().map(|url| Some(url.as_str())).collect();
         if edges.is_empty() {
             edges.push(None);
@@ -115,7 +115,9 @@ impl Prefetch {
                 wait_until(at).await;
             }
             let bars = MultiProgress::new();
-            let each = edges.iter().map(|edge| self.at_edge(*edge, part, &bars));
+            let each = edges
+                .iter()
+                .map(|edge| self.run_at_edge(*edge, part, &bars));
             let outcomes: Result<Vec<_>, _> = join_all(each).await.into_iter().collect();
             let outcomes: Vec<_> = outcomes?.into_iter().flatten().collect();
             Ok(report(&outcomes, self.server.output.output))
@@ -124,27 +126,27 @@ impl Prefetch {
 
     /// Runs the prefetch at one edge. With `--follow`, it prints its own results after each round, so that a slow edge
     /// does not delay the others.
-    async fn at_edge(
+    async fn run_at_edge(
         &self,
         edge: Option<&str>,
-        part: Part,
+        part: PrefetchScope,
         bars: &MultiProgress,
-    ) -> Result<Vec<Outcome>, Failure> {
+    ) -> Result<Vec<PrefetchOutcome>, CommandError> {
         let mut done = HashSet::new();
         loop {
             let mut outcomes = match self.server.client_at(edge).await {
-                Ok(client) => self.round(&client, part, &mut done, bars).await,
-                Err(Failure::Failed(cause)) => vec![Outcome::failed(
+                Ok(client) => self.run_round(&client, part, &mut done, bars).await,
+                Err(CommandError::Failed(cause)) => vec![PrefetchOutcome::failed(
                     edge.unwrap_or_default(),
                     String::new(),
                     cause,
                 )],
-                Err(usage @ Failure::Usage(_)) => return Err(usage),
+                Err(usage @ CommandError::Usage(_)) => return Err(usage),
             };
             let Some(interval) = self.follow else {
                 return Ok(outcomes);
             };
-            outcomes.retain(|outcome| outcome.result != NO_SET);
+            outcomes.retain(|outcome| outcome.result != NO_BOOT_SET);
             if !outcomes.is_empty() {
                 bars.suspend(|| report(&outcomes, self.server.output.output));
             }
@@ -154,28 +156,28 @@ impl Prefetch {
 
     /// Fetches the selected images that are not in `done`. Images that the edge has since evicted are not fetched
     /// again, because a selection larger than the cache would keep the link busy forever.
-    async fn round(
+    async fn run_round(
         &self,
         client: &Client,
-        part: Part,
+        part: PrefetchScope,
         done: &mut HashSet<String>,
         bars: &MultiProgress,
-    ) -> Vec<Outcome> {
+    ) -> Vec<PrefetchOutcome> {
         let (images, missed) = self.choice.images(client).await;
         let edge = client.base();
         let missed = missed
             .into_iter()
-            .map(|it| Outcome::failed(edge, it.asked, it.cause));
+            .map(|it| PrefetchOutcome::failed(edge, it.name_or_id, it.cause));
         let mut outcomes: Vec<_> = missed.collect();
         for image in &images {
             let (id, name) = (id(image).to_owned(), text(&image["name"]).to_owned());
             if done.contains(&id) {
                 continue;
             }
-            let bar = bars.add(progress::bytes(Some(count(&image["size"]))));
-            bar.set_message(plain(&format!("{name} at {edge}")));
+            let bar = bars.add(progress::bytes_bar(Some(count(&image["size"]))));
+            bar.set_message(escape_inline(&format!("{name} at {edge}")));
             let (result, bytes, cause) = match fetch(client, &self.path(&id, part), &bar).await {
-                Ok(0) if part == Part::BootSet => (NO_SET, 0, String::new()),
+                Ok(0) if part == PrefetchScope::BootSet => (NO_BOOT_SET, 0, String::new()),
                 Ok(bytes) => {
                     done.insert(id.clone());
                     ("held", bytes, String::new())
@@ -184,7 +186,7 @@ impl Prefetch {
             };
             bar.finish_and_clear();
             bars.remove(&bar);
-            outcomes.push(Outcome {
+            outcomes.push(PrefetchOutcome {
                 edge: edge.to_owned(),
                 image: id,
                 name,
@@ -196,8 +198,8 @@ impl Prefetch {
         outcomes
     }
 
-    fn path(&self, id: &str, part: Part) -> String {
-        let only = (part == Part::BootSet).then(|| "only=bootset".to_owned());
+    fn path(&self, id: &str, part: PrefetchScope) -> String {
+        let only = (part == PrefetchScope::BootSet).then(|| "only=bootset".to_owned());
         let rate = self
             .rate
             .filter(|rate| *rate > 0)
@@ -211,7 +213,7 @@ impl Prefetch {
 async fn fetch(client: &Client, path: &str, bar: &ProgressBar) -> Result<u64, String> {
     let mut response = client.open(Method::POST, path, |request| request).await?;
     if response.status() != StatusCode::OK {
-        let answer = read_answer(response).await?;
+        let answer = read_response(response).await?;
         let cause = answer
             .json()
             .err()
@@ -224,8 +226,8 @@ async fn fetch(client: &Client, path: &str, bar: &ProgressBar) -> Result<u64, St
         });
     }
     let mut unread = Vec::new();
-    while unread.len() <= LINE_BYTES
-        && let Some(piece) = response.chunk().await.map_err(failed)?
+    while unread.len() <= MAX_LINE_BYTES
+        && let Some(piece) = response.chunk().await.map_err(format_request_error)?
     {
         unread.extend(piece);
         while let Some(end) = unread.iter().position(|byte| *byte == b'\n') {
@@ -247,13 +249,13 @@ async fn fetch(client: &Client, path: &str, bar: &ProgressBar) -> Result<u64, St
 }
 
 /// Prints the results, and returns exit code 1 if any prefetch failed.
-fn report(outcomes: &[Outcome], output: Output) -> ExitCode {
+fn report(outcomes: &[PrefetchOutcome], output: Output) -> ExitCode {
     let code = u8::from(outcomes.iter().any(|outcome| outcome.result == FAILED));
     if output == Output::Json {
         return print_json(&outcomes, code);
     }
     if outcomes.is_empty() {
-        say("no image matches");
+        print_message("no image matches");
     }
     let mut rows = vec![
         ["EDGE", "IMAGE", "NAME", "SIZE", "RESULT"]
@@ -276,7 +278,7 @@ fn report(outcomes: &[Outcome], output: Output) -> ExitCode {
     print(columns(&rows).as_bytes(), code)
 }
 
-fn moment(text: &str, now: Timestamp) -> Result<Timestamp, String> {
+fn parse_start_time(text: &str, now: Timestamp) -> Result<Timestamp, String> {
     let next = || {
         let time = Time::strptime("%H:%M", text).ok()?;
         let today = TimeZone::UTC.to_datetime(now).date().to_datetime(time);
@@ -289,9 +291,9 @@ fn moment(text: &str, now: Timestamp) -> Result<Timestamp, String> {
 }
 
 async fn wait_until(at: Timestamp) {
-    say(&format!("begins at {at}"));
+    print_message(&format!("begins at {at}"));
     while let Ok(left) = Duration::try_from(at.duration_since(Timestamp::now())) {
-        sleep(left.min(LOOK_AT_CLOCK)).await;
+        sleep(left.min(CLOCK_POLL_INTERVAL)).await;
     }
 }
 
@@ -309,7 +311,7 @@ mod tests {
             ("2031-06-01T03:00", None),
             ("25:00", None),
         ] {
-            let found = moment(text, now).ok().map(|at| at.to_string());
+            let found = parse_start_time(text, now).ok().map(|at| at.to_string());
             assert_eq!(found.as_deref(), expected, "{text}");
         }
     }

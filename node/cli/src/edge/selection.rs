@@ -7,19 +7,19 @@ use glimpse_client::{Client, escape};
 use reqwest::Method;
 use serde_json::Value;
 
-use crate::image::{find, id, list::pair};
+use crate::image::{find, id, list::parse_pair};
 
 const ACTIVE: &str = "/v2/images?status=active";
 
 /// The images that are named, and those that match.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
-pub(crate) struct Choice {
+pub(crate) struct ImageSelection {
     /// Names or ids
     #[arg(value_name = "IMAGE")]
     images: Vec<String>,
     /// All with this property; several: with all of them
-    #[arg(long = "property", value_name = "NAME=VALUE", value_parser = pair)]
+    #[arg(long = "property", value_name = "NAME=VALUE", value_parser = parse_pair)]
     properties: Vec<(String, String)>,
     /// All of this visibility: public, community, shared, private, or `all`
     #[arg(long)]
@@ -30,22 +30,22 @@ pub(crate) struct Choice {
 }
 
 /// An image lookup or listing that failed.
-pub(crate) struct Missed {
+pub(crate) struct FailedLookup {
     /// The requested name or ID. Empty if the listing failed.
-    pub(crate) asked: String,
+    pub(crate) name_or_id: String,
     pub(crate) cause: String,
 }
 
-impl Choice {
+impl ImageSelection {
     /// Returns the current records of the selected images, without duplicates, and the lookups that failed. A failed
     /// lookup does not affect the others.
-    pub(crate) async fn images(&self, client: &Client) -> (Vec<Value>, Vec<Missed>) {
+    pub(crate) async fn images(&self, client: &Client) -> (Vec<Value>, Vec<FailedLookup>) {
         let (mut found, mut missed) = (Vec::new(), Vec::new());
         for asked in &self.images {
             match find(client, asked).await {
                 Ok(image) => found.push(image),
-                Err(cause) => missed.push(Missed {
-                    asked: asked.clone(),
+                Err(cause) => missed.push(FailedLookup {
+                    name_or_id: asked.clone(),
                     cause,
                 }),
             }
@@ -53,8 +53,8 @@ impl Choice {
         if self.all || self.visibility.is_some() || !self.properties.is_empty() {
             match self.matching(client).await {
                 Ok(images) => found.extend(images),
-                Err(cause) => missed.push(Missed {
-                    asked: String::new(),
+                Err(cause) => missed.push(FailedLookup {
+                    name_or_id: String::new(),
                     cause,
                 }),
             }

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::output::columns;
 
-pub(crate) fn is_of_edge(status: &Value) -> bool {
+pub(crate) fn is_edge_status(status: &Value) -> bool {
     status["edge"].is_object()
 }
 
@@ -32,9 +32,9 @@ pub(crate) fn table(status: &Value) -> String {
         row("not ready", text(cause).to_owned());
     }
     for upstream in items(&edge["upstream"]) {
-        row("upstream", health(upstream));
+        row("upstream", format_health(upstream));
     }
-    row("offline", offline(&edge["offline_seconds"]));
+    row("offline", format_offline(&edge["offline_seconds"]));
     let bound = match count(&link["rate"]) {
         0 => "no bound".to_owned(),
         rate => format!("at most {}/s", BinaryBytes(rate)),
@@ -46,7 +46,7 @@ pub(crate) fn table(status: &Value) -> String {
         format!("{came} received, {bound}; {now} of {most} chunks on their way, {waiting} waiting"),
     );
     for peer in items(&site["peers"]) {
-        row("peer", health(peer));
+        row("peer", format_health(peer));
     }
     if items(&site["peers"]).next().is_some() {
         let (received, sent) = (bytes(&site["received_bytes"]), bytes(&site["sent_bytes"]));
@@ -79,7 +79,7 @@ pub(crate) fn table(status: &Value) -> String {
     columns(&rows)
 }
 
-fn health(of: &Value) -> String {
+fn format_health(of: &Value) -> String {
     let url = text(&of["url"]);
     match (of["up"] == true, text(&of["cause"])) {
         (true, _) => format!("{url} is up"),
@@ -88,7 +88,7 @@ fn health(of: &Value) -> String {
     }
 }
 
-fn offline(seconds: &Value) -> String {
+fn format_offline(seconds: &Value) -> String {
     let Some(time) = seconds.as_u64().map(Duration::from_secs) else {
         return "no".to_owned();
     };

@@ -2,22 +2,22 @@
 
 use super::{
     converters,
-    draft::{Draft, Said, option},
-    ini::{DEFAULT, folded},
+    draft::{Draft, Severity, option_label},
+    ini::{DEFAULT, normalize_group},
     options::Options,
 };
 
 /// The option group of the account that validates tokens.
-pub(super) const TOKENS: &str = "keystone_authtoken";
+pub(super) const AUTHTOKEN_GROUP: &str = "keystone_authtoken";
 
 /// The option group of the account that reads unified limits.
-const LIMITS: &str = "oslo_limit";
+const LIMITS_GROUP: &str = "oslo_limit";
 
 /// Returns the groups that `auth_section` options name.
 pub(super) fn sections(options: &Options) -> Vec<String> {
-    let groups = [TOKENS, LIMITS].into_iter();
+    let groups = [AUTHTOKEN_GROUP, LIMITS_GROUP].into_iter();
     let named = groups.filter_map(|group| options.non_empty(group, "auth_section"));
-    let named = named.map(|group| folded(&group));
+    let named = named.map(|group| normalize_group(&group));
     named
         .filter(|group| !super::table::has_group(group))
         .collect()
@@ -30,34 +30,34 @@ fn section(options: &Options, group: &str) -> String {
 
 /// Fills `[auth.keystone]` with the credentials of the account that validates tokens.
 pub(super) fn add_tokens(options: &Options, draft: &mut Draft) {
-    let group = section(options, TOKENS);
+    let group = section(options, AUTHTOKEN_GROUP);
     add_login(options, &group, "auth.keystone", true, draft);
     if options.non_empty(&group, "system_scope").is_some() {
         let why = "the node validates tokens with a project-scoped token";
-        draft.say(Said::Lost, option(&group, "system_scope"), why);
+        draft.report(Severity::Lost, option_label(&group, "system_scope"), why);
     }
 }
 
 /// Fills `[limits.keystone]` if unified limits are on, and reports the rest of `[oslo_limit]`.
 pub(super) fn add_limits(options: &Options, draft: &mut Draft) {
-    let group = section(options, LIMITS);
+    let group = section(options, LIMITS_GROUP);
     let is_on = options.is_true(DEFAULT, "use_keystone_limits");
     let has_account = is_on && options.non_empty(&group, "auth_url").is_some();
     if has_account {
         let has_project = options.non_empty(&group, "system_scope").is_none();
         add_login(options, &group, "limits.keystone", has_project, draft);
     }
-    for name in options.names(LIMITS) {
-        let Some(value) = options.non_empty(LIMITS, &name) else {
+    for name in options.names(LIMITS_GROUP) {
+        let Some(value) = options.non_empty(LIMITS_GROUP, &name) else {
             continue;
         };
-        let source = option(LIMITS, &name);
+        let source = option_label(LIMITS_GROUP, &name);
         match name.as_str() {
-            _ if !is_on => draft.say(Said::Dropped, source, "use_keystone_limits is off"),
+            _ if !is_on => draft.report(Severity::Dropped, source, "use_keystone_limits is off"),
             "endpoint_service_type" if value == "image" => {}
             "endpoint_service_type" => {
                 let why = "the node reads the limits of auth.keystone.service_type";
-                draft.say(Said::Lost, source, why);
+                draft.report(Severity::Lost, source, why);
             }
             "endpoint_region_name" if has_account => {
                 draft.set("limits.keystone.region_name", value, &source);
@@ -65,24 +65,24 @@ pub(super) fn add_limits(options: &Options, draft: &mut Draft) {
             "endpoint_region_name" => draft.set("auth.keystone.region_name", value, &source),
             "endpoint_id" if !has_account => {
                 let why = "limits of all regions count: set auth.keystone.region_name to the endpoint's region";
-                draft.say(Said::Lost, source, why);
+                draft.report(Severity::Lost, source, why);
             }
             _ if !has_account => {
                 let why = "without auth_url, the account of [keystone_authtoken] reads the limits";
-                draft.say(Said::Dropped, source, why);
+                draft.report(Severity::Dropped, source, why);
             }
             "endpoint_id" | "cafile" | "certfile" | "keyfile" => {
                 draft.set(&format!("limits.keystone.{name}"), value, &source);
             }
             "insecure" => match converters::boolean(&value) {
                 Ok(value) => draft.set("limits.keystone.insecure", value, &source),
-                Err(why) => draft.say(Said::Lost, source, why),
+                Err(why) => draft.report(Severity::Lost, source, why),
             },
             name if is_login_option(name) => {}
             _ => {
                 let why =
                     "the node calls Keystone at auth_url, with the timeouts of [auth.keystone]";
-                draft.say(Said::Dropped, source, why);
+                draft.report(Severity::Dropped, source, why);
             }
         }
     }
@@ -113,12 +113,16 @@ fn add_login(options: &Options, group: &str, table: &str, has_project: bool, dra
         ]),
         _ => {
             let why = "only password and v3applicationcredential are supported";
-            draft.say(Said::Lost, option(group, "auth_type"), why);
+            draft.report(Severity::Lost, option_label(group, "auth_type"), why);
         }
     }
     for name in names {
         if let Some(value) = get(name) {
-            draft.set(&format!("{table}.{name}"), value, &option(group, name));
+            draft.set(
+                &format!("{table}.{name}"),
+                value,
+                &option_label(group, name),
+            );
         }
     }
     for owner in ["user", "project"] {
@@ -126,14 +130,14 @@ fn add_login(options: &Options, group: &str, table: &str, has_project: bool, dra
             let key = format!("{owner}_domain_{field}");
             let names = [key.clone(), format!("default_domain_{field}")];
             if let Some((name, value)) = names.iter().find_map(|name| Some((name, get(name)?))) {
-                draft.set(&format!("{table}.{key}"), value, &option(group, name));
+                draft.set(&format!("{table}.{key}"), value, &option_label(group, name));
             }
         }
     }
     for name in ["domain_id", "domain_name", "trust_id"] {
         if get(name).is_some() {
             let why = "tokens scoped to a domain or a trust are not supported";
-            draft.say(Said::Lost, option(group, name), why);
+            draft.report(Severity::Lost, option_label(group, name), why);
         }
     }
 }

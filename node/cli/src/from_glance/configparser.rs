@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::Path};
 
 use super::{
     files::MAX_FILE_BYTES,
-    ini::{DEFAULT, Malformed},
+    ini::{DEFAULT, IniError},
 };
 
 /// Substitution of `%(name)s` stops once a value reaches this size.
@@ -26,15 +26,15 @@ impl Sections {
         Ok(sections)
     }
 
-    fn parse(text: &str) -> Result<Self, Malformed> {
+    fn parse(text: &str) -> Result<Self, IniError> {
         let mut sections = Self::default();
         let mut section = None;
         // The last key and its indentation. A line that is indented further continues the key's value.
         let mut last: Option<(String, usize)> = None;
         for (index, whole) in text.lines().enumerate() {
-            let error = |what| Malformed {
+            let error = |what| IniError {
                 line: index + 1,
-                what,
+                reason: what,
             };
             let line = whole.trim();
             if line.is_empty() || line.starts_with(['#', ';']) {

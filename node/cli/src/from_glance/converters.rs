@@ -1,13 +1,13 @@
 //! Converts Glance option values into Glimpse configuration values. Errors never include the value, which may be a
 //! secret.
 
-use glimpse_host::values::show_size;
+use glimpse_host::values::format_size;
 use toml::Value;
 
 use super::types;
 
 /// A function that converts a Glance value into a Glimpse value.
-pub(super) type Write = fn(&str) -> Result<Value, String>;
+pub(super) type ValueConverter = fn(&str) -> Result<Value, String>;
 
 /// Keeps a string unchanged.
 pub(super) fn text(value: &str) -> Result<Value, String> {
@@ -30,7 +30,7 @@ pub(super) fn boolean(value: &str) -> Result<Value, String> {
 }
 
 /// Converts a boolean and negates it.
-pub(super) fn opposite(value: &str) -> Result<Value, String> {
+pub(super) fn negated_boolean(value: &str) -> Result<Value, String> {
     let said = boolean(value)?;
     Ok((said.as_bool() != Some(true)).into())
 }
@@ -68,7 +68,7 @@ pub(super) fn quota(value: &str) -> Result<Value, String> {
 pub(super) fn bytes(value: &str) -> Result<Value, String> {
     let bytes = number(value)?.try_into();
     let bytes = bytes.map_err(|_| "its value is negative".to_owned())?;
-    Ok(show_size(bytes).into())
+    Ok(format_size(bytes).into())
 }
 
 /// Converts a size in MiB, which Glance calls MB.
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn values_are_written_in_our_units() {
         for (write, value, written) in [
-            (storage_quota as Write, "10 GB", "10GiB"),
+            (storage_quota as ValueConverter, "10 GB", "10GiB"),
             (storage_quota, "7", "7B"),
             (bytes, "1099511627776", "1TiB"),
             (mebibytes, "5120", "5120MiB"),
@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn what_is_wrong_is_told_without_the_value() {
         for write in [
-            integer as Write,
+            integer as ValueConverter,
             boolean,
             ports,
             storage_quota,

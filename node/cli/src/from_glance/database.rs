@@ -12,7 +12,7 @@ use glimpse_sql::{Cipher, Dialect, Target};
 
 use super::{
     Arguments,
-    draft::{Draft, Said, option},
+    draft::{Draft, Severity, option_label},
     ini::DEFAULT,
     options::Options,
 };
@@ -23,47 +23,55 @@ pub(super) fn add(options: &Options, arguments: &Arguments, draft: &mut Draft) {
         add_connection(&url, arguments.with_database, draft);
     } else if arguments.with_database {
         let why = "is not set, so --with-database has no effect";
-        draft.say(Said::Lost, option("database", "connection"), why);
+        draft.report(Severity::Lost, option_label("database", "connection"), why);
     }
     let name = "metadata_encryption_key";
-    let source = option(DEFAULT, name);
+    let source = option_label(DEFAULT, name);
     match (
         options.non_empty(DEFAULT, name),
         &arguments.encryption_key_file,
     ) {
         (Some(key), Some(path)) => match write_key(&key, path) {
             Ok(path) => draft.set("registry.encryption_key_file", path, &source),
-            Err(cause) => draft.say(Said::Lost, source, format!("{}: {cause}", path.display())),
+            Err(cause) => draft.report(
+                Severity::Lost,
+                source,
+                format!("{}: {cause}", path.display()),
+            ),
         },
         (Some(_), None) => {
             let why = "locations in Glance's database cannot be read without it: add --encryption-key-file";
-            draft.say(Said::Lost, source, why);
+            draft.report(Severity::Lost, source, why);
         }
-        (None, Some(_)) => draft.say(Said::Note, source, "is not set, so no key file is written"),
+        (None, Some(_)) => draft.report(
+            Severity::Note,
+            source,
+            "is not set, so no key file is written",
+        ),
         (None, None) => {}
     }
 }
 
 fn add_connection(url: &str, is_wanted: bool, draft: &mut Draft) {
-    let source = option("database", "connection");
+    let source = option_label("database", "connection");
     // Clients rely on how MySQL compares names, so keep that behaviour with any registry backend.
     if matches!(url.split([':', '+']).next(), Some("mysql" | "mariadb")) {
         draft.set("api.name_match", "mysql", &source);
     }
     if !is_wanted {
         let why = "the node starts without Glance's images: add --with-database to serve them (ops/DATABASE.md)";
-        return draft.say(Said::Lost, source, why);
+        return draft.report(Severity::Lost, source, why);
     }
     let url = remove_option_file(&Target::encode_login(url), &source, draft);
     let kind = match Target::parse(&url, None).map(|target| target.dialect()) {
         Ok(Dialect::MySql) => "mysql",
         Ok(Dialect::Sqlite) => "sqlite",
-        Err(why) => return draft.say(Said::Lost, source, why),
+        Err(why) => return draft.report(Severity::Lost, source, why),
     };
     draft.set("registry.type", kind, &source);
     draft.set("registry.url", url, &source);
     let why = "run `glimpse registry migrate` before the first start (ops/DATABASE.md)";
-    draft.say(Said::Note, source, why);
+    draft.report(Severity::Note, source, why);
 }
 
 /// Removes and reports the parameters that make PyMySQL read a MySQL option file.
@@ -79,7 +87,7 @@ fn remove_option_file(url: &str, source: &str, draft: &mut Draft) -> String {
                     "{name} is left out, because the node reads no MySQL option file: add that file's TLS settings to \
                      registry.url"
                 );
-                draft.say(Said::Lost, source, why);
+                draft.report(Severity::Lost, source, why);
             }
             _ => kept.push(parameter),
         }

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use glimpse_config::{Config, Problem};
-use glimpse_host::terminal::{escape_output, plain};
+use glimpse_host::terminal::{escape_inline, escape_output};
 use toml::{Table, Value};
 
 /// The category of an entry in the conversion report, most severe first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Said {
+pub(super) enum Severity {
     /// The option was left out, and behaviour changes as a result.
     Lost,
     /// The option was left out, with no effect visible to clients.
@@ -18,8 +18,8 @@ pub(super) enum Said {
     Note,
 }
 
-impl Said {
-    fn word(self) -> &'static str {
+impl Severity {
+    fn label(self) -> &'static str {
         match self {
             Self::Lost => "lost",
             Self::Dropped => "dropped",
@@ -29,7 +29,7 @@ impl Said {
 }
 
 /// Formats a Glance option as `[group] name` for the report.
-pub(super) fn option(group: &str, name: &str) -> String {
+pub(super) fn option_label(group: &str, name: &str) -> String {
     format!("[{group}] {name}")
 }
 
@@ -38,7 +38,7 @@ type Keys = BTreeMap<String, (Value, String)>;
 
 /// A `[[stores]]` entry being built.
 #[derive(Debug)]
-struct Store {
+struct StoreDraft {
     /// The Glance group that the store came from, in brackets.
     group: String,
     keys: Keys,
@@ -48,8 +48,8 @@ struct Store {
 #[derive(Debug, Default)]
 pub(super) struct Draft {
     keys: Keys,
-    stores: Vec<Store>,
-    said: Vec<(Said, String, String)>,
+    stores: Vec<StoreDraft>,
+    report_entries: Vec<(Severity, String, String)>,
 }
 
 impl Draft {
@@ -61,14 +61,14 @@ impl Draft {
 
     /// Starts a new store for a Glance group. Store keys that are set afterwards belong to it.
     pub(super) fn add_store(&mut self, group: &str) {
-        self.stores.push(Store {
+        self.stores.push(StoreDraft {
             group: format!("[{group}]"),
             keys: Keys::new(),
         });
     }
 
     /// Sets a key of the most recently added store.
-    pub(super) fn set_of_store(&mut self, key: &str, value: impl Into<Value>, option: &str) {
+    pub(super) fn set_store_key(&mut self, key: &str, value: impl Into<Value>, option: &str) {
         if let Some(store) = self.stores.last_mut() {
             store
                 .keys
@@ -77,20 +77,25 @@ impl Draft {
     }
 
     /// Adds an entry about an option to the report.
-    pub(super) fn say(&mut self, what: Said, option: impl Into<String>, why: impl Into<String>) {
-        self.said.push((what, option.into(), why.into()));
+    pub(super) fn report(
+        &mut self,
+        what: Severity,
+        option: impl Into<String>,
+        why: impl Into<String>,
+    ) {
+        self.report_entries.push((what, option.into(), why.into()));
     }
 
     /// Removes unknown or unsupported settings until the configuration passes validation, and reports each removal.
     /// Problems that no removal fixes are reported too.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn remove_invalid_settings(&mut self) {
         loop {
-            let Err(problems) = Config::of(self.table()) else {
+            let Err(problems) = Config::from_table(self.table()) else {
                 return;
             };
-            if !problems.iter().any(|problem| self.withdraw(problem)) {
+            if !problems.iter().any(|problem| self.remove_setting(problem)) {
                 for Problem { key, message } in problems {
-                    self.say(Said::Lost, key, message);
+                    self.report(Severity::Lost, key, message);
                 }
                 return;
             }
@@ -98,7 +103,7 @@ impl Draft {
     }
 
     /// Removes the setting that causes a validation problem. Returns false if there is nothing to remove.
-    fn withdraw(&mut self, Problem { key, message }: &Problem) -> bool {
+    fn remove_setting(&mut self, Problem { key, message }: &Problem) -> bool {
         let why = |key: &str| match message.starts_with("unknown key") {
             true => format!("this version has nothing like it ({key})"),
             false => format!("{key}: {message}"),
@@ -112,17 +117,22 @@ impl Draft {
             let is_vital =
                 matches!(below, "name" | "type" | "path" | "directories") || below.contains('.');
             match store.keys.remove(below) {
-                Some((_, option)) if !is_vital => self.say(Said::Lost, option, why),
+                Some((_, option)) if !is_vital => self.report(Severity::Lost, option, why),
                 _ => {
                     let group = self.stores.remove(index).group;
-                    self.say(Said::Lost, group, format!("the store is left out: {why}"));
+                    self.report(
+                        Severity::Lost,
+                        group,
+                        format!("the store is left out: {why}"),
+                    );
                 }
             }
             return true;
         }
         if key == "stores" {
             // The default store was removed, so make the first writable store the default.
-            let Some(Store { keys, .. }) = self.stores.iter_mut().find(|store| store.is_writable())
+            let Some(StoreDraft { keys, .. }) =
+                self.stores.iter_mut().find(|store| store.is_writable())
             else {
                 return !std::mem::take(&mut self.stores).is_empty();
             };
@@ -131,7 +141,7 @@ impl Draft {
             if was.is_none() {
                 let name = keys.get("name").and_then(|(name, _)| name.as_str());
                 let why = format!("store {:?} is it instead", name.unwrap_or_default());
-                self.say(Said::Lost, source, why);
+                self.report(Severity::Lost, source, why);
             }
             return was.is_none();
         }
@@ -145,7 +155,7 @@ impl Draft {
             items.retain(|item| !told(item));
             if items.len() < before {
                 let option = option.clone();
-                self.say(Said::Lost, option, format!("{key}: {message}"));
+                self.report(Severity::Lost, option, format!("{key}: {message}"));
                 return true;
             }
         }
@@ -159,7 +169,7 @@ impl Draft {
         let found: Vec<String> = self.keys.keys().filter(|set| of(set)).cloned().collect();
         for key in &found {
             if let Some((_, option)) = self.keys.remove(key) {
-                self.say(Said::Lost, option, why(key));
+                self.report(Severity::Lost, option, why(key));
             }
         }
         !found.is_empty()
@@ -167,8 +177,11 @@ impl Draft {
 
     /// Builds the configuration as a TOML table.
     fn table(&self) -> Table {
-        let mut table = nested(&self.keys);
-        let stores = self.stores.iter().map(|store| nested(&store.keys).into());
+        let mut table = nest_keys(&self.keys);
+        let stores = self
+            .stores
+            .iter()
+            .map(|store| nest_keys(&store.keys).into());
         let stores: Vec<Value> = stores.collect();
         if !stores.is_empty() {
             table.insert("stores".to_owned(), Value::Array(stores));
@@ -188,23 +201,25 @@ impl Draft {
     }
 
     /// Returns the lines of the report, most severe first and without duplicates.
-    pub(super) fn said(&self) -> Vec<String> {
-        let mut said = self.said.clone();
+    pub(super) fn report_lines(&self) -> Vec<String> {
+        let mut said = self.report_entries.clone();
         said.sort();
         said.dedup();
-        let line = |(what, option, why): &(Said, String, String)| {
-            plain(&format!("{:<8} {option}: {why}", what.word()))
+        let line = |(what, option, why): &(Severity, String, String)| {
+            escape_inline(&format!("{:<8} {option}: {why}", what.label()))
         };
         said.iter().map(line).collect()
     }
 
     /// Returns true if an omitted option changes the node's behaviour.
     pub(super) fn has_lost(&self) -> bool {
-        self.said.iter().any(|(what, ..)| *what == Said::Lost)
+        self.report_entries
+            .iter()
+            .any(|(what, ..)| *what == Severity::Lost)
     }
 }
 
-impl Store {
+impl StoreDraft {
     /// Returns true if the store accepts uploads.
     fn is_writable(&self) -> bool {
         let kind = self.keys.get("type").and_then(|(kind, _)| kind.as_str());
@@ -242,7 +257,7 @@ fn inline(value: &Value) -> String {
 }
 
 /// Converts dotted keys into nested tables.
-fn nested(keys: &Keys) -> Table {
+fn nest_keys(keys: &Keys) -> Table {
     let mut table = Table::new();
     for (key, (value, _)) in keys {
         put(&mut table, key, value.clone());

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, ffi::OsString};
 
 use super::{
-    draft::{Draft, Said, option},
+    draft::{Draft, Severity, option_label},
     options::Options,
     stores, table,
 };
@@ -29,13 +29,17 @@ pub(super) fn apply(
         let Some((group, name)) = found else {
             continue;
         };
-        let source = option(&group, &name);
+        let source = option_label(&group, &name);
         if let Some(value) = value.to_str() {
             options.set(&group, &name, value);
             let why = format!("is taken from {variable} of the environment");
-            draft.say(Said::Note, source, why);
+            draft.report(Severity::Note, source, why);
         } else {
-            draft.say(Said::Lost, source, format!("{variable} is not valid UTF-8"));
+            draft.report(
+                Severity::Lost,
+                source,
+                format!("{variable} is not valid UTF-8"),
+            );
         }
     }
 }

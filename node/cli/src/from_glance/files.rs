@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::{
-    draft::{Draft, Said},
+    draft::{Draft, Severity},
     options::Options,
     paste,
 };
@@ -38,7 +38,7 @@ pub(super) const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Locates the files that options refer to, such as the policy file, the Swift references and the paste file.
 #[derive(Debug, Default)]
-pub(super) struct Files {
+pub(super) struct FileLocator {
     /// The directories of the configuration files, in search order.
     folders: Vec<PathBuf>,
     /// Arguments that are not oslo.config files.
@@ -46,7 +46,7 @@ pub(super) struct Files {
     used: RefCell<BTreeSet<PathBuf>>,
 }
 
-impl Files {
+impl FileLocator {
     /// Finds a file by its absolute path, relative to a configuration file's directory, or by file name among the
     /// arguments.
     pub(super) fn find(&self, name: &str) -> Option<PathBuf> {
@@ -66,15 +66,18 @@ impl Files {
         let used = self.used.borrow();
         for path in self.others.iter().filter(|path| !used.contains(*path)) {
             let why = "no option leads to this file, so it is not used";
-            draft.say(Said::Note, path.display().to_string(), why);
+            draft.report(Severity::Note, path.display().to_string(), why);
         }
     }
 }
 
 /// Reads the files and directories given on the command line, plus those that Glance reads implicitly next to
 /// `glance-api.conf`.
-pub(super) fn read(arguments: &[PathBuf], draft: &mut Draft) -> Result<(Options, Files), String> {
-    let paths = order(arguments, draft)?;
+pub(super) fn read(
+    arguments: &[PathBuf],
+    draft: &mut Draft,
+) -> Result<(Options, FileLocator), String> {
+    let paths = reading_order(arguments, draft)?;
     if paths.len() > MAX_FILES {
         return Err(format!("there are more than {MAX_FILES} files to read"));
     }
@@ -87,7 +90,7 @@ pub(super) fn read(arguments: &[PathBuf], draft: &mut Draft) -> Result<(Options,
         referred.extend(referred_files(&text));
         texts.push((path, text));
     }
-    let (mut options, mut files) = (Options::default(), Files::default());
+    let (mut options, mut files) = (Options::default(), FileLocator::default());
     for (path, text) in texts {
         let name = file_name(&path);
         let endings = [".json", ".yaml", ".yml", "paste.ini"];
@@ -117,7 +120,7 @@ pub(super) fn read(arguments: &[PathBuf], draft: &mut Draft) -> Result<(Options,
 }
 
 /// Returns the absolute paths of all files in reading order. A later file overrides an earlier one.
-fn order(arguments: &[PathBuf], draft: &mut Draft) -> Result<Vec<PathBuf>, String> {
+fn reading_order(arguments: &[PathBuf], draft: &mut Draft) -> Result<Vec<PathBuf>, String> {
     let mut arguments = arguments.to_vec();
     arguments.sort_by_key(|path| !READ_FIRST.contains(&file_name(path)));
     let mut paths: Vec<PathBuf> = Vec::new();
@@ -130,7 +133,7 @@ fn order(arguments: &[PathBuf], draft: &mut Draft) -> Result<Vec<PathBuf>, Strin
         let found = list(&path).map_err(|cause| describe(&path, cause))?;
         if found.is_empty() {
             let why = "the directory has no *.conf file";
-            draft.say(Said::Note, path.display().to_string(), why);
+            draft.report(Severity::Note, path.display().to_string(), why);
         }
         paths.extend(found);
     }
@@ -148,7 +151,7 @@ fn order(arguments: &[PathBuf], draft: &mut Draft) -> Result<Vec<PathBuf>, Strin
     for path in import.iter().chain(&drop_ins) {
         if !paths.contains(path) {
             let why = "is read too, because Glance reads it";
-            draft.say(Said::Note, path.display().to_string(), why);
+            draft.report(Severity::Note, path.display().to_string(), why);
         }
     }
     // A drop-in file that is named after the main file keeps its position, as with `--config-dir`.
@@ -183,7 +186,7 @@ fn report_unread(paths: &[PathBuf], draft: &mut Draft) {
             let path = folder.join(name);
             if path.exists() && !paths.contains(&path) {
                 let why = "is not read; add it to the arguments if your Glance reads it";
-                draft.say(Said::Note, path.display().to_string(), why);
+                draft.report(Severity::Note, path.display().to_string(), why);
             }
         }
     }

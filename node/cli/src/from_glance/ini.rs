@@ -10,12 +10,12 @@ const MAX_VALUE_BYTES: usize = 64 << 10;
 
 /// A line that cannot be parsed. The error does not quote the line, which may hold a secret.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}: {what}")]
-pub(super) struct Malformed {
+#[error("line {line}: {reason}")]
+pub(super) struct IniError {
     /// The line number, starting at 1.
     pub(super) line: usize,
     /// What is wrong with the line.
-    pub(super) what: &'static str,
+    pub(super) reason: &'static str,
 }
 
 /// One `name = value` with its continuation lines.
@@ -29,14 +29,14 @@ pub(super) struct Assignment<'a> {
 }
 
 /// Returns the assignments of a file, in order. `text` must not contain CRLF line endings.
-pub(super) fn parse(text: &str) -> Result<Vec<Assignment<'_>>, Malformed> {
+pub(super) fn parse(text: &str) -> Result<Vec<Assignment<'_>>, IniError> {
     let mut assignments: Vec<Assignment<'_>> = Vec::new();
     let mut group = None;
     let mut may_continue = false;
     for (index, line) in text.split(['\n', '\r']).enumerate() {
-        let error = |what| Malformed {
+        let error = |what| IniError {
             line: index + 1,
-            what,
+            reason: what,
         };
         let line = line.trim_end_matches(is_space);
         if line.is_empty() || line.starts_with(['#', ';']) {
@@ -71,7 +71,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Assignment<'_>>, Malformed> {
 }
 
 /// Normalizes a group name as oslo.config does for lookups.
-pub(super) fn folded(group: &str) -> String {
+pub(super) fn normalize_group(group: &str) -> String {
     match group {
         DEFAULT => DEFAULT.to_owned(),
         _ => group.to_lowercase(),

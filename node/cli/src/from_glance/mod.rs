@@ -23,18 +23,18 @@ mod types;
 
 use std::{path::PathBuf, process::ExitCode};
 
-use draft::{Draft, Said, option};
-use files::Files;
+use draft::{Draft, Severity, option_label};
+use files::FileLocator;
 use options::Options;
-use table::Fate;
+use table::Conversion;
 
 use crate::{
-    arguments::USAGE,
-    output::{fail, print, say},
+    arguments::EXIT_USAGE,
+    output::{fail, print, print_message},
 };
 
 /// The exit code when an omitted option changes the node's behaviour.
-const LOST: u8 = 3;
+const EXIT_LOST_OPTIONS: u8 = 3;
 
 const REMOVED: &str = "is no longer an option, and Glance ignores it too";
 
@@ -60,7 +60,7 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     let mut draft = Draft::default();
     let (mut options, files) = match files::read(&arguments.files, &mut draft) {
         Ok(read) => read,
-        Err(why) => return fail(USAGE, &why),
+        Err(why) => return fail(EXIT_USAGE, &why),
     };
     environment::apply(&mut options, std::env::vars_os(), &mut draft);
     convert(&mut options, &files, arguments, &mut draft);
@@ -68,19 +68,30 @@ pub fn run(arguments: &Arguments) -> ExitCode {
         Ok(text) => text,
         Err(cause) => return fail(1, &cause),
     };
-    say(&draft.said().join("\n"));
+    print_message(&draft.report_lines().join("\n"));
     let text = format!(
         "# Written by `glimpse config from-glance`. It may hold passwords: let no one but the node\n\
          # read it (chmod 0600).\n\n{text}"
     );
-    print(text.as_bytes(), if draft.has_lost() { LOST } else { 0 })
+    print(
+        text.as_bytes(),
+        if draft.has_lost() {
+            EXIT_LOST_OPTIONS
+        } else {
+            0
+        },
+    )
 }
 
-fn convert(options: &mut Options, files: &Files, arguments: &Arguments, draft: &mut Draft) {
+fn convert(options: &mut Options, files: &FileLocator, arguments: &Arguments, draft: &mut Draft) {
     let pipeline = paste::read(options, files, draft);
     stores::adopt_old_options(options, draft);
     let stores = stores::list(options).unwrap_or_else(|why| {
-        draft.say(Said::Lost, option(ini::DEFAULT, "enabled_backends"), why);
+        draft.report(
+            Severity::Lost,
+            option_label(ini::DEFAULT, "enabled_backends"),
+            why,
+        );
         Vec::new()
     });
     add_single_options(options, &stores, draft);
@@ -89,23 +100,25 @@ fn convert(options: &mut Options, files: &Files, arguments: &Arguments, draft: &
     database::add(options, arguments, draft);
     stores::add(options, &stores, files, draft);
     files.report_unused(draft);
-    draft.settle();
+    draft.remove_invalid_settings();
 }
 
 /// Converts or reports each option that does not depend on other options.
-fn add_single_options(options: &Options, stores: &[stores::Store], draft: &mut Draft) {
+fn add_single_options(options: &Options, stores: &[stores::GlanceStore], draft: &mut Draft) {
     let logins = account::sections(options);
     for (group, name) in options.all() {
-        let source = option(group, name);
-        let is_read_elsewhere = stores.iter().any(|store| store.reads(group, name))
+        let source = option_label(group, name);
+        let is_read_elsewhere = stores.iter().any(|store| store.uses_option(group, name))
             || account::is_login_option(name) && logins.iter().any(|login| login == group);
         let row = table::find(group, name).filter(|_| table::has_group(group));
-        let is_carried = row.is_some_and(|row| matches!(row.fate, Fate::Key(..) | Fate::Joint));
+        let is_carried = row.is_some_and(|row| {
+            matches!(row.conversion, Conversion::Key(..) | Conversion::Combined)
+        });
         if (is_read_elsewhere || is_carried)
             && let Some(cause) = options.reference_error(group, name)
         {
             let why = format!("{cause}; it is taken as written");
-            draft.say(Said::Lost, &source, why);
+            draft.report(Severity::Lost, &source, why);
         }
         if is_read_elsewhere {
             continue;
@@ -123,11 +136,17 @@ fn add_single_options(options: &Options, stores: &[stores::Store], draft: &mut D
 
 fn report_unknown(group: &str, name: &str, draft: &mut Draft) {
     let (said, why) = if group.starts_with("cors.") {
-        (Said::Lost, "all origins share the settings of [api.cors]")
+        (
+            Severity::Lost,
+            "all origins share the settings of [api.cors]",
+        )
     } else if store_table::find(name).is_some() {
-        (Said::Dropped, "no enabled store reads it in this group")
+        (Severity::Dropped, "no enabled store reads it in this group")
     } else {
-        (Said::Dropped, "is not an option of Glance in this group")
+        (
+            Severity::Dropped,
+            "is not an option of Glance in this group",
+        )
     };
-    draft.say(said, option(group, name), why);
+    draft.report(said, option_label(group, name), why);
 }

@@ -3,7 +3,7 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use super::{
-    ini::{self, Malformed, folded},
+    ini::{self, IniError, normalize_group},
     substitute, table,
 };
 
@@ -11,34 +11,34 @@ use super::{
 const MAX_ASSIGNMENTS: usize = 5000;
 
 #[derive(Debug, Default)]
-struct Entry {
+struct OptionValues {
     /// All assigned values, from lowest to highest priority.
     values: Vec<String>,
     /// Whether `$` is an ordinary character in the values.
     is_literal: bool,
 }
 
-/// Options by group and name. Group names are [`folded`], and options have their current names.
+/// Options by group and name. Group names are [`normalize_group`], and options have their current names.
 #[derive(Debug, Default)]
 pub(super) struct Options {
-    groups: BTreeMap<String, BTreeMap<String, Entry>>,
+    groups: BTreeMap<String, BTreeMap<String, OptionValues>>,
     assignments: usize,
 }
 
 impl Options {
     /// Adds the options of a file. They override those of earlier files, even if they use an option's old name. Within
     /// one file, the current name takes precedence.
-    pub(super) fn read(&mut self, text: &str) -> Result<(), Malformed> {
+    pub(super) fn read(&mut self, text: &str) -> Result<(), IniError> {
         let mut renamed = Vec::new();
         for assignment in ini::parse(text)? {
             self.assignments += 1;
             if self.assignments > MAX_ASSIGNMENTS {
-                return Err(Malformed {
+                return Err(IniError {
                     line: assignment.line,
-                    what: "the files set more than 5000 options",
+                    reason: "the files set more than 5000 options",
                 });
             }
-            let group = folded(assignment.group);
+            let group = normalize_group(assignment.group);
             let (age, group, name) = table::current_name(&group, assignment.name);
             renamed.push((age, group.to_owned(), name.to_owned(), assignment.value));
         }
@@ -49,18 +49,18 @@ impl Options {
         Ok(())
     }
 
-    fn entry(&mut self, group: &str, name: &str) -> &mut Entry {
-        let names = self.groups.entry(folded(group)).or_default();
+    fn entry(&mut self, group: &str, name: &str) -> &mut OptionValues {
+        let names = self.groups.entry(normalize_group(group)).or_default();
         names.entry(name.to_owned()).or_default()
     }
 
-    fn find(&self, group: &str, name: &str) -> Option<&Entry> {
-        self.groups.get(&folded(group))?.get(name)
+    fn find(&self, group: &str, name: &str) -> Option<&OptionValues> {
+        self.groups.get(&normalize_group(group))?.get(name)
     }
 
     /// Replaces an option with a value that may refer to other options.
     pub(super) fn set(&mut self, group: &str, name: &str, value: &str) {
-        *self.entry(group, name) = Entry {
+        *self.entry(group, name) = OptionValues {
             values: vec![value.to_owned()],
             is_literal: false,
         };
@@ -68,7 +68,7 @@ impl Options {
 
     /// Replaces an option with values in which `$` is an ordinary character.
     pub(super) fn set_literal(&mut self, group: &str, name: &str, values: Vec<String>) {
-        *self.entry(group, name) = Entry {
+        *self.entry(group, name) = OptionValues {
             values,
             is_literal: true,
         };
@@ -76,14 +76,14 @@ impl Options {
 
     /// Unsets an option.
     pub(super) fn remove(&mut self, group: &str, name: &str) {
-        if let Some(names) = self.groups.get_mut(&folded(group)) {
+        if let Some(names) = self.groups.get_mut(&normalize_group(group)) {
             names.remove(name);
         }
     }
 
     /// Moves an option to another group and name, replacing any existing value.
     pub(super) fn rename(&mut self, from: (&str, &str), to: (&str, &str)) {
-        let names = self.groups.get_mut(&folded(from.0));
+        let names = self.groups.get_mut(&normalize_group(from.0));
         if let Some(entry) = names.and_then(|names| names.remove(from.1)) {
             *self.entry(to.0, to.1) = entry;
         }
@@ -109,7 +109,11 @@ impl Options {
 
     /// Returns the names that are set in a group.
     pub(super) fn names(&self, group: &str) -> Vec<String> {
-        let names = self.groups.get(&folded(group)).into_iter().flatten();
+        let names = self
+            .groups
+            .get(&normalize_group(group))
+            .into_iter()
+            .flatten();
         names.map(|(name, _)| name.clone()).collect()
     }
 
@@ -158,13 +162,14 @@ impl Options {
             false => 1,
         };
         let mut values = entry.values.iter().rev().take(count);
-        values.find_map(|value| substitute::expand(self, &folded(group), value).err())
+        values.find_map(|value| substitute::expand(self, &normalize_group(group), value).err())
     }
 
     fn expand(&self, group: &str, value: &str, is_literal: bool) -> String {
         if is_literal {
             return value.to_owned();
         }
-        substitute::expand(self, &folded(group), value).unwrap_or_else(|_| value.to_owned())
+        substitute::expand(self, &normalize_group(group), value)
+            .unwrap_or_else(|_| value.to_owned())
     }
 }

@@ -6,10 +6,10 @@
 use std::{collections::BTreeSet, path::Path};
 
 use super::{
-    account::TOKENS,
+    account::AUTHTOKEN_GROUP,
     configparser::Sections,
-    draft::{Draft, Said, option},
-    files::{Files, file_name},
+    draft::{Draft, Severity, option_label},
+    files::{FileLocator, file_name},
     ini::DEFAULT,
     options::Options,
     table,
@@ -53,7 +53,7 @@ enum Role {
 
 /// Maps a substring of a factory's name, in lower case and without underscores, to its role.
 const ROLES: [(&str, Role); 15] = [
-    ("authtoken", Role::Configured(TOKENS)),
+    ("authtoken", Role::Configured(AUTHTOKEN_GROUP)),
     ("cors", Role::Configured("cors")),
     ("healthcheck", Role::Configured("healthcheck")),
     ("httpproxytowsgi", Role::Configured("oslo_middleware")),
@@ -81,7 +81,7 @@ pub(super) struct Pipeline {
 }
 
 /// Reads the paste file, if there is one, and applies its settings to `options`.
-pub(super) fn read(options: &mut Options, files: &Files, draft: &mut Draft) -> Pipeline {
+pub(super) fn read(options: &mut Options, files: &FileLocator, draft: &mut Draft) -> Pipeline {
     let flavor = options.get(GROUP, "flavor").unwrap_or_default();
     let name = options.non_empty(GROUP, "config_file");
     let wanted = name.as_deref().unwrap_or(FILE);
@@ -94,11 +94,11 @@ pub(super) fn read(options: &mut Options, files: &Files, draft: &mut Draft) -> P
     let mut give_up = |source: String, why: &str, draft: &mut Draft| {
         assumed.needs_tokens = true;
         let why = format!("{why}, so the pipeline is not carried and tokens are required");
-        draft.say(Said::Lost, source, why);
+        draft.report(Severity::Lost, source, why);
     };
     if let Some(path) = files.find(wanted).or_else(|| files.find(base_name)) {
         let found = Sections::read(&path).and_then(|file| {
-            let sections = walk(&file, &flavor, draft)?;
+            let sections = reachable_sections(&file, &flavor, draft)?;
             Ok((file, sections))
         });
         match found {
@@ -107,19 +107,23 @@ pub(super) fn read(options: &mut Options, files: &Files, draft: &mut Draft) -> P
         }
     } else if !FLAVORS.contains(&flavor.as_str()) {
         let why = "no paste file was found for this flavor";
-        give_up(option(GROUP, "flavor"), why, draft);
+        give_up(option_label(GROUP, "flavor"), why, draft);
     } else if base_name != FILE {
         let why = "the file was not found";
-        give_up(option(GROUP, "config_file"), why, draft);
+        give_up(option_label(GROUP, "config_file"), why, draft);
     } else if name.is_some() {
         let why = "the file was not found, so the pipeline that Glance ships is assumed";
-        draft.say(Said::Note, option(GROUP, "config_file"), why);
+        draft.report(Severity::Note, option_label(GROUP, "config_file"), why);
     }
     assumed
 }
 
 /// Returns the sections of the filters and applications that requests can reach. Each section is visited once.
-fn walk(file: &Sections, flavor: &str, draft: &mut Draft) -> Result<Vec<String>, String> {
+fn reachable_sections(
+    file: &Sections,
+    flavor: &str,
+    draft: &mut Draft,
+) -> Result<Vec<String>, String> {
     const APP: &[&str] = &["app", "composite", "pipeline"];
     const FILTER: &[&str] = &["filter"];
     let (root, flavor) = match flavor {
@@ -159,7 +163,7 @@ fn walk(file: &Sections, flavor: &str, draft: &mut Draft) -> Result<Vec<String>,
                 pending.extend(file.get(&section, path).map(|name| (APP, name)));
                 if !matches!(path, "/" | "/v1" | "/v2" | "/healthcheck") {
                     let why = "the node does not serve this path";
-                    draft.say(Said::Lost, option(&section, path), why);
+                    draft.report(Severity::Lost, option_label(&section, path), why);
                 }
             }
         } else {
@@ -208,7 +212,7 @@ fn apply(
             Some(Role::NoTokens | Role::CacheManagement | Role::BuiltIn) => {}
             None => {
                 let why = "the node cannot run this part of the pipeline, and requires tokens";
-                draft.say(Said::Lost, format!("[{section}]"), why);
+                draft.report(Severity::Lost, format!("[{section}]"), why);
             }
         }
         roles.push(role);
@@ -219,14 +223,14 @@ fn apply(
             for name in options.names(group) {
                 options.remove(group, &name);
                 let why = "no middleware of the pipeline reads it";
-                draft.say(Said::Dropped, option(group, &name), why);
+                draft.report(Severity::Dropped, option_label(group, &name), why);
             }
         }
     }
-    let checks_tokens = has(Role::Configured(TOKENS));
+    let checks_tokens = has(Role::Configured(AUTHTOKEN_GROUP));
     if !checks_tokens && !has(Role::NoTokens) {
         let why = "the pipeline has neither authtoken nor unauthenticated-context, so tokens are required";
-        draft.say(Said::Lost, option(GROUP, "flavor"), why);
+        draft.report(Severity::Lost, option_label(GROUP, "flavor"), why);
     }
     Pipeline {
         needs_tokens: checks_tokens || !has(Role::NoTokens) || roles.contains(&None),
@@ -253,13 +257,13 @@ fn copy_settings(
         let value = file.get(section, key).unwrap_or_default();
         if key == "oslo_config_file" || key.contains(' ') || value.contains("%(") {
             let why = "oslo_config_file, set, get and nested or unknown %(name)s are not supported";
-            draft.say(Said::Lost, option(section, key), why);
+            draft.report(Severity::Lost, option_label(section, key), why);
             continue;
         }
         let (_, group, name) = table::current_name(group, key);
         if options.get(group, name).is_some_and(|old| old != value) {
             let why = format!("[{section}] of the paste file overrides it");
-            draft.say(Said::Note, option(group, name), why);
+            draft.report(Severity::Note, option_label(group, name), why);
         }
         options.set_literal(group, name, vec![value]);
     }

@@ -4,27 +4,27 @@
 use super::{
     converters::{boolean, integer, interface, list, mebibytes, mode, seconds_or_never, text},
     table::{
-        Fate::{self, Dropped, Joint, Key, Lost},
-        Row, row,
+        Conversion::{self, Combined, Dropped, Key, Lost},
+        OptionRow, row,
     },
 };
 
-const LISTED: Fate = Lost("stores of this type are not known");
-const PARTS: Fate = Dropped("whatever is larger than stores.part_size goes in parts");
-const CHECKSUMS: Fate = Dropped("every part is sent with its checksum (stores.checksums)");
-const PROJECT: Fate = Dropped("user or application credential say which project it is");
+const LISTED: Conversion = Lost("stores of this type are not known");
+const PARTS: Conversion = Dropped("whatever is larger than stores.part_size goes in parts");
+const CHECKSUMS: Conversion = Dropped("every part is sent with its checksum (stores.checksums)");
+const PROJECT: Conversion = Dropped("user or application credential say which project it is");
 
 /// Returns the row for a store option, whatever the store type.
-pub(super) fn find(name: &str) -> Option<&'static Row> {
+pub(super) fn find(name: &str) -> Option<&'static OptionRow> {
     TABLE.iter().find(|row| row.matches(name))
 }
 
 /// The rows for all per-store options.
 // Keep each option on one line.
 #[rustfmt::skip]
-pub(super) const TABLE: &[Row] = &[
-    row("file", "filesystem_store_datadir", "", Joint),
-    row("file", "filesystem_store_datadirs", "", Joint),
+pub(super) const TABLE: &[OptionRow] = &[
+    row("file", "filesystem_store_datadir", "", Combined),
+    row("file", "filesystem_store_datadirs", "", Combined),
     row("file", "filesystem_store_metadata_file", "", Key("metadata_file", text)),
     row("file", "filesystem_store_file_perm", "0", Key("file_mode", mode)),
     row("file", "filesystem_store_chunk_size", "65536", Dropped("files are read and written by MiB")),
@@ -34,14 +34,14 @@ pub(super) const TABLE: &[Row] = &[
     row("file", "filesystem_store_threadpool_threshold", "75", Dropped("metrics tell")),
     row("http", "https_ca_certificates_file", "", Key("https_ca_certificates_file", text)),
     row("http", "https_insecure", "", Key("https_insecure", boolean)),
-    row("http", "http_proxy_information", "", Joint),
+    row("http", "http_proxy_information", "", Combined),
     row("rbd", "rbd_store_pool", "", Key("rbd.pool", text)),
     row("rbd", "rbd_store_user", "", Key("rbd.user", text)),
     row("rbd", "rbd_store_ceph_conf", "", Key("rbd.ceph_conf", text)),
     row("rbd", "rbd_store_chunk_size", "8", Key("part_size", mebibytes)),
     row("rbd", "rados_connect_timeout", "-1", Key("timeout", seconds_or_never)),
     row("rbd", "rbd_thin_provisioning", "false", Key("thin_provisioning", boolean)),
-    row("s3", "s3_store_host", "", Joint),
+    row("s3", "s3_store_host", "", Combined),
     row("s3", "s3_store_access_key", "", Key("s3.access_key", text)),
     row("s3", "s3_store_secret_key", "", Key("s3.secret_key", text)),
     row("s3", "s3_store_bucket", "", Key("s3.bucket", text)),
@@ -55,8 +55,8 @@ pub(super) const TABLE: &[Row] = &[
     row("s3", "s3_store_enable_data_integrity_protection", "false", CHECKSUMS),
     row("s3", "s3_store_request_checksum_calculation", "when_required", CHECKSUMS),
     row("s3", "s3_store_response_checksum_validation", "when_required", Dropped("all that is read is verified by the node's own hashes")),
-    row("swift", "default_swift_reference", "ref1", Joint),
-    row("swift", "swift_store_config_file", "", Joint),
+    row("swift", "default_swift_reference", "ref1", Combined),
+    row("swift", "swift_store_config_file", "", Combined),
     row("swift", "swift_store_container", "glance", Key("swift.container", text)),
     row("swift", "swift_store_large_object_size", "5120", PARTS),
     row("swift", "swift_store_large_object_chunk_size", "200", Dropped("segments are held in memory here, and have stores.part_size")),
@@ -76,14 +76,14 @@ pub(super) const TABLE: &[Row] = &[
     row("swift", "swift_store_use_trusts", "true", Key("swift.use_trusts", boolean)),
     row("swift", "swift_buffer_on_upload", "false", Dropped("uploads are not buffered in files")),
     row("swift", "swift_upload_buffer_dir", "", Dropped("uploads are not buffered in files")),
-    row("swift", "swift_store_auth_version", "3", Joint),
-    row("swift", "swift_store_auth_address", "", Joint),
-    row("swift", "swift_store_user", "", Joint),
-    row("swift", "swift_store_key", "", Joint),
+    row("swift", "swift_store_auth_version", "3", Combined),
+    row("swift", "swift_store_auth_address", "", Combined),
+    row("swift", "swift_store_user", "", Combined),
+    row("swift", "swift_store_key", "", Combined),
     row("swift", "swift_store_project_name", "", PROJECT),
     row("swift", "swift_store_project_id", "", PROJECT),
-    row("swift", "swift_store_application_credential_id", "", Joint),
-    row("swift", "swift_store_application_credential_secret", "", Joint),
+    row("swift", "swift_store_application_credential_id", "", Combined),
+    row("swift", "swift_store_application_credential_secret", "", Combined),
     row("cinder", "cinder_*", "", LISTED),
     row("cinder", "rootwrap_config", "", LISTED),
     row("vmware", "vmware_*", "", LISTED),

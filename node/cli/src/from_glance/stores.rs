@@ -7,12 +7,12 @@ use toml::Value;
 
 use super::{
     converters::with_scheme,
-    draft::{Draft, Said, option},
-    files::Files,
+    draft::{Draft, Severity, option_label},
+    files::FileLocator,
     ini::{self, DEFAULT},
     options::Options,
     store_table, swift,
-    table::{self, Row},
+    table::{self, OptionRow},
     types,
 };
 
@@ -23,10 +23,10 @@ pub(super) const DATADIR: &str = "/var/lib/glance/images";
 const MARKER: &str = ".glimpse-store";
 
 /// The option group for general store settings.
-pub(super) const SHARED: &str = "glance_store";
+pub(super) const STORE_GROUP: &str = "glance_store";
 
 /// The option group that supplies defaults for all of `enabled_backends`.
-const INHERITED: &str = "backend_defaults";
+const BACKEND_DEFAULTS_GROUP: &str = "backend_defaults";
 
 /// The store types that Glimpse supports.
 const TYPES: [&str; 5] = ["file", "http", "rbd", "s3", "swift"];
@@ -34,7 +34,7 @@ const TYPES: [&str; 5] = ["file", "http", "rbd", "s3", "swift"];
 const MAX_STORES: usize = 256;
 
 /// A store in Glance's configuration.
-pub(super) struct Store {
+pub(super) struct GlanceStore {
     name: String,
     kind: String,
     /// The group that holds the store's options.
@@ -42,39 +42,41 @@ pub(super) struct Store {
     is_default: bool,
 }
 
-impl Store {
+impl GlanceStore {
     fn is_backend(&self) -> bool {
-        self.group != SHARED
+        self.group != STORE_GROUP
     }
 
-    fn row(&self, name: &str) -> Option<&'static Row> {
+    fn row(&self, name: &str) -> Option<&'static OptionRow> {
         let row = store_table::find(name);
         row.filter(|row| row.group == self.kind || row.group == "store")
     }
 
     /// Whether this store reads an option.
-    pub(super) fn reads(&self, group: &str, name: &str) -> bool {
+    pub(super) fn uses_option(&self, group: &str, name: &str) -> bool {
         match group {
-            INHERITED => self.is_backend() && table::find(&self.kind, name).is_some(),
+            BACKEND_DEFAULTS_GROUP => self.is_backend() && table::find(&self.kind, name).is_some(),
             _ => group == self.group && self.row(name).is_some(),
         }
     }
 }
 
 /// Returns the stores of `enabled_backends`, or else those of `[glance_store] stores` and `default_store`.
-pub(super) fn list(options: &Options) -> Result<Vec<Store>, &'static str> {
+pub(super) fn list(options: &Options) -> Result<Vec<GlanceStore>, &'static str> {
     let backends = options.get(DEFAULT, "enabled_backends");
     let mut pairs = types::dictionary(&backends.unwrap_or_default())?;
     let has_backends = !pairs.is_empty();
-    let mut default = options.get(SHARED, "default_backend").unwrap_or_default();
+    let mut default = options
+        .get(STORE_GROUP, "default_backend")
+        .unwrap_or_default();
     if !has_backends {
-        let named = options.non_empty(SHARED, "default_store");
-        default = kind_of(named.as_deref().unwrap_or("file")).to_owned();
-        let kinds = options.get(SHARED, "stores");
+        let named = options.non_empty(STORE_GROUP, "default_store");
+        default = store_type(named.as_deref().unwrap_or("file")).to_owned();
+        let kinds = options.get(STORE_GROUP, "stores");
         // Old releases loaded the default store even if `stores` did not list it.
         let kinds = types::list(kinds.as_deref().unwrap_or("file,http"));
         for kind in kinds.iter().chain(&named) {
-            let pair = (kind_of(kind).to_owned(), kind_of(kind).to_owned());
+            let pair = (store_type(kind).to_owned(), store_type(kind).to_owned());
             if pairs.len() <= MAX_STORES && !pairs.contains(&pair) {
                 pairs.push(pair);
             }
@@ -83,9 +85,9 @@ pub(super) fn list(options: &Options) -> Result<Vec<Store>, &'static str> {
     if pairs.len() > MAX_STORES {
         return Err("there are more than 256 stores");
     }
-    let stores = pairs.into_iter().map(|(name, kind)| Store {
-        group: ini::folded(if has_backends { &name } else { SHARED }),
-        kind: kind_of(&kind).to_owned(),
+    let stores = pairs.into_iter().map(|(name, kind)| GlanceStore {
+        group: ini::normalize_group(if has_backends { &name } else { STORE_GROUP }),
+        kind: store_type(&kind).to_owned(),
         is_default: name == default,
         name,
     });
@@ -93,7 +95,7 @@ pub(super) fn list(options: &Options) -> Result<Vec<Store>, &'static str> {
 }
 
 /// Returns the store type for a URL scheme or a class name such as `glance.store.rbd.Store`.
-fn kind_of(name: &str) -> &str {
+fn store_type(name: &str) -> &str {
     let module = name.strip_suffix(".Store");
     match module
         .and_then(|path| path.rsplit('.').next())
@@ -114,7 +116,7 @@ pub(super) fn adopt_old_options(options: &mut Options, draft: &mut Draft) {
     if options.non_empty(DEFAULT, "enabled_backends").is_some() {
         return;
     }
-    let is_modern = !options.names(SHARED).is_empty();
+    let is_modern = !options.names(STORE_GROUP).is_empty();
     for old in options.names(DEFAULT) {
         let name = match old.as_str() {
             "known_stores" => "stores",
@@ -126,49 +128,56 @@ pub(super) fn adopt_old_options(options: &mut Options, draft: &mut Draft) {
             options.remove(DEFAULT, &old);
             let why =
                 "Glance 33 ignores it in this group; move it to [glance_store] if it should apply";
-            draft.say(Said::Lost, option(DEFAULT, &old), why);
-        } else if !options.has(SHARED, name) {
-            options.rename((DEFAULT, &old), (SHARED, name));
+            draft.report(Severity::Lost, option_label(DEFAULT, &old), why);
+        } else if !options.has(STORE_GROUP, name) {
+            options.rename((DEFAULT, &old), (STORE_GROUP, name));
             let why = "is read as in old releases of Glance; Glance 33 ignores it in this group";
-            draft.say(Said::Note, option(DEFAULT, &old), why);
+            draft.report(Severity::Note, option_label(DEFAULT, &old), why);
         }
     }
 }
 
 /// Adds the stores to the draft.
-pub(super) fn add(options: &mut Options, stores: &[Store], files: &Files, draft: &mut Draft) {
+pub(super) fn add(
+    options: &mut Options,
+    stores: &[GlanceStore],
+    files: &FileLocator,
+    draft: &mut Draft,
+) {
     let mut accounts = swift::Accounts::default();
     for store in stores {
         let source = match store.is_backend() {
-            true => option(DEFAULT, "enabled_backends"),
-            false if store.is_default => option(SHARED, "default_store"),
-            false => option(SHARED, "stores"),
+            true => option_label(DEFAULT, "enabled_backends"),
+            false if store.is_default => option_label(STORE_GROUP, "default_store"),
+            false => option_label(STORE_GROUP, "stores"),
         };
         if !TYPES.contains(&store.kind.as_str()) {
             let why = format!(
                 "stores of type {:?} are not supported ({source})",
                 store.kind
             );
-            draft.say(Said::Lost, format!("[{}]", store.group), why);
+            draft.report(Severity::Lost, format!("[{}]", store.group), why);
             continue;
         }
-        options.inherit(&store.group, INHERITED, |name| store.reads(INHERITED, name));
+        options.inherit(&store.group, BACKEND_DEFAULTS_GROUP, |name| {
+            store.uses_option(BACKEND_DEFAULTS_GROUP, name)
+        });
         draft.add_store(&store.group);
-        draft.set_of_store("name", store.name.clone(), &source);
-        draft.set_of_store("type", store.kind.clone(), &source);
+        draft.set_store_key("name", store.name.clone(), &source);
+        draft.set_store_key("type", store.kind.clone(), &source);
         if store.is_default {
-            draft.set_of_store("default", true, "[glance_store] default_backend");
+            draft.set_store_key("default", true, "[glance_store] default_backend");
         }
         match store.kind.as_str() {
             "file" => add_directories(options, &store.group, draft),
-            "http" => add_ways(options, &store.group, draft),
+            "http" => add_http_settings(options, &store.group, draft),
             "s3" => add_host(options, &store.group, draft),
             "swift" => accounts.add(options, files, &store.group, draft),
             _ => {}
         }
         add_options(options, store, draft);
     }
-    accounts.tell_of_unused(draft);
+    accounts.report_unused(draft);
 }
 
 /// Converts `s3_store_host`. An AWS host name also implies the region; an explicit region option is applied later and
@@ -180,9 +189,9 @@ fn add_host(options: &Options, group: &str, draft: &mut Draft) {
     };
     let endpoint = with_scheme("http", &host);
     if let Some(region) = region_of(&endpoint) {
-        draft.set_of_store("s3.region", region, &option(group, name));
+        draft.set_store_key("s3.region", region, &option_label(group, name));
     }
-    draft.set_of_store("s3.endpoint", endpoint, &option(group, name));
+    draft.set_store_key("s3.endpoint", endpoint, &option_label(group, name));
 }
 
 fn region_of(endpoint: &str) -> Option<&str> {
@@ -212,27 +221,27 @@ fn add_directories(options: &Options, group: &str, draft: &mut Draft) {
         })
         .collect();
     if !several.is_empty() {
-        return draft.set_of_store("directories", several, &option(group, name));
+        return draft.set_store_key("directories", several, &option_label(group, name));
     }
     let name = "filesystem_store_datadir";
     let path = options.get(group, name);
     let path = path.unwrap_or_else(|| DATADIR.to_owned());
     note_files(Path::new(&path), group, draft);
-    draft.set_of_store("path", path, &option(group, name));
+    draft.set_store_key("path", path, &option_label(group, name));
 }
 
 /// Converts an HTTP store's proxy settings, and notes the different default for certificate verification.
-fn add_ways(options: &Options, group: &str, draft: &mut Draft) {
+fn add_http_settings(options: &Options, group: &str, draft: &mut Draft) {
     // Glance accepts any certificate by default.
     let name = "https_insecure";
     if options.get(group, name).is_none() {
         let why = "certificates of other servers are verified, unless this is set";
-        draft.say(Said::Note, option(group, name), why);
+        draft.report(Severity::Note, option_label(group, name), why);
     }
     let name = "http_proxy_information";
     let proxies = match types::dictionary(&options.get(group, name).unwrap_or_default()) {
         Ok(proxies) => proxies,
-        Err(why) => return draft.say(Said::Lost, option(group, name), why),
+        Err(why) => return draft.report(Severity::Lost, option_label(group, name), why),
     };
     for (scheme, proxy) in proxies {
         match scheme.as_str() {
@@ -240,12 +249,12 @@ fn add_ways(options: &Options, group: &str, draft: &mut Draft) {
                 draft.set(
                     &format!("outbound.{scheme}_proxy"),
                     with_scheme("http", &proxy),
-                    &option(group, name),
+                    &option_label(group, name),
                 );
             }
-            _ => draft.say(
-                Said::Lost,
-                option(group, name),
+            _ => draft.report(
+                Severity::Lost,
+                option_label(group, name),
                 "only http and https are fetched through proxies",
             ),
         }
@@ -260,17 +269,17 @@ fn note_files(path: &Path, group: &str, draft: &mut Draft) {
             "there are files in the directory of this store; an empty file {MARKER} in it lets the \
              node take it with them"
         );
-        draft.say(Said::Note, format!("[{group}]"), why);
+        draft.report(Severity::Note, format!("[{group}]"), why);
     }
 }
 
-fn add_options(options: &Options, store: &Store, draft: &mut Draft) {
+fn add_options(options: &Options, store: &GlanceStore, draft: &mut Draft) {
     for name in options.names(&store.group) {
-        let source = option(&store.group, &name);
+        let source = option_label(&store.group, &name);
         if let (Some(row), Some(value)) = (store.row(&name), options.get(&store.group, &name))
             && let Some((key, value)) = row.apply(&value, &source, draft)
         {
-            draft.set_of_store(key, value, &source);
+            draft.set_store_key(key, value, &source);
         }
     }
 }

@@ -4,11 +4,11 @@
 //! to its default. `$$` and `\$` stand for a dollar sign.
 
 use super::{
-    account::TOKENS,
+    account::AUTHTOKEN_GROUP,
     ini::DEFAULT,
     options::Options,
     store_table, stores,
-    table::{self, Fate, Row},
+    table::{self, Conversion, OptionRow},
     types,
 };
 
@@ -98,7 +98,7 @@ impl Expansion<'_> {
         if is_collection(row) {
             return Err(Error::Collection);
         }
-        let default = default_of(row);
+        let default = default_value(row);
         let unset = default.filter(|_| table::has_group(group));
         let raw = options.raw(group, name).or(unset.map(|text| (text, true)));
         let (raw, is_literal) = raw.ok_or(Error::UnknownDefault)?;
@@ -131,19 +131,19 @@ fn split_reference(text: &str) -> Option<(&str, &str)> {
 }
 
 /// Returns the row of an option that Glance defines in this group. Wildcard rows and removed options count only if they are set.
-fn definition(options: &Options, group: &str, name: &str) -> Option<&'static Row> {
+fn definition(options: &Options, group: &str, name: &str) -> Option<&'static OptionRow> {
     let row = match group {
-        stores::SHARED => table::find(group, name).or_else(|| store_table::find(name)),
+        stores::STORE_GROUP => table::find(group, name).or_else(|| store_table::find(name)),
         _ if table::has_group(group) => table::find(group, name),
         // The group has an operator-chosen name, so it describes a store or is an `auth_section`.
-        _ => store_table::find(name).or_else(|| table::find(TOKENS, name)),
+        _ => store_table::find(name).or_else(|| table::find(AUTHTOKEN_GROUP, name)),
     }?;
-    let is_current = row.name == name && !matches!(row.fate, Fate::Removed);
+    let is_current = row.name == name && !matches!(row.conversion, Conversion::Removed);
     (is_current || options.has(group, name)).then_some(row)
 }
 
-fn is_collection(row: &Row) -> bool {
-    if let Fate::Key(_, write) = row.fate {
+fn is_collection(row: &OptionRow) -> bool {
+    if let Conversion::Key(_, write) = row.conversion {
         let gives_array = |empty: &str| write(empty).is_ok_and(|value| value.is_array());
         return gives_array("") || gives_array("[]");
     }
@@ -152,14 +152,14 @@ fn is_collection(row: &Row) -> bool {
 
 /// Returns Glance's default for an option, if known. The table omits the default of options that are always converted
 /// or always dropped.
-fn default_of(row: &Row) -> Option<&'static str> {
+fn default_value(row: &OptionRow) -> Option<&'static str> {
     match (row.name, row.default) {
         ("filesystem_store_datadir", "") => Some(stores::DATADIR),
         ("https_insecure", _) => Some("true"),
         ("rbd_store_pool", _) => Some("images"),
         ("remote_ssl_verify_server_crt", _) => Some("false"),
         ("remote_timeout", _) => None,
-        (_, "") if !matches!(row.fate, Fate::Key(..) | Fate::Joint) => None,
+        (_, "") if !matches!(row.conversion, Conversion::Key(..) | Conversion::Combined) => None,
         (_, default) => Some(default),
     }
 }

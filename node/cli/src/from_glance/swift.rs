@@ -6,8 +6,8 @@ use std::{collections::BTreeSet, path::PathBuf};
 use super::{
     configparser::Sections,
     converters::with_scheme,
-    draft::{Draft, Said, option},
-    files::Files,
+    draft::{Draft, Severity, option_label},
+    files::FileLocator,
     options::Options,
     types,
 };
@@ -25,23 +25,33 @@ pub(super) struct Accounts {
 
 impl Accounts {
     /// Adds the account that `group` names to the draft's most recent store.
-    pub(super) fn add(&mut self, options: &Options, files: &Files, group: &str, draft: &mut Draft) {
+    pub(super) fn add(
+        &mut self,
+        options: &Options,
+        files: &FileLocator,
+        group: &str,
+        draft: &mut Draft,
+    ) {
         let reference = options.non_empty(group, REFERENCE).unwrap_or("ref1".into());
-        draft.set_of_store("swift.reference", &*reference, &option(group, REFERENCE));
+        draft.set_store_key(
+            "swift.reference",
+            &*reference,
+            &option_label(group, REFERENCE),
+        );
         let single = |name: &str| options.non_empty(group, &format!("swift_store_{name}"));
         let Some(file) = options.non_empty(group, FILE) else {
             return add_login(single, group, draft);
         };
         let references = match self.read(files, &file, &reference) {
             Ok(references) => references,
-            Err(why) => return draft.say(Said::Lost, option(group, FILE), why),
+            Err(why) => return draft.report(Severity::Lost, option_label(group, FILE), why),
         };
         let singles = ["auth_address", "user", "key"]
             .into_iter()
             .chain(APPLICATION);
         for name in singles.filter(|name| single(name).is_some()) {
-            let option = option(group, &format!("swift_store_{name}"));
-            draft.say(Said::Dropped, option, format!("{FILE} has the account"));
+            let option = option_label(group, &format!("swift_store_{name}"));
+            draft.report(Severity::Dropped, option, format!("{FILE} has the account"));
         }
         let said = |name: &str| match references.get(&reference, name) {
             Some(value) if !value.is_empty() => {
@@ -53,7 +63,12 @@ impl Accounts {
     }
 
     /// Reads a references file, and fails if it does not define `reference`.
-    fn read(&mut self, files: &Files, file: &str, reference: &str) -> Result<Sections, String> {
+    fn read(
+        &mut self,
+        files: &FileLocator,
+        file: &str,
+        reference: &str,
+    ) -> Result<Sections, String> {
         let path = files
             .find(file)
             .ok_or("its file is not found; name a copy of it among the files")?;
@@ -71,10 +86,10 @@ impl Accounts {
 
     /// Reports references that no store uses. Glance can read images from every account in the file, but a Glimpse
     /// store has only one account.
-    pub(super) fn tell_of_unused(&self, draft: &mut Draft) {
+    pub(super) fn report_unused(&self, draft: &mut Draft) {
         for (_, name) in self.found.difference(&self.used) {
             let why = "no store has this account; images in it need one of their own";
-            draft.say(Said::Lost, format!("[{name}] of {FILE}"), why);
+            draft.report(Severity::Lost, format!("[{name}] of {FILE}"), why);
         }
     }
 }
@@ -82,7 +97,7 @@ impl Accounts {
 /// Adds an account's credentials to the draft's most recent store. `said` looks up a value by its key in the references
 /// file.
 fn add_login(said: impl Fn(&str) -> Option<String>, group: &str, draft: &mut Draft) {
-    let source = option(group, REFERENCE);
+    let source = option_label(group, REFERENCE);
     let address = said("auth_address").unwrap_or_default();
     // Current Glance supports only version 3, so a file may have a stale version next to a `/v3` address.
     if let Some(version) = said("auth_version")
@@ -90,16 +105,16 @@ fn add_login(said: impl Fn(&str) -> Option<String>, group: &str, draft: &mut Dra
     {
         let version = version.trim_start_matches('v').trim_end_matches(".0");
         // A non-numeric version becomes 0, which validation rejects like any other unknown version.
-        draft.set_of_store(
+        draft.set_store_key(
             "swift.auth_version",
             version.parse().unwrap_or(0_u8),
             &source,
         );
     }
-    draft.set_of_store("swift.auth_url", with_scheme("https", &address), &source);
+    draft.set_store_key("swift.auth_url", with_scheme("https", &address), &source);
     let mut carry = |name: &str, key: &str| {
         let value = said(name)?;
-        draft.set_of_store(&format!("swift.{key}"), value, &source);
+        draft.set_store_key(&format!("swift.{key}"), value, &source);
         Some(())
     };
     let [who, secret] = match APPLICATION.map(&said) {

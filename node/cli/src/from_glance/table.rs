@@ -4,20 +4,20 @@ use toml::Value;
 
 use super::{
     converters::{
-        Write, assignments, boolean, bracketed, bytes, hours, integer, list, opposite, ports,
-        quota, seconds, storage_quota, text,
+        ValueConverter, assignments, boolean, bracketed, bytes, hours, integer, list,
+        negated_boolean, ports, quota, seconds, storage_quota, text,
     },
-    draft::{Draft, Said},
+    draft::{Draft, Severity},
     store_table, types,
 };
 
 /// How a Glance option is converted.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Fate {
+pub(super) enum Conversion {
     /// The option sets this Glimpse key, using this value converter.
-    Key(&'static str, Write),
+    Key(&'static str, ValueConverter),
     /// Another module converts the option, together with related ones.
-    Joint,
+    Combined,
     /// The option has been removed from Glance.
     Removed,
     /// The option is left out for the given reason, with no effect visible to clients.
@@ -28,7 +28,7 @@ pub(super) enum Fate {
 
 /// A Glance option and its conversion.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Row {
+pub(super) struct OptionRow {
     /// The option's group or, for a per-store option, the store type.
     pub(super) group: &'static str,
     /// The option's name. A trailing `*` matches any suffix.
@@ -36,10 +36,10 @@ pub(super) struct Row {
     /// The default value. An option that is set to its default needs no conversion.
     pub(super) default: &'static str,
     /// How the option is converted.
-    pub(super) fate: Fate,
+    pub(super) conversion: Conversion,
 }
 
-impl Row {
+impl OptionRow {
     /// Whether this row is for the option `name`.
     pub(super) fn matches(&self, name: &str) -> bool {
         match self.name.strip_suffix('*') {
@@ -59,14 +59,14 @@ impl Row {
         let is_boolean = matches!(self.default, "true" | "false");
         let is_default = value == self.default
             || is_boolean && types::boolean(value) == types::boolean(self.default);
-        match self.fate {
-            Joint if is_boolean => {
+        match self.conversion {
+            Combined if is_boolean => {
                 if let Err(why) = boolean(value) {
-                    draft.say(Said::Lost, source, why);
+                    draft.report(Severity::Lost, source, why);
                 }
             }
-            Joint => {}
-            Removed => draft.say(Said::Dropped, source, super::REMOVED),
+            Combined => {}
+            Removed => draft.report(Severity::Dropped, source, super::REMOVED),
             Key(..) | Dropped(_) | Lost(_) if is_default => {}
             Key(key, write) => match write(value) {
                 Ok(value) if write(self.default).is_ok_and(|default| default == value) => {}
@@ -78,13 +78,13 @@ impl Row {
                         true => format!("{why}; it is carried as if it had them"),
                         false => why,
                     };
-                    draft.say(Said::Lost, source, why);
+                    draft.report(Severity::Lost, source, why);
                     return list.ok().map(|list| (key, list));
                 }
-                Err(why) => draft.say(Said::Lost, source, why),
+                Err(why) => draft.report(Severity::Lost, source, why),
             },
-            Dropped(why) => draft.say(Said::Dropped, source, why),
-            Lost(why) => draft.say(Said::Lost, source, why),
+            Dropped(why) => draft.report(Severity::Dropped, source, why),
+            Lost(why) => draft.report(Severity::Lost, source, why),
         }
         None
     }
@@ -95,29 +95,29 @@ pub(super) const REPEATABLE: [&str; 3] = ["driver", "filesystem_store_datadirs",
 
 /// A placeholder default for lists whose real default is not empty. It matches no real value, so an explicitly empty
 /// list is converted too.
-const MANY: &str = "\0";
+const NON_EMPTY_DEFAULT: &str = "\0";
 
 pub(super) const fn row(
     group: &'static str,
     name: &'static str,
     default: &'static str,
-    fate: Fate,
-) -> Row {
-    Row {
+    fate: Conversion,
+) -> OptionRow {
+    OptionRow {
         group,
         name,
         default,
-        fate,
+        conversion: fate,
     }
 }
 
 /// Iterates over all rows, including those for per-store options.
-pub(super) fn all() -> impl Iterator<Item = &'static Row> {
+pub(super) fn all() -> impl Iterator<Item = &'static OptionRow> {
     TABLE.iter().chain(store_table::TABLE)
 }
 
 /// Returns the row for an option, preferring an exact match to a wildcard.
-pub(super) fn find(group: &str, name: &str) -> Option<&'static Row> {
+pub(super) fn find(group: &str, name: &str) -> Option<&'static OptionRow> {
     let of_group = || all().filter(|row| row.group == group);
     let exact = of_group().find(|row| row.name == name);
     exact.or_else(|| of_group().find(|row| row.matches(name)))
@@ -143,11 +143,11 @@ pub(super) fn current_name<'a>(group: &'a str, name: &'a str) -> (usize, &'a str
 }
 
 /// The group and name of an option.
-type Name = (&'static str, &'static str);
+type OptionName = (&'static str, &'static str);
 
 /// Pairs of deprecated and current option names. `*` stands for any group that holds a Keystone account.
 #[rustfmt::skip]
-const RENAMED: &[(Name, Name)] = &[
+const RENAMED: &[(OptionName, OptionName)] = &[
     (("DEFAULT", "container_formats"), ("image_format", "container_formats")),
     (("DEFAULT", "disk_formats"), ("image_format", "disk_formats")),
     (("DEFAULT", "task_time_to_live"), ("task", "task_time_to_live")),
@@ -170,24 +170,27 @@ const RENAMED: &[(Name, Name)] = &[
     (("image_import_opts", "image_import_plugin"), ("image_import_opts", "image_import_plugins")),
 ];
 
-const LOG: Fate = Fate::Dropped("the log goes to standard error; what runs the node keeps it");
-const SCRUB: Fate = Fate::Dropped("data of deleted images is removed by [workers.reaper]");
-const TOKENS: Fate = Fate::Dropped("tokens are remembered in the process itself");
-const POOL: Fate = Fate::Dropped("the cache is a pool of chunks with a hard bound");
-const NO_NOTE: Fate = Fate::Dropped("nothing is sent");
-const DATABASE: Fate = Fate::Dropped("the node has its own settings in [registry]");
-const KEYS: Fate = Fate::Dropped("keys are not made here");
-const CATALOG: Fate = Fate::Dropped("the catalog is asked for at auth.keystone.auth_url");
+const LOG: Conversion =
+    Conversion::Dropped("the log goes to standard error; what runs the node keeps it");
+const SCRUB: Conversion =
+    Conversion::Dropped("data of deleted images is removed by [workers.reaper]");
+const TOKENS: Conversion = Conversion::Dropped("tokens are remembered in the process itself");
+const POOL: Conversion = Conversion::Dropped("the cache is a pool of chunks with a hard bound");
+const NO_NOTE: Conversion = Conversion::Dropped("nothing is sent");
+const DATABASE: Conversion = Conversion::Dropped("the node has its own settings in [registry]");
+const KEYS: Conversion = Conversion::Dropped("keys are not made here");
+const CATALOG: Conversion =
+    Conversion::Dropped("the catalog is asked for at auth.keystone.auth_url");
 
-use Fate::{Dropped, Joint, Key, Lost, Removed};
+use Conversion::{Combined, Dropped, Key, Lost, Removed};
 
 /// The rows for all options except per-store ones.
 // Keep each option on one line.
 #[rustfmt::skip]
-const TABLE: &[Row] = &[
+const TABLE: &[OptionRow] = &[
     // The API.
-    row("DEFAULT", "bind_host", "0.0.0.0", Joint),
-    row("DEFAULT", "bind_port", "9292", Joint),
+    row("DEFAULT", "bind_host", "0.0.0.0", Combined),
+    row("DEFAULT", "bind_port", "9292", Combined),
     row("DEFAULT", "cert_file", "", Key("api.tls.cert", text)),
     row("DEFAULT", "key_file", "", Key("api.tls.key", text)),
     row("DEFAULT", "ca_file", "", Lost("clients are not asked for certificates")),
@@ -202,9 +205,9 @@ const TABLE: &[Row] = &[
     row("DEFAULT", "http_retries", "3", Key("locations.http_retries", integer)),
     row("DEFAULT", "show_image_direct_url", "false", Key("api.show_image_direct_url", boolean)),
     row("DEFAULT", "show_multiple_locations", "false", Key("api.show_multiple_locations", boolean)),
-    row("DEFAULT", "enabled_backends", "", Joint),
-    row("DEFAULT", "enabled_import_methods", MANY, Key("import.methods", bracketed)),
-    row("DEFAULT", "node_staging_uri", "file:///tmp/staging/", Joint),
+    row("DEFAULT", "enabled_backends", "", Combined),
+    row("DEFAULT", "enabled_import_methods", NON_EMPTY_DEFAULT, Key("import.methods", bracketed)),
+    row("DEFAULT", "node_staging_uri", "file:///tmp/staging/", Combined),
     // Limits.
     row("DEFAULT", "image_member_quota", "128", Key("limits.image_member_quota", quota)),
     row("DEFAULT", "image_property_quota", "128", Key("limits.image_property_quota", quota)),
@@ -214,20 +217,20 @@ const TABLE: &[Row] = &[
     row("DEFAULT", "user_storage_quota", "0", Key("limits.user_storage_quota", storage_quota)),
     row("DEFAULT", "use_keystone_limits", "false", Key("limits.unified", boolean)),
     // Deletion.
-    row("DEFAULT", "delayed_delete", "false", Joint),
-    row("DEFAULT", "scrub_time", "0", Joint),
+    row("DEFAULT", "delayed_delete", "false", Combined),
+    row("DEFAULT", "scrub_time", "0", Combined),
     row("DEFAULT", "scrub_pool_size", "1", SCRUB),
-    row("DEFAULT", "wakeup_time", "300", Joint),
+    row("DEFAULT", "wakeup_time", "300", Combined),
     row("DEFAULT", "daemon", "false", SCRUB),
     row("DEFAULT", "restore", "", SCRUB),
     // Cache.
-    row("DEFAULT", "image_cache_dir", "", Joint),
+    row("DEFAULT", "image_cache_dir", "", Combined),
     row("DEFAULT", "image_cache_driver", "centralized_db", POOL),
-    row("DEFAULT", "image_cache_max_size", "10737418240", Joint),
+    row("DEFAULT", "image_cache_max_size", "10737418240", Combined),
     row("DEFAULT", "image_cache_stall_time", "86400", POOL),
     row("DEFAULT", "image_cache_sqlite_db", "cache.db", POOL),
     // Properties.
-    row("DEFAULT", "property_protection_file", "", Joint),
+    row("DEFAULT", "property_protection_file", "", Combined),
     row("DEFAULT", "property_protection_rule_format", "roles", Key("auth.property_protection_rule_format", text)),
     // Notifications.
     row("DEFAULT", "default_publisher_id", "image.localhost", NO_NOTE),
@@ -236,16 +239,16 @@ const TABLE: &[Row] = &[
     row("DEFAULT", "control_exchange", "", NO_NOTE),
     row("DEFAULT", "rpc_*", "", NO_NOTE),
     row("DEFAULT", "executor_thread_pool_size", "", NO_NOTE),
-    row("oslo_messaging_notifications", "driver", "", Joint),
+    row("oslo_messaging_notifications", "driver", "", Combined),
     row("oslo_messaging_notifications", "topics", "notifications", NO_NOTE),
     row("oslo_messaging_notifications", "transport_url", "", NO_NOTE),
     row("oslo_messaging_notifications", "retry", "-1", NO_NOTE),
     row("oslo_messaging_rabbit", "*", "", NO_NOTE),
     row("oslo_messaging_kafka", "*", "", NO_NOTE),
     // Logging.
-    row("DEFAULT", "debug", "false", Joint),
+    row("DEFAULT", "debug", "false", Combined),
     row("DEFAULT", "verbose", "", Removed),
-    row("DEFAULT", "use_json", "false", Joint),
+    row("DEFAULT", "use_json", "false", Combined),
     row("DEFAULT", "log_config_append", "", LOG),
     row("DEFAULT", "log_config", "", LOG),
     row("DEFAULT", "log_file", "", LOG),
@@ -275,13 +278,13 @@ const TABLE: &[Row] = &[
     row("DEFAULT", "pydev_worker_debug_*", "", Dropped("is for who works on the reference")),
     // Secrets.
     row("DEFAULT", "config_source", "", Lost("options from remote files and key managers are not read")),
-    row("DEFAULT", "metadata_encryption_key", "", Joint),
+    row("DEFAULT", "metadata_encryption_key", "", Combined),
     row("DEFAULT", "digest_algorithm", "sha256", Dropped("is for signatures of old clients")),
     row("DEFAULT", "metadata_source_path", "/etc/glance/metadefs/", Dropped("definitions are loaded through the API")),
     // Formats.
-    row("image_format", "container_formats", MANY, Key("image_format.container_formats", list)),
-    row("image_format", "disk_formats", MANY, Key("image_format.disk_formats", list)),
-    row("image_format", "vmdk_allowed_types", MANY, Key("image_format.vmdk_allowed_types", list)),
+    row("image_format", "container_formats", NON_EMPTY_DEFAULT, Key("image_format.container_formats", list)),
+    row("image_format", "disk_formats", NON_EMPTY_DEFAULT, Key("image_format.disk_formats", list)),
+    row("image_format", "vmdk_allowed_types", NON_EMPTY_DEFAULT, Key("image_format.vmdk_allowed_types", list)),
     row("image_format", "require_image_format_match", "true", Key("image_format.require_image_format_match", boolean)),
     row("image_format", "gpt_safety_checks_nonfatal", "", Key("image_format.gpt_safety_checks_nonfatal", list)),
     // Tasks and import.
@@ -307,41 +310,41 @@ const TABLE: &[Row] = &[
     row("import_filtering_opts", "allowed_ports", "[80,443]", Key("import.uri_filter.allowed_ports", ports)),
     row("import_filtering_opts", "disallowed_ports", "[]", Key("import.uri_filter.disallowed_ports", ports)),
     // General store options. Per-store options are in `store_table.rs`.
-    row("glance_store", "stores", "file,http", Joint),
-    row("glance_store", "default_store", "file", Joint),
-    row("glance_store", "default_backend", "", Joint),
+    row("glance_store", "stores", "file,http", Combined),
+    row("glance_store", "default_store", "file", Combined),
+    row("glance_store", "default_backend", "", Combined),
     row("glance_store", "store_capabilities_update_min_interval", "0", Dropped("what a store can is looked at when it is used")),
-    row("os_glance_staging_store", "filesystem_store_datadir", "/var/lib/glance/os_glance_staging_store", Joint),
+    row("os_glance_staging_store", "filesystem_store_datadir", "/var/lib/glance/os_glance_staging_store", Combined),
     row("os_glance_staging_store", "*", "", Dropped("staged data has a directory and nothing else")),
     row("os_glance_tasks_store", "*", "", Dropped("tasks work in the staging directory")),
     // Pipeline.
-    row("paste_deploy", "flavor", "", Joint),
-    row("paste_deploy", "config_file", "", Joint),
-    row("database", "connection", "", Joint),
+    row("paste_deploy", "flavor", "", Combined),
+    row("paste_deploy", "config_file", "", Combined),
+    row("database", "connection", "", Combined),
     row("database", "*", "", DATABASE),
     // Identity.
     row("keystone_authtoken", "www_authenticate_uri", "", Key("auth.keystone.www_authenticate_uri", text)),
-    row("keystone_authtoken", "auth_url", "", Joint),
-    row("keystone_authtoken", "auth_type", "password", Joint),
-    row("keystone_authtoken", "auth_section", "", Joint),
-    row("keystone_authtoken", "username", "", Joint),
-    row("keystone_authtoken", "user_id", "", Joint),
-    row("keystone_authtoken", "password", "", Joint),
-    row("keystone_authtoken", "project_name", "", Joint),
-    row("keystone_authtoken", "project_id", "", Joint),
-    row("keystone_authtoken", "user_domain_name", "", Joint),
-    row("keystone_authtoken", "user_domain_id", "", Joint),
-    row("keystone_authtoken", "project_domain_name", "", Joint),
-    row("keystone_authtoken", "project_domain_id", "", Joint),
-    row("keystone_authtoken", "default_domain_id", "", Joint),
-    row("keystone_authtoken", "default_domain_name", "", Joint),
-    row("keystone_authtoken", "application_credential_id", "", Joint),
-    row("keystone_authtoken", "application_credential_name", "", Joint),
-    row("keystone_authtoken", "application_credential_secret", "", Joint),
-    row("keystone_authtoken", "system_scope", "", Joint),
-    row("keystone_authtoken", "domain_id", "", Joint),
-    row("keystone_authtoken", "domain_name", "", Joint),
-    row("keystone_authtoken", "trust_id", "", Joint),
+    row("keystone_authtoken", "auth_url", "", Combined),
+    row("keystone_authtoken", "auth_type", "password", Combined),
+    row("keystone_authtoken", "auth_section", "", Combined),
+    row("keystone_authtoken", "username", "", Combined),
+    row("keystone_authtoken", "user_id", "", Combined),
+    row("keystone_authtoken", "password", "", Combined),
+    row("keystone_authtoken", "project_name", "", Combined),
+    row("keystone_authtoken", "project_id", "", Combined),
+    row("keystone_authtoken", "user_domain_name", "", Combined),
+    row("keystone_authtoken", "user_domain_id", "", Combined),
+    row("keystone_authtoken", "project_domain_name", "", Combined),
+    row("keystone_authtoken", "project_domain_id", "", Combined),
+    row("keystone_authtoken", "default_domain_id", "", Combined),
+    row("keystone_authtoken", "default_domain_name", "", Combined),
+    row("keystone_authtoken", "application_credential_id", "", Combined),
+    row("keystone_authtoken", "application_credential_name", "", Combined),
+    row("keystone_authtoken", "application_credential_secret", "", Combined),
+    row("keystone_authtoken", "system_scope", "", Combined),
+    row("keystone_authtoken", "domain_id", "", Combined),
+    row("keystone_authtoken", "domain_name", "", Combined),
+    row("keystone_authtoken", "trust_id", "", Combined),
     row("keystone_authtoken", "interface", "internal", Dropped("the identity service is asked at auth_url itself")),
     row("keystone_authtoken", "region_name", "", Dropped("the identity service is asked at auth_url itself")),
     row("keystone_authtoken", "cafile", "", Key("auth.keystone.cafile", text)),
@@ -372,8 +375,8 @@ const TABLE: &[Row] = &[
     row("keystone_authtoken", "check_revocations_for_cached", "", Removed),
     row("keystone_authtoken", "hash_algorithms", "", Removed),
     // Policy and limits.
-    row("oslo_policy", "policy_file", "policy.yaml", Joint),
-    row("oslo_policy", "policy_dirs", "policy.d", Joint),
+    row("oslo_policy", "policy_file", "policy.yaml", Combined),
+    row("oslo_policy", "policy_dirs", "policy.d", Combined),
     row("oslo_policy", "policy_default_rule", "default", Lost("the default rule is called \"default\"")),
     row("oslo_policy", "enforce_new_defaults", "true", Key("auth.enforce_new_defaults", boolean)),
     row("oslo_policy", "enforce_scope", "true", Lost("scopes of tokens are always looked at")),
@@ -383,28 +386,28 @@ const TABLE: &[Row] = &[
     row("oslo_policy", "remote_ssl_client_crt_file", "", Key("auth.remote.ssl_client_crt_file", text)),
     row("oslo_policy", "remote_ssl_client_key_file", "", Key("auth.remote.ssl_client_key_file", text)),
     row("oslo_policy", "remote_timeout", "", Key("auth.remote.timeout", seconds)),
-    row("oslo_limit", "*", "", Joint),
+    row("oslo_limit", "*", "", Combined),
     // Middleware.
     row("cors", "allowed_origin", "", Key("api.cors.allowed_origin", list)),
-    row("cors", "allow_credentials", "true", Joint),
-    row("cors", "expose_headers", MANY, Key("api.cors.expose_headers", list)),
+    row("cors", "allow_credentials", "true", Combined),
+    row("cors", "expose_headers", NON_EMPTY_DEFAULT, Key("api.cors.expose_headers", list)),
     row("cors", "max_age", "3600", Key("api.cors.max_age", seconds)),
-    row("cors", "allow_methods", MANY, Key("api.cors.allow_methods", list)),
-    row("cors", "allow_headers", MANY, Key("api.cors.allow_headers", list)),
+    row("cors", "allow_methods", NON_EMPTY_DEFAULT, Key("api.cors.allow_methods", list)),
+    row("cors", "allow_headers", NON_EMPTY_DEFAULT, Key("api.cors.allow_headers", list)),
     row("oslo_middleware", "enable_proxy_headers_parsing", "false", Key("api.enable_proxy_headers_parsing", boolean)),
     row("oslo_middleware", "max_request_body_size", "114688", Dropped("no pipeline of the reference looks at it; see limits.json_body")),
     row("oslo_middleware", "secure_proxy_ssl_header", "", Removed),
-    row("healthcheck", "backends", "", Joint),
-    row("healthcheck", "disable_by_file_path", "", Joint),
-    row("healthcheck", "disable_by_file_paths", "", Joint),
-    row("healthcheck", "enable_by_file_paths", "", Joint),
+    row("healthcheck", "backends", "", Combined),
+    row("healthcheck", "disable_by_file_path", "", Combined),
+    row("healthcheck", "disable_by_file_paths", "", Combined),
+    row("healthcheck", "enable_by_file_paths", "", Combined),
     row("healthcheck", "allowed_source_ranges", "", Key("api.healthcheck_allowed_sources", list)),
     row("healthcheck", "ignore_proxied_requests", "false", Key("api.healthcheck_ignore_proxied", boolean)),
     row("healthcheck", "detailed", "false", Dropped("details of a node are shown by its admin listener only")),
     row("healthcheck", "path", "/healthcheck", Removed),
     // The key manager.
-    row("key_manager", "backend", "barbican", Joint),
-    row("key_manager", "api_class", "", Joint),
+    row("key_manager", "backend", "barbican", Combined),
+    row("key_manager", "api_class", "", Combined),
     row("key_manager", "auth_url", "", CATALOG),
     row("key_manager", "*", "", Lost("Barbican is the only key manager that is asked")),
     row("barbican", "barbican_endpoint", "", Key("key_manager.endpoint", text)),
@@ -414,7 +417,7 @@ const TABLE: &[Row] = &[
     row("barbican", "auth_endpoint", "http://localhost/identity/v3", CATALOG),
     row("barbican", "retry_delay", "1", KEYS),
     row("barbican", "number_of_retries", "60", KEYS),
-    row("barbican", "verify_ssl", "true", Key("key_manager.insecure", opposite)),
+    row("barbican", "verify_ssl", "true", Key("key_manager.insecure", negated_boolean)),
     row("barbican", "verify_ssl_path", "", Key("key_manager.cafile", text)),
     row("barbican", "send_service_user_token", "false", Lost("no token of this service goes to the key manager with the caller's")),
     row("barbican", "*", "", Dropped("the reference does not look at it either")),

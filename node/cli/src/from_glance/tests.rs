@@ -74,18 +74,18 @@ fn no_option_has_two_rows() {
 }
 
 /// Converts a configuration, and returns the result, the report and whether anything was lost.
-fn converted(text: &str) -> (toml::Table, Vec<String>, bool) {
+fn run_conversion(text: &str) -> (toml::Table, Vec<String>, bool) {
     let mut options = Options::default();
     options.read(&format!("[DEFAULT]\n{text}")).unwrap();
     let mut draft = Draft::default();
     convert(
         &mut options,
-        &Files::default(),
+        &FileLocator::default(),
         &Arguments::default(),
         &mut draft,
     );
     let table = draft.text().unwrap().parse().unwrap();
-    (table, draft.said(), draft.has_lost())
+    (table, draft.report_lines(), draft.has_lost())
 }
 
 fn value<'a>(table: &'a toml::Table, key: &str) -> Option<&'a toml::Value> {
@@ -97,7 +97,7 @@ fn value<'a>(table: &'a toml::Table, key: &str) -> Option<&'a toml::Value> {
 
 #[test]
 fn a_file_without_words_means_all_addresses_and_no_tokens() {
-    let (table, said, _) = converted("");
+    let (table, said, _) = run_conversion("");
     assert_eq!(
         value(&table, "api.listen").unwrap().as_str(),
         Some("0.0.0.0:9292")
@@ -118,7 +118,7 @@ fn a_file_without_words_means_all_addresses_and_no_tokens() {
 
 #[test]
 fn what_says_the_default_is_neither_carried_nor_told() {
-    let (table, said, lost) = converted(
+    let (table, said, lost) = run_conversion(
         "[glance_store]\nstores = file\n[DEFAULT]\nimage_tag_quota = 128\nscrub_time = 0\n\
          delayed_delete = False\n[import_filtering_opts]\nallowed_ports = [80, 443]\n",
     );
@@ -137,7 +137,7 @@ fn deleted_data_is_kept_until_the_scrubber_would_come() {
             "60s",
         ),
     ] {
-        let (table, ..) = converted(&format!(
+        let (table, ..) = run_conversion(&format!(
             "[glance_store]\nstores = file\n[DEFAULT]\n{text}\n"
         ));
         let kept = value(&table, "workers.reaper.keep_deleted").unwrap();
@@ -147,7 +147,7 @@ fn deleted_data_is_kept_until_the_scrubber_would_come() {
 
 #[test]
 fn what_changes_something_is_told_before_what_does_not() {
-    let (_, said, lost) = converted(
+    let (_, said, lost) = run_conversion(
         "[glance_store]\nstores = file\n[DEFAULT]\nca_file = /secret/path\nlog_file = /secret/path\n\
          workers = 4\nno_such_option = 1\nimage_tag_quota = hunter2\n",
     );
@@ -174,15 +174,15 @@ fn what_this_version_does_not_know_is_taken_out_by_name() {
     );
     draft.set("log.level", "no level", "[DEFAULT] debug");
     draft.add_store("first");
-    draft.set_of_store("name", "first", "a");
-    draft.set_of_store("type", "no type", "b");
-    draft.set_of_store("default", true, "c");
+    draft.set_store_key("name", "first", "a");
+    draft.set_store_key("type", "no type", "b");
+    draft.set_store_key("default", true, "c");
     draft.add_store("second");
-    draft.set_of_store("name", "second", "d");
-    draft.set_of_store("type", "file", "e");
-    draft.set_of_store("path", "/srv/second", "f");
-    draft.set_of_store("no_such_key", 1, "[second] no_such_option");
-    draft.settle();
+    draft.set_store_key("name", "second", "d");
+    draft.set_store_key("type", "file", "e");
+    draft.set_store_key("path", "/srv/second", "f");
+    draft.set_store_key("no_such_key", 1, "[second] no_such_option");
+    draft.remove_invalid_settings();
     let table: toml::Table = draft.text().unwrap().parse().unwrap();
     assert_eq!(
         value(&table, "limits.image_tag_quota")
@@ -198,7 +198,7 @@ fn what_this_version_does_not_know_is_taken_out_by_name() {
     assert_eq!(stores.len(), 1);
     assert_eq!(stores[0]["name"].as_str(), Some("second"));
     assert!(stores[0].get("no_such_key").is_none());
-    let said = draft.said().join("\n");
+    let said = draft.report_lines().join("\n");
     for option in [
         "[DEFAULT] no_such_option",
         "[DEFAULT] debug",
@@ -214,7 +214,7 @@ fn what_this_version_does_not_know_is_taken_out_by_name() {
 
 #[test]
 fn import_and_policy_are_carried_with_their_options() {
-    let (table, said, lost) = converted(
+    let (table, said, lost) = run_conversion(
         "[glance_store]\nstores = file\n[DEFAULT]\nbind_host = 127.0.0.1\n\
          enabled_import_methods = ['web-download', 'copy-image']\n\
          [image_import_opts]\nimage_import_plugins = ['no_op', 'image_conversion']\n\
@@ -241,7 +241,7 @@ fn the_key_manager_is_carried_if_it_is_barbican() {
          backend = castellan.key_manager.barbican_key_manager.BarbicanKeyManager\n\
          [barbican]\nbarbican_endpoint = https://keys.example.org:9311\nverify_ssl = false\n\
          barbican_endpoint_type = internal\n";
-    let (table, said, lost) = converted(&format!("{begin}{barbican}"));
+    let (table, said, lost) = run_conversion(&format!("{begin}{barbican}"));
     assert!(said.is_empty() && !lost, "{said:?}");
     for (key, expected) in [
         ("key_manager.endpoint", "\"https://keys.example.org:9311\""),
@@ -250,7 +250,7 @@ fn the_key_manager_is_carried_if_it_is_barbican() {
     ] {
         assert_eq!(value(&table, key).unwrap().to_string(), expected, "{key}");
     }
-    let (_, said, lost) = converted(&format!("{begin}[key_manager]\nbackend = vault\n"));
+    let (_, said, lost) = run_conversion(&format!("{begin}[key_manager]\nbackend = vault\n"));
     assert!(
         lost && said[0].contains("[key_manager] backend"),
         "{said:?}"
@@ -259,7 +259,7 @@ fn the_key_manager_is_carried_if_it_is_barbican() {
 
 #[test]
 fn several_directories_and_proxies_are_carried() {
-    let (table, _, lost) = converted(
+    let (table, _, lost) = run_conversion(
         "[DEFAULT]\nbind_host = 127.0.0.1\nenabled_backends = disks:file, web:http\n\
          [glance_store]\ndefault_backend = disks\n[disks]\n\
          filesystem_store_datadirs = /srv/a:200\nfilesystem_store_datadirs = /srv/b\n\
@@ -290,7 +290,7 @@ fn the_service_user_is_carried_however_it_is_told() {
     let begin = "[glance_store]\nstores = file\n[DEFAULT]\nbind_host = 127.0.0.1\n\
                  [paste_deploy]\nflavor = keystone\n[keystone_authtoken]\n";
     let told = |options: &str| {
-        let (table, said, lost) = converted(&format!("{begin}{options}"));
+        let (table, said, lost) = run_conversion(&format!("{begin}{options}"));
         assert!(said.is_empty() && !lost, "{said:?}");
         let keystone = value(&table, "auth.keystone").unwrap().clone();
         move |key: &str| keystone.get(key).map(|value| value.to_string())
@@ -319,7 +319,7 @@ fn the_service_user_is_carried_however_it_is_told() {
     );
     assert_eq!(by_credential("user_domain_name").as_deref(), Some("\"D\""));
     // With this setting, no token would ever be accepted.
-    let (_, said, lost) = converted(&format!(
+    let (_, said, lost) = run_conversion(&format!(
         "{begin}password = x\nenforce_token_bind = required\n"
     ));
     assert!(lost && said[0].contains("enforce_token_bind"), "{said:?}");
@@ -343,14 +343,14 @@ fn the_environment_is_laid_over_the_files() {
     assert_eq!(options.get("DEFAULT", "bind_port").unwrap(), "2");
     assert_eq!(options.get("Store1", "weight").unwrap(), "3");
     assert_eq!(options.get("cors", "max_age").unwrap(), "5");
-    assert_eq!(draft.said().len(), 3);
+    assert_eq!(draft.report_lines().len(), 3);
 }
 
 #[test]
 fn a_pipeline_of_ones_own_opens_no_door() {
     let tokens = "[keystone_authtoken]\nauth_url = http://k\nusername = u\npassword = p\n";
     for own in ["flavor = custom", "config_file = /etc/glance/mine.ini"] {
-        let (table, said, lost) = converted(&format!("[paste_deploy]\n{own}\n{tokens}"));
+        let (table, said, lost) = run_conversion(&format!("[paste_deploy]\n{own}\n{tokens}"));
         let mode = value(&table, "auth.mode").unwrap();
         assert_eq!(mode.as_str(), Some("keystone"), "{own}");
         assert_eq!(value(&table, "auth.allow_insecure"), None, "{own}");
@@ -360,8 +360,9 @@ fn a_pipeline_of_ones_own_opens_no_door() {
 
 #[test]
 fn what_a_file_makes_empty_is_not_taken_for_unsaid() {
-    let (table, ..) =
-        converted("[DEFAULT]\nenabled_import_methods = []\n[image_format]\nvmdk_allowed_types =\n");
+    let (table, ..) = run_conversion(
+        "[DEFAULT]\nenabled_import_methods = []\n[image_format]\nvmdk_allowed_types =\n",
+    );
     for key in ["import.methods", "image_format.vmdk_allowed_types"] {
         assert_eq!(value(&table, key).unwrap().to_string(), "[]", "{key}");
     }
@@ -369,7 +370,7 @@ fn what_a_file_makes_empty_is_not_taken_for_unsaid() {
 
 #[test]
 fn what_the_reference_does_without_a_word_is_said_here() {
-    let (table, said, lost) = converted(
+    let (table, said, lost) = run_conversion(
         "[DEFAULT]\nbind_host = 127.0.0.1\napi_limit_max = 10\nenabled_backends = Fast:file\n\
          [glance_store]\ndefault_backend = Fast\n[fast]\nfilesystem_store_datadir = /srv/img\n\
          [cors]\nallowed_origin = https://a\n",
@@ -396,19 +397,19 @@ fn stores_in_the_default_group_of_an_old_file_are_carried() {
         "default_store = rbd\nknown_stores = glance.store.rbd.Store\nrbd_store_pool = old",
         "[glance_store]\ndefault_store = rbd\nstores = glance_store._drivers.rbd.Store, rbd\nrbd_store_pool = old",
     ] {
-        let (table, said, lost) = converted(text);
+        let (table, said, lost) = run_conversion(text);
         assert!(!lost, "{said:?}");
         let store = table["stores"].as_array().unwrap().last().unwrap();
         assert_eq!(store["rbd"]["pool"].as_str(), Some("old"), "{text}");
         assert_eq!(store["default"].as_bool(), Some(true), "{text}");
     }
-    let (_, said, lost) = converted("default_store = sheepdog");
+    let (_, said, lost) = run_conversion("default_store = sheepdog");
     assert!(lost && said.concat().contains("\"sheepdog\""), "{said:?}");
 }
 
 #[test]
 fn store_options_that_glance_ignores_are_reported() {
-    let (table, said, _) = converted(
+    let (table, said, _) = run_conversion(
         "enabled_backends = default:file\nfilesystem_store_datadir = /srv/old\n\
          [glance_store]\ndefault_backend = default\nrbd_store_pool = p\n[default]\nfilesystem_store_datadir = /srv/new",
     );
@@ -428,7 +429,7 @@ fn store_options_that_glance_ignores_are_reported() {
 fn the_account_of_unified_limits_is_carried_without_keystone_auth() {
     let account = "[oslo_limit]\nauth_url = http://127.0.0.1:1\nauth_type = password\nuser_name = limits\n\
                    password = p\nuser_domain_id = d\nsystem_scope = all\nendpoint_id = e\nendpoint_region_name = r\n";
-    let (table, said, lost) = converted(&format!("use_keystone_limits = true\n{account}"));
+    let (table, said, lost) = run_conversion(&format!("use_keystone_limits = true\n{account}"));
     assert!(!lost, "{said:?}");
     let expected = toml::toml! {
         auth_url = "http://127.0.0.1:1"
@@ -440,7 +441,7 @@ fn the_account_of_unified_limits_is_carried_without_keystone_auth() {
     };
     assert_eq!(table["limits"]["keystone"].as_table(), Some(&expected));
     assert_eq!(table["limits"]["unified"].as_bool(), Some(true));
-    let (table, said, _) = converted(account);
+    let (table, said, _) = run_conversion(account);
     assert!(value(&table, "limits").is_none());
     assert!(said.concat().contains("dropped  [oslo_limit] password"));
 }
@@ -461,7 +462,7 @@ fn unsupported_options_and_invalid_values_are_reported_as_lost() {
             "[glance_store] filesystem_store_datadir",
         ),
     ] {
-        let said = converted(text).1.join("\n");
+        let said = run_conversion(text).1.join("\n");
         assert!(said.contains(&format!("lost     {option}: ")), "{said}");
         assert!(!said.contains("hunter2"), "{said}");
     }
@@ -469,7 +470,7 @@ fn unsupported_options_and_invalid_values_are_reported_as_lost() {
 
 #[test]
 fn stale_store_options_in_the_default_group_are_reported_and_not_used() {
-    let (table, said, _) = converted(
+    let (table, said, _) = run_conversion(
         "default_store = rbd\nfilesystem_store_datadir = /srv/stale\n[glance_store]\nstores = file",
     );
     assert_eq!(table["stores"].as_array().unwrap().len(), 1);
@@ -482,7 +483,7 @@ fn stale_store_options_in_the_default_group_are_reported_and_not_used() {
 
 #[test]
 fn lists_without_brackets_are_reported_and_carried() {
-    let (table, said, _) = converted(
+    let (table, said, _) = run_conversion(
         "enabled_import_methods = web-download\n[import_filtering_opts]\nallowed_hosts = 127.0.0.1\nallowed_ports = 81, 82",
     );
     for (key, list) in [

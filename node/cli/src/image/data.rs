@@ -7,24 +7,24 @@ use glimpse_client::transfer::{Attempts, Hashes};
 use serde_json::Value;
 use tokio::fs::File;
 
-use crate::output::say;
+use crate::output::print_message;
 
 /// How long a transfer that was cut is tried again.
 #[derive(Debug, Args)]
-pub(super) struct Patience {
+pub(super) struct RetryArgs {
     /// Where the transfer is cut: give up after so many seconds in which nothing came through
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     retry_for: u64,
 }
 
-impl Patience {
-    pub(super) fn begin(&self) -> Attempts {
-        Attempts::within(Duration::from_secs(self.retry_for))
+impl RetryArgs {
+    pub(super) fn start_attempts(&self) -> Attempts {
+        Attempts::new(Duration::from_secs(self.retry_for))
     }
 }
 
 /// Duplicates standard input or output as an async file.
-pub(super) fn standard(stream: impl AsFd) -> std::io::Result<File> {
+pub(super) fn stdio_file(stream: impl AsFd) -> std::io::Result<File> {
     let owned = stream.as_fd().try_clone_to_owned()?;
     Ok(File::from_std(owned.into()))
 }
@@ -32,7 +32,7 @@ pub(super) fn standard(stream: impl AsFd) -> std::io::Result<File> {
 /// Checks the transferred data against the hashes in the image record. Only warns if the record has no hash.
 pub(super) async fn verify(hashes: Hashes, image: &Value) -> Result<(), String> {
     if !hashes.verify(image).await? {
-        say("the server says no hash of the image: its data is not verified");
+        print_message("the server says no hash of the image: its data is not verified");
     }
     Ok(())
 }

@@ -10,9 +10,9 @@ use std::{
 use clap::Args;
 use glimpse_client::{
     Client,
-    transfer::{Attempts, Broken, Hashes, STALL, piece},
+    transfer::{Attempts, Hashes, STALL_TIMEOUT, TransferError, read_piece},
 };
-use glimpse_host::terminal::plain;
+use glimpse_host::terminal::escape_inline;
 use http::{StatusCode, header};
 use indicatif::ProgressBar;
 use reqwest::Method;
@@ -20,11 +20,11 @@ use serde_json::{Value, json};
 use tokio::{io::AsyncWriteExt as _, time::timeout};
 
 use super::{
-    data::{Patience, standard, verify},
+    data::{RetryArgs, stdio_file, verify},
     find::{find, id},
 };
 use crate::{
-    output::{Failure, Output, print, print_json},
+    output::{CommandError, Output, print, print_json},
     progress,
 };
 
@@ -38,15 +38,19 @@ pub(super) struct Download {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    patience: Patience,
+    patience: RetryArgs,
 }
 
 impl Download {
-    pub(super) async fn run(&self, client: &Client, output: Output) -> Result<ExitCode, Failure> {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        output: Output,
+    ) -> Result<ExitCode, CommandError> {
         if self.file.as_os_str() == "-" {
             let image = find(client, &self.image).await?;
             let mut hashes = Hashes::start(&image)?;
-            let out = standard(std::io::stdout());
+            let out = stdio_file(std::io::stdout());
             let mut out = out.map_err(|cause| format!("stdout: {cause}"))?;
             self.fetch(client, &image, &mut out, &mut hashes).await?;
             verify(hashes, &image).await?;
@@ -54,12 +58,12 @@ impl Download {
         }
         self.check_target()?;
         let image = find(client, &self.image).await?;
-        let part = beside(&self.file, id(&image));
+        let part = partial_path(&self.file, id(&image));
         let in_part = |cause: std::io::Error| format!("{}: {cause}", part.display());
         let mut file = tokio::fs::File::from_std(open(&part)?);
         let mut hashes = Hashes::start(&image)?;
         loop {
-            let piece = piece(&mut file).await.map_err(in_part)?;
+            let piece = read_piece(&mut file).await.map_err(in_part)?;
             if piece.is_empty() {
                 break;
             }
@@ -67,7 +71,7 @@ impl Download {
         }
         let fetched = self.fetch(client, &image, &mut file, &mut hashes).await;
         if let Err(cause) = fetched {
-            if hashes.at == 0 {
+            if hashes.offset == 0 {
                 drop(std::fs::remove_file(&part));
                 return Err(cause.into());
             }
@@ -88,19 +92,19 @@ impl Download {
                 let told = json!({"image": id(&image), "file": path, "size": image["size"]});
                 print_json(&told, 0)
             }
-            Output::Table => print(format!("written  {}\n", plain(&path)).as_bytes(), 0),
+            Output::Table => print(format!("written  {}\n", escape_inline(&path)).as_bytes(), 0),
         })
     }
 
     /// Fails if the target is not a regular file, or if it exists and `--force` is not given.
-    fn check_target(&self) -> Result<(), Failure> {
+    fn check_target(&self) -> Result<(), CommandError> {
         let path = self.file.display();
         match std::fs::metadata(&self.file) {
             // The rename would replace a device node instead of writing to it.
-            Ok(there) if !there.is_file() => {
-                Err(Failure::Usage(format!("{path}: it is there, and no file")))
-            }
-            Ok(_) if !self.force => Err(Failure::Failed(format!(
+            Ok(there) if !there.is_file() => Err(CommandError::Usage(format!(
+                "{path}: it is there, and no file"
+            ))),
+            Ok(_) if !self.force => Err(CommandError::Failed(format!(
                 "{path}: it is there; --force replaces it"
             ))),
             _ => Ok(()),
@@ -117,15 +121,18 @@ impl Download {
     ) -> Result<(), String> {
         let size = image["size"].as_u64();
         let path = format!("/v2/images/{}/file", id(image));
-        let bar = progress::bytes(size);
-        let mut attempts = self.patience.begin();
-        while hashes.at == 0 || size != Some(hashes.at) {
-            match get(client, &path, out, hashes, &mut attempts, &bar).await {
-                Ok(()) if size.is_none_or(|size| hashes.at == size) => break,
-                Ok(()) => return Err(format!("the server has {} bytes of it", hashes.at)),
+        let bar = progress::bytes_bar(size);
+        let mut attempts = self.patience.start_attempts();
+        while hashes.offset == 0 || size != Some(hashes.offset) {
+            match fetch_once(client, &path, out, hashes, &mut attempts, &bar).await {
+                Ok(()) if size.is_none_or(|size| hashes.offset == size) => break,
+                Ok(()) => return Err(format!("the server has {} bytes of it", hashes.offset)),
                 Err(broken) => {
                     bar.set_message("(cut, trying again)");
-                    attempts.again(broken).await.map_err(Broken::cause)?;
+                    attempts
+                        .wait_for_retry(broken)
+                        .await
+                        .map_err(TransferError::cause)?;
                     bar.set_message("");
                 }
             }
@@ -136,7 +143,7 @@ impl Download {
 }
 
 /// Returns the path of the partial file, which is next to the target and includes the image ID.
-fn beside(file: &Path, id: &str) -> PathBuf {
+fn partial_path(file: &Path, id: &str) -> PathBuf {
     let mut name = file.as_os_str().to_owned();
     name.push(format!(".{id}.part"));
     PathBuf::from(name)
@@ -158,23 +165,23 @@ fn open(part: &Path) -> Result<File, String> {
 }
 
 /// Makes one request for the remaining data, and writes and hashes the response.
-async fn get(
+async fn fetch_once(
     client: &Client,
     path: &str,
     out: &mut tokio::fs::File,
     hashes: &mut Hashes,
     attempts: &mut Attempts,
     bar: &ProgressBar,
-) -> Result<(), Broken> {
-    let stalled = |_| Broken::Cut(format!("nothing came for {} s", STALL.as_secs()));
-    let from = hashes.at;
+) -> Result<(), TransferError> {
+    let stalled = |_| TransferError::Cut(format!("nothing came for {} s", STALL_TIMEOUT.as_secs()));
+    let from = hashes.offset;
     bar.set_position(from);
     let opened = client.open(Method::GET, path, |request| match from {
         0 => request,
         _ => request.header(header::RANGE, format!("bytes={from}-")),
     });
-    let opened = timeout(STALL, opened).await.map_err(stalled)?;
-    let mut response = opened.map_err(Broken::Cut)?;
+    let opened = timeout(STALL_TIMEOUT, opened).await.map_err(stalled)?;
+    let mut response = opened.map_err(TransferError::Cut)?;
     // The number of bytes to skip if the server ignored the `Range` header.
     let mut known = match response.status() {
         StatusCode::OK => usize::try_from(from).unwrap_or(usize::MAX),
@@ -184,19 +191,21 @@ async fn get(
                 .and_then(|range| range.to_str().ok())
                 .unwrap_or_default();
             if !range.starts_with(&format!("bytes {from}-")) {
-                let cause = format!("the server sent another range: {}", plain(range));
-                return Err(Broken::Refused(cause));
+                let cause = format!("the server sent another range: {}", escape_inline(range));
+                return Err(TransferError::Refused(cause));
             }
             0
         }
         StatusCode::NO_CONTENT => {
-            return Err(Broken::Refused("the image has no data".to_owned()));
+            return Err(TransferError::Refused("the image has no data".to_owned()));
         }
-        _ => return Err(Broken::of(response).await),
+        _ => return Err(TransferError::from_response(response).await),
     };
     loop {
-        let next = timeout(STALL, response.chunk()).await.map_err(stalled)?;
-        let Some(mut piece) = next.map_err(Broken::cut)? else {
+        let next = timeout(STALL_TIMEOUT, response.chunk())
+            .await
+            .map_err(stalled)?;
+        let Some(mut piece) = next.map_err(TransferError::interrupted)? else {
             return Ok(());
         };
         let skipped = known.min(piece.len());
@@ -206,9 +215,12 @@ async fn get(
             continue;
         }
         let written = out.write_all(&piece).await;
-        written.map_err(|cause| Broken::Refused(cause.to_string()))?;
-        hashes.update(&piece).await.map_err(Broken::Refused)?;
-        bar.set_position(hashes.at);
-        attempts.moved();
+        written.map_err(|cause| TransferError::Refused(cause.to_string()))?;
+        hashes
+            .update(&piece)
+            .await
+            .map_err(TransferError::Refused)?;
+        bar.set_position(hashes.offset);
+        attempts.record_progress();
     }
 }

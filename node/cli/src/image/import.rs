@@ -12,7 +12,7 @@ use super::{
     upload,
 };
 use crate::{
-    output::{Failure, Output, show},
+    output::{CommandError, Output, show},
     task,
 };
 
@@ -59,17 +59,21 @@ pub(super) struct Import {
 }
 
 impl Import {
-    pub(super) async fn run(&self, client: &Client, output: Output) -> Result<ExitCode, Failure> {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        output: Output,
+    ) -> Result<ExitCode, CommandError> {
         let image = find(client, &self.image).await?;
         let path = format!("/v2/images/{}", id(&image));
         if let Some(file) = &self.file {
             upload::stage(client, &image, file).await?;
         }
-        let known = task::of_image(client, id(&image)).await?;
+        let known = task::image_tasks(client, id(&image)).await?;
         let body = self.request(&image);
         let import = format!("{path}/import");
         client.change(Method::POST, &import, Some(&body)).await?;
-        let tasks = task::of_image(client, id(&image)).await?;
+        let tasks = task::image_tasks(client, id(&image)).await?;
         // There may be no new task: other Image API services may not show tasks, and an import with nothing to do
         // creates none.
         let new = tasks
@@ -80,7 +84,7 @@ impl Import {
                 let task = task::follow(client, id(&image), new).await?;
                 if task["status"] == "failure" {
                     let why = task["message"].as_str().unwrap_or("the import failed");
-                    return Err(Failure::Failed(why.to_owned()));
+                    return Err(CommandError::Failed(why.to_owned()));
                 }
             }
             Some(new) if output == Output::Json => return Ok(show(&new, output)),

@@ -7,14 +7,14 @@ use glimpse_client::{Client, escape};
 use indicatif::BinaryBytes;
 use serde_json::Value;
 
-use crate::output::{Failure, Output, columns, print, print_json};
+use crate::output::{CommandError, Output, columns, print, print_json};
 
 /// The requested page size. Servers may return fewer images.
-const PAGE: usize = 1000;
+const PAGE_SIZE: usize = 1000;
 
 /// Which images.
 #[derive(Debug, Args)]
-pub(super) struct Filter {
+pub(super) struct ListFilter {
     /// Of this name
     #[arg(long)]
     name: Option<String>,
@@ -31,7 +31,7 @@ pub(super) struct Filter {
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
     /// With this property; several: with all of them
-    #[arg(long = "property", value_name = "NAME=VALUE", value_parser = pair)]
+    #[arg(long = "property", value_name = "NAME=VALUE", value_parser = parse_pair)]
     properties: Vec<(String, String)>,
     /// Those that lists leave out
     #[arg(long)]
@@ -45,16 +45,16 @@ pub(super) struct Filter {
 }
 
 /// Parses a `NAME=VALUE` argument.
-pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
+pub(crate) fn parse_pair(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
         _ => Err("it must be NAME=VALUE".to_owned()),
     }
 }
 
-impl Filter {
+impl ListFilter {
     fn path(&self) -> String {
-        let page = self.limit.unwrap_or(PAGE).min(PAGE);
+        let page = self.limit.unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
         let mut path = format!("/v2/images?limit={page}");
         let mut add = |name: &str, value: &str| {
             path.push_str(&format!("&{}={}", escape(name), escape(value)));
@@ -88,17 +88,20 @@ impl Filter {
 
 pub(super) async fn run(
     client: &Client,
-    filter: &Filter,
+    filter: &ListFilter,
     output: Output,
-) -> Result<ExitCode, Failure> {
+) -> Result<ExitCode, CommandError> {
     let most = filter.limit.unwrap_or(usize::MAX);
     let images = client.list(&filter.path(), "images", most).await?;
     let keys = ["id", "name", "status", "visibility", "size"];
     Ok(show(&images, &keys, output))
 }
 
-pub(super) async fn deleted(client: &Client, output: Output) -> Result<ExitCode, Failure> {
-    let path = format!("/v2/deleted_images?limit={PAGE}");
+pub(super) async fn list_deleted(
+    client: &Client,
+    output: Output,
+) -> Result<ExitCode, CommandError> {
+    let path = format!("/v2/deleted_images?limit={PAGE_SIZE}");
     let images = client.list(&path, "images", usize::MAX).await?;
     let keys = ["id", "name", "owner", "size", "deleted_at", "kept_until"];
     Ok(show(&images, &keys, output))

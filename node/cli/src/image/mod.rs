@@ -19,8 +19,8 @@ use glimpse_registry::image::ImageId;
 use reqwest::Method;
 
 use crate::{
-    client::Server,
-    output::{each, show},
+    client::ServerOptions,
+    output::{run_each, show},
 };
 
 pub use find::find;
@@ -30,22 +30,22 @@ pub use find::id;
 #[derive(Debug, Args)]
 pub struct ImageCommand {
     #[command(subcommand)]
-    task: Task,
+    task: ImageAction,
     #[command(flatten)]
-    server: Server,
+    server: ServerOptions,
 }
 
 #[derive(Debug, Subcommand)]
-enum Task {
+enum ImageAction {
     /// List images, the newest first
-    List(list::Filter),
+    List(list::ListFilter),
     /// Show an image
     Show {
         /// Its name or id
         image: String,
     },
     /// Make an image without data, to be filled by `upload` or `import`
-    Create(record::Record),
+    Create(record::NewImageArgs),
     /// Make an image of a file, or fill one that has no data, and verify what the server has of it
     Upload(upload::Upload),
     /// Fetch an image's data into a file, and verify it
@@ -71,24 +71,32 @@ enum Task {
 /// Runs `glimpse image`.
 pub fn run(command: &ImageCommand) -> ExitCode {
     let output = command.server.output.output;
-    command.server.with(async |client| match &command.task {
-        Task::List(filter) => list::run(client, filter, output).await,
-        Task::Show { image } => Ok(show(&find(client, image).await?, output)),
-        Task::Create(record) => Ok(show(&record.create(client, None, None).await?, output)),
-        Task::Upload(upload) => Ok(show(&upload.run(client).await?, output)),
-        Task::Download(download) => download.run(client, output).await,
-        Task::Import(import) => import.run(client, output).await,
-        Task::Delete { images } => Ok(each(images, "deleted", output, async |image| {
-            let path = format!("/v2/images/{}", id(&find(client, image).await?));
-            client.change(Method::DELETE, &path, None).await.map(drop)
+    command
+        .server
+        .with_client(async |client| match &command.task {
+            ImageAction::List(filter) => list::run(client, filter, output).await,
+            ImageAction::Show { image } => Ok(show(&find(client, image).await?, output)),
+            ImageAction::Create(record) => {
+                Ok(show(&record.create(client, None, None).await?, output))
+            }
+            ImageAction::Upload(upload) => Ok(show(&upload.run(client).await?, output)),
+            ImageAction::Download(download) => download.run(client, output).await,
+            ImageAction::Import(import) => import.run(client, output).await,
+            ImageAction::Delete { images } => {
+                Ok(run_each(images, "deleted", output, async |image| {
+                    let path = format!("/v2/images/{}", id(&find(client, image).await?));
+                    client.change(Method::DELETE, &path, None).await.map(drop)
+                })
+                .await)
+            }
+            ImageAction::Deleted => list::list_deleted(client, output).await,
+            ImageAction::Restore { images } => {
+                Ok(run_each(images, "restored", output, async |image| {
+                    let id: ImageId = image.parse().map_err(|_| "not an id".to_owned())?;
+                    let path = format!("/v2/images/{id}/actions/restore");
+                    client.change(Method::POST, &path, None).await.map(drop)
+                })
+                .await)
+            }
         })
-        .await),
-        Task::Deleted => list::deleted(client, output).await,
-        Task::Restore { images } => Ok(each(images, "restored", output, async |image| {
-            let id: ImageId = image.parse().map_err(|_| "not an id".to_owned())?;
-            let path = format!("/v2/images/{id}/actions/restore");
-            client.change(Method::POST, &path, None).await.map(drop)
-        })
-        .await),
-    })
 }

@@ -5,11 +5,11 @@ use glimpse_client::Client;
 use reqwest::Method;
 use serde_json::{Map, Value};
 
-use super::list::pair;
+use super::list::parse_pair;
 
 /// What the image is to be.
 #[derive(Debug, Args)]
-pub(super) struct Record {
+pub(super) struct NewImageArgs {
     /// Its name
     #[arg(long)]
     name: Option<String>,
@@ -23,7 +23,7 @@ pub(super) struct Record {
     #[arg(long)]
     visibility: Option<String>,
     /// A property; may be given several times
-    #[arg(long = "property", value_name = "NAME=VALUE", value_parser = pair)]
+    #[arg(long = "property", value_name = "NAME=VALUE", value_parser = parse_pair)]
     properties: Vec<(String, String)>,
     /// A tag; may be given several times
     #[arg(long = "tag", value_name = "TAG")]
@@ -39,7 +39,7 @@ pub(super) struct Record {
     protected: bool,
 }
 
-impl Record {
+impl NewImageArgs {
     /// Creates the image. `name` and `format` are defaults for when the command line sets none.
     pub(super) async fn create(
         &self,

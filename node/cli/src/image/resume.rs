@@ -2,14 +2,14 @@
 
 use glimpse_client::{
     Client, header_text,
-    transfer::{Broken, Hashes},
+    transfer::{Hashes, TransferError},
 };
 use http::{StatusCode, header};
 use indicatif::ProgressBar;
 use reqwest::Method;
 use serde_json::Value;
 
-use super::{data::Patience, source::Source};
+use super::{data::RetryArgs, source::UploadSource};
 
 /// A resumable upload to one image.
 pub(super) struct Resumable<'a> {
@@ -21,12 +21,12 @@ pub(super) struct Resumable<'a> {
     is_open: bool,
     /// The total size of the upload, in bytes.
     size: u64,
-    most: u64,
+    max_request_bytes: u64,
 }
 
 impl<'a> Resumable<'a> {
     /// Asks whether the server supports resumable uploads, and returns `None` if it does not.
-    pub(super) async fn offered(
+    pub(super) async fn negotiate(
         client: &'a Client,
         path: &'a str,
         image: &Value,
@@ -48,7 +48,7 @@ impl<'a> Resumable<'a> {
             path,
             is_open: image["status"] == "saving",
             size,
-            most: most
+            max_request_bytes: most
                 .and_then(|(_, most)| most.parse().ok())
                 .unwrap_or(u64::MAX),
         }))
@@ -58,12 +58,12 @@ impl<'a> Resumable<'a> {
     pub(super) async fn send(
         mut self,
         store: Option<&str>,
-        source: &mut Source,
+        source: &mut UploadSource,
         hashes: &mut Hashes,
         bar: &ProgressBar,
-        patience: &Patience,
-    ) -> Result<(), Broken> {
-        let mut attempts = patience.begin();
+        patience: &RetryArgs,
+    ) -> Result<(), TransferError> {
+        let mut attempts = patience.start_attempts();
         loop {
             let sent = async {
                 // After the first attempt, always query the offset: the upload may have been created even if the
@@ -77,9 +77,9 @@ impl<'a> Resumable<'a> {
                     None => self.begin(store).await?,
                 };
                 let hashed = source.hash_to(at, hashes, bar).await;
-                hashed.map_err(Broken::Refused)?;
+                hashed.map_err(TransferError::Refused)?;
                 bar.set_position(at);
-                attempts.reached(at);
+                attempts.record_offset(at);
                 self.append(at, source, hashes, bar).await
             };
             match sent.await {
@@ -87,7 +87,7 @@ impl<'a> Resumable<'a> {
                 Ok(false) => {}
                 Err(broken) => {
                     bar.set_message("(cut, trying again)");
-                    attempts.again(broken).await?;
+                    attempts.wait_for_retry(broken).await?;
                     bar.set_message("");
                 }
             }
@@ -95,31 +95,31 @@ impl<'a> Resumable<'a> {
     }
 
     /// Returns the number of bytes that the server has received, or `None` if there is no upload.
-    async fn offset(&self) -> Result<Option<u64>, Broken> {
+    async fn offset(&self) -> Result<Option<u64>, TransferError> {
         let current = format!("{}/uploads/current", self.path);
         let there = self.client.call(Method::HEAD, &current, |request| request);
-        let there = there.await.map_err(Broken::Cut)?;
+        let there = there.await.map_err(TransferError::Cut)?;
         if there.status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
         if !there.status.is_success() {
-            return Err(Broken::of_status(there.status, &there.body));
+            return Err(TransferError::from_status(there.status, &there.body));
         }
         let number = |name: &str| header_text(&there.headers, name)?.parse().ok();
         if number("upload-length").is_some_and(|length: u64| length != self.size) {
             let cause = "an upload of other data to this image is under way";
-            return Err(Broken::Refused(cause.to_owned()));
+            return Err(TransferError::Refused(cause.to_owned()));
         }
         match number("upload-offset").filter(|at| *at <= self.size) {
             Some(at) => Ok(Some(at)),
-            None => Err(Broken::Refused(
+            None => Err(TransferError::Refused(
                 "the server does not say what it has".to_owned(),
             )),
         }
     }
 
     /// Creates the upload with an empty request.
-    async fn begin(&self, store: Option<&str>) -> Result<u64, Broken> {
+    async fn begin(&self, store: Option<&str>) -> Result<u64, TransferError> {
         let file = format!("{}/file", self.path);
         let begun = self.client.call(Method::PUT, &file, |request| {
             let request = request
@@ -132,10 +132,10 @@ impl<'a> Resumable<'a> {
                 None => request,
             }
         });
-        let begun = begun.await.map_err(Broken::Cut)?;
+        let begun = begun.await.map_err(TransferError::Cut)?;
         match begun.status.is_success() {
             true => Ok(0),
-            false => Err(Broken::of_status(begun.status, &begun.body)),
+            false => Err(TransferError::from_status(begun.status, &begun.body)),
         }
     }
 
@@ -143,11 +143,11 @@ impl<'a> Resumable<'a> {
     async fn append(
         &self,
         at: u64,
-        source: &mut Source,
+        source: &mut UploadSource,
         hashes: &mut Hashes,
         bar: &ProgressBar,
-    ) -> Result<bool, Broken> {
-        let end = self.size.min(at.saturating_add(self.most));
+    ) -> Result<bool, TransferError> {
+        let end = self.size.min(at.saturating_add(self.max_request_bytes));
         let is_last = if end == self.size { "?1" } else { "?0" };
         let request = self
             .client
@@ -161,11 +161,11 @@ impl<'a> Resumable<'a> {
         if status.is_success() {
             return Ok(is_over);
         }
-        Err(match (Broken::of(answer).await, status) {
-            (broken, _) if is_over => Broken::Refused(broken.cause()),
+        Err(match (TransferError::from_response(answer).await, status) {
+            (broken, _) if is_over => TransferError::Refused(broken.cause()),
             // Another request was in progress or the token expired, so query the offset and retry.
             (broken, StatusCode::CONFLICT | StatusCode::UNAUTHORIZED) => {
-                Broken::Cut(broken.cause())
+                TransferError::Cut(broken.cause())
             }
             (broken, _) => broken,
         })

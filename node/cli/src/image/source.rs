@@ -3,30 +3,30 @@
 use std::{io::SeekFrom, ops::Range, path::Path, time::Duration};
 
 use bytes::Bytes;
-use glimpse_client::transfer::{Broken, Hashes, piece};
+use glimpse_client::transfer::{Hashes, TransferError, read_piece};
 use http::header;
 use indicatif::ProgressBar;
 use reqwest::{Body, RequestBuilder, Response};
 use tokio::{fs::File, io::AsyncSeekExt as _, sync::mpsc};
 use tokio_util::sync::CancellationToken;
 
-use super::data::standard;
+use super::data::stdio_file;
 
 /// How long to wait for a server that neither accepts data nor responds. It is long because the server may have to
 /// write the whole image to another store before it responds.
-const SILENCE: Duration = Duration::from_secs(600);
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The input of an upload.
-pub(super) struct Source {
+pub(super) struct UploadSource {
     file: File,
     /// The size, if the input is a regular file. Other inputs are read once, from their current position to the end.
     pub(super) size: Option<u64>,
 }
 
-impl Source {
+impl UploadSource {
     pub(super) async fn open(path: &Path) -> Result<Self, String> {
         if is_stdin(path) {
-            let file = standard(std::io::stdin()).map_err(|cause| format!("stdin: {cause}"))?;
+            let file = stdio_file(std::io::stdin()).map_err(|cause| format!("stdin: {cause}"))?;
             return Ok(Self { file, size: None });
         }
         let failed = |cause| format!("{}: {cause}", path.display());
@@ -46,7 +46,7 @@ impl Source {
         request: RequestBuilder,
         hashes: &mut Hashes,
         bar: &ProgressBar,
-    ) -> Result<Response, Broken> {
+    ) -> Result<Response, TransferError> {
         let all = 0..self.size.unwrap_or(u64::MAX);
         self.send_range(request, all, hashes, bar).await
     }
@@ -59,7 +59,7 @@ impl Source {
         range: Range<u64>,
         hashes: &mut Hashes,
         bar: &ProgressBar,
-    ) -> Result<Response, Broken> {
+    ) -> Result<Response, TransferError> {
         if self.size.is_some() {
             request = request.header(header::CONTENT_LENGTH, range.end - range.start);
         }
@@ -75,15 +75,15 @@ impl Source {
         let answer = loop {
             let before = bar.position();
             tokio::select! {
-                answer = &mut answer => break answer.map_err(Broken::cut),
+                answer = &mut answer => break answer.map_err(TransferError::interrupted),
                 pumped = &mut pump, if pumping => {
-                    pumped.map_err(Broken::Refused)?;
+                    pumped.map_err(TransferError::Refused)?;
                     pumping = false;
                 }
-                () = tokio::time::sleep(SILENCE) => {
+                () = tokio::time::sleep(STALL_TIMEOUT) => {
                     if bar.position() == before {
-                        let cause = format!("no answer for {} s", SILENCE.as_secs());
-                        break Err(Broken::Cut(cause));
+                        let cause = format!("no answer for {} s", STALL_TIMEOUT.as_secs());
+                        break Err(TransferError::Cut(cause));
                     }
                 }
             }
@@ -113,7 +113,7 @@ impl Source {
             if piece.is_empty() {
                 return Ok(());
             }
-            let known = usize::try_from(hashes.at - at).unwrap_or(usize::MAX);
+            let known = usize::try_from(hashes.offset - at).unwrap_or(usize::MAX);
             if known < piece.len() {
                 hashes.update(&piece.slice(known..)).await?;
             }
@@ -134,10 +134,10 @@ impl Source {
         hashes: &mut Hashes,
         bar: &ProgressBar,
     ) -> Result<(), String> {
-        self.seek(hashes.at).await?;
-        while hashes.at < to {
-            hashes.update(&self.read(to - hashes.at).await?).await?;
-            bar.set_position(hashes.at);
+        self.seek(hashes.offset).await?;
+        while hashes.offset < to {
+            hashes.update(&self.read(to - hashes.offset).await?).await?;
+            bar.set_position(hashes.offset);
         }
         Ok(())
     }
@@ -153,7 +153,7 @@ impl Source {
     /// Reads the next buffer, which is empty at the end of the input. Fails if a regular file ends before its expected
     /// size.
     async fn read(&mut self, most: u64) -> Result<Bytes, String> {
-        let mut piece = piece(&mut self.file)
+        let mut piece = read_piece(&mut self.file)
             .await
             .map_err(|cause| format!("the data cannot be read: {cause}"))?;
         piece.truncate(usize::try_from(most).unwrap_or(usize::MAX));

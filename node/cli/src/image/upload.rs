@@ -8,7 +8,7 @@ use std::{
 use clap::Args;
 use glimpse_client::{
     Client,
-    transfer::{Broken, Hashes},
+    transfer::{Hashes, TransferError},
 };
 use http::header;
 use indicatif::ProgressBar;
@@ -16,14 +16,14 @@ use reqwest::Method;
 use serde_json::Value;
 
 use super::{
-    data::{Patience, verify},
+    data::{RetryArgs, verify},
     find::{find, id},
-    record::Record,
+    record::NewImageArgs,
     resume::Resumable,
-    source::{Source, is_stdin},
-    upload_state::Marker,
+    source::{UploadSource, is_stdin},
+    upload_state::UploadStateFile,
 };
-use crate::{output::Failure, progress};
+use crate::{output::CommandError, progress};
 
 #[derive(Debug, Args)]
 pub(super) struct Upload {
@@ -33,32 +33,32 @@ pub(super) struct Upload {
     #[arg(long, conflicts_with = "Record")]
     image: Option<String>,
     #[command(flatten)]
-    record: Record,
+    record: NewImageArgs,
     /// Put the data into this store [default: the server's]
     #[arg(long)]
     store: Option<String>,
     #[command(flatten)]
-    patience: Patience,
+    patience: RetryArgs,
 }
 
 impl Upload {
     /// Uploads and verifies the data, and returns the updated image record.
-    pub(super) async fn run(&self, client: &Client) -> Result<Value, Failure> {
+    pub(super) async fn run(&self, client: &Client) -> Result<Value, CommandError> {
         // Open the input first, so that an unreadable file leaves no image behind.
-        let mut source = Source::open(&self.file).await?;
+        let mut source = UploadSource::open(&self.file).await?;
         let mut marker = match &self.image {
-            None => self.key(client).and_then(|key| Marker::open(&key)),
+            None => self.key(client).and_then(|key| UploadStateFile::open(&key)),
             Some(_) => None,
         };
         let image = match &self.image {
             Some(image) => find(client, image).await?,
-            None => match begun(client, marker.as_mut()).await? {
+            None => match image_of_earlier_run(client, marker.as_mut()).await? {
                 Some(image) => image,
                 None => self.create(client).await?,
             },
         };
         let mut hashes = Hashes::start(&image)?;
-        let bar = progress::bytes(source.size);
+        let bar = progress::bytes_bar(source.size);
         let sent = self.send(client, &image, &mut source, &mut hashes, &mut marker, &bar);
         let sent = sent.await;
         bar.finish_and_clear();
@@ -67,13 +67,13 @@ impl Upload {
             Ok(()) => {
                 let image = client.get(&path).await.map_err(|cause| {
                     let hint = "the data is there, and not verified";
-                    Failure::Failed(format!("{cause} ({hint})"))
+                    CommandError::Failed(format!("{cause} ({hint})"))
                 })?;
                 verify(hashes, &image).await.map(|()| image)
             }
-            Err(Broken::Cut(cause)) if marker.is_some() => {
+            Err(TransferError::Cut(cause)) if marker.is_some() => {
                 let hint = "the same command goes on from there";
-                return Err(Failure::Failed(format!("{cause} ({hint})")));
+                return Err(CommandError::Failed(format!("{cause} ({hint})")));
             }
             Err(broken) => Err(broken.cause()),
         };
@@ -82,17 +82,17 @@ impl Upload {
             drop(client.change(Method::DELETE, &path, None).await);
         }
         if let Some(marker) = marker {
-            marker.forget();
+            marker.remove();
         }
         Ok(verified?)
     }
 
-    async fn create(&self, client: &Client) -> Result<Value, Failure> {
+    async fn create(&self, client: &Client) -> Result<Value, CommandError> {
         let format = match &self.record.disk_format {
             Some(format) => format.clone(),
-            None => guess(&self.file).ok_or_else(|| {
+            None => guess_disk_format(&self.file).ok_or_else(|| {
                 let file = self.file.display();
-                Failure::Usage(format!("--disk-format is needed: {file} does not tell it"))
+                CommandError::Usage(format!("--disk-format is needed: {file} does not tell it"))
             })?,
         };
         let name = self.file.file_stem().map(|name| name.to_string_lossy());
@@ -106,30 +106,30 @@ impl Upload {
         &self,
         client: &Client,
         image: &Value,
-        source: &mut Source,
+        source: &mut UploadSource,
         hashes: &mut Hashes,
-        marker: &mut Option<Marker>,
+        marker: &mut Option<UploadStateFile>,
         bar: &ProgressBar,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), TransferError> {
         let path = format!("/v2/images/{}", id(image));
         let store = self.store.as_deref();
         if let Some(size) = source.size {
             if marker.is_some() && image["status"] == "active" {
                 // An earlier run sent all the data, but was killed before it could verify it.
                 let hashed = source.hash_to(size, hashes, bar).await;
-                return hashed.map_err(Broken::Refused);
+                return hashed.map_err(TransferError::Refused);
             }
-            let offered = Resumable::offered(client, &path, image, size).await;
-            if let Some(upload) = offered.map_err(Broken::Cut)? {
+            let offered = Resumable::negotiate(client, &path, image, size).await;
+            if let Some(upload) = offered.map_err(TransferError::Cut)? {
                 if let Some(marker) = marker {
-                    marker.note(id(image));
+                    marker.record_image(id(image));
                 }
                 let patience = &self.patience;
                 return upload.send(store, source, hashes, bar, patience).await;
             }
         }
         if let Some(marker) = marker.take() {
-            marker.forget();
+            marker.remove();
         }
         put(client, &format!("{path}/file"), store, source, hashes, bar).await
     }
@@ -148,8 +148,11 @@ impl Upload {
 }
 
 /// Returns the image that an earlier run of the command started uploading to, if it is still usable.
-async fn begun(client: &Client, marker: Option<&mut Marker>) -> Result<Option<Value>, String> {
-    let Some(id) = marker.and_then(Marker::image) else {
+async fn image_of_earlier_run(
+    client: &Client,
+    marker: Option<&mut UploadStateFile>,
+) -> Result<Option<Value>, String> {
+    let Some(id) = marker.and_then(UploadStateFile::image) else {
         return Ok(None);
     };
     let image = client.find(&format!("/v2/images/{id}")).await?;
@@ -164,12 +167,12 @@ async fn begun(client: &Client, marker: Option<&mut Marker>) -> Result<Option<Va
 
 /// Stages a file for import.
 pub(super) async fn stage(client: &Client, image: &Value, file: &Path) -> Result<(), String> {
-    let mut source = Source::open(file).await?;
+    let mut source = UploadSource::open(file).await?;
     let path = format!("/v2/images/{}/stage", id(image));
     let mut hashes = Hashes::start(image)?;
-    let bar = progress::bytes(source.size);
+    let bar = progress::bytes_bar(source.size);
     let put = put(client, &path, None, &mut source, &mut hashes, &bar);
-    put.await.map_err(Broken::cause)
+    put.await.map_err(TransferError::cause)
 }
 
 /// Sends all the data in a single `PUT` request.
@@ -177,10 +180,10 @@ async fn put(
     client: &Client,
     path: &str,
     store: Option<&str>,
-    source: &mut Source,
+    source: &mut UploadSource,
     hashes: &mut Hashes,
     bar: &ProgressBar,
-) -> Result<(), Broken> {
+) -> Result<(), TransferError> {
     let mut request = client
         .request(Method::PUT, path)
         .header(header::CONTENT_TYPE, "application/octet-stream");
@@ -190,12 +193,12 @@ async fn put(
     let answer = source.send(request, hashes, bar).await?;
     match answer.status().is_success() {
         true => Ok(()),
-        false => Err(Broken::of(answer).await),
+        false => Err(TransferError::from_response(answer).await),
     }
 }
 
 /// Guesses the disk format from the file extension. For `.img`, the magic bytes decide between qcow2 and raw.
-fn guess(path: &Path) -> Option<String> {
+fn guess_disk_format(path: &Path) -> Option<String> {
     let extension = path.extension()?.to_str()?.to_ascii_lowercase();
     let format = match extension.as_str() {
         "qcow2" | "raw" | "iso" | "vmdk" | "vdi" | "vhd" | "vhdx" | "ami" | "ari" | "aki" => {
@@ -234,10 +237,10 @@ mod tests {
         ] {
             let path = folder.path().join(name);
             std::fs::write(&path, data).unwrap();
-            assert_eq!(guess(&path).as_deref(), format, "{name}");
+            assert_eq!(guess_disk_format(&path).as_deref(), format, "{name}");
         }
         let path = folder.path().join("cloud.img");
         std::fs::write(&path, b"QFI\xfb\0\0\0\x03").unwrap();
-        assert_eq!(guess(&path).as_deref(), Some("qcow2"));
+        assert_eq!(guess_disk_format(&path).as_deref(), Some("qcow2"));
     }
 }

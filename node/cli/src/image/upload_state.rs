@@ -8,12 +8,12 @@ use std::{
 };
 
 /// The state file of an upload, locked so that only one command uses it at a time.
-pub(super) struct Marker {
+pub(super) struct UploadStateFile {
     path: PathBuf,
     file: File,
 }
 
-impl Marker {
+impl UploadStateFile {
     /// Opens and locks the state file for `key`. Returns `None` if another command holds the lock or the state
     /// directory is unusable.
     pub(super) fn open(key: &str) -> Option<Self> {
@@ -40,7 +40,7 @@ impl Marker {
     }
 
     /// Records the image ID. If the write fails, a killed upload just starts over.
-    pub(super) fn note(&mut self, id: &str) {
+    pub(super) fn record_image(&mut self, id: &str) {
         let written = self
             .file
             .rewind()
@@ -50,7 +50,7 @@ impl Marker {
     }
 
     /// Deletes the state file once the upload has ended.
-    pub(super) fn forget(self) {
+    pub(super) fn remove(self) {
         drop(remove_file(&self.path));
     }
 }

@@ -5,10 +5,10 @@ use std::{collections::BTreeSet, fs, path::Path};
 use glimpse_client::Client;
 use serde_json::{Map, Value};
 
-use super::{Line, path};
+use super::{NamespaceResult, path};
 
 /// Writes each namespace that is visible to the caller to its own file.
-pub(super) async fn run(client: &Client, directory: &Path) -> Result<Vec<Line>, String> {
+pub(super) async fn run(client: &Client, directory: &Path) -> Result<Vec<NamespaceResult>, String> {
     if !directory.is_dir() {
         return Err(format!("{}: no such directory", directory.display()));
     }
@@ -26,7 +26,7 @@ pub(super) async fn run(client: &Client, directory: &Path) -> Result<Vec<Line>, 
             Ok(()) => ("written", String::new()),
             Err(cause) => ("failed", cause),
         };
-        lines.push(Line {
+        lines.push(NamespaceResult {
             file: file.display().to_string(),
             namespace: name,
             result,

@@ -6,17 +6,17 @@ use glimpse_client::Client;
 use reqwest::Method;
 use serde_json::{Map, Value, json};
 
-use super::{Existing, Line, path};
+use super::{ConflictArgs, NamespaceResult, path};
 
 /// The maximum size of a file, in bytes.
-const FILE_BYTES: u64 = 16 << 20;
+const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// Loads each file independently, so that a failure does not stop the others.
 pub(super) async fn run(
     client: &Client,
     paths: &[PathBuf],
-    existing: &Existing,
-) -> Result<Vec<Line>, String> {
+    existing: &ConflictArgs,
+) -> Result<Vec<NamespaceResult>, String> {
     let mut lines = Vec::new();
     for file in files(paths)? {
         let (namespace, result) = match read(&file) {
@@ -30,7 +30,7 @@ pub(super) async fn run(
             Ok(result) => (result, String::new()),
             Err(cause) => ("failed", cause),
         };
-        lines.push(Line {
+        lines.push(NamespaceResult {
             file: file.display().to_string(),
             namespace,
             result,
@@ -70,7 +70,8 @@ fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
 }
 
 fn read(file: &Path) -> Result<Map<String, Value>, String> {
-    let json = glimpse_text::read_at_most(file, FILE_BYTES).map_err(|cause| cause.to_string())?;
+    let json =
+        glimpse_text::read_at_most(file, MAX_FILE_BYTES).map_err(|cause| cause.to_string())?;
     let value: Value = serde_json::from_str(&json).map_err(|cause| cause.to_string())?;
     let Value::Object(mut members) = value else {
         return Err("not a JSON object".to_owned());
@@ -94,7 +95,7 @@ async fn load(
     client: &Client,
     name: &str,
     body: Map<String, Value>,
-    existing: &Existing,
+    existing: &ConflictArgs,
 ) -> Result<&'static str, String> {
     let Some(known) = client.find(&path(name, &[])).await? else {
         create(client, body).await?;
@@ -132,7 +133,7 @@ async fn overwrite(
     mut body: Map<String, Value>,
 ) -> Result<(), String> {
     let aside = format!("glimpse-load-{:016x}", rand::random::<u64>());
-    let mut attributes = attributes_of(&body);
+    let mut attributes = own_attributes(&body);
     attributes.entry("owner").or_insert_with(|| owner(known));
     body.insert("namespace".to_owned(), aside.as_str().into());
     create(client, body).await?;
@@ -167,7 +168,7 @@ async fn merge(
     let mut unprotected = false;
     for new in items(new, "resource_type_associations") {
         let item = text(new, "name");
-        match named(known, "resource_type_associations", &item) {
+        match find_named(known, "resource_type_associations", &item) {
             Some(old) if prefer_new && differs(old, new) => {
                 // An association cannot be updated, only deleted and recreated.
                 if !unprotected {
@@ -184,7 +185,7 @@ async fn merge(
     }
     for new in items(new, "objects") {
         let item = text(new, "name");
-        match named(known, "objects", &item) {
+        match find_named(known, "objects", &item) {
             Some(_) if prefer_new => put(client, name, ["objects", &item], new).await?,
             Some(_) => {}
             None => add(client, name, "objects", new).await?,
@@ -201,7 +202,7 @@ async fn merge(
     }
     let missing: Value = items(new, "tags")
         .map(|tag| text(tag, "name"))
-        .filter(|tag| named(known, "tags", tag).is_none())
+        .filter(|tag| find_named(known, "tags", tag).is_none())
         .map(|tag| json!({"name": tag}))
         .collect();
     let tags = path(name, &["tags"]);
@@ -211,7 +212,7 @@ async fn merge(
     });
     answer.await?.json()?;
     if prefer_new {
-        let mut attributes = attributes_of(new);
+        let mut attributes = own_attributes(new);
         attributes.entry("owner").or_insert_with(|| owner(known));
         let attributes = Value::Object(attributes);
         client
@@ -254,7 +255,7 @@ async fn unprotect(client: &Client, name: &str, known: &Map<String, Value>) -> R
     if known.get("protected") != Some(&Value::Bool(true)) {
         return Ok(());
     }
-    let mut attributes = attributes_of(known);
+    let mut attributes = own_attributes(known);
     attributes.insert("protected".to_owned(), false.into());
     let attributes = Value::Object(attributes);
     let path = path(name, &[]);
@@ -265,7 +266,7 @@ async fn unprotect(client: &Client, name: &str, known: &Map<String, Value>) -> R
 }
 
 /// Returns a namespace's own attributes, without the items it contains.
-fn attributes_of(namespace: &Map<String, Value>) -> Map<String, Value> {
+fn own_attributes(namespace: &Map<String, Value>) -> Map<String, Value> {
     const ATTRIBUTES: [&str; 6] = [
         "namespace",
         "display_name",
@@ -306,7 +307,7 @@ fn items_mut<'m>(
     items.filter_map(Value::as_object_mut)
 }
 
-fn named<'m>(
+fn find_named<'m>(
     members: &'m Map<String, Value>,
     list: &str,
     name: &str,

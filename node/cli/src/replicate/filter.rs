@@ -10,12 +10,12 @@ use glimpse_host::{
 };
 use glimpse_registry::image::ImageId;
 
-use crate::image::list::pair;
+use crate::image::list::parse_pair;
 
 /// All that is said must hold.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Which images [default: all that the user sees, hidden ones too]")]
-pub(super) struct Filter {
+pub(super) struct ReplicateFilter {
     /// Of this id; several: of any of them
     #[arg(long = "image", value_name = "ID")]
     ids: Vec<ImageId>,
@@ -23,7 +23,7 @@ pub(super) struct Filter {
     #[arg(long = "project", value_name = "PROJECT")]
     projects: Vec<String>,
     /// With this property; several: with all of them
-    #[arg(long = "property", value_name = "NAME=VALUE", value_parser = pair)]
+    #[arg(long = "property", value_name = "NAME=VALUE", value_parser = parse_pair)]
     properties: Vec<(String, String)>,
     /// Of this visibility; several: of any of them
     #[arg(long, value_parser = ["public", "community", "shared", "private"])]
@@ -42,8 +42,8 @@ pub(super) struct Filter {
     max_age: Option<Duration>,
 }
 
-impl Filter {
-    pub(super) fn takes(&self, image: &Record) -> bool {
+impl ReplicateFilter {
+    pub(super) fn matches(&self, image: &Record) -> bool {
         let is_among = |name, wanted: &[String]| {
             wanted.is_empty() || wanted.iter().any(|one| image.text(name) == Some(one))
         };
@@ -68,12 +68,12 @@ impl Filter {
     }
 
     /// Returns true if an image could match the filter, judging by its ID alone.
-    pub(super) fn may_take(&self, id: &str) -> bool {
+    pub(super) fn may_match(&self, id: &str) -> bool {
         self.ids.is_empty() || self.ids.iter().any(|named| named.to_string() == id)
     }
 
     /// Returns the IDs given on the command line that are missing from `images`.
-    pub(super) fn not_among(&self, images: &[Record]) -> impl Iterator<Item = &ImageId> {
+    pub(super) fn missing_ids(&self, images: &[Record]) -> impl Iterator<Item = &ImageId> {
         self.ids
             .iter()
             .filter(|id| images.iter().all(|image| image.id != **id))

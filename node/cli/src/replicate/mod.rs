@@ -14,22 +14,22 @@ use std::{
 use clap::{Args, Subcommand};
 use glimpse_client::{
     replicate::{
-        copier::Bounds,
-        dump::Proof,
+        copier::TransferLimits,
+        dump::VerifyMode,
         endpoint::Endpoint,
-        plan::Choices,
-        retry::{Manner, Tries},
+        plan::CopyOptions,
+        retry::{RetryState, RunOptions},
     },
-    transfer::Broken,
+    transfer::TransferError,
 };
 use glimpse_config::cloud::{self, Cloud};
-use glimpse_host::{terminal::plain, values::parse_size};
+use glimpse_host::{terminal::escape_inline, values::parse_size};
 
-use self::filter::Filter;
+use self::filter::ReplicateFilter;
 use crate::{
     arguments::OutputFormat,
     client::block_on,
-    output::{Failure, say, warn_of_cloud},
+    output::{CommandError, print_cloud_warnings, print_message},
 };
 
 /// A site is the name of a cloud in clouds.yaml, or the URL of an Image API that asks for no login.
@@ -41,7 +41,7 @@ pub enum ReplicateCommand {
         source: String,
         /// The image selection and the options that all subcommands share.
         #[command(flatten)]
-        scope: Scope,
+        scope: CommonArgs,
     },
     /// Say how the images of two sites differ; exit code 1 if they do
     Compare {
@@ -50,10 +50,10 @@ pub enum ReplicateCommand {
         sites: Sites,
         /// How the images are represented at the target.
         #[command(flatten)]
-        form: Form,
+        form: CopyArgs,
         /// The image selection and the options that all subcommands share.
         #[command(flatten)]
-        scope: Scope,
+        scope: CommonArgs,
     },
     /// Write the images of a site into a directory, or what is missing or damaged there
     Dump {
@@ -66,10 +66,10 @@ pub enum ReplicateCommand {
         size_only: bool,
         /// The rate limit and the dry-run flag.
         #[command(flatten)]
-        pace: Pace,
+        pace: RateArgs,
         /// The image selection and the options that all subcommands share.
         #[command(flatten)]
-        scope: Scope,
+        scope: CommonArgs,
     },
     /// Bring the images of a dump to a site, under their ids
     Load {
@@ -79,13 +79,13 @@ pub enum ReplicateCommand {
         target: String,
         /// How the images are represented at the target.
         #[command(flatten)]
-        form: Form,
+        form: CopyArgs,
         /// The upload options.
         #[command(flatten)]
-        uploads: Uploads,
+        uploads: UploadArgs,
         /// The image selection and the options that all subcommands share.
         #[command(flatten)]
-        scope: Scope,
+        scope: CommonArgs,
     },
     /// Bring the images of one site to another, under their ids; nothing is deleted, and no data replaced
     Livecopy {
@@ -94,16 +94,16 @@ pub enum ReplicateCommand {
         sites: Sites,
         /// How the images are represented at the target.
         #[command(flatten)]
-        form: Form,
+        form: CopyArgs,
         /// The upload options.
         #[command(flatten)]
-        uploads: Uploads,
+        uploads: UploadArgs,
         /// Chunks of the target that are remembered, so as not to send them; each takes about 100 bytes
         #[arg(long, value_name = "COUNT", default_value_t = 1 << 20)]
         known_chunks: usize,
         /// The image selection and the options that all subcommands share.
         #[command(flatten)]
-        scope: Scope,
+        scope: CommonArgs,
     },
 }
 
@@ -118,7 +118,7 @@ pub struct Sites {
 
 /// What all of them take.
 #[derive(Debug, Args)]
-pub struct Scope {
+pub struct CommonArgs {
     /// Members of shared images too, with their status
     #[arg(long)]
     members: bool,
@@ -134,12 +134,12 @@ pub struct Scope {
     #[command(flatten)]
     output: OutputFormat,
     #[command(flatten)]
-    filter: Filter,
+    filter: ReplicateFilter,
 }
 
 /// What a copy is to be like.
 #[derive(Debug, Args)]
-pub struct Form {
+pub struct CopyArgs {
     /// The project that owns the copies [default: that of each image, which takes an admin]
     #[arg(long, value_name = "PROJECT")]
     owner: Option<String>,
@@ -153,7 +153,7 @@ pub struct Form {
 
 /// The `--rate` and `--dry-run` arguments.
 #[derive(Debug, Default, Args)]
-pub struct Pace {
+pub struct RateArgs {
     /// Image data a second at most, such as 10MiB
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     rate: Option<u64>,
@@ -164,35 +164,35 @@ pub struct Pace {
 
 /// The arguments of the subcommands that upload to a site.
 #[derive(Debug, Default, Args)]
-pub struct Uploads {
+pub struct UploadArgs {
     #[command(flatten)]
-    pace: Pace,
+    pace: RateArgs,
     /// An upload of so much or more to a Glimpse goes on where it was cut; the target writes it twice
     #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "128MiB")]
     resumable_size: u64,
 }
 
-impl Uploads {
-    fn bounds(&self, known_chunks: usize) -> Bounds {
-        Bounds {
+impl UploadArgs {
+    fn transfer_limits(&self, known_chunks: usize) -> TransferLimits {
+        TransferLimits {
             rate: self.pace.rate.unwrap_or_default(),
-            known_chunks,
+            max_known_chunks: known_chunks,
             resumable_size: self.resumable_size,
         }
     }
 }
 
 /// Prints a message to standard error over the progress bar, which then redraws itself.
-fn tell(text: &str) {
+fn print_notice(text: &str) {
     if stderr().is_terminal() {
         drop(stderr().write_all(b"\r\x1b[2K"));
     }
-    say(&plain(text));
+    print_message(&escape_inline(text));
 }
 
-impl Scope {
+impl CommonArgs {
     /// Logs in to a site and checks that its Image API responds.
-    async fn connect(&self, site: &str) -> Result<Endpoint, Failure> {
+    async fn connect(&self, site: &str) -> Result<Endpoint, CommandError> {
         let url = site.contains("://").then_some(site);
         let mut cloud = match url {
             // Ignore the `OS_*` variables. They describe a single cloud, whose token must not be sent to the other
@@ -200,11 +200,11 @@ impl Scope {
             Some(_) => Cloud::default(),
             None => {
                 cloud::find_without_variables(site, &cloud::environment()).map_err(|cause| {
-                    Failure::Usage(format!("{cause} (a URL begins with http:// or https://)"))
+                    CommandError::Usage(format!("{cause} (a URL begins with http:// or https://)"))
                 })?
             }
         };
-        warn_of_cloud(&cloud);
+        print_cloud_warnings(&cloud);
         if let Some(path) = &self.cafile
             && cloud.text(&["cacert"]).is_none()
         {
@@ -213,39 +213,39 @@ impl Scope {
         let endpoint = Endpoint::connect(&cloud, url).await?;
         // Strip any credentials from the URL.
         let subject = format!("site {}", site.rsplit('@').next().unwrap_or_default());
-        self.patiently(&subject, async || endpoint.answers().await)
+        self.with_retries(&subject, async || endpoint.check_reachable().await)
             .await?;
         Ok(endpoint)
     }
 
     /// Retries a request until it succeeds, fails permanently or exceeds `--retry-for`.
-    async fn patiently<T>(
+    async fn with_retries<T>(
         &self,
         subject: &str,
-        ask: impl AsyncFn() -> Result<T, Broken>,
+        ask: impl AsyncFn() -> Result<T, TransferError>,
     ) -> Result<T, String> {
-        let mut tries = Tries::new(self.manner(&Pace::default()), subject.to_owned());
+        let mut tries = RetryState::new(self.run_options(&RateArgs::default()), subject.to_owned());
         loop {
             let again = match ask().await {
                 Ok(answer) => return Ok(answer),
-                Err(broken) => tries.again(broken).await,
+                Err(broken) => tries.wait_for_retry(broken).await,
             };
             again.map_err(|broken| format!("{subject}: {}", broken.cause()))?;
         }
     }
 
-    fn manner(&self, pace: &Pace) -> Manner {
-        Manner {
+    fn run_options(&self, pace: &RateArgs) -> RunOptions {
+        RunOptions {
             is_dry_run: pace.dry_run,
             retry_for: Duration::from_secs(self.retry_for),
-            tell,
+            on_retry: print_notice,
         }
     }
 }
 
-impl Form {
-    fn choices(&self) -> Choices {
-        Choices {
+impl CopyArgs {
+    fn copy_options(&self) -> CopyOptions {
+        CopyOptions {
             owner: self.owner.clone(),
             without_data: self.metadata_only,
             unchecked_signatures: self.unchecked_signatures,
@@ -268,7 +268,11 @@ pub fn run(command: &ReplicateCommand) -> ExitCode {
                 pace,
                 scope,
             } => {
-                let proof = if *size_only { Proof::Size } else { Proof::Hash };
+                let proof = if *size_only {
+                    VerifyMode::Size
+                } else {
+                    VerifyMode::Hash
+                };
                 run::dump(source, directory, proof, pace, scope).await
             }
             ReplicateCommand::Load {

@@ -6,80 +6,83 @@ use std::collections::{HashMap, HashSet};
 
 use futures_util::future::join_all;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
-use glimpse_protocol::delta::{Entry, Holder};
+use glimpse_protocol::delta::{ChunkAddress, DeltaEntry};
 use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::{endpoint::Endpoint, record::Record};
-use crate::transfer::Broken;
+use crate::transfer::TransferError;
 
 /// Maximum number of concurrent manifest requests.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_MANIFESTS: usize = 8;
 
 /// Approximate memory cost of one image record, in chunk entries. It limits the image listing, so that a target cannot
 /// exhaust memory with an endless list.
-const CHUNKS_OF_A_RECORD: usize = 64;
+const RECORD_COST_IN_CHUNKS: usize = 64;
 
 /// An image waits if other transfers are already sending more than `1 / WORTH_WAITING` of its missing chunks.
-const WORTH_WAITING: usize = 8;
+const WAIT_DIVISOR: usize = 8;
 
-pub(super) struct Catalog {
+pub(super) struct ChunkCatalog {
     /// Maximum number of chunks to remember. Chunks of the newest images take priority.
-    most: usize,
+    max_chunks: usize,
     /// Held while the catalog is refreshed from the target.
-    asking: tokio::sync::Mutex<()>,
-    state: Mutex<State>,
+    refresh_lock: tokio::sync::Mutex<()>,
+    state: Mutex<CatalogState>,
     arrived: Notify,
 }
 
 #[derive(Default)]
-struct State {
+struct CatalogState {
     is_fresh: bool,
     images: HashSet<ImageId>,
-    held: HashMap<ChunkName, Holder>,
+    holders: HashMap<ChunkName, ChunkAddress>,
     /// The chunks that each running transfer is sending.
-    coming: HashMap<ImageId, HashSet<ChunkName>>,
+    in_flight: HashMap<ImageId, HashSet<ChunkName>>,
 }
 
 /// The delta entries for one image. While it exists, other transfers treat the chunks that it sends as in flight.
 pub(super) struct Delta<'c> {
-    catalog: &'c Catalog,
+    catalog: &'c ChunkCatalog,
     image: ImageId,
-    pub(super) entries: Vec<Entry>,
+    pub(super) entries: Vec<DeltaEntry>,
 }
 
-impl Catalog {
+impl ChunkCatalog {
     pub(super) fn new(most: usize) -> Self {
         Self {
-            most,
-            asking: tokio::sync::Mutex::new(()),
+            max_chunks: most,
+            refresh_lock: tokio::sync::Mutex::new(()),
             state: Mutex::default(),
             arrived: Notify::new(),
         }
     }
 
     /// Marks the catalog as stale, so that it is refreshed from the target before the next delta is built.
-    pub(super) fn doubt(&self) {
+    pub(super) fn mark_stale(&self) {
         self.state.lock().is_fresh = false;
     }
 
     /// Clears the catalog, so that it is rebuilt in full before the next delta.
-    fn forget(&self) {
+    fn clear(&self) {
         let mut state = self.state.lock();
-        (state.is_fresh, state.images, state.held) = Default::default();
+        (state.is_fresh, state.images, state.holders) = Default::default();
     }
 
     /// Records that the target has `image` with the chunks in `manifest`.
-    pub(super) fn learn(&self, image: ImageId, manifest: &Manifest) {
+    pub(super) fn add_image(&self, image: ImageId, manifest: &Manifest) {
         let mut state = self.state.lock();
         state.images.insert(image);
         for index in 0..manifest.chunk_count() {
-            if state.held.len() >= self.most {
+            if state.holders.len() >= self.max_chunks {
                 break;
             }
             if let ChunkRef::Data(name) = manifest.chunk(index) {
-                state.held.entry(name).or_insert(Holder { image, index });
+                state
+                    .holders
+                    .entry(name)
+                    .or_insert(ChunkAddress { image, index });
             }
         }
     }
@@ -90,7 +93,7 @@ impl Catalog {
         target: &Endpoint,
         image: ImageId,
         manifest: &Manifest,
-    ) -> Result<Delta<'_>, Broken> {
+    ) -> Result<Delta<'_>, TransferError> {
         self.refresh(target).await?;
         loop {
             let arrived = self.arrived.notified();
@@ -108,12 +111,14 @@ impl Catalog {
         }
     }
 
-    async fn refresh(&self, target: &Endpoint) -> Result<(), Broken> {
-        let _alone = self.asking.lock().await;
+    async fn refresh(&self, target: &Endpoint) -> Result<(), TransferError> {
+        let _alone = self.refresh_lock.lock().await;
         if self.state.lock().is_fresh {
             return Ok(());
         }
-        let listed = target.list(self.most.div_ceil(CHUNKS_OF_A_RECORD)).await?;
+        let listed = target
+            .list(self.max_chunks.div_ceil(RECORD_COST_IN_CHUNKS))
+            .await?;
         // Rebuild if a known image is gone. Each chunk is recorded for only one image, but others may contain it too.
         if self
             .state
@@ -122,20 +127,20 @@ impl Catalog {
             .iter()
             .any(|id| !listed.contains_key(id))
         {
-            self.forget();
+            self.clear();
         }
         let mut new: Vec<Record> = listed.into_values().collect();
         new.retain(|image| image.has_data() && !self.state.lock().images.contains(&image.id));
         new.sort_by(|a, b| b.text("created_at").cmp(&a.text("created_at")));
-        for some in new.chunks(AT_ONCE) {
-            if self.state.lock().held.len() >= self.most {
+        for some in new.chunks(MAX_CONCURRENT_MANIFESTS) {
+            if self.state.lock().holders.len() >= self.max_chunks {
                 break;
             }
-            let asked = Vec::from_iter(some.iter().map(|image| target.manifest_of(image.id)));
+            let asked = Vec::from_iter(some.iter().map(|image| target.fetch_manifest(image.id)));
             for (image, manifest) in some.iter().zip(join_all(asked).await) {
                 // Ignore failures: a missing manifest only means that more data is sent.
                 if let Ok(Some(manifest)) = manifest {
-                    self.learn(image.id, &manifest);
+                    self.add_image(image.id, &manifest);
                 }
             }
         }
@@ -144,22 +149,25 @@ impl Catalog {
     }
 }
 
-impl State {
+impl CatalogState {
     /// Builds an image's entries and marks its missing chunks as in flight. Returns `None` if it is better to wait for
     /// other transfers. A transfer that holds entries never waits for another one.
-    fn claim(&mut self, image: ImageId, manifest: &Manifest) -> Option<Vec<Entry>> {
+    fn claim(&mut self, image: ImageId, manifest: &Manifest) -> Option<Vec<DeltaEntry>> {
         let names = manifest.names().iter().copied();
-        let missing: HashSet<_> = names.filter(|name| !self.held.contains_key(name)).collect();
-        let is_coming = |name: &&ChunkName| self.coming.values().any(|names| names.contains(*name));
-        if missing.iter().filter(is_coming).count() * WORTH_WAITING > missing.len() {
+        let missing: HashSet<_> = names
+            .filter(|name| !self.holders.contains_key(name))
+            .collect();
+        let is_coming =
+            |name: &&ChunkName| self.in_flight.values().any(|names| names.contains(*name));
+        if missing.iter().filter(is_coming).count() * WAIT_DIVISOR > missing.len() {
             return None;
         }
-        self.coming.insert(image, missing);
+        self.in_flight.insert(image, missing);
         let entry = |index| match manifest.chunk(index) {
-            ChunkRef::Zero => Entry::Zeros,
-            ChunkRef::Data(name) => match self.held.get(&name) {
-                Some(holder) => Entry::Held(name, *holder),
-                None => Entry::Sent(name),
+            ChunkRef::Zero => DeltaEntry::Zeros,
+            ChunkRef::Data(name) => match self.holders.get(&name) {
+                Some(holder) => DeltaEntry::Reference(name, *holder),
+                None => DeltaEntry::Inline(name),
             },
         };
         Some((0..manifest.chunk_count()).map(entry).collect())
@@ -169,17 +177,17 @@ impl State {
 impl Delta<'_> {
     /// Forgets the chunks of the images named in the target's error message. Such an image failed to supply a chunk, so
     /// it is deleted or damaged and must not hide other images that have the chunk.
-    pub(super) fn shun_those_named_in(&self, refusal: &str) {
-        let holder = |entry: &Entry| match entry {
-            Entry::Held(_, holder) => Some(holder.image),
-            Entry::Zeros | Entry::Sent(_) | Entry::Bare(_) => None,
+    pub(super) fn forget_failed_holders(&self, refusal: &str) {
+        let holder = |entry: &DeltaEntry| match entry {
+            DeltaEntry::Reference(_, holder) => Some(holder.image),
+            DeltaEntry::Zeros | DeltaEntry::Inline(_) | DeltaEntry::Raw(_) => None,
         };
         let mut named: HashSet<ImageId> = self.entries.iter().filter_map(holder).collect();
         named.retain(|image| refusal.contains(&image.to_string()));
         if !named.is_empty() {
             let mut state = self.catalog.state.lock();
             state
-                .held
+                .holders
                 .retain(|_, holder| !named.contains(&holder.image));
             state.is_fresh = false;
         }
@@ -188,7 +196,7 @@ impl Delta<'_> {
 
 impl Drop for Delta<'_> {
     fn drop(&mut self) {
-        self.catalog.state.lock().coming.remove(&self.image);
+        self.catalog.state.lock().in_flight.remove(&self.image);
         self.catalog.arrived.notify_waiters();
     }
 }

@@ -2,24 +2,24 @@
 //! the first one, and repeats.
 
 use glimpse_cache::CHUNK_SIZE;
-use glimpse_protocol::delta::Entry;
+use glimpse_protocol::delta::DeltaEntry;
 use tokio::sync::OnceCell;
 
 use super::{
     Source,
-    catalog::Catalog,
+    catalog::ChunkCatalog,
     endpoint::Endpoint,
     meter::Meter,
-    plan::{Choices, Obstacle, Step, decide, may_go_on},
+    plan::{CopyConflict, CopyOptions, Step, can_resume_upload, plan_steps},
     record::Record,
-    report::{Line, Outcome},
-    retry::{Manner, Tries},
+    report::{ImageReport, Outcome},
+    retry::{RetryState, RunOptions},
     send::Transfer,
 };
-use crate::transfer::Broken;
+use crate::transfer::TransferError;
 
 /// Maximum number of steps per image. No image needs this many unless something else keeps changing it.
-const MOST_STEPS: usize = 12;
+const MAX_STEPS: usize = 12;
 
 /// Copies images to one target site.
 pub struct Copier {
@@ -27,58 +27,58 @@ pub struct Copier {
     pub target: Endpoint,
     /// Counts the transferred bytes and limits their rate.
     pub meter: Meter,
-    choices: Choices,
+    options: CopyOptions,
     resumable_size: u64,
-    knows_chunks: OnceCell<bool>,
-    catalog: Catalog,
+    supports_manifests: OnceCell<bool>,
+    catalog: ChunkCatalog,
 }
 
 /// Limits and thresholds for data transfer.
-pub struct Bounds {
+pub struct TransferLimits {
     /// Rate limit in bytes per second, or 0 for no limit.
     pub rate: u64,
     /// Maximum number of the target's chunks to remember.
-    pub known_chunks: usize,
+    pub max_known_chunks: usize,
     /// Minimum number of bytes to send for a resumable upload to be used. The target writes resumable uploads twice.
     pub resumable_size: u64,
 }
 
 /// The progress of one image: its completed steps and its retry state.
-struct Way {
+struct ImageProgress {
     done: Vec<Step>,
-    tries: Tries,
+    retries: RetryState,
 }
 
 impl Copier {
     /// Creates a copier for `target`.
-    pub fn new(target: Endpoint, choices: Choices, bounds: &Bounds) -> Self {
+    pub fn new(target: Endpoint, choices: CopyOptions, bounds: &TransferLimits) -> Self {
         Self {
             target,
             meter: Meter::new(bounds.rate),
             resumable_size: bounds.resumable_size,
-            choices,
-            knows_chunks: OnceCell::new(),
-            catalog: Catalog::new(bounds.known_chunks),
+            options: choices,
+            supports_manifests: OnceCell::new(),
+            catalog: ChunkCatalog::new(bounds.max_known_chunks),
         }
     }
 
     /// Marks the list of the target's chunks as stale, because the target may have gained or lost images.
-    pub fn doubt_chunks(&self) {
-        self.catalog.doubt();
+    pub fn mark_chunks_stale(&self) {
+        self.catalog.mark_stale();
     }
 
     /// Makes the target's image match `wanted`. `there` is the record last seen at the target.
-    pub async fn keep(
+    pub async fn sync_image(
         &self,
         source: &dyn Source,
         wanted: &Record,
         there: Option<Record>,
-        manner: Manner,
-    ) -> Line {
+        manner: RunOptions,
+    ) -> ImageReport {
         let mut seen = Some(there);
-        let mut way = Way {
+        let mut way = ImageProgress {
             done: Vec::new(),
-            tries: Tries::new(manner, format!("image {}", wanted.id)),
+            retries: RetryState::new(manner, format!("image {}", wanted.id)),
         };
         let obstacle = loop {
             let broken = match self
@@ -88,12 +88,12 @@ impl Copier {
                 Ok(obstacle) => break obstacle,
                 Err(broken) => broken,
             };
-            if let Err(broken) = way.tries.again(broken).await {
-                return Line::new(wanted, Outcome::Failed, broken.cause());
+            if let Err(broken) = way.retries.wait_for_retry(broken).await {
+                return ImageReport::new(wanted, Outcome::Failed, broken.cause());
             }
         };
         if let Some(obstacle) = obstacle {
-            return Line::new(wanted, Outcome::Conflict, obstacle.to_string());
+            return ImageReport::new(wanted, Outcome::Conflict, obstacle.to_string());
         }
         let done = way.done;
         let is_copy = done
@@ -101,10 +101,10 @@ impl Copier {
             .any(|step| matches!(step, Step::Create(_) | Step::Data));
         let outcome = match done.is_empty() {
             true => Outcome::Equal,
-            false => Outcome::of(is_copy, manner.is_dry_run),
+            false => Outcome::for_change(is_copy, manner.is_dry_run),
         };
         let steps = Vec::from_iter(done.iter().map(Step::to_string));
-        Line::new(wanted, outcome, steps.join(", "))
+        ImageReport::new(wanted, outcome, steps.join(", "))
     }
 
     async fn attempt(
@@ -112,10 +112,13 @@ impl Copier {
         source: &dyn Source,
         wanted: &Record,
         mut seen: Option<Option<Record>>,
-        manner: Manner,
-        way: &mut Way,
-    ) -> Result<Option<Obstacle>, Broken> {
-        let Way { done, tries } = way;
+        manner: RunOptions,
+        way: &mut ImageProgress,
+    ) -> Result<Option<CopyConflict>, TransferError> {
+        let ImageProgress {
+            done,
+            retries: tries,
+        } = way;
         loop {
             let mut there = match seen.take() {
                 Some(there) => there,
@@ -124,15 +127,15 @@ impl Copier {
             if let Some(there) = there.as_mut().filter(|_| wanted.members.is_some()) {
                 there.members = self.target.members(there).await?;
             }
-            let begun = self.begun(wanted, there.as_ref(), manner).await?;
+            let begun = self.resume_offset(wanted, there.as_ref(), manner).await?;
             if let Some(at) = begun {
-                tries.reached(at);
+                tries.record_offset(at);
                 there = there.as_ref().map(Record::as_queued);
             }
-            let steps = match decide(wanted, there.as_ref(), &self.choices) {
+            let steps = match plan_steps(wanted, there.as_ref(), &self.options) {
                 Ok(steps) => steps,
-                Err(passing @ Obstacle::Unsettled(_)) if !manner.is_dry_run => {
-                    return Err(Broken::Cut(passing.to_string()));
+                Err(passing @ CopyConflict::InTransition(_)) if !manner.is_dry_run => {
+                    return Err(TransferError::Cut(passing.to_string()));
                 }
                 Err(obstacle) => return Ok(Some(obstacle)),
             };
@@ -143,8 +146,8 @@ impl Copier {
             let Some(step) = steps.into_iter().next() else {
                 return Ok(None);
             };
-            if done.last() == Some(&step) || done.len() >= MOST_STEPS {
-                return Err(Broken::Refused(format!(
+            if done.last() == Some(&step) || done.len() >= MAX_STEPS {
+                return Err(TransferError::Refused(format!(
                     "the target does not keep this: {step}"
                 )));
             }
@@ -153,43 +156,43 @@ impl Copier {
                 target: &self.target,
                 meter: &self.meter,
                 image: wanted,
-                manner,
+                options: manner,
             };
-            self.take(&step, &transfer, there, begun).await?;
+            self.run_step(&step, &transfer, there, begun).await?;
             done.push(step);
         }
     }
 
     /// Returns the offset of an interrupted resumable upload of this data, if there is one. A dry run does not check,
     /// because the request would abort an upload that is still running.
-    async fn begun(
+    async fn resume_offset(
         &self,
         wanted: &Record,
         there: Option<&Record>,
-        manner: Manner,
-    ) -> Result<Option<u64>, Broken> {
+        manner: RunOptions,
+    ) -> Result<Option<u64>, TransferError> {
         let asks = !manner.is_dry_run
-            && there.is_some_and(|there| may_go_on(wanted, there, &self.choices));
+            && there.is_some_and(|there| can_resume_upload(wanted, there, &self.options));
         match wanted.size().filter(|_| asks) {
-            Some(size) => self.target.parts_end_at(wanted.id, size).await,
+            Some(size) => self.target.resumable_offset(wanted.id, size).await,
             None => Ok(None),
         }
     }
 
-    async fn take(
+    async fn run_step(
         &self,
         step: &Step,
         transfer: &Transfer<'_>,
         there: Option<Record>,
         begun: Option<u64>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), TransferError> {
         let (target, wanted, id) = (&self.target, transfer.image, transfer.image.id);
         match step {
             Step::Create(attributes) => target.create(id, attributes).await,
             Step::Patch(operations) => target.patch(id, operations).await,
             Step::Data => self.send(transfer, begun).await,
-            Step::Deactivate => target.act(id, "deactivate").await,
-            Step::Reactivate => target.act(id, "reactivate").await,
+            Step::Deactivate => target.run_action(id, "deactivate").await,
+            Step::Reactivate => target.run_action(id, "reactivate").await,
             Step::Members => {
                 let present = there.and_then(|there| there.members).unwrap_or_default();
                 let members = wanted.members.clone().unwrap_or_default();
@@ -198,56 +201,62 @@ impl Copier {
         }
     }
 
-    async fn send(&self, transfer: &Transfer<'_>, begun: Option<u64>) -> Result<(), Broken> {
+    async fn send(&self, transfer: &Transfer<'_>, begun: Option<u64>) -> Result<(), TransferError> {
         let (target, image) = (&self.target, transfer.image);
         let knows_chunks = self
-            .knows_chunks
-            .get_or_try_init(|| target.knows_chunks(image.id));
+            .supports_manifests
+            .get_or_try_init(|| target.supports_manifests(image.id));
         if !*knows_chunks.await? {
-            return transfer.whole().await;
+            return transfer.send_whole().await;
         }
         let manifest = transfer.source.manifest(image).await?;
         let Some(manifest) = manifest.filter(|manifest| Some(manifest.length()) == image.size())
         else {
-            return self.send_to_ours(transfer, None, begun).await;
+            return self.send_to_glimpse(transfer, None, begun).await;
         };
         let delta = self.catalog.delta(target, image.id, &manifest).await?;
         let sent = self
-            .send_to_ours(transfer, Some(&delta.entries), begun)
+            .send_to_glimpse(transfer, Some(&delta.entries), begun)
             .await;
         match &sent {
-            Ok(()) => self.catalog.learn(image.id, &manifest),
-            Err(Broken::Cut(cause)) => delta.shun_those_named_in(cause),
-            Err(Broken::Refused(_)) => {}
+            Ok(()) => self.catalog.add_image(image.id, &manifest),
+            Err(TransferError::Cut(cause)) => delta.forget_failed_holders(cause),
+            Err(TransferError::Refused(_)) => {}
         }
         sent
     }
 
     /// Sends the data to a Glimpse target. Uses a resumable upload if one has already begun, or if the data is large
     /// enough and the target accepts it.
-    async fn send_to_ours(
+    async fn send_to_glimpse(
         &self,
         transfer: &Transfer<'_>,
-        entries: Option<&[Entry]>,
+        entries: Option<&[DeltaEntry]>,
         mut begun: Option<u64>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), TransferError> {
         let image = transfer.image;
         if let Some((size, hashes)) = image.size().zip(image.hashes()) {
             let missing = entries.map_or(size, |entries| {
-                let sent = entries.iter().filter(|one| matches!(one, Entry::Sent(_)));
+                let sent = entries
+                    .iter()
+                    .filter(|one| matches!(one, DeltaEntry::Inline(_)));
                 size.min(sent.count() as u64 * u64::from(CHUNK_SIZE))
             });
             if begun.is_none() && missing >= self.resumable_size {
-                begun = self.target.begin_parts(image.id, size).await?.then_some(0);
+                begun = self
+                    .target
+                    .begin_resumable(image.id, size)
+                    .await?
+                    .then_some(0);
             }
             if let Some(from) = begun {
                 let entries = entries.unwrap_or_default();
-                return transfer.rest(entries, from, &hashes).await;
+                return transfer.send_remainder(entries, from, &hashes).await;
             }
         }
         match entries {
-            Some(entries) => transfer.delta(entries).await,
-            None => transfer.whole().await,
+            Some(entries) => transfer.send_delta(entries).await,
+            None => transfer.send_whole().await,
         }
     }
 }

@@ -19,21 +19,21 @@ use tokio::{
 };
 
 use super::{
-    Pieces, Source,
+    DataStream, Source,
     meter::Meter,
-    plan::Obstacle,
+    plan::CopyConflict,
     record::Record,
-    report::{Line, Outcome},
-    retry::{Manner, Tries},
+    report::{ImageReport, Outcome},
+    retry::{RetryState, RunOptions},
 };
-use crate::transfer::{Broken, Hashes, piece};
+use crate::transfer::{Hashes, TransferError, read_piece};
 
 /// A directory that holds dumped images.
 pub struct Dump(pub PathBuf);
 
 /// How existing data in a dump is verified.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Proof {
+pub enum VerifyMode {
     /// Check the data's size and hashes.
     Hash,
     /// Check only the data's size.
@@ -47,35 +47,35 @@ const FILE_MODE: u32 = 0o600;
 const MAX_RECORD_BYTES: u64 = 256 << 20;
 
 /// Returns a function that adds `path` to an I/O error.
-fn at(path: &Path) -> impl Fn(io::Error) -> Broken + Copy {
-    move |cause| Broken::Refused(format!("{}: {cause}", path.display()))
+fn path_error(path: &Path) -> impl Fn(io::Error) -> TransferError + Copy {
+    move |cause| TransferError::Refused(format!("{}: {cause}", path.display()))
 }
 
 impl Dump {
     /// Creates the directory, accessible to its owner only, and locks out other writers until the returned file is
     /// dropped.
-    pub fn claim(&self) -> Result<std::fs::File, Broken> {
+    pub fn lock(&self) -> Result<std::fs::File, TransferError> {
         let made = DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&self.0);
         let folder = made
             .and_then(|()| std::fs::File::open(&self.0))
-            .map_err(at(&self.0))?;
+            .map_err(path_error(&self.0))?;
         match folder.try_lock() {
-            Err(TryLockError::WouldBlock) => {
-                Err(at(&self.0)(io::Error::other("another command writes it")))
-            }
+            Err(TryLockError::WouldBlock) => Err(path_error(&self.0)(io::Error::other(
+                "another command writes it",
+            ))),
             // Some file systems do not support locks.
             Ok(()) | Err(TryLockError::Error(_)) => Ok(folder),
         }
     }
 
     /// Returns the dump's complete images, and a report line for each incomplete or unreadable one.
-    pub async fn list(&self) -> Result<(Vec<Record>, Vec<Line>), Broken> {
+    pub async fn list(&self) -> Result<(Vec<Record>, Vec<ImageReport>), TransferError> {
         let mut ids = std::collections::BTreeSet::new();
-        let mut entries = fs::read_dir(&self.0).await.map_err(at(&self.0))?;
-        while let Some(entry) = entries.next_entry().await.map_err(at(&self.0))? {
+        let mut entries = fs::read_dir(&self.0).await.map_err(path_error(&self.0))?;
+        while let Some(entry) = entries.next_entry().await.map_err(path_error(&self.0))? {
             let path = entry.path();
             ids.extend(
                 path.file_stem()
@@ -84,7 +84,7 @@ impl Dump {
         }
         if ids.is_empty() {
             let cause = "it is no dump: there is no ID.json in it";
-            return Err(at(&self.0)(io::Error::other(cause)));
+            return Err(path_error(&self.0)(io::Error::other(cause)));
         }
         let (mut whole, mut broken) = (Vec::new(), Vec::new());
         for id in ids {
@@ -97,7 +97,7 @@ impl Dump {
                 Err(cause) => cause.cause(),
             };
             let (id, name, result) = (id.to_string(), None, Outcome::Failed);
-            broken.push(Line {
+            broken.push(ImageReport {
                 id,
                 name,
                 result,
@@ -108,18 +108,22 @@ impl Dump {
     }
 
     /// Makes the image in the dump match `wanted`.
-    pub async fn keep(
+    pub async fn sync_image(
         &self,
         source: &dyn Source,
         wanted: &Record,
         meter: &Meter,
-        manner: Manner,
-        proof: Proof,
-    ) -> Line {
+        manner: RunOptions,
+        proof: VerifyMode,
+    ) -> ImageReport {
         let there = self.record(wanted.id).await.ok().flatten();
         let had_data = there.as_ref().filter(|there| there.has_data());
         if had_data.is_some_and(|there| !there.has_data_of(wanted)) {
-            return Line::new(wanted, Outcome::Conflict, Obstacle::OtherData.to_string());
+            return ImageReport::new(
+                wanted,
+                Outcome::Conflict,
+                CopyConflict::DataDiffers.to_string(),
+            );
         }
         let kept = async {
             let is_damaged = had_data.is_some() && !self.has_data_of(wanted, proof).await?;
@@ -138,25 +142,25 @@ impl Dump {
                     .await?;
                 drop(fs::remove_file(&damaged).await);
             }
-            let outcome = Outcome::of(lacks_data || there.is_none(), manner.is_dry_run);
+            let outcome = Outcome::for_change(lacks_data || there.is_none(), manner.is_dry_run);
             let detail = is_damaged.then_some("its data in the dump was lost or damaged");
-            Ok::<_, Broken>((outcome, detail.unwrap_or_default()))
+            Ok::<_, TransferError>((outcome, detail.unwrap_or_default()))
         };
         match kept.await {
-            Ok((outcome, detail)) => Line::new(wanted, outcome, detail),
-            Err(broken) => Line::new(wanted, Outcome::Failed, broken.cause()),
+            Ok((outcome, detail)) => ImageReport::new(wanted, outcome, detail),
+            Err(broken) => ImageReport::new(wanted, Outcome::Failed, broken.cause()),
         }
     }
 
-    async fn has_data_of(&self, image: &Record, proof: Proof) -> Result<bool, Broken> {
+    async fn has_data_of(&self, image: &Record, proof: VerifyMode) -> Result<bool, TransferError> {
         let path = self.path(image.id, "data");
         let mut file = match File::open(&path).await {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(false),
-            opened => opened.map_err(at(&path))?,
+            opened => opened.map_err(path_error(&path))?,
         };
-        let size = file.metadata().await.map_err(at(&path))?.len();
+        let size = file.metadata().await.map_err(path_error(&path))?.len();
         let has_its_size = image.size().is_none_or(|said| said == size);
-        if !has_its_size || proof == Proof::Size {
+        if !has_its_size || proof == VerifyMode::Size {
             return Ok(has_its_size);
         }
         let hashes = hash(&mut file, &path, image).await?;
@@ -169,20 +173,24 @@ impl Dump {
         image: &Record,
         with_data: bool,
         meter: &Meter,
-        manner: Manner,
-    ) -> Result<(), Broken> {
-        let mut tries = Tries::new(manner, format!("image {}", image.id));
+        manner: RunOptions,
+    ) -> Result<(), TransferError> {
+        let mut tries = RetryState::new(manner, format!("image {}", image.id));
         while with_data && let Err(broken) = self.fetch(source, image, meter, &mut tries).await {
-            tries.again(broken).await?;
+            tries.wait_for_retry(broken).await?;
         }
         let new = self.path(image.id, "new");
         let text = serde_json::to_vec_pretty(image)
             .map_err(io::Error::other)
-            .map_err(at(&new))?;
+            .map_err(path_error(&new))?;
         let mut options = File::options();
         let file = options.write(true).create(true).truncate(true);
-        let mut file = file.mode(FILE_MODE).open(&new).await.map_err(at(&new))?;
-        file.write_all(&text).await.map_err(at(&new))?;
+        let mut file = file
+            .mode(FILE_MODE)
+            .open(&new)
+            .await
+            .map_err(path_error(&new))?;
+        file.write_all(&text).await.map_err(path_error(&new))?;
         self.publish(file, &new, &self.path(image.id, "json")).await
     }
 
@@ -191,76 +199,89 @@ impl Dump {
         source: &dyn Source,
         image: &Record,
         meter: &Meter,
-        tries: &mut Tries,
-    ) -> Result<(), Broken> {
+        tries: &mut RetryState,
+    ) -> Result<(), TransferError> {
         let (part, data) = (self.path(image.id, "part"), self.path(image.id, "data"));
         // Treat a data file without a record as a partial download, so that it is verified.
         drop(fs::rename(&data, &part).await);
         let mut options = File::options();
         let file = options.read(true).append(true).create(true);
-        let mut file = file.mode(FILE_MODE).open(&part).await.map_err(at(&part))?;
+        let mut file = file
+            .mode(FILE_MODE)
+            .open(&part)
+            .await
+            .map_err(path_error(&part))?;
         if image.size().is_none() {
             // Without a known size there is no way to tell whether the file is complete, so start over.
-            file.set_len(0).await.map_err(at(&part))?;
+            file.set_len(0).await.map_err(path_error(&part))?;
         }
         let mut hashes = hash(&mut file, &part, image).await?;
-        let known = hashes.at;
+        let known = hashes.offset;
         if image.size().is_none_or(|size| known < size) {
             let mut pieces = source.read(image, known, None).await?;
             while let Some(piece) = pieces.try_next().await? {
-                meter.pass(piece.len()).await;
-                file.write_all(&piece).await.map_err(at(&part))?;
+                meter.throttle(piece.len()).await;
+                file.write_all(&piece).await.map_err(path_error(&part))?;
                 // Flush so that no write is still in flight when a retry reads the file.
-                file.flush().await.map_err(at(&part))?;
-                hashes.update(&piece).await.map_err(Broken::Refused)?;
-                tries.reached(hashes.at);
-                if image.size().is_some_and(|size| hashes.at > size) {
+                file.flush().await.map_err(path_error(&part))?;
+                hashes
+                    .update(&piece)
+                    .await
+                    .map_err(TransferError::Refused)?;
+                tries.record_offset(hashes.offset);
+                if image.size().is_some_and(|size| hashes.offset > size) {
                     break;
                 }
             }
         }
-        let verified = match image.size().filter(|size| *size != hashes.at) {
-            Some(size) => Err(format!("the data has {} bytes, not {size}", hashes.at)),
+        let verified = match image.size().filter(|size| *size != hashes.offset) {
+            Some(size) => Err(format!("the data has {} bytes, not {size}", hashes.offset)),
             None => hashes.verify(&image.image).await,
         };
         if let Err(cause) = verified {
-            fs::remove_file(&part).await.map_err(at(&part))?;
+            fs::remove_file(&part).await.map_err(path_error(&part))?;
             // If the download was resumed, the old partial data may be at fault, so allow a retry.
             return Err(if known > 0 {
-                Broken::Cut(cause)
+                TransferError::Cut(cause)
             } else {
-                Broken::Refused(cause)
+                TransferError::Refused(cause)
             });
         }
         self.publish(file, &part, &data).await
     }
 
     /// Syncs the file and durably renames it to `to`.
-    async fn publish(&self, mut file: File, from: &Path, to: &Path) -> Result<(), Broken> {
+    async fn publish(&self, mut file: File, from: &Path, to: &Path) -> Result<(), TransferError> {
         let published = async {
             file.flush().await?;
             file.sync_all().await?;
             fs::rename(from, to).await?;
             File::open(&self.0).await?.sync_all().await
         };
-        published.await.map_err(at(to))
+        published.await.map_err(path_error(to))
     }
 
-    async fn record(&self, id: ImageId) -> Result<Option<Record>, Broken> {
+    async fn record(&self, id: ImageId) -> Result<Option<Record>, TransferError> {
         let path = self.path(id, "json");
         let file = path.clone();
         let read =
             tokio::task::spawn_blocking(move || glimpse_text::read_at_most(file, MAX_RECORD_BYTES));
-        let text = match read.await.map_err(io::Error::other).map_err(at(&path))? {
+        let text = match read
+            .await
+            .map_err(io::Error::other)
+            .map_err(path_error(&path))?
+        {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(None),
-            read => read.map_err(at(&path))?,
+            read => read.map_err(path_error(&path))?,
         };
         let record: Record = serde_json::from_str(&text)
             .map_err(io::Error::other)
-            .map_err(at(&path))?;
+            .map_err(path_error(&path))?;
         match record.text("id").and_then(|id| id.parse().ok()) == Some(id) {
             true => Ok(Some(Record { id, ..record })),
-            false => Err(at(&path)(io::Error::other("it is of another image"))),
+            false => Err(path_error(&path)(io::Error::other(
+                "it is of another image",
+            ))),
         }
     }
 
@@ -270,31 +291,41 @@ impl Dump {
 }
 
 /// Hashes a file from its current position to its end.
-async fn hash(file: &mut File, path: &Path, image: &Record) -> Result<Hashes, Broken> {
-    let mut hashes = Hashes::start(&image.image).map_err(Broken::Refused)?;
+async fn hash(file: &mut File, path: &Path, image: &Record) -> Result<Hashes, TransferError> {
+    let mut hashes = Hashes::start(&image.image).map_err(TransferError::Refused)?;
     loop {
-        let piece = piece(file).await.map_err(at(path))?;
+        let piece = read_piece(file).await.map_err(path_error(path))?;
         if piece.is_empty() {
             return Ok(hashes);
         }
-        hashes.update(&piece).await.map_err(Broken::Refused)?;
+        hashes
+            .update(&piece)
+            .await
+            .map_err(TransferError::Refused)?;
     }
 }
 
 #[async_trait]
 impl Source for Dump {
-    async fn read(&self, image: &Record, start: u64, _end: Option<u64>) -> Result<Pieces, Broken> {
+    async fn read(
+        &self,
+        image: &Record,
+        start: u64,
+        _end: Option<u64>,
+    ) -> Result<DataStream, TransferError> {
         let path = self.path(image.id, "data");
-        let mut file = File::open(&path).await.map_err(at(&path))?;
-        let size = file.metadata().await.map_err(at(&path))?.len();
+        let mut file = File::open(&path).await.map_err(path_error(&path))?;
+        let size = file.metadata().await.map_err(path_error(&path))?.len();
         if image.size().is_some_and(|said| said != size) {
-            return Err(at(&path)(io::Error::other(
+            return Err(path_error(&path)(io::Error::other(
                 "it has not the size of the image",
             )));
         }
-        file.seek(SeekFrom::Start(start)).await.map_err(at(&path))?;
+        file.seek(SeekFrom::Start(start))
+            .await
+            .map_err(path_error(&path))?;
         let pieces = stream::try_unfold((file, path), |(mut file, path)| async move {
-            let piece = piece(&mut file).await.map_err(at(&path))?;
+            let piece = read_piece(&mut file).await.map_err(path_error(&path))?;
             Ok((!piece.is_empty()).then_some((piece, (file, path))))
         });
         Ok(pieces.boxed())

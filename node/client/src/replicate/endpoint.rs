@@ -14,12 +14,13 @@ use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 
 use super::{
-    Pieces, Source,
+    DataStream, Source,
     record::{Members, Record},
 };
 use crate::{
-    Answer, Client, Login, NO_IMAGE_API, NoClient, Stalls, escape, items_of,
-    transfer::{Broken, STALL},
+    BufferedResponse, Client, ClientSetupError, Login, NO_IMAGE_API, StallPolicy, escape,
+    page_items,
+    transfer::{STALL_TIMEOUT, TransferError},
 };
 
 const PATCH: &str = "application/openstack-images-v2.1-json-patch";
@@ -34,16 +35,16 @@ pub(super) fn path(id: ImageId, below: &str) -> String {
 
 impl Endpoint {
     /// Logs in to the cloud. Without `url`, the endpoint comes from the cloud's settings or its service catalog.
-    pub async fn connect(cloud: &Cloud, url: Option<&str>) -> Result<Self, NoClient> {
-        let login = Login::of(cloud).map_err(NoClient::Settings)?;
+    pub async fn connect(cloud: &Cloud, url: Option<&str>) -> Result<Self, ClientSetupError> {
+        let login = Login::from_cloud(cloud).map_err(ClientSetupError::Settings)?;
         let url = url.or_else(|| login.endpoint(cloud)).map(str::to_owned);
-        let client = Client::new(cloud, login, url, Stalls::Watched);
+        let client = Client::new(cloud, login, url, StallPolicy::CallerManaged);
         client.await.map(Self)
     }
 
     /// Lists the images visible to the user, fetching the newest first. Stops requesting pages once it has `most`
     /// images.
-    pub async fn list(&self, most: usize) -> Result<BTreeMap<ImageId, Record>, Broken> {
+    pub async fn list(&self, most: usize) -> Result<BTreeMap<ImageId, Record>, TransferError> {
         let mut all = BTreeMap::new();
         for hidden in [false, true] {
             let first = format!(
@@ -51,7 +52,7 @@ impl Endpoint {
             );
             let room = most.saturating_sub(all.len());
             for image in self.0.pages(&first, "images", room).await? {
-                let image = Record::new(image).map_err(Broken::Refused)?;
+                let image = Record::new(image).map_err(TransferError::Refused)?;
                 all.insert(image.id, image);
             }
         }
@@ -60,36 +61,36 @@ impl Endpoint {
 
     /// Checks that the endpoint is an Image API that accepts this login. A missing response is a permanent error,
     /// because the address is most likely wrong.
-    pub async fn answers(&self) -> Result<(), Broken> {
-        let answer = self.ask(Method::GET, "/v2/images?limit=1", None).await;
-        let answer = answer.map_err(|broken| Broken::Refused(broken.cause()))?;
+    pub async fn check_reachable(&self) -> Result<(), TransferError> {
+        let answer = self.call(Method::GET, "/v2/images?limit=1", None).await;
+        let answer = answer.map_err(|broken| TransferError::Refused(broken.cause()))?;
         if answer.status == StatusCode::NOT_FOUND || answer.status.is_redirection() {
-            return Err(Broken::Refused(format!(
+            return Err(TransferError::Refused(format!(
                 "{NO_IMAGE_API}: {}",
                 answer.status
             )));
         }
-        items_of(&mut answer.told()?, "images").map(drop)
+        page_items(&mut answer.json_or_transfer_error()?, "images").map(drop)
     }
 
     /// Fetches an image's record without its members. Returns `None` if it is not found.
-    pub async fn show(&self, id: ImageId) -> Result<Option<Record>, Broken> {
-        let answer = self.ask(Method::GET, &path(id, ""), None).await?;
+    pub async fn show(&self, id: ImageId) -> Result<Option<Record>, TransferError> {
+        let answer = self.call(Method::GET, &path(id, ""), None).await?;
         if answer.status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
-        Record::new(answer.told()?)
+        Record::new(answer.json_or_transfer_error()?)
             .map(Some)
-            .map_err(Broken::Refused)
+            .map_err(TransferError::Refused)
     }
 
     /// Fetches an image's members. Returns `None` if the image is not shared.
-    pub async fn members(&self, image: &Record) -> Result<Option<Members>, Broken> {
+    pub async fn members(&self, image: &Record) -> Result<Option<Members>, TransferError> {
         if !image.is_shared() {
             return Ok(None);
         }
         let list = self
-            .must(Method::GET, &path(image.id, "/members"), None)
+            .call_checked(Method::GET, &path(image.id, "/members"), None)
             .await?;
         let member = |one: &Value| {
             let (id, status) = one["member_id"].as_str().zip(one["status"].as_str())?;
@@ -97,7 +98,7 @@ impl Endpoint {
         };
         let members = list["members"].as_array();
         let members = members.and_then(|all| all.iter().map(member).collect());
-        let unreadable = || Broken::Refused("the list of members cannot be read".to_owned());
+        let unreadable = || TransferError::Refused("the list of members cannot be read".to_owned());
         members.ok_or_else(unreadable).map(Some)
     }
 
@@ -105,43 +106,43 @@ impl Endpoint {
         &self,
         id: ImageId,
         attributes: &Map<String, Value>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), TransferError> {
         // Default to a null owner, because omitting the field would make the caller the owner.
         let mut body = Map::from_iter([("owner".to_owned(), Value::Null)]);
         body.extend(attributes.clone());
         body.insert("id".to_owned(), id.to_string().into());
         let body = Value::Object(body);
-        let answer = self.ask(Method::POST, "/v2/images", Some(&body)).await?;
+        let answer = self.call(Method::POST, "/v2/images", Some(&body)).await?;
         if answer.status != StatusCode::CONFLICT {
-            return answer.told().map(drop);
+            return answer.json_or_transfer_error().map(drop);
         }
         Err(match self.show(id).await? {
-            Some(_) => Broken::Cut("the image has appeared at the target meanwhile".to_owned()),
-            None => Broken::Refused(
+            Some(_) => TransferError::Cut("the image has appeared at the target meanwhile".to_owned()),
+            None => TransferError::Refused(
                 "the id is taken at the target, by an image that was deleted or that this user does not see".to_owned(),
             ),
         })
     }
 
     /// Applies JSON Patch operations to an image.
-    pub async fn patch(&self, id: ImageId, operations: &[Value]) -> Result<(), Broken> {
+    pub async fn patch(&self, id: ImageId, operations: &[Value]) -> Result<(), TransferError> {
         let body = Value::from(operations);
-        self.must(Method::PATCH, &path(id, ""), Some(&body))
+        self.call_checked(Method::PATCH, &path(id, ""), Some(&body))
             .await
             .map(drop)
     }
 
     /// Deletes an image.
-    pub async fn delete(&self, id: ImageId) -> Result<(), Broken> {
-        self.must(Method::DELETE, &path(id, ""), None)
+    pub async fn delete(&self, id: ImageId) -> Result<(), TransferError> {
+        self.call_checked(Method::DELETE, &path(id, ""), None)
             .await
             .map(drop)
     }
 
     /// Performs an image action: `deactivate` or `reactivate`.
-    pub(super) async fn act(&self, id: ImageId, action: &str) -> Result<(), Broken> {
+    pub(super) async fn run_action(&self, id: ImageId, action: &str) -> Result<(), TransferError> {
         let path = path(id, &format!("/actions/{action}"));
-        self.must(Method::POST, &path, None).await.map(drop)
+        self.call_checked(Method::POST, &path, None).await.map(drop)
     }
 
     pub(super) async fn set_members(
@@ -149,22 +150,22 @@ impl Endpoint {
         id: ImageId,
         present: &Members,
         wanted: &Members,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), TransferError> {
         let all = path(id, "/members");
         for member in present.keys() {
             if !wanted.contains_key(member) {
-                self.must(Method::DELETE, &format!("{all}/{}", escape(member)), None)
+                self.call_checked(Method::DELETE, &format!("{all}/{}", escape(member)), None)
                     .await?;
             }
         }
         for (member, status) in wanted {
             if !present.contains_key(member) {
-                self.must(Method::POST, &all, Some(&json!({"member": member})))
+                self.call_checked(Method::POST, &all, Some(&json!({"member": member})))
                     .await?;
             }
             if present.get(member).map_or("pending", String::as_str) != status {
                 let one = format!("{all}/{}", escape(member));
-                self.must(Method::PUT, &one, Some(&json!({"status": status})))
+                self.call_checked(Method::PUT, &one, Some(&json!({"status": status})))
                     .await?;
             }
         }
@@ -172,21 +173,21 @@ impl Endpoint {
     }
 
     /// Returns true if the service supports chunk manifests, by requesting the manifest of an image that it has.
-    pub(super) async fn knows_chunks(&self, id: ImageId) -> Result<bool, Broken> {
+    pub(super) async fn supports_manifests(&self, id: ImageId) -> Result<bool, TransferError> {
         let path = path(id, "/glimpse/v1/manifest?wait=false");
-        let answer = self.ask(Method::GET, &path, None).await?;
-        match Broken::of_status(answer.status, &answer.body) {
-            passing @ Broken::Cut(_) => Err(passing),
-            Broken::Refused(_) => Ok(answer.status.is_success()),
+        let answer = self.call(Method::GET, &path, None).await?;
+        match TransferError::from_status(answer.status, &answer.body) {
+            passing @ TransferError::Cut(_) => Err(passing),
+            TransferError::Refused(_) => Ok(answer.status.is_success()),
         }
     }
 
     /// Fetches an image's manifest, if the service supports manifests and has this one ready.
-    pub async fn manifest_of(&self, id: ImageId) -> Result<Option<Manifest>, Broken> {
+    pub async fn fetch_manifest(&self, id: ImageId) -> Result<Option<Manifest>, TransferError> {
         let path = path(id, "/glimpse/v1/manifest?wait=false");
-        let answer = self.ask(Method::GET, &path, None).await?;
+        let answer = self.call(Method::GET, &path, None).await?;
         if answer.status.is_server_error() {
-            return Err(Broken::of_status(answer.status, &answer.body));
+            return Err(TransferError::from_status(answer.status, &answer.body));
         }
         let tag = answer
             .headers
@@ -196,43 +197,59 @@ impl Endpoint {
         Ok(name.and_then(|name| Manifest::decode(ManifestName(name), &answer.body).ok()))
     }
 
-    async fn must(
+    async fn call_checked(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<Value, Broken> {
-        self.ask(method, path, body).await?.told()
+    ) -> Result<Value, TransferError> {
+        self.call(method, path, body)
+            .await?
+            .json_or_transfer_error()
     }
 
-    pub(super) async fn ask(
+    pub(super) async fn call(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<Answer, Broken> {
+    ) -> Result<BufferedResponse, TransferError> {
         let is_patch = method == Method::PATCH;
         let with = |request: RequestBuilder| match body {
             Some(body) if is_patch => request.header(header::CONTENT_TYPE, PATCH).json(body),
             Some(body) => request.json(body),
             None => request,
         };
-        self.0.call(method, path, with).await.map_err(Broken::Cut)
+        self.0
+            .call(method, path, with)
+            .await
+            .map_err(TransferError::Cut)
     }
 
-    async fn download(&self, id: ImageId, range: Option<&str>) -> Result<Response, Broken> {
+    async fn download(&self, id: ImageId, range: Option<&str>) -> Result<Response, TransferError> {
         let with = |request: RequestBuilder| match range {
             Some(range) => request.header(header::RANGE, range),
             None => request,
         };
-        let opened = timeout(STALL, self.0.open(Method::GET, &path(id, "/file"), with)).await;
-        opened.map_err(|_| stalled())?.map_err(Broken::Cut)
+        let opened = timeout(
+            STALL_TIMEOUT,
+            self.0.open(Method::GET, &path(id, "/file"), with),
+        )
+        .await;
+        opened
+            .map_err(|_| stall_error())?
+            .map_err(TransferError::Cut)
     }
 }
 
 #[async_trait]
 impl Source for Endpoint {
-    async fn read(&self, image: &Record, start: u64, end: Option<u64>) -> Result<Pieces, Broken> {
+    async fn read(
+        &self,
+        image: &Record,
+        start: u64,
+        end: Option<u64>,
+    ) -> Result<DataStream, TransferError> {
         let last = end.map_or(String::new(), |end| end.saturating_sub(1).to_string());
         let range = (start > 0 || end.is_some()).then(|| format!("bytes={start}-{last}"));
         let mut response = self.download(image.id, range.as_deref()).await?;
@@ -250,36 +267,36 @@ impl Source for Endpoint {
             StatusCode::OK => start,
             StatusCode::PARTIAL_CONTENT if is_from_start => 0,
             status if status.is_success() => {
-                return Err(Broken::Refused(format!(
+                return Err(TransferError::Refused(format!(
                     "the source does not give the data: {status}"
                 )));
             }
-            _ => return Err(Broken::of(response).await),
+            _ => return Err(TransferError::from_response(response).await),
         };
-        let pieces = stream::try_unfold((response, skip), next);
+        let pieces = stream::try_unfold((response, skip), next_piece);
         Ok(pieces
             .try_filter(|piece| std::future::ready(!piece.is_empty()))
             .boxed())
     }
 
-    async fn manifest(&self, image: &Record) -> Result<Option<Manifest>, Broken> {
-        self.manifest_of(image.id).await
+    async fn manifest(&self, image: &Record) -> Result<Option<Manifest>, TransferError> {
+        self.fetch_manifest(image.id).await
     }
 }
 
 /// Reads the next piece of a response body, discarding the `skip` bytes that precede the requested range.
-async fn next(
+async fn next_piece(
     (mut response, skip): (Response, u64),
-) -> Result<Option<(Bytes, (Response, u64))>, Broken> {
-    let piece = timeout(STALL, response.chunk())
+) -> Result<Option<(Bytes, (Response, u64))>, TransferError> {
+    let piece = timeout(STALL_TIMEOUT, response.chunk())
         .await
-        .map_err(|_| stalled())?;
-    Ok(piece.map_err(Broken::cut)?.map(|piece| {
+        .map_err(|_| stall_error())?;
+    Ok(piece.map_err(TransferError::interrupted)?.map(|piece| {
         let skipped = skip.min(piece.len() as u64);
         (piece.slice(skipped as usize..), (response, skip - skipped))
     }))
 }
 
-fn stalled() -> Broken {
-    Broken::Cut(format!("nothing came for {} s", STALL.as_secs()))
+fn stall_error() -> TransferError {
+    TransferError::Cut(format!("nothing came for {} s", STALL_TIMEOUT.as_secs()))
 }

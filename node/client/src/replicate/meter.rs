@@ -16,8 +16,8 @@ pub struct Meter {
     /// Rate limit in bytes per second, or 0 for no limit.
     pub rate: u64,
     /// The time at which the bytes admitted so far will be within the rate limit.
-    paid: Mutex<Instant>,
-    moved: AtomicU64,
+    next_allowed: Mutex<Instant>,
+    transferred: AtomicU64,
 }
 
 impl Meter {
@@ -25,28 +25,28 @@ impl Meter {
     pub fn new(rate: u64) -> Self {
         Self {
             rate,
-            paid: Mutex::new(Instant::now()),
-            moved: AtomicU64::new(0),
+            next_allowed: Mutex::new(Instant::now()),
+            transferred: AtomicU64::new(0),
         }
     }
 
     /// Returns the number of bytes transferred so far.
-    pub fn moved(&self) -> u64 {
-        self.moved.load(Ordering::Relaxed)
+    pub fn transferred(&self) -> u64 {
+        self.transferred.load(Ordering::Relaxed)
     }
 
     /// Waits until the rate limit allows `bytes` more, then counts them.
-    pub(super) async fn pass(&self, bytes: usize) {
+    pub(super) async fn throttle(&self, bytes: usize) {
         if self.rate > 0 {
             let due = {
-                let (mut paid, now) = (self.paid.lock(), Instant::now());
+                let (mut paid, now) = (self.next_allowed.lock(), Instant::now());
                 let costs = Duration::from_secs_f64(bytes as f64 / self.rate as f64);
                 *paid = (*paid).max(now.checked_sub(BURST).unwrap_or(now)) + costs;
                 *paid
             };
             sleep_until(due).await;
         }
-        self.moved.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.transferred.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }
 
@@ -59,8 +59,8 @@ mod tests {
         let meter = Meter::new(1000);
         tokio::time::sleep(Duration::from_secs(60)).await;
         let began = Instant::now();
-        tokio::join!(meter.pass(2000), meter.pass(3000));
+        tokio::join!(meter.throttle(2000), meter.throttle(3000));
         assert_eq!(began.elapsed(), Duration::from_secs(5) - BURST);
-        assert_eq!(meter.moved(), 5000);
+        assert_eq!(meter.transferred(), 5000);
     }
 }

@@ -23,19 +23,24 @@ use futures_util::stream::BoxStream;
 use glimpse_cache::Manifest;
 
 use self::record::Record;
-use crate::transfer::Broken;
+use crate::transfer::TransferError;
 
 /// A stream of image data.
-pub type Pieces = BoxStream<'static, Result<Bytes, Broken>>;
+pub type DataStream = BoxStream<'static, Result<Bytes, TransferError>>;
 
 /// A source of image data: a remote service, a dump, or this node.
 #[async_trait]
 pub trait Source: Sync {
     /// Streams the data from offset `start`. The stream may stop at `end`, but does not have to.
-    async fn read(&self, image: &Record, start: u64, end: Option<u64>) -> Result<Pieces, Broken>;
+    async fn read(
+        &self,
+        image: &Record,
+        start: u64,
+        end: Option<u64>,
+    ) -> Result<DataStream, TransferError>;
 
     /// Returns the image's chunk manifest, if the source has one.
-    async fn manifest(&self, _image: &Record) -> Result<Option<Manifest>, Broken> {
+    async fn manifest(&self, _image: &Record) -> Result<Option<Manifest>, TransferError> {
         Ok(None)
     }
 }

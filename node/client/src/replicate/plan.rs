@@ -2,14 +2,14 @@
 
 use std::fmt;
 
-use glimpse_protocol::attribute::{self, Kind};
+use glimpse_protocol::attribute::{self, AttributeKind};
 use serde_json::{Map, Value, json};
 
 use super::record::Record;
 
 /// The operator's options for a copy.
 #[derive(Debug, Clone, Default)]
-pub struct Choices {
+pub struct CopyOptions {
     /// The project that should own the copy, instead of the original owner.
     pub owner: Option<String>,
     /// Whether to skip the data, which leaves the images `queued` at the target.
@@ -33,24 +33,24 @@ pub(crate) enum Step {
 
 /// The reason why an image cannot be copied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Obstacle {
+pub enum CopyConflict {
     /// The target has an image with the same ID and different data.
     #[error("the target has other data under this id")]
-    OtherData,
+    DataDiffers,
     /// Any user can create an image with any ID, and could do so to receive another project's data.
     #[error("the target has an image of this id that another project owns")]
-    OtherOwner,
+    OwnerDiffers,
     /// The image is in a transitional status at the target, so a retry may succeed.
     #[error("the image is {0} at the target")]
-    Unsettled(String),
+    InTransition(String),
 }
 
 /// Returns the steps to perform, in order. The list is empty if the images already match.
-pub(crate) fn decide(
+pub(crate) fn plan_steps(
     wanted: &Record,
     there: Option<&Record>,
-    choices: &Choices,
-) -> Result<Vec<Step>, Obstacle> {
+    choices: &CopyOptions,
+) -> Result<Vec<Step>, CopyConflict> {
     let mut attributes = wanted.attributes();
     if let Some(owner) = &choices.owner {
         attributes.insert("owner".to_owned(), owner.as_str().into());
@@ -58,11 +58,11 @@ pub(crate) fn decide(
     let present = there.map(Record::attributes);
     if let Some((there, present)) = there.zip(present.as_ref()) {
         if !there.is_settled() {
-            return Err(Obstacle::Unsettled(there.status().to_owned()));
+            return Err(CopyConflict::InTransition(there.status().to_owned()));
         } else if there.has_data() && !there.has_data_of(wanted) {
-            return Err(Obstacle::OtherData);
+            return Err(CopyConflict::DataDiffers);
         } else if !there.has_data() && present.get("owner") != attributes.get("owner") {
-            return Err(Obstacle::OtherOwner);
+            return Err(CopyConflict::OwnerDiffers);
         }
     }
     let lacks_data = wanted.has_data() && !there.is_some_and(Record::has_data);
@@ -107,10 +107,10 @@ pub(crate) fn decide(
 }
 
 /// Returns true if the target's open upload may be an interrupted upload of this data that should be resumed.
-pub(super) fn may_go_on(wanted: &Record, there: &Record, choices: &Choices) -> bool {
+pub(super) fn can_resume_upload(wanted: &Record, there: &Record, choices: &CopyOptions) -> bool {
     there.status() == "saving"
         && wanted.hashes().is_some()
-        && decide(wanted, Some(&there.as_queued()), choices)
+        && plan_steps(wanted, Some(&there.as_queued()), choices)
             .is_ok_and(|steps| steps.contains(&Step::Data))
 }
 
@@ -121,7 +121,10 @@ fn patch(present: &Map<String, Value>, wanted: &Map<String, Value>) -> Option<St
         .filter(|name| present.get(*name) != wanted.get(*name));
     let operation = |name: &String| {
         let path = format!("/{}", name.replace('~', "~0").replace('/', "~1"));
-        match (attribute::kind(name) == Ok(Kind::Base), wanted.get(name)) {
+        match (
+            attribute::kind(name) == Ok(AttributeKind::Base),
+            wanted.get(name),
+        ) {
             (true, value) => json!({"op": "replace", "path": path, "value": value}),
             (false, Some(value)) => json!({"op": "add", "path": path, "value": value}),
             (false, None) => json!({"op": "remove", "path": path}),
@@ -167,9 +170,9 @@ mod tests {
         }
     }
 
-    fn told(wanted: &Value, there: &Value, choices: &Choices) -> String {
+    fn describe_plan(wanted: &Value, there: &Value, choices: &CopyOptions) -> String {
         let there = there.is_object().then(|| image(there));
-        match decide(&image(wanted), there.as_ref(), choices) {
+        match plan_steps(&image(wanted), there.as_ref(), choices) {
             Ok(steps) => Vec::from_iter(steps.iter().map(Step::to_string)).join(", "),
             Err(obstacle) => format!("{obstacle:?}"),
         }
@@ -207,7 +210,11 @@ mod tests {
             [{"visibility": "shared"}, shared(json!({"m": "pending"})), ""],
         ]);
         for row in table.as_array().unwrap() {
-            assert_eq!(told(&row[0], &row[1], &Choices::default()), row[2], "{row}");
+            assert_eq!(
+                describe_plan(&row[0], &row[1], &CopyOptions::default()),
+                row[2],
+                "{row}"
+            );
         }
     }
 
@@ -223,30 +230,36 @@ mod tests {
             [{"status": "queued"}, saving, false, false],
         ]);
         for row in table.as_array().unwrap() {
-            let choices = Choices {
+            let choices = CopyOptions {
                 without_data: row[2] == true,
-                ..Choices::default()
+                ..CopyOptions::default()
             };
-            let goes_on = may_go_on(&image(&row[0]), &image(&row[1]), &choices);
+            let goes_on = can_resume_upload(&image(&row[0]), &image(&row[1]), &choices);
             assert_eq!(goes_on, row[3], "{row}");
         }
     }
 
     #[test]
     fn choices_leave_out_data_put_off_a_signature_and_name_another_owner() {
-        let mut choices = Choices {
+        let mut choices = CopyOptions {
             unchecked_signatures: true,
-            ..Choices::default()
+            ..CopyOptions::default()
         };
         let (signed, none) = (json!({"img_signature": "x"}), Value::Null);
         assert_eq!(
-            told(&signed, &none, &choices),
+            describe_plan(&signed, &none, &choices),
             "create, data, set /img_signature"
         );
         choices.without_data = true;
-        assert_eq!(told(&signed, &none, &choices), "create");
-        assert_eq!(told(&signed, &json!({"status": "queued"}), &choices), "");
+        assert_eq!(describe_plan(&signed, &none, &choices), "create");
+        assert_eq!(
+            describe_plan(&signed, &json!({"status": "queued"}), &choices),
+            ""
+        );
         choices.owner = Some("q".to_owned());
-        assert_eq!(told(&json!({}), &json!({"owner": "q"}), &choices), "");
+        assert_eq!(
+            describe_plan(&json!({}), &json!({"owner": "q"}), &choices),
+            ""
+        );
     }
 }

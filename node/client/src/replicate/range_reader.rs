@@ -4,38 +4,38 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 
 use super::{
-    Pieces, Source,
+    DataStream, Source,
     record::Record,
-    retry::{Manner, Tries},
+    retry::{RetryState, RunOptions},
 };
-use crate::transfer::Broken;
+use crate::transfer::TransferError;
 
-pub(super) struct Reading<'a> {
+pub(super) struct RangeReader<'a> {
     source: &'a dyn Source,
     image: &'a Record,
-    tries: Tries,
+    retries: RetryState,
     /// Offset of the next byte to fetch from the source.
-    at: u64,
+    offset: u64,
     end: Option<u64>,
-    pieces: Option<Pieces>,
+    pieces: Option<DataStream>,
     /// Data that has been received but not yet returned.
     unread: Bytes,
 }
 
-impl<'a> Reading<'a> {
+impl<'a> RangeReader<'a> {
     /// Creates a reader that starts at offset `at`. Data from `end` onwards is not needed.
     pub(super) fn new(
         source: &'a dyn Source,
         image: &'a Record,
-        manner: Manner,
+        manner: RunOptions,
         at: u64,
         end: Option<u64>,
     ) -> Self {
         Self {
             source,
             image,
-            tries: Tries::new(manner, format!("reading image {}", image.id)),
-            at,
+            retries: RetryState::new(manner, format!("reading image {}", image.id)),
+            offset: at,
             end,
             pieces: None,
             unread: Bytes::new(),
@@ -43,26 +43,26 @@ impl<'a> Reading<'a> {
     }
 
     /// Returns between one and `most` bytes, or `None` at the end of the data.
-    pub(super) async fn next(&mut self, most: u64) -> Result<Option<Bytes>, Broken> {
+    pub(super) async fn next(&mut self, most: u64) -> Result<Option<Bytes>, TransferError> {
         while self.unread.is_empty() {
             match self.attempt().await {
                 Ok(Some(piece)) => self.unread = piece,
                 Ok(None) => return Ok(None),
-                Err(broken) => self.tries.again(broken).await?,
+                Err(broken) => self.retries.wait_for_retry(broken).await?,
             }
         }
         let length = most.min(self.unread.len() as u64);
         Ok(Some(self.unread.split_to(length as usize)))
     }
 
-    async fn attempt(&mut self) -> Result<Option<Bytes>, Broken> {
+    async fn attempt(&mut self) -> Result<Option<Bytes>, TransferError> {
         let mut pieces = match self.pieces.take() {
             Some(pieces) => pieces,
-            None => self.source.read(self.image, self.at, self.end).await?,
+            None => self.source.read(self.image, self.offset, self.end).await?,
         };
         let piece = pieces.try_next().await?;
-        self.at += piece.as_ref().map_or(0, Bytes::len) as u64;
-        self.tries.reached(self.at);
+        self.offset += piece.as_ref().map_or(0, Bytes::len) as u64;
+        self.retries.record_offset(self.offset);
         self.pieces = Some(pieces);
         Ok(piece)
     }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use glimpse_protocol::{
-    attribute::{self, DELETION_POLICY, Invalid},
-    expected::Expected,
+    attribute::{self, AttributeError, DELETION_POLICY},
+    expected::ExpectedHashes,
 };
 use glimpse_registry::image::ImageId;
 use serde::{Deserialize, Serialize};
@@ -69,10 +69,10 @@ impl Record {
     }
 
     /// Returns the hashes that a target can verify the data against, or `None` if the record has too few.
-    pub(super) fn hashes(&self) -> Option<Expected> {
+    pub(super) fn hashes(&self) -> Option<ExpectedHashes> {
         let md5 = self.text("checksum").map(|value| ("md5", value));
         let other = self.text("os_hash_algo").zip(self.text("os_hash_value"));
-        Expected::of(md5.into_iter().chain(other))
+        ExpectedHashes::of(md5.into_iter().chain(other))
     }
 
     /// Returns a copy of the record with the status `queued`, as if no upload had begun.
@@ -91,7 +91,7 @@ impl Record {
             name == DELETION_POLICY
                 || matches!(
                     attribute::kind(name),
-                    Err(Invalid::ReadOnly(_) | Invalid::Reserved(_))
+                    Err(AttributeError::ReadOnly(_) | AttributeError::Reserved(_))
                 )
         };
         let all = self.image.as_object().into_iter().flatten();

@@ -30,7 +30,7 @@ pub enum Outcome {
 
 impl Outcome {
     /// Returns the outcome for an image that was changed, or would be changed in a dry run.
-    pub(super) fn of(is_copy: bool, is_dry_run: bool) -> Self {
+    pub(super) fn for_change(is_copy: bool, is_dry_run: bool) -> Self {
         match (is_copy, is_dry_run) {
             (true, false) => Self::Copied,
             (false, false) => Self::Updated,
@@ -42,7 +42,7 @@ impl Outcome {
 
 /// The report entry for one image.
 #[derive(Debug, Clone, Serialize)]
-pub struct Line {
+pub struct ImageReport {
     /// The image's ID.
     pub id: String,
     /// The image's name, if it has one.
@@ -53,7 +53,7 @@ pub struct Line {
     pub detail: String,
 }
 
-impl Line {
+impl ImageReport {
     /// Creates the report entry for `image`.
     pub fn new(image: &Record, result: Outcome, detail: impl Into<String>) -> Self {
         Self {

@@ -6,15 +6,19 @@ use http::{HeaderMap, Method, StatusCode, header};
 use reqwest::RequestBuilder;
 
 use super::endpoint::{Endpoint, path};
-use crate::{header_text, transfer::Broken};
+use crate::{header_text, transfer::TransferError};
 
 /// The path of an image's open upload, relative to the image's URL.
-pub(super) const CURRENT: &str = "/uploads/current";
+pub(super) const CURRENT_UPLOAD_PATH: &str = "/uploads/current";
 
 impl Endpoint {
     /// Starts a resumable upload of `size` bytes. Returns false if the target refuses, for example for lack of space,
     /// or does not accept delta parts. A single-request upload may still succeed then, or will report the reason.
-    pub(super) async fn begin_parts(&self, id: ImageId, size: u64) -> Result<bool, Broken> {
+    pub(super) async fn begin_resumable(
+        &self,
+        id: ImageId,
+        size: u64,
+    ) -> Result<bool, TransferError> {
         // Declare the size, so that a server without resumable uploads does not take the empty body for the image
         // data.
         let with = |request: RequestBuilder| {
@@ -25,23 +29,31 @@ impl Endpoint {
                 .header("x-openstack-image-size", size)
         };
         let begun = self.0.call(Method::PUT, &path(id, "/file"), with).await;
-        let begun = begun.map_err(Broken::Cut)?;
+        let begun = begun.map_err(TransferError::Cut)?;
         if begun.status != StatusCode::CREATED {
             return Ok(false);
         }
         let takes_deltas = header_text(&begun.headers, "accept-patch")
             .is_some_and(|types| types.contains(delta::MEDIA_TYPE));
         if !takes_deltas {
-            self.cancel_parts(id).await?;
+            self.cancel_resumable(id).await?;
         }
         Ok(takes_deltas)
     }
 
     /// Returns the offset of an open upload of `size` bytes, or `None` if there is none. This aborts any request that
     /// is still writing to the upload.
-    pub(super) async fn parts_end_at(&self, id: ImageId, size: u64) -> Result<Option<u64>, Broken> {
-        let answer = self.ask(Method::HEAD, &path(id, CURRENT), None).await?;
-        if let passing @ Broken::Cut(_) = Broken::of_status(answer.status, &answer.body) {
+    pub(super) async fn resumable_offset(
+        &self,
+        id: ImageId,
+        size: u64,
+    ) -> Result<Option<u64>, TransferError> {
+        let answer = self
+            .call(Method::HEAD, &path(id, CURRENT_UPLOAD_PATH), None)
+            .await?;
+        if let passing @ TransferError::Cut(_) =
+            TransferError::from_status(answer.status, &answer.body)
+        {
             return Err(passing);
         }
         let number = |name| header_text(&answer.headers, name)?.parse::<u64>().ok();
@@ -50,8 +62,10 @@ impl Endpoint {
     }
 
     /// Cancels the open upload, which returns the image to `queued`. Returns false if there was none.
-    pub async fn cancel_parts(&self, id: ImageId) -> Result<bool, Broken> {
-        let answer = self.ask(Method::DELETE, &path(id, CURRENT), None).await?;
+    pub async fn cancel_resumable(&self, id: ImageId) -> Result<bool, TransferError> {
+        let answer = self
+            .call(Method::DELETE, &path(id, CURRENT_UPLOAD_PATH), None)
+            .await?;
         Ok(answer.status.is_success())
     }
 }

@@ -4,57 +4,59 @@
 
 use std::time::Duration;
 
-use crate::transfer::{Attempts, Broken};
+use crate::transfer::{Attempts, TransferError};
 
 /// The dry-run and retry settings for copying an image.
 #[derive(Clone, Copy)]
-pub struct Manner {
+pub struct RunOptions {
     /// Whether to only report what would be changed.
     pub is_dry_run: bool,
     /// How long to keep retrying after a transient error first occurs.
     pub retry_for: Duration,
     /// Callback that receives a message about what is being retried and why.
-    pub tell: fn(&str),
+    pub on_retry: fn(&str),
 }
 
 /// The retry state of one operation.
-pub struct Tries {
-    manner: Manner,
+pub struct RetryState {
+    options: RunOptions,
     subject: String,
     attempts: Attempts,
-    told: String,
+    last_reported: String,
 }
 
-impl Tries {
+impl RetryState {
     /// Creates the retry state for one operation, which `subject` names in messages.
-    pub fn new(manner: Manner, subject: String) -> Self {
+    pub fn new(manner: RunOptions, subject: String) -> Self {
         Self {
-            manner,
+            options: manner,
             subject,
-            attempts: Attempts::within(manner.retry_for),
-            told: String::new(),
+            attempts: Attempts::new(manner.retry_for),
+            last_reported: String::new(),
         }
     }
 
-    /// Records progress up to offset `at`. See [`Attempts::reached`].
-    pub(super) fn reached(&mut self, at: u64) {
-        self.attempts.reached(at);
+    /// Records progress up to offset `at`. See [`Attempts::record_offset`].
+    pub(super) fn record_offset(&mut self, at: u64) {
+        self.attempts.record_offset(at);
     }
 
     /// Waits before the next attempt, or returns the error if there will be no further attempt.
-    pub async fn again(&mut self, broken: Broken) -> Result<(), Broken> {
-        let Manner {
-            retry_for, tell, ..
-        } = self.manner;
-        if let Broken::Cut(cause) = &broken
+    pub async fn wait_for_retry(&mut self, broken: TransferError) -> Result<(), TransferError> {
+        let RunOptions {
+            retry_for,
+            on_retry: tell,
+            ..
+        } = self.options;
+        if let TransferError::Cut(cause) = &broken
             && !retry_for.is_zero()
-            && *cause != self.told
+            && *cause != self.last_reported
         {
             let (subject, seconds) = (&self.subject, retry_for.as_secs());
             tell(&format!("{subject}: {cause}; trying again for {seconds} s"));
-            self.told.clone_from(cause);
+            self.last_reported.clone_from(cause);
         }
-        self.attempts.again(broken).await
+        self.attempts.wait_for_retry(broken).await
     }
 }
 
@@ -66,16 +68,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_try_that_gets_further_than_all_before_it_renews_the_patience() {
-        let manner = Manner {
+        let manner = RunOptions {
             is_dry_run: false,
             retry_for: Duration::from_secs(60),
-            tell: |_| {},
+            on_retry: |_| {},
         };
-        let mut tries = Tries::new(manner, String::new());
+        let mut tries = RetryState::new(manner, String::new());
         for (at, goes_on) in [(0, true), (10, true), (20, true), (20, false)] {
-            tries.reached(at);
+            tries.record_offset(at);
             sleep(Duration::from_secs(3600)).await;
-            let again = tries.again(Broken::Cut("cut".to_owned())).await;
+            let again = tries
+                .wait_for_retry(TransferError::Cut("cut".to_owned()))
+                .await;
             assert_eq!(again.is_ok(), goes_on, "{at}");
         }
     }

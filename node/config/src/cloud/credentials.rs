@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use crate::cloud::Cloud;
 
 /// Converts a token to an `X-Auth-Token` value that is marked sensitive, which keeps it out of logs.
-pub(crate) fn secret(token: &str) -> Result<HeaderValue, String> {
+pub(crate) fn token_header(token: &str) -> Result<HeaderValue, String> {
     let mut token = HeaderValue::from_str(token).map_err(|_| "the token is no token")?;
     token.set_sensitive(true);
     Ok(token)
@@ -119,7 +119,7 @@ impl Credentials {
             None if cloud.text(&["auth_url"]).is_some() => "password",
             None => "none",
         };
-        let given = token.map(secret).transpose()?;
+        let given = token.map(token_header).transpose()?;
         let need = |name: &str| {
             let value = cloud.text(&[name]).map(str::to_owned);
             value.ok_or_else(|| format!("{name} is not set, which a login by {kind} needs"))
@@ -199,7 +199,7 @@ pub(crate) fn check(cloud: &Cloud) -> Result<(), String> {
 pub fn tls_config(cloud: &Cloud, url: &str) -> Result<rustls::ClientConfig, String> {
     let file = |key: &str| cloud.text(&[key]).map(expand_home);
     let (ca_file, certificate, key) = (file("cacert"), file("cert"), file("key"));
-    let insecure = cloud.says("insecure", true) || cloud.says("verify", false);
+    let insecure = cloud.has_bool("insecure", true) || cloud.has_bool("verify", false);
     let trust = match url.starts_with("https://") {
         true => Trust::new(ca_file.as_deref(), insecure),
         false => Trust::Nothing,

@@ -117,7 +117,7 @@ pub(super) fn resolve(
         cloud.set("region_name", &region);
     }
     // The Python `requests` library treats a `verify` that is not a boolean as the path of a CA file.
-    let is_switch = cloud.says("verify", true) || cloud.says("verify", false);
+    let is_switch = cloud.has_bool("verify", true) || cloud.has_bool("verify", false);
     if !is_switch && let Some(path) = cloud.text(&["cacert", "verify"]).map(str::to_owned) {
         cloud.set("cacert", &path);
     }

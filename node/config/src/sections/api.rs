@@ -7,7 +7,7 @@ use glimpse_protocol::hashes::Algorithm;
 use glimpse_registry::query::{Filter, ListQuery, TextColumn};
 use serde::{Deserialize, Serialize};
 
-use crate::{CorsConfig, Tls};
+use crate::{ApiTls, CorsConfig};
 
 /// `[api]`
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -31,7 +31,7 @@ pub struct ApiConfig {
     /// `[api.cors]`
     pub cors: CorsConfig,
     /// `[api.tls]`
-    pub tls: Tls,
+    pub tls: ApiTls,
     /// Include `direct_url` in image responses.
     pub show_image_direct_url: bool,
     /// Include `locations` in image responses.
@@ -93,7 +93,7 @@ impl Default for ApiConfig {
             healthcheck_allowed_sources: Vec::new(),
             healthcheck_ignore_proxied: false,
             cors: CorsConfig::default(),
-            tls: Tls::default(),
+            tls: ApiTls::default(),
             show_image_direct_url: false,
             show_multiple_locations: false,
             gzip: false,

@@ -192,7 +192,7 @@ impl Default for BootSetsConfig {
 }
 
 /// Builds the TLS configuration that verifies the upstream's certificate.
-pub fn trust(config: &EdgeConfig) -> Result<ClientConfig, String> {
+pub fn upstream_tls_config(config: &EdgeConfig) -> Result<ClientConfig, String> {
     glimpse_host::tls::use_ring();
     let mut urls = config.fallbacks.iter().chain([&config.upstream]);
     let trust = match &config.ca_file {

@@ -60,7 +60,7 @@ impl Default for KeyManagerConfig {
 }
 
 impl Config {
-    pub(crate) fn warn_of_key_manager(&self, found: &mut Vec<Problem>) {
+    pub(crate) fn warn_key_manager(&self, found: &mut Vec<Problem>) {
         if self.key_manager.insecure {
             let message = "whoever is between this node and the key manager signs images";
             found.push(Problem::new("key_manager.insecure", message));

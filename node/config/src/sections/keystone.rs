@@ -110,7 +110,7 @@ pub enum TokenBind {
 
 impl TokenBind {
     /// Returns true if a token with these bindings must be rejected.
-    pub fn refuses(self, binds: &[String]) -> bool {
+    pub fn rejects(self, binds: &[String]) -> bool {
         match self {
             Self::Disabled => false,
             Self::Permissive => binds.iter().any(|by| by == "kerberos"),
@@ -250,7 +250,7 @@ pub(crate) fn read_secret_files(
 }
 
 impl Config {
-    pub(crate) fn warn_of_keystone(&self, found: &mut Vec<Problem>) {
+    pub(crate) fn warn_keystone(&self, found: &mut Vec<Problem>) {
         let keystone = &self.auth.keystone;
         if keystone.insecure {
             let message =

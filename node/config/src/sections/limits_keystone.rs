@@ -135,7 +135,7 @@ impl Config {
         })
     }
 
-    pub(crate) fn warn_of_limits_keystone(&self, found: &mut Vec<Problem>) {
+    pub(crate) fn warn_limits_keystone(&self, found: &mut Vec<Problem>) {
         let own = &self.limits.keystone;
         let is_set = *own != LimitsKeystoneConfig::default();
         if is_set && !self.limits.unified {

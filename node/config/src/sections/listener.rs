@@ -61,7 +61,7 @@ impl Default for CorsConfig {
 /// `[api.tls]`
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Tls {
+pub struct ApiTls {
     /// PEM file of the certificate chain. `None` serves plain HTTP.
     #[serde(with = "values::optional_path")]
     pub cert: Option<PathBuf>,
@@ -76,14 +76,14 @@ pub struct Tls {
     pub reload_interval: Duration,
 }
 
-impl Tls {
+impl ApiTls {
     /// Returns the paths of the certificate chain and the key, if both are set.
     pub fn files(&self) -> Option<(&Path, &Path)> {
         self.cert.as_deref().zip(self.key.as_deref())
     }
 }
 
-impl Default for Tls {
+impl Default for ApiTls {
     fn default() -> Self {
         Self {
             cert: None,

@@ -13,7 +13,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 
 /// The minimum of `keep_ids`. Leftovers in stores are recognized by the IDs of deleted images, and external caches are
 /// keyed by image ID too (OSSN-0075).
-const LEAST_KEEP_IDS: Duration = Duration::from_secs(30 * DAY.as_secs());
+const MIN_KEEP_IDS: Duration = Duration::from_secs(30 * DAY.as_secs());
 
 /// `[workers.registry_auditor]`
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -155,7 +155,7 @@ impl Default for PurgerConfig {
 }
 
 impl Config {
-    pub(crate) fn check_upkeep(&self, found: &mut Vec<Problem>) {
+    pub(crate) fn check_maintenance(&self, found: &mut Vec<Problem>) {
         let workers = &self.workers;
         let (auditor, keep_ids) = (&workers.registry_auditor, workers.purger.keep_ids);
         for (key, count) in [
@@ -174,7 +174,7 @@ impl Config {
             let key = "workers.updater.slice";
             found.push(Problem::new(key, "must be at least 1MiB"));
         }
-        if !keep_ids.is_zero() && keep_ids < LEAST_KEEP_IDS {
+        if !keep_ids.is_zero() && keep_ids < MIN_KEEP_IDS {
             let message = "must be 0s (ids stay taken) or at least 30d";
             found.push(Problem::new("workers.purger.keep_ids", message));
         }

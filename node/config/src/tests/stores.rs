@@ -1,6 +1,6 @@
 //! Tests of the required and the rejected settings of remote stores.
 
-use super::{load, refused, schema};
+use super::{assert_rejected, load, schema};
 
 const RBD: &str = "[[stores]]\ntype = 'rbd'\n";
 const S3: &str = "[[stores]]\ntype = 's3'\ns3.endpoint = 'http://host'\ns3.bucket = 'b'\n";
@@ -59,7 +59,7 @@ fn a_wrong_value_is_refused_by_its_key() {
         (SWIFT, "swift.multiple_containers_seed", "33", "32"),
     ] {
         let others = store.replace(&format!("\n{key} ="), "\n#");
-        refused(
+        assert_rejected(
             load(&format!("{others}{key} = {value}")),
             &format!("stores[0].{key}"),
             words,
@@ -76,7 +76,7 @@ fn two_stores_cannot_have_one_place() {
     ] {
         let beside =
             |second: &str| load(&format!("{store}name = 'first'\ndefault = true\n{second}"));
-        refused(beside(store), &format!("stores[1].{kind}"), "another store");
+        assert_rejected(beside(store), &format!("stores[1].{kind}"), "another store");
         beside(&elsewhere).unwrap();
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use glimpse_host::values::{parse_duration, parse_size, show_duration, show_size};
+use glimpse_host::values::{format_duration, format_size, parse_duration, parse_size};
 
 #[test]
 fn sizes_are_read_as_people_write_them() {
@@ -33,10 +33,10 @@ fn sizes_are_read_as_people_write_them() {
     }
     for bytes in [0, 1, 1023, 1024, 1 << 20, (1 << 20) + 1, 20 << 30, u64::MAX] {
         assert_eq!(
-            parse_size(&show_size(bytes)),
+            parse_size(&format_size(bytes)),
             Ok(bytes),
             "{}",
-            show_size(bytes)
+            format_size(bytes)
         );
     }
 }
@@ -53,7 +53,7 @@ fn durations_are_read_as_people_write_them() {
         let duration = Duration::from_millis(millis);
         assert_eq!(parse_duration(text), Ok(duration), "{text}");
         assert_eq!(
-            parse_duration(&show_duration(duration)),
+            parse_duration(&format_duration(duration)),
             Ok(duration),
             "{text}"
         );

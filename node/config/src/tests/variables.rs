@@ -12,7 +12,7 @@ fn unknown_variables_with_our_prefix_are_refused_by_name() {
         ("GLIMPSE_API__LISTEN__X", "has no keys below it"),
         ("GLIMPSE_STORES__0__NAME", "has no keys below it"),
     ] {
-        refused(load_with("", &[(name, "x")]), name, words);
+        assert_rejected(load_with("", &[(name, "x")]), name, words);
     }
     // Variables without the exact prefix are ignored.
     load_with("", &[("GLIMPSED", "x"), ("PATH", "/bin")]).unwrap();
@@ -82,7 +82,7 @@ fn what_the_environment_sets_is_named() {
         ("GLIMPSE_STORES", "[{name='a b'}]", "stores[0].name"),
     ] {
         let words = format!(" (set by {variable})");
-        refused(load_with("", &[(variable, value)]), key, &words);
+        assert_rejected(load_with("", &[(variable, value)]), key, &words);
     }
     let of_the_file = load_with("[api]\nlisten = \"nowhere\"", &variables[1..]);
     assert!(!problems(of_the_file)[0].message.contains("set by"));
@@ -106,6 +106,6 @@ fn variables_of_a_wrong_type_are_refused_by_name() {
             "no whole number",
         ),
     ] {
-        refused(load_with("", &[(name, value)]), name, words);
+        assert_rejected(load_with("", &[(name, value)]), name, words);
     }
 }

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use glimpse_host::values::show_size;
+use glimpse_host::values::format_size;
 
 use crate::{Config, Problem};
 
 /// The minimum of `cache.peer_timeout`. A peer that is working on a request reports that every 100 ms.
-const LEAST_PEER_TIMEOUT: Duration = Duration::from_millis(300);
+const MIN_PEER_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The maximum of `cache.explained_downloads`. This many slots take 80 MiB.
-const MOST_EXPLAINED: usize = 1_000_000;
+const MAX_EXPLAINED_DOWNLOADS: usize = 1_000_000;
 
 /// The maximum of `workers.store_auditor.max_findings`.
-const MOST_FINDINGS: usize = 1024;
+const MAX_FINDINGS: usize = 1024;
 const FINDING_BYTES: usize = 256;
 
 impl Config {
@@ -137,17 +137,17 @@ impl Config {
             ("registry.table_cache", bytes(registry.table_cache), 1 << 20),
         ] {
             if size < least {
-                let least = show_size(least);
+                let least = format_size(least);
                 found.push(Problem::new(key, format!("must be at least {least}")));
             }
         }
         // The slots are allocated at startup.
-        if cache.explained_downloads > MOST_EXPLAINED {
-            let message = format!("must be at most {MOST_EXPLAINED}");
+        if cache.explained_downloads > MAX_EXPLAINED_DOWNLOADS {
+            let message = format!("must be at most {MAX_EXPLAINED_DOWNLOADS}");
             found.push(Problem::new("cache.explained_downloads", message));
         }
         // All findings are saved in a single registry command.
-        let most = (registry.max_command_size / FINDING_BYTES).clamp(256, MOST_FINDINGS);
+        let most = (registry.max_command_size / FINDING_BYTES).clamp(256, MAX_FINDINGS);
         if !(1..=most).contains(&auditor.max_findings) {
             let message = format!("must be between 1 and {most}");
             found.push(Problem::new("workers.store_auditor.max_findings", message));
@@ -162,8 +162,8 @@ impl Config {
             let message = "must be 0 (nothing is audited but what is read) or at least 1MiB";
             found.push(Problem::new("cache.audit_rate", message));
         }
-        if cache.peer_timeout < LEAST_PEER_TIMEOUT {
-            let message = format!("must be at least {LEAST_PEER_TIMEOUT:?}");
+        if cache.peer_timeout < MIN_PEER_TIMEOUT {
+            let message = format!("must be at least {MIN_PEER_TIMEOUT:?}");
             found.push(Problem::new("cache.peer_timeout", message));
         }
         if limits.limit_param_default > limits.api_limit_max {
@@ -183,7 +183,7 @@ impl Config {
                 format!(
                     "must be at least {}: limits.json_body, or limits.page_size and 8 times \
                      limits.image_properties_size",
-                    show_size(largest as u64)
+                    format_size(largest as u64)
                 ),
             ));
         }

@@ -27,7 +27,7 @@ impl Config {
             return;
         }
         let plain = tls.is_empty();
-        let problem = |address: &str| problem_of(address, plain);
+        let problem = |address: &str| address_problem(address, plain);
         match cluster.listen.parse::<SocketAddr>() {
             Ok(listen) if listen.port() != 0 => {
                 if listen.ip().is_unspecified() && cluster.advertise.is_empty() {
@@ -79,7 +79,7 @@ const NEEDS_TLS: &str =
 
 /// Returns the problem, if any, with a node's address. `plain` means that the cluster has no TLS, so only loopback
 /// addresses are allowed.
-fn problem_of(address: &str, plain: bool) -> Option<&'static str> {
+fn address_problem(address: &str, plain: bool) -> Option<&'static str> {
     let near = address.parse::<SocketAddr>();
     if member(&format!("node@{address}")).is_none() {
         return Some("must be host:port");

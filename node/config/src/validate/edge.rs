@@ -43,7 +43,7 @@ impl Config {
                 );
             }
         }
-        if let Err(cause) = crate::sections::edge::trust(edge) {
+        if let Err(cause) = crate::sections::edge::upstream_tls_config(edge) {
             refuse("edge.ca_file", &cause);
         }
         if !self.cluster.listen.is_empty() {
@@ -95,7 +95,7 @@ impl Config {
             );
         } else if let Err(cause) = crate::peer_tls::check(&site.tls) {
             refuse("edge.site.tls", &cause.to_string());
-        } else if !crate::peer_tls::is_of(&site.tls, &site.name) {
+        } else if !crate::peer_tls::is_issued_for(&site.tls, &site.name) {
             refuse(
                 "edge.site.name",
                 "is not what the certificate of edge.site.tls is for",

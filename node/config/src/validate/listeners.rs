@@ -57,7 +57,7 @@ impl Config {
         }
     }
 
-    pub(super) fn check_browsers_and_probes(&self, found: &mut Vec<Problem>) {
+    pub(super) fn check_cors_and_healthcheck(&self, found: &mut Vec<Problem>) {
         let cors = &self.api.cors;
         for (key, words) in [
             ("api.cors.allowed_origin", &cors.allowed_origin),

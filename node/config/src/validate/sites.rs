@@ -2,7 +2,7 @@
 //! sites.
 
 use super::is_url;
-use crate::{Config, Problem, cloud::credentials, sections::sites::cloud_of};
+use crate::{Config, Problem, cloud::credentials, sections::sites::load_site_cloud};
 
 impl Config {
     pub(super) fn check_sites(&self, found: &mut Vec<Problem>) {
@@ -27,7 +27,7 @@ impl Config {
                     "must be a URL such as \"https://images.example.org\"",
                 );
             }
-            if let Err(cause) = cloud_of(site).and_then(|cloud| credentials::check(&cloud)) {
+            if let Err(cause) = load_site_cloud(site).and_then(|cloud| credentials::check(&cloud)) {
                 wrong("credentials", &cause);
             }
         }

@@ -7,7 +7,7 @@ use glimpse_store::{rbd, s3, swift};
 use crate::{Config, Problem, StoreCache, StoreConfig};
 
 /// Validates the directories of a file store. `taken` collects the directories of all stores checked so far.
-fn check_places<'a>(
+fn check_directories<'a>(
     store: &'a StoreConfig,
     key: &dyn Fn(&str) -> String,
     taken: &mut BTreeSet<&'a Path>,
@@ -39,7 +39,7 @@ impl Config {
         for (index, store) in self.stores.iter().enumerate() {
             let key = |name: &str| format!("stores[{index}].{name}");
             check_driver(store, &key, found);
-            if let Some(place) = place_on_server(store)
+            if let Some(place) = remote_identity(store)
                 && !on_servers.insert(place)
             {
                 found.push(Problem::new(
@@ -79,7 +79,7 @@ impl Config {
                     "\"trust\" is for stores of files",
                 ));
             }
-            check_places(store, &key, &mut paths, found);
+            check_directories(store, &key, &mut paths, found);
         }
         if self.stores.is_empty() {
             found.push(Problem::new("stores", "must name at least one store"));
@@ -93,7 +93,7 @@ impl Config {
 }
 
 /// The maximum part size for S3 and Swift, in bytes.
-const LARGEST_PART: u64 = 5 << 30;
+const MAX_PART_BYTES: u64 = 5 << 30;
 
 /// Validates the settings that depend on the store's type.
 fn check_driver(store: &StoreConfig, key: &dyn Fn(&str) -> String, found: &mut Vec<Problem>) {
@@ -105,7 +105,7 @@ fn check_driver(store: &StoreConfig, key: &dyn Fn(&str) -> String, found: &mut V
             refuse("part_size", "must be a power of two from 4KiB to 32MiB");
         }
         "s3" if part < s3::LEAST_PART => refuse("part_size", "must be at least 5MiB"),
-        "s3" | "swift" if part > LARGEST_PART => refuse("part_size", "must be at most 5GiB"),
+        "s3" | "swift" if part > MAX_PART_BYTES => refuse("part_size", "must be at most 5GiB"),
         "file" | "http" | "rbd" | "s3" | "swift" => {}
         other => refuse(
             "type",
@@ -156,7 +156,7 @@ fn check_driver(store: &StoreConfig, key: &dyn Fn(&str) -> String, found: &mut V
 
 /// Returns the names that identify where a remote store keeps its objects. They must differ between stores, or one
 /// object would be counted as two copies.
-fn place_on_server(store: &StoreConfig) -> Option<Vec<&str>> {
+fn remote_identity(store: &StoreConfig) -> Option<Vec<&str>> {
     let StoreConfig {
         kind,
         rbd,

@@ -7,7 +7,7 @@ use glimpse_registry::{
     status::Status,
 };
 
-use crate::{Config, Problem, nearest};
+use crate::{Config, Problem, nearest_name};
 
 const KEY: &str = "workers.prefetcher.pinned_sets";
 
@@ -19,8 +19,8 @@ const NAMES: &str = "checksum container_format created_at disk_format id limit m
 impl Config {
     pub(crate) fn check_pinned_sets(&self, found: &mut Vec<Problem>) {
         for set in &self.workers.prefetcher.pinned_sets {
-            let wrong = match list_query::of_set(set, &self.limits) {
-                Ok(query) if finds_nothing(&query) => {
+            let wrong = match list_query::image_set_query(set, &self.limits) {
+                Ok(query) if matches_nothing(&query) => {
                     "no active image can be in it: look at its status, ids and numbers".to_owned()
                 }
                 Ok(_) => continue,
@@ -30,17 +30,21 @@ impl Config {
         }
     }
 
-    pub(crate) fn warn_of_pinned_sets(&self, found: &mut Vec<Problem>) {
+    pub(crate) fn warn_pinned_sets(&self, found: &mut Vec<Problem>) {
         for set in &self.workers.prefetcher.pinned_sets {
-            let filters = list_query::of_set(set, &self.limits).map(|query| query.filters);
-            for doubt in filters.iter().flatten().filter_map(|it| self.doubt(it)) {
+            let filters = list_query::image_set_query(set, &self.limits).map(|query| query.filters);
+            for doubt in filters
+                .iter()
+                .flatten()
+                .filter_map(|it| self.filter_warning(it))
+            {
                 found.push(Problem::new(KEY, format!("{set:?}: {doubt}")));
             }
         }
     }
 
     /// Returns a warning for a filter that is valid but probably unintended.
-    fn doubt(&self, filter: &Filter) -> Option<String> {
+    fn filter_warning(&self, filter: &Filter) -> Option<String> {
         let unknown = |formats: &[String], known: &[String]| {
             let is_known = |format: &str| known.iter().any(|it| it.eq_ignore_ascii_case(format));
             let format = formats.iter().find(|format| !is_known(format))?;
@@ -49,7 +53,7 @@ impl Config {
             ))
         };
         if let Filter::Property(name, value) = filter {
-            let meant = nearest(NAMES.split(' '), name).filter(|meant| meant != name);
+            let meant = nearest_name(NAMES.split(' '), name).filter(|meant| meant != name);
             return match meant {
                 Some(meant) => Some(format!(
                     "{name:?} is taken for a property; did you mean {meant:?}?"
@@ -70,7 +74,7 @@ impl Config {
     }
 }
 
-fn finds_nothing(query: &ListQuery) -> bool {
+fn matches_nothing(query: &ListQuery) -> bool {
     let is_void = |filter: &Filter| {
         matches!(filter, Filter::Nothing)
             || matches!(filter, Filter::Id(ids) if ids.is_empty())

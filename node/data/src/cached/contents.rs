@@ -14,7 +14,7 @@ use glimpse_registry::{
     status::Status,
 };
 
-use super::Account;
+use super::AccessStats;
 use crate::plane::DataPlane;
 
 /// Maximum number of chunk lookups per survey, about one second of CPU time. The most recently read images go first,
@@ -24,7 +24,7 @@ const MAX_LOOKUPS: usize = 4 << 20;
 /// The cache status of one image.
 pub struct CachedImage {
     /// The image's access statistics.
-    pub account: Account,
+    pub account: AccessStats,
     /// The image's registry record.
     pub image: std::sync::Arc<Image>,
     /// Number of non-zero chunks. Consecutive identical chunks count once.
@@ -37,7 +37,7 @@ pub struct CachedImage {
 
 /// The result of a scan of the cache.
 #[derive(Default)]
-pub struct Survey {
+pub struct CacheSurvey {
     /// Images that are fully cached.
     pub cached: Vec<CachedImage>,
     /// Images that are partly cached, or are pinned but not yet fully cached.
@@ -52,12 +52,12 @@ pub fn survey(
     plane: &DataPlane,
     view: &View,
     near: &HashSet<ImageId>,
-) -> Result<Survey, glimpse_registry::Error> {
-    let mut found = Survey::default();
+) -> Result<CacheSurvey, glimpse_registry::Error> {
+    let mut found = CacheSurvey::default();
     let mut budget = MAX_LOOKUPS;
     let pins: HashSet<_> = plane.data.cached.pins().into_iter().collect();
     for (id, account) in plane.data.cached.accounts() {
-        let Some((image, manifest)) = manifest_of(plane, view, id)? else {
+        let Some((image, manifest)) = image_with_manifest(plane, view, id)? else {
             continue;
         };
         let chunks = manifest.names().len();
@@ -91,7 +91,7 @@ pub fn survey(
 ///
 /// The caller must have read the registry first, so that the local copy is recent enough. Blocks for about a second per
 /// 4 TiB of other images.
-pub fn forget(plane: &DataPlane, images: &[ImageId]) -> Result<(), glimpse_registry::Error> {
+pub fn evict_images(plane: &DataPlane, images: &[ImageId]) -> Result<(), glimpse_registry::Error> {
     let cached = &plane.data.cached;
     let accounts = images.iter().map(|id| (*id, cached.forget(*id)));
     let accounts: Vec<_> = accounts.collect();
@@ -101,9 +101,9 @@ pub fn forget(plane: &DataPlane, images: &[ImageId]) -> Result<(), glimpse_regis
     let view = plane.registry.read_local();
     let mut own: HashSet<ChunkName> = HashSet::new();
     for (id, account) in accounts {
-        let manifest = match with_data(&view, id)? {
-            Some(image) => manifest_in(plane, &image),
-            None => account.and_then(|account| manifest_named(plane, account.manifest?)),
+        let manifest = match image_with_data(&view, id)? {
+            Some(image) => local_manifest(plane, &image),
+            None => account.and_then(|account| manifest_by_digest(plane, account.manifest?)),
         };
         own.extend(manifest.iter().flat_map(Manifest::names));
     }
@@ -111,7 +111,7 @@ pub fn forget(plane: &DataPlane, images: &[ImageId]) -> Result<(), glimpse_regis
         if own.is_empty() {
             break;
         }
-        if let Some((_, manifest)) = manifest_of(plane, &view, other)? {
+        if let Some((_, manifest)) = image_with_manifest(plane, &view, other)? {
             for name in manifest.names() {
                 own.remove(name);
             }
@@ -126,13 +126,13 @@ pub fn forget(plane: &DataPlane, images: &[ImageId]) -> Result<(), glimpse_regis
 }
 
 /// Returns those of `images` whose data can no longer be read.
-pub fn gone(
+pub fn unreadable_images(
     view: &View,
     images: impl IntoIterator<Item = ImageId>,
 ) -> Result<Vec<ImageId>, glimpse_registry::Error> {
     let mut gone = Vec::new();
     for id in images {
-        if with_data(view, id)?.is_none() {
+        if image_with_data(view, id)?.is_none() {
             gone.push(id);
         }
     }
@@ -141,17 +141,17 @@ pub fn gone(
 
 /// Returns an image's record and manifest, or `None` if it has no readable data or its manifest is not stored locally.
 /// Bypasses the in-memory manifest cache, which is reserved for images that clients are reading.
-fn manifest_of(
+fn image_with_manifest(
     plane: &DataPlane,
     view: &View,
     id: ImageId,
 ) -> Result<Option<(std::sync::Arc<Image>, Manifest)>, glimpse_registry::Error> {
-    let image = with_data(view, id)?;
-    Ok(image.and_then(|image| manifest_in(plane, &image).map(|manifest| (image, manifest))))
+    let image = image_with_data(view, id)?;
+    Ok(image.and_then(|image| local_manifest(plane, &image).map(|manifest| (image, manifest))))
 }
 
 /// Returns an image's record if it is active or deactivated, the two states in which it has readable data.
-pub fn with_data(
+pub fn image_with_data(
     view: &View,
     id: ImageId,
 ) -> Result<Option<std::sync::Arc<Image>>, glimpse_registry::Error> {
@@ -160,10 +160,10 @@ pub fn with_data(
 }
 
 /// Loads the image's manifest if it is stored on this node.
-pub(super) fn manifest_in(plane: &DataPlane, image: &Image) -> Option<Manifest> {
-    manifest_named(plane, image.manifest.as_ref()?.name)
+pub(super) fn local_manifest(plane: &DataPlane, image: &Image) -> Option<Manifest> {
+    manifest_by_digest(plane, image.manifest.as_ref()?.name)
 }
 
-fn manifest_named(plane: &DataPlane, name: [u8; 32]) -> Option<Manifest> {
+fn manifest_by_digest(plane: &DataPlane, name: [u8; 32]) -> Option<Manifest> {
     plane.manifests.get(ManifestName(name)).ok().flatten()
 }

@@ -7,15 +7,15 @@ use std::{collections::HashSet, future::ready, sync::Arc};
 use futures_util::{StreamExt as _, stream};
 use glimpse_registry::{View, image::ImageId};
 
-use super::contents::with_data;
+use super::contents::image_with_data;
 use crate::{download::locations::Locations, plane::DataPlane};
 
 /// Number of files checked concurrently.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_CHECKS: usize = 16;
 
 /// Returns the tracked images whose verified local copy still exists. A file counts as missing if the disk does not
 /// respond within `cache.fill_timeout`.
-pub async fn whole_near(
+pub async fn verified_local_images(
     plane: &DataPlane,
     view: &View,
 ) -> Result<HashSet<ImageId>, glimpse_registry::Error> {
@@ -24,7 +24,7 @@ pub async fn whole_near(
         let Some(verified) = account.near else {
             continue;
         };
-        let Some(image) = with_data(view, id)? else {
+        let Some(image) = image_with_data(view, id)? else {
             continue;
         };
         let locations = Locations::of(&image, &plane.stores, &[]);
@@ -38,7 +38,7 @@ pub async fn whole_near(
         }
     }
     let there = stream::iter(looks)
-        .buffer_unordered(AT_ONCE)
+        .buffer_unordered(MAX_CONCURRENT_CHECKS)
         .filter_map(ready)
         .take_until(tokio::time::sleep(plane.config.cache.fill_timeout));
     Ok(there.collect().await)

@@ -28,21 +28,23 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore};
 
 pub use self::{
-    contents::{CachedImage, Survey, forget, gone, survey, with_data},
-    local_copies::whole_near,
+    contents::{
+        CacheSurvey, CachedImage, evict_images, image_with_data, survey, unreadable_images,
+    },
+    local_copies::verified_local_images,
     pins::apply_pins,
-    saving::{keep_saved, save},
+    saving::{save, save_periodically},
 };
 
 /// Name of the state file in the data directory.
-const FILE: &str = "CACHED-IMAGES";
+const STATE_FILE: &str = "CACHED-IMAGES";
 
 /// Maximum number of failed prefetches to remember.
 const MAX_FAILURES: usize = 64;
 
 /// The access statistics of one image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Account {
+pub struct AccessStats {
     /// Number of downloads served without reading from a store.
     pub hits: u64,
     /// When the last download ended, in microseconds since the Unix epoch.
@@ -59,7 +61,7 @@ pub struct Account {
 
 /// A prefetch that was abandoned.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failure {
+pub struct PrefetchFailure {
     /// The image that could not be fetched.
     pub image: ImageId,
     /// The reason, shown to the cache's administrator.
@@ -69,30 +71,30 @@ pub struct Failure {
 }
 
 /// Tracks the images that have been requested from this node's cache.
-pub struct Cached {
+pub struct CachedImageTracker {
     dir: PathBuf,
     /// Maximum number of tracked images, and maximum length of the queue.
-    bounds: (usize, usize),
-    state: Mutex<State>,
+    limits: (usize, usize),
+    state: Mutex<TrackerState>,
     /// Serializes writes of the state file.
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
     /// Serializes updates of the set of pinned chunks.
-    pinning: Mutex<()>,
+    pin_lock: Mutex<()>,
     /// Allows one cache survey at a time, because a survey is expensive.
-    pub surveys: Arc<Semaphore>,
+    pub survey_limiter: Arc<Semaphore>,
     /// Wakes the prefetcher.
     pub wake: Notify,
 }
 
 #[derive(Default)]
-struct State {
-    accounts: HashMap<ImageId, Account>,
+struct TrackerState {
+    stats: HashMap<ImageId, AccessStats>,
     queue: VecDeque<ImageId>,
     /// Pinned images, in the order they were pinned.
     pins: Vec<ImageId>,
     /// The images that are pinned only because they match one of the `pinned_sets`.
-    of_sets: HashSet<ImageId>,
-    failures: VecDeque<Failure>,
+    pinned_by_sets: HashSet<ImageId>,
+    failures: VecDeque<PrefetchFailure>,
     /// Whether there are changes that have not been saved.
     changed: bool,
     /// Time of the oldest read that has not been saved.
@@ -101,8 +103,8 @@ struct State {
 
 /// The format of the state file.
 #[derive(Serialize, Deserialize)]
-struct Kept {
-    images: BTreeMap<String, Account>,
+struct StateFile {
+    images: BTreeMap<String, AccessStats>,
     queue: Vec<String>,
     #[serde(default)]
     pinned: Vec<String>,
@@ -110,15 +112,15 @@ struct Kept {
     of_sets: Vec<String>,
 }
 
-impl Cached {
+impl CachedImageTracker {
     /// Loads the state file from `dir`, dropping entries beyond the configured limits. Blocks.
     pub fn open(dir: &Path, config: &CacheConfig) -> Self {
-        let path = dir.join(FILE);
+        let path = dir.join(STATE_FILE);
         let kept = match fs::read(&path) {
             Ok(text) => serde_json::from_slice(&text).map_err(io::Error::other),
             Err(error) => Err(error),
         };
-        let Kept {
+        let StateFile {
             images,
             queue,
             pinned,
@@ -127,7 +129,7 @@ impl Cached {
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(path = %path.display(), %error, "hits and the queue of the cache begin anew");
             }
-            Kept {
+            StateFile {
                 images: BTreeMap::new(),
                 queue: Vec::new(),
                 pinned: Vec::new(),
@@ -148,20 +150,20 @@ impl Cached {
         let accounts = images.iter();
         let accounts =
             accounts.filter_map(|(id, account)| Some((id.parse().ok()?, account.clone())));
-        let state = State {
-            accounts: accounts.take(config.accounts).collect(),
+        let state = TrackerState {
+            stats: accounts.take(config.accounts).collect(),
             queue,
             pins,
-            of_sets: of_sets.iter().filter_map(|id| id.parse().ok()).collect(),
-            ..State::default()
+            pinned_by_sets: of_sets.iter().filter_map(|id| id.parse().ok()).collect(),
+            ..TrackerState::default()
         };
         Self {
             dir: dir.to_owned(),
-            bounds: (config.accounts, config.queue),
+            limits: (config.accounts, config.queue),
             state: Mutex::new(state),
-            writing: Mutex::default(),
-            pinning: Mutex::default(),
-            surveys: Arc::new(Semaphore::new(1)),
+            write_lock: Mutex::default(),
+            pin_lock: Mutex::default(),
+            survey_limiter: Arc::new(Semaphore::new(1)),
             wake: Notify::new(),
         }
     }
@@ -175,7 +177,7 @@ impl Cached {
         now: Timestamp,
     ) {
         let mut state = self.state.lock();
-        let account = state.account(image, manifest, self.bounds.0, now);
+        let account = state.stats_for(image, manifest, self.limits.0, now);
         account.accessed = now.0;
         match hit {
             true => account.hits = account.hits.saturating_add(1),
@@ -199,7 +201,7 @@ impl Cached {
         now: Timestamp,
     ) {
         let mut state = self.state.lock();
-        let account = state.account(image, Some(manifest), self.bounds.0, now);
+        let account = state.stats_for(image, Some(manifest), self.limits.0, now);
         account.modified = now.0;
         account.near = near;
         state.dequeue(image);
@@ -209,7 +211,7 @@ impl Cached {
     /// Records that a location of the image returned corrupt data, so its local copy no longer counts as verified.
     pub fn note_damaged(&self, image: ImageId) {
         let mut state = self.state.lock();
-        let account = state.accounts.get_mut(&image);
+        let account = state.stats.get_mut(&image);
         let near = account.and_then(|account| account.near.take());
         state.changed |= near.is_some();
     }
@@ -222,24 +224,19 @@ impl Cached {
         if state.failures.len() == MAX_FAILURES {
             state.failures.pop_front();
         }
-        state.failures.push_back(Failure { image, cause, at });
+        state
+            .failures
+            .push_back(PrefetchFailure { image, cause, at });
         state.changed = true;
     }
 
     /// Returns the statistics of all tracked images, most recently read first. Includes pinned images that were never
     /// read.
-    pub fn accounts(&self) -> Vec<(ImageId, Account)> {
+    pub fn accounts(&self) -> Vec<(ImageId, AccessStats)> {
         let state = self.state.lock();
-        let mut all: Vec<_> = state
-            .accounts
-            .iter()
-            .map(|(id, a)| (*id, a.clone()))
-            .collect();
-        let unread = state
-            .pins
-            .iter()
-            .filter(|id| !state.accounts.contains_key(id));
-        all.extend(unread.map(|id| (*id, Account::default())));
+        let mut all: Vec<_> = state.stats.iter().map(|(id, a)| (*id, a.clone())).collect();
+        let unread = state.pins.iter().filter(|id| !state.stats.contains_key(id));
+        all.extend(unread.map(|id| (*id, AccessStats::default())));
         drop(state);
         all.sort_unstable_by_key(|(id, account)| (std::cmp::Reverse(account.accessed), *id));
         all
@@ -248,7 +245,7 @@ impl Cached {
     /// Returns whether the image is tracked, queued or pinned.
     pub fn knows(&self, image: ImageId) -> bool {
         let state = self.state.lock();
-        state.accounts.contains_key(&image)
+        state.stats.contains_key(&image)
             || state.queue.contains(&image)
             || state.pins.contains(&image)
     }
@@ -257,7 +254,7 @@ impl Cached {
     pub fn known(&self) -> HashSet<ImageId> {
         let state = self.state.lock();
         let failed = state.failures.iter().map(|failure| &failure.image);
-        let all = state.accounts.keys().chain(&state.queue).chain(failed);
+        let all = state.stats.keys().chain(&state.queue).chain(failed);
         all.copied().collect()
     }
 
@@ -274,9 +271,9 @@ impl Cached {
             state.unpin(image);
             return true;
         }
-        state.changed |= state.of_sets.remove(&image);
+        state.changed |= state.pinned_by_sets.remove(&image);
         let is_new = !state.pins.contains(&image);
-        let fits = !is_new || state.pins.len() < self.bounds.0;
+        let fits = !is_new || state.pins.len() < self.limits.0;
         if is_new && fits {
             state.pins.push(image);
             state.changed = true;
@@ -295,7 +292,7 @@ impl Cached {
     }
 
     /// Returns the abandoned prefetches, oldest first. They do not survive a restart.
-    pub fn failures(&self) -> Vec<Failure> {
+    pub fn failures(&self) -> Vec<PrefetchFailure> {
         self.state.lock().failures.iter().cloned().collect()
     }
 
@@ -303,7 +300,7 @@ impl Cached {
     pub fn enqueue(&self, image: ImageId) -> bool {
         let mut state = self.state.lock();
         if !state.queue.contains(&image) {
-            if state.queue.len() >= self.bounds.1 {
+            if state.queue.len() >= self.limits.1 {
                 return false;
             }
             state.queue.push_back(image);
@@ -338,9 +335,9 @@ impl Cached {
     }
 
     /// Removes an image's queue entry, pin, failure and statistics. Returns the statistics.
-    fn forget(&self, image: ImageId) -> Option<Account> {
+    fn forget(&self, image: ImageId) -> Option<AccessStats> {
         let mut state = self.state.lock();
-        let account = state.accounts.remove(&image);
+        let account = state.stats.remove(&image);
         state.changed |= account.is_some();
         state.dequeue(image);
         state.unpin(image);
@@ -352,33 +349,39 @@ impl Cached {
     pub fn clear(&self) {
         let mut state = self.state.lock();
         state.changed = true;
-        state.accounts.clear();
+        state.stats.clear();
         state.pins.clear();
-        state.of_sets.clear();
+        state.pinned_by_sets.clear();
         state.failures.clear();
     }
 
     /// Writes the state file durably if there are unsaved changes. Blocks.
     pub fn save(&self) -> Result<(), String> {
-        let _one = self.writing.lock();
+        let _one = self.write_lock.lock();
         let kept = {
             let mut state = self.state.lock();
             if !std::mem::take(&mut state.changed) {
                 return Ok(());
             }
-            let accounts = state.accounts.iter();
-            Kept {
+            let accounts = state.stats.iter();
+            StateFile {
                 images: accounts
                     .map(|(id, a)| (id.to_string(), a.clone()))
                     .collect(),
                 queue: state.queue.iter().map(ImageId::to_string).collect(),
                 pinned: state.pins.iter().map(ImageId::to_string).collect(),
-                of_sets: state.of_sets.iter().map(ImageId::to_string).collect(),
+                of_sets: state
+                    .pinned_by_sets
+                    .iter()
+                    .map(ImageId::to_string)
+                    .collect(),
             }
         };
         let written = serde_json::to_string(&kept)
             .map_err(|error| error.to_string())
-            .and_then(|text| replace(&self.dir, FILE, &text).map_err(|error| error.to_string()));
+            .and_then(|text| {
+                replace(&self.dir, STATE_FILE, &text).map_err(|error| error.to_string())
+            });
         let mut state = self.state.lock();
         state.changed |= written.is_err();
         if written.is_ok() {
@@ -389,21 +392,21 @@ impl Cached {
     }
 }
 
-impl State {
-    fn account(
+impl TrackerState {
+    fn stats_for(
         &mut self,
         image: ImageId,
         manifest: Option<ManifestName>,
         most: usize,
         now: Timestamp,
-    ) -> &mut Account {
-        if self.accounts.len() >= most && !self.accounts.contains_key(&image) {
+    ) -> &mut AccessStats {
+        if self.stats.len() >= most && !self.stats.contains_key(&image) {
             self.make_room(most);
         }
-        let account = self.accounts.entry(image).or_insert(Account {
+        let account = self.stats.entry(image).or_insert(AccessStats {
             accessed: now.0,
             modified: now.0,
-            ..Account::default()
+            ..AccessStats::default()
         });
         account.manifest = manifest.map(|name| name.0).or(account.manifest);
         account
@@ -412,12 +415,12 @@ impl State {
     /// Drops the statistics of the least recently read images. It drops an eighth at a time because each call scans all
     /// entries.
     fn make_room(&mut self, most: usize) {
-        let mut times: Vec<_> = self.accounts.values().map(|a| a.accessed).collect();
+        let mut times: Vec<_> = self.stats.values().map(|a| a.accessed).collect();
         let count = (most / 8).max(1).min(times.len());
         let (_, last, _) = times.select_nth_unstable(count - 1);
         let last = *last;
         let mut left = count;
-        self.accounts.retain(|_, account| {
+        self.stats.retain(|_, account| {
             let goes = left > 0 && account.accessed <= last;
             left -= usize::from(goes);
             !goes
@@ -425,7 +428,7 @@ impl State {
     }
 
     fn unpin(&mut self, image: ImageId) {
-        self.of_sets.remove(&image);
+        self.pinned_by_sets.remove(&image);
         let before = self.pins.len();
         self.pins.retain(|pinned| *pinned != image);
         self.changed |= self.pins.len() < before;

@@ -9,30 +9,33 @@ use glimpse_cache::{CHUNK_SIZE, ChunkName};
 use glimpse_registry::{View, image::ImageId};
 
 use super::{
-    Cached,
-    contents::{manifest_in, with_data},
+    CachedImageTracker,
+    contents::{image_with_data, local_manifest},
 };
 use crate::plane::DataPlane;
 
-impl Cached {
+impl CachedImageTracker {
     /// Returns whether any image is pinned only because it matched one of the `pinned_sets`.
     pub fn has_pins_of_sets(&self) -> bool {
-        !self.state.lock().of_sets.is_empty()
+        !self.state.lock().pinned_by_sets.is_empty()
     }
 
     /// Replaces the pins that come from `pinned_sets` with `members`, keeping manual pins. Returns the newly pinned
     /// images.
     pub fn pin_sets(&self, members: &[ImageId]) -> Vec<ImageId> {
         let mut state = self.state.lock();
-        let left = state.of_sets.iter().filter(|id| !members.contains(id));
+        let left = state
+            .pinned_by_sets
+            .iter()
+            .filter(|id| !members.contains(id));
         for id in Vec::from_iter(left.copied()) {
             state.unpin(id);
         }
-        let room = self.bounds.0.saturating_sub(state.pins.len());
+        let room = self.limits.0.saturating_sub(state.pins.len());
         let new = members.iter().filter(|id| !state.pins.contains(id));
         let new = Vec::from_iter(new.take(room).copied());
         state.pins.extend(&new);
-        state.of_sets.extend(&new);
+        state.pinned_by_sets.extend(&new);
         state.changed |= !new.is_empty();
         new
     }
@@ -49,19 +52,19 @@ pub fn apply_pins(
     known: &[ImageId],
 ) -> Result<(), glimpse_registry::Error> {
     let cached = &plane.data.cached;
-    let _one = cached.pinning.lock();
+    let _one = cached.pin_lock.lock();
     let most = plane.config.cache.most_pinned();
     let mut kept: HashSet<ChunkName> = HashSet::new();
     // Total size of the pinned images whose manifest is not available yet.
     let mut unknown = 0;
     for id in cached.pins() {
-        let Some(image) = with_data(view, id)? else {
+        let Some(image) = image_with_data(view, id)? else {
             if known.contains(&id) {
                 cached.pin(id, false);
             }
             continue;
         };
-        let manifest = manifest_in(plane, &image);
+        let manifest = local_manifest(plane, &image);
         let (names, size) = match &manifest {
             Some(manifest) => (manifest.names(), 0),
             None => (&[][..], image.size.unwrap_or(0)),

@@ -13,7 +13,7 @@ pub async fn save(plane: &Arc<DataPlane>) -> Result<(), String> {
 }
 
 /// Saves the state every `cache.accounts_interval`. The future is safe to cancel at any point.
-pub async fn keep_saved(plane: Arc<DataPlane>) {
+pub async fn save_periodically(plane: Arc<DataPlane>) {
     loop {
         tokio::time::sleep(plane.config.cache.accounts_interval).await;
         if let Err(cause) = save(&plane).await {

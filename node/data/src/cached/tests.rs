@@ -6,13 +6,13 @@ fn id(number: u8) -> ImageId {
     ImageId([number; 16])
 }
 
-fn opened(dir: &Path) -> Cached {
+fn opened(dir: &Path) -> CachedImageTracker {
     let config = CacheConfig {
         accounts: 16,
         queue: 2,
         ..CacheConfig::default()
     };
-    Cached::open(dir, &config)
+    CachedImageTracker::open(dir, &config)
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn what_is_kept_survives_and_is_written_only_when_it_changed() {
     let dir = tempfile::tempdir().unwrap();
     let cached = opened(dir.path());
     cached.save().unwrap();
-    let file = dir.path().join(FILE);
+    let file = dir.path().join(STATE_FILE);
     assert!(!file.exists());
     let manifest = ManifestName([3; 32]);
     cached.note_read(id(1), Some(manifest), false, Timestamp(5));
@@ -69,7 +69,7 @@ fn what_is_kept_survives_and_is_written_only_when_it_changed() {
     cached.requeue(id(2));
     cached.save().unwrap();
     let cached = opened(dir.path());
-    let account = Account {
+    let account = AccessStats {
         hits: 1,
         accessed: 6,
         modified: 5,

@@ -6,18 +6,18 @@
 use bytes::{Bytes, BytesMut};
 
 /// Pieces shorter than this many bytes are merged.
-const TINY: usize = 4 << 10;
+const MIN_PIECE_BYTES: usize = 4 << 10;
 
 /// The pieces of one chunk received so far.
 #[derive(Default)]
-pub(crate) struct Gather {
+pub(crate) struct ChunkBuffer {
     pieces: Vec<Bytes>,
     /// The trailing tiny pieces, merged into one buffer.
     tail: BytesMut,
     len: usize,
 }
 
-impl Gather {
+impl ChunkBuffer {
     /// Returns the number of bytes received so far.
     pub(crate) fn len(&self) -> usize {
         self.len
@@ -26,21 +26,21 @@ impl Gather {
     /// Appends a piece.
     pub(crate) fn push(&mut self, piece: Bytes) {
         self.len += piece.len();
-        if piece.len() < TINY {
+        if piece.len() < MIN_PIECE_BYTES {
             self.tail.extend_from_slice(&piece);
         } else {
-            self.end_tail();
+            self.flush_tail();
             self.pieces.push(piece);
         }
     }
 
     /// Returns all pieces in order.
     pub(crate) fn into_pieces(mut self) -> Vec<Bytes> {
-        self.end_tail();
+        self.flush_tail();
         self.pieces
     }
 
-    fn end_tail(&mut self) {
+    fn flush_tail(&mut self) {
         if !self.tail.is_empty() {
             self.pieces.push(self.tail.split().freeze());
         }
@@ -53,14 +53,14 @@ mod tests {
 
     #[test]
     fn tiny_pieces_are_put_together_and_all_stay_in_their_order() {
-        let mut gather = Gather::default();
+        let mut gather = ChunkBuffer::default();
         let mut all = Vec::new();
         for (byte, len) in [
             (1, 1),
-            (2, TINY - 1),
-            (3, TINY),
+            (2, MIN_PIECE_BYTES - 1),
+            (3, MIN_PIECE_BYTES),
             (4, 1),
-            (5, 9 * TINY),
+            (5, 9 * MIN_PIECE_BYTES),
             (6, 2),
         ] {
             let piece = vec![byte; len];

@@ -13,12 +13,12 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::stores::{
     Health,
     named::{NamedStore, Stores},
-    read_limiter::{self, Places, Reader},
+    read_limiter::{self, ReadLimiter, Reader},
 };
 
 /// One location of an image, with the store that serves it.
 #[derive(Clone)]
-pub struct Place {
+pub struct ReadLocation {
     /// The name of the store.
     pub name: String,
     /// The store, or the part of it that serves this location.
@@ -41,14 +41,14 @@ pub struct Locations {
     /// Version of the image record that the locations came from.
     pub version: Version,
     /// The locations, with the preferred one first.
-    pub list: Vec<Place>,
+    pub list: Vec<ReadLocation>,
     /// The read limiters of the first store: one for chunks that this node reads, and one for chunks that a peer reads
     /// for it.
-    pub places: Option<(Arc<Places>, Arc<Places>)>,
+    pub limiters: Option<(Arc<ReadLimiter>, Arc<ReadLimiter>)>,
     /// The client on whose behalf the data is read.
     pub reader: Reader,
     /// Whether a location is externally hosted. If so, the node that owns the image may have read and cached all of it.
-    pub(crate) was_learned: bool,
+    pub(crate) has_external: bool,
 }
 
 impl Locations {
@@ -79,7 +79,7 @@ impl Locations {
             .iter()
             .any(|(_, named)| named.store.capabilities().is_remote());
         let place = |(location, named): (&Location, &NamedStore)| {
-            let place = |store, keep| Place {
+            let place = |store, keep| ReadLocation {
                 name: named.name.clone(),
                 store,
                 url: location.url.clone(),
@@ -102,9 +102,9 @@ impl Locations {
             image: image.id,
             version: image.version,
             list,
-            places,
+            limiters: places,
             reader: Reader::default(),
-            was_learned,
+            has_external: was_learned,
         }
     }
 
@@ -124,7 +124,7 @@ impl Locations {
     }
 
     /// Iterates over the locations in the order they should be tried.
-    pub fn iter(&self) -> impl Iterator<Item = &Place> {
+    pub fn iter(&self) -> impl Iterator<Item = &ReadLocation> {
         self.list.iter()
     }
 
@@ -143,7 +143,7 @@ impl Locations {
     }
 
     /// Returns the first location if its store is on a local disk or is trusted.
-    pub fn near(&self) -> Option<&Place> {
+    pub fn near(&self) -> Option<&ReadLocation> {
         self.list.first().filter(|place| place.keep == Keep::Again)
     }
 
@@ -154,19 +154,19 @@ impl Locations {
     }
 
     /// Returns the first location if its data is served without verification.
-    pub fn trusted(&self) -> Option<&Place> {
+    pub fn trusted(&self) -> Option<&ReadLocation> {
         self.list.first().filter(|place| place.trusted)
     }
 
     /// Waits for a permit to read one chunk from the first location's store.
-    pub async fn place(&self) -> Option<read_limiter::Place> {
-        let (places, _) = self.places.as_ref()?;
+    pub async fn acquire_permit(&self) -> Option<read_limiter::ReadPermit> {
+        let (places, _) = self.limiters.as_ref()?;
         Some(places.take(&self.reader).await)
     }
 
     /// Returns a permit to prefetch an unrequested chunk from the first location's store, or `None` if none is free.
-    pub(crate) fn room_ahead(&self) -> Option<OwnedSemaphorePermit> {
-        self.places.as_ref()?.0.room_ahead()
+    pub(crate) fn try_prefetch_permit(&self) -> Option<OwnedSemaphorePermit> {
+        self.limiters.as_ref()?.0.room_ahead()
     }
 
     /// Returns true if no store configured on this node has the data.

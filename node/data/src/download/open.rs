@@ -7,18 +7,18 @@ use axum::body::Body;
 use glimpse_auth::Context;
 use glimpse_http::{
     error::ApiError,
-    range::Wanted,
-    slots::{Slot, Taken},
+    range::RequestedRange,
+    slots::{Slot, SlotsExhausted},
 };
 use glimpse_protocol::chunk_use::ChunkUse;
 use glimpse_registry::{image::Image, status::Status};
 use http::HeaderValue;
 
-use super::{ChunkBody, locations::Locations, trusted::StraightBody};
+use super::{ChunkBody, locations::Locations, trusted::TrustedBody};
 use crate::{
-    manifests::pass_progress::Names,
+    manifests::pass_progress::ChunkDigests,
     services::Services,
-    stores::read_limiter::{Class, Reader},
+    stores::read_limiter::{ReadPriority, Reader},
 };
 
 /// Range requests up to this many bytes are treated as latency-sensitive reads. Larger ones are treated as bulk copies.
@@ -55,7 +55,10 @@ impl Services {
         let manifests = &self.data.manifests;
         let names = match options.is_plain_get {
             true => manifests.along(image, &self.plane).await,
-            false => manifests.of(image, &self.plane).await.map(Names::Known),
+            false => manifests
+                .of(image, &self.plane)
+                .await
+                .map(ChunkDigests::Known),
         };
         let names = names.inspect_err(|error| {
             self.metrics.refuse_download("manifest");
@@ -78,7 +81,7 @@ pub struct Download<'a> {
     services: &'a Services,
     image: &'a Image,
     options: DownloadOptions<'a>,
-    names: Names,
+    names: ChunkDigests,
     slot: Slot,
 }
 
@@ -94,13 +97,13 @@ impl<'a> Download<'a> {
     }
 
     /// Selects the bytes to send and orders the locations to read them from. Nothing is read yet.
-    pub fn select(self, wanted: &Wanted) -> DownloadRange<'a> {
+    pub fn select(self, wanted: &RequestedRange) -> DownloadRange<'a> {
         let bytes = wanted.bytes(self.length());
-        let is_part = matches!(wanted, Wanted::Part(_));
+        let is_part = matches!(wanted, RequestedRange::Part(_));
         let reader = Reader {
             class: match is_part && bytes.end - bytes.start <= SMALL_PART {
-                true => Class::Part,
-                false => Class::Whole,
+                true => ReadPriority::Part,
+                false => ReadPriority::Whole,
             },
             project: self.options.context.project_id.as_deref().map(Arc::from),
             client: self.options.client,
@@ -121,7 +124,7 @@ impl<'a> Download<'a> {
 pub struct DownloadRange<'a> {
     services: &'a Services,
     /// The names of the image's chunks.
-    pub names: Names,
+    pub names: ChunkDigests,
     /// The locations to read from, in order.
     pub locations: Arc<Locations>,
     /// The byte range within the image.
@@ -165,8 +168,8 @@ pub fn download_slot(services: &Services, context: &Context) -> Result<Slot, Api
         .map_err(|taken| {
             services.metrics.refuse_download("slots");
             ApiError::busy(match taken {
-                Taken::Node => "downloads",
-                Taken::Project => "downloads of the project",
+                SlotsExhausted::Node => "downloads",
+                SlotsExhausted::Project => "downloads of the project",
             })
         })
 }
@@ -187,10 +190,10 @@ async fn straight(
     locations: &Locations,
     part: &Range<u64>,
     chunks: &Arc<ChunkUse>,
-) -> Option<StraightBody> {
+) -> Option<TrustedBody> {
     let (place, image) = (locations.trusted()?, locations.image());
     let (ours, chunks) = (Arc::clone(&services.plane), Arc::clone(chunks));
-    let body = StraightBody::open(ours, image, place, part.clone(), chunks).await;
+    let body = TrustedBody::open(ours, image, place, part.clone(), chunks).await;
     let told = body.inspect_err(|error| {
         if services.data.said.first(image, "reading failed") {
             tracing::warn!(image.id = %image, store = place.name, %error, "a trusted store does not give an image");

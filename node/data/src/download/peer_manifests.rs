@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::body::{Body, to_bytes};
 use glimpse_cache::{Manifest, ManifestName};
-use glimpse_cluster::Purpose;
+use glimpse_cluster::RequestPurpose;
 use glimpse_registry::image::{Image, ManifestRef};
 use http::Request;
 use tokio::time::timeout;
@@ -16,7 +16,7 @@ const OVERHEAD: u64 = 64 << 10;
 
 /// Asks the peers for a manifest, starting with the node that stores the image's data. The result is verified against
 /// its digest and saved locally.
-pub(crate) async fn from_others(
+pub(crate) async fn fetch_from_peers(
     plane: &DataPlane,
     image: &Image,
     reference: ManifestRef,
@@ -35,12 +35,12 @@ pub(crate) async fn from_others(
         let request = Request::get(uri).body(Body::empty()).ok()?;
         let asked = async {
             let response = cluster
-                .call(node.raft_id, Purpose::Data, request)
+                .call(node.raft_id, RequestPurpose::Data, request)
                 .await
                 .ok()?;
             to_bytes(response.into_body(), most).await.ok()
         };
-        let Ok(Some(body)) = timeout(cluster.patience() * 2, asked).await else {
+        let Ok(Some(body)) = timeout(cluster.request_timeout() * 2, asked).await else {
             continue;
         };
         let Ok(manifest) = Manifest::decode(ManifestName(reference.name), &body) else {

@@ -4,32 +4,32 @@ use std::{ops::Range, sync::Arc, time::Instant};
 
 use glimpse_cache::{CHUNK_SIZE, ChunkRef, Turn, chunk_len};
 
-use super::{locations::Locations, sequential::Trail, source::ChunkSource};
-use crate::{manifests::Known, plane::DataPlane};
+use super::{locations::Locations, sequential::SequentialStream, source::ChunkSource};
+use crate::{manifests::LoadedManifest, plane::DataPlane};
 
-impl Trail {
+impl SequentialStream {
     /// Prefetches `chunks` in the background, at a lower priority than reads that clients are waiting for.
-    pub(crate) fn fetch(
+    pub(crate) fn prefetch(
         self: &Arc<Self>,
         plane: &Arc<DataPlane>,
-        known: &Known,
+        known: &LoadedManifest,
         locations: &Arc<Locations>,
         chunks: Range<u32>,
     ) {
         let end = chunks.end.min(known.manifest.chunk_count());
-        let begin = chunks.start.max(self.0.lock().reach);
+        let begin = chunks.start.max(self.0.lock().prefetched_until);
         for index in begin..end {
             if let ChunkRef::Data(name) = known.manifest.chunk(index)
                 && !plane.cache.has_or_gets(name)
             {
                 // A later call fetches the remaining chunks once permits are free.
-                let Some(room) = locations.room_ahead() else {
+                let Some(room) = locations.try_prefetch_permit() else {
                     return;
                 };
                 let offset = u64::from(index) * u64::from(CHUNK_SIZE);
                 let source =
                     ChunkSource::from_plane(Arc::clone(plane), Arc::clone(locations), name, offset);
-                let source = Arc::new(source.unasked());
+                let source = Arc::new(source.into_prefetch());
                 let len = chunk_len(known.manifest.length(), index);
                 let (plane, trail) = (Arc::clone(plane), Arc::clone(self));
                 tokio::spawn(async move {
@@ -37,13 +37,13 @@ impl Trail {
                     let fetched = plane.cache.chunk(name, len, source, Turn::Ahead).await;
                     // Errors are ignored; the client that needs the chunk fetches it again.
                     if fetched.is_ok() {
-                        trail.come(began.elapsed());
+                        trail.record_fetch_time(began.elapsed());
                     }
                     drop(room);
                 });
             }
             let mut state = self.0.lock();
-            state.reach = state.reach.max(index + 1);
+            state.prefetched_until = state.prefetched_until.max(index + 1);
         }
     }
 }

@@ -12,19 +12,19 @@ use glimpse_cache::{CHUNK_SIZE, chunk_len};
 use glimpse_store::StoreError;
 
 use super::{
-    locations::{Locations, Place},
-    source::whole,
+    locations::{Locations, ReadLocation},
+    source::collect_chunk,
 };
 
 /// Number of one-chunk ranges read concurrently. It is not configurable, because more would use more memory for every
 /// image being read.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_RANGES: usize = 8;
 
 /// Streams the `length` bytes at `place`. Every range must come from the object version `data`, as reported by the
 /// store. Otherwise parts of a changed object, or of differing copies, could combine into data that never existed.
 pub(crate) fn read<'a>(
     locations: &'a Locations,
-    place: &'a Place,
+    place: &'a ReadLocation,
     length: u64,
     data: &'a str,
 ) -> BoxStream<'a, Result<Bytes, StoreError>> {
@@ -34,24 +34,24 @@ pub(crate) fn read<'a>(
     }
     let chunks = (0..).map(move |index| (index, chunk_len(length, index)));
     let chunks = stream::iter(chunks.take_while(|(_, len)| *len > 0));
-    let read = chunks.map(move |(index, len)| chunk(locations, place, index, len, data));
-    let pieces = read.buffered(AT_ONCE).map(|read| match read {
+    let read = chunks.map(move |(index, len)| read_chunk(locations, place, index, len, data));
+    let pieces = read.buffered(MAX_CONCURRENT_RANGES).map(|read| match read {
         Ok(pieces) => stream::iter(pieces.into_iter().map(Ok)).boxed(),
         Err(error) => stream::iter([Err(error)]).boxed(),
     });
     pieces.flatten().boxed()
 }
 
-async fn chunk(
+async fn read_chunk(
     locations: &Locations,
-    place: &Place,
+    place: &ReadLocation,
     index: u32,
     len: u32,
     data: &str,
 ) -> Result<Vec<Bytes>, StoreError> {
     let offset = u64::from(index) * u64::from(CHUNK_SIZE);
-    let _place = locations.place().await;
+    let _place = locations.acquire_permit().await;
     let range = offset..offset + u64::from(len);
     let stream = place.store.get_part(&place.url, range, data).await?;
-    whole(stream, offset, len).await
+    collect_chunk(stream, offset, len).await
 }

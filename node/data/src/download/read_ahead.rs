@@ -9,67 +9,67 @@ use std::time::{Duration, Instant};
 use glimpse_cache::CHUNK_SIZE;
 
 /// Each new sample has a weight of one over this value in the moving averages.
-const NEWS: u32 = 4;
+const SMOOTHING_DIVISOR: u32 = 4;
 
 /// A gap of this length between two range requests counts as idle time and is left out of the reader's measured speed.
-const AWAY: Duration = Duration::from_secs(1);
+const IDLE_GAP: Duration = Duration::from_secs(1);
 
 /// The read-ahead window of one reader. It stays at zero until the reader first has to wait.
 #[derive(Debug, Default)]
-pub(crate) struct Ahead {
+pub(crate) struct ReadAheadWindow {
     chunks: usize,
     /// Moving average of the time to fetch a chunk.
-    comes: Option<Duration>,
+    fetch_time: Option<Duration>,
     /// Moving average of the time the reader takes to consume a chunk's worth of bytes.
-    takes: Option<Duration>,
+    consume_time: Option<Duration>,
     /// Bytes consumed since the last speed sample, and the time the reader took for them.
-    taken: (u64, Duration),
+    consumed: (u64, Duration),
     /// When the reader last received data. Cleared when it asks for more.
-    given: Option<Instant>,
+    last_sent_at: Option<Instant>,
 }
 
-impl Ahead {
+impl ReadAheadWindow {
     /// Returns how many chunks to fetch beyond the one being read.
     pub(crate) fn chunks(&self) -> usize {
         self.chunks
     }
 
     /// Doubles the window, up to `most` chunks, because the reader has to wait.
-    pub(crate) fn wait(&mut self, most: usize) {
+    pub(crate) fn grow(&mut self, most: usize) {
         self.chunks = (2 * self.chunks).max(1).min(most);
     }
 
     /// Records how long a chunk took to fetch.
-    pub(crate) fn come(&mut self, after: Duration) {
-        self.comes = Some(usual(self.comes, after));
+    pub(crate) fn record_fetch_time(&mut self, after: Duration) {
+        self.fetch_time = Some(moving_average(self.fetch_time, after));
     }
 
     /// Records that the reader has requested another range.
-    pub(crate) fn begin(&mut self, now: Instant) {
-        let is_back = |given: &Instant| now.saturating_duration_since(*given) < AWAY;
-        self.given = self.given.filter(is_back);
-        self.ask(now);
+    pub(crate) fn record_new_range(&mut self, now: Instant) {
+        let is_back = |given: &Instant| now.saturating_duration_since(*given) < IDLE_GAP;
+        self.last_sent_at = self.last_sent_at.filter(is_back);
+        self.record_demand(now);
     }
 
     /// Records that the reader is ready for more data.
-    pub(crate) fn ask(&mut self, now: Instant) {
-        if let Some(given) = self.given.take() {
-            self.taken.1 += now.saturating_duration_since(given);
+    pub(crate) fn record_demand(&mut self, now: Instant) {
+        if let Some(given) = self.last_sent_at.take() {
+            self.consumed.1 += now.saturating_duration_since(given);
         }
     }
 
     /// Records that `bytes` were handed to the reader, and shrinks the window if it is larger than needed.
-    pub(crate) fn give(&mut self, bytes: usize, now: Instant) {
-        self.given = Some(now);
-        self.taken.0 += bytes as u64;
-        if self.taken.0 < u64::from(CHUNK_SIZE) {
+    pub(crate) fn record_sent(&mut self, bytes: usize, now: Instant) {
+        self.last_sent_at = Some(now);
+        self.consumed.0 += bytes as u64;
+        if self.consumed.0 < u64::from(CHUNK_SIZE) {
             return;
         }
-        let (bytes, took) = std::mem::take(&mut self.taken);
+        let (bytes, took) = std::mem::take(&mut self.consumed);
         let took = took.mul_f64(f64::from(CHUNK_SIZE) / bytes as f64);
-        let takes = usual(self.takes, took);
-        self.takes = Some(takes);
-        if let Some(comes) = self.comes {
+        let takes = moving_average(self.consume_time, took);
+        self.consume_time = Some(takes);
+        if let Some(comes) = self.fetch_time {
             let needed = comes.as_nanos() / takes.as_nanos().max(1);
             if self.chunks as u128 > 2 * needed + 1 {
                 self.chunks -= 1;
@@ -78,80 +78,82 @@ impl Ahead {
     }
 }
 
-fn usual(before: Option<Duration>, last: Duration) -> Duration {
-    before.map_or(last, |before| before - before / NEWS + last / NEWS)
+fn moving_average(before: Option<Duration>, last: Duration) -> Duration {
+    before.map_or(last, |before| {
+        before - before / SMOOTHING_DIVISOR + last / SMOOTHING_DIVISOR
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const MOST: usize = 8;
+    const MAX_WINDOW: usize = 8;
 
     /// Simulates a reader that consumes each chunk in `takes` ms while each fetch needs `comes` ms.
-    fn read(ahead: &mut Ahead, chunks: usize, takes: u64, comes: u64) {
+    fn read(ahead: &mut ReadAheadWindow, chunks: usize, takes: u64, comes: u64) {
         let mut now = Instant::now();
         for _ in 0..chunks {
-            ahead.come(Duration::from_millis(comes));
-            ahead.give(CHUNK_SIZE as usize, now);
+            ahead.record_fetch_time(Duration::from_millis(comes));
+            ahead.record_sent(CHUNK_SIZE as usize, now);
             now += Duration::from_millis(takes);
-            ahead.ask(now);
+            ahead.record_demand(now);
         }
     }
 
     #[test]
     fn it_grows_while_the_reader_waits_and_shrinks_to_what_he_needs() {
-        let mut ahead = Ahead::default();
+        let mut ahead = ReadAheadWindow::default();
         read(&mut ahead, 100, 10, 10);
         assert_eq!(ahead.chunks(), 0, "nobody waited");
         for expected in [1, 2, 4, 8, 8] {
-            ahead.wait(MOST);
+            ahead.grow(MAX_WINDOW);
             assert_eq!(ahead.chunks(), expected);
         }
         // The store slows down while the reader keeps its speed, so the reader has to wait again.
         read(&mut ahead, 100, 10, 100);
-        ahead.wait(MOST);
+        ahead.grow(MAX_WINDOW);
         read(&mut ahead, 100, 10, 100);
-        assert_eq!(ahead.chunks(), MOST);
+        assert_eq!(ahead.chunks(), MAX_WINDOW);
         // The store speeds up.
         read(&mut ahead, 100, 10, 20);
         assert_eq!(ahead.chunks(), 5);
         // The reader becomes slower than the store.
         read(&mut ahead, 100, 100, 20);
         assert_eq!(ahead.chunks(), 1);
-        ahead.wait(MOST);
+        ahead.grow(MAX_WINDOW);
         assert_eq!(ahead.chunks(), 2);
-        ahead.wait(0);
+        ahead.grow(0);
         assert_eq!(ahead.chunks(), 0, "it is switched off");
     }
 
     #[test]
     fn small_ranges_count_as_the_chunks_that_they_make_up() {
-        let (mut ahead, mut now) = (Ahead::default(), Instant::now());
-        ahead.wait(MOST);
-        ahead.wait(MOST);
-        ahead.come(Duration::from_millis(10));
+        let (mut ahead, mut now) = (ReadAheadWindow::default(), Instant::now());
+        ahead.grow(MAX_WINDOW);
+        ahead.grow(MAX_WINDOW);
+        ahead.record_fetch_time(Duration::from_millis(10));
         // The 16 ranges that make up a chunk take 160 ms.
         for _ in 0..16 * 10 {
-            ahead.give(CHUNK_SIZE as usize / 16, now);
+            ahead.record_sent(CHUNK_SIZE as usize / 16, now);
             now += Duration::from_millis(10);
-            ahead.ask(now);
+            ahead.record_demand(now);
             // A repeated poll must not add to the measured time.
-            ahead.ask(now + Duration::from_secs(1));
+            ahead.record_demand(now + Duration::from_secs(1));
         }
         assert_eq!(ahead.chunks(), 1);
     }
     #[test]
     fn who_was_away_is_not_taken_for_slow() {
-        let (mut ahead, mut now) = (Ahead::default(), Instant::now());
+        let (mut ahead, mut now) = (ReadAheadWindow::default(), Instant::now());
         for _ in 0..4 {
-            ahead.wait(MOST);
+            ahead.grow(MAX_WINDOW);
         }
         read(&mut ahead, 100, 10, 100);
-        ahead.give(CHUNK_SIZE as usize, now);
+        ahead.record_sent(CHUNK_SIZE as usize, now);
         now += Duration::from_secs(600);
-        ahead.begin(now);
+        ahead.record_new_range(now);
         read(&mut ahead, 100, 10, 100);
-        assert_eq!(ahead.chunks(), MOST);
+        assert_eq!(ahead.chunks(), MAX_WINDOW);
     }
 }

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 /// A download that has ended.
 #[derive(Debug, Clone)]
-pub struct Recent {
+pub struct RecentDownload {
     /// The image that was downloaded.
     pub image: ImageId,
     /// When the download ended.
@@ -28,12 +28,12 @@ pub struct Recent {
 
 /// The most recent downloads. Those that waited for a chunk have their own ring, because the others can be a thousand
 /// times as frequent and would displace them.
-pub struct Recents {
+pub struct RecentDownloads {
     waited: Ring,
     others: Ring,
 }
 
-impl Recents {
+impl RecentDownloads {
     /// Creates two rings with room for `most` downloads each.
     pub fn new(most: usize) -> Self {
         Self {
@@ -43,7 +43,7 @@ impl Recents {
     }
 
     /// Records a download that has ended.
-    pub fn note(&self, recent: Recent) {
+    pub fn record(&self, recent: RecentDownload) {
         match recent.chunks.waited() {
             true => self.waited.put(recent),
             false => self.others.put(recent),
@@ -51,13 +51,15 @@ impl Recents {
     }
 
     /// Returns the downloads with this request ID, newest first. There may be several, because clients can reuse an ID.
-    pub fn of(&self, request: &str) -> Vec<Recent> {
-        let places = self.waited.places.iter().chain(&self.others.places);
+    pub fn of(&self, request: &str) -> Vec<RecentDownload> {
+        let places = self.waited.slots.iter().chain(&self.others.slots);
         let asked = places.filter_map(|place| {
             let recent = place.lock();
-            recent.clone().filter(|recent| recent.chunks.is_of(request))
+            recent
+                .clone()
+                .filter(|recent| recent.chunks.has_request_id(request))
         });
-        let mut found: Vec<Recent> = asked.collect();
+        let mut found: Vec<RecentDownload> = asked.collect();
         found.sort_by_key(|recent| Reverse(recent.at));
         found
     }
@@ -66,20 +68,20 @@ impl Recents {
 struct Ring {
     /// An ever-increasing counter. The next slot is this value modulo the ring size.
     next: AtomicUsize,
-    places: Box<[Mutex<Option<Recent>>]>,
+    slots: Box<[Mutex<Option<RecentDownload>>]>,
 }
 
 impl Ring {
     fn new(most: usize) -> Self {
         Self {
             next: AtomicUsize::new(0),
-            places: (0..most.max(1)).map(|_| Mutex::default()).collect(),
+            slots: (0..most.max(1)).map(|_| Mutex::default()).collect(),
         }
     }
 
-    fn put(&self, recent: Recent) {
-        let next = self.next.fetch_add(1, Ordering::Relaxed) % self.places.len();
-        if let Some(place) = self.places.get(next) {
+    fn put(&self, recent: RecentDownload) {
+        let next = self.next.fetch_add(1, Ordering::Relaxed) % self.slots.len();
+        if let Some(place) = self.slots.get(next) {
             // The previous entry is dropped after the lock is released.
             let _before = place.lock().replace(recent);
         }
@@ -93,18 +95,18 @@ mod tests {
 
     use super::*;
 
-    const MOST: u64 = 8;
+    const MAX_DOWNLOADS: u64 = 8;
 
-    fn ended(request: &'static str, at: u64, waited: bool) -> Recent {
+    fn ended(request: &'static str, at: u64, waited: bool) -> RecentDownload {
         let chunks = ChunkUse::new(HeaderValue::from_static(request));
         match waited {
             true => {
-                chunks.miss();
-                chunks.because(0, Cause::Absent, None);
+                chunks.record_miss();
+                chunks.record_miss_cause(0, Cause::Absent, None);
             }
-            false => chunks.hold(0, None),
+            false => chunks.record_hit(0, None),
         }
-        Recent {
+        RecentDownload {
             image: ImageId([0; 16]),
             at: Timestamp(at),
             chunks: Arc::new(chunks),
@@ -113,22 +115,25 @@ mod tests {
 
     #[test]
     fn the_last_ones_are_found_by_their_request_the_newest_first() {
-        let recents = Recents::new(MOST as usize);
-        for at in 0..2 * MOST {
-            recents.note(ended("req-1", at, false));
+        let recents = RecentDownloads::new(MAX_DOWNLOADS as usize);
+        for at in 0..2 * MAX_DOWNLOADS {
+            recents.record(ended("req-1", at, false));
         }
         let found = recents.of("req-1");
         let times: Vec<u64> = found.iter().map(|recent| recent.at.0).collect();
-        assert_eq!(times, (MOST..2 * MOST).rev().collect::<Vec<_>>());
+        assert_eq!(
+            times,
+            (MAX_DOWNLOADS..2 * MAX_DOWNLOADS).rev().collect::<Vec<_>>()
+        );
         assert!(recents.of("req-2").is_empty());
     }
 
     #[test]
     fn those_that_had_to_wait_are_not_driven_out_by_the_others() {
-        let recents = Recents::new(MOST as usize);
-        recents.note(ended("req-cold", 0, true));
-        for at in 0..2 * MOST {
-            recents.note(ended("req-warm", at, false));
+        let recents = RecentDownloads::new(MAX_DOWNLOADS as usize);
+        recents.record(ended("req-cold", 0, true));
+        for at in 0..2 * MAX_DOWNLOADS {
+            recents.record(ended("req-warm", at, false));
         }
         assert_eq!(recents.of("req-cold").len(), 1);
     }

@@ -19,46 +19,46 @@ use glimpse_cache::CHUNK_SIZE;
 use glimpse_store::{Pieces, Store, StoreError};
 use parking_lot::Mutex;
 
-use super::gather::Gather;
+use super::gather::ChunkBuffer;
 
 /// Maximum number of chunks in a run. A run never crosses a multiple of this, which aligns it with segment boundaries.
-pub(crate) const LONGEST: u32 = 16;
+pub(crate) const MAX_RUN_CHUNKS: u32 = 16;
 
 /// Maximum number of open runs; the next constant is how long a run stays open. Neither is configurable. Each run holds
 /// a connection and at worst all of its chunks, and a fill without a run simply reads its chunk alone.
-const MOST: usize = 16;
-const KEPT: Duration = Duration::from_secs(10);
+const MAX_OPEN_RUNS: usize = 16;
+const RUN_TTL: Duration = Duration::from_secs(10);
 
 /// The runs in progress.
 #[derive(Default)]
-pub(crate) struct Runs {
-    open: Arc<Mutex<Vec<Arc<Run>>>>,
+pub(crate) struct MultiChunkReads {
+    open: Arc<Mutex<Vec<Arc<MultiChunkRead>>>>,
     /// The URLs and start offsets of recent reads, in runs or not. Fills start in any order, so a new run must end
     /// before data that was already read.
-    begun: Mutex<VecDeque<(String, u64)>>,
+    recent_starts: Mutex<VecDeque<(String, u64)>>,
 }
 
-struct Run {
+struct MultiChunkRead {
     url: String,
     range: Range<u64>,
-    answer: tokio::sync::Mutex<Answer>,
+    response: tokio::sync::Mutex<RunResponse>,
 }
 
 /// The state of a run's response. All of it is kept here and none in the reading future, which may be cancelled at any
 /// time.
-struct Answer {
+struct RunResponse {
     pieces: Pieces,
     /// The remaining byte range, from the start of the chunk being read.
-    rest: Range<u64>,
-    chunk: Gather,
+    remaining: Range<u64>,
+    chunk: ChunkBuffer,
     /// Bytes received beyond the current chunk.
     piece: Bytes,
     /// Complete chunks that no fill has taken yet, by offset.
-    left: HashMap<u64, Vec<Bytes>>,
+    unclaimed: HashMap<u64, Vec<Bytes>>,
     failure: Option<StoreError>,
 }
 
-impl Runs {
+impl MultiChunkReads {
     /// Returns the first chunk of `wanted`, unverified, on the expectation that the rest will be needed soon. Returns
     /// `None` if the caller should read the chunk with its own request.
     pub(crate) async fn read(
@@ -69,12 +69,12 @@ impl Runs {
     ) -> Option<Result<Vec<Bytes>, StoreError>> {
         let offset = wanted.start;
         let run = self.join(store, url, wanted)?;
-        let mut answer = run.answer.lock().await;
-        while answer.rest.start <= offset && answer.failure.is_none() {
+        let mut answer = run.response.lock().await;
+        while answer.remaining.start <= offset && answer.failure.is_none() {
             answer.failure = answer.read_chunk().await.err();
         }
-        let chunk = answer.left.remove(&offset);
-        if answer.failure.is_some() || answer.rest.is_empty() && answer.left.is_empty() {
+        let chunk = answer.unclaimed.remove(&offset);
+        if answer.failure.is_some() || answer.remaining.is_empty() && answer.unclaimed.is_empty() {
             self.open.lock().retain(|other| !Arc::ptr_eq(other, &run));
         }
         match (chunk, &answer.failure) {
@@ -85,52 +85,62 @@ impl Runs {
         }
     }
 
-    fn join(&self, store: &Arc<dyn Store>, url: &str, mut range: Range<u64>) -> Option<Arc<Run>> {
+    fn join(
+        &self,
+        store: &Arc<dyn Store>,
+        url: &str,
+        mut range: Range<u64>,
+    ) -> Option<Arc<MultiChunkRead>> {
         let mut runs = self.open.lock();
-        let has_it = |run: &&Arc<Run>| run.url == url && run.range.contains(&range.start);
+        let has_it =
+            |run: &&Arc<MultiChunkRead>| run.url == url && run.range.contains(&range.start);
         if let Some(run) = runs.iter().find(has_it) {
             return Some(Arc::clone(run));
         }
-        let mut begun = self.begun.lock();
+        let mut begun = self.recent_starts.lock();
         let later = begun
             .iter()
             .filter(|(of, at)| of == url && *at > range.start);
         range.end = later.map(|(_, at)| *at).fold(range.end, u64::min);
-        begun.truncate(2 * MOST);
+        begun.truncate(2 * MAX_OPEN_RUNS);
         begun.push_front((url.to_owned(), range.start));
-        if runs.len() >= MOST || range.end - range.start <= CHUNK_SIZE.into() {
+        if runs.len() >= MAX_OPEN_RUNS || range.end - range.start <= CHUNK_SIZE.into() {
             return None;
         }
-        let answer = Answer::new(Arc::clone(store), url.to_owned(), range.clone()).into();
+        let answer = RunResponse::new(Arc::clone(store), url.to_owned(), range.clone()).into();
         let url = url.to_owned();
-        let run = Arc::new(Run { url, range, answer });
+        let run = Arc::new(MultiChunkRead {
+            url,
+            range,
+            response: answer,
+        });
         runs.push(Arc::clone(&run));
         let (all, this) = (Arc::clone(&self.open), Arc::downgrade(&run));
         tokio::spawn(async move {
-            tokio::time::sleep(KEPT).await;
+            tokio::time::sleep(RUN_TTL).await;
             all.lock().retain(|run| Arc::as_ptr(run) != this.as_ptr());
         });
         Some(run)
     }
 }
 
-impl Answer {
+impl RunResponse {
     /// Creates the state. The request is sent when the first chunk is read.
     fn new(store: Arc<dyn Store>, url: String, range: Range<u64>) -> Self {
         Self {
-            rest: range.clone(),
+            remaining: range.clone(),
             pieces: stream::once(async move { store.get(&url, range).await })
                 .try_flatten()
                 .boxed(),
-            chunk: Gather::default(),
+            chunk: ChunkBuffer::default(),
             piece: Bytes::new(),
-            left: HashMap::new(),
+            unclaimed: HashMap::new(),
             failure: None,
         }
     }
 
     async fn read_chunk(&mut self) -> Result<(), StoreError> {
-        let len = (self.rest.end - self.rest.start).min(CHUNK_SIZE.into()) as usize;
+        let len = (self.remaining.end - self.remaining.start).min(CHUNK_SIZE.into()) as usize;
         while self.chunk.len() < len {
             if self.piece.is_empty() {
                 let short = || StoreError::Damaged("it ends early".to_owned());
@@ -139,9 +149,11 @@ impl Answer {
             let fits = self.piece.len().min(len - self.chunk.len());
             self.chunk.push(self.piece.split_to(fits));
         }
-        self.left
-            .insert(self.rest.start, mem::take(&mut self.chunk).into_pieces());
-        self.rest.start += len as u64;
+        self.unclaimed.insert(
+            self.remaining.start,
+            mem::take(&mut self.chunk).into_pieces(),
+        );
+        self.remaining.start += len as u64;
         Ok(())
     }
 }
@@ -167,7 +179,7 @@ mod tests {
         let store = around(Arc::new(files), Arc::clone(&meter));
         let data: Bytes = (0..5 * MIB + 7).map(|at| (at % 251) as u8).collect();
         let url = put(&*store, "a", None, &data, MIB).await.unwrap().url;
-        let runs = Runs::default();
+        let runs = MultiChunkReads::default();
         let read =
             |index: usize, end: usize| runs.read(&store, &url, (index * MIB) as u64..end as u64);
         // A read that is cancelled while it waits for the disk must not lose any data.

@@ -15,80 +15,82 @@ use std::{
 use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
 
-use super::read_ahead::Ahead;
+use super::read_ahead::ReadAheadWindow;
 
 /// Maximum number of tracked readers, each a pair of client and image. This limit and the next are not configurable: an
 /// entry takes a few hundred bytes, and an evicted reader merely waits once more.
-const MOST_READERS: usize = 1024;
+const MAX_READERS: usize = 1024;
 /// Maximum number of sequential streams per reader, which may be reading several files inside the image at once.
-const MOST_TRAILS: usize = 8;
+const MAX_STREAMS_PER_READER: usize = 8;
 /// Number of shards. Every range request updates one, so sharding keeps clients from contending for a lock.
-const TABLES: usize = 16;
+const SHARDS: usize = 16;
 
 /// The sequential streams of recent readers.
 #[derive(Default)]
-pub struct Trails {
-    tables: [Mutex<HashMap<Key, Recent>>; TABLES],
+pub struct SequentialReadDetector {
+    shards: [Mutex<HashMap<ReaderKey, RecentReader>>; SHARDS],
     hasher: RandomState,
 }
 
-type Key = (ImageId, Option<IpAddr>);
+type ReaderKey = (ImageId, Option<IpAddr>);
 
-struct Recent {
+struct RecentReader {
     at: Instant,
     /// Each stream with its last range, most recently used last.
-    trails: Vec<(Range<u64>, Arc<Trail>)>,
+    streams: Vec<(Range<u64>, Arc<SequentialStream>)>,
 }
 
 /// The read-ahead state of one sequential stream.
 #[derive(Default)]
-pub struct Trail(pub(super) Mutex<State>);
+pub struct SequentialStream(pub(super) Mutex<StreamState>);
 
 #[derive(Default)]
-pub(super) struct State {
-    ahead: Ahead,
+pub(super) struct StreamState {
+    window: ReadAheadWindow,
     /// All chunks before this index were prefetched or already cached.
-    pub(super) reach: u32,
+    pub(super) prefetched_until: u32,
 }
 
-impl Trails {
+impl SequentialReadDetector {
     /// Returns the stream for a client's non-empty `range`, and whether the range continues an existing stream.
     pub fn of(
         &self,
         image: ImageId,
         client: Option<IpAddr>,
         range: &Range<u64>,
-    ) -> (Arc<Trail>, bool) {
+    ) -> (Arc<SequentialStream>, bool) {
         let (key, now) = ((image, client), Instant::now());
-        let mut readers = self.table(&key).lock();
-        if readers.len() >= MOST_READERS / TABLES && !readers.contains_key(&key) {
+        let mut readers = self.shard(&key).lock();
+        if readers.len() >= MAX_READERS / SHARDS && !readers.contains_key(&key) {
             forget_older_half(&mut readers);
         }
-        let recent = readers.entry(key).or_insert(Recent {
+        let recent = readers.entry(key).or_insert(RecentReader {
             at: now,
-            trails: Vec::new(),
+            streams: Vec::new(),
         });
         recent.at = now;
-        let trails = &mut recent.trails;
-        let before = trails.iter().rposition(|(last, _)| goes_on(last, range));
+        let trails = &mut recent.streams;
+        let before = trails
+            .iter()
+            .rposition(|(last, _)| is_continuation(last, range));
         let trail = match before {
             Some(at) => trails.remove(at).1,
             None => Arc::default(),
         };
-        if trails.len() >= MOST_TRAILS {
+        if trails.len() >= MAX_STREAMS_PER_READER {
             trails.remove(0);
         }
         trails.push((range.clone(), Arc::clone(&trail)));
         (trail, before.is_some())
     }
 
-    fn table(&self, key: &Key) -> &Mutex<HashMap<Key, Recent>> {
+    fn shard(&self, key: &ReaderKey) -> &Mutex<HashMap<ReaderKey, RecentReader>> {
         let hash = self.hasher.hash_one(key) as usize;
-        &self.tables[hash % TABLES]
+        &self.shards[hash % SHARDS]
     }
 }
 
-fn forget_older_half(readers: &mut HashMap<Key, Recent>) {
+fn forget_older_half(readers: &mut HashMap<ReaderKey, RecentReader>) {
     let mut times: Vec<_> = readers.values().map(|recent| recent.at).collect();
     let half = times.len() / 2;
     let (_, median, _) = times.select_nth_unstable(half);
@@ -98,40 +100,40 @@ fn forget_older_half(readers: &mut HashMap<Key, Recent>) {
 
 /// Returns whether `next` continues `last`. Some overlap is allowed, because QEMU requests the end of a range again
 /// when its guest wants those bytes together with the following ones.
-fn goes_on(last: &Range<u64>, next: &Range<u64>) -> bool {
+fn is_continuation(last: &Range<u64>, next: &Range<u64>) -> bool {
     let again = (last.end - last.start) / 2;
     (last.end - again..=last.end).contains(&next.start) && next.end > last.end
 }
 
-impl Trail {
+impl SequentialStream {
     /// Returns how many chunks to fetch beyond the one being sent.
-    pub(crate) fn ahead(&self) -> usize {
-        self.0.lock().ahead.chunks()
+    pub(crate) fn window_size(&self) -> usize {
+        self.0.lock().window.chunks()
     }
 
     /// Grows the read-ahead window, up to `most` chunks, because the reader has to wait.
-    pub fn wait(&self, most: usize) {
-        self.0.lock().ahead.wait(most);
+    pub fn grow(&self, most: usize) {
+        self.0.lock().window.grow(most);
     }
 
     /// Records how long a chunk took to fetch.
-    pub(crate) fn come(&self, after: Duration) {
-        self.0.lock().ahead.come(after);
+    pub(crate) fn record_fetch_time(&self, after: Duration) {
+        self.0.lock().window.record_fetch_time(after);
     }
 
     /// Records that the reader has requested another range.
-    pub fn begin(&self) {
-        self.0.lock().ahead.begin(Instant::now());
+    pub fn record_new_range(&self) {
+        self.0.lock().window.record_new_range(Instant::now());
     }
 
     /// Records that the reader is ready for more data.
-    pub fn ask(&self) {
-        self.0.lock().ahead.ask(Instant::now());
+    pub fn record_demand(&self) {
+        self.0.lock().window.record_demand(Instant::now());
     }
 
     /// Records that `bytes` were handed to the reader.
-    pub(crate) fn give(&self, bytes: usize) {
-        self.0.lock().ahead.give(bytes, Instant::now());
+    pub(crate) fn record_sent(&self, bytes: usize) {
+        self.0.lock().window.record_sent(bytes, Instant::now());
     }
 }
 
@@ -141,13 +143,13 @@ mod tests {
 
     const IMAGE: ImageId = ImageId([1; 16]);
 
-    fn follows(trails: &Trails, range: Range<u64>) -> bool {
+    fn follows(trails: &SequentialReadDetector, range: Range<u64>) -> bool {
         trails.of(IMAGE, None, &range).1
     }
 
     #[test]
     fn who_goes_on_where_he_left_off_is_known_and_who_jumps_is_not() {
-        let trails = Trails::default();
+        let trails = SequentialReadDetector::default();
         assert!(!follows(&trails, 0..100));
         assert!(follows(&trails, 100..200));
         assert!(follows(&trails, 190..290), "with its last bytes again");
@@ -164,20 +166,20 @@ mod tests {
 
     #[test]
     fn no_more_readers_and_trails_are_remembered_than_fit_and_the_latest_are() {
-        let trails = Trails::default();
-        for number in 0..3 * MOST_READERS as u128 {
+        let trails = SequentialReadDetector::default();
+        for number in 0..3 * MAX_READERS as u128 {
             let image = ImageId(number.to_be_bytes());
             trails.of(image, None, &(0..10));
             assert!(trails.of(image, None, &(10..20)).1);
         }
-        let remembered = trails.tables.iter().map(|table| table.lock().len());
-        assert!((1..=MOST_READERS).contains(&remembered.sum::<usize>()));
-        for number in 0..3 * MOST_TRAILS as u64 {
+        let remembered = trails.shards.iter().map(|table| table.lock().len());
+        assert!((1..=MAX_READERS).contains(&remembered.sum::<usize>()));
+        for number in 0..3 * MAX_STREAMS_PER_READER as u64 {
             assert!(!follows(&trails, number * 1000..number * 1000 + 10));
         }
-        let kept = trails.table(&(IMAGE, None)).lock()[&(IMAGE, None)]
-            .trails
+        let kept = trails.shard(&(IMAGE, None)).lock()[&(IMAGE, None)]
+            .streams
             .len();
-        assert_eq!(kept, MOST_TRAILS);
+        assert_eq!(kept, MAX_STREAMS_PER_READER);
     }
 }

@@ -22,22 +22,22 @@ use futures_util::{
 };
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Damage, Keep, Permit, Source, Work};
 use glimpse_cluster::Peer;
-use glimpse_http::outbound::shown;
+use glimpse_http::outbound::redact_url;
 use glimpse_store::{Store, StoreError};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    gather::Gather,
-    locations::{Locations, Place},
-    outages::{Asked, Outages},
+    gather::ChunkBuffer,
+    locations::{Locations, ReadLocation},
+    outages::{ChunkRead, Outages},
 };
 use crate::{
-    peers::{chunks, hedge::Line},
+    peers::{chunks, hedge::HedgeTimer},
     plane::DataPlane,
-    stores::read_limiter::{Class, Reader},
-    worker_state::Doubt,
+    stores::read_limiter::{ReadPriority, Reader},
+    worker_state::SuspectCopy,
 };
 
 /// The source from which the cache fills one chunk of an image.
@@ -51,15 +51,15 @@ pub struct ChunkSource {
     /// When the chunk was requested.
     began: Instant,
     /// Set for a prefetch that no client has requested. It has the lowest priority until this token is cancelled.
-    unasked: Option<CancellationToken>,
+    prefetch_token: Option<CancellationToken>,
     /// The owners that rank ahead of this node for reading the chunk.
     owners: Vec<Peer>,
     /// Whether a read has returned data that failed verification.
-    refused: AtomicBool,
+    failed_verification: AtomicBool,
     /// Indexes of the locations that returned corrupt data.
     damaged: Mutex<Vec<usize>>,
     /// Name of the peer that supplied the last read. `None` if a store did, or nothing has been read.
-    given_by: Mutex<Option<String>>,
+    supplied_by: Mutex<Option<String>>,
     /// Index of the location to try first on the next read. It points past the last one that responded, because a
     /// second read means that its data failed verification.
     next: AtomicUsize,
@@ -95,31 +95,34 @@ impl ChunkSource {
             offset,
             run_end: offset,
             began: Instant::now(),
-            unasked: None,
+            prefetch_token: None,
             owners: Vec::new(),
-            refused: AtomicBool::new(false),
+            failed_verification: AtomicBool::new(false),
             damaged: Mutex::default(),
-            given_by: Mutex::default(),
+            supplied_by: Mutex::default(),
             next: AtomicUsize::new(0),
         }
     }
 
     /// Allows the read to start a multi-chunk request (`runs`) that extends to the offset `run_end`.
-    pub(crate) fn before(self, run_end: u64) -> Self {
+    pub(crate) fn with_run_end(self, run_end: u64) -> Self {
         Self { run_end, ..self }
     }
 
     /// Marks the read as a prefetch that no client has requested yet.
-    pub(crate) fn unasked(self) -> Self {
+    pub(crate) fn into_prefetch(self) -> Self {
         let unasked = Some(CancellationToken::new());
-        Self { unasked, ..self }
+        Self {
+            prefetch_token: unasked,
+            ..self
+        }
     }
 
-    fn wanted(&self, length: u32) -> chunks::Wanted {
-        chunks::Wanted {
+    fn chunk_request(&self, length: u32) -> chunks::ChunkRequest {
+        chunks::ChunkRequest {
             name: self.chunk,
             length,
-            effort: chunks::Effort::Read {
+            effort: chunks::Effort::ReadStore {
                 image: self.locations.image,
                 offset: self.offset,
                 insists: false,
@@ -129,23 +132,30 @@ impl ChunkSource {
     }
 
     /// Fetches the chunk from its owners, or else from a peer that has it cached.
-    async fn ask_nodes(&self, wanted: &chunks::Wanted, line: &Line) -> Option<Vec<Bytes>> {
-        let (plane, was_learned) = (&self.plane, self.locations.was_learned);
+    async fn fetch_from_peers(
+        &self,
+        wanted: &chunks::ChunkRequest,
+        line: &HedgeTimer,
+    ) -> Option<Vec<Bytes>> {
+        let (plane, was_learned) = (&self.plane, self.locations.has_external);
         let asked = async {
-            match chunks::from_owners(plane, &self.owners, wanted, line).await {
-                None => chunks::from_holder(plane, wanted, was_learned, line).await,
+            match chunks::fetch_from_owners(plane, &self.owners, wanted, line).await {
+                None => chunks::fetch_from_holders(plane, wanted, was_learned, line).await,
                 given => given,
             }
         };
         // A peer could take forever, for example if its disk hangs.
         let given = timeout(self.plane.config.cache.fill_timeout, asked).await;
-        let chunks::Given { pieces, by } = given.ok()??;
+        let chunks::PeerChunk {
+            pieces,
+            peer_name: by,
+        } = given.ok()??;
         plane
             .data
             .counters
             .bytes_from_nodes
             .add(wanted.length.into());
-        *self.given_by.lock() = Some(by);
+        *self.supplied_by.lock() = Some(by);
         Some(pieces)
     }
 
@@ -163,14 +173,17 @@ impl ChunkSource {
 
     /// Reads the chunk from whichever of the image's locations delivers it first.
     async fn read_stores(&self, len: u32) -> Result<Vec<Bytes>, String> {
-        *self.given_by.lock() = None;
+        *self.supplied_by.lock() = None;
         // If the chunk has other owners, the cache's permit is one for remote reads, so a local read needs its own.
-        let places = self.locations.places.as_ref().map(|(here, _)| here);
+        let places = self.locations.limiters.as_ref().map(|(here, _)| here);
         let _place = match places.filter(|_| !self.owners.is_empty()) {
             Some(places) => Some(places.take(&self.locations.reader).await),
             None => None,
         };
-        let (mut order, mut asked) = (self.order().into_iter().peekable(), Vec::<&Place>::new());
+        let (mut order, mut asked) = (
+            self.order().into_iter().peekable(),
+            Vec::<&ReadLocation>::new(),
+        );
         let mut reads = FuturesUnordered::new();
         let mut failure = "no configured store holds the image".to_owned();
         loop {
@@ -201,7 +214,7 @@ impl ChunkSource {
     }
 
     /// Returns the locations and their indexes in the order to try them now.
-    fn order(&self) -> Vec<(usize, &Place)> {
+    fn order(&self) -> Vec<(usize, &ReadLocation)> {
         let mut order: Vec<_> = self.locations.iter().enumerate().collect();
         let first = self.next.load(Ordering::Relaxed).checked_rem(order.len());
         order.rotate_left(first.unwrap_or(0));
@@ -222,14 +235,19 @@ impl ChunkSource {
     }
 
     /// Reads the chunk from one location.
-    async fn read_at(&self, index: usize, place: &Place, len: u32) -> Result<Vec<Bytes>, String> {
-        let Place {
+    async fn read_at(
+        &self,
+        index: usize,
+        place: &ReadLocation,
+        len: u32,
+    ) -> Result<Vec<Bytes>, String> {
+        let ReadLocation {
             name, store, url, ..
         } = place;
         let outages = self.outages(place);
         // The data may have been corrupted in transit, so the fill that detected it retries without backoff.
         let rests = outages.filter(|_| !self.damaged.lock().contains(&index));
-        if let Some(cause) = rests.and_then(|(outages, asked)| outages.rests(&asked)) {
+        if let Some(cause) = rests.and_then(|(outages, asked)| outages.backoff_reason(&asked)) {
             return Err(cause);
         }
         let (patience, began) = (self.plane.config.cache.fill_timeout, Instant::now());
@@ -247,7 +265,7 @@ impl ChunkSource {
             read(store.as_ref(), url, self.offset, len).await
         });
         let read = read.await;
-        let read = read.unwrap_or_else(|_| Err(too_slow(patience)));
+        let read = read.unwrap_or_else(|_| Err(timeout_error(patience)));
         // For one of our own stores, `Unavailable` indicates overload. For external locations it only means that one
         // server is down.
         let is_strained =
@@ -255,7 +273,7 @@ impl ChunkSource {
         if is_strained {
             place.health.note_late();
         }
-        let places = self.locations.places.as_ref().map(|(here, _)| here);
+        let places = self.locations.limiters.as_ref().map(|(here, _)| here);
         // Only the first location feeds the limiter, which belongs to its store, and only full chunks have comparable
         // timings.
         if let Some(places) = places.filter(|_| index == 0)
@@ -264,18 +282,18 @@ impl ChunkSource {
             places.note(read.is_ok().then(|| began.elapsed()));
         }
         if let Some((outages, asked)) = outages.filter(|_| !is_strained) {
-            outages.note(&asked, read.as_ref().err());
+            outages.record(&asked, read.as_ref().err());
         }
         if matches!(read, Err(StoreError::NotFound | StoreError::Damaged(_))) {
-            self.doubt(place);
+            self.report_suspect_copy(place);
         }
         let bytes = read.map_err(|error| {
-            if self.to_say("reading failed") {
+            if self.should_log("reading failed") {
                 tracing::warn!(
                     image.id = %self.locations.image,
                     offset = self.offset,
                     store = name,
-                    location = shown(url),
+                    location = redact_url(url),
                     %error,
                     "reading a chunk failed"
                 );
@@ -284,8 +302,8 @@ impl ChunkSource {
         })?;
         if let Some(places) = places
             && self.owners.is_empty()
-            && self.locations.reader.class != Class::Prefetch
-            && self.unasked.is_none()
+            && self.locations.reader.class != ReadPriority::Prefetch
+            && self.prefetch_token.is_none()
         {
             places.note_usual(self.began.elapsed());
         }
@@ -294,8 +312,8 @@ impl ChunkSource {
 
     /// Returns the backoff table and this read's key in it, if the location is external. Other stores are tried every
     /// time.
-    fn outages<'a>(&'a self, place: &'a Place) -> Option<(&'a Outages, Asked<'a>)> {
-        let asked = Asked {
+    fn outages<'a>(&'a self, place: &'a ReadLocation) -> Option<(&'a Outages, ChunkRead<'a>)> {
+        let asked = ChunkRead {
             url: &place.url,
             version: self.locations.version,
             chunk: self.chunk,
@@ -306,7 +324,7 @@ impl ChunkSource {
 
     /// Returns the name of the peer or store that supplied the last read, or `None` if nothing was read.
     pub fn gave(&self) -> Option<String> {
-        if let Some(node) = &*self.given_by.lock() {
+        if let Some(node) = &*self.supplied_by.lock() {
             return Some(format!("node {node}"));
         }
         let read = self.next.load(Ordering::Relaxed) > 0;
@@ -315,7 +333,7 @@ impl ChunkSource {
     }
 
     /// Returns the location that responded last.
-    fn last(&self) -> Option<&Place> {
+    fn last(&self) -> Option<&ReadLocation> {
         self.locations.list.get(self.last_index())
     }
 
@@ -325,38 +343,43 @@ impl ChunkSource {
     }
 
     /// Records that the location that responded last has corrupt data. Repeated reads are recorded only once.
-    fn note_damaged(&self) {
+    fn record_damaged(&self) {
         let (last, mut damaged) = (self.last_index(), self.damaged.lock());
         if damaged.contains(&last) {
             return;
         }
         damaged.push(last);
-        self.last().into_iter().for_each(|place| self.doubt(place));
+        self.last()
+            .into_iter()
+            .for_each(|place| self.report_suspect_copy(place));
         if let Some((outages, asked)) = self.last().and_then(|place| self.outages(place)) {
             let error = StoreError::Damaged("it is not the image's data".to_owned());
-            outages.note(&asked, Some(&error));
+            outages.record(&asked, Some(&error));
         }
     }
 
     /// Reports a suspect copy to the store auditor, whose regular pass might not reach it for weeks.
-    fn doubt(&self, place: &Place) {
-        let doubt = Doubt {
+    fn report_suspect_copy(&self, place: &ReadLocation) {
+        let doubt = SuspectCopy {
             image: self.locations.image,
             store: place.name.clone(),
             holder: None,
         };
         let most = self.plane.config.workers.store_auditor.max_findings;
-        self.plane.data.tidings.doubt(doubt, most);
+        self.plane
+            .data
+            .worker_state
+            .report_suspect_copy(doubt, most);
     }
 
-    fn to_say(&self, what: &'static str) -> bool {
+    fn should_log(&self, what: &'static str) -> bool {
         self.plane.data.said.first(self.locations.image, what)
     }
 }
 
 impl Source for ChunkSource {
     async fn permit(&self, work: Work) -> Option<Permit> {
-        let places = match (work, &self.locations.places) {
+        let places = match (work, &self.locations.limiters) {
             (Work::Check, _) => &self.plane.data.checks,
             (Work::Read, None) => return None,
             // Use separate limiters, so that an owner never waits for permits held by reads that are themselves
@@ -365,14 +388,14 @@ impl Source for ChunkSource {
             (Work::Read, Some((_, elsewhere))) => elsewhere,
         };
         let reader = &self.locations.reader;
-        let Some(unasked) = &self.unasked else {
+        let Some(unasked) = &self.prefetch_token else {
             return Some(Box::new(places.take(reader).await));
         };
         let of = |class| Reader {
             class,
             ..reader.clone()
         };
-        let (last, first) = (of(Class::Prefetch), of(Class::Part));
+        let (last, first) = (of(ReadPriority::Prefetch), of(ReadPriority::Part));
         let behind = pin!(places.take(&last));
         let before = pin!(async {
             unasked.cancelled().await;
@@ -382,32 +405,32 @@ impl Source for ChunkSource {
     }
 
     fn joined(&self) {
-        if let Some(unasked) = &self.unasked {
+        if let Some(unasked) = &self.prefetch_token {
             unasked.cancel();
         }
     }
 
     fn keep(&self) -> Keep {
-        match *self.given_by.lock() {
+        match *self.supplied_by.lock() {
             Some(_) => self.locations.keep(),
             None => self.last().map(|place| place.keep).unwrap_or_default(),
         }
     }
 
     async fn read(&self, len: u32) -> Result<Vec<Bytes>, String> {
-        if self.refused.load(Ordering::Relaxed) || self.locations.are_near() {
+        if self.failed_verification.load(Ordering::Relaxed) || self.locations.are_near() {
             return self.read_stores(len).await;
         }
-        let places = self.locations.places.as_ref();
+        let places = self.locations.limiters.as_ref();
         let places = places.map(|(here, _)| Arc::clone(here));
-        let line = Line::new(places, self.plane.config.cache.peer_timeout);
-        let wanted = self.wanted(len);
-        let nodes = pin!(self.ask_nodes(&wanted, &line));
+        let line = HedgeTimer::new(places, self.plane.config.cache.peer_timeout);
+        let wanted = self.chunk_request(len);
+        let nodes = pin!(self.fetch_from_peers(&wanted, &line));
         let turn = pin!(async {
             match self.owners.len() {
                 // This node is the first owner and is only looking for cached copies, so there is nothing to hedge.
                 0 => pending().await,
-                owners => line.turn(owners).await,
+                owners => line.wait_for_turn(owners).await,
             }
         });
         let nodes = match select(nodes, turn).await {
@@ -419,7 +442,7 @@ impl Source for ChunkSource {
             Either::Left((Some(pieces), _)) => Ok(pieces),
             Either::Left((None, stores)) => stores.await,
             Either::Right((Ok(pieces), _)) => {
-                chunks::was_late(&self.plane, line.laggard(), &wanted);
+                chunks::mark_slow(&self.plane, line.oldest_pending(), &wanted);
                 Ok(pieces)
             }
             Either::Right((Err(error), nodes)) => nodes.await.ok_or(error),
@@ -428,23 +451,23 @@ impl Source for ChunkSource {
 
     fn damaged(&self, damage: Damage) {
         if damage == Damage::Source {
-            self.refused.store(true, Ordering::Relaxed);
+            self.failed_verification.store(true, Ordering::Relaxed);
             self.plane.data.cached.note_damaged(self.locations.image);
-            if self.given_by.lock().is_none() {
-                self.note_damaged();
+            if self.supplied_by.lock().is_none() {
+                self.record_damaged();
             }
         }
         let image = self.locations.image;
         match damage {
-            Damage::Slot { segment, slot } if self.to_say("damaged slot") => tracing::warn!(
+            Damage::Slot { segment, slot } if self.should_log("damaged slot") => tracing::warn!(
                 image.id = %image,
                 offset = self.offset,
                 segment,
                 slot,
                 "a cached chunk was damaged on disk; it is filled again"
             ),
-            Damage::Source if self.to_say("damaged source") => {
-                if let Some(name) = &*self.given_by.lock() {
+            Damage::Source if self.should_log("damaged source") => {
+                if let Some(name) = &*self.supplied_by.lock() {
                     return tracing::error!(
                         image.id = %image,
                         offset = self.offset,
@@ -457,11 +480,11 @@ impl Source for ChunkSource {
                     image.id = %image,
                     offset = self.offset,
                     store = from.map(|place| &place.name),
-                    location = from.map(|place| shown(&place.url)),
+                    location = from.map(|place| redact_url(&place.url)),
                     "a store gave damaged data"
                 );
             }
-            Damage::Memory if self.to_say("damaged memory") => tracing::error!(
+            Damage::Memory if self.should_log("damaged memory") => tracing::error!(
                 image.id = %image,
                 offset = self.offset,
                 "a cached chunk was damaged in memory; it is filled again"
@@ -471,7 +494,7 @@ impl Source for ChunkSource {
     }
 }
 
-fn too_slow(patience: Duration) -> StoreError {
+fn timeout_error(patience: Duration) -> StoreError {
     StoreError::Unavailable(format!("a chunk took longer than {patience:?}"))
 }
 
@@ -483,16 +506,16 @@ pub(crate) async fn read(
     len: u32,
 ) -> Result<Vec<Bytes>, StoreError> {
     let stream = store.get(url, offset..offset + u64::from(len)).await?;
-    whole(stream, offset, len).await
+    collect_chunk(stream, offset, len).await
 }
 
 /// Collects a stream into one chunk, failing unless it has exactly `len` bytes.
-pub(crate) async fn whole(
+pub(crate) async fn collect_chunk(
     mut stream: BoxStream<'_, Result<Bytes, StoreError>>,
     offset: u64,
     len: u32,
 ) -> Result<Vec<Bytes>, StoreError> {
-    let mut parts = Gather::default();
+    let mut parts = ChunkBuffer::default();
     while let Some(part) = stream.next().await {
         parts.push(part?);
         if parts.len() > len as usize {

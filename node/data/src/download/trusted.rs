@@ -16,11 +16,11 @@ use glimpse_store::StoreError;
 use http_body::{Body, Frame, SizeHint};
 use tokio::time::timeout;
 
-use super::{chunks_of, locations::Place, recents::Recent};
+use super::{locations::ReadLocation, overlapping_chunks, recents::RecentDownload};
 use crate::plane::DataPlane;
 
 /// A response body that streams a byte range directly from a store.
-pub struct StraightBody {
+pub struct TrustedBody {
     plane: Arc<DataPlane>,
     image: ImageId,
     chunks: Arc<ChunkUse>,
@@ -30,20 +30,20 @@ pub struct StraightBody {
     /// Bytes still to be sent.
     left: u64,
     /// The download slot, held until the body is dropped.
-    _slot: Option<Slot>,
+    _permit: Option<Slot>,
 }
 
-impl StraightBody {
+impl TrustedBody {
     /// Creates a body for `range`, which must be within the image. Waits for the first bytes, so that an immediate
     /// failure can still be reported with an HTTP status.
     pub async fn open(
         plane: Arc<DataPlane>,
         image: ImageId,
-        place: &Place,
+        place: &ReadLocation,
         range: Range<u64>,
         chunks: Arc<ChunkUse>,
     ) -> Result<Self, StoreError> {
-        let (left, all) = (range.end - range.start, chunks_of(&range));
+        let (left, all) = (range.end - range.start, overlapping_chunks(&range));
         let patience = plane.config.cache.fill_timeout;
         let begun = timeout(patience, async {
             let mut rest = match left {
@@ -55,7 +55,7 @@ impl StraightBody {
         });
         let too_slow = |_| StoreError::Unavailable(format!("it took longer than {patience:?}"));
         let (first, rest) = begun.await.map_err(too_slow)??;
-        chunks.trust(all, &place.name);
+        chunks.record_bypass(all, &place.name);
         Ok(Self {
             plane,
             image,
@@ -63,21 +63,21 @@ impl StraightBody {
             first,
             rest,
             left,
-            _slot: None,
+            _permit: None,
         })
     }
 
     /// Attaches the download slot and counts the download as started.
     pub fn holding(mut self, slot: Slot) -> Self {
         self.plane.data.counters.downloads.add(1);
-        self._slot = Some(slot);
+        self._permit = Some(slot);
         self
     }
 }
 
-impl Drop for StraightBody {
+impl Drop for TrustedBody {
     fn drop(&mut self) {
-        self.plane.data.recents.note(Recent {
+        self.plane.data.recents.record(RecentDownload {
             image: self.image,
             at: self.plane.registry.clock(),
             chunks: Arc::clone(&self.chunks),
@@ -85,7 +85,7 @@ impl Drop for StraightBody {
     }
 }
 
-impl Body for StraightBody {
+impl Body for TrustedBody {
     type Data = Bytes;
     type Error = StoreError;
 
@@ -110,7 +110,7 @@ impl Body for StraightBody {
         });
         let part = part.inspect_err(|error| {
             this.left = 0;
-            this.chunks.fail(error);
+            this.chunks.record_failure(error);
             this.plane.data.counters.downloads_broken.add(1);
             if this.plane.data.said.first(this.image, "broken off") {
                 tracing::error!(image.id = %this.image, %error, "download broken off");

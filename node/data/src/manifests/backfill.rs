@@ -19,9 +19,9 @@ use glimpse_registry::{
 };
 use glimpse_store::StoreError;
 
-use super::pass::{agrees, algorithm, keep_manifest, safety};
+use super::pass::{algorithm, matches_record, safety_rules, save_manifest};
 use crate::{
-    download::locations::{Locations, Place},
+    download::locations::{Locations, ReadLocation},
     plane::DataPlane,
 };
 
@@ -42,14 +42,14 @@ pub enum Error {
     Refused(&'static str),
 }
 
-const DIFFERS: Error = Error::Refused("not what its record says");
+const DATA_MISMATCH: Error = Error::Refused("not what its record says");
 const UNSAFE: Error = Error::Refused("unsafe");
 
 /// A background read of one image that is in progress.
-pub struct Describing {
+pub struct HashBackfill {
     /// The record of the image being read.
     pub image: Arc<Image>,
-    place: Place,
+    location: ReadLocation,
     pieces: BoxStream<'static, Result<Bytes, StoreError>>,
     algorithm: Algorithm,
     hashers: Hashers,
@@ -57,14 +57,14 @@ pub struct Describing {
     inspector: Option<Inspector>,
 }
 
-impl Describing {
+impl HashBackfill {
     /// Starts reading from the first location whose object has the image's size.
     pub async fn begin(plane: &DataPlane, image: Arc<Image>) -> Result<Self, Error> {
         let mut failure = Error::Changed;
         let locations = Locations::of(&image, &plane.stores, &[]);
         for place in locations.iter() {
             let pieces = match place.store.stat(&place.url).await {
-                Ok(stat) if Some(stat.size) != image.size => Err(DIFFERS),
+                Ok(stat) if Some(stat.size) != image.size => Err(DATA_MISMATCH),
                 Ok(stat) if stat.size == 0 => Ok(stream::empty().boxed()),
                 Ok(stat) => place
                     .store
@@ -77,9 +77,9 @@ impl Describing {
                 continue;
             };
             let algorithm = algorithm(&image, plane.config.api.hashing_algorithm);
-            let judge = || Inspector::new(safety(&image, plane));
+            let judge = || Inspector::new(safety_rules(&image, plane));
             return Ok(Self {
-                place: place.clone(),
+                location: place.clone(),
                 pieces,
                 algorithm,
                 hashers: Hashers::start(Some(algorithm), None).map_err(StoreError::unavailable)?,
@@ -93,8 +93,8 @@ impl Describing {
     /// Reads about `slice` more bytes, at a lower priority than the store's clients. Returns the number read, which is
     /// smaller at the end of the data.
     pub async fn read(&mut self, plane: &DataPlane, slice: u64) -> Result<u64, Error> {
-        let _place = match plane.stores.get(&self.place.name) {
-            Some(named) => Some(named.turn_after_clients().await),
+        let _place = match plane.stores.get(&self.location.name) {
+            Some(named) => Some(named.acquire_background_permit().await),
             None => None,
         };
         let mut bytes = 0;
@@ -120,15 +120,15 @@ impl Describing {
         let digests = self.hashers.finish().await;
         let digests = digests.map_err(StoreError::unavailable)?;
         let now = plane.registry.read().await?.image(self.image.id)?;
-        let is_there = |now: &Arc<Image>| now.copies().any(|at| at.url == self.place.url);
+        let is_there = |now: &Arc<Image>| now.copies().any(|at| at.url == self.location.url);
         let now = now.filter(is_there).ok_or(Error::Changed)?;
         let length = now.size.ok_or(Error::Changed)?;
-        if !agrees(&now, now.manifest, length, &digests, self.algorithm) {
-            return Err(DIFFERS);
+        if !matches_record(&now, now.manifest, length, &digests, self.algorithm) {
+            return Err(DATA_MISMATCH);
         }
         let mut data = ImageData::of(&now);
         if data.manifest.is_none() {
-            keep_manifest(plane, &now, &digests.manifest).await;
+            save_manifest(plane, &now, &digests.manifest).await;
             data.manifest = Some(ManifestRef {
                 name: digests.manifest.encode().0.0,
                 length,

@@ -5,7 +5,7 @@
 //! OSSN-0090). If a task added the location (`jobs/locate.rs`), the hashes are recorded as well.
 
 use glimpse_cache::CHUNK_SIZE;
-use glimpse_http::outbound::{Refused, shown};
+use glimpse_http::outbound::{UrlRejected, redact_url};
 use glimpse_protocol::hashes::{Algorithm, Digests};
 use glimpse_registry::{
     Error as RegistryError, View,
@@ -19,11 +19,15 @@ use super::ManifestError;
 use crate::{plane::DataPlane, stores::named::NamedStore};
 
 /// Maximum number of attempts to update a record that is being changed concurrently.
-const ATTEMPTS: usize = 16;
+const MAX_ATTEMPTS: usize = 16;
 
 /// Checks `url` against the outbound filter. Stores bound to one configured server are exempt, because their URLs
 /// cannot lead anywhere else.
-pub async fn filter(plane: &DataPlane, store: &NamedStore, url: &str) -> Result<(), Refused> {
+pub async fn check_outbound_filter(
+    plane: &DataPlane,
+    store: &NamedStore,
+    url: &str,
+) -> Result<(), UrlRejected> {
     match store.store.capabilities().one_server {
         true => Ok(()),
         false => plane.outbound.check(url).await,
@@ -33,7 +37,7 @@ pub async fn filter(plane: &DataPlane, store: &NamedStore, url: &str) -> Result<
 /// Returns the size in bytes, never 0, of the object at a user-supplied URL. Every failure returns `None`, so that the
 /// response does not reveal the cause (OSSN-0078).
 pub async fn size_at(plane: &DataPlane, store: &NamedStore, url: &str) -> Option<u64> {
-    let cause = match filter(plane, store, url).await {
+    let cause = match check_outbound_filter(plane, store, url).await {
         Err(refusal) => refusal.0.to_owned(),
         Ok(()) => match store.store.stat(url).await {
             Ok(stat) if stat.size > 0 && stat.size <= plane.config.limits.image_size_cap => {
@@ -45,7 +49,7 @@ pub async fn size_at(plane: &DataPlane, store: &NamedStore, url: &str) -> Option
     };
     tracing::info!(
         store = store.name,
-        url = shown(url),
+        url = redact_url(url),
         cause,
         "a location is refused"
     );
@@ -72,7 +76,7 @@ pub(crate) async fn record(
         let hash = (image.os_hash_algo.clone(), image.os_hash_value.clone());
         (image.size, image.checksum.clone(), hash)
     };
-    for _ in 0..ATTEMPTS {
+    for _ in 0..MAX_ATTEMPTS {
         let view = plane.registry.read().await.map_err(failed)?;
         let image = view.image(read.id).map_err(failed)?;
         let now = image.ok_or(ManifestError::Lost)?;

@@ -13,9 +13,9 @@ use futures_util::{
     stream::{self, BoxStream, FuturesOrdered},
 };
 use glimpse_cache::{CHUNK_SIZE, ChunkRef, Keep, Manifest, ManifestName};
-use glimpse_format::{Inspector, Rules};
-use glimpse_http::outbound::shown;
-use glimpse_protocol::hashes::{Algorithm, Digests, Pair};
+use glimpse_format::{InspectionRules, Inspector};
+use glimpse_http::outbound::redact_url;
+use glimpse_protocol::hashes::{Algorithm, Digests, ImageHashers};
 use glimpse_registry::{
     image::{Image, ManifestRef},
     status::Status,
@@ -23,11 +23,11 @@ use glimpse_registry::{
 use glimpse_store::{Stat, StoreError};
 use tokio::time::Instant;
 
-use super::{Known, ManifestError, external, pass_progress::Reading};
+use super::{LoadedManifest, ManifestError, external, pass_progress::PassProgress};
 use crate::{
     download::{
-        gather::Gather,
-        locations::{Locations, Place},
+        gather::ChunkBuffer,
+        locations::{Locations, ReadLocation},
         peer_manifests, ranges,
     },
     peers,
@@ -36,42 +36,42 @@ use crate::{
 };
 
 /// Interval between progress messages during a long pass.
-const SAY_EVERY: std::time::Duration = std::time::Duration::from_secs(5);
+const PROGRESS_LOG_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Number of chunks that are hashed and written to the cache concurrently.
-const KEPT_AT_ONCE: usize = 4;
+const MAX_CONCURRENT_WRITES: usize = 4;
 
 /// One read of an image's whole data to compute its manifest.
-pub(crate) struct Pass {
+pub(crate) struct ManifestPass {
     pub(crate) plane: Arc<DataPlane>,
     pub(crate) image: Arc<Image>,
     /// Identifies the lost manifest, or is `None` if the image never had one.
     pub(crate) reference: Option<ManifestRef>,
     /// Publishes progress to the clients that stream the data during the pass.
-    pub(crate) reading: Arc<Reading>,
+    pub(crate) progress: Arc<PassProgress>,
 }
 
-impl Pass {
+impl ManifestPass {
     /// Waits for a permit and obtains the manifest, from a peer if possible and otherwise by trying each location.
-    pub(crate) async fn run(&self) -> Result<Arc<Known>, ManifestError> {
+    pub(crate) async fn run(&self) -> Result<Arc<LoadedManifest>, ManifestError> {
         let Self {
             plane,
             image,
             reference,
-            reading,
+            progress: reading,
         } = self;
         let locations = Locations::of(image, &plane.stores, &[]);
         if reference.is_none()
             && !locations.are_near()
-            && let Some(known) = peers::digest_stream::follow(plane, image, reading).await
+            && let Some(known) = peers::digest_stream::follow_owner(plane, image, reading).await
         {
-            keep_manifest(plane, image, &known.manifest).await;
+            save_manifest(plane, image, &known.manifest).await;
             return Ok(known);
         }
         let manifests = &plane.data.manifests;
         let permits = match reference {
             Some(_) => &manifests.rebuilds.permits,
-            None => &manifests.rebuilds.learning,
+            None => &manifests.rebuilds.first_read_permits,
         };
         let permit = permits.acquire().await;
         // A pass over another image with identical data may have produced the manifest meanwhile.
@@ -79,7 +79,7 @@ impl Pass {
             return known;
         }
         if let Some(reference) = *reference
-            && let Some(manifest) = peer_manifests::from_others(plane, image, reference).await
+            && let Some(manifest) = peer_manifests::fetch_from_peers(plane, image, reference).await
         {
             drop(permit);
             return Ok(manifests.insert(ManifestName(reference.name), manifest));
@@ -114,10 +114,12 @@ impl Pass {
                 }
             };
             let failure = match read {
-                Ok(Some(digests)) if agrees(image, *reference, length, &digests, algorithm) => {
+                Ok(Some(digests))
+                    if matches_record(image, *reference, length, &digests, algorithm) =>
+                {
                     // Save the manifest before recording it. A peer that sees it in the record asks for it, and would
                     // otherwise read all the data again.
-                    keep_manifest(plane, image, &digests.manifest).await;
+                    save_manifest(plane, image, &digests.manifest).await;
                     if reference.is_none() {
                         external::record(plane, image, url, &digests, algorithm).await?;
                     }
@@ -134,7 +136,7 @@ impl Pass {
             tracing::error!(
                 image.id = %image.id,
                 store = place.name,
-                location = shown(url),
+                location = redact_url(url),
                 failure,
                 "no manifest from this location"
             );
@@ -150,14 +152,14 @@ impl Pass {
     async fn read(
         &self,
         locations: &Locations,
-        place: &Place,
+        place: &ReadLocation,
         stat: &Stat,
         algorithm: Algorithm,
     ) -> Result<Option<Digests>, String> {
-        let length = self.reading.length();
+        let length = self.progress.length();
         if let Some(data) = &stat.parts {
             let parts = ranges::read(locations, place, length, data);
-            let failure = match self.take(place, parts, algorithm).await {
+            let failure = match self.consume(place, parts, algorithm).await {
                 Err(failure) if self.is_needed() => failure,
                 read => return read,
             };
@@ -165,7 +167,7 @@ impl Pass {
             tracing::info!(
                 image.id = %self.image.id,
                 store = place.name,
-                location = shown(&place.url),
+                location = redact_url(&place.url),
                 failure,
                 "reading the data by several ranges at once failed; all is read again in one stream"
             );
@@ -177,40 +179,40 @@ impl Pass {
                 stream.map_err(|e| e.to_string())?
             }
         };
-        self.take(place, whole, algorithm).await
+        self.consume(place, whole, algorithm).await
     }
 
     /// Consumes a whole object, caching each chunk and publishing its digest to concurrent readers. Returns `None` if
     /// the data is unsafe.
-    async fn take(
+    async fn consume(
         &self,
-        place: &Place,
+        place: &ReadLocation,
         mut stream: BoxStream<'_, Result<Bytes, StoreError>>,
         algorithm: Algorithm,
     ) -> Result<Option<Digests>, String> {
         let image = &self.image;
         // Data that was added by URL has never been inspected.
         let unknown = self.reference.is_none();
-        let mut judged = unknown.then(|| Inspector::new(safety(image, &self.plane)));
+        let mut judged = unknown.then(|| Inspector::new(safety_rules(image, &self.plane)));
         // Skip the whole-image hashes if there is nothing to compare them with and no import to record them for.
         let wanted =
             image.checksum.is_some() || image.os_hash_value.is_some() || image.import.is_some();
-        let hashes = wanted.then(|| Pair::start(algorithm)).transpose();
+        let hashes = wanted.then(|| ImageHashers::start(algorithm)).transpose();
         let hashes = hashes.map_err(|e| e.to_string())?;
         let (mut found, mut kept) = (Manifest::default(), FuturesOrdered::new());
-        let (mut cut, mut ended) = (Cut::default(), false);
+        let (mut cut, mut ended) = (Chunker::default(), false);
         let mut said = Instant::now();
         loop {
             tokio::select! {
                 Some(chunk) = kept.next() => {
                     let (chunk, len) = chunk?;
-                    self.reading.note(found.chunk_count(), chunk, len);
+                    self.progress.publish_chunk(found.chunk_count(), chunk, len);
                     found.append(chunk, len).ok_or("more chunks than can be counted")?;
                 }
-                piece = stream.next(), if !ended && kept.len() < KEPT_AT_ONCE => {
+                piece = stream.next(), if !ended && kept.len() < MAX_CONCURRENT_WRITES => {
                     let Some(piece) = piece else {
                         ended = true;
-                        kept.extend(cut.rest().map(|chunk| self.keep(chunk, place.keep)));
+                        kept.extend(cut.final_chunk().map(|chunk| self.cache_chunk(chunk, place.keep)));
                         continue;
                     };
                     let mut piece = piece.map_err(|e| e.to_string())?;
@@ -221,10 +223,10 @@ impl Pass {
                         hashes.update(&piece).await.map_err(|e| e.to_string())?;
                     }
                     while !piece.is_empty() {
-                        kept.extend(cut.fill(&mut piece).map(|chunk| self.keep(chunk, place.keep)));
+                        kept.extend(cut.fill(&mut piece).map(|chunk| self.cache_chunk(chunk, place.keep)));
                     }
-                    if said.elapsed() >= SAY_EVERY {
-                        self.say(found.length())?;
+                    if said.elapsed() >= PROGRESS_LOG_INTERVAL {
+                        self.log_progress(found.length())?;
                         said = Instant::now();
                     }
                 }
@@ -247,7 +249,7 @@ impl Pass {
     }
 
     /// Starts adding a chunk to the cache immediately. The future yields its digest and length.
-    fn keep(
+    fn cache_chunk(
         &self,
         (pieces, len): (Vec<Bytes>, u32),
         keep: Keep,
@@ -257,8 +259,8 @@ impl Pass {
     }
 
     /// Logs progress. Fails if the image no longer needs a manifest.
-    fn say(&self, done: u64) -> Result<(), String> {
-        let (id, length) = (self.image.id, self.reading.length());
+    fn log_progress(&self, done: u64) -> Result<(), String> {
+        let (id, length) = (self.image.id, self.progress.length());
         tracing::info!(image.id = %id, done, of = length, "computing the manifest");
         match self.is_needed() {
             true => Ok(()),
@@ -274,9 +276,9 @@ impl Pass {
 
 /// Splits a byte stream into chunks.
 #[derive(Default)]
-struct Cut(Gather);
+struct Chunker(ChunkBuffer);
 
-impl Cut {
+impl Chunker {
     /// Moves bytes from the front of `data` into the current chunk. Returns the chunk and its length once it is full.
     fn fill(&mut self, data: &mut Bytes) -> Option<(Vec<Bytes>, u32)> {
         let room = CHUNK_SIZE as usize - self.0.len();
@@ -285,7 +287,7 @@ impl Cut {
     }
 
     /// Returns the final, partial chunk, if any.
-    fn rest(&mut self) -> Option<(Vec<Bytes>, u32)> {
+    fn final_chunk(&mut self) -> Option<(Vec<Bytes>, u32)> {
         (self.0.len() > 0).then(|| self.take())
     }
 
@@ -298,8 +300,8 @@ impl Cut {
 
 /// Returns the inspection rules for data at an added location. These are the upload safety checks without the format
 /// match, because Glance does not require such data to match its declared format.
-pub(crate) fn safety(image: &Image, plane: &DataPlane) -> Rules {
-    Rules {
+pub(crate) fn safety_rules(image: &Image, plane: &DataPlane) -> InspectionRules {
+    InspectionRules {
         require_match: false,
         ..upload::rules(image, &plane.config)
     }
@@ -312,7 +314,7 @@ pub(crate) fn algorithm(image: &Image, configured: Algorithm) -> Algorithm {
 }
 
 /// Returns whether the computed digests match the length, manifest and hashes in the record.
-pub(crate) fn agrees(
+pub(crate) fn matches_record(
     image: &Image,
     reference: Option<ManifestRef>,
     length: u64,
@@ -337,7 +339,7 @@ pub(crate) fn agrees(
 
 /// Saves a manifest to disk so that it survives a restart. A failure is only logged, and the manifest is then served
 /// from memory.
-pub(crate) async fn keep_manifest(plane: &DataPlane, image: &Image, manifest: &Manifest) {
+pub(crate) async fn save_manifest(plane: &DataPlane, image: &Image, manifest: &Manifest) {
     let (bodies, manifest) = (Arc::clone(&plane.manifests), manifest.clone());
     let kept = tokio::task::spawn_blocking(move || bodies.put(&manifest)).await;
     let failure = match kept {
@@ -409,7 +411,7 @@ mod tests {
         assert_eq!(algorithm(&image, Algorithm::Md5), Algorithm::Sha512);
         let agrees = |image: &Image, reference: ManifestRef| {
             let algorithm = algorithm(image, Algorithm::Md5);
-            agrees(
+            matches_record(
                 image,
                 Some(reference),
                 reference.length,

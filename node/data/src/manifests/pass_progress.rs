@@ -10,28 +10,28 @@ use glimpse_cache::{CHUNK_SIZE, ChunkRef, Manifest, ManifestName, chunk_len};
 use http::HeaderValue;
 use tokio::sync::watch;
 
-use super::{Known, ManifestError};
+use super::{LoadedManifest, ManifestError};
 
 /// The shared progress and outcome of a pass over an image's data.
-pub struct Reading {
+pub struct PassProgress {
     length: u64,
-    stage: watch::Sender<Stage>,
+    state: watch::Sender<PassState>,
 }
 
 #[derive(Default)]
-struct Stage {
+struct PassState {
     found: Manifest,
     /// Whether a later location returned data that differs from chunks already published.
     differs: bool,
-    outcome: Option<Result<Arc<Known>, ManifestError>>,
+    outcome: Option<Result<Arc<LoadedManifest>, ManifestError>>,
 }
 
-impl Reading {
+impl PassProgress {
     /// Creates the initial state for an image of `length` bytes.
     pub(crate) fn new(length: u64) -> Self {
         Self {
             length,
-            stage: watch::Sender::default(),
+            state: watch::Sender::default(),
         }
     }
 
@@ -43,8 +43,8 @@ impl Reading {
     /// Waits until the chunk at `index` may be served, and returns its reference. `index` must be in range.
     pub async fn chunk(&self, index: u32) -> Result<ChunkRef, ManifestError> {
         let is_last = (u64::from(index) + 1) * u64::from(CHUNK_SIZE) >= self.length;
-        let mut stage = self.stage.subscribe();
-        let told = |stage: &Stage| {
+        let mut stage = self.state.subscribe();
+        let told = |stage: &PassState| {
             let found = !is_last && index < stage.found.chunk_count();
             found || stage.differs || stage.outcome.is_some()
         };
@@ -58,13 +58,13 @@ impl Reading {
     }
 
     /// Returns the outcome of the pass, or `None` if it is still running.
-    pub fn ended(&self) -> Option<Result<Arc<Known>, ManifestError>> {
-        self.stage.borrow().outcome.clone()
+    pub fn ended(&self) -> Option<Result<Arc<LoadedManifest>, ManifestError>> {
+        self.state.borrow().outcome.clone()
     }
 
     /// Waits for the outcome of the pass.
-    pub async fn outcome(&self) -> Result<Arc<Known>, ManifestError> {
-        let mut stage = self.stage.subscribe();
+    pub async fn outcome(&self) -> Result<Arc<LoadedManifest>, ManifestError> {
+        let mut stage = self.state.subscribe();
         let ended = stage.wait_for(|stage| stage.outcome.is_some()).await;
         let stage = ended.map_err(|_| gone())?;
         stage.outcome.clone().unwrap_or_else(|| Err(gone()))
@@ -72,8 +72,8 @@ impl Reading {
 
     /// Publishes the chunk at `index`, which has `len` bytes. Each location is read from the start, so a repeated index
     /// is compared with the earlier result.
-    pub fn note(&self, index: u32, chunk: ChunkRef, len: u32) {
-        self.stage.send_modify(|stage| {
+    pub fn publish_chunk(&self, index: u32, chunk: ChunkRef, len: u32) {
+        self.state.send_modify(|stage| {
             if index < stage.found.chunk_count() {
                 stage.differs |= stage.found.chunk(index) != chunk;
             } else if stage.found.append(chunk, len).is_none() {
@@ -83,8 +83,8 @@ impl Reading {
     }
 
     /// Publishes the outcome. Only the first call sets it.
-    pub fn end(&self, outcome: Result<Arc<Known>, ManifestError>) {
-        self.stage.send_modify(|stage| {
+    pub fn publish_outcome(&self, outcome: Result<Arc<LoadedManifest>, ManifestError>) {
+        self.state.send_modify(|stage| {
             stage.outcome.get_or_insert(outcome);
             stage.found = Manifest::default();
         });
@@ -97,14 +97,14 @@ fn gone() -> ManifestError {
 
 /// The chunk digests of an image, either complete or still being computed.
 #[derive(Clone)]
-pub enum Names {
+pub enum ChunkDigests {
     /// The whole manifest is available.
-    Known(Arc<Known>),
+    Known(Arc<LoadedManifest>),
     /// The digests arrive as the image is read for the first time.
-    Coming(Arc<Reading>),
+    Coming(Arc<PassProgress>),
 }
 
-impl Names {
+impl ChunkDigests {
     /// Returns the image size in bytes.
     pub fn length(&self) -> u64 {
         match self {
@@ -156,20 +156,20 @@ mod tests {
 
     #[test]
     fn the_last_chunk_is_told_at_the_end_and_another_location_must_have_the_same() {
-        let reading = Reading::new(2 * u64::from(CHUNK_SIZE) + 1);
+        let reading = PassProgress::new(2 * u64::from(CHUNK_SIZE) + 1);
         let told = |index| reading.chunk(index).now_or_never();
         assert!(told(0).is_none());
         for (index, len) in [(0, CHUNK_SIZE), (1, CHUNK_SIZE), (2, 1)] {
-            reading.note(index, chunk(7), len);
+            reading.publish_chunk(index, chunk(7), len);
         }
         assert_eq!(told(1).unwrap().unwrap(), chunk(7));
         assert!(told(2).is_none() && reading.outcome().now_or_never().is_none());
-        reading.note(0, chunk(7), CHUNK_SIZE);
+        reading.publish_chunk(0, chunk(7), CHUNK_SIZE);
         assert_eq!(told(1).unwrap().unwrap(), chunk(7));
-        reading.note(1, chunk(8), CHUNK_SIZE);
+        reading.publish_chunk(1, chunk(8), CHUNK_SIZE);
         assert!(matches!(told(0), Some(Err(ManifestError::Differs))));
-        reading.end(Err(ManifestError::Lost));
-        reading.end(Err(ManifestError::Busy));
+        reading.publish_outcome(Err(ManifestError::Lost));
+        reading.publish_outcome(Err(ManifestError::Busy));
         assert!(matches!(reading.ended(), Some(Err(ManifestError::Lost))));
     }
 }

@@ -12,10 +12,10 @@ use glimpse_registry::image::{Image, ImageId, ManifestRef};
 use tokio::time::Instant;
 
 use super::{
-    Known, ManifestCache, ManifestError,
-    pass::Pass,
-    pass_progress::{Names, Reading},
-    rebuild_table::{Key, Rebuild, Rebuilds},
+    LoadedManifest, ManifestCache, ManifestError,
+    pass::ManifestPass,
+    pass_progress::{ChunkDigests, PassProgress},
+    rebuild_table::{Rebuild, RebuildKey, Rebuilds},
 };
 use crate::plane::DataPlane;
 
@@ -26,7 +26,7 @@ impl Rebuilds {
         plane: &Arc<DataPlane>,
         image: &Arc<Image>,
         reference: Option<ManifestRef>,
-    ) -> Result<Arc<Reading>, ManifestError> {
+    ) -> Result<Arc<PassProgress>, ManifestError> {
         let CacheConfig {
             manifest_rebuild_queue: most,
             manifest_rebuild_pause: pause,
@@ -40,77 +40,77 @@ impl Rebuilds {
         // Without a manifest to compare, different locations must be assumed to hold different data.
         let same = |began: &Image| (&began.locations, began.size) == (&image.locations, image.size);
         if let Some(rebuild) = table.get(&key)
-            && rebuild.failed.is_none_or(rests)
+            && rebuild.failed_at.is_none_or(rests)
             && same(&rebuild.image)
         {
-            return Ok(Arc::clone(&rebuild.reading));
+            return Ok(Arc::clone(&rebuild.progress));
         }
-        table.retain(|_, rebuild| rebuild.failed.is_none_or(rests));
+        table.retain(|_, rebuild| rebuild.failed_at.is_none_or(rests));
         if table.len() >= most {
             // Forget recent failures to make room.
-            table.retain(|_, rebuild| rebuild.failed.is_none());
+            table.retain(|_, rebuild| rebuild.failed_at.is_none());
             if table.len() >= most {
                 return Err(ManifestError::Busy);
             }
         }
-        let reading = Arc::new(Reading::new(length));
+        let reading = Arc::new(PassProgress::new(length));
         let rebuild = Rebuild {
-            reading: Arc::clone(&reading),
+            progress: Arc::clone(&reading),
             image: Arc::clone(image),
-            failed: None,
+            failed_at: None,
         };
         table.insert(key, rebuild);
-        let pass = Pass {
+        let pass = ManifestPass {
             plane: Arc::clone(plane),
             image: Arc::clone(image),
             reference,
-            reading: Arc::clone(&reading),
+            progress: Arc::clone(&reading),
         };
         tokio::spawn(async move {
             // The guard marks the pass as failed even if it panics.
-            let done = Done { pass: &pass, key };
+            let done = PassGuard { pass: &pass, key };
             let result = pass.run().await;
             // An unreachable store needs no backoff: nothing was read, so a retry is cheap, and the store may be back.
             if matches!(result, Ok(_) | Err(ManifestError::Away)) {
                 done.forget();
             }
-            pass.reading.end(result);
+            pass.progress.publish_outcome(result);
         });
         Ok(reading)
     }
 }
 
 /// Marks a pass as failed when dropped.
-struct Done<'a> {
-    pass: &'a Pass,
-    key: Key,
+struct PassGuard<'a> {
+    pass: &'a ManifestPass,
+    key: RebuildKey,
 }
 
-impl Done<'_> {
+impl PassGuard<'_> {
     fn forget(&self) {
         let rebuilds = &self.pass.plane.data.manifests.rebuilds;
         let mut table = rebuilds.table.lock();
-        if table.get(&self.key).is_some_and(|row| self.is_of(row)) {
+        if table.get(&self.key).is_some_and(|row| self.owns(row)) {
             table.remove(&self.key);
         }
     }
 
     /// Returns whether `row` belongs to this pass, since a later pass may have replaced it.
-    fn is_of(&self, row: &Rebuild) -> bool {
-        Arc::ptr_eq(&row.reading, &self.pass.reading)
+    fn owns(&self, row: &Rebuild) -> bool {
+        Arc::ptr_eq(&row.progress, &self.pass.progress)
     }
 }
 
-impl Drop for Done<'_> {
+impl Drop for PassGuard<'_> {
     fn drop(&mut self) {
         let rebuilds = &self.pass.plane.data.manifests.rebuilds;
         let mut table = rebuilds.table.lock();
-        if let Some(row) = table.get_mut(&self.key).filter(|row| self.is_of(row)) {
-            row.failed = Some(Instant::now());
+        if let Some(row) = table.get_mut(&self.key).filter(|row| self.owns(row)) {
+            row.failed_at = Some(Instant::now());
         }
         drop(table);
         let died = ManifestError::Task("the pass over the data died".into());
-        self.pass.reading.end(Err(died));
+        self.pass.progress.publish_outcome(Err(died));
     }
 }
 
@@ -126,7 +126,7 @@ impl ManifestCache {
         &self,
         image: &Arc<Image>,
         plane: &Arc<DataPlane>,
-    ) -> Result<Arc<Known>, ManifestError> {
+    ) -> Result<Arc<LoadedManifest>, ManifestError> {
         if let Some(reference) = &image.manifest {
             match self.get(reference, &plane.manifests).await {
                 Err(ManifestError::Missing | ManifestError::Damaged) => {}
@@ -143,21 +143,21 @@ impl ManifestCache {
         &self,
         image: &Arc<Image>,
         plane: &Arc<DataPlane>,
-    ) -> Result<Names, ManifestError> {
+    ) -> Result<ChunkDigests, ManifestError> {
         let hashed = image.checksum.is_some() || image.os_hash_value.is_some();
         if image.manifest.is_some() || hashed {
-            return self.of(image, plane).await.map(Names::Known);
+            return self.of(image, plane).await.map(ChunkDigests::Known);
         }
         let reading = self.rebuilds.join(plane, image, None)?;
         // Wait for the first chunk, so that an immediate failure can still be reported with an HTTP status.
         match reading.chunk(0).await {
             // A later location differs from chunks already published, so this client waits for the final manifest.
-            Err(ManifestError::Differs) => return reading.outcome().await.map(Names::Known),
+            Err(ManifestError::Differs) => return reading.outcome().await.map(ChunkDigests::Known),
             told => drop(told?),
         }
         Ok(match reading.ended() {
-            Some(known) => Names::Known(known?),
-            None => Names::Coming(reading),
+            Some(known) => ChunkDigests::Known(known?),
+            None => ChunkDigests::Coming(reading),
         })
     }
 }

@@ -7,27 +7,27 @@ use glimpse_registry::image::{Image, ImageId};
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::pass_progress::Reading;
+use super::pass_progress::PassProgress;
 
 /// Identifies a pass by the manifest's digest (`None` if not yet known) and the image. The image is included because
 /// identical images share a manifest, and one of them may have lost its object.
-pub(super) type Key = (Option<[u8; 32]>, ImageId);
+pub(super) type RebuildKey = (Option<[u8; 32]>, ImageId);
 
 /// The passes that are running, are queued or failed recently.
 pub(crate) struct Rebuilds {
     pub(crate) permits: Semaphore,
     /// Separate permits for data that never had a manifest, which is usually remote and slow.
-    pub(crate) learning: Semaphore,
-    pub(super) table: Mutex<HashMap<Key, Rebuild>>,
+    pub(crate) first_read_permits: Semaphore,
+    pub(super) table: Mutex<HashMap<RebuildKey, Rebuild>>,
 }
 
 /// One pass in the table.
 pub(super) struct Rebuild {
-    pub(super) reading: Arc<Reading>,
+    pub(super) progress: Arc<PassProgress>,
     /// The image record when the pass began.
     pub(super) image: Arc<Image>,
     /// When the pass failed, if it did.
-    pub(super) failed: Option<Instant>,
+    pub(super) failed_at: Option<Instant>,
 }
 
 impl Rebuilds {
@@ -35,7 +35,7 @@ impl Rebuilds {
         let permits = |count: usize| Semaphore::new(count.min(Semaphore::MAX_PERMITS));
         Self {
             permits: permits(config.manifest_rebuilds),
-            learning: permits(config.manifest_learns),
+            first_read_permits: permits(config.manifest_learns),
             table: Mutex::default(),
         }
     }

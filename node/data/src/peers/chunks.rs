@@ -11,30 +11,30 @@ use futures_util::{
     stream::{self, FuturesUnordered},
 };
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Error, Permit, Source, Turn, Work};
-use glimpse_cluster::{Cluster, Messages, Peer, Purpose, messages};
+use glimpse_cluster::{Cluster, MessageReader, Peer, RequestPurpose, messages};
 use glimpse_registry::image::{Image, ImageId};
 use http::{HeaderName, Request, StatusCode};
 use tokio::time::{sleep, timeout};
 
 use crate::{
     download::{locations::Locations, source::ChunkSource},
-    peers::hedge::Line,
+    peers::hedge::HedgeTimer,
     plane::DataPlane,
-    stores::read_limiter::{Class, Places, Reader},
+    stores::read_limiter::{ReadLimiter, ReadPriority, Reader},
 };
 
 /// Response header with the ID of the node to ask instead.
-const NODE: HeaderName = HeaderName::from_static("node");
+const REDIRECT_HEADER: HeaderName = HeaderName::from_static("node");
 /// After `cache.peer_timeout` divided by this value, a hedged request goes to peers that may have the chunk cached.
-const HEDGE: u32 = 4;
+const HEDGE_DIVISOR: u32 = 4;
 /// Maximum number of peers asked for a cached copy of a chunk.
-const MOST_ASKED: usize = 2;
+const MAX_PEERS_ASKED: usize = 2;
 /// Stop asking owners after this many have failed to read the chunk.
-const MOST_TRIED: usize = 2;
+const MAX_OWNERS_TRIED: usize = 2;
 
 /// A request to a peer for one chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub(crate) struct ChunkRequest {
     /// The chunk's digest.
     pub(crate) name: ChunkName,
     /// The chunk's length in bytes.
@@ -49,12 +49,12 @@ pub(crate) struct Wanted {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effort {
     /// Serve the chunk only if it is cached.
-    Held,
+    CachedOnly,
     /// Also wait for a fetch that is in progress. Only requesters redirected by the owner may use this, since the fetch
     /// could itself be waiting on any other requester.
-    Coming,
+    AwaitFetch,
     /// Read the chunk from the image's store if necessary.
-    Read {
+    ReadStore {
         /// The image that contains the chunk.
         image: ImageId,
         /// The chunk's byte offset in the image.
@@ -65,14 +65,14 @@ pub(crate) enum Effort {
 }
 
 /// A chunk received from a peer.
-pub(crate) struct Given {
+pub(crate) struct PeerChunk {
     pub(crate) pieces: Vec<Bytes>,
     /// The peer's `node.name`.
-    pub(crate) by: String,
+    pub(crate) peer_name: String,
 }
 
-impl Wanted {
-    fn with(&self, effort: Effort) -> Self {
+impl ChunkRequest {
+    fn with_effort(&self, effort: Effort) -> Self {
         Self {
             effort,
             ..self.clone()
@@ -82,9 +82,9 @@ impl Wanted {
     /// Returns the request path that encodes this request.
     fn uri(&self) -> String {
         let effort = match self.effort {
-            Effort::Held => "held".to_owned(),
-            Effort::Coming => "coming".to_owned(),
-            Effort::Read {
+            Effort::CachedOnly => "held".to_owned(),
+            Effort::AwaitFetch => "coming".to_owned(),
+            Effort::ReadStore {
                 image,
                 offset,
                 insists,
@@ -97,15 +97,15 @@ impl Wanted {
         format!("/chunks/{name}/{length}/{effort}/{reader}")
     }
 
-    /// Parses the path segments that [`Wanted::uri`] writes after `/chunks/`.
+    /// Parses the path segments that [`ChunkRequest::uri`] writes after `/chunks/`.
     pub(crate) fn parse(mut parts: impl Iterator<Item = String>) -> Option<Self> {
         let name = blake3::Hash::from_hex(parts.next()?).ok()?;
         let length = parts.next()?.parse().ok()?;
         let effort = parts.next()?;
         let effort = match effort.as_str() {
-            "held" => Effort::Held,
-            "coming" => Effort::Coming,
-            "read" | "insist" => Effort::Read {
+            "held" => Effort::CachedOnly,
+            "coming" => Effort::AwaitFetch,
+            "read" | "insist" => Effort::ReadStore {
                 image: parts.next()?.parse().ok()?,
                 offset: parts.next()?.parse().ok()?,
                 insists: effort == "insist",
@@ -123,35 +123,35 @@ impl Wanted {
 
 /// Requests a chunk from the owners that rank ahead of this node. The next owner is asked whenever one fails or is
 /// slow, and the first chunk to arrive wins. After a delay, peers that may have it cached are asked too.
-pub(crate) async fn from_owners(
+pub(crate) async fn fetch_from_owners(
     plane: &Arc<DataPlane>,
     owners: &[Peer],
-    wanted: &Wanted,
-    line: &Line,
-) -> Option<Given> {
+    wanted: &ChunkRequest,
+    line: &HedgeTimer,
+) -> Option<PeerChunk> {
     let cluster = plane.cluster.as_ref()?;
     let asked = pin!(async {
         let mut asked = FuturesUnordered::new();
         let (mut left, mut tried) = (owners.iter(), 0);
         loop {
             if let Some(node) = left.next() {
-                line.asks(node);
-                asked.push(async move { (node, ask(cluster, node, wanted).await) });
+                line.record_request(node);
+                asked.push(async move { (node, request_chunk(cluster, node, wanted).await) });
             }
             let told = if left.len() == 0 {
                 asked.next().await
             } else {
-                let turn = pin!(line.turn(owners.len() - left.len()));
+                let turn = pin!(line.wait_for_turn(owners.len() - left.len()));
                 let Either::Left((told, _)) = select(asked.next(), turn).await else {
                     continue;
                 };
                 told
             };
             let (node, told) = told?;
-            let laggard = line.heard(node);
+            let laggard = line.record_response(node);
             match told {
                 Ok(Some(given)) => {
-                    was_late(plane, laggard, wanted);
+                    mark_slow(plane, laggard, wanted);
                     return Some(given);
                 }
                 // The owner could not read it. The failure may be transient, so one more owner tries before each node
@@ -159,14 +159,14 @@ pub(crate) async fn from_owners(
                 Ok(None) => tried += 1,
                 Err(_) => {}
             }
-            if tried == MOST_TRIED {
+            if tried == MAX_OWNERS_TRIED {
                 return None;
             }
         }
     });
     let another = pin!(async {
-        sleep(cluster.peer_timeout() / HEDGE).await;
-        from_holder(plane, wanted, false, line).await
+        sleep(cluster.peer_timeout() / HEDGE_DIVISOR).await;
+        fetch_from_holders(plane, wanted, false, line).await
     });
     match select(asked, another).await {
         Either::Left((given, _)) => given,
@@ -176,42 +176,48 @@ pub(crate) async fn from_owners(
 }
 
 /// Marks `node` as slow because a source that was asked later delivered the chunk first.
-pub(crate) fn was_late(plane: &DataPlane, node: Option<Peer>, wanted: &Wanted) {
+pub(crate) fn mark_slow(plane: &DataPlane, node: Option<Peer>, wanted: &ChunkRequest) {
     // Prefetches have the lowest priority on every node, so their delay says nothing about the peer.
-    if wanted.reader.class == Class::Prefetch {
+    if wanted.reader.class == ReadPriority::Prefetch {
         return;
     }
     if let (Some(cluster), Some(node)) = (&plane.cluster, node) {
-        cluster.was_late(&node);
+        cluster.record_slow(&node);
     }
 }
 
 /// Requests a chunk from peers that appear to have it cached. If `was_learned` is set, the image's owner is asked
 /// first, because it read the whole image and may still have it.
-pub(crate) async fn from_holder(
+pub(crate) async fn fetch_from_holders(
     plane: &Arc<DataPlane>,
-    wanted: &Wanted,
+    wanted: &ChunkRequest,
     was_learned: bool,
-    line: &Line,
-) -> Option<Given> {
+    line: &HedgeTimer,
+) -> Option<PeerChunk> {
     let cluster = plane.cluster.as_ref()?;
     let mut nodes = Vec::new();
-    if let Effort::Read { image, .. } = wanted.effort
+    if let Effort::ReadStore { image, .. } = wanted.effort
         && was_learned
     {
         nodes.extend(cluster.owners(&image.0).into_iter().next());
     }
-    let others = plane.data.holders.of(plane, wanted.name).await;
+    let others = plane
+        .data
+        .peer_inventories
+        .peers_with(plane, wanted.name)
+        .await;
     nodes.extend(
         others
             .into_iter()
             .filter(|node| !nodes.contains(node))
             .collect::<Vec<_>>(),
     );
-    nodes.truncate(MOST_ASKED);
-    let held = wanted.with(Effort::Held);
+    nodes.truncate(MAX_PEERS_ASKED);
+    let held = wanted.with_effort(Effort::CachedOnly);
     for node in nodes {
-        if let Ok(Ok(Some(given))) = timeout(line.patience(), ask(cluster, &node, &held)).await {
+        if let Ok(Ok(Some(given))) =
+            timeout(line.timeout(), request_chunk(cluster, &node, &held)).await
+        {
             return Some(given);
         }
     }
@@ -219,18 +225,18 @@ pub(crate) async fn from_holder(
 }
 
 /// Looks for a chunk in the caches of this node and of `nodes`. Used when no store can supply the chunk any more.
-pub async fn held_anywhere(
+pub async fn find_in_caches(
     plane: &Arc<DataPlane>,
     name: ChunkName,
     length: u32,
     nodes: &[u64],
 ) -> Option<Vec<Bytes>> {
-    let wanted = Wanted {
+    let wanted = ChunkRequest {
         name,
         length,
-        effort: Effort::Held,
+        effort: Effort::CachedOnly,
         reader: Reader {
-            class: Class::Prefetch,
+            class: ReadPriority::Prefetch,
             ..Reader::default()
         },
     };
@@ -240,8 +246,11 @@ pub async fn held_anywhere(
     let cluster = plane.cluster.as_ref()?;
     for node in cluster.others(None) {
         if nodes.contains(&node.raft_id)
-            && let Ok(Ok(Some(given))) =
-                timeout(cluster.patience(), ask(cluster, &node, &wanted)).await
+            && let Ok(Ok(Some(given))) = timeout(
+                cluster.request_timeout(),
+                request_chunk(cluster, &node, &wanted),
+            )
+            .await
         {
             return Some(given.pieces);
         }
@@ -251,90 +260,111 @@ pub async fn held_anywhere(
 
 /// Requests a chunk from `node`, following one redirect. Returns `None` if the node neither has nor can read the chunk,
 /// and an error if it does not respond.
-async fn ask(cluster: &Arc<Cluster>, node: &Peer, wanted: &Wanted) -> io::Result<Option<Given>> {
-    let told = ask_once(cluster, node, wanted).await?;
-    let Told::Ask(other) = told else {
-        return Ok(told.given(node));
+async fn request_chunk(
+    cluster: &Arc<Cluster>,
+    node: &Peer,
+    wanted: &ChunkRequest,
+) -> io::Result<Option<PeerChunk>> {
+    let told = request_once(cluster, node, wanted).await?;
+    let ChunkResponse::Redirect(other) = told else {
+        return Ok(told.into_chunk(node));
     };
     let others = cluster.others(None);
     if let Some(other) = others.into_iter().find(|peer| peer.raft_id == other)
-        && let Ok(told) = ask_once(cluster, &other, &wanted.with(Effort::Coming)).await
-        && let Some(given) = told.given(&other)
+        && let Ok(told) =
+            request_once(cluster, &other, &wanted.with_effort(Effort::AwaitFetch)).await
+        && let Some(given) = told.into_chunk(&other)
     {
         return Ok(Some(given));
     }
-    let Effort::Read { image, offset, .. } = wanted.effort else {
+    let Effort::ReadStore { image, offset, .. } = wanted.effort else {
         return Ok(None);
     };
-    let insisted = wanted.with(Effort::Read {
+    let insisted = wanted.with_effort(Effort::ReadStore {
         image,
         offset,
         insists: true,
     });
-    Ok(ask_once(cluster, node, &insisted).await?.given(node))
+    Ok(request_once(cluster, node, &insisted)
+        .await?
+        .into_chunk(node))
 }
 
 /// A peer's response to a chunk request.
-enum Told {
+enum ChunkResponse {
     Chunk(Vec<Bytes>),
     Nothing,
     /// A redirect to the node with this ID.
-    Ask(u64),
+    Redirect(u64),
 }
 
-impl Told {
-    fn given(self, by: &Peer) -> Option<Given> {
+impl ChunkResponse {
+    fn into_chunk(self, by: &Peer) -> Option<PeerChunk> {
         match self {
-            Self::Chunk(pieces) => Some(Given {
+            Self::Chunk(pieces) => Some(PeerChunk {
                 pieces,
-                by: by.name.clone(),
+                peer_name: by.name.clone(),
             }),
-            Self::Nothing | Self::Ask(_) => None,
+            Self::Nothing | Self::Redirect(_) => None,
         }
     }
 }
 
-async fn ask_once(cluster: &Arc<Cluster>, node: &Peer, wanted: &Wanted) -> io::Result<Told> {
+async fn request_once(
+    cluster: &Arc<Cluster>,
+    node: &Peer,
+    wanted: &ChunkRequest,
+) -> io::Result<ChunkResponse> {
     let asked = async {
         let request = Request::get(wanted.uri()).body(Body::empty());
         let request = request.map_err(io::Error::other)?;
-        let answer = cluster.call(node.raft_id, Purpose::Chunk, request).await?;
+        let answer = cluster
+            .call(node.raft_id, RequestPurpose::Chunk, request)
+            .await?;
         match answer.status() {
             StatusCode::OK => {}
             StatusCode::SEE_OTHER => {
-                let other = answer.headers().get(NODE).and_then(|id| id.to_str().ok());
+                let other = answer
+                    .headers()
+                    .get(REDIRECT_HEADER)
+                    .and_then(|id| id.to_str().ok());
                 let other = other.and_then(|id| id.parse().ok());
-                return Ok(Told::Ask(other.ok_or(io::ErrorKind::InvalidData)?));
+                return Ok(ChunkResponse::Redirect(
+                    other.ok_or(io::ErrorKind::InvalidData)?,
+                ));
             }
-            _ => return Ok(Told::Nothing),
+            _ => return Ok(ChunkResponse::Nothing),
         }
-        let mut messages = Messages::new(answer.into_body(), cluster.peer_timeout());
+        let mut messages = MessageReader::new(answer.into_body(), cluster.peer_timeout());
         let Some(pieces) = messages.next(CHUNK_SIZE as usize).await? else {
-            return Ok(Told::Nothing);
+            return Ok(ChunkResponse::Nothing);
         };
         messages.end().await?;
-        io::Result::Ok(Told::Chunk(pieces))
+        io::Result::Ok(ChunkResponse::Chunk(pieces))
     };
     let told = asked.await;
-    cluster.heard(node, told.as_ref().err());
+    cluster.record_response(node, told.as_ref().err());
     told
 }
 
 /// Answers a chunk request from node `from` with the chunk, an empty response or a redirect.
-pub(crate) fn answer(plane: &Arc<DataPlane>, wanted: Wanted, from: u64) -> Response {
-    if matches!(wanted.effort, Effort::Read { insists: false, .. })
-        && let Some(other) = plane.data.holders.refer(wanted.name, from)
+pub(crate) fn handle_request(plane: &Arc<DataPlane>, wanted: ChunkRequest, from: u64) -> Response {
+    if matches!(wanted.effort, Effort::ReadStore { insists: false, .. })
+        && let Some(other) = plane
+            .data
+            .peer_inventories
+            .redirect_target(wanted.name, from)
         && plane.cache.has_or_gets(wanted.name)
     {
         let mut answer = Response::new(Body::empty());
         *answer.status_mut() = StatusCode::SEE_OTHER;
-        answer.headers_mut().insert(NODE, other.into());
+        answer.headers_mut().insert(REDIRECT_HEADER, other.into());
         return answer;
     }
-    Response::new(give(plane, wanted))
+    Response::new(chunk_body(plane, wanted))
 }
 
-fn give(plane: &Arc<DataPlane>, wanted: Wanted) -> Body {
+fn chunk_body(plane: &Arc<DataPlane>, wanted: ChunkRequest) -> Body {
     let plane = Arc::clone(plane);
     let chunk = async move {
         let found = find(&plane, &wanted).await;
@@ -348,15 +378,15 @@ fn give(plane: &Arc<DataPlane>, wanted: Wanted) -> Body {
     messages::body(stream::once(chunk).filter_map(ready))
 }
 
-async fn find(plane: &Arc<DataPlane>, wanted: &Wanted) -> Result<Bytes, String> {
+async fn find(plane: &Arc<DataPlane>, wanted: &ChunkRequest) -> Result<Bytes, String> {
     if let Some(bytes) = plane.cache.get(wanted.name) {
         return Ok(bytes);
     }
     let (name, length) = (wanted.name, wanted.length);
     // Use a timeout: the disk may hang or the chunk may still be in flight, and the requester has other sources.
     let here = async || {
-        let nowhere = Nowhere {
-            checks: Arc::clone(&plane.data.checks),
+        let nowhere = CacheOnlySource {
+            verify_limiter: Arc::clone(&plane.data.checks),
             reader: wanted.reader.clone(),
         };
         let held = plane
@@ -375,17 +405,17 @@ async fn find(plane: &Arc<DataPlane>, wanted: &Wanted) -> Result<Bytes, String> 
             .await
     };
     let found = match wanted.effort {
-        Effort::Held if plane.cache.count_held(&[name]) > 0 => here().await?,
-        Effort::Coming if plane.cache.has_or_gets(name) => here().await?,
-        Effort::Held | Effort::Coming => return Err("it is not held".to_owned()),
-        Effort::Read { image, offset, .. } => {
+        Effort::CachedOnly if plane.cache.count_held(&[name]) > 0 => here().await?,
+        Effort::AwaitFetch if plane.cache.has_or_gets(name) => here().await?,
+        Effort::CachedOnly | Effort::AwaitFetch => return Err("it is not held".to_owned()),
+        Effort::ReadStore { image, offset, .. } => {
             let known = plane.registry.read_local().image(image).ok().flatten();
             let mut found = match &known {
                 Some(known) => read(Arc::clone(known), offset).await,
                 None => Err(Error::Source("there is no such image".to_owned())),
             };
             if found.is_err()
-                && let Some(now) = newer(plane, image, known.as_deref()).await
+                && let Some(now) = refreshed_image(plane, image, known.as_deref()).await
             {
                 found = read(now, offset).await;
             }
@@ -396,22 +426,26 @@ async fn find(plane: &Arc<DataPlane>, wanted: &Wanted) -> Result<Bytes, String> 
 }
 
 /// Returns the current image record if this node's copy, `known`, was missing or had different locations.
-async fn newer(plane: &DataPlane, id: ImageId, known: Option<&Image>) -> Option<Arc<Image>> {
+async fn refreshed_image(
+    plane: &DataPlane,
+    id: ImageId,
+    known: Option<&Image>,
+) -> Option<Arc<Image>> {
     let now = plane.registry.read().await.ok()?.image(id).ok()??;
     let is_news = known.is_none_or(|known| known.locations != now.locations);
     is_news.then_some(now)
 }
 
 /// A chunk source that always fails, for requests that may be served only from the cache.
-struct Nowhere {
-    checks: Arc<Places>,
+struct CacheOnlySource {
+    verify_limiter: Arc<ReadLimiter>,
     reader: Reader,
 }
 
-impl Source for Nowhere {
+impl Source for CacheOnlySource {
     async fn permit(&self, work: Work) -> Option<Permit> {
         match work {
-            Work::Check => Some(Box::new(self.checks.take(&self.reader).await)),
+            Work::Check => Some(Box::new(self.verify_limiter.take(&self.reader).await)),
             Work::Read => None,
         }
     }
@@ -429,20 +463,20 @@ mod tests {
     fn what_is_asked_for_is_read_as_it_was_written() {
         let (image, offset) = (ImageId([7; 16]), 1 << 40);
         for effort in [
-            Effort::Held,
-            Effort::Coming,
-            Effort::Read {
+            Effort::CachedOnly,
+            Effort::AwaitFetch,
+            Effort::ReadStore {
                 image,
                 offset,
                 insists: false,
             },
-            Effort::Read {
+            Effort::ReadStore {
                 image,
                 offset,
                 insists: true,
             },
         ] {
-            let wanted = Wanted {
+            let wanted = ChunkRequest {
                 name: ChunkName([3; 32]),
                 length: 17,
                 effort,
@@ -450,10 +484,13 @@ mod tests {
             };
             let uri = wanted.uri();
             let parts = uri.split('/').skip(2).map(str::to_owned);
-            assert_eq!(Wanted::parse(parts), Some(wanted), "{uri}");
+            assert_eq!(ChunkRequest::parse(parts), Some(wanted), "{uri}");
         }
         for wrong in ["", "ab/1", &format!("{}/1/read", "0".repeat(64))] {
-            assert_eq!(Wanted::parse(wrong.split('/').map(str::to_owned)), None);
+            assert_eq!(
+                ChunkRequest::parse(wrong.split('/').map(str::to_owned)),
+                None
+            );
         }
     }
 }

@@ -7,40 +7,40 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest, ManifestName, chunk_len};
-use glimpse_cluster::{Cluster, Messages, Peer, Purpose, messages};
+use glimpse_cluster::{Cluster, MessageReader, Peer, RequestPurpose, messages};
 use glimpse_registry::image::{Image, ImageId};
 use http::Request;
 use tokio::sync::mpsc;
 
 use crate::{
     manifests::{
-        Known,
-        pass_progress::{Names, Reading},
+        LoadedManifest,
+        pass_progress::{ChunkDigests, PassProgress},
     },
     plane::DataPlane,
 };
 
 /// A message from the owner, encoded as a tag byte and a digest. An all-zero chunk has no digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Told {
+enum DigestMessage {
     Chunk(ChunkRef),
     /// The final message, with the digest of the manifest that was recorded.
-    All(ManifestName),
+    Complete(ManifestName),
 }
 
 /// Maximum size of an encoded message in bytes.
-const LONGEST: usize = 33;
+const MAX_MESSAGE_BYTES: usize = 33;
 /// Stop asking owners after this many have failed to read the image.
-const MOST_TRIED: usize = 2;
+const MAX_OWNERS_TRIED: usize = 2;
 /// Maximum number of messages buffered for a slow peer.
-const QUEUE: usize = 256;
+const MAX_QUEUED_MESSAGES: usize = 256;
 
-impl Told {
+impl DigestMessage {
     fn encode(self) -> Bytes {
         let (kind, name) = match self {
             Self::Chunk(ChunkRef::Zero) => return Bytes::from_static(&[0]),
             Self::Chunk(ChunkRef::Data(name)) => (1, name.0),
-            Self::All(name) => (2, name.0),
+            Self::Complete(name) => (2, name.0),
         };
         [&[kind], name.as_slice()].concat().into()
     }
@@ -51,7 +51,7 @@ impl Told {
         Some(match kind {
             0 => Self::Chunk(ChunkRef::Zero),
             1 => Self::Chunk(ChunkRef::Data(ChunkName(name()?))),
-            2 => Self::All(ManifestName(name()?)),
+            2 => Self::Complete(ManifestName(name()?)),
             _ => return None,
         })
     }
@@ -59,16 +59,16 @@ impl Told {
 
 /// Asks the image's owner to read it, and forwards the chunk digests to `reading`. Returns `None` if this node is the
 /// owner or no owner succeeds.
-pub(crate) async fn follow(
+pub(crate) async fn follow_owner(
     plane: &DataPlane,
     image: &Image,
-    reading: &Reading,
-) -> Option<Arc<Known>> {
+    reading: &PassProgress,
+) -> Option<Arc<LoadedManifest>> {
     let cluster = plane.cluster.as_ref()?;
     let mut tried = 0;
     for node in cluster.owners(&image.id.0) {
-        let told = listen(cluster, &node, image.id, reading).await;
-        cluster.heard(&node, told.as_ref().err());
+        let told = receive_digests(cluster, &node, image.id, reading).await;
+        cluster.record_response(&node, told.as_ref().err());
         let followed = match told {
             Ok(Some((found, name))) => check(plane, image.id, found, name).await,
             Ok(None) => Err("it could not be read there".to_owned()),
@@ -83,7 +83,7 @@ pub(crate) async fn follow(
         tracing::info!(image.id = %id, peer.name = name, cause, "an image that another node was to read for all is read elsewhere");
         // The failure may be transient, so one more owner tries before each node reads for itself.
         tried += 1;
-        if tried == MOST_TRIED {
+        if tried == MAX_OWNERS_TRIED {
             break;
         }
     }
@@ -92,25 +92,25 @@ pub(crate) async fn follow(
 
 /// Forwards the digests that `node` streams to `reading`. Returns the complete manifest and its digest, `None` if the
 /// node gives up, or an error if it does not respond.
-async fn listen(
+async fn receive_digests(
     cluster: &Arc<Cluster>,
     node: &Peer,
     image: ImageId,
-    reading: &Reading,
+    reading: &PassProgress,
 ) -> io::Result<Option<(Manifest, ManifestName)>> {
     let request = Request::get(format!("/readings/{image}")).body(Body::empty());
     let request = request.map_err(io::Error::other)?;
-    let answer = cluster.call(node.raft_id, Purpose::Reading, request);
-    let mut messages = Messages::new(answer.await?.into_body(), cluster.peer_timeout());
+    let answer = cluster.call(node.raft_id, RequestPurpose::Reading, request);
+    let mut messages = MessageReader::new(answer.await?.into_body(), cluster.peer_timeout());
     let mut found = Manifest::default();
-    while let Some(message) = messages.next(LONGEST).await? {
-        match Told::decode(&message.concat()).ok_or(io::ErrorKind::InvalidData)? {
-            Told::Chunk(chunk) => {
+    while let Some(message) = messages.next(MAX_MESSAGE_BYTES).await? {
+        match DigestMessage::decode(&message.concat()).ok_or(io::ErrorKind::InvalidData)? {
+            DigestMessage::Chunk(chunk) => {
                 let len = chunk_len(reading.length(), found.chunk_count());
-                reading.note(found.chunk_count(), chunk, len);
+                reading.publish_chunk(found.chunk_count(), chunk, len);
                 found.append(chunk, len).ok_or(io::ErrorKind::InvalidData)?;
             }
-            Told::All(name) => {
+            DigestMessage::Complete(name) => {
                 messages.end().await?;
                 return Ok(Some((found, name)));
             }
@@ -125,7 +125,7 @@ async fn check(
     id: ImageId,
     found: Manifest,
     name: ManifestName,
-) -> Result<Arc<Known>, String> {
+) -> Result<Arc<LoadedManifest>, String> {
     let view = plane.registry.read().await.map_err(|e| e.to_string())?;
     let now = view.image(id).map_err(|error| error.to_string())?;
     let recorded = now.and_then(|now| now.manifest);
@@ -136,19 +136,23 @@ async fn check(
     Ok(plane.data.manifests.insert(name, found))
 }
 
-/// Returns the message stream that [`follow`] consumes. The stream ends early if this node cannot read the image.
-pub(crate) fn answer(plane: &Arc<DataPlane>, id: ImageId) -> Body {
-    let (sender, mut told) = mpsc::channel(QUEUE);
+/// Returns the message stream that [`follow_owner`] consumes. The stream ends early if this node cannot read the image.
+pub(crate) fn serve_digests(plane: &Arc<DataPlane>, id: ImageId) -> Body {
+    let (sender, mut told) = mpsc::channel(MAX_QUEUED_MESSAGES);
     let plane = Arc::clone(plane);
     tokio::spawn(async move {
-        if let Err(error) = tell(&plane, id, &sender).await {
+        if let Err(error) = send_digests(&plane, id, &sender).await {
             tracing::debug!(image.id = %id, error, "another node is not told an image's chunks");
         }
     });
     messages::body(stream::poll_fn(move |cx| told.poll_recv(cx)))
 }
 
-async fn tell(plane: &Arc<DataPlane>, id: ImageId, to: &mpsc::Sender<Bytes>) -> Result<(), String> {
+async fn send_digests(
+    plane: &Arc<DataPlane>,
+    id: ImageId,
+    to: &mpsc::Sender<Bytes>,
+) -> Result<(), String> {
     let failed = |error: &dyn std::fmt::Display| error.to_string();
     let view = plane.registry.read().await.map_err(|e| failed(&e))?;
     let image = view.image(id).map_err(|e| failed(&e))?;
@@ -156,18 +160,18 @@ async fn tell(plane: &Arc<DataPlane>, id: ImageId, to: &mpsc::Sender<Bytes>) -> 
     drop(view);
     let names = plane.data.manifests.along(&image, plane).await;
     let names = names.map_err(|error| failed(&error))?;
-    let send = async |told: Told| to.send(told.encode()).await.map_err(|e| failed(&e));
+    let send = async |told: DigestMessage| to.send(told.encode()).await.map_err(|e| failed(&e));
     let mut index = 0;
     while names.chunk_len(index) > 0 {
         let chunk = names.chunk(index).await.map_err(|error| failed(&error))?;
-        send(Told::Chunk(chunk)).await?;
+        send(DigestMessage::Chunk(chunk)).await?;
         index += 1;
     }
     let known = match names {
-        Names::Known(known) => known,
-        Names::Coming(reading) => reading.outcome().await.map_err(|error| failed(&error))?,
+        ChunkDigests::Known(known) => known,
+        ChunkDigests::Coming(reading) => reading.outcome().await.map_err(|error| failed(&error))?,
     };
-    send(Told::All(known.manifest.encode().0)).await
+    send(DigestMessage::Complete(known.manifest.encode().0)).await
 }
 
 #[cfg(test)]
@@ -178,17 +182,17 @@ mod tests {
     fn what_is_told_is_understood_and_zeros_take_a_byte() {
         let name = [9; 32];
         for told in [
-            Told::Chunk(ChunkRef::Zero),
-            Told::Chunk(ChunkRef::Data(ChunkName(name))),
-            Told::All(ManifestName(name)),
+            DigestMessage::Chunk(ChunkRef::Zero),
+            DigestMessage::Chunk(ChunkRef::Data(ChunkName(name))),
+            DigestMessage::Complete(ManifestName(name)),
         ] {
             let message = told.encode();
-            assert!(message.len() <= LONGEST);
-            assert_eq!(Told::decode(&message), Some(told));
+            assert!(message.len() <= MAX_MESSAGE_BYTES);
+            assert_eq!(DigestMessage::decode(&message), Some(told));
         }
-        assert_eq!(Told::Chunk(ChunkRef::Zero).encode().len(), 1);
+        assert_eq!(DigestMessage::Chunk(ChunkRef::Zero).encode().len(), 1);
         for wrong in [&b""[..], b"\x01ab", b"\x03", &[2; 34]] {
-            assert_eq!(Told::decode(wrong), None);
+            assert_eq!(DigestMessage::decode(wrong), None);
         }
     }
 }

@@ -6,25 +6,27 @@ use axum::body::{Body, to_bytes};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use glimpse_cache::ChunkName;
-use glimpse_cluster::{Peer, Purpose};
+use glimpse_cluster::{Peer, RequestPurpose};
 use http::Request;
 use tokio::{task::spawn_blocking, time::timeout};
 
-use super::inventories::{Filter, Holders};
+use super::inventories::{BloomFilter, PeerInventories};
 use crate::plane::DataPlane;
 
 /// Maximum size of a peer's filter in bytes. No real node sends a larger one.
-const LONGEST: usize = 256 << 20;
+const MAX_FILTER_BYTES: usize = 256 << 20;
 
-impl Holders {
+impl PeerInventories {
     /// Returns the peers that appear to have a chunk cached. Stale filters are refreshed in the background.
-    pub(super) async fn of(&self, plane: &Arc<DataPlane>, name: ChunkName) -> Vec<Peer> {
+    pub(super) async fn peers_with(&self, plane: &Arc<DataPlane>, name: ChunkName) -> Vec<Peer> {
         let Some(cluster) = &plane.cluster else {
             return Vec::new();
         };
-        self.first.get_or_init(|| self.ask_all(plane)).await;
+        self.first_round
+            .get_or_init(|| self.refresh_filters(plane))
+            .await;
         let is_old = {
-            let mut asked = self.asked.lock();
+            let mut asked = self.refreshed_at.lock();
             let interval = plane.config.cache.holdings_interval;
             let is_old = asked.is_none_or(|asked| asked.elapsed() >= interval);
             if is_old {
@@ -34,34 +36,41 @@ impl Holders {
         };
         if is_old {
             let plane = Arc::clone(plane);
-            tokio::spawn(async move { plane.data.holders.ask_all(&plane).await });
+            tokio::spawn(async move { plane.data.peer_inventories.refresh_filters(&plane).await });
         }
         let mut others = cluster.others(None);
-        let told = self.told.lock();
-        let holds = |node: &Peer| told.get(&node.raft_id).is_some_and(|held| held.has(name));
-        others.retain(|node| holds(node) && cluster.keeps_up(node));
+        let told = self.filters.lock();
+        let holds = |node: &Peer| {
+            told.get(&node.raft_id)
+                .is_some_and(|held| held.contains(name))
+        };
+        others.retain(|node| holds(node) && cluster.is_peer_healthy(node));
         others
     }
 
-    async fn ask_all(&self, plane: &DataPlane) {
+    async fn refresh_filters(&self, plane: &DataPlane) {
         let Some(cluster) = &plane.cluster else {
             return;
         };
-        *self.asked.lock() = Some(Instant::now());
+        *self.refreshed_at.lock() = Some(Instant::now());
         let asked = cluster.others(None).into_iter().map(async |node| {
             let request = Request::get("/holdings").body(Body::empty()).ok()?;
-            let answer = cluster.call(node.raft_id, Purpose::Data, request);
-            let answer = async { to_bytes(answer.await.ok()?.into_body(), LONGEST).await.ok() };
-            let held = timeout(cluster.patience(), answer).await.ok()??;
-            Some((node.raft_id, Filter(held)))
+            let answer = cluster.call(node.raft_id, RequestPurpose::Data, request);
+            let answer = async {
+                to_bytes(answer.await.ok()?.into_body(), MAX_FILTER_BYTES)
+                    .await
+                    .ok()
+            };
+            let held = timeout(cluster.request_timeout(), answer).await.ok()??;
+            Some((node.raft_id, BloomFilter(held)))
         });
         let told = join_all(asked).await.into_iter().flatten().collect();
-        *self.told.lock() = told;
+        *self.filters.lock() = told;
     }
 
     /// Returns this node's filter for sending to peers, rebuilding it if it is stale.
-    pub(crate) async fn own(&self, plane: &DataPlane) -> Bytes {
-        let mut own = self.own.lock().await;
+    pub(crate) async fn local_filter(&self, plane: &DataPlane) -> Bytes {
+        let mut own = self.local_filter.lock().await;
         let interval = plane.config.cache.holdings_interval / 2;
         if let Some((made, held)) = &*own
             && made.elapsed() < interval
@@ -69,7 +78,7 @@ impl Holders {
             return held.clone();
         }
         let cache = Arc::clone(&plane.cache);
-        let made = spawn_blocking(move || Filter::of(&cache.names()).0).await;
+        let made = spawn_blocking(move || BloomFilter::from_digests(&cache.names()).0).await;
         let held = made.unwrap_or_default();
         *own = Some((Instant::now(), held.clone()));
         held

@@ -12,34 +12,34 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 /// Filter bits per chunk. With four bits set per digest, the false positive rate is about 2 in 1,000.
-const BITS: usize = 16;
-const SET: usize = 4;
+const BITS_PER_CHUNK: usize = 16;
+const HASH_COUNT: usize = 4;
 /// Maximum number of chunks whose requesters are remembered.
-const REMEMBERED: usize = 4096;
+const MAX_TRACKED_CHUNKS: usize = 4096;
 /// Fan-out of the distribution tree: the owner serves this many peers, then redirects this many to each earlier
 /// requester.
-const FIRST: usize = 2;
+const FAN_OUT: usize = 2;
 
 /// The peers' cache inventories, and the recent requesters of each chunk.
 #[derive(Default)]
-pub(crate) struct Holders {
+pub(crate) struct PeerInventories {
     /// The latest filter of each peer, by node ID.
-    pub(super) told: Mutex<HashMap<u64, Filter>>,
+    pub(super) filters: Mutex<HashMap<u64, BloomFilter>>,
     /// When the peers were last asked for their filters. `first` is set once the first round has finished.
-    pub(super) asked: Mutex<Option<Instant>>,
-    pub(super) first: OnceCell<()>,
+    pub(super) refreshed_at: Mutex<Option<Instant>>,
+    pub(super) first_round: OnceCell<()>,
     /// This node's own filter and when it was built.
-    pub(super) own: tokio::sync::Mutex<Option<(Instant, Bytes)>>,
+    pub(super) local_filter: tokio::sync::Mutex<Option<(Instant, Bytes)>>,
     /// The peers that requested each chunk from this node, in request order.
-    wanted_by: Mutex<HashMap<ChunkName, Vec<u64>>>,
+    requesters: Mutex<HashMap<ChunkName, Vec<u64>>>,
 }
 
-impl Holders {
+impl PeerInventories {
     /// Records that `node` wants a chunk, and returns an earlier requester to redirect it to. Returns `None` if this
     /// node should serve it.
-    pub(super) fn refer(&self, name: ChunkName, node: u64) -> Option<u64> {
-        let mut wanted_by = self.wanted_by.lock();
-        if wanted_by.len() >= REMEMBERED && !wanted_by.contains_key(&name) {
+    pub(super) fn redirect_target(&self, name: ChunkName, node: u64) -> Option<u64> {
+        let mut wanted_by = self.requesters.lock();
+        if wanted_by.len() >= MAX_TRACKED_CHUNKS && !wanted_by.contains_key(&name) {
             wanted_by.clear();
         }
         let nodes = wanted_by.entry(name).or_default();
@@ -48,16 +48,16 @@ impl Holders {
         }
         let before = nodes.len();
         nodes.push(node);
-        nodes.get((before / FIRST).checked_sub(1)?).copied()
+        nodes.get((before / FAN_OUT).checked_sub(1)?).copied()
     }
 }
 
 /// A Bloom filter of the chunks in one node's cache.
-pub(super) struct Filter(pub(super) Bytes);
+pub(super) struct BloomFilter(pub(super) Bytes);
 
-impl Filter {
-    pub(super) fn of(names: &[ChunkName]) -> Self {
-        let mut bytes = vec![0_u8; (names.len() * BITS).div_ceil(8)];
+impl BloomFilter {
+    pub(super) fn from_digests(names: &[ChunkName]) -> Self {
+        let mut bytes = vec![0_u8; (names.len() * BITS_PER_CHUNK).div_ceil(8)];
         for name in names {
             for (byte, bit) in bits(*name, bytes.len()) {
                 bytes[byte] |= bit;
@@ -66,7 +66,7 @@ impl Filter {
         Self(bytes.into())
     }
 
-    pub(super) fn has(&self, name: ChunkName) -> bool {
+    pub(super) fn contains(&self, name: ChunkName) -> bool {
         let mut bits = bits(name, self.0.len());
         !self.0.is_empty() && bits.all(|(byte, bit)| self.0[byte] & bit != 0)
     }
@@ -82,7 +82,7 @@ fn bits(name: ChunkName, bytes: usize) -> impl Iterator<Item = (usize, u8)> {
             .copied()
             .map(u64::from_le_bytes)
     };
-    let parts: [Option<u64>; SET] = std::array::from_fn(part);
+    let parts: [Option<u64>; HASH_COUNT] = std::array::from_fn(part);
     parts.into_iter().flatten().map(move |part| {
         let bit = (part % bits) as usize;
         (bit / 8, 1 << (bit % 8))
@@ -97,28 +97,28 @@ mod tests {
     fn what_is_held_is_always_found_and_little_else() {
         let name = |number: u32| ChunkName::of([number.to_le_bytes()]);
         let held: Vec<ChunkName> = (0..10_000).map(name).collect();
-        let filter = Filter::of(&held);
+        let filter = BloomFilter::from_digests(&held);
         assert_eq!(filter.0.len(), 20_000);
-        assert!(held.iter().all(|name| filter.has(*name)));
-        let wrong = (10_000..20_000).filter(|number| filter.has(name(*number)));
+        assert!(held.iter().all(|name| filter.contains(*name)));
+        let wrong = (10_000..20_000).filter(|number| filter.contains(name(*number)));
         assert!(wrong.count() < 60);
-        assert!(!Filter::of(&[]).has(name(1)));
+        assert!(!BloomFilter::from_digests(&[]).contains(name(1)));
     }
 
     #[test]
     fn who_wants_what_many_got_is_sent_to_one_of_those_and_none_gets_many() {
-        let (holders, name) = (Holders::default(), ChunkName([1; 32]));
+        let (holders, name) = (PeerInventories::default(), ChunkName([1; 32]));
         let mut children = HashMap::new();
         for node in 10..30 {
-            let from = holders.refer(name, node);
+            let from = holders.redirect_target(name, node);
             // A redirect always points to an earlier requester.
             assert!(from.is_none_or(|from| from < node));
             *children.entry(from).or_insert(0) += 1;
             // A node that asks again, because its redirect failed, is served directly.
-            assert_eq!(holders.refer(name, node), None);
+            assert_eq!(holders.redirect_target(name, node), None);
         }
         assert!(
-            children.values().all(|count| *count <= FIRST),
+            children.values().all(|count| *count <= FAN_OUT),
             "{children:?}"
         );
     }

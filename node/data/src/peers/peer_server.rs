@@ -15,13 +15,17 @@ use crate::{
     peers,
     plane::DataPlane,
     stores::{
-        clustered::{FOREIGN, SIZE, status},
+        clustered::{FOREIGN_HEADER, SIZE_HEADER, error_to_status},
         named::NamedStore,
         objects,
     },
 };
 
-async fn data(plane: &Arc<DataPlane>, from: u64, asked: &Parts) -> Result<Response, StoreError> {
+async fn serve_data(
+    plane: &Arc<DataPlane>,
+    from: u64,
+    asked: &Parts,
+) -> Result<Response, StoreError> {
     let mut parts = asked.uri.path().trim_start_matches('/').split('/');
     let mut next = || {
         let part = percent_decode_str(parts.next()?).decode_utf8().ok()?;
@@ -29,19 +33,23 @@ async fn data(plane: &Arc<DataPlane>, from: u64, asked: &Parts) -> Result<Respon
     };
     let kind = next().ok_or_else(unknown)?;
     if kind == "chunks" {
-        let wanted = peers::chunks::Wanted::parse(std::iter::from_fn(next));
+        let wanted = peers::chunks::ChunkRequest::parse(std::iter::from_fn(next));
         let wanted = wanted.ok_or_else(unknown)?;
-        return Ok(peers::chunks::answer(plane, wanted, from));
+        return Ok(peers::chunks::handle_request(plane, wanted, from));
     }
     if kind == "holdings" {
-        return Ok(Response::new(plane.data.holders.own(plane).await.into()));
+        return Ok(Response::new(
+            plane.data.peer_inventories.local_filter(plane).await.into(),
+        ));
     }
     let name = next().ok_or_else(unknown)?;
     match kind.as_str() {
-        "manifests" => return manifest(plane, &name).await,
+        "manifests" => return serve_manifest(plane, &name).await,
         "readings" => {
             let image = name.parse().map_err(|_| unknown())?;
-            return Ok(Response::new(peers::digest_stream::answer(plane, image)));
+            return Ok(Response::new(peers::digest_stream::serve_digests(
+                plane, image,
+            )));
         }
         _ => {}
     }
@@ -52,7 +60,7 @@ async fn data(plane: &Arc<DataPlane>, from: u64, asked: &Parts) -> Result<Respon
     {
         return Err(StoreError::InUse);
     }
-    answer_for_store(named, &kind, &what, asked).await
+    serve_store(named, &kind, &what, asked).await
 }
 
 fn unknown() -> StoreError {
@@ -60,7 +68,7 @@ fn unknown() -> StoreError {
 }
 
 /// Handles a request to `/{kind}/{store}/{what}` against this node's own part of a store.
-pub async fn answer_for_store(
+pub async fn serve_store(
     named: &NamedStore,
     kind: &str,
     what: &str,
@@ -82,8 +90,8 @@ pub async fn answer_for_store(
         }
         ("objects", &Method::HEAD) => {
             let stat = store.stat(what).await?;
-            headers.insert(SIZE, stat.size.into());
-            headers.insert(FOREIGN, u64::from(stat.foreign).into());
+            headers.insert(SIZE_HEADER, stat.size.into());
+            headers.insert(FOREIGN_HEADER, u64::from(stat.foreign).into());
         }
         ("objects", &Method::DELETE) => store.delete(what).await?,
         ("keys", &Method::DELETE) => drop(objects::remove_key(named, what).await?),
@@ -92,7 +100,7 @@ pub async fn answer_for_store(
     Ok(response)
 }
 
-async fn manifest(plane: &DataPlane, name: &str) -> Result<Response, StoreError> {
+async fn serve_manifest(plane: &DataPlane, name: &str) -> Result<Response, StoreError> {
     let name = blake3::Hash::from_hex(name).map_err(|_| StoreError::NotFound)?;
     let name = ManifestName(*name.as_bytes());
     let manifests = Arc::clone(&plane.manifests);
@@ -105,9 +113,11 @@ async fn manifest(plane: &DataPlane, name: &str) -> Result<Response, StoreError>
 }
 
 /// Answers a request from the node with the Raft id `from`.
-pub async fn answer(plane: &Arc<DataPlane>, from: u64, request: &Parts) -> Response {
-    data(plane, from, request).await.unwrap_or_else(|error| {
-        tracing::debug!(%error, "another node does not get what it asked for");
-        status(&error).into_response()
-    })
+pub async fn handle_request(plane: &Arc<DataPlane>, from: u64, request: &Parts) -> Response {
+    serve_data(plane, from, request)
+        .await
+        .unwrap_or_else(|error| {
+            tracing::debug!(%error, "another node does not get what it asked for");
+            error_to_status(&error).into_response()
+        })
 }

@@ -17,22 +17,22 @@ use crate::plane::DataPlane;
 const PAGE: usize = 1000;
 
 /// A group of images whose copies are in the same stores and were written by the same nodes.
-struct Held {
+struct ImageGroup {
     count: u64,
     first: Arc<Image>,
     last: Arc<Image>,
 }
 
 /// Decides from a location's metadata alone which nodes may hold its data.
-struct Holders {
+struct HolderClassifier {
     node: String,
     /// The other nodes that can be assumed to still have the data that they wrote.
     others: HashSet<String>,
     /// The stores in which each node may have its own separate part.
-    parts: HashSet<String>,
+    per_node_stores: HashSet<String>,
 }
 
-impl Holders {
+impl HolderClassifier {
     fn new(plane: &DataPlane, known: &glimpse_registry::cluster::Cluster, node: &str) -> Self {
         // Data on a removed node is lost, even if another node has taken its name since.
         let removed = known.nodes.iter().filter(|one| one.removed);
@@ -44,7 +44,7 @@ impl Holders {
         Self {
             node: node.to_owned(),
             others: others.cloned().collect(),
-            parts: parts.map(|(name, _)| name.clone()).collect(),
+            per_node_stores: parts.map(|(name, _)| name.clone()).collect(),
         }
     }
 
@@ -52,7 +52,7 @@ impl Holders {
     fn may_be_here(&self, location: &Location) -> bool {
         match location.holder() {
             Some(holder) => holder == self.node,
-            None => self.parts.contains(&location.store),
+            None => self.per_node_stores.contains(&location.store),
         }
     }
 
@@ -63,7 +63,7 @@ impl Holders {
             // has the data.
             _ if location.defect().is_some() || location.is_exact() => false,
             Some(holder) => self.others.contains(holder),
-            None => !self.parts.contains(&location.store),
+            None => !self.per_node_stores.contains(&location.store),
         }
     }
 }
@@ -73,15 +73,15 @@ pub async fn find(plane: &DataPlane, node: &str) -> std::result::Result<Option<S
     let view = plane.registry.read().await;
     let view = view.map_err(|error| error.to_string())?;
     let known = view.cluster().map_err(|error| error.to_string())?;
-    let holders = Holders::new(plane, &known, node);
-    let held = tokio::task::spawn_blocking(move || held(&view, &holders)).await;
+    let holders = HolderClassifier::new(plane, &known, node);
+    let held = tokio::task::spawn_blocking(move || group_images(&view, &holders)).await;
     let held = held.map_err(|error| error.to_string())?;
     let mut found: Option<SoleData> = None;
     for held in held.map_err(|error| error.to_string())? {
         // Check both the first and the last image, because a node that took over another node's name has only the data
         // written since then.
         for image in [&held.first, &held.last] {
-            if !is_there_without(plane, node, image).await? {
+            if !is_available_without(plane, node, image).await? {
                 found = Some(SoleData {
                     count: held.count + found.map_or(0, |found| found.count),
                     example: image.id.to_string(),
@@ -95,8 +95,8 @@ pub async fn find(plane: &DataPlane, node: &str) -> std::result::Result<Option<S
 
 /// Returns the images that the node may hold and that other nodes are not certain to have, grouped by store and by the
 /// node that wrote them.
-fn held(view: &View, holders: &Holders) -> Result<Vec<Held>> {
-    let mut all: BTreeMap<_, Held> = BTreeMap::new();
+fn group_images(view: &View, holders: &HolderClassifier) -> Result<Vec<ImageGroup>> {
+    let mut all: BTreeMap<_, ImageGroup> = BTreeMap::new();
     for images in view.pages(PAGE) {
         for image in images? {
             let locations = Vec::from_iter(image.copies());
@@ -107,7 +107,7 @@ fn held(view: &View, holders: &Holders) -> Result<Vec<Held>> {
             }
             let place = |one: &Location| (one.store.clone(), one.holder().map(str::to_owned));
             let places: Vec<_> = locations.iter().map(place).collect();
-            let held = all.entry(places).or_insert_with(|| Held {
+            let held = all.entry(places).or_insert_with(|| ImageGroup {
                 count: 0,
                 first: Arc::clone(&image),
                 last: Arc::clone(&image),
@@ -121,7 +121,7 @@ fn held(view: &View, holders: &Holders) -> Result<Vec<Held>> {
 
 /// Returns true if a healthy copy of the image is available without `node`, because another node has a copy or mounts
 /// the same directory.
-async fn is_there_without(
+async fn is_available_without(
     plane: &DataPlane,
     node: &str,
     image: &Image,
@@ -130,7 +130,7 @@ async fn is_there_without(
     for location in &sound {
         let store = plane.stores.get(&location.store);
         if let Some(parts) = store.and_then(|store| store.elsewhere.as_ref()) {
-            let found = parts.is_there_without(node, &location.url).await;
+            let found = parts.is_available_without(node, &location.url).await;
             if found.map_err(|error| format!("store {}: {error}", location.store))? {
                 return Ok(true);
             }

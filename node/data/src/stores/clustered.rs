@@ -12,7 +12,7 @@ use futures_util::{
     StreamExt,
     stream::{self, BoxStream},
 };
-use glimpse_cluster::{Cluster, Peer, Purpose};
+use glimpse_cluster::{Cluster, Peer, RequestPurpose};
 use glimpse_replication::planted::is_planted;
 use glimpse_store::{Capabilities, Listed, Result, Stat, Store, StoreError, Write};
 use http::{HeaderName, Method, Request, StatusCode};
@@ -20,12 +20,12 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::timeout;
 
 /// Response header with the object's size in bytes.
-pub(crate) const SIZE: HeaderName = HeaderName::from_static("object-size");
+pub(crate) const SIZE_HEADER: HeaderName = HeaderName::from_static("object-size");
 /// Response header that is 1 if the object was in the directory before the store claimed it.
-pub(crate) const FOREIGN: HeaderName = HeaderName::from_static("object-foreign");
+pub(crate) const FOREIGN_HEADER: HeaderName = HeaderName::from_static("object-foreign");
 
 /// Timeout for a peer's disk if the store has no `timeout` configured.
-const SLOW_DISK: Duration = Duration::from_secs(60);
+const DEFAULT_DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The view of the cluster that a store needs. The simulation has its own implementation.
 #[async_trait]
@@ -33,9 +33,9 @@ pub trait Peers: Send + Sync {
     /// Returns this node's name.
     fn name(&self) -> String;
     /// Returns the peers, starting with the one named `first`.
-    fn others(&self, first: Option<&str>) -> Vec<Peer>;
+    fn peers(&self, first: Option<&str>) -> Vec<Peer>;
     /// Returns whether a peer is believed to be reachable.
-    fn answers(&self, peer: &Peer) -> bool;
+    fn is_reachable(&self, peer: &Peer) -> bool;
     /// Sends a request to a peer, where `cluster::answering` handles it.
     async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response>;
 }
@@ -46,36 +46,36 @@ impl Peers for Arc<Cluster> {
         Cluster::name(self)
     }
 
-    fn others(&self, first: Option<&str>) -> Vec<Peer> {
+    fn peers(&self, first: Option<&str>) -> Vec<Peer> {
         Cluster::others(self, first)
     }
 
-    fn answers(&self, peer: &Peer) -> bool {
-        Cluster::answers(self, peer)
+    fn is_reachable(&self, peer: &Peer) -> bool {
+        Cluster::is_responsive(self, peer)
     }
 
     async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response> {
-        Cluster::call(self, node, Purpose::Data, request).await
+        Cluster::call(self, node, RequestPurpose::Data, request).await
     }
 }
 
 /// A file store that spans the directories of all nodes in the cluster.
 #[derive(Clone)]
-pub struct Elsewhere {
+pub struct ClusteredFileStore {
     name: String,
-    own: Arc<dyn Store>,
+    local: Arc<dyn Store>,
     cluster: Arc<dyn Peers>,
     /// How long a peer may take to start responding, including its disk access.
-    patience: Duration,
+    timeout: Duration,
     /// The node to ask first.
     holder: Option<String>,
     /// Whether `holder` is the only peer to ask.
-    is_exact: bool,
+    holder_only: bool,
     /// A node whose directory is skipped. It may be this node or a peer.
-    without: Option<String>,
+    skipped_node: Option<String>,
 }
 
-impl Elsewhere {
+impl ClusteredFileStore {
     /// Wraps `own`, this node's local store. `timeout` limits each disk operation, here and on peers, and `patience` is
     /// the additional time allowed to reach a peer.
     pub fn new(
@@ -87,18 +87,18 @@ impl Elsewhere {
     ) -> Self {
         Self {
             name: name.to_owned(),
-            own,
-            patience: timeout.unwrap_or(SLOW_DISK) + patience,
+            local: own,
+            timeout: timeout.unwrap_or(DEFAULT_DISK_TIMEOUT) + patience,
             cluster,
             holder: None,
-            is_exact: false,
-            without: None,
+            holder_only: false,
+            skipped_node: None,
         }
     }
 
     /// Returns this node's local store.
-    pub fn own(&self) -> &Arc<dyn Store> {
-        &self.own
+    pub fn local(&self) -> &Arc<dyn Store> {
+        &self.local
     }
 
     /// Returns this node's name, as recorded in locations.
@@ -117,37 +117,37 @@ impl Elsewhere {
     /// Returns a view of only `node`'s directory. It is empty if that node is no longer a member.
     pub fn part_of(&self, node: &str) -> Arc<dyn Store> {
         if node == self.node() {
-            return Arc::clone(&self.own);
+            return Arc::clone(&self.local);
         }
         Arc::new(Self {
-            is_exact: !is_planted("one node's copy is taken for another's"),
-            without: Some(self.node())
+            holder_only: !is_planted("one node's copy is taken for another's"),
+            skipped_node: Some(self.node())
                 .filter(|_| !is_planted("one node's copy is taken for another's")),
             ..self.held_by(node)
         })
     }
 
     /// Returns whether `node` is known to be unreachable.
-    pub fn is_silent(&self, node: &str) -> bool {
-        let others = self.cluster.others(None);
+    pub fn is_unreachable(&self, node: &str) -> bool {
+        let others = self.cluster.peers(None);
         others
             .iter()
-            .any(|peer| peer.name == node && !self.cluster.answers(peer))
+            .any(|peer| peer.name == node && !self.cluster.is_reachable(peer))
     }
 
     /// Returns a view that skips the local directory, for when the local object differs from the one that `holder`
     /// wrote. Returns `None` if `holder` is this node.
-    pub fn away(&self, holder: &str) -> Option<Self> {
+    pub fn without_local(&self, holder: &str) -> Option<Self> {
         (holder != self.node()).then(|| Self {
-            without: Some(self.node()),
+            skipped_node: Some(self.node()),
             ..self.held_by(holder)
         })
     }
 
     /// Returns whether the object at `url` would still be available without `node`.
-    pub async fn is_there_without(&self, node: &str, url: &str) -> Result<bool> {
+    pub async fn is_available_without(&self, node: &str, url: &str) -> Result<bool> {
         let others = Self {
-            without: Some(node.to_owned()),
+            skipped_node: Some(node.to_owned()),
             ..self.clone()
         };
         match others.stat(url).await {
@@ -159,8 +159,8 @@ impl Elsewhere {
 
     /// Removes what reachable peers have written under `key`. Anything that remains becomes an orphan on its node.
     pub async fn remove_key(&self, key: &str) {
-        for node in self.cluster.others(None) {
-            let removed = self.ask(node.raft_id, Method::DELETE, "keys", key, None);
+        for node in self.cluster.peers(None) {
+            let removed = self.send_request(node.raft_id, Method::DELETE, "keys", key, None);
             match removed.await {
                 Ok(_) | Err(StoreError::NotFound) => {}
                 Err(error) => {
@@ -171,13 +171,13 @@ impl Elsewhere {
     }
 
     /// Returns whether the local directory is skipped.
-    fn is_away(&self) -> bool {
-        let without = self.without.as_ref();
+    fn skips_local(&self) -> bool {
+        let without = self.skipped_node.as_ref();
         without.is_some_and(|name| *name == self.node())
     }
 
     /// Tries the peers one after another. `own` is the error from the local attempt.
-    async fn find(
+    async fn try_peers(
         &self,
         own: StoreError,
         method: Method,
@@ -194,11 +194,11 @@ impl Elsewhere {
             | StoreError::InUse
             | StoreError::Damaged(_) => return Err(own),
         };
-        let mut others = self.cluster.others(self.holder.as_deref());
-        others.retain(|node| Some(&node.name) != self.without.as_ref());
-        others.retain(|node| !self.is_exact || Some(&node.name) == self.holder.as_ref());
+        let mut others = self.cluster.peers(self.holder.as_deref());
+        others.retain(|node| Some(&node.name) != self.skipped_node.as_ref());
+        others.retain(|node| !self.holder_only || Some(&node.name) == self.holder.as_ref());
         for node in others {
-            let asked = self.ask(node.raft_id, method.clone(), "objects", url, range);
+            let asked = self.send_request(node.raft_id, method.clone(), "objects", url, range);
             match asked.await {
                 Ok(response) => return Ok(response),
                 Err(StoreError::NotFound) => {}
@@ -210,7 +210,7 @@ impl Elsewhere {
         Err(failure)
     }
 
-    async fn ask(
+    async fn send_request(
         &self,
         node: u64,
         method: Method,
@@ -227,19 +227,19 @@ impl Elsewhere {
         let request = request
             .body(Body::empty())
             .map_err(|_| StoreError::BadLocation)?;
-        let asked = timeout(self.patience, self.cluster.call(node, request));
+        let asked = timeout(self.timeout, self.cluster.call(node, request));
         let response = asked.await.unwrap_or_else(|late| Err(late.into()));
         let response =
             response.map_err(|error: io::Error| StoreError::Unavailable(error.to_string()))?;
         match response.status() {
             StatusCode::OK => Ok(response),
-            other => Err(error(other)),
+            other => Err(status_to_error(other)),
         }
     }
 }
 
 /// Converts a store error into the HTTP status sent to a peer.
-pub fn status(error: &StoreError) -> StatusCode {
+pub fn error_to_status(error: &StoreError) -> StatusCode {
     match error {
         StoreError::NotFound | StoreError::BadLocation => StatusCode::NOT_FOUND,
         StoreError::Denied(_) => StatusCode::FORBIDDEN,
@@ -253,7 +253,7 @@ pub fn status(error: &StoreError) -> StatusCode {
     }
 }
 
-fn error(status: StatusCode) -> StoreError {
+fn status_to_error(status: StatusCode) -> StoreError {
     let text = || format!("it answers {status}");
     match status {
         StatusCode::NOT_FOUND => StoreError::NotFound,
@@ -265,37 +265,37 @@ fn error(status: StatusCode) -> StoreError {
 }
 
 #[async_trait]
-impl Store for Elsewhere {
+impl Store for ClusteredFileStore {
     fn kind(&self) -> &'static str {
-        self.own.kind()
+        self.local.kind()
     }
 
     fn capabilities(&self) -> Capabilities {
-        self.own.capabilities()
+        self.local.capabilities()
     }
 
     fn problem(&self) -> Option<String> {
-        self.own.problem()
+        self.local.problem()
     }
 
     fn urls(&self, key: &str) -> Result<Vec<String>> {
-        self.own.urls(key)
+        self.local.urls(key)
     }
 
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
-        self.own.put(key, size).await
+        self.local.put(key, size).await
     }
 
     async fn get(&self, url: &str, range: Range<u64>) -> Result<BoxStream<'static, Result<Bytes>>> {
-        let own = match self.is_away() {
+        let own = match self.skips_local() {
             true => StoreError::NotFound,
-            false => match self.own.get(url, range.clone()).await {
+            false => match self.local.get(url, range.clone()).await {
                 Ok(data) => return Ok(data),
                 Err(error) => error,
             },
         };
-        let response = self.find(own, Method::GET, url, Some(&range)).await?;
-        let (data, patience) = (response.into_body().into_data_stream(), self.patience);
+        let response = self.try_peers(own, Method::GET, url, Some(&range)).await?;
+        let (data, patience) = (response.into_body().into_data_stream(), self.timeout);
         // A truncated body yields an error, because its length was declared.
         let pieces = stream::try_unfold(data, move |mut data| async move {
             let broken = |error: String| StoreError::Unavailable(error);
@@ -310,41 +310,44 @@ impl Store for Elsewhere {
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        let own = match self.is_away() {
+        let own = match self.skips_local() {
             true => StoreError::NotFound,
-            false => match self.own.stat(url).await {
+            false => match self.local.stat(url).await {
                 Ok(stat) => return Ok(stat),
                 Err(error) => error,
             },
         };
-        let response = self.find(own, Method::HEAD, url, None).await?;
+        let response = self.try_peers(own, Method::HEAD, url, None).await?;
         let number = |name| glimpse_http::fields::integer(response.headers(), &name);
         Ok(Stat {
-            size: number(SIZE).ok_or(StoreError::NotFound)?,
-            foreign: number(FOREIGN) == Some(1),
+            size: number(SIZE_HEADER).ok_or(StoreError::NotFound)?,
+            foreign: number(FOREIGN_HEADER) == Some(1),
             parts: None,
         })
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
-        let own = match self.is_away() {
+        let own = match self.skips_local() {
             true => Err(StoreError::NotFound),
-            false => self.own.delete(url).await,
+            false => self.local.delete(url).await,
         };
         match own {
             Ok(()) => Ok(()),
-            Err(own) => self.find(own, Method::DELETE, url, None).await.map(drop),
+            Err(own) => self
+                .try_peers(own, Method::DELETE, url, None)
+                .await
+                .map(drop),
         }
     }
 
     /// Lists only this node's directory.
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
-        self.own.list().await
+        self.local.list().await
     }
 
     /// Removes unfinished files from this node's directory only.
     async fn remove_unfinished(&self) -> Result<u64> {
-        self.own.remove_unfinished().await
+        self.local.remove_unfinished().await
     }
 }
 
@@ -361,7 +364,7 @@ mod tests {
             StoreError::Damaged(String::new()),
             StoreError::Unavailable(String::new()),
         ] {
-            let heard = error(status(&told));
+            let heard = status_to_error(error_to_status(&told));
             assert_eq!(
                 std::mem::discriminant(&heard),
                 std::mem::discriminant(&told),
@@ -370,7 +373,7 @@ mod tests {
         }
         // A location in another node's directory is reported as not found.
         assert!(matches!(
-            error(status(&StoreError::BadLocation)),
+            status_to_error(error_to_status(&StoreError::BadLocation)),
             StoreError::NotFound
         ));
     }

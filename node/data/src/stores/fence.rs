@@ -47,7 +47,7 @@ pub(super) async fn check(store: &dyn Store, cluster_id: &str) -> Result<()> {
 }
 
 /// Fences the store against the cluster `old`, and against every cluster that an earlier restore made from it.
-pub async fn place(store: &dyn Store, old: &str, new: &str) -> Result<()> {
+pub async fn write_fence(store: &dyn Store, old: &str, new: &str) -> Result<()> {
     let mut fenced = old.to_owned();
     for _ in 0..MAX_SUCCESSORS {
         if fenced == new {

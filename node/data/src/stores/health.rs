@@ -20,7 +20,7 @@ use crate::stores::named::NamedStore;
 const PROBE_KEY: &str = "00000000-glimpse-probe";
 
 /// Maximum probe interval while a store is down, since deletes and cleanups are waiting for it to return.
-const WHILE_AWAY: Duration = Duration::from_secs(10);
+const MAX_DOWN_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The health of one store. A store without a server is always healthy.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ pub struct Health {
     /// Set once any probe has succeeded.
     reached: OnceLock<()>,
     /// When the store was last slow to deliver a chunk.
-    late: Mutex<Option<Instant>>,
+    last_slow_at: Mutex<Option<Instant>>,
     probe_interval: Duration,
     timeout: Duration,
     /// The cluster whose fence the probes look for.
@@ -64,7 +64,7 @@ impl Health {
     /// Returns whether the store is down or was recently slow, in which case other copies should be tried first.
     pub fn is_doubtful(&self) -> bool {
         let was_late = self
-            .late
+            .last_slow_at
             .lock()
             .is_some_and(|at| at.elapsed() < self.probe_interval);
         was_late || self.failure.lock().is_some()
@@ -72,7 +72,7 @@ impl Health {
 
     /// Records that the store failed to deliver a chunk in time, or that another copy was faster.
     pub fn note_late(&self) {
-        *self.late.lock() = Some(Instant::now());
+        *self.last_slow_at.lock() = Some(Instant::now());
     }
 }
 
@@ -111,7 +111,7 @@ pub async fn watch(named: NamedStore) {
             health.reached.get_or_init(|| ());
         }
         let pause = match failure {
-            Some(StoreError::Unavailable(_)) => health.probe_interval.min(WHILE_AWAY),
+            Some(StoreError::Unavailable(_)) => health.probe_interval.min(MAX_DOWN_PROBE_INTERVAL),
             _ => health.probe_interval,
         };
         let before = std::mem::replace(&mut *health.failure.lock(), failure.clone());

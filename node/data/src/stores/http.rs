@@ -12,7 +12,9 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use glimpse_config::{Config, StoreConfig};
-use glimpse_http::outbound::{Fetch, FetchError, Follow, Outbound, Tls, shown};
+use glimpse_http::outbound::{
+    Fetch, FetchError, Outbound, RedirectPolicy, TlsVerification, redact_url,
+};
 use glimpse_store::{
     Stat, Store, StoreError,
     http::{Fetcher, HttpStore},
@@ -22,8 +24,8 @@ use parking_lot::Mutex;
 
 /// Maximum number of responses kept open; the next constant is how long. Neither is configurable: each response costs a
 /// connection, and a reader returns either immediately or never.
-const STANDING: usize = 16;
-const STANDS: Duration = Duration::from_secs(10);
+const MAX_OPEN_RESPONSES: usize = 16;
+const OPEN_RESPONSE_TTL: Duration = Duration::from_secs(10);
 
 /// Opens a store for objects on external HTTP servers. Nothing is fetched yet.
 ///
@@ -31,28 +33,28 @@ const STANDS: Duration = Duration::from_secs(10);
 /// unchanged, so the retry layer only has to restart requests. Concurrent calls are not limited, because one user's
 /// slow server could use up the limit for everyone.
 pub fn open(config: &Config, store: &StoreConfig) -> Arc<dyn Store> {
-    let tls = Tls {
+    let tls = TlsVerification {
         insecure: store.https_insecure,
         ca_file: store.https_ca_certificates_file.clone(),
     };
-    let driver = HttpStore::new(Arc::new(Fetched {
+    let driver = HttpStore::new(Arc::new(HttpFetcher {
         outbound: Arc::new(Outbound::new(config, tls)),
-        standing: Arc::default(),
+        open_responses: Arc::default(),
     }));
     around(Arc::new(driver), Arc::new(Reopen(store.settings("").retry)))
 }
 
 /// Fetches objects for the `http` driver, reusing open responses where possible.
-struct Fetched {
+struct HttpFetcher {
     outbound: Arc<Outbound>,
-    standing: Arc<Standing>,
+    open_responses: Arc<OpenResponses>,
 }
 
 /// Open responses that have more data than was requested, with their URLs, oldest first.
 #[derive(Default)]
-struct Standing(Mutex<Vec<(String, Fetch)>>);
+struct OpenResponses(Mutex<Vec<(String, Fetch)>>);
 
-impl Standing {
+impl OpenResponses {
     /// Takes the open response positioned closest before `range` and advances it to that range.
     fn take(&self, url: &str, range: &Range<u64>) -> Option<Fetch> {
         let mut standing = self.0.lock();
@@ -72,13 +74,13 @@ impl Standing {
     fn keep(self: Arc<Self>, url: String, fetch: Fetch) {
         let Some(at) = fetch.rest() else { return };
         let mut standing = self.0.lock();
-        if standing.len() >= STANDING {
+        if standing.len() >= MAX_OPEN_RESPONSES {
             standing.remove(0);
         }
         standing.push((url.clone(), fetch));
         drop(standing);
         tokio::spawn(async move {
-            tokio::time::sleep(STANDS).await;
+            tokio::time::sleep(OPEN_RESPONSE_TTL).await;
             let stands = |(of, fetch): &(String, Fetch)| *of == url && fetch.rest() == Some(at);
             self.0.lock().retain(|one| !stands(one));
         });
@@ -86,10 +88,10 @@ impl Standing {
 }
 
 #[async_trait]
-impl Fetcher for Fetched {
+impl Fetcher for HttpFetcher {
     async fn stat(&self, url: &str) -> Result<Stat, StoreError> {
-        let stat = self.outbound.stat(url, Follow::Found).await;
-        let (size, parts) = stat.map_err(|error| told(url, error))?;
+        let stat = self.outbound.stat(url, RedirectPolicy::Found).await;
+        let (size, parts) = stat.map_err(|error| to_store_error(url, error))?;
         // This service never writes to external servers.
         Ok(Stat {
             size,
@@ -104,17 +106,19 @@ impl Fetcher for Fetched {
         range: Range<u64>,
         data: Option<&str>,
     ) -> Result<BoxStream<'static, Result<Bytes, StoreError>>, StoreError> {
-        let fetch = match self.standing.take(url, &range) {
+        let fetch = match self.open_responses.take(url, &range) {
             Some(fetch) => fetch,
             None => {
-                let fetch = self.outbound.get(url, Some(range), Follow::Found, u64::MAX);
-                fetch.await.map_err(|error| told(url, error))?
+                let fetch = self
+                    .outbound
+                    .get(url, Some(range), RedirectPolicy::Found, u64::MAX);
+                fetch.await.map_err(|error| to_store_error(url, error))?
             }
         };
         if data.is_some_and(|data| !fetch.head().is_of(data)) {
             return Err(StoreError::changed());
         }
-        let reading = (fetch, url.to_owned(), Arc::clone(&self.standing));
+        let reading = (fetch, url.to_owned(), Arc::clone(&self.open_responses));
         let pieces = stream::try_unfold(reading, |(mut fetch, url, standing)| async move {
             match fetch.next().await {
                 Ok(Some(bytes)) => Ok(Some((bytes, (fetch, url, standing)))),
@@ -122,7 +126,7 @@ impl Fetcher for Fetched {
                     standing.keep(url, fetch);
                     Ok(None)
                 }
-                Err(error) => Err(told(&url, error)),
+                Err(error) => Err(to_store_error(&url, error)),
             }
         });
         Ok(pieces.boxed())
@@ -130,8 +134,12 @@ impl Fetcher for Fetched {
 }
 
 /// Converts a fetch error into a store error, and logs the cause.
-fn told(url: &str, error: FetchError) -> StoreError {
-    tracing::debug!(url = shown(url), cause = error.cause(), "fetching failed");
+fn to_store_error(url: &str, error: FetchError) -> StoreError {
+    tracing::debug!(
+        url = redact_url(url),
+        cause = error.cause(),
+        "fetching failed"
+    );
     match error {
         FetchError::Status(404 | 410) => StoreError::NotFound,
         FetchError::Status(401 | 403) => StoreError::Denied(error.to_string()),

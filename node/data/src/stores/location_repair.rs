@@ -20,11 +20,11 @@ use crate::{
 
 /// Returns the image with its locations repaired, and saves the repair where that is allowed. If saving fails, the next
 /// reader tries again.
-pub async fn heal(plane: &DataPlane, image: Arc<Image>) -> Arc<Image> {
-    let Some(healed) = healed(&plane.stores, &image) else {
+pub async fn repair_and_save(plane: &DataPlane, image: Arc<Image>) -> Arc<Image> {
+    let Some(healed) = with_repaired_locations(&plane.stores, &image) else {
         return image;
     };
-    if !is_to_be_saved(plane, &image, &healed) {
+    if !may_save(plane, &image, &healed) {
         return healed;
     }
     let (attributes, data) = (healed.attributes.clone(), ImageData::of(&healed));
@@ -49,15 +49,16 @@ pub async fn heal(plane: &DataPlane, image: Arc<Image>) -> Arc<Image> {
 
 /// Returns whether a repair may be saved. With a database backend, Glance may need the locations unchanged, so the only
 /// change saved is filling in a missing store, as Glance itself does.
-pub fn is_to_be_saved(plane: &DataPlane, image: &Image, healed: &Image) -> bool {
+pub fn may_save(plane: &DataPlane, image: &Image, healed: &Image) -> bool {
     let mut pairs = image.locations.iter().zip(&healed.locations);
     !plane.config.registry.is_database()
         || pairs.all(|(old, new)| old == new || old.store.is_empty() && old.url == new.url)
 }
 
 /// Returns a copy of the image with its locations repaired, or `None` if nothing needs repair.
-pub fn healed(stores: &Stores, image: &Image) -> Option<Arc<Image>> {
-    let is_right = |at: &Location| stores.get(&at.store).is_some() && cleaned(&at.url).is_none();
+pub fn with_repaired_locations(stores: &Stores, image: &Image) -> Option<Arc<Image>> {
+    let is_right =
+        |at: &Location| stores.get(&at.store).is_some() && strip_credentials(&at.url).is_none();
     if image.locations.iter().all(is_right)
         || !matches!(image.status, Status::Active | Status::Deactivated)
     {
@@ -65,7 +66,7 @@ pub fn healed(stores: &Stores, image: &Image) -> Option<Arc<Image>> {
     }
     let mut locations = Vec::new();
     for mut location in image.locations.iter().cloned() {
-        location.url = cleaned(&location.url).unwrap_or(location.url);
+        location.url = strip_credentials(&location.url).unwrap_or(location.url);
         // Allow only one location per writable store. A second one could be another URL for the same object, which
         // would be deleted along with it.
         let is_free = |named: &&NamedStore| {
@@ -92,7 +93,7 @@ pub fn healed(stores: &Stores, image: &Image) -> Option<Arc<Image>> {
 
 /// Returns an S3 URL without its credentials, or `None` if nothing changes. Other URLs keep theirs, because the
 /// credentials identify the account.
-pub fn cleaned(url: &str) -> Option<String> {
+pub fn strip_credentials(url: &str) -> Option<String> {
     let clean = url.starts_with("s3").then(|| without_credentials(url))?;
     (clean != url).then(|| clean.into_owned())
 }

@@ -8,8 +8,8 @@ use glimpse_store::{Store, layers::Meter};
 
 use crate::stores::{
     Health, Shares,
-    clustered::Elsewhere,
-    read_limiter::{Class, Place, Places, Reader},
+    clustered::ClusteredFileStore,
+    read_limiter::{ReadLimiter, ReadPermit, ReadPriority, Reader},
 };
 
 /// A configured image store and its runtime state.
@@ -30,9 +30,9 @@ pub struct NamedStore {
     pub trusted: bool,
     /// Limits concurrent reads on cache misses. The limit is per store, so a slow store delays only the clients that
     /// need it.
-    pub reads: Arc<Places>,
+    pub reads: Arc<ReadLimiter>,
     /// Limits concurrent reads of this store's chunks that a peer performs on this node's behalf.
-    pub reads_elsewhere: Arc<Places>,
+    pub reads_elsewhere: Arc<ReadLimiter>,
     /// The health of the store's server.
     pub health: Arc<Health>,
     /// Measures this node's requests to the store.
@@ -40,19 +40,21 @@ pub struct NamedStore {
     /// The driver for the whole store, including the parts on other nodes.
     pub store: Arc<dyn Store>,
     /// The cluster-aware driver, if other nodes may hold parts of the store.
-    pub elsewhere: Option<Arc<Elsewhere>>,
+    pub elsewhere: Option<Arc<ClusteredFileStore>>,
 }
 
 impl NamedStore {
     /// Returns the driver for this node's part of the store.
     pub fn own(&self) -> &Arc<dyn Store> {
-        self.elsewhere.as_ref().map_or(&self.store, |all| all.own())
+        self.elsewhere
+            .as_ref()
+            .map_or(&self.store, |all| all.local())
     }
 
     /// Waits for a read permit at prefetch priority, behind all waiting clients.
-    pub async fn turn_after_clients(&self) -> Place {
+    pub async fn acquire_background_permit(&self) -> ReadPermit {
         let reader = Reader {
-            class: Class::Prefetch,
+            class: ReadPriority::Prefetch,
             ..Reader::default()
         };
         self.reads.take(&reader).await
@@ -79,7 +81,7 @@ impl NamedStore {
             .as_ref()
             .zip(copy.holder().filter(|_| copy.is_exact()))
         {
-            Some((all, node)) if node != all.node() => 1 + u8::from(all.is_silent(node)),
+            Some((all, node)) if node != all.node() => 1 + u8::from(all.is_unreachable(node)),
             Some(_) | None => 0,
         }
     }
@@ -88,7 +90,7 @@ impl NamedStore {
     /// and the location is not restricted to that node's disk.
     pub fn away(&self, location: &Location) -> Option<Arc<dyn Store>> {
         let (all, node) = self.elsewhere.as_ref().zip(location.holder())?;
-        let away = all.away(node).filter(|_| !location.is_exact())?;
+        let away = all.without_local(node).filter(|_| !location.is_exact())?;
         Some(Arc::new(away))
     }
 

@@ -15,19 +15,19 @@ use glimpse_store::{Stat, Store, StoreError, Stored, Write};
 use crate::{
     plane::DataPlane,
     stores::named::NamedStore,
-    upload::pipeline::{Broken, Received},
+    upload::pipeline::{Received, TransferError},
 };
 
 /// A failure to commit uploaded data.
-pub struct Unfinished {
+pub struct CommitFailure {
     /// The cause of the failure.
-    pub broken: Broken,
+    pub broken: TransferError,
     /// What the failure may have left in the store.
-    pub left: Left,
+    pub left: CommitLeftover,
 }
 
 /// What a failed commit leaves in the store.
-pub enum Left {
+pub enum CommitLeftover {
     /// Nothing that this upload wrote.
     Nothing,
     /// An object may or may not exist under the key.
@@ -42,7 +42,7 @@ pub async fn finish(
     store: &NamedStore,
     writer: Box<dyn Write>,
     received: Received,
-) -> Result<(UploadedData, Manifest), Unfinished> {
+) -> Result<(UploadedData, Manifest), CommitFailure> {
     let Received {
         size,
         verdict,
@@ -57,28 +57,30 @@ pub async fn finish(
     let (stored, kept) = tokio::join!(writer.finish(), keep);
     let kept = match kept {
         Ok(Ok(kept)) => Ok(kept),
-        Ok(Err(error)) => Err(not_kept(error)),
-        Err(error) => Err(Broken::Fault(format!("keeping the manifest: {error}"))),
+        Ok(Err(error)) => Err(manifest_write_error(error)),
+        Err(error) => Err(TransferError::Fault(format!(
+            "keeping the manifest: {error}"
+        ))),
     };
-    let Stored { url, size: written } = stored.map_err(|error| Unfinished {
+    let Stored { url, size: written } = stored.map_err(|error| CommitFailure {
         // `Exists` means that the object is not ours. After any other error, ours may have become visible anyway.
         left: match matches!(error, StoreError::Exists) {
-            true => Left::Nothing,
-            false => Left::Perhaps,
+            true => CommitLeftover::Nothing,
+            false => CommitLeftover::Perhaps,
         },
         broken: error.into(),
     })?;
     let kept = kept.and_then(|kept| match written == size {
         true => Ok(kept),
-        false => Err(Broken::Fault(format!(
+        false => Err(TransferError::Fault(format!(
             "the store kept {written} bytes of {size}"
         ))),
     });
     let (name, manifest) = match kept {
         Ok(kept) => kept,
         Err(broken) => {
-            let left = Left::Object(url);
-            return Err(Unfinished { broken, left });
+            let left = CommitLeftover::Object(url);
+            return Err(CommitFailure { broken, left });
         }
     };
     let data = UploadedData {
@@ -114,7 +116,7 @@ pub async fn remove_key(named: &NamedStore, key: &str) -> Result<bool, StoreErro
     }
     let mut removed = false;
     for url in store.urls(key)? {
-        match remove_put(named, &url).await {
+        match remove_uploaded(named, &url).await {
             // The project's account may never become accessible. If it does, the orphan scan removes the object.
             Err(error @ StoreError::Denied(_)) if store.projects().is_some() => {
                 tracing::warn!(store = named.name, key, %error, "an upload's object may stay");
@@ -126,7 +128,7 @@ pub async fn remove_key(named: &NamedStore, key: &str) -> Result<bool, StoreErro
 }
 
 /// Removes the object at `url` if an upload wrote it, and returns whether it was removed.
-pub async fn remove_put(named: &NamedStore, url: &str) -> Result<bool, StoreError> {
+pub async fn remove_uploaded(named: &NamedStore, url: &str) -> Result<bool, StoreError> {
     let store = named.own().as_ref();
     named.health.check()?;
     match store.stat(url).await {
@@ -176,11 +178,11 @@ pub async fn remove(store: &dyn Store, url: &str) -> Result<bool, StoreError> {
 }
 
 /// Converts a failure to write the manifest into the error that the client would get if writing the data had failed.
-fn not_kept(error: glimpse_cache::Error) -> Broken {
+fn manifest_write_error(error: glimpse_cache::Error) -> TransferError {
     use glimpse_cache::Error;
     tracing::error!(%error, "a manifest could not be kept");
     let what = || "its manifests cannot be written".to_owned();
-    Broken::Store(match error {
+    TransferError::Store(match error {
         Error::Full(_) => StoreError::Full,
         Error::Denied(_) | Error::ReadOnly(_) => StoreError::Denied(what()),
         Error::Source(_)
@@ -209,7 +211,7 @@ mod tests {
             (Error::ReadOnly(text()), 503),
             (Error::Disk(text()), 503),
         ] {
-            let answer = ApiError::from(not_kept(error));
+            let answer = ApiError::from(manifest_write_error(error));
             assert_eq!(answer.status.as_u16(), status);
             assert!(!answer.message.contains("/data"), "{}", answer.message);
         }

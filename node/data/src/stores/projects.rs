@@ -24,32 +24,32 @@ use crate::{
 pub const PAGE: usize = 1024;
 
 /// How long a request waits for a trust that it may not need.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TRUST_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Stores {
     /// Iterates over the multi-tenant stores.
-    pub(crate) fn of_projects(&self) -> impl Iterator<Item = (&NamedStore, &dyn Projects)> {
+    pub(crate) fn multi_tenant(&self) -> impl Iterator<Item = (&NamedStore, &dyn Projects)> {
         let all = self.by_name.values();
         all.filter_map(|named| Some((named, named.store.projects()?)))
     }
 
     /// Returns whether any store is multi-tenant.
-    pub fn has_projects(&self) -> bool {
-        self.of_projects().next().is_some()
+    pub fn has_multi_tenant(&self) -> bool {
+        self.multi_tenant().next().is_some()
     }
 
     /// Gives the multi-tenant stores access to the registry, which is opened after them.
     pub fn attach(&self, registry: &Registry) {
-        for (named, projects) in self.of_projects() {
+        for (named, projects) in self.multi_tenant() {
             let (registry, store) = (registry.clone(), named.name.clone());
-            projects.attach(Arc::new(Registered { registry, store }));
+            projects.attach(Arc::new(RegistryOwnerLookup { registry, store }));
         }
     }
 }
 
 /// If the caller's project owns the image, creates a Keystone trust that lets `stores` access that project. A failure
 /// is only logged: the store may have other access, and otherwise the operation that needs it fails.
-pub async fn entrust(
+pub async fn ensure_trust(
     plane: &DataPlane,
     context: &Context,
     headers: &HeaderMap,
@@ -83,7 +83,7 @@ pub async fn entrust(
 /// Creates trusts for the stores that hold an image's data, since the image may have been adopted or its earlier
 /// trustors may have left. If Keystone is slow, this continues in the background, and a store with no other access
 /// waits for it.
-pub async fn entrust_holders(
+pub async fn ensure_location_trusts(
     plane: &Arc<DataPlane>,
     context: &Arc<Context>,
     headers: &HeaderMap,
@@ -96,36 +96,36 @@ pub async fn entrust_holders(
     let mut giving = Box::pin(async move {
         let mut stores = Vec::from_iter(image.locations.iter().map(|copy| copy.store.clone()));
         stores.extend(image.upload.iter().map(|upload| upload.store.clone()));
-        entrust(&plane, &context, &headers, &image, &stores).await;
+        ensure_trust(&plane, &context, &headers, &image, &stores).await;
     });
-    if timeout(PATIENCE, &mut giving).await.is_err() {
+    if timeout(TRUST_TIMEOUT, &mut giving).await.is_err() {
         tokio::spawn(giving);
     }
 }
 
 /// Looks up the owners of one store's objects in this node's copy of the registry.
-struct Registered {
+struct RegistryOwnerLookup {
     registry: Registry,
     store: String,
 }
 
-fn away(error: Error) -> StoreError {
+fn unavailable_error(error: Error) -> StoreError {
     StoreError::Unavailable(error.to_string())
 }
 
-impl Owners for Registered {
+impl Owners for RegistryOwnerLookup {
     fn of(&self, key: &str) -> Result<Option<String>> {
         let Ok(id) = key.parse() else {
             return Ok(None);
         };
-        let image = self.registry.image_local(id).map_err(away)?;
+        let image = self.registry.image_local(id).map_err(unavailable_error)?;
         Ok(image.and_then(|image| image.attributes.owner.clone()))
     }
 
     fn all(&self) -> Result<BTreeSet<String>> {
         let mut owners = BTreeSet::new();
         for page in self.registry.read_local().pages(PAGE) {
-            for image in page.map_err(away)? {
+            for image in page.map_err(unavailable_error)? {
                 if image.locations.is_empty() || image.is_in(&self.store) {
                     owners.extend(image.attributes.owner.clone());
                 }
@@ -139,9 +139,9 @@ impl Owners for Registered {
             return Ok(false);
         };
         let view = self.registry.read_local();
-        match view.image(id).map_err(away)? {
+        match view.image(id).map_err(unavailable_error)? {
             Some(image) => Ok(image.locations.is_empty()),
-            None => view.id_taken(id).map_err(away),
+            None => view.id_taken(id).map_err(unavailable_error),
         }
     }
 }

@@ -51,7 +51,7 @@ impl Quarantined {
 /// Quarantines the object under the key `id` in this node's part of a store, and returns whether the caller may now
 /// delete the original. Nothing is saved if `period` is zero or the image was deleted. Fails if the store cannot be
 /// queried. Returns `false` if the store rejects the copy, for example because it is full.
-pub async fn save(
+pub async fn quarantine_object(
     registry: &Registry,
     period: Duration,
     named: &NamedStore,

@@ -19,25 +19,25 @@ use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use crate::no_pause::Unbroken;
+use crate::no_pause::NoPauseGuard;
 
 /// One in this many permits goes to a class other than the highest one waiting.
-const OTHERS: usize = 8;
+const LOWER_CLASS_PERIOD: usize = 8;
 
 /// Target range for the estimated number of reads queued at the store. The limit grows below this range and shrinks
 /// above it.
-const QUEUED: (f64, f64) = (4.0, 8.0);
+const TARGET_QUEUE_DEPTH: (f64, f64) = (4.0, 8.0);
 
 /// Length of the window over which the minimum read latency is measured.
-const FORGET: Duration = Duration::from_secs(30);
+const MIN_LATENCY_WINDOW: Duration = Duration::from_secs(30);
 
 /// Maximum concurrent prefetches of unrequested chunks per store. It is not configurable. A stalled store ties up at
 /// most this many and takes none from other stores.
-const MOST_AHEAD: usize = 64;
+const MAX_PREFETCHES: usize = 64;
 
 /// The priority class of a read, from highest to lowest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Class {
+pub enum ReadPriority {
     /// A range request, for example from a machine that is booting from the image.
     Part,
     /// A download of the whole image.
@@ -51,7 +51,7 @@ pub enum Class {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reader {
     /// The priority class.
-    pub class: Class,
+    pub class: ReadPriority,
     /// The caller's project.
     pub project: Option<Arc<str>>,
     /// The caller's IP address.
@@ -62,9 +62,9 @@ impl Reader {
     /// Encodes the reader as URL path segments, for a peer that reads on its behalf.
     pub fn path(&self) -> String {
         let class = match self.class {
-            Class::Part => "part",
-            Class::Whole => "whole",
-            Class::Prefetch => "prefetch",
+            ReadPriority::Part => "part",
+            ReadPriority::Whole => "whole",
+            ReadPriority::Prefetch => "prefetch",
         };
         let client = self.client.map(|client| client.to_string());
         let project = self.project.as_deref().unwrap_or_default();
@@ -76,9 +76,9 @@ impl Reader {
     pub(crate) fn parse(mut parts: impl Iterator<Item = String>) -> Self {
         Self {
             class: match parts.next().as_deref() {
-                Some("part") => Class::Part,
-                Some("prefetch") => Class::Prefetch,
-                _ => Class::Whole,
+                Some("part") => ReadPriority::Part,
+                Some("prefetch") => ReadPriority::Prefetch,
+                _ => ReadPriority::Whole,
             },
             client: parts.next().and_then(|client| client.parse().ok()),
             project: parts.next().filter(|p| !p.is_empty()).map(Arc::from),
@@ -88,70 +88,70 @@ impl Reader {
 
 /// A priority semaphore that limits concurrent reads of one store.
 #[derive(Debug)]
-pub struct Places {
-    state: Mutex<State>,
-    /// The prefetch permits handed out by [`Places::room_ahead`].
-    ahead: Arc<Semaphore>,
+pub struct ReadLimiter {
+    state: Mutex<LimiterState>,
+    /// The prefetch permits handed out by [`ReadLimiter::room_ahead`].
+    prefetch_permits: Arc<Semaphore>,
 }
 
 #[derive(Debug)]
-struct State {
-    taken: usize,
+struct LimiterState {
+    in_use: usize,
     /// The waiters, indexed by priority class.
-    waiting: [Projects; 3],
+    waiting: [ProjectQueues; 3],
     /// Counts grants to waiters, to decide when a lower class gets its turn.
-    given: usize,
-    pace: Pace,
-    /// The moving average returned by [`Places::usual`].
-    usual: Option<Duration>,
+    grants: usize,
+    limit: AdaptiveLimit,
+    /// The moving average returned by [`ReadLimiter::usual`].
+    average_latency: Option<Duration>,
 }
 
 /// Each new sample has a weight of one over this value in the moving average.
-const NEWS: u32 = 8;
+const SMOOTHING_DIVISOR: u32 = 8;
 
-type Projects = Turns<Option<Arc<str>>, Clients>;
-type Clients = Turns<Option<IpAddr>, Waiting>;
-type Waiting = VecDeque<oneshot::Sender<Place>>;
+type ProjectQueues = RoundRobin<Option<Arc<str>>, ClientQueues>;
+type ClientQueues = RoundRobin<Option<IpAddr>, Waiters>;
+type Waiters = VecDeque<oneshot::Sender<ReadPermit>>;
 
 /// A read permit, released when dropped.
 #[derive(Debug, Default)]
-pub struct Place(Option<Arc<Places>>, Unbroken);
+pub struct ReadPermit(Option<Arc<ReadLimiter>>, NoPauseGuard);
 
-impl Places {
+impl ReadLimiter {
     /// Creates a limiter with at most `most` permits.
     pub fn new(most: usize) -> Arc<Self> {
-        let state = State {
-            taken: 0,
+        let state = LimiterState {
+            in_use: 0,
             waiting: Default::default(),
-            given: 0,
-            pace: Pace::new(most),
-            usual: None,
+            grants: 0,
+            limit: AdaptiveLimit::new(most),
+            average_latency: None,
         };
         Arc::new(Self {
             state: Mutex::new(state),
-            ahead: Arc::new(Semaphore::new(MOST_AHEAD)),
+            prefetch_permits: Arc::new(Semaphore::new(MAX_PREFETCHES)),
         })
     }
 
     /// Returns a permit to prefetch an unrequested chunk, or `None` if none is free. Hold it until the chunk has
     /// arrived.
     pub fn room_ahead(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.ahead).try_acquire_owned().ok()
+        Arc::clone(&self.prefetch_permits).try_acquire_owned().ok()
     }
 
     /// Waits for a permit.
-    pub async fn take(self: &Arc<Self>, reader: &Reader) -> Place {
-        let unbroken = Unbroken::new();
+    pub async fn take(self: &Arc<Self>, reader: &Reader) -> ReadPermit {
+        let unbroken = NoPauseGuard::new();
         let place = {
             let mut state = self.state.lock();
-            if state.taken < state.pace.places && state.is_idle() {
-                state.taken += 1;
-                return Place(Some(Arc::clone(self)), unbroken);
+            if state.in_use < state.limit.permits && state.is_idle() {
+                state.in_use += 1;
+                return ReadPermit(Some(Arc::clone(self)), unbroken);
             }
             let (sender, place) = oneshot::channel();
             let projects = &mut state.waiting[reader.class as usize];
-            let clients = projects.of(reader.project.clone());
-            clients.of(reader.client).push_back(sender);
+            let clients = projects.queue_for(reader.project.clone());
+            clients.queue_for(reader.client).push_back(sender);
             place
         };
         // The sender stays queued until it sends a permit, so this cannot fail.
@@ -164,27 +164,28 @@ impl Places {
     pub fn note(self: &Arc<Self>, took: Option<Duration>) {
         let state = &mut *self.state.lock();
         match took {
-            Some(took) => state.pace.note(took, state.taken, Instant::now()),
-            None => state.pace.fail(),
+            Some(took) => state.limit.record_read(took, state.in_use, Instant::now()),
+            None => state.limit.record_failure(),
         }
     }
 
     /// Returns the recent average time to get a chunk, including the wait for a permit.
     pub fn usual(&self) -> Option<Duration> {
-        self.state.lock().usual
+        self.state.lock().average_latency
     }
 
     /// Adds a sample to the average time to get a chunk.
     pub fn note_usual(&self, waited: Duration) {
         let mut state = self.state.lock();
-        let usual = state.usual.unwrap_or(waited);
-        state.usual = Some(usual - usual / NEWS + waited / NEWS);
+        let usual = state.average_latency.unwrap_or(waited);
+        state.average_latency =
+            Some(usual - usual / SMOOTHING_DIVISOR + waited / SMOOTHING_DIVISOR);
     }
 
     /// Returns the current limit and the number of permits in use.
     pub fn usage(&self) -> (usize, usize) {
         let state = self.state.lock();
-        (state.pace.places, state.taken)
+        (state.limit.permits, state.in_use)
     }
 
     /// Returns the number of waiters.
@@ -197,54 +198,58 @@ impl Places {
     }
 
     /// Hands free permits to waiters.
-    fn give(self: &Arc<Self>) {
+    fn grant_permits(self: &Arc<Self>) {
         loop {
             let next = {
                 let mut state = self.state.lock();
-                if state.taken >= state.pace.places {
+                if state.in_use >= state.limit.permits {
                     return;
                 }
-                let Some(next) = state.next() else { return };
-                state.taken += 1;
+                let Some(next) = state.next_waiter() else {
+                    return;
+                };
+                state.in_use += 1;
                 next
             };
-            if let Err(mut place) = next.send(Place(Some(Arc::clone(self)), Unbroken::default())) {
+            if let Err(mut place) =
+                next.send(ReadPermit(Some(Arc::clone(self)), NoPauseGuard::default()))
+            {
                 // The waiter was cancelled. Release the permit by hand, since its `Drop` would call this function
                 // recursively.
                 place.0 = None;
-                self.state.lock().taken -= 1;
+                self.state.lock().in_use -= 1;
             }
         }
     }
 }
 
-impl Drop for Place {
+impl Drop for ReadPermit {
     fn drop(&mut self) {
         if let Some(places) = self.0.take() {
-            places.state.lock().taken -= 1;
-            places.give();
+            places.state.lock().in_use -= 1;
+            places.grant_permits();
         }
     }
 }
 
-impl State {
+impl LimiterState {
     fn is_idle(&self) -> bool {
         self.waiting.iter().all(|class| class.0.is_empty())
     }
 
     /// Removes and returns the next waiter to serve.
-    fn next(&mut self) -> Option<oneshot::Sender<Place>> {
-        self.given = self.given.wrapping_add(1);
+    fn next_waiter(&mut self) -> Option<oneshot::Sender<ReadPermit>> {
+        self.grants = self.grants.wrapping_add(1);
         let classes = self.waiting.iter_mut();
         let mut classes: Vec<_> = classes.filter(|class| !class.0.is_empty()).collect();
         let at = match classes.len() {
-            others @ 2.. if self.given.is_multiple_of(OTHERS) => {
-                1 + self.given / OTHERS % (others - 1)
+            others @ 2.. if self.grants.is_multiple_of(LOWER_CLASS_PERIOD) => {
+                1 + self.grants / LOWER_CLASS_PERIOD % (others - 1)
             }
             _ => 0,
         };
-        classes.get_mut(at)?.next(|clients| {
-            let next = clients.next(|waiting| (waiting.pop_front(), !waiting.is_empty()));
+        classes.get_mut(at)?.serve_next(|clients| {
+            let next = clients.serve_next(|waiting| (waiting.pop_front(), !waiting.is_empty()));
             (next, !clients.0.is_empty())
         })
     }
@@ -252,17 +257,17 @@ impl State {
 
 /// Queues of waiters, one per key, that are served round-robin.
 #[derive(Debug)]
-struct Turns<K, V>(VecDeque<(K, V)>);
+struct RoundRobin<K, V>(VecDeque<(K, V)>);
 
-impl<K, V> Default for Turns<K, V> {
+impl<K, V> Default for RoundRobin<K, V> {
     fn default() -> Self {
         Self(VecDeque::new())
     }
 }
 
-impl<K: PartialEq, V: Default> Turns<K, V> {
+impl<K: PartialEq, V: Default> RoundRobin<K, V> {
     /// Returns the queue for a key, creating it if necessary.
-    fn of(&mut self, whom: K) -> &mut V {
+    fn queue_for(&mut self, whom: K) -> &mut V {
         let at = self.0.iter().position(|(other, _)| *other == whom);
         let at = at.unwrap_or_else(|| {
             self.0.push_back((whom, V::default()));
@@ -272,7 +277,7 @@ impl<K: PartialEq, V: Default> Turns<K, V> {
     }
 
     /// Serves the next queue. `take` returns one item from it, and whether the queue has more.
-    fn next<T>(&mut self, take: impl FnOnce(&mut V) -> (Option<T>, bool)) -> Option<T> {
+    fn serve_next<T>(&mut self, take: impl FnOnce(&mut V) -> (Option<T>, bool)) -> Option<T> {
         let (whom, mut line) = self.0.pop_front()?;
         let (taken, goes_on) = take(&mut line);
         if goes_on {
@@ -284,11 +289,11 @@ impl<K: PartialEq, V: Default> Turns<K, V> {
 
 /// Adapts the concurrency limit to a store's latency.
 #[derive(Debug)]
-struct Pace {
-    places: usize,
-    most: usize,
+struct AdaptiveLimit {
+    permits: usize,
+    max_permits: usize,
     /// The minimum read latency in the current window and in the previous one.
-    shortest: [Duration; 2],
+    min_latency: [Duration; 2],
     since: Option<Instant>,
     /// The number and total duration of reads since the limit was last evaluated.
     reads: (usize, Duration),
@@ -296,46 +301,46 @@ struct Pace {
     was_full: bool,
 }
 
-impl Pace {
+impl AdaptiveLimit {
     fn new(most: usize) -> Self {
         Self {
-            places: most.max(1),
-            most: most.max(1),
-            shortest: [Duration::MAX; 2],
+            permits: most.max(1),
+            max_permits: most.max(1),
+            min_latency: [Duration::MAX; 2],
             since: None,
             reads: (0, Duration::ZERO),
             was_full: false,
         }
     }
 
-    fn note(&mut self, took: Duration, taken: usize, now: Instant) {
+    fn record_read(&mut self, took: Duration, taken: usize, now: Instant) {
         let since = *self.since.get_or_insert(now);
-        if now.duration_since(since) > FORGET {
-            self.shortest = [Duration::MAX, self.shortest[0]];
+        if now.duration_since(since) > MIN_LATENCY_WINDOW {
+            self.min_latency = [Duration::MAX, self.min_latency[0]];
             self.since = Some(now);
         }
-        self.shortest[0] = self.shortest[0].min(took);
-        self.was_full |= taken >= self.places;
+        self.min_latency[0] = self.min_latency[0].min(took);
+        self.was_full |= taken >= self.permits;
         self.reads.0 += 1;
         self.reads.1 += took;
-        if self.reads.0 < self.places {
+        if self.reads.0 < self.permits {
             return;
         }
         let usual = self.reads.1.as_secs_f64() / self.reads.0 as f64;
-        let shortest = self.shortest[0].min(self.shortest[1]).as_secs_f64();
+        let shortest = self.min_latency[0].min(self.min_latency[1]).as_secs_f64();
         // Estimate how many reads were queued at the store, assuming that an unqueued read takes the minimum latency.
-        let queued = self.places as f64 * (1.0 - shortest / usual.max(f64::MIN_POSITIVE));
-        if queued > QUEUED.1 {
-            self.places -= 1;
-        } else if queued < QUEUED.0 && self.was_full {
-            self.places = (self.places + 1).min(self.most);
+        let queued = self.permits as f64 * (1.0 - shortest / usual.max(f64::MIN_POSITIVE));
+        if queued > TARGET_QUEUE_DEPTH.1 {
+            self.permits -= 1;
+        } else if queued < TARGET_QUEUE_DEPTH.0 && self.was_full {
+            self.permits = (self.permits + 1).min(self.max_permits);
         }
         self.reads = (0, Duration::ZERO);
         self.was_full = false;
     }
 
-    fn fail(&mut self) {
-        self.places = (self.places * 3 / 4).max(1);
+    fn record_failure(&mut self) {
+        self.permits = (self.permits * 3 / 4).max(1);
         self.reads = (0, Duration::ZERO);
     }
 }
@@ -348,7 +353,7 @@ mod tests {
 
     use super::*;
 
-    fn reader(class: Class, project: &str, client: u8) -> Reader {
+    fn reader(class: ReadPriority, project: &str, client: u8) -> Reader {
         Reader {
             class,
             project: Some(project.into()),
@@ -358,7 +363,7 @@ mod tests {
 
     /// Queues the readers one after another for a single permit, and returns the order in which they got it.
     async fn order(readers: &[(&'static str, Reader)]) -> Vec<&'static str> {
-        let places = Places::new(1);
+        let places = ReadLimiter::new(1);
         let first = places.take(&Reader::default()).await;
         let served = Arc::new(Mutex::new(Vec::new()));
         let mut tasks: Vec<JoinHandle<()>> = Vec::new();
@@ -383,7 +388,7 @@ mod tests {
 
     #[tokio::test]
     async fn projects_take_turns_and_within_them_clients() {
-        let whole = |project, client| reader(Class::Whole, project, client);
+        let whole = |project, client| reader(ReadPriority::Whole, project, client);
         let readers = [
             ("a1", whole("a", 1)),
             ("a1", whole("a", 1)),
@@ -396,16 +401,16 @@ mod tests {
 
     #[tokio::test]
     async fn parts_go_first_fetches_last_and_none_starves() {
-        let mut readers = vec![("fetch", reader(Class::Prefetch, "a", 1))];
-        readers.extend((0..4).map(|_| ("whole", reader(Class::Whole, "a", 1))));
-        readers.extend((0..6).map(|_| ("part", reader(Class::Part, "a", 1))));
+        let mut readers = vec![("fetch", reader(ReadPriority::Prefetch, "a", 1))];
+        readers.extend((0..4).map(|_| ("whole", reader(ReadPriority::Whole, "a", 1))));
+        readers.extend((0..6).map(|_| ("part", reader(ReadPriority::Part, "a", 1))));
         let served = order(&readers).await;
         assert_eq!(served[..6], ["part"; 6]);
         assert_eq!(served[6..], ["whole", "fetch", "whole", "whole", "whole"]);
         let many = |name, class| (0..40).map(move |_| (name, reader(class, "a", 1)));
-        let mut readers: Vec<_> = many("fetch", Class::Prefetch).collect();
-        readers.extend(many("part", Class::Part));
-        readers.extend(many("whole", Class::Whole));
+        let mut readers: Vec<_> = many("fetch", ReadPriority::Prefetch).collect();
+        readers.extend(many("part", ReadPriority::Part));
+        readers.extend(many("whole", ReadPriority::Whole));
         let served = order(&readers).await;
         for name in ["fetch", "whole"] {
             let early = served[..40].iter().filter(|served| **served == name);
@@ -415,7 +420,7 @@ mod tests {
 
     #[test]
     fn another_node_learns_for_whom_it_reads() {
-        for reader in [Reader::default(), reader(Class::Part, "a/b ü", 7)] {
+        for reader in [Reader::default(), reader(ReadPriority::Part, "a/b ü", 7)] {
             let path = reader.path();
             let parts = path.split('/').map(|part| {
                 let part = percent_encoding::percent_decode_str(part);
@@ -428,9 +433,9 @@ mod tests {
 
     #[tokio::test]
     async fn who_waits_no_more_takes_no_place() {
-        let places = Places::new(1);
+        let places = ReadLimiter::new(1);
         let held = places.take(&Reader::default()).await;
-        let whole = reader(Class::Whole, "a", 1);
+        let whole = reader(ReadPriority::Whole, "a", 1);
         for _ in 0..10_000 {
             let waiting = places.take(&whole);
             assert!(futures_util::FutureExt::now_or_never(waiting).is_none());
@@ -442,37 +447,37 @@ mod tests {
 
     /// Simulates a store that serves up to `at_full_speed` concurrent reads without slowing, and returns the limit that
     /// results.
-    fn settled(most: usize, at_full_speed: usize) -> usize {
-        let mut pace = Pace::new(most);
+    fn settled_limit(most: usize, at_full_speed: usize) -> usize {
+        let mut pace = AdaptiveLimit::new(most);
         let now = Instant::now();
         for number in 0..50_000_u32 {
             // Occasionally the load is light.
-            let taken = if number % 500 < 3 { 1 } else { pace.places };
+            let taken = if number % 500 < 3 { 1 } else { pace.permits };
             let slower = taken.max(at_full_speed) as u32;
             let took = Duration::from_micros(100) * slower;
-            pace.note(took, taken, now + took * number / 100);
+            pace.record_read(took, taken, now + took * number / 100);
         }
-        pace.places
+        pace.permits
     }
 
     #[test]
     fn a_store_that_is_busy_gets_few_reads_at_once_and_one_that_is_not_gets_all() {
-        assert_eq!(settled(16, 16), 16);
-        let busy = settled(64, 1);
+        assert_eq!(settled_limit(16, 16), 16);
+        let busy = settled_limit(64, 1);
         assert!((4..=10).contains(&busy), "{busy}");
-        assert!(settled(64, 40) >= 40);
+        assert!(settled_limit(64, 40) >= 40);
     }
 
     #[test]
     fn failures_take_places_and_good_reads_bring_them_back() {
-        let mut pace = Pace::new(16);
+        let mut pace = AdaptiveLimit::new(16);
         for _ in 0..20 {
-            pace.fail();
+            pace.record_failure();
         }
-        assert_eq!(pace.places, 1);
+        assert_eq!(pace.permits, 1);
         for _ in 0..1_000 {
-            pace.note(Duration::from_millis(1), pace.places, Instant::now());
+            pace.record_read(Duration::from_millis(1), pace.permits, Instant::now());
         }
-        assert_eq!(pace.places, 16);
+        assert_eq!(pace.permits, 16);
     }
 }

@@ -16,7 +16,7 @@ use super::{fence::Fence, late_deletes::LateDeletes};
 /// Opens a store without contacting its server, so that an outage cannot prevent a node from starting. `cluster` is the
 /// ID of the cluster that will own the objects written. Blocks.
 pub fn open(store: &StoreConfig, cluster: &str) -> Result<Arc<dyn Store>, StoreError> {
-    open_within(store, cluster, |driver| driver)
+    open_with_layers(store, cluster, |driver| driver)
 }
 
 /// Like [`open`], with the layers that keep a running node from destroying data. Each retry passes through them.
@@ -25,7 +25,7 @@ pub(super) fn open_for_node(
     cluster: &str,
     late_deletes: LateDeletes,
 ) -> Result<Arc<dyn Store>, StoreError> {
-    open_within(store, cluster, |driver| {
+    open_with_layers(store, cluster, |driver| {
         let fence = Fence {
             driver: Arc::clone(&driver),
             cluster_id: cluster.to_owned(),
@@ -34,7 +34,7 @@ pub(super) fn open_for_node(
     })
 }
 
-fn open_within(
+fn open_with_layers(
     store: &StoreConfig,
     cluster: &str,
     layers: impl FnOnce(Arc<dyn Store>) -> Arc<dyn Store>,

@@ -12,7 +12,7 @@ use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 
 /// The keys that every share must have. Other keys are preserved.
-const REQUIRED: [&str; 2] = ["id", "mountpoint"];
+const REQUIRED_KEYS: [&str; 2] = ["id", "mountpoint"];
 
 type Metadata = BTreeMap<String, String>;
 
@@ -23,7 +23,7 @@ pub struct Shares(Vec<Metadata>);
 /// The format of the metadata file: one share or a list of shares.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum File {
+enum MetadataFile {
     One(Metadata),
     Several(Vec<Metadata>),
 }
@@ -36,17 +36,17 @@ impl Shares {
     ) -> Result<Self, String> {
         let text = glimpse_text::read(file).map_err(|error| error.to_string())?;
         let shares = match serde_json::from_str(&text) {
-            Ok(File::One(share)) => vec![share],
-            Ok(File::Several(shares)) => shares,
+            Ok(MetadataFile::One(share)) => vec![share],
+            Ok(MetadataFile::Several(shares)) => shares,
             Err(_) => return Err("is no JSON object of texts, nor a list of such".to_owned()),
         };
-        let lacks = |share: &Metadata| REQUIRED.iter().any(|key| !share.contains_key(*key));
+        let lacks = |share: &Metadata| REQUIRED_KEYS.iter().any(|key| !share.contains_key(*key));
         if shares.iter().any(lacks) {
             return Err("needs `id` and `mountpoint` of each share".to_owned());
         }
         let shares = Self(shares);
         let is_on_none = |directory: &&Path| {
-            absolute(directory).is_ok_and(|directory| shares.above(&directory).is_none())
+            absolute(directory).is_ok_and(|directory| shares.containing(&directory).is_none())
         };
         match directories.find(is_on_none) {
             None => Ok(shares),
@@ -60,11 +60,11 @@ impl Shares {
             Some(path) => percent_decode_str(path).collect(),
             None => return Metadata::new(),
         };
-        let share = self.above(Path::new(OsStr::from_bytes(&path)));
+        let share = self.containing(Path::new(OsStr::from_bytes(&path)));
         share.cloned().unwrap_or_default()
     }
 
-    fn above(&self, path: &Path) -> Option<&Metadata> {
+    fn containing(&self, path: &Path) -> Option<&Metadata> {
         self.0.iter().find(|share| {
             let mount = share.get("mountpoint");
             mount.is_some_and(|mount| path.starts_with(mount))

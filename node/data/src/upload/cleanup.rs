@@ -5,24 +5,24 @@ use std::time::Duration;
 use glimpse_registry::Error as RegistryError;
 use glimpse_store::StoreError;
 
-use super::{drain, task::Task};
+use super::{drain, task::UploadTask};
 use crate::stores::objects;
 
 // These limits are not configurable. Anything left undone falls to the reaper, whose schedule is configurable.
 
 /// Initial backoff between attempts to reach the registry or the store. It doubles after each attempt.
-pub(super) const RETRY_FIRST: Duration = Duration::from_millis(100);
+pub(super) const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum backoff between attempts to reach the registry or the store.
-pub(super) const RETRY_MOST: Duration = Duration::from_secs(5);
+pub(super) const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Number of attempts to remove an object before responding to the client.
 const REMOVE_ATTEMPTS: u32 = 5;
 /// Number of attempts to abort an upload before leaving it to the reaper.
 const ABORT_ATTEMPTS: u32 = 20;
 
-impl Task {
+impl UploadTask {
     /// Removes the object that this upload wrote, by URL if known and otherwise by key.
     pub(super) async fn remove(&mut self, url: Option<&str>) {
-        let mut pause = RETRY_FIRST;
+        let mut pause = INITIAL_RETRY_DELAY;
         for _ in 0..REMOVE_ATTEMPTS {
             let named = &self.job.store;
             let removed = match url {
@@ -36,9 +36,9 @@ impl Task {
                 }
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RETRY_MOST);
+            pause = (pause * 2).min(MAX_RETRY_DELAY);
         }
-        self.stuck = true;
+        self.removal_failed = true;
     }
 
     async fn remove_key(&mut self) -> Result<(), StoreError> {
@@ -51,17 +51,17 @@ impl Task {
     ///
     /// The lease is renewed before each attempt, which guarantees that no other upload has started under the key. At
     /// shutdown the rest is left to the reaper.
-    pub(super) async fn remove_late(&mut self) {
-        while self.stuck && !self.job.in_parts && !self.plane.data.tasks.is_closed() {
-            tokio::time::sleep(RETRY_MOST).await;
+    pub(super) async fn retry_removal(&mut self) {
+        while self.removal_failed && !self.job.in_parts && !self.plane.data.tasks.is_closed() {
+            tokio::time::sleep(MAX_RETRY_DELAY).await;
             if self.lease.renew().await.is_err() {
                 return;
             }
             match self.remove_key().await {
                 Ok(()) => {
-                    self.stuck = false;
+                    self.removal_failed = false;
                     tracing::info!(image.id = %self.lease.id, "uploaded data was removed late");
-                    self.give_up().await;
+                    self.abort_upload().await;
                 }
                 Err(StoreError::Unavailable(_)) => {}
                 Err(error) => {
@@ -74,11 +74,11 @@ impl Task {
 
     /// Aborts the upload, which returns the image to `queued` and releases the reservation. A rejection means that this
     /// has already happened. Resumable uploads are aborted by `resumable` instead.
-    pub(super) async fn give_up(&mut self) {
-        if self.stuck || self.job.in_parts {
+    pub(super) async fn abort_upload(&mut self) {
+        if self.removal_failed || self.job.in_parts {
             return;
         }
-        let mut pause = RETRY_FIRST;
+        let mut pause = INITIAL_RETRY_DELAY;
         for _ in 0..ABORT_ATTEMPTS {
             let (id, upload) = (self.lease.id, self.lease.upload);
             match self.plane.registry.abort_upload(id, upload).await {
@@ -90,13 +90,13 @@ impl Task {
                 break;
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RETRY_MOST);
+            pause = (pause * 2).min(MAX_RETRY_DELAY);
         }
         tracing::warn!(image.id = %self.lease.id, "giving an upload up failed; the reaper will");
     }
 
     /// Discards the rest of the request body, draining it unless the client sent `Expect: 100-continue`.
-    pub(super) fn refuse_body(&mut self) {
+    pub(super) fn discard_body(&mut self) {
         let body = std::mem::take(&mut self.job.body);
         if !self.job.expects_continue {
             drain(&self.plane, body);

@@ -7,29 +7,29 @@ use glimpse_registry::{
 };
 
 use super::UploadError;
-use crate::upload::pipeline::Broken;
+use crate::upload::pipeline::TransferError;
 
 /// The actual outcome of an upload whose commit was rejected.
 #[derive(Debug)]
-pub enum Settled {
+pub enum CommitOutcome {
     /// An earlier commit was applied, but its response was lost.
     Applied,
     /// The upload failed, and this task must remove the object under the key.
-    Ours(UploadError),
+    Failed(UploadError),
     /// The upload was aborted elsewhere. The object under the key may belong to a newer upload and must be kept.
-    NotOurs(UploadError),
+    AbortedElsewhere(UploadError),
 }
 
 /// Derives the upload's outcome from the rejection and the image's current record.
-pub fn settled(
+pub fn classify_rejection(
     rejection: Rejection,
     image: Option<&Image>,
     upload: UploadId,
     data: &UploadedData,
-) -> Settled {
+) -> CommitOutcome {
     let Some(image) = image else {
         // The ID of a deleted image is never reused, so neither is its key.
-        return Settled::Ours(UploadError::Gone);
+        return CommitOutcome::Failed(UploadError::Gone);
     };
     let staged = image.import.as_ref().and_then(|i| i.staged.as_ref());
     let ours = image.manifest == Some(data.manifest)
@@ -39,14 +39,14 @@ pub fn settled(
             .any(|location| location.url == data.location.url)
         || staged.is_some_and(|s| s.manifest == data.manifest && s.location == data.location);
     if ours {
-        Settled::Applied
+        CommitOutcome::Applied
     } else if rejection != Rejection::UploadLost
         && image.upload.as_ref().is_some_and(|u| u.id == upload)
     {
-        Settled::Ours(Broken::Registry(rejection.into()).into())
+        CommitOutcome::Failed(TransferError::Registry(rejection.into()).into())
     } else {
         // This includes an expired lease on a row that is still ours, since any reaper may be cleaning it up.
-        Settled::NotOurs(UploadError::Abandoned)
+        CommitOutcome::AbortedElsewhere(UploadError::Abandoned)
     }
 }
 
@@ -173,11 +173,11 @@ mod tests {
             ),
         ];
         for (rejection, image, expected) in table {
-            let settled = settled(rejection.clone(), image.as_ref(), OURS, &mine);
+            let settled = classify_rejection(rejection.clone(), image.as_ref(), OURS, &mine);
             let got = match settled {
-                Settled::Applied => "applied",
-                Settled::Ours(_) => "ours",
-                Settled::NotOurs(_) => "kept",
+                CommitOutcome::Applied => "applied",
+                CommitOutcome::Failed(_) => "ours",
+                CommitOutcome::AbortedElsewhere(_) => "kept",
             };
             assert_eq!(got, expected, "{rejection:?} {image:?}");
         }

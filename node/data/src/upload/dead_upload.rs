@@ -17,7 +17,7 @@ use tokio::{sync::Mutex, time::Instant};
 use crate::{plane::DataPlane, stores::objects};
 
 /// An upload that will never finish.
-pub struct Dead {
+pub struct DeadUpload {
     /// The image being uploaded.
     pub image: ImageId,
     /// The ID of the upload attempt.
@@ -30,9 +30,9 @@ pub struct Dead {
     pub has_object: bool,
 }
 
-impl Dead {
+impl DeadUpload {
     /// Builds the description from an upload's registry row.
-    pub fn of(row: &UploadRow, has_object: bool) -> Self {
+    pub fn from_row(row: &UploadRow, has_object: bool) -> Self {
         Self {
             image: row.image_id,
             upload: row.upload.id,
@@ -54,7 +54,7 @@ impl Dead {
 
 /// Why an upload could not be cleaned up. It remains until a later attempt succeeds.
 #[derive(Debug, thiserror::Error)]
-pub enum Unresolved {
+pub enum CleanupError {
     /// The registry did not respond.
     #[error(transparent)]
     Registry(#[from] RegistryError),
@@ -65,20 +65,20 @@ pub enum Unresolved {
 
 /// Cleans up a dead upload and returns whether it did. Does nothing if the upload turns out to be alive or has already
 /// ended. After `until`, the cleanup is another node's responsibility.
-pub async fn resolve(
+pub async fn clean_up_upload(
     plane: &DataPlane,
-    dead: &Dead,
+    dead: &DeadUpload,
     until: Option<Instant>,
-) -> Result<bool, Unresolved> {
+) -> Result<bool, CleanupError> {
     // With two concurrent cleanups, the slower one could delete what the next upload writes under the same key.
-    let _one = lock_of(plane, dead.image).lock_owned().await;
-    end(&plane.registry, dead, until, remove(plane, dead)).await
+    let _one = cleanup_lock(plane, dead.image).lock_owned().await;
+    condemn_and_abort(&plane.registry, dead, until, remove(plane, dead)).await
 }
 
 /// Returns the image's cleanup lock, which exists only while in use. Locks are per image so that a hung store does not
 /// delay other cleanups.
-fn lock_of(plane: &DataPlane, image: ImageId) -> Arc<Mutex<()>> {
-    let mut locks = plane.data.resolving.lock();
+fn cleanup_lock(plane: &DataPlane, image: ImageId) -> Arc<Mutex<()>> {
+    let mut locks = plane.data.cleanup_locks.lock();
     locks.retain(|_, lock| lock.strong_count() > 0);
     let lock = locks
         .get(&image)
@@ -88,7 +88,7 @@ fn lock_of(plane: &DataPlane, image: ImageId) -> Arc<Mutex<()>> {
     lock
 }
 
-async fn remove(plane: &DataPlane, dead: &Dead) -> Result<(), StoreError> {
+async fn remove(plane: &DataPlane, dead: &DeadUpload) -> Result<(), StoreError> {
     let (id, store) = (dead.image, &dead.store);
     plane.staging.parts.forget(id, dead.upload).await?;
     match plane.place(store) {
@@ -109,12 +109,12 @@ async fn remove(plane: &DataPlane, dead: &Dead) -> Result<(), StoreError> {
 
 /// Condemns the upload, runs `remove` to delete its data, and aborts it. `remove` is not run past `until`, because
 /// another node is then responsible and the object under the key may belong to the next upload.
-pub async fn end(
+pub async fn condemn_and_abort(
     registry: &Registry,
-    dead: &Dead,
+    dead: &DeadUpload,
     until: Option<Instant>,
     remove: impl Future<Output = Result<(), StoreError>>,
-) -> Result<bool, Unresolved> {
+) -> Result<bool, CleanupError> {
     let (id, upload) = (dead.image, dead.upload);
     if !is_planted("data is removed before its upload is condemned") {
         match registry.condemn_upload(id, upload, dead.lease_until).await {

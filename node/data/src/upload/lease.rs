@@ -20,37 +20,37 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     plane::DataPlane,
-    upload::pipeline::{Broken, Room},
+    upload::pipeline::{QuotaReservation, TransferError},
 };
 
 /// Minimum interval between renewals, however short the lease is.
-const SHORTEST_PERIOD: Duration = Duration::from_millis(100);
+const MIN_RENEW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An upload of unknown size reserves up to `limits.reserve_step` ahead, but at most the remaining quota divided by
 /// this value, to leave room for concurrent uploads. It is not configurable, since its only cost is extra registry
 /// commands when the quota is nearly full.
-const SHARE: u64 = 16;
+const RESERVE_AHEAD_DIVISOR: u64 = 16;
 
 /// The lease and quota reservation of one upload.
-pub(super) struct Lease {
+pub(super) struct UploadLease {
     plane: Arc<DataPlane>,
     /// How long the lease lasts after each renewal.
-    lasts: Duration,
+    duration: Duration,
     pub(super) id: ImageId,
     pub(super) upload: UploadId,
     pub(super) quota: Option<u64>,
     /// The owner's limit on staged bytes, if the data is being staged.
-    staged: Option<u64>,
+    staging_limit: Option<u64>,
     owner: Option<String>,
     /// Total bytes reserved.
     pub(super) reserved: AtomicU64,
     /// Serializes extensions, so that a renewal cannot undo a concurrent increase of the reservation.
-    extending: Mutex<()>,
+    extend_lock: Mutex<()>,
     /// Cancelled when the image is deleted or the lease is lost.
     pub(super) lost: CancellationToken,
 }
 
-impl Lease {
+impl UploadLease {
     /// Creates the lease that `begin_upload` will open with `reserved` bytes.
     pub(super) fn new(
         plane: &Arc<DataPlane>,
@@ -62,20 +62,20 @@ impl Lease {
             id: image.id,
             upload,
             quota: None,
-            staged: None,
+            staging_limit: None,
             owner: image.attributes.owner.clone(),
             reserved: AtomicU64::new(reserved),
-            extending: Mutex::new(()),
+            extend_lock: Mutex::new(()),
             lost: CancellationToken::new(),
-            lasts: plane.config.limits.upload_lease,
+            duration: plane.config.limits.upload_lease,
             plane: Arc::clone(plane),
         }
     }
 
     /// Sets the lease duration and the token that tells the upload's task about a loss.
-    pub(super) fn lasting(self, lasts: Duration, lost: CancellationToken) -> Self {
+    pub(super) fn with_duration(self, lasts: Duration, lost: CancellationToken) -> Self {
         Self {
-            lasts,
+            duration: lasts,
             lost,
             ..self
         }
@@ -83,25 +83,32 @@ impl Lease {
 
     /// Returns a copy of the lease for the record on which the upload began, whose owner can no longer change, with
     /// that owner's limits.
-    pub(super) fn on(&self, image: &Image, quota: Option<u64>, staged: Option<u64>) -> Self {
+    pub(super) fn with_owner_limits(
+        &self,
+        image: &Image,
+        quota: Option<u64>,
+        staged: Option<u64>,
+    ) -> Self {
         let reserved = self.reserved.load(Ordering::Relaxed);
         Self {
             lost: self.lost.clone(),
-            lasts: self.lasts,
+            duration: self.duration,
             quota,
-            staged,
+            staging_limit: staged,
             ..Self::new(&self.plane, image, self.upload, reserved)
         }
     }
 
     /// Renews the lease every third of `limits.upload_lease` for as long as the future is polled.
-    pub(super) async fn keep(&self) -> Infallible {
-        let period = (self.plane.config.limits.upload_lease / 3).max(SHORTEST_PERIOD);
+    pub(super) async fn keep_alive(&self) -> Infallible {
+        let period = (self.plane.config.limits.upload_lease / 3).max(MIN_RENEW_INTERVAL);
         loop {
             tokio::time::sleep(period).await;
-            let _one = self.extending.lock().await;
+            let _one = self.extend_lock.lock().await;
             // Other errors are retried at the next renewal, while the lease is still valid.
-            if let Err(Broken::Lost) = self.extend(self.reserved.load(Ordering::Relaxed)).await {
+            if let Err(TransferError::Lost) =
+                self.extend(self.reserved.load(Ordering::Relaxed)).await
+            {
                 self.lost.cancel();
                 return std::future::pending().await;
             }
@@ -109,32 +116,32 @@ impl Lease {
     }
 
     /// Returns the bytes remaining in the owner's quota.
-    fn left(&self) -> Result<u64, Broken> {
+    fn remaining_quota(&self) -> Result<u64, TransferError> {
         let Some(owner) = &self.owner else {
             return Ok(u64::MAX);
         };
         let has = self.plane.registry.read_local().owned(owner)?;
         let left = |most: Option<u64>, has| most.map_or(u64::MAX, |most| most.saturating_sub(has));
         let stored = left(self.quota, has.used());
-        Ok(stored.min(left(self.staged, has.staged)))
+        Ok(stored.min(left(self.staging_limit, has.staged)))
     }
 
     /// Returns a registry handle that applies this upload's staging limit and lease duration.
     pub(super) fn registry(&self) -> Registry {
         let bounds = Bounds {
-            staged: self.staged,
+            staged: self.staging_limit,
             ..Bounds::default()
         };
-        self.plane.registry.within(bounds).leasing(self.lasts)
+        self.plane.registry.within(bounds).leasing(self.duration)
     }
 
     /// Renews the lease immediately, and fails if it has been lost. A clock jump may have made it expire.
-    pub(super) async fn renew(&self) -> Result<(), Broken> {
-        let _one = self.extending.lock().await;
+    pub(super) async fn renew(&self) -> Result<(), TransferError> {
+        let _one = self.extend_lock.lock().await;
         self.extend(self.reserved.load(Ordering::Relaxed)).await
     }
 
-    async fn extend(&self, total: u64) -> Result<(), Broken> {
+    async fn extend(&self, total: u64) -> Result<(), TransferError> {
         let extended = self
             .registry()
             .extend_upload(self.id, self.upload, total, self.quota)
@@ -145,25 +152,25 @@ impl Lease {
                 Ok(())
             }
             Err(RegistryError::Rejected(Rejection::UploadLost | Rejection::ImageNotFound)) => {
-                Err(Broken::Lost)
+                Err(TransferError::Lost)
             }
             Err(error) => Err(error.into()),
         }
     }
 }
 
-impl Room for Lease {
-    async fn reserve(&self, total: u64) -> Result<(), Broken> {
-        let unbounded = self.quota.is_none() && self.staged.is_none();
+impl QuotaReservation for UploadLease {
+    async fn reserve(&self, total: u64) -> Result<(), TransferError> {
+        let unbounded = self.quota.is_none() && self.staging_limit.is_none();
         if unbounded || total <= self.reserved.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let _one = self.extending.lock().await;
-        let ahead = self.left()? / SHARE;
+        let _one = self.extend_lock.lock().await;
+        let ahead = self.remaining_quota()? / RESERVE_AHEAD_DIVISOR;
         let target = total.saturating_add(ahead.min(self.plane.config.limits.reserve_step));
         match self.extend(target).await {
             // Other uploads took the room, but the bytes needed right now may still fit.
-            Err(Broken::Registry(RegistryError::Rejected(
+            Err(TransferError::Registry(RegistryError::Rejected(
                 Rejection::StorageQuota { .. } | Rejection::CountQuota { .. },
             ))) => self.extend(total).await,
             other => other,

@@ -31,16 +31,16 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use glimpse_auth::signatures::Signature;
-use glimpse_http::{drain::Drain, slots::Slot};
-use glimpse_protocol::expected::Expected;
+use glimpse_http::{drain::DrainLimits, slots::Slot};
+use glimpse_protocol::expected::ExpectedHashes;
 use glimpse_registry::{Error as RegistryError, Registry, image::Image};
 use tokio::sync::oneshot;
 
-use self::task::Task;
-use crate::{plane::DataPlane, stores::named::NamedStore, upload::pipeline::Broken};
+use self::task::UploadTask;
+use crate::{plane::DataPlane, stores::named::NamedStore, upload::pipeline::TransferError};
 
 /// An upload that has passed all checks that do not need its data.
-pub struct Job {
+pub struct UploadJob {
     /// The queued image, as read by the handler.
     pub image: Arc<Image>,
     /// A registry handle that carries the request's preconditions. The upload begins only if they hold.
@@ -52,7 +52,7 @@ pub struct Job {
     /// The signature to verify, if the image is signed.
     pub signature: Option<Arc<Signature>>,
     /// The hashes that the client expects, if it supplied any.
-    pub expected: Option<Expected>,
+    pub expected: Option<ExpectedHashes>,
     /// The request body with the image data.
     pub body: Body,
     /// Whether the client waits for `100 Continue`. If so, the body of a rejected request is not drained.
@@ -72,7 +72,7 @@ pub enum UploadError {
     Quota(glimpse_auth::keystone::Error),
     /// The data was incomplete or was rejected.
     #[error(transparent)]
-    Broken(#[from] Broken),
+    Broken(#[from] TransferError),
     /// The image was deleted during the upload (410).
     #[error("the image was deleted during the upload; its data was removed")]
     Gone,
@@ -85,9 +85,9 @@ pub enum UploadError {
 }
 
 /// Runs the upload in its own task and waits for the outcome. The task holds `slot` until then.
-pub async fn run(plane: Arc<DataPlane>, job: Job, slot: Slot) -> Result<(), UploadError> {
+pub async fn run(plane: Arc<DataPlane>, job: UploadJob, slot: Slot) -> Result<(), UploadError> {
     let (answer, outcome) = oneshot::channel();
-    let task = Task::new(Arc::clone(&plane), job, answer);
+    let task = UploadTask::new(Arc::clone(&plane), job, answer);
     plane.data.tasks.spawn(task.run(slot));
     // The sender is dropped unused only if the task panicked or the runtime is shutting down.
     outcome.await.unwrap_or(Err(UploadError::Unknown))
@@ -99,5 +99,5 @@ pub fn drain(plane: &DataPlane, body: Body) {
     plane
         .data
         .tasks
-        .spawn(Drain::of(&plane.config.limits).read(body));
+        .spawn(DrainLimits::from_limits(&plane.config.limits).discard(body));
 }

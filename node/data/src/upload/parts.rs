@@ -35,20 +35,20 @@ use tokio::{
     sync::{MutexGuard, watch},
 };
 
-use super::staging::Space;
+use super::staging::StagingSpace;
 
 /// The subdirectory of the staging directory that holds resumable uploads.
 const FOLDER: &str = ".parts";
 /// File name suffix of an upload's state file.
-const STATE: &str = ".json";
+const STATE_SUFFIX: &str = ".json";
 /// The prefix of a state file that has a checksum.
-const CHECKSUM: &str = r#"{"checksum":"#;
+const CHECKSUM_PREFIX: &str = r#"{"checksum":"#;
 /// Size of the write buffer in bytes.
-const PIECE: usize = 1 << 20;
+const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
 /// The persistent state of a resumable upload.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct State {
+pub struct ResumableState {
     /// The ID of this upload attempt.
     pub upload: UploadId,
     /// The image's owner when the upload began.
@@ -67,10 +67,10 @@ pub struct State {
     #[serde(default)]
     pub needs_hashes: bool,
     /// The outcome, once the upload has ended.
-    pub ended: Option<Told>,
+    pub ended: Option<FinalResponse>,
 }
 
-impl State {
+impl ResumableState {
     /// Updates the offset and checksum after `data` was appended to the file.
     pub fn advance(&mut self, data: &[u8]) {
         self.offset = self.offset.saturating_add(data.len() as u64);
@@ -84,14 +84,14 @@ impl State {
 
 /// The final response of an upload, kept in case the client asks again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Told {
+pub struct FinalResponse {
     /// The HTTP status code.
     pub status: u16,
     /// The error message, or empty on success.
     pub message: String,
 }
 
-impl Told {
+impl FinalResponse {
     /// Returns the outcome of an upload that made its image active.
     pub fn done() -> Self {
         Self {
@@ -102,7 +102,7 @@ impl Told {
 }
 
 /// A resumable upload that is in progress, or whose outcome is not yet in the registry.
-pub struct Part {
+pub struct ResumableUpload {
     /// The image being uploaded.
     pub image: ImageId,
     /// The ID of this upload attempt.
@@ -110,16 +110,16 @@ pub struct Part {
     /// The image's owner when the upload began.
     pub owner: Option<String>,
     /// The upload's state. Holding the lock gives exclusive access to the upload.
-    pub state: tokio::sync::Mutex<State>,
+    pub state: tokio::sync::Mutex<ResumableState>,
     /// The total size in bytes while the completed data is being copied to its store, and `None` otherwise.
     pub moving: watch::Sender<Option<u64>>,
     /// Number of callers waiting to take the state lock from a request that is still receiving data.
     pub wanted: watch::Sender<usize>,
-    over: AtomicBool,
+    has_ended: AtomicBool,
 }
 
-impl Part {
-    fn new(image: ImageId, state: State) -> Arc<Self> {
+impl ResumableUpload {
+    fn new(image: ImageId, state: ResumableState) -> Arc<Self> {
         Arc::new(Self {
             image,
             upload: state.upload,
@@ -127,27 +127,27 @@ impl Part {
             state: tokio::sync::Mutex::new(state),
             moving: watch::Sender::new(None),
             wanted: watch::Sender::new(0),
-            over: AtomicBool::new(false),
+            has_ended: AtomicBool::new(false),
         })
     }
 
     /// Locks the state, interrupting any request that is receiving data instead of waiting for its client.
-    pub async fn take(&self) -> MutexGuard<'_, State> {
+    pub async fn take(&self) -> MutexGuard<'_, ResumableState> {
         self.wanted.send_modify(|wanted| *wanted += 1);
         // The guard decrements the count even if this future is cancelled.
-        let _wanted = Wanted(&self.wanted);
+        let _wanted = LockWaiter(&self.wanted);
         self.state.lock().await
     }
 
     /// Returns whether the upload has ended and cannot be resumed.
     pub fn is_over(&self) -> bool {
-        self.over.load(Ordering::Relaxed)
+        self.has_ended.load(Ordering::Relaxed)
     }
 }
 
-struct Wanted<'p>(&'p watch::Sender<usize>);
+struct LockWaiter<'p>(&'p watch::Sender<usize>);
 
-impl Drop for Wanted<'_> {
+impl Drop for LockWaiter<'_> {
     fn drop(&mut self) {
         self.0
             .send_modify(|wanted| *wanted = wanted.saturating_sub(1));
@@ -155,20 +155,24 @@ impl Drop for Wanted<'_> {
 }
 
 /// The resumable uploads on this node.
-pub struct Parts {
+pub struct ResumableUploads {
     dir: PathBuf,
     files: FileStore,
-    space: Arc<Space>,
+    space: Arc<StagingSpace>,
     keep_free: u64,
-    open: Mutex<HashMap<ImageId, Arc<Part>>>,
+    open: Mutex<HashMap<ImageId, Arc<ResumableUpload>>>,
 }
 
-impl Parts {
+impl ResumableUploads {
     /// Opens or creates the directory under `staging` and loads the unfinished uploads. Blocks.
     ///
     /// # Errors
     /// Returns a message for the operator if the directory cannot be created or read.
-    pub(crate) fn open(staging: &Path, space: Arc<Space>, keep_free: u64) -> Result<Self, String> {
+    pub(crate) fn open(
+        staging: &Path,
+        space: Arc<StagingSpace>,
+        keep_free: u64,
+    ) -> Result<Self, String> {
         let dir = staging.join(FOLDER);
         let shown = |cause: io::Error| format!("{}: {cause}", dir.display());
         make_folder(&dir, 0o700).map_err(shown)?;
@@ -182,7 +186,7 @@ impl Parts {
                 let file = dir.join(state_name(image));
                 tracing::warn!(image.id = %image, file = %file.display(), "the state of a resumable upload is missing: the client must start again");
             }
-            let Some(Ok(image)) = name.strip_suffix(STATE).map(str::parse) else {
+            let Some(Ok(image)) = name.strip_suffix(STATE_SUFFIX).map(str::parse) else {
                 continue;
             };
             let Some(state) = read(&dir, image).filter(|state| state.ended.is_none()) else {
@@ -192,7 +196,7 @@ impl Parts {
             let file = fs::metadata(dir.join(image.to_string()));
             if file.is_ok_and(|file| file.len() >= state.offset) {
                 space.count(&key(image), state.length.unwrap_or(state.offset));
-                open.insert(image, Part::new(image, state));
+                open.insert(image, ResumableUpload::new(image, state));
             } else {
                 let file = dir.join(image.to_string());
                 tracing::error!(image.id = %image, file = %file.display(), "the file of a resumable upload is missing or too short: the client must start again");
@@ -220,7 +224,7 @@ impl Parts {
     }
 
     /// Returns the image's open upload, if any.
-    pub fn get(&self, image: ImageId) -> Option<Arc<Part>> {
+    pub fn get(&self, image: ImageId) -> Option<Arc<ResumableUpload>> {
         self.open.lock().get(&image).cloned()
     }
 
@@ -231,21 +235,25 @@ impl Parts {
     }
 
     /// Returns the final state of the image's last resumable upload, if it has ended and is still on disk.
-    pub async fn ended(&self, image: ImageId) -> Option<State> {
+    pub async fn ended(&self, image: ImageId) -> Option<ResumableState> {
         let dir = self.dir.clone();
         let read = tokio::task::spawn_blocking(move || read(&dir, image)).await;
         read.ok()?.filter(|state| state.ended.is_some())
     }
 
     /// Starts an empty upload. The upload must already have claimed the image in the registry.
-    pub async fn begin(&self, image: ImageId, state: State) -> Result<Arc<Part>, StoreError> {
+    pub async fn begin(
+        &self,
+        image: ImageId,
+        state: ResumableState,
+    ) -> Result<Arc<ResumableUpload>, StoreError> {
         let begun = async {
             self.reserve(image, state.length.unwrap_or(0), 0).await?;
             self.writer(image, 0).await?;
-            self.record(image, &state).await
+            self.save_state(image, &state).await
         };
         begun.await.inspect_err(|_| self.space.give(&key(image)))?;
-        let part = Part::new(image, state);
+        let part = ResumableUpload::new(image, state);
         self.open.lock().insert(image, Arc::clone(&part));
         Ok(part)
     }
@@ -284,7 +292,7 @@ impl Parts {
                 .await?;
             file.set_len(offset).await?;
             file.seek(SeekFrom::Start(offset)).await?;
-            Ok(BufWriter::with_capacity(PIECE, file))
+            Ok(BufWriter::with_capacity(WRITE_BUFFER_BYTES, file))
         };
         open.await
             .map_err(|error: io::Error| StoreError::from_io(&error))
@@ -295,14 +303,14 @@ impl Parts {
         &self,
         image: ImageId,
         file: &mut BufWriter<File>,
-        state: &State,
+        state: &ResumableState,
     ) -> Result<(), StoreError> {
         let synced = async {
             file.flush().await?;
             file.get_ref().sync_data().await
         };
         synced.await.map_err(|error| StoreError::from_io(&error))?;
-        self.record(image, state).await
+        self.save_state(image, state).await
     }
 
     /// Streams the first `length` bytes of an upload.
@@ -319,7 +327,7 @@ impl Parts {
     pub(crate) async fn is_intact(
         &self,
         image: ImageId,
-        state: &State,
+        state: &ResumableState,
     ) -> Result<bool, StoreError> {
         let Some(expected) = state.crc32 else {
             return Ok(true);
@@ -339,10 +347,14 @@ impl Parts {
         Ok(is_intact)
     }
 
-    /// Records an upload's outcome and deletes its data. The upload counts as open until [`Parts::forget`] is called.
-    pub async fn end(&self, part: &Part, state: &State) -> Result<(), StoreError> {
-        part.over.store(true, Ordering::Relaxed);
-        self.record(part.image, state).await?;
+    /// Records an upload's outcome and deletes its data. The upload counts as open until [`ResumableUploads::forget`] is called.
+    pub async fn end(
+        &self,
+        part: &ResumableUpload,
+        state: &ResumableState,
+    ) -> Result<(), StoreError> {
+        part.has_ended.store(true, Ordering::Relaxed);
+        self.save_state(part.image, state).await?;
         self.remove(vec![part.image.to_string()]).await?;
         self.space.give(&key(part.image));
         Ok(())
@@ -366,10 +378,14 @@ impl Parts {
 
     /// Closes an upload that the registry no longer lists, whether it succeeded or failed. `image` must have been read
     /// after `part` was looked up.
-    pub async fn settle(&self, part: &Part, image: Option<&Image>) -> Result<(), StoreError> {
+    pub async fn settle(
+        &self,
+        part: &ResumableUpload,
+        image: Option<&Image>,
+    ) -> Result<(), StoreError> {
         let mut state = part.state.lock().await;
         if state.ended.is_none() && image.is_some_and(|image| !image.locations.is_empty()) {
-            state.ended = Some(Told::done());
+            state.ended = Some(FinalResponse::done());
             self.end(part, &state).await?;
         }
         self.forget(part.image, part.upload).await
@@ -394,7 +410,7 @@ impl Parts {
         let listed = blocking(move || {
             let entries = fs::read_dir(&dir)?.flatten();
             Ok(entries
-                .map(|entry| seen(&entry, max_age))
+                .map(|entry| name_and_expiry(&entry, max_age))
                 .collect::<Vec<_>>())
         });
         let mut removed = 0;
@@ -403,7 +419,8 @@ impl Parts {
                 continue;
             };
             let image = view().image(id)?;
-            let wanted = |image: &Image| image.upload.is_some() || name.ends_with(STATE) && !old;
+            let wanted =
+                |image: &Image| image.upload.is_some() || name.ends_with(STATE_SUFFIX) && !old;
             let keep = self.get(id).is_some() || image.is_some_and(|image| wanted(&image));
             if !keep && self.remove(vec![name]).await.is_ok() {
                 removed += 1;
@@ -413,7 +430,7 @@ impl Parts {
     }
 
     /// Writes an upload's state file atomically and durably.
-    async fn record(&self, image: ImageId, state: &State) -> Result<(), StoreError> {
+    async fn save_state(&self, image: ImageId, state: &ResumableState) -> Result<(), StoreError> {
         let text = serde_json::to_string(state);
         let text = with_checksum(&text.map_err(StoreError::unavailable)?);
         let dir = self.dir.clone();
@@ -455,28 +472,28 @@ fn key(image: ImageId) -> String {
 }
 
 fn state_name(image: ImageId) -> String {
-    format!("{image}{STATE}")
+    format!("{image}{STATE_SUFFIX}")
 }
 
 /// Prepends to a JSON object a member with the checksum of its other members. Release 8c8fe7e ignores that member.
 fn with_checksum(object: &str) -> String {
     let members = object.strip_prefix('{').unwrap_or(object);
     format!(
-        "{CHECKSUM}{},{members}",
+        "{CHECKSUM_PREFIX}{},{members}",
         crc32fast::hash(members.as_bytes())
     )
 }
 
-fn parse(bytes: &[u8]) -> Result<State, String> {
+fn parse(bytes: &[u8]) -> Result<ResumableState, String> {
     let text = String::from_utf8_lossy(bytes);
     let (_, members) = text.split_once(',').unwrap_or_default();
-    if text.starts_with(CHECKSUM) && with_checksum(members) != text {
+    if text.starts_with(CHECKSUM_PREFIX) && with_checksum(members) != text {
         return Err("it does not match its checksum".to_owned());
     }
     serde_json::from_slice(bytes).map_err(|error| error.to_string())
 }
 
-fn read(dir: &Path, image: ImageId) -> Option<State> {
+fn read(dir: &Path, image: ImageId) -> Option<ResumableState> {
     let file = dir.join(state_name(image));
     let state = parse(&fs::read(&file).ok()?);
     let report = |error: &String| {
@@ -486,7 +503,7 @@ fn read(dir: &Path, image: ImageId) -> Option<State> {
 }
 
 /// Returns a file's name and whether it was last modified more than `max_age` ago.
-fn seen(entry: &fs::DirEntry, max_age: Duration) -> (String, bool) {
+fn name_and_expiry(entry: &fs::DirEntry, max_age: Duration) -> (String, bool) {
     let changed = entry.metadata().and_then(|found| found.modified()).ok();
     let age = changed.and_then(|at| SystemTime::now().duration_since(at).ok());
     let name = entry.file_name().to_string_lossy().into_owned();

@@ -8,8 +8,8 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use glimpse_auth::signatures::Signature;
-use glimpse_format::{Inspector, Refused, Verdict};
-use glimpse_host::min_rate::Pace;
+use glimpse_format::{FormatError, Inspection, Inspector};
+use glimpse_host::min_rate::MinRateMeter;
 use glimpse_protocol::hashes::{Algorithm, Digests, Hashers};
 use glimpse_store::{
     StoreError, Write,
@@ -22,14 +22,14 @@ use tokio_util::sync::CancellationToken;
 
 /// Size of the pieces passed to the hashers and the store, if the window has room for four. It is not configurable
 /// because it is the store's best write size.
-pub const PIECE: usize = BLOCK;
+pub const PIECE_BYTES: usize = BLOCK;
 
 /// Minimum number of pieces in the window: one being filled, one being hashed, one being stored and one queued.
-const PIECES: usize = 4;
+const MIN_PIECES: usize = 4;
 
 /// The limits and checks that apply to one upload.
 #[derive(Debug, Clone, Copy)]
-pub struct Bounds<'a> {
+pub struct UploadLimits<'a> {
     /// The size that the client declared.
     pub declared: Option<u64>,
     /// `limits.image_size_cap`
@@ -47,18 +47,18 @@ pub struct Bounds<'a> {
     pub signature: Option<&'a Arc<Signature>>,
 }
 
-impl Bounds<'_> {
+impl UploadLimits<'_> {
     /// Fails if `received` exceeds the declared size or the maximum image size.
-    pub fn check(&self, received: u64) -> Result<(), Broken> {
+    pub fn check(&self, received: u64) -> Result<(), TransferError> {
         if let Some(declared) = self.declared.filter(|declared| received > *declared) {
-            return Err(Broken::WrongSize {
+            return Err(TransferError::WrongSize {
                 declared,
                 received: declared,
                 more: true,
             });
         }
         match received > self.cap {
-            true => Err(Broken::TooLarge { cap: self.cap }),
+            true => Err(TransferError::TooLarge { cap: self.cap }),
             false => Ok(()),
         }
     }
@@ -66,9 +66,9 @@ impl Bounds<'_> {
 
 /// Reserves quota for data of unknown size as it arrives. It is a trait so that the pipeline can run without a
 /// registry.
-pub trait Room {
+pub trait QuotaReservation {
     /// Ensures that `total` bytes are reserved.
-    fn reserve(&self, total: u64) -> impl Future<Output = Result<(), Broken>> + Send;
+    fn reserve(&self, total: u64) -> impl Future<Output = Result<(), TransferError>> + Send;
 }
 
 /// The result of an upload whose data arrived completely and passed all checks.
@@ -77,7 +77,7 @@ pub struct Received {
     /// The size in bytes.
     pub size: u64,
     /// The result of the format inspection.
-    pub verdict: Verdict,
+    pub verdict: Inspection,
     /// The whole-image hashes and the chunk digests.
     pub digests: Digests,
 }
@@ -102,7 +102,7 @@ pub enum TooSlow {
 
 /// Why an upload's data was incomplete or was rejected.
 #[derive(Debug, thiserror::Error)]
-pub enum Broken {
+pub enum TransferError {
     /// The client sent more or less than it declared (400).
     #[error("the size of the data is not the declared size of {declared} bytes (received {received}{})", if *.more { " and more" } else { "" })]
     WrongSize {
@@ -121,7 +121,7 @@ pub enum Broken {
     },
     /// The data is unsafe or does not match its declared format (415).
     #[error(transparent)]
-    Refused(#[from] Refused),
+    Refused(#[from] FormatError),
     /// The data does not match the image's signature (400).
     #[error("Signature verification failed: the data is not what was signed")]
     NotSigned,
@@ -160,19 +160,19 @@ pub async fn receive<B>(
     body: &mut B,
     writer: &mut dyn Write,
     mut inspector: Inspector,
-    bounds: Bounds<'_>,
-    room: &impl Room,
+    bounds: UploadLimits<'_>,
+    room: &impl QuotaReservation,
     lost: &CancellationToken,
-) -> Result<Received, Broken>
+) -> Result<Received, TransferError>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
     let signed = bounds.signature.map(|signature| signature.method());
     let hashers = Hashers::start(bounds.algorithm, signed)
-        .map_err(|error| Broken::Fault(format!("cannot start hash threads: {error}")))?;
+        .map_err(|error| TransferError::Fault(format!("cannot start hash threads: {error}")))?;
     let buffers = buffers(&bounds);
-    let (pieces, mut queue) = mpsc::channel::<Bytes>(PIECES);
+    let (pieces, mut queue) = mpsc::channel::<Bytes>(MIN_PIECES);
     let mut store_error = None;
 
     let writing = async {
@@ -190,30 +190,30 @@ where
     };
     // Cancellation also interrupts waits for the store or the registry.
     let reading = lost.run_until_cancelled(async {
-        let mut out = Out {
+        let mut out = PipelineSink {
             buffers,
             filling: None,
             hashers,
             pieces,
         };
-        let size = intake(body, &mut inspector, bounds, room, &mut out).await?;
+        let size = read_body(body, &mut inspector, bounds, room, &mut out).await?;
         out.flush().await?;
-        Ok::<_, Broken>((size, out.hashers))
+        Ok::<_, TransferError>((size, out.hashers))
     });
     let (read, ()) = tokio::join!(reading, writing);
     // Check for cancellation first: one side may have failed only because cancellation stopped the other.
     if lost.is_cancelled() {
-        return Err(Broken::Lost);
+        return Err(TransferError::Lost);
     }
     if let Some(error) = store_error {
         return Err(error.into());
     }
-    let (size, hashers) = read.unwrap_or(Err(Broken::Lost))?;
+    let (size, hashers) = read.unwrap_or(Err(TransferError::Lost))?;
     let verdict = inspector.finish()?;
     let digests = hashers
         .finish()
         .await
-        .map_err(|error| Broken::Fault(error.to_string()))?;
+        .map_err(|error| TransferError::Fault(error.to_string()))?;
     if let Some(signature) = bounds.signature {
         verify(Arc::clone(signature), digests.signed.clone()).await?;
     }
@@ -225,29 +225,31 @@ where
 }
 
 /// Verifies the signature against the data's digest. Runs on the blocking pool because a large key takes milliseconds.
-async fn verify(signature: Arc<Signature>, hash: Vec<u8>) -> Result<(), Broken> {
+async fn verify(signature: Arc<Signature>, hash: Vec<u8>) -> Result<(), TransferError> {
     match tokio::task::spawn_blocking(move || signature.fits(&hash)).await {
         Ok(true) => Ok(()),
-        Ok(false) => Err(Broken::NotSigned),
-        Err(error) => Err(Broken::Fault(format!("verifying the signature: {error}"))),
+        Ok(false) => Err(TransferError::NotSigned),
+        Err(error) => Err(TransferError::Fault(format!(
+            "verifying the signature: {error}"
+        ))),
     }
 }
 
 /// Reads the body to its end and returns its size.
-async fn intake<B>(
+async fn read_body<B>(
     body: &mut B,
     inspector: &mut Inspector,
-    bounds: Bounds<'_>,
-    room: &impl Room,
-    out: &mut Out,
-) -> Result<u64, Broken>
+    bounds: UploadLimits<'_>,
+    room: &impl QuotaReservation,
+    out: &mut PipelineSink,
+) -> Result<u64, TransferError>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
     let mut received = 0u64;
-    let mut pace = Pace::default();
-    while let Some(data) = next(body, received, &bounds, &mut pace).await? {
+    let mut pace = MinRateMeter::default();
+    while let Some(data) = next_data(body, received, &bounds, &mut pace).await? {
         received = received.saturating_add(data.len() as u64);
         bounds.check(received)?;
         room.reserve(received).await?;
@@ -255,7 +257,7 @@ where
         out.push(data).await?;
     }
     match bounds.declared.filter(|declared| received != *declared) {
-        Some(declared) => Err(Broken::WrongSize {
+        Some(declared) => Err(TransferError::WrongSize {
             declared,
             received,
             more: false,
@@ -266,12 +268,12 @@ where
 
 /// Returns the next bytes of a body, or `None` at its end. `received` is the number of bytes read so far. Fails if the
 /// client is too slow.
-pub(crate) async fn next<B>(
+pub(crate) async fn next_data<B>(
     body: &mut B,
     received: u64,
-    bounds: &Bounds<'_>,
-    pace: &mut Pace,
-) -> Result<Option<Bytes>, Broken>
+    bounds: &UploadLimits<'_>,
+    pace: &mut MinRateMeter,
+) -> Result<Option<Bytes>, TransferError>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
@@ -284,7 +286,7 @@ where
             Err(_) => return Err(TooSlow::Silent(bounds.idle).into()),
             Ok(None) => return Ok(None),
             Ok(Some(Err(error))) => {
-                return Err(Broken::Cut {
+                return Err(TransferError::Cut {
                     received,
                     cause: error.to_string(),
                 });
@@ -298,7 +300,7 @@ where
         let (idle, min_rate) = (bounds.idle, bounds.min_rate);
         return match pace.add(waited, data.len(), idle, min_rate) {
             Ok(()) => Ok(Some(data)),
-            Err(Pace { bytes, time }) => Err(TooSlow::Drip {
+            Err(MinRateMeter { bytes, time }) => Err(TooSlow::Drip {
                 bytes,
                 time,
                 min_rate,
@@ -309,27 +311,27 @@ where
 }
 
 /// Creates as many buffers as fit in the window. They are smaller if the window or the declared size is small.
-fn buffers(bounds: &Bounds<'_>) -> Buffers {
-    let longest = (bounds.window / PIECES).min(PIECE);
+fn buffers(bounds: &UploadLimits<'_>) -> Buffers {
+    let longest = (bounds.window / MIN_PIECES).min(PIECE_BYTES);
     let size = match bounds.declared.map(usize::try_from) {
         Some(Ok(declared)) => longest.min(declared),
         _ => longest,
     };
     let size = size.max(1).next_multiple_of(DIRECT_ALIGNMENT);
-    Buffers::new((bounds.window / size).max(PIECES), size)
+    Buffers::new((bounds.window / size).max(MIN_PIECES), size)
 }
 
 /// Collects body frames into buffers and passes each full buffer to the hashers and the store. If no buffer is free, it
 /// waits for the slowest consumer.
-struct Out {
+struct PipelineSink {
     buffers: Buffers,
     filling: Option<Buffer>,
     hashers: Hashers,
     pieces: mpsc::Sender<Bytes>,
 }
 
-impl Out {
-    async fn push(&mut self, mut data: Bytes) -> Result<(), Broken> {
+impl PipelineSink {
+    async fn push(&mut self, mut data: Bytes) -> Result<(), TransferError> {
         while !data.is_empty() {
             let mut buffer = match self.filling.take() {
                 Some(buffer) => buffer,
@@ -345,18 +347,18 @@ impl Out {
     }
 
     /// Sends the last, partly filled buffer.
-    async fn flush(&mut self) -> Result<(), Broken> {
+    async fn flush(&mut self) -> Result<(), TransferError> {
         match self.filling.take() {
             Some(buffer) => self.send(buffer).await,
             None => Ok(()),
         }
     }
 
-    async fn send(&self, buffer: Buffer) -> Result<(), Broken> {
+    async fn send(&self, buffer: Buffer) -> Result<(), TransferError> {
         let piece = buffer.freeze();
         let hashed = self.hashers.update(&piece).await;
-        hashed.map_err(|error| Broken::Fault(error.to_string()))?;
+        hashed.map_err(|error| TransferError::Fault(error.to_string()))?;
         let stored = self.pieces.send(piece).await;
-        stored.map_err(|_| Broken::Fault("the store has stopped".to_owned()))
+        stored.map_err(|_| TransferError::Fault("the store has stopped".to_owned()))
     }
 }

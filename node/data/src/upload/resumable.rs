@@ -13,9 +13,9 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use glimpse_auth::signatures::Signature;
-use glimpse_host::min_rate::Pace;
+use glimpse_host::min_rate::MinRateMeter;
 use glimpse_http::slots::Slot;
-use glimpse_protocol::expected::Expected;
+use glimpse_protocol::expected::ExpectedHashes;
 use glimpse_registry::{
     Registry,
     image::{Image, Timestamp, UploadId},
@@ -29,23 +29,23 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Job, UploadError,
-    dead_upload::{Dead, Unresolved, resolve},
+    UploadError, UploadJob,
+    dead_upload::{CleanupError, DeadUpload, clean_up_upload},
     drain,
-    lease::Lease,
-    task::Task,
+    lease::UploadLease,
+    task::UploadTask,
 };
 use crate::{
     plane::DataPlane,
     stores::objects,
     upload::{
-        parts::{Part, State, Told},
-        pipeline::{self, Bounds, Broken, Room},
+        parts::{FinalResponse, ResumableState, ResumableUpload},
+        pipeline::{self, QuotaReservation, TransferError, UploadLimits},
     },
 };
 
 /// The parameters of a request that appends data.
-pub struct Append {
+pub struct AppendRequest {
     /// Whether the client waits for `100 Continue`.
     pub expects_continue: bool,
     /// The byte offset at which this part starts.
@@ -59,22 +59,22 @@ pub struct Append {
     /// The signature to verify against the complete data, if the image is signed.
     pub signature: Option<Arc<Signature>>,
     /// The expected hashes of the complete data, if the client supplied any.
-    pub expected: Option<Expected>,
+    pub expected: Option<ExpectedHashes>,
     /// Whether the data was reconstructed from a delta.
     pub is_delta: bool,
     /// Converts an error into a response for the client, which this module cannot do itself.
-    pub tell: fn(UploadError) -> Told,
+    pub tell: fn(UploadError) -> FinalResponse,
 }
 
 /// The result of an append request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum AppendOutcome {
     /// The upload is still open and has this many bytes.
     Open(u64),
     /// The upload has ended: either the image is active, or the data was rejected and deleted.
-    Ended(Told),
+    Ended(FinalResponse),
     /// The request failed. The data received so far is kept.
-    Failed(Told),
+    Failed(FinalResponse),
     /// Another request is active, or has interrupted this one.
     Busy,
     /// The request's offset is wrong. The upload continues at this offset.
@@ -92,11 +92,11 @@ pub enum Outcome {
 }
 
 /// The result of looking up a resumable upload.
-pub enum Found {
+pub enum FoundUpload {
     /// The upload accepts more data.
-    Open(Arc<Part>),
+    Open(Arc<ResumableUpload>),
     /// The upload has ended, with this final state.
-    Ended(State),
+    Ended(ResumableState),
 }
 
 /// Finds an image's resumable upload by ID. Without an ID, returns its open upload or the one that supplied its data.
@@ -104,27 +104,27 @@ pub async fn find(
     plane: &DataPlane,
     image: &Image,
     upload: Option<UploadId>,
-) -> Result<Option<Found>, UploadError> {
+) -> Result<Option<FoundUpload>, UploadError> {
     let parts = &plane.staging.parts;
     let asked = |found| upload.is_none_or(|upload| upload == found);
     if let Some(part) = parts.get(image.id) {
-        let view = plane.registry.read().await.map_err(Broken::from)?;
-        let image = view.image(part.image).map_err(Broken::from)?;
+        let view = plane.registry.read().await.map_err(TransferError::from)?;
+        let image = view.image(part.image).map_err(TransferError::from)?;
         let row = image.as_ref().and_then(|image| image.upload.as_ref());
         if row.is_some_and(|row| row.id == part.upload) {
-            return Ok(asked(part.upload).then_some(Found::Open(part)));
+            return Ok(asked(part.upload).then_some(FoundUpload::Open(part)));
         }
         // The outcome was never recorded, or is being recorded right now.
         let settled = parts.settle(&part, image.as_deref()).await;
-        settled.map_err(Broken::from)?;
+        settled.map_err(TransferError::from)?;
     }
     let ended = parts.ended(image.id).await;
     // A rejected upload is found only by its ID, because the image is waiting for a new upload.
-    let meant = |state: &State| match upload {
+    let meant = |state: &ResumableState| match upload {
         Some(upload) => upload == state.upload,
-        None => state.ended == Some(Told::done()),
+        None => state.ended == Some(FinalResponse::done()),
     };
-    Ok(ended.filter(meant).map(Found::Ended))
+    Ok(ended.filter(meant).map(FoundUpload::Ended))
 }
 
 /// Starts a resumable upload to a queued image, claiming the image and reserving `length` bytes if known. `registry`
@@ -135,30 +135,30 @@ pub async fn begin(
     image: Arc<Image>,
     store: String,
     length: Option<u64>,
-) -> Result<Arc<Part>, UploadError> {
+) -> Result<Arc<ResumableUpload>, UploadError> {
     let (answer, begun) = oneshot::channel();
     let tasks = plane.data.tasks.clone();
     // Run in a task, so that a client disconnect cannot leave this half done.
-    tasks.spawn(
-        async move { drop(answer.send(take(&plane, &registry, &image, store, length).await)) },
-    );
+    tasks.spawn(async move {
+        drop(answer.send(claim_image(&plane, &registry, &image, store, length).await))
+    });
     begun.await.unwrap_or(Err(UploadError::Unknown))
 }
 
 /// Appends a request body to an upload.
 pub async fn append(
     plane: Arc<DataPlane>,
-    part: Arc<Part>,
-    request: Append,
+    part: Arc<ResumableUpload>,
+    request: AppendRequest,
     body: Body,
     slot: Slot,
-) -> Result<Outcome, UploadError> {
+) -> Result<AppendOutcome, UploadError> {
     let (answer, outcome) = oneshot::channel();
     let tasks = plane.data.tasks.clone();
     tasks.spawn(async move {
-        let outcome = Work {
+        let outcome = AppendTask {
             plane,
-            part,
+            upload: part,
             request,
         }
         .run(body, slot)
@@ -169,7 +169,7 @@ pub async fn append(
 }
 
 /// Returns an upload's current state, first interrupting any request that is receiving data.
-pub async fn look(part: &Part) -> State {
+pub async fn current_state(part: &ResumableUpload) -> ResumableState {
     let mut moving = part.moving.subscribe();
     let whole = async {
         let moving = moving.wait_for(Option::is_some).await;
@@ -178,7 +178,7 @@ pub async fn look(part: &Part) -> State {
     tokio::select! {
         state = part.take() => state.clone(),
         // Copying to the store may take a long time, so report the full length without waiting for it.
-        length = whole => State {
+        length = whole => ResumableState {
             upload: part.upload,
             owner: part.owner.clone(),
             store: String::new(),
@@ -192,7 +192,7 @@ pub async fn look(part: &Part) -> State {
 }
 
 /// Cancels an upload and deletes its data. Returns `false` if it had already ended.
-pub async fn cancel(plane: &DataPlane, part: &Part) -> Result<bool, UploadError> {
+pub async fn cancel(plane: &DataPlane, part: &ResumableUpload) -> Result<bool, UploadError> {
     plane.data.end_upload(part.upload);
     let state = part.take().await;
     if state.ended.is_some() {
@@ -200,13 +200,17 @@ pub async fn cancel(plane: &DataPlane, part: &Part) -> Result<bool, UploadError>
     }
     match end(plane, part, &state).await {
         Ok(_) => Ok(true),
-        Err(Unresolved::Registry(error)) => Err(Broken::from(error).into()),
-        Err(Unresolved::Store(error)) => Err(Broken::from(error).into()),
+        Err(CleanupError::Registry(error)) => Err(TransferError::from(error).into()),
+        Err(CleanupError::Store(error)) => Err(TransferError::from(error).into()),
     }
 }
 
-async fn end(plane: &DataPlane, part: &Part, state: &State) -> Result<bool, Unresolved> {
-    let mut dead = Dead {
+async fn end(
+    plane: &DataPlane,
+    part: &ResumableUpload,
+    state: &ResumableState,
+) -> Result<bool, CleanupError> {
+    let mut dead = DeadUpload {
         image: part.image,
         upload: part.upload,
         lease_until: Timestamp(u64::MAX),
@@ -218,7 +222,7 @@ async fn end(plane: &DataPlane, part: &Part, state: &State) -> Result<bool, Unre
     if image.is_some_and(|image| image.locations.is_empty()) {
         dead.quarantine(plane).await?;
     }
-    resolve(plane, &dead, None).await
+    clean_up_upload(plane, &dead, None).await
 }
 
 /// Generates an upload ID whose upper 64 bits identify the node that holds the parts.
@@ -231,13 +235,13 @@ pub fn node_of(upload: UploadId) -> u64 {
     (upload.0 >> 64) as u64
 }
 
-async fn take(
+async fn claim_image(
     plane: &DataPlane,
     registry: &Registry,
     image: &Image,
     store: String,
     length: Option<u64>,
-) -> Result<Arc<Part>, UploadError> {
+) -> Result<Arc<ResumableUpload>, UploadError> {
     let (id, upload) = (image.id, new_id(registry.node()));
     let allowed = plane.allowed(image.attributes.owner.as_deref()).await;
     let allowed = allowed.map_err(UploadError::Quota)?;
@@ -250,7 +254,7 @@ async fn take(
     let begun = registry.begin_upload(id, upload, store.clone(), reserve, allowed.bytes);
     begun.await.map_err(UploadError::Begin)?;
     let owner = image.attributes.owner.clone();
-    let state = State {
+    let state = ResumableState {
         upload,
         owner,
         store,
@@ -265,21 +269,21 @@ async fn take(
         Err(error) => {
             // If the abort fails, the reaper cleans up.
             drop(plane.registry.abort_upload(id, upload).await);
-            Err(Broken::from(error).into())
+            Err(TransferError::from(error).into())
         }
     }
 }
 
 /// An append request in progress.
-struct Work {
+struct AppendTask {
     plane: Arc<DataPlane>,
-    part: Arc<Part>,
-    request: Append,
+    upload: Arc<ResumableUpload>,
+    request: AppendRequest,
 }
 
-impl Work {
+impl AppendTask {
     /// Processes the request, holding `slot` until the outcome is known.
-    async fn run(self, mut body: Body, slot: Slot) -> Outcome {
+    async fn run(self, mut body: Body, slot: Slot) -> AppendOutcome {
         let outcome = self.work(&mut body, slot).await;
         if !self.request.expects_continue && !body.is_end_stream() {
             drain(&self.plane, body);
@@ -287,42 +291,44 @@ impl Work {
         outcome
     }
 
-    async fn work(&self, body: &mut Body, slot: Slot) -> Outcome {
-        let (plane, part) = (Arc::clone(&self.plane), Arc::clone(&self.part));
+    async fn work(&self, body: &mut Body, slot: Slot) -> AppendOutcome {
+        let (plane, part) = (Arc::clone(&self.plane), Arc::clone(&self.upload));
         // A retry of the final request waits for the outcome of the copy to the store.
         let awaited = self.request.complete && part.moving.borrow().is_some();
         if plane.data.is_live(part.upload) && !awaited {
-            return Outcome::Busy;
+            return AppendOutcome::Busy;
         }
         let mut state = part.state.lock().await;
-        if let Some(refused) = self.refused(&state) {
+        if let Some(refused) = self.rejection(&state) {
             return refused;
         }
-        let live = Live::new(&plane, &part);
+        let live = RunningUploadGuard::new(&plane, &part);
         state.length = state.length.or(self.request.length);
         state.needs_hashes |= self.request.is_delta;
         let (image, lease) = match self.lease(live.lost.clone()).await {
             Ok(Some(found)) => found,
-            Ok(None) => return Outcome::Gone,
-            Err(error) => return self.failed(&mut state, error).await,
+            Ok(None) => return AppendOutcome::Gone,
+            Err(error) => return self.outcome_for_error(&mut state, error).await,
         };
         match self.receive(body, &mut state, &lease).await {
-            Err(broken) => return self.failed(&mut state, broken.into()).await,
-            Ok(Came::Less) => return Outcome::Busy,
-            Ok(Came::More) => return Outcome::TooMuch,
-            Ok(Came::All) if !self.request.complete => return Outcome::Open(state.offset),
-            Ok(Came::All) if state.length.is_some_and(|length| length != state.offset) => {
-                return Outcome::Length;
+            Err(broken) => return self.outcome_for_error(&mut state, broken.into()).await,
+            Ok(BodyEnd::Interrupted) => return AppendOutcome::Busy,
+            Ok(BodyEnd::TooLarge) => return AppendOutcome::TooMuch,
+            Ok(BodyEnd::Complete) if !self.request.complete => {
+                return AppendOutcome::Open(state.offset);
             }
-            Ok(Came::All) => state.length = Some(state.offset),
+            Ok(BodyEnd::Complete) if state.length.is_some_and(|length| length != state.offset) => {
+                return AppendOutcome::Length;
+            }
+            Ok(BodyEnd::Complete) => state.length = Some(state.offset),
         }
         part.moving.send_replace(state.length);
         let stored = self.store(image, &state, slot).await;
         part.moving.send_replace(None);
         if let Err(error) = stored {
-            return self.failed(&mut state, error).await;
+            return self.outcome_for_error(&mut state, error).await;
         }
-        state.ended = Some(Told::done());
+        state.ended = Some(FinalResponse::done());
         let parts = &plane.staging.parts;
         let ended = match parts.end(&part, &state).await {
             Ok(()) => parts.forget(part.image, part.upload).await,
@@ -331,31 +337,31 @@ impl Work {
         if let Err(error) = ended {
             tracing::warn!(image.id = %part.image, %error, "the parts of an upload stay for now");
         }
-        Outcome::Ended(Told::done())
+        AppendOutcome::Ended(FinalResponse::done())
     }
 
     /// Returns the reason to reject the request in this state, if any.
-    fn refused(&self, state: &State) -> Option<Outcome> {
+    fn rejection(&self, state: &ResumableState) -> Option<AppendOutcome> {
         let request = &self.request;
         if request.offset != state.offset || state.ended.is_some() {
-            return Some(again(request, state));
+            return Some(outcome_for_retry(request, state));
         }
         let held = self
             .plane
             .staging
             .parts
-            .holds(self.part.image, state.upload);
+            .holds(self.upload.image, state.upload);
         if held != Some(false) {
-            return Some(Outcome::Gone);
+            return Some(AppendOutcome::Gone);
         }
         let needs_hashes = state.needs_hashes || request.is_delta;
         if needs_hashes && request.complete && request.expected.is_none() {
-            return Some(Outcome::NoHashes);
+            return Some(AppendOutcome::NoHashes);
         }
         let length = state.length.or(request.length)?;
         let end = state.offset.saturating_add(request.coming.unwrap_or(0));
         let agree = request.length.is_none_or(|told| told == length) && end <= length;
-        (!agree).then_some(Outcome::Length)
+        (!agree).then_some(AppendOutcome::Length)
     }
 
     /// Returns the image and the upload's renewed lease, or `None` if the image no longer has this upload. `lost` tells
@@ -363,20 +369,25 @@ impl Work {
     async fn lease(
         &self,
         lost: CancellationToken,
-    ) -> Result<Option<(Arc<Image>, Lease)>, UploadError> {
-        let view = self.plane.registry.read().await.map_err(Broken::from)?;
-        let image = view.image(self.part.image).map_err(Broken::from)?;
+    ) -> Result<Option<(Arc<Image>, UploadLease)>, UploadError> {
+        let view = self
+            .plane
+            .registry
+            .read()
+            .await
+            .map_err(TransferError::from)?;
+        let image = view.image(self.upload.image).map_err(TransferError::from)?;
         let Some((image, row)) = image.and_then(|image| {
             let row = image.upload.clone()?;
-            (row.id == self.part.upload).then_some((image, row))
+            (row.id == self.upload.upload).then_some((image, row))
         }) else {
             return Ok(None);
         };
         let allowed = self.plane.allowed(image.attributes.owner.as_deref()).await;
         let allowed = allowed.map_err(UploadError::Quota)?;
-        let lease = Lease::new(&self.plane, &image, row.id, row.reserved)
-            .lasting(self.plane.config.limits.resumable_max_age, lost)
-            .on(&image, allowed.bytes, None);
+        let lease = UploadLease::new(&self.plane, &image, row.id, row.reserved)
+            .with_duration(self.plane.config.limits.resumable_max_age, lost)
+            .with_owner_limits(&image, allowed.bytes, None);
         lease.renew().await?;
         Ok(Some((image, lease)))
     }
@@ -386,12 +397,12 @@ impl Work {
     async fn receive(
         &self,
         body: &mut Body,
-        state: &mut State,
-        lease: &Lease,
-    ) -> Result<Came, Broken> {
-        let (plane, image) = (Arc::clone(&self.plane), self.part.image);
+        state: &mut ResumableState,
+        lease: &UploadLease,
+    ) -> Result<BodyEnd, TransferError> {
+        let (plane, image) = (Arc::clone(&self.plane), self.upload.image);
         let (parts, limits) = (&plane.staging.parts, &plane.config.limits);
-        let bounds = Bounds {
+        let bounds = UploadLimits {
             declared: state.length,
             cap: limits.image_size_cap,
             idle: limits.upload_idle_timeout,
@@ -403,24 +414,24 @@ impl Work {
         };
         let begun = state.offset;
         let mut file = parts.writer(image, begun).await?;
-        let mut pace = Pace::default();
-        let mut wanted = self.part.wanted.subscribe();
+        let mut pace = MinRateMeter::default();
+        let mut wanted = self.upload.wanted.subscribe();
         // The last durable offset and checksum, and the number of bytes reserved.
         let (mut saved, mut room) = ((begun, state.crc32), begun);
         let copied = async {
             loop {
                 let received = state.offset.saturating_sub(begun);
                 let next = tokio::select! {
-                    next = pipeline::next(body, received, &bounds, &mut pace) => next,
-                    () = lease.lost.cancelled() => Err(Broken::Lost),
-                    () = is_wanted(&mut wanted) => return Ok(Came::Less),
+                    next = pipeline::next_data(body, received, &bounds, &mut pace) => next,
+                    () = lease.lost.cancelled() => Err(TransferError::Lost),
+                    () = wait_for_contender(&mut wanted) => return Ok(BodyEnd::Interrupted),
                 };
                 let Some(data) = next? else {
-                    return Ok(Came::All);
+                    return Ok(BodyEnd::Complete);
                 };
                 let bytes = data.len() as u64;
                 if received.saturating_add(bytes) > limits.resumable_max_append {
-                    return Ok(Came::More);
+                    return Ok(BodyEnd::TooLarge);
                 }
                 let end = state.offset.saturating_add(bytes);
                 bounds.check(end)?;
@@ -453,68 +464,81 @@ impl Work {
     }
 
     /// Copies the complete data to its store and makes the image active.
-    async fn store(&self, image: Arc<Image>, state: &State, slot: Slot) -> Result<(), UploadError> {
+    async fn store(
+        &self,
+        image: Arc<Image>,
+        state: &ResumableState,
+        slot: Slot,
+    ) -> Result<(), UploadError> {
         let (plane, key) = (&self.plane, image.id.to_string());
         let named = plane.stores.get(&state.store).ok_or_else(|| {
             let text = format!("store {:?} is not configured", state.store);
-            Broken::Store(StoreError::Unavailable(text))
+            TransferError::Store(StoreError::Unavailable(text))
         })?;
         if !plane
             .staging
             .parts
             .is_intact(image.id, state)
             .await
-            .map_err(Broken::from)?
+            .map_err(TransferError::from)?
         {
             let text = "the received parts are damaged on the node's disk: cancel the upload and start it again";
-            return Err(Broken::Store(StoreError::Unavailable(text.to_owned())).into());
+            return Err(TransferError::Store(StoreError::Unavailable(text.to_owned())).into());
         }
         // A killed process may have left an object under the key.
         if !plane
             .quarantine(named, image.id)
             .await
-            .map_err(Broken::from)?
+            .map_err(TransferError::from)?
         {
-            return Err(Broken::Store(StoreError::Exists).into());
+            return Err(TransferError::Store(StoreError::Exists).into());
         }
         let removed = objects::remove_key(named, &key).await;
-        removed.map_err(Broken::from)?;
+        removed.map_err(TransferError::from)?;
         let data = plane.staging.parts.read(image.id, state.offset).await;
-        let job = Job {
+        let job = UploadJob {
             image,
             registry: plane.registry.clone(),
             store: named.clone(),
             declared: Some(state.offset),
             signature: self.request.signature.clone(),
             expected: self.request.expected.clone(),
-            body: Body::from_stream(data.map_err(Broken::from)?),
+            body: Body::from_stream(data.map_err(TransferError::from)?),
             expects_continue: true,
             in_parts: true,
         };
         let (answer, outcome) = oneshot::channel();
-        Task::new(Arc::clone(plane), job, answer).run(slot).await;
+        UploadTask::new(Arc::clone(plane), job, answer)
+            .run(slot)
+            .await;
         match outcome.await.unwrap_or(Err(UploadError::Unknown)) {
             // The body is read from staging, so a short or slow body is not the client's fault.
-            Err(UploadError::Broken(broken @ (Broken::Cut { .. } | Broken::Idle(_)))) => {
-                Err(Broken::Store(StoreError::Unavailable(broken.to_string())).into())
-            }
+            Err(UploadError::Broken(
+                broken @ (TransferError::Cut { .. } | TransferError::Idle(_)),
+            )) => Err(TransferError::Store(StoreError::Unavailable(broken.to_string())).into()),
             other => other,
         }
     }
 
     /// Converts an error into an outcome. The upload stays resumable if the client, the network or this node failed. If
     /// the data was rejected, it is deleted.
-    async fn failed(&self, state: &mut State, error: UploadError) -> Outcome {
+    async fn outcome_for_error(
+        &self,
+        state: &mut ResumableState,
+        error: UploadError,
+    ) -> AppendOutcome {
         let kept = matches!(
             error,
-            UploadError::Broken(Broken::Cut { .. } | Broken::Idle(_) | Broken::Lost)
+            UploadError::Broken(
+                TransferError::Cut { .. } | TransferError::Idle(_) | TransferError::Lost
+            )
         );
         let told = (self.request.tell)(error);
         if kept || told.status >= 500 {
-            return Outcome::Failed(told);
+            return AppendOutcome::Failed(told);
         }
         state.ended = Some(told.clone());
-        let (plane, part) = (&self.plane, &self.part);
+        let (plane, part) = (&self.plane, &self.upload);
         if let Err(error) = plane.staging.parts.end(part, state).await {
             tracing::warn!(image.id = %part.image, %error, "the parts of an upload stay for now");
         }
@@ -522,32 +546,34 @@ impl Work {
         if let Err(error) = end(plane, part, state).await {
             tracing::warn!(image.id = %part.image, %error, "a refused upload stays for now");
         }
-        Outcome::Ended(told)
+        AppendOutcome::Ended(told)
     }
 }
 
 /// Returns the outcome for a request that has the wrong offset or arrives after the upload has ended. An empty final
 /// request gets the recorded outcome.
-pub fn again(request: &Append, state: &State) -> Outcome {
+pub fn outcome_for_retry(request: &AppendRequest, state: &ResumableState) -> AppendOutcome {
     match &state.ended {
-        _ if request.offset != state.offset => Outcome::Elsewhere(state.offset),
-        Some(told) if request.complete && request.coming == Some(0) => Outcome::Ended(told.clone()),
-        Some(_) => Outcome::Over,
-        None => Outcome::Gone,
+        _ if request.offset != state.offset => AppendOutcome::Elsewhere(state.offset),
+        Some(told) if request.complete && request.coming == Some(0) => {
+            AppendOutcome::Ended(told.clone())
+        }
+        Some(_) => AppendOutcome::Over,
+        None => AppendOutcome::Gone,
     }
 }
 
 /// How reading a request body ended.
-enum Came {
+enum BodyEnd {
     /// The whole body was received.
-    All,
+    Complete,
     /// The body exceeds the size limit for one append.
-    More,
+    TooLarge,
     /// Another request interrupted this one to get the state lock.
-    Less,
+    Interrupted,
 }
 
-async fn is_wanted(wanted: &mut watch::Receiver<usize>) {
+async fn wait_for_contender(wanted: &mut watch::Receiver<usize>) {
     // The upload owns the sender, so the channel should never close.
     if wanted.wait_for(|wanted| *wanted > 0).await.is_err() {
         std::future::pending::<()>().await;
@@ -555,17 +581,17 @@ async fn is_wanted(wanted: &mut watch::Receiver<usize>) {
 }
 
 /// A guard that registers an upload as running in this process until it is dropped.
-struct Live<'a> {
+struct RunningUploadGuard<'a> {
     plane: &'a DataPlane,
     upload: UploadId,
     pub lost: CancellationToken,
 }
 
-impl<'a> Live<'a> {
-    fn new(plane: &'a DataPlane, part: &Part) -> Self {
+impl<'a> RunningUploadGuard<'a> {
+    fn new(plane: &'a DataPlane, part: &ResumableUpload) -> Self {
         let lost = CancellationToken::new();
         let live = (part.image, lost.clone());
-        plane.data.live.lock().insert(part.upload, live);
+        plane.data.running_uploads.lock().insert(part.upload, live);
         Self {
             plane,
             upload: part.upload,
@@ -574,8 +600,8 @@ impl<'a> Live<'a> {
     }
 }
 
-impl Drop for Live<'_> {
+impl Drop for RunningUploadGuard<'_> {
     fn drop(&mut self) {
-        self.plane.data.live.lock().remove(&self.upload);
+        self.plane.data.running_uploads.lock().remove(&self.upload);
     }
 }

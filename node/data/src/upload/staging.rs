@@ -26,8 +26,10 @@ use glimpse_store::{
 };
 use parking_lot::Mutex;
 
-use super::parts::Parts;
-use crate::stores::{Shares, named::NamedStore, quarantine::Quarantined, read_limiter::Places};
+use super::parts::ResumableUploads;
+use crate::stores::{
+    Shares, named::NamedStore, quarantine::Quarantined, read_limiter::ReadLimiter,
+};
 
 /// This node's staging area.
 #[derive(Clone)]
@@ -35,9 +37,9 @@ pub struct Staging {
     /// The staging store, under its reserved name.
     pub named: NamedStore,
     /// Tracks reserved space.
-    pub space: Arc<Space>,
+    pub space: Arc<StagingSpace>,
     /// The data and state of resumable uploads.
-    pub parts: Arc<Parts>,
+    pub parts: Arc<ResumableUploads>,
     /// The directory, for external programs that work on files.
     pub root: PathBuf,
 }
@@ -79,11 +81,11 @@ impl Staging {
                 taken.insert(name, length);
             }
         }
-        let space = Arc::new(Space {
+        let space = Arc::new(StagingSpace {
             size,
-            taken: Mutex::new(taken),
+            reserved: Mutex::new(taken),
         });
-        let parts = Parts::open(dir, Arc::clone(&space), keep_free)?;
+        let parts = ResumableUploads::open(dir, Arc::clone(&space), keep_free)?;
         Ok(Self {
             parts: Arc::new(parts),
             named: NamedStore {
@@ -96,10 +98,10 @@ impl Staging {
                 // Images are never downloaded from staging, so these settings are unused.
                 keep: Keep::default(),
                 trusted: false,
-                reads: Places::new(1),
-                reads_elsewhere: Places::new(1),
+                reads: ReadLimiter::new(1),
+                reads_elsewhere: ReadLimiter::new(1),
                 elsewhere: None,
-                store: Arc::new(Bounded {
+                store: Arc::new(SizeLimitedStore {
                     files,
                     space: Arc::clone(&space),
                     step,
@@ -123,12 +125,12 @@ impl Staging {
         suspects: &mut Vec<Listed>,
     ) -> Result<u64, glimpse_registry::Error> {
         let removed = self.remove_folders().await + self.parts.sweep(&view, max_age).await?;
-        Ok(removed + remove_unwanted(self.named.store.as_ref(), view, suspects).await?)
+        Ok(removed + remove_unneeded(self.named.store.as_ref(), view, suspects).await?)
     }
 }
 
 /// Returns the complete staged files that no image currently needs.
-pub async fn unwanted(
+pub async fn unneeded_files(
     store: &dyn Store,
     view: impl Fn() -> View,
 ) -> Result<Vec<Listed>, glimpse_registry::Error> {
@@ -139,7 +141,7 @@ pub async fn unwanted(
     while let Some(Ok(found)) = listed.next().await {
         if let Some(id) = image_of(&found.key)
             && Quarantined::from_key(&found.key).is_none()
-            && !wanted(&view(), id, &found.url)?
+            && !is_needed(&view(), id, &found.url)?
         {
             unwanted.push(found);
         }
@@ -148,17 +150,17 @@ pub async fn unwanted(
 }
 
 /// Deletes unneeded complete files, as one step of [`Staging::sweep`].
-pub async fn remove_unwanted(
+pub async fn remove_unneeded(
     store: &dyn Store,
     view: impl Fn() -> View,
     suspects: &mut Vec<Listed>,
 ) -> Result<u64, glimpse_registry::Error> {
     let (before, mut removed) = (std::mem::take(suspects), 0);
-    for found in unwanted(store, &view).await? {
+    for found in unneeded_files(store, &view).await? {
         if !before.contains(&found) {
             suspects.push(found);
         } else if let Some(id) = image_of(&found.key)
-            && !wanted(&view(), id, &found.url)?
+            && !is_needed(&view(), id, &found.url)?
         {
             match store.delete(&found.url).await {
                 Ok(()) => removed += 1,
@@ -180,7 +182,7 @@ impl Staging {
         };
         while let Ok(Some(entry)) = entries.next_entry().await {
             let (name, path) = (entry.file_name(), entry.path());
-            let ours = name.to_string_lossy().starts_with(FOLDER);
+            let ours = name.to_string_lossy().starts_with(WORK_DIR_PREFIX);
             if ours && !self.space.holds(&path.display().to_string()) {
                 removed += u64::from(tokio::fs::remove_dir_all(path).await.is_ok());
             }
@@ -190,7 +192,7 @@ impl Staging {
 }
 
 /// Name prefix of the working directories used to convert staged data.
-pub const FOLDER: &str = ".convert-";
+pub const WORK_DIR_PREFIX: &str = ".convert-";
 
 /// Returns the ID of the image that a staged file belongs to.
 fn image_of(key: &str) -> Option<ImageId> {
@@ -203,7 +205,7 @@ pub fn file_name(url: &str) -> &str {
 }
 
 /// Returns whether an image, upload or task still needs the file.
-fn wanted(view: &View, id: ImageId, url: &str) -> Result<bool, glimpse_registry::Error> {
+fn is_needed(view: &View, id: ImageId, url: &str) -> Result<bool, glimpse_registry::Error> {
     let Some(image) = view.image(id)? else {
         return Ok(view.open_tasks()?.iter().any(|task| task.image == id));
     };
@@ -215,15 +217,15 @@ fn wanted(view: &View, id: ImageId, url: &str) -> Result<bool, glimpse_registry:
 }
 
 /// Tracks the staging space reserved for each file.
-pub struct Space {
+pub struct StagingSpace {
     size: u64,
-    taken: Mutex<HashMap<String, u64>>,
+    reserved: Mutex<HashMap<String, u64>>,
 }
 
-impl Space {
+impl StagingSpace {
     /// Grows or shrinks the reservation of `key` to `bytes`. Returns `false` if there is not enough room.
     pub fn take(&self, key: &str, bytes: u64) -> bool {
-        let mut taken = self.taken.lock();
+        let mut taken = self.reserved.lock();
         let others = taken.iter().filter(|(other, _)| *other != key);
         let others = others.fold(0u64, |sum, (_, bytes)| sum.saturating_add(*bytes));
         let before = taken.get(key).copied().unwrap_or(0);
@@ -237,22 +239,22 @@ impl Space {
 
     /// Records space that `key` already uses, even if that exceeds the limit.
     pub fn count(&self, key: &str, bytes: u64) {
-        self.taken.lock().insert(key.to_owned(), bytes);
+        self.reserved.lock().insert(key.to_owned(), bytes);
     }
 
     /// Returns whether `key` has a reservation.
     pub fn holds(&self, key: &str) -> bool {
-        self.taken.lock().contains_key(key)
+        self.reserved.lock().contains_key(key)
     }
 
     /// Releases the reservation of `key`.
     pub fn give(&self, key: &str) {
-        self.taken.lock().remove(key);
+        self.reserved.lock().remove(key);
     }
 
     /// Returns the number of unreserved bytes.
     pub fn left(&self) -> u64 {
-        let taken = self.taken.lock();
+        let taken = self.reserved.lock();
         let sum = taken
             .values()
             .fold(0u64, |sum, bytes| sum.saturating_add(*bytes));
@@ -261,14 +263,14 @@ impl Space {
 }
 
 /// A file store that enforces the staging size limit.
-struct Bounded {
+struct SizeLimitedStore {
     files: FileStore,
-    space: Arc<Space>,
+    space: Arc<StagingSpace>,
     step: u64,
 }
 
 #[async_trait]
-impl Store for Bounded {
+impl Store for SizeLimitedStore {
     fn kind(&self) -> &'static str {
         self.files.kind()
     }
@@ -294,15 +296,15 @@ impl Store for Bounded {
         if !self.space.take(key, size.unwrap_or(0)) {
             return Err(StoreError::Full);
         }
-        let held = Held {
+        let held = SpaceReservation {
             space: Arc::clone(&self.space),
             key: key.to_owned(),
             bytes: size.unwrap_or(0),
             kept: false,
         };
-        Ok(Box::new(Writing {
+        Ok(Box::new(StagingWriter {
             inner: self.files.put(key, size).await?,
-            held,
+            reservation: held,
             written: 0,
             step: self.step,
         }))
@@ -341,15 +343,15 @@ impl Store for Bounded {
 }
 
 /// The space reserved for a file being written. It is released if the write does not finish.
-struct Held {
-    space: Arc<Space>,
+struct SpaceReservation {
+    space: Arc<StagingSpace>,
     key: String,
     bytes: u64,
     kept: bool,
 }
 
-impl Held {
-    fn at_least(&mut self, bytes: u64, step: u64) -> Result<()> {
+impl SpaceReservation {
+    fn grow_to(&mut self, bytes: u64, step: u64) -> Result<()> {
         if bytes <= self.bytes {
             return Ok(());
         }
@@ -363,7 +365,7 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for SpaceReservation {
     fn drop(&mut self) {
         if !self.kept {
             self.space.give(&self.key);
@@ -371,24 +373,26 @@ impl Drop for Held {
     }
 }
 
-struct Writing {
+struct StagingWriter {
     inner: Box<dyn Write>,
-    held: Held,
+    reservation: SpaceReservation,
     written: u64,
     step: u64,
 }
 
 #[async_trait]
-impl Write for Writing {
+impl Write for StagingWriter {
     async fn write(&mut self, data: Bytes) -> Result<()> {
         self.written = self.written.saturating_add(data.len() as u64);
-        self.held.at_least(self.written, self.step)?;
+        self.reservation.grow_to(self.written, self.step)?;
         self.inner.write(data).await
     }
 
     async fn finish(self: Box<Self>) -> Result<Stored> {
         let Self {
-            inner, mut held, ..
+            inner,
+            reservation: mut held,
+            ..
         } = *self;
         let stored = inner.finish().await;
         // The file may exist despite an error. Deleting it releases the space.

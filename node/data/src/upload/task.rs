@@ -5,10 +5,10 @@ use std::{
     time::Duration,
 };
 
-use glimpse_auth::quotas::Allowed;
+use glimpse_auth::quotas::OwnerQuota;
 use glimpse_cache::{Manifest, ManifestName};
 use glimpse_config::Config;
-use glimpse_format::{Inspector, Rules};
+use glimpse_format::{InspectionRules, Inspector};
 use glimpse_http::slots::Slot;
 use glimpse_registry::{
     Error as RegistryError,
@@ -21,46 +21,46 @@ use glimpse_store::StoreError;
 use tokio::sync::oneshot;
 
 use super::{
-    Job, UploadError,
-    cleanup::{RETRY_FIRST, RETRY_MOST},
-    commit_outcome::{Settled, settled},
-    lease::Lease,
+    UploadError, UploadJob,
+    cleanup::{INITIAL_RETRY_DELAY, MAX_RETRY_DELAY},
+    commit_outcome::{CommitOutcome, classify_rejection},
+    lease::UploadLease,
 };
 use crate::{
     plane::DataPlane,
-    stores::objects::{self, Left, Unfinished},
-    upload::pipeline::{self, Bounds, Broken, Received},
+    stores::objects::{self, CommitFailure, CommitLeftover},
+    upload::pipeline::{self, Received, TransferError, UploadLimits},
 };
 
 /// After this long the client is told that the outcome is unknown, while the task keeps trying. It is not configurable:
 /// it allows a few attempts (`registry.timeout`) and is shorter than clients' own timeouts.
-const OUTCOME_PATIENCE: Duration = Duration::from_secs(30);
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) type Answer = oneshot::Sender<Result<(), UploadError>>;
+pub(super) type ResultSender = oneshot::Sender<Result<(), UploadError>>;
 
 /// The state of one upload task.
-pub(super) struct Task {
+pub(super) struct UploadTask {
     pub(super) plane: Arc<DataPlane>,
-    pub(super) job: Job,
-    pub(super) lease: Arc<Lease>,
-    answer: Option<Answer>,
+    pub(super) job: UploadJob,
+    pub(super) lease: Arc<UploadLease>,
+    result_sender: Option<ResultSender>,
     /// Whether removing the data failed, in which case the upload row must stay.
-    pub(super) stuck: bool,
+    pub(super) removal_failed: bool,
 }
 
-impl Task {
-    pub(super) fn new(plane: Arc<DataPlane>, job: Job, answer: Answer) -> Self {
+impl UploadTask {
+    pub(super) fn new(plane: Arc<DataPlane>, job: UploadJob, answer: ResultSender) -> Self {
         let begun = job.image.upload.as_ref().filter(|_| job.in_parts);
         let upload = begun.map_or_else(|| UploadId(rand::random()), |upload| upload.id);
-        let lease = Lease::new(&plane, &job.image, upload, job.declared.unwrap_or(0));
+        let lease = UploadLease::new(&plane, &job.image, upload, job.declared.unwrap_or(0));
         let live = (lease.id, lease.lost.clone());
-        plane.data.live.lock().insert(upload, live);
+        plane.data.running_uploads.lock().insert(upload, live);
         Self {
             plane,
             job,
             lease: Arc::new(lease),
-            answer: Some(answer),
-            stuck: false,
+            result_sender: Some(answer),
+            removal_failed: false,
         }
     }
 
@@ -73,7 +73,7 @@ impl Task {
                 // part-way.
                 tokio::select! {
                     result = self.work() => result,
-                    never = lease.keep() => match never {},
+                    never = lease.keep_alive() => match never {},
                 }
             }
             Err(error) => Err(error),
@@ -84,8 +84,9 @@ impl Task {
             Err(error) => {
                 counters.uploads_failed.add(1);
                 let (id, store) = (self.lease.id, &self.job.store.name);
-                if let UploadError::Broken(Broken::Store(StoreError::Full | StoreError::KeptFree)) =
-                    error
+                if let UploadError::Broken(TransferError::Store(
+                    StoreError::Full | StoreError::KeptFree,
+                )) = error
                 {
                     tracing::warn!(image.id = %id, store, %error, "upload failed");
                 } else {
@@ -93,14 +94,14 @@ impl Task {
                 }
             }
         }
-        self.tell(result);
+        self.send_result(result);
         drop(slot);
-        self.remove_late().await;
+        self.retry_removal().await;
     }
 
     /// Sends the result to the client. Only the first call has an effect.
-    fn tell(&mut self, result: Result<(), UploadError>) {
-        if let Some(answer) = self.answer.take() {
+    fn send_result(&mut self, result: Result<(), UploadError>) {
+        if let Some(answer) = self.result_sender.take() {
             // The client may have disconnected.
             drop(answer.send(result));
         }
@@ -112,12 +113,16 @@ impl Task {
         let allowed = match self.plane.allowed(owner.as_deref()).await {
             Ok(allowed) => allowed,
             Err(error) => {
-                self.refuse_body();
+                self.discard_body();
                 return Err(UploadError::Quota(error));
             }
         };
         if self.job.in_parts {
-            self.lease = Arc::new(self.lease.on(&self.job.image, allowed.bytes, None));
+            self.lease = Arc::new(self.lease.with_owner_limits(
+                &self.job.image,
+                allowed.bytes,
+                None,
+            ));
             return Ok(self.lease.renew().await?);
         }
         let begun = self
@@ -140,27 +145,27 @@ impl Task {
                     true => Ok(allowed),
                     false => self.plane.allowed(image.attributes.owner.as_deref()).await,
                 };
-                let Allowed { bytes, bounds } = of_owner.as_ref().copied().unwrap_or_default();
+                let OwnerQuota { bytes, bounds } = of_owner.as_ref().copied().unwrap_or_default();
                 let is_staged = self.job.store.name == STAGING;
                 let staged = bounds.staged.filter(|_| is_staged);
-                self.lease = Arc::new(self.lease.on(&image, bytes, staged));
+                self.lease = Arc::new(self.lease.with_owner_limits(&image, bytes, staged));
                 self.job.image = Arc::new(image);
                 if let Err(error) = of_owner {
-                    self.refuse_body();
-                    self.give_up().await;
+                    self.discard_body();
+                    self.abort_upload().await;
                     return Err(UploadError::Quota(error));
                 }
                 Ok(())
             }
             Err(error @ RegistryError::Rejected(_)) => {
-                self.refuse_body();
+                self.discard_body();
                 Err(UploadError::Begin(error))
             }
             // The command may still be applied, so abort the upload explicitly.
             Err(error @ (RegistryError::Unavailable(_) | RegistryError::Fault(_))) => {
-                self.refuse_body();
-                self.tell(Err(UploadError::Begin(error)));
-                self.give_up().await;
+                self.discard_body();
+                self.send_result(Err(UploadError::Begin(error)));
+                self.abort_upload().await;
                 Err(UploadError::Unknown)
             }
         }
@@ -170,9 +175,9 @@ impl Task {
         match self.store_data().await {
             Ok((data, manifest)) => self.commit(data, manifest).await,
             Err(broken) => {
-                self.refuse_body();
-                self.give_up().await;
-                if let Broken::Store(StoreError::Exists) = broken {
+                self.discard_body();
+                self.abort_upload().await;
+                if let TransferError::Store(StoreError::Exists) = broken {
                     let store = self.job.store.name.clone();
                     self.plane.data.report_leftover(store, self.lease.id);
                 }
@@ -183,12 +188,12 @@ impl Task {
 
     /// Receives the data and makes it durable (steps 2 and 3). After an error, either nothing is left in the store or
     /// `stuck` is set.
-    async fn store_data(&mut self) -> Result<(UploadedData, Manifest), Broken> {
+    async fn store_data(&mut self) -> Result<(UploadedData, Manifest), TransferError> {
         let key = self.job.image.id.to_string();
         let config = &self.plane.config;
         // Staged data is inspected and hashed later, during the import.
         let staging = self.job.store.name == STAGING;
-        let bounds = Bounds {
+        let bounds = UploadLimits {
             declared: self.job.declared,
             cap: config.limits.image_size_cap,
             idle: config.limits.upload_idle_timeout,
@@ -212,8 +217,8 @@ impl Task {
         )
         .await;
         let received = received.and_then(|received| match &self.job.expected {
-            Some(told) if !told.is_met_by(&received.digests, config.api.hashing_algorithm) => {
-                Err(Broken::NotExpected)
+            Some(told) if !told.matches(&received.digests, config.api.hashing_algorithm) => {
+                Err(TransferError::NotExpected)
             }
             Some(_) | None => Ok(received),
         });
@@ -235,16 +240,16 @@ impl Task {
         &mut self,
         writer: Box<dyn glimpse_store::Write>,
         received: Received,
-    ) -> Result<(UploadedData, Manifest), Broken> {
+    ) -> Result<(UploadedData, Manifest), TransferError> {
         let store = &self.job.store;
         let finished = objects::finish(&self.plane, store, writer, received).await;
         match finished {
             Ok(finished) => Ok(finished),
-            Err(Unfinished { broken, left }) => {
+            Err(CommitFailure { broken, left }) => {
                 match left {
-                    Left::Nothing => {}
-                    Left::Perhaps => self.remove(None).await,
-                    Left::Object(url) => self.remove(Some(&url)).await,
+                    CommitLeftover::Nothing => {}
+                    CommitLeftover::Perhaps => self.remove(None).await,
+                    CommitLeftover::Object(url) => self.remove(Some(&url)).await,
                 }
                 Err(broken)
             }
@@ -255,7 +260,7 @@ impl Task {
     async fn commit(&mut self, data: UploadedData, manifest: Manifest) -> Result<(), UploadError> {
         let (id, upload) = (self.lease.id, self.lease.upload);
         let since = tokio::time::Instant::now();
-        let mut pause = RETRY_FIRST;
+        let mut pause = INITIAL_RETRY_DELAY;
         let mut renewed = false;
         loop {
             let finished = self
@@ -281,26 +286,26 @@ impl Task {
                 Err(RegistryError::Fault(_)) => return Err(UploadError::Unknown),
             };
             if let Some(rejection) = rejection
-                && let Some(settled) = self.settle(rejection, &data).await
+                && let Some(settled) = self.resolve_rejection(rejection, &data).await
             {
                 match settled {
-                    Settled::Applied => break,
-                    Settled::Ours(error) => {
+                    CommitOutcome::Applied => break,
+                    CommitOutcome::Failed(error) => {
                         self.remove(Some(&data.location.url)).await;
-                        self.give_up().await;
+                        self.abort_upload().await;
                         return Err(error);
                     }
-                    Settled::NotOurs(error) => return Err(error),
+                    CommitOutcome::AbortedElsewhere(error) => return Err(error),
                 }
             }
             if self.plane.registry.status().stopped.is_some() {
                 return Err(UploadError::Unknown);
             }
-            if since.elapsed() > OUTCOME_PATIENCE {
-                self.tell(Err(UploadError::Unknown));
+            if since.elapsed() > OUTCOME_TIMEOUT {
+                self.send_result(Err(UploadError::Unknown));
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RETRY_MOST);
+            pause = (pause * 2).min(MAX_RETRY_DELAY);
         }
         let name = ManifestName(data.manifest.name);
         self.plane.data.manifests.insert(name, manifest);
@@ -309,10 +314,14 @@ impl Task {
 
     /// Determines what a rejected commit means. Returns `None` if the registry could not be read and the caller should
     /// retry.
-    async fn settle(&mut self, rejection: Rejection, data: &UploadedData) -> Option<Settled> {
+    async fn resolve_rejection(
+        &mut self,
+        rejection: Rejection,
+        data: &UploadedData,
+    ) -> Option<CommitOutcome> {
         let view = self.plane.registry.read().await.ok()?;
         let image = view.image(self.lease.id).ok()?;
-        Some(settled(
+        Some(classify_rejection(
             rejection,
             image.as_deref(),
             self.lease.upload,
@@ -321,16 +330,20 @@ impl Task {
     }
 }
 
-impl Drop for Task {
+impl Drop for UploadTask {
     fn drop(&mut self) {
-        self.plane.data.live.lock().remove(&self.lease.upload);
+        self.plane
+            .data
+            .running_uploads
+            .lock()
+            .remove(&self.lease.upload);
     }
 }
 
 /// Returns the format inspection rules for an image's data.
-pub fn rules(image: &Image, config: &Config) -> Rules {
+pub fn rules(image: &Image, config: &Config) -> InspectionRules {
     let format = &config.image_format;
-    Rules {
+    InspectionRules {
         disk_format: image.attributes.disk_format.clone().unwrap_or_default(),
         container_format: image
             .attributes

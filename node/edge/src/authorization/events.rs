@@ -6,43 +6,43 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use glimpse_protocol::tickets::MOST_TICKETS;
+use glimpse_protocol::tickets::MAX_TICKETS;
 use glimpse_registry::image::ImageId;
 use http::{HeaderValue, Method, StatusCode, header};
 use serde_json::json;
 
 use super::Ticket;
-use crate::{Edge, Failure, caller, upstream};
+use crate::{Edge, EdgeError, caller, upstream};
 
 /// How long new invalidation tokens are collected before the subscription is renewed.
-const GATHER: Duration = Duration::from_millis(200);
+const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(200);
 
 /// Maximum length of an event line in bytes.
-const LINE: usize = 64;
+const MAX_LINE_BYTES: usize = 64;
 
 /// Subscribes to the upstream's invalidation events, for as long as the edge runs.
 pub(crate) async fn listen(edge: Arc<Edge>) {
     loop {
-        edge.upstream.connected().await;
-        let tickets = edge.rights.table.lock().tickets(MOST_TICKETS);
+        edge.upstream.wait_until_online().await;
+        let tickets = edge.authorizations.table.lock().tickets(MAX_TICKETS);
         if tickets.is_empty() {
-            outdated(&edge).await;
-        } else if let Err(cause) = hear(&edge, &tickets).await {
+            wait_for_new_tickets(&edge).await;
+        } else if let Err(cause) = process_events(&edge, &tickets).await {
             tracing::debug!(%cause, "changes are not told; edge.right_ttl is the bound");
-            upstream::pause(&edge.config.edge).await;
+            upstream::sleep_health_interval(&edge.config.edge).await;
         }
     }
 }
 
 /// Waits until the set of invalidation tokens has changed, then briefly for further changes.
-async fn outdated(edge: &Edge) {
-    edge.rights.tickets.notified().await;
-    tokio::time::sleep(GATHER).await;
+async fn wait_for_new_tickets(edge: &Edge) {
+    edge.authorizations.tickets_changed.notified().await;
+    tokio::time::sleep(RESUBSCRIBE_DELAY).await;
 }
 
 /// Subscribes with `tickets` and processes events until the set of tokens changes. However often that happens, the
 /// upstream always has time to report the tokens that are already outdated.
-async fn hear(edge: &Edge, tickets: &[(ImageId, Ticket)]) -> Result<(), Failure> {
+async fn process_events(edge: &Edge, tickets: &[(ImageId, Ticket)]) -> Result<(), EdgeError> {
     let by_id: HashMap<_, _> = tickets
         .iter()
         .map(|(id, ticket)| (id.to_string(), ticket))
@@ -54,35 +54,35 @@ async fn hear(edge: &Edge, tickets: &[(ImageId, Ticket)]) -> Result<(), Failure>
         request.headers_mut().insert(header::CONTENT_TYPE, json);
         request.map(|_| body.clone().into())
     };
-    let (head, mut events) = edge.upstream.ask(make).await?.into_parts();
+    let (head, mut events) = edge.upstream.request(make).await?.into_parts();
     if head.status != StatusCode::OK {
-        return Err(Failure::Refused(head.status));
+        return Err(EdgeError::UpstreamStatus(head.status));
     }
     let (mut line, mut has_told) = (String::new(), false);
-    let mut outdated = std::pin::pin!(outdated(edge));
+    let mut outdated = std::pin::pin!(wait_for_new_tickets(edge));
     loop {
         let piece = tokio::select! {
-            piece = events.piece() => piece?,
+            piece = events.next_piece() => piece?,
             () = &mut outdated => return Ok(()),
         };
         let piece = match piece {
             Some(piece) => piece,
             // The upstream ends the stream once it has reported every token.
             None if has_told => return Ok(()),
-            None => return Err(Failure::Wrong("its events have ended")),
+            None => return Err(EdgeError::InvalidResponse("its events have ended")),
         };
         for byte in piece {
-            if byte != b'\n' && line.len() < LINE {
+            if byte != b'\n' && line.len() < MAX_LINE_BYTES {
                 line.push(byte.into());
                 continue;
             }
-            let now = |id| edge.rights.table.lock().ticket(id);
+            let now = |id| edge.authorizations.table.lock().ticket(id);
             if let (Ok(id), Some(told)) = (line.parse(), by_id.get(&line))
                 // Ignore the event if a later authorization has already brought a newer token.
                 && now(id).as_ref() == Some(*told)
             {
                 edge.metrics.edge_invalidations.inc();
-                edge.rights.doubt(id);
+                edge.authorizations.invalidate_image(id);
                 has_told = true;
             }
             line.clear();

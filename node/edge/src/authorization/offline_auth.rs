@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use glimpse_auth::{
-    Auth, Call, Context,
+    Auth, AuthRequest, Context,
     policy::{Policy, Target},
 };
 use glimpse_registry::image::ImageId;
@@ -15,22 +15,22 @@ use crate::caller::Caller;
 
 /// Authorizes clients whose tokens the site's Keystone validates (`auth.mode = "keystone"`), based on the latest cached
 /// record and this edge's policy. The edge does not know the members of shared images.
-pub(crate) struct Doorman {
+pub(crate) struct OfflineAuthorizer {
     pub(crate) auth: Auth,
     pub(crate) policy: Policy,
 }
 
 /// The record fields that a locally authorized client may see. Locations are left out, and so are properties, which may
 /// be protected, except those needed for booting.
-const SHOWN: &str = "id name status visibility protected owner size virtual_size checksum disk_format container_format \
+const VISIBLE_FIELDS: &str = "id name status visibility protected owner size virtual_size checksum disk_format container_format \
     min_disk min_ram tags created_at updated_at self file schema architecture kernel_id ramdisk_id";
-const SHOWN_PREFIXES: [&str; 3] = ["hw_", "img_", "os_"];
+const VISIBLE_PREFIXES: [&str; 3] = ["hw_", "img_", "os_"];
 
-impl Doorman {
+impl OfflineAuthorizer {
     /// Authenticates a client for a download of this image. Returns `None` if authentication fails.
-    pub(crate) async fn identify(&self, caller: &Caller, id: ImageId) -> Option<Arc<Context>> {
+    pub(crate) async fn authenticate(&self, caller: &Caller, id: ImageId) -> Option<Arc<Context>> {
         let (path, headers) = (format!("/v2/images/{id}/file"), caller.headers());
-        let call = Call {
+        let call = AuthRequest {
             method: &Method::GET,
             path: &path,
             headers: &headers,
@@ -40,7 +40,7 @@ impl Doorman {
 
     /// Checks whether a client may download the image. If so, returns the record reduced to the fields that the client
     /// may see.
-    pub(crate) fn admit(&self, who: &Context, id: ImageId, record: &[u8]) -> Option<Bytes> {
+    pub(crate) fn authorize(&self, who: &Context, id: ImageId, record: &[u8]) -> Option<Bytes> {
         let mut record: Map<String, Value> = serde_json::from_slice(record).ok()?;
         let text = |key| record.get(key).and_then(Value::as_str);
         let target = Target {
@@ -61,9 +61,11 @@ impl Doorman {
             return None;
         }
         record.retain(|key, _| {
-            let is_of_boot = SHOWN_PREFIXES.iter().any(|prefix| key.starts_with(prefix));
+            let is_of_boot = VISIBLE_PREFIXES
+                .iter()
+                .any(|prefix| key.starts_with(prefix));
             (is_of_boot && !key.starts_with("os_glance"))
-                || SHOWN.split(' ').any(|shown| shown == key)
+                || VISIBLE_FIELDS.split(' ').any(|shown| shown == key)
         });
         Some(Value::Object(record).to_string().into())
     }

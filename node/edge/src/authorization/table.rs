@@ -15,61 +15,61 @@ use tokio::time::Instant;
 
 use super::Ticket;
 use crate::{
-    Failure,
-    caller::{Caller, Key},
+    EdgeError,
+    caller::{Caller, CallerKey},
     clock,
-    data::Tag,
+    data::DataTag,
 };
 
 /// Number of change counters. Each image is hashed to one of them.
-const CHANGES: usize = 1024;
+const CHANGE_COUNTERS: usize = 1024;
 
 /// A cached authorization.
 #[derive(Clone)]
 pub(crate) struct Grant {
     /// The time just before the request was sent to the upstream.
-    pub(crate) asked: Instant,
+    pub(crate) requested_at: Instant,
     /// Identifies the image data that the authorization applies to.
-    pub(crate) tag: Tag,
+    pub(crate) tag: DataTag,
     /// A hash of the response headers that identify the data. The record is not refetched while this stays the same.
-    pub(super) seen: [u8; 32],
+    pub(super) fingerprint: [u8; 32],
     /// The image record as this client saw it.
     pub(crate) record: Bytes,
     /// The client's credentials, for revalidation. `None` after a restart.
     pub(super) caller: Option<Arc<Caller>>,
     /// True if the authorization has been invalidated, for example because the image has changed.
-    pub(super) doubted: bool,
+    pub(super) invalidated: bool,
     pub(super) renewing: bool,
 }
 
 impl Grant {
-    pub(super) fn holds(&self, within: Duration) -> bool {
-        !self.doubted && self.asked.elapsed() < within
+    pub(super) fn is_valid(&self, within: Duration) -> bool {
+        !self.invalidated && self.requested_at.elapsed() < within
     }
 }
 
 #[derive(Default)]
-struct OfImage {
+struct ImageGrants {
     /// The invalidation token that all valid authorizations of the image share.
     ticket: Option<Ticket>,
-    grants: HashMap<Key, Grant>,
+    grants: HashMap<CallerKey, Grant>,
 }
 
-pub(super) struct Table {
-    images: HashMap<ImageId, OfImage>,
+pub(super) struct GrantTable {
+    images: HashMap<ImageId, ImageGrants>,
     count: usize,
-    most: usize,
+    capacity: usize,
     /// Cached denials. They are stored separately so that requests with invented tokens cannot evict authorizations.
-    refusals: HashMap<(ImageId, Key), (Failure, Instant)>,
+    denials: HashMap<(ImageId, CallerKey), (EdgeError, Instant)>,
     /// Change counters, each shared by many images. An authorization that was requested before a change is not cached.
-    changes: [u64; CHANGES],
-    places: RandomState,
+    changes: [u64; CHANGE_COUNTERS],
+    hasher: RandomState,
     unsaved: bool,
 }
 
 /// The persisted form of the table. It contains no credentials and no invalidated authorizations.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Saved {
+pub(crate) struct SavedGrants {
     salt: [u8; 32],
     at: Timestamp,
     records: Vec<String>,
@@ -80,21 +80,21 @@ pub(crate) struct Saved {
 #[derive(Serialize, Deserialize)]
 struct SavedGrant {
     image: ImageId,
-    caller: Key,
+    caller: CallerKey,
     age: Duration,
-    tag: Tag,
+    tag: DataTag,
     record: usize,
 }
 
-impl Table {
+impl GrantTable {
     pub(super) fn new(most: usize) -> Self {
         Self {
             images: HashMap::new(),
             count: 0,
-            most,
-            refusals: HashMap::new(),
-            changes: [0; CHANGES],
-            places: RandomState::new(),
+            capacity: most,
+            denials: HashMap::new(),
+            changes: [0; CHANGE_COUNTERS],
+            hasher: RandomState::new(),
             unsaved: true,
         }
     }
@@ -104,18 +104,18 @@ impl Table {
     }
 
     pub(super) fn changes(&self, id: ImageId) -> u64 {
-        self.changes[self.place(id)]
+        self.changes[self.counter_index(id)]
     }
 
-    fn place(&self, id: ImageId) -> usize {
-        self.places.hash_one(id) as usize % CHANGES
+    fn counter_index(&self, id: ImageId) -> usize {
+        self.hasher.hash_one(id) as usize % CHANGE_COUNTERS
     }
 
-    pub(super) fn grant(&self, id: ImageId, caller: &Key) -> Option<&Grant> {
+    pub(super) fn grant(&self, id: ImageId, caller: &CallerKey) -> Option<&Grant> {
         self.images.get(&id)?.grants.get(caller)
     }
 
-    pub(super) fn grant_mut(&mut self, id: ImageId, caller: &Key) -> Option<&mut Grant> {
+    pub(super) fn grant_mut(&mut self, id: ImageId, caller: &CallerKey) -> Option<&mut Grant> {
         self.images.get_mut(&id)?.grants.get_mut(caller)
     }
 
@@ -124,11 +124,11 @@ impl Table {
             .get(&id)?
             .grants
             .values()
-            .max_by_key(|grant| grant.asked)
+            .max_by_key(|grant| grant.requested_at)
     }
 
-    pub(super) fn refusal(&self, id: ImageId, caller: &Key) -> Option<(Failure, Instant)> {
-        self.refusals.get(&(id, *caller)).cloned()
+    pub(super) fn denial(&self, id: ImageId, caller: &CallerKey) -> Option<(EdgeError, Instant)> {
+        self.denials.get(&(id, *caller)).cloned()
     }
 
     pub(super) fn ticket(&self, id: ImageId) -> Option<Ticket> {
@@ -143,7 +143,7 @@ impl Table {
             .filter_map(|(id, of)| Some((*id, of.ticket.clone()?)))
             .collect();
         all.sort_by_cached_key(|(id, _)| {
-            std::cmp::Reverse(self.latest(*id).map(|grant| grant.asked))
+            std::cmp::Reverse(self.latest(*id).map(|grant| grant.requested_at))
         });
         all.truncate(most);
         all
@@ -153,14 +153,14 @@ impl Table {
     pub(super) fn put(
         &mut self,
         id: ImageId,
-        caller: Key,
+        caller: CallerKey,
         mut grant: Grant,
         ticket: Option<Ticket>,
     ) -> bool {
-        if self.count >= self.most {
+        if self.count >= self.capacity {
             self.drop_oldest();
         }
-        self.forgive(id, &caller);
+        self.clear_denial(id, &caller);
         let of = self.images.entry(id).or_default();
         let is_new = of.ticket != ticket;
         for other in of
@@ -168,7 +168,7 @@ impl Table {
             .values_mut()
             .filter(|other| is_new || other.tag != grant.tag)
         {
-            other.doubted = true;
+            other.invalidated = true;
         }
         if let Some(same) = of
             .grants
@@ -186,13 +186,13 @@ impl Table {
     /// Evicts the oldest eighth of the authorizations.
     fn drop_oldest(&mut self) {
         let grants = self.images.values().flat_map(|of| of.grants.values());
-        let mut times: Vec<_> = grants.map(|grant| grant.asked).collect();
+        let mut times: Vec<_> = grants.map(|grant| grant.requested_at).collect();
         times.sort_unstable();
         let last = times.get(times.len() / 8).copied();
-        self.retain(|_, grant| Some(grant.asked) > last);
+        self.retain(|_, grant| Some(grant.requested_at) > last);
     }
 
-    fn retain(&mut self, keeps: impl Fn(&Key, &Grant) -> bool) {
+    fn retain(&mut self, keeps: impl Fn(&CallerKey, &Grant) -> bool) {
         self.images.retain(|_, of| {
             of.grants.retain(|caller, grant| keeps(caller, grant));
             !of.grants.is_empty()
@@ -204,13 +204,17 @@ impl Table {
     /// Caches a denial, and returns true if it revokes an authorization. In that case a 401 means that the token is no
     /// longer valid, so all its authorizations are dropped. Any other denial suggests that the image has changed, so
     /// the image's authorizations are invalidated.
-    pub(super) fn refuse(&mut self, id: ImageId, caller: Key, failure: Failure) -> bool {
-        let is_of_token = failure == Failure::Refused(StatusCode::UNAUTHORIZED);
-        if self.refusals.len() >= self.most {
-            self.refusals.retain(|_, _| rand::random());
+    pub(super) fn record_denial(
+        &mut self,
+        id: ImageId,
+        caller: CallerKey,
+        failure: EdgeError,
+    ) -> bool {
+        let is_of_token = failure == EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED);
+        if self.denials.len() >= self.capacity {
+            self.denials.retain(|_, _| rand::random());
         }
-        self.refusals
-            .insert((id, caller), (failure, Instant::now()));
+        self.denials.insert((id, caller), (failure, Instant::now()));
         let Some(had) = self
             .images
             .get_mut(&id)
@@ -222,45 +226,45 @@ impl Table {
         self.unsaved = true;
         if is_of_token {
             self.retain(|key, _| *key != caller);
-        } else if !had.doubted {
-            self.doubt(id);
+        } else if !had.invalidated {
+            self.invalidate_image(id);
         }
         true
     }
 
-    pub(super) fn forgive(&mut self, id: ImageId, caller: &Key) {
-        self.refusals.remove(&(id, *caller));
+    pub(super) fn clear_denial(&mut self, id: ImageId, caller: &CallerKey) {
+        self.denials.remove(&(id, *caller));
     }
 
-    pub(super) fn doubt(&mut self, id: ImageId) {
-        self.changes[self.place(id)] += 1;
+    pub(super) fn invalidate_image(&mut self, id: ImageId) {
+        self.changes[self.counter_index(id)] += 1;
         if let Some(of) = self.images.get_mut(&id) {
             of.ticket = None;
             of.grants
                 .values_mut()
-                .for_each(|grant| grant.doubted = true);
+                .for_each(|grant| grant.invalidated = true);
             self.unsaved = true;
         }
     }
 
-    pub(super) fn reread(&mut self, id: ImageId) {
+    pub(super) fn invalidate_record(&mut self, id: ImageId) {
         let grants = self
             .images
             .get_mut(&id)
             .into_iter()
             .flat_map(|of| of.grants.values_mut());
-        grants.for_each(|grant| grant.seen = [0; 32]);
+        grants.for_each(|grant| grant.fingerprint = [0; 32]);
     }
 
-    pub(super) fn doubt_caller(&mut self, id: ImageId, caller: &Key) {
+    pub(super) fn invalidate_caller(&mut self, id: ImageId, caller: &CallerKey) {
         if let Some(grant) = self.grant_mut(id, caller) {
-            grant.doubted = true;
+            grant.invalidated = true;
             self.unsaved = true;
         }
     }
 
     /// Returns the images and clients whose authorizations need revalidation, most recent first.
-    pub(super) fn due(
+    pub(super) fn due_for_revalidation(
         &self,
         returned: Option<Instant>,
         grace: Duration,
@@ -270,9 +274,11 @@ impl Table {
             let grants = of
                 .grants
                 .values()
-                .filter(|grant| grant.doubted || Some(grant.asked) < returned);
-            let grants = grants.filter(|grant| grant.asked.elapsed() < grace);
-            due.extend(grants.filter_map(|grant| Some((grant.asked, *id, grant.caller.clone()?))));
+                .filter(|grant| grant.invalidated || Some(grant.requested_at) < returned);
+            let grants = grants.filter(|grant| grant.requested_at.elapsed() < grace);
+            due.extend(
+                grants.filter_map(|grant| Some((grant.requested_at, *id, grant.caller.clone()?))),
+            );
         }
         due.sort_by_key(|(asked, ..)| std::cmp::Reverse(*asked));
         due.into_iter()
@@ -280,19 +286,19 @@ impl Table {
             .collect()
     }
 
-    pub(super) fn save(&mut self, salt: [u8; 32], grace: Duration) -> Option<Saved> {
-        self.retain(|_, grant| grant.asked.elapsed() < grace);
+    pub(super) fn save(&mut self, salt: [u8; 32], grace: Duration) -> Option<SavedGrants> {
+        self.retain(|_, grant| grant.requested_at.elapsed() < grace);
         if !std::mem::take(&mut self.unsaved) {
             return None;
         }
         let (mut records, mut grants, mut places) = (Vec::new(), Vec::new(), HashMap::new());
         for (image, of) in &self.images {
-            for (caller, grant) in of.grants.iter().filter(|(_, grant)| !grant.doubted) {
+            for (caller, grant) in of.grants.iter().filter(|(_, grant)| !grant.invalidated) {
                 let record = *places.entry(grant.record.as_ptr()).or_insert_with(|| {
                     records.push(String::from_utf8_lossy(&grant.record).into_owned());
                     records.len() - 1
                 });
-                let (age, tag) = (grant.asked.elapsed(), grant.tag);
+                let (age, tag) = (grant.requested_at.elapsed(), grant.tag);
                 grants.push(SavedGrant {
                     image: *image,
                     caller: *caller,
@@ -303,7 +309,7 @@ impl Table {
             }
         }
         let tickets = self.tickets(usize::MAX);
-        Some(Saved {
+        Some(SavedGrants {
             salt,
             at: clock::now(),
             records,
@@ -314,7 +320,7 @@ impl Table {
 
     /// Restores saved authorizations, aged by the time since they were saved, and returns the saved salt. If the clock
     /// has gone backwards, their age is unknown and none are restored.
-    pub(super) fn restore(&mut self, saved: Saved) -> [u8; 32] {
+    pub(super) fn restore(&mut self, saved: SavedGrants) -> [u8; 32] {
         let Some(since) = clock::now().0.checked_sub(saved.at.0) else {
             tracing::warn!("the clock has gone back: all rights are to be confirmed anew");
             return saved.salt;
@@ -332,12 +338,12 @@ impl Table {
             let asked = Instant::now().checked_sub(age + Duration::from_micros(since));
             if let (Some(asked), Some(record)) = (asked, records.get(record).cloned()) {
                 let grant = Grant {
-                    asked,
+                    requested_at: asked,
                     tag,
-                    seen: [0; 32],
+                    fingerprint: [0; 32],
                     record,
                     caller: None,
-                    doubted: false,
+                    invalidated: false,
                     renewing: false,
                 };
                 self.put(image, caller, grant, tickets.get(&image).cloned());
@@ -357,12 +363,12 @@ mod tests {
     fn grant() -> Grant {
         let (asked, record) = (Instant::now(), Bytes::from_static(b"{}"));
         Grant {
-            asked,
+            requested_at: asked,
             tag: [0; 32],
-            seen: [0; 32],
+            fingerprint: [0; 32],
             record,
             caller: None,
-            doubted: false,
+            invalidated: false,
             renewing: false,
         }
     }
@@ -370,15 +376,15 @@ mod tests {
     #[test]
     fn a_right_ages_while_no_process_runs_and_ends_if_the_clock_went_back() {
         let holds_after = |seconds: i64| {
-            let mut table = Table::new(10);
+            let mut table = GrantTable::new(10);
             table.put(IMAGE, [2; 32], grant(), None);
             let mut saved = table.save([0; 32], HOUR).unwrap();
             saved.at.0 = saved.at.0.saturating_add_signed(-seconds * 1_000_000);
-            let mut table = Table::new(10);
+            let mut table = GrantTable::new(10);
             table.restore(saved);
             table
                 .grant(IMAGE, &[2; 32])
-                .is_some_and(|grant| grant.holds(HOUR))
+                .is_some_and(|grant| grant.is_valid(HOUR))
         };
         assert_eq!(
             [0, 3000, 3700, -60].map(holds_after),
@@ -388,17 +394,21 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_oldest_rights_make_room_and_refusals_take_none() {
-        let mut table = Table::new(16);
+        let mut table = GrantTable::new(16);
         for caller in 0..=200 {
             tokio::time::advance(Duration::from_secs(1)).await;
             match caller < 40 {
                 true => table.put(IMAGE, [caller; 32], grant(), None),
-                false => table.refuse(IMAGE, [caller; 32], Failure::Refused(StatusCode::NOT_FOUND)),
+                false => table.record_denial(
+                    IMAGE,
+                    [caller; 32],
+                    EdgeError::UpstreamStatus(StatusCode::NOT_FOUND),
+                ),
             };
             assert!(table.count() <= 16);
         }
-        assert!(table.refusals.len() < 40);
+        assert!(table.denials.len() < 40);
         assert!(table.grant(IMAGE, &[0; 32]).is_none());
-        assert!(table.grant(IMAGE, &[39; 32]).unwrap().holds(HOUR));
+        assert!(table.grant(IMAGE, &[39; 32]).unwrap().is_valid(HOUR));
     }
 }

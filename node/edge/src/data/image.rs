@@ -15,19 +15,19 @@ use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{sweep::Sweep, verification::Proving};
-use crate::{Failure, clock, upstream::Priority};
+use super::{sweep::Sweep, verification::VerificationTask};
+use crate::{EdgeError, clock, upstream::Priority};
 
 /// Distinguishes an image's data from that of any earlier or later image with the same id. All edges derive the same
 /// tag from the same record.
-pub(crate) type Tag = [u8; 32];
+pub(crate) type DataTag = [u8; 32];
 
 /// Placeholder in a saved manifest for a chunk that has not been fetched yet.
 const UNKNOWN: ChunkRef = ChunkRef::Data(ChunkName([0; 32]));
 
 /// The fields of an image record that describe its data.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Facts {
+pub(crate) struct DataAttributes {
     pub(super) size: Option<u64>,
     pub(crate) checksum: Option<String>,
     os_hash_algo: Option<String>,
@@ -38,7 +38,7 @@ pub(crate) struct Facts {
     pub(super) etag: Option<String>,
 }
 
-impl Facts {
+impl DataAttributes {
     /// Returns the record's best hash: `os_hash_value` if usable, otherwise the MD5 checksum.
     pub(super) fn hash(&self) -> Option<(Algorithm, &str)> {
         let algorithm = self.os_hash_algo.as_deref().and_then(Algorithm::parse);
@@ -46,7 +46,7 @@ impl Facts {
         algorithm.zip(self.os_hash_value.as_deref()).or(md5)
     }
 
-    pub(super) fn tag(&self, id: ImageId) -> Tag {
+    pub(super) fn tag(&self, id: ImageId) -> DataTag {
         let said = serde_json::to_vec(&(id, self)).unwrap_or_default();
         blake3::derive_key("glimpse 2026 edge image v1", &said)
     }
@@ -54,7 +54,7 @@ impl Facts {
 
 /// How an image's data can be fetched from the upstream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Way {
+pub(crate) enum FetchMethod {
     /// By chunk index.
     Chunks,
     /// With range requests.
@@ -65,7 +65,7 @@ pub(crate) enum Way {
 
 /// What an image's chunk digests were verified against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Proof {
+pub(crate) enum VerifiedBy {
     /// The upstream's manifest.
     Chunks,
     /// The record's `os_hash_value`.
@@ -74,9 +74,9 @@ pub(crate) enum Proof {
     Checksum,
 }
 
-impl Proof {
+impl VerifiedBy {
     /// Returns the value of the `Glimpse-Verified` header.
-    pub(crate) fn field(proof: Option<Self>) -> HeaderValue {
+    pub(crate) fn header_value(proof: Option<Self>) -> HeaderValue {
         HeaderValue::from_static(match proof {
             Some(Self::Chunks) => "chunks",
             Some(Self::Hash) => "hash",
@@ -86,45 +86,45 @@ impl Proof {
     }
 }
 
-enum Names {
-    Learning(HashMap<u32, ChunkRef>),
-    Proved {
+enum ChunkDigests {
+    Partial(HashMap<u32, ChunkRef>),
+    Verified {
         manifest: Manifest,
-        proof: Proof,
+        proof: VerifiedBy,
         etag: HeaderValue,
         /// The encoded manifest, as it is sent to clients.
         body: bytes::Bytes,
     },
     /// The fetched chunks did not match the image's hash.
-    Wrong,
+    Corrupt,
 }
 
 /// An image that the edge knows, with its chunk digests, verification state and boot set.
 pub(crate) struct Image {
     pub(crate) id: ImageId,
-    pub(crate) tag: Tag,
-    pub(crate) facts: Facts,
-    way: Mutex<Way>,
-    names: RwLock<Names>,
+    pub(crate) tag: DataTag,
+    pub(crate) attributes: DataAttributes,
+    fetch_method: Mutex<FetchMethod>,
+    digests: RwLock<ChunkDigests>,
     /// How many times the image's data failed verification. The next field is the time until which none is fetched.
-    pub(super) strikes: u32,
-    pub(super) banned: Option<Instant>,
-    pub(super) proving: Proving,
+    pub(super) mismatches: u32,
+    pub(super) backoff_until: Option<Instant>,
+    pub(super) verification: VerificationTask,
     pub(super) sweep: Sweep,
     /// The chunks that have been requested from another edge of the site, with the priority of each request.
-    pub(super) at_site: Mutex<HashMap<u32, Priority>>,
+    pub(super) requested_from_peers: Mutex<HashMap<u32, Priority>>,
     pub(crate) boot_set: Mutex<BootSet>,
     /// When the image was last requested, in wall-clock seconds. It is used only to order images.
-    used: AtomicU64,
+    last_used: AtomicU64,
     unsaved: AtomicBool,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Saved {
+pub(super) struct SavedImage {
     id: ImageId,
-    facts: Facts,
-    way: Way,
-    proof: Option<Proof>,
+    facts: DataAttributes,
+    way: FetchMethod,
+    proof: Option<VerifiedBy>,
     name: [u8; 32],
     manifest: String,
     boot_set: BootSet,
@@ -132,198 +132,199 @@ pub(super) struct Saved {
 }
 
 impl Image {
-    pub(super) fn new(id: ImageId, facts: Facts, way: Way) -> Self {
+    pub(super) fn new(id: ImageId, facts: DataAttributes, way: FetchMethod) -> Self {
         Self {
             id,
             tag: facts.tag(id),
-            facts,
-            way: Mutex::new(way),
-            names: RwLock::new(Names::Learning(HashMap::new())),
-            strikes: 0,
-            banned: None,
-            proving: Proving::default(),
+            attributes: facts,
+            fetch_method: Mutex::new(way),
+            digests: RwLock::new(ChunkDigests::Partial(HashMap::new())),
+            mismatches: 0,
+            backoff_until: None,
+            verification: VerificationTask::default(),
             sweep: Sweep::default(),
-            at_site: Mutex::default(),
+            requested_from_peers: Mutex::default(),
             boot_set: Mutex::default(),
-            used: AtomicU64::new(clock::now().0 / 1_000_000),
+            last_used: AtomicU64::new(clock::now().0 / 1_000_000),
             unsaved: AtomicBool::new(true),
         }
     }
 
     /// Returns the image's size in bytes.
     pub(crate) fn size(&self) -> u64 {
-        self.facts.size.unwrap_or(0)
+        self.attributes.size.unwrap_or(0)
     }
 
     /// Returns the number of chunks in the image.
-    pub(crate) fn count(&self) -> u32 {
+    pub(crate) fn chunk_count(&self) -> u32 {
         u32::try_from(self.size().div_ceil(CHUNK_SIZE.into())).unwrap_or(u32::MAX)
     }
 
     /// Returns the length in bytes of the chunk at `index`.
-    pub(crate) fn len(&self, index: u32) -> u32 {
+    pub(crate) fn chunk_len(&self, index: u32) -> u32 {
         chunk_len(self.size(), index)
     }
 
     /// Returns the chunk reference at `index`, if it is known. `index` must be less than the number of chunks.
     pub(crate) fn chunk(&self, index: u32) -> Option<ChunkRef> {
-        match &*self.names.read() {
-            Names::Proved { manifest, .. } => Some(manifest.chunk(index)),
-            Names::Learning(names) => names.get(&index).copied(),
-            Names::Wrong => None,
+        match &*self.digests.read() {
+            ChunkDigests::Verified { manifest, .. } => Some(manifest.chunk(index)),
+            ChunkDigests::Partial(names) => names.get(&index).copied(),
+            ChunkDigests::Corrupt => None,
         }
     }
 
     /// Returns the digest of the chunk at `index`, or `None` if the chunk is unknown or all zeros.
-    pub(crate) fn name(&self, index: u32) -> Option<ChunkName> {
+    pub(crate) fn chunk_digest(&self, index: u32) -> Option<ChunkName> {
         match self.chunk(index)? {
             ChunkRef::Data(name) => Some(name),
             ChunkRef::Zero => None,
         }
     }
 
-    pub(crate) fn way(&self) -> Way {
-        *self.way.lock()
+    pub(crate) fn fetch_method(&self) -> FetchMethod {
+        *self.fetch_method.lock()
     }
 
-    pub(crate) fn set_way(&self, way: Way) {
-        *self.way.lock() = way;
-        self.changed();
+    pub(crate) fn set_fetch_method(&self, way: FetchMethod) {
+        *self.fetch_method.lock() = way;
+        self.mark_dirty();
     }
 
     /// Returns what the image was verified against and its `ETag`, which is the manifest's digest. Returns `None` if it
     /// is not verified.
-    pub(crate) fn proof(&self) -> Option<(Proof, HeaderValue)> {
-        match &*self.names.read() {
-            Names::Proved { proof, etag, .. } => Some((*proof, etag.clone())),
-            Names::Learning(_) | Names::Wrong => None,
+    pub(crate) fn verified_by(&self) -> Option<(VerifiedBy, HeaderValue)> {
+        match &*self.digests.read() {
+            ChunkDigests::Verified { proof, etag, .. } => Some((*proof, etag.clone())),
+            ChunkDigests::Partial(_) | ChunkDigests::Corrupt => None,
         }
     }
 
     /// Returns the encoded manifest once the image is verified.
     pub(crate) fn manifest(&self) -> Option<bytes::Bytes> {
-        match &*self.names.read() {
-            Names::Proved { body, .. } => Some(body.clone()),
-            Names::Learning(_) | Names::Wrong => None,
+        match &*self.digests.read() {
+            ChunkDigests::Verified { body, .. } => Some(body.clone()),
+            ChunkDigests::Partial(_) | ChunkDigests::Corrupt => None,
         }
     }
 
     /// Fails if the image's data has failed verification, or is still in backoff after such a failure.
-    pub(crate) fn check(&self) -> Result<(), Failure> {
+    pub(crate) fn check(&self) -> Result<(), EdgeError> {
         let left = self
-            .banned
+            .backoff_until
             .map(|until| until - Instant::now())
             .filter(|left| !left.is_zero());
-        match (&*self.names.read(), left) {
-            (Names::Proved { .. }, _) | (Names::Learning(_), None) => Ok(()),
-            (Names::Wrong, _) | (Names::Learning(_), Some(_)) => {
-                Err(Failure::Mismatch(left.unwrap_or_default()))
+        match (&*self.digests.read(), left) {
+            (ChunkDigests::Verified { .. }, _) | (ChunkDigests::Partial(_), None) => Ok(()),
+            (ChunkDigests::Corrupt, _) | (ChunkDigests::Partial(_), Some(_)) => {
+                Err(EdgeError::Mismatch(left.unwrap_or_default()))
             }
         }
     }
 
     /// Records the chunk that was fetched for `index`, unless one is already recorded. Returns true if it was the last
     /// unknown chunk.
-    pub(super) fn learn(&self, index: u32, chunk: ChunkRef) -> bool {
-        let Names::Learning(names) = &mut *self.names.write() else {
+    pub(super) fn record_chunk(&self, index: u32, chunk: ChunkRef) -> bool {
+        let ChunkDigests::Partial(names) = &mut *self.digests.write() else {
             return false;
         };
         let before = names.len();
         names.entry(index).or_insert(chunk);
-        self.changed();
-        before < names.len() && names.len() == self.count() as usize
+        self.mark_dirty();
+        before < names.len() && names.len() == self.chunk_count() as usize
     }
 
     /// Returns the known chunks as a manifest, with placeholders for the unknown ones.
-    pub(super) fn known(&self) -> Manifest {
+    pub(super) fn partial_manifest(&self) -> Manifest {
         let mut manifest = Manifest::default();
-        for index in 0..self.count() {
-            manifest.append(self.chunk(index).unwrap_or(UNKNOWN), self.len(index));
+        for index in 0..self.chunk_count() {
+            manifest.append(self.chunk(index).unwrap_or(UNKNOWN), self.chunk_len(index));
         }
         manifest
     }
 
     /// Marks the image as verified with `manifest`. Returns false, and changes nothing, if the image has failed
     /// verification or the manifest contradicts a chunk that was fetched earlier and may already have been served.
-    pub(super) fn prove(&self, manifest: Manifest, proof: Proof) -> bool {
-        let mut names = self.names.write();
+    pub(super) fn mark_verified(&self, manifest: Manifest, proof: VerifiedBy) -> bool {
+        let mut names = self.digests.write();
         match &*names {
-            Names::Learning(known)
+            ChunkDigests::Partial(known)
                 if known
                     .iter()
                     .all(|(index, chunk)| manifest.chunk(*index) == *chunk) => {}
-            Names::Learning(_) | Names::Wrong => return false,
-            Names::Proved { .. } => return true,
+            ChunkDigests::Partial(_) | ChunkDigests::Corrupt => return false,
+            ChunkDigests::Verified { .. } => return true,
         }
         let (name, body) = manifest.encode();
         let (etag, body) = (glimpse_protocol::etag::etag(name), body.into());
-        *names = Names::Proved {
+        *names = ChunkDigests::Verified {
             manifest,
             proof,
             etag,
             body,
         };
-        self.changed();
+        self.mark_dirty();
         true
     }
 
     /// Marks the image as corrupt, which fails all its readers, and returns the chunks fetched so far. Returns `None`
     /// if it is already verified or already marked.
-    pub(super) fn condemn(&self) -> Option<Vec<ChunkRef>> {
-        let mut names = self.names.write();
-        let Names::Learning(known) = &*names else {
+    pub(super) fn mark_corrupt(&self) -> Option<Vec<ChunkRef>> {
+        let mut names = self.digests.write();
+        let ChunkDigests::Partial(known) = &*names else {
             return None;
         };
         let had = known.values().copied().collect();
-        *names = Names::Wrong;
+        *names = ChunkDigests::Corrupt;
         Some(had)
     }
 
-    pub(crate) fn used(&self) -> u64 {
-        self.used.load(Ordering::Relaxed)
+    pub(crate) fn last_used(&self) -> u64 {
+        self.last_used.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn note_use(&self) {
-        self.used
+    pub(crate) fn touch(&self) {
+        self.last_used
             .store(clock::now().0 / 1_000_000, Ordering::Relaxed);
     }
 
     /// Marks the image as needing to be saved.
-    pub(crate) fn changed(&self) {
+    pub(crate) fn mark_dirty(&self) {
         self.unsaved.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn to_save(&self) -> Option<Saved> {
+    pub(super) fn to_save(&self) -> Option<SavedImage> {
         if !self.unsaved.swap(false, Ordering::Relaxed) {
             return None;
         }
         // Read the verification state before the digests. Verified digests never change, so the two stay consistent.
-        let proof = self.proof().map(|(proof, _)| proof);
-        let (name, body) = self.known().encode();
-        Some(Saved {
+        let proof = self.verified_by().map(|(proof, _)| proof);
+        let (name, body) = self.partial_manifest().encode();
+        Some(SavedImage {
             id: self.id,
-            facts: self.facts.clone(),
-            way: self.way(),
+            facts: self.attributes.clone(),
+            way: self.fetch_method(),
             proof,
             name: name.0,
             manifest: STANDARD.encode(body),
             boot_set: self.boot_set.lock().clone(),
-            used: self.used(),
+            used: self.last_used(),
         })
     }
 
-    pub(super) fn restore(saved: Saved) -> Option<Self> {
+    pub(super) fn restore(saved: SavedImage) -> Option<Self> {
         let body = STANDARD.decode(saved.manifest).ok()?;
         let manifest = Manifest::decode(ManifestName(saved.name), &body).ok()?;
         let mut image = Self::new(saved.id, saved.facts, saved.way);
         if let Some(proof) = saved.proof {
-            image.prove(manifest, proof);
+            image.mark_verified(manifest, proof);
         } else {
-            for index in (0..image.count()).filter(|index| manifest.chunk(*index) != UNKNOWN) {
-                image.learn(index, manifest.chunk(index));
+            for index in (0..image.chunk_count()).filter(|index| manifest.chunk(*index) != UNKNOWN)
+            {
+                image.record_chunk(index, manifest.chunk(index));
             }
         }
-        (image.boot_set, image.used, image.unsaved) =
+        (image.boot_set, image.last_used, image.unsaved) =
             (saved.boot_set.into(), saved.used.into(), false.into());
         Some(image)
     }

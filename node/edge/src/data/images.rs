@@ -13,20 +13,20 @@ use std::{
 use bytes::Bytes;
 use glimpse_cache::{CHUNK_SIZE, ChunkRef, Manifest, ManifestName};
 use glimpse_config::Config;
-use glimpse_host::single_flight::Flights;
+use glimpse_host::single_flight::SingleFlight;
 use glimpse_registry::image::ImageId;
 use http::{HeaderMap, Method, header};
 use parking_lot::RwLock;
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::image::{Facts, Image, Proof, Tag, Way};
-use crate::{Edge, Failure, caller::Caller, download::VERIFIED, persistence};
+use super::image::{DataAttributes, DataTag, FetchMethod, Image, VerifiedBy};
+use crate::{Edge, EdgeError, caller::Caller, download::VERIFIED, persistence};
 
 /// Maximum number of times that the backoff after a hash mismatch is doubled.
-const DOUBLINGS: u32 = 7;
+const MAX_BACKOFF_DOUBLINGS: u32 = 7;
 
 /// What the upstream's response headers for a download say about an image.
-pub(crate) struct Offer {
+pub(crate) struct DownloadHeaders {
     /// The image's size in bytes, if the response gives it.
     pub(crate) length: Option<u64>,
     pub(crate) has_ranges: bool,
@@ -34,34 +34,36 @@ pub(crate) struct Offer {
 }
 
 /// The images that an edge knows, and the limits on concurrent fetches that they share.
-pub(crate) struct Images {
+pub(crate) struct ImageTable {
     all: RwLock<HashMap<ImageId, Arc<Image>>>,
-    most: usize,
+    capacity: usize,
     folder: PathBuf,
     /// True if the directory may contain files of images that are not in the table.
     has_leftovers: AtomicBool,
-    manifests: Flights<Result<Arc<Manifest>, Failure>>,
+    manifests: SingleFlight<Result<Arc<Manifest>, EdgeError>>,
     /// Single-flight fetches of chunks whose digests are not known yet. The cache deduplicates fetches of the other
     /// chunks.
-    pub(super) fills: Flights<Result<Bytes, Failure>>,
+    pub(super) fills: SingleFlight<Result<Bytes, EdgeError>>,
     /// Permits for full downloads of images that the upstream does not serve in ranges.
     pub(super) sweeps: Semaphore,
     /// Permits for uploads that are cached as they pass through the edge.
     pub(super) tees: Arc<Semaphore>,
 }
 
-impl Images {
+impl ImageTable {
     /// Loads the images that are saved in `folder`. Blocks on disk I/O.
     pub(crate) fn open(config: &Config, folder: PathBuf) -> Self {
-        let saved =
-            names_in(&folder).filter_map(|name| Image::restore(persistence::read(&folder, &name)?));
+        let saved = file_names(&folder)
+            .filter_map(|name| Image::restore(persistence::read(&folder, &name)?));
         Self {
             all: RwLock::new(saved.map(|image| (image.id, Arc::new(image))).collect()),
-            most: config.edge.max_images,
+            capacity: config.edge.max_images,
             folder,
             has_leftovers: true.into(),
-            manifests: Flights::new(config.limits.concurrent_downloads),
-            fills: Flights::new(config.limits.concurrent_downloads * config.edge.link.max_parallel),
+            manifests: SingleFlight::new(config.limits.concurrent_downloads),
+            fills: SingleFlight::new(
+                config.limits.concurrent_downloads * config.edge.link.max_parallel,
+            ),
             sweeps: Semaphore::new(config.edge.link.max_parallel),
             tees: Arc::new(Semaphore::new(config.limits.concurrent_uploads)),
         }
@@ -75,7 +77,7 @@ impl Images {
                 .is_ok_and(|id| self.all.read().contains_key(&id))
         };
         if self.has_leftovers.swap(false, Ordering::Relaxed) {
-            for gone in names_in(&self.folder).filter(|name| !is_known(name)) {
+            for gone in file_names(&self.folder).filter(|name| !is_known(name)) {
                 drop(std::fs::remove_file(self.folder.join(gone)));
             }
         }
@@ -83,12 +85,12 @@ impl Images {
             .iter()
             .try_for_each(|image| match image.to_save() {
                 Some(saved) => persistence::write(&self.folder, &image.id.to_string(), &saved)
-                    .inspect_err(|_| image.changed()),
+                    .inspect_err(|_| image.mark_dirty()),
                 None => Ok(()),
             })
     }
 
-    pub(crate) fn get(&self, id: ImageId, tag: &Tag) -> Option<Arc<Image>> {
+    pub(crate) fn get(&self, id: ImageId, tag: &DataTag) -> Option<Arc<Image>> {
         self.all
             .read()
             .get(&id)
@@ -97,14 +99,14 @@ impl Images {
     }
 
     /// Returns how the image with this id was last fetched from the upstream.
-    pub(crate) fn way(&self, id: ImageId) -> Option<Way> {
-        self.all.read().get(&id).map(|image| image.way())
+    pub(crate) fn fetch_method(&self, id: ImageId) -> Option<FetchMethod> {
+        self.all.read().get(&id).map(|image| image.fetch_method())
     }
 
     /// Returns all images, most recently used first.
     pub(crate) fn all(&self) -> Vec<Arc<Image>> {
         let mut all: Vec<_> = self.all.read().values().cloned().collect();
-        all.sort_by_cached_key(|image| (std::cmp::Reverse(image.used()), image.id));
+        all.sort_by_cached_key(|image| (std::cmp::Reverse(image.last_used()), image.id));
         all
     }
 
@@ -115,10 +117,10 @@ impl Images {
         if let Some(known) = all.get(&new.id).filter(|known| known.tag == new.tag) {
             return Arc::clone(known);
         }
-        if all.len() >= self.most
+        if all.len() >= self.capacity
             && let Some(oldest) = all
                 .values()
-                .min_by_key(|image| image.used())
+                .min_by_key(|image| image.last_used())
                 .map(|image| image.id)
         {
             all.remove(&oldest);
@@ -130,22 +132,22 @@ impl Images {
     }
 }
 
-fn names_in(folder: &Path) -> impl Iterator<Item = String> + use<> {
+fn file_names(folder: &Path) -> impl Iterator<Item = String> + use<> {
     let files = std::fs::read_dir(folder).into_iter().flatten().flatten();
     files.filter_map(|file| file.file_name().into_string().ok())
 }
 
 /// Returns the edge's entry for the image that `record` describes, creating it if necessary. `offer` comes from a
 /// download that the upstream has just started for this client.
-pub(crate) async fn meet(
+pub(crate) async fn get_or_add_image(
     edge: &Arc<Edge>,
     caller: &Arc<Caller>,
     id: ImageId,
     record: &[u8],
-    offer: &Offer,
-) -> Result<Arc<Image>, Failure> {
-    let mut facts: Facts =
-        serde_json::from_slice(record).or(Err(Failure::Unfit("its record is unreadable")))?;
+    offer: &DownloadHeaders,
+) -> Result<Arc<Image>, EdgeError> {
+    let mut facts: DataAttributes = serde_json::from_slice(record)
+        .or(Err(EdgeError::Uncacheable("its record is unreadable")))?;
     let etag = offer
         .headers
         .get(header::ETAG)
@@ -157,11 +159,11 @@ pub(crate) async fn meet(
         .image_size_cap
         .min(u64::from(u32::MAX) * u64::from(CHUNK_SIZE));
     let size = facts.size.filter(|size| (1..=most).contains(size));
-    let size = size.ok_or(Failure::Unfit(
+    let size = size.ok_or(EdgeError::Uncacheable(
         "its size is unknown, 0, or above limits.image_size_cap",
     ))?;
     if offer.length.is_some_and(|length| length != size) {
-        return Err(Failure::Wrong(
+        return Err(EdgeError::InvalidResponse(
             "the data has another length than its record says",
         ));
     }
@@ -172,27 +174,30 @@ pub(crate) async fn meet(
         id,
         facts,
         if offer.has_ranges {
-            Way::Ranges
+            FetchMethod::Ranges
         } else {
-            Way::Whole
+            FetchMethod::Whole
         },
     );
     if let Some(name) = etag.and_then(manifest_name)
         && let Some(manifest) = manifest(edge, caller, &image, name).await?
     {
-        let is_weak = offer.headers.get(VERIFIED) == Some(&Proof::field(Some(Proof::Checksum)));
-        image.prove(
+        let is_weak = offer.headers.get(VERIFIED)
+            == Some(&VerifiedBy::header_value(Some(VerifiedBy::Checksum)));
+        image.mark_verified(
             Arc::unwrap_or_clone(manifest),
             if is_weak {
-                Proof::Checksum
+                VerifiedBy::Checksum
             } else {
-                Proof::Chunks
+                VerifiedBy::Chunks
             },
         );
-        image.set_way(Way::Chunks);
-    } else if image.facts.hash().is_none() {
-        return Err(Failure::Unfit("it has neither a manifest nor a hash"));
-    } else if image.way() == Way::Whole {
+        image.set_fetch_method(FetchMethod::Chunks);
+    } else if image.attributes.hash().is_none() {
+        return Err(EdgeError::Uncacheable(
+            "it has neither a manifest nor a hash",
+        ));
+    } else if image.fetch_method() == FetchMethod::Whole {
         super::sweep::check_size(edge, &image)?;
     }
     Ok(edge.images.add(image))
@@ -211,10 +216,10 @@ async fn manifest(
     caller: &Arc<Caller>,
     image: &Image,
     name: ManifestName,
-) -> Result<Option<Arc<Manifest>>, Failure> {
+) -> Result<Option<Arc<Manifest>>, EdgeError> {
     let path = format!("/v2/images/{}/glimpse/v1/manifest", image.id);
     // The size limit allows for the worst case, in which each chunk is a separate run in the manifest.
-    let (most, size) = (64 + 37 * image.count() as usize, image.size());
+    let (most, size) = (64 + 37 * image.chunk_count() as usize, image.size());
     let fetch = || {
         let (edge, caller) = (Arc::clone(edge), Arc::clone(caller));
         async move {
@@ -226,21 +231,21 @@ async fn manifest(
                 let manifest = Manifest::decode(name, &body)
                     .ok()
                     .filter(|one| one.length() == size);
-                manifest
-                    .map(Arc::new)
-                    .ok_or(Failure::Wrong("the manifest is not that of the image"))
+                manifest.map(Arc::new).ok_or(EdgeError::InvalidResponse(
+                    "the manifest is not that of the image",
+                ))
             })
         }
     };
     match edge
         .images
         .manifests
-        .answer(image.tag, || None, fetch)
+        .run(image.tag, || None, fetch)
         .await
-        .or(Err(Failure::Busy))?
+        .or(Err(EdgeError::Busy))?
     {
         Ok(manifest) => Ok(Some(manifest)),
-        Err(Failure::Refused(status)) if !status.is_server_error() => Ok(None),
+        Err(EdgeError::UpstreamStatus(status)) if !status.is_server_error() => Ok(None),
         Err(failure) => Err(failure),
     }
 }
@@ -248,20 +253,22 @@ async fn manifest(
 impl Edge {
     /// Discards everything that was fetched for an unverified image, aborts its transfers, and starts a backoff before
     /// it is fetched again.
-    pub(super) fn discard(&self, image: &Image) -> Failure {
-        let pause = self.config.edge.mismatch_pause * (1 << image.strikes.min(DOUBLINGS));
-        let Some(had) = image.condemn() else {
-            return Failure::Mismatch(pause);
+    pub(super) fn discard(&self, image: &Image) -> EdgeError {
+        let pause =
+            self.config.edge.mismatch_pause * (1 << image.mismatches.min(MAX_BACKOFF_DOUBLINGS));
+        let Some(had) = image.mark_corrupt() else {
+            return EdgeError::Mismatch(pause);
         };
         self.metrics.edge_mismatches.inc();
-        self.rights.reread(image.id);
+        self.authorizations.invalidate_record(image.id);
         tracing::error!(
             image.id = %image.id,
             pause_s = pause.as_secs(),
             "the upstream's data is not that of its hash: all of it is thrown away"
         );
-        let mut anew = Image::new(image.id, image.facts.clone(), image.way());
-        (anew.strikes, anew.banned) = (image.strikes + 1, Some(Instant::now() + pause));
+        let mut anew = Image::new(image.id, image.attributes.clone(), image.fetch_method());
+        (anew.mismatches, anew.backoff_until) =
+            (image.mismatches + 1, Some(Instant::now() + pause));
         if let Some(known) = self
             .images
             .all
@@ -283,12 +290,12 @@ impl Edge {
                 })
                 .collect();
             for other in others {
-                for name in (0..other.count()).filter_map(|index| other.name(index)) {
+                for name in (0..other.chunk_count()).filter_map(|index| other.chunk_digest(index)) {
                     had.remove(&name);
                 }
             }
             cache.forget(had);
         });
-        Failure::Mismatch(pause)
+        EdgeError::Mismatch(pause)
     }
 }

@@ -16,9 +16,9 @@ mod verification;
 
 pub(crate) use self::{image::Image, reader::Reader};
 pub(crate) use self::{
-    image::{Proof, Tag, Way},
-    images::{Images, Offer, meet},
-    read_ahead::Run,
+    image::{DataTag, FetchMethod, VerifiedBy},
+    images::{DownloadHeaders, ImageTable, get_or_add_image},
+    read_ahead::ChunkStream,
     tee::Tee,
-    verification::Witness,
+    verification::DownloadVerifier,
 };

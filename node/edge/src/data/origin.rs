@@ -9,39 +9,39 @@ use glimpse_protocol::batch;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use tokio::time::{Instant, timeout};
 
-use super::{Reader, Way, sweep};
+use super::{FetchMethod, Reader, sweep};
 use crate::{
-    Failure,
-    upstream::{Answer, Turn},
+    EdgeError,
+    upstream::{LinkPermit, UpstreamBody},
 };
 
 /// Fetches the chunk at `index`. Its length is checked, but its content is not verified yet.
 pub(super) async fn fetch(
     reader: &Reader,
     index: u32,
-    mut turn: Option<Turn>,
-) -> Result<Bytes, Failure> {
+    mut turn: Option<LinkPermit>,
+) -> Result<Bytes, EdgeError> {
     let (image, upstream) = (&reader.image, &reader.edge.upstream);
-    if upstream.is_cut() {
-        return Err(Failure::CutOff);
+    if upstream.is_offline() {
+        return Err(EdgeError::Offline);
     }
-    if image.way() != Way::Whole {
+    if image.fetch_method() != FetchMethod::Whole {
         if turn.is_none() {
-            turn = Some(upstream.link.turn(reader.priority).await);
+            turn = Some(upstream.link.acquire(reader.priority).await);
         }
         let began = Instant::now();
-        if image.way() == Way::Chunks {
-            match by_index(reader, index, &mut turn).await {
+        if image.fetch_method() == FetchMethod::Chunks {
+            match fetch_by_index(reader, index, &mut turn).await {
                 // Either the chunk API has been disabled or the image has been deleted. The range request shows which.
-                Err(Failure::Refused(StatusCode::NOT_FOUND)) => {}
-                came => return came.inspect(|_| upstream.link.note(began.elapsed())),
+                Err(EdgeError::UpstreamStatus(StatusCode::NOT_FOUND)) => {}
+                came => return came.inspect(|_| upstream.link.record_fetch(began.elapsed())),
             }
         }
-        if let Some(bytes) = by_range(reader, index, &mut turn).await? {
-            upstream.link.note(began.elapsed());
+        if let Some(bytes) = fetch_by_range(reader, index, &mut turn).await? {
+            upstream.link.record_fetch(began.elapsed());
             return Ok(bytes);
         }
-        image.set_way(Way::Whole);
+        image.set_fetch_method(FetchMethod::Whole);
     }
     drop(turn);
     sweep::wait_for(reader, index).await
@@ -49,12 +49,12 @@ pub(super) async fn fetch(
 
 /// Sends a request to the upstream. If the response takes long to start, the link permit is released: the link is not
 /// the bottleneck then, and one slow image must not delay all others.
-async fn ask(
+async fn send_upstream(
     reader: &Reader,
     make: impl Fn() -> Request<Body>,
-    turn: &mut Option<Turn>,
-) -> Result<Response<Answer>, Failure> {
-    let mut asking = std::pin::pin!(reader.edge.upstream.ask(make));
+    turn: &mut Option<LinkPermit>,
+) -> Result<Response<UpstreamBody>, EdgeError> {
+    let mut asking = std::pin::pin!(reader.edge.upstream.request(make));
     if let Ok(answered) = timeout(reader.edge.config.edge.health_timeout, &mut asking).await {
         return answered;
     }
@@ -62,7 +62,11 @@ async fn ask(
     asking.await
 }
 
-async fn by_index(reader: &Reader, index: u32, turn: &mut Option<Turn>) -> Result<Bytes, Failure> {
+async fn fetch_by_index(
+    reader: &Reader,
+    index: u32,
+    turn: &mut Option<LinkPermit>,
+) -> Result<Bytes, EdgeError> {
     let path = format!(
         "/v2/images/{}/glimpse/v1/chunks?at={index}",
         reader.image.id
@@ -71,29 +75,32 @@ async fn by_index(reader: &Reader, index: u32, turn: &mut Option<Turn>) -> Resul
         let mut request = reader.caller.request(Method::GET, &path);
         request
             .headers_mut()
-            .insert("priority", reader.priority.field());
+            .insert("priority", reader.priority.header_value());
         request
     };
-    let len = reader.image.len(index);
-    let (head, body) = ask(reader, make, turn).await?.into_parts();
+    let len = reader.image.chunk_len(index);
+    let (head, body) = send_upstream(reader, make, turn).await?.into_parts();
     if head.status != StatusCode::OK {
-        return Err(Failure::Refused(head.status));
+        return Err(EdgeError::UpstreamStatus(head.status));
     }
-    let frame = body.whole(batch::HEAD + len as usize).await?;
+    let frame = body.read_all(batch::HEADER_BYTES + len as usize).await?;
     let decoded = tokio::task::spawn_blocking(move || batch::decode(&frame, index, len));
-    decoded.await.or(Err(Failure::Busy))?.or(Err(Failure::Wrong(
-        "it is not the chunk that was asked for",
-    )))
+    decoded
+        .await
+        .or(Err(EdgeError::Busy))?
+        .or(Err(EdgeError::InvalidResponse(
+            "it is not the chunk that was asked for",
+        )))
 }
 
 /// Fetches a chunk with a range request. Returns `None` if the upstream does not support ranges.
-async fn by_range(
+async fn fetch_by_range(
     reader: &Reader,
     index: u32,
-    turn: &mut Option<Turn>,
-) -> Result<Option<Bytes>, Failure> {
+    turn: &mut Option<LinkPermit>,
+) -> Result<Option<Bytes>, EdgeError> {
     let (image, start) = (&reader.image, u64::from(index) * u64::from(CHUNK_SIZE));
-    let len = image.len(index);
+    let len = image.chunk_len(index);
     let part = start..start + u64::from(len);
     let path = format!("/v2/images/{}/file", image.id);
     let make = || {
@@ -104,40 +111,46 @@ async fn by_range(
             .extend(range.map(|range| (header::RANGE, range)));
         request
             .headers_mut()
-            .insert("priority", reader.priority.field());
+            .insert("priority", reader.priority.header_value());
         request
     };
-    let (head, body) = ask(reader, make, turn).await?.into_parts();
+    let (head, body) = send_upstream(reader, make, turn).await?.into_parts();
     match head.status {
         StatusCode::PARTIAL_CONTENT => {}
         StatusCode::OK | StatusCode::BAD_REQUEST => return Ok(None),
-        other => return Err(Failure::Refused(other)),
+        other => return Err(EdgeError::UpstreamStatus(other)),
     }
     if head.headers.get(header::CONTENT_RANGE) != Some(&content_range(&part, image.size())) {
-        return Err(Failure::Wrong("it is not the range that was asked for"));
+        return Err(EdgeError::InvalidResponse(
+            "it is not the range that was asked for",
+        ));
     }
     check_data(reader, &head.headers)?;
-    let bytes = body.whole(len as usize).await?;
+    let bytes = body.read_all(len as usize).await?;
     match bytes.len() == len as usize {
         true => Ok(Some(bytes)),
-        false => Err(Failure::Wrong("it is too short")),
+        false => Err(EdgeError::InvalidResponse("it is too short")),
     }
 }
 
 /// Fails if the response headers show a content coding, or a checksum other than the image's. The image's id may have
 /// been reused for another image.
-pub(super) fn check_data(reader: &Reader, headers: &http::HeaderMap) -> Result<(), Failure> {
+pub(super) fn check_data(reader: &Reader, headers: &http::HeaderMap) -> Result<(), EdgeError> {
     let said = headers.get("content-md5").filter(|md5| md5.len() == 32);
-    let checksum = reader.image.facts.checksum.as_deref();
+    let checksum = reader.image.attributes.checksum.as_deref();
     if said
         .zip(checksum)
         .is_some_and(|(said, known)| !said.as_bytes().eq_ignore_ascii_case(known.as_bytes()))
     {
-        reader.edge.rights.doubt(reader.image.id);
-        return Err(Failure::Wrong("it has other data than the record says"));
+        reader.edge.authorizations.invalidate_image(reader.image.id);
+        return Err(EdgeError::InvalidResponse(
+            "it has other data than the record says",
+        ));
     }
     match headers.get(header::CONTENT_ENCODING) {
-        Some(coding) if coding != "identity" => Err(Failure::Wrong("it has a content coding")),
+        Some(coding) if coding != "identity" => {
+            Err(EdgeError::InvalidResponse("it has a content coding"))
+        }
         Some(_) | None => Ok(()),
     }
 }

@@ -7,25 +7,25 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 
 use super::Reader;
-use crate::Failure;
+use crate::EdgeError;
 
 /// A sequential read of chunks with read-ahead. Dropping it cancels the read-ahead tasks.
-pub(crate) struct Run {
+pub(crate) struct ChunkStream {
     reader: Reader,
     rest: Box<dyn Iterator<Item = u32> + Send>,
     /// The upcoming chunks, and whether each was already cached before read-ahead started for it.
-    line: VecDeque<(u32, bool)>,
-    ahead: JoinSet<()>,
+    upcoming: VecDeque<(u32, bool)>,
+    prefetches: JoinSet<()>,
 }
 
 /// One chunk returned by a sequential read.
 pub(crate) struct Chunk {
     pub(crate) index: u32,
     pub(crate) bytes: Bytes,
-    pub(crate) was_held: bool,
+    pub(crate) was_cached: bool,
 }
 
-impl Run {
+impl ChunkStream {
     pub(crate) fn new(
         reader: Reader,
         indexes: impl IntoIterator<Item = u32, IntoIter: Send + 'static>,
@@ -33,13 +33,13 @@ impl Run {
         Self {
             reader,
             rest: Box::new(indexes.into_iter()),
-            line: VecDeque::new(),
-            ahead: JoinSet::new(),
+            upcoming: VecDeque::new(),
+            prefetches: JoinSet::new(),
         }
     }
 
     /// Returns the next chunk. If the link fails, retries for up to `edge.link.patience`.
-    pub(crate) async fn next(&mut self) -> Result<Option<Chunk>, Failure> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Chunk>, EdgeError> {
         self.next_within(self.reader.edge.config.edge.link.patience)
             .await
     }
@@ -48,36 +48,35 @@ impl Run {
     pub(crate) async fn next_within(
         &mut self,
         patience: Duration,
-    ) -> Result<Option<Chunk>, Failure> {
-        let (index, was_held) = match self.line.pop_front() {
+    ) -> Result<Option<Chunk>, EdgeError> {
+        let (index, was_held) = match self.upcoming.pop_front() {
             Some(next) => next,
             None => {
                 let Some(index) = self.rest.next() else {
                     return Ok(None);
                 };
-                if let Some(bytes) = self.reader.at_hand(index) {
+                if let Some(bytes) = self.reader.chunk_if_ready(index) {
                     return Ok(Some(Chunk {
                         index,
                         bytes,
-                        was_held: true,
+                        was_cached: true,
                     }));
                 }
-                (index, self.reader.held(index..index + 1) == 1)
+                (index, self.reader.count_cached(index..index + 1) == 1)
             }
         };
         let reader = self.reader.clone();
         // Poll the needed chunk first, so that it is ahead of the prefetches in the link's queue.
-        let (bytes, ()) =
-            tokio::join!(biased; reader.chunk_within(index, patience), async { self.look_ahead() });
+        let (bytes, ()) = tokio::join!(biased; reader.chunk_within(index, patience), async { self.start_read_ahead() });
         Ok(Some(Chunk {
             index,
             bytes: bytes?,
-            was_held,
+            was_cached: was_held,
         }))
     }
 
-    fn look_ahead(&mut self) {
-        while self.ahead.try_join_next().is_some() {}
+    fn start_read_ahead(&mut self) {
+        while self.prefetches.try_join_next().is_some() {}
         let config = &self.reader.edge.config;
         // Limit the depth by the cache size, so that prefetched chunks are not evicted before they are needed.
         let depth = config
@@ -88,15 +87,17 @@ impl Run {
         for index in self
             .rest
             .by_ref()
-            .take(depth.saturating_sub(self.line.len()))
+            .take(depth.saturating_sub(self.upcoming.len()))
         {
-            let is_at_hand = self.reader.at_hand(index).is_some();
-            self.line
-                .push_back((index, is_at_hand || self.reader.held(index..index + 1) == 1));
+            let is_at_hand = self.reader.chunk_if_ready(index).is_some();
+            self.upcoming.push_back((
+                index,
+                is_at_hand || self.reader.count_cached(index..index + 1) == 1,
+            ));
             if !is_at_hand {
                 let reader = self.reader.clone();
                 // Drop the bytes, because a slow client would otherwise keep them pinned.
-                self.ahead
+                self.prefetches
                     .spawn(async move { drop(reader.try_chunk(index).await) });
             }
         }

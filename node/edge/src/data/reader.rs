@@ -17,19 +17,19 @@ use glimpse_config::Unverified;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Image, Way, origin};
+use super::{FetchMethod, Image, origin};
 use crate::{
-    Edge, Failure,
+    Edge, EdgeError,
     caller::Caller,
-    upstream::{Priority, Turn},
+    upstream::{LinkPermit, Priority},
 };
 
 /// Minimum number of attempts for a chunk while the upstream is reachable. A shared fetch may have failed only because
 /// of another client's token.
-const TRIES: u32 = 3;
+const MIN_ATTEMPTS: u32 = 3;
 
 /// The delay between attempts grows by this much after each attempt.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY_STEP: Duration = Duration::from_millis(50);
 
 /// Reads one image on behalf of one authorized client. Cheap to clone.
 #[derive(Clone)]
@@ -59,7 +59,7 @@ impl Reader {
     }
 
     /// Returns a copy of this reader with a different priority.
-    pub(crate) fn at(&self, priority: Priority) -> Self {
+    pub(crate) fn with_priority(&self, priority: Priority) -> Self {
         Self {
             priority,
             ..self.clone()
@@ -68,10 +68,10 @@ impl Reader {
 
     /// Waits until the image's data may be served. Depending on `edge.unverified`, this may require verifying the whole
     /// image first.
-    pub(crate) async fn ready(&self) -> Result<(), Failure> {
+    pub(crate) async fn ready(&self) -> Result<(), EdgeError> {
         self.image.check()?;
         match self.edge.config.edge.unverified {
-            Unverified::Hold if self.image.proof().is_none() => self.prove().await,
+            Unverified::Hold if self.image.verified_by().is_none() => self.verify().await,
             Unverified::Hold | Unverified::Serve => Ok(()),
         }
     }
@@ -83,13 +83,13 @@ impl Reader {
     }
 
     /// Counts how many of these chunks are cached or all zeros, and so need no network access.
-    pub(crate) fn held(&self, indexes: impl Iterator<Item = u32>) -> usize {
-        self.edge.held(&self.image, indexes)
+    pub(crate) fn count_cached(&self, indexes: impl Iterator<Item = u32>) -> usize {
+        self.edge.count_cached(&self.image, indexes)
     }
 
     /// Returns the chunk at `index` if it is available without waiting.
-    pub(crate) fn at_hand(&self, index: u32) -> Option<Bytes> {
-        let len = self.image.len(index) as usize;
+    pub(crate) fn chunk_if_ready(&self, index: u32) -> Option<Bytes> {
+        let len = self.image.chunk_len(index) as usize;
         match self.image.chunk(index)? {
             ChunkRef::Zero => Some(Cache::zeros(len)),
             ChunkRef::Data(name) => self.edge.cache.get(name).filter(|bytes| bytes.len() == len),
@@ -97,7 +97,7 @@ impl Reader {
     }
 
     /// Returns the chunk at `index`. If the link fails, retries for up to `edge.link.patience`.
-    pub(crate) async fn chunk(&self, index: u32) -> Result<Bytes, Failure> {
+    pub(crate) async fn chunk(&self, index: u32) -> Result<Bytes, EdgeError> {
         self.chunk_within(index, self.edge.config.edge.link.patience)
             .await
     }
@@ -107,7 +107,7 @@ impl Reader {
         &self,
         index: u32,
         patience: Duration,
-    ) -> Result<Bytes, Failure> {
+    ) -> Result<Bytes, EdgeError> {
         let (mut deadline, mut tries) = (None, 0);
         loop {
             let failure = match self.try_chunk(index).await {
@@ -117,128 +117,137 @@ impl Reader {
             let deadline = *deadline.get_or_insert_with(|| Instant::now() + patience);
             tries += 1;
             let goes_on = match &failure {
-                Failure::Mismatch(_) | Failure::Unfit(_) => false,
-                Failure::CutOff => timeout_at(deadline, self.edge.upstream.connected())
+                EdgeError::Mismatch(_) | EdgeError::Uncacheable(_) => false,
+                EdgeError::Offline => timeout_at(deadline, self.edge.upstream.wait_until_online())
                     .await
                     .is_ok(),
-                Failure::Silent => Instant::now() < deadline,
-                Failure::Wrong(_) => tries < TRIES,
-                Failure::Refused(_) if failure.is_denial() => tries < TRIES,
-                Failure::Refused(_) | Failure::Unreachable(_) | Failure::Busy => {
-                    tries < TRIES || Instant::now() < deadline
+                EdgeError::Timeout => Instant::now() < deadline,
+                EdgeError::InvalidResponse(_) => tries < MIN_ATTEMPTS,
+                EdgeError::UpstreamStatus(_) if failure.is_denial() => tries < MIN_ATTEMPTS,
+                EdgeError::UpstreamStatus(_) | EdgeError::Unreachable(_) | EdgeError::Busy => {
+                    tries < MIN_ATTEMPTS || Instant::now() < deadline
                 }
             };
             if !goes_on {
                 if failure.is_denial() {
-                    self.edge.rights.doubt_caller(self.image.id, &self.caller);
-                } else if let Failure::Wrong(_) = failure {
-                    self.edge.rights.reread(self.image.id);
+                    self.edge
+                        .authorizations
+                        .invalidate_caller(self.image.id, &self.caller);
+                } else if let EdgeError::InvalidResponse(_) = failure {
+                    self.edge.authorizations.invalidate_record(self.image.id);
                 }
                 return Err(failure);
             }
-            sleep((PAUSE * tries).mul_f64(rand::random_range(0.5..1.5))).await;
+            sleep((RETRY_DELAY_STEP * tries).mul_f64(rand::random_range(0.5..1.5))).await;
         }
     }
 
-    pub(crate) async fn try_chunk(&self, index: u32) -> Result<Bytes, Failure> {
-        match self.at_hand(index) {
+    pub(crate) async fn try_chunk(&self, index: u32) -> Result<Bytes, EdgeError> {
+        match self.chunk_if_ready(index) {
             Some(bytes) => Ok(bytes),
-            None => self.try_as(index, None).await,
+            None => self.try_with_digest(index, None).await,
         }
     }
 
     /// Makes one attempt to get the chunk at `index`. `told` is the chunk's digest, if another edge supplied it.
-    pub(crate) async fn try_as(
+    pub(crate) async fn try_with_digest(
         &self,
         index: u32,
         told: Option<ChunkName>,
-    ) -> Result<Bytes, Failure> {
+    ) -> Result<Bytes, EdgeError> {
         self.image.check()?;
-        if let Some(bytes) = self.overtake(index).await {
+        if let Some(bytes) = self.refetch_at_higher_priority(index).await {
             return Ok(bytes);
         }
         let known = || told.map(ChunkRef::Data).or_else(|| self.image.chunk(index));
         // Take the link permit before starting a fill, so that a boot's read never joins a fill that waits at the back
         // of the queue.
-        let needs_link = || !self.is_coming(index, known()) && self.image.way() != Way::Whole;
+        let needs_link = || {
+            !self.is_cached_or_pending(index, known())
+                && self.image.fetch_method() != FetchMethod::Whole
+        };
         let is_ours = || {
             self.for_peer
                 || self
                     .edge
                     .site
                     .as_ref()
-                    .is_none_or(|site| site.is_ours(&self.image, index))
+                    .is_none_or(|site| site.owns_chunk(&self.image, index))
         };
-        let turn = match needs_link() && is_ours() && !self.edge.upstream.is_cut() {
-            true => Some(self.edge.upstream.link.turn(self.priority).await),
+        let turn = match needs_link() && is_ours() && !self.edge.upstream.is_offline() {
+            true => Some(self.edge.upstream.link.acquire(self.priority).await),
             false => None,
         };
         let turn = turn.filter(|_| needs_link());
         match known() {
-            Some(ChunkRef::Zero) => Ok(Cache::zeros(self.image.len(index) as usize)),
-            Some(ChunkRef::Data(name)) => self.named(name, index, turn).await,
+            Some(ChunkRef::Zero) => Ok(Cache::zeros(self.image.chunk_len(index) as usize)),
+            Some(ChunkRef::Data(name)) => self.get_by_digest(name, index, turn).await,
             None => {
                 let (reader, key) = (self.clone(), self.key(index));
-                let landed = || self.at_hand(index).map(Ok);
-                let fill = || async move { reader.first_fill(index, turn).await };
+                let landed = || self.chunk_if_ready(index).map(Ok);
+                let fill = || async move { reader.fetch_unknown_chunk(index, turn).await };
                 self.edge
                     .images
                     .fills
-                    .answer(key, landed, fill)
+                    .run(key, landed, fill)
                     .await
-                    .or(Err(Failure::Busy))?
+                    .or(Err(EdgeError::Busy))?
             }
         }
     }
 
     /// Requests a chunk from its owner again if the request in progress has a lower priority, and so may be far back in
     /// the owner's queue. Returns `None` if this does not apply or fails.
-    async fn overtake(&self, index: u32) -> Option<Bytes> {
-        let asked_as = self.image.at_site.lock().get(&index).copied();
+    async fn refetch_at_higher_priority(&self, index: u32) -> Option<Bytes> {
+        let asked_as = self.image.requested_from_peers.lock().get(&index).copied();
         // A request from another edge is never delegated again, which prevents cycles.
         asked_as.filter(|theirs| self.priority < *theirs && !self.for_peer)?;
         let reader = self.clone();
         let fetch = || async move {
             let came = reader.edge.site.as_ref()?.fetch(&reader, index).await?;
-            reader.learn(index, came.clone()).await.ok().map(|()| came)
+            reader
+                .store_chunk(index, came.clone())
+                .await
+                .ok()
+                .map(|()| came)
         };
         let key = blake3::keyed_hash(&self.key(index), &[self.priority as u8]);
-        let landed = || self.at_hand(index).map(Ok);
-        let fetch = || fetch().map(|came| came.ok_or(Failure::Busy));
-        let answer = self.edge.images.fills.answer(key.into(), landed, fetch);
+        let landed = || self.chunk_if_ready(index).map(Ok);
+        let fetch = || fetch().map(|came| came.ok_or(EdgeError::Busy));
+        let answer = self.edge.images.fills.run(key.into(), landed, fetch);
         answer.await.ok()?.ok()
     }
 
     fn key(&self, index: u32) -> [u8; 32] {
-        let place = [index.to_le_bytes(), self.image.strikes.to_le_bytes()];
+        let place = [index.to_le_bytes(), self.image.mismatches.to_le_bytes()];
         blake3::keyed_hash(&self.image.tag, place.as_flattened()).into()
     }
 
     /// Returns true if the chunk is all zeros, is cached, or is already being fetched.
-    fn is_coming(&self, index: u32, known: Option<ChunkRef>) -> bool {
+    fn is_cached_or_pending(&self, index: u32, known: Option<ChunkRef>) -> bool {
         match known {
             Some(ChunkRef::Zero) => true,
             Some(ChunkRef::Data(name)) => self.edge.cache.has_or_gets(name),
-            None => self.edge.images.fills.has(&self.key(index)),
+            None => self.edge.images.fills.is_in_flight(&self.key(index)),
         }
     }
 
     /// Gets a chunk through the cache, which verifies it against the digest `name`.
-    async fn named(
+    async fn get_by_digest(
         &self,
         name: ChunkName,
         index: u32,
-        turn: Option<Turn>,
-    ) -> Result<Bytes, Failure> {
-        let fill = Arc::new(Fill {
+        turn: Option<LinkPermit>,
+    ) -> Result<Bytes, EdgeError> {
+        let fill = Arc::new(ChunkFill {
             reader: self.clone(),
             index,
-            turn: Mutex::new(turn),
+            permit: Mutex::new(turn),
             failure: Mutex::default(),
             // After a mismatch, skip the site, because another edge may still have the corrupt data.
-            asks_site: AtomicBool::new(self.image.strikes == 0),
+            tries_peers: AtomicBool::new(self.image.mismatches == 0),
         });
-        let (len, now) = (self.image.len(index), glimpse_cache::Turn::Due);
+        let (len, now) = (self.image.chunk_len(index), glimpse_cache::Turn::Due);
         let error = match self
             .edge
             .cache
@@ -250,53 +259,68 @@ impl Reader {
         };
         let failure = fill.failure.lock().take();
         Err(
-            match (error == glimpse_cache::Error::Damaged, self.image.proof()) {
+            match (
+                error == glimpse_cache::Error::Damaged,
+                self.image.verified_by(),
+            ) {
                 (true, None) if !self.for_peer => self.edge.discard(&self.image),
-                (true, _) => Failure::Wrong("a chunk is not that of its name"),
-                (false, _) => failure.unwrap_or(Failure::Busy),
+                (true, _) => EdgeError::InvalidResponse("a chunk is not that of its name"),
+                (false, _) => failure.unwrap_or(EdgeError::Busy),
             },
         )
     }
 
     /// Fetches a chunk whose digest is not known yet, and records its digest.
-    async fn first_fill(&self, index: u32, turn: Option<Turn>) -> Result<Bytes, Failure> {
-        let bytes = self.fetch(index, turn, self.image.strikes == 0).await?;
-        self.learn(index, bytes.clone()).await?;
+    async fn fetch_unknown_chunk(
+        &self,
+        index: u32,
+        turn: Option<LinkPermit>,
+    ) -> Result<Bytes, EdgeError> {
+        let bytes = self.fetch(index, turn, self.image.mismatches == 0).await?;
+        self.store_chunk(index, bytes.clone()).await?;
         Ok(bytes)
     }
 
     /// Caches the bytes that were fetched for `index` and records their digest. Fails if a different digest is already
     /// recorded.
-    pub(super) async fn learn(&self, index: u32, bytes: Bytes) -> Result<(), Failure> {
+    pub(super) async fn store_chunk(&self, index: u32, bytes: Bytes) -> Result<(), EdgeError> {
         let chunk = self
             .edge
             .cache
             .keep(vec![bytes], Keep::Both)
             .await
-            .or(Err(Failure::Busy))?;
-        if self.image.learn(index, chunk) {
-            self.prove_aside();
+            .or(Err(EdgeError::Busy))?;
+        if self.image.record_chunk(index, chunk) {
+            self.verify_in_background();
         }
-        match (self.image.chunk(index) == Some(chunk), self.image.proof()) {
+        match (
+            self.image.chunk(index) == Some(chunk),
+            self.image.verified_by(),
+        ) {
             (true, _) => Ok(()),
             (false, None) => Err(self.edge.discard(&self.image)),
-            (false, Some(_)) => Err(Failure::Wrong("a chunk is not that of its name")),
+            (false, Some(_)) => Err(EdgeError::InvalidResponse(
+                "a chunk is not that of its name",
+            )),
         }
     }
 
     async fn fetch(
         &self,
         index: u32,
-        turn: Option<Turn>,
+        turn: Option<LinkPermit>,
         asks_site: bool,
-    ) -> Result<Bytes, Failure> {
+    ) -> Result<Bytes, EdgeError> {
         if let Some(site) = self.edge.site.as_ref().filter(|_| asks_site) {
             // A reader with a link permit owns the chunk, so it does not wait in another edge's queue.
-            if turn.is_none() && self.image.way() != Way::Whole {
-                self.image.at_site.lock().insert(index, self.priority);
+            if turn.is_none() && self.image.fetch_method() != FetchMethod::Whole {
+                self.image
+                    .requested_from_peers
+                    .lock()
+                    .insert(index, self.priority);
             }
             let came = site.fetch(self, index).await;
-            self.image.at_site.lock().remove(&index);
+            self.image.requested_from_peers.lock().remove(&index);
             if let Some(bytes) = came {
                 return Ok(bytes);
             }
@@ -313,7 +337,7 @@ impl Edge {
     }
 
     /// Counts how many of these chunks are cached or all zeros, and so need no network access.
-    pub(crate) fn held(&self, image: &Image, indexes: impl Iterator<Item = u32>) -> usize {
+    pub(crate) fn count_cached(&self, image: &Image, indexes: impl Iterator<Item = u32>) -> usize {
         let (mut zeros, mut names) = (0, smallvec::SmallVec::<[_; 2]>::new());
         for chunk in indexes.filter_map(|index| image.chunk(index)) {
             match chunk {
@@ -326,16 +350,16 @@ impl Edge {
 }
 
 /// The source from which the cache fills one chunk.
-struct Fill {
+struct ChunkFill {
     reader: Reader,
     index: u32,
-    turn: Mutex<Option<Turn>>,
+    permit: Mutex<Option<LinkPermit>>,
     /// The typed error of the last failed fetch. The cache passes on only the error's text.
-    failure: Mutex<Option<Failure>>,
-    asks_site: AtomicBool,
+    failure: Mutex<Option<EdgeError>>,
+    tries_peers: AtomicBool,
 }
 
-impl Source for Fill {
+impl Source for ChunkFill {
     /// Bypasses the cache's read permits, because the link has its own. Two edges that wait for each other's chunks
     /// could otherwise exhaust the cache's permits.
     async fn permit(&self, work: Work) -> Option<Permit> {
@@ -343,10 +367,10 @@ impl Source for Fill {
     }
 
     async fn read(&self, _: u32) -> Result<Vec<Bytes>, String> {
-        let turn = self.turn.lock().take();
+        let turn = self.permit.lock().take();
         let fetched = self
             .reader
-            .fetch(self.index, turn, self.asks_site.load(Ordering::Relaxed))
+            .fetch(self.index, turn, self.tries_peers.load(Ordering::Relaxed))
             .await;
         fetched
             .map(|bytes| vec![bytes])
@@ -356,7 +380,7 @@ impl Source for Fill {
     fn damaged(&self, damage: Damage) {
         tracing::warn!(image.id = %self.reader.image.id, chunk = self.index, ?damage, "a chunk is not that of its name");
         if damage == Damage::Source {
-            self.asks_site.store(false, Ordering::Relaxed);
+            self.tries_peers.store(false, Ordering::Relaxed);
         }
     }
 }

@@ -4,13 +4,13 @@ use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, TryStreamExt as _};
 
 /// Reads chunks of a requested length from a stream of buffers.
-pub(super) struct Cutter<S> {
+pub(super) struct ChunkSplitter<S> {
     pieces: S,
     /// The part of the current buffer that the previous chunk did not use.
     rest: Bytes,
 }
 
-impl<E, S: Stream<Item = Result<Bytes, E>> + Unpin> Cutter<S> {
+impl<E, S: Stream<Item = Result<Bytes, E>> + Unpin> ChunkSplitter<S> {
     pub(super) fn new(pieces: S) -> Self {
         Self {
             pieces,

@@ -10,30 +10,30 @@ use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::timeout};
 
-use super::{Image, Reader, origin, splitter::Cutter};
-use crate::{Edge, Failure, upstream::Priority};
+use super::{Image, Reader, origin, splitter::ChunkSplitter};
+use crate::{Edge, EdgeError, upstream::Priority};
 
-type Waiting = HashMap<u32, Vec<oneshot::Sender<Result<Bytes, Failure>>>>;
+type ChunkWaiters = HashMap<u32, Vec<oneshot::Sender<Result<Bytes, EdgeError>>>>;
 
 /// The readers that wait for each chunk, or `None` if no sweep is running.
 #[derive(Default)]
-pub(super) struct Sweep(Mutex<Option<Waiting>>);
+pub(super) struct Sweep(Mutex<Option<ChunkWaiters>>);
 
 /// Rejects an image that is too large to stay in the cache, because each evicted chunk would cost another full
 /// download.
-pub(super) fn check_size(edge: &Edge, image: &Image) -> Result<(), Failure> {
-    let unfit = Failure::Unfit("it comes only whole, and is larger than half the cache");
+pub(super) fn check_size(edge: &Edge, image: &Image) -> Result<(), EdgeError> {
+    let unfit = EdgeError::Uncacheable("it comes only whole, and is larger than half the cache");
     edge.has_room_for(image).then_some(()).ok_or(unfit)
 }
 
 /// Waits until a sweep reaches the chunk at `index`, starting one if necessary.
-pub(super) async fn wait_for(reader: &Reader, index: u32) -> Result<Bytes, Failure> {
+pub(super) async fn wait_for(reader: &Reader, index: u32) -> Result<Bytes, EdgeError> {
     check_size(&reader.edge, &reader.image)?;
     let (give, take) = oneshot::channel();
     {
         let mut waiting = reader.image.sweep.0.lock();
         // Check again under the lock, because the sweep may just have passed this chunk.
-        if let Some(bytes) = reader.at_hand(index) {
+        if let Some(bytes) = reader.chunk_if_ready(index) {
             return Ok(bytes);
         }
         if waiting.is_none() {
@@ -45,13 +45,13 @@ pub(super) async fn wait_for(reader: &Reader, index: u32) -> Result<Bytes, Failu
             .or_default()
             .push(give);
     }
-    take.await.unwrap_or(Err(Failure::Busy))
+    take.await.unwrap_or(Err(EdgeError::Busy))
 }
 
 async fn run(reader: Reader) {
     let _place = reader.edge.images.sweeps.acquire().await;
     loop {
-        let passed = once(&reader).await;
+        let passed = sweep_once(&reader).await;
         let mut waiting = reader.image.sweep.0.lock();
         let left = waiting.take().unwrap_or_default();
         match passed {
@@ -67,29 +67,29 @@ async fn run(reader: Reader) {
     }
 }
 
-async fn once(reader: &Reader) -> Result<(), Failure> {
+async fn sweep_once(reader: &Reader) -> Result<(), EdgeError> {
     let image = &reader.image;
     let path = format!("/v2/images/{}/file", image.id);
     let response = reader
         .edge
         .upstream
-        .ask(|| reader.caller.request(Method::GET, &path))
+        .request(|| reader.caller.request(Method::GET, &path))
         .await?;
     if response.status() != StatusCode::OK {
-        return Err(Failure::Refused(response.status()));
+        return Err(EdgeError::UpstreamStatus(response.status()));
     }
     origin::check_data(reader, response.headers())?;
-    let mut cutter = Cutter::new(response.into_body().into_data_stream());
-    for index in 0..image.count() {
+    let mut cutter = ChunkSplitter::new(response.into_body().into_data_stream());
+    for index in 0..image.chunk_count() {
         // Queue for the link at bulk priority, but release the permit immediately. Limit the wait so that the upstream
         // does not close the connection.
-        let turn = reader.edge.upstream.link.turn(Priority::Bulk);
+        let turn = reader.edge.upstream.link.acquire(Priority::Bulk);
         drop(timeout(reader.edge.config.edge.health_timeout, turn).await);
-        let chunk = cutter.next(image.len(index)).await?;
-        if chunk.len() < image.len(index) as usize {
-            return Err(Failure::Wrong("it is too short"));
+        let chunk = cutter.next(image.chunk_len(index)).await?;
+        if chunk.len() < image.chunk_len(index) as usize {
+            return Err(EdgeError::InvalidResponse("it is too short"));
         }
-        reader.learn(index, chunk.clone()).await?;
+        reader.store_chunk(index, chunk.clone()).await?;
         let waiting = image
             .sweep
             .0

@@ -6,24 +6,24 @@ use std::{convert::Infallible, sync::Arc};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use glimpse_cache::{CHUNK_SIZE, Keep, Manifest};
-use glimpse_protocol::hashes::{Algorithm, Pair};
+use glimpse_protocol::hashes::{Algorithm, ImageHashers};
 use glimpse_registry::image::ImageId;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Proof, Reader, splitter::Cutter};
+use super::{Reader, VerifiedBy, splitter::ChunkSplitter};
 use crate::{Edge, caller::Caller, upstream::Priority};
 
 /// Maximum number of upload buffers that wait to be hashed and cached.
-const QUEUE: usize = 16;
+const QUEUE_CAPACITY: usize = 16;
 
 /// A background task that hashes and caches a copy of one upload.
 pub(crate) struct Tee {
     input: mpsc::Sender<Bytes>,
-    task: AbortOnDropHandle<Option<Taken>>,
+    task: AbortOnDropHandle<Option<CapturedUpload>>,
 }
 
-struct Taken {
+struct CapturedUpload {
     manifest: Manifest,
     hashes: [(Algorithm, Vec<u8>); 2],
 }
@@ -32,10 +32,10 @@ impl Tee {
     /// Starts the task. Returns `None` if `limits.concurrent_uploads` uploads are already being cached.
     pub(crate) fn new(edge: &Arc<Edge>) -> Option<Self> {
         let place = Arc::clone(&edge.images.tees).try_acquire_owned().ok()?;
-        let (edge, (input, pieces)) = (Arc::clone(edge), mpsc::channel(QUEUE));
+        let (edge, (input, pieces)) = (Arc::clone(edge), mpsc::channel(QUEUE_CAPACITY));
         let task = tokio::spawn(async move {
             let _place = place;
-            take(&edge, pieces).await
+            capture_upload(&edge, pieces).await
         });
         Some(Self {
             input,
@@ -53,7 +53,8 @@ impl Tee {
     pub(crate) async fn adopt(self, edge: &Arc<Edge>, caller: &Arc<Caller>, id: ImageId) {
         drop(self.input);
         let taken = tokio::time::timeout(edge.config.edge.health_timeout, self.task);
-        let (Ok(Ok(Some(taken))), Ok(right)) = tokio::join!(taken, edge.right(caller, id)) else {
+        let (Ok(Ok(Some(taken))), Ok(right)) = tokio::join!(taken, edge.authorize(caller, id))
+        else {
             return;
         };
         let (image, [md5, hash]) = (right.image, &taken.hashes);
@@ -65,34 +66,35 @@ impl Tee {
         };
         if let Some((algorithm, _)) = [md5, hash]
             .into_iter()
-            .find(|one| is_wanted(one, image.facts.hash()))
+            .find(|one| is_wanted(one, image.attributes.hash()))
         {
-            image.prove(taken.manifest, Proof::by(*algorithm));
+            image.mark_verified(taken.manifest, VerifiedBy::from_algorithm(*algorithm));
         } else if is_wanted(
             md5,
-            Some(Algorithm::Md5).zip(image.facts.checksum.as_deref()),
+            Some(Algorithm::Md5).zip(image.attributes.checksum.as_deref()),
         ) {
             // The upstream uses a different hash algorithm, so compute that hash from the cached chunks.
-            for index in 0..image.count() {
-                image.learn(index, taken.manifest.chunk(index));
+            for index in 0..image.chunk_count() {
+                image.record_chunk(index, taken.manifest.chunk(index));
             }
-            Reader::new(Arc::clone(edge), Arc::clone(caller), image, Priority::Bulk).prove_aside();
+            Reader::new(Arc::clone(edge), Arc::clone(caller), image, Priority::Bulk)
+                .verify_in_background();
         }
     }
 }
 
-async fn take(edge: &Edge, mut pieces: mpsc::Receiver<Bytes>) -> Option<Taken> {
+async fn capture_upload(edge: &Edge, mut pieces: mpsc::Receiver<Bytes>) -> Option<CapturedUpload> {
     // Assume that the upstream uses this edge's algorithm. The actual one is known only after the upload.
     let algorithm = edge.config.api.hashing_algorithm;
     let pieces = stream::poll_fn(|context| pieces.poll_recv(context));
-    let mut cutter = Cutter::new(pieces.map(Ok::<_, Infallible>));
+    let mut cutter = ChunkSplitter::new(pieces.map(Ok::<_, Infallible>));
     let Ok(mut chunk) = cutter.next(CHUNK_SIZE).await;
     // Wait for the first chunk before starting the hashers, so that an upload rejected before its body starts no
     // threads.
     if chunk.is_empty() {
         return None;
     }
-    let (mut manifest, hashes) = (Manifest::default(), Pair::start(algorithm).ok()?);
+    let (mut manifest, hashes) = (Manifest::default(), ImageHashers::start(algorithm).ok()?);
     while !chunk.is_empty() {
         let len = chunk.len() as u32;
         hashes.update(&chunk).await.ok()?;
@@ -100,7 +102,7 @@ async fn take(edge: &Edge, mut pieces: mpsc::Receiver<Bytes>) -> Option<Taken> {
         Ok(chunk) = cutter.next(CHUNK_SIZE).await;
     }
     let (md5, hash) = hashes.finish().await.ok()?;
-    Some(Taken {
+    Some(CapturedUpload {
         manifest,
         hashes: [(Algorithm::Md5, md5), (algorithm, hash)],
     })

@@ -14,18 +14,18 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Proof, Reader, Run};
-use crate::{Failure, upstream::Priority};
+use super::{ChunkStream, Reader, VerifiedBy};
+use crate::{EdgeError, upstream::Priority};
 
-type Work = BoxFuture<'static, Result<(), Failure>>;
+type VerificationFuture = BoxFuture<'static, Result<(), EdgeError>>;
 
 /// The shared verification task of an image, if one is running.
 #[derive(Default)]
-pub(super) struct Proving(Mutex<Option<(WeakShared<Work>, AbortHandle)>>);
+pub(super) struct VerificationTask(Mutex<Option<(WeakShared<VerificationFuture>, AbortHandle)>>);
 
-impl Proof {
+impl VerifiedBy {
     /// Returns the verification level that a hash with this algorithm gives.
-    pub(super) fn by(algorithm: Algorithm) -> Self {
+    pub(super) fn from_algorithm(algorithm: Algorithm) -> Self {
         match algorithm == Algorithm::Md5 {
             true => Self::Checksum,
             false => Self::Hash,
@@ -36,8 +36,8 @@ impl Proof {
 impl Reader {
     /// Starts verifying the image, or joins the verification in progress. The task runs while the returned future or a
     /// clone of it exists.
-    pub(crate) fn prove(&self) -> Shared<Work> {
-        let mut proving = self.image.proving.0.lock();
+    pub(crate) fn verify(&self) -> Shared<VerificationFuture> {
+        let mut proving = self.image.verification.0.lock();
         let running = proving.as_ref().filter(|(_, task)| !task.is_finished());
         if let Some(running) = running.and_then(|(work, _)| work.upgrade()) {
             return running;
@@ -49,12 +49,12 @@ impl Reader {
         };
         let reader = Self {
             for_peer: false,
-            ..self.at(priority)
+            ..self.with_priority(priority)
         };
-        let task = AbortOnDropHandle::new(tokio::spawn(prove(reader)));
+        let task = AbortOnDropHandle::new(tokio::spawn(verify_image(reader)));
         let handle = task.abort_handle();
         let work = task
-            .map(|ended| ended.unwrap_or(Err(Failure::Busy)))
+            .map(|ended| ended.unwrap_or(Err(EdgeError::Busy)))
             .boxed()
             .shared();
         *proving = work.downgrade().zip(Some(handle));
@@ -63,53 +63,58 @@ impl Reader {
 
     /// Verifies the image in the background once all its chunks have arrived, because no reader may be waiting for the
     /// result. Does nothing if the image is so large that chunks might have to be fetched again.
-    pub(super) fn prove_aside(&self) {
+    pub(super) fn verify_in_background(&self) {
         if self.edge.has_room_for(&self.image) {
-            tokio::spawn(self.prove());
+            tokio::spawn(self.verify());
         }
     }
 }
 
-async fn prove(reader: Reader) -> Result<(), Failure> {
-    if reader.image.proof().is_some() {
+async fn verify_image(reader: Reader) -> Result<(), EdgeError> {
+    if reader.image.verified_by().is_some() {
         return Ok(());
     }
-    let hashing = Hashing::start(&reader)?;
-    let mut chunks = Run::new(reader.clone(), 0..reader.image.count());
+    let hashing = ImageHasher::start(&reader)?;
+    let mut chunks = ChunkStream::new(reader.clone(), 0..reader.image.chunk_count());
     while let Some(chunk) = chunks.next().await? {
-        hashing.take(&chunk.bytes).await?;
+        hashing.update(&chunk.bytes).await?;
     }
-    hashing.conclude(&reader).await
+    hashing.finish(&reader).await
 }
 
 /// Computes the hash of an image's chunks, together with a manifest of exactly the bytes that were hashed.
-pub(crate) struct Hashing(Hashers);
+pub(crate) struct ImageHasher(Hashers);
 
-impl Hashing {
-    fn start(reader: &Reader) -> Result<Self, Failure> {
+impl ImageHasher {
+    fn start(reader: &Reader) -> Result<Self, EdgeError> {
         let (algorithm, _) = reader
             .image
-            .facts
+            .attributes
             .hash()
-            .ok_or(Failure::Unfit("it has no hash"))?;
+            .ok_or(EdgeError::Uncacheable("it has no hash"))?;
         Hashers::start(None, Some(algorithm))
             .map(Self)
-            .or(Err(Failure::Busy))
+            .or(Err(EdgeError::Busy))
     }
 
-    async fn take(&self, chunk: &Bytes) -> Result<(), Failure> {
-        self.0.update(chunk).await.or(Err(Failure::Busy))
+    async fn update(&self, chunk: &Bytes) -> Result<(), EdgeError> {
+        self.0.update(chunk).await.or(Err(EdgeError::Busy))
     }
 
-    async fn conclude(self, reader: &Reader) -> Result<(), Failure> {
-        let (image, digests) = (&reader.image, self.0.finish().await.or(Err(Failure::Busy))?);
+    async fn finish(self, reader: &Reader) -> Result<(), EdgeError> {
+        let (image, digests) = (
+            &reader.image,
+            self.0.finish().await.or(Err(EdgeError::Busy))?,
+        );
         let made = hex::encode(digests.signed);
         match image
-            .facts
+            .attributes
             .hash()
             .filter(|(_, wanted)| made.eq_ignore_ascii_case(wanted))
         {
-            Some((algorithm, _)) if image.prove(digests.manifest, Proof::by(algorithm)) => {
+            Some((algorithm, _))
+                if image.mark_verified(digests.manifest, VerifiedBy::from_algorithm(algorithm)) =>
+            {
                 tracing::info!(image.id = %image.id, hash = algorithm.as_str(), "an image is verified");
                 Ok(())
             }
@@ -119,38 +124,40 @@ impl Hashing {
 }
 
 /// How a full download of an unverified image gets verified.
-pub(crate) enum Witness {
+pub(crate) enum DownloadVerifier {
     /// By the verification task that all readers share. It runs ahead of the client for as long as this value exists.
-    Shared { _running: Shared<Work> },
+    Shared {
+        _running: Shared<VerificationFuture>,
+    },
     /// By hashing the bytes as they are sent. This is for large images, where chunks fetched ahead of a slow client
     /// would be evicted before it needs them.
-    Own(Hashing),
+    Inline(ImageHasher),
 }
 
-impl Witness {
-    pub(crate) fn of(reader: &Reader) -> Result<Self, Failure> {
+impl DownloadVerifier {
+    pub(crate) fn new(reader: &Reader) -> Result<Self, EdgeError> {
         match reader.edge.has_room_for(&reader.image) {
             true => Ok(Self::Shared {
-                _running: reader.prove(),
+                _running: reader.verify(),
             }),
-            false => Hashing::start(reader).map(Self::Own),
+            false => ImageHasher::start(reader).map(Self::Inline),
         }
     }
 
     /// Feeds the next chunk to the verification.
-    pub(crate) async fn take(&self, chunk: &Bytes) -> Result<(), Failure> {
+    pub(crate) async fn update(&self, chunk: &Bytes) -> Result<(), EdgeError> {
         match self {
             Self::Shared { .. } => Ok(()),
-            Self::Own(hashing) => hashing.take(chunk).await,
+            Self::Inline(hashing) => hashing.update(chunk).await,
         }
     }
 
     /// Completes the verification after the last chunk, and returns its result.
-    pub(crate) async fn conclude(self, reader: &Reader) -> Result<(), Failure> {
+    pub(crate) async fn finish(self, reader: &Reader) -> Result<(), EdgeError> {
         match self {
             // This restarts the verification if the shared task failed because of another client's token.
-            Self::Shared { _running } => reader.prove().await,
-            Self::Own(hashing) => hashing.conclude(reader).await,
+            Self::Shared { _running } => reader.verify().await,
+            Self::Inline(hashing) => hashing.finish(reader).await,
         }
     }
 }

@@ -7,14 +7,13 @@ use std::{
 };
 
 use bytes::{Buf as _, BufMut as _};
-use glimpse_http::serve::Counted;
+use glimpse_http::serve::CountedStream;
 use glimpse_registry::image::ImageId;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{
-    Disk, Refusal,
+    Disk, DiskError, protocol_string,
     reply::{ALLOCATION_ID, Export},
-    shortened,
 };
 
 const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
@@ -70,16 +69,16 @@ pub(super) struct Handshake<'a, D: Disk> {
     client: IpAddr,
     structured: bool,
     /// The export for which the client selected `base:allocation`.
-    allocation_of: Option<ImageId>,
+    allocation_export: Option<ImageId>,
     option: u32,
     replies: Vec<u8>,
 }
 
 /// The reason why an option is rejected.
-enum Refused {
+enum OptionError {
     Unsupported,
     Invalid,
-    Export(Refusal),
+    Export(DiskError),
 }
 
 impl<'a, D: Disk> Handshake<'a, D> {
@@ -89,20 +88,20 @@ impl<'a, D: Disk> Handshake<'a, D> {
             image,
             client,
             structured: false,
-            allocation_of: None,
+            allocation_export: None,
             option: 0,
             replies: Vec::new(),
         }
     }
 
     /// Performs the handshake and returns the chosen export, or `None` if the client aborts.
-    pub(super) async fn run(mut self, stream: &mut Counted) -> io::Result<Option<Export<D>>> {
+    pub(super) async fn run(mut self, stream: &mut CountedStream) -> io::Result<Option<Export<D>>> {
         let offered = FIXED_NEWSTYLE | NO_ZEROES;
         let greeting = [b"NBDMAGICIHAVEOPT".as_slice(), &offered.to_be_bytes()];
         stream.write_all(&greeting.concat()).await?;
         let flags = stream.read_u32().await?;
         if flags & !u32::from(offered) != 0 {
-            return Err(broken("unknown flags"));
+            return Err(protocol_error("unknown flags"));
         }
         for _ in 0..MAX_OPTIONS {
             let (option, data) = read_option(stream).await?;
@@ -117,13 +116,13 @@ impl<'a, D: Disk> Handshake<'a, D> {
                 stream.write_all(&told).await?;
                 return Ok(Some(export));
             }
-            let chosen = self.answer(&data).await;
+            let chosen = self.handle_option(&data).await;
             match &chosen {
                 Ok(_) => self.reply(REP_ACK, &[]),
-                Err(Refused::Unsupported) => self.reply(REP_ERR_UNSUP, &[]),
-                Err(Refused::Invalid) => self.reply(REP_ERR_INVALID, &[]),
-                Err(Refused::Export(why)) => {
-                    self.reply(REP_ERR_UNKNOWN, &[&shortened(&why.to_string())]);
+                Err(OptionError::Unsupported) => self.reply(REP_ERR_UNSUP, &[]),
+                Err(OptionError::Invalid) => self.reply(REP_ERR_INVALID, &[]),
+                Err(OptionError::Export(why)) => {
+                    self.reply(REP_ERR_UNKNOWN, &[&protocol_string(&why.to_string())]);
                 }
             }
             let written = stream.write_all(&std::mem::take(&mut self.replies)).await;
@@ -135,15 +134,17 @@ impl<'a, D: Disk> Handshake<'a, D> {
                 return Ok(Some(export));
             }
         }
-        Err(broken("too many options"))
+        Err(protocol_error("too many options"))
     }
 
     /// Handles one option and queues all its replies except the final one. Returns the export if the option selects
     /// one.
-    async fn answer(&mut self, data: &[u8]) -> Result<Option<Export<D>>, Refused> {
+    async fn handle_option(&mut self, data: &[u8]) -> Result<Option<Export<D>>, OptionError> {
         match self.option {
             OPT_ABORT => {}
-            OPT_LIST | OPT_STRUCTURED_REPLY if !data.is_empty() => return Err(Refused::Invalid),
+            OPT_LIST | OPT_STRUCTURED_REPLY if !data.is_empty() => {
+                return Err(OptionError::Invalid);
+            }
             OPT_LIST => {
                 if let Some(name) = self.image.map(|id| id.to_string()) {
                     let length = (name.len() as u32).to_be_bytes();
@@ -156,18 +157,18 @@ impl<'a, D: Disk> Handshake<'a, D> {
                 let export = self.describe(data).await?;
                 return Ok((self.option == OPT_GO).then_some(export));
             }
-            _ => return Err(Refused::Unsupported),
+            _ => return Err(OptionError::Unsupported),
         }
         Ok(None)
     }
 
-    async fn describe(&mut self, mut data: &[u8]) -> Result<Export<D>, Refused> {
-        let name = string(&mut data)?;
-        let asked = data.try_get_u16().map_err(|_| Refused::Invalid)?;
+    async fn describe(&mut self, mut data: &[u8]) -> Result<Export<D>, OptionError> {
+        let name = take_string(&mut data)?;
+        let asked = data.try_get_u16().map_err(|_| OptionError::Invalid)?;
         if data.len() != usize::from(asked) * 2 {
-            return Err(Refused::Invalid);
+            return Err(OptionError::Invalid);
         }
-        let export = self.open(name).await.map_err(Refused::Export)?;
+        let export = self.open(name).await.map_err(OptionError::Export)?;
         let sizes = BLOCK_SIZES.map(u32::to_be_bytes);
         self.reply(
             REP_INFO,
@@ -180,33 +181,33 @@ impl<'a, D: Disk> Handshake<'a, D> {
         Ok(export)
     }
 
-    fn contexts(&mut self, mut data: &[u8]) -> Result<(), Refused> {
+    fn contexts(&mut self, mut data: &[u8]) -> Result<(), OptionError> {
         let sets = self.option == OPT_SET_META_CONTEXT;
         if sets {
-            self.allocation_of = None;
+            self.allocation_export = None;
         }
-        let name = string(&mut data)?;
-        let queries = data.try_get_u32().map_err(|_| Refused::Invalid)?;
+        let name = take_string(&mut data)?;
+        let queries = data.try_get_u32().map_err(|_| OptionError::Invalid)?;
         let mut meant = queries == 0 && !sets;
         for _ in 0..queries {
-            let query = string(&mut data)?;
+            let query = take_string(&mut data)?;
             meant |= query == ALLOCATION || (query == b"base:" && !sets);
         }
         if !data.is_empty() || !self.structured {
-            return Err(Refused::Invalid);
+            return Err(OptionError::Invalid);
         }
-        let id = self.id_of(name).map_err(Refused::Export)?;
+        let id = self.export_id(name).map_err(OptionError::Export)?;
         if meant {
             let number = if sets { ALLOCATION_ID } else { 0 };
             self.reply(REP_META_CONTEXT, &[&number.to_be_bytes(), ALLOCATION]);
             if sets {
-                self.allocation_of = Some(id);
+                self.allocation_export = Some(id);
             }
         }
         Ok(())
     }
 
-    fn id_of(&self, name: &[u8]) -> Result<ImageId, Refusal> {
+    fn export_id(&self, name: &[u8]) -> Result<ImageId, DiskError> {
         let named = str::from_utf8(name).ok().and_then(|name| name.parse().ok());
         let why = match (self.image, named) {
             (None, Some(id)) => return Ok(id),
@@ -214,15 +215,15 @@ impl<'a, D: Disk> Handshake<'a, D> {
             (None, None) => "the name of an export is the id of its image",
             (Some(_), _) => "another image is exported here",
         };
-        Err(Refusal::Denied(why.to_owned()))
+        Err(DiskError::Denied(why.to_owned()))
     }
 
-    async fn open(&self, name: &[u8]) -> Result<Export<D>, Refusal> {
-        let id = self.id_of(name)?;
+    async fn open(&self, name: &[u8]) -> Result<Export<D>, DiskError> {
+        let id = self.export_id(name)?;
         Ok(Export {
             disk: D::open(self.source, id, self.client).await?,
             structured: self.structured,
-            allocation: self.allocation_of == Some(id),
+            allocation: self.allocation_export == Some(id),
         })
     }
 
@@ -236,13 +237,13 @@ impl<'a, D: Disk> Handshake<'a, D> {
     }
 }
 
-async fn read_option(stream: &mut Counted) -> io::Result<(u32, Vec<u8>)> {
+async fn read_option(stream: &mut CountedStream) -> io::Result<(u32, Vec<u8>)> {
     if stream.read_u64().await? != OPTION_MAGIC {
-        return Err(broken("no option"));
+        return Err(protocol_error("no option"));
     }
     let (option, length) = (stream.read_u32().await?, stream.read_u32().await?);
     if length > MAX_OPTION_BYTES {
-        return Err(broken("an option that is too long"));
+        return Err(protocol_error("an option that is too long"));
     }
     let mut data = vec![0; length as usize];
     stream.read_exact(&mut data).await?;
@@ -250,9 +251,10 @@ async fn read_option(stream: &mut Counted) -> io::Result<(u32, Vec<u8>)> {
 }
 
 /// Takes a length-prefixed string from the front of `data`.
-fn string<'d>(data: &mut &'d [u8]) -> Result<&'d [u8], Refused> {
-    let length = data.try_get_u32().map_err(|_| Refused::Invalid)?;
-    data.split_off(..length as usize).ok_or(Refused::Invalid)
+fn take_string<'d>(data: &mut &'d [u8]) -> Result<&'d [u8], OptionError> {
+    let length = data.try_get_u32().map_err(|_| OptionError::Invalid)?;
+    data.split_off(..length as usize)
+        .ok_or(OptionError::Invalid)
 }
 
 fn size_and_flags(export: &Export<impl Disk>) -> Vec<u8> {
@@ -263,6 +265,6 @@ fn size_and_flags(export: &Export<impl Disk>) -> Vec<u8> {
 }
 
 /// Creates the error for a client that violates the protocol.
-pub(super) fn broken(what: &str) -> io::Error {
+pub(super) fn protocol_error(what: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, format!("the client sent {what}"))
 }

@@ -9,8 +9,10 @@ use std::{
 
 use glimpse_cache::Mappings;
 use glimpse_config::NbdLimits;
-use glimpse_host::log_throttle::Sparse;
-use glimpse_http::serve::{self, ACCEPT_PAUSE, Counted, LOCAL, SAY_EVERY, SocketFile};
+use glimpse_host::log_throttle::LogThrottle;
+use glimpse_http::serve::{
+    self, ACCEPT_RETRY_DELAY, CountedStream, LOCAL, LOG_INTERVAL, SocketFile,
+};
 use glimpse_registry::image::ImageId;
 use prometheus_client::metrics::counter::Counter;
 use tokio::{
@@ -71,7 +73,7 @@ impl<D: Disk> Server<D> {
         let server = Arc::new(self);
         let counters = &server.counters.connections;
         let mut connections = JoinSet::new();
-        let mut refusals = Sparse::new(SAY_EVERY);
+        let mut refusals = LogThrottle::new(LOG_INTERVAL);
         loop {
             tokio::select! {
                 biased;
@@ -84,7 +86,7 @@ impl<D: Disk> Server<D> {
                 accepted = listener.accept() => match accepted {
                     Ok(_) if connections.len() >= server.limits.connections => {
                         counters.refused.inc();
-                        if let Some(count) = refusals.say(Instant::now()) {
+                        if let Some(count) = refusals.record(Instant::now()) {
                             tracing::warn!(count, "NBD connections are closed at once: too many");
                         }
                     }
@@ -94,7 +96,7 @@ impl<D: Disk> Server<D> {
                     }
                     Err(cause) => {
                         tracing::warn!(%cause, "cannot accept NBD connections");
-                        sleep(ACCEPT_PAUSE).await;
+                        sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 },
             }
@@ -112,7 +114,7 @@ impl<D: Disk> Server<D> {
             socket2::SockRef::from(&stream).set_tcp_keepalive(&probes)?;
         }
         let (counters, mappings) = (&self.counters.connections, self.mappings.clone());
-        let mut stream = Counted::plain((stream, peer), counters, mappings, patience);
+        let mut stream = CountedStream::plain((stream, peer), counters, mappings, patience);
         let handshake = Handshake::<D>::new(&self.source, self.image, peer.ip().to_canonical());
         let chosen = timeout(self.limits.handshake_timeout, handshake.run(&mut stream)).await;
         let Some(export) = chosen.map_err(|_| ErrorKind::TimedOut)?? else {

@@ -18,7 +18,7 @@ use glimpse_cache::CHUNK_SIZE;
 use glimpse_registry::image::ImageId;
 
 pub use listener::{Counters, Listener, Server};
-pub use remote::Remote;
+pub use remote::RemoteDisk;
 
 /// The chunk size as a `u64`, for offset arithmetic.
 const CHUNK: u64 = CHUNK_SIZE as u64;
@@ -33,25 +33,26 @@ pub trait Disk: Sized + Send + Sync + 'static {
         source: &Arc<Self::Source>,
         id: ImageId,
         client: IpAddr,
-    ) -> impl Future<Output = Result<Self, Refusal>> + Send;
+    ) -> impl Future<Output = Result<Self, DiskError>> + Send;
 
     /// Returns the image's size in bytes.
     fn size(&self) -> u64;
 
     /// Checks that the image may still be read.
-    fn check(&self) -> impl Future<Output = Result<(), Refusal>> + Send;
+    fn check(&self) -> impl Future<Output = Result<(), DiskError>> + Send;
 
     /// Returns true if the chunk at `index` is known to be all zeros.
     fn is_zero(&self, index: u32) -> bool;
 
     /// Reads a non-empty range that is within the image, if the image may still be read. Returns one buffer for each
     /// item of [`spans`].
-    fn read(&self, range: Range<u64>) -> impl Future<Output = Result<Vec<Bytes>, Refusal>> + Send;
+    fn read(&self, range: Range<u64>)
+    -> impl Future<Output = Result<Vec<Bytes>, DiskError>> + Send;
 }
 
 /// The reason why an image cannot be read, as a message for the client.
 #[derive(Debug, thiserror::Error)]
-pub enum Refusal {
+pub enum DiskError {
     /// The image does not exist, or the listener's credentials do not allow reading it.
     #[error("{0}")]
     Denied(String),
@@ -70,7 +71,7 @@ pub(crate) fn spans(range: Range<u64>) -> impl Iterator<Item = (u32, Range<usize
 }
 
 /// Makes a message fit for a protocol string by removing NULs and truncating it to 256 characters.
-fn shortened(message: &str) -> Vec<u8> {
+fn protocol_string(message: &str) -> Vec<u8> {
     let letters = message.chars().filter(|letter| *letter != '\0');
     letters.take(256).collect::<String>().into_bytes()
 }

@@ -7,63 +7,65 @@ use glimpse_cache::{ChunkRef, Manifest};
 use glimpse_client::{
     Client, header_text,
     replicate::endpoint::Endpoint,
-    transfer::{Attempts, Broken},
+    transfer::{Attempts, TransferError},
 };
 use glimpse_registry::image::ImageId;
 use http::{Method, StatusCode, header};
 
-use super::{Disk, Refusal, spans};
+use super::{Disk, DiskError, spans};
 
 /// One image on a remote Image API.
-pub struct Remote {
+pub struct RemoteDisk {
     endpoint: Endpoint,
     path: String,
     size: u64,
     /// The image's manifest, if available, which shows which chunks are all zeros.
     manifest: Option<Manifest>,
     /// How long a failed read is retried.
-    patience: Duration,
+    retry_timeout: Duration,
 }
 
-impl Remote {
+impl RemoteDisk {
     /// Opens the image `id` of `size` bytes, and fetches its manifest if the service has one.
     pub async fn new(client: Client, id: ImageId, size: u64, patience: Duration) -> Self {
         let endpoint = Endpoint(client);
         // Without a manifest, every chunk is reported as data.
-        let manifest = endpoint.manifest_of(id).await.ok().flatten();
+        let manifest = endpoint.fetch_manifest(id).await.ok().flatten();
         Self {
             manifest: manifest.filter(|manifest| manifest.length() == size),
             endpoint,
             path: format!("/v2/images/{id}/file"),
             size,
-            patience,
+            retry_timeout: patience,
         }
     }
 
-    async fn fetch(&self, range: &Range<u64>) -> Result<Bytes, Refusal> {
-        let mut attempts = Attempts::within(self.patience);
+    async fn fetch(&self, range: &Range<u64>) -> Result<Bytes, DiskError> {
+        let mut attempts = Attempts::new(self.retry_timeout);
         loop {
             match self.attempt(range).await {
-                Err(Refusal::Failed(cause)) => {
-                    let again = attempts.again(Broken::Cut(cause)).await;
-                    again.map_err(|broken| Refusal::Failed(broken.cause()))?;
+                Err(DiskError::Failed(cause)) => {
+                    let again = attempts.wait_for_retry(TransferError::Cut(cause)).await;
+                    again.map_err(|broken| DiskError::Failed(broken.cause()))?;
                 }
                 done => return done,
             }
         }
     }
 
-    async fn attempt(&self, range: &Range<u64>) -> Result<Bytes, Refusal> {
+    async fn attempt(&self, range: &Range<u64>) -> Result<Bytes, DiskError> {
         let span = format!("{}-{}", range.start, range.end - 1);
         let asked = self.endpoint.0.call(Method::GET, &self.path, |request| {
             request.header(header::RANGE, format!("bytes={span}"))
         });
-        let answer = asked.await.map_err(Refusal::Failed)?;
+        let answer = asked.await.map_err(DiskError::Failed)?;
         if !answer.status.is_success() {
-            return Err(match Broken::of_status(answer.status, &answer.body) {
-                Broken::Cut(cause) => Refusal::Failed(cause),
-                Broken::Refused(cause) => Refusal::Denied(cause),
-            });
+            return Err(
+                match TransferError::from_status(answer.status, &answer.body) {
+                    TransferError::Cut(cause) => DiskError::Failed(cause),
+                    TransferError::Refused(cause) => DiskError::Denied(cause),
+                },
+            );
         }
         let wanted = format!("bytes {span}/{}", self.size);
         let is_it = answer.status == StatusCode::PARTIAL_CONTENT
@@ -71,17 +73,17 @@ impl Remote {
             && answer.body.len() as u64 == range.end - range.start;
         match is_it {
             true => Ok(answer.body.into()),
-            false => Err(Refusal::Denied(
+            false => Err(DiskError::Denied(
                 "the server does not answer with the range that was asked for".to_owned(),
             )),
         }
     }
 }
 
-impl Disk for Arc<Remote> {
-    type Source = Remote;
+impl Disk for Arc<RemoteDisk> {
+    type Source = RemoteDisk;
 
-    async fn open(source: &Self, _: ImageId, _: IpAddr) -> Result<Self, Refusal> {
+    async fn open(source: &Self, _: ImageId, _: IpAddr) -> Result<Self, DiskError> {
         source.check().await?;
         Ok(Self::clone(source))
     }
@@ -90,7 +92,7 @@ impl Disk for Arc<Remote> {
         self.size
     }
 
-    async fn check(&self) -> Result<(), Refusal> {
+    async fn check(&self) -> Result<(), DiskError> {
         self.fetch(&(0..1)).await.map(drop)
     }
 
@@ -99,7 +101,7 @@ impl Disk for Arc<Remote> {
         manifest.is_some_and(|manifest| manifest.chunk(index) == ChunkRef::Zero)
     }
 
-    async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, Refusal> {
+    async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, DiskError> {
         let mut bytes = self.fetch(&range).await?;
         Ok(spans(range)
             .map(|(_, within)| bytes.split_to(within.len()))

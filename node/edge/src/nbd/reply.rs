@@ -6,9 +6,9 @@ use std::ops::Range;
 use bytes::{BufMut as _, Bytes};
 
 use super::{
-    CHUNK, Disk, Refusal,
+    CHUNK, Disk, DiskError, protocol_string,
     requests::{Command, MAX_PAYLOAD, Request},
-    shortened, spans,
+    spans,
 };
 
 const SIMPLE_MAGIC: u32 = 0x6744_6698;
@@ -42,13 +42,13 @@ pub(super) struct Export<D> {
 
 /// The reason why an NBD request fails.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Error {
+pub(super) enum NbdError {
     #[error("the export is read-only")]
     ReadOnly,
     #[error("{0}")]
     Invalid(&'static str),
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] DiskError),
 }
 
 impl Request {
@@ -66,7 +66,7 @@ impl Request {
 
 impl<D: Disk> Export<D> {
     /// Executes a request and returns its success reply.
-    pub(super) async fn answer(&self, request: Request) -> Result<Vec<Bytes>, Error> {
+    pub(super) async fn execute(&self, request: Request) -> Result<Vec<Bytes>, NbdError> {
         match request.command {
             Command::Read => {
                 let flags = if self.structured { DONT_FRAGMENT } else { 0 };
@@ -78,32 +78,32 @@ impl<D: Disk> Export<D> {
             }
             Command::Cache => {
                 self.disk.read(self.range(request, 0, MAX_PAYLOAD)?).await?;
-                Ok(vec![simple(request, 0)])
+                Ok(vec![simple_reply(request, 0)])
             }
             Command::BlockStatus if self.allocation => {
                 let range = self.range(request, ONE_EXTENT, u32::MAX)?;
                 self.disk.check().await?;
                 Ok(vec![self.extents(request, range)])
             }
-            Command::Change => Err(Error::ReadOnly),
+            Command::Modify => Err(NbdError::ReadOnly),
             Command::BlockStatus | Command::Disconnect | Command::Unknown => {
-                Err(Error::Invalid("this command was not agreed on"))
+                Err(NbdError::Invalid("this command was not agreed on"))
             }
         }
     }
 
     /// Builds the error reply for a failed request.
-    pub(super) fn error(&self, request: Request, error: &Error) -> Bytes {
+    pub(super) fn error(&self, request: Request, error: &NbdError) -> Bytes {
         let number = match error {
-            Error::ReadOnly | Error::Refused(Refusal::Denied(_)) => EPERM,
-            Error::Refused(Refusal::Failed(_)) => EIO,
-            Error::Invalid(_) => EINVAL,
+            NbdError::ReadOnly | NbdError::Refused(DiskError::Denied(_)) => EPERM,
+            NbdError::Refused(DiskError::Failed(_)) => EIO,
+            NbdError::Invalid(_) => EINVAL,
         };
         if !self.structured {
-            return simple(request, number);
+            return simple_reply(request, number);
         }
-        let message = shortened(&error.to_string());
-        let mut reply = head(request, TYPE_ERROR, true, 6 + message.len());
+        let message = protocol_string(&error.to_string());
+        let mut reply = structured_header(request, TYPE_ERROR, true, 6 + message.len());
         reply.put_u32(number);
         reply.put_u16(message.len() as u16);
         reply.extend(message);
@@ -112,27 +112,27 @@ impl<D: Disk> Export<D> {
 
     /// Validates a request and returns its byte range. The request may use only the given `flags` and may be at most
     /// `most` bytes long.
-    fn range(&self, request: Request, flags: u16, most: u32) -> Result<Range<u64>, Error> {
+    fn range(&self, request: Request, flags: u16, most: u32) -> Result<Range<u64>, NbdError> {
         let end = request.offset.checked_add(request.length.into());
         match end.filter(|end| *end <= self.disk.size()) {
-            _ if request.flags & !flags != 0 => Err(Error::Invalid("a flag was not agreed on")),
-            _ if request.length > most => Err(Error::Invalid("the request is too long")),
-            _ if request.length == 0 => Err(Error::Invalid("the request is empty")),
-            None => Err(Error::Invalid("the request goes past the end")),
+            _ if request.flags & !flags != 0 => Err(NbdError::Invalid("a flag was not agreed on")),
+            _ if request.length > most => Err(NbdError::Invalid("the request is too long")),
+            _ if request.length == 0 => Err(NbdError::Invalid("the request is empty")),
+            None => Err(NbdError::Invalid("the request goes past the end")),
             Some(end) => Ok(request.offset..end),
         }
     }
 
     fn data(&self, request: Request, mut pieces: Vec<Bytes>) -> Vec<Bytes> {
         let data_head = |at: u64, length: usize, is_last| {
-            let mut head = head(request, TYPE_DATA, is_last, 8 + length);
+            let mut head = structured_header(request, TYPE_DATA, is_last, 8 + length);
             head.put_u64(at);
             Bytes::from(head)
         };
         if !self.structured || request.flags & DONT_FRAGMENT != 0 {
             let head = match self.structured {
                 true => data_head(request.offset, request.length as usize, true),
-                false => simple(request, 0),
+                false => simple_reply(request, 0),
             };
             pieces.insert(0, head);
             return pieces;
@@ -143,7 +143,7 @@ impl<D: Disk> Export<D> {
             let (start, length) = (at, piece.len());
             at += length as u64;
             if self.disk.is_zero((start / CHUNK) as u32) {
-                let mut hole = head(request, TYPE_HOLE, at == end, 12);
+                let mut hole = structured_header(request, TYPE_HOLE, at == end, 12);
                 hole.put_u64(start);
                 hole.put_u32(length as u32);
                 reply.push(hole.into());
@@ -164,7 +164,7 @@ impl<D: Disk> Export<D> {
                 Some(_) | None => extents.push((length, is_zero)),
             }
         }
-        let mut reply = head(request, TYPE_BLOCK_STATUS, true, 4 + 8 * extents.len());
+        let mut reply = structured_header(request, TYPE_BLOCK_STATUS, true, 4 + 8 * extents.len());
         reply.put_u32(ALLOCATION_ID);
         for (length, is_zero) in extents {
             reply.put_u32(length);
@@ -174,7 +174,7 @@ impl<D: Disk> Export<D> {
     }
 }
 
-fn simple(request: Request, error: u32) -> Bytes {
+fn simple_reply(request: Request, error: u32) -> Bytes {
     let mut reply = Vec::with_capacity(16);
     reply.put_u32(SIMPLE_MAGIC);
     reply.put_u32(error);
@@ -183,7 +183,7 @@ fn simple(request: Request, error: u32) -> Bytes {
 }
 
 /// Builds the header of one part of a structured reply, whose payload is `length` bytes long.
-fn head(request: Request, kind: u16, is_last: bool, length: usize) -> Vec<u8> {
+fn structured_header(request: Request, kind: u16, is_last: bool, length: usize) -> Vec<u8> {
     // A data header with its offset fills this capacity exactly, so converting it to `Bytes` needs no further
     // allocation.
     let mut head = Vec::with_capacity(28);

@@ -10,7 +10,7 @@ use std::{
 use bytes::Buf as _;
 use tokio::io::{AsyncRead, ReadBuf};
 
-use super::handshake::broken;
+use super::handshake::protocol_error;
 
 const MAGIC: u32 = 0x2560_9513;
 const REQUEST_BYTES: usize = 28;
@@ -23,7 +23,7 @@ pub(super) const MAX_PAYLOAD: u32 = 32 << 20;
 pub(super) enum Command {
     Read,
     /// A write, trim or write-zeroes command.
-    Change,
+    Modify,
     Disconnect,
     Cache,
     BlockStatus,
@@ -40,14 +40,14 @@ pub(super) struct Request {
 }
 
 /// A request parser, with the bytes that have been received but not parsed yet.
-pub(super) struct Requests {
+pub(super) struct RequestParser {
     buffer: Box<[u8]>,
     unread: Range<usize>,
     /// A parsed request, and the number of payload bytes to skip before it is returned. Only writes have a payload.
     next: Option<(Request, usize)>,
 }
 
-impl Requests {
+impl RequestParser {
     pub(super) fn new() -> Self {
         Self {
             buffer: vec![0; 8 << 10].into(),
@@ -90,13 +90,13 @@ impl Requests {
 /// Parses a request header. Also returns the number of payload bytes that follow it.
 fn parse(mut bytes: &[u8]) -> io::Result<(Request, usize)> {
     if bytes.get_u32() != MAGIC {
-        return Err(broken("no request"));
+        return Err(protocol_error("no request"));
     }
     let (flags, kind) = (bytes.get_u16(), bytes.get_u16());
     let request = Request {
         command: match kind {
             0 => Command::Read,
-            1 | 4 | 6 => Command::Change,
+            1 | 4 | 6 => Command::Modify,
             2 => Command::Disconnect,
             5 => Command::Cache,
             7 => Command::BlockStatus,
@@ -110,6 +110,6 @@ fn parse(mut bytes: &[u8]) -> io::Result<(Request, usize)> {
     match (kind == 1, request.length) {
         (false, _) => Ok((request, 0)),
         (true, length @ ..=MAX_PAYLOAD) => Ok((request, length as usize)),
-        (true, _) => Err(broken("a write that is too long")),
+        (true, _) => Err(protocol_error("a write that is too long")),
     }
 }

@@ -12,39 +12,39 @@ use std::{
 
 use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use glimpse_http::serve::Counted;
+use glimpse_http::serve::CountedStream;
 use smallvec::SmallVec;
 use tokio::io::AsyncWrite as _;
 
 use super::{
     Counters, Disk,
     reply::Export,
-    requests::{Command, Request, Requests},
+    requests::{Command, Request, RequestParser},
 };
 
 /// Maximum number of buffers in one vectored write.
-const PIECES: usize = 64;
+const MAX_WRITE_BUFFERS: usize = 64;
 
 /// Serves requests until the client disconnects. No further request is read while the pending ones hold `in_flight`
 /// chunks or more.
 pub(super) async fn serve(
-    stream: &mut Counted,
+    stream: &mut CountedStream,
     export: &Export<impl Disk>,
     in_flight: usize,
     counters: &Counters,
 ) -> io::Result<()> {
     let answer = |request: Request| async move {
         counters.requests.inc();
-        let reply = export.answer(request).await.unwrap_or_else(|cause| {
+        let reply = export.execute(request).await.unwrap_or_else(|cause| {
             counters.errors.inc();
             tracing::debug!(?request, %cause, "an NBD request failed");
             vec![export.error(request, &cause)]
         });
         (reply, request.weight())
     };
-    let mut requests = Requests::new();
+    let mut requests = RequestParser::new();
     let mut answers = FuturesUnordered::new();
-    let mut outbox = Outbox::default();
+    let mut outbox = ReplyQueue::default();
     let (mut held, mut leaving) = (0, false);
     poll_fn(|context| {
         loop {
@@ -78,9 +78,9 @@ pub(super) async fn serve(
 /// The queue of reply buffers to write. The last buffer of each reply carries its request's weight, which is the number
 /// of chunks that it holds.
 #[derive(Default)]
-struct Outbox(VecDeque<(Bytes, usize)>);
+struct ReplyQueue(VecDeque<(Bytes, usize)>);
 
-impl Outbox {
+impl ReplyQueue {
     fn push(&mut self, reply: Vec<Bytes>, weight: usize) {
         self.0.extend(reply.into_iter().map(|piece| (piece, 0)));
         if let Some((_, last)) = self.0.back_mut() {
@@ -92,10 +92,11 @@ impl Outbox {
     fn poll_write(
         &mut self,
         context: &mut Context<'_>,
-        stream: &mut Counted,
+        stream: &mut CountedStream,
     ) -> Poll<io::Result<usize>> {
-        let pieces = self.0.iter().take(PIECES);
-        let slices: SmallVec<[_; PIECES]> = pieces.map(|(piece, _)| IoSlice::new(piece)).collect();
+        let pieces = self.0.iter().take(MAX_WRITE_BUFFERS);
+        let slices: SmallVec<[_; MAX_WRITE_BUFFERS]> =
+            pieces.map(|(piece, _)| IoSlice::new(piece)).collect();
         let mut written = ready!(Pin::new(stream).poll_write_vectored(context, &slices))?;
         drop(slices);
         if written == 0 {

@@ -6,7 +6,7 @@ use glimpse_http::serve::Client;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 
 /// Hop-by-hop headers (RFC 9110 7.6.1), in addition to those that `Connection` lists.
-const OF_ONE_HOP: [&str; 10] = [
+const HOP_BY_HOP: [&str; 10] = [
     "connection",
     "keep-alive",
     "proxy-authenticate",
@@ -23,7 +23,7 @@ const PSEUDONYM: &str = "glimpse-";
 
 /// Removes the hop-by-hop headers. Also removes a `Content-Length` that accompanies a `Transfer-Encoding`, because it
 /// does not describe the message (RFC 9112 6.3).
-pub(crate) fn end_hop(headers: &mut HeaderMap) {
+pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
     if headers.contains_key(header::TRANSFER_ENCODING) {
         headers.remove(header::CONTENT_LENGTH);
     }
@@ -33,13 +33,13 @@ pub(crate) fn end_hop(headers: &mut HeaderMap) {
         .filter_map(|name| HeaderName::from_bytes(name.trim_ascii()).ok())
         .collect();
     remove(headers, |name| {
-        OF_ONE_HOP.contains(&name.as_str()) || named.contains(name)
+        HOP_BY_HOP.contains(&name.as_str()) || named.contains(name)
     });
 }
 
 /// Removes the headers that only a proxy may set about a client, because the upstream may trust this edge. Headers with
 /// `_` in their name are removed too, because WSGI treats `_` like `-`.
-pub(crate) fn distrust(headers: &mut HeaderMap, passes_identity: bool) {
+pub(crate) fn remove_proxy_only_headers(headers: &mut HeaderMap, passes_identity: bool) {
     remove(headers, |name| {
         let name = name.as_str();
         name.contains('_')
@@ -86,7 +86,7 @@ pub(crate) fn pseudonym() -> String {
 }
 
 /// Returns the names, taken from `Via`, of the edges that a request has passed through.
-pub(crate) fn edges_passed(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+pub(crate) fn via_edges(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     let lists = headers.get_all(header::VIA).iter();
     let words = lists.flat_map(|list| list.as_bytes().split(|byte| b", ".contains(byte)));
     let words = words.filter_map(|word| std::str::from_utf8(word).ok());

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, header};
 use serde_json::Value;
 
-use crate::{Edge, Failure, upstream::Endpoint};
+use crate::{Edge, EdgeError, upstream::Endpoint};
 
 /// Rewrites the links in the response to one request.
 pub(crate) struct Links<'a> {
@@ -19,7 +19,7 @@ impl<'a> Links<'a> {
     }
 
     /// Returns the URL of `path` on this edge, based on `api.public_endpoint` or else on the request's `Host`.
-    fn here(&self, path: &str) -> String {
+    fn edge_url(&self, path: &str) -> String {
         let api = &self.edge.config.api;
         if !api.public_endpoint.is_empty() {
             return format!("{}{path}", api.public_endpoint.trim_end_matches('/'));
@@ -39,17 +39,17 @@ impl<'a> Links<'a> {
 
     /// Rewrites a link into the API so that it points at this edge. Such a link is recognized by its path, because the
     /// upstream may advertise any host name (`public_endpoint`).
-    fn of_api(&self, url: &str) -> Option<String> {
+    fn rewrite_api_link(&self, url: &str) -> Option<String> {
         let path = url.split_once("://").map_or(url, |(_, rest)| rest);
-        Some(self.here(&path[path.find("/v2/")?..]))
+        Some(self.edge_url(&path[path.find("/v2/")?..]))
     }
 
     /// Rewrites the `Location` and `Content-Location` headers so that they point at this edge.
-    pub(super) fn point_back(&self, headers: &mut HeaderMap) {
+    pub(super) fn rewrite_locations(&self, headers: &mut HeaderMap) {
         for name in [header::LOCATION, header::CONTENT_LOCATION] {
             let url = headers
                 .get(&name)
-                .and_then(|url| self.of_api(url.to_str().ok()?));
+                .and_then(|url| self.rewrite_api_link(url.to_str().ok()?));
             if let Some(url) = url.and_then(|url| HeaderValue::try_from(url).ok()) {
                 headers.insert(name, url);
             }
@@ -58,7 +58,11 @@ impl<'a> Links<'a> {
 
     /// Rewrites a redirect within the upstream so that it points at this edge. A redirect to another server would take
     /// the client's token there, so it fails unless `edge.allowed_redirects` lists that server.
-    pub(super) fn redirect(&self, headers: &mut HeaderMap, from: &Endpoint) -> Result<(), Failure> {
+    pub(super) fn rewrite_redirect(
+        &self,
+        headers: &mut HeaderMap,
+        from: &Endpoint,
+    ) -> Result<(), EdgeError> {
         let Some(target) = headers.get(header::LOCATION) else {
             return Ok(());
         };
@@ -68,16 +72,16 @@ impl<'a> Links<'a> {
             .map(|endpoint| &endpoint.url)
             .chain([&from.prefix]);
         let mut allowed = self.edge.config.edge.allowed_redirects.iter();
-        let url = match bases.find_map(|base| below(target, base)) {
-            Some(path) => Some(self.here(path)),
-            None if allowed.any(|origin| below(target, origin).is_some()) => {
+        let url = match bases.find_map(|base| relative_path(target, base)) {
+            Some(path) => Some(self.edge_url(path)),
+            None if allowed.any(|origin| relative_path(target, origin).is_some()) => {
                 Some(target.to_owned())
             }
             // The upstream redirects `/v2` to `/v2/` using its public host name.
-            None => target.ends_with("/v2/").then(|| self.here("/v2/")),
+            None => target.ends_with("/v2/").then(|| self.edge_url("/v2/")),
         };
         let url = url.and_then(|url| HeaderValue::try_from(url).ok());
-        let url = url.ok_or(Failure::Wrong(
+        let url = url.ok_or(EdgeError::InvalidResponse(
             "it redirects elsewhere (edge.allowed_redirects)",
         ))?;
         headers.insert(header::LOCATION, url);
@@ -85,7 +89,7 @@ impl<'a> Links<'a> {
     }
 
     /// Rewrites the links in a version list so that they point at this edge. Any other document is returned unchanged.
-    pub(crate) fn versions(&self, document: Bytes) -> Bytes {
+    pub(crate) fn rewrite_versions(&self, document: Bytes) -> Bytes {
         let Ok(mut json) = serde_json::from_slice::<Value>(&document) else {
             return document;
         };
@@ -96,7 +100,7 @@ impl<'a> Links<'a> {
             .iter_mut()
             .filter_map(|one| one.get_mut("links")?.as_array_mut());
         for href in links.flatten().filter_map(|link| link.get_mut("href")) {
-            if let Some(url) = href.as_str().and_then(|url| self.of_api(url)) {
+            if let Some(url) = href.as_str().and_then(|url| self.rewrite_api_link(url)) {
                 *href = url.into();
             }
         }
@@ -105,7 +109,7 @@ impl<'a> Links<'a> {
 }
 
 /// Returns the path of `url` relative to `base`, or `None` if the URL is not under `base`.
-fn below<'u>(url: &'u str, base: &str) -> Option<&'u str> {
+fn relative_path<'u>(url: &'u str, base: &str) -> Option<&'u str> {
     let path = url.strip_prefix(base.trim_end_matches('/'))?;
     (path.starts_with('/') && !path.starts_with("//")).then_some(path)
 }

@@ -13,34 +13,38 @@ use http_body::Body as _;
 use hyper::ext::on_informational;
 use tokio::sync::mpsc;
 
-use self::outgoing::Outgoing;
+use self::outgoing::OutgoingBody;
 use crate::{
-    Edge, Failure,
+    Edge, EdgeError,
     data::Tee,
     documents::Documents,
-    upstream::{Answer, Lane, Progress},
+    upstream::{PoolKind, UploadProgress, UpstreamBody},
 };
 
 /// Maximum number of interim responses that wait to be forwarded.
-const INTERIMS: usize = 4;
+const MAX_QUEUED_INTERIMS: usize = 4;
 
 /// Proxies a request whose hop-by-hop headers have already been removed. The body is also copied to `tee`, if given.
-pub(crate) async fn pass(
+pub(crate) async fn proxy_request(
     edge: &Arc<Edge>,
     head: &Parts,
     body: Body,
     tee: Option<&Tee>,
-) -> Result<Response, Failure> {
+) -> Result<Response, EdgeError> {
     let client = head.extensions.get::<Client>();
     let expects = head.headers.get(header::EXPECT);
     let expects = expects.is_some_and(|what| what.as_bytes().eq_ignore_ascii_case(b"100-continue"));
-    let (length, progress) = (body.size_hint().exact(), Progress::default());
+    let (length, progress) = (body.size_hint().exact(), UploadProgress::default());
     let outgoing = (!body.is_end_stream())
-        .then(|| Outgoing::new(body, expects, tee, progress.clone(), &edge.config.limits));
-    let is_document = head.method == Method::GET && Documents::is_one(head.uri.path());
-    let (tell, mut interims) = mpsc::channel(INTERIMS);
+        .then(|| OutgoingBody::new(body, expects, tee, progress.clone(), &edge.config.limits));
+    let is_document = head.method == Method::GET && Documents::is_cacheable(head.uri.path());
+    let (tell, mut interims) = mpsc::channel(MAX_QUEUED_INTERIMS);
     let make = || {
-        let mut request = Request::new(outgoing.as_ref().map_or_else(Body::empty, Outgoing::body));
+        let mut request = Request::new(
+            outgoing
+                .as_ref()
+                .map_or_else(Body::empty, OutgoingBody::body),
+        );
         *request.method_mut() = head.method.clone();
         *request.uri_mut() = head.uri.clone();
         *request.headers_mut() = fields::for_upstream(&head.headers, length, client);
@@ -55,24 +59,24 @@ pub(crate) async fn pass(
         }
         request
     };
-    let mut sending = pin!(edge.upstream.send(make, Lane::Proxied(&progress)));
+    let mut sending = pin!(edge.upstream.send(make, PoolKind::Proxied(&progress)));
     let response = loop {
         tokio::select! {
             biased;
             Some((status, mut headers)) = interims.recv() => {
                 if status == StatusCode::CONTINUE {
-                    outgoing.iter().for_each(Outgoing::go_on);
+                    outgoing.iter().for_each(OutgoingBody::release);
                 } else if let Some(client) = client.filter(|_| head.version == http::Version::HTTP_11) {
-                    fields::end_hop(&mut headers);
-                    links::Links::new(edge, &head.headers).point_back(&mut headers);
+                    fields::remove_hop_by_hop(&mut headers);
+                    links::Links::new(edge, &head.headers).rewrite_locations(&mut headers);
                     client.interim(fields::interim(status, &headers)).await;
                 }
             }
             response = &mut sending => break response?,
         }
     };
-    let unsent = outgoing.as_ref().and_then(Outgoing::answered);
-    let response = response.map(|answer| answer.keeping(unsent));
+    let unsent = outgoing.as_ref().and_then(OutgoingBody::on_final_response);
+    let response = response.map(|answer| answer.with_guard(unsent));
     relay(edge, head, response, is_document).await
 }
 
@@ -80,21 +84,21 @@ pub(crate) async fn pass(
 async fn relay(
     edge: &Edge,
     request: &Parts,
-    response: http::Response<Answer>,
+    response: http::Response<UpstreamBody>,
     is_document: bool,
-) -> Result<Response, Failure> {
+) -> Result<Response, EdgeError> {
     let (mut head, answer) = response.into_parts();
     if head.status.is_informational() {
-        return Err(Failure::Wrong("it switches protocols"));
+        return Err(EdgeError::InvalidResponse("it switches protocols"));
     }
     head.version = http::Version::HTTP_11;
-    fields::end_hop(&mut head.headers);
+    fields::remove_hop_by_hop(&mut head.headers);
     head.headers.append(header::VIA, edge.upstream.via());
     let links = links::Links::new(edge, &request.headers);
     if head.status.is_redirection() && head.status != StatusCode::MULTIPLE_CHOICES {
-        links.redirect(&mut head.headers, answer.endpoint())?;
+        links.rewrite_redirect(&mut head.headers, answer.endpoint())?;
     } else {
-        links.point_back(&mut head.headers);
+        links.rewrite_locations(&mut head.headers);
     }
     // The upstream responds with the version list to any path with an unknown version.
     let lists_versions =
@@ -102,11 +106,11 @@ async fn relay(
     if !(lists_versions || (is_document && head.status == StatusCode::OK)) {
         return Ok(Response::from_parts(head, Body::new(answer)));
     }
-    let document = answer.whole(edge.config.limits.json_body_bytes).await?;
+    let document = answer.read_all(edge.config.limits.json_body_bytes).await?;
     if is_document && head.status == StatusCode::OK {
-        edge.documents.keep(request.uri.path(), &document);
+        edge.documents.insert(request.uri.path(), &document);
     }
-    let document = links.versions(document);
+    let document = links.rewrite_versions(document);
     head.headers
         .insert(header::CONTENT_LENGTH, HeaderValue::from(document.len()));
     Ok(Response::from_parts(head, document.into()))

@@ -10,7 +10,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
 use glimpse_config::Limits;
-use glimpse_http::drain::Drain;
+use glimpse_http::drain::DrainLimits;
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
@@ -19,10 +19,10 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{data::Tee, upstream::Progress};
+use crate::{data::Tee, upstream::UploadProgress};
 
 /// How long to wait for `100 Continue` from an upstream that may not support `Expect`. curl waits equally long.
-const EXPECTATION: Duration = Duration::from_secs(1);
+const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Gate {
@@ -33,28 +33,28 @@ enum Gate {
 }
 
 /// The body of a proxied request, which is held back until the upstream wants it.
-pub(super) struct Outgoing {
+pub(super) struct OutgoingBody {
     /// Holds the body until a connection first reads from it. Until then, the request can be retried at another
     /// address.
-    flow: Arc<Mutex<Option<Flow>>>,
+    flow: Arc<Mutex<Option<GatedBody>>>,
     gate: Arc<watch::Sender<Gate>>,
 }
 
-struct Flow {
+struct GatedBody {
     body: Body,
     gate: watch::Receiver<Gate>,
     opener: std::sync::Weak<watch::Sender<Gate>>,
     tee: Option<mpsc::Sender<Bytes>>,
-    progress: Progress,
-    drain: Drain,
+    progress: UploadProgress,
+    drain: DrainLimits,
 }
 
-impl Outgoing {
+impl OutgoingBody {
     pub(super) fn new(
         body: Body,
         expects: bool,
         tee: Option<&Tee>,
-        progress: Progress,
+        progress: UploadProgress,
         limits: &Limits,
     ) -> Self {
         let gate = Arc::new(watch::Sender::new(if expects {
@@ -62,13 +62,13 @@ impl Outgoing {
         } else {
             Gate::Open
         }));
-        let flow = Flow {
+        let flow = GatedBody {
             body,
             gate: gate.subscribe(),
             opener: Arc::downgrade(&gate),
             tee: tee.map(Tee::input),
             progress,
-            drain: Drain::of(limits),
+            drain: DrainLimits::from_limits(limits),
         };
         let flow = Arc::new(Mutex::new(Some(flow)));
         Self { flow, gate }
@@ -77,7 +77,7 @@ impl Outgoing {
     /// Returns the body for one attempt to send the request.
     pub(super) fn body(&self) -> Body {
         let unread = Arc::clone(&self.flow);
-        Body::from_stream(stream::try_unfold(None, move |flow: Option<Flow>| {
+        Body::from_stream(stream::try_unfold(None, move |flow: Option<GatedBody>| {
             let flow = flow.or_else(|| unread.lock().take());
             async move {
                 let mut flow = flow.ok_or_else(|| axum::Error::new("the body was sent already"))?;
@@ -87,13 +87,13 @@ impl Outgoing {
     }
 
     /// Releases the body after the upstream has sent `100 Continue`.
-    pub(super) fn go_on(&self) {
+    pub(super) fn release(&self) {
         leave_closed(&self.gate, Gate::Open);
     }
 
     /// Records that the upstream has sent its final response. If it never asked for the body, returns a guard that must
     /// be kept until the response has been read: dropping the guard fails the body, which closes the connection.
-    pub(super) fn answered(&self) -> Option<impl Send + use<>> {
+    pub(super) fn on_final_response(&self) -> Option<impl Send + use<>> {
         leave_closed(&self.gate, Gate::Unwanted).then(|| Arc::clone(&self.gate))
     }
 }
@@ -108,11 +108,11 @@ fn leave_closed(gate: &watch::Sender<Gate>, to: Gate) -> bool {
     })
 }
 
-impl Flow {
+impl GatedBody {
     async fn next(&mut self) -> Result<Option<Bytes>, axum::Error> {
         if *self.gate.borrow() != Gate::Open {
             let is_open = |gate: &Gate| *gate == Gate::Open;
-            if timeout(EXPECTATION, self.gate.wait_for(is_open))
+            if timeout(CONTINUE_TIMEOUT, self.gate.wait_for(is_open))
                 .await
                 .is_err()
                 && let Some(gate) = self.opener.upgrade()
@@ -126,7 +126,7 @@ impl Flow {
         }
         let frame = self.body.frame().await.transpose()?;
         let piece = frame.and_then(|frame| frame.into_data().ok());
-        self.progress.note(piece.as_ref().map_or(0, Bytes::len));
+        self.progress.record(piece.as_ref().map_or(0, Bytes::len));
         if let (Some(tee), Some(piece)) = (&self.tee, &piece) {
             // Ignore errors, because the upload must succeed even if caching it fails.
             drop(tee.send(piece.clone()).await);
@@ -135,12 +135,12 @@ impl Flow {
     }
 }
 
-impl Drop for Flow {
+impl Drop for GatedBody {
     /// Drains part of the remaining body. A client that is still sending might otherwise never see the response.
     fn drop(&mut self) {
         if self.body.is_end_stream() || *self.gate.borrow() != Gate::Open {
             return;
         }
-        tokio::spawn(self.drain.read(std::mem::take(&mut self.body)));
+        tokio::spawn(self.drain.discard(std::mem::take(&mut self.body)));
     }
 }

@@ -30,15 +30,15 @@ use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{Answer, Link};
-use crate::{Failure, caller};
+use super::{Link, UpstreamBody};
+use crate::{EdgeError, caller};
 
 /// Maximum size in bytes of the response to `GET /` that is kept.
-const GREETING: usize = 64 << 10;
+const MAX_PROBE_RESPONSE_BYTES: usize = 64 << 10;
 
 /// Returns true for a status that means the upstream is down: 502 to 504 from a load balancer without backends, or 508
 /// from an edge that is its own upstream.
-pub(super) fn says_away(status: StatusCode) -> bool {
+pub(super) fn is_down_status(status: StatusCode) -> bool {
     matches!(status.as_u16(), 502..=504 | 508)
 }
 
@@ -48,15 +48,15 @@ const STREAM_WINDOW: u32 = 4 << 20;
 
 /// An upload that advances by this many bytes between two checks shows that the server is reading. Fewer bytes might
 /// just be in the socket buffer.
-const MOVING: u64 = 256 << 10;
+const MIN_PROGRESS_BYTES: u64 = 256 << 10;
 
 /// Counts the bytes of a request body that have been sent. The response timeout does not expire while the body makes
 /// progress.
 #[derive(Clone, Default)]
-pub(crate) struct Progress(Arc<AtomicU64>);
+pub(crate) struct UploadProgress(Arc<AtomicU64>);
 
-impl Progress {
-    pub(crate) fn note(&self, bytes: usize) {
+impl UploadProgress {
+    pub(crate) fn record(&self, bytes: usize) {
         self.0.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }
@@ -64,15 +64,15 @@ impl Progress {
 /// Selects the connection pool for a request. The pools are separate because, with HTTP/2, clients that do not read
 /// could otherwise stall all other requests and make the edge believe that it is offline.
 #[derive(Clone, Copy)]
-pub(crate) enum Lane<'a> {
+pub(crate) enum PoolKind<'a> {
     Health,
     Own,
-    Proxied(&'a Progress),
+    Proxied(&'a UploadProgress),
 }
 
 /// The error for a request that got no response.
-pub(crate) struct Failed {
-    pub(crate) cause: Failure,
+pub(crate) struct SendError {
+    pub(crate) cause: EdgeError,
     /// True if no connection was established, so no part of the request was sent.
     pub(super) unsent: bool,
 }
@@ -88,21 +88,21 @@ pub(crate) struct Endpoint {
     connector: HttpsConnector<HttpConnector>,
     http2_only: bool,
     health_timeout: Duration,
-    pub(super) answer_timeout: Duration,
+    pub(super) response_timeout: Duration,
     /// The link over which responses arrive, or `None` for a peer on the site's own network.
     link: Option<Arc<Link>>,
     connections: ArcSwap<Connections>,
     /// The reason why the endpoint is down, or `None` if it is up.
-    away: Mutex<Option<String>>,
-    heard: Mutex<Instant>,
+    down_reason: Mutex<Option<String>>,
+    last_response: Mutex<Instant>,
     /// When the last health check ended. The lock is held during a check.
-    looked: tokio::sync::Mutex<Option<Instant>>,
+    last_check: tokio::sync::Mutex<Option<Instant>>,
 }
 
 struct Connections {
     /// One HTTP client for each kind of request: health checks, the edge's own requests, and proxied requests.
     clients: [Client<HttpsConnector<HttpConnector>, Body>; 3],
-    given_up: CancellationToken,
+    aborted: CancellationToken,
 }
 
 impl Connections {
@@ -119,7 +119,7 @@ impl Connections {
         let given_up = CancellationToken::new();
         Arc::new(Self {
             clients: [client(), client(), client()],
-            given_up,
+            aborted: given_up,
         })
     }
 }
@@ -179,78 +179,81 @@ impl Endpoint {
             connector,
             http2_only,
             health_timeout: config.health_timeout,
-            answer_timeout: config.answer_timeout,
+            response_timeout: config.answer_timeout,
             link: None,
-            away: Mutex::default(),
-            heard: Mutex::new(Instant::now()),
-            looked: tokio::sync::Mutex::default(),
+            down_reason: Mutex::default(),
+            last_response: Mutex::new(Instant::now()),
+            last_check: tokio::sync::Mutex::default(),
         })
     }
 
     /// Returns true unless the endpoint is known to be down.
     pub(crate) fn is_up(&self) -> bool {
-        self.away.lock().is_none()
+        self.down_reason.lock().is_none()
     }
 
     /// Returns the reason why the endpoint is down, or `None` if it is up.
-    pub(crate) fn why_away(&self) -> Option<String> {
-        self.away.lock().clone()
+    pub(crate) fn down_reason(&self) -> Option<String> {
+        self.down_reason.lock().clone()
     }
 
-    pub(super) fn note_heard(&self) {
-        *self.heard.lock() = Instant::now();
+    pub(super) fn record_response(&self) {
+        *self.last_response.lock() = Instant::now();
     }
 
     /// Sends a request to this endpoint. The request's path is appended to the base URL.
     pub(crate) async fn send(
         self: &Arc<Self>,
         mut request: Request<Body>,
-        lane: Lane<'_>,
-    ) -> Result<Response<Answer>, Failed> {
-        let sent = |cause| Failed {
+        lane: PoolKind<'_>,
+    ) -> Result<Response<UpstreamBody>, SendError> {
+        let sent = |cause| SendError {
             cause,
             unsent: false,
         };
         *request.uri_mut() = self
-            .below(request.uri())
-            .map_err(|error| sent(Failure::unreachable(&error)))?;
+            .absolute_uri(request.uri())
+            .map_err(|error| sent(EdgeError::unreachable(&error)))?;
         let connections = self.connections.load_full();
         let [health, own, proxied] = &connections.clients;
         let (client, progress) = match lane {
-            Lane::Health => (health, None),
-            Lane::Own => (own, None),
-            Lane::Proxied(progress) => (proxied, Some(progress)),
+            PoolKind::Health => (health, None),
+            PoolKind::Own => (own, None),
+            PoolKind::Proxied(progress) => (proxied, Some(progress)),
         };
         let silence = async {
             let mut moved = Instant::now();
-            while moved.elapsed() < self.answer_timeout {
-                sleep(self.answer_timeout.min(self.health_timeout) / 4).await;
+            while moved.elapsed() < self.response_timeout {
+                sleep(self.response_timeout.min(self.health_timeout) / 4).await;
                 let bytes = progress.map_or(0, |progress| progress.0.swap(0, Ordering::Relaxed));
                 if bytes > 0 {
                     moved = Instant::now();
                 }
                 // Upload progress counts as a sign of life, because a server that is receiving an upload may have no
                 // time for anything else.
-                if bytes >= MOVING {
-                    self.note_heard();
+                if bytes >= MIN_PROGRESS_BYTES {
+                    self.record_response();
                 }
             }
         };
         let response = tokio::select! {
             biased;
-            answered = client.request(request) => answered.map_err(|error| Failed {
-                cause: Failure::unreachable(&error),
+            answered = client.request(request) => answered.map_err(|error| SendError {
+                cause: EdgeError::unreachable(&error),
                 unsent: error.is_connect(),
             })?,
-            () = connections.given_up.cancelled() => return Err(sent(super::response_body::given_up())),
-            () = silence => return Err(sent(Failure::Silent)),
+            () = connections.aborted.cancelled() => return Err(sent(super::response_body::aborted_error())),
+            () = silence => return Err(sent(EdgeError::Timeout)),
         };
-        let (endpoint, given_up) = (Arc::clone(self), connections.given_up.clone());
-        let link = self.link.clone().filter(|_| !matches!(lane, Lane::Health));
-        Ok(response.map(|body| Answer::new(body, endpoint, link, given_up)))
+        let (endpoint, given_up) = (Arc::clone(self), connections.aborted.clone());
+        let link = self
+            .link
+            .clone()
+            .filter(|_| !matches!(lane, PoolKind::Health));
+        Ok(response.map(|body| UpstreamBody::new(body, endpoint, link, given_up)))
     }
 
-    fn below(&self, uri: &Uri) -> Result<Uri, http::Error> {
+    fn absolute_uri(&self, uri: &Uri) -> Result<Uri, http::Error> {
         let there = Uri::builder()
             .scheme(self.scheme.clone())
             .authority(self.authority.clone());
@@ -264,62 +267,74 @@ impl Endpoint {
 
     /// Checks the endpoint's health and returns the probe's response. Returns `None` if the probe failed, or if a
     /// concurrent check finished first, in which case no probe is sent.
-    pub(crate) async fn look(
+    pub(crate) async fn check_health(
         self: &Arc<Self>,
         via: Option<HeaderValue>,
     ) -> Option<Response<Bytes>> {
         let wanted = Instant::now();
-        let mut looked = self.looked.lock().await;
+        let mut looked = self.last_check.lock().await;
         if looked.is_some_and(|ended| ended > wanted) {
             return None;
         }
         let greet = async {
             // Retry once, because a pooled connection may just have been closed.
-            match self.greet(via.clone()).await {
-                Err(Failure::Unreachable(_)) => self.greet(via).await,
+            match self.probe(via.clone()).await {
+                Err(EdgeError::Unreachable(_)) => self.probe(via).await,
                 said => said,
             }
         };
-        let quiet = self.heard.lock().elapsed().min(self.health_timeout / 2);
+        let quiet = self
+            .last_response
+            .lock()
+            .elapsed()
+            .min(self.health_timeout / 2);
         let said = timeout(self.health_timeout - quiet, greet)
             .await
-            .unwrap_or(Err(Failure::Silent));
+            .unwrap_or(Err(EdgeError::Timeout));
         *looked = Some(Instant::now());
         if said.is_ok() {
-            self.note_heard();
+            self.record_response();
         }
-        let is_silent = self.heard.lock().elapsed() >= self.health_timeout;
+        let is_silent = self.last_response.lock().elapsed() >= self.health_timeout;
         match &said {
-            Ok(_) => self.note_away(None),
+            Ok(_) => self.set_down_reason(None),
             // The probe timed out, but other responses are arriving, so the link is only saturated.
-            Err(Failure::Silent) if !is_silent => {}
-            Err(Failure::Unreachable(cause)) => self.note_away(Some(cause.clone())),
-            Err(Failure::Refused(status)) => self.note_away(Some(format!("it answers {status}"))),
-            Err(_) => self.note_away(Some("it does not answer in time".to_owned())),
+            Err(EdgeError::Timeout) if !is_silent => {}
+            Err(EdgeError::Unreachable(cause)) => self.set_down_reason(Some(cause.clone())),
+            Err(EdgeError::UpstreamStatus(status)) => {
+                self.set_down_reason(Some(format!("it answers {status}")))
+            }
+            Err(_) => self.set_down_reason(Some("it does not answer in time".to_owned())),
         }
         if is_silent {
             let new = Connections::new(&self.connector, self.http2_only);
-            self.connections.swap(new).given_up.cancel();
+            self.connections.swap(new).aborted.cancel();
         }
         said.ok()
     }
 
-    async fn greet(self: &Arc<Self>, via: Option<HeaderValue>) -> Result<Response<Bytes>, Failure> {
+    async fn probe(
+        self: &Arc<Self>,
+        via: Option<HeaderValue>,
+    ) -> Result<Response<Bytes>, EdgeError> {
         let mut request = caller::anonymous(Method::GET, "/");
         request
             .headers_mut()
             .extend(via.map(|via| (header::VIA, via)));
-        let response = self.send(request, Lane::Health).await;
+        let response = self.send(request, PoolKind::Health).await;
         let (head, body) = response.map_err(|failed| failed.cause)?.into_parts();
-        if says_away(head.status) {
-            return Err(Failure::Refused(head.status));
+        if is_down_status(head.status) {
+            return Err(EdgeError::UpstreamStatus(head.status));
         }
-        let body = body.whole(GREETING).await.unwrap_or_default();
+        let body = body
+            .read_all(MAX_PROBE_RESPONSE_BYTES)
+            .await
+            .unwrap_or_default();
         Ok(Response::from_parts(head, body))
     }
 
-    fn note_away(&self, cause: Option<String>) {
-        let before = std::mem::replace(&mut *self.away.lock(), cause.clone());
+    fn set_down_reason(&self, cause: Option<String>) {
+        let before = std::mem::replace(&mut *self.down_reason.lock(), cause.clone());
         match (before, cause) {
             (None, Some(cause)) => tracing::warn!(url = self.url, cause, "an address is not there"),
             (Some(_), None) => tracing::info!(url = self.url, "an address is there again"),

@@ -9,27 +9,27 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
-use glimpse_config::{EdgeConfig, trust};
+use glimpse_config::{EdgeConfig, upstream_tls_config};
 use glimpse_host::metrics::Metrics;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use tokio::{sync::watch, time::Instant};
 
-use crate::Failure;
+use crate::EdgeError;
 
 pub(crate) use self::link::Priority;
 pub(crate) use self::{
-    endpoint::{Endpoint, Lane, Progress},
-    link::{Link, Turn},
-    response_body::Answer,
+    endpoint::{Endpoint, PoolKind, UploadProgress},
+    link::{Link, LinkPermit},
+    response_body::UpstreamBody,
 };
 
 /// Whether the upstream is reachable, and when that changed.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Reach {
+pub(crate) struct Reachability {
     /// When the upstream became unreachable, or `None` if it is reachable.
-    pub(crate) cut: Option<Instant>,
+    pub(crate) offline_since: Option<Instant>,
     /// When the upstream last became reachable again.
-    pub(crate) returned: Option<Instant>,
+    pub(crate) recovered_at: Option<Instant>,
 }
 
 /// The upstream's addresses in order of preference, and the link that they share.
@@ -37,7 +37,7 @@ pub(crate) struct Upstream {
     pub(crate) endpoints: Vec<Arc<Endpoint>>,
     pub(crate) link: Arc<Link>,
     via: HeaderValue,
-    reach: watch::Sender<Reach>,
+    reachability: watch::Sender<Reachability>,
 }
 
 impl Upstream {
@@ -48,14 +48,14 @@ impl Upstream {
         metrics: &Metrics,
     ) -> Result<Self, String> {
         let link = Link::new(&config.link, metrics.edge_link.clone());
-        let tls = trust(config)?;
+        let tls = upstream_tls_config(config)?;
         let urls = std::iter::once(&config.upstream).chain(&config.fallbacks);
         let endpoints = urls.map(|url| Endpoint::upstream(url, tls.clone(), config, &link));
         Ok(Self {
             endpoints: endpoints.collect::<Result<_, _>>()?,
             link,
             via: HeaderValue::try_from(format!("1.1 {pseudonym}")).map_err(|e| e.to_string())?,
-            reach: watch::Sender::default(),
+            reachability: watch::Sender::default(),
         })
     }
 
@@ -65,38 +65,38 @@ impl Upstream {
     }
 
     /// Returns the last known reachability of the upstream.
-    pub(crate) fn reach(&self) -> Reach {
-        *self.reach.borrow()
+    pub(crate) fn reachability(&self) -> Reachability {
+        *self.reachability.borrow()
     }
 
     /// Returns true if the edge is offline, which means that no upstream address is reachable.
-    pub(crate) fn is_cut(&self) -> bool {
-        self.reach().cut.is_some()
+    pub(crate) fn is_offline(&self) -> bool {
+        self.reachability().offline_since.is_some()
     }
 
     /// Waits until at least one upstream address is reachable.
-    pub(crate) async fn connected(&self) {
+    pub(crate) async fn wait_until_online(&self) {
         drop(
-            self.reach
+            self.reachability
                 .subscribe()
-                .wait_for(|now| now.cut.is_none())
+                .wait_for(|now| now.offline_since.is_none())
                 .await,
         );
     }
 
     /// Sends a request that the edge makes itself, as opposed to a proxied one.
-    pub(crate) async fn ask(
+    pub(crate) async fn request(
         &self,
         make: impl Fn() -> Request<Body>,
-    ) -> Result<Response<Answer>, Failure> {
-        let response = self.send(make, Lane::Own).await?;
+    ) -> Result<Response<UpstreamBody>, EdgeError> {
+        let response = self.send(make, PoolKind::Own).await?;
         // The response may come from a load balancer whose backends are all down.
-        if endpoint::says_away(response.status()) {
+        if endpoint::is_down_status(response.status()) {
             for endpoint in self.endpoints.iter().filter(|one| one.is_up()) {
-                self.look(endpoint).await;
+                self.check_health(endpoint).await;
             }
-            if self.is_cut() {
-                return Err(Failure::CutOff);
+            if self.is_offline() {
+                return Err(EdgeError::Offline);
             }
         }
         Ok(response)
@@ -108,11 +108,11 @@ impl Upstream {
         &self,
         make: impl Fn() -> Request<Body>,
         most: usize,
-    ) -> Result<Bytes, Failure> {
-        let response = self.ask(make).await?;
+    ) -> Result<Bytes, EdgeError> {
+        let response = self.request(make).await?;
         match response.status() {
-            StatusCode::OK => response.into_body().whole(most).await,
-            other => Err(Failure::Refused(other)),
+            StatusCode::OK => response.into_body().read_all(most).await,
+            other => Err(EdgeError::UpstreamStatus(other)),
         }
     }
 
@@ -121,14 +121,14 @@ impl Upstream {
     pub(crate) async fn send(
         &self,
         make: impl Fn() -> Request<Body>,
-        lane: Lane<'_>,
-    ) -> Result<Response<Answer>, Failure> {
+        lane: PoolKind<'_>,
+    ) -> Result<Response<UpstreamBody>, EdgeError> {
         let mut tries = 0..self.endpoints.len();
         loop {
             let mut up = self.endpoints.iter().filter(|endpoint| endpoint.is_up());
             let Some(endpoint) = up.next() else {
-                self.take_stock();
-                return Err(Failure::CutOff);
+                self.update_reachability();
+                return Err(EdgeError::Offline);
             };
             let mut request = make();
             request.headers_mut().append(header::VIA, self.via());
@@ -138,12 +138,12 @@ impl Upstream {
                 Ok(response) => return Ok(response),
                 Err(failed) => failed,
             };
-            self.look(endpoint).await;
-            let may_repeat = failed.unsent || (is_harmless && failed.cause != Failure::Silent);
+            self.check_health(endpoint).await;
+            let may_repeat = failed.unsent || (is_harmless && failed.cause != EdgeError::Timeout);
             if !may_repeat {
                 return Err(failed.cause);
             }
-            if tries.next().is_none() && !self.is_cut() {
+            if tries.next().is_none() && !self.is_offline() {
                 return Err(failed.cause);
             }
         }
@@ -151,25 +151,25 @@ impl Upstream {
 
     /// Checks the health of one address and updates the edge's offline state. Returns the probe's response if this call
     /// sent a probe and it succeeded.
-    pub(crate) async fn look(&self, endpoint: &Arc<Endpoint>) -> Option<Response<Bytes>> {
-        let said = endpoint.look(Some(self.via())).await;
-        self.take_stock();
+    pub(crate) async fn check_health(&self, endpoint: &Arc<Endpoint>) -> Option<Response<Bytes>> {
+        let said = endpoint.check_health(Some(self.via())).await;
+        self.update_reachability();
         said
     }
 
-    fn take_stock(&self) {
-        self.reach.send_if_modified(|reach| {
+    fn update_reachability(&self) {
+        self.reachability.send_if_modified(|reach| {
             let is_cut = !self.endpoints.iter().any(|endpoint| endpoint.is_up());
-            match (reach.cut, is_cut) {
+            match (reach.offline_since, is_cut) {
                 (None, true) => {
                     tracing::warn!("cut off from the upstream: only what is held is served");
-                    reach.cut = Some(Instant::now());
+                    reach.offline_since = Some(Instant::now());
                 }
                 (Some(since), false) => {
                     let seconds = since.elapsed().as_secs();
                     tracing::info!(seconds, "the upstream is back");
-                    (reach.cut, reach.returned) = (None, Some(Instant::now()));
-                    self.link.begin_anew();
+                    (reach.offline_since, reach.recovered_at) = (None, Some(Instant::now()));
+                    self.link.reset();
                 }
                 (None, false) | (Some(_), true) => return false,
             }
@@ -180,6 +180,6 @@ impl Upstream {
 
 /// Sleeps for about `edge.health_interval`. The jitter keeps edges that lost the link together from reconnecting
 /// together.
-pub(crate) async fn pause(config: &EdgeConfig) {
+pub(crate) async fn sleep_health_interval(config: &EdgeConfig) {
     tokio::time::sleep(config.health_interval.mul_f64(rand::random_range(0.5..1.5))).await;
 }

@@ -16,27 +16,27 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{Endpoint, Link};
-use crate::Failure;
+use crate::EdgeError;
 
-pub(super) fn given_up() -> Failure {
-    Failure::Unreachable("nothing is heard of it any more".to_owned())
+pub(super) fn aborted_error() -> EdgeError {
+    EdgeError::Unreachable("nothing is heard of it any more".to_owned())
 }
 
 /// A response body from the upstream or from another edge. Trailers are dropped.
-pub(crate) struct Answer {
+pub(crate) struct UpstreamBody {
     pub body: Incoming,
     endpoint: Arc<Endpoint>,
     /// The link whose byte counter and rate limit apply to this body.
     link: Option<Arc<Link>>,
-    given_up: CancellationToken,
+    aborted: CancellationToken,
     /// The throttle delay before the link's rate limit allows the next read.
-    rest: Option<Pin<Box<tokio::time::Sleep>>>,
+    throttle: Option<Pin<Box<tokio::time::Sleep>>>,
     /// The timeout, which runs only while waiting for data.
-    alarm: Option<BoxFuture<'static, Failure>>,
-    _kept: Option<Box<dyn Send>>,
+    timeout: Option<BoxFuture<'static, EdgeError>>,
+    _guard: Option<Box<dyn Send>>,
 }
 
-impl Answer {
+impl UpstreamBody {
     pub(super) fn new(
         body: Incoming,
         endpoint: Arc<Endpoint>,
@@ -47,10 +47,10 @@ impl Answer {
             link,
             body,
             endpoint,
-            given_up,
-            rest: None,
-            alarm: None,
-            _kept: None,
+            aborted: given_up,
+            throttle: None,
+            timeout: None,
+            _guard: None,
         }
     }
 
@@ -60,13 +60,13 @@ impl Answer {
     }
 
     /// Attaches a value that stays alive for as long as this body does.
-    pub(crate) fn keeping(mut self, kept: impl Send + 'static) -> Self {
-        self._kept = Some(Box::new(kept));
+    pub(crate) fn with_guard(mut self, kept: impl Send + 'static) -> Self {
+        self._guard = Some(Box::new(kept));
         self
     }
 
     /// Returns the next bytes of the body, or `None` at its end.
-    pub(crate) async fn piece(&mut self) -> Result<Option<Bytes>, Failure> {
+    pub(crate) async fn next_piece(&mut self) -> Result<Option<Bytes>, EdgeError> {
         if self.is_end_stream() {
             return Ok(None);
         }
@@ -75,19 +75,19 @@ impl Answer {
     }
 
     /// Reads the whole body. Fails if it is longer than `most` bytes or arrives too slowly.
-    pub(crate) async fn whole(mut self, most: usize) -> Result<Bytes, Failure> {
+    pub(crate) async fn read_all(mut self, most: usize) -> Result<Bytes, EdgeError> {
         let told = usize::try_from(self.size_hint().lower()).unwrap_or(most);
         let mut all = BytesMut::with_capacity(told.min(most));
-        let patience = self.endpoint.answer_timeout;
-        let mut pace = glimpse_host::min_rate::Pace::default();
+        let patience = self.endpoint.response_timeout;
+        let mut pace = glimpse_host::min_rate::MinRateMeter::default();
         let mut last = Instant::now();
-        while let Some(piece) = self.piece().await? {
+        while let Some(piece) = self.next_piece().await? {
             if all.len() + piece.len() > most {
-                return Err(Failure::Wrong("it is too long"));
+                return Err(EdgeError::InvalidResponse("it is too long"));
             }
             let waited = std::mem::replace(&mut last, Instant::now()).elapsed();
-            pace.add(waited, piece.len(), patience, LEAST_RATE)
-                .or(Err(Failure::Silent))?;
+            pace.add(waited, piece.len(), patience, MIN_RATE)
+                .or(Err(EdgeError::Timeout))?;
             all.extend_from_slice(&piece);
         }
         Ok(all.freeze())
@@ -95,42 +95,45 @@ impl Answer {
 }
 
 /// Minimum rate in bytes per second for a response that other requests wait for. A slower response counts as a timeout.
-const LEAST_RATE: u64 = 128;
+const MIN_RATE: u64 = 128;
 
-impl Body for Answer {
+impl Body for UpstreamBody {
     type Data = Bytes;
-    type Error = Failure;
+    type Error = EdgeError;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Failure>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, EdgeError>>> {
         let this = self.get_mut();
-        if let Some(rest) = &mut this.rest {
+        if let Some(rest) = &mut this.throttle {
             ready!(rest.poll_unpin(context));
-            this.rest = None;
+            this.throttle = None;
         }
         let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(context) else {
-            let alarm = this.alarm.get_or_insert_with(|| {
-                let over = this.given_up.clone().cancelled_owned();
-                let over = timeout(this.endpoint.answer_timeout, over);
-                over.map(|over| over.map_or(Failure::Silent, |()| given_up()))
+            let alarm = this.timeout.get_or_insert_with(|| {
+                let over = this.aborted.clone().cancelled_owned();
+                let over = timeout(this.endpoint.response_timeout, over);
+                over.map(|over| over.map_or(EdgeError::Timeout, |()| aborted_error()))
                     .boxed()
             });
             let failure = ready!(alarm.poll_unpin(context));
-            this.alarm = None;
+            this.timeout = None;
             return Poll::Ready(Some(Err(failure)));
         };
-        this.alarm = None;
+        this.timeout = None;
         let frame = frame
             .transpose()
-            .map_err(|error| Failure::unreachable(&error))?;
+            .map_err(|error| EdgeError::unreachable(&error))?;
         let Some(piece) = frame.and_then(|frame| frame.into_data().ok()) else {
             return Poll::Ready(None);
         };
-        this.endpoint.note_heard();
-        let free = this.link.as_ref().and_then(|link| link.carry(piece.len()));
-        this.rest = free.map(|free| Box::pin(sleep_until(free)));
+        this.endpoint.record_response();
+        let free = this
+            .link
+            .as_ref()
+            .and_then(|link| link.throttle(piece.len()));
+        this.throttle = free.map(|free| Box::pin(sleep_until(free)));
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }
 

@@ -38,7 +38,7 @@ fn what_is_declared_must_be_what_is_found() {
 
 #[test]
 fn without_the_requirement_a_mismatch_passes_but_unsafe_data_does_not() {
-    let lenient = |declared| Rules {
+    let lenient = |declared| InspectionRules {
         require_match: false,
         ..rules(declared)
     };
@@ -98,7 +98,7 @@ fn only_bare_containers_are_inspected() {
     let mut backed = qcow2(3);
     backed[15] = 1;
     for container in ["ovf", "ova", "ami", "docker", "compressed", "BARE", ""] {
-        let rules = Rules {
+        let rules = InspectionRules {
             container_format: container.into(),
             ..rules("vmdk")
         };

@@ -8,19 +8,19 @@ fn qcow2_that_names_files_of_the_host_is_refused() {
         let mut data = qcow2(3);
         data[offset] = 1;
         assert!(
-            unsafe_because("qcow2", &data).contains("backing file"),
+            rejection_message("qcow2", &data).contains("backing file"),
             "byte {offset}"
         );
         let mut data = qcow2(2);
         data[offset] = 1;
         assert!(
-            unsafe_because("qcow2", &data).contains("backing file"),
+            rejection_message("qcow2", &data).contains("backing file"),
             "byte {offset}"
         );
     }
     let mut data = qcow2(3);
     data[79] = 0b100;
-    assert!(unsafe_because("qcow2", &data).contains("external data file"));
+    assert!(rejection_message("qcow2", &data).contains("external data file"));
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn qcow2_with_unknown_features_is_refused() {
     }
     for version in [0, 1, 4, u32::MAX] {
         assert!(
-            unsafe_because("qcow2", &qcow2(version)).contains("version"),
+            rejection_message("qcow2", &qcow2(version)).contains("version"),
             "{version}"
         );
     }
@@ -48,7 +48,7 @@ fn qcow2_with_unknown_features_is_refused() {
 
 #[test]
 fn qed_is_never_allowed() {
-    assert!(unsafe_because("qed", &qed()).contains("not allowed"));
+    assert!(rejection_message("qed", &qed()).contains("not allowed"));
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn luks_of_another_version_is_refused() {
         let mut data = luks();
         put(&mut data, 6, &version.to_be_bytes());
         assert!(
-            unsafe_because("luks", &data).contains("version"),
+            rejection_message("luks", &data).contains("version"),
             "{version}"
         );
     }
@@ -89,18 +89,18 @@ fn partition_tables_that_make_no_sense_are_refused() {
             "other partitions",
         ),
     ] {
-        let why = unsafe_because("gpt", &data);
+        let why = rejection_message("gpt", &data);
         assert!(
             why.contains(reason) && why.contains("(mbr)"),
             "{reason}: {why}"
         );
-        let tolerant = |declared| Rules {
+        let tolerant = |declared| InspectionRules {
             gpt_nonfatal: vec!["mbr".into()],
             ..rules(declared)
         };
         assert!(inspect(tolerant("gpt"), &data).is_ok(), "{reason}");
         assert!(inspect(tolerant("raw"), &data).is_ok(), "{reason}");
-        let other = Rules {
+        let other = InspectionRules {
             gpt_nonfatal: vec!["gptmbr".into()],
             ..rules("gpt")
         };
@@ -150,9 +150,9 @@ fn a_vhd_with_a_parent_or_of_no_known_type_is_refused() {
     let footer = vhd().len() - 512;
     for at in [0, footer] {
         assert_eq!(accepted("vhd", &of_type(at, 2)), ("vhd", Some(3 << 20)));
-        assert!(unsafe_because("vhd", &of_type(at, 4)).contains("parent"));
+        assert!(rejection_message("vhd", &of_type(at, 4)).contains("parent"));
         for kind in [0, 1, 5, 6, u32::MAX] {
-            let why = unsafe_because("vhd", &of_type(at, kind));
+            let why = rejection_message("vhd", &of_type(at, kind));
             assert!(why.contains("(disk_type)"), "{kind}: {why}");
         }
     }
@@ -175,7 +175,7 @@ fn a_vhdx_with_a_parent_is_refused() {
         let data = with(flags, &word.to_le_bytes());
         match safe {
             true => assert_eq!(accepted("vhdx", &data).1, Some(7 << 30)),
-            false => assert!(unsafe_because("vhdx", &data).contains("parent")),
+            false => assert!(rejection_message("vhdx", &data).contains("parent")),
         }
     }
     let mut data = with(VHDX_METADATA + 10, &3u16.to_le_bytes());
@@ -185,7 +185,7 @@ fn a_vhdx_with_a_parent_is_refused() {
     ];
     put(&mut data, VHDX_METADATA + 96, &locator);
     put(&mut data, VHDX_METADATA + 112, &0x1_0010u32.to_le_bytes());
-    assert!(unsafe_because("vhdx", &data).contains("parent"));
+    assert!(rejection_message("vhdx", &data).contains("parent"));
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn vhdx_tables_that_may_hide_a_parent_are_refused() {
     ] {
         let mut data = vhdx();
         put(&mut data, offset, bytes);
-        let why = unsafe_because("vhdx", &data);
+        let why = rejection_message("vhdx", &data);
         assert!(why.contains("(metadata)"), "{offset}: {why}");
     }
     // Readers also ignore a second table that lacks the table signature.
@@ -235,13 +235,13 @@ fn vhdx_that_points_beyond_its_end_is_refused() {
         put(&mut data, TABLE + 64, &start.to_le_bytes());
         put(&mut data, TABLE + 0x1_0000 + 64, &start.to_le_bytes());
         assert!(
-            unsafe_because("vhdx", &data).contains("cut short"),
+            rejection_message("vhdx", &data).contains("cut short"),
             "{start}"
         );
     }
     let mut data = vhdx();
     put(&mut data, VHDX_METADATA + 48, &u32::MAX.to_le_bytes());
-    assert!(unsafe_because("vhdx", &data).contains("cut short"));
+    assert!(rejection_message("vhdx", &data).contains("cut short"));
 }
 
 /// Such files are rejected because a reader that treats missing bytes as zeros would open them.
@@ -256,7 +256,7 @@ fn files_that_end_within_their_header_are_refused() {
         ("vmdk", vmdk(DESCRIPTOR.as_bytes()), 4),
     ] {
         for length in [magic, magic + 1, 100, 511] {
-            let why = unsafe_because(format, &data[..length]);
+            let why = rejection_message(format, &data[..length]);
             assert!(why.contains("cut short"), "{format} {length}: {why}");
         }
         assert_eq!(accepted("raw", &data[..magic - 1]).0, "raw", "{format}");
@@ -274,7 +274,7 @@ fn qcow_of_version_1_passes_without_a_backing_file() {
     assert_eq!(accepted("qcow", &data), ("qcow", Some(10 << 30)));
     assert!(inspect(rules("qcow2"), &data).is_err());
     data[15] = 48;
-    assert!(unsafe_because("qcow", &data).contains("backing file"));
+    assert!(rejection_message("qcow", &data).contains("backing file"));
 }
 
 #[test]
@@ -325,14 +325,14 @@ fn a_vmdk_may_have_a_name_that_is_not_ascii() {
         accepted("vmdk", &named("café.vmdk")),
         ("vmdk", Some(1 << 20))
     );
-    assert!(unsafe_because("vmdk", &named("/café.vmdk")).contains("path"));
+    assert!(rejection_message("vmdk", &named("/café.vmdk")).contains("path"));
 }
 
 #[test]
 fn a_refusal_names_the_setting_that_lifts_it() {
     let mut no_partition = mbr();
     no_partition[450] = 0;
-    let no_types = Rules {
+    let no_types = InspectionRules {
         vmdk_allowed_types: Vec::new(),
         ..rules("vmdk")
     };

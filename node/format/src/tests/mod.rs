@@ -7,14 +7,14 @@ mod qemu;
 mod random;
 mod vmdk;
 
-use super::{Inspector, Refused, Rules, Verdict};
+use super::{FormatError, Inspection, InspectionRules, Inspector};
 
 /// The maximum number of bytes that all detectors buffer together: a VMDK descriptor and footer, a VHDX table, an ISO
 /// descriptor and the headers.
-const MAX_HELD: usize = (1 << 20) + 64 * 1024 + 1536 + 2048 + 7 * 592;
+const MAX_BUFFERED_BYTES: usize = (1 << 20) + 64 * 1024 + 1536 + 2048 + 7 * 592;
 
-fn rules(declared: &str) -> Rules {
-    Rules {
+fn rules(declared: &str) -> InspectionRules {
+    InspectionRules {
         disk_format: declared.into(),
         container_format: "bare".into(),
         vmdk_allowed_types: vec!["streamOptimized".into(), "monolithicSparse".into()],
@@ -24,14 +24,22 @@ fn rules(declared: &str) -> Rules {
 }
 
 /// Inspects `data` in pieces whose sizes cycle through `lengths`.
-fn inspect_in(rules: Rules, data: &[u8], lengths: &[usize]) -> Result<Verdict, Refused> {
+fn inspect_in(
+    rules: InspectionRules,
+    data: &[u8],
+    lengths: &[usize],
+) -> Result<Inspection, FormatError> {
     let mut inspector = Inspector::new(rules);
     let mut rest = data;
     for length in lengths.iter().cycle() {
         let (piece, after) = rest.split_at((*length).min(rest.len()));
         rest = after;
         let outcome = inspector.update(piece);
-        assert!(inspector.held() <= MAX_HELD, "holds {}", inspector.held());
+        assert!(
+            inspector.held() <= MAX_BUFFERED_BYTES,
+            "holds {}",
+            inspector.held()
+        );
         outcome?;
         if rest.is_empty() {
             break;
@@ -41,7 +49,7 @@ fn inspect_in(rules: Rules, data: &[u8], lengths: &[usize]) -> Result<Verdict, R
 }
 
 /// Inspects `data`, and asserts that the outcome is the same for a single piece and for irregular pieces.
-fn inspect(rules: Rules, data: &[u8]) -> Result<Verdict, Refused> {
+fn inspect(rules: InspectionRules, data: &[u8]) -> Result<Inspection, FormatError> {
     let whole = inspect_in(rules.clone(), data, &[usize::MAX]);
     let pieces = inspect_in(rules, data, &[1, 511, 2, 4096, 509]);
     match (&whole, &pieces) {
@@ -61,7 +69,7 @@ fn accepted(declared: &str, data: &[u8]) -> (&'static str, Option<u64>) {
 
 /// Returns the rejection message for unsafe data. Asserts that it is the same whether the data is declared as `format`
 /// or as raw, because the safety checks run in both cases.
-fn unsafe_because(format: &str, data: &[u8]) -> String {
+fn rejection_message(format: &str, data: &[u8]) -> String {
     let as_raw = inspect(rules("raw"), data).expect_err("safe as raw");
     let as_itself = inspect(rules(format), data).expect_err("safe");
     assert_eq!(as_raw, as_itself);

@@ -128,7 +128,7 @@ fn images_of_qemu_are_told_with_their_size_and_unsafe_ones_refused() {
         ),
     ] {
         let data = create(dir.path(), "unsafe", arguments);
-        let why = unsafe_because(format, &data);
+        let why = rejection_message(format, &data);
         assert!(why.contains(reason), "{arguments:?}: {why}");
     }
     let encrypted = ["-f", "luks", "-o", "key-secret=s,iter-time=10"];

@@ -62,7 +62,7 @@ proptest! {
         if let Some(cut) = cut {
             data.truncate(cut.index(data.len() + 1));
         }
-        let rules = Rules {
+        let rules = InspectionRules {
             require_match,
             ..rules(if declared == "own" { own } else { declared })
         };

@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn refused_with(descriptor: &str) -> String {
-    unsafe_because("vmdk", &vmdk(descriptor.as_bytes()))
+fn rejection_for(descriptor: &str) -> String {
+    rejection_message("vmdk", &vmdk(descriptor.as_bytes()))
 }
 
 #[test]
@@ -25,7 +25,7 @@ fn a_header_that_makes_no_sense_is_refused() {
     ] {
         let mut data = vmdk(DESCRIPTOR.as_bytes());
         put(&mut data, offset, bytes);
-        let why = unsafe_because("vmdk", &data);
+        let why = rejection_message("vmdk", &data);
         assert!(why.contains(reason), "{offset} {bytes:?}: {why}");
     }
     for version in 1u32..=3 {
@@ -59,12 +59,12 @@ fn only_the_sparse_types_that_are_allowed_pass() {
         "",
         "monolithicSparse2",
     ] {
-        let why = refused_with(&DESCRIPTOR.replace("monolithicSparse", kind));
+        let why = rejection_for(&DESCRIPTOR.replace("monolithicSparse", kind));
         assert!(why.contains("createType is not allowed"), "{kind}: {why}");
     }
     let data = vmdk(DESCRIPTOR.to_uppercase().as_bytes());
     assert_eq!(accepted("vmdk", &data), ("vmdk", Some(1 << 20)));
-    let only = |types: &[&str]| Rules {
+    let only = |types: &[&str]| InspectionRules {
         vmdk_allowed_types: types.iter().map(|name| (*name).into()).collect(),
         ..rules("vmdk")
     };
@@ -134,7 +134,7 @@ fn a_descriptor_with_anything_unknown_is_refused() {
     ] {
         let text = DESCRIPTOR.replacen(from, to, 1);
         assert_ne!(text, DESCRIPTOR, "{from}");
-        let why = refused_with(&text);
+        let why = rejection_for(&text);
         assert!(why.contains(reason), "{to}: {why}");
     }
     // Everything after the first NUL is padding.
@@ -154,10 +154,10 @@ const FLAT: &str = "# Disk DescriptorFile\nversion=1\nCID=fffffffe\nparentCID=ff
 /// Asserts that `data` is rejected whether it is declared as VMDK, as raw, as qcow2 or as a format that cannot be
 /// inspected.
 #[track_caller]
-fn refused_as_anything(what: &str, data: &[u8]) {
+fn assert_always_rejected(what: &str, data: &[u8]) {
     for declared in ["vmdk", "raw", "ami", "aki", "ploop", "qcow2"] {
         for require_match in [true, false] {
-            let rules = Rules {
+            let rules = InspectionRules {
                 require_match,
                 ..rules(declared)
             };
@@ -165,7 +165,7 @@ fn refused_as_anything(what: &str, data: &[u8]) {
             assert!(refused.is_err(), "{what} as {declared}: {refused:?}");
         }
     }
-    let why = unsafe_because("vmdk", data);
+    let why = rejection_message("vmdk", data);
     assert!(why.contains("without its data"), "{what}: {why}");
 }
 
@@ -179,12 +179,12 @@ fn cve_2022_47951_one_byte_in_a_comment_does_not_hide_a_descriptor() {
         b"#\x80\n#\x81",
     ] {
         let text = FLAT.as_bytes().split_at(FLAT.find('\n').unwrap()).1;
-        refused_as_anything("in the first line", &[comment, text].concat());
+        assert_always_rejected("in the first line", &[comment, text].concat());
         let before = [b"createType=\"monolithicFlat\"\n", comment, b"\n"].concat();
         let data = [&before, FLAT.as_bytes()].concat();
-        refused_as_anything("behind the word", &data);
+        assert_always_rejected("behind the word", &data);
         let data = [FLAT.as_bytes(), comment].concat();
-        refused_as_anything("at the end", &data);
+        assert_always_rejected("at the end", &data);
     }
 }
 
@@ -195,7 +195,7 @@ fn cve_2022_47951_any_two_characters_do_for_the_equals_sign_of_the_create_type()
     ] {
         let text = FLAT.replace("=\"monolithicFlat", &format!("{sign}monolithicFlat"));
         assert_ne!(text, FLAT);
-        refused_as_anything(sign, text.as_bytes());
+        assert_always_rejected(sign, text.as_bytes());
     }
     for word in [
         "createtype",
@@ -203,7 +203,7 @@ fn cve_2022_47951_any_two_characters_do_for_the_equals_sign_of_the_create_type()
         "ddb.createType",
         "xcreateTypecreateType",
     ] {
-        refused_as_anything(word, FLAT.replace("createType", word).as_bytes());
+        assert_always_rejected(word, FLAT.replace("createType", word).as_bytes());
     }
 }
 
@@ -254,7 +254,7 @@ fn cve_2022_47951_a_descriptor_is_seen_wherever_qemu_sees_it() {
         ("a NUL in a comment", b"#\0\nversion=3\r\n".to_vec()),
         ("version first", [b"version=2\n", flat].concat()),
     ] {
-        refused_as_anything(what, &data);
+        assert_always_rejected(what, &data);
     }
 }
 
@@ -300,7 +300,7 @@ fn a_descriptor_that_qemu_reads_on_behind_is_refused() {
         512 + 1024,
         b"\nparentFileNameHint=\"/etc/passwd\"\n",
     );
-    assert!(unsafe_because("vmdk", &data).contains("does not end with a NUL"));
+    assert!(rejection_message("vmdk", &data).contains("does not end with a NUL"));
     // With a terminating NUL, the descriptor ends where the header says it does.
     put(&mut data, 512 + 1023, b"\0");
     assert_eq!(accepted("vmdk", &data), ("vmdk", Some(1 << 20)));
@@ -370,7 +370,7 @@ fn a_footer_that_says_otherwise_than_the_header_is_refused() {
     ] {
         let mut data = sound.clone();
         put(&mut data, offset, bytes);
-        let why = unsafe_because("vmdk", &data);
+        let why = rejection_message("vmdk", &data);
         assert!(why.contains(reason), "{offset}: {why}");
     }
     // A second footer after the first one replaces it.
@@ -378,14 +378,14 @@ fn a_footer_that_says_otherwise_than_the_header_is_refused() {
     let mut second = sound[footer..].to_vec();
     put(&mut second, 512 + 28, &3u64.to_le_bytes());
     twice.extend(second);
-    assert!(unsafe_because("vmdk", &twice).contains("differs from the header"));
+    assert!(rejection_message("vmdk", &twice).contains("differs from the header"));
     // QEMU reads the last whole sectors, so it would not use a footer that is not aligned to a sector.
     for more in [1, 100, 511] {
         let mut moved = sound[..footer].to_vec();
         moved.resize(footer + more, 0);
         moved.extend(&sound[footer..]);
         assert!(
-            unsafe_because("vmdk", &moved).contains("cut short"),
+            rejection_message("vmdk", &moved).contains("cut short"),
             "{more}"
         );
     }

@@ -7,14 +7,14 @@
 
 use crate::capture::MAX_REGION;
 
-/// The keyword, in lower case, that a descriptor must contain for QEMU to act on it. [`Word::take`] relies on its first
+/// The keyword, in lower case, that a descriptor must contain for QEMU to act on it. [`KeywordScanner::scan`] relies on its first
 /// letter occurring only once.
-const WORD: &[u8] = b"createtype";
+const KEYWORD: &[u8] = b"createtype";
 
 /// Returns true if QEMU's probe, which sees only this first sector, would treat the file as a descriptor: the first
 /// line that is neither blank nor a comment sets the version. This check also accepts any version, and whitespace
 /// around the line.
-pub(super) fn begins(sector: &[u8]) -> bool {
+pub(super) fn starts_like_descriptor(sector: &[u8]) -> bool {
     sector
         .split(|byte| *byte == b'\n')
         .map(<[u8]>::trim_ascii)
@@ -24,7 +24,7 @@ pub(super) fn begins(sector: &[u8]) -> bool {
 }
 
 /// Searches the text at the start of a stream for the keyword `createType`, without buffering it.
-pub(super) struct Word {
+pub(super) struct KeywordScanner {
     /// Number of bytes examined so far.
     position: u64,
     /// Length of the keyword's prefix that matches the most recent bytes.
@@ -33,16 +33,16 @@ pub(super) struct Word {
 
 /// The result of the search so far.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Look {
+pub(super) enum ScanResult {
     /// The keyword has not been found, and the text continues.
-    More,
+    NeedMore,
     /// The text contains the keyword.
     Found,
     /// The text has ended without the keyword, or continues beyond what QEMU reads.
     Ended,
 }
 
-impl Word {
+impl KeywordScanner {
     pub(super) const fn new() -> Self {
         Self {
             position: 0,
@@ -52,22 +52,22 @@ impl Word {
 
     /// Searches the piece that starts at offset `at`. Pieces must arrive in order, but bytes that were already examined
     /// may be passed again.
-    pub(super) fn take(&mut self, at: u64, piece: &[u8]) -> Look {
+    pub(super) fn scan(&mut self, at: u64, piece: &[u8]) -> ScanResult {
         let seen = usize::try_from(self.position.saturating_sub(at)).unwrap_or(usize::MAX);
         for byte in piece.get(seen..).unwrap_or_default() {
             if *byte == 0 || self.position == MAX_REGION as u64 {
-                return Look::Ended;
+                return ScanResult::Ended;
             }
             self.position += 1;
             let byte = byte.to_ascii_lowercase();
-            self.matched = match WORD.get(self.matched) {
+            self.matched = match KEYWORD.get(self.matched) {
                 Some(next) if *next == byte => self.matched + 1,
-                Some(_) | None => usize::from(WORD.first() == Some(&byte)),
+                Some(_) | None => usize::from(KEYWORD.first() == Some(&byte)),
             };
-            if self.matched == WORD.len() {
-                return Look::Found;
+            if self.matched == KEYWORD.len() {
+                return ScanResult::Found;
             }
         }
-        Look::More
+        ScanResult::NeedMore
     }
 }

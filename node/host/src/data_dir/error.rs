@@ -6,14 +6,14 @@ use std::{
 };
 
 /// Advice for the operator in errors about a data directory that is damaged beyond repair.
-pub const RECOVERY: &str = "replace the node if it is one of a cluster (`glimpse cluster join --replace NAME@HOST:PORT`), and \
+pub const RECOVERY_ADVICE: &str = "replace the node if it is one of a cluster (`glimpse cluster join --replace NAME@HOST:PORT`), and \
      otherwise restore a backup. README.md, \"Damaged files\", has the steps, also for a node without a backup";
 
 /// Why a data directory cannot be used. A rejected directory is left unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     /// Another process holds the lock.
-    #[error("{} is in use by {}", dir.display(), holder(*pid))]
+    #[error("{} is in use by {}", dir.display(), describe_lock_holder(*pid))]
     Locked {
         /// The data directory.
         dir: PathBuf,
@@ -21,7 +21,7 @@ pub enum DataDirError {
         pid: Option<u32>,
     },
     /// The directory uses unknown formats, written by a newer version or another program.
-    #[error("{} holds formats that this program does not know: {}. Start a version that knows them. If no later version has run here, FORMAT is damaged: put back a copy, or {RECOVERY}", dir.display(), unknown.join(", "))]
+    #[error("{} holds formats that this program does not know: {}. Start a version that knows them. If no later version has run here, FORMAT is damaged: put back a copy, or {RECOVERY_ADVICE}", dir.display(), unknown.join(", "))]
     Format {
         /// The data directory.
         dir: PathBuf,
@@ -40,7 +40,7 @@ pub enum DataDirError {
         ours: u32,
     },
     /// `FORMAT` or another of the TOML files is corrupt.
-    #[error("{} is damaged: {cause}. Put back a copy of the file, or {RECOVERY}", path.display())]
+    #[error("{} is damaged: {cause}. Put back a copy of the file, or {RECOVERY_ADVICE}", path.display())]
     Damaged {
         /// The corrupt file.
         path: PathBuf,
@@ -48,7 +48,7 @@ pub enum DataDirError {
         cause: String,
     },
     /// The directory is not empty and is not a data directory.
-    #[error("{} is not empty and not a Glimpse data directory (it holds {found:?} but no FORMAT). If it has lost that file, put back a copy, or {RECOVERY}", dir.display())]
+    #[error("{} is not empty and not a Glimpse data directory (it holds {found:?} but no FORMAT). If it has lost that file, put back a copy, or {RECOVERY_ADVICE}", dir.display())]
     Foreign {
         /// The rejected directory.
         dir: PathBuf,
@@ -56,7 +56,7 @@ pub enum DataDirError {
         found: String,
     },
     /// A registry was created here, but all or part of it is missing.
-    #[error("{} is missing, and a registry was begun here: nothing was made anew. If the disk is in order, {RECOVERY}", path.display())]
+    #[error("{} is missing, and a registry was begun here: nothing was made anew. If the disk is in order, {RECOVERY_ADVICE}", path.display())]
     RegistryGone {
         /// The missing path.
         path: PathBuf,
@@ -77,12 +77,12 @@ pub enum DataDirError {
     },
 }
 
-fn holder(pid: Option<u32>) -> String {
+fn describe_lock_holder(pid: Option<u32>) -> String {
     pid.map_or_else(|| "another process".to_owned(), |pid| format!("pid {pid}"))
 }
 
 /// Returns a function that adds `path` to an I/O error.
-pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
+pub(super) fn path_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
     let path = path.to_owned();
     move |cause| DataDirError::Io { path, cause }
 }

@@ -12,7 +12,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     checksum,
-    error::{DataDirError, at},
+    error::{DataDirError, path_error},
 };
 
 /// The open flag that prevents writing through a symbolic link, which could point anywhere.
@@ -23,7 +23,7 @@ pub(super) fn read_text(path: &Path) -> Result<Option<String>, DataDirError> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(cause) => Err(at(path)(cause)),
+        Err(cause) => Err(path_error(path)(cause)),
     }
 }
 
@@ -58,7 +58,7 @@ pub(super) fn remove(root: &Path, name: &str) -> Result<(), DataDirError> {
     match fs::remove_file(root.join(name)) {
         Ok(()) => sync_folder(root),
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(cause) => Err(at(&root.join(name))(cause)),
+        Err(cause) => Err(path_error(&root.join(name))(cause)),
     }
 }
 
@@ -73,21 +73,21 @@ pub fn replace(root: &Path, name: &str, text: &str) -> Result<(), DataDirError> 
         .mode(0o600)
         .custom_flags(NO_FOLLOW)
         .open(&new)
-        .map_err(at(&new))?;
+        .map_err(path_error(&new))?;
     file.write_all(text.as_bytes())
         .and_then(|()| file.sync_all())
-        .map_err(at(&new))?;
-    fs::rename(&new, &path).map_err(at(&path))?;
+        .map_err(path_error(&new))?;
+    fs::rename(&new, &path).map_err(path_error(&path))?;
     sync_folder(root)
 }
 
 /// Durably creates a directory that only its owner can access. Does not create parent directories.
 pub(super) fn make_folder(path: &Path) -> Result<(), DataDirError> {
-    glimpse_store::file::disk::make_folder(path, 0o700).map_err(at(path))
+    glimpse_store::file::disk::make_folder(path, 0o700).map_err(path_error(path))
 }
 
 pub(super) fn sync_folder(path: &Path) -> Result<(), DataDirError> {
     File::open(path)
         .and_then(|folder| folder.sync_all())
-        .map_err(at(path))
+        .map_err(path_error(path))
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     checksum,
-    error::{DataDirError, at},
+    error::{DataDirError, path_error},
     files::read_text,
 };
 
@@ -50,7 +50,7 @@ pub(super) fn formats() -> Formats {
 
 /// The cluster and node IDs to give a new data directory.
 #[derive(Debug, Clone)]
-pub struct Founder {
+pub struct InitialIdentity {
     /// The cluster's ID.
     pub cluster_id: String,
     /// The node's Raft ID.
@@ -59,7 +59,7 @@ pub struct Founder {
     pub is_founding: bool,
 }
 
-impl Founder {
+impl InitialIdentity {
     /// Creates the IDs for a new node in the given cluster.
     pub fn in_cluster(cluster_id: String) -> Self {
         let raft_id = new_raft_id();
@@ -108,7 +108,7 @@ pub(super) fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirErro
     // Check the versions first, because other versions may structure the rest differently.
     let found: Versions = toml::from_str(&text).map_err(|cause| damaged(&cause))?;
     let log = root.join("registry/log");
-    let in_log = glimpse_replication::found_log_format(&log).map_err(at(&log))?;
+    let in_log = glimpse_replication::found_log_format(&log).map_err(path_error(&log))?;
     let unknown = unknown_formats(found.version, found.formats, in_log);
     if !unknown.is_empty() {
         return Err(DataDirError::Format {

@@ -10,7 +10,7 @@ use std::{
 use rustix::fs::FlockOperation;
 
 use super::{
-    error::{DataDirError, at},
+    error::{DataDirError, path_error},
     files::NO_FOLLOW,
 };
 
@@ -25,9 +25,9 @@ pub(super) fn lock(root: &Path) -> Result<File, DataDirError> {
         .mode(0o600)
         .custom_flags(NO_FOLLOW)
         .open(&path)
-        .map_err(at(&path))?;
-    if !file.metadata().map_err(at(&path))?.is_file() {
-        return Err(at(&path)(io::Error::other("not a regular file")));
+        .map_err(path_error(&path))?;
+    if !file.metadata().map_err(path_error(&path))?.is_file() {
+        return Err(path_error(&path)(io::Error::other("not a regular file")));
     }
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}
@@ -42,11 +42,11 @@ pub(super) fn lock(root: &Path) -> Result<File, DataDirError> {
                 pid,
             });
         }
-        Err(cause) => return Err(at(&path)(cause.into())),
+        Err(cause) => return Err(path_error(&path)(cause.into())),
     }
     file.set_len(0)
         .and_then(|()| file.rewind())
         .and_then(|()| writeln!(file, "{}", std::process::id()))
-        .map_err(at(&path))?;
+        .map_err(path_error(&path))?;
     Ok(file)
 }

@@ -7,7 +7,7 @@ use super::{DataDir, DataDirError};
 const NOW: Duration = Duration::from_secs(1_700_000_000);
 
 /// Returns the content and modification time of every file under `root`.
-fn picture(root: &Path) -> BTreeMap<String, (Vec<u8>, std::time::SystemTime)> {
+fn snapshot_files(root: &Path) -> BTreeMap<String, (Vec<u8>, std::time::SystemTime)> {
     let mut found = BTreeMap::new();
     let mut folders = vec![root.to_owned()];
     while let Some(folder) = folders.pop() {
@@ -92,11 +92,11 @@ fn an_unknown_format_version_is_refused_by_name_and_nothing_is_touched() {
         fs::write(&path, changed).unwrap();
         let what = if name == "version" { "layout" } else { &name };
         let told = format!("format version 99 of {what} (this program knows ");
-        let before = picture(temp.path());
+        let before = snapshot_files(temp.path());
         let error = DataDir::open(temp.path(), NOW).unwrap_err();
         assert!(matches!(error, DataDirError::Format { .. }), "{error}");
         assert!(error.to_string().contains(&told), "{error}");
-        assert_eq!(picture(temp.path()), before);
+        assert_eq!(snapshot_files(temp.path()), before);
     }
 }
 
@@ -111,9 +111,9 @@ fn a_directory_of_another_user_is_refused_and_nothing_is_touched() {
         return;
     }
     // If the owner differs from the process's user, the owner of a newly created file decides.
-    assert!(super::makes_files_of(temp.path(), ours));
-    assert!(!super::makes_files_of(temp.path(), ours + 4711));
-    let before = picture(temp.path());
+    assert!(super::creates_files_as(temp.path(), ours));
+    assert!(!super::creates_files_as(temp.path(), ours + 4711));
+    let before = snapshot_files(temp.path());
     let error = DataDir::look(temp.path()).unwrap_err();
     assert!(matches!(error, DataDirError::Owner { .. }), "{error}");
     let error = DataDir::open(temp.path(), NOW).unwrap_err();
@@ -122,7 +122,7 @@ fn a_directory_of_another_user_is_refused_and_nothing_is_touched() {
         ours + 4711
     );
     assert!(error.to_string().contains(&told), "{error}");
-    assert_eq!(picture(temp.path()), before);
+    assert_eq!(snapshot_files(temp.path()), before);
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn a_registry_of_which_a_part_is_gone_is_refused_and_nothing_is_made_in_its_plac
         drop(DataDir::open(temp.path(), NOW).unwrap());
         let gone = temp.path().join(part);
         fs::rename(&gone, temp.path().join("aside")).unwrap();
-        let before = picture(temp.path());
+        let before = snapshot_files(temp.path());
         for error in [
             DataDir::open(temp.path(), NOW).unwrap_err(),
             DataDir::look(temp.path()).unwrap_err(),
@@ -197,7 +197,7 @@ fn a_registry_of_which_a_part_is_gone_is_refused_and_nothing_is_made_in_its_plac
                 "{error}"
             );
         }
-        let mut after = picture(temp.path());
+        let mut after = snapshot_files(temp.path());
         // Ignore `LOCK`, which holds the PID of the process that tried to open the directory.
         let lock = temp.path().join("LOCK").display().to_string();
         after.insert(lock.clone(), before[&lock].clone());
@@ -235,13 +235,13 @@ fn a_damaged_format_file_is_refused_and_nothing_is_touched() {
     ] {
         let temp = tempfile::tempdir().unwrap();
         fs::write(temp.path().join("FORMAT"), text).unwrap();
-        let before = picture(temp.path());
+        let before = snapshot_files(temp.path());
         let error = DataDir::open(temp.path(), NOW).unwrap_err();
         assert!(
             matches!(error, DataDirError::Damaged { .. }),
             "{text:?}: {error}"
         );
-        assert_eq!(picture(temp.path()), before);
+        assert_eq!(snapshot_files(temp.path()), before);
     }
 }
 
@@ -249,10 +249,10 @@ fn a_damaged_format_file_is_refused_and_nothing_is_touched() {
 fn a_directory_with_somebody_elses_files_is_refused_and_nothing_is_touched() {
     let temp = tempfile::tempdir().unwrap();
     fs::write(temp.path().join("thesis.tex"), "x").unwrap();
-    let before = picture(temp.path());
+    let before = snapshot_files(temp.path());
     let error = DataDir::open(temp.path(), NOW).unwrap_err();
     assert!(matches!(error, DataDirError::Foreign { ref found, .. } if found == "thesis.tex"));
-    assert_eq!(picture(temp.path()), before);
+    assert_eq!(snapshot_files(temp.path()), before);
 }
 
 #[test]

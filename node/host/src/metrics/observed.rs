@@ -6,7 +6,7 @@ use glimpse_cache::Cache;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::{Metrics, millis};
-use crate::overload::Overload;
+use crate::overload::OverloadDetector;
 
 impl Metrics {
     /// Copies the cache's statistics into the metrics.
@@ -46,13 +46,13 @@ impl Metrics {
     }
 
     /// Copies the kernel's statistics for this process into the metrics. Reads files under `/proc`.
-    pub fn observe_process(&self, overload: &Overload) {
-        let process = Process::read();
+    pub fn observe_process(&self, overload: &OverloadDetector) {
+        let process = ProcessStats::read();
         for (gauge, value) in [
             (&self.process_resident, process.resident),
             (&self.process_anonymous, process.anonymous),
             (&self.process_open_files, process.open_files),
-            (&self.process_lateness, millis(overload.lateness())),
+            (&self.process_lateness, millis(overload.scheduling_delay())),
         ] {
             gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
         }
@@ -66,13 +66,13 @@ impl Metrics {
 
 /// Resource usage of this process according to Linux. Unavailable values are zero.
 #[derive(Default)]
-struct Process {
+struct ProcessStats {
     resident: u64,
     anonymous: u64,
     open_files: u64,
 }
 
-impl Process {
+impl ProcessStats {
     fn read() -> Self {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let bytes = |name: &str| {

@@ -7,7 +7,7 @@ use prometheus_client::{
 };
 
 /// Histogram bucket boundaries in seconds, ranging from a metadata read to a large transfer.
-const SECONDS: [f64; 14] = [
+const DURATION_BUCKETS: [f64; 14] = [
     0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0,
 ];
 
@@ -37,7 +37,7 @@ macro_rules! metrics {
             fn default() -> Self {
                 let mut registry = Registry::default();
                 let mut descriptions = Vec::new();
-                $(let $field = <$kind as Make>::make();
+                $(let $field = <$kind as NewMetric>::new_metric();
                 register(&mut registry, &mut descriptions, $name, $help, &$field);)*
                 Self {
                     $($field,)*
@@ -52,37 +52,37 @@ macro_rules! metrics {
 pub(super) use metrics;
 
 /// Constructs a metric in its initial state.
-pub(super) trait Make {
-    fn make() -> Self;
+pub(super) trait NewMetric {
+    fn new_metric() -> Self;
 }
 
-impl Make for Counter {
-    fn make() -> Self {
+impl NewMetric for Counter {
+    fn new_metric() -> Self {
         Self::default()
     }
 }
 
-impl Make for Counter<f64> {
-    fn make() -> Self {
+impl NewMetric for Counter<f64> {
+    fn new_metric() -> Self {
         Self::default()
     }
 }
 
-impl Make for Gauge {
-    fn make() -> Self {
+impl NewMetric for Gauge {
+    fn new_metric() -> Self {
         Self::default()
     }
 }
 
-impl Make for Histogram {
-    fn make() -> Self {
-        Self::new(SECONDS)
+impl NewMetric for Histogram {
+    fn new_metric() -> Self {
+        Self::new(DURATION_BUCKETS)
     }
 }
 
-impl<L: Clone + std::hash::Hash + Eq, M: Make> Make for Family<L, M> {
-    fn make() -> Self {
-        Self::new_with_constructor(M::make)
+impl<L: Clone + std::hash::Hash + Eq, M: NewMetric> NewMetric for Family<L, M> {
+    fn new_metric() -> Self {
+        Self::new_with_constructor(M::new_metric)
     }
 }
 

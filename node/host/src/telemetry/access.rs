@@ -12,20 +12,20 @@ use std::{
 
 use glimpse_registry::image::{ImageId, Timestamp};
 
-use super::{ACCESS, Shared};
+use super::{ACCESS, SharedLog};
 use crate::timestamp;
 
 /// The access log of this process.
 static LOG: OnceLock<AccessLog> = OnceLock::new();
 
 /// The destination of access log lines, if logging has been set up.
-pub struct AccessLog(Option<Sink>);
+pub struct AccessLog(Option<AccessSink>);
 
-struct Sink {
-    shared: Arc<Shared>,
+struct AccessSink {
+    shared: Arc<SharedLog>,
     human: bool,
     /// Whether access logging is currently enabled.
-    on: AtomicBool,
+    enabled: AtomicBool,
 }
 
 /// The fields of an access log line. `ops/LOGS.md` documents their names and values.
@@ -62,28 +62,32 @@ pub fn access_log() -> &'static AccessLog {
 }
 
 /// Installs the process's access log. Later calls have no effect.
-pub(super) fn set(shared: Arc<Shared>, human: bool, on: bool) {
+pub(super) fn set(shared: Arc<SharedLog>, human: bool, on: bool) {
     let on = AtomicBool::new(on);
-    let _: Result<(), AccessLog> = LOG.set(AccessLog(Some(Sink { shared, human, on })));
+    let _: Result<(), AccessLog> = LOG.set(AccessLog(Some(AccessSink {
+        shared,
+        human,
+        enabled: on,
+    })));
 }
 
 impl AccessLog {
     /// Returns true if access logging is enabled.
     pub fn is_on(&self) -> bool {
         let sink = self.0.as_ref();
-        sink.is_some_and(|sink| sink.on.load(Ordering::Relaxed))
+        sink.is_some_and(|sink| sink.enabled.load(Ordering::Relaxed))
     }
 
     /// Enables or disables access logging.
-    pub(super) fn switch(&self, on: bool) {
+    pub(super) fn set_enabled(&self, on: bool) {
         if let Some(sink) = &self.0 {
-            sink.on.store(on, Ordering::Relaxed);
+            sink.enabled.store(on, Ordering::Relaxed);
         }
     }
 
     /// Writes one line.
     pub fn write(&self, access: &Access<'_>) {
-        let Some(Sink { shared, human, .. }) = &self.0 else {
+        let Some(AccessSink { shared, human, .. }) = &self.0 else {
             return;
         };
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -100,12 +104,12 @@ impl AccessLog {
 
     /// Creates an access log for tests, and a function that returns what was written to it.
     #[cfg(any(test, feature = "testing"))]
-    pub fn kept(human: bool) -> (&'static Self, impl Fn() -> String) {
-        let shared = Arc::new(Shared::new(1 << 20));
-        let sink = Sink {
+    pub fn capturing(human: bool) -> (&'static Self, impl Fn() -> String) {
+        let shared = Arc::new(SharedLog::new(1 << 20));
+        let sink = AccessSink {
             shared: Arc::clone(&shared),
             human,
-            on: AtomicBool::new(true),
+            enabled: AtomicBool::new(true),
         };
         let text = move || String::from_utf8_lossy(&shared.buffer.lock().lines).into_owned();
         (Box::leak(Box::new(Self(Some(sink)))), text)
@@ -211,7 +215,7 @@ mod tests {
 
     #[test]
     fn a_json_line_is_one_object_with_every_field() {
-        let (log, text) = AccessLog::kept(false);
+        let (log, text) = AccessLog::capturing(false);
         log.write(&ACCESSED);
         log.write(&Access {
             client: None,
@@ -252,7 +256,7 @@ mod tests {
 
     #[test]
     fn a_human_line_is_one_line_whatever_the_client_sends() {
-        let (log, text) = AccessLog::kept(true);
+        let (log, text) = AccessLog::capturing(true);
         log.write(&Access {
             id: "a\nb",
             ..ACCESSED
@@ -268,11 +272,11 @@ mod tests {
 
     #[test]
     fn lines_past_the_bound_are_dropped_whole() {
-        let shared = Arc::new(Shared::new(600));
-        let log = AccessLog(Some(Sink {
+        let shared = Arc::new(SharedLog::new(600));
+        let log = AccessLog(Some(AccessSink {
             shared: Arc::clone(&shared),
             human: false,
-            on: AtomicBool::new(true),
+            enabled: AtomicBool::new(true),
         }));
         for _ in 0..5 {
             log.write(&ACCESSED);

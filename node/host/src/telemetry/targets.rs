@@ -6,49 +6,73 @@
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
 
-/// The crates that `glimpse_node` was split into, and their modules that had another parent. Each is listed with its old
-/// path below `glimpse_node::`.
+/// Each module that logs and has moved since the release, with its path in the release. An entry covers the modules
+/// below it too.
+#[rustfmt::skip]
 const MOVED: &[(&str, &str)] = &[
-    ("glimpse_api", "api"),
-    ("glimpse_auth", "auth"),
-    ("glimpse_auth::key_manager", "key_manager"),
-    ("glimpse_auth::keystone", "keystone"),
-    ("glimpse_auth::policy", "policy"),
-    ("glimpse_auth::quotas", "quotas"),
-    ("glimpse_auth::signatures", "signatures"),
-    ("glimpse_auth::tokens", "auth::keystone"),
-    ("glimpse_cli", "cli"),
-    ("glimpse_client", "client"),
-    ("glimpse_client::replicate", "replicate"),
-    ("glimpse_cluster", "cluster"),
-    ("glimpse_config", "config"),
-    ("glimpse_config::peer_tls", "cluster::tls"),
-    ("glimpse_data", "data"),
-    ("glimpse_data::key_deletion", "workers::purger::secrets"),
-    ("glimpse_data::peers::answering", "cluster::answering"),
-    ("glimpse_data::stores", "stores"),
-    ("glimpse_data::stores::objects", "data::objects"),
-    ("glimpse_data::stores::places", "data::places"),
-    ("glimpse_data::stores::quarantine", "data::quarantine"),
-    ("glimpse_data::stores::references", "data::references"),
-    ("glimpse_edge", "edge"),
-    ("glimpse_edge::nbd", "nbd"),
-    ("glimpse_edge::nbd_exports", "edge::nbd"),
-    ("glimpse_format", "format"),
-    ("glimpse_host::clock", "clock"),
-    ("glimpse_host::data_dir", "data_dir"),
-    ("glimpse_host::metrics", "metrics"),
-    ("glimpse_host::overload", "overload"),
-    ("glimpse_host::telemetry", "telemetry"),
-    ("glimpse_host::tls", "tls"),
-    ("glimpse_http", "http"),
-    ("glimpse_http::access", "api::access"),
-    ("glimpse_http::error", "api::error"),
-    ("glimpse_http::outbound", "outbound"),
-    ("glimpse_http::serve", "serve"),
-    ("glimpse_protocol", "data"),
-    ("glimpse_workers", "workers"),
-    ("glimpse_workers::jobs", "jobs"),
+    ("glimpse_api", "glimpse_node::api"),
+    ("glimpse_api::cache::fan_out", "glimpse_node::api::cache::everywhere"),
+    ("glimpse_api::images::location_access", "glimpse_node::api::namer"),
+    ("glimpse_api::transfer::chunks", "glimpse_node::api::chunks"),
+    ("glimpse_api::transfer::image_data", "glimpse_node::api::image_data"),
+    ("glimpse_api::transfer::resumable", "glimpse_node::api::resumable"),
+    ("glimpse_auth", "glimpse_node::auth"),
+    ("glimpse_auth::keystone", "glimpse_node::keystone"),
+    ("glimpse_auth::policy", "glimpse_node::policy"),
+    ("glimpse_cache::cache::fill_task", "glimpse_cache::cache::work"),
+    ("glimpse_cli", "glimpse_node::cli"),
+    ("glimpse_client", "glimpse_node::client"),
+    ("glimpse_cluster", "glimpse_node::cluster"),
+    ("glimpse_cluster::listener", "glimpse_node::cluster::listening"),
+    ("glimpse_cluster::membership_controller", "glimpse_node::cluster::steward"),
+    ("glimpse_cluster::peer_client", "glimpse_node::cluster::calls"),
+    ("glimpse_cluster::raft_sender", "glimpse_node::cluster::sending"),
+    ("glimpse_config", "glimpse_node::config"),
+    ("glimpse_config::peer_tls", "glimpse_node::cluster::tls"),
+    ("glimpse_data", "glimpse_node::data"),
+    ("glimpse_data::download::peer_manifests", "glimpse_node::data::borrow"),
+    ("glimpse_data::download::source", "glimpse_node::data::source"),
+    ("glimpse_data::download::trusted", "glimpse_node::data::straight"),
+    ("glimpse_data::key_deletion", "glimpse_node::workers::purger::secrets"),
+    ("glimpse_data::manifests::external", "glimpse_node::data::learn"),
+    ("glimpse_data::manifests::pass", "glimpse_node::data::pass"),
+    ("glimpse_data::peers", "glimpse_node::data::once"),
+    ("glimpse_data::peers::digest_stream", "glimpse_node::data::once::readings"),
+    ("glimpse_data::peers::peer_server", "glimpse_node::cluster::answering"),
+    ("glimpse_data::stores", "glimpse_node::stores"),
+    ("glimpse_data::stores::clustered", "glimpse_node::stores::elsewhere"),
+    ("glimpse_data::stores::location_repair", "glimpse_node::stores::healing"),
+    ("glimpse_data::stores::objects", "glimpse_node::data::objects"),
+    ("glimpse_data::upload::dead_upload", "glimpse_node::data::upload::resolve"),
+    ("glimpse_data::upload::parts", "glimpse_node::data::parts"),
+    ("glimpse_data::upload::staging", "glimpse_node::data::staging"),
+    ("glimpse_edge", "glimpse_node::edge"),
+    ("glimpse_edge::authorization", "glimpse_node::edge::rights"),
+    ("glimpse_edge::data::verification", "glimpse_node::edge::data::proof"),
+    ("glimpse_edge::nbd", "glimpse_node::nbd"),
+    ("glimpse_edge::nbd_exports", "glimpse_node::edge::nbd"),
+    ("glimpse_edge::persistence", "glimpse_node::edge::keeper"),
+    ("glimpse_format", "glimpse_node::format"),
+    ("glimpse_host::clock", "glimpse_node::clock"),
+    ("glimpse_host::data_dir", "glimpse_node::data_dir"),
+    ("glimpse_host::overload", "glimpse_node::overload"),
+    ("glimpse_host::telemetry", "glimpse_node::telemetry"),
+    ("glimpse_host::tls", "glimpse_node::tls"),
+    ("glimpse_http", "glimpse_node::http"),
+    ("glimpse_http::error", "glimpse_node::api::error"),
+    ("glimpse_http::outbound", "glimpse_node::outbound"),
+    ("glimpse_http::serve", "glimpse_node::serve"),
+    ("glimpse_node::migration", "glimpse_node::moving"),
+    ("glimpse_protocol", "glimpse_node::data"),
+    ("glimpse_sql::backend", "glimpse_sql::home"),
+    ("glimpse_store::file::free_space", "glimpse_store::file::room"),
+    ("glimpse_workers", "glimpse_node::workers"),
+    ("glimpse_workers::copies", "glimpse_node::workers"),
+    ("glimpse_workers::framework", "glimpse_node::workers"),
+    ("glimpse_workers::jobs", "glimpse_node::jobs"),
+    ("glimpse_workers::jobs::rollback", "glimpse_node::jobs::undo"),
+    ("glimpse_workers::reaper::store_scan", "glimpse_node::workers::reaper::census"),
+    ("glimpse_workers::site_replicator::image_sync", "glimpse_node::workers::site_replicator::act"),
 ];
 
 /// Adds a directive for each moved module, with the level that `filter` gives the module's old path. A directive that
@@ -56,13 +80,12 @@ const MOVED: &[(&str, &str)] = &[
 pub(super) fn with_moved_modules(filter: Targets) -> Targets {
     if !filter
         .iter()
-        .any(|(target, _)| target.starts_with("glimpse_node"))
+        .any(|(target, _)| target.starts_with("glimpse"))
     {
         return filter;
     }
     let mut translated = filter.clone();
     for &(new, old) in MOVED {
-        let old = format!("glimpse_node::{old}");
         let covering = filter.iter().filter(|(target, _)| old.starts_with(target));
         let level = covering
             .max_by_key(|(target, _)| target.len())
@@ -74,7 +97,7 @@ pub(super) fn with_moved_modules(filter: Targets) -> Targets {
         }
         for (target, level) in &filter {
             if let Some(below) = target
-                .strip_prefix(&old)
+                .strip_prefix(old)
                 .filter(|rest| rest.starts_with("::"))
             {
                 translated = translated.with_target(format!("{new}{below}"), level);
@@ -127,6 +150,21 @@ mod tests {
                 "glimpse_node=info,glimpse_auth=debug",
                 "glimpse_auth::policy",
                 true,
+            ),
+            (
+                "info,glimpse_node::cluster::steward=debug",
+                "glimpse_cluster::membership_controller",
+                true,
+            ),
+            (
+                "info,glimpse_node::moving=debug",
+                "glimpse_node::migration::import",
+                true,
+            ),
+            (
+                "info,glimpse_node::node=debug",
+                "glimpse_node::migration::import",
+                false,
             ),
         ] {
             let selected = parse_level(setting)

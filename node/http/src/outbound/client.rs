@@ -17,19 +17,19 @@ use reqwest::{Client, Proxy, Response, Url, redirect::Policy};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{
-    dns::{Dns, Filtered, SystemDns},
-    error::{FetchError, chain},
-    fetch::{Fetch, Source},
-    filter::{Filter, Refused},
-    retry_delays::Pauses,
+    dns::{Dns, FilteredResolver, SystemDns},
+    error::{FetchError, format_request_error},
+    fetch::{Fetch, FetchSource},
+    filter::{UrlFilter, UrlRejected},
+    retry_delays::RetryAfterTable,
 };
 
 /// Maximum number of idle connections that are kept per host.
-const IDLE_PER_HOST: usize = 4;
+const MAX_IDLE_PER_HOST: usize = 4;
 
 /// Which redirects are followed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Follow {
+pub enum RedirectPolicy {
     /// Follow 301, 302, 303, 307 and 308.
     All,
     /// Follow only 301 and 302, as the `http` store does.
@@ -40,7 +40,7 @@ pub enum Follow {
 
 /// How a source's TLS certificate is verified.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Tls {
+pub struct TlsVerification {
     /// If true, any certificate is accepted.
     pub insecure: bool,
     /// A PEM file with the trusted CAs, or `None` to use the system's trust store.
@@ -50,27 +50,27 @@ pub struct Tls {
 /// Fetches data from external URLs, subject to the URI filter. It is cheap to share, and reads nothing from the system
 /// before the first fetch.
 pub struct Outbound {
-    filter: Arc<Filter>,
+    filter: Arc<UrlFilter>,
     dns: Arc<dyn Dns>,
-    bounds: OutboundConfig,
-    tls: Tls,
+    config: OutboundConfig,
+    tls: TlsVerification,
     /// The lazily built clients for `http` and for `https`.
     clients: [OnceLock<Result<Client, String>>; 2],
-    pauses: Pauses,
+    retry_after: RetryAfterTable,
     /// The value of `import.max_retry_after`.
     max_import_wait: Duration,
 }
 
 /// What a source's response headers say about its data.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Head {
+pub struct SourceInfo {
     /// Total size in bytes, or `None` if the source did not give it.
     pub size: Option<u64>,
     /// The strong `ETag` or the `Last-Modified` value, which shows whether the data has changed.
     pub(super) validator: Option<HeaderValue>,
 }
 
-impl Head {
+impl SourceInfo {
     /// Returns true if this response has the validator `data`, as returned by [`Outbound::stat`].
     pub fn is_of(&self, data: &str) -> bool {
         let validator = self.validator.as_ref();
@@ -80,25 +80,25 @@ impl Head {
 
 impl Outbound {
     /// Creates a client with the URI filter and the limits from `config`.
-    pub fn new(config: &Config, tls: Tls) -> Self {
+    pub fn new(config: &Config, tls: TlsVerification) -> Self {
         Self::with_dns(config, tls, Arc::new(SystemDns))
     }
 
     /// Creates a client that resolves host names with `dns`.
-    pub fn with_dns(config: &Config, tls: Tls, dns: Arc<dyn Dns>) -> Self {
+    pub fn with_dns(config: &Config, tls: TlsVerification, dns: Arc<dyn Dns>) -> Self {
         Self {
-            filter: Arc::new(Filter::new(&config.import.uri_filter)),
+            filter: Arc::new(UrlFilter::new(&config.import.uri_filter)),
             dns,
-            bounds: config.outbound.clone(),
+            config: config.outbound.clone(),
             tls,
             clients: Default::default(),
-            pauses: Pauses::default(),
+            retry_after: RetryAfterTable::default(),
             max_import_wait: config.import.max_retry_after,
         }
     }
 
     /// Checks whether the filter currently allows a URL. A later fetch repeats the check.
-    pub async fn check(&self, url: &str) -> Result<(), Refused> {
+    pub async fn check(&self, url: &str) -> Result<(), UrlRejected> {
         let url = self.filter.url(url)?;
         let host = url.host_str().unwrap_or_default();
         // No lookup is needed for an IP address, which the filter has already checked, or for a name that a proxy
@@ -110,11 +110,11 @@ impl Outbound {
             return Ok(());
         }
         let looked = timeout_at(
-            Instant::now() + self.bounds.connect_timeout,
+            Instant::now() + self.config.connect_timeout,
             self.dns.lookup(host),
         );
         let Ok(Ok(found)) = looked.await else {
-            return Err(Refused("the host is not found"));
+            return Err(UrlRejected("the host is not found"));
         };
         self.filter.addresses(host, &found).map(drop)
     }
@@ -124,16 +124,16 @@ impl Outbound {
     pub async fn stat(
         &self,
         url: &str,
-        follow: Follow,
+        follow: RedirectPolicy,
     ) -> Result<(u64, Option<String>), FetchError> {
-        let deadline = Instant::now() + self.bounds.connect_timeout + self.bounds.idle_timeout;
+        let deadline = Instant::now() + self.config.connect_timeout + self.config.idle_timeout;
         let open = |method| self.open(method, url, HeaderMap::new(), follow, deadline);
         let mut response = open(Method::HEAD).await?;
         // Some servers do not support HEAD. Use GET and leave the body unread.
         if matches!(response.status().as_u16(), 405 | 501) {
             response = open(Method::GET).await?;
         }
-        succeeded(&response)?;
+        check_status(&response)?;
         let headers = response.headers();
         let size = length(headers).ok_or(FetchError::BadAnswer("no Content-Length"))?;
         let gives_parts = headers.get(header::ACCEPT_RANGES);
@@ -149,10 +149,10 @@ impl Outbound {
         self: &Arc<Self>,
         url: &str,
         range: Option<Range<u64>>,
-        follow: Follow,
+        follow: RedirectPolicy,
         cap: u64,
     ) -> Result<Fetch, FetchError> {
-        let source = Source {
+        let source = FetchSource {
             is_import: false,
             ..self.import_source(url, HeaderMap::new(), follow)
         };
@@ -163,7 +163,7 @@ impl Outbound {
     /// [`Self::get`]: it honors `Retry-After`, resumes for as long as it makes progress, and can start over.
     pub async fn download(self: &Arc<Self>, url: &str, cap: u64) -> Result<Fetch, FetchError> {
         Fetch::open(
-            self.import_source(url, HeaderMap::new(), Follow::All),
+            self.import_source(url, HeaderMap::new(), RedirectPolicy::All),
             None,
             cap,
         )
@@ -181,11 +181,21 @@ impl Outbound {
         let mut token = token.clone();
         token.set_sensitive(true);
         let headers = HeaderMap::from_iter([(HeaderName::from_static("x-auth-token"), token)]);
-        Fetch::open(self.import_source(url, headers, Follow::Never), None, cap).await
+        Fetch::open(
+            self.import_source(url, headers, RedirectPolicy::Never),
+            None,
+            cap,
+        )
+        .await
     }
 
-    fn import_source(self: &Arc<Self>, url: &str, headers: HeaderMap, follow: Follow) -> Source {
-        Source {
+    fn import_source(
+        self: &Arc<Self>,
+        url: &str,
+        headers: HeaderMap,
+        follow: RedirectPolicy,
+    ) -> FetchSource {
+        FetchSource {
             outbound: Arc::clone(self),
             url: url.to_owned(),
             headers,
@@ -198,8 +208,8 @@ impl Outbound {
         self.max_import_wait
     }
 
-    pub(super) fn bounds(&self) -> &OutboundConfig {
-        &self.bounds
+    pub(super) fn config(&self) -> &OutboundConfig {
+        &self.config
     }
 
     /// Sends one request and follows its redirects. Each redirect target is checked in the same way as the original
@@ -209,12 +219,12 @@ impl Outbound {
         method: Method,
         url: &str,
         headers: HeaderMap,
-        follow: Follow,
+        follow: RedirectPolicy,
         deadline: Instant,
     ) -> Result<Response, FetchError> {
         let mut url = self.filter.url(url)?;
-        for _ in 0..=self.bounds.redirects {
-            if let Some(end) = self.pauses.end(&url) {
+        for _ in 0..=self.config.redirects {
+            if let Some(end) = self.retry_after.retry_at(&url) {
                 sleep_until(end.min(deadline)).await;
             }
             let request = self
@@ -222,14 +232,14 @@ impl Outbound {
                 .request(method.clone(), url.clone())
                 .headers(headers.clone())
                 .send();
-            let answered = Instant::now() + self.bounds.connect_timeout + self.bounds.idle_timeout;
+            let answered = Instant::now() + self.config.connect_timeout + self.config.idle_timeout;
             let response = match timeout_at(deadline.min(answered), request).await {
                 Ok(Ok(response)) => response,
-                Ok(Err(error)) => return Err(FetchError::no_answer(error)),
+                Ok(Err(error)) => return Err(FetchError::no_response(error)),
                 Err(_) => return Err(FetchError::Unreachable("no answer in time".to_owned())),
             };
-            let longest = self.bounds.max_retry_after;
-            self.pauses.heed(&url, &response, longest);
+            let longest = self.config.max_retry_after;
+            self.retry_after.record(&url, &response, longest);
             if !response.status().is_redirection() || response.status() == StatusCode::NOT_MODIFIED
             {
                 return Ok(response);
@@ -241,10 +251,15 @@ impl Outbound {
         Err(FetchError::Redirects)
     }
 
-    fn next_hop(&self, url: &Url, response: &Response, follow: Follow) -> Result<Url, FetchError> {
+    fn next_hop(
+        &self,
+        url: &Url,
+        response: &Response,
+        follow: RedirectPolicy,
+    ) -> Result<Url, FetchError> {
         let followed = match response.status().as_u16() {
-            301 | 302 => follow != Follow::Never,
-            303 | 307 | 308 => follow == Follow::All,
+            301 | 302 => follow != RedirectPolicy::Never,
+            303 | 307 | 308 => follow == RedirectPolicy::All,
             _ => false,
         };
         let to = response.headers().get(header::LOCATION);
@@ -265,7 +280,7 @@ impl Outbound {
         }
         let joined = url.join(to).map_err(|_| FetchError::Redirects)?;
         if joined.host_str() != url.host_str() {
-            return Err(Refused("a host in an odd form").into());
+            return Err(UrlRejected("a host in an odd form").into());
         }
         Ok(self.filter.url(joined.as_str())?)
     }
@@ -274,8 +289,8 @@ impl Outbound {
     /// Resolving the host name and rejecting its addresses is the proxy's job.
     fn proxy(&self, scheme: &str) -> &Secret {
         match scheme {
-            "https" => &self.bounds.https_proxy,
-            _ => &self.bounds.http_proxy,
+            "https" => &self.config.https_proxy,
+            _ => &self.config.http_proxy,
         }
     }
 
@@ -305,7 +320,7 @@ impl Outbound {
         let builder = Client::builder().no_proxy();
         // A client with a proxy connects only to the proxy, so it needs no filtering resolver.
         let builder = match proxy.reveal() {
-            "" => builder.dns_resolver(Filtered {
+            "" => builder.dns_resolver(FilteredResolver {
                 filter: Arc::clone(&self.filter),
                 dns: Arc::clone(&self.dns),
             }),
@@ -321,12 +336,12 @@ impl Outbound {
                 HeaderValue::from_static("identity"),
             )]))
             .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
-            .connect_timeout(self.bounds.connect_timeout)
-            .pool_max_idle_per_host(IDLE_PER_HOST)
+            .connect_timeout(self.config.connect_timeout)
+            .pool_max_idle_per_host(MAX_IDLE_PER_HOST)
             .pool_idle_timeout(Duration::from_secs(30))
             .tls_backend_preconfigured(tls)
             .build()
-            .map_err(chain)
+            .map_err(format_request_error)
     }
 }
 
@@ -341,7 +356,7 @@ fn carry_credentials(from: &Url, to: &mut Url) {
 }
 
 /// Returns the URL for logging, without the parts that may be secret: user name, password, query and fragment.
-pub fn shown(url: &str) -> String {
+pub fn redact_url(url: &str) -> String {
     let Ok(mut url) = Url::parse(&without_credentials(url)) else {
         return "(no URL)".to_owned();
     };
@@ -368,7 +383,7 @@ pub fn without_credentials(url: &str) -> Cow<'_, str> {
 }
 
 /// Returns an error if the response's status is not a success.
-pub(super) fn succeeded(response: &Response) -> Result<(), FetchError> {
+pub(super) fn check_status(response: &Response) -> Result<(), FetchError> {
     let status = response.status();
     if status.is_success() {
         Ok(())

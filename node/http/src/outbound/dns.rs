@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use tokio::sync::Semaphore;
 
-use super::filter::Filter;
+use super::filter::UrlFilter;
 
 /// A DNS resolver. It is a trait so that tests can simulate a hostile name server.
 #[async_trait]
@@ -44,12 +44,12 @@ impl Dns for SystemDns {
 }
 
 /// The resolver for `reqwest`. It returns only addresses that the filter allows.
-pub(super) struct Filtered {
-    pub(super) filter: Arc<Filter>,
+pub(super) struct FilteredResolver {
+    pub(super) filter: Arc<UrlFilter>,
     pub(super) dns: Arc<dyn Dns>,
 }
 
-impl Resolve for Filtered {
+impl Resolve for FilteredResolver {
     fn resolve(&self, name: Name) -> Resolving {
         let (filter, dns) = (Arc::clone(&self.filter), Arc::clone(&self.dns));
         Box::pin(async move {

@@ -2,7 +2,7 @@
 
 use std::error::Error as _;
 
-use super::filter::Refused;
+use super::filter::UrlRejected;
 
 /// The reason why a fetch failed or was incomplete. Its `Display` text is safe to show to a client. It contains no URL,
 /// address or response content, and it is the same whether the source refuses the connection, is closed, is blocked by
@@ -11,7 +11,7 @@ use super::filter::Refused;
 pub enum FetchError {
     /// The filter rejected the URL or a redirect target.
     #[error("The source cannot be reached.")]
-    Refused(#[from] Refused),
+    Refused(#[from] UrlRejected),
     /// There was no response, because of a failed lookup, a failed connection, an invalid certificate, a protocol other
     /// than HTTP, or a timeout.
     #[error("The source cannot be reached.")]
@@ -40,7 +40,7 @@ impl FetchError {
     /// Returns the details for the log. They never include the URL, which may contain secrets.
     pub fn cause(&self) -> String {
         match self {
-            Self::Refused(Refused(rule)) => format!("not allowed: {rule}"),
+            Self::Refused(UrlRejected(rule)) => format!("not allowed: {rule}"),
             Self::Unreachable(cause) => format!("unreachable: {cause}"),
             Self::Cut(cause) => format!("broke off: {cause}"),
             Self::BadAnswer(_)
@@ -52,19 +52,19 @@ impl FetchError {
     }
 
     /// Creates the error for a request that got no response.
-    pub(super) fn no_answer(error: reqwest::Error) -> Self {
-        if let Some(refused) = find_refused(&error) {
+    pub(super) fn no_response(error: reqwest::Error) -> Self {
+        if let Some(refused) = find_rejection(&error) {
             return Self::Refused(refused);
         }
-        Self::Unreachable(chain(error))
+        Self::Unreachable(format_request_error(error))
     }
 }
 
 /// Finds the filter's rejection among an error's causes. It is there if the filter rejected the host's addresses.
-fn find_refused(error: &reqwest::Error) -> Option<Refused> {
+fn find_rejection(error: &reqwest::Error) -> Option<UrlRejected> {
     let mut source = error.source();
     while let Some(error) = source {
-        if let Some(refused) = error.downcast_ref::<Refused>() {
+        if let Some(refused) = error.downcast_ref::<UrlRejected>() {
             return Some(*refused);
         }
         source = error.source();
@@ -73,12 +73,12 @@ fn find_refused(error: &reqwest::Error) -> Option<Refused> {
 }
 
 /// Formats a request error and its causes, without the URL.
-pub fn chain(error: reqwest::Error) -> String {
-    causes(&error.without_url())
+pub fn format_request_error(error: reqwest::Error) -> String {
+    format_causes(&error.without_url())
 }
 
 /// Formats an error and its chain of causes on one line.
-pub fn causes(error: &dyn std::error::Error) -> String {
+pub fn format_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {

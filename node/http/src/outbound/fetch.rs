@@ -4,34 +4,34 @@
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use glimpse_host::min_rate::Pace;
+use glimpse_host::min_rate::MinRateMeter;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use reqwest::Response;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{
-    client::{Follow, Head, Outbound, length, succeeded, validator},
-    error::{FetchError, chain},
+    client::{Outbound, RedirectPolicy, SourceInfo, check_status, length, validator},
+    error::{FetchError, format_request_error},
     retry_delays::retry_after,
 };
 
 /// Delay before the first attempt to resume. It doubles with each further attempt.
-const RESUME_PAUSE: Duration = Duration::from_millis(200);
+const INITIAL_RESUME_DELAY: Duration = Duration::from_millis(200);
 /// The minimum number of new bytes that resets an import's count of resumes.
 const MIN_PROGRESS_BYTES: u64 = 16 << 10;
 
 /// The URL that a fetch reads, and the options for its requests.
-pub(super) struct Source {
+pub(super) struct FetchSource {
     pub(super) outbound: Arc<Outbound>,
     pub(super) url: String,
     /// Headers that are sent with every request.
     pub(super) headers: HeaderMap,
-    pub(super) follow: Follow,
+    pub(super) follow: RedirectPolicy,
     /// True to enable the more persistent retries of an import, which `Outbound::download` describes.
     pub(super) is_import: bool,
 }
 
-impl Source {
+impl FetchSource {
     async fn send(&self, headers: HeaderMap, deadline: Instant) -> Result<Response, FetchError> {
         self.outbound
             .open(Method::GET, &self.url, headers, self.follow, deadline)
@@ -44,7 +44,7 @@ impl Source {
         let mut retries = 0;
         loop {
             let response = self.send(headers.clone(), deadline).await?;
-            let may_retry = retries < self.outbound.bounds().resumes;
+            let may_retry = retries < self.outbound.config().resumes;
             let Some(wait) = self.requested_wait(&response).filter(|_| may_retry) else {
                 return Ok(response);
             };
@@ -64,44 +64,44 @@ impl Source {
 
 /// A fetch in progress. It succeeds only after the last expected byte has arrived.
 pub struct Fetch {
-    source: Source,
+    source: FetchSource,
     /// The `Content-Encoding` of the first response, in lower case.
     content_encoding: String,
-    head: Head,
+    head: SourceInfo,
     response: Response,
     /// Offset of the next byte to return.
-    at: u64,
+    offset: u64,
     /// Offset at which to stop, or `None` to read until the response body ends.
     end: Option<u64>,
     /// Number of bytes to discard before `at`, because the source ignored the range and started earlier.
     skip: u64,
     /// Bytes that were received beyond `end` from a source that sends all its data.
-    past: Bytes,
-    cap: u64,
+    overflow: Bytes,
+    max_bytes: u64,
     resumes: u32,
     /// New bytes received, and time spent waiting, since `resumes` was last reset.
-    progress: Pace,
+    progress: MinRateMeter,
     restarts: u32,
     /// True if the fetch was interrupted and cannot be resumed with the same data.
     needs_restart: bool,
-    pace: Pace,
+    min_rate: MinRateMeter,
     deadline: Instant,
 }
 
 impl Fetch {
     pub(super) async fn open(
-        source: Source,
+        source: FetchSource,
         range: Option<Range<u64>>,
         cap: u64,
     ) -> Result<Self, FetchError> {
-        let deadline = Instant::now() + source.outbound.bounds().timeout;
+        let deadline = Instant::now() + source.outbound.config().timeout;
         let mut first = source.headers.clone();
         if let Some(range) = &range {
             first.insert(header::RANGE, range_header(range.start, Some(range.end)));
         }
         let response = source.begin(first, deadline).await?;
         let at = range.as_ref().map_or(0, |range| range.start);
-        let (head, skip) = understand(&response, at, range.as_ref())?;
+        let (head, skip) = validate_response(&response, at, range.as_ref())?;
         let end = range.map(|range| range.end).or(head.size);
         if end.is_some_and(|end| end > cap) {
             return Err(FetchError::TooLarge(cap));
@@ -111,22 +111,22 @@ impl Fetch {
             content_encoding: content_encoding(&response),
             head,
             response,
-            at,
+            offset: at,
             end,
             skip,
-            past: Bytes::new(),
-            cap,
+            overflow: Bytes::new(),
+            max_bytes: cap,
             resumes: 0,
-            progress: Pace::default(),
+            progress: MinRateMeter::default(),
             restarts: 0,
             needs_restart: false,
-            pace: Pace::default(),
+            min_rate: MinRateMeter::default(),
             deadline,
         })
     }
 
     /// Returns the size and validator from the source's response headers.
-    pub fn head(&self) -> &Head {
+    pub fn head(&self) -> &SourceInfo {
         &self.head
     }
 
@@ -138,7 +138,7 @@ impl Fetch {
     /// Returns true if [`Self::next`] failed for a reason that [`Self::restart`] may fix, such as a resume that reached
     /// another mirror, and the restart limit has not been reached.
     pub fn can_restart(&self) -> bool {
-        self.needs_restart && self.restarts < self.source.outbound.bounds().resumes
+        self.needs_restart && self.restarts < self.source.outbound.config().resumes
     }
 
     /// Starts over at the first byte, within the original deadline. The caller must discard everything it has received.
@@ -150,12 +150,13 @@ impl Fetch {
             .source
             .begin(self.source.headers.clone(), self.deadline)
             .await?;
-        let (head, _) = understand(&response, 0, None)?;
-        if head.size.is_some_and(|size| size > self.cap) {
-            return Err(FetchError::TooLarge(self.cap));
+        let (head, _) = validate_response(&response, 0, None)?;
+        if head.size.is_some_and(|size| size > self.max_bytes) {
+            return Err(FetchError::TooLarge(self.max_bytes));
         }
-        (self.at, self.end, self.skip, self.past) = (0, head.size, 0, Bytes::new());
-        (self.resumes, self.progress, self.pace) = (0, Pace::default(), Pace::default());
+        (self.offset, self.end, self.skip, self.overflow) = (0, head.size, 0, Bytes::new());
+        (self.resumes, self.progress, self.min_rate) =
+            (0, MinRateMeter::default(), MinRateMeter::default());
         self.content_encoding = content_encoding(&response);
         (self.head, self.response) = (head, response);
         Ok(())
@@ -167,43 +168,43 @@ impl Fetch {
         if !self.comes_to(range) {
             return false;
         }
-        self.skip = range.start - self.at;
-        (self.at, self.end) = (range.start, Some(range.end));
+        self.skip = range.start - self.offset;
+        (self.offset, self.end) = (range.start, Some(range.end));
         self.resumes = 0;
-        self.deadline = Instant::now() + self.source.outbound.bounds().timeout;
+        self.deadline = Instant::now() + self.source.outbound.config().timeout;
         true
     }
 
     /// Returns the offset from which the current response can be reused for another range, or `None` if it cannot be
     /// reused.
     pub fn rest(&self) -> Option<u64> {
-        let next = self.at..self.at.saturating_add(1);
-        self.comes_to(&next).then_some(self.at)
+        let next = self.offset..self.offset.saturating_add(1);
+        self.comes_to(&next).then_some(self.offset)
     }
 
     /// Returns the next bytes, or `None` once all of them have been returned.
     pub async fn next(&mut self) -> Result<Option<Bytes>, FetchError> {
         loop {
-            if self.end.is_some_and(|end| self.at >= end) {
+            if self.end.is_some_and(|end| self.offset >= end) {
                 return Ok(None);
             }
-            let past = std::mem::take(&mut self.past);
+            let past = std::mem::take(&mut self.overflow);
             if !past.is_empty() {
-                match self.taken(past)? {
+                match self.take_in_range(past)? {
                     Some(bytes) => return Ok(Some(bytes)),
                     None => continue,
                 }
             }
-            let (asked, bounds) = (Instant::now(), self.source.outbound.bounds());
+            let (asked, bounds) = (Instant::now(), self.source.outbound.config());
             let (idle, least) = (bounds.idle_timeout, bounds.min_rate);
             let until = self.deadline.min(asked + idle);
             let chunk = timeout_at(until, self.response.chunk()).await;
             let waited = asked.elapsed();
             self.progress.time = self.progress.time.saturating_add(waited);
             let cut = match chunk {
-                Ok(Ok(Some(bytes))) => match self.pace.add(waited, bytes.len(), idle, least) {
+                Ok(Ok(Some(bytes))) => match self.min_rate.add(waited, bytes.len(), idle, least) {
                     Err(_) => "it came too slowly".to_owned(),
-                    Ok(()) => match self.taken(bytes)? {
+                    Ok(()) => match self.take_in_range(bytes)? {
                         Some(bytes) => return Ok(Some(bytes)),
                         None => continue,
                     },
@@ -211,7 +212,7 @@ impl Fetch {
                 // No length was given, and the body's framing shows that it is complete.
                 Ok(Ok(None)) if self.end.is_none() => return Ok(None),
                 Ok(Ok(None)) => "it ended too early".to_owned(),
-                Ok(Err(error)) => chain(error),
+                Ok(Err(error)) => format_request_error(error),
                 Err(_) if Instant::now() >= self.deadline => return Err(FetchError::Slow),
                 Err(_) => "it stalled".to_owned(),
             };
@@ -222,24 +223,25 @@ impl Fetch {
     fn comes_to(&self, range: &Range<u64>) -> bool {
         let sends_all = self.response.status() == StatusCode::OK;
         let holds = self.head.size.is_some_and(|size| range.end <= size);
-        sends_all && holds && self.skip == 0 && self.at <= range.start
+        sends_all && holds && self.skip == 0 && self.offset <= range.start
     }
 
     /// Returns the part of the received bytes that is within the requested range, if any.
-    fn taken(&mut self, mut bytes: Bytes) -> Result<Option<Bytes>, FetchError> {
+    fn take_in_range(&mut self, mut bytes: Bytes) -> Result<Option<Bytes>, FetchError> {
         if Instant::now() >= self.deadline {
             return Err(FetchError::Slow);
         }
-        let before = within(self.skip, bytes.len());
+        let before = clamp_len(self.skip, bytes.len());
         drop(bytes.split_to(before));
         self.skip -= before as u64;
         if let Some(end) = self.end {
-            self.past = bytes.split_off(within(end.saturating_sub(self.at), bytes.len()));
+            self.overflow =
+                bytes.split_off(clamp_len(end.saturating_sub(self.offset), bytes.len()));
         }
-        self.at += bytes.len() as u64;
+        self.offset += bytes.len() as u64;
         self.progress.bytes += bytes.len() as u64;
-        if self.at > self.cap {
-            return Err(FetchError::TooLarge(self.cap));
+        if self.offset > self.max_bytes {
+            return Err(FetchError::TooLarge(self.max_bytes));
         }
         Ok((!bytes.is_empty()).then_some(bytes))
     }
@@ -250,13 +252,13 @@ impl Fetch {
             self.needs_restart = true;
             return Err(FetchError::Cut(cut));
         };
-        let bounds = self.source.outbound.bounds();
+        let bounds = self.source.outbound.config();
         let max_resumes = bounds.resumes;
         // Progress that is small, or slower than `min_rate`, does not reset the resume count. Otherwise a source could
         // keep a job busy by sending a few bytes at a time.
         let least = bounds.min_rate.saturating_mul(self.progress.time.as_secs());
         if self.source.is_import && self.progress.bytes >= least.max(MIN_PROGRESS_BYTES) {
-            (self.resumes, self.progress) = (0, Pace::default());
+            (self.resumes, self.progress) = (0, MinRateMeter::default());
         }
         let (began, mut wait) = (Instant::now(), Duration::ZERO);
         while self.resumes < max_resumes {
@@ -267,7 +269,7 @@ impl Fetch {
             .await;
             self.resumes += 1;
             let mut headers = self.source.headers.clone();
-            headers.insert(header::RANGE, range_header(self.at, self.end));
+            headers.insert(header::RANGE, range_header(self.offset, self.end));
             headers.insert(header::IF_RANGE, validator.clone());
             let response = match self.source.send(headers, self.deadline).await {
                 Ok(response) if matches!(response.status().as_u16(), 429 | 500..=599) => {
@@ -282,8 +284,8 @@ impl Fetch {
                 }
                 Err(other) => return Err(other),
             };
-            let range = self.at..self.end.unwrap_or(u64::MAX);
-            let understood = understand(&response, self.at, Some(&range));
+            let range = self.offset..self.end.unwrap_or(u64::MAX);
+            let understood = validate_response(&response, self.offset, Some(&range));
             // The request may have reached another mirror with a shorter file.
             self.needs_restart = matches!(
                 understood,
@@ -309,7 +311,7 @@ impl Fetch {
 }
 
 fn backoff(attempts: u32) -> Duration {
-    RESUME_PAUSE * 2u32.saturating_pow(attempts.min(8))
+    INITIAL_RESUME_DELAY * 2u32.saturating_pow(attempts.min(8))
 }
 
 /// Waits for `time`, but not beyond the deadline.
@@ -325,7 +327,7 @@ fn content_encoding(response: &Response) -> String {
     lines.join(",").to_ascii_lowercase()
 }
 
-fn within(bytes: u64, len: usize) -> usize {
+fn clamp_len(bytes: u64, len: usize) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX).min(len)
 }
 
@@ -341,12 +343,12 @@ fn range_header(start: u64, end: Option<u64>) -> HeaderValue {
 
 /// Validates a response against the requested range. Returns its size and validator, and the number of body bytes to
 /// skip to reach `at`.
-fn understand(
+fn validate_response(
     response: &Response,
     at: u64,
     range: Option<&Range<u64>>,
-) -> Result<(Head, u64), FetchError> {
-    succeeded(response)?;
+) -> Result<(SourceInfo, u64), FetchError> {
+    check_status(response)?;
     let headers = response.headers();
     let validator = validator(headers);
     let length = length(headers);
@@ -370,7 +372,7 @@ fn understand(
                 ));
             }
             let size = total;
-            Ok((Head { size, validator }, 0))
+            Ok((SourceInfo { size, validator }, 0))
         }
         (StatusCode::OK, _) => {
             let chunked = headers.contains_key(header::TRANSFER_ENCODING);
@@ -383,7 +385,7 @@ fn understand(
                 return Err(FetchError::BadAnswer("less data than was asked for"));
             }
             let size = length;
-            Ok((Head { size, validator }, at))
+            Ok((SourceInfo { size, validator }, at))
         }
         (status, _) => Err(FetchError::Status(status.as_u16())),
     }

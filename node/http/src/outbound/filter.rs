@@ -14,16 +14,16 @@ use url_host::Host;
 /// The error for a URL that may not be fetched. A client sees only the generic message, and the reason is for the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("The URL is not allowed.")]
-pub struct Refused(
+pub struct UrlRejected(
     /// The rule that rejected the URL.
     pub &'static str,
 );
 
 /// The rules of `[import.uri_filter]`.
 #[derive(Debug, Clone)]
-pub struct Filter(UriFilter);
+pub struct UrlFilter(UriFilter);
 
-impl Filter {
+impl UrlFilter {
     /// Builds the filter from its configuration. Host names are compared ignoring case and a trailing dot.
     pub fn new(config: &UriFilter) -> Self {
         let mut config = config.clone();
@@ -41,31 +41,33 @@ impl Filter {
     }
 
     /// Parses a URL and applies every check that needs no DNS lookup.
-    pub fn url(&self, text: &str) -> Result<Url, Refused> {
-        let url = Url::parse(text).map_err(|_| Refused("it is no URL"))?;
-        let spelled = Spelled::of(text).ok_or(Refused("it is no URL of a host"))?;
+    pub fn url(&self, text: &str) -> Result<Url, UrlRejected> {
+        let url = Url::parse(text).map_err(|_| UrlRejected("it is no URL"))?;
+        let spelled = RawAuthority::parse(text).ok_or(UrlRejected("it is no URL of a host"))?;
         let rules = &self.0;
         if !matches!(url.scheme(), "http" | "https")
-            || !passes(
+            || !passes_lists(
                 &rules.allowed_schemes,
                 &rules.disallowed_schemes,
                 url.scheme(),
             )
         {
-            return Err(Refused("scheme"));
+            return Err(UrlRejected("scheme"));
         }
         match spelled.port {
             None => {}
             Some(port) => {
-                let port = port.parse().map_err(|_| Refused("it has no such port"))?;
+                let port = port
+                    .parse()
+                    .map_err(|_| UrlRejected("it has no such port"))?;
                 if url.port_or_known_default() != Some(port)
-                    || !passes(&rules.allowed_ports, &rules.disallowed_ports, &port)
+                    || !passes_lists(&rules.allowed_ports, &rules.disallowed_ports, &port)
                 {
-                    return Err(Refused("port"));
+                    return Err(UrlRejected("port"));
                 }
             }
         }
-        let host = Host::of(&url).ok_or(Refused("it names no host"))?;
+        let host = Host::from_url(&url).ok_or(UrlRejected("it names no host"))?;
         let is_spelled = match host {
             Host::V4(address) => spelled.host.parse() == Ok(address),
             Host::V6(address) => {
@@ -78,15 +80,15 @@ impl Filter {
             Host::Name(_) => true,
         };
         if !is_spelled {
-            return Err(Refused("an address in an odd form"));
+            return Err(UrlRejected("an address in an odd form"));
         }
         let name = host.to_string();
-        if !passes(
+        if !passes_lists(
             &rules.allowed_hosts,
             &rules.disallowed_hosts,
             &plain_name(&name),
         ) {
-            return Err(Refused("host"));
+            return Err(UrlRejected("host"));
         }
         if let Some(address) = host.address() {
             self.addresses(&name, &[address])?;
@@ -95,12 +97,12 @@ impl Filter {
     }
 
     /// Returns the addresses of `host` that may be connected to. Fails if there are none.
-    pub fn addresses(&self, host: &str, resolved: &[IpAddr]) -> Result<Vec<IpAddr>, Refused> {
+    pub fn addresses(&self, host: &str, resolved: &[IpAddr]) -> Result<Vec<IpAddr>, UrlRejected> {
         let host = plain_name(host);
         if self.0.allowed_hosts.contains(&host) {
             return Some(resolved.to_vec())
                 .filter(|all| !all.is_empty())
-                .ok_or(Refused("the host has no address"));
+                .ok_or(UrlRejected("the host has no address"));
         }
         let denied = |address: IpAddr| {
             let denied = self.0.disallowed_hosts.iter();
@@ -112,17 +114,17 @@ impl Filter {
         let passed: Vec<IpAddr> = resolved
             .iter()
             .copied()
-            .filter(|address| !is_near(*address) && !denied(*address))
+            .filter(|address| !is_local_or_special(*address) && !denied(*address))
             .collect();
         if passed.is_empty() {
-            return Err(Refused("the host has no allowed address"));
+            return Err(UrlRejected("the host has no allowed address"));
         }
         Ok(passed)
     }
 }
 
 /// Applies one pair of lists. If the allow list is not empty, it alone decides. Otherwise the deny list does.
-fn passes<T: PartialEq<U>, U: ?Sized>(allowed: &[T], disallowed: &[T], what: &U) -> bool {
+fn passes_lists<T: PartialEq<U>, U: ?Sized>(allowed: &[T], disallowed: &[T], what: &U) -> bool {
     if allowed.is_empty() {
         !disallowed.iter().any(|denied| denied == what)
     } else {
@@ -136,20 +138,20 @@ fn plain_name(host: &str) -> String {
 
 /// Returns true for a loopback, link-local, unspecified, broadcast or multicast address, including such an IPv4 address
 /// embedded in an IPv6 address.
-fn is_near(address: IpAddr) -> bool {
+fn is_local_or_special(address: IpAddr) -> bool {
     match address {
-        IpAddr::V4(address) => is_near_v4(address),
+        IpAddr::V4(address) => is_local_or_special_v4(address),
         IpAddr::V6(address) => {
             address.is_loopback()
                 || address.is_unspecified()
                 || address.is_unicast_link_local()
                 || address.is_multicast()
-                || embedded(address).is_some_and(is_near_v4)
+                || embedded_ipv4(address).is_some_and(is_local_or_special_v4)
         }
     }
 }
 
-fn is_near_v4(address: Ipv4Addr) -> bool {
+fn is_local_or_special_v4(address: Ipv4Addr) -> bool {
     address.is_loopback()
         || address.is_link_local()
         || address.is_broadcast()
@@ -158,7 +160,7 @@ fn is_near_v4(address: Ipv4Addr) -> bool {
 }
 
 /// Extracts the IPv4 address from an IPv4-mapped, IPv4-compatible, NAT64 or 6to4 address.
-fn embedded(address: Ipv6Addr) -> Option<Ipv4Addr> {
+fn embedded_ipv4(address: Ipv6Addr) -> Option<Ipv4Addr> {
     let v4 = |high: u16, low: u16| Ipv4Addr::from(u32::from(high) << 16 | u32::from(low));
     match address.segments() {
         [0, 0, 0, 0, 0, 0 | 0xffff, high, low] => Some(v4(high, low)),
@@ -173,15 +175,15 @@ fn embedded(address: Ipv6Addr) -> Option<Ipv4Addr> {
 }
 
 /// The host and port of a URL exactly as they are written.
-struct Spelled<'a> {
+struct RawAuthority<'a> {
     host: &'a str,
     port: Option<&'a str>,
 }
 
-impl<'a> Spelled<'a> {
+impl<'a> RawAuthority<'a> {
     /// Extracts the host and port. Returns `None` if the URL is ambiguous, for example because it contains whitespace,
     /// control characters or backslashes, which some parsers drop or convert.
-    fn of(text: &'a str) -> Option<Self> {
+    fn parse(text: &'a str) -> Option<Self> {
         if text.contains(|c: char| c.is_control() || c.is_whitespace() || c == '\\') {
             return None;
         }
@@ -224,7 +226,7 @@ mod url_host {
     }
 
     impl<'a> Host<'a> {
-        pub(super) fn of(url: &'a Url) -> Option<Self> {
+        pub(super) fn from_url(url: &'a Url) -> Option<Self> {
             let text = url.host_str()?;
             // The URL has been normalized, so an address is in its standard form.
             if let Some(inner) = text.strip_prefix('[') {
@@ -259,13 +261,13 @@ mod tests {
 
     use super::*;
 
-    fn filter(change: impl FnOnce(&mut UriFilter)) -> Filter {
+    fn filter(change: impl FnOnce(&mut UriFilter)) -> UrlFilter {
         let mut config = UriFilter::default();
         change(&mut config);
-        Filter::new(&config)
+        UrlFilter::new(&config)
     }
 
-    fn any_port() -> Filter {
+    fn any_port() -> UrlFilter {
         filter(|rules| rules.allowed_ports.clear())
     }
 
@@ -437,8 +439,8 @@ mod tests {
         #[test]
         fn whatever_passes_names_a_host_that_is_not_near(text in "https?://\\PC{0,40}") {
             if let Ok(url) = any_port().url(&text) {
-                let host = Host::of(&url).unwrap();
-                prop_assert!(host.address().is_none_or(|address| !is_near(address)), "{}", url);
+                let host = Host::from_url(&url).unwrap();
+                prop_assert!(host.address().is_none_or(|address| !is_local_or_special(address)), "{}", url);
             }
         }
     }

@@ -2,8 +2,8 @@
 //! this machine, its link-local network, or a host, port or scheme that the operator excludes.
 //!
 //! Each [`Outbound`] has one policy for verifying certificates, and is used for imports, `http(s)` locations or the
-//! `http` store. Its filter checks each URL as it is written ([`Filter::url`]) and the addresses that are actually
-//! connected to ([`Filter::addresses`]), for the first request and after every redirect. A proxy resolves names itself,
+//! `http` store. Its filter checks each URL as it is written ([`UrlFilter::url`]) and the addresses that are actually
+//! connected to ([`UrlFilter::addresses`]), for the first request and after every redirect. A proxy resolves names itself,
 //! so only explicitly configured proxies are used, never those from the environment.
 
 mod client;
@@ -15,9 +15,11 @@ mod retry_delays;
 #[cfg(test)]
 mod tests;
 
-pub use client::{Follow, Head, Outbound, Tls, shown, without_credentials};
+pub use client::{
+    Outbound, RedirectPolicy, SourceInfo, TlsVerification, redact_url, without_credentials,
+};
 pub use dns::{Dns, SystemDns};
 pub use error::FetchError;
-pub use error::{causes, chain};
+pub use error::{format_causes, format_request_error};
 pub use fetch::Fetch;
-pub use filter::{Filter, Refused};
+pub use filter::{UrlFilter, UrlRejected};

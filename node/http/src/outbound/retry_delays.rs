@@ -14,29 +14,29 @@ use crate::fields;
 
 /// Maximum number of delays that are remembered. It is not configurable, because a forgotten delay only causes one
 /// early request.
-const MOST: usize = 64;
+const MAX_ENTRIES: usize = 64;
 
 /// The requested delays by URL, oldest first. They are not keyed by host, because the response for one user's object
 /// must not delay other users' objects.
 #[derive(Default)]
-pub(super) struct Pauses(Mutex<VecDeque<(Url, Instant)>>);
+pub(super) struct RetryAfterTable(Mutex<VecDeque<(Url, Instant)>>);
 
-impl Pauses {
+impl RetryAfterTable {
     /// Records the delay that a response asks for with `Retry-After`, capped at `longest`.
-    pub(super) fn heed(&self, url: &Url, answer: &Response, longest: Duration) {
+    pub(super) fn record(&self, url: &Url, answer: &Response, longest: Duration) {
         let Some(asked) = retry_after(answer) else {
             return;
         };
         let (now, mut pauses) = (Instant::now(), self.0.lock());
         pauses.retain(|(of, end)| of != url && *end > now);
-        if pauses.len() == MOST {
+        if pauses.len() == MAX_ENTRIES {
             pauses.pop_front();
         }
         pauses.push_back((url.clone(), now + asked.min(longest)));
     }
 
     /// Returns the time at which `url` may be requested again, or `None` if it may be requested now.
-    pub(super) fn end(&self, url: &Url) -> Option<Instant> {
+    pub(super) fn retry_at(&self, url: &Url) -> Option<Instant> {
         let pauses = self.0.lock();
         let (_, end) = pauses.iter().find(|(of, _)| of == url)?;
         (*end > Instant::now()).then_some(*end)
@@ -80,10 +80,13 @@ mod tests {
         ] {
             let answer = http::Response::builder().status(status);
             let answer = answer.header(header::RETRY_AFTER, asked).body("").unwrap();
-            let pauses = Pauses::default();
-            pauses.heed(&url, &answer.into(), Duration::from_secs(5));
+            let pauses = RetryAfterTable::default();
+            pauses.record(&url, &answer.into(), Duration::from_secs(5));
             let end = seconds.map(|seconds| Instant::now() + Duration::from_secs(seconds));
-            assert_eq!((pauses.end(&url), pauses.end(&other)), (end, None));
+            assert_eq!(
+                (pauses.retry_at(&url), pauses.retry_at(&other)),
+                (end, None)
+            );
         }
     }
 }

@@ -70,15 +70,15 @@ fn config(allowed: &[&str]) -> Config {
 }
 
 fn outbound(allowed: &[&str]) -> Arc<Outbound> {
-    Arc::new(Outbound::new(&config(allowed), Tls::default()))
+    Arc::new(Outbound::new(&config(allowed), TlsVerification::default()))
 }
 
-fn near() -> Arc<Outbound> {
+fn loopback_outbound() -> Arc<Outbound> {
     outbound(&["127.0.0.1"])
 }
 
 async fn all(outbound: &Arc<Outbound>, url: &str) -> Result<String, FetchError> {
-    let fetch = outbound.get(url, None, Follow::All, CAP).await?;
+    let fetch = outbound.get(url, None, RedirectPolicy::All, CAP).await?;
     rest(fetch).await
 }
 
@@ -112,13 +112,22 @@ fn redirect(status: u16, to: &str) -> String {
 async fn data_comes_with_its_size_and_through_redirects() {
     let target = Server::start([ok("Content-Length: 5\r\n", "hello")]).await;
     let first = Server::start([redirect(302, &target.url())]).await;
-    assert_eq!(all(&near(), &first.url()).await.unwrap(), "hello");
+    assert_eq!(
+        all(&loopback_outbound(), &first.url()).await.unwrap(),
+        "hello"
+    );
     let relative =
         Server::start([redirect(301, "/other"), ok("Content-Length: 2\r\n", "ok")]).await;
-    assert_eq!(all(&near(), &relative.url()).await.unwrap(), "ok");
+    assert_eq!(
+        all(&loopback_outbound(), &relative.url()).await.unwrap(),
+        "ok"
+    );
     assert!(relative.seen()[1].starts_with("GET /other "));
     let asked = Server::start([ok("Content-Length: 77\r\n", "")]).await;
-    let (size, _) = near().stat(&asked.url(), Follow::Found).await.unwrap();
+    let (size, _) = loopback_outbound()
+        .stat(&asked.url(), RedirectPolicy::Found)
+        .await
+        .unwrap();
     assert_eq!(size, 77);
 }
 
@@ -141,7 +150,7 @@ async fn a_redirect_to_what_is_not_allowed_is_not_followed() {
         "file:///etc/passwd".to_owned(),
     ] {
         let first = Server::start([redirect(302, &to)]).await;
-        let error = all(&near(), &first.url()).await.unwrap_err();
+        let error = all(&loopback_outbound(), &first.url()).await.unwrap_err();
         assert!(matches!(error, FetchError::Refused(_)), "{to}: {error:?}");
         assert_eq!(target.seen(), Vec::<String>::new(), "{to}");
     }
@@ -150,17 +159,19 @@ async fn a_redirect_to_what_is_not_allowed_is_not_followed() {
 #[tokio::test]
 async fn redirects_are_counted_and_of_some_kinds_only() {
     let server = Server::start((0..9).map(|_| redirect(302, "/again"))).await;
-    let error = all(&near(), &server.url()).await.unwrap_err();
+    let error = all(&loopback_outbound(), &server.url()).await.unwrap_err();
     assert!(matches!(error, FetchError::Redirects), "{error:?}");
     assert_eq!(server.seen().len(), 6);
     for (follow, status, follows) in [
-        (Follow::All, 307, true),
-        (Follow::Found, 307, false),
-        (Follow::All, 300, false),
+        (RedirectPolicy::All, 307, true),
+        (RedirectPolicy::Found, 307, false),
+        (RedirectPolicy::All, 300, false),
     ] {
         let server =
             Server::start([redirect(status, "/b"), ok("Content-Length: 1\r\n", "b")]).await;
-        let fetched = near().get(&server.url(), None, follow, CAP).await;
+        let fetched = loopback_outbound()
+            .get(&server.url(), None, follow, CAP)
+            .await;
         assert_eq!(fetched.is_ok(), follows, "{status}");
     }
 }
@@ -182,7 +193,7 @@ async fn a_name_that_moves_to_this_machine_after_the_check_is_refused() {
     let server = Server::start([ok("Content-Length: 2\r\n", "no")]).await;
     let answers = ["192.0.2.1", "127.0.0.1"].map(|ip| ip.parse().unwrap());
     let dns = Arc::new(Rebinding(Mutex::new(answers.into())));
-    let outbound = Outbound::with_dns(&config(&[]), Tls::default(), dns);
+    let outbound = Outbound::with_dns(&config(&[]), TlsVerification::default(), dns);
     let outbound = Arc::new(outbound);
     let url = format!("http://rebind.example:{}/", server.port);
     outbound.check(&url).await.unwrap();
@@ -195,7 +206,11 @@ async fn a_name_that_moves_to_this_machine_after_the_check_is_refused() {
 async fn the_connection_goes_to_the_address_that_was_let_through() {
     let server = Server::start([ok("Content-Length: 2\r\n", "ok")]).await;
     let dns = Arc::new(Rebinding(Mutex::new(["127.0.0.1".parse().unwrap()].into())));
-    let outbound = Outbound::with_dns(&config(&["origin.example"]), Tls::default(), dns);
+    let outbound = Outbound::with_dns(
+        &config(&["origin.example"]),
+        TlsVerification::default(),
+        dns,
+    );
     let url = format!("http://origin.example:{}/", server.port);
     // A second lookup would return no address.
     assert_eq!(all(&Arc::new(outbound), &url).await.unwrap(), "ok");
@@ -215,7 +230,10 @@ async fn a_cut_body_goes_on_where_it_was() {
         part("4-9/10", "456789"),
     ];
     let server = Server::start(answers).await;
-    assert_eq!(all(&near(), &server.url()).await.unwrap(), "0123456789");
+    assert_eq!(
+        all(&loopback_outbound(), &server.url()).await.unwrap(),
+        "0123456789"
+    );
     let again = server.seen().pop().unwrap();
     assert!(again.contains("range: bytes=4-9\r\n"), "{again}");
     assert!(again.contains("if-range: \"a\"\r\n"), "{again}");
@@ -246,7 +264,7 @@ async fn a_cut_body_is_never_taken_for_whole() {
         vec![ok("", "0123456789")],
     ] {
         let server = Server::start(answers.clone()).await;
-        let error = all(&near(), &server.url()).await.unwrap_err();
+        let error = all(&loopback_outbound(), &server.url()).await.unwrap_err();
         let told = matches!(error, FetchError::Cut(_) | FetchError::BadAnswer(_));
         assert!(told, "{answers:?}: {error:?}");
     }
@@ -275,8 +293,8 @@ async fn a_range_is_what_was_asked_for_or_nothing() {
         ),
     ] {
         let server = Server::start([answer.clone()]).await;
-        let got = match near()
-            .get(&server.url(), Some(2..6), Follow::Found, CAP)
+        let got = match loopback_outbound()
+            .get(&server.url(), Some(2..6), RedirectPolicy::Found, CAP)
             .await
         {
             Ok(fetch) => rest(fetch).await.ok(),
@@ -297,7 +315,10 @@ async fn no_more_is_taken_than_the_cap() {
         ),
     ] {
         let server = Server::start([answer]).await;
-        let error = match near().get(&server.url(), None, Follow::All, 1024).await {
+        let error = match loopback_outbound()
+            .get(&server.url(), None, RedirectPolicy::All, 1024)
+            .await
+        {
             Ok(fetch) => rest(fetch).await.unwrap_err(),
             Err(error) => error,
         };
@@ -317,7 +338,7 @@ async fn a_closed_port_a_silent_one_and_no_http_look_alike() {
     let mute = Server::start([]).await;
     let mut config = config(&["127.0.0.1"]);
     config.outbound.connect_timeout = Duration::from_millis(300);
-    let outbound = Arc::new(Outbound::new(&config, Tls::default()));
+    let outbound = Arc::new(Outbound::new(&config, TlsVerification::default()));
     let mut told = Vec::new();
     for url in [
         closed_url,
@@ -336,7 +357,7 @@ async fn a_closed_port_a_silent_one_and_no_http_look_alike() {
 #[tokio::test]
 async fn what_is_secret_in_a_url_is_not_shown() {
     let url = "http://user:secret@127.0.0.1:1/a?sig=secret#secret";
-    assert_eq!(shown(url), "http://127.0.0.1:1/a");
-    let error = all(&near(), url).await.unwrap_err();
+    assert_eq!(redact_url(url), "http://127.0.0.1:1/a");
+    let error = all(&loopback_outbound(), url).await.unwrap_err();
     assert!(!format!("{error} {error:?} {}", error.cause()).contains("secret"));
 }

@@ -23,13 +23,13 @@ pub struct Client(Arc<Connection>);
 struct Connection {
     address: IpAddr,
     /// The address as text, formatted once because every request logs it.
-    shown: String,
+    address_text: String,
     /// True if the connection timed out because the client accepted no data.
     slow: AtomicBool,
     /// True if data to be sent could not be read from disk.
     unreadable: AtomicBool,
     /// True once the listener's drain timeout has expired and it aborts the remaining connections.
-    cut: Arc<AtomicBool>,
+    aborted: Arc<AtomicBool>,
     interim: Mutex<Option<Interim>>,
     /// True if an interim response is pending. It is an atomic because it is checked for every write.
     has_interim: AtomicBool,
@@ -49,10 +49,10 @@ impl Client {
         let address = address.ip().to_canonical();
         Self(Arc::new(Connection {
             address,
-            shown: address.to_string(),
+            address_text: address.to_string(),
             slow: AtomicBool::new(false),
             unreadable: AtomicBool::new(false),
-            cut,
+            aborted: cut,
             interim: Mutex::default(),
             has_interim: AtomicBool::new(false),
         }))
@@ -79,7 +79,7 @@ impl Client {
     }
 
     /// Puts back the unsent rest of an interim response. `None` means that it was sent completely.
-    pub(super) fn leave_interim(&self, left: Option<Interim>) {
+    pub(super) fn put_back_interim(&self, left: Option<Interim>) {
         self.0.has_interim.store(left.is_some(), Ordering::Release);
         *self.0.interim.lock() = left;
     }
@@ -91,7 +91,7 @@ impl Client {
 
     /// Returns the peer's address as text.
     pub fn shown(&self) -> &str {
-        &self.0.shown
+        &self.0.address_text
     }
 
     /// Returns the reason why a response was not completed:
@@ -104,7 +104,7 @@ impl Client {
             "broken"
         } else if self.0.slow.load(Ordering::Relaxed) {
             "slow"
-        } else if self.0.cut.load(Ordering::Relaxed) {
+        } else if self.0.aborted.load(Ordering::Relaxed) {
             "drained"
         } else {
             "left"
@@ -112,7 +112,7 @@ impl Client {
     }
 
     /// Records what a socket error reveals about why the connection was lost.
-    pub(super) fn note(&self, error: &io::Error) {
+    pub(super) fn record_error(&self, error: &io::Error) {
         // `TCP_USER_TIMEOUT` produces this error.
         if error.kind() == io::ErrorKind::TimedOut {
             self.0.slow.store(true, Ordering::Relaxed);
@@ -146,7 +146,7 @@ mod tests {
             (Errno::CONNRESET.into(), "left"),
         ] {
             let client = client("192.0.2.1:1");
-            client.note(&error);
+            client.record_error(&error);
             assert_eq!(client.lost(), why, "{error}");
         }
     }

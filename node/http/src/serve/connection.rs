@@ -24,7 +24,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::{
     Client, Counters, LOCAL, Service, Settings, Tls,
-    socket::{Counted, Stream},
+    socket::{CountedStream, Stream},
 };
 
 /// Maximum number of bytes that a connection reads at once. A connection keeps a buffer of this size once its client
@@ -33,16 +33,16 @@ use super::{
 const READ_BUFFER: usize = 128 << 10;
 
 /// A connection that ended with an error.
-pub(super) struct Failed {
+pub(super) struct ConnectionError {
     /// The client's address.
     pub(super) client: IpAddr,
     /// The error that ended the connection.
-    pub(super) cause: Cause,
+    pub(super) cause: FailureCause,
 }
 
 /// The reason why a connection failed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Cause {
+pub(super) enum FailureCause {
     /// An error at the HTTP level.
     #[error(transparent)]
     Http(hyper::Error),
@@ -51,9 +51,9 @@ pub(super) enum Cause {
     Handshake(io::Error),
 }
 
-impl Cause {
+impl FailureCause {
     /// Returns true if the peer speaks a different protocol from the one that this port expects.
-    pub(super) fn is_unreadable(&self) -> bool {
+    pub(super) fn is_wrong_protocol(&self) -> bool {
         match self {
             Self::Http(cause) => cause.is_parse(),
             Self::Handshake(cause) => cause.kind() == io::ErrorKind::InvalidData,
@@ -62,7 +62,7 @@ impl Cause {
 }
 
 /// The state that all connections of a listener share.
-pub(super) struct Serving<S> {
+pub(super) struct ListenerState<S> {
     http: http1::Builder,
     service: S,
     counters: Counters,
@@ -72,10 +72,10 @@ pub(super) struct Serving<S> {
     slow_client_timeout: Duration,
     draining: AtomicBool,
     drain: Notify,
-    cut: Arc<AtomicBool>,
+    aborted: Arc<AtomicBool>,
 }
 
-impl<S: Service> Serving<S> {
+impl<S: Service> ListenerState<S> {
     pub(super) fn new(
         settings: &Settings,
         service: S,
@@ -100,7 +100,7 @@ impl<S: Service> Serving<S> {
             slow_client_timeout: settings.slow_client_timeout,
             draining: AtomicBool::new(false),
             drain: Notify::new(),
-            cut: Arc::default(),
+            aborted: Arc::default(),
         }
     }
 
@@ -111,8 +111,8 @@ impl<S: Service> Serving<S> {
     }
 
     /// Records, for the log, that the remaining connections are about to be aborted.
-    pub(super) fn cut(&self) {
-        self.cut.store(true, Ordering::Relaxed);
+    pub(super) fn mark_aborted(&self) {
+        self.aborted.store(true, Ordering::Relaxed);
     }
 
     /// Serves one connection until it closes.
@@ -120,8 +120,8 @@ impl<S: Service> Serving<S> {
         self: Arc<Self>,
         stream: TcpStream,
         peer: SocketAddr,
-    ) -> Result<(), Failed> {
-        let client = Client::new(peer, Arc::clone(&self.cut));
+    ) -> Result<(), ConnectionError> {
+        let client = Client::new(peer, Arc::clone(&self.aborted));
         let address = client.address();
         let stream = match self.tls.as_ref().filter(|_| peer != LOCAL) {
             None => Stream::Plain(stream),
@@ -129,9 +129,9 @@ impl<S: Service> Serving<S> {
                 Ok(Some(stream)) => stream,
                 Ok(None) => return Ok(()),
                 Err(cause) => {
-                    return Err(Failed {
+                    return Err(ConnectionError {
                         client: address,
-                        cause: Cause::Handshake(cause),
+                        cause: FailureCause::Handshake(cause),
                     });
                 }
             },
@@ -145,7 +145,7 @@ impl<S: Service> Serving<S> {
             }
             Ok::<_, Infallible>(response)
         });
-        let socket = TokioIo::new(Counted::new(
+        let socket = TokioIo::new(CountedStream::new(
             stream,
             &self.counters,
             client.clone(),
@@ -182,9 +182,9 @@ impl<S: Service> Serving<S> {
             ended
         })
         .await
-        .map_err(|cause| Failed {
+        .map_err(|cause| ConnectionError {
             client: address,
-            cause: Cause::Http(cause),
+            cause: FailureCause::Http(cause),
         })
     }
 

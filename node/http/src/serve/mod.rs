@@ -33,7 +33,7 @@ use std::{
 
 use glimpse_cache::Mappings;
 use glimpse_config::{AdminConfig, Limits};
-use glimpse_host::{log_throttle::Sparse, metrics::Metrics, tls::Certificate};
+use glimpse_host::{log_throttle::LogThrottle, metrics::Metrics, tls::Certificate};
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
@@ -47,24 +47,24 @@ pub(crate) use client::client;
 pub use service::Service;
 
 pub use file_reads::FileReads;
-pub use socket::Counted;
+pub use socket::CountedStream;
 pub use socket_file::{LOCAL, SocketFile};
 
 /// The listen backlog, which is the number of connections that the kernel completes before they are accepted.
 const BACKLOG: u32 = 1024;
 
 /// Delay after a failed accept, whose most likely cause is running out of file descriptors.
-pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Minimum interval between log messages about an ongoing condition.
-pub const SAY_EVERY: Duration = Duration::from_secs(60);
+pub const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Minimum interval between log messages about unparsable requests. It is short because each may come from a different
 /// client.
-const SAY_UNREADABLE_EVERY: Duration = Duration::from_secs(1);
+const BAD_REQUEST_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between progress messages while the listener drains.
-const SAY_DRAIN_EVERY: Duration = Duration::from_secs(5);
+const DRAIN_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The limits and timeouts of one listener.
 #[derive(Debug, Clone)]
@@ -146,7 +146,7 @@ impl Counters {
 
 /// The result of draining a listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Drained {
+pub struct DrainOutcome {
     /// Number of connections that were aborted because the drain timeout expired.
     pub cut: usize,
 }
@@ -231,7 +231,7 @@ impl Server {
         service: impl Service,
         mappings: Mappings,
         stop: CancellationToken,
-    ) -> Drained {
+    ) -> DrainOutcome {
         // Connections that wait to be accepted are invisible to the server. Disable tokio's task budget so that all of
         // them are accepted each time this task runs.
         unconstrained(self.serve(service, mappings, stop)).await
@@ -242,7 +242,7 @@ impl Server {
         service: impl Service,
         mappings: Mappings,
         stop: CancellationToken,
-    ) -> Drained {
+    ) -> DrainOutcome {
         let Self {
             listener,
             socket,
@@ -252,7 +252,7 @@ impl Server {
             tls,
         } = self;
         let speaks_tls = tls.is_some();
-        let serving = Arc::new(connection::Serving::new(
+        let serving = Arc::new(connection::ListenerState::new(
             &settings,
             service,
             counters.clone(),
@@ -260,9 +260,9 @@ impl Server {
             tls,
         ));
         let mut connections = JoinSet::new();
-        let mut refusals = reject::Refusals::default();
-        let mut unreadable = Sparse::new(SAY_UNREADABLE_EVERY);
-        let peers = peers::Peers::new(settings.connections_per_peer);
+        let mut refusals = reject::ConnectionRejector::default();
+        let mut unreadable = LogThrottle::new(BAD_REQUEST_LOG_INTERVAL);
+        let peers = peers::PeerLimiter::new(settings.connections_per_peer);
         let (mut closing, mut last, mut in_a_row) = (false, 0, 0);
         loop {
             in_a_row += 1;
@@ -274,17 +274,17 @@ impl Server {
                 biased;
                 () = stop.cancelled(), if !closing => closing = true,
                 Some(ended) = connections.join_next() => {
-                    note_end(&counters, &mut unreadable, ended);
+                    record_connection_end(&counters, &mut unreadable, ended);
                 }
                 accepted = accept(&listener, socket.as_ref(), closing), if last < BACKLOG => match accepted {
                     Ok((stream, peer)) => {
                         last += u32::from(closing);
                         let place = (connections.len() < settings.connections)
-                            .then(|| peers.enter(peer.ip()))
+                            .then(|| peers.try_acquire(peer.ip()))
                             .flatten();
                         let Some(place) = place else {
                             counters.refused.inc();
-                            if let Some(count) = refusals.say(Instant::now()) {
+                            if let Some(count) = refusals.record(Instant::now()) {
                                 tracing::warn!(
                                     count,
                                     listener = %address,
@@ -295,7 +295,7 @@ impl Server {
                             }
                             // With TLS, a response would require a handshake, so just close the connection.
                             if !speaks_tls || peer == LOCAL {
-                                refusals.answer(stream);
+                                refusals.reject(stream);
                             }
                             continue;
                         };
@@ -317,7 +317,7 @@ impl Server {
                         if closing {
                             break;
                         }
-                        tokio::time::sleep(ACCEPT_PAUSE).await;
+                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 },
                 () = std::future::ready(()), if closing => break,
@@ -331,8 +331,9 @@ impl Server {
             if left.is_zero() {
                 break;
             }
-            match tokio::time::timeout(left.min(SAY_DRAIN_EVERY), connections.join_next()).await {
-                Ok(Some(ended)) => note_end(&counters, &mut unreadable, ended),
+            match tokio::time::timeout(left.min(DRAIN_LOG_INTERVAL), connections.join_next()).await
+            {
+                Ok(Some(ended)) => record_connection_end(&counters, &mut unreadable, ended),
                 Ok(None) => break,
                 Err(_) => tracing::info!(
                     open = connections.len(),
@@ -342,12 +343,12 @@ impl Server {
             }
         }
         let cut = connections.len();
-        serving.cut();
+        serving.mark_aborted();
         connections.abort_all();
         while let Some(ended) = connections.join_next().await {
-            note_end(&counters, &mut unreadable, ended);
+            record_connection_end(&counters, &mut unreadable, ended);
         }
-        Drained { cut }
+        DrainOutcome { cut }
     }
 }
 
@@ -373,19 +374,19 @@ async fn accept(
     Ok((TcpStream::from_std(stream)?, peer))
 }
 
-fn note_end(
+fn record_connection_end(
     counters: &Counters,
-    unreadable: &mut Sparse,
-    ended: Result<Result<(), connection::Failed>, tokio::task::JoinError>,
+    unreadable: &mut LogThrottle,
+    ended: Result<Result<(), connection::ConnectionError>, tokio::task::JoinError>,
 ) {
     counters.open.dec();
     match ended {
         Ok(Ok(())) => {}
-        Ok(Err(connection::Failed { client, cause })) => {
+        Ok(Err(connection::ConnectionError { client, cause })) => {
             counters.failed.inc();
             // Log it here, because such a request never reaches the API and has no access log line.
-            if cause.is_unreadable()
-                && let Some(count) = unreadable.say(Instant::now())
+            if cause.is_wrong_protocol()
+                && let Some(count) = unreadable.record(Instant::now())
             {
                 tracing::info!(
                     client.address = %client,

@@ -8,10 +8,10 @@ use super::splice;
 
 /// File descriptors reserved for the Raft log, the tables, the disk cache, the listeners and rejected connections that
 /// are still closing, plus a margin.
-const OTHERS: usize = 160;
+const RESERVED_FILES: usize = 160;
 
 /// Raises the soft limit on open files to the hard limit, and lowers the connection limits if that is still not enough.
-pub fn fit(config: &mut Config) {
+pub fn fit_connection_limits(config: &mut Config) {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: limit.maximum,
@@ -22,7 +22,7 @@ pub fn fit(config: &mut Config) {
         Err(_) => limit.current,
     };
     let Some(now) = now else { return };
-    let room = room(config, usize::try_from(now).unwrap_or(usize::MAX));
+    let room = connection_capacity(config, usize::try_from(now).unwrap_or(usize::MAX));
     let limits = &mut config.limits;
     if room >= limits.connections {
         return;
@@ -42,13 +42,13 @@ pub fn fit(config: &mut Config) {
 }
 
 /// Returns the number of connections that fit within a limit of `files` open files.
-fn room(config: &Config, files: usize) -> usize {
+fn connection_capacity(config: &Config, files: usize) -> usize {
     let stores: usize = config.stores.iter().map(|store| store.threads).sum();
-    let others = OTHERS
-        .saturating_add(pipes())
+    let others = RESERVED_FILES
+        .saturating_add(splice_files())
         .saturating_add(config.admin.connections)
-        .saturating_add(fills(config))
-        .saturating_add(segments(config))
+        .saturating_add(max_store_reads(config))
+        .saturating_add(segment_files(config))
         .saturating_add(stores);
     let left = files.saturating_sub(others);
     // An upload needs both a connection and a file.
@@ -58,19 +58,19 @@ fn room(config: &Config, files: usize) -> usize {
 }
 
 /// Returns the number of file descriptors that all threads together keep open for splicing cached data.
-fn pipes() -> usize {
-    splice::FILES * std::thread::available_parallelism().map_or(1, usize::from)
+fn splice_files() -> usize {
+    splice::FILES_PER_THREAD * std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 /// Returns the number of files that the full disk cache keeps open. Each segment is opened twice, once for direct
 /// writes.
-fn segments(config: &Config) -> usize {
+fn segment_files(config: &Config) -> usize {
     let segments = config.cache.size.div_ceil(glimpse_cache::SEGMENT_SIZE);
     usize::try_from(segments.saturating_mul(2)).unwrap_or(usize::MAX)
 }
 
 /// Returns the maximum number of concurrent chunk reads from stores. Each needs a file or a connection.
-fn fills(config: &Config) -> usize {
+fn max_store_reads(config: &Config) -> usize {
     let stores = config.stores.len().max(1);
     config.cache.max_fills.saturating_mul(stores)
 }
@@ -83,19 +83,23 @@ mod tests {
     fn connections_uploads_and_the_rest_fit_the_bound_of_open_files() {
         let mut config = Config::default();
         config.cache.size = 50 << 30;
-        assert_eq!(segments(&config), 400);
-        let others =
-            OTHERS + pipes() + config.admin.connections + config.cache.max_fills + 400 + 10;
+        assert_eq!(segment_files(&config), 400);
+        let others = RESERVED_FILES
+            + splice_files()
+            + config.admin.connections
+            + config.cache.max_fills
+            + 400
+            + 10;
         for files in [others + 20, 1024, 4096, 1 << 20] {
-            let room = room(&config, files);
+            let room = connection_capacity(&config, files);
             let uploads = config.limits.concurrent_uploads.min(room);
             assert!(
                 room > 8 && others + room + uploads <= files + 1,
                 "{files}: {room}"
             );
         }
-        assert_eq!(room(&config, 0), 8);
-        assert_eq!(room(&config, others), 8);
-        assert!(room(&config, 1 << 20) >= config.limits.connections);
+        assert_eq!(connection_capacity(&config, 0), 8);
+        assert_eq!(connection_capacity(&config, others), 8);
+        assert!(connection_capacity(&config, 1 << 20) >= config.limits.connections);
     }
 }

@@ -9,44 +9,44 @@ use std::{
 use parking_lot::Mutex;
 
 /// The connection counts of one listener's peers. There are never more entries than open connections.
-pub(super) struct Peers {
+pub(super) struct PeerLimiter {
     /// Maximum number of concurrent connections from one peer, or 0 for no limit.
-    bound: usize,
+    limit: usize,
     open: Arc<Mutex<HashMap<IpAddr, usize>>>,
 }
 
 /// A permit for one connection from a peer. It is released when dropped.
-pub(super) struct Place {
+pub(super) struct PeerPermit {
     peer: IpAddr,
     open: Arc<Mutex<HashMap<IpAddr, usize>>>,
 }
 
-impl Peers {
+impl PeerLimiter {
     pub(super) fn new(bound: usize) -> Self {
         Self {
-            bound,
+            limit: bound,
             open: Arc::default(),
         }
     }
 
     /// Returns a permit for one more connection from `address`, or `None` if that peer is at its limit.
-    pub(super) fn enter(&self, address: IpAddr) -> Option<Place> {
-        let peer = whole(address);
+    pub(super) fn try_acquire(&self, address: IpAddr) -> Option<PeerPermit> {
+        let peer = peer_key(address);
         let mut open = self.open.lock();
         let count = open.entry(peer).or_default();
-        if self.bound != 0 && *count >= self.bound {
+        if self.limit != 0 && *count >= self.limit {
             return None;
         }
         *count += 1;
         drop(open);
-        Some(Place {
+        Some(PeerPermit {
             peer,
             open: Arc::clone(&self.open),
         })
     }
 }
 
-impl Drop for Place {
+impl Drop for PeerPermit {
     fn drop(&mut self) {
         let mut open = self.open.lock();
         if let Some(count) = open.get_mut(&self.peer) {
@@ -60,7 +60,7 @@ impl Drop for Place {
 
 /// Returns the key under which an address is counted: an IPv4 address itself, or the /64 network of an IPv6 address,
 /// which is what one subscriber gets.
-fn whole(address: IpAddr) -> IpAddr {
+fn peer_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
             let network = u128::from(address) & !u128::from(u64::MAX);
@@ -80,27 +80,27 @@ mod tests {
 
     #[test]
     fn a_peer_has_its_bound_and_others_have_theirs() {
-        let peers = Peers::new(2);
-        let first = peers.enter(ip("10.0.0.1")).unwrap();
-        let _second = peers.enter(ip("::ffff:10.0.0.1")).unwrap();
-        assert!(peers.enter(ip("10.0.0.1")).is_none());
-        assert!(peers.enter(ip("10.0.0.2")).is_some());
+        let peers = PeerLimiter::new(2);
+        let first = peers.try_acquire(ip("10.0.0.1")).unwrap();
+        let _second = peers.try_acquire(ip("::ffff:10.0.0.1")).unwrap();
+        assert!(peers.try_acquire(ip("10.0.0.1")).is_none());
+        assert!(peers.try_acquire(ip("10.0.0.2")).is_some());
         drop(first);
-        assert!(peers.enter(ip("10.0.0.1")).is_some());
+        assert!(peers.try_acquire(ip("10.0.0.1")).is_some());
     }
 
     #[test]
     fn an_ipv6_network_is_one_peer() {
-        let peers = Peers::new(1);
-        let _one = peers.enter(ip("2001:db8::1")).unwrap();
-        assert!(peers.enter(ip("2001:db8::ffff:2")).is_none());
-        assert!(peers.enter(ip("2001:db8:0:1::1")).is_some());
+        let peers = PeerLimiter::new(1);
+        let _one = peers.try_acquire(ip("2001:db8::1")).unwrap();
+        assert!(peers.try_acquire(ip("2001:db8::ffff:2")).is_none());
+        assert!(peers.try_acquire(ip("2001:db8:0:1::1")).is_some());
     }
 
     #[test]
     fn peers_that_left_take_no_memory() {
-        let peers = Peers::new(0);
-        let places: Vec<_> = (0..9).map(|_| peers.enter(ip("10.0.0.1"))).collect();
+        let peers = PeerLimiter::new(0);
+        let places: Vec<_> = (0..9).map(|_| peers.try_acquire(ip("10.0.0.1"))).collect();
         assert!(places.iter().all(Option::is_some));
         drop(places);
         assert!(peers.open.lock().is_empty());

@@ -6,64 +6,64 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_host::log_throttle::Sparse;
+use glimpse_host::log_throttle::LogThrottle;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     sync::Semaphore,
 };
 
-use super::SAY_EVERY;
+use super::LOG_INTERVAL;
 use crate::error::RETRY_AFTER_SECONDS;
 
 /// Maximum number of rejected connections that are kept open to drain their requests. Further ones are closed
 /// immediately.
-const AT_ONCE: usize = 64;
+const MAX_LINGERING: usize = 64;
 
 /// How long a rejected connection is kept open at most.
-const PATIENCE: Duration = Duration::from_secs(1);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of bytes of a rejected request that are read and discarded.
-const REQUEST_BYTES: u64 = 64 << 10;
+const MAX_DISCARD_BYTES: u64 = 64 << 10;
 
 const TEXT: &str = "Too many connections. Try again shortly.";
 
 /// Rejects one listener's excess connections, and throttles the log messages about them.
-pub(super) struct Refusals {
-    answer: String,
+pub(super) struct ConnectionRejector {
+    response: String,
     lingering: Arc<Semaphore>,
-    said: Sparse,
+    log_throttle: LogThrottle,
 }
 
-impl Default for Refusals {
+impl Default for ConnectionRejector {
     fn default() -> Self {
         let length = TEXT.len();
         Self {
-            answer: format!(
+            response: format!(
                 "HTTP/1.1 503 Service Unavailable\r\n\
                  content-type: text/plain\r\n\
                  content-length: {length}\r\n\
                  retry-after: {RETRY_AFTER_SECONDS}\r\n\
                  connection: close\r\n\r\n{TEXT}"
             ),
-            lingering: Arc::new(Semaphore::new(AT_ONCE)),
-            said: Sparse::new(SAY_EVERY),
+            lingering: Arc::new(Semaphore::new(MAX_LINGERING)),
+            log_throttle: LogThrottle::new(LOG_INTERVAL),
         }
     }
 }
 
-impl Refusals {
+impl ConnectionRejector {
     /// Counts one rejection. If it is time to log, returns the number of rejections since the last message.
-    pub(super) fn say(&mut self, now: Instant) -> Option<u64> {
-        self.said.say(now)
+    pub(super) fn record(&mut self, now: Instant) -> Option<u64> {
+        self.log_throttle.record(now)
     }
 
     /// Sends a 503 and closes the connection. The response fits in a new socket's empty buffer, so the write never
     /// waits. If a permit is free, the request is then read and discarded, because closing a socket with unread data
     /// resets it and the client might lose the response.
-    pub(super) fn answer(&mut self, mut stream: TcpStream) {
+    pub(super) fn reject(&mut self, mut stream: TcpStream) {
         // Ignore errors, because a peer that has disconnected needs no response.
-        let _ = socket2::SockRef::from(&stream).send(self.answer.as_bytes());
+        let _ = socket2::SockRef::from(&stream).send(self.response.as_bytes());
         let Ok(permit) = Arc::clone(&self.lingering).try_acquire_owned() else {
             return;
         };
@@ -71,13 +71,13 @@ impl Refusals {
             let rest = async {
                 stream.shutdown().await?;
                 tokio::io::copy(
-                    &mut (&mut stream).take(REQUEST_BYTES),
+                    &mut (&mut stream).take(MAX_DISCARD_BYTES),
                     &mut tokio::io::sink(),
                 )
                 .await
             };
             // The connection is closed whatever the result.
-            let _ = tokio::time::timeout(PATIENCE, rest).await;
+            let _ = tokio::time::timeout(LINGER_TIMEOUT, rest).await;
             drop(permit);
         });
     }
@@ -89,13 +89,13 @@ mod tests {
 
     #[test]
     fn a_flood_of_refusals_is_one_line_a_minute_that_counts_them() {
-        let mut refusals = Refusals::default();
+        let mut refusals = ConnectionRejector::default();
         let begin = Instant::now();
-        assert_eq!(refusals.say(begin), Some(1));
+        assert_eq!(refusals.record(begin), Some(1));
         for second in 0..60 {
-            assert_eq!(refusals.say(begin + Duration::from_secs(second)), None);
+            assert_eq!(refusals.record(begin + Duration::from_secs(second)), None);
         }
-        assert_eq!(refusals.say(begin + SAY_EVERY), Some(61));
-        assert_eq!(refusals.say(begin + SAY_EVERY), None);
+        assert_eq!(refusals.record(begin + LOG_INTERVAL), Some(61));
+        assert_eq!(refusals.record(begin + LOG_INTERVAL), None);
     }
 }

@@ -21,7 +21,7 @@ use super::splice;
 
 /// Minimum size of a mapped buffer that is sent from its file. Copying a smaller one costs less than a separate system
 /// call.
-const LEAST_BYTES: usize = 32 << 10;
+const MIN_FILE_SEND_BYTES: usize = 32 << 10;
 
 /// Returns true if [`send`] would send any of the slices from a file. `send` repeats the lookup, which is cheaper than
 /// keeping a list of the results.
@@ -31,7 +31,7 @@ pub(super) fn has_files(mappings: &Mappings, slices: &[IoSlice<'_>]) -> bool {
 
 /// Returns the file and offset from which a slice should be sent, or `None` if it should be sent from memory.
 fn find(mappings: &Mappings, slice: &[u8]) -> Option<(Arc<File>, u64)> {
-    (slice.len() >= LEAST_BYTES).then(|| mappings.file_of(slice))?
+    (slice.len() >= MIN_FILE_SEND_BYTES).then(|| mappings.file_of(slice))?
 }
 
 /// Maximum number of bytes that are read from a file for one write.

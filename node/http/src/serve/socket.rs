@@ -26,7 +26,7 @@ use tokio_rustls::server::TlsStream;
 use super::{Client, Counters, LOCAL, send};
 
 /// Data that has waited longer than this for its client may have been paged out, so sending it may block on disk I/O.
-pub(super) const LONG: Duration = Duration::from_secs(1);
+pub(super) const PAGE_OUT_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The transport of a connection.
 pub(super) enum Stream {
@@ -37,22 +37,22 @@ pub(super) enum Stream {
 }
 
 /// A connection's stream, with its client and its byte counters. The counters count bytes of HTTP, not of TLS.
-pub struct Counted {
+pub struct CountedStream {
     stream: Stream,
     received: Counter,
     sent: Counter,
     client: Client,
     mappings: Mappings,
     /// When the client stopped accepting data, if a write is currently blocked.
-    waits_since: Option<Instant>,
+    blocked_since: Option<Instant>,
     /// How long a write may stay blocked. It is set only where the kernel does not enforce this, which is on Unix
     /// sockets.
-    patience: Option<Duration>,
+    write_timeout: Option<Duration>,
     /// The timer that fails a write which has been blocked for too long.
-    cut: Option<Pin<Box<Sleep>>>,
+    write_timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Counted {
+impl CountedStream {
     pub(super) fn new(
         stream: Stream,
         counters: &Counters,
@@ -66,9 +66,9 @@ impl Counted {
             received: counters.received.clone(),
             sent: counters.sent.clone(),
             client,
-            waits_since: None,
-            patience,
-            cut: None,
+            blocked_since: None,
+            write_timeout: patience,
+            write_timer: None,
         }
     }
 
@@ -86,28 +86,30 @@ impl Counted {
 
     /// Handles a blocked write. Stays pending, or fails once the write has been blocked for too long.
     fn wait(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        self.waits_since.get_or_insert_with(Instant::now);
-        let Some(patience) = self.patience else {
+        self.blocked_since.get_or_insert_with(Instant::now);
+        let Some(patience) = self.write_timeout else {
             return Poll::Pending;
         };
-        let cut = self.cut.get_or_insert_with(|| Box::pin(sleep(patience)));
+        let cut = self
+            .write_timer
+            .get_or_insert_with(|| Box::pin(sleep(patience)));
         ready!(cut.as_mut().poll(context));
-        self.sent(Err(ErrorKind::TimedOut.into()))
+        self.record_sent(Err(ErrorKind::TimedOut.into()))
     }
 
-    fn sent(&self, result: io::Result<usize>) -> Poll<io::Result<usize>> {
+    fn record_sent(&self, result: io::Result<usize>) -> Poll<io::Result<usize>> {
         match &result {
             Ok(count) => {
                 self.sent.inc_by(*count as u64);
             }
-            Err(error) => self.client.note(error),
+            Err(error) => self.client.record_error(error),
         }
         Poll::Ready(result)
     }
 }
 
 /// Runs work that may block, while another thread takes over this thread's other tasks.
-fn aside<T>(work: impl FnOnce() -> T) -> T {
+fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
         true => block_in_place(work),
         // A single-threaded runtime has no other thread to take over.
@@ -132,7 +134,7 @@ fn poll_send(
     }
 }
 
-impl AsyncRead for Counted {
+impl AsyncRead for CountedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -148,14 +150,14 @@ impl AsyncRead for Counted {
                 read => read,
             },
         };
-        read.inspect_err(|error| self.client.note(error))?;
+        read.inspect_err(|error| self.client.record_error(error))?;
         self.received
             .inc_by((buffer.filled().len() - before) as u64);
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Counted {
+impl AsyncWrite for CountedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -165,7 +167,7 @@ impl AsyncWrite for Counted {
             Stream::Plain(stream) => Pin::new(stream).poll_write(context, data),
             Stream::Tls(stream) => Pin::new(stream).poll_write(context, data),
         };
-        self.sent(ready!(result))
+        self.record_sent(ready!(result))
     }
 
     fn poll_write_vectored(
@@ -176,7 +178,7 @@ impl AsyncWrite for Counted {
         let Self {
             stream,
             mappings,
-            waits_since,
+            blocked_since: waits_since,
             ..
         } = &mut *self;
         let mut write = || match stream {
@@ -187,15 +189,15 @@ impl AsyncWrite for Counted {
             Stream::Tls(stream) => send::poll_copy(Pin::new(stream), mappings, context, slices),
         };
         let result = match waits_since {
-            Some(since) if since.elapsed() > LONG => aside(&mut write),
+            Some(since) if since.elapsed() > PAGE_OUT_THRESHOLD => run_blocking(&mut write),
             _ => write(),
         };
         let Poll::Ready(result) = result else {
             return self.wait(context);
         };
         *waits_since = None;
-        self.cut = None;
-        self.sent(result)
+        self.write_timer = None;
+        self.record_sent(result)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -211,7 +213,7 @@ impl AsyncWrite for Counted {
                 interim.head.advance(count);
             }
             let left = (!interim.head.is_empty()).then_some(interim);
-            self.client.leave_interim(left);
+            self.client.put_back_interim(left);
             ready!(written)?;
         }
         match &mut self.stream {

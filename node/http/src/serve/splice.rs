@@ -12,10 +12,10 @@ use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice
 
 /// The amount that sendfile(2) moves at once. Up to this size, sendfile is used because it needs one system call
 /// instead of two.
-const FEW_BYTES: usize = 64 << 10;
+const MAX_SENDFILE_BYTES: usize = 64 << 10;
 
 /// Number of file descriptors that each thread keeps open for splicing.
-pub(super) const FILES: usize = 3;
+pub(super) const FILES_PER_THREAD: usize = 3;
 
 /// Capacity of each pipe in bytes. It is the most that the kernel allows an unprivileged user by default
 /// (`fs.pipe-max-size`).
@@ -37,7 +37,7 @@ struct Pipe {
     reader: OwnedFd,
     writer: OwnedFd,
     /// `/dev/null`, which receives the bytes that the socket does not accept.
-    nowhere: File,
+    dev_null: File,
 }
 
 /// Sends up to `len` bytes of `file`, starting at `offset`, to a non-blocking socket. Returns the number sent, which is
@@ -49,7 +49,7 @@ pub(super) fn send(
     len: usize,
 ) -> io::Result<usize> {
     let pipe = match len {
-        0..=FEW_BYTES => None,
+        0..=MAX_SENDFILE_BYTES => None,
         _ => PIPE.take(),
     };
     let Some(pipe) = pipe else {
@@ -88,13 +88,13 @@ impl Pipe {
         Ok(Self {
             reader,
             writer,
-            nowhere,
+            dev_null: nowhere,
         })
     }
 
     fn drop_bytes(&self, mut count: usize) -> io::Result<()> {
         while count > 0 {
-            let nowhere = &self.nowhere;
+            let nowhere = &self.dev_null;
             match splice(
                 &self.reader,
                 None,

@@ -21,7 +21,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Client, Counters, Drained, Server, Settings, socket::LONG};
+use super::{Client, Counters, DrainOutcome, Server, Settings, socket::PAGE_OUT_THRESHOLD};
 
 /// How long a test waits for an expected event.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -42,7 +42,7 @@ struct Running {
     address: SocketAddr,
     counters: Counters,
     stop: CancellationToken,
-    task: JoinHandle<Drained>,
+    task: JoinHandle<DrainOutcome>,
 }
 
 fn start(settings: Settings, service: Router) -> Running {
@@ -66,7 +66,7 @@ impl Running {
     async fn connect(&self) -> TcpStream {
         TcpStream::connect(self.address).await.unwrap()
     }
-    async fn stopped(self) -> Drained {
+    async fn stopped(self) -> DrainOutcome {
         self.stop.cancel();
         tokio::time::timeout(DEADLINE, self.task)
             .await
@@ -138,7 +138,7 @@ async fn requests_follow_each_other_on_one_connection() {
     })
     .await;
     assert_eq!(server.counters.failed.get(), 0);
-    assert_eq!(server.stopped().await, Drained { cut: 0 });
+    assert_eq!(server.stopped().await, DrainOutcome { cut: 0 });
 }
 
 #[tokio::test]
@@ -360,7 +360,7 @@ async fn stopping_closes_idle_connections_at_once_and_lets_requests_end() {
     gate.notify_one();
     let answer = read_all(&mut busy).await;
     assert!(answer.ends_with("took 8"), "{answer}");
-    assert_eq!(server.stopped().await, Drained { cut: 0 });
+    assert_eq!(server.stopped().await, DrainOutcome { cut: 0 });
 }
 
 #[tokio::test]
@@ -376,7 +376,7 @@ async fn what_does_not_end_in_time_is_cut_when_stopping() {
     let mut first = [0; 1];
     client.read_exact(&mut first).await.unwrap();
     let seen = clients.recv().await.unwrap();
-    assert_eq!(server.stopped().await, Drained { cut: 1 });
+    assert_eq!(server.stopped().await, DrainOutcome { cut: 1 });
     assert_eq!(seen.lost(), "drained");
     // The client must see an interrupted transfer, never the terminator of a chunked body.
     let mut rest = Vec::new();
@@ -511,7 +511,7 @@ async fn mapped_bytes_and_others(memory: u64) {
     );
     let running = start_with(settings(), service, cache.mappings().clone());
     // The last client pauses long enough for the server to assume that its data may have been paged out.
-    let pauses = [None, Some(Duration::ZERO), Some(LONG * 5 / 4)];
+    let pauses = [None, Some(Duration::ZERO), Some(PAGE_OUT_THRESHOLD * 5 / 4)];
     for pause in pauses {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         if pause.is_some() {

@@ -141,20 +141,20 @@ pub struct Digests {
 }
 
 /// A thread that consumes pieces from a channel and produces a result when the channel closes.
-pub struct Lane<T> {
+pub struct HashThread<T> {
     pieces: mpsc::Sender<Bytes>,
     result: oneshot::Receiver<T>,
 }
 
-impl<T: Send + 'static> Lane<T> {
+impl<T: Send + 'static> HashThread<T> {
     /// Maximum number of pieces queued for the thread.
-    const QUEUE: usize = 4;
+    const QUEUE_CAPACITY: usize = 4;
 
     fn start(
         name: &str,
         work: impl FnOnce(&mut dyn Iterator<Item = Bytes>) -> T + Send + 'static,
     ) -> io::Result<Self> {
-        let (pieces, mut receiver) = mpsc::channel(Self::QUEUE);
+        let (pieces, mut receiver) = mpsc::channel(Self::QUEUE_CAPACITY);
         let (sender, result) = oneshot::channel();
         thread::Builder::new()
             .name(name.to_owned())
@@ -179,19 +179,19 @@ fn digest(algorithm: Algorithm) -> impl FnOnce(&mut dyn Iterator<Item = Bytes>) 
 }
 
 /// The one or two threads that compute MD5 and the configured hash.
-pub enum Pair {
+pub enum ImageHashers {
     /// One thread computes both digests in a single pass.
-    Together(Lane<(Vec<u8>, Vec<u8>)>),
+    SinglePass(HashThread<(Vec<u8>, Vec<u8>)>),
     /// Each digest has its own thread.
-    Apart {
+    Separate {
         /// The thread that computes MD5.
-        md5: Lane<Vec<u8>>,
+        md5: HashThread<Vec<u8>>,
         /// The thread that computes the configured hash.
-        hash: Lane<Vec<u8>>,
+        hash: HashThread<Vec<u8>>,
     },
 }
 
-impl Pair {
+impl ImageHashers {
     /// Starts the threads, using only one if both digests can be computed in a single pass.
     pub fn start(algorithm: Algorithm) -> io::Result<Self> {
         #[cfg(target_arch = "x86_64")]
@@ -203,26 +203,26 @@ impl Pair {
                 let (md5, sha512) = both.finish();
                 (md5.to_vec(), sha512.to_vec())
             };
-            return Lane::start("upload-hashes", work).map(Self::Together);
+            return HashThread::start("upload-hashes", work).map(Self::SinglePass);
         }
         if algorithm == Algorithm::Md5 {
             let work = move |pieces: &mut dyn Iterator<Item = Bytes>| {
                 let md5 = digest(algorithm)(pieces);
                 (md5.clone(), md5)
             };
-            return Lane::start("upload-hashes", work).map(Self::Together);
+            return HashThread::start("upload-hashes", work).map(Self::SinglePass);
         }
-        Ok(Self::Apart {
-            md5: Lane::start("upload-md5", digest(Algorithm::Md5))?,
-            hash: Lane::start("upload-hash", digest(algorithm))?,
+        Ok(Self::Separate {
+            md5: HashThread::start("upload-md5", digest(Algorithm::Md5))?,
+            hash: HashThread::start("upload-hash", digest(algorithm))?,
         })
     }
 
     /// Sends the next piece to the threads, waiting if a queue is full.
-    pub async fn update(&self, piece: &Bytes) -> Result<(), Stopped> {
+    pub async fn update(&self, piece: &Bytes) -> Result<(), HashThreadDied> {
         match self {
-            Self::Together(lane) => send(&lane.pieces, piece).await,
-            Self::Apart { md5, hash } => {
+            Self::SinglePass(lane) => send(&lane.pieces, piece).await,
+            Self::Separate { md5, hash } => {
                 send(&md5.pieces, piece).await?;
                 send(&hash.pieces, piece).await
             }
@@ -230,36 +230,36 @@ impl Pair {
     }
 
     /// Ends the input and returns the MD5 digest and the configured hash.
-    pub async fn finish(self) -> Result<(Vec<u8>, Vec<u8>), Stopped> {
+    pub async fn finish(self) -> Result<(Vec<u8>, Vec<u8>), HashThreadDied> {
         match self {
-            Self::Together(lane) => {
+            Self::SinglePass(lane) => {
                 drop(lane.pieces);
-                lane.result.await.map_err(|_| Stopped)
+                lane.result.await.map_err(|_| HashThreadDied)
             }
-            Self::Apart { md5, hash } => {
+            Self::Separate { md5, hash } => {
                 drop((md5.pieces, hash.pieces));
-                tokio::try_join!(md5.result, hash.result).map_err(|_| Stopped)
+                tokio::try_join!(md5.result, hash.result).map_err(|_| HashThreadDied)
             }
         }
     }
 }
 
-async fn send(lane: &mpsc::Sender<Bytes>, piece: &Bytes) -> Result<(), Stopped> {
-    lane.send(piece.clone()).await.map_err(|_| Stopped)
+async fn send(lane: &mpsc::Sender<Bytes>, piece: &Bytes) -> Result<(), HashThreadDied> {
+    lane.send(piece.clone()).await.map_err(|_| HashThreadDied)
 }
 
 /// The hashing threads of one upload.
 pub struct Hashers {
-    pair: Option<Pair>,
+    pair: Option<ImageHashers>,
     /// Computes the signature's digest if it uses a different algorithm from the configured one.
-    signed: Option<Lane<Vec<u8>>>,
-    manifest: Lane<Manifest>,
+    signed: Option<HashThread<Vec<u8>>>,
+    manifest: HashThread<Manifest>,
 }
 
 /// A hash thread died.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a hash thread has stopped")]
-pub struct Stopped;
+pub struct HashThreadDied;
 
 impl Hashers {
     /// Starts the threads. The manifest is always computed. MD5 and `algorithm` are computed if `algorithm` is set, and
@@ -267,11 +267,11 @@ impl Hashers {
     pub fn start(algorithm: Option<Algorithm>, signed: Option<Algorithm>) -> io::Result<Self> {
         let other = signed.filter(|_| signed != algorithm);
         Ok(Self {
-            pair: algorithm.map(Pair::start).transpose()?,
+            pair: algorithm.map(ImageHashers::start).transpose()?,
             signed: other
-                .map(|other| Lane::start("upload-signed", digest(other)))
+                .map(|other| HashThread::start("upload-signed", digest(other)))
                 .transpose()?,
-            manifest: Lane::start("upload-chunks", |pieces| {
+            manifest: HashThread::start("upload-chunks", |pieces| {
                 let mut builder = ManifestBuilder::new();
                 for bytes in pieces {
                     builder.update(&bytes);
@@ -282,7 +282,7 @@ impl Hashers {
     }
 
     /// Sends the next piece to every thread, waiting if a queue is full.
-    pub async fn update(&self, piece: &Bytes) -> Result<(), Stopped> {
+    pub async fn update(&self, piece: &Bytes) -> Result<(), HashThreadDied> {
         if let Some(pair) = &self.pair {
             pair.update(piece).await?;
         }
@@ -293,21 +293,21 @@ impl Hashers {
     }
 
     /// Ends the input and waits for the digests.
-    pub async fn finish(self) -> Result<Digests, Stopped> {
+    pub async fn finish(self) -> Result<Digests, HashThreadDied> {
         // Close the channels before waiting, so that all threads can finish.
-        let Lane { pieces, result } = self.manifest;
+        let HashThread { pieces, result } = self.manifest;
         drop(pieces);
-        let signed = self.signed.map(|Lane { result, .. }| result);
+        let signed = self.signed.map(|HashThread { result, .. }| result);
         let (md5, hash) = match self.pair {
             Some(pair) => pair.finish().await?,
             None => Default::default(),
         };
-        let manifest = result.await.map_err(|_| Stopped)?;
+        let manifest = result.await.map_err(|_| HashThreadDied)?;
         Ok(Digests {
             md5: hex::encode(md5),
             hash: hex::encode(&hash),
             signed: match signed {
-                Some(result) => result.await.map_err(|_| Stopped)?,
+                Some(result) => result.await.map_err(|_| HashThreadDied)?,
                 None => hash,
             },
             manifest,

@@ -9,10 +9,10 @@ use std::{
     path::Path,
 };
 
-use glimpse_cli::output::say;
+use glimpse_cli::output::print_message;
 use glimpse_config::{
     ClusterTls,
-    peer_tls::{check as check_tls, doubt as doubt_tls},
+    peer_tls::{certificate_warning as doubt_tls, check as check_tls},
 };
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue,
@@ -28,12 +28,12 @@ use x509_cert::{
 const CERT: &str = "ca.pem";
 const KEY: &str = "ca.key";
 
-const SECRET: u32 = 0o600;
-pub(super) const PUBLIC: u32 = 0o644;
+const SECRET_FILE_MODE: u32 = 0o600;
+pub(super) const PUBLIC_FILE_MODE: u32 = 0o644;
 
 /// Ensures that `files` hold an edge certificate from the site CA in `dir`, creating the CA if needed. Valid existing
 /// files are kept, in which case `dir` need not exist.
-pub(super) fn provide(dir: &Path, name: &str, files: &ClusterTls) -> Result<(), String> {
+pub(super) fn ensure_certificate(dir: &Path, name: &str, files: &ClusterTls) -> Result<(), String> {
     let (cert_file, key_file) = (dir.join(CERT), dir.join(KEY));
     if check_tls(files).is_ok() && doubt_tls(files, name).is_none() {
         return match !cert_file.exists() || read(&cert_file)? == read(&files.ca)? {
@@ -46,51 +46,51 @@ pub(super) fn provide(dir: &Path, name: &str, files: &ClusterTls) -> Result<(), 
         };
     }
     if !cert_file.exists() {
-        found(dir)?;
+        create_ca(dir)?;
     }
     let authority = read(&cert_file)?;
     let mut params = CertificateParams::default();
     params.distinguished_name = subject(&authority).ok_or_else(|| {
-        of(
+        path_error(
             &cert_file,
             "no certificate in PEM form whose subject can be taken",
         )
     })?;
     let issuer = Issuer::new(params, read_key(&key_file)?);
-    let (cert, key) = issue(name, &issuer).map_err(|cause| of(&key_file, cause))?;
+    let (cert, key) = issue(name, &issuer).map_err(|cause| path_error(&key_file, cause))?;
     for (path, text, mode) in [
-        (&files.key, &key, SECRET),
-        (&files.cert, &cert, PUBLIC),
-        (&files.ca, &authority, PUBLIC),
+        (&files.key, &key, SECRET_FILE_MODE),
+        (&files.cert, &cert, PUBLIC_FILE_MODE),
+        (&files.ca, &authority, PUBLIC_FILE_MODE),
     ] {
-        let written = draft(path, text, mode)?.persist(path);
-        written.map_err(|cause| of(path, cause.error))?;
+        let written = write_temp_file(path, text, mode)?.persist(path);
+        written.map_err(|cause| path_error(path, cause.error))?;
     }
     if let Some(doubt) = doubt_tls(files, name) {
-        return Err(of(
+        return Err(path_error(
             dir,
             format!("{CERT} and {KEY} are no authority: {doubt}"),
         ));
     }
-    say(&format!("issued {}", files.cert.display()));
+    print_message(&format!("issued {}", files.cert.display()));
     Ok(())
 }
 
 /// Creates a CA. Existing files are never replaced, so edges that run this concurrently in one directory all end up
 /// with the same CA.
-fn found(dir: &Path) -> Result<(), String> {
+fn create_ca(dir: &Path) -> Result<(), String> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.map_err(|cause| of(dir, cause))?;
-    let key = KeyPair::generate().map_err(|cause| of(dir, cause))?;
-    write_new(&dir.join(KEY), &key.serialize_pem(), SECRET)?;
+    made.map_err(|cause| path_error(dir, cause))?;
+    let key = KeyPair::generate().map_err(|cause| path_error(dir, cause))?;
+    write_new(&dir.join(KEY), &key.serialize_pem(), SECRET_FILE_MODE)?;
     let mut params = CertificateParams::default();
-    params.distinguished_name = named("Glimpse site authority");
+    params.distinguished_name = distinguished_name("Glimpse site authority");
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     let cert = params.self_signed(&read_key(&dir.join(KEY))?);
-    let cert = cert.map_err(|cause| of(dir, cause))?;
-    write_new(&dir.join(CERT), &cert.pem(), PUBLIC)?;
-    say(&format!(
+    let cert = cert.map_err(|cause| path_error(dir, cause))?;
+    write_new(&dir.join(CERT), &cert.pem(), PUBLIC_FILE_MODE)?;
+    print_message(&format!(
         "made the site's authority in {}: its other edges need this directory once, and whoever has it can join",
         dir.display()
     ));
@@ -100,7 +100,7 @@ fn found(dir: &Path) -> Result<(), String> {
 /// Issues a certificate for `name`, and returns it and its private key in PEM format.
 fn issue(name: &str, issuer: &Issuer<'_, KeyPair>) -> Result<(String, String), rcgen::Error> {
     let mut params = CertificateParams::new([name.to_owned()])?;
-    params.distinguished_name = named(name);
+    params.distinguished_name = distinguished_name(name);
     params.extended_key_usages = vec![
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,
@@ -109,7 +109,7 @@ fn issue(name: &str, issuer: &Issuer<'_, KeyPair>) -> Result<(String, String), r
     Ok((params.signed_by(&key, issuer)?.pem(), key.serialize_pem()))
 }
 
-fn named(common_name: &str) -> DistinguishedName {
+fn distinguished_name(common_name: &str) -> DistinguishedName {
     let mut name = DistinguishedName::new();
     name.push(DnType::CommonName, common_name);
     name
@@ -136,25 +136,26 @@ fn subject(pem: &str) -> Option<DistinguishedName> {
 }
 
 fn read_key(path: &Path) -> Result<KeyPair, String> {
-    KeyPair::from_pem(&read(path)?).map_err(|_| of(path, "no private key (PKCS #8, PEM) in it"))
+    KeyPair::from_pem(&read(path)?)
+        .map_err(|_| path_error(path, "no private key (PKCS #8, PEM) in it"))
 }
 
 fn read(path: &Path) -> Result<String, String> {
-    glimpse_text::read_pem(path).map_err(|cause| of(path, cause))
+    glimpse_text::read_pem(path).map_err(|cause| path_error(path, cause))
 }
 
 /// Writes a file atomically, unless it already exists.
 fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), String> {
-    match draft(path, text, mode)?.persist_noclobber(path) {
+    match write_temp_file(path, text, mode)?.persist_noclobber(path) {
         Err(cause) if cause.error.kind() != io::ErrorKind::AlreadyExists => {
-            Err(of(path, cause.error))
+            Err(path_error(path, cause.error))
         }
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
 /// Writes and syncs a temporary file in the directory of `path`, ready to be renamed into place.
-pub(super) fn draft(path: &Path, text: &str, mode: u32) -> Result<NamedTempFile, String> {
+pub(super) fn write_temp_file(path: &Path, text: &str, mode: u32) -> Result<NamedTempFile, String> {
     let write = || {
         let mut file = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
         file.write_all(text.as_bytes())?;
@@ -162,9 +163,9 @@ pub(super) fn draft(path: &Path, text: &str, mode: u32) -> Result<NamedTempFile,
             .set_permissions(Permissions::from_mode(mode))?;
         file.as_file().sync_all().map(|()| file)
     };
-    write().map_err(|cause| of(path, cause))
+    write().map_err(|cause| path_error(path, cause))
 }
 
-pub(super) fn of(path: &Path, cause: impl std::fmt::Display) -> String {
+pub(super) fn path_error(path: &Path, cause: impl std::fmt::Display) -> String {
     format!("{}: {cause}", path.display())
 }

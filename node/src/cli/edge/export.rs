@@ -6,13 +6,13 @@ use std::{net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc, time::Du
 use clap::{ArgGroup, Args};
 use glimpse_cache::Mappings;
 use glimpse_cli::{
-    client::Server,
+    client::ServerOptions,
     image::{find, id},
-    output::{Failure, Output, print, print_json},
+    output::{CommandError, Output, print, print_json},
 };
 use glimpse_client::{Client, escape};
 use glimpse_config::{Limits, NbdLimits};
-use glimpse_edge::nbd::{self, Counters, Disk as _, Listener, Remote};
+use glimpse_edge::nbd::{self, Counters, Disk as _, Listener, RemoteDisk};
 use glimpse_http::serve::SocketFile;
 use glimpse_registry::image::ImageId;
 use serde_json::json;
@@ -39,16 +39,16 @@ pub(in crate::cli) struct Export {
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     retry_for: u64,
     #[command(flatten)]
-    server: Server,
+    server: ServerOptions,
 }
 
 impl Export {
     pub(super) fn run(&self) -> ExitCode {
         self.server
-            .with_own(async |client| self.serve(client).await)
+            .with_owned_client(async |client| self.serve(client).await)
     }
 
-    async fn serve(&self, client: Client) -> Result<ExitCode, Failure> {
+    async fn serve(&self, client: Client) -> Result<ExitCode, CommandError> {
         let listens = |kind| signal(kind).map_err(|cause| format!("signals: {cause}"));
         let (listener, uri) = self.bind().await?;
         let image = find(&client, &self.image).await?;
@@ -57,7 +57,7 @@ impl Export {
             return Err(format!("image {} has no data", self.image).into());
         };
         let patience = Duration::from_secs(self.retry_for);
-        let source = Arc::new(Remote::new(client, id, size, patience).await);
+        let source = Arc::new(RemoteDisk::new(client, id, size, patience).await);
         source.check().await.map_err(|cause| cause.to_string())?;
         let mut terminate = listens(SignalKind::terminate())?;
         let mut interrupt = listens(SignalKind::interrupt())?;
@@ -69,7 +69,7 @@ impl Export {
             ),
             Output::Table => print(format!("{uri}\n").as_bytes(), 0),
         };
-        let server = nbd::Server::<Arc<Remote>> {
+        let server = nbd::Server::<Arc<RemoteDisk>> {
             source,
             image: Some(id),
             limits: NbdLimits::default(),
@@ -86,7 +86,7 @@ impl Export {
     }
 
     /// Binds the listener and returns it with the NBD URI for clients.
-    async fn bind(&self) -> Result<(Listener, String), Failure> {
+    async fn bind(&self) -> Result<(Listener, String), CommandError> {
         match (&self.socket, self.listen) {
             (Some(path), _) => {
                 let failed = |cause| format!("{}: {cause}", path.display());
@@ -101,7 +101,7 @@ impl Export {
                 let uri = format!("nbd://{}", listener.local_addr().map_err(failed)?);
                 Ok((Listener::Tcp(listener), uri))
             }
-            (None, _) => Err(Failure::Usage(
+            (None, _) => Err(CommandError::Usage(
                 "NBD has no authentication: --listen takes a loopback address, unless --allow-insecure".to_owned(),
             )),
         }

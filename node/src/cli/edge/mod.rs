@@ -32,7 +32,9 @@ pub(super) enum EdgeCommand {
 pub(super) fn run(command: &EdgeCommand) -> ExitCode {
     match command {
         EdgeCommand::Up(up) => up::run(up),
-        EdgeCommand::Prefetch(prefetch) => prefetch.run(glimpse_cli::edge::prefetch::Part::Whole),
+        EdgeCommand::Prefetch(prefetch) => {
+            prefetch.run(glimpse_cli::edge::prefetch::PrefetchScope::Whole)
+        }
         EdgeCommand::Bootset(command) => glimpse_cli::edge::boot_sets::run(command),
         EdgeCommand::Status { config, output } => {
             glimpse_cli::status::run_for_edge(config.load_edge(), output.output)

@@ -9,21 +9,21 @@ use std::{
 
 use clap::Args;
 use glimpse_cli::{
-    arguments::USAGE,
+    arguments::EXIT_USAGE,
     client::block_on,
     edge::status::{items, text},
-    output::{Failure, fail, say, warn_of_cloud},
+    output::{CommandError, fail, print_cloud_warnings, print_message},
 };
-use glimpse_client::{Client, Login, NO_IMAGE_API, Stalls};
+use glimpse_client::{Client, Login, NO_IMAGE_API, StallPolicy};
 use glimpse_config::{
     ClusterTls, Config, EdgeSiteConfig, Problem,
     cloud::{self, Cloud},
 };
-use glimpse_host::values::{parse_size, show_size};
+use glimpse_host::values::{format_size, parse_size};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::authority::{self, PUBLIC, draft, of};
+use super::authority::{self, PUBLIC_FILE_MODE, path_error, write_temp_file};
 use crate::cli::{host_checks, serve::serve};
 
 const HEADING: &str = "# Written by `glimpse edge up`. All keys are in glimpse.example.toml.\n\n";
@@ -87,57 +87,60 @@ pub(super) fn run(up: &Up) -> ExitCode {
     }
     match Config::load(Some(&up.config), std::env::vars_os()) {
         Ok(config) => serve(config),
-        Err(error) => fail(USAGE, &error),
+        Err(error) => fail(EXIT_USAGE, &error),
     }
 }
 
 impl Up {
-    async fn prepare(&self) -> Result<(), Failure> {
+    async fn prepare(&self) -> Result<(), CommandError> {
         let (upstream, ca_file) = self.upstream().await?;
-        let (file, site) = (whole(&self.config)?, self.site_files()?);
+        let (file, site) = (absolute_path(&self.config)?, self.site_files()?);
         let settings = self.settings(upstream.base(), ca_file, &site)?;
         let is_known = is_written(&file, &settings)?;
         // For an edge that is already set up, failed checks are only warnings: it must be able to start while offline,
         // and it may already be running.
         let judge = |cause: String| match is_known {
             true => {
-                say(&format!("warning: {cause}"));
+                print_message(&format!("warning: {cause}"));
                 Ok(())
             }
             false => Err(cause),
         };
-        match examine(&upstream).await {
-            Ok(kind) => say(&format!("{} is {kind}", upstream.base())),
+        match check_upstream(&upstream).await {
+            Ok(kind) => print_message(&format!("{} is {kind}", upstream.base())),
             Err(cause) => judge(format!("upstream {}: {cause}", upstream.base()))?,
         }
         if let Some(dir) = &self.site_ca {
-            authority::provide(&whole(dir)?, &EdgeSiteConfig::default().name, &site)?;
+            authority::ensure_certificate(
+                &absolute_path(dir)?,
+                &EdgeSiteConfig::default().name,
+                &site,
+            )?;
         }
-        let written = draft(&file, &format!("{HEADING}{settings}"), PUBLIC)?;
+        let written = write_temp_file(&file, &format!("{HEADING}{settings}"), PUBLIC_FILE_MODE)?;
         let config = Config::load(Some(written.path()), std::env::vars_os());
-        let config = config.map_err(|error| Failure::Usage(error.to_string()))?;
-        let obstacles = obstacles(&config);
+        let config = config.map_err(|error| CommandError::Usage(error.to_string()))?;
+        let obstacles = startup_problems(&config);
         if !obstacles.is_empty() {
             judge(obstacles.join("\n"))?;
         }
         if !is_known {
             let kept = written.persist_noclobber(&file);
-            kept.map_err(|cause| of(&file, cause.error))?;
-            say(&format!("wrote {}", file.display()));
+            kept.map_err(|cause| path_error(&file, cause.error))?;
+            print_message(&format!("wrote {}", file.display()));
         }
         Ok(())
     }
 
     /// Returns an unauthenticated client for the upstream, and the path of the CA file used to verify it, if any.
-    async fn upstream(&self) -> Result<(Client, Option<String>), Failure> {
+    async fn upstream(&self) -> Result<(Client, Option<String>), CommandError> {
         let (name, region) = (self.os_cloud.as_deref(), self.os_region_name.as_deref());
         let mut cloud = match name {
-            Some(_) => {
-                cloud::find(name, region, false, &cloud::environment()).map_err(Failure::Usage)?
-            }
+            Some(_) => cloud::find(name, region, false, &cloud::environment())
+                .map_err(CommandError::Usage)?,
             None => Cloud::default(),
         };
-        warn_of_cloud(&cloud);
+        print_cloud_warnings(&cloud);
         let cafile = self.cafile.as_ref().map(|path| path.to_string_lossy());
         for (key, value) in [
             ("region_name", region),
@@ -148,10 +151,10 @@ impl Up {
                 cloud.set(key, value);
             }
         }
-        let login = Login::of(&cloud).map_err(Failure::Usage)?;
+        let login = Login::from_cloud(&cloud).map_err(CommandError::Usage)?;
         let url = match self.upstream.as_deref().or_else(|| login.endpoint(&cloud)) {
             Some(url) => url.to_owned(),
-            None => Client::new(&cloud, login, None, Stalls::Cut)
+            None => Client::new(&cloud, login, None, StallPolicy::Disconnect)
                 .await?
                 .base()
                 .to_owned(),
@@ -160,21 +163,27 @@ impl Up {
         if !(url.starts_with("http://") || url.starts_with("https://")) || url.contains('@') {
             let cause =
                 "the upstream must be a URL such as https://images.example.org, without a user";
-            return Err(Failure::Usage(cause.to_owned()));
+            return Err(CommandError::Usage(cause.to_owned()));
         }
         // Connect the way the edge will, using none of the cloud's settings except its CA file.
         let mut trust = Cloud::default();
         let ca_file = cloud
             .text(&["cacert"])
-            .map(|path| whole_text(Path::new(path)))
+            .map(|path| absolute_path_string(Path::new(path)))
             .transpose()?;
         trust.set("cacert", ca_file.as_deref().unwrap_or_default());
-        let client = Client::new(&trust, Login::Ready(None), Some(url), Stalls::Cut).await?;
+        let client = Client::new(
+            &trust,
+            Login::Ready(None),
+            Some(url),
+            StallPolicy::Disconnect,
+        )
+        .await?;
         Ok((client, ca_file))
     }
 
     fn site_files(&self) -> Result<ClusterTls, String> {
-        let file = whole(&self.config)?;
+        let file = absolute_path(&self.config)?;
         let [cert, key, ca] = ["cert.pem", "key.pem", "ca.pem"].map(|end| file.with_extension(end));
         Ok(ClusterTls { cert, key, ca })
     }
@@ -186,19 +195,20 @@ impl Up {
         tls: &ClusterTls,
     ) -> Result<toml::Table, String> {
         let mut settings = json!({
-            "node": {"data_dir": whole_text(&self.data_dir)?},
+            "node": {"data_dir": absolute_path_string(&self.data_dir)?},
             "api": {"listen": self.listen},
             "admin": {"listen": self.admin_listen},
             "edge": {"upstream": upstream},
         });
         if let Some(size) = self.cache_size {
-            settings["cache"] = json!({"size": show_size(size)});
+            settings["cache"] = json!({"size": format_size(size)});
         }
         if let Some(path) = ca_file {
             settings["edge"]["ca_file"] = path.into();
         }
         if let Some(listen) = self.site_listen {
-            let [cert, key, ca] = [&tls.cert, &tls.key, &tls.ca].map(|path| whole_text(path));
+            let [cert, key, ca] =
+                [&tls.cert, &tls.key, &tls.ca].map(|path| absolute_path_string(path));
             let tls = json!({"cert": cert?, "key": key?, "ca": ca?});
             settings["edge"]["site"] = json!({"listen": listen, "peers": self.peers, "tls": tls});
         }
@@ -208,12 +218,12 @@ impl Up {
 
 /// Returns true if the file already contains these settings, and false if it does not exist. Fails if it has other
 /// content.
-fn is_written(file: &Path, settings: &toml::Table) -> Result<bool, Failure> {
+fn is_written(file: &Path, settings: &toml::Table) -> Result<bool, CommandError> {
     match glimpse_text::read(file) {
         Err(cause) if cause.kind() == ErrorKind::NotFound => Ok(false),
-        Err(cause) => Err(of(file, cause).into()),
+        Err(cause) => Err(path_error(file, cause).into()),
         Ok(text) if text.parse().is_ok_and(|had: toml::Table| had == *settings) => Ok(true),
-        Ok(_) => Err(Failure::Usage(of(
+        Ok(_) => Err(CommandError::Usage(path_error(
             file,
             "it says something else, and was left as it is; start that with `glimpse serve --config`, or remove it",
         ))),
@@ -221,11 +231,11 @@ fn is_written(file: &Path, settings: &toml::Table) -> Result<bool, Failure> {
 }
 
 /// Checks that the upstream is an Image API, and describes whether it supports Glimpse's chunk extension.
-async fn examine(upstream: &Client) -> Result<&'static str, String> {
+async fn check_upstream(upstream: &Client) -> Result<&'static str, String> {
     let get = async |path| upstream.call(Method::GET, path, |request| request).await;
     let versions = get("/versions").await?;
     let document: Value = serde_json::from_slice(&versions.body).unwrap_or_default();
-    if !items(&document["versions"]).any(is_of_images) {
+    if !items(&document["versions"]).any(is_image_api) {
         let status = versions.status;
         return Err(format!(
             "{NO_IMAGE_API}: /versions is {status}, and offers no version 2"
@@ -248,7 +258,7 @@ async fn examine(upstream: &Client) -> Result<&'static str, String> {
 
 /// Returns true if a version entry belongs to the Image API v2. Nova also has a v2, but its entries include
 /// `min_version`.
-fn is_of_images(version: &Value) -> bool {
+fn is_image_api(version: &Value) -> bool {
     text(&version["id"]).starts_with("v2.") && version.get("min_version").is_none()
 }
 
@@ -263,20 +273,20 @@ async fn offers_chunks(upstream: &Client) -> bool {
 }
 
 /// Returns the problems that would keep the edge from starting on this machine.
-fn obstacles(config: &Config) -> Vec<String> {
+fn startup_problems(config: &Config) -> Vec<String> {
     let mut found = host_checks::warnings(config);
     found.retain(|problem| problem.key == "node.data_dir" || problem.key.ends_with(".listen"));
     found.iter().map(Problem::to_string).collect()
 }
 
 /// Expands `~` and makes a path absolute, so that the configuration works from any directory.
-fn whole(path: &Path) -> Result<PathBuf, String> {
+fn absolute_path(path: &Path) -> Result<PathBuf, String> {
     let in_home = path.strip_prefix("~").ok().zip(std::env::home_dir());
     let path = in_home.map_or_else(|| path.to_owned(), |(rest, home)| home.join(rest));
-    absolute(&path).map_err(|cause| of(&path, cause))
+    absolute(&path).map_err(|cause| path_error(&path, cause))
 }
 
-fn whole_text(path: &Path) -> Result<String, String> {
-    let text = whole(path)?.into_os_string().into_string();
-    text.map_err(|_| of(path, "a configuration can only name paths in UTF-8"))
+fn absolute_path_string(path: &Path) -> Result<String, String> {
+    let text = absolute_path(path)?.into_os_string().into_string();
+    text.map_err(|_| path_error(path, "a configuration can only name paths in UTF-8"))
 }

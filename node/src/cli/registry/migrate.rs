@@ -7,11 +7,11 @@ use glimpse_host::clock::SystemClock;
 use glimpse_sql::Finding;
 use serde_json::{Value, json};
 
-use super::{Said, Scene, Secrets, inspection, line, object};
+use super::{CommandContext, CommandOutput, Secrets, inspection, line, object};
 use crate::migration::{
-    Error, Result, Scratch,
-    export::{self, Until},
-    import::{self, Wishes},
+    Error, Result, ScratchDir,
+    export::{self, ExportStage},
+    import::{self, ImportOptions},
 };
 
 #[derive(Debug, Args)]
@@ -59,17 +59,17 @@ fn lines(flaws: &[Finding]) -> Vec<String> {
     flaws.iter().map(line).collect()
 }
 
-pub(super) async fn import(scene: &Scene, args: &ImportArgs) -> Result<Said> {
-    let from = scene.at(&args.from, &args.secrets)?;
+pub(super) async fn import(scene: &CommandContext, args: &ImportArgs) -> Result<CommandOutput> {
+    let from = scene.database_at(&args.from, &args.secrets)?;
     if args.dry_run {
-        let scratch = Scratch::new(&scene.config)?;
+        let scratch = ScratchDir::new(&scene.config)?;
         let (copy, mut flaws) = inspection::read(&from, &scratch).await?;
         if let Err(cause) = glimpse_sql::require_trigger_privilege(&from).await {
             flaws.push(Finding::new("triggers", cause.to_string()));
         }
-        flaws.extend(import::unreached(&scene.config, &copy.view())?);
+        flaws.extend(import::unreachable_stores(&scene.config, &copy.view())?);
         let next = "nothing was changed; run this without --dry-run";
-        return Ok(Said::Thing(
+        return Ok(CommandOutput::Record(
             json!({"carried": object(glimpse_sql::counts(&copy.view())?), "flaws": lines(&flaws), "next": next}),
         ));
     }
@@ -77,12 +77,12 @@ pub(super) async fn import(scene: &Scene, args: &ImportArgs) -> Result<Said> {
         let why = "cluster.bootstrap must be empty: this node begins alone, and the others join it";
         return Err(Error::Refused(why.to_owned()));
     }
-    let wishes = Wishes {
+    let wishes = ImportOptions {
         cut_over: args.cut_over,
         accept_flaws: args.accept_flaws,
     };
     let done = import::run(&scene.config, &from, wishes).await?;
-    let next = match done.is_over {
+    let next = match done.is_cut_over {
         true => {
             "the database is closed and this node has the registry: start it unless it was waiting, and have the others join it"
         }
@@ -90,23 +90,23 @@ pub(super) async fn import(scene: &Scene, args: &ImportArgs) -> Result<Said> {
             "all is copied and compared. Start this node, which waits; STOP GLANCE NOW, but no node; then run this with --cut-over"
         }
     };
-    Ok(Said::Thing(json!({
-        "carried": object(done.counts), "flaws": lines(&done.flaws), "seconds": seconds(done.times), "cut_over": done.is_over, "next": next,
+    Ok(CommandOutput::Record(json!({
+        "carried": object(done.counts), "flaws": lines(&done.flaws), "seconds": seconds(done.times), "cut_over": done.is_cut_over, "next": next,
     })))
 }
 
-pub(super) async fn export(scene: &Scene, args: &ExportArgs) -> Result<Said> {
+pub(super) async fn export(scene: &CommandContext, args: &ExportArgs) -> Result<CommandOutput> {
     let (to, scratch) = (
-        scene.at(&args.to, &args.secrets)?,
-        Scratch::new(&scene.config)?,
+        scene.database_at(&args.to, &args.secrets)?,
+        ScratchDir::new(&scene.config)?,
     );
     let until = match (args.dry_run, args.cut_over) {
-        (true, _) => Until::Looked,
-        (false, false) => Until::Copied,
-        (false, true) => Until::CutOver,
+        (true, _) => ExportStage::Checked,
+        (false, false) => ExportStage::Copied,
+        (false, true) => ExportStage::CutOver,
     };
-    let done = export::run(scene.node()?, &to, &scratch, until).await?;
-    let next = match (done.is_over, args.dry_run) {
+    let done = export::run(scene.connect_node()?, &to, &scratch, until).await?;
+    let next = match (done.is_cut_over, args.dry_run) {
         (true, _) => {
             "the database has the registry: START GLANCE NOW if it is wanted, and start each node again on that database"
         }
@@ -115,23 +115,23 @@ pub(super) async fn export(scene: &Scene, args: &ExportArgs) -> Result<Said> {
             "all but what left_out names is copied and compared. Start a node on the database, which is not ready yet; then run this with --cut-over"
         }
     };
-    Ok(Said::Thing(json!({
+    Ok(CommandOutput::Record(json!({
         "carried": object(done.counts), "records_written": done.written, "left_out": lines(&done.left_out),
-        "seconds": seconds(done.times), "cut_over": done.is_over, "next": next,
+        "seconds": seconds(done.times), "cut_over": done.is_cut_over, "next": next,
     })))
 }
 
-pub(super) async fn reopen(scene: &Scene) -> Result<Said> {
-    match scene.own()? {
-        None => scene.node()?.set_closed(None)?,
+pub(super) async fn reopen(scene: &CommandContext) -> Result<CommandOutput> {
+    match scene.configured_database()? {
+        None => scene.connect_node()?.set_closed(None)?,
         Some(database) => {
-            let scratch = Scratch::new(&scene.config)?;
-            let (path, memory) = scratch.place();
+            let scratch = ScratchDir::new(&scene.config)?;
+            let (path, memory) = scratch.allocate_path();
             glimpse_sql::reopen(&database, (&path, memory), Arc::new(SystemClock::default()))
                 .await?;
         }
     }
-    Ok(Said::Thing(
+    Ok(CommandOutput::Record(
         json!({"open": true, "next": "no node of the home that it had moved to may run: both would take writes, and delete each other's data"}),
     ))
 }

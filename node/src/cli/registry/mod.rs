@@ -7,12 +7,12 @@ use std::{io::IsTerminal as _, path::PathBuf, process::ExitCode, sync::Arc, time
 
 use clap::{Args, Subcommand};
 use glimpse_cli::{
-    arguments::{ConfigFile, OutputFormat, USAGE},
-    output::{Output, fail, print, print_json, say, show},
+    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
+    output::{Output, fail, print, print_json, print_message, show},
     progress,
 };
-use glimpse_config::{Config, database::now_and_then};
-use glimpse_host::{terminal::plain, values::parse_duration};
+use glimpse_config::{Config, database::throttled_progress};
+use glimpse_host::{terminal::escape_inline, values::parse_duration};
 use glimpse_sql::{Config as Database, Finding, Migrated};
 use indicatif::ProgressBar;
 use serde_json::{Map, Value, json};
@@ -108,51 +108,53 @@ enum Action {
 }
 
 /// The context shared by all registry subcommands.
-struct Scene {
+struct CommandContext {
     config: Config,
     timeout: Duration,
     bar: ProgressBar,
 }
 
 /// The output of a registry subcommand.
-enum Said {
-    Thing(Value),
+enum CommandOutput {
+    Record(Value),
     /// A list of findings, and the plural noun to print for them.
     Findings(Vec<Finding>, &'static str),
     Nothing,
 }
 
-impl Scene {
-    fn fitted(&self, database: Database) -> Database {
+impl CommandContext {
+    fn with_progress(&self, database: Database) -> Database {
         let bar = self.bar.clone();
         Database {
             timeout: self.timeout,
             progress: match std::io::stderr().is_terminal() {
                 true => Arc::new(move |what, count| bar.set_message(format!("{count} {what}"))),
-                false => now_and_then(|what, count| say(&format!("{count} {what}"))),
+                false => {
+                    throttled_progress(|what, count| print_message(&format!("{count} {what}")))
+                }
             },
             ..database
         }
     }
 
     /// Returns the configured database, or `None` if the registry is replicated.
-    fn own(&self) -> Result<Option<Database>> {
+    fn configured_database(&self) -> Result<Option<Database>> {
         let own = self.config.registry.database();
         let own = own.map_err(|problem| Error::Refused(problem.to_string()))?;
-        Ok(own.map(|it| self.fitted(it)))
+        Ok(own.map(|it| self.with_progress(it)))
     }
 
     /// Returns the settings for a database given by URL on the command line.
-    fn at(&self, url: &str, secrets: &Secrets) -> Result<Database> {
+    fn database_at(&self, url: &str, secrets: &Secrets) -> Result<Database> {
         let (password, key) = (
             secrets.password_file.as_ref(),
             secrets.encryption_key_file.as_ref(),
         );
         let database = self.config.registry.database_at(url, password, key);
-        Ok(self.fitted(database.map_err(|problem| Error::Refused(problem.to_string()))?))
+        Ok(self.with_progress(database.map_err(|problem| Error::Refused(problem.to_string()))?))
     }
 
-    fn node(&self) -> Result<Client> {
+    fn connect_node(&self) -> Result<Client> {
         Client::connect(&self.config.node.data_dir, self.timeout)
     }
 }
@@ -160,7 +162,7 @@ impl Scene {
 pub(super) fn run(command: &RegistryCommand) -> ExitCode {
     let config = match command.config.load() {
         Ok(config) => config,
-        Err(error) => return fail(USAGE, &error),
+        Err(error) => return fail(EXIT_USAGE, &error),
     };
     let misfit = match (&command.action, config.registry.is_database()) {
         (Action::Migrate { .. } | Action::Unmigrate { .. }, false) => {
@@ -172,10 +174,10 @@ pub(super) fn run(command: &RegistryCommand) -> ExitCode {
         _ => "",
     };
     if !misfit.is_empty() {
-        return fail(USAGE, &format!("registry.type is {misfit}"));
+        return fail(EXIT_USAGE, &format!("registry.type is {misfit}"));
     }
     let (timeout, bar) = (command.timeout, progress::spinner());
-    let scene = Scene {
+    let scene = CommandContext {
         config,
         timeout,
         bar,
@@ -183,23 +185,23 @@ pub(super) fn run(command: &RegistryCommand) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    let said =
-        (runtime.map_err(Error::from)).and_then(|it| it.block_on(act(&command.action, &scene)));
+    let said = (runtime.map_err(Error::from))
+        .and_then(|it| it.block_on(run_action(&command.action, &scene)));
     scene.bar.finish_and_clear();
     let output = command.output.output;
     match said {
-        Ok(Said::Thing(thing)) => show(&thing, output),
-        Ok(Said::Findings(findings, called)) => tell(&findings, called, output),
-        Ok(Said::Nothing) => ExitCode::SUCCESS,
+        Ok(CommandOutput::Record(thing)) => show(&thing, output),
+        Ok(CommandOutput::Findings(findings, called)) => print_findings(&findings, called, output),
+        Ok(CommandOutput::Nothing) => ExitCode::SUCCESS,
         Err(Error::Findings(findings, advice)) => {
-            tell(&findings, "findings", output);
+            print_findings(&findings, "findings", output);
             fail(1, &advice)
         }
         Err(Error::Database(cause)) if cause.lacks_password() => fail(
             1,
             &format!("{cause}; see --password-file, and registry.password_file"),
         ),
-        Err(Error::Database(cause)) => match (&command.action, scene.own()) {
+        Err(Error::Database(cause)) => match (&command.action, scene.configured_database()) {
             (Action::Compare { .. }, _) | (_, Ok(None) | Err(_)) => {
                 fail(1, &format!("the database: {cause}"))
             }
@@ -209,10 +211,10 @@ pub(super) fn run(command: &RegistryCommand) -> ExitCode {
     }
 }
 
-async fn act(action: &Action, scene: &Scene) -> Result<Said> {
+async fn run_action(action: &Action, scene: &CommandContext) -> Result<CommandOutput> {
     let database = || {
         scene
-            .own()?
+            .configured_database()?
             .ok_or_else(|| Error::Refused("there is no database".to_owned()))
     };
     match action {
@@ -223,11 +225,11 @@ async fn act(action: &Action, scene: &Scene) -> Result<Said> {
                 to_adopt,
             } = glimpse_sql::migrate(&database()?, *again).await?;
             let done = json!({"made_glance_schema": made_schema, "triggers_made": triggers, "to_take_over": to_adopt.unwrap_or(0)});
-            Ok(Said::Thing(done))
+            Ok(CommandOutput::Record(done))
         }
         Action::Unmigrate { .. } => {
             glimpse_sql::remove(&database()?).await?;
-            Ok(Said::Thing(json!({"removed": true})))
+            Ok(CommandOutput::Record(json!({"removed": true})))
         }
         Action::Import(args) => migrate::import(scene, args).await,
         Action::Export(args) => migrate::export(scene, args).await,
@@ -235,8 +237,11 @@ async fn act(action: &Action, scene: &Scene) -> Result<Said> {
         Action::Compare { a, b, secrets } => inspection::compare(scene, [a, b], secrets).await,
         Action::Backup { file } => inspection::backup(scene, file).await,
         Action::Restore { file } => {
-            let restored = backup::restore(&scene.config, scene.own()?.as_ref(), file).await;
-            restored.map(|()| Said::Nothing).map_err(Error::Refused)
+            let restored =
+                backup::restore(&scene.config, scene.configured_database()?.as_ref(), file).await;
+            restored
+                .map(|()| CommandOutput::Nothing)
+                .map_err(Error::Refused)
         }
         Action::Check => inspection::check(scene).await,
         Action::Stats => inspection::stats(scene).await,
@@ -250,7 +255,7 @@ fn object<T: Into<Value>>(members: impl IntoIterator<Item = (&'static str, T)>) 
     Value::Object(Map::from_iter(members))
 }
 
-fn tell(findings: &[Finding], called: &str, output: Output) -> ExitCode {
+fn print_findings(findings: &[Finding], called: &str, output: Output) -> ExitCode {
     let code = u8::from(!findings.is_empty());
     if output == Output::Json {
         let each = findings
@@ -266,5 +271,9 @@ fn tell(findings: &[Finding], called: &str, output: Output) -> ExitCode {
 }
 
 fn line(finding: &Finding) -> String {
-    format!("{}: {}", plain(&finding.subject), plain(&finding.wrong))
+    format!(
+        "{}: {}",
+        escape_inline(&finding.subject),
+        escape_inline(&finding.wrong)
+    )
 }

@@ -5,22 +5,22 @@ use std::{io, process::ExitCode};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use glimpse_cli::output::{Output, fail, print, print_json, say};
+use glimpse_cli::output::{Output, fail, print, print_json, print_message};
 use glimpse_config::StoreConfig;
-use glimpse_host::terminal::plain;
+use glimpse_host::terminal::escape_inline;
 use glimpse_store::{Result, Store, StoreError, buffer::BLOCK};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use super::{opened_store::Place, probe::Probe, step::Step};
+use super::{opened_store::OpenedStore, probe::ProbeObject, step::Step};
 
 /// The size of the small test object, and of the last part of the large one, in bytes.
-const SMALL: usize = 1000;
+const SMALL_OBJECT_BYTES: usize = 1000;
 
 /// The result of one step.
 #[derive(Serialize)]
-struct Outcome {
+struct StepOutcome {
     step: &'static str,
     ok: bool,
     error: Option<String>,
@@ -30,41 +30,41 @@ struct Outcome {
 
 /// A test object that could not be removed and may still be in the store.
 #[derive(Serialize)]
-struct Left {
+struct LeftoverObject {
     key: String,
     error: String,
 }
 
 /// The check of one store, or of one directory of a file store.
 #[derive(Serialize)]
-struct Check<'a> {
+struct StoreCheck<'a> {
     name: &'a str,
     r#where: &'a str,
     ok: bool,
-    steps: Vec<Outcome>,
-    left: Vec<Left>,
+    steps: Vec<StepOutcome>,
+    left: Vec<LeftoverObject>,
     #[serde(skip)]
     config: &'a StoreConfig,
     #[serde(skip)]
     stop: &'a CancellationToken,
 }
 
-pub(super) async fn run(places: &[Place], output: Output) -> ExitCode {
+pub(super) async fn run(places: &[OpenedStore], output: Output) -> ExitCode {
     let stop = CancellationToken::new();
     let checks = tokio::select! {
         // Install the signal handlers before anything is written.
         biased;
-        told = told_twice(&stop) => return match told {
+        told = wait_for_second_signal(&stop) => return match told {
             Ok(()) => fail(1, &"broken off: objects with \"-check-\" in their names may be left"),
             Err(cause) => fail(1, &cause),
         },
-        checks = join_all(places.iter().map(|place| Check::of(place, &stop))) => checks,
+        checks = join_all(places.iter().map(|place| StoreCheck::new(place, &stop))) => checks,
     };
     let code = u8::from(checks.iter().any(|check| !check.ok));
     match output {
         Output::Json => print_json(&checks, code),
         Output::Table => print(
-            String::from_iter(checks.iter().map(Check::text)).as_bytes(),
+            String::from_iter(checks.iter().map(StoreCheck::text)).as_bytes(),
             code,
         ),
     }
@@ -72,7 +72,7 @@ pub(super) async fn run(places: &[Place], output: Output) -> ExitCode {
 
 /// Handles SIGINT and SIGTERM. The first signal cancels `stop`, so that no further step starts, and the second makes
 /// this function return.
-async fn told_twice(stop: &CancellationToken) -> io::Result<()> {
+async fn wait_for_second_signal(stop: &CancellationToken) -> io::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     loop {
@@ -84,36 +84,37 @@ async fn told_twice(stop: &CancellationToken) -> io::Result<()> {
             return Ok(());
         }
         stop.cancel();
-        say("stopping after this step, to clean up; told again, at once");
+        print_message("stopping after this step, to clean up; told again, at once");
     }
 }
 
-impl<'a> Check<'a> {
-    async fn of(place: &'a Place, stop: &'a CancellationToken) -> Self {
+impl<'a> StoreCheck<'a> {
+    async fn new(place: &'a OpenedStore, stop: &'a CancellationToken) -> Self {
         let mut check = Self {
             name: &place.config.name,
-            r#where: &place.shown,
+            r#where: &place.description,
             ok: true,
             steps: Vec::new(),
             left: Vec::new(),
             config: &place.config,
             stop,
         };
-        if let Some(reached) = place.reach().await
-            && check.note(Step::Reach, reached)
+        if let Some(reached) = place.probe().await
+            && check.record(Step::Reach, reached)
             && let Ok(store) = &place.store
         {
-            check.prove(store.as_ref()).await;
+            check.run_steps(store.as_ref()).await;
         }
         check
     }
 
-    async fn prove(&mut self, store: &dyn Store) {
+    async fn run_steps(&mut self, store: &dyn Store) {
         // Upload a part of the full configured size, because a proxy in between may accept only smaller ones.
         let settings = self.config.settings("");
-        let data = noise((settings.part_size as usize).next_multiple_of(BLOCK) + SMALL);
-        let mut probes =
-            [data.slice(..SMALL), data.clone(), data].map(|data| Probe::new(store, data));
+        let data =
+            random_data((settings.part_size as usize).next_multiple_of(BLOCK) + SMALL_OBJECT_BYTES);
+        let mut probes = [data.slice(..SMALL_OBJECT_BYTES), data.clone(), data]
+            .map(|data| ProbeObject::new(store, data));
         let [small, large, unfinished] = &mut probes;
         if self.step(Step::Write, small.write()).await {
             let has_parts = self.step(Step::WriteParts, large.write()).await;
@@ -128,7 +129,7 @@ impl<'a> Check<'a> {
             }
             self.step(Step::List, probe.find(settings.timeout)).await;
             if has_parts && !self.stop.is_cancelled() {
-                self.prove_unfinished(store, unfinished).await;
+                self.check_unfinished(store, unfinished).await;
             }
             let delete = async {
                 small.delete().await?;
@@ -143,13 +144,13 @@ impl<'a> Check<'a> {
         for probe in probes {
             if let Err(error) = probe.clean_up().await {
                 let (key, error) = (probe.key, error.to_string());
-                self.left.push(Left { key, error });
+                self.left.push(LeftoverObject { key, error });
             }
         }
     }
 
     /// Tests the operations needed to clean up a failed upload: listing unfinished uploads and aborting one.
-    async fn prove_unfinished(&mut self, store: &dyn Store, probe: &mut Probe<'_>) {
+    async fn check_unfinished(&mut self, store: &dyn Store, probe: &mut ProbeObject<'_>) {
         let aborted = async {
             let write = probe.begin().await?;
             // Other stores find their unfinished uploads without a separate listing call.
@@ -161,7 +162,7 @@ impl<'a> Check<'a> {
             probe.abort(write).await
         };
         let aborted = aborted.await;
-        self.note(Step::Abort, aborted);
+        self.record(Step::Abort, aborted);
     }
 
     /// Runs and records a step, unless the check was interrupted. Returns true if the step ran and succeeded.
@@ -170,24 +171,25 @@ impl<'a> Check<'a> {
             self.ok = false;
             return false;
         }
-        self.note(step, work.await)
+        self.record(step, work.await)
     }
 
-    fn note(&mut self, step: Step, result: Result<()>) -> bool {
+    fn record(&mut self, step: Step, result: Result<()>) -> bool {
         let (ok, is_denied) = (result.is_ok(), matches!(result, Err(StoreError::Denied(_))));
         self.ok &= ok;
-        self.steps.push(Outcome {
+        self.steps.push(StepOutcome {
             step: step.name(),
             ok,
             error: result.err().map(|error| error.to_string()),
-            needs: is_denied.then(|| step.needs(self.config)),
+            needs: is_denied.then(|| step.required_permission(self.config)),
         });
         ok
     }
 
     fn text(&self) -> String {
-        let mut text = format!("{} ({})\n", self.name, plain(self.r#where));
-        let mut line = |word: &str, rest: &str| text += &format!("  {word:7} {}\n", plain(rest));
+        let mut text = format!("{} ({})\n", self.name, escape_inline(self.r#where));
+        let mut line =
+            |word: &str, rest: &str| text += &format!("  {word:7} {}\n", escape_inline(rest));
         if self.steps.is_empty() {
             line(
                 "note",
@@ -203,7 +205,7 @@ impl<'a> Check<'a> {
                 line("", &format!("it needs {needs}"));
             }
         }
-        for Left { key, error } in &self.left {
+        for LeftoverObject { key, error } in &self.left {
             line(
                 "left",
                 &format!("{key}, or parts of it, may still be there: {error}"),
@@ -214,7 +216,7 @@ impl<'a> Check<'a> {
 }
 
 /// Generates pseudo-random test data, so that reading the wrong range is detected.
-fn noise(size: usize) -> Bytes {
+fn random_data(size: usize) -> Bytes {
     let mut data = vec![0; size];
     blake3::Hasher::new().finalize_xof().fill(&mut data);
     data.into()

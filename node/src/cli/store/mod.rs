@@ -12,14 +12,14 @@ use std::{cmp::Reverse, path::PathBuf, process::ExitCode};
 use clap::{Args, Subcommand};
 use futures_util::future::join_all;
 use glimpse_cli::{
-    arguments::{ConfigFile, OutputFormat, USAGE},
+    arguments::{ConfigFile, EXIT_USAGE, OutputFormat},
     output::{Output, columns, fail, print, print_json, show},
 };
 use glimpse_store::{Capabilities, Store, StoreError};
 use serde::Serialize;
 use serde_json::json;
 
-use self::opened_store::Place;
+use self::opened_store::OpenedStore;
 
 #[derive(Debug, Args)]
 pub(super) struct StoreCommand {
@@ -61,7 +61,7 @@ enum Action {
 pub(super) fn run(command: &StoreCommand) -> ExitCode {
     let config = match command.config.load() {
         Ok(config) => config,
-        Err(error) => return fail(USAGE, &error),
+        Err(error) => return fail(EXIT_USAGE, &error),
     };
     let mut stores = Vec::from_iter(&config.stores);
     stores.sort_by_key(|store| Reverse(store.weight));
@@ -69,7 +69,10 @@ pub(super) fn run(command: &StoreCommand) -> ExitCode {
         let all = Vec::from_iter(stores.iter().map(|store| &*store.name)).join(", ");
         stores.retain(|store| store.name == *name);
         if stores.is_empty() {
-            return fail(USAGE, &format!("there is no store {name:?}, only {all}"));
+            return fail(
+                EXIT_USAGE,
+                &format!("there is no store {name:?}, only {all}"),
+            );
         }
     }
     let runtime = match tokio::runtime::Runtime::new() {
@@ -77,20 +80,20 @@ pub(super) fn run(command: &StoreCommand) -> ExitCode {
         Err(cause) => return fail(1, &format!("cannot start threads: {cause}")),
     };
     let code = runtime.block_on(async {
-        let mut places = Vec::from_iter(stores.iter().flat_map(|store| Place::of(&config, store)));
+        let mut places = Vec::from_iter(stores.iter().flat_map(|store| OpenedStore::open_all(&config, store)));
         let output = command.output.output;
         match &command.action {
             Action::List => list(&places, output).await,
             Action::Check { .. } => check::run(&places, output).await,
             Action::Stat { url } => match find(&places, url).await {
-                Ok((Place { config, shown, .. }, _, size, clones)) => {
+                Ok((OpenedStore { config, description: shown, .. }, _, size, clones)) => {
                     let found = json!({"store": config.name, "type": config.kind, "where": shown, "size": size, "clones": clones});
                     show(&found, output)
                 }
                 Err(cause) => fail(1, &cause),
             },
             Action::Get { url, file } => {
-                places.push(Place::staging(&config));
+                places.push(OpenedStore::staging(&config));
                 match find(&places, url).await {
                     Ok((_, store, size, _)) => get::run(store, url, size, file).await,
                     Err(cause) => fail(1, &cause),
@@ -105,7 +108,7 @@ pub(super) fn run(command: &StoreCommand) -> ExitCode {
 
 /// One row of `glimpse store list`.
 #[derive(Serialize)]
-struct Listed<'a> {
+struct StoreRow<'a> {
     name: &'a str,
     r#type: &'a str,
     weight: i64,
@@ -117,9 +120,9 @@ struct Listed<'a> {
     error: Option<String>,
 }
 
-impl<'a> Listed<'a> {
-    async fn of(place: &'a Place) -> Self {
-        let reached = place.reach().await;
+impl<'a> StoreRow<'a> {
+    async fn new(place: &'a OpenedStore) -> Self {
+        let reached = place.probe().await;
         Self {
             name: &place.config.name,
             r#type: &place.config.kind,
@@ -128,9 +131,9 @@ impl<'a> Listed<'a> {
             capabilities: place
                 .store
                 .iter()
-                .flat_map(|store| words(store.capabilities()))
+                .flat_map(|store| capability_names(store.capabilities()))
                 .collect(),
-            r#where: &place.shown,
+            r#where: &place.description,
             answers: reached.as_ref().map(Result::is_ok),
             error: reached.and_then(Result::err).map(|error| error.to_string()),
         }
@@ -153,7 +156,7 @@ impl<'a> Listed<'a> {
     }
 }
 
-fn words(can: Capabilities) -> impl Iterator<Item = &'static str> {
+fn capability_names(can: Capabilities) -> impl Iterator<Item = &'static str> {
     let all = [
         (true, "read"),
         (can.random_access, "range"),
@@ -165,23 +168,23 @@ fn words(can: Capabilities) -> impl Iterator<Item = &'static str> {
         .filter_map(|(has, word)| has.then_some(word))
 }
 
-async fn list(places: &[Place], output: Output) -> ExitCode {
-    let listed = join_all(places.iter().map(Listed::of)).await;
+async fn list(places: &[OpenedStore], output: Output) -> ExitCode {
+    let listed = join_all(places.iter().map(StoreRow::new)).await;
     if output == Output::Json {
         return print_json(&listed, 0);
     }
     let head = "NAME TYPE WEIGHT DEFAULT CAPABILITIES WHERE ANSWERS".split(' ');
     let mut rows = vec![head.map(str::to_owned).collect()];
-    rows.extend(listed.iter().map(Listed::row));
+    rows.extend(listed.iter().map(StoreRow::row));
     print(columns(&rows).as_bytes(), 0)
 }
 
 /// Finds the store that holds the object at `url`, and returns it with the object's size and whether it has clones. The
 /// error omits the URL, which may contain credentials.
 async fn find<'a>(
-    places: &'a [Place],
+    places: &'a [OpenedStore],
     url: &str,
-) -> Result<(&'a Place, &'a dyn Store, u64, bool), String> {
+) -> Result<(&'a OpenedStore, &'a dyn Store, u64, bool), String> {
     let look =
         async |store: &dyn Store| Ok((store.stat(url).await?.size, store.has_clones(url).await?));
     let (mut failed, mut unasked) = (Vec::new(), String::new());

@@ -16,17 +16,17 @@ use glimpse_store::{
 const OWNER: &str = "check";
 
 /// A store to inspect. A file store has one of these per directory, because each directory can fail independently.
-pub(super) struct Place {
+pub(super) struct OpenedStore {
     pub(super) config: StoreConfig,
     /// A description of where the store is, without credentials.
-    pub(super) shown: String,
+    pub(super) description: String,
     /// The driver, or the error from opening it.
     pub(super) store: Result<Arc<dyn Store>, StoreError>,
 }
 
-impl Place {
+impl OpenedStore {
     /// Opens a configured store, once per directory if it has several. Blocks.
-    pub(super) fn of(config: &Config, store: &StoreConfig) -> Vec<Self> {
+    pub(super) fn open_all(config: &Config, store: &StoreConfig) -> Vec<Self> {
         let store = &StoreConfig {
             // Always use a timeout, even for local disks, because the operator is waiting.
             timeout: Some(store.settings(OWNER).timeout),
@@ -36,7 +36,7 @@ impl Place {
         };
         let place = |shown, opened| Self {
             config: store.clone(),
-            shown,
+            description: shown,
             store: opened,
         };
         let on_server = |shown| vec![place(shown, server::open(store, OWNER))];
@@ -76,14 +76,14 @@ impl Place {
                 name: STAGING.to_owned(),
                 ..StoreConfig::default()
             },
-            shown: path.display().to_string(),
+            description: path.display().to_string(),
             store,
         }
     }
 
     /// Probes whether the store responds. Returns `None` for a read-only store, which has no server or directory of its
     /// own.
-    pub(super) async fn reach(&self) -> Option<Result<(), StoreError>> {
+    pub(super) async fn probe(&self) -> Option<Result<(), StoreError>> {
         let patience = self.config.timeout.unwrap_or_default();
         match &self.store {
             Ok(store) if !store.capabilities().writable => None,
@@ -105,7 +105,8 @@ fn directory(
     let (identity, roots) = data.unzip();
     let cluster = identity.map(|identity| identity.cluster_id);
     let roots = roots.and_then(|mut all| all.remove(&store.name));
-    if let Some(problem) = stores::problem(config, store, path, roots.is_some(), cluster.as_deref())
+    if let Some(problem) =
+        stores::directory_problem(config, store, path, roots.is_some(), cluster.as_deref())
     {
         return Err(StoreError::Unavailable(problem));
     }

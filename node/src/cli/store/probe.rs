@@ -9,23 +9,23 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 /// The delay between polls of a listing, which can lag behind writes, as in Swift.
-const PAUSE: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(super) struct Probe<'a> {
+pub(super) struct ProbeObject<'a> {
     store: &'a dyn Store,
     pub(super) key: String,
     data: Bytes,
     /// The object's URL, or empty until it is written.
     url: String,
     /// Whether the store may hold data of this object.
-    begun: bool,
+    may_exist: bool,
 }
 
-fn wrong(what: &str) -> StoreError {
+fn mismatch_error(what: &str) -> StoreError {
     StoreError::Damaged(what.to_owned())
 }
 
-impl<'a> Probe<'a> {
+impl<'a> ProbeObject<'a> {
     pub(super) fn new(store: &'a dyn Store, data: Bytes) -> Self {
         // The key is not a valid image ID, but starts with the lowest one, so it comes first in listings and lands in
         // a container used for images.
@@ -35,13 +35,13 @@ impl<'a> Probe<'a> {
             key,
             data,
             url: String::new(),
-            begun: false,
+            may_exist: false,
         }
     }
 
     /// Uploads all the data without finishing the upload.
     pub(super) async fn begin(&mut self) -> Result<Box<dyn Write>> {
-        self.begun = true;
+        self.may_exist = true;
         let mut write = self.store.put(&self.key, Some(self.size())).await?;
         for block in self.data.chunks(BLOCK) {
             if let Err(error) = write.write(self.data.slice_ref(block)).await {
@@ -64,13 +64,13 @@ impl<'a> Probe<'a> {
 
     pub(super) async fn stat(&self) -> Result<()> {
         if self.store.stat(&self.url).await?.size != self.size() {
-            return Err(wrong("it has another size than was written"));
+            return Err(mismatch_error("it has another size than was written"));
         }
         self.store.has_clones(&self.url).await.map(drop)
     }
 
     pub(super) async fn read(&self, range: Range<u64>) -> Result<()> {
-        let differs = || wrong("other bytes are read than were written");
+        let differs = || mismatch_error("other bytes are read than were written");
         let mut rest = &self.data[range.start as usize..range.end as usize];
         let mut pieces = self.store.get(&self.url, range).await?;
         while let Some(piece) = pieces.try_next().await? {
@@ -96,34 +96,34 @@ impl<'a> Probe<'a> {
 
     pub(super) async fn abort(&mut self, write: Box<dyn Write>) -> Result<()> {
         write.abort().await?;
-        self.begun = false;
+        self.may_exist = false;
         Ok(())
     }
 
     pub(super) async fn delete(&mut self) -> Result<()> {
         self.store.delete(&self.url).await?;
-        if self.is_at(&self.url).await? {
-            return Err(wrong("it is still there after it was deleted"));
+        if self.exists_at(&self.url).await? {
+            return Err(mismatch_error("it is still there after it was deleted"));
         }
-        self.begun = false;
+        self.may_exist = false;
         Ok(())
     }
 
     /// Removes whatever the steps left behind, no matter where they stopped.
     pub(super) async fn clean_up(&self) -> Result<()> {
-        if !self.begun {
+        if !self.may_exist {
             return Ok(());
         }
         for url in self.store.urls(&self.key)? {
             // Check first: a user without write access has left nothing, and the delete would be denied too.
-            if self.is_at(&url).await? {
+            if self.exists_at(&url).await? {
                 self.store.delete(&url).await?;
             }
         }
         discard_attempts(self.store, &self.key).await
     }
 
-    async fn is_at(&self, url: &str) -> Result<bool> {
+    async fn exists_at(&self, url: &str) -> Result<bool> {
         match self.store.stat(url).await {
             Err(StoreError::NotFound) => Ok(false),
             found => found.map(|_| true),
@@ -139,7 +139,7 @@ async fn until_listed(patience: Duration, is_listed: impl AsyncFn() -> Result<bo
                 "it does not list what was written {patience:?} ago"
             )));
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

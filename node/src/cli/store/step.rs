@@ -35,7 +35,7 @@ impl Step {
     }
 
     /// Describes the permission that is missing if a store denies this step.
-    pub(super) fn needs(self, store: &StoreConfig) -> String {
+    pub(super) fn required_permission(self, store: &StoreConfig) -> String {
         let access = match self {
             Write | WriteParts | Abort | Delete => "write",
             Reach | Stat | Read | Range | List | ListUnfinished => "read",

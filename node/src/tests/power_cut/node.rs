@@ -22,10 +22,10 @@ use http_body_util::BodyExt;
 use tempfile::TempDir;
 
 use super::{
-    super::harness::{Rig, fed, open},
+    super::harness::{TestNode, breakable_body, channel_body},
     Machine,
     power::{self, Power},
-    script::{Action, Data, Fact, Known, Script},
+    script::{Action, Data, ImageModel, ModelState, Script},
 };
 
 /// Counts what the reapers cleaned up after power cuts.
@@ -43,16 +43,16 @@ impl Reaped {
 }
 
 /// A running process.
-pub(super) struct Life {
-    rig: Rig,
+pub(super) struct SimProcess {
+    rig: TestNode,
     power: Arc<Power>,
-    known: Known,
+    known: ImageModel,
 }
 
 /// Signals that the power is off and this process can do nothing more.
-struct Off;
+struct PowerOff;
 
-impl Life {
+impl SimProcess {
     /// Starts a process on the machine's disks. Returns `None` if the power fails during startup.
     pub(super) fn begin(machine: &mut Machine, power: &Arc<Power>) -> Option<Self> {
         let mut config = glimpse_data::testing::config();
@@ -72,7 +72,7 @@ impl Life {
         let images = FileStore::with_disk(glimpse_store::file::Config::new("/images"), images);
         let images = named_store("local", Arc::new(images));
         Some(Self {
-            rig: Rig::assemble(dir, config, registry, images, 4 << 20),
+            rig: TestNode::assemble(dir, config, registry, images, 4 << 20),
             power: Arc::clone(power),
             known: std::mem::take(&mut machine.known),
         })
@@ -90,23 +90,23 @@ impl Life {
     }
 
     /// Recovers, checks the invariants and executes the script. Never returns if the power fails.
-    pub(super) async fn live(&self, script: &Script) {
-        if let Err(Off) = self.work(script).await {
+    pub(super) async fn run(&self, script: &Script) {
+        if let Err(PowerOff) = self.work(script).await {
             // Hang here; the caller detects the power cut itself.
             std::future::pending::<()>().await;
         }
     }
 
-    async fn work(&self, script: &Script) -> Result<(), Off> {
+    async fn work(&self, script: &Script) -> Result<(), PowerOff> {
         let mut reaper = self.rig.reaper();
         // An orphan is removed only when a later pass sees it again.
         for _ in 0..3 {
-            self.answered("the reaper", reaper.step().await)?;
+            self.expect_ok("the reaper", reaper.step().await)?;
         }
         drop(reaper);
         self.check().await?;
         for id in self.known.queued().into_iter().take(2) {
-            self.act(Action::Upload(id, Data::again(id))).await?;
+            self.act(Action::Upload(id, Data::for_retry(id))).await?;
         }
         // Use the default grace period while uploads run. Without it the reaper would delete their manifests.
         let mut reaper = glimpse_workers::reaper::Reaper::from_services(
@@ -116,67 +116,67 @@ impl Life {
         for wave in script.waves(&self.known) {
             let acts = join_all(wave.into_iter().map(|action| self.act(action)));
             let (acts, step) = tokio::join!(acts, reaper.step());
-            acts.into_iter().collect::<Result<(), Off>>()?;
-            self.answered("the reaper", step)?;
+            acts.into_iter().collect::<Result<(), PowerOff>>()?;
+            self.expect_ok("the reaper", step)?;
         }
         Ok(())
     }
 
     /// Unwraps a result, allowing an error only if the power is off.
-    fn answered<T, E: std::fmt::Display>(
+    fn expect_ok<T, E: std::fmt::Display>(
         &self,
         what: &str,
         result: Result<T, E>,
-    ) -> Result<T, Off> {
+    ) -> Result<T, PowerOff> {
         match result {
             Ok(done) if !self.power.is_off() => Ok(done),
-            Ok(_) => Err(Off),
+            Ok(_) => Err(PowerOff),
             Err(error) => {
                 assert!(self.power.is_off(), "{what}: {error}");
-                Err(Off)
+                Err(PowerOff)
             }
         }
     }
 
-    async fn act(&self, action: Action) -> Result<(), Off> {
+    async fn act(&self, action: Action) -> Result<(), PowerOff> {
         let registry = &self.rig.app.registry;
         match action {
             Action::Create(id) => {
-                self.known.may_be(id, Fact::Queued);
+                self.known.record_possible(id, ModelState::Queued);
                 let mut attributes = glimpse_data::testing::attributes("p", Visibility::Private);
                 attributes.container_format = Some("bare".to_owned());
                 let made = registry.create_image(id, attributes).await;
-                self.acknowledged(id, Fact::Queued, made)
+                self.acknowledged(id, ModelState::Queued, made)
             }
             Action::Upload(id, data) => {
-                self.known.may_be(id, Fact::Active(data));
+                self.known.record_possible(id, ModelState::Active(data));
                 let put = self.rig.put(id, data.bytes()).await;
-                self.acknowledged(id, Fact::Active(data), put.map_err(text))
+                self.acknowledged(id, ModelState::Active(data), put.map_err(text))
             }
             Action::Refused(id) => {
                 let mut qcow2 = vec![0; 5000];
                 qcow2[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
                 // A backing file makes the image unsafe.
                 qcow2[15] = 1;
-                self.refused(self.rig.put(id, Bytes::from(qcow2)).await, 415)
+                self.expect_rejected(self.rig.put(id, Bytes::from(qcow2)).await, 415)
             }
             Action::Cut(id, data) => {
-                let (sender, body) = fed();
+                let (sender, body) = breakable_body();
                 let feeding = async {
                     drop(sender.send(data.bytes()).await);
                     drop(sender);
                 };
                 let (put, ()) = tokio::join!(self.rig.put(id, body), feeding);
-                self.refused(put, 400)
+                self.expect_rejected(put, 400)
             }
             Action::Overtaken(id, data) => {
-                let (sender, body) = open();
+                let (sender, body) = channel_body();
                 let overtaking = async {
                     drop(sender.send(data.bytes()).await);
                     loop {
-                        let view = self.answered("reading", registry.read().await)?;
+                        let view = self.expect_ok("reading", registry.read().await)?;
                         let image = view.image(id).map_err(|error| error.to_string());
-                        let image = self.answered("reading", image)?;
+                        let image = self.expect_ok("reading", image)?;
                         if image.is_some_and(|image| image.status == Status::Saving) {
                             break;
                         }
@@ -187,50 +187,50 @@ impl Life {
                 };
                 let (put, deleted) = tokio::join!(self.rig.put(id, body), overtaking);
                 deleted?;
-                self.refused(put, 410)
+                self.expect_rejected(put, 410)
             }
             Action::Delete(id) => self.delete(id).await,
         }
     }
 
-    async fn delete(&self, id: ImageId) -> Result<(), Off> {
-        self.known.may_be(id, Fact::Absent);
+    async fn delete(&self, id: ImageId) -> Result<(), PowerOff> {
+        self.known.record_possible(id, ModelState::Absent);
         let deleted = self.rig.app.registry.delete_image(id, None).await;
-        self.acknowledged(id, Fact::Absent, deleted)
+        self.acknowledged(id, ModelState::Absent, deleted)
     }
 
     /// Records `fact` if the call succeeded. An acknowledged change must survive any power cut.
     fn acknowledged<T, E: std::fmt::Display>(
         &self,
         id: ImageId,
-        fact: Fact,
+        fact: ModelState,
         answer: Result<T, E>,
-    ) -> Result<(), Off> {
+    ) -> Result<(), PowerOff> {
         if answer.is_ok() {
-            self.known.is(id, fact);
+            self.known.record_certain(id, fact);
         }
-        self.answered("a call", answer.map(drop))
+        self.expect_ok("a call", answer.map(drop))
     }
 
-    fn refused<T>(&self, answer: Result<T, ApiError>, status: u16) -> Result<(), Off> {
+    fn expect_rejected<T>(&self, answer: Result<T, ApiError>, status: u16) -> Result<(), PowerOff> {
         let Err(error) = answer else {
             panic!("what must be refused was accepted")
         };
         if error.status.as_u16() == status {
             return Ok(());
         }
-        self.answered("a refusal", Err(text(error)))
+        self.expect_ok("a refusal", Err(text(error)))
     }
 
     /// Checks that everything acknowledged is present, and nothing else.
-    async fn check(&self) -> Result<(), Off> {
+    async fn check(&self) -> Result<(), PowerOff> {
         let app = &self.rig.app;
-        let view = self.answered("reading", app.registry.read().await)?;
+        let view = self.expect_ok("reading", app.registry.read().await)?;
         let mut live = 0;
         let (mut objects, mut manifests) = (BTreeSet::new(), BTreeSet::new());
         for id in self.known.ids() {
-            let image = self.answered("an image", view.image(id))?;
-            if let Fact::Active(data) = self.known.settle(id, image.as_deref()) {
+            let image = self.expect_ok("an image", view.image(id))?;
+            if let ModelState::Active(data) = self.known.reconcile(id, image.as_deref()) {
                 let manifest = image.as_ref().and_then(|image| image.manifest);
                 manifests.insert(ManifestName(manifest.expect("it has one").name));
                 objects.insert((id.to_string(), data.size()));
@@ -238,16 +238,16 @@ impl Life {
                 self.read_back(id, data).await?;
             }
         }
-        let uploads = self.answered("uploads", view.uploads(None, 10))?;
+        let uploads = self.expect_ok("uploads", view.uploads(None, 10))?;
         assert_eq!(uploads, [], "uploads that nobody ends");
-        let pending = self.answered("deletions", view.pending_deletes(0, 10))?;
+        let pending = self.expect_ok("deletions", view.pending_deletes(0, 10))?;
         assert_eq!(pending, [], "deleted data that nobody removes");
-        let usage = self.answered("usage", view.usage("p"))?;
+        let usage = self.expect_ok("usage", view.usage("p"))?;
         assert_eq!(usage, (live, 0));
         drop(view);
 
-        let listing = self.answered("the store", self.rig.store().list().await)?;
-        let listed: Vec<_> = self.answered("the store", listing.try_collect().await)?;
+        let listing = self.expect_ok("the store", self.rig.store().list().await)?;
+        let listed: Vec<_> = self.expect_ok("the store", listing.try_collect().await)?;
         // A complete object of an upload that was never acknowledged stays in quarantine.
         let is_of_known_image =
             |saved: Quarantined| self.known.ids().into_iter().any(|id| id == saved.image);
@@ -265,10 +265,10 @@ impl Life {
     }
 
     /// Checks that a download, verified against the manifest, returns the uploaded data.
-    async fn read_back(&self, id: ImageId, data: Data) -> Result<(), Off> {
+    async fn read_back(&self, id: ImageId, data: Data) -> Result<(), PowerOff> {
         let got = self.rig.get(id, &[]).await.map_err(text);
-        let got = self.answered("a download", got)?;
-        let body = self.answered("a download", got.into_body().collect().await)?;
+        let got = self.expect_ok("a download", got)?;
+        let body = self.expect_ok("a download", got.into_body().collect().await)?;
         assert!(body.to_bytes() == data.bytes(), "{id}: other data");
         Ok(())
     }

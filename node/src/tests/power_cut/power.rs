@@ -50,7 +50,7 @@ impl Power {
     }
 
     /// Resolves, for a single waiter, when the power fails during a change.
-    pub(super) async fn gone(&self) {
+    pub(super) async fn wait_for_cut(&self) {
         self.gone.notified().await;
     }
 
@@ -90,13 +90,13 @@ impl State {
 
 /// A disk or file connected to the power supply.
 #[derive(Clone)]
-pub(super) struct On<D, I> {
+pub(super) struct Powered<D, I> {
     pub(super) power: Arc<Power>,
     pub(super) disk: D,
     pub(super) inner: I,
 }
 
-impl<I> On<registry_disk::SimDisk, I> {
+impl<I> Powered<registry_disk::SimDisk, I> {
     fn change<T>(&self, change: impl FnOnce(&I) -> io::Result<T>) -> io::Result<T> {
         let arm = || self.disk.cut_at(self.disk.operations());
         self.power.change(arm, || change(&self.inner))
@@ -105,14 +105,14 @@ impl<I> On<registry_disk::SimDisk, I> {
 
 /// Connects a registry disk (the log or the tables) to the power supply.
 pub(super) fn registry(power: &Arc<Power>, disk: &registry_disk::SimDisk) -> RegistryDisk {
-    On {
+    Powered {
         power: Arc::clone(power),
         disk: disk.clone(),
         inner: disk.clone(),
     }
 }
 
-pub(super) type RegistryDisk = On<registry_disk::SimDisk, registry_disk::SimDisk>;
+pub(super) type RegistryDisk = Powered<registry_disk::SimDisk, registry_disk::SimDisk>;
 
 impl registry::Disk for RegistryDisk {
     fn open(&self, name: &str, create: bool) -> io::Result<Box<dyn registry::File>> {
@@ -124,7 +124,7 @@ impl registry::Disk for RegistryDisk {
         } else {
             open(&self.inner)?
         };
-        Ok(Box::new(On {
+        Ok(Box::new(Powered {
             power: Arc::clone(&self.power),
             disk: self.disk.clone(),
             inner,
@@ -149,7 +149,7 @@ impl registry::Disk for RegistryDisk {
     }
 }
 
-impl registry::File for On<registry_disk::SimDisk, Box<dyn registry::File>> {
+impl registry::File for Powered<registry_disk::SimDisk, Box<dyn registry::File>> {
     fn len(&self) -> io::Result<u64> {
         self.power.check()?;
         self.inner.len()
@@ -177,23 +177,23 @@ impl registry::File for On<registry_disk::SimDisk, Box<dyn registry::File>> {
 
 /// Connects the image store's disk to the power supply.
 pub(super) fn images(power: &Arc<Power>, disk: &images_disk::SimDisk) -> ImagesDisk {
-    On {
+    Powered {
         power: Arc::clone(power),
         disk: disk.clone(),
         inner: disk.clone(),
     }
 }
 
-pub(super) type ImagesDisk = On<images_disk::SimDisk, images_disk::SimDisk>;
+pub(super) type ImagesDisk = Powered<images_disk::SimDisk, images_disk::SimDisk>;
 
-impl<I> On<images_disk::SimDisk, I> {
+impl<I> Powered<images_disk::SimDisk, I> {
     fn change<T>(&self, change: impl FnOnce(&I) -> io::Result<T>) -> io::Result<T> {
         let arm = || self.disk.cut_at(self.disk.changes());
         self.power.change(arm, || change(&self.inner))
     }
 
     fn file(&self, inner: Arc<dyn images::File>) -> Arc<dyn images::File> {
-        Arc::new(On {
+        Arc::new(Powered {
             power: Arc::clone(&self.power),
             disk: self.disk.clone(),
             inner,
@@ -229,7 +229,7 @@ impl images::Disk for ImagesDisk {
     }
 }
 
-impl images::File for On<images_disk::SimDisk, Arc<dyn images::File>> {
+impl images::File for Powered<images_disk::SimDisk, Arc<dyn images::File>> {
     fn size(&self) -> io::Result<u64> {
         self.power.check()?;
         self.inner.size()

@@ -31,7 +31,7 @@ impl Data {
     }
 
     /// Returns the data for an image that was still queued when the process started.
-    pub(super) fn again(id: ImageId) -> Self {
+    pub(super) fn for_retry(id: ImageId) -> Self {
         Self {
             seed: id.0[0].into(),
             len: 1 + usize::from(id.0[1]) * 40,
@@ -54,15 +54,15 @@ impl Data {
 
 /// The state of an image in the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fact {
+pub(super) enum ModelState {
     /// Never created, or deleted.
     Absent,
     Queued,
     Active(Data),
 }
 
-impl Fact {
-    fn is(self, found: Option<&Image>) -> bool {
+impl ModelState {
+    fn matches(self, found: Option<&Image>) -> bool {
         match (self, found) {
             (Self::Absent, found) => found.is_none(),
             (Self::Queued, Some(image)) => image.status == Status::Queued,
@@ -78,30 +78,30 @@ impl Fact {
 
 /// The model: the possible states of each image, given the responses so far.
 #[derive(Debug, Default)]
-pub(super) struct Known(RefCell<BTreeMap<ImageId, Belief>>);
+pub(super) struct ImageModel(RefCell<BTreeMap<ImageId, PossibleStates>>);
 
 #[derive(Debug, Clone)]
-struct Belief {
+struct PossibleStates {
     /// The state according to the last response.
-    sure: Fact,
+    sure: ModelState,
     /// States that unanswered calls may have produced.
-    maybe: Vec<Fact>,
+    maybe: Vec<ModelState>,
 }
 
-impl Known {
+impl ImageModel {
     /// Records the start of a call that may put the image in this state.
-    pub(super) fn may_be(&self, id: ImageId, fact: Fact) {
+    pub(super) fn record_possible(&self, id: ImageId, fact: ModelState) {
         let mut all = self.0.borrow_mut();
-        let belief = all.entry(id).or_insert(Belief {
-            sure: Fact::Absent,
+        let belief = all.entry(id).or_insert(PossibleStates {
+            sure: ModelState::Absent,
             maybe: Vec::new(),
         });
         belief.maybe.push(fact);
     }
 
     /// Records a state that was acknowledged or observed.
-    pub(super) fn is(&self, id: ImageId, fact: Fact) {
-        let belief = Belief {
+    pub(super) fn record_certain(&self, id: ImageId, fact: ModelState) {
+        let belief = PossibleStates {
             sure: fact,
             maybe: Vec::new(),
         };
@@ -109,15 +109,15 @@ impl Known {
     }
 
     /// Checks the state found after a restart against the model, and adopts it as certain.
-    pub(super) fn settle(&self, id: ImageId, found: Option<&Image>) -> Fact {
+    pub(super) fn reconcile(&self, id: ImageId, found: Option<&Image>) -> ModelState {
         let belief = self.0.borrow()[&id].clone();
         let fact = std::iter::once(&belief.sure)
             .chain(&belief.maybe)
-            .find(|fact| fact.is(found));
+            .find(|fact| fact.matches(found));
         let fact = *fact.unwrap_or_else(|| {
             panic!("{id} should be {belief:?}; found {found:?}");
         });
-        self.is(id, fact);
+        self.record_certain(id, fact);
         fact
     }
 
@@ -126,18 +126,18 @@ impl Known {
     }
 
     /// Returns the images whose state is certain and satisfies `of`.
-    fn sure(&self, of: impl Fn(Fact) -> bool) -> Vec<ImageId> {
+    fn certain_images(&self, of: impl Fn(ModelState) -> bool) -> Vec<ImageId> {
         let all = self.0.borrow();
         let sure = all.iter().filter(|(_, b)| b.maybe.is_empty() && of(b.sure));
         sure.map(|(id, _)| *id).collect()
     }
 
     pub(super) fn queued(&self) -> Vec<ImageId> {
-        self.sure(|fact| fact == Fact::Queued)
+        self.certain_images(|fact| fact == ModelState::Queued)
     }
 
     fn present(&self) -> Vec<ImageId> {
-        self.sure(|fact| fact != Fact::Absent)
+        self.certain_images(|fact| fact != ModelState::Absent)
     }
 }
 
@@ -163,7 +163,7 @@ pub(super) struct Script {
 }
 
 /// Maximum number of images that exist at once.
-const MOST: usize = 10;
+const MAX_IMAGES: usize = 10;
 
 impl Script {
     pub(super) fn new(seed: u64, waves: usize) -> Self {
@@ -171,14 +171,17 @@ impl Script {
     }
 
     /// Generates the waves lazily. Each must be complete before the next is requested.
-    pub(super) fn waves<'a>(&self, known: &'a Known) -> impl Iterator<Item = Vec<Action>> + 'a {
+    pub(super) fn waves<'a>(
+        &self,
+        known: &'a ImageModel,
+    ) -> impl Iterator<Item = Vec<Action>> + 'a {
         let mut rng = StdRng::seed_from_u64(self.seed);
         (0..self.waves).map(move |_| wave(&mut rng, known))
     }
 }
 
 /// Generates one to four actions, each on a different image.
-fn wave(rng: &mut StdRng, known: &Known) -> Vec<Action> {
+fn wave(rng: &mut StdRng, known: &ImageModel) -> Vec<Action> {
     let (mut queued, mut present) = (known.queued(), known.present());
     let mut actions = Vec::new();
     for _ in 0..rng.random_range(1..=4) {
@@ -189,7 +192,7 @@ fn wave(rng: &mut StdRng, known: &Known) -> Vec<Action> {
             _ => take(rng, &mut present),
         };
         let Some(id) = of else {
-            if known.present().len() < MOST {
+            if known.present().len() < MAX_IMAGES {
                 actions.push(Action::Create(ImageId::from_random(rng.random())));
             }
             continue;

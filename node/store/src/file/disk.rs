@@ -114,7 +114,7 @@ impl RealDisk {
 /// Durably creates a directory if it is missing. Does not create its parents, because a missing parent suggests a disk
 /// that was not mounted. `mode` is subject to the umask.
 pub fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
-    make_level(path, mode, &mut |folder| fs::File::open(folder)?.sync_all())
+    create_one_dir(path, mode, &mut |folder| fs::File::open(folder)?.sync_all())
 }
 
 /// Like [`make_folder`], but also creates missing parents, as Glance does for a store.
@@ -134,7 +134,7 @@ pub(super) fn make_folder_and_parents(path: &Path, mode: u32) -> io::Result<()> 
     make_folder(path, mode)
 }
 
-fn make_level(
+fn create_one_dir(
     path: &Path,
     mode: u32,
     sync: &mut dyn FnMut(&Path) -> io::Result<()>,
@@ -314,7 +314,7 @@ impl RealFile {
     }
 
     /// Switches the file from direct to buffered I/O.
-    fn leave_direct(&self) -> io::Result<()> {
+    fn disable_direct_io(&self) -> io::Result<()> {
         let flags = rustix::fs::fcntl_getfl(&self.file)?;
         rustix::fs::fcntl_setfl(&self.file, flags - OFlags::DIRECT)?;
         self.direct.store(false, Ordering::Relaxed);
@@ -332,12 +332,12 @@ impl File for RealFile {
             match self.read_direct(offset, len) {
                 // The device needs stricter alignment than ours, so fall back to buffered I/O.
                 Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => {
-                    self.leave_direct()?;
+                    self.disable_direct_io()?;
                 }
                 other => return other,
             }
         } else if self.is_direct() {
-            self.leave_direct()?;
+            self.disable_direct_io()?;
         }
         let mut at = offset;
         let mut data = Vec::with_capacity(len);
@@ -361,7 +361,7 @@ impl File for RealFile {
                 && data.len().is_multiple_of(DIRECT_ALIGNMENT)
                 && offset.is_multiple_of(DIRECT_ALIGNMENT as u64);
             if self.is_direct() && !aligned {
-                self.leave_direct()?;
+                self.disable_direct_io()?;
             }
             match self.file.write_at(data, offset) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
@@ -374,7 +374,7 @@ impl File for RealFile {
                 Err(error)
                     if self.is_direct() && Errno::from_io_error(&error) == Some(Errno::INVAL) =>
                 {
-                    self.leave_direct()?;
+                    self.disable_direct_io()?;
                 }
                 Err(error) => return Err(error),
             }
@@ -448,7 +448,7 @@ mod tests {
         assert_eq!(missing.kind(), ErrorKind::NotFound);
         assert!(!path.exists());
         let mut synced = Vec::new();
-        make_level(&path, 0o700, &mut |folder| {
+        create_one_dir(&path, 0o700, &mut |folder| {
             synced.push(folder.to_owned());
             Ok(())
         })

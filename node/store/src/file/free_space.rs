@@ -10,21 +10,21 @@ use std::{
 use rustix::io::Errno;
 
 use super::{Config, disk::Disk};
-use crate::{StoreError, errors::KeptFree};
+use crate::{StoreError, errors::SpaceReserved};
 
 /// Minimum interval between repetitions of a log message.
-const SELDOM: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Checks the free space on the disk of one store.
-pub(super) struct Room {
+pub(super) struct FreeSpace {
     disk: Arc<dyn Disk>,
     keep_free: u64,
     store: String,
     path: PathBuf,
-    full: Seldom,
+    full_log: LogThrottle,
 }
 
-impl Room {
+impl FreeSpace {
     pub(super) fn new(config: &Config, disk: Arc<dyn Disk>) -> Self {
         let owner = config.owner.as_ref();
         Self {
@@ -32,12 +32,12 @@ impl Room {
             keep_free: config.keep_free,
             store: owner.map(|owner| owner.store.clone()).unwrap_or_default(),
             path: config.path.clone(),
-            full: Seldom::default(),
+            full_log: LogThrottle::default(),
         }
     }
 
     /// Returns true if some space is configured to stay free.
-    pub(super) fn is_kept(&self) -> bool {
+    pub(super) fn has_reserve(&self) -> bool {
         self.keep_free > 0
     }
 
@@ -47,20 +47,20 @@ impl Room {
         if free >= self.keep_free.saturating_add(more) {
             return Ok(());
         }
-        match free < more || !self.is_kept() {
+        match free < more || !self.has_reserve() {
             true => Err(Errno::NOSPC.into()),
-            false => Err(io::Error::other(KeptFree)),
+            false => Err(io::Error::other(SpaceReserved)),
         }
     }
 
     /// Logs a rate-limited warning if `written` failed for lack of space, and returns it unchanged.
-    pub(super) fn note<T>(&self, written: io::Result<T>) -> io::Result<T> {
+    pub(super) fn warn_if_full<T>(&self, written: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &written
             && matches!(
                 StoreError::from_io(error),
                 StoreError::Full | StoreError::KeptFree
             )
-            && self.full.is_due()
+            && self.full_log.allow()
         {
             tracing::warn!(
                 store = self.store,
@@ -76,16 +76,16 @@ impl Room {
 
 /// Rate-limits a log message that many calls would otherwise emit.
 #[derive(Default)]
-pub(super) struct Seldom(std::sync::Mutex<Option<Instant>>);
+pub(super) struct LogThrottle(std::sync::Mutex<Option<Instant>>);
 
-impl Seldom {
+impl LogThrottle {
     /// Returns true if the message has not been logged recently, and records it as logged now.
-    pub(super) fn is_due(&self) -> bool {
+    pub(super) fn allow(&self) -> bool {
         let mut said = self
             .0
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner);
-        let due = said.is_none_or(|said| said.elapsed() >= SELDOM);
+        let due = said.is_none_or(|said| said.elapsed() >= LOG_INTERVAL);
         if due {
             *said = Some(Instant::now());
         }

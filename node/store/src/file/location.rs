@@ -28,7 +28,7 @@ pub(super) struct Locations {
     /// The configured directory, made absolute. New URLs use this root.
     root: PathBuf,
     /// Other roots whose locations also refer to keys of this store.
-    others: Vec<PathBuf>,
+    other_roots: Vec<PathBuf>,
 }
 
 impl Locations {
@@ -37,7 +37,7 @@ impl Locations {
         let others = others.into_iter().filter(|other| other.is_absolute());
         Self {
             root: root.components().collect(),
-            others: others.map(|other| other.components().collect()).collect(),
+            other_roots: others.map(|other| other.components().collect()).collect(),
         }
     }
 
@@ -58,7 +58,7 @@ impl Locations {
             .ok_or(StoreError::BadLocation)?;
         let path: Vec<u8> = percent_decode_str(path).collect();
         std::iter::once(&self.root)
-            .chain(&self.others)
+            .chain(&self.other_roots)
             .find_map(|root| key_below(root, &path))
             .ok_or(StoreError::BadLocation)
     }

@@ -31,13 +31,13 @@ use futures_util::{
 
 use self::{
     disk::{Disk, Entries, File, Lock, RealDisk, make_folder},
-    free_space::{Room, Seldom},
+    free_space::{FreeSpace, LogThrottle},
     location::Locations,
     write::FileWrite,
 };
 use crate::{
-    Capabilities, Listed, Result, Stat, Store, StoreError, Write, blocking_limiter::Calls,
-    key::is_key,
+    Capabilities, Listed, Result, Stat, Store, StoreError, Write,
+    blocking_limiter::BlockingLimiter, key::is_key,
 };
 
 pub use config::Config;
@@ -45,22 +45,22 @@ pub use owner::{MARKER, NotOurs, Owner};
 pub use spread::SpreadStore;
 
 /// Maximum size in bytes of each piece of a download stream.
-const PIECE: usize = 1 << 20;
+const PIECE_BYTES: usize = 1 << 20;
 /// Reads of ranges with at least this many bytes bypass the page cache.
-const DIRECT_READ: u64 = 128 << 10;
+const MIN_DIRECT_READ_BYTES: u64 = 128 << 10;
 /// Number of directory entries that a listing reads per blocking call.
 const LIST_BATCH: usize = 1000;
 /// File name prefix of unfinished uploads. No valid key starts with it.
-const TEMPORARY: &str = ".upload-";
+const TEMP_PREFIX: &str = ".upload-";
 
 /// A store of files in a directory.
 pub struct FileStore {
     disk: Arc<dyn Disk>,
-    calls: Calls,
+    limiter: BlockingLimiter,
     locations: Arc<Locations>,
     config: Config,
-    room: Arc<Room>,
-    closed: Arc<Seldom>,
+    free_space: Arc<FreeSpace>,
+    closed_log: Arc<LogThrottle>,
     /// The directory's absolute path, first as configured and then with all symbolic links resolved.
     roots: [PathBuf; 2],
 }
@@ -80,7 +80,7 @@ impl FileStore {
         let real = disk.root().to_owned();
         let store = Self::build(config, [path, real], Arc::new(disk));
         // Report a lack of space now rather than at the first upload. A missing disk is reported elsewhere.
-        drop(store.room.note(store.room.check(0)));
+        drop(store.free_space.warn_if_full(store.free_space.check(0)));
         Ok(store)
     }
 
@@ -96,10 +96,10 @@ impl FileStore {
         let locations = Locations::new(path, others);
         Self {
             roots,
-            room: Arc::new(Room::new(&config, Arc::clone(&disk))),
-            closed: Arc::default(),
+            free_space: Arc::new(FreeSpace::new(&config, Arc::clone(&disk))),
+            closed_log: Arc::default(),
             disk,
-            calls: Calls::new(config.threads, config.timeout),
+            limiter: BlockingLimiter::new(config.threads, config.timeout),
             locations: Arc::new(locations),
             config,
         }
@@ -120,22 +120,22 @@ impl FileStore {
     }
 
     /// Returns the number of free bytes on the store's disk.
-    async fn free(&self) -> Result<u64> {
-        self.owned().await?;
+    async fn free_bytes(&self) -> Result<u64> {
+        self.check_ownership().await?;
         let disk = Arc::clone(&self.disk);
-        self.calls.run(move || disk.free()).await
+        self.limiter.run(move || disk.free()).await
     }
 
     /// Fails if the directory is missing or has another owner, so that an empty mount point is never mistaken for the
     /// store. Returns when the store claimed the directory, or `None` if no owner is configured.
-    async fn owned(&self) -> Result<Option<SystemTime>> {
+    async fn check_ownership(&self) -> Result<Option<SystemTime>> {
         let Some(owner) = self.config.owner.clone() else {
             return Ok(None);
         };
         let [_, real] = self.roots.clone();
-        let checked = self.calls.run(move || Ok(owner.check(&real))).await?;
+        let checked = self.limiter.run(move || Ok(owner.check(&real))).await?;
         checked.map(Some).map_err(|problem| {
-            if self.closed.is_due() {
+            if self.closed_log.allow() {
                 tracing::error!(%problem, "a store is closed");
             }
             StoreError::Unavailable("its directory is not there or not its own".into())
@@ -145,7 +145,7 @@ impl FileStore {
     async fn open_object(&self, url: &str, direct: bool) -> Result<(Arc<dyn File>, u64)> {
         let key = self.locations.key(url)?;
         let disk = Arc::clone(&self.disk);
-        self.calls
+        self.limiter
             .run(move || {
                 let file = disk.open(&key, direct)?;
                 let size = file.size()?;
@@ -182,9 +182,9 @@ impl Store for FileStore {
 
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
         let url = self.url(key)?;
-        self.owned().await?;
-        let (disk, room) = (Arc::clone(&self.disk), Arc::clone(&self.room));
-        let calls = self.calls.clone();
+        self.check_ownership().await?;
+        let (disk, room) = (Arc::clone(&self.disk), Arc::clone(&self.free_space));
+        let calls = self.limiter.clone();
         let write = FileWrite::begin(disk, calls, &self.config, room, key, url, size).await?;
         Ok(Box::new(write))
     }
@@ -192,9 +192,9 @@ impl Store for FileStore {
     async fn get(&self, url: &str, range: Range<u64>) -> Result<BoxStream<'static, Result<Bytes>>> {
         // Long reads are cached by the chunk cache. Reading them through the page cache would only pollute it, at
         // twice the cost.
-        let direct = range.end.saturating_sub(range.start) >= DIRECT_READ;
+        let direct = range.end.saturating_sub(range.start) >= MIN_DIRECT_READ_BYTES;
         let (file, _) = self.open_object(url, direct).await?;
-        let calls = self.calls.clone();
+        let calls = self.limiter.clone();
         let pieces = stream::try_unfold(range, move |rest| {
             let (calls, file) = (calls.clone(), Arc::clone(&file));
             async move {
@@ -202,10 +202,12 @@ impl Store for FileStore {
                 if left == 0 {
                     return Ok(None);
                 }
-                let len = usize::try_from(left).unwrap_or(PIECE).min(PIECE);
+                let len = usize::try_from(left)
+                    .unwrap_or(PIECE_BYTES)
+                    .min(PIECE_BYTES);
                 let start = rest.start;
                 let read = move || match file.read_at(start, len) {
-                    Err(error) if crate::errors::is_of_the_medium(&error) => Ok(Err(error)),
+                    Err(error) if crate::errors::is_media_error(&error) => Ok(Err(error)),
                     read => read.map(Ok),
                 };
                 let piece = calls.run(read).await?.map_err(|error| {
@@ -213,7 +215,7 @@ impl Store for FileStore {
                 })?;
                 if piece.len() < len {
                     let end = start.saturating_add(piece.len() as u64);
-                    return Err(StoreError::short(end, rest.end));
+                    return Err(StoreError::too_short(end, rest.end));
                 }
                 let next = start.saturating_add(len as u64)..rest.end;
                 Ok(Some((piece, next)))
@@ -223,14 +225,14 @@ impl Store for FileStore {
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        let since = self.owned().await?;
+        let since = self.check_ownership().await?;
         let (_, size) = self.open_object(url, false).await?;
         let foreign = match since {
             None => false,
             Some(since) => {
                 let (key, [_, real]) = (self.locations.key(url)?, self.roots.clone());
                 let look = move || Owner::is_foreign(&real, &key, since);
-                self.calls.run(look).await?
+                self.limiter.run(look).await?
             }
         };
         Ok(Stat {
@@ -241,22 +243,25 @@ impl Store for FileStore {
     }
 
     async fn link(&self, url: &str, key: &str) -> Result<()> {
-        let (from, to) = (self.locations.key(url)?, crate::key::check(key)?.to_owned());
-        self.owned().await?;
+        let (from, to) = (
+            self.locations.key(url)?,
+            crate::key::validate_key(key)?.to_owned(),
+        );
+        self.check_ownership().await?;
         let disk = Arc::clone(&self.disk);
         let link = move || match disk.link(&from, &to) {
             Ok(()) => disk.sync().map(Ok),
             // File systems without hard links report that with many different errors.
             Err(_) => Ok(Err(StoreError::Unsupported("the file cannot be linked"))),
         };
-        self.calls.run(link).await?
+        self.limiter.run(link).await?
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
         let key = self.locations.key(url)?;
-        self.owned().await?;
+        self.check_ownership().await?;
         let disk = Arc::clone(&self.disk);
-        self.calls
+        self.limiter
             .run(move || {
                 disk.remove(&key)?;
                 disk.sync()
@@ -265,10 +270,10 @@ impl Store for FileStore {
     }
 
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
-        self.owned().await?;
+        self.check_ownership().await?;
         let disk = Arc::clone(&self.disk);
-        let entries = self.calls.run(move || disk.list()).await?;
-        let (calls, locations) = (self.calls.clone(), Arc::clone(&self.locations));
+        let entries = self.limiter.run(move || disk.list()).await?;
+        let (calls, locations) = (self.limiter.clone(), Arc::clone(&self.locations));
         let batches = stream::try_unfold(Some(entries), move |entries| {
             let (calls, locations) = (calls.clone(), Arc::clone(&locations));
             async move {
@@ -283,9 +288,9 @@ impl Store for FileStore {
     }
 
     async fn remove_unfinished(&self) -> Result<u64> {
-        self.owned().await?;
+        self.check_ownership().await?;
         let disk = Arc::clone(&self.disk);
-        self.calls.run(move || remove_unlocked(&*disk)).await
+        self.limiter.run(move || remove_unlocked(&*disk)).await
     }
 }
 
@@ -303,7 +308,7 @@ fn next_batch(
         let entry = entry?;
         let key = match entry.name.as_str() {
             name if is_key(name) => name,
-            name if name.starts_with(TEMPORARY) => "",
+            name if name.starts_with(TEMP_PREFIX) => "",
             _ => continue,
         };
         batch.push(Listed {
@@ -321,7 +326,7 @@ fn remove_unlocked(disk: &dyn Disk) -> io::Result<u64> {
     let mut removed = 0;
     for entry in disk.list()? {
         let name = entry?.name;
-        if !name.starts_with(TEMPORARY) {
+        if !name.starts_with(TEMP_PREFIX) {
             continue;
         }
         match remove_if_unlocked(disk, &name) {

@@ -21,7 +21,7 @@ pub const MARKER: &str = ".glimpse-store";
 /// The marker format version that this build writes and reads.
 const VERSION: &str = "1";
 /// File name prefix of a marker that is still being written.
-const NEW: &str = ".glimpse-store.new";
+const TEMP_MARKER_PREFIX: &str = ".glimpse-store.new";
 
 /// The owner of a directory: one store of one cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,7 +103,7 @@ impl Owner {
             return Err(NotOurs::Blank { dir: dir() });
         }
         match Self::parse(&text) {
-            Some(owner) if owner == *self => Ok(noted(&text).unwrap_or(since)),
+            Some(owner) if owner == *self => Ok(recorded_cutoff(&text).unwrap_or(since)),
             Some(owner) => Err(NotOurs::Other { dir: dir(), owner }),
             None => Err(NotOurs::Unknown { path }),
         }
@@ -113,7 +113,7 @@ impl Owner {
     /// marker without an ID, its modification time is used. Blocks.
     pub fn directory_id(dir: &Path) -> io::Result<String> {
         let path = dir.join(MARKER);
-        if let Some(id) = value(&fs::read_to_string(&path)?, "id") {
+        if let Some(id) = marker_value(&fs::read_to_string(&path)?, "id") {
             return Ok(id.to_owned());
         }
         let age = fs::metadata(&path)?.modified()?.duration_since(UNIX_EPOCH);
@@ -127,7 +127,7 @@ impl Owner {
         let claimed = match self.claimable(dir, known) {
             Ok(false) => return Ok(()),
             Ok(true) => make_folder_and_parents(dir, 0o777)
-                .map_err(at(dir))
+                .map_err(io_error_at(dir))
                 .and_then(|()| self.mark(dir)),
             Err(problem) => Err(problem),
         };
@@ -140,7 +140,7 @@ impl Owner {
     pub fn claimable(&self, dir: &Path, known: bool) -> Result<bool, NotOurs> {
         match self.check(dir) {
             Ok(_) => Ok(false),
-            Err(NotOurs::Unmarked { .. }) if !known => refuse_full(dir).map(|()| true),
+            Err(NotOurs::Unmarked { .. }) if !known => require_empty(dir).map(|()| true),
             Err(NotOurs::Blank { .. }) => Ok(true),
             Err(other) => Err(other),
         }
@@ -163,7 +163,7 @@ impl Owner {
     }
 
     fn mark(&self, dir: &Path) -> Result<(), NotOurs> {
-        self.write(dir, newest(dir).map_err(at(dir))?)
+        self.write(dir, newest_mtime(dir).map_err(io_error_at(dir))?)
     }
 
     fn write(&self, dir: &Path, since: Duration) -> Result<(), NotOurs> {
@@ -174,18 +174,21 @@ impl Owner {
             now.unwrap_or_default().as_nanos(),
             std::process::id()
         );
-        let (path, new) = (dir.join(MARKER), dir.join(format!("{NEW}{unique}")));
+        let (path, new) = (
+            dir.join(MARKER),
+            dir.join(format!("{TEMP_MARKER_PREFIX}{unique}")),
+        );
         let write = || {
             let mut file = File::create(&new)?;
-            file.write_all(self.text(since, &unique).as_bytes())?;
+            file.write_all(self.format_marker(since, &unique).as_bytes())?;
             file.sync_all()?;
             fs::rename(&new, &path)?;
             File::open(dir)?.sync_all()
         };
-        write().map_err(at(&path))
+        write().map_err(io_error_at(&path))
     }
 
-    fn text(&self, since: Duration, id: &str) -> String {
+    fn format_marker(&self, since: Duration, id: &str) -> String {
         let Self { cluster, store } = self;
         format!(
             "# A store of images: the files here are not to be touched by others.\n\
@@ -195,17 +198,17 @@ impl Owner {
     }
 
     fn parse(text: &str) -> Option<Self> {
-        if value(text, "version")? != VERSION {
+        if marker_value(text, "version")? != VERSION {
             return None;
         }
         Some(Self {
-            cluster: value(text, "cluster")?.to_owned(),
-            store: value(text, "store")?.to_owned(),
+            cluster: marker_value(text, "cluster")?.to_owned(),
+            store: marker_value(text, "store")?.to_owned(),
         })
     }
 }
 
-fn value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
+fn marker_value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     let mut pairs = text.lines().filter_map(|line| line.split_once(" = "));
     let (_, value) = pairs.find(|(name, _)| *name == key)?;
     Some(value)
@@ -213,18 +216,18 @@ fn value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
 
 /// Returns the cutoff time recorded in a marker. Older markers have none, and the caller then uses the marker's
 /// modification time.
-fn noted(text: &str) -> Option<SystemTime> {
-    let nanoseconds = value(text, "since")?.parse().ok()?;
+fn recorded_cutoff(text: &str) -> Option<SystemTime> {
+    let nanoseconds = marker_value(text, "since")?.parse().ok()?;
     UNIX_EPOCH.checked_add(Duration::from_nanos(nanoseconds))
 }
 
 /// Returns the latest modification time in the directory, since the Unix epoch, or zero if the directory is empty.
 /// Using file times means that no two clocks have to agree.
-fn newest(dir: &Path) -> io::Result<Duration> {
+fn newest_mtime(dir: &Path) -> io::Result<Duration> {
     let mut newest = Duration::ZERO;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        if entry.file_name() != MARKER && !is_harmless(&entry.file_name()) {
+        if entry.file_name() != MARKER && !is_ignored_entry(&entry.file_name()) {
             let changed = entry.metadata()?.modified()?.duration_since(UNIX_EPOCH);
             newest = newest.max(changed.unwrap_or_default());
         }
@@ -233,25 +236,28 @@ fn newest(dir: &Path) -> io::Result<Duration> {
 }
 
 /// Returns true for entries that are ignored when deciding whether a directory is empty.
-fn is_harmless(name: &OsStr) -> bool {
-    name == "lost+found" || name.as_encoded_bytes().starts_with(NEW.as_bytes())
+fn is_ignored_entry(name: &OsStr) -> bool {
+    name == "lost+found"
+        || name
+            .as_encoded_bytes()
+            .starts_with(TEMP_MARKER_PREFIX.as_bytes())
 }
 
-fn at(path: &Path) -> impl FnOnce(io::Error) -> NotOurs {
+fn io_error_at(path: &Path) -> impl FnOnce(io::Error) -> NotOurs {
     let path = path.to_owned();
     move |cause| NotOurs::Io { path, cause }
 }
 
-fn refuse_full(dir: &Path) -> Result<(), NotOurs> {
+fn require_empty(dir: &Path) -> Result<(), NotOurs> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
         // A missing directory will be created.
         Err(cause) if cause.kind() == ErrorKind::NotFound => return Ok(()),
-        Err(cause) => return Err(at(dir)(cause)),
+        Err(cause) => return Err(io_error_at(dir)(cause)),
     };
     for entry in entries {
-        let found = entry.map_err(at(dir))?.file_name();
-        if !is_harmless(&found) {
+        let found = entry.map_err(io_error_at(dir))?.file_name();
+        if !is_ignored_entry(&found) {
             return Err(NotOurs::NotEmpty {
                 dir: dir.to_owned(),
                 found: found.to_string_lossy().into_owned(),

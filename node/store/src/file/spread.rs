@@ -31,11 +31,11 @@ impl SpreadStore {
     }
 
     /// Returns the directories in the order in which an upload should try them.
-    async fn by_room(&self) -> Vec<&FileStore> {
+    async fn upload_order(&self) -> Vec<&FileStore> {
         let mut ranked = Vec::new();
         for (weight, files) in &self.directories {
             // An unresponsive directory ranks last for its weight. Its error surfaces if a write is attempted.
-            let free = files.free().await.unwrap_or(0);
+            let free = files.free_bytes().await.unwrap_or(0);
             ranked.push((Reverse((*weight, free)), files));
         }
         ranked.sort_by_key(|(rank, _)| *rank);
@@ -44,7 +44,7 @@ impl SpreadStore {
 
     /// Returns the directory that a URL refers to. After a store was moved, several can match. The first that has the
     /// object is then chosen, or else the first match.
-    async fn holder(&self, url: &str) -> Result<&FileStore> {
+    async fn directory_for(&self, url: &str) -> Result<&FileStore> {
         let all = self.directories.iter().map(|(_, files)| files);
         let meant: Vec<_> = all
             .filter(|files| files.locations.key(url).is_ok())
@@ -94,7 +94,7 @@ impl Store for SpreadStore {
             }
         }
         let mut failed = StoreError::Full;
-        for files in self.by_room().await {
+        for files in self.upload_order().await {
             match files.put(key, size).await {
                 Ok(write) => return Ok(write),
                 Err(refused @ (StoreError::Exists | StoreError::BadLocation)) => {
@@ -108,19 +108,19 @@ impl Store for SpreadStore {
     }
 
     async fn get(&self, url: &str, range: Range<u64>) -> Result<BoxStream<'static, Result<Bytes>>> {
-        self.holder(url).await?.get(url, range).await
+        self.directory_for(url).await?.get(url, range).await
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        self.holder(url).await?.stat(url).await
+        self.directory_for(url).await?.stat(url).await
     }
 
     async fn link(&self, url: &str, key: &str) -> Result<()> {
-        self.holder(url).await?.link(url, key).await
+        self.directory_for(url).await?.link(url, key).await
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
-        self.holder(url).await?.delete(url).await
+        self.directory_for(url).await?.delete(url).await
     }
 
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {

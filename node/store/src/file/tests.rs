@@ -9,7 +9,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use std::sync::atomic::Ordering;
 
-use self::slow_disk::{Slow, SlowDisk};
+use self::slow_disk::{HangingCall, SlowDisk};
 use super::*;
 use crate::testing::{SimDisk, collect, conformance, put};
 
@@ -141,7 +141,7 @@ async fn a_size_that_is_only_announced_takes_no_room() {
     for _ in 0..3 {
         write.write(mib.clone()).await.unwrap();
     }
-    until("a first step", || taken() > 0).await;
+    wait_until("a first step", || taken() > 0).await;
     assert!(taken() < 70 * MIB as u64, "{} bytes are taken", taken());
     for _ in 3..130 {
         write.write(mib.clone()).await.unwrap();
@@ -159,7 +159,7 @@ async fn room_that_is_kept_is_told_from_room_that_is_not_there() {
     };
     let store = FileStore::with_disk(config, Arc::new(disk.clone()));
     for (room, kept) in [(1, false), (99, false), (100, true), (1099, true)] {
-        disk.set_room(Some(room));
+        disk.set_capacity(Some(room));
         let full = store.put("k", Some(100)).await.map(drop);
         match full {
             Err(StoreError::KeptFree) if kept => {}
@@ -312,13 +312,13 @@ async fn leftovers_of_the_dead_are_removed_and_writes_of_the_living_are_not() {
 async fn a_temporary_file_that_a_cleaner_locked_first_is_made_anew() {
     let disk = SimDisk::new();
     let store = FileStore::with_disk(Config::new("/images"), Arc::new(disk.clone()));
-    disk.snatch(2);
+    disk.race_cleanup(2);
     let url = put(&store, "k", None, &Bytes::from_static(b"x"), 1)
         .await
         .unwrap()
         .url;
     assert_eq!(collect(&store, &url, 0..1).await.unwrap(), b"x");
-    disk.snatch(u32::MAX);
+    disk.race_cleanup(u32::MAX);
     let refused = put(&store, "l", None, &Bytes::from_static(b"x"), 1).await;
     assert!(
         matches!(refused, Err(StoreError::Unavailable(_))),
@@ -331,7 +331,7 @@ async fn without_locks_no_write_of_the_living_is_removed() {
     let disk = SimDisk::new();
     disk.remove_locks();
     let store = FileStore::with_disk(Config::new("/images"), Arc::new(disk.clone()));
-    let write = begun(&store, b"alive").await;
+    let write = start_upload(&store, b"alive").await;
     assert_eq!(store.remove_unfinished().await.unwrap(), 0);
     let url = write.finish().await.unwrap().url;
     assert_eq!(collect(&store, &url, 0..5).await.unwrap(), b"alive");
@@ -352,7 +352,7 @@ fn what_was_made_is_never_removed_by_a_cleaner_beside() {
             removed
         });
         let lost = (0..3000).find(|number| {
-            let name = format!("{TEMPORARY}{number}");
+            let name = format!("{TEMP_PREFIX}{number}");
             let Ok(_file) = disk.create(&name, false) else {
                 return false;
             };
@@ -375,7 +375,7 @@ async fn a_cancelled_finish_leaves_nothing_or_the_whole_object() {
         let finish = write.finish();
         let patience = std::time::Duration::from_micros(u64::from(round) * 100);
         let _ = tokio::time::timeout(patience, finish).await;
-        until("no temporary file is left", || {
+        wait_until("no temporary file is left", || {
             let mut entries = fs::read_dir(dir.path()).unwrap();
             entries.all(|entry| entry.unwrap().file_name() == "cancelled")
         })
@@ -392,15 +392,15 @@ async fn a_cancelled_finish_leaves_nothing_or_the_whole_object() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_finish_that_timed_out_gives_no_name_later() {
-    let disk = SlowDisk::new(Slow::FileSync);
+    let disk = SlowDisk::new(HangingCall::FileSync);
     let store = slow_store(&disk);
-    let write = begun(&store, b"first").await;
+    let write = start_upload(&store, b"first").await;
     assert!(matches!(
         write.finish().await,
         Err(StoreError::Unavailable(_))
     ));
-    disk.go_on();
-    until("no temporary file is left", || {
+    disk.release();
+    wait_until("no temporary file is left", || {
         disk.inner.list().unwrap().next().is_none()
     })
     .await;
@@ -409,9 +409,9 @@ async fn a_finish_that_timed_out_gives_no_name_later() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_finish_that_timed_out_never_removes_what_another_put_since() {
-    let disk = SlowDisk::new(Slow::DirectorySync);
+    let disk = SlowDisk::new(HangingCall::DirectorySync);
     let store = slow_store(&disk);
-    let write = begun(&store, b"first").await;
+    let write = start_upload(&store, b"first").await;
     assert!(matches!(
         write.finish().await,
         Err(StoreError::Unavailable(_))
@@ -424,9 +424,9 @@ async fn a_finish_that_timed_out_never_removes_what_another_put_since() {
         .await
         .unwrap()
         .url;
-    disk.go_on();
+    disk.release();
     drop(store);
-    until("the first has ended", || Arc::strong_count(&disk) == 1).await;
+    wait_until("the first has ended", || Arc::strong_count(&disk) == 1).await;
     assert_eq!(collect(&quick, &url, 0..6).await.unwrap(), b"second");
 }
 
@@ -438,13 +438,13 @@ fn slow_store(disk: &Arc<SlowDisk>) -> FileStore {
     FileStore::with_disk(config, Arc::clone(disk) as Arc<dyn Disk>)
 }
 
-async fn begun(store: &FileStore, data: &'static [u8]) -> Box<dyn Write> {
+async fn start_upload(store: &FileStore, data: &'static [u8]) -> Box<dyn Write> {
     let mut write = store.put("k", None).await.unwrap();
     write.write(Bytes::from_static(data)).await.unwrap();
     write
 }
 
-async fn until(what: &str, holds: impl Fn() -> bool) {
+async fn wait_until(what: &str, holds: impl Fn() -> bool) {
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
     while !holds() {
         assert!(std::time::Instant::now() < deadline, "never: {what}");
@@ -460,7 +460,7 @@ async fn a_full_disk_is_told_and_leaves_nothing() {
     let len = data.len() as u64;
     for room in [0, 1, MIB as u64, 3 * MIB as u64 + 1, len - 1] {
         for declared in [None, Some(len)] {
-            disk.set_room(Some(room));
+            disk.set_capacity(Some(room));
             let full = put(&store, "big", declared, &data, 70_000).await;
             assert!(
                 matches!(full, Err(StoreError::Full)),
@@ -469,7 +469,7 @@ async fn a_full_disk_is_told_and_leaves_nothing() {
             assert_eq!(disk.list().unwrap().count(), 0);
         }
     }
-    disk.set_room(Some(len));
+    disk.set_capacity(Some(len));
     put(&store, "big", Some(len), &data, 70_000).await.unwrap();
 }
 
@@ -488,7 +488,7 @@ async fn what_is_to_stay_free_stays_free() {
         let len = data.len() as u64;
         for declared in [None, Some(len)] {
             for room in [0, keep_free - 1, keep_free, keep_free + len - 1] {
-                disk.set_room(Some(room));
+                disk.set_capacity(Some(room));
                 let full = put(&store, "big", declared, &data, 70_000).await;
                 assert!(
                     matches!(full, Err(StoreError::Full | StoreError::KeptFree)),
@@ -496,7 +496,7 @@ async fn what_is_to_stay_free_stays_free() {
                 );
                 assert_eq!(disk.list().unwrap().count(), 0);
             }
-            disk.set_room(Some(keep_free + len));
+            disk.set_capacity(Some(keep_free + len));
             let url = put(&store, "big", declared, &data, 70_000)
                 .await
                 .unwrap()
@@ -536,7 +536,7 @@ async fn a_bad_sector_is_damage_of_that_object_and_no_outage() {
     let mut writer = store.put("key", None).await.unwrap();
     writer.write(vec![1; 100].into()).await.unwrap();
     let url = writer.finish().await.unwrap().url;
-    disk.spoil_sector(50);
+    disk.break_sector(50);
     let read = async |range| store.get(&url, range).await.unwrap().next().await.unwrap();
     assert_eq!(read(0..50).await.unwrap().len(), 50);
     assert!(matches!(read(0..100).await, Err(StoreError::Damaged(_))));
@@ -605,7 +605,7 @@ async fn after_a_power_cut_an_object_is_absent_or_whole() {
 }
 
 /// What one run did to one object.
-struct Done {
+struct ObjectOutcome {
     key: String,
     data: Bytes,
     acknowledged: bool,
@@ -613,7 +613,7 @@ struct Done {
     deleted: bool,
 }
 
-async fn run(disk: &SimDisk, seed: u64) -> Vec<Done> {
+async fn run(disk: &SimDisk, seed: u64) -> Vec<ObjectOutcome> {
     let mut rng = StdRng::seed_from_u64(seed);
     let config = Config {
         thin_provisioning: rng.random(),
@@ -633,7 +633,7 @@ async fn run(disk: &SimDisk, seed: u64) -> Vec<Done> {
         let declared = rng.random_bool(0.5).then_some(len as u64);
         let key = format!("object-{number}");
         let put = put(&store, &key, declared, &data, MIB).await;
-        let mut object = Done {
+        let mut object = ObjectOutcome {
             key,
             data,
             acknowledged: put.is_ok(),

@@ -16,33 +16,33 @@ use rustix::io::Errno;
 use tokio::{runtime::Handle, task::JoinHandle};
 
 use super::{
-    Config, TEMPORARY,
+    Config, TEMP_PREFIX,
     disk::{Disk, File},
-    free_space::Room,
+    free_space::FreeSpace,
 };
 use crate::{
     Result, StoreError, Stored, Write,
-    blocking_limiter::Calls,
+    blocking_limiter::BlockingLimiter,
     buffer::{BLOCK, Block, DIRECT_ALIGNMENT},
 };
 
 /// With thin provisioning, zero blocks of this many bytes become holes.
-const HOLE: usize = 64 << 10;
+const HOLE_BYTES: usize = 64 << 10;
 /// Bytes preallocated ahead of the incoming data.
-const ALLOCATE_AHEAD: u64 = 64 << 20;
+const PREALLOCATE_BYTES: u64 = 64 << 20;
 /// Maximum number of retries when a cleanup takes a new temporary file before it is locked. Only one cleanup runs at a
 /// time.
 const CREATE_ATTEMPTS: u32 = 10;
-static ZEROS: [u8; HOLE] = [0; HOLE];
+static ZEROS: [u8; HOLE_BYTES] = [0; HOLE_BYTES];
 
 /// A guard that removes a temporary file when dropped, unless the file was published. It is moved into the blocking
 /// calls, so the file is also removed if they are cancelled or time out.
-struct Unkept {
+struct TempFileGuard {
     disk: Arc<dyn Disk>,
     name: Option<String>,
 }
 
-impl Unkept {
+impl TempFileGuard {
     /// Renames the file to its key. The guard never removes it after that, because the key's owner may have deleted it
     /// in the meantime and another object may have the name.
     fn publish(&mut self, key: &str) -> io::Result<()> {
@@ -61,7 +61,7 @@ impl Unkept {
     }
 
     /// Returns the guard if `result` is `Ok`. Otherwise removes the file immediately and returns the error.
-    fn unless_failed(self, result: io::Result<()>) -> io::Result<Self> {
+    fn remove_on_error(self, result: io::Result<()>) -> io::Result<Self> {
         match result {
             Ok(()) => Ok(self),
             Err(error) => {
@@ -75,15 +75,15 @@ impl Unkept {
 
 /// A guard that, when dropped, tells the blocking part of `finish` that its caller has stopped waiting.
 #[derive(Default)]
-struct Waiting(Arc<AtomicBool>);
+struct CancelOnDrop(Arc<AtomicBool>);
 
-impl Drop for Waiting {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Release);
     }
 }
 
-impl Drop for Unkept {
+impl Drop for TempFileGuard {
     fn drop(&mut self) {
         let Some(name) = self.name.take() else {
             return;
@@ -102,23 +102,23 @@ impl Drop for Unkept {
 }
 
 /// Where and how to write a run of bytes, and what space to check or allocate first.
-struct Place {
+struct WritePlan {
     offset: u64,
     thin: bool,
     /// The range to preallocate before writing.
-    ahead: Option<Range<u64>>,
+    preallocate: Option<Range<u64>>,
     /// Whether to check the free space for this run's own bytes.
-    checked: bool,
+    checks_space: bool,
 }
 
-impl Place {
-    fn write(&self, file: &dyn File, room: &Room, run: &[u8]) -> io::Result<()> {
-        if self.checked {
+impl WritePlan {
+    fn write(&self, file: &dyn File, room: &FreeSpace, run: &[u8]) -> io::Result<()> {
+        if self.checks_space {
             room.check(run.len() as u64)?;
         }
-        if let Some(ahead) = &self.ahead {
+        if let Some(ahead) = &self.preallocate {
             let len = ahead.end.saturating_sub(ahead.start);
-            if room.is_kept() {
+            if room.has_reserve() {
                 room.check(len)?;
             }
             file.allocate(ahead.start, len)?;
@@ -128,18 +128,18 @@ impl Place {
 }
 
 /// The data of one write call.
-enum Run {
+enum WriteData {
     /// Data that was copied into an aligned block.
-    Collected(Block),
+    Copied(Block),
     /// The caller's buffer, written without copying.
-    Given(Bytes),
+    ZeroCopy(Bytes),
 }
 
-impl Run {
+impl WriteData {
     fn as_slice(&self) -> &[u8] {
         match self {
-            Self::Collected(block) => block.as_slice(),
-            Self::Given(data) => data,
+            Self::Copied(block) => block.as_slice(),
+            Self::ZeroCopy(data) => data,
         }
     }
 
@@ -153,21 +153,21 @@ impl Run {
 
 /// An upload in progress to the `file` store.
 pub(super) struct FileWrite {
-    calls: Calls,
+    limiter: BlockingLimiter,
     file: Arc<dyn File>,
-    temporary: Unkept,
+    temporary: TempFileGuard,
     key: String,
     url: String,
-    declared: Option<u64>,
+    declared_size: Option<u64>,
     thin: bool,
-    room: Arc<Room>,
+    free_space: Arc<FreeSpace>,
     /// End offset of the preallocated space.
     allocated: u64,
     /// The block that is being filled, and its offset in the file.
     block: Block,
     offset: u64,
     /// The write of the previous run, which may still be in progress.
-    writing: Option<JoinHandle<Result<Run>>>,
+    writing: Option<JoinHandle<Result<WriteData>>>,
     /// Bytes accepted so far.
     size: u64,
     /// Set when a run was lost to an error or a cancelled call. The upload cannot continue.
@@ -177,9 +177,9 @@ pub(super) struct FileWrite {
 impl FileWrite {
     pub(super) async fn begin(
         disk: Arc<dyn Disk>,
-        calls: Calls,
+        calls: BlockingLimiter,
         config: &Config,
-        room: Arc<Room>,
+        room: Arc<FreeSpace>,
         key: &str,
         url: String,
         declared: Option<u64>,
@@ -204,28 +204,28 @@ impl FileWrite {
                     Err(error) => return Err(error),
                 }
                 // Fail early if the data cannot fit. This reserves nothing, so other uploads can still use the space.
-                let whole = declared.filter(|_| !thin || room_at_first.is_kept());
-                if whole.is_some() || room_at_first.is_kept() {
-                    room_at_first.note(room_at_first.check(whole.unwrap_or(0)))?;
+                let whole = declared.filter(|_| !thin || room_at_first.has_reserve());
+                if whole.is_some() || room_at_first.has_reserve() {
+                    room_at_first.warn_if_full(room_at_first.check(whole.unwrap_or(0)))?;
                 }
                 let direct = declared.is_none_or(|size| size >= BLOCK as u64);
-                let (file, name) = create(&*disk, &object, direct)?;
+                let (file, name) = create_temp_file(&*disk, &object, direct)?;
                 let name = Some(name);
-                let temporary = Unkept { disk, name };
+                let temporary = TempFileGuard { disk, name };
                 let prepared = mode.map_or(Ok(()), |mode| file.set_mode(mode));
-                Ok((file, temporary.unless_failed(prepared)?))
+                Ok((file, temporary.remove_on_error(prepared)?))
             })
             .await
-            .map_err(gone_away)?;
+            .map_err(not_found_as_unavailable)?;
         Ok(Self {
-            calls,
+            limiter: calls,
             file,
             temporary,
             key: key.to_owned(),
             url,
-            declared,
+            declared_size: declared,
             thin,
-            room,
+            free_space: room,
             allocated: 0,
             block: Block::new(BLOCK),
             offset: 0,
@@ -236,28 +236,31 @@ impl FileWrite {
     }
 
     /// Waits for the previous write, then starts writing `given`, or the filled block if that is `None`.
-    async fn send(&mut self, given: Option<Bytes>) -> Result<()> {
+    async fn start_write(&mut self, given: Option<Bytes>) -> Result<()> {
         self.broken = true;
         let mut free = match self.writing.take() {
-            Some(writing) => match written(writing).await? {
-                Run::Collected(block) => block,
-                Run::Given(_) => Block::new(BLOCK),
+            Some(writing) => match await_write(writing).await? {
+                WriteData::Copied(block) => block,
+                WriteData::ZeroCopy(_) => Block::new(BLOCK),
             },
             None => Block::new(BLOCK),
         };
         free.clear();
         let run = match given {
-            Some(data) => Run::Given(data),
-            None => Run::Collected(std::mem::replace(&mut self.block, free)),
+            Some(data) => WriteData::ZeroCopy(data),
+            None => WriteData::Copied(std::mem::replace(&mut self.block, free)),
         };
-        let (calls, file) = (self.calls.clone(), Arc::clone(&self.file));
-        let (place, room) = (self.place(run.as_slice().len()), Arc::clone(&self.room));
+        let (calls, file) = (self.limiter.clone(), Arc::clone(&self.file));
+        let (place, room) = (
+            self.plan_write(run.as_slice().len()),
+            Arc::clone(&self.free_space),
+        );
         self.writing = Some(tokio::spawn(async move {
             let call = calls.run(move || {
-                room.note(place.write(&*file, &room, run.as_slice()))?;
+                room.warn_if_full(place.write(&*file, &room, run.as_slice()))?;
                 Ok(run)
             });
-            call.await.map_err(gone_away)
+            call.await.map_err(not_found_as_unavailable)
         }));
         self.broken = false;
         Ok(())
@@ -267,20 +270,20 @@ impl FileWrite {
     ///
     /// Space is preallocated in steps ahead of the incoming data. This keeps a large object from fragmenting, while an
     /// upload that is declared but never sent takes no space.
-    fn place(&mut self, len: usize) -> Place {
+    fn plan_write(&mut self, len: usize) -> WritePlan {
         let offset = self.offset;
         self.offset += len as u64;
-        let whole = self.declared.filter(|_| !self.thin);
+        let whole = self.declared_size.filter(|_| !self.thin);
         let ahead = whole.filter(|_| self.offset > self.allocated).map(|size| {
-            let step = self.allocated.saturating_add(ALLOCATE_AHEAD);
+            let step = self.allocated.saturating_add(PREALLOCATE_BYTES);
             let start = std::mem::replace(&mut self.allocated, size.min(step.max(self.offset)));
             start..self.allocated
         });
-        Place {
+        WritePlan {
             offset,
             thin: self.thin,
-            ahead,
-            checked: whole.is_none() && self.room.is_kept(),
+            preallocate: ahead,
+            checks_space: whole.is_none() && self.free_space.has_reserve(),
         }
     }
 
@@ -293,7 +296,7 @@ impl FileWrite {
     }
 
     fn wrong_size(&self) -> StoreError {
-        let declared = self.declared.unwrap_or_default();
+        let declared = self.declared_size.unwrap_or_default();
         let text = format!("{} bytes came, {declared} were declared", self.size);
         StoreError::Damaged(text)
     }
@@ -304,16 +307,19 @@ impl Write for FileWrite {
     async fn write(&mut self, mut data: Bytes) -> Result<()> {
         self.check_usable()?;
         self.size = self.size.saturating_add(data.len() as u64);
-        if self.declared.is_some_and(|declared| self.size > declared) {
+        if self
+            .declared_size
+            .is_some_and(|declared| self.size > declared)
+        {
             self.broken = true;
             return Err(self.wrong_size());
         }
         while !data.is_empty() {
             if self.block.is_full() {
-                self.send(None).await?;
+                self.start_write(None).await?;
             }
-            if self.block.is_empty() && Run::fits_direct(&data) {
-                return self.send(Some(data)).await;
+            if self.block.is_empty() && WriteData::fits_direct(&data) {
+                return self.start_write(Some(data)).await;
             }
             self.block.fill(&mut data);
         }
@@ -323,11 +329,14 @@ impl Write for FileWrite {
     async fn finish(mut self: Box<Self>) -> Result<Stored> {
         let last = async {
             self.check_usable()?;
-            if self.declared.is_some_and(|declared| self.size != declared) {
+            if self
+                .declared_size
+                .is_some_and(|declared| self.size != declared)
+            {
                 return Err(self.wrong_size());
             }
             match self.writing.take() {
-                Some(writing) => written(writing).await.map(drop),
+                Some(writing) => await_write(writing).await.map(drop),
                 None => Ok(()),
             }
         };
@@ -337,15 +346,15 @@ impl Write for FileWrite {
             return Err(error);
         }
         let mut this = *self;
-        let place = this.place(this.block.as_slice().len());
-        let (file, block, room) = (this.file, this.block, this.room);
+        let place = this.plan_write(this.block.as_slice().len());
+        let (file, block, room) = (this.file, this.block, this.free_space);
         let (key, size, thin) = (this.key, this.size, this.thin);
         let mut object = this.temporary;
-        let waiting = Waiting::default();
+        let waiting = CancelOnDrop::default();
         let abandoned = Arc::clone(&waiting.0);
-        let finish = this.calls.run(move || {
-            let publish = |object: &mut Unkept| {
-                room.note(place.write(&*file, &room, block.as_slice()))?;
+        let finish = this.limiter.run(move || {
+            let publish = |object: &mut TempFileGuard| {
+                room.warn_if_full(place.write(&*file, &room, block.as_slice()))?;
                 if thin {
                     // Set the size in case the file ends with a hole.
                     file.set_size(size)?;
@@ -359,9 +368,9 @@ impl Write for FileWrite {
                 object.disk.sync()
             };
             let published = publish(&mut object);
-            object.unless_failed(published).map(drop)
+            object.remove_on_error(published).map(drop)
         });
-        let finished = finish.await.map_err(gone_away);
+        let finished = finish.await.map_err(not_found_as_unavailable);
         drop(waiting);
         finished?;
         let url = this.url;
@@ -370,18 +379,22 @@ impl Write for FileWrite {
 
     async fn abort(mut self: Box<Self>) -> Result<()> {
         if let Some(writing) = self.writing.take() {
-            let _ = written(writing).await;
+            let _ = await_write(writing).await;
         }
         let temporary = self.temporary;
-        self.calls.run(move || temporary.remove()).await
+        self.limiter.run(move || temporary.remove()).await
     }
 }
 
 /// Creates and locks a temporary file. Retries under a new name if a cleanup got to the file before the lock.
-fn create(disk: &dyn Disk, key: &str, direct: bool) -> io::Result<(Arc<dyn File>, String)> {
+fn create_temp_file(
+    disk: &dyn Disk,
+    key: &str,
+    direct: bool,
+) -> io::Result<(Arc<dyn File>, String)> {
     let mut attempts = 0;
     loop {
-        let name = format!("{TEMPORARY}{key}-{:016x}", rand::random::<u64>());
+        let name = format!("{TEMP_PREFIX}{key}-{:016x}", rand::random::<u64>());
         match disk.create(&name, direct) {
             Ok(file) => return Ok((file, name)),
             Err(error)
@@ -394,13 +407,13 @@ fn create(disk: &dyn Disk, key: &str, direct: bool) -> io::Result<(Arc<dyn File>
     }
 }
 
-async fn written(writing: JoinHandle<Result<Run>>) -> Result<Run> {
+async fn await_write(writing: JoinHandle<Result<WriteData>>) -> Result<WriteData> {
     let ended = writing.await;
     ended.unwrap_or_else(|_| Err(StoreError::Unavailable("a write did not end".into())))
 }
 
 /// Maps `NotFound` to `Unavailable`: for a writer, a file that vanishes is a store failure, not a missing object.
-fn gone_away(error: StoreError) -> StoreError {
+fn not_found_as_unavailable(error: StoreError) -> StoreError {
     if matches!(error, StoreError::NotFound) {
         return StoreError::Unavailable("the store's directory or file has gone".into());
     }
@@ -414,7 +427,7 @@ fn write_block(file: &dyn File, offset: u64, block: &[u8], thin: bool) -> io::Re
     }
     let is_zero = |part: &[u8]| ZEROS.get(..part.len()) == Some(part);
     let mut at = offset;
-    let parts: Vec<&[u8]> = block.chunks(HOLE).collect();
+    let parts: Vec<&[u8]> = block.chunks(HOLE_BYTES).collect();
     let mut rest = block;
     for run in parts.chunk_by(|a, b| is_zero(a) == is_zero(b)) {
         let len = run.iter().map(|part| part.len()).sum();

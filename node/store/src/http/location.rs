@@ -7,10 +7,10 @@
 use crate::{Result, StoreError};
 
 /// Maximum length of a location URL, in bytes.
-const MAX_URL: usize = 255;
+const MAX_URL_BYTES: usize = 255;
 
 /// Fails with `BadLocation` if `url` is not a valid location.
-pub(super) fn check(url: &str) -> Result<()> {
+pub(super) fn validate_url(url: &str) -> Result<()> {
     let bad = Err(StoreError::BadLocation);
     let Some((scheme, rest)) = url.split_once("://") else {
         return bad;
@@ -20,7 +20,7 @@ pub(super) fn check(url: &str) -> Result<()> {
         .any(|known| scheme.eq_ignore_ascii_case(known));
     let plain =
         |byte: u8| byte.is_ascii_alphanumeric() || b"-._~:/?#[]@!$&'()*+,=%".contains(&byte);
-    if !known || url.len() > MAX_URL || !rest.bytes().all(plain) {
+    if !known || url.len() > MAX_URL_BYTES || !rest.bytes().all(plain) {
         return bad;
     }
     let path = rest.split(['?', '#']).next().unwrap_or_default();

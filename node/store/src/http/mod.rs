@@ -66,7 +66,7 @@ impl Store for HttpStore {
 
     fn locate(&self, url: &str) -> Option<Located> {
         let (url, name) = (url.to_owned(), None);
-        location::check(&url)
+        location::validate_url(&url)
             .is_ok()
             .then_some(Located { url, name })
     }
@@ -76,7 +76,7 @@ impl Store for HttpStore {
     }
 
     async fn get(&self, url: &str, range: Range<u64>) -> Result<BoxStream<'static, Result<Bytes>>> {
-        location::check(url)?;
+        location::validate_url(url)?;
         if range.is_empty() {
             return Ok(stream::empty().boxed());
         }
@@ -89,17 +89,17 @@ impl Store for HttpStore {
         range: Range<u64>,
         data: &str,
     ) -> Result<BoxStream<'static, Result<Bytes>>> {
-        location::check(url)?;
+        location::validate_url(url)?;
         self.0.get(url, range, Some(data)).await
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        location::check(url)?;
+        location::validate_url(url)?;
         self.0.stat(url).await
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
-        location::check(url)?;
+        location::validate_url(url)?;
         Err(READ_ONLY)
     }
 

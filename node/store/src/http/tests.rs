@@ -67,7 +67,7 @@ fn a_location_is_a_plain_url_of_a_host() {
         "HTTPS://h/a..b/c",
         "http://u:p@[2001:db8::1]:80/x?a=b&c=%2F#f",
     ] {
-        assert!(location::check(good).is_ok(), "{good}");
+        assert!(location::validate_url(good).is_ok(), "{good}");
     }
     let long = format!("http://h/{}", "x".repeat(255));
     for bad in [
@@ -94,6 +94,6 @@ fn a_location_is_a_plain_url_of_a_host() {
         " http://h/",
         long.as_str(),
     ] {
-        assert!(location::check(bad).is_err(), "{bad}");
+        assert!(location::validate_url(bad).is_err(), "{bad}");
     }
 }

@@ -9,7 +9,7 @@ use super::{Call, Layer, Operation};
 use crate::{Result, StoreError};
 
 /// Timeout multiplier for operations that consist of many requests, each of which has the driver's own timeout.
-const MANY_REQUESTS: u32 = 40;
+const MULTI_REQUEST_FACTOR: u32 = 40;
 
 /// A layer that fails a call with `Unavailable` if the store does not respond within this time. Writes, deletes and
 /// listings get a multiple of it.
@@ -22,7 +22,7 @@ impl Layer for Deadline {
         let limit = match operation {
             Operation::Stat | Operation::Get | Operation::Read | Operation::Put => self.0,
             Operation::Write | Operation::Delete | Operation::List => {
-                self.0.saturating_mul(MANY_REQUESTS)
+                self.0.saturating_mul(MULTI_REQUEST_FACTOR)
             }
         };
         let ended = timeout(limit, call).await;

@@ -9,7 +9,7 @@ use super::{Call, Layer, Operation};
 use crate::{Result, StoreError};
 
 /// The metric label of each operation.
-const NAMES: [(Operation, &str); 7] = [
+const OPERATION_LABELS: [(Operation, &str); 7] = [
     (Operation::Stat, "stat"),
     (Operation::Get, "get"),
     (Operation::Read, "read"),
@@ -21,7 +21,7 @@ const NAMES: [(Operation, &str); 7] = [
 
 /// The operation counters of one store.
 #[derive(Debug, Default)]
-pub struct Meter(Mutex<[Reading; NAMES.len()]>);
+pub struct Meter(Mutex<[Reading; OPERATION_LABELS.len()]>);
 
 /// The counters of one operation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -40,7 +40,7 @@ impl Meter {
     /// Returns the name and the counters of each operation.
     pub fn readings(&self) -> impl Iterator<Item = (&'static str, Reading)> {
         let all = *self.0.lock();
-        NAMES
+        OPERATION_LABELS
             .map(|(operation, name)| (name, all[operation as usize]))
             .into_iter()
     }

@@ -104,7 +104,10 @@ pub trait Layer: Send + Sync + 'static {
 
 /// Wraps a store in a layer.
 pub fn around<L: Layer>(within: Arc<dyn Store>, layer: Arc<L>) -> Arc<dyn Store> {
-    Arc::new(Layered { within, layer })
+    Arc::new(Layered {
+        inner: within,
+        layer,
+    })
 }
 
 /// Wraps a remote driver in the layers that a node uses: retry, then timeout, then concurrency limit. Each attempt has
@@ -120,14 +123,14 @@ pub fn guarded(
 }
 
 struct Layered<W, L> {
-    within: W,
+    inner: W,
     layer: Arc<L>,
 }
 
 impl<L: Layer> Layered<Arc<dyn Store>, L> {
     async fn read(&self, url: &str, range: Range<u64>, data: Option<&str>) -> Result<Pieces> {
         let object = Arc::new((
-            Arc::clone(&self.within),
+            Arc::clone(&self.inner),
             url.to_owned(),
             data.map(str::to_owned),
         ));
@@ -148,33 +151,36 @@ impl<L: Layer> Layered<Arc<dyn Store>, L> {
 #[deny(clippy::missing_trait_methods)]
 impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
     fn kind(&self) -> &'static str {
-        self.within.kind()
+        self.inner.kind()
     }
 
     fn capabilities(&self) -> Capabilities {
-        self.within.capabilities()
+        self.inner.capabilities()
     }
 
     fn projects(&self) -> Option<&dyn Projects> {
-        self.within.projects()
+        self.inner.projects()
     }
 
     fn problem(&self) -> Option<String> {
-        self.within.problem()
+        self.inner.problem()
     }
 
     fn urls(&self, key: &str) -> Result<Vec<String>> {
-        self.within.urls(key)
+        self.inner.urls(key)
     }
 
     fn locate(&self, url: &str) -> Option<Located> {
-        self.within.locate(url)
+        self.inner.locate(url)
     }
 
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
         let layer = Arc::clone(&self.layer);
-        let within = layer.put(key, &|| self.within.put(key, size)).await?;
-        Ok(Box::new(Layered { within, layer }))
+        let within = layer.put(key, &|| self.inner.put(key, size)).await?;
+        Ok(Box::new(Layered {
+            inner: within,
+            layer,
+        }))
     }
 
     async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
@@ -186,48 +192,48 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        let call = || self.within.stat(url);
+        let call = || self.inner.stat(url);
         self.layer.call(Operation::Stat, &call).await
     }
 
     async fn find_place(&self) -> Result<()> {
-        let call = || self.within.find_place();
+        let call = || self.inner.find_place();
         self.layer.call(Operation::Stat, &call).await
     }
 
     async fn has_clones(&self, url: &str) -> Result<bool> {
-        let call = || self.within.has_clones(url);
+        let call = || self.inner.has_clones(url);
         self.layer.call(Operation::Stat, &call).await
     }
 
     async fn link(&self, url: &str, key: &str) -> Result<()> {
-        let call = self.within.link(url, key);
+        let call = self.inner.link(url, key);
         self.layer.once(Operation::Put, call).await
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
-        self.layer.delete(url, &|| self.within.delete(url)).await
+        self.layer.delete(url, &|| self.inner.delete(url)).await
     }
 
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
-        let call = || self.within.list();
+        let call = || self.inner.list();
         self.layer.call(Operation::List, &call).await
     }
 
     async fn remove_unfinished(&self) -> Result<u64> {
-        let call = || self.within.remove_unfinished();
+        let call = || self.inner.remove_unfinished();
         self.layer.call(Operation::List, &call).await
     }
 
     async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
         // Do not retry the whole call, because drivers retry each page themselves.
         self.layer
-            .once(Operation::List, self.within.attempts(key))
+            .once(Operation::List, self.inner.attempts(key))
             .await
     }
 
     async fn discard(&self, attempt: &Attempt) -> Result<()> {
-        let call = || self.within.discard(attempt);
+        let call = || self.inner.discard(attempt);
         self.layer.call(Operation::Delete, &call).await
     }
 }
@@ -235,19 +241,17 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
 #[async_trait]
 impl<L: Layer> Write for Layered<Box<dyn Write>, L> {
     async fn write(&mut self, data: Bytes) -> Result<()> {
-        let (bytes, call) = (data.len(), self.within.write(data));
+        let (bytes, call) = (data.len(), self.inner.write(data));
         self.layer.once(Operation::Write, call).await?;
         self.layer.moved(Operation::Write, bytes);
         Ok(())
     }
 
     async fn finish(self: Box<Self>) -> Result<Stored> {
-        self.layer
-            .once(Operation::Write, self.within.finish())
-            .await
+        self.layer.once(Operation::Write, self.inner.finish()).await
     }
 
     async fn abort(self: Box<Self>) -> Result<()> {
-        self.layer.once(Operation::Write, self.within.abort()).await
+        self.layer.once(Operation::Write, self.inner.abort()).await
     }
 }

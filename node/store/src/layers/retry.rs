@@ -11,7 +11,7 @@ use super::{Call, Layer, Open, Operation};
 use crate::{Pieces, Result, StoreError, buffer::BLOCK, remote::http_client::is_throttled};
 
 /// Maximum number of times that the backoff doubles.
-const DOUBLINGS: u32 = 6;
+const MAX_DOUBLINGS: u32 = 6;
 
 /// The retry policy: number of retries and backoff.
 #[derive(Debug, Clone, Copy)]
@@ -43,7 +43,7 @@ impl Retry {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
-            self.after(error, &mut failures).await?;
+            self.backoff_or_fail(error, &mut failures).await?;
         }
     }
 
@@ -62,17 +62,17 @@ impl Retry {
             let factor = if is_throttled(&error) { 2 } else { 1 };
             let retries = self.retries.saturating_mul(factor);
             let retry = Self { retries, ..self };
-            retry.after(error, &mut failures).await?;
+            retry.backoff_or_fail(error, &mut failures).await?;
         }
     }
 
     /// Sleeps before the next attempt. Returns the error instead if it is not retryable or the retries are used up.
-    async fn after(self, error: StoreError, failures: &mut u32) -> Result<()> {
+    async fn backoff_or_fail(self, error: StoreError, failures: &mut u32) -> Result<()> {
         if !matches!(error, StoreError::Unavailable(_)) || *failures >= self.retries {
             return Err(error);
         }
         tracing::debug!(%error, "a call of a store is made again");
-        let longest = self.pause.saturating_mul(1 << DOUBLINGS.min(*failures));
+        let longest = self.pause.saturating_mul(1 << MAX_DOUBLINGS.min(*failures));
         *failures += 1;
         // Add jitter, so that calls that failed together do not retry together.
         tokio::time::sleep(longest.mul_f64(rand::random_range(0.5..1.0))).await;
@@ -94,12 +94,12 @@ impl Layer for Retry {
     }
 
     async fn read(self: Arc<Self>, range: Range<u64>, open: Open) -> Result<Pieces> {
-        let reading = Resuming {
+        let reading = ResumableRead {
             pieces: self.run(|| open(range.clone())).await?,
             retry: *self,
             failures: 0,
             failed_at: range.start,
-            rest: range,
+            remaining: range,
             open,
         };
         let pieces = stream::try_unfold(reading, |mut reading| async move {
@@ -120,36 +120,38 @@ impl Layer for Reopen {
     }
 }
 
-struct Resuming {
+struct ResumableRead {
     retry: Retry,
     open: Open,
     pieces: Pieces,
-    rest: Range<u64>,
+    remaining: Range<u64>,
     /// The number of consecutive failures, and the offset of the last one.
     failures: u32,
     failed_at: u64,
 }
 
-impl Resuming {
+impl ResumableRead {
     async fn next(&mut self) -> Result<Option<Bytes>> {
         loop {
             let error = match self.pieces.try_next().await {
                 Ok(piece) => {
-                    self.rest.start += piece.as_ref().map_or(0, Bytes::len) as u64;
+                    self.remaining.start += piece.as_ref().map_or(0, Bytes::len) as u64;
                     return Ok(piece);
                 }
                 Err(error) => error,
             };
             // Reset the count only after real progress: a long range may be interrupted often, but not every few
             // bytes.
-            if self.rest.start - self.failed_at >= BLOCK as u64 {
+            if self.remaining.start - self.failed_at >= BLOCK as u64 {
                 self.failures = 0;
             }
-            self.failed_at = self.rest.start;
-            self.pieces = stream::once((self.open)(self.rest.clone()))
+            self.failed_at = self.remaining.start;
+            self.pieces = stream::once((self.open)(self.remaining.clone()))
                 .try_flatten()
                 .boxed();
-            self.retry.after(error, &mut self.failures).await?;
+            self.retry
+                .backoff_or_fail(error, &mut self.failures)
+                .await?;
         }
     }
 }

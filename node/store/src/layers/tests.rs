@@ -18,7 +18,7 @@ const SIZE: u64 = 6 << 20;
 const URL: &str = "file:///images/image";
 const SECOND: Duration = Duration::from_secs(1);
 
-fn away() -> Fault {
+fn unavailable_fault() -> Fault {
     Fault::Fails(StoreError::unavailable("planned"))
 }
 
@@ -27,47 +27,47 @@ fn data() -> Bytes {
 }
 
 /// Returns a store that has [`data`] at [`URL`], and the handle for injecting faults into it.
-async fn faulty() -> (Arc<dyn Store>, Arc<Faults>) {
+async fn faulty_store() -> (Arc<dyn Store>, Arc<Faults>) {
     let driver = FileStore::with_disk(Config::new("/images"), Arc::new(SimDisk::new()));
     put(&driver, "image", None, &data(), MIB).await.unwrap();
     let faults = Arc::new(Faults::default());
     (around(Arc::new(driver), Arc::clone(&faults)), faults)
 }
 
-async fn within(layer: impl Layer) -> (Arc<dyn Store>, Arc<Faults>) {
-    let (store, faults) = faulty().await;
+async fn layered_store(layer: impl Layer) -> (Arc<dyn Store>, Arc<Faults>) {
+    let (store, faults) = faulty_store().await;
     (around(store, Arc::new(layer)), faults)
 }
 
-fn is_away<T>(ended: Result<T>) -> bool {
+fn is_unavailable<T>(ended: Result<T>) -> bool {
     matches!(ended, Err(StoreError::Unavailable(_)))
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_guarded_store_gets_over_a_hang_with_its_one_turn() {
-    let (store, faults) = faulty().await;
+    let (store, faults) = faulty_store().await;
     let store = guarded(store, Limit::new(1), Deadline(SECOND), Retry::default());
     faults.plan(Operation::Get, [Fault::Hangs]);
-    faults.plan(Operation::Read, [Fault::Spared, Fault::Hangs]);
+    faults.plan(Operation::Read, [Fault::Passes, Fault::Hangs]);
     assert!(collect(&*store, URL, 0..SIZE).await.unwrap() == data());
-    assert_eq!(faults.left(), 0);
+    assert_eq!(faults.remaining(), 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_call_is_made_again_as_often_as_configured_after_ever_longer_pauses() {
     let (retries, pause) = (4, SECOND);
-    let (store, faults) = within(Retry { retries, pause }).await;
-    faults.plan(Operation::Stat, vec![away(); 9]);
+    let (store, faults) = layered_store(Retry { retries, pause }).await;
+    faults.plan(Operation::Stat, vec![unavailable_fault(); 9]);
     let began = Instant::now();
-    assert!(is_away(store.stat(URL).await));
+    assert!(is_unavailable(store.stat(URL).await));
     assert!((7 * SECOND..16 * SECOND).contains(&began.elapsed()));
-    assert_eq!(faults.left(), 4);
+    assert_eq!(faults.remaining(), 4);
     assert_eq!(store.stat(URL).await.unwrap().size, SIZE);
 }
 
 #[tokio::test(start_paused = true)]
 async fn neither_an_answer_nor_a_write_is_tried_again() {
-    let (store, faults) = within(Retry::default()).await;
+    let (store, faults) = layered_store(Retry::default()).await;
     for error in [
         StoreError::NotFound,
         StoreError::Denied(String::new()),
@@ -80,38 +80,48 @@ async fn neither_an_answer_nor_a_write_is_tried_again() {
         }
     }
     // A write is not retried, since that would append its bytes twice.
-    faults.plan(Operation::Write, [Fault::LosesAnswer]);
-    assert!(is_away(put(&*store, "other", None, &data(), MIB).await));
+    faults.plan(Operation::Write, [Fault::LosesResponse]);
+    assert!(is_unavailable(
+        put(&*store, "other", None, &data(), MIB).await
+    ));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_range_goes_on_at_the_byte_as_long_as_it_gets_ahead() {
     let (retries, pause) = (2, SECOND);
-    let (store, faults) = within(Retry { retries, pause }).await;
+    let (store, faults) = layered_store(Retry { retries, pause }).await;
     for _ in 0..5 {
-        faults.plan(Operation::Read, [Fault::Spared, Fault::LosesAnswer]);
-        faults.plan(Operation::Get, [away(), Fault::Spared]);
+        faults.plan(Operation::Read, [Fault::Passes, Fault::LosesResponse]);
+        faults.plan(Operation::Get, [unavailable_fault(), Fault::Passes]);
     }
     let got = collect(&*store, URL, 7..SIZE - 3).await.unwrap();
     assert!(got == data()[7..6 * MIB - 3]);
-    assert_eq!(faults.left(), 0);
+    assert_eq!(faults.remaining(), 0);
 
-    faults.plan(Operation::Read, [Fault::Spared, away(), away(), away()]);
-    assert!(is_away(collect(&*store, URL, 0..SIZE).await));
+    faults.plan(
+        Operation::Read,
+        [
+            Fault::Passes,
+            unavailable_fault(),
+            unavailable_fault(),
+            unavailable_fault(),
+        ],
+    );
+    assert!(is_unavailable(collect(&*store, URL, 0..SIZE).await));
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_call_hangs_for_ever_and_a_slow_reader_is_no_silent_store() {
     use Operation::{Delete, Get, List, Put, Read, Stat, Write};
-    let (store, faults) = within(Deadline(SECOND)).await;
+    let (store, faults) = layered_store(Deadline(SECOND)).await;
     for operation in [Stat, Get, Read, Put, Write, Delete, List] {
         faults.plan(operation, [Fault::Hangs]);
         assert!(match operation {
-            Stat => is_away(store.stat(URL).await),
-            Get | Read => is_away(collect(&*store, URL, 0..1).await),
-            Put | Write => is_away(put(&*store, "other", None, &data(), MIB).await),
-            Delete => is_away(store.delete(URL).await),
-            List => is_away(store.list().await),
+            Stat => is_unavailable(store.stat(URL).await),
+            Get | Read => is_unavailable(collect(&*store, URL, 0..1).await),
+            Put | Write => is_unavailable(put(&*store, "other", None, &data(), MIB).await),
+            Delete => is_unavailable(store.delete(URL).await),
+            List => is_unavailable(store.list().await),
         });
     }
     let mut pieces = store.get(URL, 0..SIZE).await.unwrap();
@@ -122,7 +132,7 @@ async fn no_call_hangs_for_ever_and_a_slow_reader_is_no_silent_store() {
 
 #[tokio::test(start_paused = true)]
 async fn a_range_keeps_its_turn_until_it_is_dropped_and_a_write_needs_none() {
-    let (store, _) = within(Limit::new(2)).await;
+    let (store, _) = layered_store(Limit::new(2)).await;
     let write = store.put("other", None).await.unwrap();
     let first = store.get(URL, 0..SIZE).await.unwrap();
     let _second = store.get(URL, 0..SIZE).await.unwrap();
@@ -134,15 +144,15 @@ async fn a_range_keeps_its_turn_until_it_is_dropped_and_a_write_needs_none() {
 
 #[tokio::test]
 async fn calls_failures_and_bytes_are_counted_by_operation() {
-    let ((store, faults), meter) = (faulty().await, Arc::new(Meter::default()));
+    let ((store, faults), meter) = (faulty_store().await, Arc::new(Meter::default()));
     let store = around(store, Arc::clone(&meter));
     put(&*store, "other", None, &sample(30, 0), 10)
         .await
         .unwrap();
     collect(&*store, URL, 5..12).await.unwrap();
     store.delete(URL).await.unwrap();
-    faults.plan(Operation::Stat, [away()]);
-    assert!(is_away(store.stat(URL).await));
+    faults.plan(Operation::Stat, [unavailable_fault()]);
+    assert!(is_unavailable(store.stat(URL).await));
     assert!(matches!(store.stat(URL).await, Err(StoreError::NotFound)));
     let counted = meter
         .readings()

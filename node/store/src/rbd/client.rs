@@ -21,22 +21,22 @@ use super::{
 };
 use crate::{
     Result, StoreError,
-    blocking_limiter::Calls,
-    remote::{Settings, ttl_cache::Recent},
+    blocking_limiter::BlockingLimiter,
+    remote::{Settings, ttl_cache::TtlCache},
 };
 
 /// Minimum time before a connection, or a failed attempt to connect, is replaced. Each connection starts about a dozen
 /// threads.
-const LEAST_LIFE: Duration = Duration::from_secs(1);
+const MIN_RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of a connection attempt, and when it finished.
-type Connected = OnceCell<(Result<Arc<Session>>, Instant)>;
+type ConnectAttempt = OnceCell<(Result<Arc<Session>>, Instant)>;
 
 pub(super) struct Client {
     pub(super) config: Config,
     pub(super) settings: Settings,
-    calls: Calls,
-    connected: Mutex<Arc<Connected>>,
+    limiter: BlockingLimiter,
+    connected: Mutex<Arc<ConnectAttempt>>,
     /// The cluster's ID, set by the first connection.
     fsid: OnceLock<String>,
 }
@@ -44,9 +44,9 @@ pub(super) struct Client {
 /// One connection to the cluster.
 pub(super) struct Session {
     pub(super) fsid: String,
-    pub(super) readers: Recent<OnceCell<Arc<Reader>>>,
+    pub(super) readers: TtlCache<OnceCell<Arc<Reader>>>,
     pool: Arc<Pool>,
-    calls: Calls,
+    limiter: BlockingLimiter,
     timeout: Duration,
     /// Set once this connection has to be replaced.
     failed: OnceLock<()>,
@@ -55,7 +55,7 @@ pub(super) struct Session {
 impl Client {
     pub(super) fn new(config: Config, settings: Settings) -> Self {
         Self {
-            calls: Calls::new(settings.threads, None),
+            limiter: BlockingLimiter::new(settings.threads, None),
             config,
             settings,
             connected: Mutex::default(),
@@ -74,7 +74,9 @@ impl Client {
                 Some((Ok(session), _)) if session.failed.get().is_none() => {
                     return Ok(Arc::clone(session));
                 }
-                Some((_, since)) if since.elapsed() >= LEAST_LIFE => *connected = Arc::default(),
+                Some((_, since)) if since.elapsed() >= MIN_RECONNECT_INTERVAL => {
+                    *connected = Arc::default()
+                }
                 Some(_) | None => {}
             }
             Arc::clone(&connected)
@@ -84,7 +86,11 @@ impl Client {
         // connection.
         let connecting = tokio::spawn(async move {
             let connect = async || {
-                let session = client.calls.clone().run(move || Ok(client.connect())).await;
+                let session = client
+                    .limiter
+                    .clone()
+                    .run(move || Ok(client.connect()))
+                    .await;
                 (session.flatten().map(Arc::new), Instant::now())
             };
             connected.get_or_init(connect).await.0.clone()
@@ -126,9 +132,9 @@ impl Client {
         }
         Ok(Session {
             fsid,
-            readers: Recent::new(read::KEPT),
+            readers: TtlCache::new(read::OPEN_IMAGE_TTL),
             pool,
-            calls: self.calls.clone(),
+            limiter: self.limiter.clone(),
             timeout,
             failed: OnceLock::new(),
         })
@@ -142,18 +148,18 @@ impl Session {
         work: impl FnOnce(&Arc<Pool>) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
         let session = Arc::clone(self);
-        let work = move || Ok(work(&session.pool).map_err(|error| session.judge(&error)));
-        self.calls.run(work).await?
+        let work = move || Ok(work(&session.pool).map_err(|error| session.classify_error(&error)));
+        self.limiter.run(work).await?
     }
 
     /// Awaits an asynchronous librbd call, with the store's timeout.
     pub(super) async fn wait<T>(&self, call: impl Future<Output = io::Result<T>>) -> Result<T> {
         let ended = tokio::time::timeout(self.timeout, call).await;
         let ended = ended.unwrap_or_else(|_| Err(Errno::TIMEDOUT.into()));
-        ended.map_err(|error| self.judge(&error))
+        ended.map_err(|error| self.classify_error(&error))
     }
 
-    fn judge(&self, error: &io::Error) -> StoreError {
+    fn classify_error(&self, error: &io::Error) -> StoreError {
         match Errno::from_io_error(error) {
             Some(Errno::BUSY) => return StoreError::InUse,
             // These errors require a new connection. `ESHUTDOWN` means that the cluster has blocklisted this client.
@@ -167,9 +173,9 @@ impl Session {
 }
 
 /// An open image owned by async code. Closing blocks, so dropping this closes the image on another thread.
-pub(super) struct Held(Option<Image>);
+pub(super) struct AsyncImage(Option<Image>);
 
-impl Held {
+impl AsyncImage {
     pub(super) fn new(image: Image) -> Self {
         Self(Some(image))
     }
@@ -180,7 +186,7 @@ impl Held {
     }
 }
 
-impl std::ops::Deref for Held {
+impl std::ops::Deref for AsyncImage {
     type Target = Image;
 
     #[expect(clippy::expect_used, reason = "only its end takes it")]
@@ -189,7 +195,7 @@ impl std::ops::Deref for Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for AsyncImage {
     fn drop(&mut self) {
         if let Some(image) = self.0.take() {
             // Use a dedicated thread, because other stores need the runtime's. If it cannot be spawned, the image is

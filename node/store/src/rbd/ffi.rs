@@ -39,7 +39,7 @@ unsafe impl Sync for Handle {}
 
 const NONE: Handle = Handle(ptr::null_mut());
 
-type Text = *const c_char;
+type CStrPtr = *const c_char;
 
 /// Generates the table of function pointers, and the code that loads it, from one list of signatures.
 macro_rules! functions {
@@ -59,39 +59,39 @@ macro_rules! functions {
 }
 
 functions! {
-    fn rados_create(*mut Handle, Text) -> c_int;
-    fn rados_conf_read_file(Handle, Text) -> c_int;
-    fn rados_conf_set(Handle, Text, Text) -> c_int;
+    fn rados_create(*mut Handle, CStrPtr) -> c_int;
+    fn rados_conf_read_file(Handle, CStrPtr) -> c_int;
+    fn rados_conf_set(Handle, CStrPtr, CStrPtr) -> c_int;
     fn rados_connect(Handle) -> c_int;
     fn rados_cluster_fsid(Handle, *mut u8, usize) -> c_int;
     fn rados_shutdown(Handle);
-    fn rados_ioctx_create(Handle, Text, *mut Handle) -> c_int;
+    fn rados_ioctx_create(Handle, CStrPtr, *mut Handle) -> c_int;
     fn rados_set_pool_full_try(Handle);
-    fn rados_append(Handle, Text, Text, usize) -> c_int;
-    fn rados_stat(Handle, Text, *mut u64, *mut c_void) -> c_int;
+    fn rados_append(Handle, CStrPtr, CStrPtr, usize) -> c_int;
+    fn rados_stat(Handle, CStrPtr, *mut u64, *mut c_void) -> c_int;
     fn rados_ioctx_destroy(Handle);
     fn rbd_image_options_create(*mut Handle);
     fn rbd_image_options_set_uint64(Handle, c_int, u64) -> c_int;
-    fn rbd_image_options_set_string(Handle, c_int, Text) -> c_int;
+    fn rbd_image_options_set_string(Handle, c_int, CStrPtr) -> c_int;
     fn rbd_image_options_destroy(Handle);
-    fn rbd_create4(Handle, Text, u64, Handle) -> c_int;
+    fn rbd_create4(Handle, CStrPtr, u64, Handle) -> c_int;
     fn rbd_list(Handle, *mut u8, *mut usize) -> c_int;
-    fn rbd_remove(Handle, Text) -> c_int;
-    fn rbd_trash_move(Handle, Text, u64) -> c_int;
-    fn rbd_open(Handle, Text, *mut Handle, Text) -> c_int;
-    fn rbd_open_read_only(Handle, Text, *mut Handle, Text) -> c_int;
+    fn rbd_remove(Handle, CStrPtr) -> c_int;
+    fn rbd_trash_move(Handle, CStrPtr, u64) -> c_int;
+    fn rbd_open(Handle, CStrPtr, *mut Handle, CStrPtr) -> c_int;
+    fn rbd_open_read_only(Handle, CStrPtr, *mut Handle, CStrPtr) -> c_int;
     fn rbd_close(Handle) -> c_int;
     fn rbd_get_block_name_prefix(Handle, *mut u8, usize) -> c_int;
     fn rbd_get_size(Handle, *mut u64) -> c_int;
     fn rbd_resize(Handle, u64) -> c_int;
     fn rbd_flush(Handle) -> c_int;
-    fn rbd_metadata_get(Handle, Text, *mut u8, *mut usize) -> c_int;
-    fn rbd_metadata_set(Handle, Text, Text) -> c_int;
-    fn rbd_snap_exists(Handle, Text, *mut bool) -> c_int;
-    fn rbd_snap_create(Handle, Text) -> c_int;
-    fn rbd_snap_protect(Handle, Text) -> c_int;
-    fn rbd_snap_unprotect(Handle, Text) -> c_int;
-    fn rbd_snap_remove(Handle, Text) -> c_int;
+    fn rbd_metadata_get(Handle, CStrPtr, *mut u8, *mut usize) -> c_int;
+    fn rbd_metadata_set(Handle, CStrPtr, CStrPtr) -> c_int;
+    fn rbd_snap_exists(Handle, CStrPtr, *mut bool) -> c_int;
+    fn rbd_snap_create(Handle, CStrPtr) -> c_int;
+    fn rbd_snap_protect(Handle, CStrPtr) -> c_int;
+    fn rbd_snap_unprotect(Handle, CStrPtr) -> c_int;
+    fn rbd_snap_remove(Handle, CStrPtr) -> c_int;
     fn rbd_list_children3(Handle, *mut u64, *mut usize) -> c_int;
     fn rbd_aio_create_completion(*mut c_void, unsafe extern "C" fn(Handle, *mut c_void), *mut Handle) -> c_int;
     fn rbd_aio_read(Handle, u64, usize, *mut u8, Handle) -> c_int;
@@ -108,7 +108,7 @@ const DATA_POOL: c_int = 10;
 const LAYERING: u64 = 1;
 
 /// Buffer size, in bytes, for an ID or an ownership mark.
-const SHORT: usize = 512;
+const STRING_BUFFER_BYTES: usize = 512;
 
 impl Ceph {
     /// Loads the libraries once. Returns `None` if they are not installed or are older than Ceph 15, in which case the
@@ -140,7 +140,7 @@ fn skip_destructors() {
 }
 
 /// Converts a library return value, in which errors are negative errno values, to a `Result`.
-fn check(result: c_int) -> io::Result<()> {
+fn check_errno(result: c_int) -> io::Result<()> {
     match result {
         0.. => Ok(()),
         _ => Err(io::Error::from_raw_os_error(result.saturating_neg())),
@@ -148,12 +148,12 @@ fn check(result: c_int) -> io::Result<()> {
 }
 
 /// Returns true if a call failed because its output buffer was too small.
-fn lacks_room(result: c_int) -> bool {
+fn is_buffer_too_small(result: c_int) -> bool {
     result == -Errno::RANGE.raw_os_error()
 }
 
 /// Returns a pointer to `text`, or null if it is empty, which selects the library's default.
-fn or_null(text: &CStr) -> Text {
+fn ptr_or_null(text: &CStr) -> CStrPtr {
     if text.is_empty() {
         ptr::null()
     } else {
@@ -161,10 +161,10 @@ fn or_null(text: &CStr) -> Text {
     }
 }
 
-/// Passes a buffer of [`SHORT`] bytes to `call` and returns the string that it writes there.
-fn short_text(call: impl FnOnce(*mut u8) -> c_int) -> io::Result<String> {
-    let mut room = [0; SHORT];
-    check(call(room.as_mut_ptr()))?;
+/// Passes a buffer of [`STRING_BUFFER_BYTES`] bytes to `call` and returns the string that it writes there.
+fn read_c_string(call: impl FnOnce(*mut u8) -> c_int) -> io::Result<String> {
+    let mut room = [0; STRING_BUFFER_BYTES];
+    check_errno(call(room.as_mut_ptr()))?;
     let text = CStr::from_bytes_until_nul(&room).unwrap_or_default();
     Ok(text.to_string_lossy().into_owned())
 }
@@ -185,7 +185,7 @@ impl Pool {
         config: &super::Config,
         options: &[(&CStr, &str)],
     ) -> Result<Self, (&'static str, io::Error)> {
-        let at = |step, result| check(result).map_err(|error| (step, error));
+        let at = |step, result| check_errno(result).map_err(|error| (step, error));
         let text = |text: &str| CString::new(text).map_err(|error| ("its settings", error.into()));
         let (user, file, name) = (
             text(&config.user)?,
@@ -198,7 +198,7 @@ impl Pool {
         unsafe {
             at(
                 "starting",
-                (ceph.rados_create)(&raw mut cluster, or_null(&user)),
+                (ceph.rados_create)(&raw mut cluster, ptr_or_null(&user)),
             )?;
             let mut pool = Self {
                 ceph,
@@ -207,7 +207,7 @@ impl Pool {
             };
             at(
                 "reading ceph_conf",
-                (ceph.rados_conf_read_file)(cluster, or_null(&file)),
+                (ceph.rados_conf_read_file)(cluster, ptr_or_null(&file)),
             )?;
             for (option, value) in options {
                 let value = text(value)?;
@@ -232,7 +232,9 @@ impl Pool {
     /// Returns the cluster's ID.
     pub(super) fn fsid(&self) -> io::Result<String> {
         // SAFETY: the handle is live, and the buffer is passed with its true length.
-        short_text(|room| unsafe { (self.ceph.rados_cluster_fsid)(self.cluster, room, SHORT) })
+        read_c_string(|room| unsafe {
+            (self.ceph.rados_cluster_fsid)(self.cluster, room, STRING_BUFFER_BYTES)
+        })
     }
 
     /// Creates an empty image that supports cloning, with objects of 2^`order` bytes. The objects are stored in
@@ -252,22 +254,24 @@ impl Pool {
             }
             let created = (ceph.rbd_create4)(self.io, name.as_ptr(), 0, options);
             (ceph.rbd_image_options_destroy)(options);
-            check(created)
+            check_errno(created)
         }
     }
 
     /// Creates the object that lists the trash, unless it exists. Every image removal goes through that object, and a
     /// full pool accepts no new objects. Without it, Ceph 16 reports the image as missing but keeps it.
-    pub(super) fn make_trash(&self) -> io::Result<()> {
+    pub(super) fn ensure_trash(&self) -> io::Result<()> {
         // SAFETY: the handle is live, the strings are static, and the length is 0.
-        check(unsafe { (self.ceph.rados_append)(self.io, c"rbd_trash".as_ptr(), c"".as_ptr(), 0) })
+        check_errno(unsafe {
+            (self.ceph.rados_append)(self.io, c"rbd_trash".as_ptr(), c"".as_ptr(), 0)
+        })
     }
 
     /// Fails with `ENOENT` unless the image name is reserved, which is the first step of creating an image.
-    pub(super) fn find_name(&self, name: &str) -> io::Result<()> {
+    pub(super) fn require_name(&self, name: &str) -> io::Result<()> {
         let (object, mut size) = (CString::new(format!("rbd_id.{name}"))?, 0);
         // SAFETY: the handle is live, and the name and `size` outlive the call. The time pointer may be null.
-        check(unsafe {
+        check_errno(unsafe {
             (self.ceph.rados_stat)(self.io, object.as_ptr(), &raw mut size, ptr::null_mut())
         })
     }
@@ -280,8 +284,8 @@ impl Pool {
             // SAFETY: the handle is live, and `needed` is the length of `room`.
             let listed =
                 unsafe { (self.ceph.rbd_list)(self.io, room.as_mut_ptr(), &raw mut needed) };
-            if !lacks_room(listed) {
-                check(listed)?;
+            if !is_buffer_too_small(listed) {
+                check_errno(listed)?;
                 let names = room
                     .split(|byte| *byte == 0)
                     .filter(|name| !name.is_empty());
@@ -295,30 +299,34 @@ impl Pool {
     pub(super) fn remove(&self, name: &str) -> io::Result<()> {
         let name = CString::new(name)?;
         // SAFETY: the handle is live, and the name outlives the call.
-        check(unsafe { (self.ceph.rbd_remove)(self.io, name.as_ptr()) })
+        check_errno(unsafe { (self.ceph.rbd_remove)(self.io, name.as_ptr()) })
     }
 
     pub(super) fn move_to_trash(&self, name: &str) -> io::Result<()> {
         let name = CString::new(name)?;
         // SAFETY: the handle is live, and the name outlives the call.
-        check(unsafe { (self.ceph.rbd_trash_move)(self.io, name.as_ptr(), 0) })
+        check_errno(unsafe { (self.ceph.rbd_trash_move)(self.io, name.as_ptr(), 0) })
     }
 
     /// Opens an image for writing. The image cannot be removed while it is open, nor for half a minute after this
     /// process is killed.
-    pub(super) fn edit(self: &Arc<Self>, name: &str) -> io::Result<Image> {
+    pub(super) fn open_writable(self: &Arc<Self>, name: &str) -> io::Result<Image> {
         self.open(self.ceph.rbd_open, name, None)
     }
 
     /// Opens an image, or one of its snapshots, read-only. Such a handle blocks no other client and is not notified of
     /// changes.
-    pub(super) fn view(self: &Arc<Self>, name: &str, snapshot: Option<&str>) -> io::Result<Image> {
+    pub(super) fn open_read_only(
+        self: &Arc<Self>,
+        name: &str,
+        snapshot: Option<&str>,
+    ) -> io::Result<Image> {
         self.open(self.ceph.rbd_open_read_only, name, snapshot)
     }
 
     fn open(
         self: &Arc<Self>,
-        open: unsafe extern "C" fn(Handle, Text, *mut Handle, Text) -> c_int,
+        open: unsafe extern "C" fn(Handle, CStrPtr, *mut Handle, CStrPtr) -> c_int,
         name: &str,
         snapshot: Option<&str>,
     ) -> io::Result<Image> {
@@ -328,7 +336,14 @@ impl Pool {
         );
         let mut handle = NONE;
         // SAFETY: the pool handle is live, and the strings and the output pointer outlive the call.
-        check(unsafe { open(self.io, name.as_ptr(), &raw mut handle, or_null(&snapshot)) })?;
+        check_errno(unsafe {
+            open(
+                self.io,
+                name.as_ptr(),
+                &raw mut handle,
+                ptr_or_null(&snapshot),
+            )
+        })?;
         Ok(Image {
             ceph: self.ceph,
             handle,
@@ -361,7 +376,7 @@ pub(super) struct Image {
 
 /// An operation on a snapshot.
 #[derive(Clone, Copy)]
-pub(super) enum Snapshot {
+pub(super) enum SnapshotOp {
     Create,
     Protect,
     Unprotect,
@@ -373,32 +388,32 @@ impl Image {
     /// the same name.
     pub(super) fn id(&self) -> io::Result<String> {
         // SAFETY: the handle is live, and the buffer is passed with its true length.
-        short_text(|room| unsafe {
-            (self.ceph.rbd_get_block_name_prefix)(self.handle, room, SHORT)
+        read_c_string(|room| unsafe {
+            (self.ceph.rbd_get_block_name_prefix)(self.handle, room, STRING_BUFFER_BYTES)
         })
     }
 
     pub(super) fn size(&self) -> io::Result<u64> {
         let mut size = 0;
         // SAFETY: the handle is live, and the output pointer is valid.
-        check(unsafe { (self.ceph.rbd_get_size)(self.handle, &raw mut size) })?;
+        check_errno(unsafe { (self.ceph.rbd_get_size)(self.handle, &raw mut size) })?;
         Ok(size)
     }
 
     pub(super) fn resize(&self, size: u64) -> io::Result<()> {
         // SAFETY: the handle is live.
-        check(unsafe { (self.ceph.rbd_resize)(self.handle, size) })
+        check_errno(unsafe { (self.ceph.rbd_resize)(self.handle, size) })
     }
 
     pub(super) fn flush(&self) -> io::Result<()> {
         // SAFETY: the handle is live.
-        check(unsafe { (self.ceph.rbd_flush)(self.handle) })
+        check_errno(unsafe { (self.ceph.rbd_flush)(self.handle) })
     }
 
     pub(super) fn metadata(&self, key: &CStr) -> io::Result<String> {
-        let mut len = SHORT;
+        let mut len = STRING_BUFFER_BYTES;
         // SAFETY: the handle is live, the key outlives the call, and `len` is the buffer's true length.
-        short_text(|room| unsafe {
+        read_c_string(|room| unsafe {
             (self.ceph.rbd_metadata_get)(self.handle, key.as_ptr(), room, &raw mut len)
         })
     }
@@ -406,26 +421,30 @@ impl Image {
     pub(super) fn set_metadata(&self, key: &CStr, value: &str) -> io::Result<()> {
         let value = CString::new(value)?;
         // SAFETY: the handle is live, and both strings outlive the call.
-        check(unsafe { (self.ceph.rbd_metadata_set)(self.handle, key.as_ptr(), value.as_ptr()) })
+        check_errno(unsafe {
+            (self.ceph.rbd_metadata_set)(self.handle, key.as_ptr(), value.as_ptr())
+        })
     }
 
     pub(super) fn has_snapshot(&self, name: &str) -> io::Result<bool> {
         let (name, mut exists) = (CString::new(name)?, false);
         // SAFETY: the handle is live, and the name and the output pointer outlive the call.
-        check(unsafe { (self.ceph.rbd_snap_exists)(self.handle, name.as_ptr(), &raw mut exists) })?;
+        check_errno(unsafe {
+            (self.ceph.rbd_snap_exists)(self.handle, name.as_ptr(), &raw mut exists)
+        })?;
         Ok(exists)
     }
 
-    pub(super) fn snapshot(&self, what: Snapshot, name: &str) -> io::Result<()> {
+    pub(super) fn snapshot(&self, what: SnapshotOp, name: &str) -> io::Result<()> {
         let name = CString::new(name)?;
         let call = match what {
-            Snapshot::Create => self.ceph.rbd_snap_create,
-            Snapshot::Protect => self.ceph.rbd_snap_protect,
-            Snapshot::Unprotect => self.ceph.rbd_snap_unprotect,
-            Snapshot::Remove => self.ceph.rbd_snap_remove,
+            SnapshotOp::Create => self.ceph.rbd_snap_create,
+            SnapshotOp::Protect => self.ceph.rbd_snap_protect,
+            SnapshotOp::Unprotect => self.ceph.rbd_snap_unprotect,
+            SnapshotOp::Remove => self.ceph.rbd_snap_remove,
         };
         // SAFETY: the handle is live, and the name outlives the call.
-        check(unsafe { call(self.handle, name.as_ptr()) })
+        check_errno(unsafe { call(self.handle, name.as_ptr()) })
     }
 
     /// Returns true if the snapshot that this handle was opened at has clones in any pool.
@@ -435,8 +454,8 @@ impl Image {
         match unsafe {
             (self.ceph.rbd_list_children3)(self.handle, &raw mut nowhere, &raw mut room)
         } {
-            listed if lacks_room(listed) => Ok(true),
-            listed => check(listed).map(|()| false),
+            listed if is_buffer_too_small(listed) => Ok(true),
+            listed => check_errno(listed).map(|()| false),
         }
     }
 
@@ -449,7 +468,7 @@ impl Image {
         let mut memory = Vec::with_capacity(len);
         let room = memory.as_mut_ptr();
         // SAFETY: `room` points to `len` heap bytes, which are neither moved nor accessed until the call completes.
-        let read = self.begin(memory, |call| unsafe {
+        let read = self.start_async(memory, |call| unsafe {
             (self.ceph.rbd_aio_read)(self.handle, offset, len, room, call)
         });
         async move {
@@ -469,7 +488,7 @@ impl Image {
     ) -> impl Future<Output = io::Result<()>> + use<> {
         let (bytes, len) = (data.as_ptr(), data.len());
         // SAFETY: `data` keeps these bytes alive and unchanged until the call completes.
-        let written = self.begin(data, |call| unsafe {
+        let written = self.start_async(data, |call| unsafe {
             (self.ceph.rbd_aio_write)(self.handle, offset, len, bytes, call)
         });
         async { written.await.map(drop) }
@@ -477,25 +496,31 @@ impl Image {
 
     /// Starts an asynchronous call, which owns `memory` until it completes. The future returns the memory and the byte
     /// count.
-    fn begin<M: Send + 'static>(
+    fn start_async<M: Send + 'static>(
         &self,
         memory: M,
         start: impl FnOnce(Handle) -> c_int,
-    ) -> Ending<M> {
+    ) -> CompletionFuture<M> {
         let (ceph, (tell, told)) = (self.ceph, oneshot::channel());
-        let call = Box::into_raw(Box::new(Call { ceph, memory, tell }));
+        let call = Box::into_raw(Box::new(PendingCall {
+            ceph,
+            memory,
+            result_sender: tell,
+        }));
         let mut completion = NONE;
         // SAFETY: librbd invokes `ended` exactly once for each call that it accepts, and never for one that it
         // rejects. The box is therefore reclaimed exactly once, either there or here.
         unsafe {
-            let made = check((ceph.rbd_aio_create_completion)(
+            let made = check_errno((ceph.rbd_aio_create_completion)(
                 call.cast(),
-                ended::<M>,
+                on_completion::<M>,
                 &raw mut completion,
             ));
             let release = |_: &io::Error| (ceph.rbd_aio_release)(completion);
-            if let Err(error) = made.and_then(|()| check(start(completion)).inspect_err(release)) {
-                let _ = Box::from_raw(call).tell.send(Err(error));
+            if let Err(error) =
+                made.and_then(|()| check_errno(start(completion)).inspect_err(release))
+            {
+                let _ = Box::from_raw(call).result_sender.send(Err(error));
             }
         }
         Box::pin(async { told.await.map_err(io::Error::other)? })
@@ -510,31 +535,38 @@ impl Drop for Image {
     }
 }
 
-type Ending<M> = futures_util::future::BoxFuture<'static, io::Result<(M, usize)>>;
+type CompletionFuture<M> = futures_util::future::BoxFuture<'static, io::Result<(M, usize)>>;
 
 /// The state of a pending asynchronous call.
-struct Call<M> {
+struct PendingCall<M> {
     ceph: &'static Ceph,
     memory: M,
-    tell: oneshot::Sender<io::Result<(M, usize)>>,
+    result_sender: oneshot::Sender<io::Result<(M, usize)>>,
 }
 
 /// The completion callback, which librbd invokes on one of its own threads.
 ///
 /// # Safety
 ///
-/// `call` must be the box that [`Image::begin`] created for this completion, and this function must be called only once
+/// `call` must be the box that [`Image::start_async`] created for this completion, and this function must be called only once
 /// with it.
-unsafe extern "C" fn ended<M>(completion: Handle, call: *mut c_void) {
+unsafe extern "C" fn on_completion<M>(completion: Handle, call: *mut c_void) {
     // SAFETY: the caller passes the box for this completion exactly once. A completion may be released by its own
     // callback.
-    let (Call { memory, tell, .. }, result) = unsafe {
-        let call = Box::from_raw(call.cast::<Call<M>>());
+    let (
+        PendingCall {
+            memory,
+            result_sender: tell,
+            ..
+        },
+        result,
+    ) = unsafe {
+        let call = Box::from_raw(call.cast::<PendingCall<M>>());
         let result = (call.ceph.rbd_aio_get_return_value)(completion);
         (call.ceph.rbd_aio_release)(completion);
         (*call, result)
     };
-    let checked = check(c_int::try_from(result.min(0)).unwrap_or(c_int::MIN));
+    let checked = check_errno(c_int::try_from(result.min(0)).unwrap_or(c_int::MIN));
     // The waiting future may have been dropped.
     let _ = tell.send(checked.map(|()| (memory, result.unsigned_abs())));
 }

@@ -5,16 +5,16 @@ use std::{ffi::CStr, io, sync::Arc};
 use rustix::io::Errno;
 
 use super::{
-    ffi::{Image, Pool, Snapshot},
+    ffi::{Image, Pool, SnapshotOp},
     location::SNAPSHOT,
 };
 use crate::{Attempt, remote::mark};
 
 /// The image metadata key that holds the ownership [`mark`].
-pub(super) const MARK: &CStr = c"glimpse.put";
+pub(super) const MARK_KEY: &CStr = c"glimpse.put";
 
 /// Maps the `expected` errors to `Ok(None)`.
-fn but_for<T>(expected: &[Errno], result: io::Result<T>) -> io::Result<Option<T>> {
+fn ignore_errors<T>(expected: &[Errno], result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error)
             if Errno::from_io_error(&error).is_some_and(|errno| expected.contains(&errno)) =>
@@ -26,16 +26,16 @@ fn but_for<T>(expected: &[Errno], result: io::Result<T>) -> io::Result<Option<T>
 }
 
 /// Maps `ENOENT` to `Ok(None)`.
-fn found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    but_for(&[Errno::NOENT], result)
+fn ignore_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    ignore_errors(&[Errno::NOENT], result)
 }
 
 /// Returns the image's ownership [`mark`], if any. Format 1 images have no metadata, and an overlong value is not a
 /// mark.
-pub(super) fn mark_of(image: &Image) -> io::Result<Option<String>> {
-    but_for(
+pub(super) fn read_mark(image: &Image) -> io::Result<Option<String>> {
+    ignore_errors(
         &[Errno::NOENT, Errno::OPNOTSUPP, Errno::RANGE],
-        image.metadata(MARK),
+        image.metadata(MARK_KEY),
     )
 }
 
@@ -43,32 +43,42 @@ pub(super) fn mark_of(image: &Image) -> io::Result<Option<String>> {
 ///
 /// Also returns, with an empty ID, the remains of an image whose creation or removal was killed. Such remains cannot be
 /// opened, but they use space or reserve the name.
-pub(super) fn attempt(pool: &Arc<Pool>, owner: &str, key: &str) -> io::Result<Option<Attempt>> {
-    let Some(image) = found(pool.view(key, None))? else {
+pub(super) fn find_attempt(
+    pool: &Arc<Pool>,
+    owner: &str,
+    key: &str,
+) -> io::Result<Option<Attempt>> {
+    let Some(image) = ignore_missing(pool.open_read_only(key, None))? else {
         let (key, id) = (key.to_owned(), String::new());
-        let remains = found(pool.find_name(&key))?.is_some() || pool.names()?.contains(&key);
+        let remains =
+            ignore_missing(pool.require_name(&key))?.is_some() || pool.names()?.contains(&key);
         return Ok(remains.then_some(Attempt { key, id }));
     };
     if image.has_snapshot(SNAPSHOT)? {
         return Ok(None);
     }
-    let is_ours = match mark_of(&image)? {
+    let is_ours = match read_mark(&image)? {
         // An image is created empty and then marked, so a process killed in between leaves an empty, unmarked image.
         None => image.size()? == 0,
-        mark => mark::is_of(mark.as_deref(), owner, key),
+        mark => mark::is_own_mark(mark.as_deref(), owner, key),
     };
     let (key, id) = (key.to_owned(), image.id()?);
     Ok(is_ours.then_some(Attempt { key, id }))
 }
 
 /// Removes the image that an upload created, finished or not. Leaves a later image with the same name alone.
-pub(super) fn take_back(pool: &Arc<Pool>, attempt: &Attempt) -> io::Result<()> {
-    let id = || found(pool.view(&attempt.key, None).and_then(|image| image.id()));
+pub(super) fn remove_own_image(pool: &Arc<Pool>, attempt: &Attempt) -> io::Result<()> {
+    let id = || {
+        ignore_missing(
+            pool.open_read_only(&attempt.key, None)
+                .and_then(|image| image.id()),
+        )
+    };
     if id()?.is_some_and(|id| id == attempt.id) {
         // A step may stall while another node removes the image and puts a new one under its name.
         let is_same = || !matches!(id(), Ok(Some(id)) if id != attempt.id);
         let removed = remove(pool, &attempt.key, SNAPSHOT, &is_same);
-        but_for(&[Errno::NOENT, Errno::CANCELED], removed)?;
+        ignore_errors(&[Errno::NOENT, Errno::CANCELED], removed)?;
     }
     Ok(())
 }
@@ -85,26 +95,26 @@ pub(super) fn remove(
     is_wanted: &dyn Fn() -> bool,
 ) -> io::Result<()> {
     let go_on = || is_wanted().then_some(()).ok_or(Errno::CANCELED);
-    pool.make_trash()?;
-    if let Some(image) = found(pool.edit(name))?
+    pool.ensure_trash()?;
+    if let Some(image) = ignore_missing(pool.open_writable(name))?
         && image.has_snapshot(snapshot)?
     {
         // Snapshot protection covers only format 1 clones, so check for clones explicitly.
-        if pool.view(name, Some(snapshot))?.has_clones()? {
+        if pool.open_read_only(name, Some(snapshot))?.has_clones()? {
             return Err(Errno::BUSY.into());
         }
         go_on()?;
         // These errors mean that the snapshot is not protected or does not support protection.
-        but_for(
+        ignore_errors(
             &[Errno::INVAL, Errno::NOSYS],
-            image.snapshot(Snapshot::Unprotect, snapshot),
+            image.snapshot(SnapshotOp::Unprotect, snapshot),
         )?;
         go_on()?;
-        image.snapshot(Snapshot::Remove, snapshot)?;
+        image.snapshot(SnapshotOp::Remove, snapshot)?;
     }
     go_on()?;
     // If this call stalls and then meets a new image, Ceph refuses it: that image is open or has its snapshot.
-    if but_for(&[Errno::NOTEMPTY], pool.remove(name))?.is_none() {
+    if ignore_errors(&[Errno::NOTEMPTY], pool.remove(name))?.is_none() {
         go_on()?;
         pool.move_to_trash(name)?;
     }

@@ -15,15 +15,15 @@ pub(super) const SNAPSHOT: &str = "snap";
 pub(super) struct Location {
     pub(super) image: String,
     /// The cluster ID and the snapshot name. `None` for the legacy form.
-    full: Option<(String, String)>,
+    fsid_and_snapshot: Option<(String, String)>,
 }
 
 impl Location {
     /// Returns the location that `key` is uploaded to. Uses the legacy form while the cluster ID is unknown.
-    pub(super) fn of_key(fsid: Option<&str>, key: &str) -> Self {
+    pub(super) fn from_key(fsid: Option<&str>, key: &str) -> Self {
         Self {
             image: key.to_owned(),
-            full: fsid.map(|fsid| (fsid.to_owned(), SNAPSHOT.to_owned())),
+            fsid_and_snapshot: fsid.map(|fsid| (fsid.to_owned(), SNAPSHOT.to_owned())),
         }
     }
 
@@ -31,10 +31,10 @@ impl Location {
         let parts = url.strip_prefix("rbd://").unwrap_or_default().split('/');
         let parts: Option<Vec<_>> = parts.map(decode).collect();
         match parts.as_deref() {
-            Some([image]) => Ok(Self::of_key(None, image)),
+            Some([image]) => Ok(Self::from_key(None, image)),
             Some([fsid, pool, image, snapshot]) if *pool == config.pool => Ok(Self {
                 image: image.clone(),
-                full: Some((fsid.clone(), snapshot.clone())),
+                fsid_and_snapshot: Some((fsid.clone(), snapshot.clone())),
             }),
             _ => Err(StoreError::BadLocation),
         }
@@ -42,7 +42,7 @@ impl Location {
 
     pub(super) fn url(&self, config: &Config) -> String {
         let (pool, image) = (encode(&config.pool), encode(&self.image));
-        match &self.full {
+        match &self.fsid_and_snapshot {
             Some((fsid, snapshot)) => {
                 format!("rbd://{}/{pool}/{image}/{}", encode(fsid), encode(snapshot))
             }
@@ -50,11 +50,15 @@ impl Location {
         }
     }
 
-    pub(super) fn is_in(&self, cluster: &str) -> bool {
-        self.full.as_ref().is_none_or(|(fsid, _)| fsid == cluster)
+    pub(super) fn is_in_cluster(&self, cluster: &str) -> bool {
+        self.fsid_and_snapshot
+            .as_ref()
+            .is_none_or(|(fsid, _)| fsid == cluster)
     }
 
     pub(super) fn snapshot(&self) -> Option<&str> {
-        self.full.as_ref().map(|(_, snapshot)| snapshot.as_str())
+        self.fsid_and_snapshot
+            .as_ref()
+            .map(|(_, snapshot)| snapshot.as_str())
     }
 }

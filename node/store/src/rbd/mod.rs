@@ -30,7 +30,7 @@ use self::{
 };
 use crate::{
     Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, StoreError, Write,
-    errors::Found as _,
+    errors::NotFoundExt as _,
     key::{self, is_key},
     remote::{Settings, mark},
 };
@@ -60,17 +60,17 @@ impl RbdStore {
     }
 
     /// Parses a location, connects, and checks that the location names the connected cluster.
-    async fn find(&self, url: &str) -> Result<(Arc<Session>, Location)> {
+    async fn resolve(&self, url: &str) -> Result<(Arc<Session>, Location)> {
         let at = Location::parse(&self.0.config, url)?;
         let session = self.0.session().await?;
-        match at.is_in(&session.fsid) {
+        match at.is_in_cluster(&session.fsid) {
             true => Ok((session, at)),
             false => Err(StoreError::BadLocation),
         }
     }
 
     fn url(&self, key: &str) -> Result<String> {
-        Ok(Location::of_key(self.0.fsid(), key::check(key)?).url(&self.0.config))
+        Ok(Location::from_key(self.0.fsid(), key::validate_key(key)?).url(&self.0.config))
     }
 
     async fn keys(&self) -> Result<Vec<String>> {
@@ -80,9 +80,9 @@ impl RbdStore {
     }
 
     /// Returns the listing entry for `key`, or `None` if the image has no snapshot yet or is gone.
-    async fn listed(self, key: String) -> Result<Option<Listed>> {
+    async fn listing_entry(self, key: String) -> Result<Option<Listed>> {
         let url = self.url(&key)?;
-        let stat = self.stat(&url).await.found()?;
+        let stat = self.stat(&url).await.optional()?;
         Ok(stat.map(|Stat { size, .. }| Listed { key, url, size }))
     }
 }
@@ -112,7 +112,7 @@ impl Store for RbdStore {
         let at = Location::parse(&self.0.config, url).ok()?;
         self.0
             .fsid()
-            .is_none_or(|fsid| at.is_in(fsid))
+            .is_none_or(|fsid| at.is_in_cluster(fsid))
             .then(|| Located {
                 url: at.url(&self.0.config),
                 name: Some(at.image),
@@ -120,7 +120,7 @@ impl Store for RbdStore {
     }
 
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
-        let key = key::check(key)?.to_owned();
+        let key = key::validate_key(key)?.to_owned();
         Ok(Box::new(
             RbdWrite::begin(Arc::clone(&self.0), key, size).await?,
         ))
@@ -135,13 +135,17 @@ impl Store for RbdStore {
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        let (session, at) = self.find(url).await?;
+        let (session, at) = self.resolve(url).await?;
         let owner = self.0.settings.owner.clone();
         let stat = session.run(move |pool| {
-            let image = pool.view(&at.image, at.snapshot())?;
+            let image = pool.open_read_only(&at.image, at.snapshot())?;
             Ok(Stat {
                 size: image.size()?,
-                foreign: !mark::is_of(images::mark_of(&image)?.as_deref(), &owner, &at.image),
+                foreign: !mark::is_own_mark(
+                    images::read_mark(&image)?.as_deref(),
+                    &owner,
+                    &at.image,
+                ),
                 // Only a snapshot is immutable, so only a snapshot gets a version tag.
                 parts: at.snapshot().map(|_| image.id()).transpose()?,
             })
@@ -150,16 +154,16 @@ impl Store for RbdStore {
     }
 
     async fn has_clones(&self, url: &str) -> Result<bool> {
-        let (session, at) = self.find(url).await?;
+        let (session, at) = self.resolve(url).await?;
         let asked = session.run(move |pool| {
-            pool.view(&at.image, at.snapshot().or(Some(SNAPSHOT)))?
+            pool.open_read_only(&at.image, at.snapshot().or(Some(SNAPSHOT)))?
                 .has_clones()
         });
-        Ok(asked.await.found()?.unwrap_or(false))
+        Ok(asked.await.optional()?.unwrap_or(false))
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
-        let (session, at) = self.find(url).await?;
+        let (session, at) = self.resolve(url).await?;
         // This guard is dropped with the future, which tells the blocking thread that the caller has given up.
         let caller = Arc::new(());
         let waiting = Arc::downgrade(&caller);
@@ -168,20 +172,20 @@ impl Store for RbdStore {
             images::remove(pool, &at.image, snapshot, &|| waiting.strong_count() > 0)
         });
         let removed = removed.await;
-        session.readers.forget(url);
+        session.readers.remove(url);
         removed
     }
 
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
         let (store, keys) = (self.clone(), stream::iter(self.keys().await?).map(Ok));
         Ok(keys
-            .try_filter_map(move |key| store.clone().listed(key))
+            .try_filter_map(move |key| store.clone().listing_entry(key))
             .boxed())
     }
 
     async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
         let keys = match key {
-            Some(key) => vec![key::check(key)?.to_owned()],
+            Some(key) => vec![key::validate_key(key)?.to_owned()],
             None => self.keys().await?,
         };
         let (session, mut attempts) = (self.0.session().await?, Vec::new());
@@ -189,7 +193,7 @@ impl Store for RbdStore {
             let owner = self.0.settings.owner.clone();
             attempts.extend(
                 session
-                    .run(move |pool| images::attempt(pool, &owner, &key))
+                    .run(move |pool| images::find_attempt(pool, &owner, &key))
                     .await?,
             );
         }
@@ -199,13 +203,14 @@ impl Store for RbdStore {
     async fn discard(&self, attempt: &Attempt) -> Result<()> {
         let (attempt, owner) = (attempt.clone(), self.0.settings.owner.clone());
         let session = self.0.session().await?;
-        let removed = session.run(
-            move |pool| match images::attempt(pool, &owner, &attempt.key)? {
-                // Ceph refuses the removal if the image is being written or has gained its snapshot in the meantime.
-                Some(found) if found == attempt => pool.remove(&attempt.key),
-                _ => Ok(()),
-            },
-        );
-        removed.await.found().map(drop)
+        let removed =
+            session.run(
+                move |pool| match images::find_attempt(pool, &owner, &attempt.key)? {
+                    // Ceph refuses the removal if the image is being written or has gained its snapshot in the meantime.
+                    Some(found) if found == attempt => pool.remove(&attempt.key),
+                    _ => Ok(()),
+                },
+            );
+        removed.await.optional().map(drop)
     }
 }

@@ -11,36 +11,36 @@ use futures_util::{
 };
 
 use super::{
-    client::{Client, Held, Session},
-    ffi::{Image, Pool, Snapshot},
-    images::{self, MARK},
+    client::{AsyncImage, Client, Session},
+    ffi::{Image, Pool, SnapshotOp},
+    images::{self, MARK_KEY},
     location::{Location, SNAPSHOT},
 };
 use crate::{
     Attempt, Result, StoreError, Stored, Write,
     buffer::{Buffer, Buffers},
-    errors::Found as _,
-    remote::{Count, mark, undo_aside, warn_of_rest},
+    errors::NotFoundExt as _,
+    remote::{SizeCheck, log_cleanup_failure, mark, spawn_cleanup},
 };
 
 /// Bytes per write call.
-const PIECE: usize = 4 << 20;
+const PIECE_BYTES: usize = 4 << 20;
 
 /// With thin provisioning, zero blocks of this many bytes are not written.
-const HOLE: usize = 64 << 10;
+const HOLE_BYTES: usize = 64 << 10;
 
 /// Minimum and maximum growth step, in bytes. An image of unknown size doubles when it is full, within these limits.
-const STEPS: (u64, u64) = (64 << 20, 8 << 30);
+const GROWTH_STEP_RANGE: (u64, u64) = (64 << 20, 8 << 30);
 
 pub(super) struct RbdWrite {
     client: Arc<Client>,
     session: Arc<Session>,
     attempt: Attempt,
     /// The open image. `None` once there is nothing left to undo.
-    image: Option<Arc<Held>>,
-    count: Count,
+    image: Option<Arc<AsyncImage>>,
+    count: SizeCheck,
     /// The image's current size, and the offset of the next piece.
-    room: u64,
+    image_size: u64,
     offset: u64,
     buffers: Buffers,
     filling: Option<Buffer>,
@@ -55,15 +55,15 @@ impl RbdWrite {
         // caller was cancelled.
         let begun = Arc::clone(&session)
             .run(move |pool| {
-                let (image, id) = create(&client, pool, &key)?;
+                let (image, id) = create_image(&client, pool, &key)?;
                 Ok(Self {
-                    buffers: Buffers::new(client.settings.parallel_parts + 1, PIECE),
+                    buffers: Buffers::new(client.settings.parallel_parts + 1, PIECE_BYTES),
                     client,
                     session,
                     attempt: Attempt { key, id },
-                    image: Some(Arc::new(Held::new(image))),
-                    count: Count::new(size),
-                    room: 0,
+                    image: Some(Arc::new(AsyncImage::new(image))),
+                    count: SizeCheck::new(size),
+                    image_size: 0,
                     offset: 0,
                     filling: None,
                     writing: VecDeque::new(),
@@ -71,11 +71,11 @@ impl RbdWrite {
             })
             .await;
         begun
-            .found()?
+            .optional()?
             .ok_or_else(|| StoreError::unavailable("its pool or data_pool is not there"))
     }
 
-    fn image(&self) -> Result<Arc<Held>> {
+    fn image(&self) -> Result<Arc<AsyncImage>> {
         self.image
             .clone()
             .ok_or_else(|| StoreError::unavailable("the upload has ended"))
@@ -83,16 +83,19 @@ impl RbdWrite {
 
     async fn send(&mut self, piece: Bytes) -> Result<()> {
         let (offset, end) = (self.offset, self.offset + piece.len() as u64);
-        if end > self.room {
-            let doubled = self.room + self.room.clamp(STEPS.0, STEPS.1);
+        if end > self.image_size {
+            let doubled = self.image_size
+                + self
+                    .image_size
+                    .clamp(GROWTH_STEP_RANGE.0, GROWTH_STEP_RANGE.1);
             self.resize(self.count.declared.unwrap_or(doubled)).await?;
         }
-        self.wait(self.client.settings.parallel_parts.saturating_sub(1))
+        self.wait_for_writes(self.client.settings.parallel_parts.saturating_sub(1))
             .await?;
         let image = self.image()?;
         let write = |run: Range<usize>| image.write(offset + run.start as u64, piece.slice(run));
         let calls = match self.client.settings.thin_provisioning {
-            true => runs_of_data(&piece).into_iter().map(write).collect(),
+            true => nonzero_ranges(&piece).into_iter().map(write).collect(),
             false => vec![write(0..piece.len())],
         };
         if !calls.is_empty() {
@@ -104,7 +107,7 @@ impl RbdWrite {
     }
 
     /// Waits until at most `most` pieces are in flight.
-    async fn wait(&mut self, most: usize) -> Result<()> {
+    async fn wait_for_writes(&mut self, most: usize) -> Result<()> {
         while self.writing.len() > most
             && let Some(oldest) = self.writing.pop_front()
         {
@@ -114,17 +117,17 @@ impl RbdWrite {
     }
 
     async fn resize(&mut self, size: u64) -> Result<()> {
-        self.wait(0).await?;
-        if size != self.room {
+        self.wait_for_writes(0).await?;
+        if size != self.image_size {
             let image = self.image()?;
             self.session.run(move |_| image.resize(size)).await?;
-            self.room = size;
+            self.image_size = size;
         }
         Ok(())
     }
 
     async fn commit(&mut self) -> Result<u64> {
-        let size = self.count.end()?;
+        let size = self.count.finish()?;
         if let Some(rest) = self.filling.take() {
             self.send(rest.freeze()).await?;
         }
@@ -132,8 +135,8 @@ impl RbdWrite {
         let image = self.image()?;
         let seal = move |_: &_| {
             image.flush()?;
-            image.snapshot(Snapshot::Create, SNAPSHOT)?;
-            image.snapshot(Snapshot::Protect, SNAPSHOT)
+            image.snapshot(SnapshotOp::Create, SNAPSHOT)?;
+            image.snapshot(SnapshotOp::Protect, SNAPSHOT)
         };
         self.session.run(seal).await?;
         self.close().await?;
@@ -146,7 +149,7 @@ impl RbdWrite {
         let close = move |_: &_| {
             image
                 .and_then(Arc::into_inner)
-                .map(Held::close)
+                .map(AsyncImage::close)
                 .unwrap_or_default();
             Ok(())
         };
@@ -161,30 +164,30 @@ impl RbdWrite {
             // Get the current connection, since the upload's own may be what failed.
             let session = client.session().await?;
             session
-                .run(move |pool| images::take_back(pool, &attempt))
+                .run(move |pool| images::remove_own_image(pool, &attempt))
                 .await
         }
     }
 }
 
 /// Creates an empty image with its ownership mark, and returns the open image and its ID. Blocks.
-fn create(client: &Client, pool: &Arc<Pool>, key: &str) -> io::Result<(Image, String)> {
+fn create_image(client: &Client, pool: &Arc<Pool>, key: &str) -> io::Result<(Image, String)> {
     let order = client.settings.part_size.max(1).ilog2();
-    pool.make_trash()?;
+    pool.ensure_trash()?;
     pool.create(key, order, &client.config.data_pool)?;
-    let marked = pool.edit(key).and_then(|image| {
-        image.set_metadata(MARK, &mark::new(&client.settings.owner, key))?;
+    let marked = pool.open_writable(key).and_then(|image| {
+        image.set_metadata(MARK_KEY, &mark::new(&client.settings.owner, key))?;
         let id = image.id()?;
         Ok((image, id))
     });
-    marked.inspect_err(|_| warn_of_rest(pool.remove(key).map_err(StoreError::unavailable)))
+    marked.inspect_err(|_| log_cleanup_failure(pool.remove(key).map_err(StoreError::unavailable)))
 }
 
 /// Returns the ranges of `piece` that remain after leaving out its zero blocks.
-fn runs_of_data(piece: &[u8]) -> Vec<Range<usize>> {
-    static ZEROS: [u8; HOLE] = [0; HOLE];
+fn nonzero_ranges(piece: &[u8]) -> Vec<Range<usize>> {
+    static ZEROS: [u8; HOLE_BYTES] = [0; HOLE_BYTES];
     let mut runs: Vec<Range<usize>> = Vec::new();
-    for (start, block) in (0..).step_by(HOLE).zip(piece.chunks(HOLE)) {
+    for (start, block) in (0..).step_by(HOLE_BYTES).zip(piece.chunks(HOLE_BYTES)) {
         match runs.last_mut() {
             _ if ZEROS.starts_with(block) => {}
             Some(run) if run.end == start => run.end += block.len(),
@@ -216,11 +219,11 @@ impl Write for RbdWrite {
     async fn finish(mut self: Box<Self>) -> Result<Stored> {
         let committed = self.commit().await;
         if committed.is_err() {
-            warn_of_rest(self.undo().await);
+            log_cleanup_failure(self.undo().await);
         }
-        let url =
-            Location::of_key(Some(&self.session.fsid), &self.attempt.key).url(&self.client.config);
-        self.session.readers.forget(&url);
+        let url = Location::from_key(Some(&self.session.fsid), &self.attempt.key)
+            .url(&self.client.config);
+        self.session.readers.remove(&url);
         committed.map(|size| Stored { url, size })
     }
 
@@ -232,7 +235,7 @@ impl Write for RbdWrite {
 impl Drop for RbdWrite {
     fn drop(&mut self) {
         if self.image.is_some() {
-            undo_aside(self.undo());
+            spawn_cleanup(self.undo());
         }
     }
 }

@@ -18,17 +18,17 @@ use super::Settings;
 use crate::{Result, StoreError, key::encode};
 
 /// Maximum size in bytes of a response body that is not image data. A page of 10,000 names fits several times over.
-const MOST_DOCUMENT: usize = 16 << 20;
+const MAX_DOCUMENT_BYTES: usize = 16 << 20;
 
 /// Total time allowed for a body that is not image data, as a multiple of the timeout. S3 sends whitespace while it
 /// joins parts.
-const DOCUMENT_TIMEOUTS: u32 = 10;
+const DOCUMENT_TIMEOUT_FACTOR: u32 = 10;
 
 /// How long an idle connection is kept. It is short enough that we close it before the server does.
-const IDLE: Duration = Duration::from_secs(15);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The text that precedes the status code in a [`refusal`] message.
-const ANSWERS: &str = "it answers ";
+/// The text that precedes the status code in a [`error_for_status`] message.
+const STATUS_PREFIX: &str = "it answers ";
 
 /// A request without credentials, which can be sent more than once.
 #[derive(Clone)]
@@ -39,7 +39,7 @@ pub(crate) struct Request {
     headers: Vec<(&'static str, String)>,
     body: Vec<Bytes>,
     /// How long to wait for the response, as a multiple of the timeout.
-    patience: u32,
+    timeout_factor: u32,
 }
 
 impl Request {
@@ -51,7 +51,7 @@ impl Request {
             target: names.collect(),
             headers: Vec::new(),
             body: Vec::new(),
-            patience: 1,
+            timeout_factor: 1,
         }
     }
 
@@ -66,7 +66,7 @@ impl Request {
     }
 
     /// Adds a query parameter, unless its value is empty.
-    pub(crate) fn filter(self, name: &str, value: &str) -> Self {
+    pub(crate) fn query_if_nonempty(self, name: &str, value: &str) -> Self {
         match value {
             "" => self,
             value => self.query(name, value),
@@ -83,13 +83,16 @@ impl Request {
     }
 
     /// Extends the timeout for a request that makes the server process `parts` parts before it responds.
-    pub(crate) fn over(self, parts: usize) -> Self {
+    pub(crate) fn with_timeout_for_parts(self, parts: usize) -> Self {
         let patience = u32::try_from(1 + parts / 100).unwrap_or(u32::MAX);
-        Self { patience, ..self }
+        Self {
+            timeout_factor: patience,
+            ..self
+        }
     }
 
     /// Builds the method, URI and headers for sending this request to `base`.
-    pub(crate) fn head(&self, base: &str) -> Result<Parts> {
+    pub(crate) fn build_parts(&self, base: &str) -> Result<Parts> {
         let mut head = http::Request::builder().method(&self.method);
         for (name, value) in &self.headers {
             head = head.header(*name, value);
@@ -106,14 +109,14 @@ impl Request {
 
 /// The HTTP client and connection pool of one store.
 #[derive(Debug)]
-pub(crate) struct Web {
+pub(crate) struct HttpClient {
     client: Client,
     pub(crate) timeout: Duration,
     /// The time until which the server has asked for no requests, through `Retry-After`.
     not_before: Mutex<Instant>,
 }
 
-impl Web {
+impl HttpClient {
     /// Creates the client and loads the trusted certificates, without connecting. Blocks.
     pub(crate) fn new(settings: &Settings) -> Result<Self> {
         let trust = Trust::new(settings.ca_file.as_deref(), settings.insecure);
@@ -126,7 +129,7 @@ impl Web {
             .redirect(Policy::none())
             .retry(reqwest::retry::never())
             .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
-            .pool_idle_timeout(IDLE)
+            .pool_idle_timeout(IDLE_TIMEOUT)
             .tls_backend_preconfigured(tls);
         if !settings.proxy.is_empty() {
             let proxy = Proxy::all(settings.proxy.reveal());
@@ -134,7 +137,7 @@ impl Web {
             builder = builder.proxy(proxy);
         }
         Ok(Self {
-            client: builder.build().map_err(failed)?,
+            client: builder.build().map_err(transport_error)?,
             timeout: settings.timeout,
             not_before: Mutex::new(Instant::now()),
         })
@@ -154,21 +157,21 @@ impl Web {
             sending = sending.body(Body::wrap_stream(pieces.map(Ok::<_, Infallible>)));
         }
         let mut sending = pin!(sending.headers(head.headers).send());
-        let patience = self.timeout.saturating_mul(request.patience);
+        let patience = self.timeout.saturating_mul(request.timeout_factor);
         let answer = loop {
             tokio::select! {
-                answer = &mut sending => break answer.map_err(failed)?,
+                answer = &mut sending => break answer.map_err(transport_error)?,
                 () = progress.notified() => {}
                 () = sleep(patience) => return Err(StoreError::silent(patience)),
             }
         };
-        self.heed_retry_after(&answer);
+        self.apply_retry_after(&answer);
         Ok(answer)
     }
 
     /// Delays all requests to the store as `Retry-After` asks (RFC 9110 10.2.3). The delay is at most half the timeout,
     /// which leaves time for a response.
-    fn heed_retry_after(&self, answer: &Response) {
+    fn apply_retry_after(&self, answer: &Response) {
         let seconds = header(answer, "retry-after").and_then(|value| value.parse().ok());
         if let (429 | 498 | 503, Some(seconds)) = (answer.status().as_u16(), seconds) {
             let pause = Duration::from_secs(seconds).min(self.timeout / 2);
@@ -177,16 +180,18 @@ impl Web {
     }
 
     /// Reads a whole response body that is not image data, within size and time limits.
-    pub(crate) async fn document(&self, mut answer: Response) -> Result<Vec<u8>> {
+    pub(crate) async fn read_document(&self, mut answer: Response) -> Result<Vec<u8>> {
         let (mut all, began) = (Vec::new(), Instant::now());
         loop {
             let piece = timeout(self.timeout, answer.chunk()).await;
             let piece = piece.map_err(|_| StoreError::silent(self.timeout))?;
-            match piece.map_err(failed)? {
+            match piece.map_err(transport_error)? {
                 Some(piece) => all.extend_from_slice(&piece),
                 None => return Ok(all),
             }
-            if all.len() > MOST_DOCUMENT || began.elapsed() / DOCUMENT_TIMEOUTS > self.timeout {
+            if all.len() > MAX_DOCUMENT_BYTES
+                || began.elapsed() / DOCUMENT_TIMEOUT_FACTOR > self.timeout
+            {
                 return Err(StoreError::unavailable("its answer does not end"));
             }
         }
@@ -194,9 +199,9 @@ impl Web {
 }
 
 /// Maps an unsuccessful HTTP status to a store error. `reason` replaces the standard reason phrase.
-pub(crate) fn refusal(status: StatusCode, reason: Option<&str>) -> StoreError {
+pub(crate) fn error_for_status(status: StatusCode, reason: Option<&str>) -> StoreError {
     let reason = reason.or(status.canonical_reason()).unwrap_or_default();
-    let text = format!("{ANSWERS}{} {reason}", status.as_u16());
+    let text = format!("{STATUS_PREFIX}{} {reason}", status.as_u16());
     match status.as_u16() {
         401 | 403 | 405 => StoreError::Denied(text),
         404 => StoreError::NotFound,
@@ -208,24 +213,26 @@ pub(crate) fn refusal(status: StatusCode, reason: Option<&str>) -> StoreError {
     }
 }
 
-/// Whether [`refusal`] made this error from a status by which a server asks for fewer requests, such as S3's `SlowDown`.
+/// Whether [`error_for_status`] made this error from a status by which a server asks for fewer requests, such as S3's `SlowDown`.
 pub(crate) fn is_throttled(error: &StoreError) -> bool {
     let StoreError::Unavailable(text) = error else {
         return false;
     };
-    let status = text.strip_prefix(ANSWERS).and_then(|rest| rest.get(..3));
+    let status = text
+        .strip_prefix(STATUS_PREFIX)
+        .and_then(|rest| rest.get(..3));
     matches!(status, Some("429" | "498" | "503"))
 }
 
 /// Converts a failed or interrupted request to a store error. Uses only the root cause, which contains no URL.
-pub(crate) fn failed(error: reqwest::Error) -> StoreError {
+pub(crate) fn transport_error(error: reqwest::Error) -> StoreError {
     let error = error.without_url();
     let causes = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
     StoreError::Unavailable(causes.last().map(ToString::to_string).unwrap_or_default())
 }
 
 /// Returns the error for a malformed response. It omits the parser's error, which could quote the response.
-pub(crate) fn unreadable() -> StoreError {
+pub(crate) fn malformed_response() -> StoreError {
     StoreError::unavailable("its answer cannot be understood")
 }
 
@@ -234,7 +241,7 @@ pub(crate) fn header<'a>(answer: &'a Response, name: &str) -> Option<&'a str> {
 }
 
 /// Returns the `Content-Length` header, which also works for a HEAD response.
-pub(crate) fn length(answer: &Response) -> Option<u64> {
+pub(crate) fn content_length(answer: &Response) -> Option<u64> {
     header(answer, "content-length")?.parse().ok()
 }
 

@@ -9,7 +9,7 @@ pub(crate) fn new(owner: &str, key: &str) -> String {
 }
 
 /// Returns true if `mark` shows that `owner` uploaded the object under `key`.
-pub(crate) fn is_of(mark: Option<&str>, owner: &str, key: &str) -> bool {
+pub(crate) fn is_own_mark(mark: Option<&str>, owner: &str, key: &str) -> bool {
     mark.is_some_and(|mark| mark.starts_with(&format!("{owner}/{key}/")))
 }
 

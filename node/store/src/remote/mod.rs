@@ -69,12 +69,12 @@ pub(crate) fn problems(all: impl IntoIterator<Item = (bool, Problem)>) -> Vec<Pr
 }
 
 /// Counts the bytes of an upload and checks them against the declared size.
-pub(crate) struct Count {
+pub(crate) struct SizeCheck {
     pub(crate) declared: Option<u64>,
     pub(crate) written: u64,
 }
 
-impl Count {
+impl SizeCheck {
     pub(crate) fn new(declared: Option<u64>) -> Self {
         let written = 0;
         Self { declared, written }
@@ -84,13 +84,13 @@ impl Count {
     pub(crate) fn add(&mut self, bytes: usize) -> Result<()> {
         self.written += bytes as u64;
         match self.declared {
-            Some(declared) if self.written > declared => self.end().map(drop),
+            Some(declared) if self.written > declared => self.finish().map(drop),
             _ => Ok(()),
         }
     }
 
     /// Returns the total, or `Damaged` if it differs from the declared size.
-    pub(crate) fn end(&self) -> Result<u64> {
+    pub(crate) fn finish(&self) -> Result<u64> {
         match (self.declared, self.written) {
             (Some(declared), written) if written != declared => Err(StoreError::Damaged(format!(
                 "{written} bytes came, {declared} were declared"
@@ -108,14 +108,14 @@ pub(crate) async fn read_text(path: &str) -> std::io::Result<String> {
 
 /// Runs the cleanup of a dropped upload in the background. Anything that it leaves behind remains as an
 /// [`crate::Attempt`].
-pub(crate) fn undo_aside(undo: impl Future<Output = Result<()>> + Send + 'static) {
+pub(crate) fn spawn_cleanup(undo: impl Future<Output = Result<()>> + Send + 'static) {
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-        runtime.spawn(async { warn_of_rest(undo.await) });
+        runtime.spawn(async { log_cleanup_failure(undo.await) });
     }
 }
 
 /// Logs a failed cleanup, for cases where no caller is waiting or another error must be returned.
-pub(crate) fn warn_of_rest(undone: Result<()>) {
+pub(crate) fn log_cleanup_failure(undone: Result<()>) {
     if let Err(error) = undone {
         tracing::warn!(%error, "parts of a failed upload stay in their store for now");
     }

@@ -15,59 +15,66 @@ use tokio::{
 };
 
 use super::{
-    Count, Settings,
+    Settings, SizeCheck,
     http_client::{self, Request},
-    mark, undo_aside, warn_of_rest,
+    log_cleanup_failure, mark, spawn_cleanup,
 };
 use crate::{
-    Attempt, Result, Stat, Store, StoreError, Stored, Write, buffer::BLOCK, errors::Found as _,
+    Attempt, Result, Stat, Store, StoreError, Stored, Write, buffer::BLOCK,
+    errors::NotFoundExt as _,
 };
 
 /// Maximum number of parts per object. It is S3's limit, and also the most that Swift lists in one response.
-const MOST_PARTS: u64 = 10_000;
+const MAX_PARTS: u64 = 10_000;
 
 /// Maximum size of a part in bytes, in both S3 and Swift.
 const MAX_PART_BYTES: u64 = 5 << 30;
 
-/// Number of parts that have the configured size in an upload that may need more than [`MOST_PARTS`].
-const EQUAL_PARTS: u64 = MOST_PARTS / 2;
+/// Number of parts that have the configured size in an upload that may need more than [`MAX_PARTS`].
+const EQUAL_PARTS: u64 = MAX_PARTS / 2;
 
-/// Each later part's size is the number of bytes before it divided by this. [`MOST_PARTS`] parts then hold a million
+/// Each later part's size is the number of bytes before it divided by this. [`MAX_PARTS`] parts then hold a million
 /// times the configured size.
-const GROWTH: u64 = 900;
+const PART_GROWTH_DIVISOR: u64 = 900;
 
 /// The protocol-specific requests of an upload.
 #[async_trait]
-pub(crate) trait Server: Store + Clone {
+pub(crate) trait UploadProtocol: Store + Clone {
     /// Computes the checksum that the server verifies a part against. Blocks.
     fn checksum(blocks: &[Bytes]) -> String;
     /// Fetches the current metadata of the object under `key`.
-    async fn head(&self, key: &str) -> Result<Head>;
+    async fn head(&self, key: &str) -> Result<ObjectHead>;
     /// Called after a 404. Creates the bucket or container for `key` if it is missing, or returns the reason why it
     /// cannot.
-    async fn make_place(&self, key: &str) -> Result<()>;
+    async fn ensure_container(&self, key: &str) -> Result<()>;
     /// Uploads a single-part object with its ownership [`mark`].
     async fn put_whole(&self, key: &str, mark: &str, part: &Part) -> Result<()>;
     /// Starts a multipart upload.
-    async fn begin(&self, key: &str, mark: &str) -> Result<Attempt>;
+    async fn begin_multipart(&self, key: &str, mark: &str) -> Result<Attempt>;
     /// Uploads one part. Part numbers start at 1.
     async fn put_part(&self, attempt: &Attempt, number: u32, part: &Part) -> Result<Response>;
     /// Completes a multipart upload from its parts, which are given in order.
-    async fn join(&self, attempt: &Attempt, mark: &str, parts: &[Sent]) -> Result<()>;
+    async fn complete_multipart(
+        &self,
+        attempt: &Attempt,
+        mark: &str,
+        parts: &[UploadedPart],
+    ) -> Result<()>;
 }
 
 /// An object's metadata, as reported by the server.
-pub(crate) struct Head {
+pub(crate) struct ObjectHead {
     size: u64,
     etag: Option<String>,
     mark: Option<String>,
 }
 
-impl Head {
+impl ObjectHead {
     /// Parses a HEAD response. The second argument names the header that holds the ownership [`mark`].
-    pub(crate) fn of(answer: &Response, mark: &str) -> Result<Self> {
+    pub(crate) fn from_response(answer: &Response, mark: &str) -> Result<Self> {
         Ok(Self {
-            size: http_client::length(answer).ok_or_else(http_client::unreadable)?,
+            size: http_client::content_length(answer)
+                .ok_or_else(http_client::malformed_response)?,
             etag: http_client::etag(answer).map(str::to_owned),
             mark: http_client::header(answer, mark).map(str::to_owned),
         })
@@ -77,7 +84,7 @@ impl Head {
     pub(crate) fn stat(self, owner: &str, name: &str) -> Stat {
         Stat {
             size: self.size,
-            foreign: !mark::is_of(self.mark.as_deref(), owner, name),
+            foreign: !mark::is_own_mark(self.mark.as_deref(), owner, name),
             parts: self.etag,
         }
     }
@@ -91,7 +98,7 @@ pub(crate) struct Part {
 
 impl Part {
     /// Sets this part as the body of `request`, with its checksum, if any, in `header`.
-    pub(crate) fn within(&self, request: Request, header: &'static str) -> Request {
+    pub(crate) fn attach_to(&self, request: Request, header: &'static str) -> Request {
         let request = request.body(self.blocks.clone());
         match &self.checksum {
             Some(checksum) => request.header(header, checksum),
@@ -101,7 +108,7 @@ impl Part {
 }
 
 /// A part that the server has accepted.
-pub(crate) struct Sent {
+pub(crate) struct UploadedPart {
     pub(crate) number: u32,
     pub(crate) size: u64,
     pub(crate) etag: String,
@@ -122,14 +129,14 @@ impl Uploads {
     }
 
     /// Implements [`Store::put`] for an object that will have the location `url`.
-    pub(crate) async fn put<S: Server>(
+    pub(crate) async fn put<S: UploadProtocol>(
         self: &Arc<Self>,
         server: &S,
         key: &str,
         url: String,
         size: Option<u64>,
     ) -> Result<Box<dyn Write>> {
-        if server.head(key).await.found()?.is_some() {
+        if server.head(key).await.optional()?.is_some() {
             return Err(StoreError::Exists);
         }
         let target = Target {
@@ -141,10 +148,10 @@ impl Uploads {
         };
         Ok(Box::new(PartWrite {
             target: Arc::new(target),
-            count: Count::new(size),
+            count: SizeCheck::new(size),
             filling: Vec::new(),
             filled: 0,
-            before: 0,
+            earlier_bytes: 0,
             attempt: None,
             parts: 0,
             sending: JoinSet::new(),
@@ -160,11 +167,11 @@ impl Uploads {
 fn part_size(least: u64, declared: Option<u64>, before: u64) -> u64 {
     // Round up to whole blocks, so that no chunk spans two parts.
     let equal = least.max(1).next_multiple_of(BLOCK as u64);
-    let fits = declared.is_some_and(|size| size.div_ceil(equal) <= MOST_PARTS);
+    let fits = declared.is_some_and(|size| size.div_ceil(equal) <= MAX_PARTS);
     if fits || before / equal < EQUAL_PARTS {
         return equal;
     }
-    let grown = (before / GROWTH).next_multiple_of(BLOCK as u64);
+    let grown = (before / PART_GROWTH_DIVISOR).next_multiple_of(BLOCK as u64);
     grown.min(MAX_PART_BYTES).max(equal)
 }
 
@@ -177,7 +184,7 @@ struct Target<S> {
     url: String,
 }
 
-impl<S: Server> Target<S> {
+impl<S: UploadProtocol> Target<S> {
     async fn part(&self, blocks: Vec<BytesMut>) -> Result<Part> {
         let checksums = self.uploads.settings.checksums;
         let part = spawn_blocking(move || {
@@ -190,13 +197,16 @@ impl<S: Server> Target<S> {
 
     /// Sends a request with retries. After `NotFound`, creates the bucket or container if it is missing and sends the
     /// request again.
-    async fn insist<T, F: Future<Output = Result<T>>>(&self, request: impl Fn() -> F) -> Result<T> {
+    async fn send_with_retry<T, F: Future<Output = Result<T>>>(
+        &self,
+        request: impl Fn() -> F,
+    ) -> Result<T> {
         let once = || async {
-            if let Some(done) = request().await.found()? {
+            if let Some(done) = request().await.optional()? {
                 return Ok(done);
             }
-            self.server.make_place(&self.key).await?;
-            let done = request().await.found()?;
+            self.server.ensure_container(&self.key).await?;
+            let done = request().await.optional()?;
             done.ok_or_else(|| StoreError::unavailable("it has lost the upload"))
         };
         self.uploads.settings.retry.run_for_upload(once).await
@@ -204,14 +214,14 @@ impl<S: Server> Target<S> {
 
     async fn begin(&self) -> Result<Attempt> {
         let begin = || async {
-            let begun = self.server.begin(&self.key, &self.mark).await;
+            let begun = self.server.begin_multipart(&self.key, &self.mark).await;
             if let Err(StoreError::Unavailable(_)) = begun {
                 // The server may have started the upload anyway, under an ID that was lost with the response.
-                warn_of_rest(crate::discard_attempts(&self.server, &self.key).await);
+                log_cleanup_failure(crate::discard_attempts(&self.server, &self.key).await);
             }
             begun
         };
-        self.insist(begin).await
+        self.send_with_retry(begin).await
     }
 
     /// Creates the object with `request`, unless it already exists, and then checks its mark and size. An existing
@@ -222,7 +232,7 @@ impl<S: Server> Target<S> {
         request: impl Fn() -> F,
     ) -> Result<()> {
         let commit = || async {
-            let head = match self.server.head(&self.key).await.found()? {
+            let head = match self.server.head(&self.key).await.optional()? {
                 Some(head) => head,
                 None => match request().await {
                     Ok(()) | Err(StoreError::Exists) => self.server.head(&self.key).await?,
@@ -239,12 +249,12 @@ impl<S: Server> Target<S> {
                 ))),
             }
         };
-        self.insist(commit).await
+        self.send_with_retry(commit).await
     }
 
     /// Removes the object if this upload created it.
-    async fn take_back(&self) -> Result<()> {
-        let head = self.server.head(&self.key).await.found()?;
+    async fn remove_own_object(&self) -> Result<()> {
+        let head = self.server.head(&self.key).await.optional()?;
         match head.and_then(|head| head.mark) {
             Some(mark) if mark == self.mark => self.server.delete(&self.url).await,
             _ => Ok(()),
@@ -252,30 +262,30 @@ impl<S: Server> Target<S> {
     }
 }
 
-struct PartWrite<S: Server> {
+struct PartWrite<S: UploadProtocol> {
     target: Arc<Target<S>>,
-    count: Count,
+    count: SizeCheck,
     /// The blocks of the next part, their total size, and the total size of all earlier parts.
     filling: Vec<BytesMut>,
     filled: u64,
-    before: u64,
+    earlier_bytes: u64,
     /// The multipart upload. Set from the first part until there is nothing left to undo.
     attempt: Option<Attempt>,
     parts: u32,
-    sending: JoinSet<Result<Sent>>,
-    sent: Vec<Sent>,
+    sending: JoinSet<Result<UploadedPart>>,
+    sent: Vec<UploadedPart>,
 }
 
-impl<S: Server> PartWrite<S> {
+impl<S: UploadProtocol> PartWrite<S> {
     /// Starts sending the buffered part, then waits until another part may be buffered.
-    async fn send(&mut self) -> Result<()> {
+    async fn send_part(&mut self) -> Result<()> {
         let target = Arc::clone(&self.target);
         let attempt = match &self.attempt {
             Some(attempt) => attempt.clone(),
             None => self.attempt.insert(target.begin().await?).clone(),
         };
         let (blocks, size) = (mem::take(&mut self.filling), mem::take(&mut self.filled));
-        self.before += size;
+        self.earlier_bytes += size;
         self.parts += 1;
         let number = self.parts;
         let needed = u32::try_from(blocks.len()).unwrap_or(u32::MAX);
@@ -289,17 +299,17 @@ impl<S: Server> PartWrite<S> {
             let _memory = memory;
             let part = target.part(blocks).await?;
             let put = || target.server.put_part(&attempt, number, &part);
-            let answer = target.insist(put).await?;
+            let answer = target.send_with_retry(put).await?;
             let etag = http_client::etag(&answer)
-                .ok_or_else(http_client::unreadable)?
+                .ok_or_else(http_client::malformed_response)?
                 .to_owned();
-            Ok(Sent { number, size, etag })
+            Ok(UploadedPart { number, size, etag })
         });
-        self.wait(beside).await
+        self.wait_for_parts(beside).await
     }
 
     /// Waits until at most `most` parts are in flight.
-    async fn wait(&mut self, most: usize) -> Result<()> {
+    async fn wait_for_parts(&mut self, most: usize) -> Result<()> {
         while self.sending.len() > most
             && let Some(ended) = self.sending.join_next().await
         {
@@ -309,17 +319,19 @@ impl<S: Server> PartWrite<S> {
     }
 
     async fn commit(&mut self) -> Result<u64> {
-        let size = self.count.end()?;
+        let size = self.count.finish()?;
         let target = Arc::clone(&self.target);
         let Target {
             server, key, mark, ..
         } = &*target;
         if let Some(attempt) = self.attempt.clone() {
-            self.send().await?;
-            self.wait(0).await?;
+            self.send_part().await?;
+            self.wait_for_parts(0).await?;
             self.sent.sort_by_key(|part| part.number);
             target
-                .commit(size, || server.join(&attempt, mark, &self.sent))
+                .commit(size, || {
+                    server.complete_multipart(&attempt, mark, &self.sent)
+                })
                 .await?;
             self.attempt = None;
         } else {
@@ -349,14 +361,14 @@ impl<S: Server> PartWrite<S> {
 }
 
 #[async_trait]
-impl<S: Server> Write for PartWrite<S> {
+impl<S: UploadProtocol> Write for PartWrite<S> {
     async fn write(&mut self, mut data: Bytes) -> Result<()> {
         self.count.add(data.len())?;
         let least = self.target.uploads.settings.part_size;
         while !data.is_empty() {
             // Send a full part only once more data has arrived, so that the last part is never empty.
-            if self.filled == part_size(least, self.count.declared, self.before) {
-                self.send().await?;
+            if self.filled == part_size(least, self.count.declared, self.earlier_bytes) {
+                self.send_part().await?;
             }
             // Copy the data, because the caller has few buffers and needs this one back.
             let begun = self.filling.pop_if(|block| block.len() < BLOCK);
@@ -372,8 +384,8 @@ impl<S: Server> Write for PartWrite<S> {
     async fn finish(mut self: Box<Self>) -> Result<Stored> {
         let committed = self.commit().await;
         if committed.is_err() {
-            warn_of_rest(self.target.take_back().await);
-            warn_of_rest(self.undo().await);
+            log_cleanup_failure(self.target.remove_own_object().await);
+            log_cleanup_failure(self.undo().await);
         }
         let url = self.target.url.clone();
         committed.map(|size| Stored { url, size })
@@ -384,10 +396,10 @@ impl<S: Server> Write for PartWrite<S> {
     }
 }
 
-impl<S: Server> Drop for PartWrite<S> {
+impl<S: UploadProtocol> Drop for PartWrite<S> {
     fn drop(&mut self) {
         if self.attempt.is_some() {
-            undo_aside(self.undo());
+            spawn_cleanup(self.undo());
         }
     }
 }
@@ -405,7 +417,7 @@ mod tests {
             assert!((least..=5 << 30).contains(&part));
             (bytes, parts) = (bytes + part, parts + 1);
         }
-        assert!(parts <= MOST_PARTS, "{parts}");
+        assert!(parts <= MAX_PARTS, "{parts}");
         assert_eq!(part_size(least, None, 5 << 30), least);
     }
 
@@ -413,8 +425,8 @@ mod tests {
     fn parts_have_one_size_while_they_suffice() {
         let least = 16 << 20;
         let is_equal = |declared, parts: u64| part_size(least, declared, parts * least) == least;
-        let largest = least * MOST_PARTS;
-        assert!((0..MOST_PARTS).all(|parts| is_equal(Some(largest), parts)));
+        let largest = least * MAX_PARTS;
+        assert!((0..MAX_PARTS).all(|parts| is_equal(Some(largest), parts)));
         for declared in [None, Some(largest + 1), Some(u64::MAX)] {
             assert!((0..EQUAL_PARTS).all(|parts| is_equal(declared, parts)));
             assert!(!is_equal(declared, EQUAL_PARTS));

@@ -13,21 +13,30 @@ use super::http_client::{self, Request};
 use crate::{Pieces, Result, StoreError};
 
 /// Adds the `Range` header for a non-empty range.
-pub(crate) fn ask(request: Request, range: &Range<u64>) -> Request {
+pub(crate) fn with_range(request: Request, range: &Range<u64>) -> Request {
     request.header("range", format!("bytes={}-{}", range.start, range.end - 1))
 }
 
-/// Validates a successful response to [`ask`] and streams exactly the requested bytes. If `etag` is given, the response
+/// Validates a successful response to [`with_range`] and streams exactly the requested bytes. If `etag` is given, the response
 /// must be for that version of the object.
-pub(crate) fn pieces(answer: Response, range: &Range<u64>, etag: Option<&str>) -> Result<Pieces> {
+pub(crate) fn stream_range(
+    answer: Response,
+    range: &Range<u64>,
+    etag: Option<&str>,
+) -> Result<Pieces> {
     let told = http_client::header(&answer, "content-range");
-    check(answer.status(), told, http_client::length(&answer), range)?;
+    validate_response(
+        answer.status(),
+        told,
+        http_client::content_length(&answer),
+        range,
+    )?;
     if etag.is_some_and(|etag| http_client::etag(&answer) != Some(etag)) {
         return Err(StoreError::changed());
     }
     let reading = (answer, range.end - range.start);
     let pieces = stream::try_unfold(reading, |(mut answer, left)| async move {
-        match answer.chunk().await.map_err(http_client::failed)? {
+        match answer.chunk().await.map_err(http_client::transport_error)? {
             None if left == 0 => Ok(None),
             None => Err(StoreError::unavailable("its answer ends early")),
             Some(piece) => match left.checked_sub(piece.len() as u64) {
@@ -39,19 +48,19 @@ pub(crate) fn pieces(answer: Response, range: &Range<u64>, etag: Option<&str>) -
     Ok(pieces.boxed())
 }
 
-fn check(
+fn validate_response(
     status: StatusCode,
     content_range: Option<&str>,
     length: Option<u64>,
     wanted: &Range<u64>,
 ) -> Result<()> {
     let told = match status {
-        StatusCode::PARTIAL_CONTENT => content_range.and_then(parse),
+        StatusCode::PARTIAL_CONTENT => content_range.and_then(parse_content_range),
         _ => length.map(|size| (0..size, size)),
     };
     let fits = length.is_none_or(|length| length == wanted.end - wanted.start);
     match told {
-        Some((_, size)) if size < wanted.end => Err(StoreError::short(size, wanted.end)),
+        Some((_, size)) if size < wanted.end => Err(StoreError::too_short(size, wanted.end)),
         Some((range, _)) if range == *wanted && fits => Ok(()),
         _ => Err(StoreError::unavailable(
             "it answers with other bytes than were asked for",
@@ -60,7 +69,7 @@ fn check(
 }
 
 /// Parses a `Content-Range` value such as `bytes 0-9/100` into the range and the total size.
-fn parse(content_range: &str) -> Option<(Range<u64>, u64)> {
+fn parse_content_range(content_range: &str) -> Option<(Range<u64>, u64)> {
     let (range, size) = content_range.strip_prefix("bytes ")?.split_once('/')?;
     let (first, last) = range.split_once('-')?;
     let end = last.parse::<u64>().ok()?.checked_add(1)?;
@@ -92,7 +101,7 @@ mod tests {
             (200, Some("bytes 5-9/20"), Some(20), 5..10, "again"),
             (200, None, None, 0..20, "again"),
         ] {
-            let found = match check(status.try_into().unwrap(), told, length, &wanted) {
+            let found = match validate_response(status.try_into().unwrap(), told, length, &wanted) {
                 Ok(()) => "taken",
                 Err(StoreError::Damaged(_)) => "damaged",
                 Err(_) => "again",

@@ -9,29 +9,32 @@ use std::{
 use parking_lot::Mutex;
 
 /// Maximum number of cached objects. It is not configurable, since exceeding it only costs an occasional extra request.
-const MOST: usize = 64;
+const MAX_ENTRIES: usize = 64;
 
 /// A cache of values by name, each with a TTL.
-pub(crate) struct Recent<V> {
+pub(crate) struct TtlCache<V> {
     /// The entries, oldest first.
-    known: Mutex<VecDeque<(String, Instant, Arc<V>)>>,
-    lasts: Duration,
+    entries: Mutex<VecDeque<(String, Instant, Arc<V>)>>,
+    ttl: Duration,
 }
 
-impl<V: Default> Recent<V> {
+impl<V: Default> TtlCache<V> {
     pub(crate) fn new(lasts: Duration) -> Self {
         let known = Mutex::default();
-        Self { known, lasts }
+        Self {
+            entries: known,
+            ttl: lasts,
+        }
     }
 
     /// Returns the value for `name`, inserting a default value if there is none.
-    pub(crate) fn of(&self, name: &str) -> Arc<V> {
-        let mut known = self.known.lock();
-        known.retain(|(_, since, _)| since.elapsed() < self.lasts);
+    pub(crate) fn get_or_default(&self, name: &str) -> Arc<V> {
+        let mut known = self.entries.lock();
+        known.retain(|(_, since, _)| since.elapsed() < self.ttl);
         if let Some((.., value)) = known.iter().find(|(of, ..)| of == name) {
             return Arc::clone(value);
         }
-        if known.len() == MOST {
+        if known.len() == MAX_ENTRIES {
             known.pop_front();
         }
         let value = Arc::default();
@@ -39,7 +42,7 @@ impl<V: Default> Recent<V> {
         value
     }
 
-    pub(crate) fn forget(&self, name: &str) {
-        self.known.lock().retain(|(of, ..)| of != name);
+    pub(crate) fn remove(&self, name: &str) {
+        self.entries.lock().retain(|(of, ..)| of != name);
     }
 }

@@ -20,13 +20,13 @@ use crate::{
     Result, StoreError,
     remote::{
         Settings,
-        http_client::{Request, Web},
+        http_client::{HttpClient, Request},
         read_text,
     },
 };
 
 /// Minimum interval between reloads of credentials that the server has rejected.
-const RENEW: Duration = Duration::from_secs(1);
+const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Signs the requests of one store.
 pub(super) struct Auth {
@@ -44,9 +44,9 @@ impl Auth {
             timeout: timeout / 4,
             ..Settings::default()
         };
-        let system = System(Arc::new(Web::new(&settings)?));
+        let system = ProviderIo(Arc::new(HttpClient::new(&settings)?));
         let context = Context::new()
-            .with_crypto(Ring)
+            .with_crypto(RingHasher)
             .with_file_read(system.clone());
         let signs = RequestSigner::new("s3", &config.region);
         let (context, signer) = if !config.access_key.is_empty() {
@@ -78,9 +78,9 @@ impl Auth {
     }
 
     /// Discards the cached credentials after the server has rejected them, since new ones may be available.
-    pub(super) fn renew(&self) {
+    pub(super) fn discard_credentials(&self) {
         let (signer, renewed) = &mut *self.signer.lock();
-        if renewed.is_none_or(|at| at.elapsed() >= RENEW) {
+        if renewed.is_none_or(|at| at.elapsed() >= MIN_RELOAD_INTERVAL) {
             *signer = signer.clone().with_context(self.context.clone());
             *renewed = Some(Instant::now());
         }
@@ -89,15 +89,15 @@ impl Auth {
 
 /// File and HTTP access for the credential providers.
 #[derive(Debug, Clone)]
-struct System(Arc<Web>);
+struct ProviderIo(Arc<HttpClient>);
 
-impl FileRead for System {
+impl FileRead for ProviderIo {
     async fn file_read(&self, path: &str) -> Result<Vec<u8>, Error> {
         Ok(read_text(path).await?.into_bytes())
     }
 }
 
-impl HttpSend for System {
+impl HttpSend for ProviderIo {
     async fn http_send(
         &self,
         request: http::Request<Bytes>,
@@ -108,15 +108,15 @@ impl HttpSend for System {
         let request = Request::new(head.method.clone(), []).body(vec![body]);
         let answer = self.0.send(head, &request).await.map_err(failed)?;
         let head = http::Response::builder().status(answer.status());
-        Ok(head.body(self.0.document(answer).await.map_err(failed)?.into())?)
+        Ok(head.body(self.0.read_document(answer).await.map_err(failed)?.into())?)
     }
 }
 
 /// Hash functions from `ring`, which TLS already depends on.
 #[derive(Debug)]
-struct Ring;
+struct RingHasher;
 
-impl CryptoProvider for Ring {
+impl CryptoProvider for RingHasher {
     fn sha1(&self, input: &[u8]) -> Result<[u8; 20], Error> {
         array(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, input))
     }

@@ -14,12 +14,12 @@ use crate::{
     Result, StoreError,
     remote::{
         Settings,
-        http_client::{self, Request, Web},
+        http_client::{self, HttpClient, Request},
     },
 };
 
 /// The error codes that may appear in our error messages. Any other text from a server may quote credentials.
-const TOLD: [&str; 14] = [
+const REPORTED_ERROR_CODES: [&str; 14] = [
     "AccessDenied",
     "AuthorizationHeaderMalformed",
     "BucketAlreadyExists",
@@ -37,7 +37,7 @@ const TOLD: [&str; 14] = [
 ];
 
 pub(super) struct Client {
-    web: Web,
+    http_client: HttpClient,
     auth: Auth,
     config: Config,
     /// Where requests go. It changes when the server names another region for the bucket.
@@ -47,10 +47,10 @@ pub(super) struct Client {
 impl Client {
     pub(super) fn new(config: &Config, settings: &Settings) -> Result<Self> {
         Ok(Self {
-            web: Web::new(settings)?,
+            http_client: HttpClient::new(settings)?,
             auth: Auth::new(config, settings.timeout)?,
             config: config.clone(),
-            route: Mutex::new(Route::configured(config)),
+            route: Mutex::new(Route::from_config(config)),
         })
     }
 
@@ -63,7 +63,7 @@ impl Client {
     /// tries once more.
     pub(super) async fn send(&self, request: &Request) -> Result<Response> {
         match self.send_once(request).await {
-            Err(StoreError::Denied(_)) => self.auth.renew(),
+            Err(StoreError::Denied(_)) => self.auth.discard_credentials(),
             answer => return answer,
         }
         self.send_once(request).await
@@ -74,55 +74,60 @@ impl Client {
         let mut route = self.route.lock().clone();
         let mut has_moved = false;
         let (status, body) = loop {
-            let answer = self.send_by(&route, request).await?;
+            let answer = self.send_via(&route, request).await?;
             let status = answer.status();
             if status.is_success() {
                 return Ok(answer);
             }
-            let (mut named, body) = self.read_refusal(answer).await;
+            let (mut named, body) = self.read_error_response(answer).await;
             if has_moved || !matches!(status.as_u16(), 301 | 302 | 307 | 400) {
                 break (status, body);
             }
             if named.is_none() && request.is_head() {
-                named = self.ask_region(&route).await;
+                named = self.discover_region(&route).await;
             }
             match named.map(|region| Route::in_region(&self.config, region)) {
                 Some(new) if new != route => route = new,
                 _ => break (status, body),
             }
             has_moved = true;
-            self.follow(&route);
+            self.set_route(&route);
         };
         // An expired session gives a 400, and a HEAD response has no body to confirm that cause.
         if status == StatusCode::BAD_REQUEST && body.is_empty() {
-            self.auth.renew();
+            self.auth.discard_credentials();
         }
-        Err(refusal(status, &body).unwrap_or_else(|| http_client::refusal(status, None)))
+        Err(parse_error_document(status, &body)
+            .unwrap_or_else(|| http_client::error_for_status(status, None)))
     }
 
-    async fn send_by(&self, route: &Route, request: &Request) -> Result<Response> {
-        let mut head = request.head(&route.base)?;
+    async fn send_via(&self, route: &Route, request: &Request) -> Result<Response> {
+        let mut head = request.build_parts(&route.base)?;
         self.auth.sign(&mut head, &route.region).await?;
-        self.web.send(head, request).await
+        self.http_client.send(head, request).await
     }
 
     /// Returns the region that an error response names, if any, and the response's body.
-    async fn read_refusal(&self, answer: Response) -> (Option<String>, Vec<u8>) {
+    async fn read_error_response(&self, answer: Response) -> (Option<String>, Vec<u8>) {
         let header = http_client::header(&answer, "x-amz-bucket-region").map(str::to_owned);
-        let body = self.web.document(answer).await.unwrap_or_default();
-        (region::named(header, &body), body)
+        let body = self
+            .http_client
+            .read_document(answer)
+            .await
+            .unwrap_or_default();
+        (region::region_from_response(header, &body), body)
     }
 
     /// Finds the bucket's region by requesting an empty listing, because a HEAD response has no body that could name
     /// it.
-    async fn ask_region(&self, route: &Route) -> Option<String> {
+    async fn discover_region(&self, route: &Route) -> Option<String> {
         let listing = Request::new(Method::GET, []).query("max-keys", "0");
-        let answer = self.send_by(route, &listing).await.ok()?;
-        self.read_refusal(answer).await.0
+        let answer = self.send_via(route, &listing).await.ok()?;
+        self.read_error_response(answer).await.0
     }
 
     /// Uses this route for all later requests.
-    fn follow(&self, route: &Route) {
+    fn set_route(&self, route: &Route) {
         let before = std::mem::replace(&mut *self.route.lock(), route.clone());
         if before != *route {
             tracing::warn!(
@@ -134,35 +139,35 @@ impl Client {
     }
 
     /// Reads a whole response body and checks it for an error document, which S3 can send after a success status.
-    pub(super) async fn body(&self, answer: Response) -> Result<Vec<u8>> {
-        let body = self.web.document(answer).await?;
-        refusal(StatusCode::OK, &body).map_or(Ok(body), Err)
+    pub(super) async fn read_body(&self, answer: Response) -> Result<Vec<u8>> {
+        let body = self.http_client.read_document(answer).await?;
+        parse_error_document(StatusCode::OK, &body).map_or(Ok(body), Err)
     }
 
     /// Sends a request and parses its XML response.
-    pub(super) async fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
-        let body = self.body(self.send(request).await?).await?;
-        quick_xml::de::from_reader(body.as_slice()).map_err(|_| http_client::unreadable())
+    pub(super) async fn request_xml<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
+        let body = self.read_body(self.send(request).await?).await?;
+        quick_xml::de::from_reader(body.as_slice()).map_err(|_| http_client::malformed_response())
     }
 }
 
 /// Converts an S3 error document to a store error. Returns `None` if `body` is not one.
-fn refusal(status: StatusCode, body: &[u8]) -> Option<StoreError> {
+fn parse_error_document(status: StatusCode, body: &[u8]) -> Option<StoreError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Refusal {
         code: String,
     }
     let Refusal { code } = quick_xml::de::from_reader(body).ok()?;
-    let told = TOLD.into_iter().find(|told| *told == code);
+    let told = REPORTED_ERROR_CODES.into_iter().find(|told| *told == code);
     Some(match code.as_str() {
         "QuotaExceeded" | "EntityTooLarge" | "XMinioAdminBucketQuotaExceeded" => StoreError::Full,
         "BucketAlreadyOwnedByYou" => StoreError::Exists,
-        "ExpiredToken" => http_client::refusal(StatusCode::FORBIDDEN, told),
+        "ExpiredToken" => http_client::error_for_status(StatusCode::FORBIDDEN, told),
         // CompleteMultipartUpload sends its status before it knows the result.
         "SlowDown" if status.is_success() => {
-            http_client::refusal(StatusCode::SERVICE_UNAVAILABLE, told)
+            http_client::error_for_status(StatusCode::SERVICE_UNAVAILABLE, told)
         }
-        _ => http_client::refusal(status, told),
+        _ => http_client::error_for_status(status, told),
     })
 }

@@ -49,7 +49,7 @@ impl Default for Config {
         Self {
             endpoint: String::new(),
             bucket: String::new(),
-            region: super::FIRST_REGION.to_owned(),
+            region: super::DEFAULT_REGION.to_owned(),
             addressing: Addressing::Auto,
             create_bucket: false,
             access_key: Secret::default(),
@@ -95,7 +95,7 @@ impl Config {
     }
 
     /// Returns the URL of the bucket.
-    pub(super) fn base(&self) -> String {
+    pub(super) fn bucket_url(&self) -> String {
         let (endpoint, bucket) = (self.endpoint.trim_end_matches('/'), &self.bucket);
         let in_host = match self.addressing {
             Addressing::Auto => {

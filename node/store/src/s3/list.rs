@@ -7,7 +7,7 @@ use serde::Deserialize;
 use super::{S3Store, location};
 use crate::{
     Attempt, Listed, Result,
-    errors::Found as _,
+    errors::NotFoundExt as _,
     key::is_key,
     remote::{http_client::Request, pages::Page},
 };
@@ -40,7 +40,7 @@ pub(super) struct Upload {
 impl S3Store {
     pub(super) async fn objects_after(self, marker: String) -> Result<Page<Listed, String>> {
         let page = self
-            .page(Request::new(Method::GET, []).filter("marker", &marker))
+            .fetch_page(Request::new(Method::GET, []).query_if_nonempty("marker", &marker))
             .await?;
         let last = page.contents.last().map_or(marker, |last| last.key.clone());
         let ours = page
@@ -61,10 +61,10 @@ impl S3Store {
     ) -> Result<Page<Attempt, Upload>> {
         let request = Request::new(Method::GET, [])
             .query("uploads", "")
-            .filter("prefix", key.as_deref().unwrap_or_default())
-            .filter("key-marker", &marker.key)
-            .filter("upload-id-marker", &marker.upload_id);
-        let page = self.page(request).await?;
+            .query_if_nonempty("prefix", key.as_deref().unwrap_or_default())
+            .query_if_nonempty("key-marker", &marker.key)
+            .query_if_nonempty("upload-id-marker", &marker.upload_id);
+        let page = self.fetch_page(request).await?;
         let last = page.upload.last().cloned().unwrap_or(marker);
         let is_wanted =
             |found: &Upload| is_key(&found.key) && key.iter().all(|key| *key == found.key);
@@ -73,7 +73,12 @@ impl S3Store {
         Ok((attempts.collect(), page.is_truncated.then_some(last)))
     }
 
-    async fn page(&self, request: Request) -> Result<Listing> {
-        Ok(self.client.ask(&request).await.found()?.unwrap_or_default())
+    async fn fetch_page(&self, request: Request) -> Result<Listing> {
+        Ok(self
+            .client
+            .request_xml(&request)
+            .await
+            .optional()?
+            .unwrap_or_default())
     }
 }

@@ -16,7 +16,7 @@ pub(super) fn url(config: &Config, name: &str) -> String {
 }
 
 /// Extracts the object name from a location of this store.
-pub(super) fn name<'a>(config: &Config, url: &'a str) -> Result<&'a str> {
+pub(super) fn object_name<'a>(config: &Config, url: &'a str) -> Result<&'a str> {
     let parse = || {
         let (scheme, rest) = url.split_once("://")?;
         // The secret may contain any character, including slashes.

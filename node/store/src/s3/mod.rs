@@ -23,13 +23,13 @@ use self::client::Client;
 pub use self::config::{Addressing, Config};
 use crate::{
     Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, Write,
-    errors::Found as _,
+    errors::NotFoundExt as _,
     key,
     remote::{
         Settings,
         http_client::Request,
         pages,
-        parts::{Server as _, Uploads},
+        parts::{UploadProtocol as _, Uploads},
         range,
     },
 };
@@ -38,7 +38,7 @@ use crate::{
 pub const LEAST_PART: u64 = 5 << 20;
 
 /// The default region, used for servers without regions. A request to create a bucket must not name it.
-const FIRST_REGION: &str = "us-east-1";
+const DEFAULT_REGION: &str = "us-east-1";
 
 /// A store of objects in an S3 bucket. Cloning it gives another handle to the same store.
 #[derive(Clone)]
@@ -59,16 +59,19 @@ impl S3Store {
     }
 
     fn url(&self, key: &str) -> Result<String> {
-        Ok(location::url(&self.config, key::check(key)?))
+        Ok(location::url(&self.config, key::validate_key(key)?))
     }
 
     async fn read(&self, url: &str, range: Range<u64>, etag: Option<&str>) -> Result<Pieces> {
-        let request = Request::new(Method::GET, [location::name(&self.config, url)?]);
+        let request = Request::new(Method::GET, [location::object_name(&self.config, url)?]);
         if range.is_empty() {
             return Ok(stream::empty().boxed());
         }
-        let answer = self.client.send(&range::ask(request, &range)).await?;
-        range::pieces(answer, &range, etag)
+        let answer = self
+            .client
+            .send(&range::with_range(request, &range))
+            .await?;
+        range::stream_range(answer, &range, etag)
     }
 }
 
@@ -92,7 +95,7 @@ impl Store for S3Store {
     }
 
     fn locate(&self, url: &str) -> Option<Located> {
-        let name = location::name(&self.config, url).ok()?;
+        let name = location::object_name(&self.config, url).ok()?;
         Some(Located {
             url: location::url(&self.config, name),
             name: Some(name.to_owned()),
@@ -112,7 +115,7 @@ impl Store for S3Store {
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        let name = location::name(&self.config, url)?;
+        let name = location::object_name(&self.config, url)?;
         let head = self.head(name).await?;
         Ok(head.stat(&self.uploads.settings.owner, name))
     }
@@ -125,7 +128,7 @@ impl Store for S3Store {
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
-        let name = location::name(&self.config, url)?;
+        let name = location::object_name(&self.config, url)?;
         // Check first, because DELETE does not report whether the object existed.
         self.head(name).await?;
         let request = Request::new(Method::DELETE, [name]);
@@ -135,19 +138,19 @@ impl Store for S3Store {
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
         let store = self.clone();
         let page = move |marker| store.clone().objects_after(marker);
-        Ok(pages::all(self.uploads.settings.retry, page))
+        Ok(pages::stream_pages(self.uploads.settings.retry, page))
     }
 
     async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
         let (store, key) = (self.clone(), key.map(str::to_owned));
         let page = move |marker| store.clone().attempts_after(key.clone(), marker);
-        pages::all(self.uploads.settings.retry, page)
+        pages::stream_pages(self.uploads.settings.retry, page)
             .try_collect()
             .await
     }
 
     async fn discard(&self, attempt: &Attempt) -> Result<()> {
-        let request = write::about(Method::DELETE, attempt);
-        self.client.send(&request).await.found().map(drop)
+        let request = write::multipart_request(Method::DELETE, attempt);
+        self.client.send(&request).await.optional().map(drop)
     }
 }

@@ -15,10 +15,10 @@ pub(super) struct Route {
 }
 
 impl Route {
-    pub(super) fn configured(config: &Config) -> Self {
+    pub(super) fn from_config(config: &Config) -> Self {
         Self {
             region: config.region.clone(),
-            base: config.base(),
+            base: config.bucket_url(),
         }
     }
 
@@ -30,7 +30,7 @@ impl Route {
             config.endpoint = endpoint;
         }
         config.region = region;
-        Self::configured(&config)
+        Self::from_config(&config)
     }
 }
 
@@ -49,7 +49,7 @@ fn aws_endpoint(endpoint: &str, region: &str) -> Option<String> {
 }
 
 /// Returns the region that the header `x-amz-bucket-region` or an error document names, if it is a plain name.
-pub(super) fn named(header: Option<String>, body: &[u8]) -> Option<String> {
+pub(super) fn region_from_response(header: Option<String>, body: &[u8]) -> Option<String> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Document {

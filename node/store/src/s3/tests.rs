@@ -42,10 +42,10 @@ fn no_location_leads_out_of_the_bucket() {
         "s3://s3.example:8443/images/id?acl",
         "s3://s3.example:8443/images/id\r\nhost: evil",
     ] {
-        assert!(location::name(&config(), url).is_err(), "{url}");
+        assert!(location::object_name(&config(), url).is_err(), "{url}");
     }
     // A percent sign in a name is itself encoded, so the server does not decode it as an escape.
-    let head = Request::new(Method::GET, ["%2e%2e"]).head(&config().base());
+    let head = Request::new(Method::GET, ["%2e%2e"]).build_parts(&config().bucket_url());
     assert_eq!(head.unwrap().uri.path(), "/images/%252e%252e");
 }
 
@@ -65,9 +65,9 @@ fn the_bucket_is_named_in_the_host_where_that_is_asked_for_or_fits() {
             addressing,
             ..config()
         };
-        assert_eq!(config.base(), format!("https://{base}"));
+        assert_eq!(config.bucket_url(), format!("https://{base}"));
         let listing = Request::new(Method::GET, []).query("uploads", "");
-        let uri = listing.head(&config.base()).unwrap().uri;
+        let uri = listing.build_parts(&config.bucket_url()).unwrap().uri;
         assert!(uri.path().starts_with('/') && uri.query() == Some("uploads="));
     }
 }
@@ -97,7 +97,10 @@ fn only_an_endpoint_of_aws_changes_with_the_region() {
         assert_eq!(route.base, format!("https://{base}"));
     }
     for name in ["", "example.org/", "a\nb", "a".repeat(65).as_str()] {
-        assert_eq!(region::named(Some(name.to_owned()), b""), None);
+        assert_eq!(
+            region::region_from_response(Some(name.to_owned()), b""),
+            None
+        );
     }
 }
 

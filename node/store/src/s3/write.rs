@@ -7,23 +7,23 @@ use reqwest::Response;
 use ring::digest;
 use serde::Deserialize;
 
-use super::{FIRST_REGION, S3Store};
+use super::{DEFAULT_REGION, S3Store};
 use crate::{
     Attempt, Result, StoreError,
-    errors::Found as _,
+    errors::NotFoundExt as _,
     remote::{
         http_client::Request,
-        parts::{Head, Part, Sent, Server},
+        parts::{ObjectHead, Part, UploadProtocol, UploadedPart},
     },
 };
 
-const MARK: &str = "x-amz-meta-glimpse-put";
+const MARK_HEADER: &str = "x-amz-meta-glimpse-put";
 
 /// The checksum header. It is part of the signature, which makes it the only checksum that every server verifies.
-const CHECKSUM: &str = "x-amz-content-sha256";
+const CHECKSUM_HEADER: &str = "x-amz-content-sha256";
 
 /// Creates a request that refers to a multipart upload.
-pub(super) fn about(method: Method, attempt: &Attempt) -> Request {
+pub(super) fn multipart_request(method: Method, attempt: &Attempt) -> Request {
     Request::new(method, [attempt.key.as_str()]).query("uploadId", &attempt.id)
 }
 
@@ -36,28 +36,28 @@ impl S3Store {
             Err(StoreError::Unsupported(_)) => self.client.send(&request).await,
             answer => answer,
         };
-        self.client.body(answer?).await.map(drop)
+        self.client.read_body(answer?).await.map(drop)
     }
 }
 
 #[async_trait]
-impl Server for S3Store {
+impl UploadProtocol for S3Store {
     fn checksum(blocks: &[Bytes]) -> String {
         let mut hash = digest::Context::new(&digest::SHA256);
         blocks.iter().for_each(|block| hash.update(block));
         hex::encode(hash.finish())
     }
 
-    async fn head(&self, key: &str) -> Result<Head> {
+    async fn head(&self, key: &str) -> Result<ObjectHead> {
         let request = Request::new(Method::HEAD, [key]);
-        Head::of(&self.client.send(&request).await?, MARK)
+        ObjectHead::from_response(&self.client.send(&request).await?, MARK_HEADER)
     }
 
-    async fn make_place(&self, _: &str) -> Result<()> {
+    async fn ensure_container(&self, _: &str) -> Result<()> {
         // An aborted upload also gives a 404, so check the bucket first. In us-east-1, CreateBucket resets the ACL of
         // an existing bucket.
         let bucket = self.client.send(&Request::new(Method::HEAD, [])).await;
-        if bucket.found()?.is_some() {
+        if bucket.optional()?.is_some() {
             return Ok(());
         }
         if !self.config.create_bucket {
@@ -67,7 +67,7 @@ impl Server for S3Store {
         }
         let mut request = Request::new(Method::PUT, []);
         let region = self.client.region();
-        if region != FIRST_REGION {
+        if region != DEFAULT_REGION {
             let place = format!("<LocationConstraint>{region}</LocationConstraint>");
             let body = format!("<CreateBucketConfiguration>{place}</CreateBucketConfiguration>");
             request = request.body(vec![body.into()]);
@@ -80,36 +80,52 @@ impl Server for S3Store {
     }
 
     async fn put_whole(&self, key: &str, mark: &str, part: &Part) -> Result<()> {
-        let request = Request::new(Method::PUT, [key]).header(MARK, mark);
-        self.create(part.within(request, CHECKSUM)).await
+        let request = Request::new(Method::PUT, [key]).header(MARK_HEADER, mark);
+        self.create(part.attach_to(request, CHECKSUM_HEADER)).await
     }
 
-    async fn begin(&self, key: &str, mark: &str) -> Result<Attempt> {
+    async fn begin_multipart(&self, key: &str, mark: &str) -> Result<Attempt> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Begun {
             upload_id: String,
         }
         let request = Request::new(Method::POST, [key]).query("uploads", "");
-        let Begun { upload_id: id } = self.client.ask(&request.header(MARK, mark)).await?;
+        let Begun { upload_id: id } = self
+            .client
+            .request_xml(&request.header(MARK_HEADER, mark))
+            .await?;
         let key = key.to_owned();
         Ok(Attempt { key, id })
     }
 
     async fn put_part(&self, attempt: &Attempt, number: u32, part: &Part) -> Result<Response> {
-        let request = about(Method::PUT, attempt).query("partNumber", &number.to_string());
-        self.client.send(&part.within(request, CHECKSUM)).await
+        let request =
+            multipart_request(Method::PUT, attempt).query("partNumber", &number.to_string());
+        self.client
+            .send(&part.attach_to(request, CHECKSUM_HEADER))
+            .await
     }
 
-    async fn join(&self, attempt: &Attempt, _: &str, parts: &[Sent]) -> Result<()> {
-        let part = |Sent { number, etag, .. }: &Sent| {
+    async fn complete_multipart(
+        &self,
+        attempt: &Attempt,
+        _: &str,
+        parts: &[UploadedPart],
+    ) -> Result<()> {
+        let part = |UploadedPart { number, etag, .. }: &UploadedPart| {
             let etag = quick_xml::escape::escape(etag);
             format!("<Part><PartNumber>{number}</PartNumber><ETag>\"{etag}\"</ETag></Part>")
         };
         let all: String = parts.iter().map(part).collect();
         let body = format!("<CompleteMultipartUpload>{all}</CompleteMultipartUpload>");
-        let request = about(Method::POST, attempt).header("content-type", "application/xml");
-        self.create(request.body(vec![body.into()]).over(parts.len()))
-            .await
+        let request =
+            multipart_request(Method::POST, attempt).header("content-type", "application/xml");
+        self.create(
+            request
+                .body(vec![body.into()])
+                .with_timeout_for_parts(parts.len()),
+        )
+        .await
     }
 }

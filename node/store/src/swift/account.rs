@@ -15,7 +15,7 @@ use crate::{
 #[derive(Clone)]
 pub(super) struct Account {
     /// The client that is authenticated as the store's own user.
-    pub(super) own: Arc<Client>,
+    pub(super) service_client: Arc<Client>,
     /// The project that owns the account, or `None` for the account of the store's own user.
     pub(super) project: Option<Arc<Project>>,
 }
@@ -25,16 +25,18 @@ impl Account {
     pub(super) async fn send(&self, request: &Request) -> Result<Response> {
         match &self.project {
             Some(project) => project.send(request).await,
-            None => self.own.send(None, request).await,
+            None => self.service_client.send(None, request).await,
         }
     }
 
     /// Sends a request and parses its response as a JSON list. An empty response is an empty list.
     pub(super) async fn list<T: DeserializeOwned>(&self, request: &Request) -> Result<Vec<T>> {
         let answer = self.send(request).await?;
-        if answer.status() == StatusCode::NO_CONTENT || http_client::length(&answer) == Some(0) {
+        if answer.status() == StatusCode::NO_CONTENT
+            || http_client::content_length(&answer) == Some(0)
+        {
             return Ok(Vec::new());
         }
-        self.own.json(answer).await
+        self.service_client.json(answer).await
     }
 }

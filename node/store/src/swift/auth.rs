@@ -11,7 +11,7 @@ use super::Config;
 use crate::{
     Result, StoreError,
     remote::{
-        http_client::{self, Request, Web},
+        http_client::{self, HttpClient, Request},
         read_text,
     },
 };
@@ -21,7 +21,7 @@ use crate::{
 pub(super) struct Login {
     pub(super) token: HeaderValue,
     /// The token's lifetime. With `None`, it is used until the server rejects it.
-    pub(super) lasts: Option<Duration>,
+    pub(super) lifetime: Option<Duration>,
     pub(super) account: String,
     /// The IDs of the authenticated user and project, with version 3. Version 1 provides only the account name, as
     /// `project`.
@@ -30,7 +30,7 @@ pub(super) struct Login {
 }
 
 /// Logs in to the configured project, or to the project of `trust` if that is given.
-pub(super) async fn login(config: &Config, web: &Web, trust: Option<&str>) -> Result<Login> {
+pub(super) async fn login(config: &Config, web: &HttpClient, trust: Option<&str>) -> Result<Login> {
     let key = match config.key_file.as_str() {
         "" => config.key.reveal().to_owned(),
         file => match read_text(file).await {
@@ -38,28 +38,28 @@ pub(super) async fn login(config: &Config, web: &Web, trust: Option<&str>) -> Re
             Err(_) => return Err(StoreError::Denied("its key_file cannot be read".to_owned())),
         },
     };
-    let asking = Asking {
+    let asking = Authenticator {
         config,
-        web,
+        http_client: web,
         key,
         trust,
     };
     match config.auth_version {
-        1 => asking.version_1().await,
-        2 => asking.version_2().await,
-        _ => asking.version_3().await,
+        1 => asking.login_v1().await,
+        2 => asking.login_v2().await,
+        _ => asking.login_v3().await,
     }
 }
 
-struct Asking<'a> {
+struct Authenticator<'a> {
     config: &'a Config,
-    web: &'a Web,
+    http_client: &'a HttpClient,
     key: String,
     trust: Option<&'a str>,
 }
 
-impl Asking<'_> {
-    async fn version_1(&self) -> Result<Login> {
+impl Authenticator<'_> {
+    async fn login_v1(&self) -> Result<Login> {
         let request = Request::new(Method::GET, [])
             .header("x-auth-user", &self.config.user)
             .header("x-auth-key", &self.key);
@@ -74,7 +74,7 @@ impl Asking<'_> {
         })
     }
 
-    async fn version_2(&self) -> Result<Login> {
+    async fn login_v2(&self) -> Result<Login> {
         let (project, user) = self.config.user.split_once(':').unwrap_or_default();
         let credentials = json!({"username": user, "password": self.key});
         let auth = json!({"tenantName": project, "passwordCredentials": credentials});
@@ -84,10 +84,14 @@ impl Asking<'_> {
         let accounts = self
             .endpoints(catalog)
             .filter_map(|endpoint| endpoint[&field].as_str());
-        self.login(token["id"].as_str(), until(&token["expires"]), accounts)
+        self.login(
+            token["id"].as_str(),
+            time_until(&token["expires"]),
+            accounts,
+        )
     }
 
-    async fn version_3(&self) -> Result<Login> {
+    async fn login_v3(&self) -> Result<Login> {
         let config = self.config;
         let domain = |id: &str, name: &str| match name {
             "" => json!({"id": id}),
@@ -118,11 +122,11 @@ impl Asking<'_> {
         let accounts = (self.endpoints(&told["token"]["catalog"]))
             .filter(|endpoint| endpoint["interface"] == config.interface)
             .filter_map(|endpoint| endpoint["url"].as_str());
-        let lasts = until(&told["token"]["expires_at"]);
+        let lasts = time_until(&told["token"]["expires_at"]);
         let id = |of: &str| told["token"][of]["id"].as_str().map(str::to_owned);
         Ok(Login {
-            user: id("user").ok_or_else(http_client::unreadable)?,
-            project: id("project").ok_or_else(http_client::unreadable)?,
+            user: id("user").ok_or_else(http_client::malformed_response)?,
+            project: id("project").ok_or_else(http_client::malformed_response)?,
             ..self.login(token.as_deref(), lasts, accounts)?
         })
     }
@@ -148,7 +152,7 @@ impl Asking<'_> {
         accounts: impl IntoIterator<Item = &'a str>,
     ) -> Result<Login> {
         let token = token.and_then(|token| HeaderValue::from_str(token).ok());
-        let mut token = token.ok_or_else(http_client::unreadable)?;
+        let mut token = token.ok_or_else(http_client::malformed_response)?;
         token.set_sensitive(true);
         let mut accounts = Vec::from_iter(accounts);
         accounts.dedup();
@@ -166,7 +170,7 @@ impl Asking<'_> {
         let account = account.trim_end_matches('/').to_owned();
         Ok(Login {
             token,
-            lasts,
+            lifetime: lasts,
             account,
             user: String::new(),
             project: String::new(),
@@ -180,13 +184,13 @@ impl Asking<'_> {
             .body(vec![json!({"auth": auth}).to_string().into()]);
         let answer = self.send(request).await?;
         let token = http_client::header(&answer, "x-subject-token").map(str::to_owned);
-        let body = serde_json::from_slice(&self.web.document(answer).await?);
-        Ok((token, body.map_err(|_| http_client::unreadable())?))
+        let body = serde_json::from_slice(&self.http_client.read_document(answer).await?);
+        Ok((token, body.map_err(|_| http_client::malformed_response())?))
     }
 
     async fn send(&self, request: Request) -> Result<Response> {
-        let head = request.head(self.config.auth())?;
-        let answer = self.web.send(head, &request).await?;
+        let head = request.build_parts(self.config.auth_url())?;
+        let answer = self.http_client.send(head, &request).await?;
         let text = format!("its login is answered {}", answer.status());
         // Never return `NotFound` here, because callers would take it to mean that an object is missing.
         match answer.status().as_u16() {
@@ -199,7 +203,7 @@ impl Asking<'_> {
 }
 
 /// Returns the time remaining until an RFC 3339 timestamp.
-fn until(time: &Value) -> Option<Duration> {
+fn time_until(time: &Value) -> Option<Duration> {
     let time: Timestamp = time.as_str()?.parse().ok()?;
     time.duration_since(Timestamp::now()).try_into().ok()
 }

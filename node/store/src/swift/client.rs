@@ -18,44 +18,44 @@ use crate::{
     Result, StoreError,
     remote::{
         Settings,
-        http_client::{self, Request, Web},
+        http_client::{self, HttpClient, Request},
     },
 };
 
 /// Fraction of a token's lifetime after which it is renewed. The margin is needed because the server checks the token
 /// again for each segment that it reads.
-const USED_FOR: f64 = 0.8;
+const TOKEN_RENEWAL_FRACTION: f64 = 0.8;
 
 /// Backoff after a password is rejected, because repeated failures may make Keystone lock the user.
-const REFUSED_FOR: Duration = Duration::from_secs(2);
+const LOGIN_BACKOFF: Duration = Duration::from_secs(2);
 
 pub(super) struct Client {
     pub(super) config: Arc<Config>,
-    pub(super) web: Arc<Web>,
+    pub(super) http_client: Arc<HttpClient>,
     /// The ID of the Keystone trust that this client logs in with, if any.
     pub(super) trust: Option<String>,
     /// The result and time of the last login. The lock is held during a login, so that concurrent requests share it.
-    last: Mutex<Option<(Result<Arc<Login>>, Instant)>>,
+    last_login: Mutex<Option<(Result<Arc<Login>>, Instant)>>,
 }
 
 impl Client {
     pub(super) fn new(config: Arc<Config>, settings: &Settings) -> Result<Self> {
-        let (web, last) = (Arc::new(Web::new(settings)?), Mutex::default());
+        let (web, last) = (Arc::new(HttpClient::new(settings)?), Mutex::default());
         Ok(Self {
             config,
-            web,
+            http_client: web,
             trust: None,
-            last,
+            last_login: last,
         })
     }
 
     /// Returns a client that logs in as the same user with the trust `id`, and shares this client's connections.
-    pub(super) fn by_trust(&self, id: String) -> Self {
+    pub(super) fn with_trust(&self, id: String) -> Self {
         Self {
             config: Arc::clone(&self.config),
-            web: Arc::clone(&self.web),
+            http_client: Arc::clone(&self.http_client),
             trust: Some(id),
-            last: Mutex::default(),
+            last_login: Mutex::default(),
         }
     }
 
@@ -65,48 +65,50 @@ impl Client {
         let mut refused = None;
         loop {
             let login = self.login(refused.as_ref()).await?;
-            let mut head = request.head(to.unwrap_or(&login.account))?;
+            let mut head = request.build_parts(to.unwrap_or(&login.account))?;
             head.headers.insert("x-auth-token", login.token.clone());
-            let answer = self.web.send(head, request).await?;
+            let answer = self.http_client.send(head, request).await?;
             match answer.status() {
                 StatusCode::UNAUTHORIZED if refused.is_none() => refused = Some(login),
                 status if status.is_success() => return Ok(answer),
-                status => return Err(http_client::refusal(status, None)),
+                status => return Err(http_client::error_for_status(status, None)),
             }
         }
     }
 
     pub(super) async fn json<T: DeserializeOwned>(&self, answer: Response) -> Result<T> {
-        serde_json::from_slice(&self.web.document(answer).await?)
-            .map_err(|_| http_client::unreadable())
+        serde_json::from_slice(&self.http_client.read_document(answer).await?)
+            .map_err(|_| http_client::malformed_response())
     }
 
     /// Returns a valid login other than `refused`, logging in again if necessary.
     pub(super) async fn login(&self, refused: Option<&Arc<Login>>) -> Result<Arc<Login>> {
         let asked = Instant::now();
-        let mut last = self.last.lock().await;
+        let mut last = self.last_login.lock().await;
         if let Some((outcome, at)) = &*last {
             let holds = match outcome {
                 Ok(login) if refused.is_some_and(|refused| Arc::ptr_eq(refused, login)) => false,
                 Ok(login) => login
-                    .lasts
-                    .is_none_or(|lasts| at.elapsed() < lasts.mul_f64(USED_FOR)),
-                Err(StoreError::Denied(_)) => at.elapsed() < REFUSED_FOR,
+                    .lifetime
+                    .is_none_or(|lasts| at.elapsed() < lasts.mul_f64(TOKEN_RENEWAL_FRACTION)),
+                Err(StoreError::Denied(_)) => at.elapsed() < LOGIN_BACKOFF,
                 Err(_) => *at > asked,
             };
             if holds {
                 return outcome.clone();
             }
         }
-        let outcome = login(&self.config, &self.web, self.trust.as_deref())
+        let outcome = login(&self.config, &self.http_client, self.trust.as_deref())
             .await
             .or_else(|error| match &*last {
                 // If renewal fails, keep using the old token for the rest of its lifetime.
                 Some((Ok(old), at)) if refused.is_none() => {
-                    let left = old.lasts.and_then(|lasts| lasts.checked_sub(at.elapsed()));
+                    let left = old
+                        .lifetime
+                        .and_then(|lasts| lasts.checked_sub(at.elapsed()));
                     let lasts = Some(left.ok_or(error)?);
                     Ok(Login {
-                        lasts,
+                        lifetime: lasts,
                         ..Login::clone(old)
                     })
                 }
@@ -123,31 +125,31 @@ mod tests {
     use super::*;
 
     /// Returns a client whose logins fail, holding a 100-minute token that is `minutes` old.
-    async fn cut_off(minutes: u64) -> Client {
+    async fn offline_client(minutes: u64) -> Client {
         let config = Config {
             auth_url: "http://127.0.0.1:1".to_owned(),
             ..Config::default()
         };
         let login = Login {
             token: http::HeaderValue::from_static("old"),
-            lasts: Some(Duration::from_secs(100 * 60)),
+            lifetime: Some(Duration::from_secs(100 * 60)),
             account: String::new(),
             user: String::new(),
             project: String::new(),
         };
         let client = Client::new(Arc::new(config), &Settings::default()).unwrap();
         let at = Instant::now() - Duration::from_secs(minutes * 60);
-        *client.last.lock().await = Some((Ok(Arc::new(login)), at));
+        *client.last_login.lock().await = Some((Ok(Arc::new(login)), at));
         client
     }
 
     #[tokio::test]
     async fn while_logins_fail_the_old_token_serves_until_it_ends_or_is_refused() {
-        let client = cut_off(85).await;
+        let client = offline_client(85).await;
         let old = client.login(None).await.unwrap();
         assert_eq!(old.token, "old");
-        assert!(old.lasts.unwrap() <= Duration::from_secs(15 * 60));
+        assert!(old.lifetime.unwrap() <= Duration::from_secs(15 * 60));
         assert!(client.login(Some(&old)).await.is_err());
-        assert!(cut_off(101).await.login(None).await.is_err());
+        assert!(offline_client(101).await.login(None).await.is_err());
     }
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::location::is_project;
+use super::location::is_project_id;
 use crate::{
     Secret,
     key::is_name,
@@ -104,7 +104,7 @@ impl Default for Config {
 
 impl Config {
     /// Returns the base URL for token and trust requests.
-    pub(super) fn auth(&self) -> &str {
+    pub(super) fn auth_url(&self) -> &str {
         self.auth_url.trim_end_matches('/')
     }
 
@@ -168,7 +168,7 @@ impl Config {
                 ("trust_roles", "must name a role"),
             ),
             (
-                !self.admin_tenants.iter().all(|id| is_project(id)),
+                !self.admin_tenants.iter().all(|id| is_project_id(id)),
                 ("admin_tenants", "must be ids of projects"),
             ),
         ])

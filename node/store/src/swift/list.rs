@@ -16,14 +16,14 @@ use super::{
 };
 use crate::{
     Attempt, Listed, Result, Store as _,
-    errors::Found as _,
+    errors::NotFoundExt as _,
     key::is_key,
     remote::{http_client::Request, pages},
 };
 
 /// Maximum number of names in a listing of a project's account, where users can create any number of objects. It is
 /// enough for the largest image and its segments.
-const MOST_CONFINED: usize = 10_001;
+const MAX_TENANT_LISTING: usize = 10_001;
 
 /// An entry of a listing or of a static large object's manifest. The aliases are the field names that Ceph's gateway
 /// uses.
@@ -45,7 +45,7 @@ pub(super) struct Entry {
 
 impl SwiftStore {
     /// Returns the limit `most` for a multi-tenant store, and no limit otherwise.
-    fn confined_to(&self, most: usize) -> usize {
+    fn tenant_limit(&self, most: usize) -> usize {
         match self.config.multi_tenant {
             true => most,
             false => usize::MAX,
@@ -60,12 +60,18 @@ impl SwiftStore {
         prefix: &str,
     ) -> BoxStream<'static, Result<Entry>> {
         let request = Request::new(Method::GET, container).query("format", "json");
-        let (request, account) = (request.filter("prefix", prefix), self.account.clone());
-        let all = pages::all(self.uploads.settings.retry, move |marker: String| {
-            let (request, account) = (request.clone().filter("marker", &marker), account.clone());
+        let (request, account) = (
+            request.query_if_nonempty("prefix", prefix),
+            self.account.clone(),
+        );
+        let all = pages::stream_pages(self.uploads.settings.retry, move |marker: String| {
+            let (request, account) = (
+                request.clone().query_if_nonempty("marker", &marker),
+                account.clone(),
+            );
             async move {
                 let page: Vec<Entry> = match account.list(&request).await {
-                    first if marker.is_empty() => first.found()?.unwrap_or_default(),
+                    first if marker.is_empty() => first.optional()?.unwrap_or_default(),
                     later => later?,
                 };
                 let next = page.last().map(|last| last.name.clone());
@@ -74,7 +80,7 @@ impl SwiftStore {
         });
         // Check the prefix here too, because the listed entries may get deleted.
         let prefix = prefix.to_owned();
-        all.take(self.confined_to(MOST_CONFINED))
+        all.take(self.tenant_limit(MAX_TENANT_LISTING))
             .try_filter(move |entry| ready(entry.name.starts_with(&prefix)))
             .boxed()
     }
@@ -104,16 +110,16 @@ impl SwiftStore {
 
     async fn image(self, container: String, entry: Entry) -> Result<Option<Listed>> {
         let Entry { name, bytes, .. } = entry;
-        if !is_key(&name) || segments::without_number(&name).is_some() {
+        if !is_key(&name) || segments::strip_segment_number(&name).is_some() {
             return Ok(None);
         }
         let key = name.clone();
         let url = Object { container, name }.url(&self.config);
         // The listing may give the size of a manifest rather than of its image, so look up small entries.
-        let size = match bytes < segments::MOST_MANIFEST {
+        let size = match bytes < segments::MAX_MANIFEST_BYTES {
             true => {
                 let stat = self.uploads.settings.retry.run(|| self.stat(&url)).await;
-                stat.found()?.map(|stat| stat.size)
+                stat.optional()?.map(|stat| stat.size)
             }
             false => Some(bytes),
         };
@@ -121,9 +127,9 @@ impl SwiftStore {
     }
 
     /// Returns the unfinished uploads, which are the groups of segments that do not belong to a finished object.
-    pub(super) async fn unfinished(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
+    pub(super) async fn unfinished_uploads(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
         let containers = match key {
-            Some(key) => vec![Object::of_key(&self.config, key).container],
+            Some(key) => vec![Object::from_key(&self.config, key).container],
             None => self.containers().await?,
         };
         let (mut attempts, mut objects) = (BTreeSet::new(), BTreeSet::new());
@@ -141,7 +147,7 @@ impl SwiftStore {
         for of_key in attempts.chunk_by(|one, other| one.key == other.key) {
             for attempt in of_key
                 .iter()
-                .take(self.confined_to(self.config.max_leftovers))
+                .take(self.tenant_limit(self.config.max_leftovers))
             {
                 // If an object has just one group of segments next to it, assume that the group is its own. This saves
                 // a request per image.

@@ -24,7 +24,7 @@ pub(super) struct Object {
 impl Object {
     /// Returns the object that `key` is uploaded to. Dashes in the container suffix are counted the same way as in
     /// Glance.
-    pub(super) fn of_key(config: &Config, key: &str) -> Self {
+    pub(super) fn from_key(config: &Config, key: &str) -> Self {
         let (mut container, seed) = (config.container.clone(), config.multiple_containers_seed);
         if config.multi_tenant {
             container += &format!("_{key}");
@@ -38,12 +38,13 @@ impl Object {
     }
 
     /// Parses a location of this store.
-    pub(super) fn at(config: &Config, url: &str) -> Result<Self> {
+    pub(super) fn from_url(config: &Config, url: &str) -> Result<Self> {
         let parse = || {
             let (scheme, rest) = url.split_once("://")?;
             let (rest, name) = rest.rsplit_once('/')?;
             if config.multi_tenant {
-                return Some(Self::of_key(config, name)).filter(|object| object.url(config) == url);
+                return Some(Self::from_key(config, name))
+                    .filter(|object| object.url(config) == url);
             }
             let (account, container) = rest.rsplit_once('/')?;
             let is_our_account = match scheme {
@@ -64,7 +65,7 @@ impl Object {
 
     /// Parses a manifest's `/container/name` path. Returns `None` if it has no name, or has `.` or `..` segments, which
     /// a URL would resolve to another path.
-    pub(super) fn of_path(path: &str) -> Option<Self> {
+    pub(super) fn from_path(path: &str) -> Option<Self> {
         let (container, name) = path.trim_start_matches('/').split_once('/')?;
         let climbs = path.split('/').any(|part| matches!(part, "." | ".."));
         let (container, name) = (container.to_owned(), name.to_owned());
@@ -100,7 +101,7 @@ pub(super) fn is_our_container(config: &Config, container: &str) -> bool {
 }
 
 /// Returns true if `id` is a plausible project ID that has no special meaning in a URL or an ACL.
-pub(super) fn is_project(id: &str) -> bool {
+pub(super) fn is_project_id(id: &str) -> bool {
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     (1..=64).contains(&id.len()) && id.chars().all(fits)
 }

@@ -27,12 +27,12 @@ use crate::{
     remote::{
         Settings,
         http_client::Request,
-        parts::{Head, Uploads},
-        ttl_cache::Recent,
+        parts::{ObjectHead, Uploads},
+        ttl_cache::TtlCache,
     },
 };
 
-const MARK: &str = "x-object-meta-glimpse-put";
+const MARK_HEADER: &str = "x-object-meta-glimpse-put";
 
 /// A store of objects in Swift containers. Cloning it gives another handle to the same store.
 #[derive(Clone)]
@@ -40,7 +40,7 @@ pub struct SwiftStore {
     config: Arc<Config>,
     account: Account,
     uploads: Arc<Uploads>,
-    layouts: Arc<Recent<read::Known>>,
+    layouts: Arc<TtlCache<read::CachedLayout>>,
 }
 
 impl SwiftStore {
@@ -49,20 +49,23 @@ impl SwiftStore {
         let config = Arc::new(config);
         let own = Arc::new(Client::new(Arc::clone(&config), &settings)?);
         Ok(Self {
-            account: Account { own, project: None },
+            account: Account {
+                service_client: own,
+                project: None,
+            },
             config,
             uploads: Uploads::new(settings),
-            layouts: Arc::new(Recent::new(read::KEPT)),
+            layouts: Arc::new(TtlCache::new(read::LAYOUT_TTL)),
         })
     }
 
     fn url(&self, key: &str) -> Result<String> {
-        Ok(Object::of_key(&self.config, key::check(key)?).url(&self.config))
+        Ok(Object::from_key(&self.config, key::validate_key(key)?).url(&self.config))
     }
 
     /// Sends a HEAD request to the newest replica of an object. Deletions depend on the result, so it must not be
     /// stale.
-    async fn newest(&self, object: &Object) -> Result<Response> {
+    async fn head_newest(&self, object: &Object) -> Result<Response> {
         let request = object.request(Method::HEAD).header("x-newest", "true");
         self.account.send(&request).await
     }
@@ -89,7 +92,7 @@ impl Store for SwiftStore {
     }
 
     fn locate(&self, url: &str) -> Option<Located> {
-        let object = Object::at(&self.config, url).ok()?;
+        let object = Object::from_url(&self.config, url).ok()?;
         // Clients must not supply a location that refers to the node's own credentials (OSSA-2015-002).
         (!url.starts_with("swift+config")).then(|| Located {
             url: object.url(&self.config),
@@ -110,8 +113,8 @@ impl Store for SwiftStore {
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        let object = Object::at(&self.config, url)?;
-        let head = Head::of(&self.newest(&object).await?, MARK)?;
+        let object = Object::from_url(&self.config, url)?;
+        let head = ObjectHead::from_response(&self.head_newest(&object).await?, MARK_HEADER)?;
         Ok(head.stat(&self.uploads.settings.owner, &object.name))
     }
 
@@ -125,11 +128,11 @@ impl Store for SwiftStore {
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
-        let object = Object::at(&self.config, url)?;
+        let object = Object::from_url(&self.config, url)?;
         if self.config.multi_tenant {
             return self.remove_confined(&object).await;
         }
-        self.layouts.forget(&object.path());
+        self.layouts.remove(&object.path());
         self.remove(&object).await
     }
 
@@ -138,13 +141,13 @@ impl Store for SwiftStore {
     }
 
     async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
-        self.unfinished(key).await
+        self.unfinished_uploads(key).await
     }
 
     async fn discard(&self, attempt: &Attempt) -> Result<()> {
         self.remove_attempt(attempt).await?;
         if self.config.multi_tenant {
-            let object = Object::of_key(&self.config, &attempt.key);
+            let object = Object::from_key(&self.config, &attempt.key);
             self.remove_container(&object).await?;
         }
         Ok(())

@@ -23,21 +23,24 @@ use crate::{
 
 /// How long a layout is cached. It is not configurable: segments are checked against their ETags, so a stale layout
 /// only costs a request.
-pub(super) const KEPT: Duration = Duration::from_secs(300);
+pub(super) const LAYOUT_TTL: Duration = Duration::from_secs(300);
 
 /// Length in bytes from which computing an MD5 costs the server more than an extra request.
-const LONG: u64 = 4 << 20;
+const SPLIT_READ_BYTES: u64 = 4 << 20;
 
 /// The cache entry for an object's layout, which is set once it has been fetched.
-pub(super) struct Known {
-    asked: Once,
+pub(super) struct CachedLayout {
+    fetch_once: Once,
     pub(super) layout: OnceLock<Layout>,
 }
 
-impl Default for Known {
+impl Default for CachedLayout {
     fn default() -> Self {
         let (asked, layout) = (Once::new(), OnceLock::new());
-        Self { asked, layout }
+        Self {
+            fetch_once: asked,
+            layout,
+        }
     }
 }
 
@@ -57,11 +60,11 @@ pub(super) struct Segment {
 impl Layout {
     /// Builds the layout from a list of segments. Returns `None` unless they are all plain segments and together match
     /// `etag`, which a stale listing does not.
-    pub(super) fn of(etag: String, entries: Vec<Entry>) -> Option<Self> {
+    pub(super) fn from_segments(etag: String, entries: Vec<Entry>) -> Option<Self> {
         let (mut segments, mut all, mut start) = (Vec::new(), Md5::new(), 0_u64);
         for entry in entries {
             let is_plain = entry.range.is_none() && !entry.sub_slo;
-            let object = Object::of_path(&entry.name).filter(|_| is_plain)?;
+            let object = Object::from_path(&entry.name).filter(|_| is_plain)?;
             let (etag, range) = (entry.hash, start..start.checked_add(entry.bytes)?);
             all.update(&etag);
             start = range.end;
@@ -75,7 +78,7 @@ impl Layout {
     }
 
     /// Returns the segment that contains all of `range`, if there is one.
-    fn segment_of(&self, range: &Range<u64>) -> Option<&Segment> {
+    fn segment_containing(&self, range: &Range<u64>) -> Option<&Segment> {
         let before = self
             .segments
             .partition_point(|segment| segment.range.end <= range.start);
@@ -92,33 +95,36 @@ impl SwiftStore {
         range: Range<u64>,
         etag: Option<&str>,
     ) -> Result<Pieces> {
-        let object = Object::at(&self.config, url)?;
+        let object = Object::from_url(&self.config, url)?;
         if range.is_empty() {
             return Ok(stream::empty().boxed());
         }
         if self.config.multi_tenant {
             return self.read_confined(&object, range, etag).await;
         }
-        let known = self.layouts.of(&object.path());
+        let known = self.layouts.get_or_default(&object.path());
         let layout = known
             .layout
             .get()
             .filter(|layout| etag.is_none_or(|etag| etag == layout.etag));
-        if let Some(segment) = layout.and_then(|layout| layout.segment_of(&range)) {
+        if let Some(segment) = layout.and_then(|layout| layout.segment_containing(&range)) {
             let within = range.start - segment.range.start..range.end - segment.range.start;
             match self.read_segment(segment, within).await {
                 Err(StoreError::NotFound | StoreError::Damaged(_)) => {
-                    self.layouts.forget(&object.path())
+                    self.layouts.remove(&object.path())
                 }
                 read => return read,
             }
         }
-        let answer = self.ask(&object, &range).await?;
-        if let (Some(manifest), Some(etag)) = (Manifest::of(&answer), http_client::etag(&answer)) {
-            let learn = || self.learn(object, manifest, etag.to_owned(), Arc::clone(&known));
-            known.asked.call_once(learn);
+        let answer = self.request_range(&object, &range).await?;
+        if let (Some(manifest), Some(etag)) =
+            (Manifest::from_response(&answer), http_client::etag(&answer))
+        {
+            let learn =
+                || self.spawn_layout_fetch(object, manifest, etag.to_owned(), Arc::clone(&known));
+            known.fetch_once.call_once(learn);
         }
-        range::pieces(answer, &range, etag)
+        range::stream_range(answer, &range, etag)
     }
 
     /// Reads a range of one segment.
@@ -128,27 +134,33 @@ impl SwiftStore {
     /// auditors still verify the objects.
     async fn read_segment(&self, segment: &Segment, range: Range<u64>) -> Result<Pieces> {
         let read = |range| async move {
-            let answer = self.ask(&segment.object, &range).await?;
-            range::pieces(answer, &range, Some(&segment.etag))
+            let answer = self.request_range(&segment.object, &range).await?;
+            range::stream_range(answer, &range, Some(&segment.etag))
         };
-        if range.start > 0 || range.end < LONG {
+        if range.start > 0 || range.end < SPLIT_READ_BYTES {
             return read(range).await;
         }
         let (first, rest) = tokio::try_join!(read(0..1), read(1..range.end))?;
         Ok(first.chain(rest).boxed())
     }
 
-    async fn ask(&self, object: &Object, range: &Range<u64>) -> Result<Response> {
-        let request = range::ask(object.request(Method::GET), range);
+    async fn request_range(&self, object: &Object, range: &Range<u64>) -> Result<Response> {
+        let request = range::with_range(object.request(Method::GET), range);
         self.account.send(&request).await
     }
 
     /// Fetches an object's layout in the background. If that fails, reads continue to let the server find the segments.
-    fn learn(&self, object: Object, manifest: Manifest, etag: String, known: Arc<Known>) {
+    fn spawn_layout_fetch(
+        &self,
+        object: Object,
+        manifest: Manifest,
+        etag: String,
+        known: Arc<CachedLayout>,
+    ) {
         let store = self.clone();
         tokio::spawn(async move {
             let entries = store.segments(&object, &manifest).await.ok()?;
-            known.layout.set(Layout::of(etag, entries)?).ok()
+            known.layout.set(Layout::from_segments(etag, entries)?).ok()
         });
     }
 }

@@ -9,17 +9,17 @@ use http::Method;
 use percent_encoding::percent_decode_str;
 use reqwest::Response;
 
-use super::{MARK, SwiftStore, list::Entry, location::Object};
-use crate::{Attempt, Result, errors::Found as _, key::is_key, remote::http_client};
+use super::{MARK_HEADER, SwiftStore, list::Entry, location::Object};
+use crate::{Attempt, Result, errors::NotFoundExt as _, key::is_key, remote::http_client};
 
 /// Maximum size of a manifest in bytes, which is Swift's default limit.
-pub(super) const MOST_MANIFEST: u64 = 8 << 20;
+pub(super) const MAX_MANIFEST_BYTES: u64 = 8 << 20;
 
 /// Maximum nesting depth of manifests, which is Swift's limit.
-const MOST_NESTED: u32 = 10;
+const MAX_MANIFEST_DEPTH: u32 = 10;
 
 /// Number of segments that are deleted concurrently.
-const DELETES: usize = 8;
+const MAX_CONCURRENT_DELETES: usize = 8;
 
 /// The kind of large object, according to the object's headers.
 pub(super) enum Manifest {
@@ -30,25 +30,25 @@ pub(super) enum Manifest {
 
 impl Manifest {
     /// Reads the manifest kind from a response's headers. Returns `None` for a plain object.
-    pub(super) fn of(answer: &Response) -> Option<Self> {
+    pub(super) fn from_response(answer: &Response) -> Option<Self> {
         let is_static = http_client::header(answer, "x-static-large-object");
         if is_static.is_some_and(|told| told.eq_ignore_ascii_case("true")) {
             return Some(Self::Static);
         }
         let prefix = percent_decode_str(http_client::header(answer, "x-object-manifest")?);
-        Object::of_path(&prefix.decode_utf8().ok()?).map(Self::Dynamic)
+        Object::from_path(&prefix.decode_utf8().ok()?).map(Self::Dynamic)
     }
 }
 
 /// Strips the five-digit number from a segment name. Returns `None` if `name` does not end in one.
-pub(super) fn without_number(name: &str) -> Option<&str> {
+pub(super) fn strip_segment_number(name: &str) -> Option<&str> {
     let (stem, number) = name.rsplit_once('-')?;
     (number.len() == 5 && number.bytes().all(|byte| byte.is_ascii_digit())).then_some(stem)
 }
 
 /// Returns the upload that a segment belongs to, if its name follows this driver's scheme.
 pub(super) fn attempt_of(name: &str) -> Option<Attempt> {
-    let (key, id) = without_number(name)?.split_once('.')?;
+    let (key, id) = strip_segment_number(name)?.split_once('.')?;
     let is_nonce = id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     let (key, id) = (key.to_owned(), id.to_owned());
     (is_key(&key) && is_nonce).then_some(Attempt { key, id })
@@ -59,7 +59,7 @@ impl SwiftStore {
     pub(super) fn prefix(&self, Attempt { key, id }: &Attempt) -> Object {
         Object {
             name: format!("{key}.{id}-"),
-            ..Object::of_key(&self.config, key)
+            ..Object::from_key(&self.config, key)
         }
     }
 
@@ -83,11 +83,11 @@ impl SwiftStore {
                     .list(&request.query("multipart-manifest", "get"))
                     .await
             }
-            Manifest::Dynamic(prefix) => self.beginning_with(prefix).await,
+            Manifest::Dynamic(prefix) => self.list_prefix(prefix).await,
         }
     }
 
-    pub(super) async fn beginning_with(
+    pub(super) async fn list_prefix(
         &self,
         Object { container, name }: &Object,
     ) -> Result<Vec<Entry>> {
@@ -104,18 +104,18 @@ impl SwiftStore {
     /// Returns true if the object under the upload's key consists of that upload's segments.
     pub(super) async fn is_finished(&self, attempt: &Attempt) -> Result<bool> {
         let (object, prefix) = (
-            Object::of_key(&self.config, &attempt.key),
+            Object::from_key(&self.config, &attempt.key),
             self.prefix(attempt),
         );
-        let head = self.newest(&object).await.found()?;
-        Ok(match head.as_ref().and_then(Manifest::of) {
+        let head = self.head_newest(&object).await.optional()?;
+        Ok(match head.as_ref().and_then(Manifest::from_response) {
             None => false,
             Some(Manifest::Dynamic(told)) => told == prefix,
             Some(Manifest::Static) => {
                 let segments = self.segments(&object, &Manifest::Static).await?;
                 let mark = head
                     .as_ref()
-                    .and_then(|head| http_client::header(head, MARK));
+                    .and_then(|head| http_client::header(head, MARK_HEADER));
                 match segments.as_slice() {
                     // If the mark is missing, assume that the upload finished, since any user may have removed the
                     // mark.
@@ -127,7 +127,7 @@ impl SwiftStore {
     }
 
     pub(super) async fn remove_attempt(&self, attempt: &Attempt) -> Result<()> {
-        let segments = self.beginning_with(&self.prefix(attempt)).await?;
+        let segments = self.list_prefix(&self.prefix(attempt)).await?;
         if self.is_finished(attempt).await? {
             return Ok(());
         }
@@ -136,7 +136,7 @@ impl SwiftStore {
 
     /// Removes an object's segments and then the object, so that a retry can still find the remaining segments.
     pub(super) async fn remove(&self, object: &Object) -> Result<()> {
-        match Manifest::of(&self.newest(object).await?) {
+        match Manifest::from_response(&self.head_newest(object).await?) {
             None => {}
             // A prefix without the full object name could match other images too.
             Some(Manifest::Dynamic(prefix)) if !prefix.name.contains(&object.name) => {
@@ -152,7 +152,9 @@ impl SwiftStore {
                     let request = object.request(Method::DELETE);
                     let request = request.query("multipart-manifest", "delete");
                     let most = self.config.max_manifest_segments;
-                    self.account.send(&request.over(most)).await?;
+                    self.account
+                        .send(&request.with_timeout_for_parts(most))
+                        .await?;
                 }
                 self.remove_segments(segments).await?;
             }
@@ -163,15 +165,15 @@ impl SwiftStore {
     /// Removes segments. For a segment that is itself a manifest, removes its own segments first.
     pub(super) async fn remove_segments(&self, mut segments: Vec<Entry>) -> Result<()> {
         let mut levels = Vec::new();
-        for _ in 0..MOST_NESTED {
+        for _ in 0..MAX_MANIFEST_DEPTH {
             let (mut level, mut below) = (Vec::new(), Vec::new());
             for segment in segments {
-                let Some(object) = Object::of_path(&segment.name) else {
+                let Some(object) = Object::from_path(&segment.name) else {
                     continue;
                 };
                 if segment.sub_slo {
                     let nested = self.segments(&object, &Manifest::Static).await;
-                    below.extend(nested.found()?.unwrap_or_default());
+                    below.extend(nested.optional()?.unwrap_or_default());
                 }
                 level.push(object);
             }
@@ -181,7 +183,7 @@ impl SwiftStore {
         while let Some(level) = levels.pop() {
             let removed = stream::iter(level).map(|object| self.remove_one(object));
             removed
-                .buffer_unordered(DELETES)
+                .buffer_unordered(MAX_CONCURRENT_DELETES)
                 .try_collect::<()>()
                 .await?;
         }
@@ -190,6 +192,6 @@ impl SwiftStore {
 
     pub(super) async fn remove_one(&self, object: Object) -> Result<()> {
         let request = object.request(Method::DELETE);
-        self.account.send(&request).await.found().map(drop)
+        self.account.send(&request).await.optional().map(drop)
     }
 }

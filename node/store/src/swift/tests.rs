@@ -42,10 +42,10 @@ fn no_location_or_manifest_leads_out_of_its_place() {
         "swift://service:glance:secret@evil.example/v3/glance/id",
         "https://service:glance:secret@auth.example/v3/glance/id",
     ] {
-        assert!(Object::at(&config(), url).is_err(), "{url}");
+        assert!(Object::from_url(&config(), url).is_err(), "{url}");
     }
     for path in ["", "/glance", "/glance/", "/../other/c/o", "/glance/a/.."] {
-        assert_eq!(Object::of_path(path), None, "{path}");
+        assert_eq!(Object::from_path(path), None, "{path}");
     }
 }
 
@@ -62,10 +62,13 @@ fn containers_are_named_as_the_reference_names_them() {
             multiple_containers_seed: seed,
             ..config()
         };
-        let object = Object::of_key(&seeded, "FDAE39A1-bac5-4238-aba4-69bcc726e848");
+        let object = Object::from_key(&seeded, "FDAE39A1-bac5-4238-aba4-69bcc726e848");
         assert_eq!(object.container, container);
         // The object is still found after the seed has changed.
-        assert_eq!(Object::at(&config(), &object.url(&seeded)).unwrap(), object);
+        assert_eq!(
+            Object::from_url(&config(), &object.url(&seeded)).unwrap(),
+            object
+        );
     }
 }
 

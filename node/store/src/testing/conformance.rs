@@ -10,7 +10,7 @@ use crate::{Listed, Result, Store, StoreError, Stored};
 
 const MIB: usize = 1 << 20;
 /// Timeout when waiting for background work to take effect.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Writes `data` in pieces of `piece` bytes.
 pub async fn put(
@@ -65,24 +65,24 @@ pub fn sample(len: usize, salt: u64) -> Bytes {
 pub async fn conformance(store: &dyn Store, part: usize) {
     for case in [
         a_bad_key_is_refused(store).boxed_local(),
-        what_is_put_is_got(store, part).boxed_local(),
+        put_then_get_round_trips(store, part).boxed_local(),
         zeros_come_back_as_zeros(store).boxed_local(),
         a_range_is_exact(store, part).boxed_local(),
-        what_is_missing_is_not_found(store).boxed_local(),
+        a_missing_object_is_not_found(store).boxed_local(),
         a_key_is_taken_once(store).boxed_local(),
         the_later_of_two_writers_loses(store, part).boxed_local(),
-        of_writers_that_end_at_once_one_wins(store).boxed_local(),
+        one_concurrent_writer_wins(store).boxed_local(),
         nothing_is_visible_before_finish(store, part).boxed_local(),
         a_write_that_ends_early_leaves_nothing(store, part).boxed_local(),
         a_size_that_was_not_declared_is_refused(store, part).boxed_local(),
         a_short_object_breaks_the_stream(store).boxed_local(),
-        no_part_is_given_of_other_data(store, part).boxed_local(),
+        a_replaced_object_is_not_read(store, part).boxed_local(),
         a_foreign_url_is_refused(store).boxed_local(),
     ] {
         case.await;
         let delete = async |listed: Listed| store.delete(&listed.url).await.unwrap();
         join_all(list(store).await.into_iter().map(delete)).await;
-        holds_nothing(store).await;
+        assert_empty(store).await;
     }
 }
 
@@ -125,7 +125,7 @@ pub async fn read_only(store: &dyn Store, url: &str, missing: &str, data: &Bytes
     }
 }
 
-async fn what_is_put_is_got(store: &dyn Store, part: usize) {
+async fn put_then_get_round_trips(store: &dyn Store, part: usize) {
     let mut sizes = vec![0, 1, 4095, 4096, 4097, MIB - 1, MIB, MIB + 1];
     sizes.extend([part - 1, part, part + 1, (2 * part).max(5 * MIB) + 12_345]);
     sizes.sort_unstable();
@@ -190,7 +190,7 @@ async fn a_range_is_exact(store: &dyn Store, part: usize) {
     }
 }
 
-async fn what_is_missing_is_not_found(store: &dyn Store) {
+async fn a_missing_object_is_not_found(store: &dyn Store) {
     let data = sample(10, 0);
     let url = put(store, "gone", Some(10), &data, 10).await.unwrap().url;
     store.delete(&url).await.unwrap();
@@ -225,11 +225,11 @@ async fn the_later_of_two_writers_loses(store: &dyn Store, part: usize) {
     let stored = first.finish().await.unwrap();
     let lost = async { second?.finish().await }.await;
     assert!(matches!(lost, Err(StoreError::Exists)), "{lost:?}");
-    until_holds(store, &["twice"]).await;
+    wait_for_keys(store, &["twice"]).await;
     assert!(collect(store, &stored.url, 0..stored.size).await.unwrap() == data);
 }
 
-async fn of_writers_that_end_at_once_one_wins(store: &dyn Store) {
+async fn one_concurrent_writer_wins(store: &dyn Store) {
     // Not every server can detect which writer finished first.
     if store.capabilities().one_server {
         return;
@@ -256,7 +256,7 @@ async fn of_writers_that_end_at_once_one_wins(store: &dyn Store) {
     let (data, stored) = winner.expect("one wins");
     let got = collect(store, &stored.url, 0..stored.size).await.unwrap();
     assert!(got == data);
-    until_holds(store, &["contended"]).await;
+    wait_for_keys(store, &["contended"]).await;
 }
 
 async fn nothing_is_visible_before_finish(store: &dyn Store, part: usize) {
@@ -282,16 +282,16 @@ async fn a_write_that_ends_early_leaves_nothing(store: &dyn Store, part: usize) 
         let mut write = store.put("early", None).await.unwrap();
         write.write(sample(size, 0)).await.unwrap();
         write.abort().await.unwrap();
-        holds_nothing(store).await;
+        assert_empty(store).await;
 
         let mut write = store.put("early", None).await.unwrap();
         write.write(sample(size, 0)).await.unwrap();
         // Wait until the server has a part. Otherwise the store could look clean only because nothing has arrived yet.
         if store.capabilities().one_server && size > part {
-            until(|| async { store.attempts(None).await.unwrap().len() }, 1).await;
+            wait_until(|| async { store.attempts(None).await.unwrap().len() }, 1).await;
         }
         drop(write);
-        until_holds(store, &[]).await;
+        wait_for_keys(store, &[]).await;
     }
     put(store, "early", None, &sample(3, 0), 3).await.unwrap();
 }
@@ -304,7 +304,7 @@ async fn a_size_that_was_not_declared_is_refused(store: &dyn Store, part: usize)
             matches!(refused, Err(StoreError::Damaged(_))),
             "{refused:?}"
         );
-        until_holds(store, &[]).await;
+        wait_for_keys(store, &[]).await;
     }
 }
 
@@ -324,7 +324,7 @@ async fn a_short_object_breaks_the_stream(store: &dyn Store) {
     }
 }
 
-async fn no_part_is_given_of_other_data(store: &dyn Store, part: usize) {
+async fn a_replaced_object_is_not_read(store: &dyn Store, part: usize) {
     let mut before: Option<String> = None;
     for salt in 0..2 {
         let data = sample(part + 1, salt);
@@ -400,23 +400,23 @@ async fn a_bad_key_is_refused(store: &dyn Store) {
     assert_eq!(list(store).await, []);
 }
 
-async fn holds_nothing(store: &dyn Store) {
+async fn assert_empty(store: &dyn Store) {
     assert_eq!(list(store).await, []);
     assert_eq!(store.attempts(None).await.unwrap(), []);
 }
 
 /// Waits until the store holds exactly these keys.
-async fn until_holds(store: &dyn Store, keys: &[&str]) {
-    until(|| async { store.attempts(None).await.unwrap() }, []).await;
+async fn wait_for_keys(store: &dyn Store, keys: &[&str]) {
+    wait_until(|| async { store.attempts(None).await.unwrap() }, []).await;
     let held = || async { Vec::from_iter(list(store).await.into_iter().map(|one| one.key)) };
-    until(held, keys).await;
+    wait_until(held, keys).await;
 }
 
-async fn until<T: PartialEq<E> + Debug, E, F: Future<Output = T>>(
+async fn wait_until<T: PartialEq<E> + Debug, E, F: Future<Output = T>>(
     look: impl Fn() -> F,
     expected: E,
 ) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let found = look().await;
         if found == expected {

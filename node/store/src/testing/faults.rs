@@ -12,11 +12,11 @@ use crate::{
 #[derive(Debug, Clone)]
 pub enum Fault {
     /// No fault. Use this to skip ahead to a later call.
-    Spared,
+    Passes,
     /// The call is not made, and fails with this error.
     Fails(StoreError),
     /// The call is made, but reports a failure as if its response was lost.
-    LosesAnswer,
+    LosesResponse,
     /// The call never completes.
     Hangs,
 }
@@ -33,14 +33,14 @@ impl Faults {
     }
 
     /// Returns the number of faults that have not been injected yet.
-    pub fn left(&self) -> usize {
+    pub fn remaining(&self) -> usize {
         self.0.lock().len()
     }
 
     fn next(&self, operation: Operation) -> Fault {
         let mut planned = self.0.lock();
         let first = planned.iter().position(|(of, _)| *of == operation);
-        first.map_or(Fault::Spared, |at| planned.remove(at).1)
+        first.map_or(Fault::Passes, |at| planned.remove(at).1)
     }
 }
 
@@ -48,9 +48,9 @@ impl Faults {
 impl Layer for Faults {
     async fn once<T: Send>(&self, operation: Operation, call: Call<'_, T>) -> Result<T> {
         match self.next(operation) {
-            Fault::Spared => call.await,
+            Fault::Passes => call.await,
             Fault::Fails(error) => Err(error),
-            Fault::LosesAnswer => {
+            Fault::LosesResponse => {
                 drop(call.await);
                 Err(StoreError::unavailable("its answer was lost"))
             }

@@ -31,12 +31,12 @@ struct State {
     durable_names: BTreeMap<String, usize>,
     unsynced_names: Vec<NameChange>,
     /// Capacity in bytes, or `None` for no limit.
-    room: Option<u64>,
+    capacity: Option<u64>,
     without_locks: bool,
     /// An offset that is unreadable in every file.
     bad_sector: Option<usize>,
     /// Number of upcoming files that a cleanup takes as soon as they are created.
-    snatched: u32,
+    cleanup_races: u32,
     /// The number of changes so far, and the number of the change at which the power fails.
     changes: u64,
     cut_at: Option<u64>,
@@ -74,8 +74,8 @@ impl SimDisk {
     }
 
     /// Limits the stored data to `bytes`. `None` removes the limit.
-    pub fn set_room(&self, bytes: Option<u64>) {
-        self.lock().room = bytes;
+    pub fn set_capacity(&self, bytes: Option<u64>) {
+        self.lock().capacity = bytes;
     }
 
     /// Simulates a file system without locks.
@@ -84,13 +84,13 @@ impl SimDisk {
     }
 
     /// Makes every read that includes the byte at `offset` fail.
-    pub fn spoil_sector(&self, offset: usize) {
+    pub fn break_sector(&self, offset: usize) {
         self.lock().bad_sector = Some(offset);
     }
 
     /// Simulates a cleanup that takes each of the next `files` files between its creation and its locking.
-    pub fn snatch(&self, files: u32) {
-        self.lock().snatched = files;
+    pub fn race_cleanup(&self, files: u32) {
+        self.lock().cleanup_races = files;
     }
 
     /// Returns the number of changes so far: writes, syncs and directory changes.
@@ -130,7 +130,7 @@ impl SimDisk {
             files: files.collect(),
             durable_names: names.clone(),
             names,
-            room: state.room,
+            capacity: state.capacity,
             ..State::default()
         };
         Self {
@@ -216,7 +216,7 @@ impl State {
         let alive = self.change()?;
         change.apply(&mut self.names);
         self.unsynced_names.push(change);
-        answer(alive)
+        power_result(alive)
     }
 
     fn change_data(&mut self, file: usize, change: DataChange) -> io::Result<()> {
@@ -224,7 +224,7 @@ impl State {
         let inode = &mut self.files[file];
         change.apply(&mut inode.data);
         inode.unsynced.push(change);
-        answer(alive)
+        power_result(alive)
     }
 
     fn used(&self) -> u64 {
@@ -232,8 +232,8 @@ impl State {
         sizes.map(|&file| self.files[file].data.len() as u64).sum()
     }
 
-    fn check_room(&self, more: usize) -> io::Result<()> {
-        match self.room {
+    fn check_space(&self, more: usize) -> io::Result<()> {
+        match self.capacity {
             Some(room) if self.used() + more as u64 > room => Err(Errno::NOSPC.into()),
             _ => Ok(()),
         }
@@ -245,14 +245,14 @@ impl State {
     }
 }
 
-fn answer(alive: bool) -> io::Result<()> {
+fn power_result(alive: bool) -> io::Result<()> {
     if alive { Ok(()) } else { Err(Errno::IO.into()) }
 }
 
 impl Disk for SimDisk {
     fn free(&self) -> io::Result<u64> {
         let state = self.lock();
-        Ok(match state.room {
+        Ok(match state.capacity {
             Some(room) => room.saturating_sub(state.used()),
             None => u64::MAX,
         })
@@ -269,8 +269,8 @@ impl Disk for SimDisk {
             ..Inode::default()
         });
         state.change_names(NameChange::Add(name.to_owned(), file))?;
-        if let Some(rest) = state.snatched.checked_sub(1) {
-            state.snatched = rest;
+        if let Some(rest) = state.cleanup_races.checked_sub(1) {
+            state.cleanup_races = rest;
             state.change_names(NameChange::Remove(name.to_owned()))?;
             return Err(Errno::AGAIN.into());
         }
@@ -321,7 +321,7 @@ impl Disk for SimDisk {
             state.durable_names = state.names.clone();
             state.unsynced_names.clear();
         }
-        answer(alive)
+        power_result(alive)
     }
 }
 
@@ -352,13 +352,13 @@ impl File for SimFile {
         let mut state = self.disk.lock();
         let offset = to_size(offset)?;
         let end = offset + data.len();
-        state.check_room(end.saturating_sub(state.files[self.file].data.len()))?;
+        state.check_space(end.saturating_sub(state.files[self.file].data.len()))?;
         let data = data.to_vec();
         state.change_data(self.file, DataChange::Write { offset, data })
     }
 
     fn allocate(&self, _offset: u64, len: u64) -> io::Result<()> {
-        self.disk.lock().check_room(to_size(len)?)
+        self.disk.lock().check_space(to_size(len)?)
     }
 
     fn set_size(&self, len: u64) -> io::Result<()> {
@@ -395,7 +395,7 @@ impl File for SimFile {
             inode.durable = inode.data.clone();
             inode.unsynced.clear();
         }
-        answer(alive)
+        power_result(alive)
     }
 }
 

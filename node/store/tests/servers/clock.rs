@@ -29,7 +29,7 @@ pub(crate) fn start() {
 }
 
 /// Runs `work` with the clock stopped.
-pub(crate) async fn stands_for<T>(work: impl Future<Output = T>) -> T {
+pub(crate) async fn with_clock_stopped<T>(work: impl Future<Output = T>) -> T {
     WAITED_FOR.set(WAITED_FOR.get() + 1);
     let done = work.await;
     WAITED_FOR.set(WAITED_FOR.get() - 1);

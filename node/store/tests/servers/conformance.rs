@@ -18,77 +18,77 @@ use crate::{
     http_server::{self, Reply, Request},
     pool::{PIECE, Pool},
     round_trip,
-    test_container::{Driver, GATEWAY, Place, SWIFT},
+    test_container::{Driver, GATEWAY, SWIFT, TestContainer},
     upload,
 };
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn s3_conforms_on_cephs_gateway() {
-    conforms(Place::new(GATEWAY, Driver::S3).await).await;
+    check_conformance(TestContainer::new(GATEWAY, Driver::S3).await).await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn s3_conforms_on_swift() {
-    conforms(Place::new(SWIFT, Driver::S3).await).await;
+    check_conformance(TestContainer::new(SWIFT, Driver::S3).await).await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn swift_conforms_with_static_large_objects() {
-    conforms(Place::new(SWIFT, Driver::Swift).await).await;
+    check_conformance(TestContainer::new(SWIFT, Driver::Swift).await).await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn swift_conforms_with_dynamic_large_objects() {
-    conforms(Place::new(SWIFT, Driver::SwiftDynamic).await).await;
+    check_conformance(TestContainer::new(SWIFT, Driver::SwiftDynamic).await).await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn swift_conforms_with_several_containers() {
-    let mut place = Place::new(SWIFT, Driver::Swift).await;
+    let mut place = TestContainer::new(SWIFT, Driver::Swift).await;
     place.swift.multiple_containers_seed = 1;
-    conforms(place).await;
+    check_conformance(place).await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn swift_conforms_with_a_container_for_each_image() {
-    conforms(Place::new(SWIFT, Driver::SwiftTenants).await).await;
+    check_conformance(TestContainer::new(SWIFT, Driver::SwiftTenants).await).await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn swift_conforms_on_cephs_gateway() {
     for driver in [Driver::Swift, Driver::SwiftDynamic] {
-        conforms(Place::new(GATEWAY, driver).await).await;
+        check_conformance(TestContainer::new(GATEWAY, driver).await).await;
     }
 }
 
-async fn conforms(mut place: Place) {
+async fn check_conformance(mut place: TestContainer) {
     let (store, part) = (place.store(), place.part());
     conformance(&*store, part).await;
     place.settings.owner = "others".to_owned();
-    what_is_finished_stays_and_is_foreign_to_others(&*store, &*place.store(), part).await;
+    finished_object_stays_and_is_foreign_to_others(&*store, &*place.store(), part).await;
 
     // With one part at a time, no part is in flight when the writer is leaked.
     place.settings.parallel_parts = 1;
     let store = place.store();
     let (write, _) = begin(&*store, &sample(part + 1, 0)).await;
     mem::forget(write);
-    assert_ne!(place.held().await, [""; 0]);
+    assert_ne!(place.list_all().await, [""; 0]);
     discard_attempts(&*store, "begun").await.unwrap();
-    place.end().await;
+    place.assert_empty_and_remove().await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn parts_go_side_by_side() {
     for (server, driver) in [(GATEWAY, Driver::S3), (SWIFT, Driver::Swift)] {
-        let mut place = Place::new(server, driver).await;
+        let mut place = TestContainer::new(server, driver).await;
         // Make sure that no part is sent twice, either because the container is missing or after a timeout.
         round_trip(&*place.store()).await.unwrap();
         place.settings.retry.retries = 0;
@@ -100,11 +100,11 @@ async fn parts_go_side_by_side() {
             Reply::Close(http_server::forward(&origin, request).await)
         };
         let store = place
-            .behind(&http_server::serve(None, in_pairs).await)
+            .with_origin(&http_server::serve(None, in_pairs).await)
             .store();
         let url = upload(&*store, "pair", &sample(2 * part, 0)).await.unwrap();
         store.delete(&url).await.unwrap();
-        place.end().await;
+        place.assert_empty_and_remove().await;
     }
 }
 
@@ -117,7 +117,7 @@ async fn rbd_conforms_thick_and_thin() {
         let store = pool.store();
         conformance(&*store, PIECE).await;
         pool.settings.owner = "others".to_owned();
-        what_is_finished_stays_and_is_foreign_to_others(&*store, &*pool.store(), PIECE).await;
+        finished_object_stays_and_is_foreign_to_others(&*store, &*pool.store(), PIECE).await;
         pool.assert_empty().await;
     };
     // Run both concurrently, since most of the time is spent waiting for the monitor to assign snapshot IDs.
@@ -162,7 +162,7 @@ async fn begin(store: &dyn Store, data: &Bytes) -> (Box<dyn Write>, Attempt) {
     (write, attempt)
 }
 
-async fn what_is_finished_stays_and_is_foreign_to_others(
+async fn finished_object_stays_and_is_foreign_to_others(
     store: &dyn Store,
     others: &dyn Store,
     part: usize,
@@ -204,10 +204,10 @@ async fn five_sparse_gibibytes_go_through_thin_stores_and_with_full_size_through
     five_sparse_gibibytes(&*pool.store()).await;
     drop(pool);
     for (server, driver) in [(GATEWAY, Driver::S3), (SWIFT, Driver::Swift)] {
-        let mut place = Place::new(server, driver).await;
+        let mut place = TestContainer::new(server, driver).await;
         place.settings.part_size = 16 << 20;
         five_sparse_gibibytes(&*place.store()).await;
-        place.end().await;
+        place.assert_empty_and_remove().await;
     }
 }
 

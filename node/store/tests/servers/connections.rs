@@ -10,7 +10,7 @@ use crate::{
     MIB,
     http_server::{self, Reply},
     round_trip,
-    test_container::{Driver, GATEWAY, Place, SWIFT, Server, send},
+    test_container::{Driver, GATEWAY, SWIFT, Server, TestContainer, send},
     upload,
 };
 
@@ -18,7 +18,7 @@ const BOTH: [(Server, Driver); 2] = [(GATEWAY, Driver::S3), (SWIFT, Driver::Swif
 
 /// Asserts that every call fails with an error that contains all of `words`. No call may report a missing object or an
 /// empty listing.
-async fn all_calls_fail(place: &Place, words: &[&str]) {
+async fn assert_all_calls_fail(place: &TestContainer, words: &[&str]) {
     let store = place.store();
     let url = store.urls("any").unwrap().remove(0);
     for ended in [
@@ -39,12 +39,12 @@ async fn all_calls_fail(place: &Place, words: &[&str]) {
 #[ignore = "needs servers"]
 async fn a_server_that_is_not_there_is_unavailable() {
     for (server, driver) in BOTH {
-        let place = Place::new(server, driver).await;
+        let place = TestContainer::new(server, driver).await;
         let closed = format!("http://127.0.0.1:{}", free_port());
-        all_calls_fail(&place.behind(&closed), &["unavailable", "refused"]).await;
+        assert_all_calls_fail(&place.with_origin(&closed), &["unavailable", "refused"]).await;
         // The name is too long for a DNS label, so the resolver fails without sending a query.
         let unknown = format!("http://{}.invalid", "x".repeat(64));
-        all_calls_fail(&place.behind(&unknown), &["unavailable", "lookup"]).await;
+        assert_all_calls_fail(&place.with_origin(&unknown), &["unavailable", "lookup"]).await;
     }
 }
 
@@ -53,20 +53,20 @@ async fn a_server_that_is_not_there_is_unavailable() {
 async fn a_certificate_is_taken_only_where_it_is_trusted_or_any_will_do() {
     let (folder, certificate) = (tempfile::tempdir().unwrap(), TestCertificate::generate());
     for (server, driver) in BOTH {
-        let plain = Place::new(server, driver).await;
+        let plain = TestContainer::new(server, driver).await;
         let origin = plain.origin();
         let forward =
             |request| async move { Reply::Close(http_server::forward(&origin, request).await) };
-        let mut place = plain.behind(&http_server::serve(Some(&certificate), forward).await);
-        all_calls_fail(&place, &["unavailable", "certificate"]).await;
+        let mut place = plain.with_origin(&http_server::serve(Some(&certificate), forward).await);
+        assert_all_calls_fail(&place, &["unavailable", "certificate"]).await;
         place.settings.ca_file = Some(TestCertificate::generate().write(folder.path()).0);
-        all_calls_fail(&place, &["unavailable", "certificate"]).await;
+        assert_all_calls_fail(&place, &["unavailable", "certificate"]).await;
 
         certificate.write(folder.path());
         round_trip(&*place.store()).await.unwrap();
         (place.settings.ca_file, place.settings.insecure) = (None, true);
         round_trip(&*place.store()).await.unwrap();
-        place.end().await;
+        place.assert_empty_and_remove().await;
     }
 }
 
@@ -74,10 +74,10 @@ async fn a_certificate_is_taken_only_where_it_is_trusted_or_any_will_do() {
 #[ignore = "needs servers"]
 async fn a_wrong_key_is_denied_and_not_told() {
     for (server, driver) in BOTH {
-        let mut place = Place::new(server, driver).await;
+        let mut place = TestContainer::new(server, driver).await;
         place.s3.secret_key = Secret::new("hunter2");
         place.swift.key = Secret::new("hunter2");
-        all_calls_fail(&place, &["denies"]).await;
+        assert_all_calls_fail(&place, &["denies"]).await;
     }
 }
 
@@ -86,7 +86,7 @@ async fn a_wrong_key_is_denied_and_not_told() {
 async fn a_missing_place_is_made_for_any_size_or_the_error_names_the_key_that_would() {
     for (server, driver) in BOTH.into_iter().chain([(SWIFT, Driver::S3)]) {
         for more in [0, 1] {
-            let mut place = Place::new(server, driver).await;
+            let mut place = TestContainer::new(server, driver).await;
             let (making, data) = (place.store(), sample(place.part() + more, 0));
             (place.s3.create_bucket, place.swift.create_container) = (false, false);
             let error = upload(&*place.store(), "first", &data).await.unwrap_err();
@@ -96,7 +96,7 @@ async fn a_missing_place_is_made_for_any_size_or_the_error_names_the_key_that_wo
             );
             let url = upload(&*making, "first", &data).await.unwrap();
             making.delete(&url).await.unwrap();
-            place.end().await;
+            place.assert_empty_and_remove().await;
         }
     }
 }
@@ -105,7 +105,7 @@ async fn a_missing_place_is_made_for_any_size_or_the_error_names_the_key_that_wo
 #[ignore = "needs servers"]
 async fn an_upload_over_the_quota_finds_the_store_full_and_leaves_nothing() {
     for (server, driver) in BOTH {
-        let mut place = Place::new(server, driver).await;
+        let mut place = TestContainer::new(server, driver).await;
         // Use parts larger than the socket buffers, so that the rejection arrives while data is still being sent.
         place.settings.part_size = 16 << 20;
         let container = place.request(Method::PUT, "").header("content-length", 0);
@@ -115,6 +115,6 @@ async fn an_upload_over_the_quota_finds_the_store_full_and_leaves_nothing() {
             fails!(upload(&*store, "large", &sample(size, 0)), StoreError::Full);
         }
         round_trip(&*store).await.unwrap();
-        place.end().await;
+        place.assert_empty_and_remove().await;
     }
 }

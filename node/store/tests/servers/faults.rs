@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use crate::{
     assert_has, clock,
     http_server::Request,
-    proxy::{Aim, Fault, Proxy},
-    test_container::{Driver, GATEWAY, Place, SWIFT},
+    proxy::{Fault, FaultTarget, Proxy},
+    test_container::{Driver, GATEWAY, SWIFT, TestContainer},
     upload,
 };
 
@@ -43,49 +43,49 @@ const CALLS: [Call; 7] = [
 ];
 
 /// The allowed outcomes of a call: `Ok` or the names of errors. Empty if the fault does not apply to the call.
-type Ends = &'static [&'static str];
-const OK: Ends = &["Ok"];
-const AWAY: Ends = &["Unavailable"];
-const DENIED: Ends = &["Denied"];
-const FULL: Ends = &["Full"];
-const GONE: Ends = &["NotFound"];
+type Outcomes = &'static [&'static str];
+const OK: Outcomes = &["Ok"];
+const UNAVAILABLE: Outcomes = &["Unavailable"];
+const DENIED: Outcomes = &["Denied"];
+const FULL: Outcomes = &["Full"];
+const NOT_FOUND: Outcomes = &["NotFound"];
 /// The outcome depends on whether the driver needs the part that the fault corrupts.
-const EITHER: Ends = &["Ok", "Unavailable"];
-const NONE: Ends = &[];
+const EITHER: Outcomes = &["Ok", "Unavailable"];
+const NONE: Outcomes = &[];
 
 /// A fault, whether calls survive it if it is transient, and its outcome for each of [`CALLS`] if it is persistent.
-type Row = (Fault, bool, [Ends; 7]);
+type Row = (Fault, bool, [Outcomes; 7]);
 
 #[rustfmt::skip]
 const QUICK: &[Row] = &[
-    (Fault::Dropped,      true,  [AWAY; 7]),
-    (Fault::Status(301),  true,  [AWAY; 7]),
+    (Fault::Dropped,      true,  [UNAVAILABLE; 7]),
+    (Fault::Status(301),  true,  [UNAVAILABLE; 7]),
     (Fault::Status(401),  true,  [DENIED; 7]),
     (Fault::Status(403),  false, [DENIED; 7]),
-    (Fault::Status(404),  false, [AWAY, AWAY, AWAY, GONE, GONE, GONE, GONE]),
+    (Fault::Status(404),  false, [UNAVAILABLE, UNAVAILABLE, UNAVAILABLE, NOT_FOUND, NOT_FOUND, NOT_FOUND, NOT_FOUND]),
     (Fault::Status(405),  false, [DENIED; 7]),
-    (Fault::Status(409),  true,  [AWAY; 7]),
-    (Fault::Status(429),  true,  [AWAY; 7]),
-    (Fault::Status(500),  true,  [AWAY; 7]),
+    (Fault::Status(409),  true,  [UNAVAILABLE; 7]),
+    (Fault::Status(429),  true,  [UNAVAILABLE; 7]),
+    (Fault::Status(500),  true,  [UNAVAILABLE; 7]),
     (Fault::Status(507),  false, [FULL; 7]),
-    (Fault::CutRequest,   true,  [AWAY, AWAY, AWAY, NONE, NONE, NONE, NONE]),
-    (Fault::LostAnswer,   true,  [OK, AWAY, OK, AWAY, AWAY, EITHER, AWAY]),
-    (Fault::Cut,          true,  [OK, OK, OK, AWAY, AWAY, OK, AWAY]),
-    (Fault::ShortBody,    true,  [OK, OK, OK, AWAY, AWAY, OK, AWAY]),
+    (Fault::CutRequest,   true,  [UNAVAILABLE, UNAVAILABLE, UNAVAILABLE, NONE, NONE, NONE, NONE]),
+    (Fault::LostAnswer,   true,  [OK, UNAVAILABLE, OK, UNAVAILABLE, UNAVAILABLE, EITHER, UNAVAILABLE]),
+    (Fault::Cut,          true,  [OK, OK, OK, UNAVAILABLE, UNAVAILABLE, OK, UNAVAILABLE]),
+    (Fault::ShortBody,    true,  [OK, OK, OK, UNAVAILABLE, UNAVAILABLE, OK, UNAVAILABLE]),
     (Fault::LongBody,     true,  [OK, OK, OK, EITHER, EITHER, OK, EITHER]),
-    (Fault::WrongLength,  true,  [OK, OK, OK, AWAY, AWAY, OK, AWAY]),
-    (Fault::IgnoredRange, true,  [NONE, NONE, NONE, NONE, AWAY, NONE, NONE]),
-    (Fault::WrongRange,   true,  [NONE, NONE, NONE, NONE, AWAY, NONE, NONE]),
-    (Fault::FlippedBit,   true,  [AWAY, AWAY, NONE, NONE, NONE, NONE, NONE]),
-    (Fault::LostData,     false, [AWAY, AWAY, AWAY, NONE, NONE, NONE, NONE]),
-    (Fault::RepeatedPage, true,  [NONE, NONE, NONE, NONE, NONE, NONE, AWAY]),
+    (Fault::WrongLength,  true,  [OK, OK, OK, UNAVAILABLE, UNAVAILABLE, OK, UNAVAILABLE]),
+    (Fault::IgnoredRange, true,  [NONE, NONE, NONE, NONE, UNAVAILABLE, NONE, NONE]),
+    (Fault::WrongRange,   true,  [NONE, NONE, NONE, NONE, UNAVAILABLE, NONE, NONE]),
+    (Fault::FlippedBit,   true,  [UNAVAILABLE, UNAVAILABLE, NONE, NONE, NONE, NONE, NONE]),
+    (Fault::LostData,     false, [UNAVAILABLE, UNAVAILABLE, UNAVAILABLE, NONE, NONE, NONE, NONE]),
+    (Fault::RepeatedPage, true,  [NONE, NONE, NONE, NONE, NONE, NONE, UNAVAILABLE]),
 ];
 
 #[rustfmt::skip]
 const SLOW: &[Row] = &[
-    (Fault::Stall,        true,  [AWAY; 7]),
-    (Fault::StallInBody,  true,  [OK, OK, OK, AWAY, AWAY, OK, AWAY]),
-    (Fault::RetryAfter,   true,  [AWAY; 7]),
+    (Fault::Stall,        true,  [UNAVAILABLE; 7]),
+    (Fault::StallInBody,  true,  [OK, OK, OK, UNAVAILABLE, UNAVAILABLE, OK, UNAVAILABLE]),
+    (Fault::RetryAfter,   true,  [UNAVAILABLE; 7]),
 ];
 
 const KEY: &str = "image";
@@ -93,29 +93,33 @@ const KEY: &str = "image";
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn s3_bears_every_wrong_answer() {
-    bears(&Place::new(GATEWAY, Driver::S3).await, QUICK).await;
+    check_faults(&TestContainer::new(GATEWAY, Driver::S3).await, QUICK).await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn swift_bears_every_wrong_answer() {
-    bears(&Place::new(SWIFT, Driver::Swift).await, QUICK).await;
+    check_faults(&TestContainer::new(SWIFT, Driver::Swift).await, QUICK).await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn swift_bears_every_wrong_answer_with_dynamic_large_objects() {
     clock::start();
-    let mut place = Place::new(SWIFT, Driver::SwiftDynamic).await;
+    let mut place = TestContainer::new(SWIFT, Driver::SwiftDynamic).await;
     // This is how long the driver waits for a lost segment to be listed.
     place.settings.timeout = Duration::from_secs(4);
-    bears(&place, QUICK).await;
+    check_faults(&place, QUICK).await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn swift_bears_every_wrong_answer_with_a_container_for_each_image() {
-    bears(&Place::new(SWIFT, Driver::SwiftTenants).await, QUICK).await;
+    check_faults(
+        &TestContainer::new(SWIFT, Driver::SwiftTenants).await,
+        QUICK,
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -128,29 +132,33 @@ async fn s3_and_swift_bear_every_delay() {
         (SWIFT, Driver::SwiftTenants),
     ];
     let all = all.map(async |(server, driver)| {
-        let mut place = Place::new(server, driver).await;
+        let mut place = TestContainer::new(server, driver).await;
         place.settings.timeout = Duration::from_secs(2);
-        bears(&place, SLOW).await;
+        check_faults(&place, SLOW).await;
     });
     join_all(all).await;
 }
 
 /// Checks every row against every call. The calls run concurrently, each in its own bucket or container.
-async fn bears(place: &Place, rows: &[Row]) {
-    let column = async |call: Call, aim: Aim| {
-        let rig = Rig::new(place.another(), call, aim).await;
+async fn check_faults(place: &TestContainer, rows: &[Row]) {
+    let column = async |call: Call, aim: FaultTarget| {
+        let rig = FaultFixture::new(place.with_new_name(), call, aim).await;
         for (fault, passes, lasting) in rows {
             match (aim, lasting[call as usize]) {
                 (_, []) => {}
-                (Aim::Lasting(_), ends) => rig.check(*fault, ends).await,
-                (Aim::Passing, _) if *passes && call != Call::Join => rig.check(*fault, OK).await,
-                (Aim::Passing, _) => {}
+                (FaultTarget::Lasting(_), ends) => rig.check(*fault, ends).await,
+                (FaultTarget::Passing, _) if *passes && call != Call::Join => {
+                    rig.check(*fault, OK).await
+                }
+                (FaultTarget::Passing, _) => {}
             }
         }
         rig.clear().await;
-        rig.place.end().await;
+        rig.place.assert_empty_and_remove().await;
     };
-    let both = |call: Call| [Aim::Passing, Aim::Lasting(call.work())].map(|aim| column(call, aim));
+    let both = |call: Call| {
+        [FaultTarget::Passing, FaultTarget::Lasting(call.work())].map(|aim| column(call, aim))
+    };
     join_all(CALLS.into_iter().flat_map(both)).await;
 }
 
@@ -171,10 +179,10 @@ impl Call {
     }
 }
 
-struct Rig {
+struct FaultFixture {
     call: Call,
-    aim: Aim,
-    place: Place,
+    aim: FaultTarget,
+    place: TestContainer,
     proxy: Proxy,
     /// One store that connects through the proxy, and one that connects directly.
     store: Arc<dyn Store>,
@@ -186,14 +194,14 @@ fn url(store: &dyn Store) -> String {
     store.urls(KEY).unwrap().remove(0)
 }
 
-impl Rig {
-    async fn new(mut place: Place, call: Call, aim: Aim) -> Self {
-        let (proxy, origin) = Proxy::before(place.origin()).await;
-        if let Aim::Passing = aim {
+impl FaultFixture {
+    async fn new(mut place: TestContainer, call: Call, aim: FaultTarget) -> Self {
+        let (proxy, origin) = Proxy::start(place.origin()).await;
+        if let FaultTarget::Passing = aim {
             // Each request of a call fails once, which uses up one retry.
             place.settings.retry.retries = 12;
         }
-        let store = place.behind(&origin).store();
+        let store = place.with_origin(&origin).store();
         place.settings = crate::settings(place.part());
         // The test clock does not stop for requests that bypass the proxy.
         place.settings.timeout = Duration::from_secs(120);
@@ -230,20 +238,20 @@ impl Rig {
         );
     }
 
-    async fn check(&self, fault: Fault, ends: Ends) {
+    async fn check(&self, fault: Fault, ends: Outcomes) {
         let (call, direct) = (self.call, &*self.direct);
         if call == Call::Delete {
             upload(direct, KEY, &self.data).await.unwrap();
         }
-        self.proxy.spoil(fault, self.aim);
+        self.proxy.inject(fault, self.aim);
         let began = Instant::now();
         let ended = self.make_call().await;
-        let lasts = matches!(self.aim, Aim::Lasting(_));
+        let lasts = matches!(self.aim, FaultTarget::Lasting(_));
         let case = format!(
             "{:?} {call:?} {fault:?}, lasts: {lasts}: {ended:?}",
             self.place.driver
         );
-        assert!(self.proxy.mend(), "nothing was spoiled: {case}");
+        assert!(self.proxy.clear_fault(), "nothing was spoiled: {case}");
         let has_waited = began.elapsed() >= Duration::from_secs(1);
         assert!(has_waited || fault != Fault::RetryAfter, "too soon: {case}");
         let name = ended
@@ -263,7 +271,7 @@ impl Rig {
                 self.clear().await;
             }
         }
-        assert_eq!(self.place.held().await, [""; 0], "{case}");
+        assert_eq!(self.place.list_all().await, [""; 0], "{case}");
     }
 
     /// Makes the call under test. Also returns `NotFound` if the driver wrongly concluded that the object does not
@@ -276,7 +284,9 @@ impl Rig {
             Call::Range => self.read(size - 70_000..size - 7).await,
             Call::Delete => match store.delete(&url(store)).await {
                 // After a lost response, the retry finds the object already deleted.
-                Ok(()) | Err(StoreError::NotFound) if self.place.held().await.is_empty() => Ok(()),
+                Ok(()) | Err(StoreError::NotFound) if self.place.list_all().await.is_empty() => {
+                    Ok(())
+                }
                 ended => ended.and(Err(StoreError::NotFound)),
             },
             Call::List => {

@@ -44,10 +44,10 @@ use tokio::{process::Command, sync::RwLock};
 const MIB: usize = 1 << 20;
 
 /// Time after which a program or request is considered hung.
-const HUNG: Duration = Duration::from_secs(300);
+const HANG_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The key that [`round_trip`] uses.
-const ROUND_TRIP: &str = "round-trip";
+const ROUND_TRIP_KEY: &str = "round-trip";
 
 /// Read-locked by each test that needs the servers to respond, and write-locked by a test that stops one.
 static SERVERS: RwLock<()> = RwLock::const_new(());
@@ -64,7 +64,7 @@ fn new_name() -> String {
 /// Runs a command, asserts that it succeeds and returns its standard output. Its standard error is passed through.
 async fn output(command: &mut Command) -> String {
     let child = command.stdout(Stdio::piped()).kill_on_drop(true).spawn();
-    let ended = tokio::time::timeout(HUNG, child.unwrap().wait_with_output()).await;
+    let ended = tokio::time::timeout(HANG_TIMEOUT, child.unwrap().wait_with_output()).await;
     let ended = ended
         .unwrap_or_else(|_| panic!("{command:?} does not end"))
         .unwrap();
@@ -86,7 +86,7 @@ fn settings(part: usize) -> Settings {
 }
 
 /// Wraps a driver in the same layers as a node does.
-fn guarded(driver: impl Store, settings: &Settings) -> Arc<dyn Store> {
+fn with_node_layers(driver: impl Store, settings: &Settings) -> Arc<dyn Store> {
     let deadline = Deadline(settings.timeout);
     layers::guarded(Arc::new(driver), Limit::new(16), deadline, settings.retry)
 }
@@ -105,7 +105,7 @@ async fn assert_has(store: &dyn Store, url: &str, data: &[u8]) {
 /// Puts a small object, reads it and deletes it.
 async fn round_trip(store: &dyn Store) -> Result<()> {
     let data = sample(1000, 0);
-    let url = upload(store, ROUND_TRIP, &data).await?;
+    let url = upload(store, ROUND_TRIP_KEY, &data).await?;
     assert_eq!(collect(store, &url, 0..1000).await?, data);
     store.delete(&url).await
 }

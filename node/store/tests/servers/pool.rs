@@ -13,7 +13,7 @@ use tokio::{
     sync::{RwLockReadGuard, RwLockWriteGuard},
 };
 
-use crate::{MIB, SERVERS, env, guarded, new_name, output, settings};
+use crate::{MIB, SERVERS, env, new_name, output, settings, with_node_layers};
 
 /// Bytes that the driver writes per call.
 pub(crate) const PIECE: usize = 4 * MIB;
@@ -56,7 +56,7 @@ impl Pool {
 
     pub(crate) fn store(&self) -> Arc<dyn Store> {
         let driver = RbdStore::open(self.config.clone(), self.settings.clone());
-        guarded(driver, &self.settings)
+        with_node_layers(driver, &self.settings)
     }
 
     /// Runs a shell command with `$POOL` set to the pool's name, and returns its output.
@@ -77,7 +77,7 @@ impl Pool {
     }
 
     /// Waits for exclusive use of the servers.
-    pub(crate) async fn alone(&mut self) -> RwLockWriteGuard<'static, ()> {
+    pub(crate) async fn lock_servers(&mut self) -> RwLockWriteGuard<'static, ()> {
         self.running = None;
         SERVERS.write().await
     }

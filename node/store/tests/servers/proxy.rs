@@ -49,7 +49,7 @@ pub(crate) enum Fault {
 
 /// Which requests a fault hits.
 #[derive(Clone, Copy)]
-pub(crate) enum Aim {
+pub(crate) enum FaultTarget {
     /// A transient fault, which hits each distinct request the first time that it is made.
     Passing,
     /// A persistent fault, which hits the matching requests every time.
@@ -58,7 +58,7 @@ pub(crate) enum Aim {
 
 #[derive(Default)]
 struct State {
-    fault: Option<(Fault, Aim)>,
+    fault: Option<(Fault, FaultTarget)>,
     struck: HashSet<String>,
     first_page: Option<Response>,
 }
@@ -71,21 +71,24 @@ pub(crate) struct Proxy {
 
 impl Proxy {
     /// Starts a proxy in front of `server`, and returns it with the origin that it listens on.
-    pub(crate) async fn before(server: String) -> (Self, String) {
+    pub(crate) async fn start(server: String) -> (Self, String) {
         let state = Arc::default();
         let proxy = Self { server, state };
         (
             proxy.clone(),
-            http_server::serve(None, |request| clock::stands_for(proxy.reply(request))).await,
+            http_server::serve(None, |request| {
+                clock::with_clock_stopped(proxy.reply(request))
+            })
+            .await,
         )
     }
 
-    pub(crate) fn spoil(&self, fault: Fault, aim: Aim) {
+    pub(crate) fn inject(&self, fault: Fault, aim: FaultTarget) {
         self.state.lock().fault = Some((fault, aim));
     }
 
     /// Clears the fault and returns whether it hit any request.
-    pub(crate) fn mend(&self) -> bool {
+    pub(crate) fn clear_fault(&self) -> bool {
         !mem::take(&mut *self.state.lock()).struck.is_empty()
     }
 
@@ -98,8 +101,8 @@ impl Proxy {
         }
         let name = format!("{} {}", request.method(), request.uri());
         let strikes = match aim {
-            Aim::Passing => !state.struck.contains(&name),
-            Aim::Lasting(is_meant) => is_meant(request),
+            FaultTarget::Passing => !state.struck.contains(&name),
+            FaultTarget::Lasting(is_meant) => is_meant(request),
         };
         state.struck.extend(strikes.then_some(name));
         strikes.then_some(fault)
@@ -109,13 +112,13 @@ impl Proxy {
         match self.fault_of(&request) {
             None => Reply::Close(http_server::forward(&self.server, request).await),
             Some(fault @ (Fault::Stall | Fault::StallInBody)) => {
-                Reply::Stall(self.spoiled(fault, request).await)
+                Reply::Stall(self.faulty_response(fault, request).await)
             }
-            Some(fault) => Reply::Close(self.spoiled(fault, request).await),
+            Some(fault) => Reply::Close(self.faulty_response(fault, request).await),
         }
     }
 
-    async fn spoiled(&self, fault: Fault, request: Request) -> Option<Response> {
+    async fn faulty_response(&self, fault: Fault, request: Request) -> Option<Response> {
         let real = || http_server::forward(&self.server, request.clone());
         let half = |body: Bytes| body.slice(..body.len() / 2);
         let longer = |body: Bytes| Bytes::from([&body[..], b"more"].concat());
@@ -125,7 +128,7 @@ impl Proxy {
                 let quoted = format!("<Error><Code>{:?}</Code></Error>", request.headers());
                 http_server::response(status, quoted)
             }
-            Fault::RetryAfter => with(http_server::response(503, ""), "retry-after", 1),
+            Fault::RetryAfter => with_header(http_server::response(503, ""), "retry-after", 1),
             Fault::Dropped | Fault::Stall => return None,
             Fault::CutRequest => {
                 http_server::send_half(&self.server, &request).await;
@@ -138,7 +141,7 @@ impl Proxy {
             Fault::WrongLength => match real().await? {
                 // Leave HEAD responses alone, since no client could detect a wrong length in them.
                 answer if answer.body().is_empty() => answer,
-                answer => with(answer.clone(), "content-length", answer.body().len() / 2),
+                answer => with_header(answer.clone(), "content-length", answer.body().len() / 2),
             },
             Fault::IgnoredRange | Fault::WrongRange => {
                 let answer = real().await?;
@@ -148,17 +151,21 @@ impl Proxy {
                 let size = told.to_str().ok()?.rsplit('/').next()?.parse().ok()?;
                 if fault == Fault::IgnoredRange {
                     let etag = answer.headers().get("etag")?.to_str().ok()?;
-                    return Some(with(http_server::response(200, zeros(size)), "etag", etag));
+                    return Some(with_header(
+                        http_server::response(200, zeros(size)),
+                        "etag",
+                        etag,
+                    ));
                 }
                 let other = format!("bytes 0-{}/{size}", answer.body().len() - 1);
-                with(answer, "content-range", other).map(|body| zeros(body.len()))
+                with_header(answer, "content-range", other).map(|body| zeros(body.len()))
             }
             Fault::FlippedBit => {
                 let mut body = request.body().to_vec();
                 body.iter_mut().take(1).for_each(|byte| *byte ^= 1);
                 http_server::forward(&self.server, request.map(|_| body.into())).await?
             }
-            Fault::LostData => with(
+            Fault::LostData => with_header(
                 http_server::response(200, ""),
                 "etag",
                 md5_hex(request.body()),
@@ -179,7 +186,7 @@ impl Proxy {
     }
 }
 
-fn with(mut answer: Response, header: &'static str, value: impl ToString) -> Response {
+fn with_header(mut answer: Response, header: &'static str, value: impl ToString) -> Response {
     answer
         .headers_mut()
         .insert(header, value.to_string().parse().unwrap());

@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::{
-    MIB, ROUND_TRIP, assert_has, env,
+    MIB, ROUND_TRIP_KEY, assert_has, env,
     pool::{PIECE, Pool},
     round_trip, upload,
 };
@@ -25,19 +25,19 @@ fn configure(pool: &mut Pool, folder: &TempDir, line: &str) {
     fs::write(&pool.config.ceph_conf, format!("{usual}[client]\n{line}\n")).unwrap();
 }
 
-async fn recovers(store: &dyn Store) {
+async fn assert_recovers(store: &dyn Store) {
     eventually("the store works again", || async {
         // Remove the leftovers of earlier attempts, which would occupy the key.
-        for url in store.urls(ROUND_TRIP).unwrap_or_default() {
+        for url in store.urls(ROUND_TRIP_KEY).unwrap_or_default() {
             store.delete(&url).await.ok();
         }
-        discard_attempts(store, ROUND_TRIP).await.ok();
+        discard_attempts(store, ROUND_TRIP_KEY).await.ok();
         round_trip(store).await.ok()
     })
     .await;
 }
 
-async fn is_unavailable(store: &dyn Store, url: &str) {
+async fn assert_unavailable(store: &dyn Store, url: &str) {
     tokio::join!(
         async { fails!(collect(store, url, 0..9), StoreError::Unavailable(_)) },
         async { fails!(store.stat(url), StoreError::Unavailable(_)) },
@@ -89,7 +89,7 @@ async fn a_reader_cannot_write_a_wrong_key_is_denied_and_a_new_one_is_taken_up()
         .await;
     fails!(pool.store().stat(&url), StoreError::Denied(_));
     fs::write(&keyring, new).unwrap();
-    recovers(&*store).await;
+    assert_recovers(&*store).await;
     assert_has(&*store, &url, &data).await;
     pool.run("ceph auth rm client.$POOL").await;
 }
@@ -100,14 +100,14 @@ async fn without_pool_configuration_or_monitor_no_image_is_said_to_be_missing() 
     let (mut pool, folder) = (Pool::new().await, TempDir::new().unwrap());
     let url = "rbd://image";
     pool.config.pool = "missing".to_owned();
-    is_unavailable(&*pool.store(), url).await;
+    assert_unavailable(&*pool.store(), url).await;
     pool.config.pool = pool.name.clone();
     pool.config.ceph_conf = "/missing".to_owned();
-    is_unavailable(&*pool.store(), url).await;
+    assert_unavailable(&*pool.store(), url).await;
     // The name is too long for a DNS label, so the resolver fails without sending a query.
     let unknown = format!("mon host = {}.invalid", "x".repeat(64));
     configure(&mut pool, &folder, &unknown);
-    is_unavailable(&*pool.store(), url).await;
+    assert_unavailable(&*pool.store(), url).await;
 
     configure(
         &mut pool,
@@ -116,7 +116,7 @@ async fn without_pool_configuration_or_monitor_no_image_is_said_to_be_missing() 
     );
     (pool.settings.timeout, pool.settings.retry.retries) = (Duration::from_secs(1), 0);
     let store = pool.store();
-    is_unavailable(&*store, url).await;
+    assert_unavailable(&*store, url).await;
     configure(&mut pool, &folder, "");
     eventually("the monitor is found", || async {
         store.attempts(None).await.ok()
@@ -133,7 +133,7 @@ async fn a_writer_that_the_cluster_has_given_up_fails_and_connects_anew() {
     write.write(sample(PIECE + 1, 0)).await.unwrap();
     pool.evict_writer("image").await;
     fails!(write.finish(), StoreError::Unavailable(_));
-    recovers(&*store).await;
+    assert_recovers(&*store).await;
     // A writer tries once to remove its image. If that fails, the image must be reported as an unfinished upload,
     // which the reaper discards.
     eventually("nothing is left of it", || async {
@@ -144,9 +144,9 @@ async fn a_writer_that_the_cluster_has_given_up_fails_and_connects_anew() {
 }
 
 /// A guard that keeps the OSD process suspended until dropped.
-struct Stopped(Pid);
+struct SuspendGuard(Pid);
 
-impl Stopped {
+impl SuspendGuard {
     fn osd() -> Self {
         let file = Path::new(&env("CEPH_ADMIN_CONF")).with_file_name("run/osd.pid");
         let told = fs::read_to_string(file).unwrap();
@@ -156,7 +156,7 @@ impl Stopped {
     }
 }
 
-impl Drop for Stopped {
+impl Drop for SuspendGuard {
     fn drop(&mut self) {
         kill_process(self.0, Signal::CONT).unwrap();
     }
@@ -170,9 +170,9 @@ async fn a_delete_that_its_caller_has_given_up_removes_nothing() {
     pool.settings.threads = 1;
     let (store, data) = (pool.store(), sample(MIB, 0));
     let url = upload(&*store, "image", &data).await.unwrap();
-    let _alone = pool.alone().await;
+    let _alone = pool.lock_servers().await;
 
-    let stopped = Stopped::osd();
+    let stopped = SuspendGuard::osd();
     let lease = Duration::from_millis(500);
     assert!(
         tokio::time::timeout(lease, store.delete(&url))
@@ -199,9 +199,9 @@ fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
         (pool.settings.threads, pool.settings.retry.retries) = (THREADS, 0);
         let (patient, data) = (pool.store(), sample(MIB, 0));
         let url = upload(&*patient, "image", &data).await.unwrap();
-        let _alone = pool.alone().await;
+        let _alone = pool.lock_servers().await;
 
-        let stopped = Stopped::osd();
+        let stopped = SuspendGuard::osd();
         let mut waiting = Box::pin(join_all((0..3 * THREADS).map(|_| patient.stat(&url))));
         tokio::select! {
             biased;
@@ -226,12 +226,12 @@ fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
         };
         assert!(eventually("it is read", read).await == data);
         let write = eventually("a write is begun", begin).await;
-        let stopped = Stopped::osd();
+        let stopped = SuspendGuard::osd();
         let finish = async { fails!(write.finish(), StoreError::Unavailable(_)) };
-        tokio::join!(is_unavailable(&*store, &url), finish);
+        tokio::join!(assert_unavailable(&*store, &url), finish);
         drop(stopped);
 
-        recovers(&*store).await;
+        assert_recovers(&*store).await;
         assert!(eventually("it is read again", read).await == data);
         patient.delete(&url).await.unwrap();
         for key in ["begun", "new"] {
@@ -252,14 +252,14 @@ async fn reads_and_writes_do_not_wait_for_the_answer_to_those_before() {
     configure(&mut pool, &folder, &lines);
     let (store, data) = (pool.store(), sample(4 * PIECE, 0));
     let url = upload(&*store, "read", &data).await.unwrap();
-    let _alone = pool.alone().await;
+    let _alone = pool.lock_servers().await;
 
     // Open both images and set their sizes before stopping the OSD.
     let size = data.len() as u64;
     let mut write = store.put("written", Some(size)).await.unwrap();
     write.write(data.slice(..PIECE + 1)).await.unwrap();
     let pieces = store.get(&url, 0..size).await.unwrap();
-    let stopped = Stopped::osd();
+    let stopped = SuspendGuard::osd();
     let watch = async {
         eventually("several of each are on their way", || async {
             let asking = format!("ceph daemon {socket} objecter_requests");

@@ -12,12 +12,12 @@ use tokio::process::Command;
 use crate::{
     http_server::{self, Reply, Request},
     output, round_trip,
-    test_container::{Driver, GATEWAY, Place, send},
+    test_container::{Driver, GATEWAY, TestContainer, send},
 };
 
 /// Returns a test bucket whose configuration has no keys, and the removed access key and secret key.
-async fn keyless() -> (Place, [String; 2]) {
-    let mut place = Place::new(GATEWAY, Driver::S3).await;
+async fn keyless() -> (TestContainer, [String; 2]) {
+    let mut place = TestContainer::new(GATEWAY, Driver::S3).await;
     let take = |key: &mut Secret| mem::take(key).reveal().to_owned();
     let keys = [&mut place.s3.access_key, &mut place.s3.secret_key].map(take);
     (place, keys)
@@ -45,7 +45,7 @@ async fn a_file_of_credentials_is_read_again_when_they_are_refused() {
         round_trip(&*store).await.ok()
     })
     .await;
-    place.end().await;
+    place.assert_empty_and_remove().await;
 }
 
 #[tokio::test]
@@ -56,7 +56,7 @@ async fn credentials_come_from_the_environment_or_the_profile_of_the_instance() 
     let (place, [access, secret]) = keyless().await;
     if std::env::var_os(AGAIN).is_some() {
         round_trip(&*place.store()).await.unwrap();
-        return place.end().await;
+        return place.assert_empty_and_remove().await;
     }
     let metadata = instance_metadata(&access, &secret).await;
     for variables in [
@@ -102,7 +102,7 @@ async fn instance_metadata(access: &str, secret: &str) -> String {
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_listing_goes_on_after_a_page_without_any_image() {
-    let place = Place::new(GATEWAY, Driver::S3).await;
+    let place = TestContainer::new(GATEWAY, Driver::S3).await;
     send(place.request(Method::PUT, "")).await;
     let for_all = async |method: Method| {
         let names = (0..1000).map(|number| format!("/a&b+c {number}"));
@@ -119,5 +119,5 @@ async fn a_listing_goes_on_after_a_page_without_any_image() {
     let listed = list(&*place.store()).await;
     assert_eq!(Vec::from_iter(listed.iter().map(|one| &one.key)), ["image"]);
     for_all(Method::DELETE).await;
-    place.end().await;
+    place.assert_empty_and_remove().await;
 }

@@ -12,9 +12,9 @@ use glimpse_store::{
 use parking_lot::Mutex;
 
 use crate::{
-    MIB, guarded,
+    MIB,
     http_server::{self, Reply, Request, Response},
-    settings, upload,
+    settings, upload, with_node_layers,
 };
 
 /// Size of the object that [`Mock::upload`] sends in two parts.
@@ -35,16 +35,16 @@ struct Mock {
 }
 
 /// A hook that may override the mock's response, given a request and the requests before it.
-type Quirk = fn(&Request, &[String]) -> Option<Response>;
+type ResponseHook = fn(&Request, &[String]) -> Option<Response>;
 
 impl Mock {
-    async fn start(quirk: Quirk) -> Self {
+    async fn start(quirk: ResponseHook) -> Self {
         let state = Arc::<Mutex<State>>::default();
         let shared = Arc::clone(&state);
         let reply = move |request: Request| async move {
             let state = &mut *shared.lock();
             let special = quirk(&request, &state.requests);
-            let mut response = special.unwrap_or_else(|| answer(&request, state));
+            let mut response = special.unwrap_or_else(|| respond_to(&request, state));
             if request.method() == "HEAD" {
                 response.body_mut().clear();
             }
@@ -65,7 +65,7 @@ impl Mock {
             secret_key: Secret::new("secret"),
             ..s3::Config::default()
         };
-        let store = guarded(S3Store::open(config, settings.clone())?, &settings);
+        let store = with_node_layers(S3Store::open(config, settings.clone())?, &settings);
         upload(&*store, "image", &sample(SIZE, 0)).await
     }
 
@@ -74,7 +74,7 @@ impl Mock {
     }
 }
 
-fn answer(request: &Request, state: &mut State) -> Response {
+fn respond_to(request: &Request, state: &mut State) -> Response {
     const MARK: &str = "x-amz-meta-glimpse-put";
     let query = request.uri().query().unwrap_or_default();
     match request.method().as_str() {
@@ -82,12 +82,12 @@ fn answer(request: &Request, state: &mut State) -> Response {
             http_server::response(200, "<Result><IsTruncated>false</IsTruncated></Result>")
         }
         "HEAD" if state.is_complete => {
-            let found = with(
+            let found = with_header(
                 http_server::response(200, ""),
                 MARK,
                 state.mark.as_ref().unwrap(),
             );
-            with(found, "content-length", &SIZE.to_string())
+            with_header(found, "content-length", &SIZE.to_string())
         }
         "HEAD" => http_server::response(404, ""),
         "POST" if query.starts_with("uploads") => {
@@ -98,11 +98,11 @@ fn answer(request: &Request, state: &mut State) -> Response {
             state.is_complete = true;
             http_server::response(200, "<Result/>")
         }
-        _ => with(http_server::response(200, ""), "etag", "part"),
+        _ => with_header(http_server::response(200, ""), "etag", "part"),
     }
 }
 
-fn with(mut response: Response, name: &'static str, value: &str) -> Response {
+fn with_header(mut response: Response, name: &'static str, value: &str) -> Response {
     response.headers_mut().insert(name, value.parse().unwrap());
     response
 }
@@ -112,7 +112,7 @@ fn header<'a>(request: &'a Request, name: &str) -> &'a str {
     value.map_or("", |value| value.to_str().unwrap())
 }
 
-fn refusal(status: u16, code: &str) -> Response {
+fn error_response(status: u16, code: &str) -> Response {
     http_server::response(status, format!("<Error><Code>{code}</Code></Error>"))
 }
 
@@ -126,11 +126,11 @@ fn is_signed_for_ireland(request: &Request) -> bool {
 
 #[tokio::test]
 async fn requests_follow_the_region_that_a_header_or_a_body_names() {
-    let quirks: [Quirk; 2] = [
+    let quirks: [ResponseHook; 2] = [
         |request, _| {
-            let moved = refusal(301, "PermanentRedirect");
+            let moved = error_response(301, "PermanentRedirect");
             (!is_signed_for_ireland(request))
-                .then(|| with(moved, "x-amz-bucket-region", "eu-west-1"))
+                .then(|| with_header(moved, "x-amz-bucket-region", "eu-west-1"))
         },
         |request, _| {
             let body = "<Error><Code>AuthorizationHeaderMalformed</Code><Region>eu-west-1</Region></Error>";
@@ -149,8 +149,8 @@ async fn requests_follow_the_region_that_a_header_or_a_body_names() {
 async fn a_server_that_keeps_naming_other_regions_is_given_up() {
     let mock = Mock::start(|_, before| {
         let region = format!("region-{}", before.len());
-        Some(with(
-            refusal(301, "PermanentRedirect"),
+        Some(with_header(
+            error_response(301, "PermanentRedirect"),
             "x-amz-bucket-region",
             &region,
         ))
@@ -167,7 +167,7 @@ async fn each_request_of_an_upload_has_twice_the_retries_while_the_server_thrott
     fn fail_twice(request: &Request, before: &[String], status: u16) -> Option<Response> {
         let line = format!("{} {}", request.method(), request.uri());
         let earlier = before.iter().filter(|earlier| **earlier == line).count();
-        (earlier < 2).then(|| refusal(status, "SlowDown"))
+        (earlier < 2).then(|| error_response(status, "SlowDown"))
     }
     // The settings allow one retry.
     let mock = Mock::start(|request, before| fail_twice(request, before, 503)).await;
@@ -181,7 +181,7 @@ async fn slow_down_in_a_successful_response_counts_as_throttling() {
     let mock = Mock::start(|request, before| {
         let is_join = request.method() == "POST" && request.uri().query() == Some("uploadId=u");
         let earlier = count(before, "POST /images/image?uploadId=u");
-        (is_join && earlier < 2).then(|| refusal(200, "SlowDown"))
+        (is_join && earlier < 2).then(|| error_response(200, "SlowDown"))
     });
     let mock = mock.await;
     mock.upload(&mock.origin, settings(MIB)).await.unwrap();
@@ -190,14 +190,14 @@ async fn slow_down_in_a_successful_response_counts_as_throttling() {
 
 #[tokio::test]
 async fn an_aborted_upload_does_not_create_the_bucket() {
-    let quirks: [Quirk; 2] = [
+    let quirks: [ResponseHook; 2] = [
         |request, _| {
             let is_part = request.uri().to_string().contains("partNumber=2");
-            is_part.then(|| refusal(404, "NoSuchUpload"))
+            is_part.then(|| error_response(404, "NoSuchUpload"))
         },
         |request, _| {
             let is_join = request.method() == "POST" && request.uri().query() == Some("uploadId=u");
-            is_join.then(|| refusal(404, "NoSuchUpload"))
+            is_join.then(|| error_response(404, "NoSuchUpload"))
         },
     ];
     for quirk in quirks {

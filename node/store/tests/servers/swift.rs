@@ -14,14 +14,14 @@ use serde_json::{Value, json};
 use crate::{
     MIB, assert_has, env,
     http_server::{self, Reply, Request},
-    proxy::{Aim, Fault, Proxy},
+    proxy::{Fault, FaultTarget, Proxy},
     round_trip,
-    test_container::{Driver, GATEWAY, Place, SWIFT, send},
+    test_container::{Driver, GATEWAY, SWIFT, TestContainer, send},
     upload,
 };
 
 /// Uploads the segments `image-00001` to `image-00003`, named as Glance names them, and returns their data.
-async fn put_segments(place: &Place) -> Bytes {
+async fn put_segments(place: &TestContainer) -> Bytes {
     send(place.request(Method::PUT, "")).await;
     let data = sample(2 * MIB + 5, 0);
     for (number, segment) in (1..).zip(data.chunks(MIB)) {
@@ -31,12 +31,12 @@ async fn put_segments(place: &Place) -> Bytes {
     data
 }
 
-async fn put_dynamic(place: &Place, name: &str, prefix: &str) {
+async fn put_dynamic(place: &TestContainer, name: &str, prefix: &str) {
     let request = place.request(Method::PUT, name).header("content-length", 0);
     send(request.header("x-object-manifest", format!("{}/{prefix}", place.name))).await;
 }
 
-async fn is_read_and_deleted_whole(place: Place, data: &Bytes) {
+async fn assert_read_and_delete(place: TestContainer, data: &Bytes) {
     let store = place.store();
     let [image] = &list(&*store).await[..] else {
         panic!("segments are listed");
@@ -50,14 +50,14 @@ async fn is_read_and_deleted_whole(place: Place, data: &Bytes) {
         assert_eq!(got.unwrap(), data[start..][..4]);
     }
     store.delete(&image.url).await.unwrap();
-    place.end().await;
+    place.assert_empty_and_remove().await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_dynamic_large_object_of_the_reference_is_read_and_deleted_whole() {
     for server in [SWIFT, GATEWAY] {
-        let place = Place::new(server, Driver::Swift).await;
+        let place = TestContainer::new(server, Driver::Swift).await;
         let data = put_segments(&place).await;
         put_dynamic(&place, "/image", "image-").await;
 
@@ -68,14 +68,14 @@ async fn a_dynamic_large_object_of_the_reference_is_read_and_deleted_whole() {
             .delete(&store.urls("alias").unwrap()[0])
             .await
             .unwrap();
-        is_read_and_deleted_whole(place, &data).await;
+        assert_read_and_delete(place, &data).await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_static_large_object_within_another_is_read_and_deleted_whole() {
-    let place = Place::new(SWIFT, Driver::Swift).await;
+    let place = TestContainer::new(SWIFT, Driver::Swift).await;
     let data = put_segments(&place).await;
     for (name, segments) in [
         ("in/a folder", ["image-00001", "image-00002"]),
@@ -85,7 +85,7 @@ async fn a_static_large_object_within_another_is_read_and_deleted_whole() {
         let request = place.request(Method::PUT, &format!("/{name}?multipart-manifest=put"));
         send(request.json(&manifest)).await;
     }
-    is_read_and_deleted_whole(place, &data).await;
+    assert_read_and_delete(place, &data).await;
 }
 
 #[tokio::test]
@@ -93,11 +93,11 @@ async fn a_static_large_object_within_another_is_read_and_deleted_whole() {
 async fn an_object_that_has_lost_a_segment_is_not_read_whole_and_can_be_deleted() {
     for server in [SWIFT, GATEWAY] {
         for driver in [Driver::Swift, Driver::SwiftDynamic] {
-            let mut place = Place::new(server, driver).await;
+            let mut place = TestContainer::new(server, driver).await;
             let store = place.store();
             let url = upload(&*store, "image", &sample(3 * MIB, 0)).await.unwrap();
             let name = store.stat(&url).await.unwrap().parts.unwrap();
-            send(place.request(Method::DELETE, &place.held().await[2])).await;
+            send(place.request(Method::DELETE, &place.list_all().await[2])).await;
             // The gateway stalls at the missing segment, so use a short timeout.
             place.settings.timeout = Duration::from_secs(1);
             let impatient = place.store();
@@ -110,7 +110,7 @@ async fn an_object_that_has_lost_a_segment_is_not_read_whole_and_can_be_deleted(
                 );
             }
             store.delete(&url).await.unwrap();
-            place.end().await;
+            place.assert_empty_and_remove().await;
         }
     }
 }
@@ -120,13 +120,13 @@ async fn an_object_that_has_lost_a_segment_is_not_read_whole_and_can_be_deleted(
 async fn later_ranges_go_straight_to_their_segment() {
     let dynamic = Driver::SwiftDynamic;
     for (server, driver) in [(SWIFT, Driver::Swift), (SWIFT, dynamic), (GATEWAY, dynamic)] {
-        let place = Place::new(server, driver).await;
-        let (proxy, origin) = Proxy::before(place.origin()).await;
-        let (store, data) = (place.behind(&origin).store(), sample(MIB + 9, 0));
+        let place = TestContainer::new(server, driver).await;
+        let (proxy, origin) = Proxy::start(place.origin()).await;
+        let (store, data) = (place.with_origin(&origin).store(), sample(MIB + 9, 0));
         let url = upload(&*store, "image", &data).await.unwrap();
         assert_has(&*store, &url, &data).await;
         let of_whole = |request: &Request| request.uri().to_string().ends_with("/image");
-        proxy.spoil(Fault::Status(403), Aim::Lasting(of_whole));
+        proxy.inject(Fault::Status(403), FaultTarget::Lasting(of_whole));
         let read = || async {
             collect(&*store, &url, MIB as u64 + 2..MIB as u64 + 9)
                 .await
@@ -134,16 +134,16 @@ async fn later_ranges_go_straight_to_their_segment() {
         };
         let what = format!("{server:?} {driver:?}: the manifest is not needed");
         assert_eq!(eventually(&what, read).await, data[MIB + 2..]);
-        proxy.mend();
+        proxy.clear_fault();
         store.delete(&url).await.unwrap();
-        place.end().await;
+        place.assert_empty_and_remove().await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_new_key_in_its_file_is_taken_up_and_a_user_without_rights_is_denied() {
-    let mut place = Place::new(SWIFT, Driver::Swift).await;
+    let mut place = TestContainer::new(SWIFT, Driver::Swift).await;
     let (file, key) = (
         tempfile::NamedTempFile::new().unwrap(),
         mem::take(&mut place.swift.key),
@@ -160,14 +160,14 @@ async fn a_new_key_in_its_file_is_taken_up_and_a_user_without_rights_is_denied()
 
     place.swift.user = env("SWIFT_GUEST");
     fails!(round_trip(&*place.store()), StoreError::Denied(_));
-    place.end().await;
+    place.assert_empty_and_remove().await;
 }
 
 /// Keystone no longer supports version 2, so a mock issues a token of the real Swift server.
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_login_of_version_2_finds_its_endpoint_by_service_region_and_interface() {
-    let mut place = Place::new(SWIFT, Driver::Swift).await;
+    let mut place = TestContainer::new(SWIFT, Driver::Swift).await;
     let (project, user) = place.swift.user.split_once(':').unwrap();
     let credentials = json!({"username": user, "password": place.swift.key.reveal()});
     let expected = json!({"auth": {"tenantName": project, "passwordCredentials": credentials}});
@@ -198,5 +198,5 @@ async fn a_login_of_version_2_finds_its_endpoint_by_service_region_and_interface
     assert!(error.to_string().contains("2 endpoints"), "{error}");
     place.swift.region = "here".to_owned();
     round_trip(&*place.store()).await.unwrap();
-    place.end().await;
+    place.assert_empty_and_remove().await;
 }

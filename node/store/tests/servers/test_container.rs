@@ -13,7 +13,9 @@ use http::Method;
 use reqwest::{Client, RequestBuilder, Response, Url};
 use tokio::{process::Command, sync::RwLockReadGuard};
 
-use crate::{HUNG, MIB, SERVERS, env, guarded, http_server, new_name, output, settings};
+use crate::{
+    HANG_TIMEOUT, MIB, SERVERS, env, http_server, new_name, output, settings, with_node_layers,
+};
 
 /// A server, identified by the prefixes of its environment variables: one for its Swift API and one for its S3 API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,7 +37,7 @@ pub(crate) enum Driver {
 
 /// The bucket or container of one test. Tests adjust the fields and then open a store.
 #[derive(Clone)]
-pub(crate) struct Place {
+pub(crate) struct TestContainer {
     pub(crate) name: String,
     pub(crate) driver: Driver,
     pub(crate) s3: s3::Config,
@@ -48,7 +50,7 @@ pub(crate) struct Place {
     _running: Arc<RwLockReadGuard<'static, ()>>,
 }
 
-impl Place {
+impl TestContainer {
     /// Chooses a new bucket or container on `server`. The first upload creates it.
     pub(crate) async fn new(server: Server, driver: Driver) -> Self {
         let running = Arc::new(SERVERS.read().await);
@@ -94,11 +96,11 @@ impl Place {
             client,
             _running: running,
         };
-        nameless.another()
+        nameless.with_new_name()
     }
 
     /// Returns a copy with a new bucket or container name.
-    pub(crate) fn another(&self) -> Self {
+    pub(crate) fn with_new_name(&self) -> Self {
         let mut place = self.clone();
         place.name = new_name();
         place.s3.bucket.clone_from(&place.name);
@@ -107,7 +109,7 @@ impl Place {
     }
 
     /// Returns a copy whose stores connect to `origin` (`http(s)://host:port`) instead of the real server.
-    pub(crate) fn behind(&self, origin: &str) -> Self {
+    pub(crate) fn with_origin(&self, origin: &str) -> Self {
         let mut place = self.clone();
         place.s3.endpoint = origin.to_owned();
         place.swift.auth_url = self.swift.auth_url.replace(&self.origin(), origin);
@@ -132,22 +134,22 @@ impl Place {
             ..
         } = self.clone();
         match self.driver {
-            Driver::S3 => guarded(S3Store::open(s3, settings).unwrap(), &self.settings),
+            Driver::S3 => with_node_layers(S3Store::open(s3, settings).unwrap(), &self.settings),
             Driver::Swift | Driver::SwiftDynamic => {
-                guarded(SwiftStore::open(swift, settings).unwrap(), &self.settings)
+                with_node_layers(SwiftStore::open(swift, settings).unwrap(), &self.settings)
             }
             Driver::SwiftTenants => {
-                guarded(TenantStore::open(swift, settings).unwrap(), &self.settings)
+                with_node_layers(TenantStore::open(swift, settings).unwrap(), &self.settings)
             }
         }
     }
 
     /// Builds an authenticated request. `rest` is the part of the URL after the container name.
     pub(crate) fn request(&self, method: Method, rest: &str) -> RequestBuilder {
-        self.of_account(method, &format!("/{}{rest}", self.name))
+        self.account_request(method, &format!("/{}{rest}", self.name))
     }
 
-    fn of_account(&self, method: Method, rest: &str) -> RequestBuilder {
+    fn account_request(&self, method: Method, rest: &str) -> RequestBuilder {
         let request = self
             .client
             .request(method, format!("{}{rest}", self.account));
@@ -155,7 +157,10 @@ impl Place {
     }
 
     async fn names(&self, rest: &str) -> Vec<String> {
-        let listing = send(self.of_account(Method::GET, rest)).await.text().await;
+        let listing = send(self.account_request(Method::GET, rest))
+            .await
+            .text()
+            .await;
         listing.unwrap().lines().map(str::to_owned).collect()
     }
 
@@ -166,7 +171,7 @@ impl Place {
     }
 
     /// Lists all objects, segments and multipart uploads, by their paths without the bucket or container name prefix.
-    pub(crate) async fn held(&self) -> Vec<String> {
+    pub(crate) async fn list_all(&self) -> Vec<String> {
         let mut held = Vec::new();
         for container in self.containers().await {
             let mut names = self.names(&format!("/{container}")).await;
@@ -199,16 +204,16 @@ impl Place {
     }
 
     /// Asserts that the bucket or container is empty, and removes it.
-    pub(crate) async fn end(self) {
-        assert_eq!(self.held().await, [""; 0]);
+    pub(crate) async fn assert_empty_and_remove(self) {
+        assert_eq!(self.list_all().await, [""; 0]);
         for container in self.containers().await {
-            send(self.of_account(Method::DELETE, &format!("/{container}"))).await;
+            send(self.account_request(Method::DELETE, &format!("/{container}"))).await;
         }
     }
 }
 
 /// Sends a request and asserts that the response is successful.
 pub(crate) async fn send(request: RequestBuilder) -> Response {
-    let answer = request.timeout(HUNG).send().await;
+    let answer = request.timeout(HANG_TIMEOUT).send().await;
     answer.unwrap().error_for_status().unwrap()
 }

@@ -11,10 +11,10 @@ use glimpse_registry::image::{Image, Location};
 use glimpse_store::{Pieces, Stat, Store, StoreError};
 use serde::{Deserialize, Serialize};
 
-use crate::{copies::storage_context::Holdings, framework::cpu_throttle};
+use crate::{copies::storage_context::StorageContext, framework::cpu_throttle};
 
 /// Maximum number of chunks being hashed while the next one is read.
-const NAMED_AT_ONCE: usize = 2;
+const MAX_CONCURRENT_HASHES: usize = 2;
 
 /// What is wrong with a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,33 +44,33 @@ impl Defect {
 
 /// The result of verifying a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Seen {
+pub(crate) enum VerifyOutcome {
     /// Everything that was checked matches the record.
-    Sound,
+    Healthy,
     /// The copy is defective. The string describes the defect for the log.
     Defect(Defect, String),
 }
 
 /// A verification of one copy in progress.
-pub(crate) struct Look {
+pub(crate) struct CopyVerifier {
     pub(crate) image: Arc<Image>,
     pub(crate) copy: Location,
     /// The number of bytes read so far.
     pub(crate) offset: u64,
     store: Arc<dyn Store>,
     /// The object's metadata and the running digest, set once the first slice has been read.
-    reading: Option<(Stat, Proof)>,
+    reading: Option<(Stat, RunningDigest)>,
 }
 
 /// The running digest of the data read so far.
-enum Proof {
+enum RunningDigest {
     /// A manifest built from the data. Its digest verifies every byte at a tenth of the cost of the Image API's hashes.
     Chunks(Manifest),
     /// The best available Image API hash and its expected value, for an image without a manifest.
     Hash(Hashers, String),
 }
 
-impl Look {
+impl CopyVerifier {
     /// Prepares to verify the object that `store` has at the copy's URL.
     pub(crate) fn new(image: Arc<Image>, copy: Location, store: Arc<dyn Store>) -> Self {
         Self {
@@ -83,30 +83,38 @@ impl Look {
     }
 
     /// Checks only that the object exists and has the right size.
-    pub(crate) async fn glance(&self) -> Seen {
+    pub(crate) async fn check_size(&self) -> VerifyOutcome {
         match self.store.stat(&self.copy.url).await {
-            Ok(stat) => self.wrong_size(&stat).unwrap_or(Seen::Sound),
+            Ok(stat) => self.wrong_size(&stat).unwrap_or(VerifyOutcome::Healthy),
             Err(error) => failed(&error),
         }
     }
 
     /// Reads and hashes about `slice` more bytes. Returns the result, or `None` if there is more to read.
-    pub(crate) async fn advance(&mut self, holdings: &Holdings, slice: u64) -> Option<Seen> {
-        let _turn = holdings.turn_at(&self.copy).await;
+    pub(crate) async fn advance(
+        &mut self,
+        holdings: &StorageContext,
+        slice: u64,
+    ) -> Option<VerifyOutcome> {
+        let _turn = holdings.acquire_read_permit(&self.copy).await;
         let read = self.read(
             holdings,
-            cpu_throttle::slice(slice).next_multiple_of(CHUNK_SIZE.into()),
+            cpu_throttle::slice_bytes(slice).next_multiple_of(CHUNK_SIZE.into()),
         );
         read.await.unwrap_or_else(|error| Some(failed(&error)))
     }
 
-    fn wrong_size(&self, stat: &Stat) -> Option<Seen> {
+    fn wrong_size(&self, stat: &Stat) -> Option<VerifyOutcome> {
         let size = self.image.size.filter(|size| *size != stat.size)?;
         let words = format!("{} bytes instead of {size}", stat.size);
-        Some(Seen::Defect(Defect::WrongSize, words))
+        Some(VerifyOutcome::Defect(Defect::WrongSize, words))
     }
 
-    async fn read(&mut self, holdings: &Holdings, slice: u64) -> Result<Option<Seen>, StoreError> {
+    async fn read(
+        &mut self,
+        holdings: &StorageContext,
+        slice: u64,
+    ) -> Result<Option<VerifyOutcome>, StoreError> {
         let (stat, mut proof) = match self.reading.take() {
             Some(reading) => reading,
             None => {
@@ -114,8 +122,8 @@ impl Look {
                 if let Some(seen) = self.wrong_size(&stat) {
                     return Ok(Some(seen));
                 }
-                let Some(proof) = Proof::of(&self.image)? else {
-                    return Ok(Some(Seen::Sound));
+                let Some(proof) = RunningDigest::for_image(&self.image)? else {
+                    return Ok(Some(VerifyOutcome::Healthy));
                 };
                 (stat, proof)
             }
@@ -128,7 +136,7 @@ impl Look {
             Some(data) => self.store.get_part(url, self.offset..end, data).await?,
             None => self.store.get(url, self.offset..end).await?,
         };
-        self.offset += proof.take(holdings, pieces).await?;
+        self.offset += proof.update(holdings, pieces).await?;
         if self.offset != end {
             // This is a store failure, not a defect of the object, whose size was correct.
             return Err(StoreError::unavailable(
@@ -139,13 +147,13 @@ impl Look {
             self.reading = Some((stat, proof));
             return Ok(None);
         }
-        let wrong = proof.judge(holdings, &self.image).await?;
-        let corrupt = |words| Seen::Defect(Defect::Corrupt, words);
-        Ok(Some(wrong.map_or(Seen::Sound, corrupt)))
+        let wrong = proof.find_mismatch(holdings, &self.image).await?;
+        let corrupt = |words| VerifyOutcome::Defect(Defect::Corrupt, words);
+        Ok(Some(wrong.map_or(VerifyOutcome::Healthy, corrupt)))
     }
 }
 
-fn failed(error: &StoreError) -> Seen {
+fn failed(error: &StoreError) -> VerifyOutcome {
     let defect = match error {
         StoreError::NotFound | StoreError::BadLocation => Defect::Missing,
         StoreError::Damaged(_) => Defect::Corrupt,
@@ -157,12 +165,12 @@ fn failed(error: &StoreError) -> Seen {
         | StoreError::Full
         | StoreError::KeptFree => Defect::Unreadable,
     };
-    Seen::Defect(defect, error.to_string())
+    VerifyOutcome::Defect(defect, error.to_string())
 }
 
-impl Proof {
+impl RunningDigest {
     /// Chooses how to verify the image's data. Returns `None` if the record has neither a manifest nor a hash.
-    fn of(image: &Image) -> Result<Option<Self>, StoreError> {
+    fn for_image(image: &Image) -> Result<Option<Self>, StoreError> {
         if image.manifest.is_some() {
             return Ok(Some(Self::Chunks(Manifest::default())));
         }
@@ -176,10 +184,14 @@ impl Proof {
     }
 
     /// Hashes the next part of the data, which must start at a chunk boundary. Returns its length in bytes.
-    async fn take(&mut self, holdings: &Holdings, pieces: Pieces) -> Result<u64, StoreError> {
-        let (mut chunks, mut naming, mut taken) = (Chunks::of(pieces), VecDeque::new(), 0);
+    async fn update(
+        &mut self,
+        holdings: &StorageContext,
+        pieces: Pieces,
+    ) -> Result<u64, StoreError> {
+        let (mut chunks, mut naming, mut taken) = (ChunkReader::new(pieces), VecDeque::new(), 0);
         loop {
-            let (chunk, length) = chunks.next().await?;
+            let (chunk, length) = chunks.next_chunk().await?;
             taken += u64::from(length);
             match self {
                 Self::Hash(hashers, _) => {
@@ -191,8 +203,10 @@ impl Proof {
                     }
                 }
                 Self::Chunks(manifest) => {
-                    naming.extend((length > 0).then(|| (holdings.machine.name(chunk), length)));
-                    while (length == 0 || naming.len() > NAMED_AT_ONCE)
+                    naming.extend(
+                        (length > 0).then(|| (holdings.machine.chunk_digest(chunk), length)),
+                    );
+                    while (length == 0 || naming.len() > MAX_CONCURRENT_HASHES)
                         && let Some((name, length)) = naming.pop_front()
                     {
                         let counted = manifest.append(name.await?, length);
@@ -207,13 +221,17 @@ impl Proof {
     }
 
     /// Compares the final digest with the record. Returns a description of the mismatch, if any.
-    async fn judge(self, holdings: &Holdings, image: &Image) -> Result<Option<String>, StoreError> {
+    async fn find_mismatch(
+        self,
+        holdings: &StorageContext,
+        image: &Image,
+    ) -> Result<Option<String>, StoreError> {
         let what = match self {
             Self::Chunks(found) => {
                 if image.manifest.map(|reference| reference.name) == Some(found.encode().0.0) {
                     return Ok(None);
                 }
-                let right = holdings.machine.held_manifest(image).await;
+                let right = holdings.machine.local_manifest(image).await;
                 let chunks = right.and_then(|right| wrong_chunks(&found, &right));
                 chunks.unwrap_or_else(|| "manifest".to_owned())
             }
@@ -242,19 +260,19 @@ fn wrong_chunks(found: &Manifest, right: &Manifest) -> Option<String> {
 }
 
 /// Regroups a stream of arbitrarily sized pieces into chunks.
-pub(crate) struct Chunks {
+pub(crate) struct ChunkReader {
     pieces: Option<Pieces>,
     rest: Bytes,
 }
 
-impl Chunks {
-    pub(crate) fn of(pieces: Pieces) -> Self {
+impl ChunkReader {
+    pub(crate) fn new(pieces: Pieces) -> Self {
         let (pieces, rest) = (Some(pieces), Bytes::new());
         Self { pieces, rest }
     }
 
     /// Returns the next chunk and its length. The length is 0 at the end of the data.
-    pub(crate) async fn next(&mut self) -> Result<(Vec<Bytes>, u32), StoreError> {
+    pub(crate) async fn next_chunk(&mut self) -> Result<(Vec<Bytes>, u32), StoreError> {
         let (mut chunk, mut length) = (Vec::new(), 0);
         while length < CHUNK_SIZE {
             if !self.rest.is_empty() {

@@ -1,4 +1,4 @@
-//! Builds the [`Holdings`] of a real node, as opposed to a simulated one.
+//! Builds the [`StorageContext`] of a real node, as opposed to a simulated one.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -15,36 +15,36 @@ use glimpse_store::{
 use tokio::{task::spawn_blocking, time::timeout};
 
 use crate::{
-    copies::storage_context::{Holdings, Machine},
-    framework::{cpu_throttle, singleton_lease::Company},
+    copies::storage_context::{Machine, StorageContext},
+    framework::{cpu_throttle, singleton_lease::DeploymentKind},
 };
 
 /// The spool's directory, below `node.data_dir`.
-const SPOOL: &str = "spool";
+const SPOOL_DIR: &str = "spool";
 
-impl Holdings {
+impl StorageContext {
     /// Creates the worker context for a node.
-    pub fn of(services: &Arc<Services>) -> Arc<Self> {
+    pub fn from_services(services: &Arc<Services>) -> Arc<Self> {
         let config = &services.config;
         Arc::new(Self {
             registry: services.registry.clone(),
             stores: services.stores.clone(),
             staging: services.staging.named.clone(),
             node: services.cluster.as_ref().map(|_| config.node.name.clone()),
-            company: Company::of(config),
+            deployment: DeploymentKind::from_config(config),
             config: config.workers.clone(),
             placement: config.placement.clone(),
             upload_lease: config.limits.upload_lease,
             counters: services.data.counters.clone(),
             metrics: Arc::clone(&services.metrics),
-            tidings: Arc::clone(&services.data.tidings),
+            worker_state: Arc::clone(&services.data.worker_state),
             machine: Box::new(Arc::clone(services)),
         })
     }
 }
 
 /// Computes the manifest entry for one chunk.
-pub(crate) fn name_of(chunk: &[Bytes]) -> ChunkRef {
+pub(crate) fn chunk_digest(chunk: &[Bytes]) -> ChunkRef {
     let mut builder = glimpse_cache::ManifestBuilder::new();
     chunk.iter().for_each(|piece| builder.update(piece));
     builder.finish().chunk(0)
@@ -52,8 +52,8 @@ pub(crate) fn name_of(chunk: &[Bytes]) -> ChunkRef {
 
 #[async_trait]
 impl Machine for Arc<Services> {
-    fn name(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
-        let naming = cpu_throttle::compute(move || name_of(&chunk));
+    fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
+        let naming = cpu_throttle::spawn_charged(move || chunk_digest(&chunk));
         Box::pin(async { naming.await.map_err(StoreError::unavailable) })
     }
 
@@ -62,7 +62,7 @@ impl Machine for Arc<Services> {
         Ok(known.map_err(|error| error.to_string())?.manifest.clone())
     }
 
-    async fn held_manifest(&self, image: &Image) -> Option<Manifest> {
+    async fn local_manifest(&self, image: &Image) -> Option<Manifest> {
         let known = self
             .data
             .manifests
@@ -70,8 +70,13 @@ impl Machine for Arc<Services> {
         Some(known.await.ok()?.manifest.clone())
     }
 
-    async fn cached(&self, name: ChunkName, length: u32, nodes: &[u64]) -> Option<Vec<Bytes>> {
-        peers::chunks::held_anywhere(self, name, length, nodes).await
+    async fn cached_chunk(
+        &self,
+        name: ChunkName,
+        length: u32,
+        nodes: &[u64],
+    ) -> Option<Vec<Bytes>> {
+        peers::chunks::find_in_caches(self, name, length, nodes).await
     }
 
     async fn disks(&self, store: &str) -> BTreeSet<String> {
@@ -97,7 +102,7 @@ impl Machine for Arc<Services> {
         let config = file::Config {
             file_mode: Some(0o600),
             keep_free: self.config.node.keep_free,
-            ..file::Config::new(self.config.node.data_dir.join(SPOOL))
+            ..file::Config::new(self.config.node.data_dir.join(SPOOL_DIR))
         };
         let opening = spawn_blocking(move || match is_needed || config.path.exists() {
             true => Ok(Some(Arc::new(FileStore::open(config)?) as Arc<dyn Store>)),

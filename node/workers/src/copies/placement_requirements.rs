@@ -2,24 +2,26 @@
 
 /// The requirement of one placement rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Want<'a> {
+pub(crate) struct PlacementRequirement<'a> {
     pub(crate) copies: usize,
     /// The nodes whose copies count towards the rule. If empty, all nodes count.
-    pub(crate) among: &'a [String],
+    pub(crate) nodes: &'a [String],
 }
 
-impl Want<'_> {
+impl PlacementRequirement<'_> {
     pub(crate) fn admits(&self, node: &str) -> bool {
-        self.among.is_empty() || self.among.iter().any(|name| name == node)
+        self.nodes.is_empty() || self.nodes.iter().any(|name| name == node)
     }
 }
 
 /// Returns `wants`, or the default of one copy on any node if it is empty.
-pub(crate) fn or_one<'a>(wants: &'a [Want<'a>]) -> &'a [Want<'a>] {
+pub(crate) fn or_default_requirement<'a>(
+    wants: &'a [PlacementRequirement<'a>],
+) -> &'a [PlacementRequirement<'a>] {
     match wants {
-        [] => &[Want {
+        [] => &[PlacementRequirement {
             copies: 1,
-            among: &[],
+            nodes: &[],
         }],
         some => some,
     }
@@ -27,7 +29,7 @@ pub(crate) fn or_one<'a>(wants: &'a [Want<'a>]) -> &'a [Want<'a>] {
 
 /// The nodes chosen to hold an image.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Choice<'a> {
+pub(crate) struct HolderChoice<'a> {
     /// The chosen nodes, in order of preference.
     pub(crate) holders: Vec<&'a str>,
     /// The number of additional nodes needed to satisfy all rules.
@@ -36,9 +38,12 @@ pub(crate) struct Choice<'a> {
 
 /// Chooses holders from `ranked`, which is in order of preference. A copy counts for every rule that admits its node,
 /// so the most restrictive rules choose first.
-pub(crate) fn choose<'a>(wants: &[Want], ranked: &[&'a str]) -> Choice<'a> {
-    let mut wants = or_one(wants).to_vec();
-    wants.sort_by_key(|want| (want.among.is_empty(), want.among.len()));
+pub(crate) fn choose_holders<'a>(
+    wants: &[PlacementRequirement],
+    ranked: &[&'a str],
+) -> HolderChoice<'a> {
+    let mut wants = or_default_requirement(wants).to_vec();
+    wants.sort_by_key(|want| (want.nodes.is_empty(), want.nodes.len()));
     let (mut chosen, mut missing) = (Vec::new(), 0);
     for want in wants {
         let admitted = ranked.iter().filter(|node| want.admits(node));
@@ -48,7 +53,7 @@ pub(crate) fn choose<'a>(wants: &[Want], ranked: &[&'a str]) -> Choice<'a> {
         chosen.extend(free.into_iter().take(more));
     }
     let holders = ranked.iter().filter(|node| chosen.contains(node));
-    Choice {
+    HolderChoice {
         holders: holders.copied().collect(),
         missing,
     }
@@ -77,8 +82,11 @@ mod tests {
                 |(_, among): &(usize, &str)| Vec::from_iter(among.chars().map(String::from));
             let names = Vec::from_iter(rules.iter().map(names));
             let wants = rules.iter().zip(&names);
-            let wants = Vec::from_iter(wants.map(|(&(copies, _), among)| Want { copies, among }));
-            let choice = choose(&wants, &["a", "b", "c", "d"]);
+            let wants = Vec::from_iter(wants.map(|(&(copies, _), among)| PlacementRequirement {
+                copies,
+                nodes: among,
+            }));
+            let choice = choose_holders(&wants, &["a", "b", "c", "d"]);
             assert_eq!(
                 (&*choice.holders.concat(), choice.missing),
                 (holders, missing),

@@ -1,8 +1,8 @@
 //! The workers' view of the cluster: which nodes are up, which are draining, which have their own disks, and therefore
 //! which node is responsible for an image.
 //!
-//! Each node periodically writes a heartbeat to the registry ([`Presence`]). Another node counts as absent if it has
-//! written none while this node wrote [`BEATS`] of its own. No clocks are compared, and a partitioned node never
+//! Each node periodically writes a heartbeat to the registry ([`HeartbeatWorker`]). Another node counts as absent if it has
+//! written none while this node wrote [`HEARTBEATS_PER_TIMEOUT`] of its own. No clocks are compared, and a partitioned node never
 //! considers the others absent.
 
 use std::{
@@ -11,7 +11,7 @@ use std::{
     sync::Arc,
 };
 
-use glimpse_data::worker_state::Silence;
+use glimpse_data::worker_state::MissedHeartbeats;
 use glimpse_registry::{
     Error, Registry, View,
     image::{ImageId, Location, Timestamp},
@@ -20,11 +20,11 @@ use glimpse_replication::planted::is_planted;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Progress, Report, StepError, Worker, copies::storage_context::Holdings, framework::notes,
+    Progress, Report, StepError, Worker, copies::storage_context::StorageContext, framework::notes,
 };
 
 /// The number of heartbeats that a node writes per `workers.absence`.
-const BEATS: u32 = 4;
+const HEARTBEATS_PER_TIMEOUT: u32 = 4;
 
 /// The number of shares into which the images are divided for distribution among the nodes.
 const SHARES: u8 = 64;
@@ -32,7 +32,7 @@ const SHARES: u8 = 64;
 /// A node's heartbeat record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-struct Beat {
+struct Heartbeat {
     /// A timestamp that changes with every heartbeat.
     time: Timestamp,
     /// The IDs of the node's directories, by file store.
@@ -50,12 +50,12 @@ struct Beat {
 pub struct Member {
     pub(crate) raft_id: u64,
     pub(crate) name: String,
-    pub(crate) is_absent: bool,
+    pub(crate) is_down: bool,
     pub(crate) is_draining: bool,
     /// The IDs of the node's directories by file store, as far as it has reported them.
     pub(crate) disks: BTreeMap<String, BTreeSet<String>>,
     /// The stores in which the node has no space.
-    pub(crate) full: BTreeSet<String>,
+    pub(crate) full_stores: BTreeSet<String>,
     /// Whether the node's log has a saved torn write.
     pub(crate) has_torn_write: bool,
 }
@@ -69,8 +69,8 @@ pub struct Roster {
     pub members: Vec<Member>,
 }
 
-fn presence_key(raft_id: u64) -> String {
-    format!("{}/{raft_id}", Presence::NAME)
+fn heartbeat_key(raft_id: u64) -> String {
+    format!("{}/{raft_id}", HeartbeatWorker::NAME)
 }
 
 fn draining_key(raft_id: u64) -> String {
@@ -83,15 +83,15 @@ pub async fn set_draining(registry: &Registry, raft_id: u64, is: bool) -> Result
     registry.put_note(&draining_key(raft_id), note).await
 }
 
-fn beat_of(view: &View, raft_id: u64) -> Result<Beat, Error> {
-    let note = view.note(&presence_key(raft_id))?;
+fn read_heartbeat(view: &View, raft_id: u64) -> Result<Heartbeat, Error> {
+    let note = view.note(&heartbeat_key(raft_id))?;
     let beat = note.and_then(|note| serde_json::from_str(&note).ok());
     Ok(beat.unwrap_or_default())
 }
 
 /// Returns the number of images in a node's spool as of its last heartbeat.
-pub(crate) fn spooled_at(view: &View, raft_id: u64) -> Result<usize, Error> {
-    Ok(beat_of(view, raft_id)?.spooled)
+pub(crate) fn spooled_count(view: &View, raft_id: u64) -> Result<usize, Error> {
+    Ok(read_heartbeat(view, raft_id)?.spooled)
 }
 
 /// Returns the share that an image belongs to.
@@ -101,7 +101,7 @@ pub(crate) fn share_of(image: ImageId) -> u8 {
 
 /// Returns a node's score for rendezvous hashing (Thaler and Ravishankar, 1998). When a node joins or leaves, only its
 /// own items move. The score uses the node's name, so that a replacement inherits the items of the node it replaces.
-fn draw(thing: &[u8], node: &str) -> [u8; 32] {
+fn rendezvous_score(thing: &[u8], node: &str) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     hasher
         .update(thing)
@@ -115,25 +115,26 @@ impl Roster {
     pub fn read(
         view: &View,
         me: Option<&str>,
-        silences: &BTreeMap<u64, Silence>,
+        silences: &BTreeMap<u64, MissedHeartbeats>,
     ) -> Result<Self, Error> {
         let mut members = Vec::new();
         for node in view.cluster()?.live().filter(|_| me.is_some()) {
-            let Beat {
+            let Heartbeat {
                 time,
                 disks,
                 full,
                 has_torn_write,
                 ..
-            } = beat_of(view, node.raft_id)?;
+            } = read_heartbeat(view, node.raft_id)?;
             let silence = silences.get(&node.raft_id);
             members.push(Member {
                 raft_id: node.raft_id,
                 name: node.name.clone(),
-                is_absent: silence.is_some_and(|was| was.last == time && was.beats >= BEATS),
+                is_down: silence
+                    .is_some_and(|was| was.last == time && was.beats >= HEARTBEATS_PER_TIMEOUT),
                 is_draining: view.note(&draining_key(node.raft_id))?.is_some(),
                 disks,
-                full,
+                full_stores: full,
                 has_torn_write,
             });
         }
@@ -151,8 +152,8 @@ impl Roster {
         name.is_some() && name == self.me.as_deref()
     }
 
-    pub(crate) fn is_present(&self, name: &str) -> bool {
-        self.member(name).is_some_and(|member| !member.is_absent)
+    pub(crate) fn is_up(&self, name: &str) -> bool {
+        self.member(name).is_some_and(|member| !member.is_down)
     }
 
     /// Returns true if the copy could be on any node: its record names no current member as the holder, and it has not
@@ -164,9 +165,9 @@ impl Roster {
 
     /// Returns true if this node is responsible for the image, for work that any node could do.
     pub(crate) fn owns(&self, image: ImageId) -> bool {
-        let present = self.members.iter().filter(|member| !member.is_absent);
+        let present = self.members.iter().filter(|member| !member.is_down);
         let share = [share_of(image)];
-        let owner = present.max_by_key(|member| draw(&share, &member.name));
+        let owner = present.max_by_key(|member| rendezvous_score(&share, &member.name));
         owner.is_none_or(|owner| self.is_me(Some(&owner.name)))
     }
 
@@ -178,55 +179,57 @@ impl Roster {
     }
 
     /// Returns true if each node has its own part of the store, so that the store can hold several copies of an image.
-    pub(crate) fn has_parts(&self, store: &str) -> bool {
+    pub(crate) fn is_per_node_store(&self, store: &str) -> bool {
         let mut members = self.members.iter();
         members.any(|member| member.disks.contains_key(store)) && !self.is_shared(store)
     }
 
     /// Returns the nodes that can hold the image in their part of the store, in order of preference.
     pub(crate) fn candidates(&self, image: ImageId, store: &str) -> Vec<&str> {
-        let can =
-            |one: &&Member| !one.is_absent && !one.is_draining && one.disks.contains_key(store);
+        let can = |one: &&Member| !one.is_down && !one.is_draining && one.disks.contains_key(store);
         let mut names = Vec::from_iter(self.members.iter().filter(can).map(|one| &*one.name));
-        names.sort_by_cached_key(|name| Reverse(draw(&image.0, name)));
+        names.sort_by_cached_key(|name| Reverse(rendezvous_score(&image.0, name)));
         names
     }
 }
 
 /// The worker that writes this node's heartbeat and tracks which other nodes are silent.
-pub(crate) struct Presence {
-    holdings: Arc<Holdings>,
-    has_spoken: bool,
+pub(crate) struct HeartbeatWorker {
+    storage: Arc<StorageContext>,
+    has_written: bool,
 }
 
-impl Presence {
+impl HeartbeatWorker {
     /// Creates the worker. Returns `None` on a standalone node.
-    pub(crate) fn new(holdings: Arc<Holdings>) -> Option<Self> {
+    pub(crate) fn new(holdings: Arc<StorageContext>) -> Option<Self> {
         holdings.node.is_some().then_some(Self {
-            holdings,
-            has_spoken: false,
+            storage: holdings,
+            has_written: false,
         })
     }
 
-    async fn speak(&self) -> Result<(), Error> {
-        let (registry, mut disks) = (&self.holdings.registry, BTreeMap::new());
-        for (name, named) in &self.holdings.stores.by_name {
+    async fn write_heartbeat(&self) -> Result<(), Error> {
+        let (registry, mut disks) = (&self.storage.registry, BTreeMap::new());
+        for (name, named) in &self.storage.stores.by_name {
             if named.elsewhere.is_some() {
-                disks.insert(name.clone(), self.holdings.machine.disks(name).await);
+                disks.insert(name.clone(), self.storage.machine.disks(name).await);
             }
         }
         disks.retain(|_, ids| !ids.is_empty());
         let full = {
-            let mut full = self.holdings.tidings.full.lock();
-            full.retain(|_, at| at.elapsed() < self.holdings.config.quarantine);
+            let mut full = self.storage.worker_state.full_stores.lock();
+            full.retain(|_, at| at.elapsed() < self.storage.config.quarantine);
             full.keys().cloned().collect()
         };
-        let has_torn_write = self.holdings.machine.has_torn_write().await;
-        let (time, spooled) = (registry.time(), self.holdings.tidings.spooled.lock().len());
+        let has_torn_write = self.storage.machine.has_torn_write().await;
+        let (time, spooled) = (
+            registry.time(),
+            self.storage.worker_state.spooled.lock().len(),
+        );
         notes::write(
             registry,
-            &presence_key(registry.node()),
-            &Beat {
+            &heartbeat_key(registry.node()),
+            &Heartbeat {
                 time,
                 disks,
                 full,
@@ -237,59 +240,61 @@ impl Presence {
         .await
     }
 
-    fn listen(&self) -> Result<(), Error> {
-        let view = self.holdings.registry.read_local();
-        let mut silences = self.holdings.tidings.silences.lock();
+    fn track_heartbeats(&self) -> Result<(), Error> {
+        let view = self.storage.registry.read_local();
+        let mut silences = self.storage.worker_state.missed_heartbeats.lock();
         let mut now = BTreeMap::new();
         for node in view.cluster()?.live() {
-            let last = beat_of(&view, node.raft_id)?.time;
+            let last = read_heartbeat(&view, node.raft_id)?.time;
             let before = silences.get(&node.raft_id).filter(|was| was.last == last);
             let beats = before.map_or(0, |was| was.beats.saturating_add(1));
-            if beats == BEATS {
+            if beats == HEARTBEATS_PER_TIMEOUT {
                 tracing::warn!(
                     peer.name = node.name,
                     "a node is absent: others take its work over"
                 );
             }
-            now.insert(node.raft_id, Silence { last, beats });
+            now.insert(node.raft_id, MissedHeartbeats { last, beats });
         }
         *silences = now;
         Ok(())
     }
 }
 
-impl Worker for Presence {
+impl Worker for HeartbeatWorker {
     const NAME: &'static str = "presence";
     const CAN_PAUSE: bool = false;
     const CAN_BE_BROKEN_OFF: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        self.has_spoken = false;
+        self.has_written = false;
         // Older versions write no heartbeats, so nodes that run them would all appear absent.
-        if self.holdings.registry.has_upkeep()? {
-            match self.speak().await {
+        if self.storage.registry.has_upkeep()? {
+            match self.write_heartbeat().await {
                 // The lack of a leader is already reported elsewhere.
                 Err(Error::Unavailable(_)) => return Ok(Progress::Idle),
                 spoken => spoken?,
             }
-            self.listen()?;
-            self.has_spoken = true;
+            self.track_heartbeats()?;
+            self.has_written = true;
         }
         Ok(Progress::Idle)
     }
 
     async fn wait(&mut self) {
-        let config = &self.holdings.config;
-        let pause = match self.has_spoken {
-            true => config.absence / BEATS,
-            false => config.first_backoff.min(config.absence / BEATS),
+        let config = &self.storage.config;
+        let pause = match self.has_written {
+            true => config.absence / HEARTBEATS_PER_TIMEOUT,
+            false => config
+                .first_backoff
+                .min(config.absence / HEARTBEATS_PER_TIMEOUT),
         };
         tokio::time::sleep(pause).await;
     }
 
     fn report(&self) -> Report {
         Report {
-            details: serde_json::json!({"announced": self.has_spoken}),
+            details: serde_json::json!({"announced": self.has_written}),
             ..Report::default()
         }
     }
@@ -310,10 +315,10 @@ pub(crate) mod tests {
                 has_torn_write: false,
                 raft_id: 0,
                 name: name.to_owned(),
-                is_absent: word.contains('?'),
+                is_down: word.contains('?'),
                 is_draining: word.contains('<'),
                 disks: BTreeMap::from_iter((!word.contains('!')).then_some(disks)),
-                full: BTreeSet::from_iter(word.contains('#').then(|| "local".to_owned())),
+                full_stores: BTreeSet::from_iter(word.contains('#').then(|| "local".to_owned())),
             }
         };
         Roster {
@@ -355,7 +360,11 @@ pub(crate) mod tests {
     #[test]
     fn a_store_has_parts_unless_two_nodes_mount_one_directory_or_none_has_told() {
         for (nodes, has_parts) in [("a b c!", true), ("a= b= c", false), ("a! b!", false)] {
-            assert_eq!(roster("a", nodes).has_parts("local"), has_parts, "{nodes}");
+            assert_eq!(
+                roster("a", nodes).is_per_node_store("local"),
+                has_parts,
+                "{nodes}"
+            );
         }
     }
 }

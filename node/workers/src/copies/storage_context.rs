@@ -19,9 +19,9 @@ use glimpse_data::{
     Counters,
     stores::{
         named::{NamedStore, Stores},
-        read_limiter::Place,
+        read_limiter::ReadPermit,
     },
-    worker_state::Tidings,
+    worker_state::SharedWorkerState,
 };
 use glimpse_host::metrics::Metrics;
 use glimpse_registry::{
@@ -32,14 +32,14 @@ use glimpse_store::{Store, StoreError};
 
 use crate::{
     copies::{
-        placement_requirements::Want,
+        placement_requirements::PlacementRequirement,
         roster::{Member, Roster},
     },
-    framework::singleton_lease::{Company, Duty},
+    framework::singleton_lease::{DeploymentKind, SingletonLease},
 };
 
 /// The registry, stores, configuration and shared state used by the workers that maintain stored copies.
-pub struct Holdings {
+pub struct StorageContext {
     /// The registry of image records.
     pub registry: Registry,
     /// The configured stores.
@@ -48,7 +48,7 @@ pub struct Holdings {
     pub staging: NamedStore,
     /// The value of `node.name`, or `None` on a standalone node.
     pub node: Option<String>,
-    pub(crate) company: Company,
+    pub(crate) deployment: DeploymentKind,
     /// The `[workers]` settings.
     pub config: WorkersConfig,
     pub(crate) placement: Vec<Placement>,
@@ -59,7 +59,7 @@ pub struct Holdings {
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
     /// The state that the workers of this node share.
-    pub tidings: Arc<Tidings>,
+    pub worker_state: Arc<SharedWorkerState>,
     pub(crate) machine: Box<dyn Machine>,
 }
 
@@ -67,13 +67,14 @@ pub struct Holdings {
 #[async_trait]
 pub(crate) trait Machine: Send + Sync {
     /// Computes a chunk's digest. The work starts when this is called, not when it is awaited.
-    fn name(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>>;
+    fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>>;
     /// Returns the image's manifest from any available source. If the image's record has no manifest yet, this adds it.
     async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, String>;
     /// Returns the image's manifest if this node already has it.
-    async fn held_manifest(&self, image: &Image) -> Option<Manifest>;
+    async fn local_manifest(&self, image: &Image) -> Option<Manifest>;
     /// Fetches a chunk from the cache of this node or of one of `nodes`. The data is not verified.
-    async fn cached(&self, name: ChunkName, length: u32, nodes: &[u64]) -> Option<Vec<Bytes>>;
+    async fn cached_chunk(&self, name: ChunkName, length: u32, nodes: &[u64])
+    -> Option<Vec<Bytes>>;
     /// Returns the unique IDs of this node's directories for a store. The set is empty while any of them is
     /// unavailable.
     async fn disks(&self, store: &str) -> BTreeSet<String>;
@@ -86,10 +87,10 @@ pub(crate) trait Machine: Send + Sync {
     async fn spool(&self, is_needed: bool) -> Result<Option<Arc<dyn Store>>, StoreError>;
 }
 
-impl Holdings {
+impl StorageContext {
     /// Returns the cluster's members according to `view`.
     pub(crate) fn roster(&self, view: &View) -> Result<Roster, Error> {
-        let silences = self.tidings.silences.lock().clone();
+        let silences = self.worker_state.missed_heartbeats.lock().clone();
         let mut roster = Roster::read(view, self.node.as_deref(), &silences)?;
         // A replaced node that is still running must not be mistaken for the new node with the same name.
         let is_anothers =
@@ -118,12 +119,12 @@ impl Holdings {
     }
 
     /// Creates this node's handle on the lease of a singleton task.
-    pub(crate) fn duty(&self, name: impl Into<String>) -> Duty {
-        Duty::among(name, self.company, self.config.duty_lease)
+    pub(crate) fn singleton_lease(&self, name: impl Into<String>) -> SingletonLease {
+        SingletonLease::for_deployment(name, self.deployment, self.config.duty_lease)
     }
 
     /// Looks up a store by name, including the staging store.
-    pub fn place(&self, name: &str) -> Option<&NamedStore> {
+    pub fn store_or_staging(&self, name: &str) -> Option<&NamedStore> {
         match name == self.staging.name {
             true => Some(&self.staging),
             false => self.stores.get(name),
@@ -137,23 +138,34 @@ impl Holdings {
     }
 
     /// Returns what the placement rules require for the image, by store.
-    pub(crate) fn wanted(&self, image: &Image) -> BTreeMap<&str, Vec<Want<'_>>> {
+    pub(crate) fn placement_requirements(
+        &self,
+        image: &Image,
+    ) -> BTreeMap<&str, Vec<PlacementRequirement<'_>>> {
         let (mut wanted, now) = (BTreeMap::<_, Vec<_>>::new(), self.registry.clock());
         for rule in &self.placement {
             // A deleted image keeps its copies, but is not copied to additional stores.
             let may_enter = !image.is_deleted() || image.is_in(&rule.store);
             if !rule.store.is_empty() && may_enter && rule.selects(image, now) {
-                wanted.entry(rule.store.as_str()).or_default().push(Want {
-                    copies: rule.copies,
-                    among: &rule.nodes,
-                });
+                wanted
+                    .entry(rule.store.as_str())
+                    .or_default()
+                    .push(PlacementRequirement {
+                        copies: rule.copies,
+                        nodes: &rule.nodes,
+                    });
             }
         }
         wanted
     }
 
     /// Acquires a read permit for the copy's store, at lower priority than all clients.
-    pub(crate) async fn turn_at(&self, copy: &Location) -> Option<Place> {
-        Some(self.stores.get(&copy.store)?.turn_after_clients().await)
+    pub(crate) async fn acquire_read_permit(&self, copy: &Location) -> Option<ReadPermit> {
+        Some(
+            self.stores
+                .get(&copy.store)?
+                .acquire_background_permit()
+                .await,
+        )
     }
 }

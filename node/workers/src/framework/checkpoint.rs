@@ -14,64 +14,64 @@ pub(crate) struct Checkpoint<T> {
     key: String,
     interval: Duration,
     /// The value stored in the registry, as far as this process knows.
-    kept: T,
+    saved: T,
     /// Whether the last write has an unknown outcome, so that the stored value may differ.
-    is_unsure: bool,
-    kept_at: Instant,
+    is_uncertain: bool,
+    saved_at: Instant,
 }
 
 impl<T: Serialize + DeserializeOwned + Default + Clone + PartialEq> Checkpoint<T> {
     /// Loads the checkpoint of a worker that runs on every node. Each node has its own.
-    pub(crate) fn of_node(registry: &Registry, worker: &str, interval: Duration) -> Self {
-        Self::of_all(registry, &format!("{worker}/{}", registry.node()), interval)
+    pub(crate) fn per_node(registry: &Registry, worker: &str, interval: Duration) -> Self {
+        Self::cluster_wide(registry, &format!("{worker}/{}", registry.node()), interval)
     }
 
     /// Loads the cluster-wide checkpoint of a worker that runs on one node at a time.
-    pub(crate) fn of_all(registry: &Registry, worker: &str, interval: Duration) -> Self {
+    pub(crate) fn cluster_wide(registry: &Registry, worker: &str, interval: Duration) -> Self {
         Self {
             registry: registry.clone(),
             key: worker.to_owned(),
             interval,
-            kept: notes::read(registry, worker),
-            is_unsure: false,
-            kept_at: Instant::now(),
+            saved: notes::read(registry, worker),
+            is_uncertain: false,
+            saved_at: Instant::now(),
         }
     }
 
     /// Returns the saved position to resume from.
-    pub(crate) fn kept(&self) -> T {
-        self.kept.clone()
+    pub(crate) fn saved(&self) -> T {
+        self.saved.clone()
     }
 
     /// Reads the checkpoint again, and returns it if another node or process has changed it.
     pub(crate) fn reload(&mut self) -> Option<T> {
         let noted = notes::read(&self.registry, &self.key);
-        (std::mem::replace(&mut self.kept, noted) != self.kept).then(|| self.kept())
+        (std::mem::replace(&mut self.saved, noted) != self.saved).then(|| self.saved())
     }
 
-    /// Returns true if the checkpoint interval has passed since the last [`Checkpoint::keep`].
+    /// Returns true if the checkpoint interval has passed since the last [`Checkpoint::save`].
     pub(crate) fn is_due(&self) -> bool {
-        self.kept_at.elapsed() >= self.interval
+        self.saved_at.elapsed() >= self.interval
     }
 
     /// Saves the position if it has changed. Nothing is saved until all nodes run a version that supports key-value
     /// records.
-    pub(crate) async fn keep(&mut self, now: &T) -> Result<()> {
-        self.kept_at = Instant::now();
-        if self.kept == *now && !self.is_unsure {
+    pub(crate) async fn save(&mut self, now: &T) -> Result<()> {
+        self.saved_at = Instant::now();
+        if self.saved == *now && !self.is_uncertain {
             return Ok(());
         }
-        self.is_unsure = true;
+        self.is_uncertain = true;
         let written = match *now == T::default() {
             true => self.registry.put_note(&self.key, None).await,
             false => notes::write(&self.registry, &self.key, now).await,
         };
         match written {
-            Ok(()) => self.kept.clone_from(now),
+            Ok(()) => self.saved.clone_from(now),
             Err(Error::Rejected(Rejection::NodeTooOld)) => {}
             Err(error) => return Err(error),
         }
-        self.is_unsure = false;
+        self.is_uncertain = false;
         Ok(())
     }
 }

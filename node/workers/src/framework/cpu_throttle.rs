@@ -20,21 +20,21 @@ use tokio::{
 const QUANTUM: Duration = Duration::from_micros(200);
 
 /// The timer's resolution. Shorter pauses are deferred until they add up to this.
-const SHORTEST: Duration = Duration::from_millis(1);
+const MIN_PAUSE: Duration = Duration::from_millis(1);
 
 tokio::task_local! {
-    static STEP: Step;
+    static STEP: StepUsage;
 }
 
 /// The accounting state of the step that the current task is running.
-struct Step {
+struct StepUsage {
     /// CPU time for which the step has not been paused yet.
     used: Cell<Duration>,
     /// Whether the step has been paused at least once.
     has_waited: Cell<bool>,
 }
 
-impl Step {
+impl StepUsage {
     fn is_due(&self) -> bool {
         self.used.get() >= QUANTUM && !no_pause::is_guarded()
     }
@@ -42,7 +42,7 @@ impl Step {
 
 /// Returns how many bytes a step should read at once. This is a single chunk if the step has been paused for clients,
 /// because a read holds an [`Unbroken`] guard and cannot be paused.
-pub(crate) fn slice(configured: u64) -> u64 {
+pub(crate) fn slice_bytes(configured: u64) -> u64 {
     match STEP.try_with(|step| step.has_waited.get()) {
         Ok(true) => CHUNK_SIZE.into(),
         Ok(false) | Err(_) => configured,
@@ -50,49 +50,49 @@ pub(crate) fn slice(configured: u64) -> u64 {
 }
 
 /// The CPU throttle shared by all workers of a node.
-pub(crate) struct Breaks {
+pub(crate) struct CpuThrottle {
     /// Returns the CPU load from clients, from 0 to 1.
-    crowding: Box<dyn Fn() -> f64 + Send + Sync>,
-    times: u32,
-    longest: Duration,
+    client_load: Box<dyn Fn() -> f64 + Send + Sync>,
+    pause_factor: u32,
+    max_pause: Duration,
     /// The time at which the last step in the queue resumes.
-    end_of_line: Mutex<Instant>,
+    queue_end: Mutex<Instant>,
 }
 
-impl Breaks {
+impl CpuThrottle {
     pub(crate) fn new(
         config: &WorkersConfig,
         crowding: impl Fn() -> f64 + Send + Sync + 'static,
     ) -> Self {
         Self {
-            crowding: Box::new(crowding),
-            times: config.break_under_load,
+            client_load: Box::new(crowding),
+            pause_factor: config.break_under_load,
             // Keep pauses well below the lease time, because leases are not renewed during a pause.
-            longest: config.max_break.min(config.duty_lease / 8),
-            end_of_line: Mutex::new(Instant::now()),
+            max_pause: config.max_break.min(config.duty_lease / 8),
+            queue_end: Mutex::new(Instant::now()),
         }
     }
 
     /// Returns a throttle that never pauses.
-    pub(crate) fn none() -> Self {
+    pub(crate) fn disabled() -> Self {
         Self::new(&WorkersConfig::default(), || 0.0)
     }
 
     /// Runs a step under the throttle. Returns its result and the total time for which it was paused.
-    pub(crate) async fn between<T>(&self, step: impl Future<Output = T>) -> (T, Duration) {
+    pub(crate) async fn run_throttled<T>(&self, step: impl Future<Output = T>) -> (T, Duration) {
         let (mut step, mut held) = (pin!(step), Duration::ZERO);
         let used = || STEP.with(|step| step.used.take());
         let stepping = async {
             loop {
                 let now = Instant::now();
-                let until = self.line_up(now, used());
-                if until >= now + SHORTEST {
+                let until = self.enqueue_pause(now, used());
+                if until >= now + MIN_PAUSE {
                     sleep_until(until).await;
                     held += now.elapsed();
                     STEP.with(|step| step.has_waited.set(true));
                 }
                 let quantum = poll_fn(|context| {
-                    if STEP.with(Step::is_due) {
+                    if STEP.with(StepUsage::is_due) {
                         return Poll::Ready(None);
                     }
                     let begun = Instant::now();
@@ -102,28 +102,28 @@ impl Breaks {
                 });
                 if let Some(done) = quantum.await {
                     // The next step to run takes the pause for the remaining CPU time.
-                    self.line_up(Instant::now(), used());
+                    self.enqueue_pause(Instant::now(), used());
                     return done;
                 }
             }
         };
-        let step = Step {
+        let step = StepUsage {
             used: Cell::new(QUANTUM),
             has_waited: Cell::new(false),
         };
-        let done = STEP.scope(step, no_pause::counting(stepping)).await;
+        let done = STEP.scope(step, no_pause::count_guards(stepping)).await;
         (done, held)
     }
 
     /// Adds the pause for `used` CPU time to the queue, and returns the time at which the step may resume.
-    fn line_up(&self, now: Instant, used: Duration) -> Instant {
+    fn enqueue_pause(&self, now: Instant, used: Duration) -> Instant {
         // The load is squared because with few clients there is nearly always a free CPU.
-        let owed = used.mul_f64(f64::from(self.times) * (self.crowding)().powi(2));
+        let owed = used.mul_f64(f64::from(self.pause_factor) * (self.client_load)().powi(2));
         if owed.is_zero() {
             return now;
         }
-        let mut end = self.end_of_line.lock();
-        *end = now + (end.saturating_duration_since(now) + owed).min(self.longest);
+        let mut end = self.queue_end.lock();
+        *end = now + (end.saturating_duration_since(now) + owed).min(self.max_pause);
         *end
     }
 }
@@ -135,7 +135,7 @@ fn charge(time: Duration) {
 
 /// Like [`spawn_blocking`], but charges the run time to the step that awaits the result. The work starts when this is
 /// called, not when it is awaited.
-pub(crate) fn compute<T, F>(work: F) -> impl Future<Output = Result<T, JoinError>> + use<T, F>
+pub(crate) fn spawn_charged<T, F>(work: F) -> impl Future<Output = Result<T, JoinError>> + use<T, F>
 where
     T: Send + 'static,
     F: FnOnce() -> T + Send + 'static,
@@ -158,7 +158,7 @@ mod tests {
     use futures_util::future::join_all;
 
     use super::*;
-    use glimpse_data::stores::read_limiter::{Places, Reader};
+    use glimpse_data::stores::read_limiter::{ReadLimiter, Reader};
 
     /// Charges one millisecond ten times, and returns the time of each charge in milliseconds.
     async fn step(begun: Instant) -> Vec<u128> {
@@ -184,9 +184,9 @@ mod tests {
                 break_under_load: 200,
                 ..WorkersConfig::default()
             };
-            let breaks = Breaks::new(&config, move || crowding);
+            let breaks = CpuThrottle::new(&config, move || crowding);
             let begun = Instant::now();
-            let all = join_all((0..workers).map(|_| breaks.between(step(begun)))).await;
+            let all = join_all((0..workers).map(|_| breaks.run_throttled(step(begun)))).await;
             let mut moments = Vec::from_iter(all.iter().flat_map(|(moments, _)| moments));
             moments.sort();
             assert!(millis.contains(moments[moments.len() - 1]), "{moments:?}");
@@ -200,12 +200,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_step_that_has_a_place_at_a_store_reads_little_and_is_not_held() {
         for (crowding, bytes) in [(0.0, 8 << 20), (0.5, 1 << 20)] {
-            let breaks = Breaks::new(&WorkersConfig::default(), move || crowding);
+            let breaks = CpuThrottle::new(&WorkersConfig::default(), move || crowding);
             let reading = async {
-                let _place = Places::new(1).take(&Reader::default()).await;
-                (slice(8 << 20), step(Instant::now()).await)
+                let _place = ReadLimiter::new(1).take(&Reader::default()).await;
+                (slice_bytes(8 << 20), step(Instant::now()).await)
             };
-            assert_eq!(breaks.between(reading).await.0, (bytes, vec![0; 10]));
+            assert_eq!(breaks.run_throttled(reading).await.0, (bytes, vec![0; 10]));
         }
     }
 }

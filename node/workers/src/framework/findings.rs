@@ -20,7 +20,7 @@ pub struct Finding {
 
 impl Finding {
     /// Formats the subject of a finding about an image's copies in a store.
-    pub(crate) fn of_copy(image: impl std::fmt::Display, store: &str) -> String {
+    pub(crate) fn copy_subject(image: impl std::fmt::Display, store: &str) -> String {
         format!("image {image} in store {store}")
     }
 
@@ -60,7 +60,7 @@ pub struct Report {
     /// Since when the oldest item in the backlog has been waiting.
     #[serde(serialize_with = "as_text")]
     pub backlog_since: Option<Timestamp>,
-    /// The number of items that fail repeatedly (see [`Retries::tell`](crate::Retries::tell)).
+    /// The number of items that fail repeatedly (see [`RetryTable::tell`](crate::Retries::tell)).
     pub quarantined: u64,
     /// The current problems and, in a dry run, the actions that would have been taken.
     pub findings: Vec<Finding>,

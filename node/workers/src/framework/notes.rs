@@ -68,6 +68,6 @@ pub fn settings(registry: &Registry, worker: &str) -> Settings {
 }
 
 /// Replaces the overrides for the workers with this name on all nodes.
-pub async fn set(registry: &Registry, worker: &str, settings: &Settings) -> Result<()> {
+pub async fn set_settings(registry: &Registry, worker: &str, settings: &Settings) -> Result<()> {
     write(registry, &settings_key(worker), settings).await
 }

@@ -8,50 +8,50 @@ use glimpse_registry::image::Timestamp;
 use crate::Report;
 
 /// Maximum time between checks of the wall clock, which may jump.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Tracks when a worker's next pass is due. A pass missed during a pause runs afterwards, but one missed while no
 /// process was running does not.
-pub(crate) struct Timetable {
+pub(crate) struct PassSchedule {
     schedule: Schedule,
     next: Option<Timestamp>,
-    is_hurried: bool,
+    run_requested: bool,
     last: Option<Timestamp>,
     passes: u64,
 }
 
-impl Timetable {
+impl PassSchedule {
     pub(crate) fn new(schedule: &Schedule, now: Timestamp) -> Self {
         Self {
             schedule: schedule.clone(),
             next: schedule.next_after(now),
-            is_hurried: false,
+            run_requested: false,
             last: None,
             passes: 0,
         }
     }
 
-    pub(crate) fn hurry(&mut self) {
-        self.is_hurried = true;
+    pub(crate) fn run_now(&mut self) {
+        self.run_requested = true;
     }
 
-    /// Returns true if a pass is due. It stays due until [`Self::passed`] is called.
+    /// Returns true if a pass is due. It stays due until [`Self::record_pass`] is called.
     pub(crate) fn is_due(&mut self, now: Timestamp) -> bool {
         // Correct a time that was scheduled while the clock was far ahead.
         self.next = self.next.min(self.schedule.next_after(now));
-        self.is_hurried || self.next.is_some_and(|next| next <= now)
+        self.run_requested || self.next.is_some_and(|next| next <= now)
     }
 
-    pub(crate) fn passed(&mut self, now: Timestamp) {
+    pub(crate) fn record_pass(&mut self, now: Timestamp) {
         (self.next, self.last) = (self.schedule.next_after(now), Some(now));
-        self.is_hurried = false;
+        self.run_requested = false;
         self.passes += 1;
     }
 
     /// Returns how long the worker can sleep before checking again.
-    pub(crate) fn rest(&self, now: Timestamp) -> Duration {
+    pub(crate) fn sleep_time(&self, now: Timestamp) -> Duration {
         let until = |next: Timestamp| next.since(now);
-        self.next.map_or(LOOK_EVERY, until).min(LOOK_EVERY)
+        self.next.map_or(POLL_INTERVAL, until).min(POLL_INTERVAL)
     }
 
     /// Returns a report with only the fields about passes filled in.
@@ -73,7 +73,7 @@ mod tests {
     fn a_pass_is_due_from_its_moment_until_it_is_done_wherever_the_clock_jumps() {
         let minute = |count: u64| Timestamp(count * 60_000_000);
         let hourly = Schedule::try_from("@hourly".to_owned()).unwrap();
-        let mut timetable = Timetable::new(&hourly, minute(0));
+        let mut timetable = PassSchedule::new(&hourly, minute(0));
         for (now, is_due) in [
             (59, false),
             (60, true),
@@ -85,7 +85,7 @@ mod tests {
             assert_eq!(timetable.is_due(minute(now)), is_due, "minute {now}");
             if is_due {
                 assert!(timetable.is_due(minute(now)));
-                timetable.passed(minute(now));
+                timetable.record_pass(minute(now));
             }
         }
     }

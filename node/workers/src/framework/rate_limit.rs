@@ -10,13 +10,13 @@ use tokio::time::Instant;
 use crate::framework::notes::Settings;
 
 /// How much lost time a worker may catch up on. This is needed because timers are coarse and steps are uneven.
-const CATCH_UP: Duration = Duration::from_millis(250);
+const MAX_CATCH_UP: Duration = Duration::from_millis(250);
 
 /// Maximum delay that a single step can incur, however much work it reports.
-const LONGEST_DEBT: Duration = Duration::from_secs(86_400);
+const MAX_STEP_DELAY: Duration = Duration::from_secs(86_400);
 
 /// The measured rate covers the last one to two periods of this length.
-const SPAN: Duration = Duration::from_secs(5);
+const RATE_WINDOW: Duration = Duration::from_secs(5);
 
 /// The amount of work done by a step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -30,7 +30,7 @@ pub struct Work {
 /// The limits of a worker on one node. A limit of `None` means that the worker does not count that quantity, so
 /// `glimpse worker set` refuses to set it. `Some(0)` means that it is counted but unlimited.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Pace {
+pub struct RateLimit {
     /// Rate limit in bytes per second.
     pub rate: Option<u64>,
     /// Rate limit in items per second.
@@ -39,7 +39,7 @@ pub struct Pace {
     pub window: Window,
 }
 
-impl Pace {
+impl RateLimit {
     /// Returns these limits with the operator's overrides applied.
     pub fn with(&self, set: &Settings) -> Self {
         Self {
@@ -57,32 +57,32 @@ impl Pace {
         };
         let by_items = time(work.items, self.items_per_second.map(u64::from));
         let seconds = time(work.bytes, self.rate).max(by_items);
-        Duration::from_secs_f64(seconds.min(LONGEST_DEBT.as_secs_f64()))
+        Duration::from_secs_f64(seconds.min(MAX_STEP_DELAY.as_secs_f64()))
     }
 }
 
 /// Returns the earliest time for the next step, after a step that started at `begun` and must take at least `time`.
 /// `before` is the previous result.
-pub(crate) fn paid_at(before: Instant, begun: Instant, time: Duration) -> Instant {
-    before.max(begun.checked_sub(CATCH_UP).unwrap_or(begun)) + time
+pub(crate) fn next_step_at(before: Instant, begun: Instant, time: Duration) -> Instant {
+    before.max(begun.checked_sub(MAX_CATCH_UP).unwrap_or(begun)) + time
 }
 
 /// Returns the delay that leaves capacity for clients, after a step that lasted `took`. `load` is the client load from
 /// 0 to 1. The delay is capped, so the worker always makes progress.
-pub(crate) fn rest(took: Duration, load: f64, config: &WorkersConfig) -> Duration {
+pub(crate) fn throttle_delay(took: Duration, load: f64, config: &WorkersConfig) -> Duration {
     let times = f64::from(config.rest) + f64::from(config.rest_under_load) * load;
     let rest = Duration::try_from_secs_f64(took.as_secs_f64() * times);
     rest.map_or(config.max_rest, |rest| rest.min(config.max_rest))
 }
 
 /// Measures a worker's total work and its recent rate.
-pub struct Meter {
+pub struct RateMeter {
     pub(crate) total: Work,
     /// The total at two earlier moments, the older first.
     marks: [(Instant, Work); 2],
 }
 
-impl Meter {
+impl RateMeter {
     pub(crate) fn new() -> Self {
         Self {
             total: Work::default(),
@@ -91,7 +91,7 @@ impl Meter {
     }
 
     pub(crate) fn add(&mut self, work: Work) {
-        if self.marks[1].0.elapsed() >= SPAN {
+        if self.marks[1].0.elapsed() >= RATE_WINDOW {
             self.marks = [self.marks[1], (Instant::now(), self.total)];
         }
         self.total.bytes = self.total.bytes.saturating_add(work.bytes);
@@ -122,10 +122,10 @@ mod tests {
             (Some(2000), Some(100), 500),
             (Some(2000), Some(5), 2000),
         ] {
-            let pace = Pace {
+            let pace = RateLimit {
                 rate,
                 items_per_second,
-                ..Pace::default()
+                ..RateLimit::default()
             };
             let time = pace.time_for(Work {
                 bytes: 1000,
@@ -144,7 +144,11 @@ mod tests {
             (125, 1.0, 2500),
             (u64::MAX, 1.0, 5000),
         ] {
-            assert_eq!(rest(ms(took), load, &config), ms(expected), "{took} {load}");
+            assert_eq!(
+                throttle_delay(ms(took), load, &config),
+                ms(expected),
+                "{took} {load}"
+            );
         }
     }
 }

@@ -16,18 +16,18 @@ use tokio::time::Instant;
 use crate::{Finding, Report};
 
 /// A table of failed items, with a backoff for each.
-pub struct Retries<K> {
-    failing: BTreeMap<K, Failing>,
+pub struct RetryTable<K> {
+    failing: BTreeMap<K, RetryEntry>,
     config: WorkersConfig,
 }
 
-struct Failing {
-    in_a_row: u32,
+struct RetryEntry {
+    consecutive_failures: u32,
     due: Instant,
     cause: String,
 }
 
-impl<K: Ord + Hash> Retries<K> {
+impl<K: Ord + Hash> RetryTable<K> {
     /// Creates an empty table.
     pub fn new(config: &WorkersConfig) -> Self {
         Self {
@@ -46,7 +46,7 @@ impl<K: Ord + Hash> Retries<K> {
     /// items. The item then stays due, so the caller should continue after it.
     pub fn failed(&mut self, item: K, cause: impl Display) -> bool {
         let before = match self.failing.get(&item) {
-            Some(failing) => failing.in_a_row,
+            Some(failing) => failing.consecutive_failures,
             None if self.failing.len() >= self.config.max_failing => return false,
             None => 0,
         };
@@ -55,8 +55,8 @@ impl<K: Ord + Hash> Retries<K> {
             true => backoff(before, config.first_backoff, config.max_backoff),
             false => config.quarantine,
         };
-        let failing = Failing {
-            in_a_row,
+        let failing = RetryEntry {
+            consecutive_failures: in_a_row,
             due: Instant::now() + jittered(pause, &(&item, in_a_row)),
             cause: cause.to_string(),
         };
@@ -74,7 +74,7 @@ impl<K: Ord + Hash> Retries<K> {
         self.failing.retain(|item, _| is_wanted(item));
     }
 
-    /// Makes all items due now, including quarantined ones. Used by [`Worker::hurry`](crate::Worker::hurry).
+    /// Makes all items due now, including quarantined ones. Used by [`DecompressThread::hurry`](crate::Worker::hurry).
     pub fn hurry(&mut self) {
         let now = Instant::now();
         for failing in self.failing.values_mut() {
@@ -94,7 +94,9 @@ impl<K: Ord + Hash> Retries<K> {
 
     /// Returns the items that have failed too many times in a row.
     pub fn quarantined(&self) -> impl Iterator<Item = &K> {
-        let is_in = |(_, failing): &(_, &Failing)| failing.in_a_row >= self.config.quarantine_after;
+        let is_in = |(_, failing): &(_, &RetryEntry)| {
+            failing.consecutive_failures >= self.config.quarantine_after
+        };
         self.failing.iter().filter(is_in).map(|(item, _)| item)
     }
 
@@ -105,7 +107,10 @@ impl<K: Ord + Hash> Retries<K> {
             let failing = &self.failing[item];
             Finding::new(
                 subject(item),
-                format!("failed {} times: {}", failing.in_a_row, failing.cause),
+                format!(
+                    "failed {} times: {}",
+                    failing.consecutive_failures, failing.cause
+                ),
                 "it is tried again now and then, and by `glimpse worker run`",
             )
         };
@@ -143,15 +148,15 @@ mod tests {
         }
     }
 
-    fn retries(max_failing: usize) -> Retries<u32> {
-        Retries::new(&WorkersConfig {
+    fn retries(max_failing: usize) -> RetryTable<u32> {
+        RetryTable::new(&WorkersConfig {
             quarantine_after: 4,
             max_failing,
             ..WorkersConfig::default()
         })
     }
 
-    fn quarantined(retries: &Retries<u32>) -> (u64, usize) {
+    fn quarantined(retries: &RetryTable<u32>) -> (u64, usize) {
         let mut report = Report::default();
         retries.tell(&mut report, u32::to_string);
         (report.quarantined, report.findings.len())

@@ -8,18 +8,18 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Activity, Control, Progress, Settings, Status, StepError, Work, Worker,
+    Activity, Progress, Settings, Status, StepError, Work, Worker, WorkerControl,
     framework::{
-        cpu_throttle::Breaks,
+        cpu_throttle::CpuThrottle,
         rate_limit,
         retries::{backoff, jittered},
-        status::report_of,
+        status::capped_report,
     },
 };
 
 /// How often a paused or throttled worker checks whether it may continue. Not configurable, because the check only
 /// reads two rows.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The inputs that determine whether a worker runs a step now, and how soon it runs the next.
 #[derive(Debug, Clone, Default)]
@@ -38,12 +38,12 @@ pub(crate) struct Conditions {
 pub(crate) async fn run<W: Worker>(
     mut worker: W,
     config: &WorkersConfig,
-    control: &Control,
+    control: &WorkerControl,
     conditions: impl Fn() -> Conditions,
-    breaks: &Breaks,
+    breaks: &CpuThrottle,
     shutdown: &CancellationToken,
 ) {
-    let mut hurried = control.hurried.subscribe();
+    let mut hurried = control.run_requested.subscribe();
     // After an operator's `run` command, the time window is ignored until the worker has nothing left to do.
     let mut is_on_order = false;
     let (mut pace, mut paid_at) = (control.pace.clone(), Instant::now());
@@ -54,7 +54,7 @@ pub(crate) async fn run<W: Worker>(
             // The limits have changed, so discard any delay accrued under the old ones.
             (pace, paid_at) = (wanted, Instant::now());
         }
-        is_on_order |= *control.hurried.borrow();
+        is_on_order |= *control.run_requested.borrow();
         let hindrance = match W::CAN_PAUSE {
             _ if found.is_closed => Some(Activity::Paused),
             true if found.is_paused => Some(Activity::Paused),
@@ -63,7 +63,7 @@ pub(crate) async fn run<W: Worker>(
             }
             _ => None,
         };
-        let look_again = Instant::now() + LOOK_EVERY;
+        let look_again = Instant::now() + POLL_INTERVAL;
         if let Some(activity) = hindrance {
             control.status.lock().activity = activity;
             shutdown.run_until_cancelled(sleep_until(look_again)).await;
@@ -74,7 +74,7 @@ pub(crate) async fn run<W: Worker>(
             shutdown.run_until_cancelled(sleep_until(until)).await;
             continue;
         }
-        if control.hurried.send_replace(false) {
+        if control.run_requested.send_replace(false) {
             is_on_order = true;
             worker.hurry();
         }
@@ -82,7 +82,7 @@ pub(crate) async fn run<W: Worker>(
         let begun = Instant::now();
         let (result, held) = tokio::select! {
             biased;
-            stepped = breaks.between(worker.step()) => stepped,
+            stepped = breaks.run_throttled(worker.step()) => stepped,
             () = shutdown.cancelled(), if W::CAN_BE_BROKEN_OFF => break,
         };
         let work = match result {
@@ -90,13 +90,13 @@ pub(crate) async fn run<W: Worker>(
             Ok(Progress::Busy | Progress::Idle) | Err(_) => Work::default(),
         };
         control.meter.lock().add(work);
-        paid_at = rate_limit::paid_at(paid_at, begun, pace.time_for(work));
+        paid_at = rate_limit::next_step_at(paid_at, begun, pace.time_for(work));
         is_on_order &= matches!(result, Ok(Progress::Busy | Progress::Did(_)));
         // A worker that cannot be paused does not yield to client load either.
         let load = if W::CAN_PAUSE { found.load } else { 0.0 };
-        let rest = rate_limit::rest(begun.elapsed().saturating_sub(held), load, config);
-        control.status.lock().report = report_of(&worker);
-        let pause = note(&mut control.status.lock(), &result, rest, config);
+        let rest = rate_limit::throttle_delay(begun.elapsed().saturating_sub(held), load, config);
+        control.status.lock().report = capped_report(&worker);
+        let pause = record_step(&mut control.status.lock(), &result, rest, config);
         if let Err(error) = &result {
             tracing::warn!(worker = W::NAME, %error, "a step failed and will be tried again");
         }
@@ -135,7 +135,7 @@ pub(crate) async fn run<W: Worker>(
 
 /// Records a step's outcome in `status` and returns the delay before the next step. `None` means to wait until there is
 /// work.
-fn note(
+fn record_step(
     status: &mut Status,
     result: &Result<Progress, StepError>,
     rest: Duration,
@@ -173,7 +173,7 @@ mod tests {
     use tokio::sync::Notify;
 
     use super::*;
-    use crate::Pace;
+    use crate::RateLimit;
 
     #[test]
     fn a_failure_is_noted_and_a_success_ends_the_row() {
@@ -186,8 +186,8 @@ mod tests {
             })
         };
         let took = Duration::from_millis(7);
-        let first = note(&mut status, &failed(), took, &config);
-        let second = note(&mut status, &failed(), took, &config);
+        let first = record_step(&mut status, &failed(), took, &config);
+        let second = record_step(&mut status, &failed(), took, &config);
         assert_eq!(first, Some(config.first_backoff));
         assert_eq!(second, Some(config.first_backoff * 2));
         assert_eq!((status.failures, status.failures_in_a_row), (2, 2));
@@ -198,10 +198,13 @@ mod tests {
         );
 
         assert_eq!(
-            note(&mut status, &Ok(Progress::Busy), took, &config),
+            record_step(&mut status, &Ok(Progress::Busy), took, &config),
             Some(took)
         );
-        assert_eq!(note(&mut status, &Ok(Progress::Idle), took, &config), None);
+        assert_eq!(
+            record_step(&mut status, &Ok(Progress::Idle), took, &config),
+            None
+        );
         assert_eq!((status.steps, status.failures_in_a_row), (2, 0));
         assert_eq!(status.activity, Activity::Waiting);
     }
@@ -227,10 +230,10 @@ mod tests {
             self.0 = u32::MAX;
             sleep(Duration::from_secs(1)).await;
         }
-        fn pace(&self) -> Pace {
-            Pace {
+        fn pace(&self) -> RateLimit {
+            RateLimit {
                 rate: Some(40_000),
-                ..Pace::default()
+                ..RateLimit::default()
             }
         }
     }
@@ -241,9 +244,9 @@ mod tests {
         is_hurried: bool,
         conditions: impl Fn() -> Conditions,
     ) -> Status {
-        let (control, config) = (Control::of(&worker), WorkersConfig::default());
-        control.hurried.send_replace(is_hurried);
-        let (breaks, never) = (Breaks::none(), CancellationToken::new());
+        let (control, config) = (WorkerControl::for_worker(&worker), WorkersConfig::default());
+        control.run_requested.send_replace(is_hurried);
+        let (breaks, never) = (CpuThrottle::disabled(), CancellationToken::new());
         let running = run(worker, &config, &control, conditions, &breaks, &never);
         assert!(timeout(Duration::from_secs(20), running).await.is_err());
         control.status()
@@ -280,7 +283,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_order_to_run_does_not_cut_short_the_rest_that_clients_get() {
         let (worker, config) = (Steady(u32::MAX), WorkersConfig::default());
-        let (control, never) = (Control::of(&worker), CancellationToken::new());
+        let (control, never) = (WorkerControl::for_worker(&worker), CancellationToken::new());
         let loaded = || Conditions {
             load: 1.0,
             ..Conditions::default()
@@ -291,7 +294,7 @@ mod tests {
                 sleep(Duration::from_millis(1)).await;
             }
         };
-        let breaks = Breaks::none();
+        let breaks = CpuThrottle::disabled();
         tokio::select! {
             () = run(worker, &config, &control, loaded, &breaks, &never) => {}
             () = orders => {}
@@ -376,12 +379,12 @@ mod tests {
             wake: Arc::clone(&wake),
             fails,
         };
-        let control = Arc::new(Control::of(&worker));
+        let control = Arc::new(WorkerControl::for_worker(&worker));
         // Make the next backoff long.
         control.status.lock().failures_in_a_row = 31;
         let running = tokio::spawn({
             let (control, shutdown) = (Arc::clone(&control), shutdown.clone());
-            let (conditions, breaks) = (Conditions::default, Breaks::none());
+            let (conditions, breaks) = (Conditions::default, CpuThrottle::disabled());
             async move { run(worker, &config, &control, conditions, &breaks, &shutdown).await }
         });
         for round in 1..=3u32 {

@@ -15,17 +15,17 @@ use crate::StepError;
 
 /// Which other nodes may compete for a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Company {
-    Alone,
+pub(crate) enum DeploymentKind {
+    Standalone,
     /// Any other node started on the same database. There may be none.
     Database,
     Cluster,
 }
 
-impl Company {
-    pub(crate) fn of(config: &Config) -> Self {
+impl DeploymentKind {
+    pub(crate) fn from_config(config: &Config) -> Self {
         match (config.is_alone(), config.cluster.listen.is_empty()) {
-            (true, _) => Self::Alone,
+            (true, _) => Self::Standalone,
             (false, true) => Self::Database,
             (false, false) => Self::Cluster,
         }
@@ -33,85 +33,96 @@ impl Company {
 }
 
 /// This node's handle on the lease of one singleton task.
-pub(crate) struct Duty {
+pub(crate) struct SingletonLease {
     name: String,
     /// The lease duration, or `None` for a standalone node, which always runs every singleton task.
-    lease: Option<Duration>,
+    duration: Option<Duration>,
     /// Whether to take over immediately from an earlier process of the same node, as a standalone node would.
     inherits: bool,
-    until: Option<Instant>,
+    deadline: Option<Instant>,
     /// Another process's lease as last seen, and since when it has been unchanged.
-    others: Option<(cluster::Duty, Instant)>,
+    observed_lease: Option<(cluster::Duty, Instant)>,
 }
 
-impl Duty {
+impl SingletonLease {
     /// Creates a handle for a lease that has not been acquired yet.
     pub(crate) fn new(name: impl Into<String>, lease: Option<Duration>) -> Self {
         Self {
             name: name.into(),
-            lease,
+            duration: lease,
             inherits: false,
-            until: None,
-            others: None,
+            deadline: None,
+            observed_lease: None,
         }
     }
 
     /// Creates a handle for an unacquired lease, using the node's configuration.
-    pub(crate) fn on(config: &Config, name: &str) -> Self {
-        Self::among(name, Company::of(config), config.workers.duty_lease)
+    pub(crate) fn from_config(config: &Config, name: &str) -> Self {
+        Self::for_deployment(
+            name,
+            DeploymentKind::from_config(config),
+            config.workers.duty_lease,
+        )
     }
 
     /// Creates a handle for an unacquired lease, for a node with the given competitors.
-    pub(crate) fn among(name: impl Into<String>, company: Company, lease: Duration) -> Self {
+    pub(crate) fn for_deployment(
+        name: impl Into<String>,
+        company: DeploymentKind,
+        lease: Duration,
+    ) -> Self {
         Self {
-            inherits: company == Company::Database,
-            ..Self::new(name, (company != Company::Alone).then_some(lease))
+            inherits: company == DeploymentKind::Database,
+            ..Self::new(
+                name,
+                (company != DeploymentKind::Standalone).then_some(lease),
+            )
         }
     }
 
     /// Returns true if this node still holds the lease.
     pub(crate) fn is_held(&self) -> bool {
         let goes_on = |until| Instant::now() < until || is_planted("an owner goes on for ever");
-        self.lease.is_none() || self.until.is_some_and(goes_on)
+        self.duration.is_none() || self.deadline.is_some_and(goes_on)
     }
 
     /// Returns the lease duration, or `None` on a standalone node.
-    pub(crate) const fn lease(&self) -> Option<Duration> {
-        self.lease
+    pub(crate) const fn duration(&self) -> Option<Duration> {
+        self.duration
     }
 
     /// Returns the time at which this node must stop working under the lease. A standalone node has no such deadline
     /// and gets `None`.
-    pub(crate) fn until(&self) -> Option<Instant> {
-        self.until
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.deadline
     }
 
     /// Runs `work`, renewing the lease as needed. If the lease is lost, cancels the work and returns `None`.
-    pub(crate) async fn during<T>(
+    pub(crate) async fn run_with_renewal<T>(
         &mut self,
         registry: &Registry,
         work: impl Future<Output = T>,
     ) -> Option<T> {
-        let Some(lease) = self.lease else {
+        let Some(lease) = self.duration else {
             return Some(work.await);
         };
         let mut work = pin!(work);
         loop {
-            let until = self.until.filter(|_| self.is_held())?;
+            let until = self.deadline.filter(|_| self.is_held())?;
             if let Ok(done) = timeout_at(until - lease / 4, &mut work).await {
                 return Some(done);
             }
-            timeout_at(until, self.take(registry)).await.ok()?.ok()?;
+            timeout_at(until, self.acquire(registry)).await.ok()?.ok()?;
         }
     }
 
     /// Acquires the lease if it is free, or renews it if it is about to expire. Returns true if this node holds it.
-    pub(crate) async fn take(&mut self, registry: &Registry) -> Result<bool, StepError> {
-        let Some(lease) = self.lease else {
+    pub(crate) async fn acquire(&mut self, registry: &Registry) -> Result<bool, StepError> {
+        let Some(lease) = self.duration else {
             return Ok(true);
         };
         let begun = Instant::now();
-        if self.until.is_some_and(|until| begun + lease / 4 < until) {
+        if self.deadline.is_some_and(|until| begun + lease / 4 < until) {
             return Ok(true);
         }
         let known = registry.read_local().cluster()?;
@@ -120,26 +131,26 @@ impl Duty {
         };
         let mut stood_still = None;
         if let Some(other) = known.duties.into_iter().find(another) {
-            let since = match &self.others {
+            let since = match &self.observed_lease {
                 Some((seen, since)) if *seen == other => *since,
                 Some(_) | None => begun,
             };
             stood_still = Some(other.lease_until);
             let is_inherited = self.inherits && other.node == registry.node();
-            self.others = Some((other, since));
+            self.observed_lease = Some((other, since));
             if begun < since + lease && !is_inherited {
-                self.until = None;
+                self.deadline = None;
                 return Ok(false);
             }
         }
         match registry.take_duty(&self.name, lease, stood_still).await {
             Ok(()) => {
                 // Stop a quarter of the lease early, to allow for clock drift.
-                self.until = Some(begun + lease * 3 / 4);
+                self.deadline = Some(begun + lease * 3 / 4);
                 Ok(true)
             }
             Err(Error::Rejected(Rejection::DutyHeld)) => {
-                self.until = None;
+                self.deadline = None;
                 Ok(false)
             }
             Err(error) => Err(error.into()),
@@ -160,14 +171,17 @@ mod tests {
     #[tokio::test]
     async fn work_renews_its_lease_and_ends_with_it() {
         let (rig, lease) = (Fixture::open(), Duration::from_secs(3600));
-        let (registry, mut duty) = (&rig.services.registry, Duty::new("any", Some(lease)));
+        let (registry, mut duty) = (
+            &rig.services.registry,
+            SingletonLease::new("any", Some(lease)),
+        );
         let held = || registry.read_local().cluster().unwrap().duties.remove(0);
-        assert!(duty.take(registry).await.unwrap());
+        assert!(duty.acquire(registry).await.unwrap());
         let (first, soon) = (held(), Some(Instant::now() + lease / 4));
 
-        duty.until = soon;
+        duty.deadline = soon;
         let work = eventually("a new lease", async || (held() != first).then_some(()));
-        assert_eq!(duty.during(registry, work).await, Some(()));
+        assert_eq!(duty.run_with_renewal(registry, work).await, Some(()));
 
         let taken = ClusterCommand::TakeDuty {
             duty: cluster::Duty {
@@ -177,10 +191,10 @@ mod tests {
             stood_still: Some(held().lease_until),
         };
         registry.propose(Command::Cluster(taken)).await.unwrap();
-        duty.until = soon;
-        assert_eq!(duty.during(registry, pending::<()>()).await, None);
+        duty.deadline = soon;
+        assert_eq!(duty.run_with_renewal(registry, pending::<()>()).await, None);
 
-        duty.until = Some(Instant::now());
-        assert_eq!(duty.during(registry, async {}).await, None);
+        duty.deadline = Some(Instant::now());
+        assert_eq!(duty.run_with_renewal(registry, async {}).await, None);
     }
 }

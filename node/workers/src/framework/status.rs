@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::watch;
 
-use crate::{Pace, Report, Work, Worker, framework::rate_limit::Meter};
+use crate::{RateLimit, Report, Work, Worker, framework::rate_limit::RateMeter};
 
 /// What a worker is currently doing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
@@ -44,44 +44,44 @@ pub struct Status {
     pub done: Work,
     /// The recent rate of work, per second.
     pub per_second: Work,
-    /// The result of [`Worker::report`] after the last step.
+    /// The result of [`DecompressThread::report`] after the last step.
     pub report: Report,
 }
 
 /// A handle for observing and controlling one running worker.
-pub struct Control {
-    /// The value of [`Worker::NAME`].
+pub struct WorkerControl {
+    /// The value of [`DecompressThread::NAME`].
     pub name: &'static str,
-    /// The result of [`Worker::store`].
+    /// The result of [`DecompressThread::store`].
     pub store: Option<String>,
-    /// The value of [`Worker::CAN_PAUSE`].
+    /// The value of [`DecompressThread::CAN_PAUSE`].
     pub can_pause: bool,
-    /// The value of [`Worker::CAN_DRY_RUN`].
+    /// The value of [`DecompressThread::CAN_DRY_RUN`].
     pub can_dry_run: bool,
-    /// The configured limits, from [`Worker::rate_limit`].
-    pub pace: Pace,
+    /// The configured limits, from [`DecompressThread::rate_limit`].
+    pub pace: RateLimit,
     /// Measures the rate of the worker's recent work.
-    pub meter: Mutex<Meter>,
+    pub meter: Mutex<RateMeter>,
     /// The worker's current status, which the runner updates.
     pub status: Mutex<Status>,
     /// Whether there is a request to run now that the runner has not yet passed to the worker.
-    pub(crate) hurried: watch::Sender<bool>,
+    pub(crate) run_requested: watch::Sender<bool>,
 }
 
-impl Control {
-    pub(crate) fn of<W: Worker>(worker: &W) -> Self {
+impl WorkerControl {
+    pub(crate) fn for_worker<W: Worker>(worker: &W) -> Self {
         Self {
             name: W::NAME,
             store: worker.store().map(str::to_owned),
             can_pause: W::CAN_PAUSE,
             can_dry_run: W::CAN_DRY_RUN,
             pace: worker.pace(),
-            meter: Mutex::new(Meter::new()),
+            meter: Mutex::new(RateMeter::new()),
             status: Mutex::new(Status {
-                report: report_of(worker),
+                report: capped_report(worker),
                 ..Status::default()
             }),
-            hurried: watch::Sender::default(),
+            run_requested: watch::Sender::default(),
         }
     }
 
@@ -97,12 +97,12 @@ impl Control {
 
     /// Asks the worker to do its scheduled work now.
     pub fn hurry(&self) {
-        self.hurried.send_replace(true);
+        self.run_requested.send_replace(true);
     }
 }
 
 /// Returns the worker's report, with the number of findings capped.
-pub(crate) fn report_of(worker: &impl Worker) -> Report {
+pub(crate) fn capped_report(worker: &impl Worker) -> Report {
     let mut report = worker.report();
     report.findings.truncate(Report::MOST_FINDINGS);
     report

@@ -1,17 +1,17 @@
-//! The [`Worker`] trait that every background worker implements, and the results of a worker's step.
+//! The [`DecompressThread`] trait that every background worker implements, and the results of a worker's step.
 
 use std::future::Future;
 
-use crate::{Pace, Report, Work};
+use crate::{RateLimit, Report, Work};
 
 /// The outcome of a successful step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
     /// There is more to do now.
     Busy,
-    /// There is more to do now, and the work done counts against [`Worker::pace`].
+    /// There is more to do now, and the work done counts against [`DecompressThread::pace`].
     Did(Work),
-    /// Nothing to do until [`Worker::wait`] returns.
+    /// Nothing to do until [`DecompressThread::wait`] returns.
     Idle,
 }
 
@@ -42,8 +42,8 @@ pub trait Worker: Send + 'static {
         None
     }
     /// Returns the worker's configured limits. The runner enforces them unless an operator has overridden them.
-    fn pace(&self) -> Pace {
-        Pace::default()
+    fn pace(&self) -> RateLimit {
+        RateLimit::default()
     }
     /// Returns the worker's status for operators. Called after each step.
     fn report(&self) -> Report {

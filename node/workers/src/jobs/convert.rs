@@ -11,22 +11,22 @@ use std::{
 };
 
 use glimpse_config::ConversionConfig;
-use glimpse_data::upload::staging::{FOLDER, Space, Staging};
+use glimpse_data::upload::staging::{Staging, StagingSpace, WORK_DIR_PREFIX};
 use serde_json::Value;
 use tokio::{io::AsyncReadExt, process::Command};
 
 /// CPU time limit for `qemu-img info`. The next constant is its memory limit.
-const LOOK_SECONDS: u64 = 2;
-const LOOK_BYTES: u64 = 1 << 30;
+const INFO_CPU_SECONDS: u64 = 2;
+const INFO_MEMORY_BYTES: u64 = 1 << 30;
 /// Maximum number of bytes read from the standard output of `qemu-img`.
-const SAID: u64 = 256 << 10;
+const MAX_STDOUT_BYTES: u64 = 256 << 10;
 /// Allowance in bytes for the headers and tables of the output file, on top of the virtual disk size.
 const OVERHEAD: u64 = 64 << 20;
 /// Shell script that sets the resource limits and then executes the program.
-const CONFINE: &str = "ulimit -v \"$1\" && ulimit -t \"$2\" && ulimit -f \"$3\" && ulimit -c 0 && \
+const ULIMIT_SCRIPT: &str = "ulimit -v \"$1\" && ulimit -t \"$2\" && ulimit -f \"$3\" && ulimit -c 0 && \
                        shift 3 && exec \"$@\"";
 /// Size in bytes of the unit that `ulimit -f` uses in a POSIX shell.
-const BLOCK: u64 = 512;
+const ULIMIT_BLOCK_BYTES: u64 = 512;
 
 /// The output of a conversion. Dropping it deletes the file.
 pub(super) struct Converted {
@@ -35,20 +35,20 @@ pub(super) struct Converted {
     /// Size of the output file in bytes.
     pub(super) size: u64,
     _folder: tempfile::TempDir,
-    _held: Held,
+    _reservation: StagingReservation,
 }
 
 /// Staging space reserved for a conversion, released on drop.
-struct Held(std::sync::Arc<Space>, String);
+struct StagingReservation(std::sync::Arc<StagingSpace>, String);
 
-impl Drop for Held {
+impl Drop for StagingReservation {
     fn drop(&mut self) {
         self.0.give(&self.1);
     }
 }
 
 /// Resource limits for one run of `qemu-img`.
-struct Confined {
+struct ResourceLimits {
     memory: u64,
     seconds: u64,
     file: u64,
@@ -65,16 +65,16 @@ pub(super) async fn run(
     source: &str,
 ) -> Result<Converted, String> {
     let folder = tempfile::Builder::new()
-        .prefix(FOLDER)
+        .prefix(WORK_DIR_PREFIX)
         .tempdir_in(&staging.root)
         .map_err(|error| format!("no directory for the conversion: {}", error.kind()))?;
     // Register the directory so that the staging sweeper sees it is in use.
     let key = folder.path().display().to_string();
     staging.space.take(&key, 0);
-    let held = Held(std::sync::Arc::clone(&staging.space), key.clone());
-    let look = Confined {
-        memory: LOOK_BYTES,
-        seconds: LOOK_SECONDS,
+    let held = StagingReservation(std::sync::Arc::clone(&staging.space), key.clone());
+    let look = ResourceLimits {
+        memory: INFO_MEMORY_BYTES,
+        seconds: INFO_CPU_SECONDS,
         file: 0,
         wall: config.timeout,
     };
@@ -84,7 +84,7 @@ pub(super) async fn run(
     let said = qemu_img(config, folder.path(), &look, &args).await?;
     let info: Value =
         serde_json::from_slice(&said).map_err(|_| "The image cannot be looked at.".to_owned())?;
-    let size = judge(&info, source, vmdk_allowed)?;
+    let size = validate_info(&info, source, vmdk_allowed)?;
     if size > cap {
         return Err(format!(
             "the image exceeds the largest allowed size of {cap} bytes"
@@ -95,7 +95,7 @@ pub(super) async fn run(
         return Err("The staging area is full.".to_owned());
     }
     let out = folder.path().join("out");
-    let bounds = Confined {
+    let bounds = ResourceLimits {
         memory: config.memory,
         seconds: config.cpu_time.as_secs().max(1),
         file: most,
@@ -120,7 +120,7 @@ pub(super) async fn run(
         file: out,
         size,
         _folder: folder,
-        _held: held,
+        _reservation: held,
     })
 }
 
@@ -134,7 +134,7 @@ fn qemu_name(format: &str) -> &str {
 
 /// Validates the output of `qemu-img info` and returns the virtual size in bytes. Fails if the image refers to another
 /// file, is not in the declared format, or has a VMDK type that is not allowed.
-fn judge(info: &Value, source: &str, vmdk_allowed: &[String]) -> Result<u64, String> {
+fn validate_info(info: &Value, source: &str, vmdk_allowed: &[String]) -> Result<u64, String> {
     if info.get("format").and_then(Value::as_str) != Some(source) {
         return Err("The image is of another format than declared.".to_owned());
     }
@@ -164,15 +164,15 @@ fn judge(info: &Value, source: &str, vmdk_allowed: &[String]) -> Result<u64, Str
 async fn qemu_img(
     config: &ConversionConfig,
     folder: &Path,
-    bounds: &Confined,
+    bounds: &ResourceLimits,
     args: &[&str],
 ) -> Result<Vec<u8>, String> {
     let mut command = Command::new("/bin/sh");
     command
-        .args(["-c", CONFINE, "sh"])
+        .args(["-c", ULIMIT_SCRIPT, "sh"])
         .arg((bounds.memory / 1024).to_string())
         .arg(bounds.seconds.to_string())
-        .arg(bounds.file.div_ceil(BLOCK).to_string())
+        .arg(bounds.file.div_ceil(ULIMIT_BLOCK_BYTES).to_string())
         .arg(&config.program)
         .args(args)
         .current_dir(folder)
@@ -190,7 +190,11 @@ async fn qemu_img(
     let work = async {
         let mut said = Vec::new();
         if let Some(stdout) = stdout {
-            stdout.take(SAID).read_to_end(&mut said).await.ok();
+            stdout
+                .take(MAX_STDOUT_BYTES)
+                .read_to_end(&mut said)
+                .await
+                .ok();
         }
         (child.wait().await, said)
     };
@@ -216,7 +220,7 @@ mod tests {
     #[test]
     fn what_names_another_file_is_not_converted() {
         let allowed = ["streamOptimized".to_owned()];
-        let judge = |info: &Value, source| judge(info, source, &allowed);
+        let judge = |info: &Value, source| validate_info(info, source, &allowed);
         let good = json!({"format": "qcow2", "virtual-size": 7});
         assert_eq!(judge(&good, "qcow2"), Ok(7));
         assert!(judge(&good, "raw").is_err());

@@ -107,10 +107,10 @@ fn decode_one(
 fn spawn(
     input_bytes: Arc<AtomicU64>,
     max_ratio: u64,
-    work: impl FnOnce(&Worker) -> io::Result<()> + Send + 'static,
+    work: impl FnOnce(&DecompressThread) -> io::Result<()> + Send + 'static,
 ) -> Pieces {
     let (sender, pieces) = mpsc::channel(MAX_QUEUED_PIECES);
-    let worker = Worker {
+    let worker = DecompressThread {
         sender,
         input_bytes,
         max_ratio,
@@ -120,21 +120,21 @@ fn spawn(
         let outcome = catch_unwind(AssertUnwindSafe(|| work(&worker)));
         if let Err(error) = outcome.unwrap_or_else(|_| Err(io::Error::other("the decoder failed")))
         {
-            worker.sender.blocking_send(Err(message(&error))).ok();
+            worker.sender.blocking_send(Err(user_message(&error))).ok();
         }
     });
     pieces
 }
 
 /// The state of the thread that produces [`Pieces`].
-struct Worker {
+struct DecompressThread {
     sender: mpsc::Sender<Result<Bytes, String>>,
     /// The size of the compressed file, or the number of bytes received so far.
     input_bytes: Arc<AtomicU64>,
     max_ratio: u64,
 }
 
-impl Worker {
+impl DecompressThread {
     /// Sends the disk that is inside `input`. `layers` counts the layers that were removed to get `input`.
     fn unpack(&self, input: &mut dyn Read, layers: usize) -> io::Result<()> {
         let mut input = self.limit(input);
@@ -143,15 +143,15 @@ impl Worker {
         let mut input = Cursor::new(head).chain(input);
         match content {
             Content::Plain | Content::BootFile => self.send_all(&mut input),
-            Content::Unsupported(name) => Err(refusal(format!(
+            Content::Unsupported(name) => Err(user_error(format!(
                 "The data is compressed with {name}, which image_decompression cannot expand."
             ))),
-            Content::Zip => Err(refusal(
+            Content::Zip => Err(user_error(
                 "A zip archive inside compressed data or another archive cannot be expanded.",
             )),
-            Content::Compressed(_) | Content::Tar if layers >= MAX_LAYERS => Err(refusal(format!(
-                "The data has more than {MAX_LAYERS} layers of compression and archives."
-            ))),
+            Content::Compressed(_) | Content::Tar if layers >= MAX_LAYERS => Err(user_error(
+                format!("The data has more than {MAX_LAYERS} layers of compression and archives."),
+            )),
             Content::Compressed(codec) => self.unpack(&mut Decoder::new(codec, input)?, layers + 1),
             Content::Tar => {
                 archive::read_tar(&mut input, &mut |disk| self.unpack(disk, layers + 1))
@@ -184,7 +184,7 @@ impl Worker {
 /// layer has one, because an inner layer can consume any amount of data without producing output.
 struct Limited<'a, R> {
     inner: R,
-    worker: &'a Worker,
+    worker: &'a DecompressThread,
     total: u64,
 }
 
@@ -198,7 +198,7 @@ impl<R: Read> Read for Limited<'_, R> {
         let ratio = self.worker.max_ratio;
         let input_bytes = self.worker.input_bytes.load(Ordering::Relaxed);
         if ratio > 0 && self.total > input_bytes.saturating_mul(ratio).max(RATIO_FREE_BYTES) {
-            return Err(refusal(format!(
+            return Err(user_error(format!(
                 "The compressed data expands too far: more than {ratio} times (import.decompression.max_ratio)."
             )));
         }
@@ -234,16 +234,16 @@ fn read_at_most(input: &mut dyn Read, bytes: u64) -> io::Result<Vec<u8>> {
 /// An error whose text is a complete message for the user.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Refusal(String);
+struct UserError(String);
 
-fn refusal(text: impl Into<String>) -> io::Error {
-    io::Error::other(Refusal(text.into()))
+fn user_error(text: impl Into<String>) -> io::Error {
+    io::Error::other(UserError(text.into()))
 }
 
 /// Converts an error to a message for the user. The message contains no local paths.
-fn message(error: &io::Error) -> String {
+fn user_message(error: &io::Error) -> String {
     let inner = error.get_ref();
-    if inner.is_some_and(|inner| inner.is::<Refusal>()) {
+    if inner.is_some_and(|inner| inner.is::<UserError>()) {
         error.to_string()
     } else if error.raw_os_error().is_some() {
         format!("The staged data cannot be read: {}.", error.kind())

@@ -6,10 +6,10 @@
 use std::sync::atomic::Ordering;
 
 use futures_util::{StreamExt, stream};
-use glimpse_auth::quotas::Allowed;
+use glimpse_auth::quotas::OwnerQuota;
 use glimpse_data::upload::{
     self,
-    pipeline::{Broken, Received, Room},
+    pipeline::{QuotaReservation, Received, TransferError},
 };
 use glimpse_format::Inspector;
 use glimpse_http::outbound::{Fetch, FetchError};
@@ -22,14 +22,14 @@ use glimpse_registry::{
 };
 
 use super::{
-    Failure, Job,
+    ImportJob, JobFailure,
     decompress::{self, Body, Codec, Content},
     plugins::{is_disk, refuse_archive},
-    put::{Incoming, not_fetched, not_staged},
+    put::{WriteSpec, staging_failure, transfer_failure},
     work::{signature, staged_key},
 };
 
-impl From<FetchError> for Failure {
+impl From<FetchError> for JobFailure {
     fn from(error: FetchError) -> Self {
         Self::Failed(error.to_string())
     }
@@ -37,17 +37,17 @@ impl From<FetchError> for Failure {
 
 /// What is known about the data before it is fetched.
 #[derive(Default)]
-pub(super) struct Told {
+pub(super) struct ExpectedData {
     /// Expected size in bytes.
     pub(super) size: Option<u64>,
     /// The hash that the data must match.
-    pub(super) hash: Option<Hash>,
+    pub(super) hash: Option<ExpectedHash>,
     /// Changes to apply to the image once the data is staged.
     pub(super) change: ImageChange,
 }
 
 /// An expected hash of the data.
-pub(super) struct Hash {
+pub(super) struct ExpectedHash {
     pub(super) algorithm: Algorithm,
     /// The digest in hexadecimal.
     pub(super) value: String,
@@ -55,29 +55,29 @@ pub(super) struct Hash {
 
 /// Checks that incoming data, counted once per target store, fits in the owner's remaining quota. Nothing is reserved
 /// during the transfer; the reservation is made once the size is known.
-pub(super) struct Fits<'a> {
-    job: &'a Job,
+pub(super) struct QuotaCheck<'a> {
+    job: &'a ImportJob,
     owner: Option<String>,
     /// Bytes that the task has reserved for earlier staged data, which the incoming data replaces.
     reserved: u64,
-    allowed: Allowed,
+    limits: OwnerQuota,
     stores: u64,
 }
 
-impl<'a> Fits<'a> {
-    pub(super) fn new(job: &'a Job, task: &Task, allowed: Allowed) -> Self {
+impl<'a> QuotaCheck<'a> {
+    pub(super) fn new(job: &'a ImportJob, task: &Task, allowed: OwnerQuota) -> Self {
         Self {
             job,
             owner: task.run.owner.clone(),
             reserved: task.run.reserved,
-            allowed,
+            limits: allowed,
             stores: task.remaining().count() as u64,
         }
     }
 }
 
-impl Room for Fits<'_> {
-    async fn reserve(&self, total: u64) -> Result<(), Broken> {
+impl QuotaReservation for QuotaCheck<'_> {
+    async fn reserve(&self, total: u64) -> Result<(), TransferError> {
         let Some(owner) = &self.owner else {
             return Ok(());
         };
@@ -87,32 +87,36 @@ impl Room for Fits<'_> {
         let requested = total.saturating_mul(self.stores);
         let staged = has.staged.saturating_add(total);
         let over = |limit: &u64| used.saturating_add(requested) > *limit;
-        if let Some(limit) = self.allowed.bytes.filter(over) {
+        if let Some(limit) = self.limits.bytes.filter(over) {
             let refused = Rejection::StorageQuota {
                 used,
                 requested,
                 limit,
             };
-            return Err(Broken::Registry(refused.into()));
+            return Err(TransferError::Registry(refused.into()));
         }
-        if let Some(limit) = self.allowed.bounds.staged.filter(|limit| staged > *limit) {
+        if let Some(limit) = self.limits.bounds.staged.filter(|limit| staged > *limit) {
             let refused = Rejection::CountQuota {
                 what: CountedThing::StagedByte,
                 attempted: staged,
                 limit,
             };
-            return Err(Broken::Registry(refused.into()));
+            return Err(TransferError::Registry(refused.into()));
         }
         Ok(())
     }
 }
 
-impl Job {
+impl ImportJob {
     /// Runs a `web-download` into staging and records the staged data. An interrupted transfer is resumed, but after
     /// the process is killed the download starts over.
-    pub(super) async fn download(&self, task: &Task, uri: &str) -> Result<(Task, Staged), Failure> {
+    pub(super) async fn download(
+        &self,
+        task: &Task,
+        uri: &str,
+    ) -> Result<(Task, Staged), JobFailure> {
         let fetch = self.open(uri).await?;
-        self.receive(task, fetch, Told::default()).await
+        self.receive(task, fetch, ExpectedData::default()).await
     }
 
     /// Runs a `web-download` directly into `store` and records that the store has the data. The data is hashed,
@@ -122,9 +126,9 @@ impl Job {
         store: &str,
         task: &Task,
         uri: &str,
-    ) -> Result<Task, Failure> {
-        let allowed = self.allowed(task).await?;
-        let room = Fits::new(self, task, allowed);
+    ) -> Result<Task, JobFailure> {
+        let allowed = self.quota_limits(task).await?;
+        let room = QuotaCheck::new(self, task, allowed);
         let mut fetch = self.open(uri).await?;
         let data = loop {
             match self.put_in_store(store, task, &mut fetch, &room).await {
@@ -136,8 +140,8 @@ impl Job {
             size: data.size,
             quota: allowed.bytes,
         };
-        self.step_within(allowed.bounds, sized).await?;
-        self.step(Step::Stored { data }).await
+        self.record_step_within(allowed.bounds, sized).await?;
+        self.record_step(Step::Stored { data }).await
     }
 
     async fn put_in_store(
@@ -145,8 +149,8 @@ impl Job {
         store: &str,
         task: &Task,
         fetch: &mut Fetch,
-        room: &Fits<'_>,
-    ) -> Result<UploadedData, Failure> {
+        room: &QuotaCheck<'_>,
+    ) -> Result<UploadedData, JobFailure> {
         let config = &self.services.config;
         let to = self.store(store)?;
         let signature = signature(task)?;
@@ -158,55 +162,55 @@ impl Job {
                 .run_until_cancelled(Content::from_body(body))
                 .await;
             let (content, whole) = classified
-                .ok_or(Failure::BrokenOff)?
-                .map_err(Failure::Failed)?;
+                .ok_or(JobFailure::Interrupted)?
+                .map_err(JobFailure::Failed)?;
             refuse_archive(content)?;
             body = whole;
         }
-        let incoming = Incoming {
+        let incoming = WriteSpec {
             to,
             key: &self.image.to_string(),
             size,
-            cap: config.limits.image_size_cap,
+            max_size: config.limits.image_size_cap,
             // The fetch enforces its own timeouts.
-            idle: config.outbound.timeout,
+            idle_timeout: config.outbound.timeout,
             inspector: Inspector::new(upload::rules(&image, config)),
             algorithm: Some(config.api.hashing_algorithm),
             signature: signature.as_ref(),
         };
         let put = self.put(incoming, body, room, |_| Ok(()));
-        put.await.map_err(not_fetched)
+        put.await.map_err(transfer_failure)
     }
 
-    async fn open(&self, uri: &str) -> Result<Fetch, Failure> {
+    async fn open(&self, uri: &str) -> Result<Fetch, JobFailure> {
         let cap = self.services.config.limits.image_size_cap;
-        self.answered(self.services.outbound.download(uri, cap))
+        self.await_response(self.services.outbound.download(uri, cap))
             .await
     }
 
     /// Starts the fetch over if it failed because it could not be resumed. Otherwise returns the failure.
-    async fn restart(&self, fetch: &mut Fetch, failure: Failure) -> Result<(), Failure> {
-        if !matches!(failure, Failure::Failed(_)) || !fetch.can_restart() {
+    async fn restart(&self, fetch: &mut Fetch, failure: JobFailure) -> Result<(), JobFailure> {
+        if !matches!(failure, JobFailure::Failed(_)) || !fetch.can_restart() {
             return Err(failure);
         }
-        self.moved.by_job.store(0, Ordering::Relaxed);
-        self.answered(fetch.restart()).await
+        self.transferred.job_bytes.store(0, Ordering::Relaxed);
+        self.await_response(fetch.restart()).await
     }
 
     /// Waits for a possibly slow response from the source, unless the job is cancelled first. Logs the cause of a
     /// failure.
-    pub(super) async fn answered<T>(
+    pub(super) async fn await_response<T>(
         &self,
         answer: impl Future<Output = Result<T, FetchError>>,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, JobFailure> {
         let answer = tokio::select! {
             answer = answer => answer,
-            () = self.lost.cancelled() => return Err(Failure::BrokenOff),
+            () = self.lost.cancelled() => return Err(JobFailure::Interrupted),
         };
-        Ok(answer.inspect_err(|error| self.tell(error))?)
+        Ok(answer.inspect_err(|error| self.log_fetch_error(error))?)
     }
 
-    fn tell(&self, error: &FetchError) {
+    fn log_fetch_error(&self, error: &FetchError) {
         tracing::info!(task.id = %self.id, image.id = %self.image, cause = error.cause(), "a fetch failed");
     }
 
@@ -215,10 +219,10 @@ impl Job {
         &self,
         task: &Task,
         mut fetch: Fetch,
-        told: Told,
-    ) -> Result<(Task, Staged), Failure> {
-        let allowed = self.allowed(task).await?;
-        let room = Fits::new(self, task, allowed);
+        told: ExpectedData,
+    ) -> Result<(Task, Staged), JobFailure> {
+        let allowed = self.quota_limits(task).await?;
+        let room = QuotaCheck::new(self, task, allowed);
         let data = loop {
             match self.put_in_staging(&mut fetch, &told, &room).await {
                 Ok(data) => break data,
@@ -236,24 +240,24 @@ impl Job {
             change: told.change,
             quota: allowed.bytes,
         };
-        Ok((self.step_within(allowed.bounds, step).await?, staged))
+        Ok((self.record_step_within(allowed.bounds, step).await?, staged))
     }
 
     async fn put_in_staging(
         &self,
         fetch: &mut Fetch,
-        told: &Told,
-        room: &Fits<'_>,
-    ) -> Result<UploadedData, Failure> {
+        told: &ExpectedData,
+        room: &QuotaCheck<'_>,
+    ) -> Result<UploadedData, JobFailure> {
         let config = &self.services.config;
         let (body, size) = self.body(fetch)?;
-        let incoming = Incoming {
+        let incoming = WriteSpec {
             to: &self.services.staging.named,
             key: &staged_key(self.image, 0),
             size: told.size.or(size),
-            cap: config.limits.image_size_cap,
+            max_size: config.limits.image_size_cap,
             // The fetch enforces its own timeouts.
-            idle: config.outbound.timeout,
+            idle_timeout: config.outbound.timeout,
             // The format and the signature are checked later, when the data is written to the stores.
             inspector: Inspector::idle(),
             algorithm: told.hash.as_ref().map(|hash| hash.algorithm),
@@ -261,25 +265,25 @@ impl Job {
         };
         let is_told = |received: &Received| match &told.hash {
             Some(hash) if !hash.value.eq_ignore_ascii_case(&received.digests.hash) => Err(
-                Broken::Fault("the data is not what its hash says".to_owned()),
+                TransferError::Fault("the data is not what its hash says".to_owned()),
             ),
             Some(_) | None => Ok(()),
         };
         let put = self.put(incoming, body, room, is_told);
-        put.await.map_err(not_staged)
+        put.await.map_err(staging_failure)
     }
 
     /// Returns the fetched data without its content codings, and its size if that is known.
-    fn body<'a>(&'a self, fetch: &'a mut Fetch) -> Result<(Body<'a>, Option<u64>), Failure> {
+    fn body<'a>(&'a self, fetch: &'a mut Fetch) -> Result<(Body<'a>, Option<u64>), JobFailure> {
         let codecs = codecs_to_remove(&*self.image()?, fetch.content_encoding())?;
         let size = fetch.head().size;
         let pieces = stream::try_unfold(fetch, move |fetch| async move {
             let next = Fetch::next(&mut *fetch)
                 .await
-                .inspect_err(|error| self.tell(error));
+                .inspect_err(|error| self.log_fetch_error(error));
             let next = next.map_err(|error| error.to_string())?;
             Ok::<_, String>(next.map(|bytes| {
-                self.moved.add(bytes.len());
+                self.transferred.add(bytes.len());
                 (bytes, fetch)
             }))
         });
@@ -291,12 +295,12 @@ impl Job {
 
 /// Returns the content codings to remove from a response. Servers label `.gz` files with a content coding, so gzip stays
 /// on the kinds of image that are published and used in that form: ramdisks, container images and appliances.
-fn codecs_to_remove(image: &Image, content_encoding: &str) -> Result<Vec<Codec>, Failure> {
+fn codecs_to_remove(image: &Image, content_encoding: &str) -> Result<Vec<Codec>, JobFailure> {
     let container = image.attributes.container_format.as_deref();
     if container == Some("compressed") {
         return Ok(Vec::new());
     }
-    let mut codecs = Codec::from_content_encoding(content_encoding).map_err(Failure::Failed)?;
+    let mut codecs = Codec::from_content_encoding(content_encoding).map_err(JobFailure::Failed)?;
     let keeps_gzip = matches!(container, Some("ari" | "docker" | "ova"))
         || image.attributes.disk_format.as_deref() == Some("ari");
     if keeps_gzip && codecs == [Codec::Gzip] {

@@ -8,7 +8,7 @@ use glimpse_data::{
     download::locations::Locations,
     upload::{
         self,
-        pipeline::{Broken, Received, Room},
+        pipeline::{QuotaReservation, Received, TransferError},
     },
 };
 use glimpse_format::Inspector;
@@ -19,10 +19,10 @@ use glimpse_registry::{
 };
 use glimpse_store::Store;
 
-use super::{Failure, Job, put::Incoming};
+use super::{ImportJob, JobFailure, put::WriteSpec};
 
 /// Where the data is read from.
-pub(super) enum Origin {
+pub(super) enum DataOrigin {
     /// The staging area.
     Staged(Arc<Image>, Staged),
     /// The stores that already hold the image's data.
@@ -30,39 +30,39 @@ pub(super) enum Origin {
 }
 
 /// A quota check that always passes, because the task has already reserved the space.
-pub(super) struct Reserved;
+pub(super) struct PreReservedQuota;
 
-impl Room for Reserved {
-    async fn reserve(&self, _total: u64) -> Result<(), Broken> {
+impl QuotaReservation for PreReservedQuota {
+    async fn reserve(&self, _total: u64) -> Result<(), TransferError> {
         Ok(())
     }
 }
 
 /// A store and the URL of an object to read from it.
-type Place = (Arc<dyn Store>, String);
+type SourceObject = (Arc<dyn Store>, String);
 
-impl Job {
+impl ImportJob {
     /// Writes the data durably to `store` and describes the new object, without adding it to the image yet.
     ///
     /// Hashes are computed only for the first store. If they are already known (`hashed`), the manifest alone verifies
     /// that the data is identical.
-    pub(super) async fn fill(
+    pub(super) async fn write_to_store(
         &self,
         store: &str,
-        origin: &Origin,
+        origin: &DataOrigin,
         hashed: bool,
         signature: Option<&Arc<Signature>>,
-    ) -> Result<UploadedData, Failure> {
+    ) -> Result<UploadedData, JobFailure> {
         let algorithm = (!hashed).then_some(self.services.config.api.hashing_algorithm);
         let (places, size, expected) = match origin {
-            Origin::Staged(_, staged) => {
+            DataOrigin::Staged(_, staged) => {
                 let place = (
                     Arc::clone(&self.services.staging.named.store),
                     staged.location.url.clone(),
                 );
                 (vec![place], staged.manifest.length, Some(staged.manifest))
             }
-            Origin::Image(image) => {
+            DataOrigin::Image(image) => {
                 // Try the copy in the default store first.
                 let prefer = [self.services.stores.default.clone()];
                 let locations = Locations::of(image, &self.services.stores, &prefer);
@@ -74,20 +74,20 @@ impl Job {
             }
         };
         let mut failure =
-            Failure::Failed("no store that is configured here has the data".to_owned());
+            JobFailure::Failed("no store that is configured here has the data".to_owned());
         let to = self.store(store)?;
         let config = &self.services.config;
         for place in &places {
-            let incoming = Incoming {
+            let incoming = WriteSpec {
                 to,
                 key: &self.image.to_string(),
                 size: Some(size),
-                cap: config.limits.image_size_cap.max(size),
-                idle: config.limits.upload_idle_timeout,
+                max_size: config.limits.image_size_cap.max(size),
+                idle_timeout: config.limits.upload_idle_timeout,
                 inspector: match origin {
-                    Origin::Staged(image, _) => Inspector::new(upload::rules(image, config)),
+                    DataOrigin::Staged(image, _) => Inspector::new(upload::rules(image, config)),
                     // The data was inspected when it first arrived.
-                    Origin::Image(_) => Inspector::idle(),
+                    DataOrigin::Image(_) => Inspector::idle(),
                 },
                 algorithm,
                 signature,
@@ -96,7 +96,7 @@ impl Job {
                 Ok(data) => return Ok(data),
                 Err(broken) => failure = broken.into(),
             }
-            if !matches!(failure, Failure::Failed(_)) {
+            if !matches!(failure, JobFailure::Failed(_)) {
                 break;
             }
         }
@@ -106,14 +106,14 @@ impl Job {
     /// Copies an object of `size` bytes and verifies it against the `expected` manifest, if there is one.
     async fn copy(
         &self,
-        (source, url): &Place,
+        (source, url): &SourceObject,
         size: u64,
         expected: Option<ManifestRef>,
-        incoming: Incoming<'_>,
-    ) -> Result<UploadedData, Broken> {
+        incoming: WriteSpec<'_>,
+    ) -> Result<UploadedData, TransferError> {
         let stat = source.stat(url).await?;
         if stat.size != size {
-            return Err(Broken::Fault(format!(
+            return Err(TransferError::Fault(format!(
                 "there are {} bytes where {size} should be",
                 stat.size
             )));
@@ -125,13 +125,14 @@ impl Job {
         let is_expected = |received: &Received| {
             let found = received.digests.manifest.encode().0;
             match expected {
-                Some(expected) if expected.name != found.0 => {
-                    Err(Broken::Fault("the data is not what it was".to_owned()))
-                }
+                Some(expected) if expected.name != found.0 => Err(TransferError::Fault(
+                    "the data is not what it was".to_owned(),
+                )),
                 Some(_) | None => Ok(()),
             }
         };
-        let data = data.inspect_ok(|bytes| self.moved.add(bytes.len()));
-        self.put(incoming, data, &Reserved, is_expected).await
+        let data = data.inspect_ok(|bytes| self.transferred.add(bytes.len()));
+        self.put(incoming, data, &PreReservedQuota, is_expected)
+            .await
     }
 }

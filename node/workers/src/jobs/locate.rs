@@ -12,48 +12,48 @@ use glimpse_registry::{
     task::{Step, Task},
 };
 
-use super::{Failure, Job};
+use super::{ImportJob, JobFailure};
 
-const DIFFERS: &str = "The data at the location is not what its hash says.";
-const UNREAD: &str = "The data at the location could not be read.";
+const MISMATCH_MESSAGE: &str = "The data at the location is not what its hash says.";
+const UNREAD_MESSAGE: &str = "The data at the location could not be read.";
 
-impl Job {
+impl ImportJob {
     /// Runs a whole location import. After a crash, the state of the image determines where the job resumes.
-    pub(super) async fn locate(
+    pub(super) async fn import_location(
         &self,
         task: &Task,
         location: &Location,
         hash: Option<&(String, String)>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), JobFailure> {
         let hashes = self.services.config.locations.do_secure_hash;
         if self.image()?.locations.is_empty() {
             let status = match hashes && hash.is_some() {
                 true => Status::Importing,
                 false => Status::Active,
             };
-            self.place(task, location, hash, status).await?;
+            self.add_location(task, location, hash, status).await?;
         }
         let message = match hashes {
-            true => self.hash().await?,
+            true => self.compute_hashes().await?,
             false => "",
         };
         self.finish(message).await
     }
 
     /// Adds the location to the image, with the current size of the data.
-    async fn place(
+    async fn add_location(
         &self,
         task: &Task,
         location: &Location,
         hash: Option<&(String, String)>,
         status: Status,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), JobFailure> {
         let size = match self.services.stores.get(&location.store) {
             Some(store) => external::size_at(&self.services, store, &location.url).await,
             None => None,
         };
         let Some(size) = size else {
-            return Err(Failure::Failed("Invalid location".to_owned()));
+            return Err(JobFailure::Failed("Invalid location".to_owned()));
         };
         let (algorithm, os_hash_value) = hash.cloned().unzip();
         // An algorithm without a value tells clients that the hash is still being computed.
@@ -75,16 +75,16 @@ impl Job {
             locations: vec![location.clone()],
             manifest: None,
         });
-        let allowed = self.allowed(task).await?;
+        let allowed = self.quota_limits(task).await?;
         let quota = allowed.bytes;
-        self.step_within(allowed.bounds, Step::Located { data, quota })
+        self.record_step_within(allowed.bounds, Step::Located { data, quota })
             .await?;
         Ok(())
     }
 
     /// Reads the data to compute its hashes, with retries, and returns the task's final message. If hashing fails, an
     /// active image stays active and the message gives the reason; an image that is still importing fails the task.
-    async fn hash(&self) -> Result<&'static str, Failure> {
+    async fn compute_hashes(&self) -> Result<&'static str, JobFailure> {
         let mut tries = self.services.config.locations.http_retries;
         loop {
             let image = self.image()?;
@@ -100,9 +100,13 @@ impl Job {
             let differs = matches!(error, ManifestError::Differs);
             if differs || tries == 0 {
                 tracing::warn!(image.id = %self.image, %error, "the data at a location is not hashed");
-                let text = if differs { DIFFERS } else { UNREAD };
+                let text = if differs {
+                    MISMATCH_MESSAGE
+                } else {
+                    UNREAD_MESSAGE
+                };
                 return match image.status == Status::Importing {
-                    true => Err(Failure::Failed(text.to_owned())),
+                    true => Err(JobFailure::Failed(text.to_owned())),
                     false => Ok(text),
                 };
             }

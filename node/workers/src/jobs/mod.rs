@@ -34,11 +34,11 @@ use std::{
     time::Duration,
 };
 
-use glimpse_auth::quotas::Allowed;
+use glimpse_auth::quotas::OwnerQuota;
 use glimpse_data::{
-    imports::{Live, moves},
+    imports::{RunningImport, transfers_data},
     services::Services,
-    upload::pipeline::Broken,
+    upload::pipeline::TransferError,
 };
 use glimpse_registry::{
     Error as RegistryError,
@@ -54,33 +54,33 @@ use tokio_util::sync::CancellationToken;
 // job keeps retrying for as long as the node runs.
 
 /// Initial delay before retrying an unavailable registry or store.
-const RETRY_FIRST: Duration = Duration::from_millis(100);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum retry delay. The delay doubles until it reaches this value.
-const RETRY_MOST: Duration = Duration::from_secs(5);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The reason why a job did not complete.
 #[derive(Debug, thiserror::Error)]
-enum Failure {
+enum JobFailure {
     /// The job failed and must be rolled back. The message is shown to the user.
     #[error("{0}")]
     Failed(String),
     /// No store may keep this data, so the job must be rolled back even if other stores have accepted it. The message
     /// is shown to the user.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// The job was interrupted through its cancellation token.
     #[error("it was broken off")]
-    BrokenOff,
+    Interrupted,
     /// This process no longer owns the task, or the registry is shutting down. The job must not change anything.
     #[error("the task is not ours any more")]
-    NotOurs,
+    OwnershipLost,
 }
 
-impl From<Rejection> for Failure {
+impl From<Rejection> for JobFailure {
     fn from(rejection: Rejection) -> Self {
         use Rejection::{ImageNotFound, TaskCancelled, TaskEnded, TaskLost, TaskNotFound};
         if matches!(rejection, TaskLost | TaskEnded | TaskNotFound) {
-            return Self::NotOurs;
+            return Self::OwnershipLost;
         }
         Self::Failed(if rejection == TaskCancelled {
             "The task was cancelled.".to_owned()
@@ -92,64 +92,66 @@ impl From<Rejection> for Failure {
     }
 }
 
-impl From<Broken> for Failure {
-    fn from(broken: Broken) -> Self {
+impl From<TransferError> for JobFailure {
+    fn from(broken: TransferError) -> Self {
         match broken {
-            Broken::Lost => Self::BrokenOff,
-            Broken::Registry(RegistryError::Rejected(rejection)) => rejection.into(),
-            Broken::Registry(_) => Self::NotOurs,
-            Broken::WrongSize { .. }
-            | Broken::TooLarge { .. }
-            | Broken::Refused(_)
-            | Broken::Cut { .. }
-            | Broken::Idle(_)
-            | Broken::Store(_)
-            | Broken::Fault(_) => Self::Failed(broken.to_string()),
-            Broken::NotSigned | Broken::NotExpected => Self::Refused(broken.to_string()),
+            TransferError::Lost => Self::Interrupted,
+            TransferError::Registry(RegistryError::Rejected(rejection)) => rejection.into(),
+            TransferError::Registry(_) => Self::OwnershipLost,
+            TransferError::WrongSize { .. }
+            | TransferError::TooLarge { .. }
+            | TransferError::Refused(_)
+            | TransferError::Cut { .. }
+            | TransferError::Idle(_)
+            | TransferError::Store(_)
+            | TransferError::Fault(_) => Self::Failed(broken.to_string()),
+            TransferError::NotSigned | TransferError::NotExpected => {
+                Self::Rejected(broken.to_string())
+            }
         }
     }
 }
 
 /// Counts the bytes transferred, both for one job and for all jobs.
 #[derive(Clone)]
-struct Moved {
-    by_job: Arc<AtomicU64>,
-    by_all: Counter,
+struct TransferCounter {
+    job_bytes: Arc<AtomicU64>,
+    total_bytes: Counter,
 }
 
-impl Moved {
+impl TransferCounter {
     fn add(&self, bytes: usize) {
         let bytes = bytes as u64;
-        self.by_job.fetch_add(bytes, Ordering::Relaxed);
-        self.by_all.inc_by(bytes);
+        self.job_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.total_bytes.inc_by(bytes);
     }
 }
 
 /// The execution of one import task by this process.
-pub(crate) struct Job {
+pub(crate) struct ImportJob {
     services: Arc<Services>,
     id: TaskId,
     image: ImageId,
     /// Whether the job transfers data. False for a location import.
-    moves: bool,
+    transfers_data: bool,
     /// Cancelled when the job should stop.
     lost: CancellationToken,
-    moved: Moved,
+    transferred: TransferCounter,
 }
 
-impl Job {
+impl ImportJob {
     /// Creates and registers a job for `task`. Returns `None` if the task already has a job in this process.
     pub(crate) fn new(services: &Arc<Services>, task: &Task) -> Option<Self> {
         let lost = CancellationToken::new();
-        let mut live = services.data.jobs.live.lock();
+        let mut live = services.data.jobs.running.lock();
         if live.contains_key(&task.id) {
             return None;
         }
-        let job = Live {
+        let job = RunningImport {
             image: task.image,
             owner: task.made.owner.clone(),
-            moves: moves(task.made.kind),
-            undoing: false,
+            transfers_data: transfers_data(task.made.kind),
+            is_rolling_back: false,
             lost: lost.clone(),
         };
         live.insert(task.id, job);
@@ -157,11 +159,11 @@ impl Job {
             services: Arc::clone(services),
             id: task.id,
             image: task.image,
-            moves: moves(task.made.kind),
+            transfers_data: transfers_data(task.made.kind),
             lost,
-            moved: Moved {
-                by_job: Arc::default(),
-                by_all: services.metrics.task_bytes.clone(),
+            transferred: TransferCounter {
+                job_bytes: Arc::default(),
+                total_bytes: services.metrics.task_bytes.clone(),
             },
         })
     }
@@ -173,22 +175,22 @@ impl Job {
             Ok(task) => tokio::select! {
                 result = self.work(task) => result,
                 // The heartbeat never completes, so the work branch always ends the select.
-                () = self.keep() => Err(Failure::NotOurs),
+                () = self.heartbeat() => Err(JobFailure::OwnershipLost),
             },
             Err(failure) => Err(failure),
         };
         let failure = match result {
             Ok(()) => return self.services.metrics.count_task("success"),
-            Err(failure) => self.explain(failure),
+            Err(failure) => self.resolve_interruption(failure),
         };
         match failure {
-            Failure::Failed(message) | Failure::Refused(message) => {
+            JobFailure::Failed(message) | JobFailure::Rejected(message) => {
                 tracing::info!(task.id = %self.id, image.id = %self.image, message, "a task failed");
-                if let Some(job) = self.services.data.jobs.live.lock().get_mut(&self.id) {
-                    job.undoing = true;
+                if let Some(job) = self.services.data.jobs.running.lock().get_mut(&self.id) {
+                    job.is_rolling_back = true;
                 }
                 self.services.data.jobs.wake.notify_one();
-                self.undo(&message).await;
+                self.roll_back(&message).await;
                 let task = self.services.registry.read_local().task(self.id);
                 let cancelled = task.is_ok_and(|task| task.is_some_and(|t| t.run.cancelled));
                 self.services.metrics.count_task(match cancelled {
@@ -196,33 +198,37 @@ impl Job {
                     false => "failure",
                 });
             }
-            Failure::NotOurs | Failure::BrokenOff => {
+            JobFailure::OwnershipLost | JobFailure::Interrupted => {
                 tracing::info!(task.id = %self.id, image.id = %self.image, "a task was given up");
             }
         }
     }
 
     /// Returns the quotas of the project that owns the task's data.
-    async fn allowed(&self, task: &Task) -> Result<Allowed, Failure> {
+    async fn quota_limits(&self, task: &Task) -> Result<OwnerQuota, JobFailure> {
         let allowed = self.services.allowed(task.run.owner.as_deref()).await;
-        allowed.map_err(|cause| Broken::Fault(cause.to_string()).into())
+        allowed.map_err(|cause| TransferError::Fault(cause.to_string()).into())
     }
 
-    async fn claim(&self) -> Result<Task, Failure> {
+    async fn claim(&self) -> Result<Task, JobFailure> {
         match self.services.registry.claim_task(self.id).await {
             Ok(task) => Ok(task),
             Err(RegistryError::Rejected(rejection)) => Err(rejection.into()),
             // The importer will retry the task.
-            Err(_) => Err(Failure::NotOurs),
+            Err(_) => Err(JobFailure::OwnershipLost),
         }
     }
 
     /// Periodically renews the task's lease and reports progress. Cancels the job if the registry rejects an update or
     /// closes.
-    async fn keep(&self) {
+    async fn heartbeat(&self) {
         let config = &self.services.config;
         let lease = config.limits.upload_lease / 3;
-        let period = config.import.progress_interval.min(lease).max(RETRY_FIRST);
+        let period = config
+            .import
+            .progress_interval
+            .min(lease)
+            .max(INITIAL_RETRY_DELAY);
         loop {
             tokio::time::sleep(period).await;
             let message = self.progress();
@@ -239,69 +245,69 @@ impl Job {
     }
 
     fn progress(&self) -> String {
-        if !self.moves {
+        if !self.transfers_data {
             return "Reading the data at the location".to_owned();
         }
         format!(
             "Copied {} MiB",
-            self.moved.by_job.load(Ordering::Relaxed) >> 20
+            self.transferred.job_bytes.load(Ordering::Relaxed) >> 20
         )
     }
 
     /// Records a step of the task, retrying for as long as the registry is unavailable.
-    async fn step(&self, step: Step) -> Result<Task, Failure> {
-        self.step_within(Bounds::default(), step).await
+    async fn record_step(&self, step: Step) -> Result<Task, JobFailure> {
+        self.record_step_within(Bounds::default(), step).await
     }
 
     /// Records a step of the task, provided that the owner stays within `bounds`. Retries for as long as the registry
     /// is unavailable.
-    async fn step_within(&self, bounds: Bounds, step: Step) -> Result<Task, Failure> {
+    async fn record_step_within(&self, bounds: Bounds, step: Step) -> Result<Task, JobFailure> {
         let registry = self.services.registry.within(bounds);
-        let mut pause = RETRY_FIRST;
+        let mut pause = INITIAL_RETRY_DELAY;
         loop {
             match registry.step_task(self.id, step.clone()).await {
                 Ok(task) => return Ok(task),
                 Err(RegistryError::Rejected(rejection)) => return Err(rejection.into()),
-                Err(RegistryError::Fault(_)) => return Err(Failure::NotOurs),
-                Err(RegistryError::Unavailable(_)) => self.pause(&mut pause).await?,
+                Err(RegistryError::Fault(_)) => return Err(JobFailure::OwnershipLost),
+                Err(RegistryError::Unavailable(_)) => self.back_off(&mut pause).await?,
             }
         }
     }
 
     /// Sleeps before a retry and doubles the delay. Fails if the registry has stopped.
-    async fn pause(&self, pause: &mut Duration) -> Result<(), Failure> {
+    async fn back_off(&self, pause: &mut Duration) -> Result<(), JobFailure> {
         if self.services.registry.status().stopped.is_some() {
-            return Err(Failure::NotOurs);
+            return Err(JobFailure::OwnershipLost);
         }
         tokio::time::sleep(*pause).await;
-        *pause = (*pause * 2).min(RETRY_MOST);
+        *pause = (*pause * 2).min(MAX_RETRY_DELAY);
         Ok(())
     }
 
     /// Replaces an interruption with its cause, as found in the registry. Other failures are returned unchanged.
-    fn explain(&self, failure: Failure) -> Failure {
-        if !matches!(failure, Failure::BrokenOff) {
+    fn resolve_interruption(&self, failure: JobFailure) -> JobFailure {
+        if !matches!(failure, JobFailure::Interrupted) {
             return failure;
         }
         let view = self.services.registry.read_local();
         let (Ok(task), Ok(image)) = (view.task(self.id), view.image(self.image)) else {
-            return Failure::NotOurs;
+            return JobFailure::OwnershipLost;
         };
         let ours = |task: &Task| {
             task.is_open() && task.run.incarnation == self.services.registry.incarnation()
         };
         match task.filter(ours) {
-            None => Failure::NotOurs,
+            None => JobFailure::OwnershipLost,
             Some(task) if task.run.cancelled => Rejection::TaskCancelled.into(),
             Some(_) if image.is_none() => Rejection::ImageNotFound.into(),
-            Some(_) => Failure::Failed("The import was broken off.".to_owned()),
+            Some(_) => JobFailure::Failed("The import was broken off.".to_owned()),
         }
     }
 }
 
-impl Drop for Job {
+impl Drop for ImportJob {
     fn drop(&mut self) {
-        self.services.data.jobs.live.lock().remove(&self.id);
+        self.services.data.jobs.running.lock().remove(&self.id);
         // Tell the importer that a job slot is free.
         self.services.data.jobs.wake.notify_one();
     }

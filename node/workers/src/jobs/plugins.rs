@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::stream;
 use glimpse_data::stores::objects;
-use glimpse_format::{GPT_CHECKS, Inspector, Rules};
+use glimpse_format::{GPT_CHECKS, InspectionRules, Inspector};
 use glimpse_registry::{
     command::UploadedData,
     image::Image,
@@ -15,16 +15,16 @@ use glimpse_registry::{
 };
 
 use super::{
-    Failure, Job, convert,
+    ImportJob, JobFailure, convert,
     decompress::{self, Content, Pieces},
-    fetch::Fits,
-    put::{Incoming, not_staged},
+    fetch::QuotaCheck,
+    put::{WriteSpec, staging_failure},
     work::staged_key,
 };
 
 /// The output of a plugin.
 #[derive(Default)]
-pub(super) struct Made {
+pub(super) struct PluginOutput {
     /// The new data, if the plugin replaced it.
     pub(super) data: Option<UploadedData>,
     /// Changes to apply to the image.
@@ -41,23 +41,26 @@ pub(super) fn is_disk(image: &Image) -> bool {
 }
 
 /// Fails if the content is compressed or an archive.
-pub(super) fn refuse_archive(content: Content) -> Result<(), Failure> {
-    content.refusal().map(Failure::Failed).map_or(Ok(()), Err)
+pub(super) fn refuse_archive(content: Content) -> Result<(), JobFailure> {
+    content
+        .rejection_reason()
+        .map(JobFailure::Failed)
+        .map_or(Ok(()), Err)
 }
 
-impl Job {
+impl ImportJob {
     /// Runs the plugins that have not run yet. Fails if the data of a disk is still compressed afterwards.
-    pub(super) async fn plugins(
+    pub(super) async fn run_plugins(
         &self,
         mut task: Task,
         mut staged: Staged,
-    ) -> Result<(Task, Staged), Failure> {
+    ) -> Result<(Task, Staged), JobFailure> {
         let plugins = &self.services.config.import.plugins;
         let done = usize::try_from(task.run.plugins).unwrap_or(usize::MAX);
         for (number, plugin) in plugins.iter().enumerate().skip(done) {
             let image = self.image()?;
-            let allowed = self.allowed(&task).await?;
-            let room = Fits::new(self, &task, allowed);
+            let allowed = self.quota_limits(&task).await?;
+            let room = QuotaCheck::new(self, &task, allowed);
             let made = match plugin.as_str() {
                 "inject_image_metadata" => self.inject(&task),
                 "image_decompression" => {
@@ -65,7 +68,7 @@ impl Job {
                 }
                 "image_conversion" => self.convert(&image, &staged, number + 1, &room).await?,
                 // This is `no_op`; unknown names were rejected when the configuration was validated.
-                _ => Made::default(),
+                _ => PluginOutput::default(),
             };
             let next = made.data.map(|data| Staged {
                 node: self.services.registry.node(),
@@ -78,7 +81,7 @@ impl Job {
                 change: made.change,
                 quota: allowed.bytes,
             };
-            task = self.step_within(allowed.bounds, step).await?;
+            task = self.record_step_within(allowed.bounds, step).await?;
             if let Some(next) = next {
                 let old = std::mem::replace(&mut staged, next);
                 let store = &self.services.staging.named.store;
@@ -93,18 +96,18 @@ impl Job {
         Ok((task, staged))
     }
 
-    async fn content(&self, staged: &Staged) -> Result<Content, Failure> {
+    async fn content(&self, staged: &Staged) -> Result<Content, JobFailure> {
         let content = Content::from_file(self.path(staged)).await;
-        content.map_err(Failure::Failed)
+        content.map_err(JobFailure::Failed)
     }
 
     /// Returns a change that adds the configured properties, if the task's plan asks for them.
-    fn inject(&self, task: &Task) -> Made {
+    fn inject(&self, task: &Task) -> PluginOutput {
         let mut change = ImageChange::default();
         if task.made.plan.inject {
             change.properties = self.services.config.import.inject.pairs().collect();
         }
-        Made { data: None, change }
+        PluginOutput { data: None, change }
     }
 
     async fn decompress(
@@ -112,15 +115,15 @@ impl Job {
         image: &Image,
         staged: &Staged,
         number: usize,
-        room: &Fits<'_>,
-    ) -> Result<Made, Failure> {
+        room: &QuotaCheck<'_>,
+    ) -> Result<PluginOutput, JobFailure> {
         if !is_disk(image) {
-            return Ok(Made::default());
+            return Ok(PluginOutput::default());
         }
         match self.content(staged).await? {
             Content::Compressed(_) | Content::Zip | Content::Tar => {}
             Content::Plain | Content::BootFile | Content::Unsupported(_) => {
-                return Ok(Made::default());
+                return Ok(PluginOutput::default());
             }
         }
         let config = &self.services.config.import.decompression;
@@ -128,11 +131,11 @@ impl Job {
             decompress::expand(self.path(staged), staged.manifest.length, config.max_ratio);
         let received = self.stage(number, None, pieces, Inspector::idle(), room);
         let Ok(data) = tokio::time::timeout(config.timeout, received).await else {
-            return Err(Failure::Failed(
+            return Err(JobFailure::Failed(
                 "The decompression took too long (import.decompression.timeout).".to_owned(),
             ));
         };
-        Ok(Made {
+        Ok(PluginOutput {
             data: Some(data?),
             change: ImageChange::default(),
         })
@@ -143,15 +146,15 @@ impl Job {
         image: &Arc<Image>,
         staged: &Staged,
         number: usize,
-        room: &Fits<'_>,
-    ) -> Result<Made, Failure> {
+        room: &QuotaCheck<'_>,
+    ) -> Result<PluginOutput, JobFailure> {
         let config = &self.services.config.import.conversion;
         let target = config.output_format.as_str();
         let Some(source) = self.source_format(image, staged).await? else {
-            return Ok(Made::default());
+            return Ok(PluginOutput::default());
         };
         if source == target {
-            return Ok(Made::default());
+            return Ok(PluginOutput::default());
         }
         let file = self.path(staged);
         let converted = convert::run(
@@ -163,8 +166,8 @@ impl Job {
             &source,
         );
         let converted = tokio::select! {
-            converted = converted => converted.map_err(Failure::Failed)?,
-            () = self.lost.cancelled() => return Err(Failure::BrokenOff),
+            converted = converted => converted.map_err(JobFailure::Failed)?,
+            () = self.lost.cancelled() => return Err(JobFailure::Interrupted),
         };
         let change = ImageChange {
             disk_format: Some(target.to_owned()),
@@ -188,7 +191,7 @@ impl Job {
             .stage(number, Some(converted.size), pieces, inspector, room)
             .await;
         drop(converted);
-        Ok(Made {
+        Ok(PluginOutput {
             data: Some(data?),
             change,
         })
@@ -201,7 +204,7 @@ impl Job {
         &self,
         image: &Image,
         staged: &Staged,
-    ) -> Result<Option<String>, Failure> {
+    ) -> Result<Option<String>, JobFailure> {
         let declared = image.attributes.disk_format.clone().unwrap_or_default();
         if declared == "iso" || staged.manifest.length == 0 {
             return Ok(None);
@@ -223,19 +226,23 @@ impl Job {
             ("raw", "raw" | "gpt") if content == Content::BootFile => Ok(None),
             ("raw", "raw" | "gpt") => Ok(Some("raw".to_owned())),
             (declared, found) if declared == found => Ok(Some(declared.to_owned())),
-            (declared, found) => Err(Failure::Failed(format!(
+            (declared, found) => Err(JobFailure::Failed(format!(
                 "The image is {found}, not {declared} as declared, and is not converted."
             ))),
         }
     }
 
     /// Runs the format inspector on the staged data and returns the format that it detects.
-    async fn inspect(&self, staged: &Staged, rules: Rules) -> Result<&'static str, Failure> {
+    async fn inspect(
+        &self,
+        staged: &Staged,
+        rules: InspectionRules,
+    ) -> Result<&'static str, JobFailure> {
         let mut inspector = Inspector::new(rules);
-        let refused = |error: glimpse_format::Refused| Failure::Failed(error.to_string());
+        let refused = |error: glimpse_format::FormatError| JobFailure::Failed(error.to_string());
         let mut pieces = decompress::read(self.path(staged));
         while let Some(piece) = pieces.recv().await {
-            let piece = piece.map_err(Failure::Failed)?;
+            let piece = piece.map_err(JobFailure::Failed)?;
             inspector.update(&piece).map_err(refused)?;
         }
         Ok(inspector.finish().map_err(refused)?.format)
@@ -248,15 +255,15 @@ impl Job {
         size: Option<u64>,
         mut pieces: Pieces,
         inspector: Inspector,
-        room: &Fits<'_>,
-    ) -> Result<UploadedData, Failure> {
+        room: &QuotaCheck<'_>,
+    ) -> Result<UploadedData, JobFailure> {
         let config = &self.services.config;
-        let incoming = Incoming {
+        let incoming = WriteSpec {
             to: &self.services.staging.named,
             key: &staged_key(self.image, plugins),
             size,
-            cap: config.limits.image_size_cap,
-            idle: config.limits.upload_idle_timeout,
+            max_size: config.limits.image_size_cap,
+            idle_timeout: config.limits.upload_idle_timeout,
             inspector,
             algorithm: None,
             // The signature is verified later, against the data that is written to the stores.
@@ -264,7 +271,7 @@ impl Job {
         };
         let pieces = stream::poll_fn(move |context| pieces.poll_recv(context));
         let put = self.put(incoming, pieces, room, |_| Ok(()));
-        put.await.map_err(not_staged)
+        put.await.map_err(staging_failure)
     }
 
     /// Returns the path of the staged file.

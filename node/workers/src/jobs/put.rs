@@ -7,7 +7,7 @@ use futures_util::{Stream, StreamExt};
 use glimpse_auth::signatures::Signature;
 use glimpse_data::{
     stores::{named::NamedStore, objects},
-    upload::pipeline::{self, Bounds, Broken, Received, Room},
+    upload::pipeline::{self, QuotaReservation, Received, TransferError, UploadLimits},
 };
 use glimpse_format::Inspector;
 use glimpse_protocol::hashes::Algorithm;
@@ -16,10 +16,10 @@ use glimpse_store::StoreError;
 use http_body::Frame;
 use http_body_util::StreamBody;
 
-use super::{Failure, Job};
+use super::{ImportJob, JobFailure};
 
 /// The destination, limits and checks for one write.
-pub(super) struct Incoming<'a> {
+pub(super) struct WriteSpec<'a> {
     /// The destination store.
     pub(super) to: &'a NamedStore,
     /// The object's key, which only this task may use.
@@ -27,38 +27,38 @@ pub(super) struct Incoming<'a> {
     /// Size in bytes, if known.
     pub(super) size: Option<u64>,
     /// Maximum size in bytes.
-    pub(super) cap: u64,
+    pub(super) max_size: u64,
     /// Maximum time to wait for the next piece of data.
-    pub(super) idle: Duration,
+    pub(super) idle_timeout: Duration,
     /// Validates the format of the data.
     pub(super) inspector: Inspector,
-    /// The hash algorithm to apply to the data, if any. Passed on in [`Bounds`].
+    /// The hash algorithm to apply to the data, if any. Passed on in [`UploadLimits`].
     pub(super) algorithm: Option<Algorithm>,
-    /// The signature that the data must match, if any. Passed on in [`Bounds`].
+    /// The signature that the data must match, if any. Passed on in [`UploadLimits`].
     pub(super) signature: Option<&'a Arc<Signature>>,
 }
 
-impl Job {
+impl ImportJob {
     /// Writes all of `data` durably, provided that it passes `check` at the end. Otherwise the partial object is
     /// discarded.
     pub(super) async fn put<E: std::fmt::Display>(
         &self,
-        incoming: Incoming<'_>,
+        incoming: WriteSpec<'_>,
         data: impl Stream<Item = Result<Bytes, E>>,
-        room: &impl Room,
-        check: impl FnOnce(&Received) -> Result<(), Broken>,
-    ) -> Result<UploadedData, Broken> {
-        let Incoming { to, key, size, .. } = incoming;
+        room: &impl QuotaReservation,
+        check: impl FnOnce(&Received) -> Result<(), TransferError>,
+    ) -> Result<UploadedData, TransferError> {
+        let WriteSpec { to, key, size, .. } = incoming;
         // Clear away anything left by an earlier attempt that was not recorded.
         if to.name != STAGING && !self.services.quarantine(to, self.image).await? {
             return Err(StoreError::Exists.into());
         }
         objects::remove_key(to, key).await?;
         let mut writer = to.store.put(key, size).await?;
-        let bounds = Bounds {
+        let bounds = UploadLimits {
             declared: size,
-            cap: incoming.cap,
-            idle: incoming.idle,
+            cap: incoming.max_size,
+            idle: incoming.idle_timeout,
             min_rate: 0,
             window: self.services.config.limits.upload_window,
             algorithm: incoming.algorithm,
@@ -90,18 +90,18 @@ impl Job {
 }
 
 /// Converts a failed write to staging into a message for the user.
-pub(super) fn not_staged(broken: Broken) -> Failure {
-    if let Broken::Store(StoreError::Full) = broken {
-        return Failure::Failed("The staging area is full.".to_owned());
+pub(super) fn staging_failure(broken: TransferError) -> JobFailure {
+    if let TransferError::Store(StoreError::Full) = broken {
+        return JobFailure::Failed("The staging area is full.".to_owned());
     }
-    not_fetched(broken)
+    transfer_failure(broken)
 }
 
 /// Converts a failed transfer into a job failure. If the source broke off, its own error is used, because it is more
 /// informative than the pipeline's.
-pub(super) fn not_fetched(broken: Broken) -> Failure {
-    if let Broken::Cut { cause, .. } = broken {
-        return Failure::Failed(cause);
+pub(super) fn transfer_failure(broken: TransferError) -> JobFailure {
+    if let TransferError::Cut { cause, .. } = broken {
+        return JobFailure::Failed(cause);
     }
     broken.into()
 }

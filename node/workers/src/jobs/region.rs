@@ -11,16 +11,16 @@ use http::HeaderValue;
 use serde_json::{Map, Value};
 
 use super::{
-    Failure, Job,
-    fetch::{Hash, Told},
+    ImportJob, JobFailure,
+    fetch::{ExpectedData, ExpectedHash},
 };
 use crate::jobs::remote_image;
 
-fn failed(text: impl Into<String>) -> Failure {
-    Failure::Failed(text.into())
+fn failed(text: impl Into<String>) -> JobFailure {
+    JobFailure::Failed(text.into())
 }
 
-impl Job {
+impl ImportJob {
     /// Downloads the remote image into staging, and records it together with the metadata taken from the remote record.
     pub(super) async fn download_from_region(
         &self,
@@ -28,7 +28,7 @@ impl Job {
         region: &str,
         image: &str,
         interface: &str,
-    ) -> Result<(Task, Staged), Failure> {
+    ) -> Result<(Task, Staged), JobFailure> {
         let caller = self
             .services
             .data
@@ -52,14 +52,14 @@ impl Job {
             failed("The catalog has no image service with this region and interface.")
         })?;
         let url = format!("{}/v2/images/{image}", endpoint.trim_end_matches('/'));
-        let said = self.describe(&url, &token).await?;
+        let said = self.fetch_remote_record(&url, &token).await?;
         if said.get("status").and_then(Value::as_str) != Some("active") {
             return Err(failed("The image of the other region is not active."));
         }
         let size = said.get("size").and_then(Value::as_u64);
         let size = size.ok_or_else(|| failed("The image of the other region has no size."))?;
-        let change = remote_image::take_over(&self.services, &context, &*self.image()?, &said);
-        let told = Told {
+        let change = remote_image::copy_metadata(&self.services, &context, &*self.image()?, &said);
+        let told = ExpectedData {
             size: Some(size),
             hash: hash(&said),
             change: change.map_err(|invalid| failed(invalid.to_string()))?,
@@ -67,20 +67,21 @@ impl Job {
         let cap = self.services.config.limits.image_size_cap;
         let file = format!("{url}/file");
         let fetch = self.services.outbound.get_with_token(&file, &token, cap);
-        self.receive(task, self.answered(fetch).await?, told).await
+        self.receive(task, self.await_response(fetch).await?, told)
+            .await
     }
 
     /// Fetches the JSON record of the remote image.
-    async fn describe(
+    async fn fetch_remote_record(
         &self,
         url: &str,
         token: &HeaderValue,
-    ) -> Result<Map<String, Value>, Failure> {
+    ) -> Result<Map<String, Value>, JobFailure> {
         let most = self.services.config.limits.json_body_bytes as u64;
         let fetch = self.services.outbound.get_with_token(url, token, most);
-        let mut fetch = self.answered(fetch).await?;
+        let mut fetch = self.await_response(fetch).await?;
         let mut text = Vec::new();
-        while let Some(piece) = self.answered(fetch.next()).await? {
+        while let Some(piece) = self.await_response(fetch.next()).await? {
             text.extend_from_slice(&piece);
         }
         serde_json::from_slice(&text)
@@ -90,12 +91,12 @@ impl Job {
 
 /// Returns the hash to verify the data against: the record's `os_hash_value` if it is usable, otherwise its MD5
 /// checksum.
-fn hash(said: &Map<String, Value>) -> Option<Hash> {
+fn hash(said: &Map<String, Value>) -> Option<ExpectedHash> {
     let text = |key| said.get(key).and_then(Value::as_str);
     let named = text("os_hash_algo").and_then(Algorithm::parse);
     let hash = named.zip(text("os_hash_value"));
     let hash = hash.or_else(|| text("checksum").map(|md5| (Algorithm::Md5, md5)));
-    hash.map(|(algorithm, value)| Hash {
+    hash.map(|(algorithm, value)| ExpectedHash {
         algorithm,
         value: value.to_owned(),
     })

@@ -3,7 +3,7 @@
 
 use glimpse_auth::Context;
 use glimpse_data::services::Services;
-use glimpse_protocol::attribute::{self, Invalid, Kind};
+use glimpse_protocol::attribute::{self, AttributeError, AttributeKind};
 use glimpse_registry::{image::Image, task::ImageChange};
 use serde_json::{Map, Value};
 
@@ -12,12 +12,12 @@ use serde_json::{Map, Value};
 ///
 /// # Errors
 /// The same validation and quota errors that a client would get for these values.
-pub(crate) fn take_over(
+pub(crate) fn copy_metadata(
     services: &Services,
     context: &Context,
     image: &Image,
     said: &Map<String, Value>,
-) -> Result<ImageChange, Invalid> {
+) -> Result<ImageChange, AttributeError> {
     let before = &image.attributes;
     let mut after = before.clone();
     let mut change = ImageChange::default();
@@ -25,7 +25,7 @@ pub(crate) fn take_over(
     for (name, value) in said {
         let is_format = matches!(name.as_str(), "disk_format" | "container_format");
         let is_wanted = wanted.iter().any(|start| name.starts_with(start.as_str()))
-            && attribute::kind(name) == Ok(Kind::Custom);
+            && attribute::kind(name) == Ok(AttributeKind::Custom);
         let Some(text) = value.as_str().filter(|_| is_format || is_wanted) else {
             continue;
         };

@@ -7,16 +7,16 @@ use glimpse_registry::{Error as RegistryError, task::Task};
 use glimpse_store::StoreError;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Job, RETRY_FIRST};
+use super::{INITIAL_RETRY_DELAY, ImportJob};
 
-impl Job {
+impl ImportJob {
     /// Removes the data that the task wrote and the image does not use, then marks the task as failed.
-    pub(super) async fn undo(&self, message: &str) {
+    pub(super) async fn roll_back(&self, message: &str) {
         self.services.data.manifests.forget(self.image);
-        let mut pause = RETRY_FIRST;
+        let mut pause = INITIAL_RETRY_DELAY;
         while let Err(error) = self.remove().await {
             tracing::warn!(task.id = %self.id, image.id = %self.image, %error, "undoing an import failed and will be tried again");
-            if self.pause(&mut pause).await.is_err() {
+            if self.back_off(&mut pause).await.is_err() {
                 return;
             }
         }
@@ -29,7 +29,7 @@ impl Job {
                 Ok(_) | Err(RegistryError::Rejected(_) | RegistryError::Fault(_)) => return,
                 Err(RegistryError::Unavailable(_)) => {}
             }
-            if self.pause(&mut pause).await.is_err() {
+            if self.back_off(&mut pause).await.is_err() {
                 return;
             }
         }
@@ -147,7 +147,7 @@ mod tests {
                 },
             };
             let task = registry.begin_task(id, image, task, None, Duration::ZERO, 9);
-            let job = Job::new(&rig.services, &task.await.unwrap()).unwrap();
+            let job = ImportJob::new(&rig.services, &task.await.unwrap()).unwrap();
             let command = TaskCommand::Claim {
                 node,
                 incarnation: 99,

@@ -16,30 +16,30 @@ use glimpse_registry::{
 };
 use glimpse_store::StoreError;
 
-use super::{Failure, Job, RETRY_FIRST, fill::Origin};
+use super::{INITIAL_RETRY_DELAY, ImportJob, JobFailure, fill::DataOrigin};
 
-impl Job {
+impl ImportJob {
     /// Resumes the task from its last recorded step and runs it to completion.
-    pub(super) async fn work(&self, task: Task) -> Result<(), Failure> {
+    pub(super) async fn work(&self, task: Task) -> Result<(), JobFailure> {
         if task.run.cancelled {
             return Err(Rejection::TaskCancelled.into());
         }
         if let Source::Location { location, hash } = &task.made.plan.source {
             return tokio::select! {
-                done = self.locate(&task, location, hash.as_ref()) => done,
-                () = self.lost.cancelled() => Err(Failure::BrokenOff),
+                done = self.import_location(&task, location, hash.as_ref()) => done,
+                () = self.lost.cancelled() => Err(JobFailure::Interrupted),
             };
         }
         // An earlier process was already rolling this task back.
         if task.made.plan.must_succeed
             && let Some(store) = task.run.failed.first()
         {
-            return Err(Failure::Failed(format!("Store {store} took no data.")));
+            return Err(JobFailure::Failed(format!("Store {store} took no data.")));
         }
         let done = task.remaining().next().is_none();
         let task = match done {
             true => task,
-            false => match self.straight(&task)? {
+            false => match self.direct_download_target(&task)? {
                 Some((store, uri)) => self.download_into(store, &task, uri).await?,
                 None => {
                     let (task, origin) = self.origin(task).await?;
@@ -48,7 +48,7 @@ impl Job {
             },
         };
         if task.run.done.is_empty() {
-            return Err(Failure::Failed(format!(
+            return Err(JobFailure::Failed(format!(
                 "No store took the data: {}",
                 task.run.failed.join(", ")
             )));
@@ -59,23 +59,26 @@ impl Job {
     }
 
     /// Returns the current record of the image.
-    pub(super) fn image(&self) -> Result<Arc<Image>, Failure> {
+    pub(super) fn image(&self) -> Result<Arc<Image>, JobFailure> {
         match self.services.registry.read_local().image(self.image) {
             Ok(Some(image)) => Ok(image),
             Ok(None) => Err(Rejection::ImageNotFound.into()),
-            Err(_) => Err(Failure::NotOurs),
+            Err(_) => Err(JobFailure::OwnershipLost),
         }
     }
 
     /// Returns the store with this name, or fails if it is not configured on this node.
-    pub(super) fn store(&self, name: &str) -> Result<&NamedStore, Failure> {
+    pub(super) fn store(&self, name: &str) -> Result<&NamedStore, JobFailure> {
         let store = self.services.stores.get(name);
-        store.ok_or_else(|| Failure::Failed(format!("store {name:?} is not configured here")))
+        store.ok_or_else(|| JobFailure::Failed(format!("store {name:?} is not configured here")))
     }
 
     /// Returns the target store and source URI if the task can skip staging: it is a web download to a single store,
     /// with no plugin to run.
-    fn straight<'a>(&self, task: &'a Task) -> Result<Option<(&'a str, &'a str)>, Failure> {
+    fn direct_download_target<'a>(
+        &self,
+        task: &'a Task,
+    ) -> Result<Option<(&'a str, &'a str)>, JobFailure> {
         let plan = &task.made.plan;
         let ([store], Source::Web { uri }) = (plan.stores.as_slice(), plan.origin()) else {
             return Ok(None);
@@ -90,16 +93,16 @@ impl Job {
 
     /// Determines where to read the data for the stores. Data from an external source is first fetched into staging,
     /// and staged data is run through the plugins.
-    async fn origin(&self, task: Task) -> Result<(Task, Origin), Failure> {
+    async fn origin(&self, task: Task) -> Result<(Task, DataOrigin), JobFailure> {
         let image = self.image()?;
         let staged = image.import.as_ref().and_then(|i| i.staged.clone());
         let here = |staged: &Staged| staged.node == self.services.registry.node();
         match (task.made.plan.origin(), staged) {
-            (Source::Store, _) => Ok((task, Origin::Image(self.known(image).await?))),
-            (_, Some(staged)) if here(&staged) => self.prepared(task, staged).await,
+            (Source::Store, _) => Ok((task, DataOrigin::Image(self.ensure_manifest(image).await?))),
+            (_, Some(staged)) if here(&staged) => self.prepare_staged(task, staged).await,
             (Source::Web { uri }, None) => {
                 let (task, staged) = self.download(&task, uri).await?;
-                self.prepared(task, staged).await
+                self.prepare_staged(task, staged).await
             }
             (
                 Source::Region {
@@ -111,7 +114,7 @@ impl Job {
             ) => {
                 let fetched = self.download_from_region(&task, region, image, interface);
                 let (task, staged) = fetched.await?;
-                self.prepared(task, staged).await
+                self.prepare_staged(task, staged).await
             }
             (
                 Source::Staged
@@ -120,7 +123,7 @@ impl Job {
                 | Source::Signed { .. }
                 | Source::Location { .. },
                 _,
-            ) => Err(Failure::Failed(
+            ) => Err(JobFailure::Failed(
                 "The staged data of the image is not on this node.".to_owned(),
             )),
         }
@@ -128,46 +131,50 @@ impl Job {
 
     /// Makes sure that the image's data has been read and inspected once, and returns the updated image. Data at an
     /// externally added location may never have been read.
-    async fn known(&self, image: Arc<Image>) -> Result<Arc<Image>, Failure> {
+    async fn ensure_manifest(&self, image: Arc<Image>) -> Result<Arc<Image>, JobFailure> {
         if image.manifest.is_some() {
             return Ok(image);
         }
         tokio::select! {
             read = self.services.data.manifests.of(&image, &self.services) => {
-                read.map_err(|error| Failure::Failed(error.to_string()))?;
+                read.map_err(|error| JobFailure::Failed(error.to_string()))?;
             }
-            () = self.lost.cancelled() => return Err(Failure::BrokenOff),
+            () = self.lost.cancelled() => return Err(JobFailure::Interrupted),
         }
         self.image()
     }
 
     /// Runs the plugins on the staged data and returns the result as the origin.
-    async fn prepared(&self, task: Task, staged: Staged) -> Result<(Task, Origin), Failure> {
-        let (task, staged) = self.plugins(task, staged).await?;
-        Ok((task, Origin::Staged(self.image()?, staged)))
+    async fn prepare_staged(
+        &self,
+        task: Task,
+        staged: Staged,
+    ) -> Result<(Task, DataOrigin), JobFailure> {
+        let (task, staged) = self.run_plugins(task, staged).await?;
+        Ok((task, DataOrigin::Staged(self.image()?, staged)))
     }
 
     /// Writes the data to the remaining stores: in parallel from staging, or one at a time from another store.
-    async fn distribute(&self, mut task: Task, origin: &Origin) -> Result<Task, Failure> {
+    async fn distribute(&self, mut task: Task, origin: &DataOrigin) -> Result<Task, JobFailure> {
         // Exclude the bytes of the earlier fetch from the progress report.
-        self.moved.by_job.store(0, Ordering::Relaxed);
+        self.transferred.job_bytes.store(0, Ordering::Relaxed);
         let at_once = match origin {
-            Origin::Image(_) => 1,
-            Origin::Staged(..) => self.services.config.import.max_parallel_stores,
+            DataOrigin::Image(_) => 1,
+            DataOrigin::Staged(..) => self.services.config.import.max_parallel_stores,
         };
         let signature = signature(&task)?;
         let signature = signature.as_ref();
         let stores: Vec<String> = task.remaining().cloned().collect();
-        let has_hashes = matches!(origin, Origin::Image(_)) || !task.run.done.is_empty();
+        let has_hashes = matches!(origin, DataOrigin::Image(_)) || !task.run.done.is_empty();
         let hashed = &AtomicBool::new(has_hashes);
         let mut filled = stream::iter(stores)
             .map(|store| async move {
                 let hashed = hashed.load(Ordering::Relaxed);
                 // Staged data that another store has accepted is already verified. A copy is always verified, because
                 // the image may have been signed after its upload.
-                let anew = !hashed || matches!(origin, Origin::Image(_));
+                let anew = !hashed || matches!(origin, DataOrigin::Image(_));
                 let signature = signature.filter(|_| anew);
-                let filled = self.fill(&store, origin, hashed, signature).await;
+                let filled = self.write_to_store(&store, origin, hashed, signature).await;
                 (store, filled)
             })
             .buffer_unordered(at_once);
@@ -175,17 +182,19 @@ impl Job {
             task = match filled {
                 Ok(data) => {
                     let data = Box::new(data);
-                    let task = self.step(Step::Stored { data }).await?;
+                    let task = self.record_step(Step::Stored { data }).await?;
                     hashed.store(true, Ordering::Relaxed);
                     task
                 }
-                Err(failure @ (Failure::Failed(_) | Failure::Refused(_))) => {
+                Err(failure @ (JobFailure::Failed(_) | JobFailure::Rejected(_))) => {
                     let message = failure.to_string();
                     tracing::warn!(task.id = %self.id, image.id = %self.image, store, message, "a store took no data");
                     let failed = store.clone();
-                    let task = self.step(Step::StoreFailed { store: failed }).await?;
-                    if task.made.plan.must_succeed || matches!(failure, Failure::Refused(_)) {
-                        return Err(Failure::Failed(format!("Store {store}: {message}")));
+                    let task = self
+                        .record_step(Step::StoreFailed { store: failed })
+                        .await?;
+                    if task.made.plan.must_succeed || matches!(failure, JobFailure::Rejected(_)) {
+                        return Err(JobFailure::Failed(format!("Store {store}: {message}")));
                     }
                     task
                 }
@@ -215,8 +224,8 @@ impl Job {
     }
 
     /// Commits the import by marking the task as successful. Retries while the registry is unavailable.
-    pub(super) async fn finish(&self, message: &str) -> Result<(), Failure> {
-        let mut pause = RETRY_FIRST;
+    pub(super) async fn finish(&self, message: &str) -> Result<(), JobFailure> {
+        let mut pause = INITIAL_RETRY_DELAY;
         loop {
             let ended = self
                 .services
@@ -231,8 +240,8 @@ impl Job {
                         false => Err(rejection.into()),
                     };
                 }
-                Err(RegistryError::Fault(_)) => return Err(Failure::NotOurs),
-                Err(RegistryError::Unavailable(_)) => self.pause(&mut pause).await?,
+                Err(RegistryError::Fault(_)) => return Err(JobFailure::OwnershipLost),
+                Err(RegistryError::Unavailable(_)) => self.back_off(&mut pause).await?,
             }
         }
         tracing::info!(task.id = %self.id, image.id = %self.image, "a task is done");
@@ -241,9 +250,9 @@ impl Job {
 }
 
 /// Returns the signature that the data must match, if the image is signed.
-pub(super) fn signature(task: &Task) -> Result<Option<Arc<Signature>>, Failure> {
+pub(super) fn signature(task: &Task) -> Result<Option<Arc<Signature>>, JobFailure> {
     let signature = task.made.plan.signed().map(Signature::new).transpose();
-    let signature = signature.map_err(|error| Failure::Failed(error.to_string()))?;
+    let signature = signature.map_err(|error| JobFailure::Failed(error.to_string()))?;
     Ok(signature.map(Arc::new))
 }
 

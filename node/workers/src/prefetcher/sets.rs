@@ -7,16 +7,16 @@ use glimpse_data::{cached, download::locations::Locations, services::Services};
 use glimpse_protocol::list_query;
 use glimpse_registry::{View, image::ImageId};
 
-use crate::{StepError, cleaner::off_thread};
+use crate::{StepError, cleaner::run_blocking};
 
 /// Pins and queues the images that have entered `workers.prefetcher.pinned_sets`, and unpins those that have left.
-pub(super) async fn follow(services: &Arc<Services>) -> Result<(), StepError> {
+pub(super) async fn sync_pinned_sets(services: &Arc<Services>) -> Result<(), StepError> {
     let sets = &services.config.workers.prefetcher.pinned_sets;
     if sets.is_empty() && !services.data.cached.has_pins_of_sets() {
         return Ok(());
     }
     let (view, services) = (services.registry.read().await?, Arc::clone(services));
-    off_thread(move || {
+    run_blocking(move || {
         let (cached, members) = (&services.data.cached, members(&services, &view)?);
         let mut wanted = cached.pin_sets(&members);
         // Retry fetches that were abandoned.
@@ -40,7 +40,7 @@ pub(super) async fn follow(services: &Arc<Services>) -> Result<(), StepError> {
 /// Returns the images that are in a pinned set but not pinned yet. Changes nothing.
 pub(super) async fn unpinned(services: &Arc<Services>) -> Result<Vec<ImageId>, StepError> {
     let (view, services) = (services.registry.read().await?, Arc::clone(services));
-    off_thread(move || {
+    run_blocking(move || {
         let (mut members, pins) = (members(&services, &view)?, services.data.cached.pins());
         members.retain(|id| !pins.contains(id));
         Ok(members)
@@ -53,7 +53,9 @@ fn members(services: &Services, view: &View) -> Result<Vec<ImageId>, glimpse_reg
     let mut members = Vec::new();
     let sets = services.config.workers.prefetcher.pinned_sets.iter();
     // Invalid sets cannot occur here, because such a configuration is rejected.
-    for mut query in sets.filter_map(|set| list_query::of_set(set, &services.config.limits).ok()) {
+    for mut query in
+        sets.filter_map(|set| list_query::image_set_query(set, &services.config.limits).ok())
+    {
         glimpse_config::apply_name_match(&mut query, services.config.api.name_match);
         for image in view.list(&query)? {
             let is_kept = Locations::of(&image, &services.stores, &[]).keep() != Keep::Memory;

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use glimpse_config::PurgerConfig;
-use glimpse_data::{key_deletion::Debt, services::Services};
+use glimpse_data::{key_deletion::PendingKeyDeletion, services::Services};
 use glimpse_registry::{
     Error, View,
     image::{ImageId, Timestamp},
@@ -15,47 +15,49 @@ use glimpse_registry::{
 };
 use tokio::time::{Instant, sleep};
 
-use crate::{Finding, Pace, Progress, Report, Retries, StepError, Work, Worker, framework::notes};
+use crate::{
+    Finding, Progress, RateLimit, Report, RetryTable, StepError, Work, Worker, framework::notes,
+};
 
 /// What to do with a pending key deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum KeyAction {
     /// The image's deletion may still be in progress, or may be undone.
     Wait,
     /// The image's deletion failed or the image was restored, so the key must be kept.
-    Void,
-    Pay,
+    Cancel,
+    Delete,
     GiveUp,
 }
 
 /// The state of the image whose key is pending deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum ImageState {
     /// The image still exists, although its deletion was requested at this time.
     Alive(Timestamp),
     /// The image is soft-deleted and can be restored.
-    Kept,
+    SoftDeleted,
     /// The image was permanently deleted at this time.
     Gone(Timestamp),
 }
 
-impl State {
-    fn of(view: &View, image: ImageId, debt: &Debt) -> Result<Self, Error> {
+impl ImageState {
+    fn load(view: &View, image: ImageId, debt: &PendingKeyDeletion) -> Result<Self, Error> {
         Ok(match view.image(image)? {
-            Some(image) if image.is_deleted() => Self::Kept,
+            Some(image) if image.is_deleted() => Self::SoftDeleted,
             Some(_) => Self::Alive(debt.since),
             None => Self::Gone(view.deleted_at(image)?.unwrap_or(debt.since)),
         })
     }
 }
 
-fn fate(state: State, now: Timestamp, config: &PurgerConfig) -> Fate {
+fn decide_key_action(state: ImageState, now: Timestamp, config: &PurgerConfig) -> KeyAction {
     match state {
-        State::Kept => Fate::Wait,
-        State::Alive(since) if now.since(since) < config.delete_patience => Fate::Wait,
-        State::Alive(_) => Fate::Void,
-        State::Gone(since) if now.since(since) < config.secret_patience => Fate::Pay,
-        State::Gone(_) => Fate::GiveUp,
+        ImageState::SoftDeleted => KeyAction::Wait,
+        ImageState::Alive(since) if now.since(since) < config.delete_patience => KeyAction::Wait,
+        ImageState::Alive(_) => KeyAction::Cancel,
+        ImageState::Gone(since) if now.since(since) < config.secret_patience => KeyAction::Delete,
+        ImageState::Gone(_) => KeyAction::GiveUp,
     }
 }
 
@@ -64,16 +66,16 @@ pub struct Purger {
     services: Arc<Services>,
     config: PurgerConfig,
     /// The pending key deletions that this node is responsible for.
-    debts: BTreeMap<ImageId, Debt>,
+    pending_deletions: BTreeMap<ImageId, PendingKeyDeletion>,
     /// The reason why each key has not been deleted yet.
     causes: BTreeMap<ImageId, String>,
-    retries: Retries<ImageId>,
+    retries: RetryTable<ImageId>,
     next_pass: Instant,
     /// The last ID processed by the current pass.
     after: Option<ImageId>,
     /// The number of IDs that a dry run would have freed.
-    spared: u64,
-    done: Report,
+    would_free: u64,
+    totals: Report,
 }
 
 impl Purger {
@@ -81,87 +83,95 @@ impl Purger {
     pub fn from_services(services: Arc<Services>) -> Self {
         Self {
             config: services.config.workers.purger.clone(),
-            debts: BTreeMap::new(),
+            pending_deletions: BTreeMap::new(),
             causes: BTreeMap::new(),
-            retries: Retries::new(&services.config.workers),
+            retries: RetryTable::new(&services.config.workers),
             next_pass: Instant::now(),
             after: None,
-            spared: 0,
-            done: Report::default(),
+            would_free: 0,
+            totals: Report::default(),
             services,
         }
     }
 
-    fn is_dry(&self) -> bool {
+    fn is_dry_run(&self) -> bool {
         notes::settings(&self.services.registry, Self::NAME).dry_run
     }
 
     /// Loads the pending key deletions of this node and of nodes that have left the cluster. Those of restorable images
     /// are not due, and do not count as backlog.
-    fn pick(&mut self) -> Result<(), Error> {
+    fn load_pending(&mut self) -> Result<(), Error> {
         let (registry, tokens) = (&self.services.registry, &self.services.key_manager.tokens);
         // Take a fresh view for each token, because a token is stored after its note is written.
         tokens.retain(|image| {
             !matches!(
-                glimpse_data::key_deletion::debt(&registry.read_local(), image),
+                glimpse_data::key_deletion::pending_key_deletion(&registry.read_local(), image),
                 Ok(None)
             )
         });
         let view = registry.read_local();
-        let (cluster, mut debts) = (view.cluster()?, glimpse_data::key_deletion::debts(&view)?);
+        let (cluster, mut debts) = (
+            view.cluster()?,
+            glimpse_data::key_deletion::pending_key_deletions(&view)?,
+        );
         let is_others =
             |node| node != registry.node() && cluster.live().any(|it| it.raft_id == node);
         debts.retain(|image, debt| !is_others(debt.node) && !tokens.is_in_use(*image));
         debts.retain(|image, debt| {
-            match State::of(&view, *image, debt) {
-                Ok(State::Kept) => return false,
-                Ok(State::Alive(since) | State::Gone(since)) => debt.since = since,
+            match ImageState::load(&view, *image, debt) {
+                Ok(ImageState::SoftDeleted) => return false,
+                Ok(ImageState::Alive(since) | ImageState::Gone(since)) => debt.since = since,
                 // The error is reported when this entry is processed.
                 Err(_) => {}
             }
             true
         });
-        let new = debts.keys().filter(|it| !self.debts.contains_key(it));
-        self.done.found += new.count() as u64;
+        let new = debts
+            .keys()
+            .filter(|it| !self.pending_deletions.contains_key(it));
+        self.totals.found += new.count() as u64;
         self.retries.retain(|image| debts.contains_key(image));
         self.causes.retain(|image, _| debts.contains_key(image));
-        self.debts = debts;
+        self.pending_deletions = debts;
         Ok(())
     }
 
     /// Processes one pending key deletion. Returns true if one was due.
-    async fn key(&mut self) -> Result<bool, Error> {
-        self.pick()?;
-        let due = self.debts.keys().find(|image| self.retries.is_due(image));
-        let Some(image) = due.copied().filter(|_| !self.is_dry()) else {
+    async fn process_key(&mut self) -> Result<bool, Error> {
+        self.load_pending()?;
+        let due = self
+            .pending_deletions
+            .keys()
+            .find(|image| self.retries.is_due(image));
+        let Some(image) = due.copied().filter(|_| !self.is_dry_run()) else {
             return Ok(false);
         };
         let services = Arc::clone(&self.services);
         let (view, now) = (services.registry.read().await?, services.registry.clock());
-        let Some(debt) = glimpse_data::key_deletion::debt(&view, image)? else {
+        let Some(debt) = glimpse_data::key_deletion::pending_key_deletion(&view, image)? else {
             return Ok(true);
         };
         if services.key_manager.tokens.is_in_use(image) {
             return Ok(true);
         }
-        let state = State::of(&view, image, &debt)?;
+        let state = ImageState::load(&view, image, &debt)?;
         drop(view);
-        let outcome = match fate(state, now, &self.config) {
-            Fate::Wait => Err("its image is not deleted yet".to_owned()),
-            Fate::Void => Ok(()),
-            Fate::Pay => {
-                let paid = debt.pay(&services, image).await;
-                self.done.healed += u64::from(paid.is_ok());
+        let outcome = match decide_key_action(state, now, &self.config) {
+            KeyAction::Wait => Err("its image is not deleted yet".to_owned()),
+            KeyAction::Cancel => Ok(()),
+            KeyAction::Delete => {
+                let paid = debt.delete_key(&services, image).await;
+                self.totals.healed += u64::from(paid.is_ok());
                 paid.map_err(|error| error.to_string())
             }
-            Fate::GiveUp => {
+            KeyAction::GiveUp => {
                 tracing::error!(image.id = %image, secret = debt.secret, "the encryption key of a deleted image is given up");
                 services.metrics.purger_left_keys.inc();
                 Ok(())
             }
         };
         match outcome {
-            Ok(()) => glimpse_data::key_deletion::strike(&services, image)
+            Ok(()) => glimpse_data::key_deletion::remove_pending_deletion(&services, image)
                 .await
                 .map(|()| true),
             Err(cause) => {
@@ -174,7 +184,7 @@ impl Purger {
 
     /// Frees a batch of IDs, and returns true if there are more to examine. Any node may do this, because the registry
     /// decides on each ID.
-    async fn ids(&mut self) -> Result<bool, Error> {
+    async fn free_ids(&mut self) -> Result<bool, Error> {
         let (registry, keep) = (self.services.registry.clone(), self.config.keep_ids);
         if keep.is_zero() || Instant::now() < self.next_pass {
             return Ok(false);
@@ -187,14 +197,14 @@ impl Purger {
         let ids = Vec::from_iter(seen.iter().filter(|(_, may)| *may).map(|(id, _)| *id));
         let count = ids.len() as u64;
         if self.after.is_none() {
-            self.spared = 0;
+            self.would_free = 0;
         }
-        self.done.found += count;
-        if self.is_dry() {
-            self.spared += count;
+        self.totals.found += count;
+        if self.is_dry_run() {
+            self.would_free += count;
         } else if count > 0 {
             match registry.upkeep(UpkeepCommand::Purge { ids, before }).await {
-                Ok(()) => self.done.healed += count,
+                Ok(()) => self.totals.healed += count,
                 Err(Error::Rejected(Rejection::NodeTooOld)) => {}
                 Err(error) => return Err(error),
             }
@@ -202,8 +212,8 @@ impl Purger {
         self.after = seen.last().map(|(id, _)| *id);
         if self.after.is_none() {
             self.next_pass = Instant::now() + self.config.interval;
-            self.done.passes += 1;
-            self.done.last_pass = Some(registry.clock());
+            self.totals.passes += 1;
+            self.totals.last_pass = Some(registry.clock());
         }
         Ok(self.after.is_some())
     }
@@ -216,7 +226,7 @@ impl Worker for Purger {
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        let (key, ids) = (self.key().await, self.ids().await);
+        let (key, ids) = (self.process_key().await, self.free_ids().await);
         Ok(match key? | ids? {
             true => Progress::Did(Work { bytes: 0, items: 1 }),
             false => Progress::Idle,
@@ -232,21 +242,21 @@ impl Worker for Purger {
         self.retries.hurry();
     }
 
-    fn pace(&self) -> Pace {
-        Pace {
+    fn pace(&self) -> RateLimit {
+        RateLimit {
             items_per_second: Some(self.config.steps_per_second),
-            ..Pace::default()
+            ..RateLimit::default()
         }
     }
 
     fn report(&self) -> Report {
         let left = self.next_pass.saturating_duration_since(Instant::now());
         let next_pass = self.services.registry.clock().plus(left);
-        let ids = (self.spared > 0).then(|| {
-            let wrong = format!("{} are older than keep_ids", self.spared);
+        let ids = (self.would_free > 0).then(|| {
+            let wrong = format!("{} are older than keep_ids", self.would_free);
             Finding::new("ids of deleted images", wrong, "the purger frees them")
         });
-        let keys = self.debts.iter().map(|(image, Debt { secret, .. })| {
+        let keys = self.pending_deletions.iter().map(|(image, PendingKeyDeletion { secret, .. })| {
             let cause = self.causes.get(image).map_or("not tried", String::as_str);
             Finding::new(
                 format!("encryption key of image {image}"),
@@ -259,10 +269,10 @@ impl Worker for Purger {
             next_pass: (!self.config.keep_ids.is_zero()).then_some(next_pass),
             quarantined: self.retries.quarantined().count() as u64,
             cursor: self.after.map(|id| id.to_string()),
-            backlog: self.debts.len() as u64,
-            backlog_since: self.debts.values().map(|debt| debt.since).min(),
+            backlog: self.pending_deletions.len() as u64,
+            backlog_since: self.pending_deletions.values().map(|debt| debt.since).min(),
             findings: findings.collect(),
-            ..self.done.clone()
+            ..self.totals.clone()
         }
     }
 }
@@ -279,15 +289,31 @@ mod tests {
         let now = Timestamp(1 << 50);
         let ago = |time: Duration| now.minus(time);
         for (state, expected) in [
-            (State::Alive(ago(Duration::ZERO)), Fate::Wait),
-            (State::Alive(ago(config.delete_patience)), Fate::Void),
-            (State::Alive(ago(config.secret_patience)), Fate::Void),
-            (State::Kept, Fate::Wait),
-            (State::Gone(ago(Duration::ZERO)), Fate::Pay),
-            (State::Gone(ago(config.delete_patience)), Fate::Pay),
-            (State::Gone(ago(config.secret_patience)), Fate::GiveUp),
+            (ImageState::Alive(ago(Duration::ZERO)), KeyAction::Wait),
+            (
+                ImageState::Alive(ago(config.delete_patience)),
+                KeyAction::Cancel,
+            ),
+            (
+                ImageState::Alive(ago(config.secret_patience)),
+                KeyAction::Cancel,
+            ),
+            (ImageState::SoftDeleted, KeyAction::Wait),
+            (ImageState::Gone(ago(Duration::ZERO)), KeyAction::Delete),
+            (
+                ImageState::Gone(ago(config.delete_patience)),
+                KeyAction::Delete,
+            ),
+            (
+                ImageState::Gone(ago(config.secret_patience)),
+                KeyAction::GiveUp,
+            ),
         ] {
-            assert_eq!(fate(state, now, &config), expected, "{state:?}");
+            assert_eq!(
+                decide_key_action(state, now, &config),
+                expected,
+                "{state:?}"
+            );
         }
     }
 }

@@ -16,11 +16,11 @@ impl Reaper {
         let services = &self.services;
         let looking = Arc::clone(services);
         // This reads hundreds of records, so keep it off the threads that serve requests.
-        let missing = cpu_throttle::compute(move || {
+        let missing = cpu_throttle::spawn_charged(move || {
             // List the cached images before reading the registry, so that the view includes every one that still
             // exists.
             let accounts = looking.data.cached.accounts().into_iter();
-            cached::gone(&looking.registry.read_local(), accounts.map(|(id, _)| id))
+            cached::unreadable_images(&looking.registry.read_local(), accounts.map(|(id, _)| id))
         });
         let missing = missing
             .await
@@ -29,14 +29,14 @@ impl Reaper {
             return Ok(());
         }
         // Confirm with a linearizable read, because this node may lag behind, for example after a start.
-        let gone = cached::gone(&services.registry.read().await?, missing)?;
-        let turn = Arc::clone(&services.data.cached.surveys)
+        let gone = cached::unreadable_images(&services.registry.read().await?, missing)?;
+        let turn = Arc::clone(&services.data.cached.survey_limiter)
             .acquire_owned()
             .await;
         let services = Arc::clone(services);
         let freed = tokio::task::spawn_blocking(move || {
             let _one = turn;
-            cached::forget(&services, &gone)
+            cached::evict_images(&services, &gone)
         });
         let freed = freed.await;
         Ok(freed.map_err(|died| StepError::CachedImages(died.to_string()))??)

@@ -18,34 +18,34 @@ use glimpse_store::StoreError;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Reaper, store_scan::Census};
+use super::{Reaper, store_scan::StoreScan};
 use crate::{
-    Progress, Report, Retries, StepError, Work, Worker as _,
-    copies::storage_context::Holdings,
-    framework::{notes, singleton_lease::Duty},
+    Progress, Report, RetryTable, StepError, Work, Worker as _,
+    copies::storage_context::StorageContext,
+    framework::{notes, singleton_lease::SingletonLease},
 };
 
 /// The state with which one reaper removes queued deletions and orphans from its stores.
 pub(crate) struct Collector {
-    pub(super) holdings: Arc<Holdings>,
+    pub(super) storage: Arc<StorageContext>,
     pub(super) config: ReaperConfig,
     /// The store that this collector handles, or `None` for all stores without a dedicated collector.
     pub(super) store: Option<String>,
     /// The lease for the work that one node does for the whole cluster.
-    pub(crate) duty: Duty,
+    pub(crate) lease: SingletonLease,
     /// Removals that failed, by queue position and image.
-    pub(super) failed: Retries<(u64, ImageId)>,
+    pub(super) failed: RetryTable<(u64, ImageId)>,
     /// The number of removals in the current step.
-    pub(super) spent: usize,
+    pub(super) step_removals: usize,
     /// Queue positions of completed removals that the registry has not acknowledged yet. They must never be repeated:
     /// the registry may have recorded them, and a new copy may then be stored at the same location.
-    pub(super) done: BTreeSet<u64>,
+    pub(super) unacknowledged: BTreeSet<u64>,
     /// Where the next pass through the queue starts: after the last failure that did not fit in the retry table.
     pub(super) resume: u64,
     /// When the last warning about an overdue removal was logged.
     pub(super) warned: Option<Instant>,
     /// The result of the last scan of each store.
-    pub(super) censuses: BTreeMap<String, Census>,
+    pub(super) scans: BTreeMap<String, StoreScan>,
     /// When each store is next scanned. A store without an entry is due now.
     pub(super) next_sweep: BTreeMap<String, Instant>,
     /// Running totals of scans, orphans and removals.
@@ -54,7 +54,7 @@ pub(crate) struct Collector {
 
 /// Returns true if a store has a dedicated reaper. The default store needs none if it is a directory, because the node
 /// is not ready without it anyway.
-fn is_apart(holdings: &Holdings, store: &str) -> bool {
+fn has_dedicated_reaper(holdings: &StorageContext, store: &str) -> bool {
     let can = holdings
         .writable(store)
         .map(|named| named.store.capabilities());
@@ -63,12 +63,12 @@ fn is_apart(holdings: &Holdings, store: &str) -> bool {
 
 impl Collector {
     /// Creates all collectors of a node.
-    pub(crate) fn all(holdings: &Arc<Holdings>) -> Vec<Self> {
+    pub(crate) fn all(holdings: &Arc<StorageContext>) -> Vec<Self> {
         let apart = holdings
             .stores
             .by_name
             .keys()
-            .filter(|name| is_apart(holdings, name));
+            .filter(|name| has_dedicated_reaper(holdings, name));
         let one = |store| Self {
             store,
             ..Self::new(Arc::clone(holdings), holdings.config.reaper.clone())
@@ -77,55 +77,55 @@ impl Collector {
     }
 
     /// Creates the general collector, which handles all stores without a dedicated one.
-    pub(super) fn new(holdings: Arc<Holdings>, config: ReaperConfig) -> Self {
+    pub(super) fn new(holdings: Arc<StorageContext>, config: ReaperConfig) -> Self {
         Self {
-            duty: holdings.duty(Reaper::NAME),
-            failed: Retries::new(&WorkersConfig {
+            lease: holdings.singleton_lease(Reaper::NAME),
+            failed: RetryTable::new(&WorkersConfig {
                 first_backoff: config.first_backoff,
                 max_backoff: config.max_backoff,
                 quarantine: config.max_backoff,
                 max_failing: config.max_failures,
                 ..holdings.config.clone()
             }),
-            spent: 0,
-            holdings,
+            step_removals: 0,
+            storage: holdings,
             config,
             store: None,
-            done: BTreeSet::new(),
+            unacknowledged: BTreeSet::new(),
             resume: 0,
             warned: None,
-            censuses: BTreeMap::new(),
+            scans: BTreeMap::new(),
             next_sweep: BTreeMap::new(),
             totals: Report::default(),
         }
     }
 
     /// Returns true if an operator has paused the reaper or put it in dry-run mode.
-    pub(super) fn is_held_back(&self) -> bool {
-        let registry = &self.holdings.registry;
+    pub(super) fn is_suspended(&self) -> bool {
+        let registry = &self.storage.registry;
         notes::is_paused(registry, Reaper::NAME) || notes::settings(registry, Reaper::NAME).dry_run
     }
 
     /// Returns true if the step's batch is not used up and the reaper is not held back. Checked before every removal,
     /// because an operator who pauses the reaper wants to save the very next item.
     pub(super) fn may_remove(&self) -> bool {
-        self.spent < self.config.batch && !self.is_held_back()
+        self.step_removals < self.config.batch && !self.is_suspended()
     }
 
     /// Returns the step's progress and resets the batch for the next step.
     pub(crate) fn end_step(&mut self) -> Progress {
-        match std::mem::take(&mut self.spent) as u64 {
+        match std::mem::take(&mut self.step_removals) as u64 {
             0 => Progress::Idle,
             items => Progress::Did(Work { bytes: 0, items }),
         }
     }
 
-    pub(crate) fn sees_to(&self, store: &str) -> bool {
-        self.store.as_deref() == is_apart(&self.holdings, store).then_some(store)
+    pub(crate) fn handles_store(&self, store: &str) -> bool {
+        self.store.as_deref() == has_dedicated_reaper(&self.storage, store).then_some(store)
     }
 
     /// Makes all scans and retries due now. Grace periods are not shortened.
-    pub(super) fn hurry(&mut self) {
+    pub(super) fn run_now(&mut self) {
         self.failed.hurry();
         self.next_sweep.clear();
     }
@@ -133,18 +133,18 @@ impl Collector {
     pub(super) fn report(&self) -> Report {
         let mut report = self.totals.clone();
         // If the queue cannot be read, the report omits it.
-        drop(self.tell_of_queue(&mut report));
+        drop(self.report_queue(&mut report));
         self.failed.tell(&mut report, |(_, image)| {
             format!("deleted data of image {image}")
         });
         let next = self.next_sweep.values().min();
         let left = next.map(|next| next.saturating_duration_since(Instant::now()));
-        report.next_pass = left.map(|left| self.holdings.registry.clock().plus(left));
-        for (store, census) in &self.censuses {
+        report.next_pass = left.map(|left| self.storage.registry.clock().plus(left));
+        for (store, census) in &self.scans {
             report.findings.extend(census.findings(store, &self.config));
         }
         let searched = self
-            .censuses
+            .scans
             .iter()
             .map(|(store, census)| (store.clone(), census.counts()));
         report.details = json!({"searched": BTreeMap::from_iter(searched)});
@@ -156,24 +156,25 @@ impl Collector {
     ///
     /// The reaper locks the key by starting an upload of its own, which the registry rejects if the image has data or
     /// another upload.
-    pub(super) async fn leftover(&self, name: &str, id: ImageId) -> Result<bool, StepError> {
-        let Some(named) = self.holdings.stores.get(name) else {
+    pub(super) async fn remove_leftover(&self, name: &str, id: ImageId) -> Result<bool, StepError> {
+        let Some(named) = self.storage.stores.get(name) else {
             return Ok(false);
         };
-        let registry = &self.holdings.registry;
+        let registry = &self.storage.registry;
         let image = registry.image_local(id)?;
         if image.is_none_or(|image| image.status != Status::Queued) {
             return Ok(false);
         }
         // Quarantine before the upload's lease starts, because the copy may take longer than the lease.
-        let saved = quarantine::save(registry, self.config.orphan_quarantine, named, id).await;
+        let saved =
+            quarantine::quarantine_object(registry, self.config.orphan_quarantine, named, id).await;
         if !saved.map_err(|error| StepError::store(name, error))? {
             return Ok(false);
         }
         // Make the ID unique without randomness, so that simulation runs are repeatable.
         let upload = UploadId(registry.incarnation() ^ u128::from(registry.time().0));
         // Finish well within the lease. After it expires, the object under the key may belong to the next upload.
-        let time = self.holdings.upload_lease / 2;
+        let time = self.storage.upload_lease / 2;
         let until = Instant::now() + time;
         let begin = |store: &str| registry.begin_upload(id, upload, store.to_owned(), 0, None);
         let begun = match begin(name).await {
@@ -198,7 +199,7 @@ impl Collector {
             Err(error) => return Err(StepError::store(name, error)),
         };
         if removed {
-            self.holdings.counters.orphans_reaped.add(1);
+            self.storage.counters.orphans_reaped.add(1);
             tracing::warn!(image.id = %id, store = name, "removed what kept an upload out");
         }
         match registry.abort_upload(id, upload).await {

@@ -7,27 +7,27 @@ use glimpse_replication::planted::is_planted;
 
 /// The facts that determine whether a recorded upload is dead.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Upload {
+pub(crate) struct UploadFacts {
     /// Whether this node received the upload.
-    pub(crate) of_this_node: bool,
+    pub(crate) from_this_node: bool,
     /// Whether this process received the upload.
-    pub(crate) of_this_process: bool,
+    pub(crate) from_this_process: bool,
     /// Whether a running task of this process owns the upload.
-    pub(crate) live: bool,
+    pub(crate) is_running: bool,
     /// Whether the upload is resumable, so that any later process of this node can continue it.
-    pub(crate) in_parts: bool,
+    pub(crate) is_resumable: bool,
     /// Whether the upload is known never to continue, even if it is resumable.
-    pub(crate) over: bool,
+    pub(crate) has_ended: bool,
     /// Whether the log's time is past the upload's lease. The registry then does not let it finish unless its owner
     /// renews the lease first.
-    pub(crate) lease_over: bool,
+    pub(crate) lease_expired: bool,
     /// Whether the image exists and has data, in which case the object under its key does not belong to the upload.
     pub(crate) image_has_data: bool,
 }
 
 /// Whether an upload can still complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum UploadState {
     /// The upload may still complete.
     Alive,
     /// The upload will never complete.
@@ -44,16 +44,16 @@ pub(crate) enum Removal {
 }
 
 /// Decides whether an upload is dead, and if so what to remove.
-pub(crate) fn upload(facts: &Upload) -> Fate {
+pub(crate) fn classify_upload(facts: &UploadFacts) -> UploadState {
     // A running task cleans up its own upload, even if the lease has expired.
-    if facts.live {
-        return Fate::Alive;
+    if facts.is_running {
+        return UploadState::Alive;
     }
-    let process_gone = facts.of_this_node && !facts.of_this_process && !facts.in_parts;
-    if !process_gone && !facts.lease_over && !facts.over {
-        return Fate::Alive;
+    let process_gone = facts.from_this_node && !facts.from_this_process && !facts.is_resumable;
+    if !process_gone && !facts.lease_expired && !facts.has_ended {
+        return UploadState::Alive;
     }
-    Fate::Dead(match facts.image_has_data {
+    UploadState::Dead(match facts.image_has_data {
         true => Removal::Row,
         false => Removal::Object,
     })
@@ -61,13 +61,13 @@ pub(crate) fn upload(facts: &Upload) -> Fate {
 
 /// The classification of a stored object according to the registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Object {
+pub(crate) enum ObjectClass {
     /// The key is not an image ID, or is an ID that was never assigned.
     Unknown,
     /// An upload to the object's image is in progress.
     Uploading,
     /// The object's image has data, at this location or another.
-    OfData,
+    ImageHasData,
     /// The object's image has data, but none in this store. The store may be one of the image's stores under another
     /// name.
     Unrecorded,
@@ -79,7 +79,7 @@ pub(crate) enum Object {
 
 /// What to do with an object found by a scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OrphanFate {
+pub(crate) enum OrphanAction {
     /// The object is not an orphan.
     Keep,
     /// The object looks like an orphan and must be checked again later.
@@ -90,19 +90,29 @@ pub(crate) enum OrphanFate {
 
 /// Decides whether an object is an orphan. `seen` is how long it has been suspected, or `None` if this is the first
 /// sighting.
-pub(crate) fn orphan(object: &Object, seen: Option<Duration>, grace: Duration) -> OrphanFate {
+pub(crate) fn decide_orphan(
+    object: &ObjectClass,
+    seen: Option<Duration>,
+    grace: Duration,
+) -> OrphanAction {
     match (object, seen) {
-        (Object::Unknown | Object::Uploading | Object::OfData | Object::Unrecorded, _) => {
-            OrphanFate::Keep
+        (
+            ObjectClass::Unknown
+            | ObjectClass::Uploading
+            | ObjectClass::ImageHasData
+            | ObjectClass::Unrecorded,
+            _,
+        ) => OrphanAction::Keep,
+        _ if is_planted("the grace is ignored") => OrphanAction::Remove,
+        (ObjectClass::Leftover | ObjectClass::Stray, Some(seen)) if seen >= grace => {
+            OrphanAction::Remove
         }
-        _ if is_planted("the grace is ignored") => OrphanFate::Remove,
-        (Object::Leftover | Object::Stray, Some(seen)) if seen >= grace => OrphanFate::Remove,
-        (Object::Leftover | Object::Stray, _) => OrphanFate::Suspect,
+        (ObjectClass::Leftover | ObjectClass::Stray, _) => OrphanAction::Suspect,
     }
 }
 
 /// Returns true if so much of a store looks orphaned that the store or the registry may be the wrong one.
-pub(crate) fn is_too_much(orphans: u64, objects: u64, config: &ReaperConfig) -> bool {
+pub(crate) fn exceeds_orphan_limit(orphans: u64, objects: u64, config: &ReaperConfig) -> bool {
     orphans > config.max_orphans
         && orphans * 100 > objects * u64::from(config.max_orphan_percent)
         && !is_planted("any number of orphans is believed")
@@ -114,7 +124,7 @@ mod tests {
 
     #[test]
     fn an_upload_is_dead_when_its_process_is_gone_or_its_lease_over() {
-        use Fate::{Alive, Dead};
+        use UploadState::{Alive, Dead};
         // (this node, this process, live task, lease expired), and the expected result for an image without data.
         let table = [
             ((true, true, true, false), Alive),
@@ -129,61 +139,61 @@ mod tests {
             ((false, false, false, true), Dead(Removal::Object)),
         ];
         for ((of_this_node, of_this_process, live, lease_over), fate) in table {
-            let mut facts = Upload {
-                of_this_node,
-                of_this_process,
-                live,
-                in_parts: false,
-                over: false,
-                lease_over,
+            let mut facts = UploadFacts {
+                from_this_node: of_this_node,
+                from_this_process: of_this_process,
+                is_running: live,
+                is_resumable: false,
+                has_ended: false,
+                lease_expired: lease_over,
                 image_has_data: false,
             };
-            assert_eq!(upload(&facts), fate, "{facts:?}");
+            assert_eq!(classify_upload(&facts), fate, "{facts:?}");
             facts.image_has_data = true;
             let kept = match fate {
                 Alive => Alive,
                 Dead(_) => Dead(Removal::Row),
             };
-            assert_eq!(upload(&facts), kept, "{facts:?}");
+            assert_eq!(classify_upload(&facts), kept, "{facts:?}");
         }
     }
 
     #[test]
     fn an_upload_in_parts_outlives_its_process_until_it_is_over_or_its_lease_is() {
-        let facts = Upload {
-            of_this_node: true,
-            of_this_process: false,
-            live: false,
-            in_parts: true,
-            over: false,
-            lease_over: false,
+        let facts = UploadFacts {
+            from_this_node: true,
+            from_this_process: false,
+            is_running: false,
+            is_resumable: true,
+            has_ended: false,
+            lease_expired: false,
             image_has_data: false,
         };
-        let dead = Fate::Dead(Removal::Object);
-        assert_eq!(upload(&facts), Fate::Alive);
+        let dead = UploadState::Dead(Removal::Object);
+        assert_eq!(classify_upload(&facts), UploadState::Alive);
         assert_eq!(
-            upload(&Upload {
-                over: true,
+            classify_upload(&UploadFacts {
+                has_ended: true,
                 ..facts
             }),
             dead
         );
         let lease_over = true;
         assert_eq!(
-            upload(&Upload {
-                lease_over,
+            classify_upload(&UploadFacts {
+                lease_expired: lease_over,
                 ..facts
             }),
             dead
         );
         let live = true;
-        let at_work = Upload {
-            live,
-            lease_over,
-            over: true,
+        let at_work = UploadFacts {
+            is_running: live,
+            lease_expired: lease_over,
+            has_ended: true,
             ..facts
         };
-        assert_eq!(upload(&at_work), Fate::Alive);
+        assert_eq!(classify_upload(&at_work), UploadState::Alive);
     }
 
     #[test]
@@ -195,7 +205,7 @@ mod tests {
             (11, 110, false),
             (0, 0, false),
         ] {
-            let found = is_too_much(orphans, objects, &ReaperConfig::default());
+            let found = exceeds_orphan_limit(orphans, objects, &ReaperConfig::default());
             assert_eq!(found, expected, "{orphans} of {objects}");
         }
     }
@@ -205,29 +215,37 @@ mod tests {
         let grace = Duration::from_secs(60);
         let long = Some(Duration::from_secs(3600));
         for kept in [
-            Object::Unknown,
-            Object::Uploading,
-            Object::OfData,
-            Object::Unrecorded,
+            ObjectClass::Unknown,
+            ObjectClass::Uploading,
+            ObjectClass::ImageHasData,
+            ObjectClass::Unrecorded,
         ] {
             for seen in [None, Some(Duration::ZERO), long] {
-                assert_eq!(orphan(&kept, seen, grace), OrphanFate::Keep, "{kept:?}");
+                assert_eq!(
+                    decide_orphan(&kept, seen, grace),
+                    OrphanAction::Keep,
+                    "{kept:?}"
+                );
             }
         }
         let table = [
-            (None, OrphanFate::Suspect),
-            (Some(Duration::ZERO), OrphanFate::Suspect),
-            (Some(Duration::from_secs(59)), OrphanFate::Suspect),
-            (Some(grace), OrphanFate::Remove),
-            (long, OrphanFate::Remove),
+            (None, OrphanAction::Suspect),
+            (Some(Duration::ZERO), OrphanAction::Suspect),
+            (Some(Duration::from_secs(59)), OrphanAction::Suspect),
+            (Some(grace), OrphanAction::Remove),
+            (long, OrphanAction::Remove),
         ];
         for (seen, fate) in table {
-            assert_eq!(orphan(&Object::Leftover, seen, grace), fate, "{seen:?}");
+            assert_eq!(
+                decide_orphan(&ObjectClass::Leftover, seen, grace),
+                fate,
+                "{seen:?}"
+            );
         }
         // An orphan must be seen twice, even with a grace period of zero.
         assert_eq!(
-            orphan(&Object::Leftover, None, Duration::ZERO),
-            OrphanFate::Suspect
+            decide_orphan(&ObjectClass::Leftover, None, Duration::ZERO),
+            OrphanAction::Suspect
         );
     }
 }

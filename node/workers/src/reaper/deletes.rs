@@ -6,7 +6,7 @@ use glimpse_data::{
     stored_boots,
     stores::{location_repair, named::NamedStore, objects, references::References},
 };
-use glimpse_http::outbound::shown;
+use glimpse_http::outbound::redact_url;
 use glimpse_registry::{
     Error,
     image::{Location, PendingDelete},
@@ -17,10 +17,10 @@ use glimpse_store::StoreError;
 use tokio::time::Instant;
 
 use super::{Collector, Reaper};
-use crate::{Finding, Report, StepError, Worker as _, copies::storage_context::Holdings};
+use crate::{Finding, Report, StepError, Worker as _, copies::storage_context::StorageContext};
 
 /// The action to take for an entry of the deletion queue.
-enum Errand<'a> {
+enum DeleteAction<'a> {
     Remove(&'a NamedStore),
     /// Drop the entry from the queue and leave the data in place.
     Forget,
@@ -30,8 +30,8 @@ enum Errand<'a> {
     Shared,
 }
 
-impl<'a> Errand<'a> {
-    fn of(holdings: &'a Holdings, pending: &PendingDelete) -> Result<Self, StepError> {
+impl<'a> DeleteAction<'a> {
+    fn decide(holdings: &'a StorageContext, pending: &PendingDelete) -> Result<Self, StepError> {
         let Location { url, store, .. } = &pending.location;
         let image = holdings.registry.image_local(pending.image_id)?;
         // Ignore defective copies, which stay in the record until they are rebuilt.
@@ -40,7 +40,8 @@ impl<'a> Errand<'a> {
             .flat_map(|image| image.copies())
             .filter(|at| at.defect().is_none());
         // The record may list the same location without its credentials, or under another name for its store.
-        let clean = |url: &str| location_repair::cleaned(url).unwrap_or_else(|| url.to_owned());
+        let clean =
+            |url: &str| location_repair::strip_credentials(url).unwrap_or_else(|| url.to_owned());
         let (same, holder) = (clean(url), pending.location.holder());
         let is_kept = kept.any(|at| clean(&at.url) == same && at.holder() == holder);
         if is_kept || location_repair::has_no_driver(url) {
@@ -51,7 +52,7 @@ impl<'a> Errand<'a> {
         let renamed =
             || location_repair::store_at(&holdings.stores, url).filter(|_| image.is_none());
         Ok(holdings
-            .place(store)
+            .store_or_staging(store)
             .or_else(renamed)
             .map_or(Self::Wait, Self::Remove))
     }
@@ -60,7 +61,7 @@ impl<'a> Errand<'a> {
     /// `references` caches the scan of the records for the rest of the batch.
     async fn unless_shared(
         self,
-        holdings: &Holdings,
+        holdings: &StorageContext,
         pending: &PendingDelete,
         references: &mut Option<References>,
     ) -> Result<Self, Error> {
@@ -77,7 +78,7 @@ impl<'a> Errand<'a> {
         let Some(other) = references.other_image(&view, named, url, id)? else {
             return Ok(self);
         };
-        tracing::warn!(image.id = %id, %other, url = shown(url), "an object stays, because another image has it too");
+        tracing::warn!(image.id = %id, %other, url = redact_url(url), "an object stays, because another image has it too");
         let image = view.image(id)?;
         let is_replaced = image.is_some_and(|image| image.copies().any(|copy| copy.url == *url));
         Ok(if is_replaced {
@@ -93,14 +94,14 @@ impl Collector {
     ///
     /// Failures that do not fit in the retry table have no backoff of their own. After a batch of them the pass ends,
     /// and the next pass starts after them, so that failing entries cannot starve the rest of the queue.
-    pub(crate) async fn deletes(&mut self) -> Result<(), StepError> {
-        let holdings = Arc::clone(&self.holdings);
+    pub(crate) async fn process_deletes(&mut self) -> Result<(), StepError> {
+        let holdings = Arc::clone(&self.storage);
         self.warn_of_overdue();
         let mut after = std::mem::take(&mut self.resume);
         let mut unremembered = 0;
         // An unreachable store, or one node's part of it, is skipped for the rest of the pass.
         let mut down = BTreeSet::new();
-        while self.duty.is_held() {
+        while self.lease.is_held() {
             let view = holdings.registry.read_local();
             let queue = view.pending_deletes(after, self.config.batch)?;
             drop(view);
@@ -110,7 +111,7 @@ impl Collector {
                 self.failed.retain(|(sequence, _)| *sequence >= first);
             }
             let Some(last) = queue.last() else {
-                return self.reaped().await;
+                return self.acknowledge_removals().await;
             };
             after = last.sequence;
             // A store on a server has a dedicated collector, so one scan is enough for the whole batch.
@@ -120,47 +121,56 @@ impl Collector {
                 let waiting = !self.failed.is_due(&entry);
                 let location = &pending.location;
                 let place = (location.store.clone(), location.holder().map(str::to_owned));
-                if waiting || down.contains(&place) || self.done.contains(&pending.sequence) {
+                if waiting
+                    || down.contains(&place)
+                    || self.unacknowledged.contains(&pending.sequence)
+                {
                     continue;
                 }
-                let errand = Errand::of(&holdings, pending)?;
+                let errand = DeleteAction::decide(&holdings, pending)?;
                 let store = match errand {
-                    Errand::Remove(named) => &named.name,
-                    Errand::Forget | Errand::Wait | Errand::Shared => &location.store,
+                    DeleteAction::Remove(named) => &named.name,
+                    DeleteAction::Forget | DeleteAction::Wait | DeleteAction::Shared => {
+                        &location.store
+                    }
                 };
-                if !self.sees_to(store) {
+                if !self.handles_store(store) {
                     continue;
                 }
                 if !self.may_remove() {
-                    return self.reaped().await;
+                    return self.acknowledge_removals().await;
                 }
                 let errand = errand
                     .unless_shared(&holdings, pending, &mut references)
                     .await?;
                 // If the store has an account per project, a failure in one account says nothing about the others.
-                let is_one =
-                    (holdings.place(store)).is_none_or(|named| named.store.projects().is_none());
+                let is_one = (holdings.store_or_staging(store))
+                    .is_none_or(|named| named.store.projects().is_none());
                 // The removal must not outlast the lease. Once another node has taken over and processed this entry,
                 // the location may hold a new copy.
                 let removing = Self::remove(&holdings, pending, errand);
                 let removed = match is_planted("a removal outlasts its lease") {
                     true => Some(removing.await),
-                    false => self.duty.during(&holdings.registry, removing).await,
+                    false => {
+                        self.lease
+                            .run_with_renewal(&holdings.registry, removing)
+                            .await
+                    }
                 };
                 let Some(removed) = removed else {
-                    return self.reaped().await;
+                    return self.acknowledge_removals().await;
                 };
                 match removed {
                     Ok(()) => {
                         let forgotten =
-                            stored_boots::forget_if_gone(&holdings.registry, pending.image_id);
+                            stored_boots::delete_if_no_data(&holdings.registry, pending.image_id);
                         // A full registry rejects this write, and that must not block the removal of data.
                         if let Err(error) = forgotten.await {
                             tracing::warn!(image.id = %pending.image_id, %error, "the boot set of a deleted image stays");
                         }
                         self.totals.healed += 1;
-                        self.spent += 1;
-                        self.done.insert(pending.sequence);
+                        self.step_removals += 1;
+                        self.unacknowledged.insert(pending.sequence);
                         self.failed.forget(&entry);
                     }
                     Err(error) => {
@@ -169,36 +179,36 @@ impl Collector {
                         {
                             down.insert(place);
                         }
-                        if self.put_off(pending, &error) {
+                        if self.schedule_retry(pending, &error) {
                             continue;
                         }
                         self.resume = pending.sequence;
                         unremembered += 1;
                         if unremembered >= self.config.batch {
-                            return self.reaped().await;
+                            return self.acknowledge_removals().await;
                         }
                     }
                 }
             }
-            self.reaped().await?;
+            self.acknowledge_removals().await?;
         }
         Ok(())
     }
 
     async fn remove(
-        holdings: &Holdings,
+        holdings: &StorageContext,
         pending: &PendingDelete,
-        errand: Errand<'_>,
+        errand: DeleteAction<'_>,
     ) -> Result<(), StoreError> {
         let location = &pending.location;
         let named = match errand {
-            Errand::Remove(named) => named,
-            Errand::Forget => {
-                tracing::info!(image.id = %pending.image_id, url = shown(&location.url), "a location is given up, and its data stays");
+            DeleteAction::Remove(named) => named,
+            DeleteAction::Forget => {
+                tracing::info!(image.id = %pending.image_id, url = redact_url(&location.url), "a location is given up, and its data stays");
                 return Ok(());
             }
-            Errand::Shared => return Err(StoreError::InUse),
-            Errand::Wait => {
+            DeleteAction::Shared => return Err(StoreError::InUse),
+            DeleteAction::Wait => {
                 let why = format!("store {:?} is not configured", location.store);
                 return Err(StoreError::Unavailable(why));
             }
@@ -218,7 +228,7 @@ impl Collector {
     }
 
     /// Records a failed removal so that it is retried with backoff. Returns false if the retry table is full.
-    fn put_off(&mut self, pending: &PendingDelete, error: &StoreError) -> bool {
+    fn schedule_retry(&mut self, pending: &PendingDelete, error: &StoreError) -> bool {
         let is_remembered = self
             .failed
             .failed((pending.sequence, pending.image_id), error);
@@ -226,7 +236,7 @@ impl Collector {
             true => tracing::warn!(
                 image.id = %pending.image_id,
                 store = pending.location.store,
-                url = shown(&pending.location.url),
+                url = redact_url(&pending.location.url),
                 %error,
                 "deleted data could not be removed"
             ),
@@ -238,12 +248,15 @@ impl Collector {
     }
 
     /// Reports the completed removals to the registry.
-    async fn reaped(&mut self) -> Result<(), StepError> {
-        if self.done.is_empty() {
+    async fn acknowledge_removals(&mut self) -> Result<(), StepError> {
+        if self.unacknowledged.is_empty() {
             return Ok(());
         }
-        let (registry, sequences) = (&self.holdings.registry, Vec::from_iter(self.done.clone()));
-        let told = match self.duty.lease() {
+        let (registry, sequences) = (
+            &self.storage.registry,
+            Vec::from_iter(self.unacknowledged.clone()),
+        );
+        let told = match self.lease.duration() {
             Some(_) => registry.data_reaped_on_duty(Reaper::NAME, sequences).await,
             None => registry.data_reaped(sequences).await,
         };
@@ -252,30 +265,30 @@ impl Collector {
             Ok(()) | Err(Error::Rejected(Rejection::DutyHeld)) => {}
             Err(error) => return Err(error.into()),
         }
-        self.done.clear();
+        self.unacknowledged.clear();
         Ok(())
     }
 
     /// Returns this collector's entries from the first batch of the queue.
-    fn head(&self) -> Result<Vec<PendingDelete>, Error> {
+    fn queue_head(&self) -> Result<Vec<PendingDelete>, Error> {
         let mut head = self
-            .holdings
+            .storage
             .registry
             .read_local()
             .pending_deletes(0, self.config.batch)?;
-        head.retain(|pending| self.sees_to(&pending.location.store));
+        head.retain(|pending| self.handles_store(&pending.location.store));
         Ok(head)
     }
 
     fn is_overdue(&self, pending: &PendingDelete) -> bool {
-        self.holdings.registry.clock().since(pending.queued_at) >= self.config.overdue
+        self.storage.registry.clock().since(pending.queued_at) >= self.config.overdue
     }
 
     fn warn_of_overdue(&mut self) {
         if self
             .warned
             .is_none_or(|at| at.elapsed() >= self.config.sweep_interval)
-            && let Some(oldest) = self.head().unwrap_or_default().first()
+            && let Some(oldest) = self.queue_head().unwrap_or_default().first()
             && self.is_overdue(oldest)
         {
             self.warned = Some(Instant::now());
@@ -285,8 +298,8 @@ impl Collector {
     }
 
     /// Adds the backlog and findings for the head of the queue to `report`.
-    pub(super) fn tell_of_queue(&self, report: &mut Report) -> Result<(), Error> {
-        let head = self.head()?;
+    pub(super) fn report_queue(&self, report: &mut Report) -> Result<(), Error> {
+        let head = self.queue_head()?;
         report.backlog = head.len() as u64;
         report.backlog_since = head.first().map(|oldest| oldest.queued_at);
         report.cursor = head
@@ -297,13 +310,13 @@ impl Collector {
     }
 
     /// Returns the findings for the head of the queue, without requiring a step to have run.
-    pub(super) fn waiting(&self) -> Result<Vec<Finding>, Error> {
-        Ok(self.findings(&self.head()?))
+    pub(super) fn queue_findings(&self) -> Result<Vec<Finding>, Error> {
+        Ok(self.findings(&self.queue_head()?))
     }
 
     /// Returns findings for the overdue entries, or for all entries while the reaper is paused or in a dry run.
     fn findings(&self, head: &[PendingDelete]) -> Vec<Finding> {
-        let (mut findings, is_held_back) = (Vec::new(), !head.is_empty() && self.is_held_back());
+        let (mut findings, is_held_back) = (Vec::new(), !head.is_empty() && self.is_suspended());
         for pending in head {
             let (wrong, remedy) = match self.is_overdue(pending) {
                 true => (
@@ -313,7 +326,7 @@ impl Collector {
                 false if is_held_back => ("deleted", "the reaper would remove it"),
                 false => break,
             };
-            let subject = Finding::of_copy(pending.image_id, &pending.location.store);
+            let subject = Finding::copy_subject(pending.image_id, &pending.location.store);
             findings.push(Finding::new(subject, wrong, remedy));
         }
         findings

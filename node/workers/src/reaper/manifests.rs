@@ -26,7 +26,7 @@ impl Reaper {
         self.next_manifests = Instant::now() + self.config.sweep_interval;
         let (after, most) = (self.manifests_after, self.config.max_suspects);
         let page = self
-            .on_bodies(move |bodies| bodies.list(after, most))
+            .with_manifest_store(move |bodies| bodies.list(after, most))
             .await?;
         // Wrap around to the first page after the last.
         let last = page.last().map(|(name, _)| *name);
@@ -57,7 +57,7 @@ impl Reaper {
         drop(view);
         for name in unnamed {
             let removed = self
-                .on_bodies(move |bodies| bodies.remove_older(name, grace))
+                .with_manifest_store(move |bodies| bodies.remove_older(name, grace))
                 .await?;
             if removed {
                 self.services.data.counters.manifests_reaped.add(1);
@@ -68,7 +68,7 @@ impl Reaper {
     }
 
     /// Runs `work` on the manifest store in a blocking thread.
-    async fn on_bodies<T: Send + 'static>(
+    async fn with_manifest_store<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Manifests) -> Result<T, glimpse_cache::Error> + Send + 'static,
     ) -> Result<T, StepError> {

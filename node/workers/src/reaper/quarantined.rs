@@ -53,25 +53,22 @@ impl Collector {
         named: &NamedStore,
         objects: &mut Vec<Listed>,
     ) -> Result<(), StepError> {
-        let (now, period) = (
-            self.holdings.registry.clock(),
-            self.config.orphan_quarantine,
-        );
+        let (now, period) = (self.storage.registry.clock(), self.config.orphan_quarantine);
         for at in (0..objects.len()).rev() {
             let Listed { key, url, .. } = &objects[at];
             let Some(expired) = Quarantined::from_key(key).filter(|it| it.expiry(period) < now)
             else {
                 continue;
             };
-            if !self.may_remove() || self.holdings.has_torn_write().await? {
+            if !self.may_remove() || self.storage.has_torn_write().await? {
                 break;
             }
             // An admin may have added the object as a location of its image.
-            let image = self.holdings.registry.read().await?.image(expired.image)?;
+            let image = self.storage.registry.read().await?.image(expired.image)?;
             if image.is_some_and(|image| image.copies().any(|copy| copy.url.contains(key))) {
                 continue;
             }
-            self.spent += 1;
+            self.step_removals += 1;
             let failed = |error| StepError::store(&named.name, error);
             match named.own().stat(url).await {
                 Ok(Stat { foreign: true, .. }) => continue,

@@ -14,17 +14,17 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
-    decide::{self, Object, OrphanFate},
+    decide::{self, ObjectClass, OrphanAction},
     quarantined,
 };
 use crate::{
     Finding, Report, StepError,
-    copies::{roster::Roster, storage_context::Holdings},
+    copies::{roster::Roster, storage_context::StorageContext},
 };
 
 /// An object or an unfinished upload found in a store.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Thing {
+pub(super) enum StoreItem {
     Object {
         key: String,
         url: String,
@@ -33,7 +33,7 @@ pub(super) enum Thing {
     Attempt(Attempt),
 }
 
-impl Thing {
+impl StoreItem {
     pub(super) fn key(&self) -> &str {
         match self {
             Self::Object { key, .. } | Self::Attempt(Attempt { key, .. }) => key,
@@ -42,10 +42,15 @@ impl Thing {
 
     /// Classifies this item according to the registry. An unfinished upload of an image with data is never treated as
     /// an unrecorded copy, because a lagging server may not know that it belongs to that data.
-    pub(super) fn about(&self, view: &View, roster: &Roster, store: &str) -> Result<Object, Error> {
+    pub(super) fn classify(
+        &self,
+        view: &View,
+        roster: &Roster,
+        store: &str,
+    ) -> Result<ObjectClass, Error> {
         let is_object = matches!(self, Self::Object { .. });
         if !is_object && is_planted("parts are discarded whatever their upload") {
-            return Ok(Object::Leftover);
+            return Ok(ObjectClass::Leftover);
         }
         object(view, is_object.then_some(roster), store, self.key())
     }
@@ -53,16 +58,16 @@ impl Thing {
 
 /// The state of a suspected orphan.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Suspect {
+pub(super) struct SuspectedOrphan {
     /// When it was first seen.
     pub(super) since: Instant,
     /// Whether it is ready for removal: it was seen again after the grace period, and no removal has been tried since.
-    pub(super) is_ripe: bool,
+    pub(super) is_removable: bool,
 }
 
 /// The result of one scan of one store.
 #[derive(Debug, Default)]
-pub(super) struct Census {
+pub(super) struct StoreScan {
     pub(super) objects: u64,
     pub(super) orphans: u64,
     /// The keys of the orphans that are unfinished uploads.
@@ -70,29 +75,29 @@ pub(super) struct Census {
     /// The number of additional orphans under those keys. A project can create many, so they do not count towards the
     /// safety limit.
     repeated: u64,
-    /// How many of the counted objects are a [`Thing::Attempt`].
+    /// How many of the counted objects are a [`StoreItem::Attempt`].
     unfinished: u64,
     /// The number of temporary objects that the store uses for writes in progress.
     temporary: u64,
-    /// The number of objects classified as [`Object::Unknown`].
+    /// The number of objects classified as [`ObjectClass::Unknown`].
     unknown: u64,
     /// The unknown objects whose key has the form of an image ID.
-    foreign: Tally,
-    /// The objects classified as [`Object::Unrecorded`].
-    unrecorded: Tally,
+    foreign: ObjectCount,
+    /// The objects classified as [`ObjectClass::Unrecorded`].
+    unrecorded: ObjectCount,
     /// The keys and URLs of up to [`Report::MOST_FINDINGS`] of the objects counted in `foreign`.
     unknown_images: Vec<(String, String)>,
     /// Up to `max_suspects` quarantined objects. No other field counts them.
     pub(super) quarantined: Vec<Listed>,
     /// Up to `max_suspects` suspected orphans.
-    pub(super) suspects: BTreeMap<Thing, Suspect>,
+    pub(super) suspects: BTreeMap<StoreItem, SuspectedOrphan>,
 }
 
 /// A count of objects, and the key of the first as an example.
 #[derive(Debug, Default)]
-struct Tally(u64, String);
+struct ObjectCount(u64, String);
 
-impl Tally {
+impl ObjectCount {
     fn add(&mut self, key: &str) {
         if self.0 == 0 {
             key.clone_into(&mut self.1);
@@ -101,10 +106,10 @@ impl Tally {
     }
 }
 
-impl Census {
+impl StoreScan {
     /// Scans this node's part of a store. `before` is the result of the previous scan.
-    pub(super) async fn take(
-        holdings: &Holdings,
+    pub(super) async fn run(
+        holdings: &StorageContext,
         named: &NamedStore,
         before: Option<&Self>,
         config: &ReaperConfig,
@@ -118,7 +123,7 @@ impl Census {
             before.map(Self::suspected_attempts).unwrap_or_default()
         });
         census.unfinished = attempts.len() as u64;
-        let attempts = stream::iter(attempts).map(|attempt| Ok(Thing::Attempt(attempt)));
+        let attempts = stream::iter(attempts).map(|attempt| Ok(StoreItem::Attempt(attempt)));
         let objects = named.own().list().await.map_err(failed)?;
         let mut quarantined = Vec::new();
         let objects = objects.try_filter(|object| {
@@ -128,14 +133,14 @@ impl Census {
             }
             std::future::ready(!is_quarantined)
         });
-        let objects = objects.map_ok(|Listed { key, url, .. }| Thing::Object { key, url });
+        let objects = objects.map_ok(|Listed { key, url, .. }| StoreItem::Object { key, url });
         let mut things = attempts.chain(objects);
         while let Some(thing) = things.try_next().await.map_err(failed)? {
             if thing.key().is_empty() {
                 census.temporary += 1;
                 continue;
             }
-            let about = thing.about(&holdings.registry.read_local(), &roster, &named.name)?;
+            let about = thing.classify(&holdings.registry.read_local(), &roster, &named.name)?;
             let since = before.and_then(|before| Some(before.suspects.get(&thing)?.since));
             census.count(thing, about, since, config);
             tokio::task::coop::consume_budget().await;
@@ -144,13 +149,13 @@ impl Census {
         census.quarantined = quarantined;
         // If the orphans suddenly drop below the safety limit, the listing may be incomplete, so restart the grace
         // period.
-        if before.is_some_and(|before| before.is_too_much(config))
-            && !census.is_too_much(config)
+        if before.is_some_and(|before| before.exceeds_orphan_limit(config))
+            && !census.exceeds_orphan_limit(config)
             && !is_planted("a listing is trusted when it is empty")
         {
-            let anew = Suspect {
+            let anew = SuspectedOrphan {
                 since: Instant::now(),
-                is_ripe: false,
+                is_removable: false,
             };
             census.suspects.values_mut().for_each(|one| *one = anew);
         }
@@ -160,19 +165,19 @@ impl Census {
     /// Counts one item. `since` is when it was first suspected, if an earlier scan found it.
     fn count(
         &mut self,
-        thing: Thing,
-        about: Object,
+        thing: StoreItem,
+        about: ObjectClass,
         since: Option<Instant>,
         config: &ReaperConfig,
     ) {
         self.objects += 1;
         let seen = since.map(|since| since.elapsed());
-        match decide::orphan(&about, seen, config.orphan_grace) {
-            OrphanFate::Keep if about == Object::Unknown => {
+        match decide::decide_orphan(&about, seen, config.orphan_grace) {
+            OrphanAction::Keep if about == ObjectClass::Unknown => {
                 self.unknown += 1;
                 if thing.key().parse::<ImageId>().is_ok() {
                     self.foreign.add(thing.key());
-                    if let Thing::Object { key, url } = thing
+                    if let StoreItem::Object { key, url } = thing
                         && self.unknown_images.len() < Report::MOST_FINDINGS
                     {
                         self.unknown_images.push((key, url));
@@ -180,20 +185,20 @@ impl Census {
                 }
             }
             // Count only complete objects as unrecorded, because an unfinished upload may be the replicator's.
-            OrphanFate::Keep => {
-                if about == Object::Unrecorded && matches!(thing, Thing::Object { .. }) {
+            OrphanAction::Keep => {
+                if about == ObjectClass::Unrecorded && matches!(thing, StoreItem::Object { .. }) {
                     self.unrecorded.add(thing.key());
                 }
             }
-            fate @ (OrphanFate::Suspect | OrphanFate::Remove) => {
+            fate @ (OrphanAction::Suspect | OrphanAction::Remove) => {
                 self.orphans += 1;
                 self.repeated += u64::from(match &thing {
-                    Thing::Attempt(attempt) => !self.attempted.insert(attempt.key.clone()),
-                    Thing::Object { key, .. } => self.attempted.contains(key),
+                    StoreItem::Attempt(attempt) => !self.attempted.insert(attempt.key.clone()),
+                    StoreItem::Object { key, .. } => self.attempted.contains(key),
                 });
-                let suspect = Suspect {
+                let suspect = SuspectedOrphan {
                     since: since.unwrap_or_else(Instant::now),
-                    is_ripe: fate == OrphanFate::Remove,
+                    is_removable: fate == OrphanAction::Remove,
                 };
                 let has_room = self.suspects.len() < config.max_suspects;
                 self.suspects.extend(has_room.then_some((thing, suspect)));
@@ -202,23 +207,23 @@ impl Census {
     }
 
     fn suspected_attempts(&self) -> Vec<Attempt> {
-        let attempt = |thing: &Thing| match thing {
-            Thing::Attempt(attempt) => Some(attempt.clone()),
-            Thing::Object { .. } => None,
+        let attempt = |thing: &StoreItem| match thing {
+            StoreItem::Attempt(attempt) => Some(attempt.clone()),
+            StoreItem::Object { .. } => None,
         };
         self.suspects.keys().filter_map(attempt).collect()
     }
 
     /// Drops a suspected orphan from the results after it has been dealt with.
-    pub(super) fn strike(&mut self, thing: &Thing) {
+    pub(super) fn remove_suspect(&mut self, thing: &StoreItem) {
         if self.suspects.remove(thing).is_some() {
             (self.orphans, self.objects) = (self.orphans - 1, self.objects - 1);
-            self.unfinished -= u64::from(matches!(thing, Thing::Attempt(_)));
+            self.unfinished -= u64::from(matches!(thing, StoreItem::Attempt(_)));
         }
     }
 
-    pub(super) fn is_too_much(&self, config: &ReaperConfig) -> bool {
-        decide::is_too_much(
+    pub(super) fn exceeds_orphan_limit(&self, config: &ReaperConfig) -> bool {
+        decide::exceeds_orphan_limit(
             self.orphans.saturating_sub(self.repeated),
             self.objects,
             config,
@@ -240,7 +245,7 @@ impl Census {
     pub(super) fn findings(&self, store: &str, config: &ReaperConfig) -> Vec<Finding> {
         let (mut findings, subject) = (Vec::new(), format!("store {store}"));
         let mut remedy = "after workers.reaper.orphan_grace the reaper removes it. If it is complete and its image exists, the reaper quarantines it or leaves it in place";
-        if self.is_too_much(config) {
+        if self.exceeds_orphan_limit(config) {
             findings.push(Finding::new(
                 &subject,
                 format!("too much looks orphaned: {} of {} objects", self.orphans, self.objects),
@@ -248,15 +253,15 @@ impl Census {
             ));
             remedy = "it stays until that is confirmed";
         }
-        if let Tally(count @ 1.., key) = &self.unrecorded {
+        if let ObjectCount(count @ 1.., key) = &self.unrecorded {
             findings.push(Finding::new(
                 &subject,
                 format!("{count} objects, such as {key}, are of images whose record names other stores only"),
                 "they stay, since one place may have two names: if this one has not, remove them by hand",
             ));
         }
-        let Tally(count, key) = &self.foreign;
-        if decide::is_too_much(*count, self.objects, config) {
+        let ObjectCount(count, key) = &self.foreign;
+        if decide::exceeds_orphan_limit(*count, self.objects, config) {
             findings.push(Finding::new(
                 &subject,
                 format!("{count} objects, such as {key}, are of images that this registry has never had"),
@@ -270,15 +275,15 @@ impl Census {
                 format!("it is never deleted. Unless it is another service's, recover it: `glimpse store get {url} FILE`, move the object out of the store, then `openstack image create --id {key} --file FILE NAME` with the image's former formats, project and visibility"),
             )
         }));
-        let orphan = |thing: &Thing| {
+        let orphan = |thing: &StoreItem| {
             let (what, remedy) = match thing {
-                Thing::Object { key, url } => (
+                StoreItem::Object { key, url } => (
                     "object",
                     format!(
                         "{remedy}. To recover it: `glimpse store get {url} FILE`, move the object out of the store, then `glimpse image upload FILE --image {key}`"
                     ),
                 ),
-                Thing::Attempt(_) => ("unfinished upload", remedy.to_owned()),
+                StoreItem::Attempt(_) => ("unfinished upload", remedy.to_owned()),
             };
             Finding::new(
                 format!("{what} {} in store {store}", thing.key()),
@@ -294,10 +299,15 @@ impl Census {
     }
 }
 
-/// Classifies an object according to the registry. Without a roster, the result is never `Object::Stray`.
-fn object(view: &View, roster: Option<&Roster>, store: &str, key: &str) -> Result<Object, Error> {
+/// Classifies an object according to the registry. Without a roster, the result is never `ObjectClass::Stray`.
+fn object(
+    view: &View,
+    roster: Option<&Roster>,
+    store: &str,
+    key: &str,
+) -> Result<ObjectClass, Error> {
     let Ok(id) = key.parse::<ImageId>() else {
-        return Ok(Object::Unknown);
+        return Ok(ObjectClass::Unknown);
     };
     let uploading = || {
         let before = ImageId((u128::from_be_bytes(id.0).wrapping_sub(1)).to_be_bytes());
@@ -307,32 +317,34 @@ fn object(view: &View, roster: Option<&Roster>, store: &str, key: &str) -> Resul
     };
     Ok(match view.image(id)? {
         // A running import may have written objects that the image does not list yet.
-        Some(image) if image.import.as_ref().is_some_and(|i| i.task.is_some()) => Object::Uploading,
+        Some(image) if image.import.as_ref().is_some_and(|i| i.task.is_some()) => {
+            ObjectClass::Uploading
+        }
         Some(image) if image.is_in(store) => {
             let is_others = |roster: &Roster| {
                 let mut here = image.copies().filter(|copy| copy.store == store);
                 here.all(|copy| copy.holder().is_some() && !roster.is_me(copy.holder()))
-                    && roster.has_parts(store)
+                    && roster.is_per_node_store(store)
             };
             match roster.is_some_and(is_others) && !image.is_deleted() {
-                true => Object::Stray,
-                false => Object::OfData,
+                true => ObjectClass::Stray,
+                false => ObjectClass::ImageHasData,
             }
         }
         // The store may have been renamed or moved, in which case this object is the only copy, recorded under the old
         // name.
         Some(image) if !image.locations.is_empty() => match view.is_leaving(id, store)? {
-            true => Object::OfData,
-            false => Object::Unrecorded,
+            true => ObjectClass::ImageHasData,
+            false => ObjectClass::Unrecorded,
         },
-        _ if uploading()? => Object::Uploading,
+        _ if uploading()? => ObjectClass::Uploading,
         // Another service on the same database is uploading the data.
-        Some(image) if image.status == Status::Saving => Object::Uploading,
-        Some(_) => Object::Leftover,
+        Some(image) if image.status == Status::Saving => ObjectClass::Uploading,
+        Some(_) => ObjectClass::Leftover,
         // The object is already in the deletion queue.
-        None if view.is_leaving(id, store)? => Object::OfData,
-        None if view.id_taken(id)? => Object::Leftover,
-        None => Object::Unknown,
+        None if view.is_leaving(id, store)? => ObjectClass::ImageHasData,
+        None if view.id_taken(id)? => ObjectClass::Leftover,
+        None => ObjectClass::Unknown,
     })
 }
 
@@ -344,16 +356,16 @@ mod tests {
     fn unfinished_uploads_count_for_the_brake_but_each_key_once() {
         let config = ReaperConfig::default();
         for (keys, is_too_much) in [(config.max_orphans, false), (config.max_orphans + 1, true)] {
-            let mut census = Census::default();
+            let mut census = StoreScan::default();
             for number in 0..3 * keys {
                 let (key, id) = ((number % keys).to_string(), number.to_string());
                 let thing = match number < 2 * keys {
-                    true => Thing::Attempt(Attempt { key, id }),
-                    false => Thing::Object { key, url: id },
+                    true => StoreItem::Attempt(Attempt { key, id }),
+                    false => StoreItem::Object { key, url: id },
                 };
-                census.count(thing, Object::Leftover, None, &config);
+                census.count(thing, ObjectClass::Leftover, None, &config);
             }
-            assert_eq!(census.is_too_much(&config), is_too_much);
+            assert_eq!(census.exceeds_orphan_limit(&config), is_too_much);
         }
     }
 }

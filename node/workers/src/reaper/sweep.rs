@@ -14,29 +14,29 @@ use tokio::time::Instant;
 
 use super::{
     Collector,
-    decide::{self, Object, OrphanFate},
+    decide::{self, ObjectClass, OrphanAction},
     quarantined,
-    store_scan::{Census, Suspect, Thing},
+    store_scan::{StoreItem, StoreScan, SuspectedOrphan},
 };
-use crate::{Finding, StepError, copies::storage_context::Holdings};
+use crate::{Finding, StepError, copies::storage_context::StorageContext};
 
 /// Selects which stores a sweep covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum SweepScope {
     /// Stores of which each node may hold a part. Every node scans its own part.
-    Own,
+    PerNode,
     /// Stores that are the same for all nodes. One node scans them for the whole cluster.
-    All,
+    Shared,
 }
 
 impl Collector {
     /// Scans the stores that are due and removes confirmed orphans. A failure in one store does not affect the others.
-    pub(crate) async fn sweep(&mut self, part: Part) -> Result<(), StepError> {
+    pub(crate) async fn sweep(&mut self, part: SweepScope) -> Result<(), StepError> {
         let mut outcome = Ok(());
-        let holdings = Arc::clone(&self.holdings);
+        let holdings = Arc::clone(&self.storage);
         for (name, named) in &holdings.stores.by_name {
-            let theirs = named.elsewhere.is_some() != (part == Part::Own);
-            if theirs || !self.sees_to(name) || !named.store.capabilities().writable {
+            let theirs = named.elsewhere.is_some() != (part == SweepScope::PerNode);
+            if theirs || !self.handles_store(name) || !named.store.capabilities().writable {
                 continue;
             }
             if self
@@ -44,7 +44,7 @@ impl Collector {
                 .get(name)
                 .is_none_or(|due| *due <= Instant::now())
             {
-                let result = self.search(named).await;
+                let result = self.scan_store(named).await;
                 let pause = match result {
                     Ok(()) => self.config.sweep_interval,
                     Err(_) => self.config.sweep_interval.min(self.config.max_backoff),
@@ -52,50 +52,50 @@ impl Collector {
                 self.next_sweep.insert(name.clone(), Instant::now() + pause);
                 outcome = outcome.and(result);
             }
-            if let Some(mut census) = self.censuses.remove(name) {
+            if let Some(mut census) = self.scans.remove(name) {
                 outcome = outcome.and(self.remove_orphans(named, &mut census).await);
-                self.censuses.insert(name.clone(), census);
+                self.scans.insert(name.clone(), census);
             }
         }
         outcome
     }
 
     /// Removes the unfinished writes that the store itself knows to be abandoned, then scans everything else.
-    async fn search(&mut self, named: &NamedStore) -> Result<(), StepError> {
+    async fn scan_store(&mut self, named: &NamedStore) -> Result<(), StepError> {
         let name = &named.name;
         let failed = |error| StepError::store(name, error);
         named.health.check().map_err(failed)?;
-        if !self.is_held_back() {
+        if !self.is_suspended() {
             let removed = named.own().remove_unfinished().await.map_err(failed)?;
             if removed > 0 {
                 tracing::info!(store = name, removed, "removed unfinished uploads");
             }
         }
         // Keep the previous results until the whole store has been scanned.
-        let before = self.censuses.get(name);
-        let mut census = Census::take(&self.holdings, named, before, &self.config).await?;
+        let before = self.scans.get(name);
+        let mut census = StoreScan::run(&self.storage, named, before, &self.config).await?;
         let is_new =
-            |thing: &&Thing| before.is_none_or(|before| !before.suspects.contains_key(*thing));
+            |thing: &&StoreItem| before.is_none_or(|before| !before.suspects.contains_key(*thing));
         self.totals.found += census.suspects.keys().filter(is_new).count() as u64;
         self.raise_alarm(name, &census);
         let expired = self.delete_expired(named, &mut census.quarantined).await;
-        self.censuses.insert(name.clone(), census);
+        self.scans.insert(name.clone(), census);
         self.totals.passes += 1;
-        self.totals.last_pass = Some(self.holdings.registry.clock());
+        self.totals.last_pass = Some(self.storage.registry.clock());
         expired
     }
 
     /// Raises the store's alarm if suspiciously many objects look orphaned, and clears it otherwise.
-    fn raise_alarm(&self, store: &str, census: &Census) {
-        let mut alarms = self.holdings.tidings.alarms.lock();
-        if !census.is_too_much(&self.config) {
+    fn raise_alarm(&self, store: &str, census: &StoreScan) {
+        let mut alarms = self.storage.worker_state.orphan_alarms.lock();
+        if !census.exceeds_orphan_limit(&self.config) {
             alarms.remove(store);
             return;
         }
         let confirmed = *alarms.entry(store.to_owned()).or_default();
-        let is_covered = |one: &Suspect| confirmed.is_some_and(|at| one.since <= at);
+        let is_covered = |one: &SuspectedOrphan| confirmed.is_some_and(|at| one.since <= at);
         if !census.suspects.values().all(is_covered) {
-            let Census {
+            let StoreScan {
                 orphans, objects, ..
             } = census;
             tracing::error!(
@@ -111,27 +111,27 @@ impl Collector {
     async fn remove_orphans(
         &mut self,
         named: &NamedStore,
-        census: &mut Census,
+        census: &mut StoreScan,
     ) -> Result<(), StepError> {
         let alarm = self
-            .holdings
-            .tidings
-            .alarms
+            .storage
+            .worker_state
+            .orphan_alarms
             .lock()
             .get(&named.name)
             .copied();
         let is_released =
-            |one: &Suspect| alarm.is_none_or(|confirmed| Some(one.since) <= confirmed);
+            |one: &SuspectedOrphan| alarm.is_none_or(|confirmed| Some(one.since) <= confirmed);
         let (mut gone, mut outcome) = (Vec::new(), Ok(()));
         for (thing, suspect) in &mut census.suspects {
-            if !suspect.is_ripe || !is_released(suspect) {
+            if !suspect.is_removable || !is_released(suspect) {
                 continue;
             }
             if !self.may_remove() || named.health.check().is_err() {
                 break;
             }
-            suspect.is_ripe = false;
-            self.spent += 1;
+            suspect.is_removable = false;
+            self.step_removals += 1;
             match self.remove_orphan(named, thing, *suspect).await {
                 Ok(is_gone) => gone.extend(is_gone.then(|| thing.clone())),
                 Err(error) => {
@@ -141,7 +141,7 @@ impl Collector {
             }
         }
         self.totals.healed += gone.len() as u64;
-        gone.iter().for_each(|thing| census.strike(thing));
+        gone.iter().for_each(|thing| census.remove_suspect(thing));
         outcome
     }
 
@@ -149,26 +149,26 @@ impl Collector {
     async fn remove_orphan(
         &self,
         named: &NamedStore,
-        thing: &Thing,
-        suspect: Suspect,
+        thing: &StoreItem,
+        suspect: SuspectedOrphan,
     ) -> Result<bool, StepError> {
         let (name, store, key) = (&named.name, named.own(), thing.key());
         // The final check uses a linearizable read instead of this node's local state.
-        let view = self.holdings.registry.read().await?;
-        let about = thing.about(&view, &self.holdings.roster(&view)?, name)?;
-        let fate = decide::orphan(
+        let view = self.storage.registry.read().await?;
+        let about = thing.classify(&view, &self.storage.roster(&view)?, name)?;
+        let fate = decide::decide_orphan(
             &about,
             Some(suspect.since.elapsed()),
             self.config.orphan_grace,
         );
-        let (Ok(id), OrphanFate::Remove, false) =
-            (key.parse::<ImageId>(), fate, self.is_held_back())
+        let (Ok(id), OrphanAction::Remove, false) =
+            (key.parse::<ImageId>(), fate, self.is_suspended())
         else {
             return Ok(false);
         };
         let url = match thing {
-            Thing::Object { url, .. } => url,
-            Thing::Attempt(attempt) => {
+            StoreItem::Object { url, .. } => url,
+            StoreItem::Attempt(attempt) => {
                 tracing::info!(
                     image.id = key,
                     store = name,
@@ -180,9 +180,9 @@ impl Collector {
                 return Ok(discarded.is_ok());
             }
         };
-        if about == Object::Stray {
+        if about == ObjectClass::Stray {
             // Hand the object to the replicator, which verifies the other copies before removing it.
-            let mut strays = self.holdings.tidings.strays.lock();
+            let mut strays = self.storage.worker_state.unrecorded_copies.lock();
             let has_room = strays.len() < self.config.max_failures;
             strays.extend(has_room.then(|| ((id, name.clone()), url.clone())));
             return Ok(has_room);
@@ -202,15 +202,15 @@ impl Collector {
                 .urls(key)
                 .map_err(|error| StepError::store(name, error));
             let is_in_the_way = store.projects().is_none() || urls?.contains(url);
-            return Ok(is_in_the_way && self.leftover(name, id).await?);
+            return Ok(is_in_the_way && self.remove_leftover(name, id).await?);
         }
         drop(view);
         // Delete by the URL that was listed. A key's location may depend on the image's owner, which is no longer
         // known.
-        match objects::remove_put(named, url).await {
+        match objects::remove_uploaded(named, url).await {
             Ok(removed) => {
                 if removed {
-                    self.holdings.counters.orphans_reaped.add(1);
+                    self.storage.counters.orphans_reaped.add(1);
                     tracing::warn!(image.id = key, store = name, "removed an orphan");
                 }
                 Ok(removed)
@@ -225,21 +225,21 @@ impl Collector {
 
 /// Returns the findings of a single scan of the stores and staging, as far as this node can reach them, and of the
 /// overdue deletions.
-pub async fn examine(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
+pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
     let (holdings, config, mut findings) = (
-        Holdings::of(services),
+        StorageContext::from_services(services),
         &services.config.workers.reaper,
         Vec::new(),
     );
     drop(services.registry.read().await?);
     for (name, named) in &holdings.stores.by_name {
         if named.store.capabilities().writable && named.health.check().is_ok() {
-            let census = Census::take(&holdings, named, None, config).await?;
+            let census = StoreScan::run(&holdings, named, None, config).await?;
             findings.extend(census.findings(name, config));
         }
     }
     for collector in Collector::all(&holdings) {
-        findings.extend(collector.waiting()?);
+        findings.extend(collector.queue_findings()?);
     }
     let in_staging = quarantined::in_staging(&holdings.staging)
         .await
@@ -249,7 +249,7 @@ pub async fn examine(services: &Arc<Services>) -> Result<Vec<Finding>, StepError
             .iter()
             .filter_map(|object| quarantined::finding(&holdings.staging.name, object, config)),
     );
-    let staged = staging::unwanted(services.staging.named.store.as_ref(), || {
+    let staged = staging::unneeded_files(services.staging.named.store.as_ref(), || {
         services.registry.read_local()
     });
     let staged = staged.await?.into_iter().map(|Listed { key, .. }| {

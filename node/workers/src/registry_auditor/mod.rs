@@ -19,33 +19,33 @@ use tokio::{
 };
 
 use crate::{
-    Finding, Pace, Progress, Report, StepError, Work, Worker,
+    Finding, Progress, RateLimit, Report, StepError, Work, Worker,
     framework::{checkpoint::Checkpoint, notes},
 };
 
-pub use self::suspects::Suspects;
+pub use self::suspects::InconsistencyTracker;
 
 /// The worker that audits the registry.
 pub struct RegistryAuditor {
     services: Arc<Services>,
-    suspects: Suspects,
-    look: Option<Parked>,
+    suspects: InconsistencyTracker,
+    parked: Option<ParkedAudit>,
     /// The position of the audit in progress.
     bookmark: Option<Bookmark>,
     checkpoint: Checkpoint<Option<Bookmark>>,
 }
 
 /// Where a step continues from: an audit that is still in memory, or a new view with an optional saved position.
-enum Look {
-    Held(Box<Audit>),
-    At(View, Option<Bookmark>),
+enum AuditState {
+    InMemory(Box<Audit>),
+    FromView(View, Option<Bookmark>),
 }
 
 /// Holds an audit between two steps. The audit is dropped if the next step does not come in time, for example during a
 /// pause, because the table file grows while the audit holds its view.
-struct Parked(oneshot::Sender<()>, JoinHandle<Option<Audit>>);
+struct ParkedAudit(oneshot::Sender<()>, JoinHandle<Option<Audit>>);
 
-impl Parked {
+impl ParkedAudit {
     fn new(audit: Audit, most: Duration) -> Self {
         let (call, called) = oneshot::channel();
         let held = async move { timeout(most, called).await.ok().map(|_| audit) };
@@ -63,20 +63,20 @@ impl RegistryAuditor {
     pub fn from_services(services: Arc<Services>) -> Self {
         let interval = services.config.workers.registry_auditor.checkpoint_interval;
         Self {
-            suspects: Suspects::new(&services.config.workers),
-            checkpoint: Checkpoint::of_node(&services.registry, Self::NAME, interval),
+            suspects: InconsistencyTracker::new(&services.config.workers),
+            checkpoint: Checkpoint::per_node(&services.registry, Self::NAME, interval),
             services,
-            look: None,
+            parked: None,
             bookmark: None,
         }
     }
 
     /// Returns the audit in progress, which an earlier process may have started, or else a new one if one is due.
-    async fn pick(&mut self) -> Result<Option<Look>, Error> {
-        if let Some(parked) = self.look.take()
+    async fn next_audit(&mut self) -> Result<Option<AuditState>, Error> {
+        if let Some(parked) = self.parked.take()
             && let Some(audit) = parked.take().await
         {
-            return Ok(Some(Look::Held(Box::new(audit))));
+            return Ok(Some(AuditState::InMemory(Box::new(audit))));
         }
         let registry = &self.services.registry;
         let view = match self.bookmark {
@@ -84,20 +84,20 @@ impl RegistryAuditor {
             None if self.suspects.is_due() => {
                 let view = self.suspects.begin(registry).await?;
                 self.checkpoint.reload();
-                self.bookmark = self.checkpoint.kept();
+                self.bookmark = self.checkpoint.saved();
                 view
             }
             None => return Ok(None),
         };
-        Ok(Some(Look::At(view, self.bookmark.clone())))
+        Ok(Some(AuditState::FromView(view, self.bookmark.clone())))
     }
 
     async fn park(&mut self, audit: Audit) {
         let config = &self.services.config.workers.registry_auditor;
         self.bookmark = Some(audit.bookmark());
-        self.look = Some(Parked::new(audit, config.max_hold));
+        self.parked = Some(ParkedAudit::new(audit, config.max_hold));
         if self.checkpoint.is_due()
-            && let Err(error) = self.checkpoint.keep(&self.bookmark).await
+            && let Err(error) = self.checkpoint.save(&self.bookmark).await
         {
             tracing::warn!(%error, "how far the audit of the registry is, is not noted");
         }
@@ -106,7 +106,7 @@ impl RegistryAuditor {
     async fn conclude(&mut self, flaws: Vec<Flaw>) -> Result<(), Error> {
         let registry = &self.services.registry;
         // Clear the checkpoint first, so that the next audit does not take this audit's findings for its own.
-        self.checkpoint.keep(&None).await?;
+        self.checkpoint.save(&None).await?;
         self.bookmark = None;
         let dry_run = notes::settings(registry, Self::NAME).dry_run;
         self.suspects.conclude(registry, flaws, dry_run).await;
@@ -114,22 +114,22 @@ impl RegistryAuditor {
     }
 }
 
-fn terms(services: &Services) -> Terms {
+fn audit_terms(services: &Services) -> Terms {
     let stores = services.stores.by_name.keys().cloned().collect();
     let config = &services.config.workers.registry_auditor;
     config.terms(services.registry.node(), stores)
 }
 
 /// Audits one slice of rows. Returns the inconsistencies if the audit is complete, or else the audit to continue.
-async fn advance(services: &Services, look: Look) -> Result<Result<Vec<Flaw>, Audit>, Error> {
+async fn advance(services: &Services, look: AuditState) -> Result<Result<Vec<Flaw>, Audit>, Error> {
     let (terms, rows) = (
-        terms(services),
+        audit_terms(services),
         services.config.workers.registry_auditor.slice,
     );
-    let advanced = crate::framework::cpu_throttle::compute(move || {
+    let advanced = crate::framework::cpu_throttle::spawn_charged(move || {
         let mut audit = match look {
-            Look::Held(audit) => *audit,
-            Look::At(view, bookmark) => {
+            AuditState::InMemory(audit) => *audit,
+            AuditState::FromView(view, bookmark) => {
                 let mut audit = Audit::new(&view, terms);
                 if let Some(bookmark) = bookmark {
                     audit.go_on_at(bookmark);
@@ -146,15 +146,15 @@ async fn advance(services: &Services, look: Look) -> Result<Result<Vec<Flaw>, Au
 }
 
 /// Runs a complete audit without throttling and returns its findings. Changes nothing.
-pub async fn examine(services: &Services) -> Result<Vec<Finding>, Error> {
-    let mut look = Look::At(services.registry.read().await?, None);
+pub async fn diagnose_registry(services: &Services) -> Result<Vec<Finding>, Error> {
+    let mut look = AuditState::FromView(services.registry.read().await?, None);
     loop {
         match advance(services, look).await? {
             Ok(flaws) => {
                 let ills = flaws.iter().filter(|flaw| !flaw.remedy.is_routine());
                 return Ok(ills.map(suspects::finding).collect());
             }
-            Err(audit) => look = Look::Held(Box::new(audit)),
+            Err(audit) => look = AuditState::InMemory(Box::new(audit)),
         }
     }
 }
@@ -166,7 +166,7 @@ impl Worker for RegistryAuditor {
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        let Some(look) = self.pick().await? else {
+        let Some(look) = self.next_audit().await? else {
             return Ok(Progress::Idle);
         };
         match advance(&self.services, look).await? {
@@ -185,11 +185,11 @@ impl Worker for RegistryAuditor {
     }
 
     fn hurry(&mut self) {
-        self.suspects.hurry();
+        self.suspects.run_now();
     }
 
-    fn pace(&self) -> Pace {
-        Pace {
+    fn pace(&self) -> RateLimit {
+        RateLimit {
             items_per_second: Some(
                 self.services
                     .config
@@ -197,7 +197,7 @@ impl Worker for RegistryAuditor {
                     .registry_auditor
                     .rows_per_second,
             ),
-            ..Pace::default()
+            ..RateLimit::default()
         }
     }
 

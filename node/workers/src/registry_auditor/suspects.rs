@@ -18,7 +18,7 @@ use crate::{Finding, Report};
 
 /// The stage that an inconsistency has reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum SuspectStage {
     /// Found, and waiting for a second audit soon.
     Suspected,
     /// A repair was made. The next audit, which runs soon, shows whether it worked.
@@ -29,34 +29,36 @@ enum Stage {
 
 /// Returns the next stage of an inconsistency that an audit has found and that was at stage `before`. `is_old` says
 /// whether it was first seen long enough ago.
-fn decide(before: Stage, is_old: bool, may_repair: bool) -> Stage {
+fn next_stage(before: SuspectStage, is_old: bool, may_repair: bool) -> SuspectStage {
     match before {
-        _ if !is_old => Stage::Suspected,
-        Stage::Suspected | Stage::Confirmed if may_repair => Stage::Repaired,
-        Stage::Suspected | Stage::Repaired | Stage::Confirmed => Stage::Confirmed,
+        _ if !is_old => SuspectStage::Suspected,
+        SuspectStage::Suspected | SuspectStage::Confirmed if may_repair => SuspectStage::Repaired,
+        SuspectStage::Suspected | SuspectStage::Repaired | SuspectStage::Confirmed => {
+            SuspectStage::Confirmed
+        }
     }
 }
 
-struct Suspect {
+struct SuspectedInconsistency {
     flaw: Flaw,
-    stage: Stage,
+    stage: SuspectStage,
     /// When the audit that first found it ended.
     since: (Instant, Timestamp),
 }
 
 /// The known inconsistencies in the registry, and the schedule of audits.
-pub struct Suspects {
+pub struct InconsistencyTracker {
     config: RegistryAuditorConfig,
-    duty_lease: Duration,
-    all: Vec<Suspect>,
+    lease_duration: Duration,
+    all: Vec<SuspectedInconsistency>,
     due: Option<Instant>,
-    is_hurried: bool,
+    run_requested: bool,
     /// When the last audit started.
-    begun: Instant,
-    done: Report,
+    started_at: Instant,
+    totals: Report,
 }
 
-impl Suspects {
+impl InconsistencyTracker {
     /// Creates an empty list. The first audit is scheduled soon, because a node may restart more often than the audit
     /// interval.
     pub fn new(config: &WorkersConfig) -> Self {
@@ -64,11 +66,11 @@ impl Suspects {
         Self {
             due: (!own.interval.is_zero()).then(|| now + own.second_look.min(own.interval)),
             config: own,
-            duty_lease: config.duty_lease,
+            lease_duration: config.duty_lease,
             all: Vec::new(),
-            is_hurried: false,
-            begun: now,
-            done: Report::default(),
+            run_requested: false,
+            started_at: now,
+            totals: Report::default(),
         }
     }
 
@@ -79,23 +81,23 @@ impl Suspects {
 
     /// Returns true if an audit should start now.
     pub fn is_due(&self) -> bool {
-        self.is_hurried || self.due.is_some_and(|due| due <= Instant::now())
+        self.run_requested || self.due.is_some_and(|due| due <= Instant::now())
     }
 
-    pub(super) fn hurry(&mut self) {
-        self.is_hurried = true;
+    pub(super) fn run_now(&mut self) {
+        self.run_requested = true;
     }
 
     /// Records the start of an audit and returns the view to audit.
     pub(super) async fn begin(&mut self, registry: &Registry) -> Result<View, Error> {
-        self.begun = Instant::now();
-        (self.due, self.is_hurried) = (Some(self.begun), false);
+        self.started_at = Instant::now();
+        (self.due, self.run_requested) = (Some(self.started_at), false);
         registry.read().await
     }
 
     /// Runs a complete audit on this thread and makes the resulting repairs. `stores` names the configured stores.
     #[cfg(any(test, feature = "testing"))]
-    pub async fn look(&mut self, registry: &Registry, stores: &[&str]) -> Result<(), Error> {
+    pub async fn run_audit(&mut self, registry: &Registry, stores: &[&str]) -> Result<(), Error> {
         let stores = stores.iter().map(|&name| name.to_owned()).collect();
         let terms = self.config.terms(registry.node(), stores);
         let mut audit = glimpse_registry::audit::Audit::new(&self.begin(registry).await?, terms);
@@ -114,12 +116,13 @@ impl Suspects {
         for flaw in flaws {
             let known = earlier.iter().position(|known| known.flaw.is(&flaw));
             let known = known.map(|at| earlier.swap_remove(at));
-            let (before, since) = known.map_or((Stage::Suspected, now), |it| (it.stage, it.since));
-            let is_old = since.0 + self.patience(&flaw) <= self.begun;
-            let mut stage = decide(before, is_old, may_repair);
+            let (before, since) =
+                known.map_or((SuspectStage::Suspected, now), |it| (it.stage, it.since));
+            let is_old = since.0 + self.confirmation_delay(&flaw) <= self.started_at;
+            let mut stage = next_stage(before, is_old, may_repair);
             let (subject, wrong) = (&flaw.subject, &flaw.wrong);
-            if before == Stage::Suspected && is_old {
-                self.done.found += 1;
+            if before == SuspectStage::Suspected && is_old {
+                self.totals.found += 1;
                 match flaw.remedy.is_routine() {
                     true => tracing::info!(
                         subject,
@@ -129,23 +132,30 @@ impl Suspects {
                     false => tracing::error!(subject, wrong, "the registry disagrees with itself"),
                 }
             }
-            if stage == Stage::Repaired {
+            if stage == SuspectStage::Repaired {
                 stage = repair(registry, &flaw.remedy)
                     .await
                     .unwrap_or_else(|error| {
                         tracing::warn!(subject, %error, "a repair failed and will be tried again");
-                        Stage::Suspected
+                        SuspectStage::Suspected
                     });
             }
-            self.all.push(Suspect { flaw, stage, since });
+            self.all.push(SuspectedInconsistency { flaw, stage, since });
         }
-        for gone in earlier.iter().filter(|it| it.stage == Stage::Repaired) {
-            self.done.healed += 1;
+        for gone in earlier
+            .iter()
+            .filter(|it| it.stage == SuspectStage::Repaired)
+        {
+            self.totals.healed += 1;
             tracing::info!(subject = gone.flaw.subject, "the registry is repaired");
         }
-        self.done.passes += 1;
-        self.done.last_pass = Some(now.1);
-        let pause = match self.all.iter().all(|it| it.stage == Stage::Confirmed) {
+        self.totals.passes += 1;
+        self.totals.last_pass = Some(now.1);
+        let pause = match self
+            .all
+            .iter()
+            .all(|it| it.stage == SuspectStage::Confirmed)
+        {
             true => Some(self.config.interval).filter(|interval| !interval.is_zero()),
             false => Some(self.config.second_look),
         };
@@ -154,35 +164,38 @@ impl Suspects {
 
     /// Returns how long an inconsistency must persist to be confirmed. A lease counts as dead only after it has gone
     /// unrenewed for its full duration.
-    fn patience(&self, flaw: &Flaw) -> Duration {
+    fn confirmation_delay(&self, flaw: &Flaw) -> Duration {
         match matches!(flaw.remedy, Remedy::Command(UpkeepCommand::DropDuty(_))) {
-            true => self.config.second_look.max(self.duty_lease),
+            true => self.config.second_look.max(self.lease_duration),
             false => self.config.second_look,
         }
     }
 
     /// Builds the worker's status report.
     pub fn report(&self, now: Timestamp) -> Report {
-        let open = self.all.iter().filter(|it| it.stage != Stage::Repaired);
+        let open = self
+            .all
+            .iter()
+            .filter(|it| it.stage != SuspectStage::Repaired);
         let next = |due: Instant| now.plus(due.saturating_duration_since(Instant::now()));
         Report {
             next_pass: self.due.map(next),
             backlog: open.clone().count() as u64,
             backlog_since: open.clone().map(|it| it.since.1).min(),
             findings: open.map(|it| finding(&it.flaw)).collect(),
-            ..self.done.clone()
+            ..self.totals.clone()
         }
     }
 }
 
-async fn repair(registry: &Registry, remedy: &Remedy) -> Result<Stage, Error> {
+async fn repair(registry: &Registry, remedy: &Remedy) -> Result<SuspectStage, Error> {
     match remedy {
         Remedy::Command(command) => registry.upkeep(command.clone()).await?,
         Remedy::DropNote(key) => registry.put_note(key, None).await?,
         Remedy::NameStores(id) => name_stores(registry, *id).await?,
-        Remedy::OtherTables | Remedy::ByHand(_) => return Ok(Stage::Confirmed),
+        Remedy::OtherTables | Remedy::ByHand(_) => return Ok(SuspectStage::Confirmed),
     }
-    Ok(Stage::Repaired)
+    Ok(SuspectStage::Repaired)
 }
 
 async fn name_stores(registry: &Registry, id: ImageId) -> Result<(), Error> {
@@ -218,7 +231,7 @@ pub(super) fn finding(flaw: &Flaw) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::{Stage::*, decide};
+    use super::{SuspectStage::*, next_stage};
 
     #[test]
     fn a_flaw_is_repaired_only_at_a_later_look_and_not_again_at_once() {
@@ -231,7 +244,7 @@ mod tests {
             ((Confirmed, true, true), Repaired),
             ((Confirmed, true, false), Confirmed),
         ] {
-            assert_eq!(decide(facts.0, facts.1, facts.2), stage, "{facts:?}");
+            assert_eq!(next_stage(facts.0, facts.1, facts.2), stage, "{facts:?}");
         }
     }
 }

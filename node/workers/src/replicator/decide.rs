@@ -8,30 +8,30 @@ use glimpse_registry::image::{ImageId, Location};
 use glimpse_replication::planted::is_planted;
 
 use crate::copies::{
-    placement_requirements::{self, Choice, Want},
+    placement_requirements::{self, HolderChoice, PlacementRequirement},
     roster::{Member, Roster},
 };
 
 /// The inputs to the decision about one image in one store.
-pub(super) struct Facts<'a> {
+pub(super) struct ReplicationFacts<'a> {
     pub(super) roster: &'a Roster,
     pub(super) image: ImageId,
     pub(super) store: &'a str,
     /// The image's recorded copies in this store.
     pub(super) copies: Vec<Location>,
     /// The requirements of the placement rules that apply to the image in this store.
-    pub(super) wanted: Vec<Want<'a>>,
+    pub(super) requirements: Vec<PlacementRequirement<'a>>,
     /// An object of the image on this node's disk that is not among the recorded copies.
-    pub(super) stray: Option<Location>,
+    pub(super) unrecorded_copy: Option<Location>,
     /// Whether this node may have the image in its spool.
     pub(super) is_spooled: bool,
 }
 
 /// A replication job.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Errand {
+pub(super) enum ReplicationJob {
     /// Ensure that there is a healthy copy where this node writes, replacing the given defective copy if there is one.
-    Make(Option<Location>),
+    MakeCopy(Option<Location>),
     /// Record this node as the holder of a copy that has none, if the copy is on this node.
     Claim(Location),
     /// Drop this node's object, provided that all copies in `kept` are verified as healthy.
@@ -44,29 +44,36 @@ pub(super) enum Errand {
 
 /// Returns the replication jobs for one image, each with its store. The image is removed from the spool only when
 /// nothing else is left to do.
-pub(super) fn errands<'a>(facts: &[Facts<'a>], may_unspool: bool) -> Vec<(&'a str, Errand)> {
-    let decided = |facts: &Facts<'a>| Some((facts.store, errand(facts)?));
+pub(super) fn decide_jobs<'a>(
+    facts: &[ReplicationFacts<'a>],
+    may_unspool: bool,
+) -> Vec<(&'a str, ReplicationJob)> {
+    let decided = |facts: &ReplicationFacts<'a>| Some((facts.store, decide_job(facts)?));
     let mut errands = Vec::from_iter(facts.iter().filter_map(decided));
     if errands.is_empty() && may_unspool {
-        errands.extend(facts.first().map(|facts| (facts.store, Errand::Unspool)));
+        errands.extend(
+            facts
+                .first()
+                .map(|facts| (facts.store, ReplicationJob::Unspool)),
+        );
     }
     errands
 }
 
 /// Returns the job for one store, or `None` if there is nothing to do yet.
-fn errand(facts: &Facts) -> Option<Errand> {
-    match facts.roster.has_parts(facts.store) {
-        true => among_parts(facts),
-        false => in_one_place(facts),
+fn decide_job(facts: &ReplicationFacts) -> Option<ReplicationJob> {
+    match facts.roster.is_per_node_store(facts.store) {
+        true => decide_per_node_store(facts),
+        false => decide_shared_store(facts),
     }
 }
 
 /// Decides for a store that is the same for all nodes.
-fn in_one_place(facts: &Facts) -> Option<Errand> {
-    let Facts { roster, copies, .. } = facts;
+fn decide_shared_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
+    let ReplicationFacts { roster, copies, .. } = facts;
     if copies.is_empty() {
-        let is_mine = !facts.wanted.is_empty() && roster.owns(facts.image);
-        return is_mine.then_some(Errand::Make(None));
+        let is_mine = !facts.requirements.is_empty() && roster.owns(facts.image);
+        return is_mine.then_some(ReplicationJob::MakeCopy(None));
     }
     // One object may have been recorded twice before both nodes had reported that they mount the same directory.
     let disks = |copy: &Location| roster.member(copy.holder()?)?.disks.get(facts.store);
@@ -74,57 +81,61 @@ fn in_one_place(facts: &Facts) -> Option<Errand> {
         if disks(copy).is_some() && copies[..at].iter().any(|other| disks(other) == disks(copy)) {
             return roster
                 .owns(facts.image)
-                .then(|| Errand::Forget(copy.clone()));
+                .then(|| ReplicationJob::Forget(copy.clone()));
         }
     }
     let is_mine = |copy: &&Location| match copy.holder() {
-        Some(holder) if roster.is_present(holder) => roster.is_me(Some(holder)),
+        Some(holder) if roster.is_up(holder) => roster.is_me(Some(holder)),
         Some(_) | None => roster.owns(facts.image),
     };
     let mut defective = copies.iter().filter(|copy| copy.defect().is_some());
     let copy = defective.find(|copy| facts.is_spooled || is_mine(copy))?;
-    Some(Errand::Make(Some(copy.clone())))
+    Some(ReplicationJob::MakeCopy(Some(copy.clone())))
 }
 
 /// Decides for a store of which each node has its own part.
-fn among_parts(facts: &Facts) -> Option<Errand> {
-    let Facts { roster, copies, .. } = facts;
-    let matters = !facts.wanted.is_empty() || roster.members.iter().any(|one| one.is_draining);
+fn decide_per_node_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
+    let ReplicationFacts { roster, copies, .. } = facts;
+    let matters =
+        !facts.requirements.is_empty() || roster.members.iter().any(|one| one.is_draining);
     // A copy without a holder was made while its node was standalone. The number of copies is unknown until that node
     // claims it.
     if let Some(copy) = copies.iter().find(|copy| copy.holder().is_none()) {
-        let claim = (matters && copy.defect().is_none()).then(|| Errand::Claim(copy.clone()));
-        return claim.or_else(|| in_one_place(facts));
+        let claim =
+            (matters && copy.defect().is_none()).then(|| ReplicationJob::Claim(copy.clone()));
+        return claim.or_else(|| decide_shared_store(facts));
     }
     let held_by = |node: &str| copies.iter().find(|copy| copy.holder() == Some(node));
     let sound_at = |node: &&str| held_by(node).filter(|copy| copy.defect().is_none());
-    let (me, Choice { holders, missing }) = (roster.me.as_deref()?, choice(facts));
+    let (me, HolderChoice { holders, missing }) = (roster.me.as_deref()?, desired_holders(facts));
     let mine = held_by(me);
     if holders.contains(&me) {
         if sound_at(&me).is_none() {
-            return Some(Errand::Make(mine.cloned()));
+            return Some(ReplicationJob::MakeCopy(mine.cloned()));
         }
         let has_left = |copy: &&Location| copy.holder().and_then(|at| roster.member(at)).is_none();
         let is_first = holders.iter().find(|node| sound_at(node).is_some()) == Some(&me);
         let gone = copies.iter().find(has_left).filter(|_| is_first);
-        return gone.cloned().map(Errand::Forget);
+        return gone.cloned().map(ReplicationJob::Forget);
     }
     // The copy's holder has left, and may have written it to a directory that this node also mounts.
     if let [copy] = copies.as_slice()
         && matters
         && roster.is_unclaimed(copy)
     {
-        return Some(Errand::Claim(copy.clone()));
+        return Some(ReplicationJob::Claim(copy.clone()));
     }
     // This node's object may be the last intact one, and other nodes fetch only from recorded copies, so get it
     // recorded.
-    let is_recorded_right = mine.map_or(facts.stray.is_none(), |own| own.defect().is_none());
+    let is_recorded_right = mine.map_or(facts.unrecorded_copy.is_none(), |own| {
+        own.defect().is_none()
+    });
     let is_needed = copies.iter().any(|copy| copy.defect().is_some())
         && !holders.iter().any(|node| sound_at(node).is_some());
     if is_needed && (!is_recorded_right || facts.is_spooled && mine.is_none()) {
-        return Some(Errand::Make(mine.cloned()));
+        return Some(ReplicationJob::MakeCopy(mine.cloned()));
     }
-    let own = mine.or(facts.stray.as_ref())?.clone().exact();
+    let own = mine.or(facts.unrecorded_copy.as_ref())?.clone().exact();
     let kept = Vec::from_iter(
         holders
             .iter()
@@ -141,12 +152,12 @@ fn among_parts(facts: &Facts) -> Option<Errand> {
             .is_none_or(|one| one.disks.contains_key(facts.store))
     };
     let is_sure = has_told(me) && copies.iter().filter_map(Location::holder).all(has_told);
-    (is_enough && is_sure).then_some(Errand::Drop { own, kept })
+    (is_enough && is_sure).then_some(ReplicationJob::Drop { own, kept })
 }
 
 /// Returns the nodes that should hold the image. Without a placement rule, it stays on its current holders, except
 /// those that are draining or gone.
-pub(super) fn choice<'a>(facts: &'a Facts) -> Choice<'a> {
+pub(super) fn desired_holders<'a>(facts: &'a ReplicationFacts) -> HolderChoice<'a> {
     let roster = facts.roster;
     let stays = |node: &&str| roster.member(node).is_some_and(|one| !one.is_draining);
     let staying = Vec::from_iter(
@@ -156,8 +167,8 @@ pub(super) fn choice<'a>(facts: &'a Facts) -> Choice<'a> {
             .filter_map(Location::holder)
             .filter(stays),
     );
-    if facts.wanted.is_empty() && (facts.copies.is_empty() || !staying.is_empty()) {
-        return Choice {
+    if facts.requirements.is_empty() && (facts.copies.is_empty() || !staying.is_empty()) {
+        return HolderChoice {
             holders: staying,
             missing: 0,
         };
@@ -166,10 +177,10 @@ pub(super) fn choice<'a>(facts: &'a Facts) -> Choice<'a> {
     // Rank full nodes last, unless they already have a healthy copy.
     best.sort_by_key(|node| {
         let has_it = |copy: &Location| copy.holder() == Some(node) && copy.defect().is_none();
-        let is_full = |one: &Member| one.full.contains(facts.store);
+        let is_full = |one: &Member| one.full_stores.contains(facts.store);
         roster.member(node).is_some_and(is_full) && !facts.copies.iter().any(has_it)
     });
-    placement_requirements::choose(&facts.wanted, &best)
+    placement_requirements::choose_holders(&facts.requirements, &best)
 }
 
 #[cfg(test)]
@@ -193,23 +204,23 @@ mod tests {
         location.with_defect(word.contains('*').then_some("corrupt"))
     }
 
-    fn told(errand: &Errand) -> String {
+    fn describe_job(errand: &ReplicationJob) -> String {
         let name = |copy: &Location| copy.holder().unwrap_or("-").to_owned();
         match errand {
-            Errand::Make(None) => "makes".to_owned(),
-            Errand::Make(Some(copy)) => format!("mends {}", name(copy)),
-            Errand::Claim(_) => "claims".to_owned(),
-            Errand::Unspool => "unspools".to_owned(),
-            Errand::Drop { kept, .. } => {
+            ReplicationJob::MakeCopy(None) => "makes".to_owned(),
+            ReplicationJob::MakeCopy(Some(copy)) => format!("mends {}", name(copy)),
+            ReplicationJob::Claim(_) => "claims".to_owned(),
+            ReplicationJob::Unspool => "unspools".to_owned(),
+            ReplicationJob::Drop { kept, .. } => {
                 format!("drops for {}", String::from_iter(kept.iter().map(name)))
             }
-            Errand::Forget(copy) => format!("forgets {}", name(copy)),
+            ReplicationJob::Forget(copy) => format!("forgets {}", name(copy)),
         }
     }
 
     /// What each node has of the image, in addition to the recorded copies.
     #[derive(Clone, Copy, PartialEq)]
-    enum Has {
+    enum NodeContents {
         Nothing,
         Stray,
         Spooled,
@@ -218,24 +229,31 @@ mod tests {
 
     /// Describes what every node would do for an image that ranks the nodes alphabetically and is in the share of node
     /// `a`.
-    fn all_do(nodes: &str, copies: &str, wanted: Option<usize>, has: Has) -> String {
+    fn describe_all_nodes(
+        nodes: &str,
+        copies: &str,
+        wanted: Option<usize>,
+        has: NodeContents,
+    ) -> String {
         let all = roster("a", "a b c d");
         let mut images = (0_u128..).map(|number| ImageId(number.to_be_bytes()));
         let is_it =
             |id: &ImageId| all.owns(*id) && all.candidates(*id, "local") == ["a", "b", "c", "d"];
         let image = images.find(is_it).unwrap();
         let does = |me: &str| {
-            let facts = Facts {
+            let facts = ReplicationFacts {
                 roster: &roster(me, nodes),
                 image,
                 store: "local",
                 copies: copies.split_whitespace().map(copy).collect(),
-                wanted: Vec::from_iter(wanted.map(|copies| Want { copies, among: &[] })),
-                stray: (has == Has::Stray).then(|| copy(me)),
-                is_spooled: matches!(has, Has::Spooled | Has::SpooledLong),
+                requirements: Vec::from_iter(
+                    wanted.map(|copies| PlacementRequirement { copies, nodes: &[] }),
+                ),
+                unrecorded_copy: (has == NodeContents::Stray).then(|| copy(me)),
+                is_spooled: matches!(has, NodeContents::Spooled | NodeContents::SpooledLong),
             };
-            let (_, errand) = errands(&[facts], has == Has::SpooledLong).pop()?;
-            Some(format!("{me} {}", told(&errand)))
+            let (_, errand) = decide_jobs(&[facts], has == NodeContents::SpooledLong).pop()?;
+            Some(format!("{me} {}", describe_job(&errand)))
         };
         let present = nodes.split(' ').filter(|word| !word.contains('?'));
         Vec::from_iter(present.filter_map(|word| does(&word[..1]))).join(", ")
@@ -293,7 +311,7 @@ mod tests {
             ("a! b!",    "-*",      None,    "a mends -"),
         ];
         for (nodes, copies, wanted, expected) in cases {
-            let done = all_do(nodes, copies, wanted, Has::Nothing);
+            let done = describe_all_nodes(nodes, copies, wanted, NodeContents::Nothing);
             assert_eq!(done, expected, "{nodes} with {copies}, {wanted:?}");
         }
     }
@@ -306,26 +324,35 @@ mod tests {
             ("a b", "a", None, ""),
             ("a= b=", "b*", None, "a mends b, b mends b"),
         ] {
-            let done = all_do(nodes, copies, wanted, Has::Spooled);
+            let done = describe_all_nodes(nodes, copies, wanted, NodeContents::Spooled);
             assert_eq!(done, expected, "{nodes} with {copies}");
         }
     }
 
     #[test]
     fn the_spool_is_given_up_when_nothing_else_is_to_do() {
-        let done = all_do("a b", "a", Some(2), Has::SpooledLong);
+        let done = describe_all_nodes("a b", "a", Some(2), NodeContents::SpooledLong);
         assert_eq!(done, "a unspools, b makes");
     }
 
     #[test]
     fn a_stray_goes_only_where_the_recorded_copies_are_all_there() {
         assert_eq!(
-            all_do("a b c", "a b", Some(2), Has::Stray),
+            describe_all_nodes("a b c", "a b", Some(2), NodeContents::Stray),
             "c drops for ab"
         );
-        assert_eq!(all_do("a b c", "a", Some(2), Has::Stray), "b makes");
-        assert_eq!(all_do("a b", "a*", None, Has::Stray), "a mends a, b makes");
-        assert_eq!(all_do("a b", "", None, Has::Stray), "");
-        assert_eq!(all_do("a= b=", "a", None, Has::Stray), "");
+        assert_eq!(
+            describe_all_nodes("a b c", "a", Some(2), NodeContents::Stray),
+            "b makes"
+        );
+        assert_eq!(
+            describe_all_nodes("a b", "a*", None, NodeContents::Stray),
+            "a mends a, b makes"
+        );
+        assert_eq!(describe_all_nodes("a b", "", None, NodeContents::Stray), "");
+        assert_eq!(
+            describe_all_nodes("a= b=", "a", None, NodeContents::Stray),
+            ""
+        );
     }
 }

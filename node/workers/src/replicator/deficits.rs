@@ -5,21 +5,24 @@ use std::collections::BTreeMap;
 use glimpse_host::metrics::Metrics;
 use glimpse_registry::image::{Image, ImageId};
 
-use super::{decide::Facts, survey};
+use super::{decide::ReplicationFacts, survey};
 
 /// The lost and under-replicated images, each with the number of the pass during or after which it was seen.
 #[derive(Default)]
-pub(super) struct Lacks {
+pub(super) struct ReplicaDeficits {
     lost: BTreeMap<ImageId, u64>,
-    short: BTreeMap<ImageId, u64>,
+    under_replicated: BTreeMap<ImageId, u64>,
     forgotten_before: u64,
 }
 
-impl Lacks {
-    pub(super) fn note(&mut self, image: &Image, facts: &[Facts], pass: u64) {
+impl ReplicaDeficits {
+    pub(super) fn record(&mut self, image: &Image, facts: &[ReplicationFacts], pass: u64) {
         let is_lost = image.is_lost() && !image.is_deleted();
         let is_short = !is_lost && facts.iter().any(|one| survey::shortfall(one).is_some());
-        for (those, is) in [(&mut self.lost, is_lost), (&mut self.short, is_short)] {
+        for (those, is) in [
+            (&mut self.lost, is_lost),
+            (&mut self.under_replicated, is_short),
+        ] {
             match is {
                 true => those.insert(image.id, pass),
                 false => those.remove(&image.id),
@@ -31,12 +34,12 @@ impl Lacks {
     pub(super) fn forget_before(&mut self, pass: u64) {
         if std::mem::replace(&mut self.forgotten_before, pass) != pass {
             self.lost.retain(|_, seen| *seen >= pass);
-            self.short.retain(|_, seen| *seen >= pass);
+            self.under_replicated.retain(|_, seen| *seen >= pass);
         }
     }
 
     pub(super) fn observe(&self, metrics: &Metrics) {
         metrics.images_lost.set(self.lost.len() as i64);
-        metrics.images_short.set(self.short.len() as i64);
+        metrics.images_short.set(self.under_replicated.len() as i64);
     }
 }

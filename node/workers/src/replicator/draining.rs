@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
-use glimpse_cluster::wire::Left;
+use glimpse_cluster::wire::DrainBacklog;
 use glimpse_data::services::Services;
 use glimpse_registry::{Error, image::Location};
 
 use crate::{
     Worker as _,
-    copies::{placement_requirements, roster::spooled_at, storage_context::Holdings},
+    copies::{placement_requirements, roster::spooled_count, storage_context::StorageContext},
     framework::notes,
     replicator::Replicator,
 };
@@ -18,13 +18,13 @@ use crate::{
 const PAGE: usize = 1000;
 
 /// Counts what the node named `node` still stores on its local disks.
-pub async fn left(services: &Arc<Services>, node: &str) -> Result<Left, String> {
-    count(&Holdings::of(services), node)
+pub async fn remaining_data(services: &Arc<Services>, node: &str) -> Result<DrainBacklog, String> {
+    count(&StorageContext::from_services(services), node)
         .await
         .map_err(|error| error.to_string())
 }
 
-async fn count(holdings: &Holdings, node: &str) -> Result<Left, Error> {
+async fn count(holdings: &StorageContext, node: &str) -> Result<DrainBacklog, Error> {
     let view = holdings.registry.read().await?;
     let roster = holdings.roster(&view)?;
     // A copy that was written while a node ran alone could be on any node until that node has claimed it.
@@ -34,7 +34,7 @@ async fn count(holdings: &Holdings, node: &str) -> Result<Left, Error> {
             && !roster.is_shared(&copy.store)
             && (copy.holder() == Some(node) || roster.is_unclaimed(copy))
     };
-    let (registry, mut left) = (&holdings.registry, Left::default());
+    let (registry, mut left) = (&holdings.registry, DrainBacklog::default());
     let is_held_back = notes::is_paused(registry, Replicator::NAME)
         || notes::settings(registry, Replicator::NAME).dry_run;
     for page in view.pages(PAGE) {
@@ -44,15 +44,20 @@ async fn count(holdings: &Holdings, node: &str) -> Result<Left, Error> {
             };
             left.images += 1;
             left.bytes += image.size.unwrap_or(0);
-            let (id, wanted) = (image.id, holdings.wanted(image).remove(store.as_str()));
-            let choice = placement_requirements::choose(
+            let (id, wanted) = (
+                image.id,
+                holdings
+                    .placement_requirements(image)
+                    .remove(store.as_str()),
+            );
+            let choice = placement_requirements::choose_holders(
                 &wanted.unwrap_or_default(),
                 &roster.candidates(id, &store),
             );
             let (takers, wanted) = (choice.holders.len(), choice.holders.len() + choice.missing);
             if is_held_back {
                 left.obstacle = Some("the replicator is paused, or runs dry".to_owned());
-            } else if !roster.is_present(node) {
+            } else if !roster.is_up(node) {
                 left.obstacle =
                     Some("it is absent, and only a node itself gives its copies up".to_owned());
             } else if roster
@@ -79,7 +84,7 @@ async fn count(holdings: &Holdings, node: &str) -> Result<Left, Error> {
         tokio::task::yield_now().await;
     }
     if let Some(member) = roster.member(node).filter(|_| left.images == 0) {
-        left.images = spooled_at(&view, member.raft_id)? as u64;
+        left.images = spooled_count(&view, member.raft_id)? as u64;
         left.obstacle = Some("they are in its spool (workers.replicator.keep_spooled)".to_owned())
             .filter(|_| left.images > 0);
     }

@@ -14,37 +14,36 @@ use glimpse_cache::{CHUNK_SIZE, Cache, ChunkRef, Manifest};
 use glimpse_registry::image::Location;
 use glimpse_store::{Store, Write};
 
-use super::execute::{Act, Failure};
-use crate::{copies::copy_verifier::Chunks, framework::cpu_throttle};
+use super::execute::{JobExecution, ReplicationError};
+use crate::{copies::copy_verifier::ChunkReader, framework::cpu_throttle};
 
 /// Maximum number of concurrent chunk reads.
-const FETCHED_AT_ONCE: usize = 4;
+const MAX_CONCURRENT_READS: usize = 4;
 
 /// A copy, and the store through which it is read.
-type Source = (Location, Arc<dyn Store>);
+type CopySource = (Location, Arc<dyn Store>);
 
 /// The sources from which an image's chunks are read.
-struct Sources<'a> {
-    act: &'a Act,
+struct ChunkSources<'a> {
+    execution: &'a JobExecution,
     manifest: Manifest,
-    copies: Vec<Source>,
+    copies: Vec<CopySource>,
     /// Index of the copy that supplied the last chunk, which is tried first for the next one.
     last: AtomicUsize,
 }
 
-impl Act {
+impl JobExecution {
     /// Returns the image's reachable copies, with healthy before defective and then local before remote.
-    pub(super) fn sources(&self) -> Vec<Source> {
+    pub(super) fn sources(&self) -> Vec<CopySource> {
         let (roster, mut sources) = (&self.roster, Vec::new());
         for copy in self
             .image
             .copies()
-            .chain(self.remains.clone())
-            .map(|copy| self.aimed(copy))
+            .chain(self.unrecorded_object.clone())
+            .map(|copy| self.pin_to_holder(copy))
         {
-            let is_away =
-                copy.is_exact() && !copy.holder().is_some_and(|node| roster.is_present(node));
-            if let Some(named) = self.holdings.stores.get(&copy.store)
+            let is_away = copy.is_exact() && !copy.holder().is_some_and(|node| roster.is_up(node));
+            if let Some(named) = self.storage.stores.get(&copy.store)
                 && !is_away
                 && named.health.check().is_ok()
             {
@@ -56,22 +55,22 @@ impl Act {
         sources
     }
 
-    async fn without_spool(&self) -> Result<Sources<'_>, Failure> {
-        let manifest = self.holdings.machine.manifest(&self.image).await;
-        Ok(Sources {
-            act: self,
-            manifest: manifest.map_err(Failure::Manifest)?,
+    async fn without_spool(&self) -> Result<ChunkSources<'_>, ReplicationError> {
+        let manifest = self.storage.machine.manifest(&self.image).await;
+        Ok(ChunkSources {
+            execution: self,
+            manifest: manifest.map_err(ReplicationError::Manifest)?,
             copies: self.sources(),
             last: AtomicUsize::new(0),
         })
     }
 
     /// Verifies that every chunk is available without the spool.
-    pub(super) async fn prove_sources(&self) -> Result<(), Failure> {
+    pub(super) async fn verify_sources(&self) -> Result<(), ReplicationError> {
         let sources = self.without_spool().await?;
         for index in 0..sources.manifest.chunk_count() {
             sources.chunk(index).await?;
-            self.tally
+            self.meter
                 .spend(sources.manifest.chunk_len(index).into())
                 .await;
         }
@@ -79,9 +78,9 @@ impl Act {
     }
 
     /// Writes the image to `store` under its key, and returns the URL.
-    pub(super) async fn fetch_into(&self, store: &dyn Store) -> Result<String, Failure> {
+    pub(super) async fn fetch_into(&self, store: &dyn Store) -> Result<String, ReplicationError> {
         let mut sources = self.without_spool().await?;
-        if let Ok(Some((spool, copies))) = self.holdings.spooled(self.image.id).await {
+        if let Ok(Some((spool, copies))) = self.storage.spooled(self.image.id).await {
             let copies = copies.into_iter().map(|copy| (copy, Arc::clone(&spool)));
             sources.copies.extend(copies);
         }
@@ -98,17 +97,17 @@ impl Act {
     }
 }
 
-impl Sources<'_> {
-    async fn write_to(&self, writer: &mut dyn Write) -> Result<(), Failure> {
+impl ChunkSources<'_> {
+    async fn write_to(&self, writer: &mut dyn Write) -> Result<(), ReplicationError> {
         let mut left = 0..self.manifest.chunk_count();
         while !left.is_empty() {
-            let slice = cpu_throttle::slice(self.act.holdings.config.replicator.slice);
+            let slice = cpu_throttle::slice_bytes(self.execution.storage.config.replicator.slice);
             let slice = usize::try_from(slice.div_ceil(CHUNK_SIZE.into())).unwrap_or(usize::MAX);
             // Finish all reads within the slice, because the job may be suspended for a long time between slices.
             let (mut asked, mut bytes) = (left.by_ref().take(slice), 0);
             let mut coming = FuturesOrdered::new();
             loop {
-                while coming.len() < FETCHED_AT_ONCE
+                while coming.len() < MAX_CONCURRENT_READS
                     && let Some(index) = asked.next()
                 {
                     coming.push_back(self.chunk(index));
@@ -121,17 +120,20 @@ impl Sources<'_> {
                     writer.write(piece).await?;
                 }
             }
-            self.act.tally.spend(bytes).await;
+            self.execution.meter.spend(bytes).await;
         }
         Ok(())
     }
 
-    async fn chunk(&self, index: u32) -> Result<Vec<Bytes>, Failure> {
+    async fn chunk(&self, index: u32) -> Result<Vec<Bytes>, ReplicationError> {
         let (wanted, length) = (self.manifest.chunk(index), self.manifest.chunk_len(index));
         let ChunkRef::Data(name) = wanted else {
             return Ok(vec![Cache::zeros(length as usize)]);
         };
-        let (offset, holdings) = (u64::from(index) * u64::from(CHUNK_SIZE), &self.act.holdings);
+        let (offset, holdings) = (
+            u64::from(index) * u64::from(CHUNK_SIZE),
+            &self.execution.storage,
+        );
         let (first, count) = (self.last.load(Relaxed), self.copies.len());
         for (at, (copy, store)) in self
             .copies
@@ -141,28 +143,37 @@ impl Sources<'_> {
             .skip(first)
             .take(count)
         {
-            let _turn = holdings.turn_at(copy).await;
+            let _turn = holdings.acquire_read_permit(copy).await;
             if let Ok(pieces) = store
                 .get(&copy.url, offset..offset + u64::from(length))
                 .await
-                && let Ok((chunk, _)) = Chunks::of(pieces).next().await
-                && self.is(wanted, &chunk).await?
+                && let Ok((chunk, _)) = ChunkReader::new(pieces).next_chunk().await
+                && self.matches_digest(wanted, &chunk).await?
             {
                 self.last.store(at, Relaxed);
                 return Ok(chunk);
             }
         }
-        let present = self.act.roster.members.iter().filter(|one| !one.is_absent);
+        let present = self
+            .execution
+            .roster
+            .members
+            .iter()
+            .filter(|one| !one.is_down);
         let nodes: Vec<u64> = present.map(|one| one.raft_id).collect();
-        match holdings.machine.cached(name, length, &nodes).await {
-            Some(chunk) if self.is(wanted, &chunk).await? => Ok(chunk),
-            Some(_) | None => Err(Failure::NoSource(offset)),
+        match holdings.machine.cached_chunk(name, length, &nodes).await {
+            Some(chunk) if self.matches_digest(wanted, &chunk).await? => Ok(chunk),
+            Some(_) | None => Err(ReplicationError::NoSource(offset)),
         }
     }
 
-    async fn is(&self, wanted: ChunkRef, chunk: &[Bytes]) -> Result<bool, Failure> {
-        let machine = &self.act.holdings.machine;
+    async fn matches_digest(
+        &self,
+        wanted: ChunkRef,
+        chunk: &[Bytes],
+    ) -> Result<bool, ReplicationError> {
+        let machine = &self.execution.storage.machine;
         let has_bytes = chunk.iter().any(|piece| !piece.is_empty());
-        Ok(has_bytes && machine.name(chunk.to_vec()).await? == wanted)
+        Ok(has_bytes && machine.chunk_digest(chunk.to_vec()).await? == wanted)
     }
 }

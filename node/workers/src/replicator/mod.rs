@@ -32,115 +32,121 @@ use serde_json::json;
 use tokio::time::{Instant, timeout};
 
 use self::{
-    decide::{Errand, Facts},
-    deficits::Lacks,
-    execute::{Act, Done, Failure},
-    pick::Picker,
-    stepped_task::Job,
+    decide::{ReplicationFacts, ReplicationJob},
+    deficits::ReplicaDeficits,
+    execute::{JobExecution, ReplicationError, ReplicationOutcome},
+    pick::ImagePicker,
+    stepped_task::SteppedTask,
 };
 use crate::{
-    Finding, Pace, Progress, Report, Retries, StepError, Work, Worker,
+    Finding, Progress, RateLimit, Report, RetryTable, StepError, Work, Worker,
     copies::{
         roster::{Roster, share_of},
-        storage_context::Holdings,
+        storage_context::StorageContext,
     },
-    framework::{notes, singleton_lease::Duty},
+    framework::{notes, singleton_lease::SingletonLease},
 };
 
-pub use self::survey::examine;
+pub use self::survey::diagnose_placement;
 
 /// An image in a store.
-type Item = (ImageId, String);
+type WorkItem = (ImageId, String);
 
-type Outcome = Result<Done, Failure>;
+type Outcome = Result<ReplicationOutcome, ReplicationError>;
 
 /// A replication job in progress.
-struct Running {
-    item: Item,
+struct RunningJob {
+    item: WorkItem,
     /// When the need for the job was found.
     since: Timestamp,
-    job: Job<Outcome>,
+    job: SteppedTask<Outcome>,
     /// The name of the lease that the job needs, if any.
-    duty: Option<String>,
+    lease_name: Option<String>,
     /// The timeout for the job's next step. Each byte transferred extends it and elapsed time reduces it, so that a
     /// slow source cannot block all other images.
-    patience: Duration,
+    timeout: Duration,
 }
 
 /// The worker that creates, repairs and drops copies.
 pub(crate) struct Replicator {
-    holdings: Arc<Holdings>,
-    picker: Picker,
+    storage: Arc<StorageContext>,
+    picker: ImagePicker,
     /// The cluster's members as of the last step.
     roster: Roster,
     /// The value of the note [`KEPT_COPIES_CHANGED`] as of the last step.
     kept_change: Option<String>,
     /// Items that need work, and when each was found. An entry is only a hint; the job is decided again when its turn
     /// comes.
-    queue: VecDeque<(Item, Timestamp)>,
+    queue: VecDeque<(WorkItem, Timestamp)>,
     /// Items that have failed or are waiting for the reaper or a lease.
-    waiting: BTreeMap<Item, Timestamp>,
+    waiting: BTreeMap<WorkItem, Timestamp>,
     /// When the waiting items are next examined.
     next_poll: Instant,
-    retries: Retries<Item>,
-    running: Option<Running>,
+    retries: RetryTable<WorkItem>,
+    running: Option<RunningJob>,
     /// The lease handles, by name.
-    duties: BTreeMap<String, Duty>,
+    leases: BTreeMap<String, SingletonLease>,
     /// The pass during which the spool was last listed.
     spool_listed: Option<u64>,
-    lacks: Lacks,
+    deficits: ReplicaDeficits,
     /// During a dry run, the actions that would have been taken.
-    announced: Option<BTreeMap<Item, Finding>>,
+    dry_run_findings: Option<BTreeMap<WorkItem, Finding>>,
     /// The error of the last failed job, with its image and store.
     last_failure: Option<String>,
     found: u64,
-    healed: u64,
+    repaired: u64,
 }
 
 impl Replicator {
     /// Creates the replicator of a node.
-    pub(crate) fn new(holdings: Arc<Holdings>) -> Self {
+    pub(crate) fn new(holdings: Arc<StorageContext>) -> Self {
         Self {
-            picker: Picker::new(Arc::clone(&holdings), Self::NAME),
-            retries: Retries::new(&holdings.config),
-            holdings,
+            picker: ImagePicker::new(Arc::clone(&holdings), Self::NAME),
+            retries: RetryTable::new(&holdings.config),
+            storage: holdings,
             roster: Roster::default(),
             kept_change: None,
             queue: VecDeque::new(),
             waiting: BTreeMap::new(),
             next_poll: Instant::now(),
             running: None,
-            duties: BTreeMap::new(),
+            leases: BTreeMap::new(),
             spool_listed: None,
-            lacks: Lacks::default(),
-            announced: None,
+            deficits: ReplicaDeficits::default(),
+            dry_run_findings: None,
             last_failure: None,
             found: 0,
-            healed: 0,
+            repaired: 0,
         }
     }
 
     /// Returns the replication jobs that `facts` call for.
-    fn errands(&self, image: &Image, facts: &[Facts]) -> Vec<(Item, Errand)> {
+    fn jobs_for(
+        &self,
+        image: &Image,
+        facts: &[ReplicationFacts],
+    ) -> Vec<(WorkItem, ReplicationJob)> {
         let is_whole = image.copies().all(|copy| copy.defect().is_none());
-        let may_unspool = is_whole && self.holdings.is_spooled_too_long(image.id);
-        let errands = decide::errands(facts, may_unspool).into_iter();
+        let may_unspool = is_whole && self.storage.is_spooled_too_long(image.id);
+        let errands = decide::decide_jobs(facts, may_unspool).into_iter();
         Vec::from_iter(errands.map(|(store, errand)| ((image.id, store.to_owned()), errand)))
     }
 
     /// Examines the next images and queues those that need work. Returns the number of records read.
-    async fn pick(&mut self) -> Result<u64, StepError> {
+    async fn scan_images(&mut self) -> Result<u64, StepError> {
         self.picker.save().await?;
         if self.next_poll <= Instant::now() {
-            self.next_poll = Instant::now() + self.holdings.config.replicator.poll;
+            self.next_poll = Instant::now() + self.storage.config.replicator.poll;
             self.poll().await;
         }
-        let images = self.picker.next(&self.holdings.registry.read_local())?;
-        images.iter().for_each(|image| self.look_at(image));
+        let images = self
+            .picker
+            .next_images(&self.storage.registry.read_local())?;
+        images.iter().for_each(|image| self.check_image(image));
         if let (pass, true) = self.picker.pass() {
-            self.lacks.forget_before(pass);
+            self.deficits.forget_before(pass);
         }
-        self.lacks.observe(&self.holdings.metrics);
+        self.deficits.observe(&self.storage.metrics);
         Ok(images.len() as u64)
     }
 
@@ -150,18 +156,25 @@ impl Replicator {
             .waiting
             .extract_if(.., |item, _| self.retries.is_due(item));
         self.queue.extend(due);
-        let strays = Vec::from_iter(self.holdings.tidings.strays.lock().keys().cloned());
+        let strays = Vec::from_iter(
+            self.storage
+                .worker_state
+                .unrecorded_copies
+                .lock()
+                .keys()
+                .cloned(),
+        );
         for item in strays {
             self.enqueue(item);
         }
         // A spool failure must not delay the images that do not need the spool.
-        if let Err(error) = self.look_at_spool().await {
+        if let Err(error) = self.scan_spool().await {
             tracing::warn!(%error, "the spool cannot be looked through");
         }
     }
 
-    async fn look_at_spool(&mut self) -> Result<(), Failure> {
-        let holdings = Arc::clone(&self.holdings);
+    async fn scan_spool(&mut self) -> Result<(), ReplicationError> {
+        let holdings = Arc::clone(&self.storage);
         let pass = match is_planted("the spool is listed only once") {
             true => Some(0),
             false => Some(self.picker.pass().0),
@@ -170,7 +183,7 @@ impl Replicator {
             holdings.list_spool().await?;
             self.spool_listed = pass;
         }
-        let spooled = Vec::from_iter(holdings.tidings.spooled.lock().keys().copied());
+        let spooled = Vec::from_iter(holdings.worker_state.spooled.lock().keys().copied());
         if spooled.is_empty() {
             return Ok(());
         }
@@ -182,185 +195,194 @@ impl Replicator {
                     if image.copies().any(|copy| copy.defect().is_some())
                         || !view.leaving(id)?.is_empty() =>
                 {
-                    holdings.needs_spool(id);
+                    holdings.mark_spooled(id);
                 }
-                Some(image) if holdings.is_spooled_too_long(id) => self.look_at(&image),
+                Some(image) if holdings.is_spooled_too_long(id) => self.check_image(&image),
                 Some(_) => {}
             }
         }
         Ok(())
     }
 
-    fn look_at(&mut self, image: &Image) {
-        let facts = survey::facts(&self.holdings, &self.roster, image);
-        self.lacks.note(image, &facts, self.picker.pass().0);
-        for (item, errand) in self.errands(image, &facts) {
-            self.found += u64::from(self.enqueue(item) && errand != Errand::Unspool);
+    fn check_image(&mut self, image: &Image) {
+        let facts = survey::gather_facts(&self.storage, &self.roster, image);
+        self.deficits.record(image, &facts, self.picker.pass().0);
+        for (item, errand) in self.jobs_for(image, &facts) {
+            self.found += u64::from(self.enqueue(item) && errand != ReplicationJob::Unspool);
         }
     }
 
     /// Queues an item unless it is already queued or waiting. Returns true if it was added.
-    fn enqueue(&mut self, item: Item) -> bool {
+    fn enqueue(&mut self, item: WorkItem) -> bool {
         let is_new =
             !self.waiting.contains_key(&item) && self.queue.iter().all(|(one, _)| *one != item);
         if is_new {
-            self.queue.push_back((item, self.holdings.registry.clock()));
+            self.queue.push_back((item, self.storage.registry.clock()));
         }
         is_new
     }
 
     /// Decides again what an item needs, based on the current record, and starts the job.
-    async fn begin(&mut self, item: Item, since: Timestamp) -> Result<(), Error> {
-        let view = self.holdings.registry.read().await?;
-        self.follow(&view)?;
+    async fn begin(&mut self, item: WorkItem, since: Timestamp) -> Result<(), Error> {
+        let view = self.storage.registry.read().await?;
+        self.rescan_if_changed(&view)?;
         let image = view.image(item.0)?;
         let errand = image.as_ref().and_then(|image| {
-            let facts = survey::facts(&self.holdings, &self.roster, image);
-            let mut errands = self.errands(image, &facts).into_iter();
+            let facts = survey::gather_facts(&self.storage, &self.roster, image);
+            let mut errands = self.jobs_for(image, &facts).into_iter();
             errands.find(|(of, _)| *of == item)
         });
-        let named = self.holdings.stores.get(&item.1).cloned();
+        let named = self.storage.stores.get(&item.1).cloned();
         let (Some(image), Some((_, errand)), Some(named)) = (image, errand, named) else {
-            self.settle(&item);
+            self.clear_item(&item);
             return Ok(());
         };
-        if let Some(announced) = &mut self.announced {
+        if let Some(announced) = &mut self.dry_run_findings {
             if announced.len() < Report::MOST_FINDINGS {
-                let finding = survey::announce(Finding::of_copy(item.0, &item.1), &errand);
+                let finding =
+                    survey::dry_run_finding(Finding::copy_subject(item.0, &item.1), &errand);
                 announced.insert(item.clone(), finding);
             }
-            self.settle(&item);
+            self.clear_item(&item);
             return Ok(());
         }
         // Wait while a deletion is queued for this place, because the reaper would remove a copy written there now.
-        let has_parts = self.roster.has_parts(&item.1);
+        let has_parts = self.roster.is_per_node_store(&item.1);
         let is_in_the_way = view.leaving(image.id)?.iter().any(|copy| {
             copy.store == item.1
                 && (!has_parts || !copy.is_exact() || self.roster.is_me(copy.holder()))
         });
         if is_in_the_way && !is_planted("a copy is made where one is still to be removed") {
-            self.put_aside(item, since);
+            self.defer(item, since);
             return Ok(());
         }
-        let (holdings, roster) = (Arc::clone(&self.holdings), self.roster.clone());
-        let writes_for_all = !has_parts && holdings.node.is_some() && errand != Errand::Unspool;
+        let (holdings, roster) = (Arc::clone(&self.storage), self.roster.clone());
+        let writes_for_all =
+            !has_parts && holdings.node.is_some() && errand != ReplicationJob::Unspool;
         let duty = writes_for_all.then(|| format!("{}/{}", Self::NAME, share_of(image.id)));
-        let act = |tally| Act {
-            holdings,
+        let act = |tally| JobExecution {
+            storage: holdings,
             roster,
             image,
-            named,
-            tally,
-            remains: None,
+            store: named,
+            meter: tally,
+            unrecorded_object: None,
         };
-        self.running = Some(Running {
+        self.running = Some(RunningJob {
             item,
             since,
-            job: Job::new(|tally| act(tally).run(errand)),
-            duty,
-            patience: self.holdings.config.replicator.patience,
+            job: SteppedTask::new(|tally| act(tally).run(errand)),
+            lease_name: duty,
+            timeout: self.storage.config.replicator.patience,
         });
         Ok(())
     }
 
     /// Runs one step of the job, and returns the number of bytes it transferred.
-    async fn advance(&mut self, mut running: Running) -> u64 {
+    async fn advance(&mut self, mut running: RunningJob) -> u64 {
         let begun = Instant::now();
         let Some((bytes, outcome)) = self.under_lease(&mut running).await else {
-            self.put_aside(running.item, running.since);
+            self.defer(running.item, running.since);
             return 0;
         };
         let Some(outcome) = outcome else {
-            let earned = bytes as f64 / self.holdings.config.replicator.min_rate as f64;
+            let earned = bytes as f64 / self.storage.config.replicator.min_rate as f64;
             let patience = running
-                .patience
+                .timeout
                 .saturating_add(Duration::from_secs_f64(earned));
-            running.patience = patience.saturating_sub(begun.elapsed());
+            running.timeout = patience.saturating_sub(begun.elapsed());
             self.running = Some(running);
             return bytes;
         };
-        if let Some(name) = &running.duty {
-            self.duties.remove(name);
+        if let Some(name) = &running.lease_name {
+            self.leases.remove(name);
             // If releasing the lease fails, it expires by itself.
-            drop(self.holdings.registry.leave_duty(name).await);
+            drop(self.storage.registry.leave_duty(name).await);
         }
         self.conclude(running.item, running.since, outcome);
         bytes
     }
 
-    /// Runs [`Job::advance`] with a timeout, under the job's lease if it needs one. Returns `None` if the lease cannot
+    /// Runs [`SteppedTask::advance`] with a timeout, under the job's lease if it needs one. Returns `None` if the lease cannot
     /// be acquired or kept.
-    async fn under_lease(&mut self, running: &mut Running) -> Option<(u64, Option<Outcome>)> {
-        let too_slow = (0, Some(Err(Failure::TooSlow)));
-        let step = timeout(running.patience, running.job.advance());
+    async fn under_lease(&mut self, running: &mut RunningJob) -> Option<(u64, Option<Outcome>)> {
+        let too_slow = (0, Some(Err(ReplicationError::TooSlow)));
+        let step = timeout(running.timeout, running.job.advance());
         let step = async { step.await.unwrap_or(too_slow) };
-        let Some(name) = &running.duty else {
+        let Some(name) = &running.lease_name else {
             return Some(step.await);
         };
-        let (registry, duty) = (&self.holdings.registry, self.duties.entry(name.clone()));
-        let duty = duty.or_insert_with(|| self.holdings.duty(name));
-        match duty.take(registry).await {
-            Ok(true) => duty.during(registry, step).await,
+        let (registry, duty) = (&self.storage.registry, self.leases.entry(name.clone()));
+        let duty = duty.or_insert_with(|| self.storage.singleton_lease(name));
+        match duty.acquire(registry).await {
+            Ok(true) => duty.run_with_renewal(registry, step).await,
             Ok(false) | Err(_) => None,
         }
     }
 
-    fn conclude(&mut self, item: Item, since: Timestamp, outcome: Outcome) {
+    fn conclude(&mut self, item: WorkItem, since: Timestamp, outcome: Outcome) {
         let (image, store) = (item.0, item.1.as_str());
         match outcome {
-            Ok(Done::Healed) => {
+            Ok(ReplicationOutcome::Repaired) => {
                 tracing::info!(image.id = %image, store, "the copies of an image were put right");
-                self.healed += 1;
-                if self.holdings.is_spooled(image) {
-                    self.holdings.needs_spool(image);
+                self.repaired += 1;
+                if self.storage.is_spooled(image) {
+                    self.storage.mark_spooled(image);
                 }
-                self.settle(&item);
+                self.clear_item(&item);
             }
-            Ok(Done::Nothing) => self.settle(&item),
-            Ok(Done::Again) => self.put_aside(item, since),
+            Ok(ReplicationOutcome::Unchanged) => self.clear_item(&item),
+            Ok(ReplicationOutcome::Recheck) => self.defer(item, since),
             Err(failure) => {
                 tracing::warn!(image.id = %image, store, %failure, "the copies of an image cannot be put right now");
-                self.last_failure = Some(format!("{}: {failure}", Finding::of_copy(image, store)));
+                self.last_failure = Some(format!(
+                    "{}: {failure}",
+                    Finding::copy_subject(image, store)
+                ));
                 if matches!(
                     failure,
-                    Failure::Store(StoreError::Full | StoreError::KeptFree)
+                    ReplicationError::Store(StoreError::Full | StoreError::KeptFree)
                 ) {
-                    let mut full = self.holdings.tidings.full.lock();
+                    let mut full = self.storage.worker_state.full_stores.lock();
                     full.insert(store.to_owned(), Instant::now());
                 }
                 self.retries.failed(item.clone(), failure);
-                self.put_aside(item, since);
+                self.defer(item, since);
             }
         }
     }
 
     /// Clears the state of an item that needs no further work.
-    fn settle(&mut self, item: &Item) {
+    fn clear_item(&mut self, item: &WorkItem) {
         self.retries.forget(item);
-        self.holdings.tidings.strays.lock().remove(item);
+        self.storage
+            .worker_state
+            .unrecorded_copies
+            .lock()
+            .remove(item);
     }
 
     /// Sets an item aside to be examined again soon. If too many are waiting, it is left to the next pass.
-    fn put_aside(&mut self, item: Item, since: Timestamp) {
-        match self.waiting.len() < self.holdings.config.max_failing {
+    fn defer(&mut self, item: WorkItem, since: Timestamp) {
+        match self.waiting.len() < self.storage.config.max_failing {
             true => drop(self.waiting.insert(item, since)),
-            false => self.settle(&item),
+            false => self.clear_item(&item),
         }
     }
 
     /// Starts a new pass over all images if the cluster's members have changed, or a dry run has started or ended.
-    fn follow(&mut self, view: &View) -> Result<(), Error> {
-        let roster = self.holdings.roster(view)?;
-        let is_dry = notes::settings(&self.holdings.registry, Self::NAME).dry_run;
-        if is_dry != self.announced.is_some() {
-            (self.announced, self.running) = (is_dry.then(BTreeMap::new), None);
+    fn rescan_if_changed(&mut self, view: &View) -> Result<(), Error> {
+        let roster = self.storage.roster(view)?;
+        let is_dry = notes::settings(&self.storage.registry, Self::NAME).dry_run;
+        if is_dry != self.dry_run_findings.is_some() {
+            (self.dry_run_findings, self.running) = (is_dry.then(BTreeMap::new), None);
             self.hurry();
         }
         // The picker detects changes by `updated_at`, which does not change for deleted images.
         let kept_change = view.note(KEPT_COPIES_CHANGED)?;
         if kept_change != self.kept_change {
             self.kept_change = kept_change;
-            self.picker.hurry();
+            self.picker.run_now();
         }
         if roster != self.roster {
             self.roster = roster;
@@ -377,38 +399,38 @@ impl Worker for Replicator {
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        if !self.holdings.registry.has_upkeep()? {
+        if !self.storage.registry.has_upkeep()? {
             return Ok(Progress::Idle);
         }
-        self.follow(&self.holdings.registry.read_local())?;
+        self.rescan_if_changed(&self.storage.registry.read_local())?;
         if let Some(running) = self.running.take() {
             let bytes = self.advance(running).await;
             return Ok(Progress::Did(Work { bytes, items: 0 }));
         }
         if let Some((item, since)) = self.queue.pop_front() {
             let begun = self.begin(item.clone(), since).await;
-            begun.inspect_err(|_| self.put_aside(item, since))?;
+            begun.inspect_err(|_| self.defer(item, since))?;
             return Ok(Progress::Did(Work { bytes: 0, items: 1 }));
         }
-        Ok(match self.pick().await? {
+        Ok(match self.scan_images().await? {
             0 if self.queue.is_empty() => Progress::Idle,
             _ => Progress::Busy,
         })
     }
 
     async fn wait(&mut self) {
-        tokio::time::sleep(self.holdings.config.replicator.poll).await;
+        tokio::time::sleep(self.storage.config.replicator.poll).await;
     }
 
     fn hurry(&mut self) {
-        self.picker.hurry();
+        self.picker.run_now();
         self.retries.hurry();
-        self.announced.iter_mut().for_each(BTreeMap::clear);
+        self.dry_run_findings.iter_mut().for_each(BTreeMap::clear);
     }
 
-    fn pace(&self) -> Pace {
-        let config = &self.holdings.config.replicator;
-        Pace {
+    fn pace(&self) -> RateLimit {
+        let config = &self.storage.config.replicator;
+        RateLimit {
             rate: Some(config.rate),
             items_per_second: Some(config.copies_per_second),
             window: config.window.clone(),
@@ -420,18 +442,19 @@ impl Worker for Replicator {
         let all = queued
             .chain(self.waiting.values())
             .chain(self.running.iter().map(|running| &running.since));
-        let announced = self.announced.iter().flat_map(BTreeMap::values);
+        let announced = self.dry_run_findings.iter().flat_map(BTreeMap::values);
         let mut report = Report {
             found: self.found,
-            healed: self.healed,
+            healed: self.repaired,
             backlog: all.clone().count() as u64,
             backlog_since: all.min().copied(),
             findings: announced.cloned().collect(),
-            details: json!({"last_failure": self.last_failure, "spooled": self.holdings.tidings.spooled.lock().len()}),
+            details: json!({"last_failure": self.last_failure, "spooled": self.storage.worker_state.spooled.lock().len()}),
             ..self.picker.report()
         };
-        self.retries
-            .tell(&mut report, |(image, store)| Finding::of_copy(image, store));
+        self.retries.tell(&mut report, |(image, store)| {
+            Finding::copy_subject(image, store)
+        });
         report
     }
 }

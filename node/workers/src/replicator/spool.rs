@@ -12,10 +12,10 @@ use glimpse_replication::planted::is_planted;
 use glimpse_store::{Store, StoreError};
 use tokio::time::Instant;
 
-use super::execute::{Act, Done, Failure};
-use crate::copies::storage_context::Holdings;
+use super::execute::{JobExecution, ReplicationError, ReplicationOutcome};
+use crate::copies::storage_context::StorageContext;
 
-impl Holdings {
+impl StorageContext {
     /// Discovers the images that an earlier process spooled, and removes unfinished spool files.
     pub(super) async fn list_spool(&self) -> Result<(), StoreError> {
         let Some(spool) = self.machine.spool(false).await? else {
@@ -25,7 +25,7 @@ impl Holdings {
         let mut listing = spool.list().await?;
         while let Some(object) = listing.try_next().await? {
             if let Ok(id) = object.key.parse() {
-                let mut spooled = self.tidings.spooled.lock();
+                let mut spooled = self.worker_state.spooled.lock();
                 spooled.entry(id).or_insert_with(Instant::now);
             }
         }
@@ -33,18 +33,18 @@ impl Holdings {
     }
 
     /// Records that the image is in the spool or about to be, and restarts its retention time.
-    pub(super) fn needs_spool(&self, id: ImageId) {
-        self.tidings.spooled.lock().insert(id, Instant::now());
+    pub(super) fn mark_spooled(&self, id: ImageId) {
+        self.worker_state.spooled.lock().insert(id, Instant::now());
     }
 
     /// Returns true if the image may be in the spool.
     pub(super) fn is_spooled(&self, id: ImageId) -> bool {
-        self.tidings.spooled.lock().contains_key(&id)
+        self.worker_state.spooled.lock().contains_key(&id)
     }
 
     /// Returns true if the image is in the spool and has not needed it for `keep_spooled`.
     pub(super) fn is_spooled_too_long(&self, id: ImageId) -> bool {
-        let needed = self.tidings.spooled.lock().get(&id).copied();
+        let needed = self.worker_state.spooled.lock().get(&id).copied();
         needed.is_some_and(|at| {
             at.elapsed() >= self.config.replicator.keep_spooled
                 || is_planted("the spool is not kept")
@@ -57,7 +57,7 @@ impl Holdings {
                 objects::remove(spool.as_ref(), &copy.url).await?;
             }
         }
-        self.tidings.spooled.lock().remove(&id);
+        self.worker_state.spooled.lock().remove(&id);
         Ok(())
     }
 
@@ -69,38 +69,38 @@ impl Holdings {
         let Some(spool) = self.machine.spool(false).await? else {
             return Ok(None);
         };
-        let copies = spool.urls(&id.to_string())?.into_iter().map(in_spool);
+        let copies = spool.urls(&id.to_string())?.into_iter().map(spool_location);
         Ok(Some((spool, copies.collect())))
     }
 }
 
-impl Act {
+impl JobExecution {
     /// Ensures that the whole image exists outside its defective copies, either in a healthy copy or in the spool.
-    pub(super) async fn secure(&self) -> Result<(), Failure> {
+    pub(super) async fn ensure_safe_copy(&self) -> Result<(), ReplicationError> {
         if is_planted("a defective copy goes before its chunks are saved")
-            || self.prove_any().await.is_ok()
+            || self.verify_any_copy().await.is_ok()
         {
             return Ok(());
         }
         match self.spool().await {
-            Err(Failure::Store(error)) => Err(Failure::Spool(error)),
+            Err(ReplicationError::Store(error)) => Err(ReplicationError::Spool(error)),
             outcome => outcome,
         }
     }
 
-    async fn spool(&self) -> Result<(), Failure> {
-        let (holdings, id) = (&self.holdings, self.image.id);
+    async fn spool(&self) -> Result<(), ReplicationError> {
+        let (holdings, id) = (&self.storage, self.image.id);
         if let Some((spool, copies)) = holdings.spooled(id).await? {
             for copy in copies {
-                match self.is_sound(&copy, Arc::clone(&spool)).await? {
+                match self.is_healthy(&copy, Arc::clone(&spool)).await? {
                     Some(true) => {
-                        holdings.needs_spool(id);
+                        holdings.mark_spooled(id);
                         return Ok(());
                     }
                     // Check the other sources first, because this damaged file may be the last to hold some of the
                     // chunks.
                     Some(false) => {
-                        self.prove_sources().await?;
+                        self.verify_sources().await?;
                         objects::remove(spool.as_ref(), &copy.url).await?;
                     }
                     None => {}
@@ -110,27 +110,27 @@ impl Act {
         let spool = holdings.machine.spool(true).await?;
         let spool = spool.ok_or(StoreError::Unsupported("there is no spool"))?;
         // Record this before writing, because a failed write may still have taken effect.
-        holdings.needs_spool(id);
+        holdings.mark_spooled(id);
         let fetched = self.fetch_into(spool.as_ref()).await;
-        if let Err(Failure::NoSource(_) | Failure::Manifest(_)) = fetched {
-            holdings.tidings.spooled.lock().remove(&id);
+        if let Err(ReplicationError::NoSource(_) | ReplicationError::Manifest(_)) = fetched {
+            holdings.worker_state.spooled.lock().remove(&id);
         }
-        self.prove(&in_spool(fetched?), spool).await
+        self.verify_copy(&spool_location(fetched?), spool).await
     }
 
     /// Removes the image from the spool after verifying a copy. The absence of defect marks is not enough, because the
     /// auditor may not have checked the copies yet.
-    pub(super) async fn unspool(&self) -> Result<Done, Failure> {
-        self.prove_any().await?;
-        self.holdings
+    pub(super) async fn unspool(&self) -> Result<ReplicationOutcome, ReplicationError> {
+        self.verify_any_copy().await?;
+        self.storage
             .unspool(self.image.id)
             .await
-            .map_err(Failure::Spool)?;
-        Ok(Done::Nothing)
+            .map_err(ReplicationError::Spool)?;
+        Ok(ReplicationOutcome::Unchanged)
     }
 }
 
-fn in_spool(url: String) -> Location {
+fn spool_location(url: String) -> Location {
     Location {
         url,
         store: "spool".to_owned(),

@@ -10,16 +10,16 @@ use parking_lot::Mutex;
 
 /// The handle through which a task reports the bytes it has processed.
 #[derive(Clone, Default)]
-pub(super) struct Tally(Arc<Mutex<Account>>);
+pub(super) struct StepMeter(Arc<Mutex<MeterState>>);
 
 #[derive(Default)]
-struct Account {
+struct MeterState {
     /// Bytes processed in the current step. `Some` signals that the step should end.
     spent: Option<u64>,
     credit: u64,
 }
 
-impl Tally {
+impl StepMeter {
     /// Ends the current step, reporting that it has read or transferred `bytes`.
     pub(super) async fn spend(&self, bytes: u64) {
         {
@@ -38,26 +38,26 @@ impl Tally {
 }
 
 /// A long task that runs one step at a time.
-pub(super) struct Job<T> {
+pub(super) struct SteppedTask<T> {
     work: BoxFuture<'static, T>,
-    tally: Tally,
+    meter: StepMeter,
 }
 
-impl<T> Job<T> {
-    pub(super) fn new<F>(work: impl FnOnce(Tally) -> F) -> Self
+impl<T> SteppedTask<T> {
+    pub(super) fn new<F>(work: impl FnOnce(StepMeter) -> F) -> Self
     where
         F: Future<Output = T> + Send + 'static,
     {
-        let tally = Tally::default();
+        let tally = StepMeter::default();
         let work = Box::pin(work(tally.clone()));
-        Self { work, tally }
+        Self { work, meter: tally }
     }
 
     /// Runs one step. Returns the bytes processed, and the task's result if it has finished.
     pub(super) async fn advance(&mut self) -> (u64, Option<T>) {
         poll_fn(|context| {
             let polled = self.work.as_mut().poll(context);
-            match (self.tally.0.lock().spent.take(), polled) {
+            match (self.meter.0.lock().spent.take(), polled) {
                 (spent, Poll::Ready(outcome)) => Poll::Ready((spent.unwrap_or(0), Some(outcome))),
                 (Some(spent), Poll::Pending) => Poll::Ready((spent, None)),
                 (None, Poll::Pending) => Poll::Pending,
@@ -73,7 +73,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_step_ends_where_bytes_are_spent_and_credit_is_not_counted() {
-        let mut job = Job::new(async |tally| {
+        let mut job = SteppedTask::new(async |tally| {
             tally.spend(5).await;
             tokio::task::yield_now().await;
             tally.credit(4);

@@ -5,13 +5,13 @@ use std::{collections::BTreeSet, sync::Arc};
 use glimpse_data::{services::Services, stores::location_repair::store_at};
 use glimpse_registry::image::{Image, Location};
 
-use super::decide::{self, Errand, Facts};
+use super::decide::{self, ReplicationFacts, ReplicationJob};
 use crate::{
     Finding, Report, StepError,
     copies::{
-        placement_requirements::{self, Want},
+        placement_requirements::{self, PlacementRequirement},
         roster::Roster,
-        storage_context::Holdings,
+        storage_context::StorageContext,
     },
 };
 
@@ -20,11 +20,11 @@ const PAGE: usize = 256;
 
 /// Returns the facts for each store that has the image or should have it. Returns nothing while the image's copies must
 /// not be changed.
-pub(super) fn facts<'a>(
-    holdings: &'a Holdings,
+pub(super) fn gather_facts<'a>(
+    holdings: &'a StorageContext,
     roster: &'a Roster,
     image: &'a Image,
-) -> Vec<Facts<'a>> {
+) -> Vec<ReplicationFacts<'a>> {
     // An unknown store may be configured under a new name, in which case a second location would be the same object.
     // The updater must resolve that first.
     let is_known = |at: &Location| holdings.stores.get(&at.store).is_some();
@@ -37,28 +37,29 @@ pub(super) fn facts<'a>(
     if !may_change || !locations.iter().any(is_known) || locations.iter().any(is_renamed) {
         return Vec::new();
     }
-    let wanted = holdings.wanted(image);
+    let wanted = holdings.placement_requirements(image);
     let stores = image.locations.iter().map(|at| at.store.as_str());
     let stores = BTreeSet::from_iter(stores.chain(wanted.keys().copied()));
     let of_store = |store: &'a str| {
         let named = holdings.writable(store)?;
         // Until the nodes have reported their disks, it is unknown whether they share a directory.
-        if named.elsewhere.is_some() && !roster.has_parts(store) && !roster.is_shared(store) {
+        if named.elsewhere.is_some() && !roster.is_per_node_store(store) && !roster.is_shared(store)
+        {
             return None;
         }
         let stray = holdings
-            .tidings
-            .strays
+            .worker_state
+            .unrecorded_copies
             .lock()
             .get(&(image.id, store.to_owned()))
             .cloned();
-        Some(Facts {
+        Some(ReplicationFacts {
             roster,
             image: image.id,
             store,
             copies: image.copies().filter(|copy| copy.store == store).collect(),
-            wanted: wanted.get(store).cloned().unwrap_or_default(),
-            stray: stray.map(|url| named.location(url)),
+            requirements: wanted.get(store).cloned().unwrap_or_default(),
+            unrecorded_copy: stray.map(|url| named.location(url)),
             is_spooled: holdings.is_spooled(image.id),
         })
     };
@@ -66,23 +67,25 @@ pub(super) fn facts<'a>(
 }
 
 /// Returns the finding that a dry run reports instead of running a job.
-pub(super) fn announce(subject: String, errand: &Errand) -> Finding {
+pub(super) fn dry_run_finding(subject: String, errand: &ReplicationJob) -> Finding {
     let (wrong, remedy) = match errand {
-        Errand::Make(None) => ("a copy is wanted", "this node would make it"),
-        Errand::Make(Some(_)) => ("a copy is defective", "this node would make it anew"),
-        Errand::Claim(_) => (
+        ReplicationJob::MakeCopy(None) => ("a copy is wanted", "this node would make it"),
+        ReplicationJob::MakeCopy(Some(_)) => {
+            ("a copy is defective", "this node would make it anew")
+        }
+        ReplicationJob::Claim(_) => (
             "its holder is not known",
             "this node would look whether it has it",
         ),
-        Errand::Drop { .. } => (
+        ReplicationJob::Drop { .. } => (
             "this node's copy is not wanted",
             "it would go once the others are read and found sound",
         ),
-        Errand::Unspool => (
+        ReplicationJob::Unspool => (
             "it is in this node's spool",
             "it would go from there once a copy is read and found sound",
         ),
-        Errand::Forget(_) => (
+        ReplicationJob::Forget(_) => (
             "a holder has left, or shares its directory with another",
             "its copy would be struck from the record",
         ),
@@ -91,21 +94,21 @@ pub(super) fn announce(subject: String, errand: &Errand) -> Finding {
 }
 
 /// Returns the problem and its remedy if the store has fewer healthy copies than required.
-pub(super) fn shortfall(facts: &Facts) -> Option<(String, &'static str)> {
-    let Facts { roster, copies, .. } = facts;
-    let has_parts = roster.has_parts(facts.store);
+pub(super) fn shortfall(facts: &ReplicationFacts) -> Option<(String, &'static str)> {
+    let ReplicationFacts { roster, copies, .. } = facts;
+    let has_parts = roster.is_per_node_store(facts.store);
     let is_there =
-        |copy: &&Location| !has_parts || copy.holder().is_none_or(|node| roster.is_present(node));
+        |copy: &&Location| !has_parts || copy.holder().is_none_or(|node| roster.is_up(node));
     let sound = copies
         .iter()
         .filter(is_there)
         .filter(|copy| copy.defect().is_none());
-    let count = |want: &Want| {
+    let count = |want: &PlacementRequirement| {
         let counts =
             |copy: &&Location| !has_parts || copy.holder().is_none_or(|at| want.admits(at));
         sound.clone().filter(counts).count()
     };
-    let want = placement_requirements::or_one(&facts.wanted)
+    let want = placement_requirements::or_default_requirement(&facts.requirements)
         .iter()
         .find(|want| count(want) < want.copies)?;
     let (sound, wanted) = (count(want), want.copies);
@@ -113,10 +116,10 @@ pub(super) fn shortfall(facts: &Facts) -> Option<(String, &'static str)> {
         false if sound > 0 => {
             "more than one takes a cluster in which each node has its own directory"
         }
-        true if decide::choice(facts).missing > 0 => "add nodes, or bring them back",
+        true if decide::desired_holders(facts).missing > 0 => "add nodes, or bring them back",
         _ => "the replicator makes them, from any copy or cache that it reaches",
     };
-    let place = match want.among {
+    let place = match want.nodes {
         [] => String::new(),
         nodes => format!(" on {}", nodes.join(", ")),
     };
@@ -125,12 +128,15 @@ pub(super) fn shortfall(facts: &Facts) -> Option<(String, &'static str)> {
 
 /// Returns findings for nodes that are absent or draining, nodes that a placement rule names but that are not members,
 /// and images that are lost or have too few copies.
-pub async fn examine(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
-    let (holdings, view) = (Holdings::of(services), services.registry.read().await?);
+pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
+    let (holdings, view) = (
+        StorageContext::from_services(services),
+        services.registry.read().await?,
+    );
     let roster = holdings.roster(&view)?;
     let (mut lost, mut short) = (Vec::new(), Vec::new());
     for node in &roster.members {
-        let (wrong, remedy) = match (node.is_absent, node.is_draining) {
+        let (wrong, remedy) = match (node.is_down, node.is_draining) {
             (true, _) => ("is absent", "bring it back, replace it or remove it"),
             (false, true) => (
                 "is being drained",
@@ -163,10 +169,10 @@ pub async fn examine(services: &Arc<Services>) -> Result<Vec<Finding>, StepError
                 ));
                 continue;
             }
-            for facts in facts(&holdings, &roster, &image) {
+            for facts in gather_facts(&holdings, &roster, &image) {
                 let found = shortfall(&facts);
                 short.extend(found.map(|(wrong, remedy)| {
-                    Finding::new(Finding::of_copy(image.id, facts.store), wrong, remedy)
+                    Finding::new(Finding::copy_subject(image.id, facts.store), wrong, remedy)
                 }));
             }
         }

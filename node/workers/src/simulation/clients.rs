@@ -15,10 +15,10 @@ use rand::{Rng as _, RngExt as _, rngs::StdRng};
 
 use super::world::{Shared, pause};
 
-/// Image numbers below this value belong to [`meddle`].
-const ANY: u128 = 60;
+/// Image numbers below this value belong to [`send_random_commands`].
+const RANDOM_IMAGES: u128 = 60;
 /// The first image number whose history is recorded.
-const WATCHED: u128 = 1 << 32;
+const FIRST_RECORDED_IMAGE: u128 = 1 << 32;
 
 fn named(name: Name) -> Attributes {
     Attributes {
@@ -34,7 +34,7 @@ fn name_of(registry: &Registry, id: ImageId) -> Option<(u64, Name)> {
 
 /// Interprets a response: `Some(Some(applied))` if the outcome is known, `Some(None)` if it is ambiguous, and `None` if
 /// there was no response.
-fn done<T>(answer: Result<T, Error>) -> Option<Option<bool>> {
+fn interpret_response<T>(answer: Result<T, Error>) -> Option<Option<bool>> {
     match answer {
         Ok(_) => Some(Some(true)),
         // The image is gone, but the command may have been applied earlier, in an attempt whose response was lost.
@@ -45,20 +45,20 @@ fn done<T>(answer: Result<T, Error>) -> Option<Option<bool>> {
 }
 
 /// Runs a client that sends operations on a few images to random nodes and records them in the history.
-pub(super) async fn ask(shared: Arc<Shared>, mut rng: StdRng) {
+pub(super) async fn run_recorded_client(shared: Arc<Shared>, mut rng: StdRng) {
     while shared.is_open() {
         pause(&mut rng, 30).await;
-        let Some(registry) = shared.any(&mut rng) else {
+        let Some(registry) = shared.random_registry(&mut rng) else {
             continue;
         };
-        let number = WATCHED + 2 * shared.window() + rng.random_range(0..2);
+        let number = FIRST_RECORDED_IMAGE + 2 * shared.window() + rng.random_range(0..2);
         let id = image_id(number);
-        let ask = |operation| shared.history.lock().ask(number, operation);
+        let ask = |operation| shared.history.lock().record_request(number, operation);
         let name = rng.next_u64();
         let (call, operation) = match rng.random_range(0..12) {
             0..2 => {
                 let call = ask(Operation::Create { name, done: None });
-                let done = done(registry.create_image(id, named(name)).await);
+                let done = interpret_response(registry.create_image(id, named(name)).await);
                 (call, done.map(|done| Operation::Create { name, done }))
             }
             2..6 => {
@@ -68,12 +68,13 @@ pub(super) async fn ask(shared: Arc<Shared>, mut rng: StdRng) {
                 };
                 let update = |done| Operation::Update { seen, name, done };
                 let call = ask(update(None));
-                let done = done(registry.update_image(id, version, named(name)).await);
+                let done =
+                    interpret_response(registry.update_image(id, version, named(name)).await);
                 (call, done.map(update))
             }
             6 if rng.random_bool(0.2) => {
                 let call = ask(Operation::Delete { done: None });
-                let done = done(registry.delete_image(id, None).await);
+                let done = interpret_response(registry.delete_image(id, None).await);
                 (
                     call,
                     done.map(|done| Operation::Delete {
@@ -92,16 +93,16 @@ pub(super) async fn ask(shared: Arc<Shared>, mut rng: StdRng) {
             }
         };
         if let Some(operation) = operation {
-            shared.history.lock().answer(call, operation);
+            shared.history.lock().record_response(call, operation);
         }
     }
 }
 
 /// Runs a client that sends random commands to random nodes.
-pub(super) async fn meddle(shared: Arc<Shared>, mut rng: StdRng) {
+pub(super) async fn send_random_commands(shared: Arc<Shared>, mut rng: StdRng) {
     while shared.is_open() {
         pause(&mut rng, 8).await;
-        let Some(registry) = shared.any(&mut rng) else {
+        let Some(registry) = shared.random_registry(&mut rng) else {
             continue;
         };
         let view = registry.read_local();
@@ -110,10 +111,12 @@ pub(super) async fn meddle(shared: Arc<Shared>, mut rng: StdRng) {
             Some((image.version, image.upload.as_ref().map(|upload| upload.id)))
         };
         let pending = view.pending_deletes(0, 9).unwrap();
-        let own = pending.iter().filter(|one| one.image_id < image_id(ANY));
+        let own = pending
+            .iter()
+            .filter(|one| one.image_id < image_id(RANDOM_IMAGES));
         let pending: Vec<u64> = own.map(|pending| pending.sequence).collect();
         let now = registry.clock().0;
-        let mut command = random_command(&mut rng, ANY, now, known, &pending);
+        let mut command = random_command(&mut rng, RANDOM_IMAGES, now, known, &pending);
         if let Command::BeginUpload { lease_until, .. }
         | Command::ExtendUpload { lease_until, .. } = &mut command
         {

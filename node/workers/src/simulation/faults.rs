@@ -32,7 +32,7 @@ enum Fault {
     /// A machine's wall clock jumps.
     ClockJump,
     /// A node is asked to transfer leadership.
-    HandOver,
+    LeadershipTransfer,
     /// A machine is replaced by another one, whether or not it still works.
     Replaced,
     /// A bit flips in an old part of a node's log. The node is then replaced.
@@ -50,7 +50,7 @@ const ALL: [Fault; 13] = [
     Fault::FullDisk,
     Fault::SlowDisk,
     Fault::ClockJump,
-    Fault::HandOver,
+    Fault::LeadershipTransfer,
     Fault::Replaced,
     Fault::BitRot,
 ];
@@ -82,18 +82,18 @@ impl Faults {
 
 impl World {
     /// Injects and repairs faults for the current millisecond.
-    pub(super) fn trouble(&mut self) {
-        self.let_go();
+    pub(super) fn inject_faults(&mut self) {
+        self.remove_replaced_hosts();
         self.disturb_elections();
         if !self.rng.random_bool(self.faults.rate) {
             return;
         }
         if self.rng.random_bool(0.3) {
             self.network.heal();
-            self.mend();
+            self.repair_disks();
         }
         if self.rng.random_bool(0.6) {
-            self.revive();
+            self.restart_down_nodes();
         }
         let Some(fault) = self.faults.chosen.choose(&mut self.rng).copied() else {
             return;
@@ -110,49 +110,51 @@ impl World {
         match fault {
             Fault::Isolated => {
                 for other in ids {
-                    self.network.cut.extend([(id, other), (other, id)]);
+                    self.network.cut_links.extend([(id, other), (other, id)]);
                 }
             }
-            Fault::OneWay => drop(self.network.cut.insert((id, other))),
+            Fault::OneWay => drop(self.network.cut_links.insert((id, other))),
             Fault::Split => {
                 let (left, right) = ids.split_at(ids.len() / 2);
                 for one in left {
                     for other in right {
-                        self.network.cut.extend([(*one, *other), (*other, *one)]);
+                        self.network
+                            .cut_links
+                            .extend([(*one, *other), (*other, *one)]);
                     }
                 }
             }
             Fault::BadNetwork => {
                 self.network.loss = self.rng.random_range(0.0..0.3);
-                self.network.doubled = self.rng.random_range(0.0..0.3);
+                self.network.duplication = self.rng.random_range(0.0..0.3);
                 self.network.delay = self.rng.random_range(0..60);
             }
             Fault::PowerCut => {
                 host.power_cut(&self.shared, &mut self.rng);
                 if self.rng.random_bool(0.5) {
                     // Connections to its address are refused, so the other nodes notice at once.
-                    for registry in self.shared.doors.lock().values() {
+                    for registry in self.shared.registries.lock().values() {
                         registry.gone(id);
                     }
                 }
             }
             Fault::TornWrite => {
-                host.suffers = true;
+                host.has_disk_fault = true;
                 disk.cut_at(disk.operations() + soon);
             }
             Fault::DiskError => {
-                host.suffers = true;
+                host.has_disk_fault = true;
                 disk.fail_at(disk.operations() + soon);
             }
             Fault::FullDisk => {
-                host.suffers = true;
+                host.has_disk_fault = true;
                 disk.set_capacity(Some(disk.used() + 1000 * soon as usize));
             }
             Fault::SlowDisk => host.stalled = self.now + self.rng.random_range(0..600),
             Fault::ClockJump => host
                 .clock
                 .jump(self.rng.random_range(-5_000_000..5_000_000)),
-            Fault::HandOver => {
+            Fault::LeadershipTransfer => {
                 if let Some(running) = &host.running {
                     let registry = running.registry.clone();
                     self.clients.spawn(async move {
@@ -163,11 +165,11 @@ impl World {
             Fault::Replaced => {
                 let works = self.rng.random_bool(0.5);
                 // Data lost by a majority cannot be recovered, so the other nodes must be able to do without this one.
-                if self.is_whole() {
-                    self.put_in_place_of(id, works);
+                if self.is_cluster_healthy() {
+                    self.replace_node(id, works);
                 }
             }
-            Fault::BitRot => self.rot(id),
+            Fault::BitRot => self.corrupt_log(id),
         }
     }
 
@@ -185,12 +187,12 @@ impl World {
         };
         if let Some(host) = self.hosts.values_mut().find(has_voted) {
             host.power_cut(&self.shared, &mut self.rng);
-            self.revive();
+            self.restart_down_nodes();
         }
     }
 
     /// Removes the machines of replaced nodes that are no longer cluster members.
-    pub(super) fn let_go(&mut self) {
+    pub(super) fn remove_replaced_hosts(&mut self) {
         if self.faults.leaving.is_empty() {
             return;
         }
@@ -201,13 +203,13 @@ impl World {
         let leaving = &mut self.faults.leaving;
         let gone: Vec<u64> = leaving.extract_if(.., |id| !is_member(id)).collect();
         for id in gone {
-            self.take_away(id);
+            self.remove_host(id);
         }
     }
 
     /// Flips a bit in the oldest log segment of a node. The node must refuse to start, and is then replaced.
-    fn rot(&mut self, id: u64) {
-        if !self.is_whole() {
+    fn corrupt_log(&mut self, id: u64) {
+        if !self.is_cluster_healthy() {
             return;
         }
         let host = self.hosts.get_mut(&id).unwrap();
@@ -226,17 +228,17 @@ impl World {
         host.log = SimDisk::from_image(image);
         let started = host.start(&self.shared, &self.network.wire, &mut self.rng);
         assert!(started.is_err(), "node {id} takes a log with a changed bit");
-        self.put_in_place_of(id, false);
+        self.replace_node(id, false);
     }
 
     /// Replaces node `id` with a new machine of the same name. If `works` is set, the old machine keeps running.
-    fn put_in_place_of(&mut self, id: u64, works: bool) {
+    fn replace_node(&mut self, id: u64, works: bool) {
         let name = self.hosts[&id].node.name.clone();
         if works {
             self.lose_disks(id, false);
             self.faults.leaving.push(id);
         } else {
-            self.take_away(id);
+            self.remove_host(id);
         }
         let node = self.add(Some(name), Beginning::Joining);
         self.interrupt(node.raft_id);
@@ -250,7 +252,7 @@ impl World {
             return;
         }
         if let Some(host) = self.hosts.get_mut(&id) {
-            host.suffers = true;
+            host.has_disk_fault = true;
             let (disk, most) = match self.rng.random_bool(0.5) {
                 true => (&host.log, 12),
                 false => (&host.tables, 60),
@@ -260,12 +262,12 @@ impl World {
     }
 
     fn lose_disks(&self, id: u64, are_gone: bool) {
-        if let Some(estate) = &self.shared.estate {
-            estate.lose(&self.shared, id, are_gone);
+        if let Some(estate) = &self.shared.sim_storage {
+            estate.lose_disks(&self.shared, id, are_gone);
         }
     }
 
-    fn take_away(&mut self, id: u64) {
+    fn remove_host(&mut self, id: u64) {
         self.lose_disks(id, true);
         if let Some(mut host) = self.hosts.remove(&id) {
             host.power_cut(&self.shared, &mut self.rng);

@@ -16,13 +16,13 @@ use glimpse_registry::{
 use glimpse_replication::{StateMachine as _, testing::SimDisk};
 use glimpse_tests::history::Name;
 
-use super::{Summary, uploads::UPLOADED, world::World};
+use super::{Summary, uploads::FIRST_UPLOAD_IMAGE, world::World};
 
 /// The number of random queries whose indexed results are compared with a full scan.
 const QUERIES: usize = 20;
 
 /// Runs the final checks on a cluster whose nodes are idle.
-pub(super) fn judge(world: &mut World) -> Summary {
+pub(super) fn check_final_state(world: &mut World) -> Summary {
     let views: Vec<View> = world
         .hosts
         .values()
@@ -40,20 +40,20 @@ pub(super) fn judge(world: &mut World) -> Summary {
         for outcome in again.apply(std::slice::from_ref(entry)).unwrap() {
             if let Outcome::Image(image) = outcome {
                 names.extend(name(&image));
-                moves_lawfully(&mut statuses, &image);
+                check_status_transition(&mut statuses, &image);
             }
         }
     }
     assert_same_state(&bytes(&again.reader().view()), &state);
     compare_lists(world, &views[0]);
-    data_is_there(world, &views[0]);
+    check_data_exists(world, &views[0]);
     let told = std::mem::take(&mut *world.shared.history.lock());
-    let answers = told.answers;
+    let answers = told.responses;
     told.check(Some(&names));
     Summary {
         trace: world.trace(),
         entries: history.len() as u64,
-        answers,
+        responses: answers,
     }
 }
 
@@ -61,7 +61,7 @@ fn name(image: &Image) -> Option<Name> {
     image.attributes.name.as_ref()?.parse().ok()
 }
 
-fn moves_lawfully(statuses: &mut BTreeMap<ImageId, Status>, image: &Image) {
+fn check_status_transition(statuses: &mut BTreeMap<ImageId, Status>, image: &Image) {
     let (before, now) = (statuses.insert(image.id, image.status), image.status);
     let Some(before) = before.filter(|before| *before != now) else {
         return;
@@ -75,7 +75,7 @@ fn moves_lawfully(statuses: &mut BTreeMap<ImageId, Status>, image: &Image) {
 fn compare_lists(world: &mut World, view: &View) {
     let images = view.images_from(0, usize::MAX).unwrap();
     let member = |id: ImageId, member: &str| -> Option<Member> { view.member(id, member).unwrap() };
-    let oracle = oracle::World {
+    let oracle = oracle::Oracle {
         images: images.iter().map(|image| &**image).collect(),
         member: &member,
     };
@@ -87,11 +87,11 @@ fn compare_lists(world: &mut World, view: &View) {
     }
 }
 
-fn data_is_there(world: &World, view: &View) {
+fn check_data_exists(world: &World, view: &View) {
     let mut objects = world.shared.objects.all();
     for image in view.images_from(0, usize::MAX).unwrap() {
         // The other clients' images never had any data in the store.
-        if image.id >= image_id(UPLOADED) {
+        if image.id >= image_id(FIRST_UPLOAD_IMAGE) {
             let object = objects.remove(&image.id);
             let expected = image.size.filter(|_| image.status == Status::Active);
             assert!(

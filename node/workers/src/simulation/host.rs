@@ -16,7 +16,7 @@ use glimpse_registry::{
 };
 use glimpse_replication::{
     Beginning, Clock, Seams,
-    testing::{Driven, Random, SimDisk, Wire, config},
+    testing::{DrivenGroup, Random, SimDisk, SimTransport, config},
 };
 use rand::{Rng as _, RngExt as _, rngs::StdRng};
 use tokio::{task::JoinSet, time::Instant};
@@ -63,9 +63,9 @@ impl Clock for HostClock {
 }
 
 /// A running node.
-pub(super) struct Running {
+pub(super) struct RunningNode {
     pub(super) registry: Registry,
-    pub(super) group: Driven<Store>,
+    pub(super) group: DrivenGroup<Store>,
     /// The node's tasks, which are aborted when it stops.
     pub(super) tasks: JoinSet<()>,
 }
@@ -76,14 +76,14 @@ pub(super) struct Host {
     pub(super) log: SimDisk,
     pub(super) tables: SimDisk,
     pub(super) clock: Arc<HostClock>,
-    pub(super) running: Option<Running>,
+    pub(super) running: Option<RunningNode>,
     beginning: Beginning,
     /// The machine's disk is stalled until this simulated time, in milliseconds.
     pub(super) stalled: u64,
     /// Whether a message has arrived since the invariants were last checked for this node.
-    pub(super) heard: bool,
+    pub(super) has_new_message: bool,
     /// Whether a disk fault was injected that may legitimately stop the node.
-    pub(super) suffers: bool,
+    pub(super) has_disk_fault: bool,
 }
 
 impl Host {
@@ -109,8 +109,8 @@ impl Host {
             running: None,
             beginning,
             stalled: 0,
-            heard: false,
-            suffers: false,
+            has_new_message: false,
+            has_disk_fault: false,
         }
     }
 
@@ -118,7 +118,7 @@ impl Host {
     pub(super) fn start(
         &mut self,
         shared: &Arc<Shared>,
-        wire: &Wire,
+        wire: &SimTransport,
         rng: &mut StdRng,
     ) -> Result<(), OpenError> {
         let store = Store::open_on(&self.tables, "tables", TABLE_CACHE, Remember::STANDARD)?;
@@ -145,8 +145,11 @@ impl Host {
         };
         let (registry, group) = Registry::start_driven(&settings, seams, store)?;
         let mut tasks = JoinSet::new();
-        tasks.spawn(workers::steward(registry.clone(), self.node.clone()));
-        if let Some(estate) = &shared.estate {
+        tasks.spawn(workers::run_membership_controller(
+            registry.clone(),
+            self.node.clone(),
+        ));
+        if let Some(estate) = &shared.sim_storage {
             repair::start(&mut tasks, shared, estate, &registry, &self.node.name);
         } else {
             tasks.spawn(workers::reaper(registry.clone(), Arc::clone(shared)));
@@ -154,10 +157,10 @@ impl Host {
             tasks.spawn(uploader.run());
         }
         shared
-            .doors
+            .registries
             .lock()
             .insert(self.node.raft_id, registry.clone());
-        self.running = Some(Running {
+        self.running = Some(RunningNode {
             registry,
             group,
             tasks,
@@ -167,7 +170,7 @@ impl Host {
 
     /// Simulates a power cut. The disks keep an arbitrary part of the data that was not synced.
     pub(super) fn power_cut(&mut self, shared: &Shared, rng: &mut StdRng) {
-        shared.doors.lock().remove(&self.node.raft_id);
+        shared.registries.lock().remove(&self.node.raft_id);
         // Cut the disks first, so that the database cannot write anything while it is dropped.
         self.tables.cut_at(self.tables.operations());
         self.log.cut_at(self.log.operations());
@@ -175,11 +178,11 @@ impl Host {
         for disk in [&self.log, &self.tables] {
             disk.power_cut(&mut Random::new(rng.next_u64()));
         }
-        self.heard = false;
+        self.has_new_message = false;
     }
 
     /// Clears the disk faults. A node that was exposed to them is stopped and has to restart.
-    pub(super) fn mend(&mut self, shared: &Shared, rng: &mut StdRng) {
+    pub(super) fn clear_disk_faults(&mut self, shared: &Shared, rng: &mut StdRng) {
         let disks = [&self.log, &self.tables];
         for disk in disks {
             disk.cut_at(u64::MAX);
@@ -187,7 +190,7 @@ impl Host {
             disk.set_capacity(None);
         }
         // A node that has hit the fault may not have noticed it yet.
-        if std::mem::take(&mut self.suffers) {
+        if std::mem::take(&mut self.has_disk_fault) {
             self.power_cut(shared, rng);
         }
         self.stalled = 0;

@@ -26,8 +26,8 @@ use std::{
 };
 
 use glimpse_replication::{
-    planted::{is_planted, plant},
-    testing::{Random, number_from},
+    planted::{inject_bug, is_planted},
+    testing::{Random, env_number},
 };
 use parking_lot::Mutex;
 
@@ -41,7 +41,7 @@ struct Summary {
     /// The number of committed log entries.
     entries: u64,
     /// The number of client calls that received a response.
-    answers: u64,
+    responses: u64,
 }
 
 /// Simulates one cluster. Panics if a guarantee is violated.
@@ -50,7 +50,7 @@ fn simulate(seed: u64) -> Summary {
         let mut world = World::with(seed, None);
         world.run().await;
         world.settle().await;
-        final_checks::judge(&mut world)
+        final_checks::check_final_state(&mut world)
     })
 }
 
@@ -67,12 +67,12 @@ fn on_paused_time<T>(run: impl Future<Output = T>) -> T {
 }
 
 /// Simulates one cluster. Returns `None` if a guarantee was violated.
-fn keeps_its_promises(seed: u64) -> Option<Summary> {
+fn try_simulate(seed: u64) -> Option<Summary> {
     catch_unwind(AssertUnwindSafe(|| simulate(seed))).ok()
 }
 
 /// Calls `run` on every item, with one thread per CPU. The results are in completion order.
-fn with_each<T: Sync, R: Send>(all: &[T], run: impl Fn(&T) -> R + Sync) -> Vec<R> {
+fn parallel_map<T: Sync, R: Send>(all: &[T], run: impl Fn(&T) -> R + Sync) -> Vec<R> {
     let (next, done) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
@@ -90,8 +90,8 @@ fn with_each<T: Sync, R: Send>(all: &[T], run: impl Fn(&T) -> R + Sync) -> Vec<R
 /// Returns the seeds to run, starting at `GLIMPSE_SEED` or 1. Their number is `GLIMPSE_SEEDS` if set, otherwise one if
 /// a seed was given, otherwise `few`.
 fn seeds(few: u64) -> Vec<u64> {
-    let first = number_from("GLIMPSE_SEED");
-    let count = number_from("GLIMPSE_SEEDS").unwrap_or(if first.is_some() { 1 } else { few });
+    let first = env_number("GLIMPSE_SEED");
+    let count = env_number("GLIMPSE_SEEDS").unwrap_or(if first.is_some() { 1 } else { few });
     let first = first.unwrap_or(1);
     (first..first + count).collect()
 }
@@ -100,8 +100,8 @@ fn seeds(few: u64) -> Vec<u64> {
 fn clusters_keep_their_promises_whatever_fails() {
     let (seeds, began) = (seeds(8), Instant::now());
     let failed = Mutex::new(Vec::new());
-    let runs = with_each(&seeds, |seed| {
-        let run = keeps_its_promises(*seed);
+    let runs = parallel_map(&seeds, |seed| {
+        let run = try_simulate(*seed);
         if run.is_none() {
             println!("seed {seed} failed: GLIMPSE_SEED={seed} repeats it");
             failed.lock().push(*seed);
@@ -109,7 +109,7 @@ fn clusters_keep_their_promises_whatever_fails() {
         run
     });
     let sum = |count: fn(&Summary) -> u64| runs.iter().flatten().map(count).sum::<u64>();
-    let (entries, answers) = (sum(|run| run.entries), sum(|run| run.answers));
+    let (entries, answers) = (sum(|run| run.entries), sum(|run| run.responses));
     println!(
         "{} seeds in {:.0?}: {entries} entries, {answers} answers",
         seeds.len(),
@@ -122,7 +122,7 @@ fn clusters_keep_their_promises_whatever_fails() {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    let seed = number_from("GLIMPSE_SEED").unwrap_or(7);
+    let seed = env_number("GLIMPSE_SEED").unwrap_or(7);
     assert_eq!(simulate(seed), simulate(seed));
 }
 
@@ -147,12 +147,12 @@ const BUGS: &[&str] = &[
 #[test]
 #[ignore = "takes minutes: cargo xtask test --stage simulation"]
 fn every_planted_bug_is_found() {
-    find_planted(BUGS, &[], |seed| keeps_its_promises(seed).is_some());
+    detect_injected_bugs(BUGS, &[], |seed| try_simulate(seed).is_some());
 }
 
 /// Injects each bug and runs clusters until one violates a guarantee. The `likely` seeds run first. They are known to
 /// expose the rare bugs, which saves minutes as long as they still do.
-fn find_planted(
+fn detect_injected_bugs(
     bugs: &'static [&'static str],
     likely: &[u64],
     keeps_its_promises: fn(u64) -> bool,
@@ -166,20 +166,20 @@ fn find_planted(
             tell(panic);
         }
     }));
-    let found = with_each(bugs, |bug| {
+    let found = parallel_map(bugs, |bug| {
         let began = Instant::now();
-        plant(Some(bug));
+        inject_bug(Some(bug));
         let mut seeds = Random::new(1);
         let any = std::iter::repeat_with(|| seeds.below(1 << 20));
         let mut seeds = (1..=MOST).zip(likely.iter().copied().chain(any));
         let found = seeds.find(|(_, seed)| !keeps_its_promises(*seed));
-        plant(None);
+        inject_bug(None);
         println!("| {bug} | {found:?} | {:.1?} |", began.elapsed());
         found
     });
     let seeds: Option<BTreeSet<_>> = found.iter().map(|found| Some(found.as_ref()?.1)).collect();
     let seeds = Vec::from_iter(seeds.expect("not all bugs are found"));
-    let kept = with_each(&seeds, |seed| keeps_its_promises(*seed));
+    let kept = parallel_map(&seeds, |seed| keeps_its_promises(*seed));
     assert!(
         kept.iter().all(|is| *is),
         "one of {seeds:?} fails without a bug"

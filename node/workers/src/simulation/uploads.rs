@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use glimpse_data::upload::commit_outcome::{Settled, settled};
+use glimpse_data::upload::commit_outcome::{CommitOutcome, classify_rejection};
 use glimpse_registry::{
     Error, Registry,
     command::{Command, UploadedData},
@@ -25,7 +25,7 @@ use super::world::{Shared, pause};
 /// The name of the store.
 const STORE: &str = "local";
 /// The first image number used for these uploads.
-pub(super) const UPLOADED: u128 = 1 << 64;
+pub(super) const FIRST_UPLOAD_IMAGE: u128 = 1 << 64;
 
 /// The objects in the shared store, by key. An object's size stands in for its content.
 #[derive(Default)]
@@ -60,15 +60,15 @@ impl Objects {
 
 /// The uploads that a client is still working on.
 #[derive(Default)]
-pub(super) struct Live(Mutex<BTreeSet<UploadId>>);
+pub(super) struct LiveUploads(Mutex<BTreeSet<UploadId>>);
 
 /// Marks an upload as in progress until dropped.
-pub(super) struct Alive(Arc<Live>, UploadId);
+pub(super) struct LiveUploadGuard(Arc<LiveUploads>, UploadId);
 
-impl Live {
-    pub(super) fn begin(self: &Arc<Self>, upload: UploadId) -> Alive {
+impl LiveUploads {
+    pub(super) fn begin(self: &Arc<Self>, upload: UploadId) -> LiveUploadGuard {
         self.0.lock().insert(upload);
-        Alive(Arc::clone(self), upload)
+        LiveUploadGuard(Arc::clone(self), upload)
     }
 
     pub(super) fn has(&self, upload: UploadId) -> bool {
@@ -76,7 +76,7 @@ impl Live {
     }
 }
 
-impl Drop for Alive {
+impl Drop for LiveUploadGuard {
     fn drop(&mut self) {
         self.0.0.lock().remove(&self.1);
     }
@@ -101,7 +101,8 @@ impl Uploader {
     pub(super) async fn run(mut self) {
         while self.shared.is_open() {
             pause(&mut self.rng, 150).await;
-            let number = UPLOADED + 2 * self.shared.window() + self.rng.random_range(0..2);
+            let number =
+                FIRST_UPLOAD_IMAGE + 2 * self.shared.window() + self.rng.random_range(0..2);
             let id = image_id(number);
             match self.rng.random_range(0..10) {
                 0..5 => self.upload(number).await,
@@ -145,9 +146,9 @@ impl Uploader {
                 continue;
             };
             let image = view.image(id).unwrap();
-            match settled(rejection, image.as_deref(), upload, &data) {
-                Settled::Applied | Settled::NotOurs(_) => {}
-                Settled::Ours(_) => {
+            match classify_rejection(rejection, image.as_deref(), upload, &data) {
+                CommitOutcome::Applied | CommitOutcome::AbortedElsewhere(_) => {}
+                CommitOutcome::Failed(_) => {
                     self.shared.objects.remove(id).await;
                     drop(registry.abort_upload(id, upload).await);
                 }

@@ -28,28 +28,28 @@ use super::{
     faults::Faults,
     host::Host,
     network::Network,
-    repair::Estate,
-    uploads::{Live, Objects},
-    workers::{self, Acting},
+    repair::SimStorage,
+    uploads::{LiveUploads, Objects},
+    workers::{self, SingletonChecker},
 };
 
 /// How long the clients and the faults run, in milliseconds.
-const RUN: u64 = 4_000;
+const RUN_MS: u64 = 4_000;
 /// How long the cluster may take to recover after the faults end, in milliseconds.
-pub(super) const PATIENCE: u64 = 20_000;
+pub(super) const RECOVERY_TIMEOUT_MS: u64 = 20_000;
 
 /// The state shared by all tasks of a simulation.
 pub(super) struct Shared {
     began: Instant,
     /// The registries of the running nodes, by Raft ID.
-    pub(super) doors: Mutex<BTreeMap<u64, Registry>>,
+    pub(super) registries: Mutex<BTreeMap<u64, Registry>>,
     /// A store that all nodes share.
     pub(super) objects: Objects,
     /// The simulated storage, if the nodes have their own stores and run the workers that maintain them.
-    pub(super) estate: Option<Estate>,
+    pub(super) sim_storage: Option<SimStorage>,
     /// Tracks which node acts as the reaper.
-    pub(super) reaping: Acting,
-    pub(super) live: Arc<Live>,
+    pub(super) reaper_checker: SingletonChecker,
+    pub(super) live: Arc<LiveUploads>,
     pub(super) history: Mutex<History>,
     /// Whether clients may start new operations.
     open: AtomicBool,
@@ -57,8 +57,8 @@ pub(super) struct Shared {
 
 impl Shared {
     /// Returns the registry of a random running node.
-    pub(super) fn any(&self, rng: &mut StdRng) -> Option<Registry> {
-        let doors = self.doors.lock();
+    pub(super) fn random_registry(&self, rng: &mut StdRng) -> Option<Registry> {
+        let doors = self.registries.lock();
         let count = doors.len();
         (count > 0).then(|| doors.values().nth(rng.random_range(0..count)).cloned())?
     }
@@ -97,14 +97,14 @@ pub(super) struct World {
 
 impl World {
     /// Starts a cluster of three founding nodes, and a random number of nodes that join them.
-    pub(super) fn with(seed: u64, estate: Option<Estate>) -> Self {
+    pub(super) fn with(seed: u64, estate: Option<SimStorage>) -> Self {
         let mut rng = StdRng::seed_from_u64(Random::new(seed).next_u64());
         let shared = Arc::new(Shared {
             began: Instant::now(),
-            doors: Mutex::default(),
+            registries: Mutex::default(),
             objects: Objects::default(),
-            estate,
-            reaping: Acting::default(),
+            sim_storage: estate,
+            reaper_checker: SingletonChecker::default(),
             live: Arc::default(),
             open: AtomicBool::new(true),
             history: Mutex::default(),
@@ -126,7 +126,7 @@ impl World {
         }
         // Occasionally build a large cluster, in which most nodes are learners.
         let more = match world.rng.random_range(0..40) {
-            _ if world.shared.estate.is_some() => world.rng.random_range(0..=2),
+            _ if world.shared.sim_storage.is_some() => world.rng.random_range(0..=2),
             0 => 12,
             _ => world.rng.random_range(0..=4),
         };
@@ -135,16 +135,16 @@ impl World {
             let join = workers::join(Arc::clone(&world.shared), node, false);
             world.clients.spawn(join);
         }
-        if world.shared.estate.is_some() {
+        if world.shared.sim_storage.is_some() {
             return world;
         }
         for _ in 0..3 {
             let rng = StdRng::seed_from_u64(world.rng.next_u64());
-            let ask = clients::ask(Arc::clone(&world.shared), rng);
+            let ask = clients::run_recorded_client(Arc::clone(&world.shared), rng);
             world.clients.spawn(ask);
         }
         let rng = StdRng::seed_from_u64(world.rng.next_u64());
-        let meddle = clients::meddle(Arc::clone(&world.shared), rng);
+        let meddle = clients::send_random_commands(Arc::clone(&world.shared), rng);
         world.clients.spawn(meddle);
         world
     }
@@ -168,8 +168,8 @@ impl World {
 
     /// Runs the main phase, with clients and faults active.
     pub(super) async fn run(&mut self) {
-        for _ in 0..RUN {
-            self.trouble();
+        for _ in 0..RUN_MS {
+            self.inject_faults();
             self.step().await;
         }
     }
@@ -177,12 +177,12 @@ impl World {
     /// Advances the simulation by one millisecond.
     pub(super) async fn step(&mut self) {
         self.now += 1;
-        for message in self.network.arrived(self.now) {
+        for message in self.network.take_due(self.now) {
             if let Some(host) = self.hosts.get_mut(&message.to)
                 && let Some(running) = &host.running
             {
                 running.registry.receive(message);
-                host.heard = true;
+                host.has_new_message = true;
             }
         }
         for (id, host) in &mut self.hosts {
@@ -197,17 +197,18 @@ impl World {
                 Ok(false) => {}
                 Ok(true) => {
                     let core = running.group.core();
-                    self.invariants.look(core, std::mem::take(&mut host.heard));
+                    self.invariants
+                        .check(core, std::mem::take(&mut host.has_new_message));
                     let status = core.status();
                     (self.now, id, status.term, status.committed).hash(&mut self.trace);
                 }
                 Err(fault) => {
-                    assert!(host.suffers, "node {id}: {fault}");
+                    assert!(host.has_disk_fault, "node {id}: {fault}");
                     host.power_cut(&self.shared, &mut self.rng);
                 }
             }
         }
-        self.network.carry(self.now, &mut self.rng);
+        self.network.schedule_sent(self.now, &mut self.rng);
         check(self.clients.try_join_next());
         // All other tasks run during this sleep.
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -218,19 +219,19 @@ impl World {
         self.faults.end();
         self.shared.open.store(false, Ordering::Relaxed);
         self.network.heal();
-        self.mend();
-        self.revive();
+        self.repair_disks();
+        self.restart_down_nodes();
     }
 
     /// Ends all faults and waits until the cluster has recovered and all nodes agree.
     pub(super) async fn settle(&mut self) {
         self.end_faults();
-        let until = self.now + PATIENCE;
-        while !(self.is_whole() && self.is_tidy()) {
+        let until = self.now + RECOVERY_TIMEOUT_MS;
+        while !(self.is_cluster_healthy() && self.is_cleaned_up()) {
             assert!(self.now < until, "not all is well again: {}", self.report());
             self.step().await;
-            self.revive();
-            self.let_go();
+            self.restart_down_nodes();
+            self.remove_replaced_hosts();
         }
         // Stop all writers, so that the nodes can be compared.
         self.clients.shutdown().await;
@@ -239,7 +240,7 @@ impl World {
                 running.tasks.shutdown().await;
             }
         }
-        while !self.agree() {
+        while !self.has_converged() {
             assert!(
                 self.now < until,
                 "the nodes do not agree: {}",
@@ -250,14 +251,14 @@ impl World {
     }
 
     /// Repairs all disks.
-    pub(super) fn mend(&mut self) {
+    pub(super) fn repair_disks(&mut self) {
         for host in self.hosts.values_mut() {
-            host.mend(&self.shared, &mut self.rng);
+            host.clear_disk_faults(&self.shared, &mut self.rng);
         }
     }
 
     /// Starts the nodes that are down.
-    pub(super) fn revive(&mut self) {
+    pub(super) fn restart_down_nodes(&mut self) {
         let down = self.hosts.iter().filter(|(_, host)| host.running.is_none());
         let down: Vec<u64> = down.map(|(id, _)| *id).collect();
         for id in down {
@@ -265,7 +266,7 @@ impl World {
                 continue;
             };
             if let Err(error) = host.start(&self.shared, &self.network.wire, &mut self.rng) {
-                assert!(host.suffers, "node {id} does not start: {error}");
+                assert!(host.has_disk_fault, "node {id} does not start: {error}");
                 host.power_cut(&self.shared, &mut self.rng);
             } else {
                 self.interrupt(id);
@@ -275,7 +276,7 @@ impl World {
 
     /// Returns the status of the leader with the highest term.
     pub(super) fn leader(&self) -> Option<Status> {
-        let doors = self.shared.doors.lock();
+        let doors = self.shared.registries.lock();
         let status = doors.values().map(Registry::status);
         let leaders = status.filter(|status| status.leads);
         leaders.max_by_key(|status| status.term)
@@ -283,11 +284,11 @@ impl World {
 
     /// Returns true if there is a leader, and both the registry and the Raft group have all machines as members, with
     /// enough voters and none lagging far behind.
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_cluster_healthy(&self) -> bool {
         let Some(leader) = self.leader() else {
             return false;
         };
-        let doors = self.shared.doors.lock();
+        let doors = self.shared.registries.lock();
         let known = doors.get(&leader.leader).map(Registry::read_local);
         let known = known
             .map(|view| view.cluster().unwrap())
@@ -309,8 +310,8 @@ impl World {
     }
 
     /// Returns true if no uploads or pending deletions remain.
-    fn is_tidy(&self) -> bool {
-        let doors = self.shared.doors.lock();
+    fn is_cleaned_up(&self) -> bool {
+        let doors = self.shared.registries.lock();
         let mut views = doors.values().map(Registry::read_local);
         views.next().is_some_and(|view| {
             view.uploads(None, 1).unwrap().is_empty()
@@ -319,7 +320,7 @@ impl World {
     }
 
     /// Returns true if all nodes have applied the log up to the same index.
-    fn agree(&self) -> bool {
+    fn has_converged(&self) -> bool {
         let mut applied = self.hosts.values().map(|host| {
             let running = host.running.as_ref()?;
             let status = running.registry.status();
@@ -338,7 +339,7 @@ impl World {
                 .map(|running| running.registry.status());
             format!("\n{id}: {status:?}")
         });
-        let views = self.shared.doors.lock();
+        let views = self.shared.registries.lock();
         let left = views.values().next().map(Registry::read_local).map(|view| {
             let (uploads, deletes) = (view.uploads(None, 9), view.pending_deletes(0, 9));
             format!("\n{:?}\n{uploads:?}\n{deletes:?}", view.cluster())

@@ -6,7 +6,7 @@ use super::ledger::Entry;
 
 /// The state of an image at the local site.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Here {
+pub(super) enum LocalState {
     Gone,
     /// The image is receiving its data, or is deleted but may still be restored.
     Unsettled,
@@ -20,7 +20,7 @@ pub(super) enum Here {
 
 /// The action due for an image, most urgent first, so that deletions and updates do not wait for new copies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Due {
+pub(super) enum SyncAction {
     Delete,
     Update,
     Copy,
@@ -32,22 +32,22 @@ pub(super) enum Due {
 ///
 /// An image that was copied to the site is kept in sync even when no rule requires it any more. It may have been made
 /// private, and deleting it is not an option because a deleted ID cannot be reused there.
-pub(super) fn due(here: Here, entry: Option<&Entry>) -> Option<Due> {
+pub(super) fn due_action(here: LocalState, entry: Option<&Entry>) -> Option<SyncAction> {
     match (here, entry) {
-        (Here::Unsettled, _) | (Here::Gone, None) => None,
-        (Here::Gone, Some(_)) => Some(Due::Delete),
-        (Here::Settled { is_wanted, .. }, None) => is_wanted.then_some(Due::Copy),
-        (Here::Settled { is_wanted, state }, Some(entry)) => (is_wanted || entry.is_ours)
+        (LocalState::Unsettled, _) | (LocalState::Gone, None) => None,
+        (LocalState::Gone, Some(_)) => Some(SyncAction::Delete),
+        (LocalState::Settled { is_wanted, .. }, None) => is_wanted.then_some(SyncAction::Copy),
+        (LocalState::Settled { is_wanted, state }, Some(entry)) => (is_wanted || entry.is_ours)
             .then_some(match entry.agreed {
-                None => Due::Copy,
-                Some(agreed) if agreed != state => Due::Update,
-                Some(_) => Due::Recheck,
+                None => SyncAction::Copy,
+                Some(agreed) if agreed != state => SyncAction::Update,
+                Some(_) => SyncAction::Recheck,
             }),
     }
 }
 
 /// Returns true if the site's image is the one that this cluster put there.
-pub(super) fn is_as_put(entry: &Entry, there: &Record) -> bool {
+pub(super) fn is_our_copy(entry: &Entry, there: &Record) -> bool {
     let checksum = entry.checksum.as_deref();
     let has_that_data = entry.size == there.size() && checksum == there.text("checksum");
     entry.is_ours && (there.status() == "queued" || there.has_data() && has_that_data)
@@ -71,22 +71,38 @@ mod tests {
 
     #[test]
     fn only_an_image_that_is_gone_and_has_an_entry_is_deleted() {
-        let settled = |is_wanted| Here::Settled {
+        let settled = |is_wanted| LocalState::Settled {
             is_wanted,
             state: 7,
         };
         for (here, entry, expected) in [
-            (Here::Gone, None, None),
-            (Here::Gone, entry(true, None), Some(Due::Delete)),
-            (Here::Unsettled, entry(true, Some(6)), None),
+            (LocalState::Gone, None, None),
+            (
+                LocalState::Gone,
+                entry(true, None),
+                Some(SyncAction::Delete),
+            ),
+            (LocalState::Unsettled, entry(true, Some(6)), None),
             (settled(false), None, None),
-            (settled(true), None, Some(Due::Copy)),
-            (settled(true), entry(true, None), Some(Due::Copy)),
-            (settled(true), entry(true, Some(7)), Some(Due::Recheck)),
-            (settled(false), entry(true, Some(6)), Some(Due::Update)),
+            (settled(true), None, Some(SyncAction::Copy)),
+            (settled(true), entry(true, None), Some(SyncAction::Copy)),
+            (
+                settled(true),
+                entry(true, Some(7)),
+                Some(SyncAction::Recheck),
+            ),
+            (
+                settled(false),
+                entry(true, Some(6)),
+                Some(SyncAction::Update),
+            ),
             (settled(false), entry(false, Some(6)), None),
         ] {
-            assert_eq!(due(here, entry.as_ref()), expected, "{here:?} {entry:?}");
+            assert_eq!(
+                due_action(here, entry.as_ref()),
+                expected,
+                "{here:?} {entry:?}"
+            );
         }
     }
 
@@ -106,7 +122,7 @@ mod tests {
             let id = "71c675ab-d94f-49cd-a114-e12490b328d9";
             let there = json!({"id": id, "status": status, "size": size, "checksum": checksum});
             let (entry, there) = (entry(is_ours, None).unwrap(), Record::new(there).unwrap());
-            assert_eq!(is_as_put(&entry, &there), expected, "{there:?}");
+            assert_eq!(is_our_copy(&entry, &there), expected, "{there:?}");
         }
     }
 }

@@ -3,8 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use glimpse_client::{
-    replicate::{copier::Copier, plan::Obstacle, record::Record, report::Outcome, retry::Manner},
-    transfer::Broken,
+    replicate::{
+        copier::Copier, plan::CopyConflict, record::Record, report::Outcome, retry::RunOptions,
+    },
+    transfer::TransferError,
 };
 use glimpse_config::SiteConfig;
 use glimpse_data::services::Services;
@@ -13,86 +15,89 @@ use serde_json::json;
 use tokio::sync::Mutex;
 
 use super::{
-    decide::{Due, Here, due, is_as_put},
-    ledger::{Entry, Ledger},
-    local::{Local, record},
-    survey::look,
+    decide::{LocalState, SyncAction, due_action, is_our_copy},
+    ledger::{Entry, SiteLedger},
+    local::{LocalSource, record},
+    survey::local_state,
 };
 
 /// Settings for a single attempt. The worker does its own retries and backoff.
-const ONCE: Manner = Manner {
+const SINGLE_ATTEMPT: RunOptions = RunOptions {
     is_dry_run: false,
     retry_for: Duration::ZERO,
-    tell: |_| {},
+    on_retry: |_| {},
 };
 
 /// The reason why an image could not be synchronized.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failed {
+pub(super) enum SyncError {
     #[error(transparent)]
     Registry(#[from] glimpse_registry::Error),
     #[error("{0}")]
     Site(String),
 }
 
-impl From<Broken> for Failed {
-    fn from(broken: Broken) -> Self {
+impl From<TransferError> for SyncError {
+    fn from(broken: TransferError) -> Self {
         Self::Site(broken.cause())
     }
 }
 
-pub(super) struct Act<'a> {
+pub(super) struct ImageSync<'a> {
     pub(super) services: &'a Arc<Services>,
     pub(super) site: &'a SiteConfig,
     pub(super) copier: &'a Copier,
     /// Held while the ledger is written.
-    pub(super) writing: Mutex<()>,
+    pub(super) ledger_lock: Mutex<()>,
 }
 
-impl Act<'_> {
+impl ImageSync<'_> {
     /// Synchronizes one image. Returns true if anything was changed at the site.
-    pub(super) async fn on(&self, id: ImageId) -> Result<bool, Failed> {
+    pub(super) async fn sync_image(&self, id: ImageId) -> Result<bool, SyncError> {
         let view = self.services.registry.read().await?;
-        let (image, entry) = (view.image(id)?, Ledger(&self.site.name).entry(&view, id)?);
+        let (image, entry) = (
+            view.image(id)?,
+            SiteLedger(&self.site.name).entry(&view, id)?,
+        );
         let (here, members) = match &image {
-            Some(image) => look(
+            Some(image) => local_state(
                 self.services,
                 self.site,
                 &view,
                 image,
                 self.services.registry.clock(),
             )?,
-            None => (Here::Gone, None),
+            None => (LocalState::Gone, None),
         };
         drop(view);
-        match (due(here, entry.as_ref()), here, image) {
-            (Some(Due::Delete), ..) => self.delete(id, entry.unwrap_or_default()).await,
-            (Some(_), Here::Settled { state, .. }, Some(image)) => {
-                self.keep(&image, members, state, entry.unwrap_or_default())
+        match (due_action(here, entry.as_ref()), here, image) {
+            (Some(SyncAction::Delete), ..) => self.delete(id, entry.unwrap_or_default()).await,
+            (Some(_), LocalState::Settled { state, .. }, Some(image)) => {
+                self.copy_or_update(&image, members, state, entry.unwrap_or_default())
                     .await
             }
             _ => Ok(false),
         }
     }
 
-    async fn keep(
+    async fn copy_or_update(
         &self,
         image: &Arc<Image>,
         members: Option<Vec<Member>>,
         state: u64,
         before: Entry,
-    ) -> Result<bool, Failed> {
+    ) -> Result<bool, SyncError> {
         let (id, target, wanted) = (image.id, &self.copier.target, record(image, members));
         let there = target.show(id).await?;
         let has_its_data = there
             .as_ref()
             .is_some_and(|there| there.has_data_of(&wanted));
         if there.as_ref().is_some_and(Record::has_data) && !has_its_data {
-            return Err(Failed::Site(Obstacle::OtherData.to_string()));
+            return Err(SyncError::Site(CopyConflict::DataDiffers.to_string()));
         }
         if there.is_none() && before.agreed.is_some() && !before.is_ours {
             // The image may have been replicated from that site, and its deletion may be on the way here.
-            return Err(Failed::Site(
+            return Err(SyncError::Site(
                 "it was there from elsewhere and is deleted there: it is not put back".to_owned(),
             ));
         }
@@ -105,13 +110,18 @@ impl Act<'_> {
         let mut has_changed = false;
         if entry.is_ours {
             // Write the ledger entry first. Otherwise a crash could leave an untracked image at the site.
-            self.note(id, Some(entry.clone())).await?;
+            self.write_ledger(id, Some(entry.clone())).await?;
             let line = self
                 .copier
-                .keep(&Local(self.services, image), &wanted, there, ONCE)
+                .sync_image(
+                    &LocalSource(self.services, image),
+                    &wanted,
+                    there,
+                    SINGLE_ATTEMPT,
+                )
                 .await;
             if matches!(line.result, Outcome::Conflict | Outcome::Failed) {
-                return Err(Failed::Site(line.detail));
+                return Err(SyncError::Site(line.detail));
             }
             has_changed = line.result != Outcome::Equal;
             if image.checksum.is_none() {
@@ -121,34 +131,34 @@ impl Act<'_> {
                 entry.checksum = there.and_then(|there| Some(there.text("checksum")?.to_owned()));
             }
         } else if !has_its_data {
-            return Err(Failed::Site(
+            return Err(SyncError::Site(
                 "somebody else has made it there, without data".to_owned(),
             ));
         }
         entry.agreed = Some(state);
-        self.note(id, Some(entry)).await?;
+        self.write_ledger(id, Some(entry)).await?;
         Ok(has_changed)
     }
 
-    async fn delete(&self, id: ImageId, entry: Entry) -> Result<bool, Failed> {
+    async fn delete(&self, id: ImageId, entry: Entry) -> Result<bool, SyncError> {
         let (site, target) = (&self.site.name, &self.copier.target);
         let mut there = target.show(id).await?.filter(|_| entry.is_ours);
         // Cancel an interrupted upload, which would otherwise wait a day for its remaining data.
         if there
             .as_ref()
             .is_some_and(|there| there.status() == "saving")
-            && target.cancel_parts(id).await?
+            && target.cancel_resumable(id).await?
         {
             there = target.show(id).await?;
         }
         let is_deleted = match there {
             None => false,
             Some(there) if !there.is_settled() => {
-                return Err(Failed::Site(
-                    Obstacle::Unsettled(there.status().to_owned()).to_string(),
+                return Err(SyncError::Site(
+                    CopyConflict::InTransition(there.status().to_owned()).to_string(),
                 ));
             }
-            Some(there) if !is_as_put(&entry, &there) => {
+            Some(there) if !is_our_copy(&entry, &there) => {
                 tracing::warn!(image.id = %id, site, "an image that is deleted here has other data at a site, and stays there");
                 false
             }
@@ -164,13 +174,17 @@ impl Act<'_> {
                 true
             }
         };
-        self.note(id, None).await?;
+        self.write_ledger(id, None).await?;
         Ok(is_deleted)
     }
 
-    async fn note(&self, id: ImageId, entry: Option<Entry>) -> glimpse_registry::Result<()> {
-        let _alone = self.writing.lock().await;
-        Ledger(&self.site.name)
+    async fn write_ledger(
+        &self,
+        id: ImageId,
+        entry: Option<Entry>,
+    ) -> glimpse_registry::Result<()> {
+        let _alone = self.ledger_lock.lock().await;
+        SiteLedger(&self.site.name)
             .set(&self.services.registry, id, entry)
             .await
     }

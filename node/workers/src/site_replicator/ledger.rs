@@ -29,9 +29,9 @@ type Page = BTreeMap<String, Entry>;
 
 /// The ledger of the site with this name.
 #[derive(Clone, Copy)]
-pub(super) struct Ledger<'a>(pub(super) &'a str);
+pub(super) struct SiteLedger<'a>(pub(super) &'a str);
 
-impl Ledger<'_> {
+impl SiteLedger<'_> {
     pub(super) fn all(self, view: &View) -> Result<BTreeMap<ImageId, Entry>> {
         let mut all = BTreeMap::new();
         for number in 0..=u8::MAX {

@@ -6,21 +6,21 @@ use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use glimpse_cache::Manifest;
 use glimpse_client::{
-    replicate::{Pieces, Source, record::Record},
-    transfer::Broken,
+    replicate::{DataStream, Source, record::Record},
+    transfer::TransferError,
 };
 use glimpse_data::{
     download::{ChunkBody, locations::Locations},
-    manifests::{Known, pass_progress::Names},
+    manifests::{LoadedManifest, pass_progress::ChunkDigests},
     services::Services,
-    stores::read_limiter::{Class, Reader},
+    stores::read_limiter::{ReadPriority, Reader},
 };
 use glimpse_registry::image::{Image, Member};
 use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 
 /// A source that reads one image's data from this node.
-pub(super) struct Local<'a>(pub(super) &'a Arc<Services>, pub(super) &'a Arc<Image>);
+pub(super) struct LocalSource<'a>(pub(super) &'a Arc<Services>, pub(super) &'a Arc<Image>);
 
 /// Builds the record that the API would show an admin, limited to the fields that apply to a copy.
 pub(super) fn record(image: &Image, members: Option<Vec<Member>>) -> Record {
@@ -56,12 +56,12 @@ pub(super) fn record(image: &Image, members: Option<Vec<Member>>) -> Record {
     }
 }
 
-fn unreadable(cause: impl std::fmt::Display) -> Broken {
-    Broken::Cut(format!("its data cannot be read here: {cause}"))
+fn unreadable(cause: impl std::fmt::Display) -> TransferError {
+    TransferError::Cut(format!("its data cannot be read here: {cause}"))
 }
 
-impl Local<'_> {
-    async fn known(&self) -> Result<Arc<Known>, Broken> {
+impl LocalSource<'_> {
+    async fn load_manifest(&self) -> Result<Arc<LoadedManifest>, TransferError> {
         self.0
             .data
             .manifests
@@ -72,13 +72,18 @@ impl Local<'_> {
 }
 
 #[async_trait]
-impl Source for Local<'_> {
-    async fn read(&self, _image: &Record, start: u64, end: Option<u64>) -> Result<Pieces, Broken> {
-        let (services, known) = (Arc::clone(self.0), self.known().await?);
+impl Source for LocalSource<'_> {
+    async fn read(
+        &self,
+        _image: &Record,
+        start: u64,
+        end: Option<u64>,
+    ) -> Result<DataStream, TransferError> {
+        let (services, known) = (Arc::clone(self.0), self.load_manifest().await?);
         let length = known.manifest.length();
         let range = start.min(length)..end.unwrap_or(length).min(length);
         let reader = Reader {
-            class: Class::Prefetch,
+            class: ReadPriority::Prefetch,
             project: None,
             client: None,
         };
@@ -87,7 +92,7 @@ impl Source for Local<'_> {
         let slot = slot.map_err(|_| unreadable("too many downloads are running"))?;
         let mut body = ChunkBody::from_plane(
             Arc::clone(&services.plane),
-            Names::Known(known),
+            ChunkDigests::Known(known),
             locations,
             Arc::default(),
             range,
@@ -97,7 +102,7 @@ impl Source for Local<'_> {
         Ok(body.into_data_stream().map_err(unreadable).boxed())
     }
 
-    async fn manifest(&self, _image: &Record) -> Result<Option<Manifest>, Broken> {
-        Ok(Some(self.known().await?.manifest.clone()))
+    async fn manifest(&self, _image: &Record) -> Result<Option<Manifest>, TransferError> {
+        Ok(Some(self.load_manifest().await?.manifest.clone()))
     }
 }

@@ -18,57 +18,60 @@ use std::{
 use futures_util::future::join_all;
 use glimpse_client::{
     replicate::{
-        copier::{Bounds, Copier},
+        copier::{Copier, TransferLimits},
         endpoint::Endpoint,
-        plan::Choices,
+        plan::CopyOptions,
     },
-    transfer::Broken,
+    transfer::TransferError,
 };
-use glimpse_config::{SiteConfig, cloud_of};
+use glimpse_config::{SiteConfig, load_site_cloud};
 use glimpse_data::services::Services;
 use glimpse_registry::image::ImageId;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use self::{
-    decide::Due,
-    image_sync::Act,
-    survey::{Owed, subject, survey},
+    decide::SyncAction,
+    image_sync::ImageSync,
+    survey::{PendingAction, subject, survey},
 };
 use crate::{
-    Finding, Pace, Progress, Report, Retries, StepError, Work, Worker,
-    framework::{notes, singleton_lease::Duty},
+    Finding, Progress, RateLimit, Report, RetryTable, StepError, Work, Worker,
+    framework::{notes, singleton_lease::SingletonLease},
 };
 
 /// The worker that replicates images to one site.
 pub struct SiteReplicator {
     services: Arc<Services>,
     site: SiteConfig,
-    duty: Duty,
+    lease: SingletonLease,
     /// The connection to the site, or `None` if not logged in.
     copier: Option<Copier>,
     queue: VecDeque<ImageId>,
     /// Images known to be out of sync, whether queued or in backoff.
-    owed: BTreeSet<ImageId>,
+    out_of_sync: BTreeSet<ImageId>,
     /// Images that still have to be rechecked at the site.
     unchecked: BTreeSet<ImageId>,
     next_survey: Instant,
     next_recheck: Instant,
     is_in_pass: bool,
-    retries: Retries<ImageId>,
+    retries: RetryTable<ImageId>,
     report: Report,
 }
 
 async fn connect(site: &SiteConfig) -> Result<Endpoint, String> {
-    let (cloud, url) = (cloud_of(site)?, Some(site.endpoint.as_str()));
+    let (cloud, url) = (load_site_cloud(site)?, Some(site.endpoint.as_str()));
     let connected = Endpoint::connect(&cloud, url.filter(|url| !url.is_empty())).await;
     let endpoint = connected.map_err(|cause| cause.to_string())?;
-    endpoint.answers().await.map_err(Broken::cause)?;
+    endpoint
+        .check_reachable()
+        .await
+        .map_err(TransferError::cause)?;
     Ok(endpoint)
 }
 
 /// Returns findings for unreachable sites and for the work pending for each site.
-pub async fn examine(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
+pub async fn diagnose_sites(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
     let mut found = Vec::new();
     for site in &services.config.sites {
         if let Err(cause) = connect(site).await {
@@ -91,39 +94,39 @@ impl SiteReplicator {
         let new = |site: &SiteConfig| Self {
             services: Arc::clone(services),
             site: site.clone(),
-            duty: Duty::on(config, Self::NAME),
+            lease: SingletonLease::from_config(config, Self::NAME),
             copier: None,
             queue: VecDeque::new(),
-            owed: BTreeSet::new(),
+            out_of_sync: BTreeSet::new(),
             unchecked: BTreeSet::new(),
             next_survey: now,
             next_recheck: now,
             is_in_pass: false,
-            retries: Retries::new(&config.workers),
+            retries: RetryTable::new(&config.workers),
             report: Report::default(),
         };
         config.sites.iter().map(new).collect()
     }
 
     /// Rebuilds the queue. This also happens during a long pass, so that urgent work moves to the front.
-    async fn pick(&mut self, is_dry_run: bool) -> Result<(), StepError> {
+    async fn rebuild_queue(&mut self, is_dry_run: bool) -> Result<(), StepError> {
         let all = survey(&self.services, &self.site).await?;
         let (config, now) = (
             &self.services.config.workers.site_replicator,
             Instant::now(),
         );
-        let ids = |keep: fn(Due) -> bool| -> BTreeSet<ImageId> {
+        let ids = |keep: fn(SyncAction) -> bool| -> BTreeSet<ImageId> {
             all.iter()
-                .filter(|owed| keep(owed.due))
+                .filter(|owed| keep(owed.action))
                 .map(|owed| owed.id)
                 .collect()
         };
         let (owed, agreed) = (
-            ids(|due| due != Due::Recheck),
-            ids(|due| due == Due::Recheck),
+            ids(|due| due != SyncAction::Recheck),
+            ids(|due| due == SyncAction::Recheck),
         );
-        self.report.found += owed.difference(&self.owed).count() as u64;
-        self.owed = owed;
+        self.report.found += owed.difference(&self.out_of_sync).count() as u64;
+        self.out_of_sync = owed;
         self.unchecked = match now >= self.next_recheck {
             true => {
                 self.next_recheck = now + config.recheck_interval;
@@ -131,38 +134,38 @@ impl SiteReplicator {
             }
             false => &self.unchecked & &agreed,
         };
-        let is_open = |id: &ImageId| self.owed.contains(id) || self.unchecked.contains(id);
+        let is_open = |id: &ImageId| self.out_of_sync.contains(id) || self.unchecked.contains(id);
         self.retries.retain(is_open);
         let open = all.iter().map(|owed| owed.id).filter(is_open);
         self.queue = open
             .filter(|id| !is_dry_run && self.retries.is_due(id))
             .collect();
         let told = all.iter().filter(|_| is_dry_run);
-        let told = told.filter_map(|owed: &Owed| owed.finding(&self.site.name));
+        let told = told.filter_map(|owed: &PendingAction| owed.finding(&self.site.name));
         self.report.findings = told.take(Report::MOST_FINDINGS).collect();
         (self.next_survey, self.is_in_pass) = (now + config.interval, true);
         self.report.next_pass = Some(self.services.registry.clock().plus(config.interval));
         if let Some(copier) = &self.copier {
-            copier.doubt_chunks();
+            copier.mark_chunks_stale();
         }
-        self.date_backlog();
+        self.update_backlog_age();
         Ok(())
     }
 
-    fn date_backlog(&mut self) {
+    fn update_backlog_age(&mut self) {
         let since = self
             .report
             .backlog_since
             .unwrap_or(self.services.registry.clock());
-        self.report.backlog_since = (!self.owed.is_empty()).then_some(since);
+        self.report.backlog_since = (!self.out_of_sync.is_empty()).then_some(since);
     }
 
     /// Returns a connection to the site after checking that it responds, so that an outage is not counted as a failure
     /// of individual images.
-    async fn reach(&mut self) -> Result<Copier, StepError> {
+    async fn checked_connection(&mut self) -> Result<Copier, StepError> {
         let site = &self.site;
         if let Some(copier) = self.copier.take()
-            && copier.target.answers().await.is_ok()
+            && copier.target.check_reachable().await.is_ok()
         {
             return Ok(copier);
         }
@@ -170,15 +173,15 @@ impl SiteReplicator {
             name: site.name.clone(),
             cause,
         })?;
-        let choices = Choices {
+        let choices = CopyOptions {
             owner: Some(site.owner.clone()).filter(|owner| !owner.is_empty()),
             without_data: false,
             unchecked_signatures: site.unchecked_signatures,
         };
         let config = &self.services.config.workers.site_replicator;
-        let bounds = Bounds {
+        let bounds = TransferLimits {
             rate: site.rate,
-            known_chunks: config.known_chunks,
+            max_known_chunks: config.known_chunks,
             resumable_size: config.resumable_size,
         };
         Ok(Copier::new(target, choices, &bounds))
@@ -186,26 +189,29 @@ impl SiteReplicator {
 
     /// Synchronizes the first few images in the queue concurrently.
     async fn work(&mut self, rate: u64) -> Result<Work, StepError> {
-        let mut copier = self.reach().await?;
+        let mut copier = self.checked_connection().await?;
         copier.meter.rate = rate;
         let at_once = self.services.config.workers.site_replicator.at_once;
         let ids = Vec::from_iter(self.queue.drain(..at_once.min(self.queue.len())));
-        let (before, mut items) = (copier.meter.moved(), 0);
-        let act = Act {
+        let (before, mut items) = (copier.meter.transferred(), 0);
+        let act = ImageSync {
             services: &self.services,
             site: &self.site,
             copier: &copier,
-            writing: tokio::sync::Mutex::new(()),
+            ledger_lock: tokio::sync::Mutex::new(()),
         };
-        let acting = join_all(Vec::from_iter(ids.iter().map(|id| act.on(*id))));
-        let results = self.duty.during(&self.services.registry, acting).await;
+        let acting = join_all(Vec::from_iter(ids.iter().map(|id| act.sync_image(*id))));
+        let results = self
+            .lease
+            .run_with_renewal(&self.services.registry, acting)
+            .await;
         for (id, result) in ids.iter().zip(results.unwrap_or_default()) {
             items += 1;
             match result {
                 Ok(has_changed) => {
                     self.report.healed += u64::from(has_changed);
                     self.retries.forget(id);
-                    self.owed.remove(id);
+                    self.out_of_sync.remove(id);
                     self.unchecked.remove(id);
                 }
                 Err(error) => {
@@ -214,9 +220,9 @@ impl SiteReplicator {
                 }
             }
         }
-        let bytes = copier.meter.moved() - before;
+        let bytes = copier.meter.transferred() - before;
         self.copier = Some(copier);
-        self.date_backlog();
+        self.update_backlog_age();
         Ok(Work { bytes, items })
     }
 }
@@ -228,17 +234,17 @@ impl Worker for SiteReplicator {
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        if !self.duty.take(&self.services.registry).await? {
-            (self.queue, self.owed, self.copier, self.is_in_pass) = Default::default();
+        if !self.lease.acquire(&self.services.registry).await? {
+            (self.queue, self.out_of_sync, self.copier, self.is_in_pass) = Default::default();
             self.retries.retain(|_| false);
             self.report.next_pass = None;
             self.next_survey = Instant::now();
-            self.date_backlog();
+            self.update_backlog_age();
             return Ok(Progress::Idle);
         }
         let settings = notes::settings(&self.services.registry, Self::NAME);
         if Instant::now() >= self.next_survey || settings.dry_run && !self.queue.is_empty() {
-            self.pick(settings.dry_run).await?;
+            self.rebuild_queue(settings.dry_run).await?;
         }
         if !self.queue.is_empty() {
             let rate = settings.rate.unwrap_or(self.site.rate);
@@ -254,7 +260,7 @@ impl Worker for SiteReplicator {
     async fn wait(&mut self) {
         let due = self.next_survey.saturating_duration_since(Instant::now());
         let renewal = self.services.config.workers.duty_lease / 8;
-        sleep(if self.duty.is_held() {
+        sleep(if self.lease.is_held() {
             due.min(renewal)
         } else {
             renewal
@@ -271,8 +277,8 @@ impl Worker for SiteReplicator {
         Some(&self.site.name)
     }
 
-    fn pace(&self) -> Pace {
-        Pace {
+    fn pace(&self) -> RateLimit {
+        RateLimit {
             rate: Some(self.site.rate),
             items_per_second: Some(0),
             window: self.site.window.clone(),
@@ -282,8 +288,8 @@ impl Worker for SiteReplicator {
     fn report(&self) -> Report {
         let mut report = Report {
             cursor: self.queue.front().map(ImageId::to_string),
-            backlog: self.owed.len() as u64,
-            details: json!({"acts": self.duty.is_held(), "unchecked": self.unchecked.len()}),
+            backlog: self.out_of_sync.len() as u64,
+            details: json!({"acts": self.lease.is_held(), "unchecked": self.unchecked.len()}),
             ..self.report.clone()
         };
         self.retries

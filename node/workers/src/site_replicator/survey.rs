@@ -11,8 +11,8 @@ use glimpse_registry::{
 };
 
 use super::{
-    decide::{Due, Here, due},
-    ledger::Ledger,
+    decide::{LocalState, SyncAction, due_action},
+    ledger::SiteLedger,
 };
 use crate::Finding;
 
@@ -21,32 +21,41 @@ const PAGE: usize = 256;
 
 /// An action that is due for an image.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Owed {
-    pub(super) due: Due,
+pub(super) struct PendingAction {
+    pub(super) action: SyncAction,
     pub(super) id: ImageId,
 }
 
 /// Returns all actions due for a site, most urgent first.
-pub(super) async fn survey(services: &Arc<Services>, site: &SiteConfig) -> Result<Vec<Owed>> {
+pub(super) async fn survey(
+    services: &Arc<Services>,
+    site: &SiteConfig,
+) -> Result<Vec<PendingAction>> {
     let (view, services, site) = (
         services.registry.read().await?,
         Arc::clone(services),
         site.clone(),
     );
     let all = tokio::task::spawn_blocking(move || {
-        let (mut entries, mut all) = (Ledger(&site.name).all(&view)?, Vec::new());
+        let (mut entries, mut all) = (SiteLedger(&site.name).all(&view)?, Vec::new());
         let now = services.registry.clock();
         for page in view.pages(PAGE) {
             for image in page? {
-                let (here, _) = look(&services, &site, &view, &image, now)?;
-                let due = due(here, entries.remove(&image.id).as_ref());
-                all.extend(due.map(|due| Owed { due, id: image.id }));
+                let (here, _) = local_state(&services, &site, &view, &image, now)?;
+                let due = due_action(here, entries.remove(&image.id).as_ref());
+                all.extend(due.map(|due| PendingAction {
+                    action: due,
+                    id: image.id,
+                }));
             }
         }
         for (id, entry) in entries {
-            all.extend(due(Here::Gone, Some(&entry)).map(|due| Owed { due, id }));
+            all.extend(
+                due_action(LocalState::Gone, Some(&entry))
+                    .map(|due| PendingAction { action: due, id }),
+            );
         }
-        all.sort_by_key(|owed| owed.due);
+        all.sort_by_key(|owed| owed.action);
         Ok(all)
     });
     // The task can fail if the runtime is shutting down.
@@ -54,18 +63,18 @@ pub(super) async fn survey(services: &Arc<Services>, site: &SiteConfig) -> Resul
 }
 
 /// Returns an image's local state, and the members to replicate with it.
-pub(super) fn look(
+pub(super) fn local_state(
     services: &Services,
     site: &SiteConfig,
     view: &View,
     image: &Image,
     now: Timestamp,
-) -> Result<(Here, Option<Vec<Member>>)> {
+) -> Result<(LocalState, Option<Vec<Member>>)> {
     if !matches!(
         image.status,
         Status::Queued | Status::Active | Status::Deactivated
     ) {
-        return Ok((Here::Unsettled, None));
+        return Ok((LocalState::Unsettled, None));
     }
     let has_members = site.members && image.attributes.visibility == Visibility::Shared;
     let members = has_members.then(|| view.members(image.id)).transpose()?;
@@ -81,20 +90,20 @@ pub(super) fn look(
     let is_wanted = image.status != Status::Queued
         && rules.any(|rule| rule.sites.contains(&site.name) && rule.selects(image, now));
     let state = u64::from_le_bytes(short);
-    Ok((Here::Settled { is_wanted, state }, members))
+    Ok((LocalState::Settled { is_wanted, state }, members))
 }
 
-impl Owed {
+impl PendingAction {
     /// Describes the pending action as a finding. Returns `None` for a routine recheck.
     pub(super) fn finding(&self, site: &str) -> Option<Finding> {
-        let (wrong, remedy) = match self.due {
-            Due::Delete => (
+        let (wrong, remedy) = match self.action {
+            SyncAction::Delete => (
                 "is deleted here",
                 "deleted there, if it was put there from here",
             ),
-            Due::Update => ("has changed here", "updated there"),
-            Due::Copy => ("is not known to be there", "copied"),
-            Due::Recheck => return None,
+            SyncAction::Update => ("has changed here", "updated there"),
+            SyncAction::Copy => ("is not known to be there", "copied"),
+            SyncAction::Recheck => return None,
         };
         Some(Finding::new(subject(self.id, site), wrong, remedy))
     }

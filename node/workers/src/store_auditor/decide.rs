@@ -17,7 +17,7 @@ pub(super) enum Certainty {
 
 /// Returns the defect and certainty to record for a copy in which the defect `now` was just found. `is_apart` says
 /// whether the previous defect was first seen long enough ago.
-pub(super) fn verdict(
+pub(super) fn assess_defect(
     before: Option<(Defect, Certainty)>,
     now: Defect,
     is_apart: bool,
@@ -48,7 +48,7 @@ mod tests {
             (Some((Corrupt, Confirmed)),    Unreadable, true,  (Corrupt, Confirmed)),
         ];
         for (before, now, is_apart, expected) in cases {
-            assert_eq!(verdict(before, now, is_apart), expected, "{before:?}");
+            assert_eq!(assess_defect(before, now, is_apart), expected, "{before:?}");
         }
     }
 }

@@ -12,27 +12,27 @@ use tokio::time::Instant;
 use super::decide::{self, Certainty};
 use crate::{
     Report,
-    copies::copy_verifier::{Defect, Look, Seen},
+    copies::copy_verifier::{CopyVerifier, Defect, VerifyOutcome},
 };
 
 /// The persisted state of a store auditor on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Ledger {
+pub(super) struct AuditLedger {
     /// The pass in progress, if any.
-    pub(super) pass: Option<Pass>,
-    pub(super) last_pass: Option<Pass>,
+    pub(super) pass: Option<AuditPass>,
+    pub(super) last_pass: Option<AuditPass>,
     /// The number of completed passes.
     pub(super) passes: u64,
     /// The number of defects confirmed so far.
     found: u64,
-    pub(super) findings: Vec<Finding>,
+    pub(super) findings: Vec<DefectRecord>,
 }
 
 /// One audit pass over all images.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Pass {
+pub(super) struct AuditPass {
     pub(super) began: Timestamp,
     pub(super) ended: Option<Timestamp>,
     /// The row of the first image that has not been audited yet.
@@ -47,7 +47,7 @@ pub(super) struct Pass {
 
 /// A copy that was defective when it was last checked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Finding {
+pub(super) struct DefectRecord {
     pub(super) image: ImageId,
     pub(super) store: String,
     holder: Option<String>,
@@ -69,19 +69,19 @@ pub(super) struct Finding {
     pub(super) last_look: Instant,
 }
 
-impl Finding {
-    pub(super) fn is_of(&self, image: ImageId, copy: &Location) -> bool {
+impl DefectRecord {
+    pub(super) fn refers_to(&self, image: ImageId, copy: &Location) -> bool {
         (self.image, &self.store, self.holder.as_deref()) == (image, &copy.store, copy.holder())
     }
 
     /// Returns the copy that this finding refers to, if the image still has it.
     pub(super) fn copy_in(&self, image: &Image) -> Option<Location> {
-        image.copies().find(|copy| self.is_of(image.id, copy))
+        image.copies().find(|copy| self.refers_to(image.id, copy))
     }
 
     /// Returns true if another check may change the result: the defect is unconfirmed or may be transient, or the copy
     /// may have been rebuilt.
-    pub(super) fn is_open(&self, version: Version) -> bool {
+    pub(super) fn needs_recheck(&self, version: Version) -> bool {
         self.certainty == Certainty::Suspected
             || self.defect == Defect::Unreadable
             || self.version != version
@@ -101,25 +101,25 @@ pub(super) fn are_apart(then: Timestamp, now: Timestamp, time: Duration) -> bool
     Duration::from_micros(now.0.abs_diff(then.0)) >= time
 }
 
-impl Ledger {
-    pub(super) fn finding(&self, image: ImageId, copy: &Location) -> Option<&Finding> {
-        self.findings.iter().find(|one| one.is_of(image, copy))
+impl AuditLedger {
+    pub(super) fn finding(&self, image: ImageId, copy: &Location) -> Option<&DefectRecord> {
+        self.findings.iter().find(|one| one.refers_to(image, copy))
     }
 
     /// Records the result of checking a copy, and logs any change in its state.
-    pub(super) fn note(
+    pub(super) fn record(
         &mut self,
-        look: &Look,
-        seen: &Seen,
+        look: &CopyVerifier,
+        seen: &VerifyOutcome,
         now: Timestamp,
         config: &StoreAuditorConfig,
     ) {
         let (image, store) = (look.image.id, look.copy.store.as_str());
         let before = self
             .findings
-            .extract_if(.., |one| one.is_of(image, &look.copy))
+            .extract_if(.., |one| one.refers_to(image, &look.copy))
             .last();
-        let Seen::Defect(defect, cause) = seen else {
+        let VerifyOutcome::Defect(defect, cause) = seen else {
             if before.is_some() {
                 tracing::info!(image.id = %image, store, "a stored copy is sound again");
             }
@@ -129,7 +129,7 @@ impl Ledger {
         let is_apart = before
             .as_ref()
             .is_some_and(|one| one.first_look.elapsed() >= config.second_look);
-        let (defect, certainty) = decide::verdict(known, *defect, is_apart);
+        let (defect, certainty) = decide::assess_defect(known, *defect, is_apart);
         match certainty {
             _ if known == Some((defect, certainty)) => {}
             Certainty::Suspected => {
@@ -142,7 +142,7 @@ impl Ledger {
         }
         let is_new = before.as_ref().is_none_or(|one| one.is_new && !is_apart);
         let same = before.filter(|one| one.defect == defect);
-        self.findings.push(Finding {
+        self.findings.push(DefectRecord {
             image,
             store: store.to_owned(),
             defect,
@@ -179,20 +179,20 @@ impl Ledger {
 
     /// Builds the status report, with times and IDs formatted as in the API.
     pub(super) fn report(&self, next_pass: Option<Timestamp>) -> Report {
-        let pass = |pass: &Pass| {
+        let pass = |pass: &AuditPass| {
             let mut told = json!(pass);
             told["began"] = json!(timestamp::text(pass.began));
             told["ended"] = json!(pass.ended.map(timestamp::text));
             told
         };
-        let finding = |finding: &Finding| {
+        let finding = |finding: &DefectRecord| {
             let mut told = json!(finding);
             told["image"] = json!(finding.image.to_string());
             told["looked"] = json!(timestamp::text(finding.looked));
             told["since"] = json!(timestamp::text(finding.since));
             told
         };
-        let told = |one: &Finding| {
+        let told = |one: &DefectRecord| {
             let subject = format!("image {} in store {}", one.image, one.store);
             let (certainty, remedy) = match (one.certainty, one.mark()) {
                 (Certainty::Suspected, _) => ("seen once", "it is looked at again"),

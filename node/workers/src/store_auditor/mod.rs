@@ -25,14 +25,14 @@ use tokio::time::Instant;
 
 use self::{
     decide::Certainty,
-    ledger::{Ledger, Pass, are_apart},
+    ledger::{AuditLedger, AuditPass, are_apart},
 };
 use crate::{
-    Finding, Pace, Progress, Report, StepError, Work, Worker,
+    Finding, Progress, RateLimit, Report, StepError, Work, Worker,
     copies::{
-        copy_verifier::{Defect, Look, Seen},
+        copy_verifier::{CopyVerifier, Defect, VerifyOutcome},
         roster::Roster,
-        storage_context::Holdings,
+        storage_context::StorageContext,
     },
     framework::{checkpoint::Checkpoint, notes},
 };
@@ -47,37 +47,37 @@ pub(crate) type StoreScanner = Auditor<false>;
 
 /// A store auditor. It verifies the full content of copies if `READS` is true, and only their sizes otherwise.
 pub struct Auditor<const READS: bool> {
-    holdings: Arc<Holdings>,
+    storage: Arc<StorageContext>,
     config: StoreAuditorConfig,
-    ledger: Ledger,
-    checkpoint: Checkpoint<Ledger>,
+    ledger: AuditLedger,
+    checkpoint: Checkpoint<AuditLedger>,
     /// The remaining checks for the current image. The last one is in progress.
-    looks: Vec<Look>,
+    verifiers: Vec<CopyVerifier>,
     /// Whether the current checks belong to the regular pass, as opposed to a recheck or an early audit.
-    is_of_pass: bool,
-    is_hurried: bool,
+    is_regular_pass: bool,
+    run_requested: bool,
     /// When the last pass or this process started, by the monotonic clock.
     pass_began: Instant,
     /// Stores whose health probes are failing, and since when.
-    away: BTreeMap<String, Instant>,
+    down_stores: BTreeMap<String, Instant>,
 }
 
 impl<const READS: bool> Auditor<READS> {
     /// Creates this node's auditor, which resumes from its last checkpoint.
-    pub fn new(holdings: Arc<Holdings>) -> Self {
+    pub fn new(holdings: Arc<StorageContext>) -> Self {
         let config = holdings.config.store_auditor.clone();
         let checkpoint =
-            Checkpoint::of_node(&holdings.registry, Self::NAME, config.checkpoint_interval);
+            Checkpoint::per_node(&holdings.registry, Self::NAME, config.checkpoint_interval);
         let auditor = Self {
             config,
-            holdings,
-            ledger: checkpoint.kept(),
+            storage: holdings,
+            ledger: checkpoint.saved(),
             checkpoint,
-            looks: Vec::new(),
-            is_of_pass: false,
-            is_hurried: false,
+            verifiers: Vec::new(),
+            is_regular_pass: false,
+            run_requested: false,
             pass_began: Instant::now(),
-            away: BTreeMap::new(),
+            down_stores: BTreeMap::new(),
         };
         auditor.observe();
         auditor
@@ -92,15 +92,15 @@ impl<const READS: bool> Auditor<READS> {
 
     /// Returns true if this node has replaced another of the same name, and has not yet scanned for which of that
     /// node's copies it is missing.
-    fn is_heir(&self, view: &View) -> Result<bool, Error> {
-        let (known, name) = (view.cluster()?, self.holdings.node.as_ref());
+    fn needs_replacement_scan(&self, view: &View) -> Result<bool, Error> {
+        let (known, name) = (view.cluster()?, self.storage.node.as_ref());
         let mut former = known.nodes.iter().filter(|node| node.removed);
         Ok(!READS && self.ledger.passes == 0 && former.any(|node| Some(&node.name) == name))
     }
 
     /// Returns the time from which `interval` is counted: the start of the last pass, or else the creation of the
     /// oldest image. `None` means that no pass is scheduled.
-    fn audited(&self, view: &View) -> Result<Option<Timestamp>, Error> {
+    fn interval_start(&self, view: &View) -> Result<Option<Timestamp>, Error> {
         Ok(match &self.ledger.last_pass {
             _ if self.interval().is_zero() => None,
             Some(last) => Some(last.began),
@@ -110,35 +110,37 @@ impl<const READS: bool> Auditor<READS> {
 
     /// Returns the named store if it is configured and healthy.
     fn auditable(&self, store: &str) -> Option<&NamedStore> {
-        self.holdings
+        self.storage
             .stores
             .get(store)
             .filter(|named| named.health.check().is_ok())
     }
 
     /// Updates the list of unavailable stores.
-    fn watch_stores(&mut self) {
-        for (name, named) in &self.holdings.stores.by_name {
+    fn update_down_stores(&mut self) {
+        for (name, named) in &self.storage.stores.by_name {
             if named.health.check().is_ok() {
-                self.away.remove(name);
+                self.down_stores.remove(name);
             } else {
-                self.away.entry(name.clone()).or_insert_with(Instant::now);
+                self.down_stores
+                    .entry(name.clone())
+                    .or_insert_with(Instant::now);
             }
         }
     }
 
     /// Returns true if the pass should wait for an unavailable store to recover.
     fn waits_for(&self, store: &str) -> bool {
-        self.away
+        self.down_stores
             .get(store)
             .is_some_and(|since| since.elapsed() < self.config.outage_patience)
     }
 
     /// Returns the copies that this node must audit. A copy for which it has a finding remains its responsibility, even
     /// if nodes have joined since.
-    fn mine(&self, roster: &Roster, image: &Image) -> Vec<Location> {
+    fn copies_to_audit(&self, roster: &Roster, image: &Image) -> Vec<Location> {
         let is_mine = |copy: &Location| {
-            let store = self.holdings.stores.get(&copy.store);
+            let store = self.storage.stores.get(&copy.store);
             // Skip data that this service does not maintain.
             if store.is_some_and(|named| !named.store.capabilities().writable)
                 || has_no_driver(&copy.url)
@@ -147,7 +149,7 @@ impl<const READS: bool> Auditor<READS> {
             }
             match copy.holder().and_then(|holder| roster.member(holder)) {
                 _ if self.ledger.finding(image.id, copy).is_some() => true,
-                Some(holder) if !holder.is_absent || roster.has_parts(&copy.store) => {
+                Some(holder) if !holder.is_down || roster.is_per_node_store(&copy.store) => {
                     roster.is_me(Some(&holder.name))
                 }
                 Some(_) | None => roster.owns(image.id),
@@ -156,96 +158,103 @@ impl<const READS: bool> Auditor<READS> {
         image.copies().filter(is_mine).collect()
     }
 
-    fn look_at(&self, roster: &Roster, image: &Arc<Image>, copy: Location) -> Option<Look> {
+    fn verifier_for(
+        &self,
+        roster: &Roster,
+        image: &Arc<Image>,
+        copy: Location,
+    ) -> Option<CopyVerifier> {
         let named = self.auditable(&copy.store)?;
         let store = match copy.holder() {
-            Some(holder) if Some(holder) == self.holdings.node.as_deref() => {
-                Arc::clone(named.own())
-            }
+            Some(holder) if Some(holder) == self.storage.node.as_deref() => Arc::clone(named.own()),
             // Read exactly this holder's copy, so that another node's object cannot stand in for it.
-            Some(holder) if roster.has_parts(&copy.store) && roster.member(holder).is_some() => {
+            Some(holder)
+                if roster.is_per_node_store(&copy.store) && roster.member(holder).is_some() =>
+            {
                 named.of(&copy.clone().exact())
             }
             Some(_) | None => named.of(&copy),
         };
-        Some(Look::new(Arc::clone(image), copy, store))
+        Some(CopyVerifier::new(Arc::clone(image), copy, store))
     }
 
     /// Selects the next copies to check, alternating between rechecks and the regular pass.
-    fn pick(&mut self) -> Result<(), Error> {
+    fn select_copies(&mut self) -> Result<(), Error> {
         let (view, now) = (
-            self.holdings.registry.read_local(),
-            self.holdings.registry.clock(),
+            self.storage.registry.read_local(),
+            self.storage.registry.clock(),
         );
         let interval = self.interval();
-        let is_due = self.audited(&view)?.is_some_and(|then| {
+        let is_due = self.interval_start(&view)?.is_some_and(|then| {
             are_apart(then, now, interval) || self.pass_began.elapsed() >= interval
         });
-        if self.ledger.pass.is_none() && (is_due || self.is_hurried || self.is_heir(&view)?) {
-            (self.is_hurried, self.pass_began) = (false, Instant::now());
-            self.ledger.pass = Some(Pass {
+        if self.ledger.pass.is_none()
+            && (is_due || self.run_requested || self.needs_replacement_scan(&view)?)
+        {
+            (self.run_requested, self.pass_began) = (false, Instant::now());
+            self.ledger.pass = Some(AuditPass {
                 began: now,
-                ..Pass::default()
+                ..AuditPass::default()
             });
         }
-        let suspect = self.suspect(&view)?;
-        let is_doubted = READS && !self.holdings.tidings.doubts.lock().is_empty();
-        if suspect.is_none() && !is_doubted || !self.is_of_pass {
-            self.walk(&view, now)?;
+        let suspect = self.next_recheck(&view)?;
+        let is_doubted = READS && !self.storage.worker_state.suspect_copies.lock().is_empty();
+        if suspect.is_none() && !is_doubted || !self.is_regular_pass {
+            self.advance_pass(&view, now)?;
         }
         let out_of_turn = match suspect {
-            _ if !self.looks.is_empty() => None,
-            None if is_doubted => self.doubted(&view)?,
+            _ if !self.verifiers.is_empty() => None,
+            None if is_doubted => self.next_reported_copy(&view)?,
             suspect => suspect,
         };
-        self.is_of_pass = out_of_turn.is_none();
-        self.looks.extend(out_of_turn);
+        self.is_regular_pass = out_of_turn.is_none();
+        self.verifiers.extend(out_of_turn);
         Ok(())
     }
 
     /// Returns a check for the first finding that is due for a recheck.
-    fn suspect(&self, view: &View) -> Result<Option<Look>, Error> {
+    fn next_recheck(&self, view: &View) -> Result<Option<CopyVerifier>, Error> {
         for finding in &self.ledger.findings {
             if finding.last_look.elapsed() >= self.config.second_look
                 && self.auditable(&finding.store).is_some()
                 && let Some(image) = view.image(finding.image)?
                 && let Some(copy) = finding.copy_in(&image)
-                && (finding.is_open(image.version)
+                && (finding.needs_recheck(image.version)
                     || copy.defect().is_none() && self.can_mark(&image)?)
             {
-                return Ok(self.look_at(&self.holdings.roster(view)?, &image, copy));
+                return Ok(self.verifier_for(&self.storage.roster(view)?, &image, copy));
             }
         }
         Ok(None)
     }
 
     /// Dequeues a copy that a reader has reported as suspect and that has no finding yet, and returns a check for it.
-    fn doubted(&self, view: &View) -> Result<Option<Look>, Error> {
-        let roster = self.holdings.roster(view)?;
-        let next = || self.holdings.tidings.doubts.lock().pop_first();
+    fn next_reported_copy(&self, view: &View) -> Result<Option<CopyVerifier>, Error> {
+        let roster = self.storage.roster(view)?;
+        let next = || self.storage.worker_state.suspect_copies.lock().pop_first();
         while let Some(doubt) = next() {
             let holder = doubt.holder.as_deref().or(roster.me.as_deref());
             let is_it = |copy: &Location| {
                 copy.store == doubt.store
-                    && (!roster.has_parts(&copy.store) || copy.holder() == holder)
+                    && (!roster.is_per_node_store(&copy.store) || copy.holder() == holder)
                     && copy.defect().is_none()
                     && self.ledger.finding(doubt.image, copy).is_none()
             };
-            if self.holdings.writable(&doubt.store).is_some()
+            if self.storage.writable(&doubt.store).is_some()
                 && !self.is_full()
                 && let Some(image) = view.image(doubt.image)?
                 && let Some(copy) = image.copies().find(is_it)
             {
-                return Ok(self.look_at(&roster, &image, copy));
+                return Ok(self.verifier_for(&roster, &image, copy));
             }
         }
         Ok(None)
     }
 
     fn can_mark(&self, image: &Image) -> Result<bool, Error> {
-        let registry = &self.holdings.registry;
+        let registry = &self.storage.registry;
         let is_dry = notes::settings(registry, Self::NAME).dry_run;
-        let is_maintained = !image.is_deleted() || self.holdings.maintains_kept_images();
+        let is_maintained = !image.is_deleted() || self.storage.maintains_kept_images();
         Ok(!is_dry && is_maintained && registry.has_upkeep()?)
     }
 
@@ -259,13 +268,13 @@ impl<const READS: bool> Auditor<READS> {
     }
 
     /// Advances the pass to the next image that has copies for this node to audit, or ends the pass.
-    fn walk(&mut self, view: &View, now: Timestamp) -> Result<(), Error> {
+    fn advance_pass(&mut self, view: &View, now: Timestamp) -> Result<(), Error> {
         let Some(mut pass) = self.ledger.pass.clone().filter(|_| !self.is_full()) else {
             return Ok(());
         };
         let images = view.images_from(pass.cursor, PAGE)?;
         if images.is_empty() {
-            let Pass {
+            let AuditPass {
                 sound,
                 defective,
                 unchecked,
@@ -285,19 +294,19 @@ impl<const READS: bool> Auditor<READS> {
             self.ledger.passes += 1;
             return Ok(());
         }
-        let roster = self.holdings.roster(view)?;
+        let roster = self.storage.roster(view)?;
         for image in &images {
-            let mine = self.mine(&roster, image);
+            let mine = self.copies_to_audit(&roster, image);
             if mine.iter().any(|one| self.waits_for(&one.store)) {
                 break;
             }
             let looks = Vec::from_iter(
                 mine.into_iter()
-                    .map(|one| self.look_at(&roster, image, one)),
+                    .map(|one| self.verifier_for(&roster, image, one)),
             );
             pass.unchecked += looks.iter().filter(|look| look.is_none()).count() as u64;
-            self.looks.extend(looks.into_iter().flatten());
-            if !self.looks.is_empty() {
+            self.verifiers.extend(looks.into_iter().flatten());
+            if !self.verifiers.is_empty() {
                 break;
             }
             pass.cursor = image.row.saturating_add(1);
@@ -307,42 +316,43 @@ impl<const READS: bool> Auditor<READS> {
     }
 
     /// Continues a check, and returns the number of bytes read.
-    async fn advance(&mut self, mut look: Look) -> Result<u64, Error> {
+    async fn advance(&mut self, mut look: CopyVerifier) -> Result<u64, Error> {
         let before = look.offset;
         let seen = match READS {
-            true => look.advance(&self.holdings, self.config.slice).await,
-            false => Some(look.glance().await),
+            true => look.advance(&self.storage, self.config.slice).await,
+            false => Some(look.check_size().await),
         };
         let bytes = look.offset - before;
-        self.holdings.metrics.audit_bytes.inc_by(bytes);
+        self.storage.metrics.audit_bytes.inc_by(bytes);
         match seen {
             // If recording the result fails, the image is selected again.
             Some(seen) => self
                 .conclude(&look, &seen)
                 .await
-                .inspect_err(|_| self.looks.clear())?,
-            None => self.looks.push(look),
+                .inspect_err(|_| self.verifiers.clear())?,
+            None => self.verifiers.push(look),
         }
         Ok(bytes)
     }
 
-    async fn conclude(&mut self, look: &Look, seen: &Seen) -> Result<(), Error> {
-        let (registry, id) = (&self.holdings.registry, look.image.id);
+    async fn conclude(&mut self, look: &CopyVerifier, seen: &VerifyOutcome) -> Result<(), Error> {
+        let (registry, id) = (&self.storage.registry, look.image.id);
         // Read the latest record after the check, because a copy that was deleted meanwhile is not a defect.
         let is_recorded = |now: Arc<Image>| now.copies().any(|one| one.is_same_copy(&look.copy));
-        let counts =
-            *seen == Seen::Sound || registry.read().await?.image(id)?.is_some_and(is_recorded);
+        let counts = *seen == VerifyOutcome::Healthy
+            || registry.read().await?.image(id)?.is_some_and(is_recorded);
         if counts {
-            self.ledger.note(look, seen, registry.clock(), &self.config);
+            self.ledger
+                .record(look, seen, registry.clock(), &self.config);
             self.mark(look, seen).await?;
         }
-        if let Some(pass) = self.ledger.pass.as_mut().filter(|_| self.is_of_pass) {
+        if let Some(pass) = self.ledger.pass.as_mut().filter(|_| self.is_regular_pass) {
             pass.bytes += look.offset;
             match seen {
-                Seen::Sound => pass.sound += 1,
-                Seen::Defect(..) => pass.defective += u64::from(counts),
+                VerifyOutcome::Healthy => pass.sound += 1,
+                VerifyOutcome::Defect(..) => pass.defective += u64::from(counts),
             }
-            if self.looks.is_empty() {
+            if self.verifiers.is_empty() {
                 let skipped = u32::from(is_planted("the cursor skips an image"));
                 pass.cursor = look.image.row.saturating_add(1 + skipped);
             }
@@ -351,23 +361,23 @@ impl<const READS: bool> Auditor<READS> {
     }
 
     /// Sets or clears the copy's defect mark in the record, unless the record has changed since the check began.
-    async fn mark(&self, look: &Look, seen: &Seen) -> Result<(), Error> {
-        let (registry, Look { image, copy, .. }) = (&self.holdings.registry, look);
+    async fn mark(&self, look: &CopyVerifier, seen: &VerifyOutcome) -> Result<(), Error> {
+        let (registry, CopyVerifier { image, copy, .. }) = (&self.storage.registry, look);
         let found = self
             .ledger
             .finding(image.id, copy)
             .and_then(|one| one.mark());
         let mark = match seen {
             // Keep the mark on a copy that is queued for the reaper, so that it does not count as healthy.
-            Seen::Sound
+            VerifyOutcome::Healthy
                 if READS
                     && copy.defect().is_some()
                     && !registry.read_local().is_leaving(image.id, &copy.store)? =>
             {
                 None
             }
-            Seen::Defect(..) if found.is_some() && copy.defect().is_none() => found,
-            Seen::Sound | Seen::Defect(..) => return Ok(()),
+            VerifyOutcome::Defect(..) if found.is_some() && copy.defect().is_none() => found,
+            VerifyOutcome::Healthy | VerifyOutcome::Defect(..) => return Ok(()),
         };
         if !self.can_mark(image)? {
             return Ok(());
@@ -381,7 +391,7 @@ impl<const READS: bool> Auditor<READS> {
 
     /// Drops the findings for copies that no longer exist, and saves the ledger if it has changed.
     async fn save(&mut self) -> Result<(), Error> {
-        let view = self.holdings.registry.read_local();
+        let view = self.storage.registry.read_local();
         self.ledger
             .findings
             .retain(|finding| match view.image(finding.image) {
@@ -389,14 +399,14 @@ impl<const READS: bool> Auditor<READS> {
                 Err(_) => true,
             });
         drop(view);
-        self.checkpoint.keep(&self.ledger).await
+        self.checkpoint.save(&self.ledger).await
     }
 
     fn observe(&self) {
         if !READS {
             return;
         }
-        let (metrics, ledger) = (&self.holdings.metrics, &self.ledger);
+        let (metrics, ledger) = (&self.storage.metrics, &self.ledger);
         let last = ledger.last_pass.clone().unwrap_or_default();
         for (gauge, value) in [
             (
@@ -429,11 +439,11 @@ impl<const READS: bool> Worker for Auditor<READS> {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         let before = self.ledger.pass.clone();
-        self.watch_stores();
-        if self.looks.is_empty() {
-            self.pick()?;
+        self.update_down_stores();
+        if self.verifiers.is_empty() {
+            self.select_copies()?;
         }
-        let progress = match self.looks.pop() {
+        let progress = match self.verifiers.pop() {
             Some(look) => {
                 let bytes = self.advance(look).await?;
                 Progress::Did(Work { bytes, items: 1 })
@@ -454,26 +464,26 @@ impl<const READS: bool> Worker for Auditor<READS> {
 
     /// Starts a new pass as soon as the current one, if any, has ended.
     fn hurry(&mut self) {
-        self.is_hurried = true;
+        self.run_requested = true;
     }
 
-    fn pace(&self) -> Pace {
+    fn pace(&self) -> RateLimit {
         match READS {
-            true => Pace {
+            true => RateLimit {
                 rate: Some(self.config.rate),
                 items_per_second: Some(self.config.reads_per_second),
                 window: self.config.window.clone(),
             },
-            false => Pace {
+            false => RateLimit {
                 items_per_second: Some(self.config.scans_per_second),
-                ..Pace::default()
+                ..RateLimit::default()
             },
         }
     }
 
     fn report(&self) -> Report {
         let audited = self
-            .audited(&self.holdings.registry.read_local())
+            .interval_start(&self.storage.registry.read_local())
             .ok()
             .flatten();
         let next = audited.filter(|_| self.ledger.pass.is_none());
@@ -483,28 +493,25 @@ impl<const READS: bool> Worker for Auditor<READS> {
 }
 
 /// Checks the size of every copy that this node must audit, once, and returns the findings.
-pub async fn examine(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
-    let scanner = StoreScanner::new(Holdings::of(services));
+pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
+    let scanner = StoreScanner::new(StorageContext::from_services(services));
     let (mut row, mut findings) = (0, Vec::new());
     while findings.len() < Report::MOST_FINDINGS {
         // Read the registry again for each page, so that images deleted meanwhile are not reported as missing.
         let view = services.registry.read().await?;
-        let (images, roster) = (
-            view.images_from(row, PAGE)?,
-            scanner.holdings.roster(&view)?,
-        );
+        let (images, roster) = (view.images_from(row, PAGE)?, scanner.storage.roster(&view)?);
         drop(view);
         let Some(last) = images.last() else {
             break;
         };
         row = last.row.saturating_add(1);
         for image in &images {
-            for copy in scanner.mine(&roster, image) {
-                if let Some(look) = scanner.look_at(&roster, image, copy)
-                    && let Seen::Defect(defect, cause) = look.glance().await
+            for copy in scanner.copies_to_audit(&roster, image) {
+                if let Some(look) = scanner.verifier_for(&roster, image, copy)
+                    && let VerifyOutcome::Defect(defect, cause) = look.check_size().await
                 {
                     findings.push(Finding::new(
-                        Finding::of_copy(image.id, &look.copy.store),
+                        Finding::copy_subject(image.id, &look.copy.store),
                         format!("{}: {cause}", defect.as_str()),
                         "after a pass of store-scanner and a second look, the replicator makes it anew if it finds the data",
                     ));

@@ -2,13 +2,13 @@
 
 /// The inputs to the decision about one image.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Facts {
+pub(super) struct UpdateFacts {
     /// Whether the image is active or deactivated, and not held by a task.
     pub(super) is_settled: bool,
     /// Whether the image has a location that reading the image would correct.
     pub(super) has_stale_location: bool,
     /// Whether the image lacks a manifest or the required hashes.
-    pub(super) is_undescribed: bool,
+    pub(super) needs_backfill: bool,
     /// Whether the image's size is known and a configured store has its data.
     pub(super) is_readable: bool,
     /// Whether the image has been unchanged for `min_age`.
@@ -17,20 +17,20 @@ pub(super) struct Facts {
 
 /// An update that an image's record needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Errand {
-    HealLocations,
-    Describe,
+pub(super) enum RecordUpdate {
+    RepairLocations,
+    Backfill,
 }
 
-impl Errand {
+impl RecordUpdate {
     /// Returns the descriptions of the problem and its remedy, for a finding.
-    pub(super) const fn words(self) -> (&'static str, &'static str) {
+    pub(super) const fn problem_and_remedy(self) -> (&'static str, &'static str) {
         match self {
-            Self::HealLocations => (
+            Self::RepairLocations => (
                 "a location has a stale store id or credentials",
                 "the updater puts it right",
             ),
-            Self::Describe => (
+            Self::Backfill => (
                 "it lacks hashes or a manifest",
                 "the updater reads it and records them",
             ),
@@ -38,13 +38,14 @@ impl Errand {
     }
 }
 
-pub(super) fn errand(facts: Facts) -> Option<Errand> {
+pub(super) fn decide_update(facts: UpdateFacts) -> Option<RecordUpdate> {
     if !facts.is_settled {
         None
     } else if facts.has_stale_location {
-        Some(Errand::HealLocations)
+        Some(RecordUpdate::RepairLocations)
     } else {
-        (facts.is_undescribed && facts.is_readable && facts.is_old).then_some(Errand::Describe)
+        (facts.needs_backfill && facts.is_readable && facts.is_old)
+            .then_some(RecordUpdate::Backfill)
     }
 }
 
@@ -54,7 +55,10 @@ mod tests {
 
     #[test]
     fn locations_are_healed_at_once_and_data_is_read_only_when_its_image_has_come_to_rest() {
-        let (heal, describe) = (Some(Errand::HealLocations), Some(Errand::Describe));
+        let (heal, describe) = (
+            Some(RecordUpdate::RepairLocations),
+            Some(RecordUpdate::Backfill),
+        );
         for (row, expected) in [
             ([true, true, true, false, false], heal),
             ([true, false, true, true, true], describe),
@@ -63,14 +67,14 @@ mod tests {
             ([true, false, true, false, true], None),
             ([true, false, true, true, false], None),
         ] {
-            let facts = Facts {
+            let facts = UpdateFacts {
                 is_settled: row[0],
                 has_stale_location: row[1],
-                is_undescribed: row[2],
+                needs_backfill: row[2],
                 is_readable: row[3],
                 is_old: row[4],
             };
-            assert_eq!(errand(facts), expected, "{facts:?}");
+            assert_eq!(decide_update(facts), expected, "{facts:?}");
         }
     }
 }

@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use glimpse_config::UpdaterConfig;
 use glimpse_data::{
-    manifests::backfill::{self, Describing},
+    manifests::backfill::{self, HashBackfill},
     services::Services,
     stores::location_repair,
 };
@@ -22,10 +22,10 @@ use glimpse_store::StoreError;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use self::decide::{Errand, Facts};
+use self::decide::{RecordUpdate, UpdateFacts};
 use crate::{
-    Finding, Pace, Progress, Report, Retries, StepError, Work, Worker,
-    framework::{checkpoint::Checkpoint, notes, singleton_lease::Duty},
+    Finding, Progress, RateLimit, Report, RetryTable, StepError, Work, Worker,
+    framework::{checkpoint::Checkpoint, notes, singleton_lease::SingletonLease},
 };
 
 /// Maximum number of records that one step examines.
@@ -34,7 +34,7 @@ const PAGE: usize = 64;
 /// The updater's checkpoint, shared by all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-struct Ledger {
+struct UpdaterState {
     /// For the pass in progress, its start time and the row of the first unfinished image.
     pass: Option<(Timestamp, u32)>,
     last_pass: Option<Timestamp>,
@@ -42,26 +42,26 @@ struct Ledger {
 }
 
 /// An image whose update is outstanding: it is being read, has failed, or was found by a dry run.
-struct Waiting {
+struct PendingUpdate {
     since: Timestamp,
     finding: Finding,
     /// The record version at which the update failed permanently. It is not retried at that version.
-    refused: Option<Version>,
+    failed_version: Option<Version>,
 }
 
 /// The worker that brings image records up to date.
 pub struct Updater {
     services: Arc<Services>,
     config: UpdaterConfig,
-    duty: Duty,
-    ledger: Ledger,
-    checkpoint: Checkpoint<Ledger>,
-    reading: Option<Describing>,
-    waiting: BTreeMap<ImageId, Waiting>,
-    retries: Retries<ImageId>,
-    is_hurried: bool,
+    lease: SingletonLease,
+    state: UpdaterState,
+    checkpoint: Checkpoint<UpdaterState>,
+    backfill: Option<HashBackfill>,
+    waiting: BTreeMap<ImageId, PendingUpdate>,
+    retries: RetryTable<ImageId>,
+    run_requested: bool,
     found: u64,
-    healed: u64,
+    repaired: u64,
 }
 
 impl Updater {
@@ -69,32 +69,31 @@ impl Updater {
     pub fn from_services(services: Arc<Services>) -> Self {
         let config = services.config.workers.updater.clone();
         let checkpoint =
-            Checkpoint::of_all(&services.registry, Self::NAME, config.checkpoint_interval);
+            Checkpoint::cluster_wide(&services.registry, Self::NAME, config.checkpoint_interval);
         Self {
             config,
-            duty: Duty::on(&services.config, Self::NAME),
-            ledger: checkpoint.kept(),
+            lease: SingletonLease::from_config(&services.config, Self::NAME),
+            state: checkpoint.saved(),
             checkpoint,
-            reading: None,
+            backfill: None,
             waiting: BTreeMap::new(),
-            retries: Retries::new(&services.config.workers),
-            is_hurried: false,
+            retries: RetryTable::new(&services.config.workers),
+            run_requested: false,
             found: 0,
-            healed: 0,
+            repaired: 0,
             services,
         }
     }
 
-    fn errand(&self, image: &Image) -> Option<Errand> {
+    fn needed_update(&self, image: &Image) -> Option<RecordUpdate> {
         let (stores, now) = (&self.services.stores, self.services.registry.clock());
         let lacks_hash = image.checksum.is_none() || image.os_hash_value.is_none();
         let mut places = image.locations.iter().map(|at| stores.get(&at.store));
-        decide::errand(Facts {
+        decide::decide_update(UpdateFacts {
             is_settled: image.is_at_rest(),
-            has_stale_location: location_repair::healed(stores, image).is_some_and(|healed| {
-                location_repair::is_to_be_saved(&self.services, image, &healed)
-            }),
-            is_undescribed: image.manifest.is_none()
+            has_stale_location: location_repair::with_repaired_locations(stores, image)
+                .is_some_and(|healed| location_repair::may_save(&self.services, image, &healed)),
+            needs_backfill: image.manifest.is_none()
                 || lacks_hash && self.services.config.locations.do_secure_hash,
             is_readable: image.size.is_some() && places.any(|store| store.is_some()),
             is_old: image.updated_at.plus(self.config.min_age) <= now,
@@ -106,7 +105,7 @@ impl Updater {
         // Ignore a time that was saved while the clock was far ahead.
         let (registry, interval) = (&self.services.registry, self.config.interval);
         let is_sane = |last: &Timestamp| *last <= registry.clock().plus(interval);
-        let from = match self.ledger.last_pass.filter(is_sane) {
+        let from = match self.state.last_pass.filter(is_sane) {
             _ if interval.is_zero() => None,
             Some(last) => Some(last),
             None => {
@@ -119,14 +118,15 @@ impl Updater {
 
     /// Returns the next image of the pass or, between passes, one that is due for a retry. The cursor stays on an image
     /// until it is done.
-    fn pick(&mut self) -> Result<Option<(Arc<Image>, Errand)>, Error> {
+    fn next_image(&mut self) -> Result<Option<(Arc<Image>, RecordUpdate)>, Error> {
         let view = self.services.registry.read_local();
-        let Some((began, row)) = self.ledger.pass else {
+        let Some((began, row)) = self.state.pass else {
             let Some(id) = self.retries.due().next().copied() else {
                 return Ok(None);
             };
             let image = view.image(id)?;
-            let picked = image.and_then(|image| self.errand(&image).map(|to_do| (image, to_do)));
+            let picked =
+                image.and_then(|image| self.needed_update(&image).map(|to_do| (image, to_do)));
             if picked.is_none() {
                 self.forget(id);
             }
@@ -134,23 +134,23 @@ impl Updater {
         };
         let images = view.images_from(row, PAGE)?;
         if images.is_empty() {
-            self.ledger = Ledger {
+            self.state = UpdaterState {
                 pass: None,
                 last_pass: Some(self.services.registry.clock()),
-                passes: self.ledger.passes + 1,
+                passes: self.state.passes + 1,
             };
         }
         for image in images {
-            let refused = self.waiting.get(&image.id).and_then(|it| it.refused);
-            match self.errand(&image) {
+            let refused = self.waiting.get(&image.id).and_then(|it| it.failed_version);
+            match self.needed_update(&image) {
                 None => self.forget(image.id),
                 Some(_) if refused == Some(image.version) || !self.retries.is_due(&image.id) => {}
                 Some(errand) => {
-                    self.ledger.pass = Some((began, image.row));
+                    self.state.pass = Some((began, image.row));
                     return Ok(Some((image, errand)));
                 }
             }
-            self.ledger.pass = Some((began, image.row.saturating_add(1)));
+            self.state.pass = Some((began, image.row.saturating_add(1)));
         }
         Ok(None)
     }
@@ -164,32 +164,32 @@ impl Updater {
     async fn advance(&mut self) -> Result<Work, Error> {
         let (services, slice) = (
             Arc::clone(&self.services),
-            crate::framework::cpu_throttle::slice(self.config.slice),
+            crate::framework::cpu_throttle::slice_bytes(self.config.slice),
         );
-        let reading = self.reading.take();
+        let reading = self.backfill.take();
         let (image, errand) = match &reading {
-            Some(reading) => (Arc::clone(&reading.image), Errand::Describe),
-            None => match self.pick()? {
+            Some(reading) => (Arc::clone(&reading.image), RecordUpdate::Backfill),
+            None => match self.next_image()? {
                 Some(picked) => picked,
                 None => return Ok(Work::default()),
             },
         };
-        self.note(image.id, errand);
+        self.record_pending(image.id, errand);
         let mut work = Work { bytes: 0, items: 1 };
         if notes::settings(&services.registry, Self::NAME).dry_run {
             self.retries.forget(&image.id);
-            self.pass_over(&image);
+            self.advance_cursor(&image);
             return Ok(Work::default());
         }
         let act = async {
-            if errand == Errand::HealLocations {
-                let healed = location_repair::heal(&services, Arc::clone(&image)).await;
+            if errand == RecordUpdate::RepairLocations {
+                let healed = location_repair::repair_and_save(&services, Arc::clone(&image)).await;
                 let is_saved = healed.version != image.version;
                 return is_saved.then_some(None).ok_or(backfill::Error::Changed);
             }
             let mut reading = match reading {
                 Some(reading) => reading,
-                None => Describing::begin(&services, Arc::clone(&image)).await?,
+                None => HashBackfill::begin(&services, Arc::clone(&image)).await?,
             };
             let patience = services.config.workers.updater.patience;
             let read = tokio::time::timeout(patience, reading.read(&services, slice)).await;
@@ -199,40 +199,40 @@ impl Updater {
                 false => Ok(Some(reading)),
             }
         };
-        match self.duty.during(&services.registry, act).await {
+        match self.lease.run_with_renewal(&services.registry, act).await {
             None => {}
-            Some(Ok(Some(reading))) => self.reading = Some(reading),
+            Some(Ok(Some(reading))) => self.backfill = Some(reading),
             Some(Ok(None)) => {
-                self.healed += 1;
+                self.repaired += 1;
                 self.forget(image.id);
-                self.pass_over(&image);
+                self.advance_cursor(&image);
             }
-            Some(Err(error)) => self.failed(&image, &error),
+            Some(Err(error)) => self.record_failure(&image, &error),
         }
         Ok(work)
     }
 
-    fn note(&mut self, id: ImageId, errand: Errand) {
+    fn record_pending(&mut self, id: ImageId, errand: RecordUpdate) {
         if self.waiting.contains_key(&id) {
             return;
         }
         self.found += 1;
         if self.waiting.len() < self.services.config.workers.max_failing {
-            let (wrong, remedy) = errand.words();
-            let waiting = Waiting {
+            let (wrong, remedy) = errand.problem_and_remedy();
+            let waiting = PendingUpdate {
                 since: self.services.registry.clock(),
                 finding: Finding::new(format!("image {id}"), wrong, remedy),
-                refused: None,
+                failed_version: None,
             };
             self.waiting.insert(id, waiting);
         }
     }
 
-    fn failed(&mut self, image: &Image, error: &backfill::Error) {
+    fn record_failure(&mut self, image: &Image, error: &backfill::Error) {
         tracing::warn!(image.id = %image.id, %error, "a record is not brought up to date");
         let is_final = matches!(error, backfill::Error::Refused(_));
         if let Some(waiting) = self.waiting.get_mut(&image.id) {
-            waiting.refused = is_final.then_some(image.version);
+            waiting.failed_version = is_final.then_some(image.version);
             waiting.finding.wrong = format!("it cannot be brought up to date: {error}");
             waiting.finding.remedy = match is_final {
                 true => "put the right data back, or delete the image".to_owned(),
@@ -244,11 +244,11 @@ impl Updater {
             // If the retry table is full, the next pass finds the image again.
             false => drop(self.retries.failed(image.id, error)),
         }
-        self.pass_over(image);
+        self.advance_cursor(image);
     }
 
-    fn pass_over(&mut self, image: &Image) {
-        if let Some((_, row)) = &mut self.ledger.pass
+    fn advance_cursor(&mut self, image: &Image) {
+        if let Some((_, row)) = &mut self.state.pass
             && *row == image.row
         {
             *row = row.saturating_add(1);
@@ -267,32 +267,32 @@ impl Worker for Updater {
         let (registry, now) = (&services.registry, services.registry.clock());
         if let Some(noted) = self.checkpoint.reload() {
             // Another node or process has advanced the checkpoint, so discard the local state.
-            (self.ledger, self.reading) = (noted, None);
+            (self.state, self.backfill) = (noted, None);
             self.waiting.clear();
             self.retries.retain(|_| false);
         }
-        let begins = self.ledger.pass.is_none()
-            && (self.is_hurried || self.next_pass()?.is_some_and(|next| next <= now));
-        let goes_on = self.ledger.pass.is_some() || self.reading.is_some();
+        let begins = self.state.pass.is_none()
+            && (self.run_requested || self.next_pass()?.is_some_and(|next| next <= now));
+        let goes_on = self.state.pass.is_some() || self.backfill.is_some();
         if !begins && !goes_on && self.retries.due().next().is_none() {
             let is_gone = |id: ImageId| matches!(registry.image_local(id), Ok(None));
             self.waiting.retain(|id, _| !is_gone(*id));
-            if self.duty.until().is_some() {
-                self.duty = Duty::on(&services.config, Self::NAME);
+            if self.lease.deadline().is_some() {
+                self.lease = SingletonLease::from_config(&services.config, Self::NAME);
                 registry.leave_duty(Self::NAME).await?;
             }
             return Ok(Progress::Idle);
         }
-        if !self.duty.take(registry).await? {
-            self.reading = None;
+        if !self.lease.acquire(registry).await? {
+            self.backfill = None;
             return Ok(Progress::Idle);
         }
         if begins {
-            (self.ledger.pass, self.is_hurried) = (Some((now, 0)), false);
+            (self.state.pass, self.run_requested) = (Some((now, 0)), false);
         }
         let work = self.advance().await?;
-        if self.ledger.pass.is_none() || self.checkpoint.is_due() {
-            self.checkpoint.keep(&self.ledger).await?;
+        if self.state.pass.is_none() || self.checkpoint.is_due() {
+            self.checkpoint.save(&self.state).await?;
         }
         Ok(Progress::Did(work))
     }
@@ -302,34 +302,34 @@ impl Worker for Updater {
     }
 
     fn hurry(&mut self) {
-        self.is_hurried = true;
+        self.run_requested = true;
         self.retries.hurry();
         for waiting in self.waiting.values_mut() {
-            waiting.refused = None;
+            waiting.failed_version = None;
         }
     }
 
-    fn pace(&self) -> Pace {
-        Pace {
+    fn pace(&self) -> RateLimit {
+        RateLimit {
             rate: Some(self.config.rate),
             items_per_second: Some(self.config.reads_per_second),
-            ..Pace::default()
+            ..RateLimit::default()
         }
     }
 
     fn report(&self) -> Report {
-        let (waiting, pass) = (self.waiting.values(), self.ledger.pass);
+        let (waiting, pass) = (self.waiting.values(), self.state.pass);
         let since = waiting.clone().map(|it| it.since);
         let findings = waiting.map(|it| it.finding.clone());
         let mut quarantine = Report::default();
         self.retries.tell(&mut quarantine, ImageId::to_string);
         Report {
-            passes: self.ledger.passes,
-            last_pass: self.ledger.last_pass,
+            passes: self.state.passes,
+            last_pass: self.state.last_pass,
             next_pass: self.next_pass().ok().flatten().filter(|_| pass.is_none()),
             cursor: pass.map(|(_, row)| format!("row {row}")),
             found: self.found,
-            healed: self.healed,
+            healed: self.repaired,
             backlog: self.waiting.len() as u64,
             backlog_since: since.chain(pass.map(|(began, _)| began)).min(),
             findings: findings.take(Report::MOST_FINDINGS).collect(),

@@ -6,37 +6,37 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    connection::Connection, error::Result, migrate::names, schema::CACHE_TABLES, times,
-    value::cells,
+    connection::Connection, error::Result, migrate::schema_object_names, schema::CACHE_TABLES,
+    times, value::cells,
 };
 
 /// Key prefix of the internal key-value records for Glance's cache rows. The rest of the key is `<image id> <URL of the
 /// worker>`.
-pub(crate) const CACHED: &str = "glance-cache/";
+pub(crate) const CACHE_NOTE_PREFIX: &str = "glance-cache/";
 
 /// The key-value records for Glance's cache rows, keyed without their common prefix.
-pub(crate) type Notes = BTreeMap<String, String>;
+pub(crate) type CacheNotes = BTreeMap<String, String>;
 
 /// The JSON value of a cache row's record: last access and last modification in whole seconds, size, hits, checksum.
-type Entry = (String, String, i64, i64, Option<String>);
+type CacheRow = (String, String, i64, i64, Option<String>);
 
 /// Whether the database has Glance's cache tables. Glance added them in 2024.1.
 pub(crate) async fn has_tables(db: &mut Connection) -> Result<bool> {
-    let tables = names(db, "table").await?;
+    let tables = schema_object_names(db, "table").await?;
     Ok(CACHE_TABLES.iter().all(|name| tables.contains(*name)))
 }
 
-pub(crate) async fn load(db: &mut Connection) -> Result<Notes> {
+pub(crate) async fn load(db: &mut Connection) -> Result<CacheNotes> {
     if !has_tables(db).await? {
-        return Ok(Notes::new());
+        return Ok(CacheNotes::new());
     }
     let sql = "SELECT image_id, node_reference_url, CAST(last_accessed AS CHAR), CAST(last_modified AS CHAR), size, hits, checksum \
                FROM cached_images JOIN node_reference USING (node_reference_id)";
-    let mut notes = Notes::new();
+    let mut notes = CacheNotes::new();
     for mut row in db.query(sql, &[]).await? {
-        let key = format!("{} {}", row.word(), row.word());
-        let mut time = || times::text(row.time().unwrap_or_default(), crate::Dialect::MySql);
-        let entry: Entry = (time(), time(), row.number(), row.number(), row.text());
+        let key = format!("{} {}", row.text_or_empty(), row.text_or_empty());
+        let mut time = || times::format_time(row.time().unwrap_or_default(), crate::Dialect::MySql);
+        let entry: CacheRow = (time(), time(), row.number(), row.number(), row.text());
         notes.insert(key, serde_json::json!(entry).to_string());
     }
     Ok(notes)
@@ -44,21 +44,21 @@ pub(crate) async fn load(db: &mut Connection) -> Result<Notes> {
 
 /// Restores the cache rows from `notes` if the database has none. Existing rows were written by Glance and are at least
 /// as recent.
-pub(crate) async fn store(db: &mut Connection, notes: &Notes) -> Result<()> {
+pub(crate) async fn store(db: &mut Connection, notes: &CacheNotes) -> Result<()> {
     let any_row = "SELECT 1 FROM cached_images LIMIT 1";
-    if !has_tables(db).await? || db.row(any_row, &[]).await?.is_some() {
+    if !has_tables(db).await? || db.query_row(any_row, &[]).await?.is_some() {
         return Ok(());
     }
     const WORKER: &str =
         "SELECT node_reference_id FROM node_reference WHERE node_reference_url = ?";
     for (key, note) in notes {
-        let entry = serde_json::from_str::<Entry>(note).ok();
+        let entry = serde_json::from_str::<CacheRow>(note).ok();
         let Some(((image, url), (accessed, modified, size, hits, checksum))) =
             key.split_once(' ').zip(entry)
         else {
             continue;
         };
-        if db.row(WORKER, &cells![url]).await?.is_none() {
+        if db.query_row(WORKER, &cells![url]).await?.is_none() {
             let head = "INSERT INTO node_reference (node_reference_url)";
             db.insert(head, [cells![url]], "").await?;
         }

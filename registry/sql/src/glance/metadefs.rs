@@ -14,11 +14,11 @@ use glimpse_registry::{
 };
 use serde_json::{Map, Value};
 
-use super::{Flaws, ascii, object};
+use super::{Inconsistencies, escape_non_ascii, parse_json_object};
 use crate::{
     connection::Connection,
     error::{Error, Result},
-    times::refined,
+    times::with_known_precision,
     value::{Cell, Row, cells},
 };
 
@@ -42,9 +42,9 @@ const fn table(kind: Kind) -> (&'static str, &'static [&'static str]) {
 
 /// Splits a definition's JSON body into the values of its table's body columns.
 fn columns(kind: Kind, body: &str) -> Vec<Option<String>> {
-    let body = object(body).unwrap_or_default();
+    let body = parse_json_object(body).unwrap_or_default();
     let text = |name: &str| body.get(name).and_then(Value::as_str).map(str::to_owned);
-    let json = |value: Value| Some(ascii(&value.to_string()));
+    let json = |value: Value| Some(escape_non_ascii(&value.to_string()));
     match kind {
         Kind::ResourceType => vec![text("prefix"), text("properties_target")],
         Kind::Property => vec![json(Value::Object(body))],
@@ -73,8 +73,10 @@ fn body(kind: Kind, columns: &[Option<String>]) -> Option<String> {
     for (name, value) in table(kind).1.iter().zip(columns) {
         let Some(value) = value else { continue };
         let (name, value) = match (kind, *name) {
-            (Kind::Property, _) => return Some(Value::Object(object(value)?).to_string()),
-            (_, "json_schema") => ("properties", Value::Object(object(value)?)),
+            (Kind::Property, _) => {
+                return Some(Value::Object(parse_json_object(value)?).to_string());
+            }
+            (_, "json_schema") => ("properties", Value::Object(parse_json_object(value)?)),
             (_, "required") if value.is_empty() => continue,
             (_, "required") => ("required", value.split(',').collect()),
             (_, name) => (name, value.as_str().into()),
@@ -86,11 +88,11 @@ fn body(kind: Kind, columns: &[Option<String>]) -> Option<String> {
 
 /// All metadata definition rows, as records that do not yet have the IDs and versions known to the registry.
 #[derive(Default)]
-pub(super) struct Rows {
+pub(super) struct MetadefRows {
     types: Vec<ResourceType>,
     /// The namespaces with their definitions, keyed by row ID.
     namespaces: BTreeMap<i64, (Namespace, Vec<(Kind, Definition)>)>,
-    flaws: Flaws,
+    inconsistencies: Inconsistencies,
 }
 
 fn times(row: &mut Row) -> (Timestamp, Timestamp) {
@@ -98,8 +100,8 @@ fn times(row: &mut Row) -> (Timestamp, Timestamp) {
     (created_at, row.time().unwrap_or(Timestamp::NEVER))
 }
 
-pub(super) async fn load(db: &mut Connection) -> Result<Rows> {
-    let mut rows = Rows::default();
+pub(super) async fn load(db: &mut Connection) -> Result<MetadefRows> {
+    let mut rows = MetadefRows::default();
     let sql = format!(
         "SELECT id, {TIMES}, namespace, display_name, description, visibility, protected, owner FROM metadef_namespaces d"
     );
@@ -109,10 +111,10 @@ pub(super) async fn load(db: &mut Connection) -> Result<Rows> {
             id: NamespaceId(rand::random()),
             version: 0,
             attributes: NamespaceAttributes {
-                name: row.word(),
+                name: row.text_or_empty(),
                 display_name: row.text(),
                 description: row.text(),
-                public: row.word() == "public",
+                public: row.text_or_empty() == "public",
                 protected: row.flag(),
                 owner: row.text(),
             },
@@ -127,7 +129,7 @@ pub(super) async fn load(db: &mut Connection) -> Result<Rows> {
     for mut row in db.query(&sql, &[]).await? {
         let (created_at, updated_at) = times(&mut row);
         rows.types.push(ResourceType {
-            name: row.word(),
+            name: row.text_or_empty(),
             created_at,
             updated_at,
         });
@@ -138,7 +140,7 @@ pub(super) async fn load(db: &mut Connection) -> Result<Rows> {
     Ok(rows)
 }
 
-async fn load_definitions(db: &mut Connection, kind: Kind, rows: &mut Rows) -> Result<()> {
+async fn load_definitions(db: &mut Connection, kind: Kind, rows: &mut MetadefRows) -> Result<()> {
     let (table, names) = table(kind);
     let join = match kind == Kind::ResourceType {
         true => " JOIN metadef_resource_types t ON t.id = resource_type_id",
@@ -152,10 +154,10 @@ async fn load_definitions(db: &mut Connection, kind: Kind, rows: &mut Rows) -> R
         .await?
     {
         let (of, position): (i64, u32) = (row.number(), row.number());
-        let ((created_at, updated_at), name) = (times(&mut row), row.word());
+        let ((created_at, updated_at), name) = (times(&mut row), row.text_or_empty());
         let values: Vec<_> = names.iter().map(|_| row.text()).collect();
         let body = body(kind, &values).unwrap_or_else(|| {
-            (rows.flaws).push(format!(
+            (rows.inconsistencies).push(format!(
                 "{table}, id {position}, has a json_schema that is no JSON object"
             ));
             "{}".to_owned()
@@ -177,11 +179,11 @@ async fn load_definitions(db: &mut Connection, kind: Kind, rows: &mut Rows) -> R
 
 /// Returns the new value of every metadata definition record. Deletions come first.
 pub(super) fn records(
-    rows: &Rows,
+    rows: &MetadefRows,
     draft: &Draft,
-    flaws: &mut Flaws,
+    flaws: &mut Inconsistencies,
 ) -> Result<Vec<(Key, Option<Record>)>> {
-    flaws.extend(rows.flaws.iter().cloned());
+    flaws.extend(rows.inconsistencies.iter().cloned());
     let (view, mut records) = (draft.view(), Vec::new());
     let (namespaces, types) = (view.namespaces()?, view.resource_types()?);
     let stays = |name: &str| {
@@ -202,8 +204,8 @@ pub(super) fn records(
         let known = types.iter().find(|known| known.name == row.name);
         let record = ResourceType {
             name: row.name.clone(),
-            created_at: refined(row.created_at, known.map(|it| it.created_at)),
-            updated_at: refined(row.updated_at, known.map(|it| it.updated_at)),
+            created_at: with_known_precision(row.created_at, known.map(|it| it.created_at)),
+            updated_at: with_known_precision(row.updated_at, known.map(|it| it.updated_at)),
         };
         records.push((
             Key::ResourceType(row.name.clone()),
@@ -233,8 +235,8 @@ fn namespace(
 ) -> Record {
     if let Some((known, _)) = known {
         (it.id, it.version) = (known.id, known.version);
-        it.created_at = refined(it.created_at, Some(known.created_at));
-        it.updated_at = refined(it.updated_at, Some(known.updated_at));
+        it.created_at = with_known_precision(it.created_at, Some(known.created_at));
+        it.updated_at = with_known_precision(it.updated_at, Some(known.updated_at));
         // The owner column cannot be null, so a missing owner is stored as an empty string.
         if known.attributes.owner.is_none() {
             it.attributes.owner.take_if(|owner| owner.is_empty());
@@ -247,8 +249,8 @@ fn namespace(
     for (kind, row) in &mut definitions {
         if let Some(known) = before.get(&(*kind, row.name.as_str())) {
             (row.version, row.position) = (known.version, known.position);
-            row.created_at = refined(row.created_at, Some(known.created_at));
-            row.updated_at = refined(row.updated_at, Some(known.updated_at));
+            row.created_at = with_known_precision(row.created_at, Some(known.created_at));
+            row.updated_at = with_known_precision(row.updated_at, Some(known.updated_at));
             if columns(*kind, &row.body) == columns(*kind, &known.body) {
                 row.body.clone_from(&known.body);
             }
@@ -269,8 +271,8 @@ pub(super) async fn store(
 ) -> Result<()> {
     if let Some(Record::ResourceType(it)) = after.or(before) {
         let row = cells![
-            db.time(it.created_at),
-            if_ever(db, it.updated_at),
+            db.time_cell(it.created_at),
+            updated_at_cell(db, it.updated_at),
             &*it.name
         ];
         let (sql, values) = match (before, after) {
@@ -297,7 +299,9 @@ pub(super) async fn store(
         return Ok(());
     };
     let sql = "SELECT id FROM metadef_namespaces WHERE namespace = ?";
-    let row = db.row(sql, &cells![&*namespace.attributes.name]).await?;
+    let row = db
+        .query_row(sql, &cells![&*namespace.attributes.name])
+        .await?;
     let id: i64 = row
         .ok_or_else(|| Error::Conflict("a namespace has gone".to_owned()))?
         .number();
@@ -317,8 +321,8 @@ pub(super) async fn store(
 }
 
 /// Returns the value for an `updated_at` column, or `None` if the item was never updated.
-fn if_ever(db: &Connection, at: Timestamp) -> Option<Cell> {
-    (at != Timestamp::NEVER).then(|| db.time(at))
+fn updated_at_cell(db: &Connection, at: Timestamp) -> Option<Cell> {
+    (at != Timestamp::NEVER).then(|| db.time_cell(at))
 }
 
 async fn store_namespace(
@@ -334,10 +338,10 @@ async fn store_namespace(
         it.visibility(),
         it.protected,
         it.owner.clone().unwrap_or_default(),
-        if_ever(db, after.updated_at),
+        updated_at_cell(db, after.updated_at),
     ];
     let Some(before) = before else {
-        values.push(db.time(after.created_at));
+        values.push(db.time_cell(after.created_at));
         let head = "INSERT INTO metadef_namespaces \
                     (namespace, display_name, description, visibility, protected, owner, updated_at, created_at)";
         return db.insert(head, [values], "").await;
@@ -382,8 +386,8 @@ async fn store_definitions(
             .map(Cell::from)
             .collect();
         values.extend(cells![
-            db.time(it.created_at),
-            if_ever(db, it.updated_at),
+            db.time_cell(it.created_at),
+            updated_at_cell(db, it.updated_at),
             namespace,
             &*it.name
         ]);
@@ -391,7 +395,10 @@ async fn store_definitions(
             let set = names.join(" = ?, ");
             format!("UPDATE {table} SET {set} = ? WHERE namespace_id = ? AND {column} = {name}")
         } else {
-            let (marks, names) = (crate::value::marks(names.len() + 1), names.join(", "));
+            let (marks, names) = (
+                crate::value::sql_placeholders(names.len() + 1),
+                names.join(", "),
+            );
             format!(
                 "INSERT INTO {table} ({names}, namespace_id, {column}) VALUES ({marks}, {name})"
             )

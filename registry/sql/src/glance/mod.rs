@@ -30,17 +30,17 @@ use crate::{
     cipher::Cipher,
     connection::Connection,
     error::{Error, Result},
-    ledger::Touch,
+    ledger::InboxEntry,
     schema,
     target::Dialect,
-    value::{Cell, marks},
+    value::{Cell, sql_placeholders},
 };
 
 /// Descriptions of the inconsistencies in the rows of one record. A child row is identified by its table and ID.
-type Flaws = Vec<String>;
+type Inconsistencies = Vec<String>;
 
 /// Maximum number of inconsistencies kept per record.
-const MOST_FLAWS: usize = 8;
+const MAX_INCONSISTENCIES: usize = 8;
 
 /// The images, tasks and metadata definitions whose rows are to be loaded.
 #[derive(Default)]
@@ -51,17 +51,17 @@ pub(crate) struct Subjects {
     metadefs: bool,
     /// Whether the image IDs are consecutive in the table. One range scan then finds them, which is much cheaper than
     /// one lookup each.
-    are_neighbours: bool,
+    are_consecutive: bool,
 }
 
 impl Subjects {
     /// Returns the subjects that these inbox entries name.
-    pub(crate) fn of_inbox(touches: &[Touch]) -> Self {
-        Self::named(touches.iter().map(|it| (&*it.kind, &*it.subject)))
+    pub(crate) fn from_inbox(touches: &[InboxEntry]) -> Self {
+        Self::from_names(touches.iter().map(|it| (&*it.kind, &*it.subject)))
     }
 
     /// Collects subjects from pairs of kind and ID, skipping duplicates.
-    fn named<'n>(names: impl IntoIterator<Item = (&'n str, &'n str)>) -> Self {
+    fn from_names<'n>(names: impl IntoIterator<Item = (&'n str, &'n str)>) -> Self {
         let (mut subjects, mut seen) = (Self::default(), HashSet::new());
         for (kind, id) in names.into_iter().filter(|name| seen.insert(*name)) {
             match kind {
@@ -74,15 +74,15 @@ impl Subjects {
     }
 
     /// Returns the subjects with these IDs, all of one kind.
-    pub(crate) fn of_kind(kind: &str, ids: &[String]) -> Self {
-        Self::named(ids.iter().map(|id| (kind, id.as_str())))
+    pub(crate) fn from_ids(kind: &str, ids: &[String]) -> Self {
+        Self::from_names(ids.iter().map(|id| (kind, id.as_str())))
     }
 
-    /// Returns the subjects for one page of consecutive IDs, as produced by [`crate::id_scan::Way::ById`].
-    pub(crate) fn neighbours(kind: &str, ids: &[String]) -> Self {
+    /// Returns the subjects for one page of consecutive IDs, as produced by [`crate::id_scan::ScanOrder::ById`].
+    pub(crate) fn from_consecutive_ids(kind: &str, ids: &[String]) -> Self {
         Self {
-            are_neighbours: true,
-            ..Self::of_kind(kind, ids)
+            are_consecutive: true,
+            ..Self::from_ids(kind, ids)
         }
     }
 
@@ -90,12 +90,12 @@ impl Subjects {
     ///
     /// New records are included only if `thorough` is set. They have no rows unless another writer created them first,
     /// and the database then reports a duplicate key.
-    pub(crate) fn of_changes(changes: &[Changed], thorough: bool) -> Self {
+    pub(crate) fn from_changes(changes: &[RecordChange], thorough: bool) -> Self {
         let mut subjects = Self::default();
         for change in changes {
             let is_known = thorough || change.before.is_some();
             match &change.key {
-                Key::Image(id) if is_known && images::concerns_rows(change) => {
+                Key::Image(id) if is_known && images::affects_rows(change) => {
                     subjects.images.push(id.to_string());
                 }
                 Key::Task(id) if is_known => subjects.tasks.push(id.to_string()),
@@ -108,25 +108,25 @@ impl Subjects {
 }
 
 /// A record's key with its value before and after a change.
-pub(crate) struct Changed {
+pub(crate) struct RecordChange {
     pub(crate) key: Key,
     pub(crate) before: Option<Record>,
     pub(crate) after: Option<Record>,
 }
 
 /// The loaded rows of a set of images, tasks and metadata definitions.
-pub(crate) struct Loaded {
+pub(crate) struct LoadedRows {
     subjects: Subjects,
     dialect: Dialect,
-    /// The rows of each image, keyed by [`images::name`].
-    images: BTreeMap<String, images::Rows>,
-    tasks: BTreeMap<String, tasks::Row>,
-    metadefs: Option<metadefs::Rows>,
+    /// The rows of each image, keyed by [`images::lookup_key`].
+    images: BTreeMap<String, images::ImageRows>,
+    tasks: BTreeMap<String, tasks::TaskRow>,
+    metadefs: Option<metadefs::MetadefRows>,
     /// Maximum size of an encoded record in bytes.
-    room: usize,
+    max_record_bytes: usize,
 }
 
-impl Loaded {
+impl LoadedRows {
     /// Loads the rows of `subjects`. With `locked`, image and task rows stay locked until the transaction ends.
     /// Otherwise the transaction must be a snapshot.
     pub(crate) async fn load(
@@ -145,7 +145,7 @@ impl Loaded {
             },
             subjects,
             dialect: db.dialect(),
-            room: db.packet() / 2,
+            max_record_bytes: db.max_packet() / 2,
         })
     }
 
@@ -155,18 +155,18 @@ impl Loaded {
         let mut adopter = Adopter {
             draft,
             now,
-            room: self.room,
+            max_record_bytes: self.max_record_bytes,
             changed: Vec::new(),
         };
         for id in &self.subjects.images {
-            let name = images::name(self.dialect, id);
+            let name = images::lookup_key(self.dialect, id);
             let rows = self.images.get(&name);
             let key = name
                 .parse()
                 .ok()
                 .map(Key::Image)
                 .filter(|_| name == id.to_ascii_lowercase());
-            adopter.one(("images", &name), key, rows.is_some(), |before, flaws| {
+            adopter.adopt_row(("images", &name), key, rows.is_some(), |before, flaws| {
                 let before = before.and_then(Record::image);
                 images::record(rows, before, flaws).into_record()
             })?;
@@ -174,25 +174,25 @@ impl Loaded {
         for id in &self.subjects.tasks {
             let row = self.tasks.get(&id.to_ascii_lowercase());
             let key = id.parse().ok().map(Key::Task);
-            adopter.one(("tasks", id), key, row.is_some(), |before, flaws| {
+            adopter.adopt_row(("tasks", id), key, row.is_some(), |before, flaws| {
                 let task = tasks::record(row?, before.and_then(Record::task), flaws);
                 task.map(Box::new).map(Record::Task)
             })?;
         }
         if let Some(rows) = &self.metadefs {
-            let mut flaws = Flaws::new();
+            let mut flaws = Inconsistencies::new();
             for (key, mut record) in metadefs::records(rows, adopter.draft, &mut flaws)? {
-                adopter.fit(&key, &mut record, &mut flaws);
-                adopter.take(key, record)?;
+                adopter.shrink_to_limit(&key, &mut record, &mut flaws);
+                adopter.put_record(key, record)?;
             }
-            adopter.note("the metadef tables".to_owned(), flaws)?;
+            adopter.record_inconsistencies("the metadef tables".to_owned(), flaws)?;
         }
         Ok(adopter.changed)
     }
 
-    /// Returns the tasks whose status in the row differs from that in the record. [`Loaded::adopt`] ignores this
+    /// Returns the tasks whose status in the row differs from that in the record. [`LoadedRows::adopt`] ignores this
     /// difference for tasks that a node runs.
-    pub(crate) fn astray(&self, view: &View) -> Result<Vec<Key>> {
+    pub(crate) fn tasks_with_mismatched_status(&self, view: &View) -> Result<Vec<Key>> {
         let mut astray = Vec::new();
         for (id, row) in &self.tasks {
             let Ok(id) = id.parse() else { continue };
@@ -208,17 +208,17 @@ impl Loaded {
         &self,
         db: &mut Connection,
         config: &Config,
-        changes: &[Changed],
+        changes: &[RecordChange],
         now: Timestamp,
     ) -> Result<()> {
-        let mut writer = images::Writer::new(db.time(now), config);
+        let mut writer = images::Writer::new(db.time_cell(now), config);
         for change in changes {
             let stored = self.store_one(db, &mut writer, change, now).await;
-            stored.map_err(|error| error.about(&change.key))?;
+            stored.map_err(|error| error.with_subject(&change.key))?;
         }
         let flushed = writer.flush(db).await;
         flushed.map_err(|error| match changes.first() {
-            Some(first) => error.about(&first.key),
+            Some(first) => error.with_subject(&first.key),
             None => error,
         })
     }
@@ -227,16 +227,16 @@ impl Loaded {
         &self,
         db: &mut Connection,
         writer: &mut images::Writer<'_>,
-        change: &Changed,
+        change: &RecordChange,
         now: Timestamp,
     ) -> Result<()> {
         let (before, after) = (change.before.as_ref(), change.after.as_ref());
-        if let Some(size) = after.map(size).filter(|size| *size > self.room) {
+        if let Some(size) = after.map(size).filter(|size| *size > self.max_record_bytes) {
             let cause = format!("{size} bytes are more than half of max_allowed_packet");
             return Err(Error::Unstorable(cause));
         }
         match &change.key {
-            Key::Image(id) if images::concerns_rows(change) => {
+            Key::Image(id) if images::affects_rows(change) => {
                 let rows = self.images.get(&id.to_string());
                 let [before, after] = [before, after].map(|it| it.and_then(Record::image));
                 writer.store(db, *id, rows, before, after).await
@@ -258,28 +258,28 @@ fn size(record: &Record) -> usize {
 struct Adopter<'d> {
     draft: &'d mut Draft,
     now: Timestamp,
-    room: usize,
+    max_record_bytes: usize,
     changed: Vec<Key>,
 }
 
 impl Adopter<'_> {
     /// Updates the record for the row with this table and ID. `key` is `None` if the ID is not valid; an existing row
     /// is then recorded as inconsistent.
-    fn one(
+    fn adopt_row(
         &mut self,
         (table, id): (&str, &str),
         key: Option<Key>,
         is_there: bool,
-        record: impl FnOnce(Option<&Record>, &mut Flaws) -> Option<Record>,
+        record: impl FnOnce(Option<&Record>, &mut Inconsistencies) -> Option<Record>,
     ) -> Result<()> {
-        let mut flaws = Flaws::new();
+        let mut flaws = Inconsistencies::new();
         match key {
             Some(key) => {
                 let before = self.draft.record(&key)?;
                 let mut record = record(before.as_ref(), &mut flaws);
-                self.fit(&key, &mut record, &mut flaws);
+                self.shrink_to_limit(&key, &mut record, &mut flaws);
                 if record != before {
-                    self.take(key, record)?;
+                    self.put_record(key, record)?;
                 }
             }
             None if is_there => {
@@ -287,12 +287,15 @@ impl Adopter<'_> {
             }
             None => {}
         }
-        self.note(format!("{table}, id {id:?}"), flaws)
+        self.record_inconsistencies(format!("{table}, id {id:?}"), flaws)
     }
 
     /// Strips properties, tags or definitions from a record that is too large to store.
-    fn fit(&self, key: &Key, record: &mut Option<Record>, flaws: &mut Flaws) {
-        if let Some(large) = record.as_mut().filter(|it| size(it) > self.room) {
+    fn shrink_to_limit(&self, key: &Key, record: &mut Option<Record>, flaws: &mut Inconsistencies) {
+        if let Some(large) = record
+            .as_mut()
+            .filter(|it| size(it) > self.max_record_bytes)
+        {
             flaws.push(format!(
                 "{key} is larger than half of max_allowed_packet, and is served without its properties, tags or definitions"
             ));
@@ -307,15 +310,19 @@ impl Adopter<'_> {
         }
     }
 
-    fn take(&mut self, key: Key, record: Option<Record>) -> Result<()> {
+    fn put_record(&mut self, key: Key, record: Option<Record>) -> Result<()> {
         if self.draft.adopt(&key, record, self.now)? {
             self.changed.push(key);
         }
         Ok(())
     }
 
-    fn note(&mut self, subject: String, mut flaws: Flaws) -> Result<()> {
-        flaws.truncate(MOST_FLAWS);
+    fn record_inconsistencies(
+        &mut self,
+        subject: String,
+        mut flaws: Inconsistencies,
+    ) -> Result<()> {
+        flaws.truncate(MAX_INCONSISTENCIES);
         let (key, wrong) = (Key::Note(format!("{FLAW}{subject}")), flaws.join("; "));
         let note = (!flaws.is_empty()).then(|| Record::Note(wrong.clone()));
         if self.draft.adopt(&key, note, self.now)? {
@@ -334,7 +341,7 @@ impl Adopter<'_> {
 
 /// Returns an `IN (?, ...)` clause and its values that match `ids` as given, in lower case and in upper case. MySQL
 /// ignores case, so it needs no extra values.
-pub(crate) fn among(db: &Connection, ids: &[String]) -> (String, Vec<Cell>) {
+pub(crate) fn id_in_clause(db: &Connection, ids: &[String]) -> (String, Vec<Cell>) {
     let mut all = ids.to_vec();
     if db.dialect() == Dialect::Sqlite {
         all.extend(
@@ -344,12 +351,12 @@ pub(crate) fn among(db: &Connection, ids: &[String]) -> (String, Vec<Cell>) {
         all.sort_unstable();
         all.dedup();
     }
-    let list = format!("IN ({})", marks(all.len()));
+    let list = format!("IN ({})", sql_placeholders(all.len()));
     (list, all.into_iter().map(Cell::from).collect())
 }
 
 /// Escapes the non-ASCII characters in JSON text, as Python does. The result fits MySQL's three-byte UTF-8 columns.
-fn ascii(json: &str) -> String {
+fn escape_non_ascii(json: &str) -> String {
     let mut text = String::with_capacity(json.len());
     for character in json.chars() {
         match character.is_ascii() {
@@ -365,7 +372,7 @@ fn ascii(json: &str) -> String {
 }
 
 /// Parses a JSON object, treating `null` as empty. Returns `None` for any other text.
-fn object(text: &str) -> Option<serde_json::Map<String, Value>> {
+fn parse_json_object(text: &str) -> Option<serde_json::Map<String, Value>> {
     serde_json::from_str::<Option<_>>(text)
         .ok()
         .map(Option::unwrap_or_default)

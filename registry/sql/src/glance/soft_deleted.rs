@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use glimpse_registry::record::Key;
 
-use super::among;
+use super::id_in_clause;
 use crate::{
     cipher::Cipher,
     connection::Connection,
@@ -17,20 +17,20 @@ use crate::{
     value::{Cell, Row, cells},
 };
 
-/// A row's values in the order of [`Table::columns`]. Numbers are held as text, which both dialects accept.
+/// A row's values in the order of [`SoftDeleteTable::columns`]. Numbers are held as text, which both dialects accept.
 type Values = Vec<Option<String>>;
 
 /// The soft-deleted rows of one image or task, keyed by table name.
-pub(crate) type Remains = BTreeMap<String, Vec<Values>>;
+pub(crate) type SoftDeletedRows = BTreeMap<String, Vec<Values>>;
 
 /// Describes a table that can contain soft-deleted rows.
-pub(crate) struct Table {
+pub(crate) struct SoftDeleteTable {
     pub(crate) name: &'static str,
     /// The parent table (`images` or `tasks`), and the column of this table that holds the parent's ID.
     owner: (&'static str, &'static str),
     /// An SQL condition that matches every row that may be soft-deleted. `None` if the rows are found through their
     /// parent row.
-    marked: Option<&'static str>,
+    candidate_condition: Option<&'static str>,
     /// The copied columns. Registries store values in this order, so it must never change. `deleted_at` and `deleted`
     /// come last.
     columns: &'static [&'static str],
@@ -39,7 +39,7 @@ pub(crate) struct Table {
     condition: &'static str,
     /// The number of leading columns that stay the same when a soft-deleted row is restored or deleted again. `None` if
     /// rows of this table are never reused.
-    identity: Option<usize>,
+    identity_columns: Option<usize>,
 }
 
 const IMAGES: &str = "images";
@@ -48,87 +48,87 @@ const LOCATIONS: &str = "image_locations";
 
 /// The condition for a soft-deleted child row. It excludes rows deleted together with an image in `pending_delete`,
 /// because the image's record still contains those.
-const OF_A_CHILD: &str =
+const DELETED_CHILD_CONDITION: &str =
     "t.deleted = 1 AND (o.status <> 'pending_delete' OR COALESCE(t.deleted_at < o.deleted_at, 1))";
 
 /// Excludes an image row if an older row has the same ID in another case. In SQLite any client can create such a row,
 /// and its data does not belong to the image.
-const NO_OLDER_TWIN: &str = "NOT EXISTS (SELECT 1 FROM images e WHERE e.id IN (lower(o.id), upper(o.id)) AND +e.created_at < o.created_at)";
+const NO_OLDER_COLLISION: &str = "NOT EXISTS (SELECT 1 FROM images e WHERE e.id IN (lower(o.id), upper(o.id)) AND +e.created_at < o.created_at)";
 
 /// The tables with soft-deleted rows. Each comes after the tables that it refers to.
 #[rustfmt::skip]
-pub(crate) const TABLES: &[Table] = &[
-    Table {
+pub(crate) const TABLES: &[SoftDeleteTable] = &[
+    SoftDeleteTable {
         name: IMAGES,
         owner: (IMAGES, "id"),
-        marked: Some("(deleted = 1 OR status = 'deleted')"),
+        candidate_condition: Some("(deleted = 1 OR status = 'deleted')"),
         columns: &[
             "status", "name", "visibility", "protected", "os_hidden", "owner", "disk_format", "container_format", "min_disk", "min_ram",
             "size", "virtual_size", "checksum", "os_hash_algo", "os_hash_value", "created_at", "updated_at", "deleted_at", "deleted",
         ],
         condition: "(t.deleted = 1 OR t.status = 'deleted') AND t.status <> 'pending_delete'",
-        identity: None,
+        identity_columns: None,
     },
-    Table {
+    SoftDeleteTable {
         name: "image_properties",
         owner: (IMAGES, "image_id"),
-        marked: Some("deleted = 1"),
+        candidate_condition: Some("deleted = 1"),
         columns: &["name", "value", "created_at", "updated_at", "deleted_at", "deleted"],
-        condition: OF_A_CHILD,
-        identity: Some(1),
+        condition: DELETED_CHILD_CONDITION,
+        identity_columns: Some(1),
     },
-    Table {
+    SoftDeleteTable {
         name: "image_tags",
         owner: (IMAGES, "image_id"),
-        marked: Some("deleted = 1"),
+        candidate_condition: Some("deleted = 1"),
         columns: &["value", "created_at", "updated_at", "deleted_at", "deleted"],
-        condition: OF_A_CHILD,
-        identity: None,
+        condition: DELETED_CHILD_CONDITION,
+        identity_columns: None,
     },
-    Table {
+    SoftDeleteTable {
         name: "image_members",
         owner: (IMAGES, "image_id"),
-        marked: Some("deleted = 1"),
+        candidate_condition: Some("deleted = 1"),
         columns: &["`member`", "status", "can_share", "created_at", "updated_at", "deleted_at", "deleted"],
-        condition: OF_A_CHILD,
-        identity: Some(1),
+        condition: DELETED_CHILD_CONDITION,
+        identity_columns: Some(1),
     },
-    Table {
+    SoftDeleteTable {
         name: LOCATIONS,
         owner: (IMAGES, "image_id"),
-        marked: Some("deleted = 1"),
+        candidate_condition: Some("deleted = 1"),
         columns: &["value", "created_at", "meta_data", "status", "updated_at", "deleted_at", "deleted"],
         condition: "t.deleted = 1 AND (o.status <> 'pending_delete' OR t.status <> 'pending_delete')",
-        identity: Some(2),
+        identity_columns: Some(2),
     },
-    Table {
+    SoftDeleteTable {
         name: TASKS,
         owner: (TASKS, "id"),
         // `+ 0` prevents use of the index, with which SQLite would sort all rows for each page.
-        marked: Some("deleted + 0 = 1"),
+        candidate_condition: Some("deleted + 0 = 1"),
         columns: &[
             "type", "status", "owner", "image_id", "request_id", "user_id", "expires_at", "created_at", "updated_at", "deleted_at", "deleted",
         ],
         condition: "t.deleted = 1",
-        identity: None,
+        identity_columns: None,
     },
-    Table {
+    SoftDeleteTable {
         name: "task_info",
         owner: (TASKS, "task_id"),
-        marked: None,
+        candidate_condition: None,
         columns: &["input", "result", "message"],
         condition: "o.deleted = 1",
-        identity: None,
+        identity_columns: None,
     },
 ];
 
 /// A cursor value that sorts before every row ID, whether numeric or UUID.
-pub(crate) const BEFORE_ALL: &str = "0";
+pub(crate) const START_CURSOR: &str = "0";
 
 /// A preserved soft-deleted row that is missing from a database.
-pub(crate) struct Lack<'r> {
+pub(crate) struct MissingRow<'r> {
     pub(crate) owner: &'r Key,
-    pub(crate) table: &'static Table,
+    pub(crate) table: &'static SoftDeleteTable,
     values: &'r Values,
 }
 
@@ -142,7 +142,7 @@ fn is_url(text: &str) -> bool {
     text.contains("://")
 }
 
-impl Table {
+impl SoftDeleteTable {
     /// Returns the parents of up to `most` soft-deleted rows after the row ID `after`, and advances `after`. Returns
     /// `None` when no rows are left.
     pub(crate) async fn owners(
@@ -151,17 +151,17 @@ impl Table {
         after: &mut String,
         most: usize,
     ) -> Result<Option<Vec<Key>>> {
-        let Some(marked) = self.marked else {
+        let Some(marked) = self.candidate_condition else {
             return Ok(None);
         };
-        let (name, (_, owner), is_plain) = (self.name, self.owner, db.id_is_no_blob());
+        let (name, (_, owner), is_plain) = (self.name, self.owner, db.non_blob_id_condition());
         let sql = format!(
             "SELECT id, {owner} FROM {name} WHERE {marked} AND id > ? AND {is_plain} ORDER BY id LIMIT ?"
         );
         let (before, mut owners) = (after.clone(), Vec::new());
         for mut row in db.query(&sql, &cells![&*before, most as u64]).await? {
-            *after = row.word();
-            owners.extend(self.key(&row.word()));
+            *after = row.text_or_empty();
+            owners.extend(self.key(&row.text_or_empty()));
         }
         Ok((*after != before).then_some(owners))
     }
@@ -199,17 +199,18 @@ impl Table {
             true => format!("CAST(t.{column} AS CHAR)"),
             false => format!("t.{column}"),
         });
-        let (columns, (list, values)) = (Vec::from_iter(columns).join(", "), among(db, &ids));
+        let (columns, (list, values)) =
+            (Vec::from_iter(columns).join(", "), id_in_clause(db, &ids));
         let (name, (owners, owner), condition) = (self.name, self.owner, self.condition);
         let is_served = match (db.dialect(), owners) {
-            (Dialect::Sqlite, IMAGES) => NO_OLDER_TWIN,
+            (Dialect::Sqlite, IMAGES) => NO_OLDER_COLLISION,
             _ => "1 = 1",
         };
         let sql = format!(
             "SELECT o.id, {condition}, {columns} FROM {owners} o JOIN {name} t ON t.{owner} = o.id WHERE o.id {list} AND {is_served}"
         );
         for mut row in db.query(&sql, &values).await? {
-            if let Some(key) = self.key(&row.word()) {
+            if let Some(key) = self.key(&row.text_or_empty()) {
                 let found = (row.flag(), self.values(row, cipher));
                 all.entry(key).or_default().push(found);
             }
@@ -227,10 +228,10 @@ impl Table {
             let text = row.text()?;
             if is_time(column) {
                 let time = times::parse(&text).unwrap_or_default();
-                return Some(times::text(time, Dialect::MySql));
+                return Some(times::format_time(time, Dialect::MySql));
             }
             let cipher = self.cipher_of(column, cipher);
-            let opened = cipher.and_then(|it| it.open_url(&text));
+            let opened = cipher.and_then(|it| it.decrypt_url(&text));
             opened.filter(|url| is_url(url)).or(Some(text))
         };
         self.columns.iter().map(value).collect()
@@ -239,7 +240,7 @@ impl Table {
     /// Returns true if the preserved row `kept` has since been restored or deleted again, so that it appears in
     /// `others` with a different deletion state.
     fn is_superseded(&self, kept: &Values, others: &BTreeMap<Values, usize>) -> bool {
-        let Some(identity) = self.identity.and_then(|count| kept.get(..count)) else {
+        let Some(identity) = self.identity_columns.and_then(|count| kept.get(..count)) else {
             return false;
         };
         let from_there = others.range(identity.to_vec()..).map(|(row, _)| row);
@@ -249,7 +250,7 @@ impl Table {
     }
 }
 
-impl Lack<'_> {
+impl MissingRow<'_> {
     /// Returns the row's values for an SQL statement, followed by its parent's ID.
     fn cells(&self, db: &Connection, cipher: Option<&Cipher>) -> Vec<Cell> {
         let cell = |(column, value): (&&str, &Option<String>)| {
@@ -259,8 +260,8 @@ impl Lack<'_> {
                 .cipher_of(column, cipher)
                 .filter(|_| is_url(text))
             {
-                Some(cipher) => cipher.seal_url(text).into(),
-                None if is_time(column) => db.time(times::parse(text).unwrap_or_default()),
+                Some(cipher) => cipher.encrypt_url(text).into(),
+                None if is_time(column) => db.time_cell(times::parse(text).unwrap_or_default()),
                 None => text.as_str().into(),
             }
         };
@@ -274,8 +275,8 @@ pub(crate) async fn load(
     db: &mut Connection,
     cipher: Option<&Cipher>,
     owners: &[Key],
-) -> Result<BTreeMap<Key, Remains>> {
-    let mut all = BTreeMap::<_, Remains>::new();
+) -> Result<BTreeMap<Key, SoftDeletedRows>> {
+    let mut all = BTreeMap::<_, SoftDeletedRows>::new();
     for table in TABLES {
         for (key, rows) in table.load(db, cipher, owners.iter()).await? {
             let rows = rows.into_iter();
@@ -292,11 +293,11 @@ pub(crate) async fn load(
 
 /// Returns the rows in `kept` that the database lacks, table by table. An image that has no row in the database is
 /// skipped, because comparing its record reports that.
-pub(crate) async fn lacking<'r>(
+pub(crate) async fn missing_rows<'r>(
     db: &mut Connection,
     cipher: Option<&Cipher>,
-    kept: &'r [(Key, Remains)],
-) -> Result<Vec<Lack<'r>>> {
+    kept: &'r [(Key, SoftDeletedRows)],
+) -> Result<Vec<MissingRow<'r>>> {
     let (mut kept, mut lacks) = (Vec::from_iter(kept), Vec::new());
     for table in TABLES {
         let mut there = table.load(db, cipher, kept.iter().map(|it| &it.0)).await?;
@@ -318,7 +319,7 @@ pub(crate) async fn lacking<'r>(
                 }
             }
             absent.retain(|kept| !table.is_superseded(kept, &others));
-            lacks.extend(absent.into_iter().map(|values| Lack {
+            lacks.extend(absent.into_iter().map(|values| MissingRow {
                 owner,
                 table,
                 values,
@@ -332,7 +333,7 @@ pub(crate) async fn lacking<'r>(
 pub(crate) async fn store(
     db: &mut Connection,
     cipher: Option<&Cipher>,
-    lacks: &[Lack<'_>],
+    lacks: &[MissingRow<'_>],
 ) -> Result<()> {
     for table in TABLES {
         let own = lacks.iter().filter(|it| it.table.name == table.name);

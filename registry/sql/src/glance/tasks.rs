@@ -8,18 +8,18 @@ use glimpse_registry::{
     task::{NewTask, Plan, Run, Source, Task, TaskKind, TaskStatus},
 };
 
-use super::{Flaws, among, ascii, object};
-use crate::{connection::Connection, error::Result, times::refined, value::cells};
+use super::{Inconsistencies, escape_non_ascii, id_in_clause, parse_json_object};
+use crate::{connection::Connection, error::Result, times::with_known_precision, value::cells};
 
 /// How long a finished Glance task without an expiry time is kept. This is Glance's default `task_time_to_live`.
-const KEEP: Duration = Duration::from_secs(48 * 3600);
+const DEFAULT_TASK_TTL: Duration = Duration::from_secs(48 * 3600);
 /// Maximum number of characters in a task's message. This many always fit the column, whatever their encoded size.
-const MESSAGE: usize = 20_000;
+const MAX_MESSAGE_CHARS: usize = 20_000;
 
 /// The placeholder image ID for a Glance task that names no image.
 const NO_IMAGE: ImageId = ImageId([0; 16]);
 
-pub(super) struct Row {
+pub(super) struct TaskRow {
     id: String,
     kind: String,
     pub(super) status: String,
@@ -41,11 +41,11 @@ pub(super) async fn load(
     db: &mut Connection,
     ids: &[String],
     lock: &str,
-) -> Result<BTreeMap<String, Row>> {
+) -> Result<BTreeMap<String, TaskRow>> {
     if ids.is_empty() {
         return Ok(BTreeMap::new());
     }
-    let (list, values) = among(db, ids);
+    let (list, values) = id_in_clause(db, ids);
     let sql = format!(
         "SELECT id, type, status, owner, deleted, CAST(created_at AS CHAR), CAST(updated_at AS CHAR), CAST(expires_at AS CHAR), \
          image_id, request_id, user_id, input, result, message FROM tasks LEFT JOIN task_info ON task_id = id WHERE id {list}{lock}"
@@ -54,11 +54,11 @@ pub(super) async fn load(
         .query(&sql, &values)
         .await?
         .into_iter()
-        .map(|mut row| Row {
-            id: row.word(),
-            kind: row.word(),
-            status: row.word(),
-            owner: row.word(),
+        .map(|mut row| TaskRow {
+            id: row.text_or_empty(),
+            kind: row.text_or_empty(),
+            status: row.text_or_empty(),
+            owner: row.text_or_empty(),
             deleted: row.flag(),
             created_at: row.time(),
             updated_at: row.time(),
@@ -68,14 +68,18 @@ pub(super) async fn load(
             user_id: row.text(),
             input: row.text(),
             result: row.text(),
-            message: row.word(),
+            message: row.text_or_empty(),
         });
     Ok(rows.map(|row| (row.id.to_ascii_lowercase(), row)).collect())
 }
 
 /// Builds a task's record from its row and the previous record `known`. Returns `None` if the row is soft-deleted or
 /// its ID is invalid.
-pub(super) fn record(row: &Row, known: Option<&Task>, flaws: &mut Flaws) -> Option<Task> {
+pub(super) fn record(
+    row: &TaskRow,
+    known: Option<&Task>,
+    flaws: &mut Inconsistencies,
+) -> Option<Task> {
     if row.deleted {
         return None;
     }
@@ -92,26 +96,27 @@ pub(super) fn record(row: &Row, known: Option<&Task>, flaws: &mut Flaws) -> Opti
     }
     let created_at = row.created_at.unwrap_or_default();
     let updated_at = row.updated_at.unwrap_or(created_at);
-    let expires_at = row.expires_at.unwrap_or(updated_at.plus(KEEP));
+    let expires_at = row.expires_at.unwrap_or(updated_at.plus(DEFAULT_TASK_TTL));
     Some(Task {
         id: row.id.parse().ok()?,
         sequence: known.map_or(0, |known| known.sequence),
         image: image(row).unwrap_or(NO_IMAGE),
-        made: ours.map_or_else(|| made(row, flaws), |ours| ours.made.clone()),
+        made: ours.map_or_else(|| new_task_from_row(row, flaws), |ours| ours.made.clone()),
         status,
         message: row.message.clone(),
-        created_at: refined(created_at, known.map(|known| known.created_at)),
-        updated_at: refined(updated_at, known.map(|known| known.updated_at)),
-        expires_at: has_ended.then(|| refined(expires_at, known.and_then(|it| it.expires_at))),
+        created_at: with_known_precision(created_at, known.map(|known| known.created_at)),
+        updated_at: with_known_precision(updated_at, known.map(|known| known.updated_at)),
+        expires_at: has_ended
+            .then(|| with_known_precision(expires_at, known.and_then(|it| it.expires_at))),
         run: known.map_or_else(Run::foreign, |known| known.run.clone()),
     })
 }
 
 /// Returns the task's image. Old tasks name it only in their result.
-fn image(row: &Row) -> Option<ImageId> {
+fn image(row: &TaskRow) -> Option<ImageId> {
     let in_result = || {
         Some(
-            object(row.result.as_ref()?)?
+            parse_json_object(row.result.as_ref()?)?
                 .get("image_id")?
                 .as_str()?
                 .to_owned(),
@@ -120,7 +125,7 @@ fn image(row: &Row) -> Option<ImageId> {
     row.image_id.clone().or_else(in_result)?.parse().ok()
 }
 
-fn made(row: &Row, flaws: &mut Flaws) -> NewTask {
+fn new_task_from_row(row: &TaskRow, flaws: &mut Inconsistencies) -> NewTask {
     let kinds = [
         TaskKind::ApiImageImport,
         TaskKind::Import,
@@ -143,31 +148,31 @@ fn made(row: &Row, flaws: &mut Flaws) -> NewTask {
             stores: Vec::new(),
             must_succeed: false,
             inject: false,
-            keep: Timestamp(0).plus(KEEP).0,
+            keep: Timestamp(0).plus(DEFAULT_TASK_TTL).0,
         },
     }
 }
 
 pub(super) async fn store(
     db: &mut Connection,
-    row: Option<&Row>,
+    row: Option<&TaskRow>,
     after: Option<&Task>,
     now: Timestamp,
 ) -> Result<()> {
     let Some(task) = after else {
         if let Some(row) = row {
             let sql = "UPDATE tasks SET deleted = 1, deleted_at = ?, updated_at = ? WHERE id = ?";
-            let values = cells![db.time(now), db.time(now), row.id.as_str()];
+            let values = cells![db.time_cell(now), db.time_cell(now), row.id.as_str()];
             db.execute(sql, &values).await?;
         }
         return Ok(());
     };
     let id = row.map_or_else(|| task.id.to_string(), |row| row.id.clone());
-    let (status, updated_at) = (task.status.as_str(), db.time(task.updated_at));
+    let (status, updated_at) = (task.status.as_str(), db.time_cell(task.updated_at));
     let state = cells![
         status,
         updated_at,
-        task.expires_at.map(|at| db.time(at)),
+        task.expires_at.map(|at| db.time_cell(at)),
         &*id
     ];
     // The message may quote arbitrary input, so replace the characters that a three-byte UTF-8 column cannot store.
@@ -178,7 +183,12 @@ pub(super) async fn store(
             it
         }
     };
-    let message: String = task.message.chars().take(MESSAGE).map(narrow).collect();
+    let message: String = task
+        .message
+        .chars()
+        .take(MAX_MESSAGE_CHARS)
+        .map(narrow)
+        .collect();
     let image = Some(task.image).filter(|image| *image != NO_IMAGE);
     let is_ours_to_say = !task.is_foreign() || row.is_none();
     let result = image.filter(|_| task.status == TaskStatus::Success && is_ours_to_say);
@@ -195,7 +205,7 @@ pub(super) async fn store(
     let rest = cells![
         made.kind.as_str(),
         made.owner.clone().unwrap_or_default(),
-        db.time(task.created_at),
+        db.time_cell(task.created_at),
         false,
         image.map(|image| image.to_string()),
         made.request.clone(),
@@ -204,5 +214,10 @@ pub(super) async fn store(
     let head = "INSERT INTO tasks (status, updated_at, expires_at, id, type, owner, created_at, deleted, image_id, request_id, user_id)";
     db.insert(head, [[state, rest].concat()], "").await?;
     let head = "INSERT INTO task_info (message, result, task_id, input)";
-    (db.insert(head, [[info, cells![ascii(&made.input)]].concat()], "")).await
+    (db.insert(
+        head,
+        [[info, cells![escape_non_ascii(&made.input)]].concat()],
+        "",
+    ))
+    .await
 }

@@ -7,14 +7,14 @@ use redb::backends::InMemoryBackend;
 use super::{add_member, delete, update};
 use crate::{
     command::Command,
-    dedup::GROUP,
+    dedup::ENTRIES_PER_GROUP,
     image::{MemberStatus, Timestamp},
     outcome::{Outcome, Rejection},
     query::Scope,
     store::Remember,
     tests::fixture::{
-        Node, REMEMBER, assert_same_state, attributes, begin, entry, finish, image, image_id,
-        member, query, rejection, remember, state,
+        DEDUP_LIMITS, Node, assert_same_state, attributes, begin, dedup_limits, entry, finish,
+        image, image_id, member, query, rejection, state,
     },
 };
 
@@ -51,9 +51,9 @@ fn a_refusal_is_remembered_too() {
 
 #[test]
 fn the_oldest_command_is_forgotten_first() {
-    let mut node = Node::on(InMemoryBackend::new(), remember(2 * GROUP));
+    let mut node = Node::from_backend(InMemoryBackend::new(), dedup_limits(2 * ENTRIES_PER_GROUP));
     // Fill four groups: one that is evicted, two complete ones that are kept, and the newest.
-    let last = 4 * GROUP - 1;
+    let last = 4 * ENTRIES_PER_GROUP - 1;
     for id in 1..=last {
         node.create(id.into(), attributes());
     }
@@ -67,14 +67,14 @@ fn the_oldest_command_is_forgotten_first() {
             let state = state(&mut node.store);
             node.store.restore(node.index, &state).unwrap();
         }
-        for id in [GROUP, last] {
+        for id in [ENTRIES_PER_GROUP, last] {
             let repeated = node.entry(id, again(id));
             let outcome = node.store.apply(&[repeated]).unwrap().remove(0);
             assert_eq!(u64::from(image(outcome).row), id - 1);
         }
     }
     // An evicted command is applied again, and is rejected this time.
-    let forgotten = node.entry(GROUP - 1, again(GROUP - 1));
+    let forgotten = node.entry(ENTRIES_PER_GROUP - 1, again(ENTRIES_PER_GROUP - 1));
     let outcome = node.store.apply(&[forgotten]).unwrap().remove(0);
     assert_eq!(rejection(outcome), Rejection::IdTaken);
 }
@@ -188,18 +188,18 @@ fn a_view_stays_as_it_was_also_where_the_tables_are_written_anew() {
 fn tables_of_an_unknown_format_are_refused_untouched() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("tables.redb");
-    drop(crate::store::Store::open(&path, 1 << 20, REMEMBER).unwrap());
+    drop(crate::store::Store::open(&path, 1 << 20, DEDUP_LIMITS).unwrap());
     {
         let database = redb::Database::open(&path).unwrap();
         let transaction = database.begin_write().unwrap();
         transaction
-            .open_table(crate::tables::META.stored())
+            .open_table(crate::tables::META.redb_definition())
             .unwrap()
             .insert(crate::tables::FORMAT_KEY, 9_u32.to_be_bytes().as_slice())
             .unwrap();
         transaction.commit().unwrap();
     }
-    let error = crate::store::Store::open(&path, 1 << 20, REMEMBER)
+    let error = crate::store::Store::open(&path, 1 << 20, DEDUP_LIMITS)
         .err()
         .unwrap();
     assert!(matches!(
@@ -250,7 +250,7 @@ fn a_repeated_command_is_answered_with_what_it_made_as_it_is_now() {
 
 #[test]
 fn what_is_remembered_is_bounded_by_bytes_and_small_whatever_the_outcome() {
-    let mut node = Node::on(
+    let mut node = Node::from_backend(
         InMemoryBackend::new(),
         Remember {
             entries: 1000,
@@ -281,7 +281,7 @@ fn what_is_remembered_is_bounded_by_bytes_and_small_whatever_the_outcome() {
     }
     let bytes = state(&mut node.store).len();
     // Allow for the history's byte limit plus the newest group, which does not count toward it.
-    let most = 2000 + GROUP as usize * 300;
+    let most = 2000 + ENTRIES_PER_GROUP as usize * 300;
     assert!(bytes < after + most, "{bytes} bytes after {after}");
     // The newest command is still deduplicated.
     let last = Command::RemoveMember {

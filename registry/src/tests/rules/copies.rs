@@ -12,7 +12,7 @@ use crate::{
     },
 };
 
-fn on(holder: &str) -> Location {
+fn location_on(holder: &str) -> Location {
     Location {
         url: "file:///images/1".to_owned(),
         store: "local".to_owned(),
@@ -21,12 +21,12 @@ fn on(holder: &str) -> Location {
 }
 
 fn set(image: &Image, holders: &[&str], discarded: &[&str]) -> Command {
-    let copies = Vec::from_iter(holders.iter().copied().map(on));
+    let copies = Vec::from_iter(holders.iter().copied().map(location_on));
     Command::Copies(CopyCommand::Set {
         id: image.id,
         expected: image.version,
         locations: Vec::from_iter(Location::of_copies(&copies)),
-        discarded: discarded.iter().copied().map(on).collect(),
+        discarded: discarded.iter().copied().map(location_on).collect(),
     })
 }
 
@@ -125,8 +125,8 @@ fn the_copies_of_a_deleted_image_change_only_by_their_own_command_and_keep_its_t
         Command::Copies(CopyCommand::SetKept {
             id: image.id,
             expected: image.version,
-            locations: vec![on("b")],
-            discarded: vec![on("a")],
+            locations: vec![location_on("b")],
+            discarded: vec![location_on("a")],
         })
     };
     assert_eq!(
@@ -145,7 +145,7 @@ fn the_copies_of_a_deleted_image_change_only_by_their_own_command_and_keep_its_t
     let healed = node.view().image(id).unwrap().unwrap();
     assert_eq!(
         (&healed.locations, healed.updated_at),
-        (&vec![on("b")], kept.updated_at)
+        (&vec![location_on("b")], kept.updated_at)
     );
     assert!(healed.is_deleted());
     let late = rejection(node.run(set_kept(&kept)));

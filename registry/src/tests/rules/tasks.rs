@@ -52,7 +52,7 @@ impl Node {
     fn command(&mut self, task: u8, command: TaskCommand) -> Outcome {
         let id = task_id(task);
         let outcome = self.run(Command::Task { id, command });
-        let mut flaws = self.flaws();
+        let mut flaws = self.audit_findings();
         flaws.retain(|flaw| !flaw.wrong.contains("not configured"));
         assert_eq!(flaws, []);
         outcome
@@ -518,17 +518,17 @@ fn bytes_on_their_way_through_staging_or_to_another_store_are_counted_and_bounde
     };
     node.create(1, attributes());
     assert_eq!(
-        rejection(node.run_within(begin(31), within(30))),
+        rejection(node.run_with_limits(begin(31), within(30))),
         over(31, 30)
     );
-    image(node.run_within(begin(30), within(30)));
+    image(node.run_with_limits(begin(30), within(30)));
     image(node.run(update(&node, 1, |a| a.owner = Some("q".to_owned()))));
     assert_eq!((staged(&node, "p"), staged(&node, "q")), (0, 30));
     assert_eq!(
-        rejection(node.run_within(finish.clone(), within(39))),
+        rejection(node.run_with_limits(finish.clone(), within(39))),
         over(40, 39)
     );
-    image(node.run_within(finish, within(40)));
+    image(node.run_with_limits(finish, within(40)));
     task(node.import(1, 1, Source::Staged, &["a", "b"]));
     assert_eq!(staged(&node, "q"), 40);
     task(node.claim(1, 1, PROCESS));

@@ -250,7 +250,7 @@ fn an_owner_has_no_more_images_and_transfers_than_its_bounds() {
         attributes: attributes(),
     };
     for id in 1..=2 {
-        image(node.run_within(create(id), bounds(Some(2), None)));
+        image(node.run_with_limits(create(id), bounds(Some(2), None)));
     }
     let refused = Rejection::CountQuota {
         what: CountedThing::Image,
@@ -258,17 +258,17 @@ fn an_owner_has_no_more_images_and_transfers_than_its_bounds() {
         limit: 2,
     };
     assert_eq!(
-        rejection(node.run_within(create(3), bounds(Some(2), None))),
+        rejection(node.run_with_limits(create(3), bounds(Some(2), None))),
         refused
     );
     assert_eq!(counts(&node, "p"), (2, 0));
 
     let lease_until = Timestamp(node.clock + 60 * SECOND);
     let begin = |id| begin(id, id, 0, None, lease_until);
-    image(node.run_within(begin(1), bounds(Some(0), Some(1))));
+    image(node.run_with_limits(begin(1), bounds(Some(0), Some(1))));
     assert_eq!(counts(&node, "p"), (2, 1));
     assert_eq!(
-        rejection(node.run_within(begin(2), bounds(None, Some(1)))),
+        rejection(node.run_with_limits(begin(2), bounds(None, Some(1)))),
         Rejection::CountQuota {
             what: CountedThing::Transfer,
             attempted: 2,
@@ -278,22 +278,22 @@ fn an_owner_has_no_more_images_and_transfers_than_its_bounds() {
     // Commands that keep or lower a count are never rejected, however low the limits are.
     let none = bounds(Some(0), Some(0));
     let more = extend(&node, 1, 1, 5, None);
-    assert_eq!(node.run_within(more, none), Outcome::Done);
+    assert_eq!(node.run_with_limits(more, none), Outcome::Done);
     assert_eq!(node.view().usage("p").unwrap(), (0, 5));
-    image(node.run_within(finish(1, 1, 5, None), none));
+    image(node.run_with_limits(finish(1, 1, 5, None), none));
     assert_eq!(counts(&node, "p"), (2, 0));
-    assert_eq!(node.run_within(delete(1), none), Outcome::Done);
+    assert_eq!(node.run_with_limits(delete(1), none), Outcome::Done);
     assert_eq!(counts(&node, "p"), (1, 0));
     // A transferred image counts against its new owner, and an image without an owner is exempt from the limits.
     let give = update(&node, 2, |new| new.owner = Some("q".to_owned()));
     assert!(matches!(
-        rejection(node.run_within(give, none)),
+        rejection(node.run_with_limits(give, none)),
         Rejection::CountQuota { attempted: 1, .. }
     ));
     let give = update(&node, 2, |new| new.owner = Some("q".to_owned()));
-    image(node.run_within(give, bounds(Some(1), None)));
+    image(node.run_with_limits(give, bounds(Some(1), None)));
     assert_eq!(counts(&node, "p"), (0, 0));
     assert_eq!(counts(&node, "q"), (1, 0));
     let free = update(&node, 2, |new| new.owner = None);
-    image(node.run_within(free, none));
+    image(node.run_with_limits(free, none));
 }

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Returns the results of all queries on a storage, as text.
-fn answers(storage: &impl Storage, before: u64, after: u64) -> Vec<String> {
+fn query_results(storage: &impl Storage, before: u64, after: u64) -> Vec<String> {
     let context = || GetEntriesContext::empty(false);
     let (first, last) = (
         storage.first_index().unwrap(),
@@ -69,8 +69,8 @@ impl Pair {
         }
     }
 
-    fn note(&mut self) {
-        self.log.note(hard(self.term, 1, self.commit));
+    fn sync_hard_state(&mut self) {
+        self.log.set_hard_state(hard(self.term, 1, self.commit));
         self.reference
             .wl()
             .set_hardstate(hard(self.term, 1, self.commit));
@@ -89,14 +89,14 @@ impl Pair {
             .map(|index| entry(index, self.term, random.below(900) as usize))
             .collect();
         self.reference.wl().append(&entries).unwrap();
-        self.note();
+        self.sync_hard_state();
         append(&mut self.log, entries);
     }
 
     fn commit(&mut self, random: &mut Random) {
         let last = self.log.last_index().unwrap();
         self.commit += random.below(last - self.commit + 1);
-        self.note();
+        self.sync_hard_state();
         append(&mut self.log, []);
     }
 
@@ -106,9 +106,9 @@ impl Pair {
         if index == base {
             return;
         }
-        self.note();
+        self.sync_hard_state();
         self.log.compact(index).unwrap();
-        self.log.prepare().unwrap();
+        self.log.prepare_next_segment().unwrap();
         // raft-rs's storage forgets the term before its first entry, and its `compact` takes the first index to keep.
         // It cannot be emptied this way.
         if index < self.log.last_index().unwrap() {
@@ -133,8 +133,10 @@ impl Pair {
             .apply_snapshot(snapshot.clone())
             .unwrap();
         self.commit = index;
-        self.note();
-        self.log.append(vec![Log::installed(&snapshot)]).unwrap();
+        self.sync_hard_state();
+        self.log
+            .append(vec![Log::installed_record(&snapshot)])
+            .unwrap();
     }
 
     fn reopen(&mut self) {
@@ -143,7 +145,10 @@ impl Pair {
 
     fn compare(&self) {
         // raft-rs's storage does not know the term of the last compacted entry, so do not query it.
-        let (ours, theirs) = (answers(&self.log, 0, 0), answers(&self.reference, 0, 0));
+        let (ours, theirs) = (
+            query_results(&self.log, 0, 0),
+            query_results(&self.reference, 0, 0),
+        );
         assert_eq!(ours, theirs);
     }
 }
@@ -165,9 +170,9 @@ fn the_log_answers_as_the_reference_does() {
             }
             pair.compare();
         }
-        let before = (pair.log.state().clone(), answers(&pair.log, 3, 1));
+        let before = (pair.log.state().clone(), query_results(&pair.log, 3, 1));
         pair.reopen();
-        assert_eq!(before.1, answers(&pair.log, 3, 1));
+        assert_eq!(before.1, query_results(&pair.log, 3, 1));
         assert_eq!(before.0.base, pair.log.state().base);
         assert_eq!(before.0.members, pair.log.state().members);
     }
@@ -178,7 +183,7 @@ fn asks_below_the_first_entry_are_compacted_and_its_term_is_kept() {
     let disk = SimDisk::default();
     let mut log = open_at(&disk, 1).unwrap();
     append(&mut log, (2..10).map(|index| entry(index, 3, 10)));
-    log.note(hard(3, 1, 9));
+    log.set_hard_state(hard(3, 1, 9));
     log.compact(5).unwrap();
     for log in [log, open_at(&disk, 9).unwrap()] {
         assert_eq!(log.first_index().unwrap(), 6);
@@ -195,7 +200,7 @@ fn a_snapshot_is_asked_for_made_and_given_until_the_log_has_left_it_behind() {
     let disk = SimDisk::default();
     let mut log = open_at(&disk, 1).unwrap();
     append(&mut log, (2..10).map(|index| entry(index, 1, 10)));
-    log.note(hard(1, 1, 9));
+    log.set_hard_state(hard(1, 1, 9));
     let later = raft::Error::Store(raft::StorageError::SnapshotTemporarilyUnavailable);
     assert_eq!(log.snapshot(0, 2).unwrap_err(), later);
     assert!(log.snapshot_slot().take_wanted());

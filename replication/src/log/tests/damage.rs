@@ -96,7 +96,7 @@ fn a_flipped_bit_in_any_frame_but_the_last_is_damage() {
         for (frame, offset) in offsets.iter().enumerate() {
             let last = at == last_segment && frame + 1 == offsets.len();
             let header = format::Header::decode(&content[*offset..]).unwrap();
-            let end = format::HEADER + header.length as usize;
+            let end = format::HEADER_BYTES + header.length as usize;
             for within in [0, 9, 17, 25, 33, 38, 45, end / 2, end - 1] {
                 let mut image = image.clone();
                 image.get_mut(segment).unwrap()[offset + within] ^= 4;
@@ -123,7 +123,7 @@ fn with_the_marker_every_flipped_bit_and_every_cut_of_the_last_frame_is_refused(
         damage(image.get_mut(&segment).unwrap());
         matches!(try_open(&image), Err(StartError::LostWrites(why)) if why.contains(&segment))
     };
-    for at in start..start + format::HEADER + header.length as usize {
+    for at in start..start + format::HEADER_BYTES + header.length as usize {
         for bit in 0..8 {
             assert!(is_refused(&|content| content[at] ^= 1 << bit), "{at} {bit}");
         }
@@ -205,8 +205,8 @@ fn a_segment_of_another_log_is_damage() {
     let segment = name(&image, 1);
     let content = image.get_mut(&segment).unwrap();
     let header = format::Header::decode(content).unwrap();
-    let mut frame = content[..format::HEADER + header.length as usize].to_vec();
-    format::seal(&mut frame, header.log + 1, header.sequence);
+    let mut frame = content[..format::HEADER_BYTES + header.length as usize].to_vec();
+    format::finish_frame(&mut frame, header.log + 1, header.sequence);
     content[..frame.len()].copy_from_slice(&frame);
     assert!(is_damage(&image));
 }
@@ -276,7 +276,7 @@ fn a_log_and_a_machine_that_do_not_meet_are_refused() {
     let refused = open_at(&disk, 41);
     assert!(matches!(refused, Err(StartError::Damaged(_))));
     let mut log = open_at(&disk, 30).unwrap();
-    log.note(hard(1, 1, 40));
+    log.set_hard_state(hard(1, 1, 40));
     log.compact(20).unwrap();
     drop(log);
     let refused = open_at(&disk, 19);
@@ -290,9 +290,9 @@ fn a_command_that_looks_like_a_frame_does_not_make_a_torn_tail_damage() {
     let mut log = open(&disk).unwrap();
     // Embed a valid frame of another log, with a high sequence number, at a sector boundary.
     let mut fake = Vec::new();
-    format::begin(&mut fake);
+    format::begin_frame(&mut fake);
     fake.extend_from_slice(b"fake");
-    format::seal(&mut fake, 99, 1000);
+    format::finish_frame(&mut fake, 99, 1000);
     let mut hostile = entry(2, 1, 0);
     let data: Vec<u8> = (0..512)
         .flat_map(|pad| {
@@ -384,15 +384,15 @@ fn what_stands_megabytes_behind_the_end_is_cut_or_refused_all_the_same() {
 /// Wraps an arbitrary payload in a valid frame.
 fn frame(payload: &[u8], sequence: u64) -> Vec<u8> {
     let mut buffer = Vec::new();
-    format::begin(&mut buffer);
+    format::begin_frame(&mut buffer);
     buffer.extend_from_slice(payload);
-    format::seal(&mut buffer, 1, sequence);
+    format::finish_frame(&mut buffer, 1, sequence);
     buffer
 }
 
 /// Opens a log from arbitrary files. Asserts that a failure changes nothing and that no read is larger than a file or a
 /// segment.
-fn survive(image: Image) {
+fn assert_opens_safely(image: Image) {
     let size = image.values().map(Vec::len).max().unwrap_or(0);
     let disk = SimDisk::from_image(image.clone());
     if open(&disk).is_err() {
@@ -406,7 +406,7 @@ proptest! {
     fn arbitrary_bytes_are_no_trouble(
         segments in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..5000), 1..4),
     ) {
-        survive((1..).map(format::segment_name).zip(segments).collect());
+        assert_opens_safely((1..).map(format::segment_name).zip(segments).collect());
     }
 
     #[test]
@@ -417,7 +417,7 @@ proptest! {
         ),
     ) {
         let segment = payloads.iter().zip(1..).flat_map(|(payload, at)| frame(payload, at));
-        survive(Image::from([(format::segment_name(1), segment.collect())]));
+        assert_opens_safely(Image::from([(format::segment_name(1), segment.collect())]));
     }
 
     #[test]
@@ -436,7 +436,7 @@ proptest! {
             record.encode(&mut payload);
             frame(&payload, at)
         });
-        survive(Image::from([(format::segment_name(1), segment.collect())]));
+        assert_opens_safely(Image::from([(format::segment_name(1), segment.collect())]));
     }
 
     #[test]
@@ -450,6 +450,6 @@ proptest! {
                 *place = byte;
             }
         }
-        survive(image);
+        assert_opens_safely(image);
     }
 }

@@ -10,15 +10,15 @@ fn segments_that_are_not_needed_go_one_by_one_the_oldest_first() {
     for index in 2..=40 {
         append(&mut log, [entry(index, 1, 300)]);
     }
-    log.note(hard(1, 1, 40));
+    log.set_hard_state(hard(1, 1, 40));
     log.compact(40).unwrap();
     let before = segment_numbers(&disk).unwrap();
     assert!(before.len() > 3 && before[0] == 1, "{before:?}");
     for gone in 1..before.len() {
-        log.prepare().unwrap();
+        log.prepare_next_segment().unwrap();
         assert_eq!(segment_numbers(&disk).unwrap(), before[gone..]);
     }
-    log.prepare().unwrap();
+    log.prepare_next_segment().unwrap();
     assert_eq!(segment_numbers(&disk).unwrap().len(), 1);
     drop(log);
     assert!(open_at(&disk, 40).is_ok());

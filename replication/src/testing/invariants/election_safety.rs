@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Seen;
+use super::NodeState;
 
 #[derive(Debug, Default)]
 pub(super) struct ElectionSafety {
@@ -11,8 +11,8 @@ pub(super) struct ElectionSafety {
 }
 
 impl ElectionSafety {
-    pub(super) fn check(&mut self, node: &Seen<'_>) {
-        if node.leads {
+    pub(super) fn check(&mut self, node: &NodeState<'_>) {
+        if node.is_leader {
             let leader = *self.leaders.entry(node.term).or_insert(node.id);
             assert_eq!(
                 leader, node.id,

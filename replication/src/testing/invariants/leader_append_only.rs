@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Seen;
+use super::NodeState;
 use crate::LogIndex;
 
 #[derive(Debug, Default)]
@@ -12,8 +12,8 @@ pub(super) struct LeaderAppendOnly {
 }
 
 impl LeaderAppendOnly {
-    pub(super) fn check(&mut self, node: &Seen<'_>) {
-        if !node.leads {
+    pub(super) fn check(&mut self, node: &NodeState<'_>) {
+        if !node.is_leader {
             return;
         }
         let last = node.log.last();

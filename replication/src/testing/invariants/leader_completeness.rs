@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Seen;
+use super::NodeState;
 use crate::LogIndex;
 
 #[derive(Debug, Default)]
@@ -14,12 +14,12 @@ pub(super) struct LeaderCompleteness {
 }
 
 impl LeaderCompleteness {
-    pub(super) fn check(&mut self, node: &Seen<'_>) {
+    pub(super) fn check(&mut self, node: &NodeState<'_>) {
         for (index, term) in &node.committed {
             let known = self.committed.entry(*index).or_insert((*term, node.term));
             known.1 = known.1.min(node.term);
         }
-        if !node.leads || !self.terms.insert(node.term) {
+        if !node.is_leader || !self.terms.insert(node.term) {
             return;
         }
         for (index, (term, since)) in self.committed.range(node.log.base.index + 1..) {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft::eraftpb::EntryType;
 
-use super::Seen;
+use super::NodeState;
 use crate::LogIndex;
 
 /// The parts of an entry that must match across logs: the previous entry's term if known, the entry's type, and its
@@ -21,7 +21,7 @@ pub(super) struct LogMatching {
 }
 
 impl LogMatching {
-    pub(super) fn check(&mut self, node: &Seen<'_>) {
+    pub(super) fn check(&mut self, node: &NodeState<'_>) {
         let seen = self.seen.entry(node.id).or_default();
         seen.split_off(&(node.log.last().index + 1));
         for entry in node.entries() {

@@ -19,7 +19,7 @@ use raft::{
 use self::{
     election_safety::ElectionSafety, leader_append_only::LeaderAppendOnly,
     leader_completeness::LeaderCompleteness, log_matching::LogMatching, one_vote::OneVote,
-    pre_vote::Calm, state_machine_safety::StateMachineSafety,
+    pre_vote::PreVote, state_machine_safety::StateMachineSafety,
 };
 use crate::{Committed, LogIndex, StateMachine, core::Core, log::state::State};
 
@@ -28,7 +28,7 @@ use crate::{Committed, LogIndex, StateMachine, core::Core, log::state::State};
 pub struct Invariants {
     /// The last commit index seen, keyed by node and run.
     committed: BTreeMap<(u64, u64), LogIndex>,
-    calm: Calm,
+    pre_vote: PreVote,
     election_safety: ElectionSafety,
     leader_append_only: LeaderAppendOnly,
     leader_completeness: LeaderCompleteness,
@@ -38,24 +38,24 @@ pub struct Invariants {
 }
 
 /// The state of one node that the checks inspect.
-struct Seen<'c> {
+struct NodeState<'c> {
     id: u64,
     /// Identifies the node's run, and changes at each restart.
     run: u64,
     term: u64,
     /// The node's vote in the current term, or 0 if it has not voted.
     vote: u64,
-    leads: bool,
+    is_leader: bool,
     /// Whether the node has received a message since the last check.
-    heard: bool,
+    received_message: bool,
     /// Whether the node is the only voter.
-    alone: bool,
+    is_sole_voter: bool,
     log: &'c State,
     /// Index and term of each entry that the node has learned to be committed since the last check.
     committed: Vec<(LogIndex, u64)>,
 }
 
-impl Seen<'_> {
+impl NodeState<'_> {
     /// Returns the entries in the node's log, newest first.
     fn entries(&self) -> impl Iterator<Item = &Entry> {
         self.log.entries.iter().rev()
@@ -64,22 +64,22 @@ impl Seen<'_> {
 
 impl Invariants {
     /// Checks all invariants against one node. `heard` says whether it has received a message since the last check.
-    pub fn look<M: StateMachine>(&mut self, core: &Core<M>, heard: bool) {
+    pub fn check<M: StateMachine>(&mut self, core: &Core<M>, heard: bool) {
         let raft = &core.raw.raft;
         let log = core.raw.store();
-        let run = log.run();
+        let run = log.run_id();
         let upto = self.committed.entry((raft.id, run)).or_default();
         let news =
             (*upto + 1..=raft.raft_log.committed).map(|index| (index, log.state().term(index)));
         let committed = news.filter_map(|(index, term)| Some((index, term?)));
-        let node = Seen {
+        let node = NodeState {
             id: raft.id,
             run,
             term: raft.term,
             vote: raft.vote,
-            leads: raft.state == StateRole::Leader,
-            heard,
-            alone: raft
+            is_leader: raft.state == StateRole::Leader,
+            received_message: heard,
+            is_sole_voter: raft
                 .prs()
                 .conf()
                 .voters()
@@ -91,7 +91,7 @@ impl Invariants {
             committed: committed.filter(|(_, term)| *term > 0).collect(),
         };
         *upto = raft.raft_log.committed;
-        self.calm.check(&node);
+        self.pre_vote.check(&node);
         self.election_safety.check(&node);
         self.leader_append_only.check(&node);
         self.log_matching.check(&node);

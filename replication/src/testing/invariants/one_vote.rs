@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Seen;
+use super::NodeState;
 
 #[derive(Debug, Default)]
 pub(super) struct OneVote {
@@ -11,7 +11,7 @@ pub(super) struct OneVote {
 }
 
 impl OneVote {
-    pub(super) fn check(&mut self, node: &Seen<'_>) {
+    pub(super) fn check(&mut self, node: &NodeState<'_>) {
         let before = self.votes.insert(node.id, (node.term, node.vote));
         if let Some((term, vote)) = before.filter(|(_, vote)| *vote != 0) {
             assert!(

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Seen;
+use super::NodeState;
 use crate::LogIndex;
 
 #[derive(Debug, Default)]
@@ -12,7 +12,7 @@ pub(super) struct StateMachineSafety {
 }
 
 impl StateMachineSafety {
-    pub(super) fn check(&mut self, node: &Seen<'_>) {
+    pub(super) fn check(&mut self, node: &NodeState<'_>) {
         for (index, term) in &node.committed {
             let known = *self.committed.entry(*index).or_insert(*term);
             assert_eq!(

@@ -5,14 +5,17 @@ use glimpse_tests::{Persona, eventually, random_bytes};
 use serde_json::json;
 
 use super::{
-    Centre, comes_to, edge_of,
-    mock_upstream::{Liar, answer, honest, record},
-    owner,
+    UpstreamNode, edge_setup,
+    mock_upstream::{MockUpstream, build_response, correct_response, record},
+    owner, wait_for_download_status,
 };
 
 #[tokio::test]
 async fn a_held_image_is_refused_as_the_upstream_refuses_it() {
-    for centre in [Centre::start().await, Centre::stranger().await] {
+    for centre in [
+        UpstreamNode::start().await,
+        UpstreamNode::without_chunk_api().await,
+    ] {
         let edge = centre.edge().start().await;
         let (id, _) = centre.image(1000, 1).await;
         owner(&edge).download(&id).await.expect(200);
@@ -61,14 +64,17 @@ async fn a_held_image_is_refused_as_the_upstream_refuses_it() {
 #[tokio::test]
 async fn one_question_serves_all_requests_of_a_token_and_no_token_is_written_down() {
     let data = random_bytes(1000, 2);
-    let liar = Liar::start(move |head| match head.contains("x-auth-token: a-secret") {
-        true => honest(head, &record(&data), &data),
-        false => answer(401, "", b""),
+    let liar = MockUpstream::start(move |head| match head.contains("x-auth-token: a-secret") {
+        true => correct_response(head, &record(&data), &data),
+        false => build_response(401, "", b""),
     })
     .await;
-    let mut edge = edge_of(&liar.url).set("log.level", "debug").start().await;
+    let mut edge = edge_setup(&liar.url)
+        .set("log.level", "debug")
+        .start()
+        .await;
     let (client, id) = (
-        edge.client().with("x-auth-token", "a-secret"),
+        edge.client().with_header("x-auth-token", "a-secret"),
         uuid::Uuid::new_v4().to_string(),
     );
     for _ in 0..2 {
@@ -77,19 +83,19 @@ async fn one_question_serves_all_requests_of_a_token_and_no_token_is_written_dow
         }
     }
     assert_eq!(
-        liar.seen()
+        liar.requests()
             .iter()
             .filter(|head| head.contains("bytes=0-0"))
             .count(),
         1
     );
     edge.client()
-        .with("x-auth-token", "another")
+        .with_header("x-auth-token", "another")
         .download(&id)
         .await
         .expect(401);
     client
-        .with("connection", "x-auth-token")
+        .with_header("connection", "x-auth-token")
         .download(&id)
         .await
         .expect(401);
@@ -103,7 +109,7 @@ async fn one_question_serves_all_requests_of_a_token_and_no_token_is_written_dow
 
 /// Revokes access in every possible way, directly at the upstream, and checks that each revocation takes effect at the
 /// edge.
-async fn revocations_reach(centre: &Centre, edge: &glimpse_tests::Node) {
+async fn assert_revocations_propagate(centre: &UpstreamNode, edge: &glimpse_tests::Node) {
     let (member, admin) = (edge.client_of(&Persona::member("member")), centre.admin());
     for (how, status) in [
         ("deactivate", 403),
@@ -115,7 +121,7 @@ async fn revocations_reach(centre: &Centre, edge: &glimpse_tests::Node) {
         admin.share(&id, "member").await.expect(200);
         member.download(&id).await.expect(200);
         let done = match how {
-            "deactivate" => admin.act(&id, how).await,
+            "deactivate" => admin.post_action(&id, how).await,
             "delete" => admin.remove(&id).await,
             "unshare" => {
                 admin
@@ -125,14 +131,14 @@ async fn revocations_reach(centre: &Centre, edge: &glimpse_tests::Node) {
             _ => admin.replace(&id, "visibility", json!("private")).await,
         };
         assert!(done.status < 300);
-        comes_to(&member, &id, status).await;
+        wait_for_download_status(&member, &id, status).await;
     }
 }
 
 #[tokio::test]
 async fn a_revocation_takes_effect_when_the_upstreams_word_is_too_old() {
-    let centre = Centre::stranger().await;
-    revocations_reach(
+    let centre = UpstreamNode::without_chunk_api().await;
+    assert_revocations_propagate(
         &centre,
         &centre.edge().set("edge.right_ttl", "200ms").start().await,
     )
@@ -141,15 +147,15 @@ async fn a_revocation_takes_effect_when_the_upstreams_word_is_too_old() {
 
 #[tokio::test]
 async fn a_glimpse_upstream_tells_of_a_revocation_long_before_that() {
-    let centre = Centre::start().await;
+    let centre = UpstreamNode::start().await;
     let edge = centre.edge().start().await;
-    revocations_reach(&centre, &edge).await;
+    assert_revocations_propagate(&centre, &edge).await;
     assert!(edge.metric("edge_invalidations_total").await >= 4.0);
 }
 
 #[tokio::test]
 async fn a_revocation_through_the_edge_takes_effect_at_once_in_any_spelling() {
-    let centre = Centre::stranger().await;
+    let centre = UpstreamNode::without_chunk_api().await;
     let edge = centre.edge().start().await;
     let (id, _) = centre.image(1000, 4).await;
     owner(&edge).download(&id).await.expect(200);
@@ -169,19 +175,19 @@ async fn a_revocation_through_the_edge_takes_effect_at_once_in_any_spelling() {
 async fn an_id_that_is_used_again_never_gives_the_bytes_of_before() {
     let (old, new) = (random_bytes(1000, 5), random_bytes(1000, 6));
     let (first, second) = (old.clone(), new.clone());
-    let liar = Liar::start(move |head| {
+    let liar = MockUpstream::start(move |head| {
         // The second owner's image even claims the first image's hash.
         let mut record = record(&first);
         let is_second = head.contains("x-auth-token: second");
         record["created_at"] = if is_second { "2026" } else { "2020" }.into();
-        honest(head, &record, if is_second { &second } else { &first })
+        correct_response(head, &record, if is_second { &second } else { &first })
     })
     .await;
-    let edge = edge_of(&liar.url).start().await;
+    let edge = edge_setup(&liar.url).start().await;
     let id = uuid::Uuid::new_v4().to_string();
     assert_eq!(edge.client().download(&id).await.body, old);
     edge.client()
-        .with("x-auth-token", "second")
+        .with_header("x-auth-token", "second")
         .download(&id)
         .await
         .expect(502);
@@ -193,7 +199,7 @@ async fn an_id_that_is_used_again_never_gives_the_bytes_of_before() {
 
 #[tokio::test]
 async fn to_name_anothers_image_in_a_write_does_not_end_the_rights_to_it() {
-    let centre = Centre::stranger().await;
+    let centre = UpstreamNode::without_chunk_api().await;
     let edge = centre.edge().start().await;
     let ((id, _), other) = (
         centre.image(1000, 7).await,
@@ -201,7 +207,7 @@ async fn to_name_anothers_image_in_a_write_does_not_end_the_rights_to_it() {
     );
     owner(&edge).download(&id).await.expect(200);
     other
-        .tag(&other.created(json!({})).await, &id)
+        .tag(&other.create_queued(json!({})).await, &id)
         .await
         .expect(204);
     owner(&edge).download(&id).await.expect(200);
@@ -211,18 +217,18 @@ async fn to_name_anothers_image_in_a_write_does_not_end_the_rights_to_it() {
 #[tokio::test]
 async fn what_an_edge_asks_for_all_has_nothing_of_a_caller_that_a_server_would_stumble_over() {
     let data = random_bytes(1000, 8);
-    let liar = Liar::start(move |head| honest(head, &record(&data), &data)).await;
-    let edge = edge_of(&liar.url).start().await;
+    let liar = MockUpstream::start(move |head| correct_response(head, &record(&data), &data)).await;
+    let edge = edge_setup(&liar.url).start().await;
     let (id, long) = (uuid::Uuid::new_v4().to_string(), "x".repeat(5000));
     for name in ["via", "x-openstack-request-id", "x-service-token"] {
         edge.client()
-            .with(name, &long)
+            .with_header(name, &long)
             .download(&id)
             .await
             .expect(200);
     }
     let own: Vec<_> = liar
-        .seen()
+        .requests()
         .into_iter()
         .filter(|head| head.contains("glimpse-edge"))
         .collect();

@@ -3,15 +3,18 @@
 use glimpse_tests::{Node, eventually};
 use serde_json::{Value, json};
 
-use super::{Centre, MIB, chunks_fetched, owner, start_of};
+use super::{MIB, UpstreamNode, chunk_start_range, chunks_fetched, owner};
 
 async fn boot(edge: &Node, id: &str, chunks: &[usize]) {
     for chunk in chunks {
-        owner(edge).range(id, &start_of(*chunk)).await.expect(206);
+        owner(edge)
+            .range(id, &chunk_start_range(*chunk))
+            .await
+            .expect(206);
     }
 }
 
-async fn learn(edge: &Node) {
+async fn learn_boot_set(edge: &Node) {
     edge.admin()
         .call("POST", "/boot-sets/learn")
         .send()
@@ -19,27 +22,27 @@ async fn learn(edge: &Node) {
         .expect(200);
 }
 
-async fn set_of(edge: &Node) -> Value {
+async fn boot_set_of(edge: &Node) -> Value {
     edge.admin().get("/boot-sets").await.json()["boot_sets"][0].clone()
 }
 
 #[tokio::test]
 async fn what_one_edge_has_learned_another_fetches_at_the_first_touch() {
-    let centre = Centre::start().await;
+    let centre = UpstreamNode::start().await;
     let (first, second) = tokio::join!(centre.edge().start(), centre.edge().start());
     let (id, _) = centre.image(12 * MIB, 1).await;
     for chunks in [[0, 7, 3, 9], [0, 7, 3, 11], [0, 7, 3, 5]] {
         boot(&first, &id, &chunks).await;
-        learn(&first).await;
+        learn_boot_set(&first).await;
     }
-    let set = set_of(&first).await;
+    let set = boot_set_of(&first).await;
     assert_eq!(
         (&set["chunks"], &set["boots"]),
         (&json!([0, 7, 3]), &json!(3))
     );
     boot(&second, &id, &[0]).await;
     eventually("the set is held and pinned", || async {
-        let set = set_of(&second).await;
+        let set = boot_set_of(&second).await;
         (set["held"] == 3 && set["pinned"] == true).then_some(())
     })
     .await;
@@ -48,13 +51,13 @@ async fn what_one_edge_has_learned_another_fetches_at_the_first_touch() {
 
 #[tokio::test]
 async fn a_window_ends_by_itself_and_neither_a_look_nor_a_download_is_a_boot() {
-    let centre = Centre::stranger().await;
+    let centre = UpstreamNode::without_chunk_api().await;
     let mut edge = centre.edge().start().await;
     let (id, _) = centre.image(8 * MIB, 2).await;
     boot(&edge, &id, &[0]).await;
     owner(&edge).download(&id).await.expect(200);
-    learn(&edge).await;
-    assert_eq!(set_of(&edge).await, Value::Null);
+    learn_boot_set(&edge).await;
+    assert_eq!(boot_set_of(&edge).await, Value::Null);
     edge.stop().await;
     edge.configure("edge.boot_sets.window", "100ms");
     edge.restart().await;
@@ -63,14 +66,14 @@ async fn a_window_ends_by_itself_and_neither_a_look_nor_a_download_is_a_boot() {
         .await
         .expect(206);
     eventually("a set", || async {
-        (set_of(&edge).await["chunks"] == json!([0, 1, 2])).then_some(())
+        (boot_set_of(&edge).await["chunks"] == json!([0, 1, 2])).then_some(())
     })
     .await;
 }
 
 #[tokio::test]
 async fn a_set_stays_whatever_else_is_read_and_outlives_the_process() {
-    let centre = Centre::start().await;
+    let centre = UpstreamNode::start().await;
     let mut edge = centre
         .edge()
         .set("cache.size", "12MiB")
@@ -79,28 +82,28 @@ async fn a_set_stays_whatever_else_is_read_and_outlives_the_process() {
         .await;
     let (id, _) = centre.image(6 * MIB, 3).await;
     boot(&edge, &id, &[0, 4, 2]).await;
-    learn(&edge).await;
+    learn_boot_set(&edge).await;
     edge.stop().await;
     edge.restart().await;
-    learn(&edge).await;
+    learn_boot_set(&edge).await;
     for seed in 4..8 {
         let (other, _) = centre.image(8 * MIB, seed).await;
         for _ in 0..3 {
             owner(&edge).download(&other).await.expect(200);
         }
     }
-    centre.cut(&edge).await;
+    centre.cut_link(&edge).await;
     boot(&edge, &id, &[0, 4, 2]).await;
 }
 
 #[tokio::test]
 async fn no_more_sets_are_pinned_than_the_budget_has_room_for() {
-    let centre = Centre::start().await;
+    let centre = UpstreamNode::start().await;
     let edge = centre.edge().set("cache.pinned_size", "7MiB").start().await;
     for seed in 8..11 {
         boot(&edge, &centre.image(4 * MIB, seed).await.0, &[0, 1, 3]).await;
     }
-    learn(&edge).await;
+    learn_boot_set(&edge).await;
     eventually("two of three are pinned", || async {
         let sets = edge.admin().get("/boot-sets").await.json()["boot_sets"].take();
         let sets = sets.as_array().unwrap();
@@ -112,27 +115,27 @@ async fn no_more_sets_are_pinned_than_the_budget_has_room_for() {
 
 #[tokio::test]
 async fn a_set_is_fetched_in_the_order_in_which_it_was_read() {
-    use super::mock_upstream::{Liar, honest, range, record};
+    use super::mock_upstream::{MockUpstream, correct_response, range, record};
     let data = glimpse_tests::random_bytes(10 * MIB, 11);
     let record = record(&data);
-    let liar = Liar::start(move |head| honest(head, &record, &data)).await;
-    let mut edge = super::edge_of(&liar.url)
+    let liar = MockUpstream::start(move |head| correct_response(head, &record, &data)).await;
+    let mut edge = super::edge_setup(&liar.url)
         .set("edge.link.max_parallel", 1)
         .start()
         .await;
     let id = uuid::Uuid::new_v4().to_string();
     boot(&edge, &id, &[0, 8, 2, 6, 4]).await;
-    learn(&edge).await;
+    learn_boot_set(&edge).await;
     edge.stop().await;
     std::fs::remove_dir_all(edge.data().join("cache")).unwrap();
     edge.restart().await;
-    let before = liar.seen().len();
+    let before = liar.requests().len();
     boot(&edge, &id, &[0]).await;
     eventually("the set is held", || async {
-        (set_of(&edge).await["held"] == 5).then_some(())
+        (boot_set_of(&edge).await["held"] == 5).then_some(())
     })
     .await;
-    let seen = liar.seen();
+    let seen = liar.requests();
     let asked = seen[before..]
         .iter()
         .filter_map(|head| range(head))
@@ -145,7 +148,7 @@ async fn a_set_is_fetched_in_the_order_in_which_it_was_read() {
 
 #[tokio::test]
 async fn what_a_running_machine_reads_is_no_boot_and_hides_none() {
-    let centre = Centre::stranger().await;
+    let centre = UpstreamNode::without_chunk_api().await;
     let edge = centre
         .edge()
         .set("edge.boot_sets.window", "200ms")
@@ -157,23 +160,25 @@ async fn what_a_running_machine_reads_is_no_boot_and_hides_none() {
         read(format!("bytes=0-{}", 2 * MIB)).await;
         eventually("the boot is learned", || async {
             read(format!("bytes={}-{}", 5 * MIB, 7 * MIB)).await;
-            (set_of(&edge).await["boots"] == boots).then_some(())
+            (boot_set_of(&edge).await["boots"] == boots).then_some(())
         })
         .await;
     }
     read(format!("bytes={}-{}", 5 * MIB, 7 * MIB)).await;
-    learn(&edge).await;
-    assert_eq!(set_of(&edge).await["boots"], 2);
+    learn_boot_set(&edge).await;
+    assert_eq!(boot_set_of(&edge).await["boots"], 2);
 }
 
 #[tokio::test]
 async fn a_copy_by_small_ranges_is_no_boot_whether_it_skips_holes_or_is_not_done() {
-    let centre = Centre::start().await;
+    let centre = UpstreamNode::start().await;
     let edge = centre.edge().start().await;
     // All chunks that are not holes have the same content.
     let (chunk, hole) = (glimpse_tests::random_bytes(MIB, 13), vec![0; MIB]);
     let data = Vec::from_iter((0..100).map(|at| if at < 80 { &chunk[..] } else { &hole[..] }));
-    let id = owner(&centre.node).active(json!({}), data.concat()).await;
+    let id = owner(&centre.node)
+        .create_active(json!({}), data.concat())
+        .await;
     let backwards = |end| Vec::from_iter([0].into_iter().chain((1..end).rev()));
     for (chunks, is_boot) in [
         (backwards(80), false),
@@ -181,14 +186,14 @@ async fn a_copy_by_small_ranges_is_no_boot_whether_it_skips_holes_or_is_not_done
         (backwards(66), true),
     ] {
         boot(&edge, &id, &chunks).await;
-        learn(&edge).await;
-        assert_eq!(set_of(&edge).await.is_object(), is_boot, "{chunks:?}");
+        learn_boot_set(&edge).await;
+        assert_eq!(boot_set_of(&edge).await.is_object(), is_boot, "{chunks:?}");
     }
 }
 
 #[tokio::test]
 async fn a_prefetch_that_does_not_stay_and_a_set_beyond_the_budget_are_told() {
-    let centre = Centre::start().await;
+    let centre = UpstreamNode::start().await;
     let edge = centre
         .edge()
         .set("cache.size", "8MiB")
@@ -196,7 +201,7 @@ async fn a_prefetch_that_does_not_stay_and_a_set_beyond_the_budget_are_told() {
     let edge = edge.set("cache.pinned_size", "2MiB").start().await;
     let (id, _) = centre.image(16 * MIB, 14).await;
     boot(&edge, &id, &[0, 3, 1]).await;
-    learn(&edge).await;
+    learn_boot_set(&edge).await;
     for (query, key) in [("?only=bootset", "cache.pinned_size"), ("", "cache.size")] {
         let path = format!("/v2/images/{id}/glimpse/v1/prefetch{query}");
         let told = owner(&edge).call("POST", &path).send().await.text();

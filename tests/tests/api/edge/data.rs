@@ -5,13 +5,16 @@ use futures_util::{future::join_all, stream};
 use glimpse_tests::{Fault, md5_hex, random_bytes};
 use serde_json::json;
 
-use super::{Centre, MIB, chunks_fetched, edge_of, is_offline, owner, start_of, status, url};
+use super::{
+    MIB, UpstreamNode, chunk_start_range, chunks_fetched, edge_setup, owner, status, url,
+    wait_for_offline_state,
+};
 
 #[tokio::test]
 async fn many_readers_of_a_cold_image_cost_the_link_each_chunk_once() {
     for (centre, verified) in [
-        (Centre::start().await, "chunks"),
-        (Centre::stranger().await, "hash"),
+        (UpstreamNode::start().await, "chunks"),
+        (UpstreamNode::without_chunk_api().await, "hash"),
     ] {
         let edge = centre.edge().start().await;
         let (client, (id, data)) = (owner(&edge), centre.image(9 * MIB + 7, 1).await);
@@ -31,7 +34,7 @@ async fn many_readers_of_a_cold_image_cost_the_link_each_chunk_once() {
         let theirs = owner(&centre.node).download(&id).await;
         assert_eq!(warm.header("etag"), theirs.header("etag"));
         client
-            .with("if-none-match", warm.header("etag").unwrap())
+            .with_header("if-none-match", warm.header("etag").unwrap())
             .download(&id)
             .await
             .expect(304);
@@ -45,25 +48,30 @@ async fn many_readers_of_a_cold_image_cost_the_link_each_chunk_once() {
 
 #[tokio::test]
 async fn zeros_known_chunks_and_what_compresses_spare_the_link() {
-    let centre = Centre::start().await;
+    let centre = UpstreamNode::start().await;
     let edge = centre.edge().start().await;
     let (first, known) = centre.image(2 * MIB, 2).await;
     owner(&edge).download(&first).await.expect(200);
     let text = "a line of a log\n".repeat(MIB / 4);
     let data = [&known[..], &vec![0; 4 * MIB], text.as_bytes()].concat();
-    let second = owner(&centre.node).active(json!({}), data.clone()).await;
+    let second = owner(&centre.node)
+        .create_active(json!({}), data.clone())
+        .await;
     assert!(owner(&edge).download(&second).await.body == data);
     assert_eq!(chunks_fetched(&edge).await, 2);
 }
 
 #[tokio::test]
 async fn an_upload_through_the_edge_lands_upstream_and_need_not_come_back() {
-    for centre in [Centre::start().await, Centre::stranger().await] {
+    for centre in [
+        UpstreamNode::start().await,
+        UpstreamNode::without_chunk_api().await,
+    ] {
         let edge = centre.edge().start().await;
         let client = owner(&edge);
         for (seed, is_sized) in [(3, true), (4, false)] {
             let (id, data) = (
-                client.created(json!({})).await,
+                client.create_queued(json!({})).await,
                 random_bytes(3 * MIB + 5, seed),
             );
             let call = client.call("PUT", &format!("/v2/images/{id}/file"));
@@ -87,8 +95,8 @@ async fn an_upload_through_the_edge_lands_upstream_and_need_not_come_back() {
 
 #[tokio::test]
 async fn a_download_goes_on_when_a_link_that_was_cut_or_silent_returns() {
-    for fault in [Fault::Cut, Fault::Stand] {
-        let centre = Centre::start().await;
+    for fault in [Fault::Cut, Fault::Stall] {
+        let centre = UpstreamNode::start().await;
         let (id, data) = centre.image(24 * MIB, 5).await;
         let edge = centre
             .edge()
@@ -98,11 +106,11 @@ async fn a_download_goes_on_when_a_link_that_was_cut_or_silent_returns() {
             .await;
         let client = owner(&edge);
         // Cache the first chunk, so that the response starts no matter which chunks arrive first.
-        client.range(&id, &start_of(0)).await.expect(206);
+        client.range(&id, &chunk_start_range(0)).await.expect(206);
         centre.link.fail_after(fault, 6 * MIB as u64);
         let (answer, ()) = tokio::join!(client.download(&id), async {
-            is_offline(&edge, true).await;
-            centre.link.mend();
+            wait_for_offline_state(&edge, true).await;
+            centre.link.end_outage();
         });
         assert!(answer.expect(200).body == data);
         assert!(chunks_fetched(&edge).await < 30);
@@ -111,18 +119,25 @@ async fn a_download_goes_on_when_a_link_that_was_cut_or_silent_returns() {
 
 #[tokio::test]
 async fn a_chunk_that_is_damaged_on_the_link_is_fetched_again() {
-    let mut centre = Centre::start().await;
+    let mut centre = UpstreamNode::start().await;
     centre.link =
-        glimpse_tests::Line::start(centre.node.address(), Fault::Flip, MIB as u64 / 2, 1).await;
+        glimpse_tests::FaultProxy::start(centre.node.address(), Fault::Flip, MIB as u64 / 2, 1)
+            .await;
     let edge = centre.edge().start().await;
     let (id, data) = centre.image(MIB, 6).await;
     assert!(owner(&edge).download(&id).await.body == data);
-    assert_eq!((centre.link.left(), chunks_fetched(&edge).await), (0, 2));
+    assert_eq!(
+        (centre.link.faults_remaining(), chunks_fetched(&edge).await),
+        (0, 2)
+    );
 }
 
 #[tokio::test]
 async fn an_image_larger_than_the_cache_passes_through_it() {
-    for centre in [Centre::start().await, Centre::stranger().await] {
+    for centre in [
+        UpstreamNode::start().await,
+        UpstreamNode::without_chunk_api().await,
+    ] {
         let edge = centre
             .edge()
             .set("cache.size", "8MiB")
@@ -133,35 +148,42 @@ async fn an_image_larger_than_the_cache_passes_through_it() {
         assert!(owner(&edge).download(&id).await.body == data);
         // A prefetched chunk may be evicted before it is used, and then be fetched again.
         assert!(chunks_fetched(&edge).await < 45);
-        let part = owner(&edge).range(&id, &start_of(0)).await;
+        let part = owner(&edge).range(&id, &chunk_start_range(0)).await;
         assert_ne!(part.header("glimpse-verified"), Some("no"));
     }
 }
 
 #[tokio::test]
 async fn an_edge_below_an_edge_gets_chunks_from_it_also_while_that_one_is_cut_off() {
-    let centre = Centre::start().await;
+    let centre = UpstreamNode::start().await;
     let region = centre.edge().start().await;
-    let host = edge_of(&url(&region)).start().await;
+    let host = edge_setup(&url(&region)).start().await;
     let (id, data) = centre.image(3 * MIB, 8).await;
-    let first = owner(&host).range(&id, &start_of(1)).await.expect(206);
+    let first = owner(&host)
+        .range(&id, &chunk_start_range(1))
+        .await
+        .expect(206);
     assert_eq!(first.header("glimpse-verified"), Some("chunks"));
     owner(&region).download(&id).await.expect(200);
     host.client_of(&glimpse_tests::Persona::member("other"))
         .download(&id)
         .await
         .expect(404);
-    centre.cut(&region).await;
+    centre.cut_link(&region).await;
     assert!(owner(&host).download(&id).await.body == data);
     assert_eq!(chunks_fetched(&region).await, 3);
-    centre.mend(&region).await;
-    centre.admin().act(&id, "deactivate").await.expect(204);
-    super::comes_to(&owner(&host), &id, 403).await;
+    centre.restore_link(&region).await;
+    centre
+        .admin()
+        .post_action(&id, "deactivate")
+        .await
+        .expect(204);
+    super::wait_for_download_status(&owner(&host), &id, 403).await;
 }
 
 #[tokio::test]
 async fn the_links_rate_holds_a_prefetch_back_and_it_tells_how_far_it_is() {
-    let centre = Centre::start().await;
+    let centre = UpstreamNode::start().await;
     let edge = centre.edge().set("edge.link.rate", "4MiB").start().await;
     let (id, data) = centre.image(6 * MIB, 9).await;
     let path = format!("/v2/images/{id}/glimpse/v1/prefetch");
@@ -193,7 +215,7 @@ async fn the_links_rate_holds_a_prefetch_back_and_it_tells_how_far_it_is() {
 
 #[tokio::test]
 async fn a_prefetch_waits_for_its_window_and_clients_do_not() {
-    let centre = Centre::start().await;
+    let centre = UpstreamNode::start().await;
     let edge = centre
         .edge()
         .set("edge.link.prefetch_window", "0 0 29 2 *")
@@ -218,10 +240,13 @@ async fn a_prefetch_waits_for_its_window_and_clients_do_not() {
 
 #[tokio::test]
 async fn a_download_outlasts_a_link_that_flaps() {
-    let centre = Centre::start().await;
+    let centre = UpstreamNode::start().await;
     let (id, data) = centre.image(24 * MIB, 11).await;
     let edge = centre.edge().start().await;
-    owner(&edge).range(&id, &start_of(0)).await.expect(206);
+    owner(&edge)
+        .range(&id, &chunk_start_range(0))
+        .await
+        .expect(206);
     centre.link.fail_after(Fault::Cut, 2 * MIB as u64);
     let (client, flaps) = (owner(&edge), async {
         for flap in 0..4 {
@@ -231,7 +256,7 @@ async fn a_download_outlasts_a_link_that_flaps() {
             .await;
             centre.link.fail_after(Fault::Cut, 3 * MIB as u64);
         }
-        centre.link.mend();
+        centre.link.end_outage();
         std::future::pending().await
     });
     tokio::select! {
@@ -245,8 +270,8 @@ async fn an_edge_does_not_start_in_the_data_directory_of_a_node() {
     let mut node = glimpse_tests::Node::start().await;
     node.stop().await;
     let setup =
-        edge_of("http://127.0.0.1:1").set("node.data_dir", node.data().display().to_string());
-    let refusal = setup.refused().await;
+        edge_setup("http://127.0.0.1:1").set("node.data_dir", node.data().display().to_string());
+    let refusal = setup.start_expecting_failure().await;
     assert!(
         refusal.output.contains("has a registry"),
         "{}",
@@ -256,16 +281,16 @@ async fn an_edge_does_not_start_in_the_data_directory_of_a_node() {
 
 #[tokio::test]
 async fn what_was_staged_through_the_edge_need_not_come_back_after_its_import() {
-    let centre = Centre::start().await;
+    let centre = UpstreamNode::start().await;
     let edge = centre.edge().start().await;
     let (client, data) = (owner(&edge), random_bytes(3 * MIB, 12));
-    let id = client.created(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     client.stage(&id, data.clone()).await.expect(204);
     client
         .import(&id, json!({"method": {"name": "glance-direct"}}))
         .await
         .expect(202);
-    client.reaches(&id, "active").await;
+    client.wait_for_status(&id, "active").await;
     assert!(client.download(&id).await.body == data);
     assert_eq!(chunks_fetched(&edge).await, 0);
 }
@@ -273,9 +298,9 @@ async fn what_was_staged_through_the_edge_need_not_come_back_after_its_import() 
 #[tokio::test]
 async fn an_upload_is_kept_also_where_the_upstream_makes_another_hash() {
     let setup = glimpse_tests::Setup::trusted().set("api.chunks", false);
-    let centre = Centre::of(setup.set("api.hashing_algorithm", "sha256")).await;
+    let centre = UpstreamNode::from_setup(setup.set("api.hashing_algorithm", "sha256")).await;
     let (edge, data) = (centre.edge().start().await, random_bytes(3 * MIB, 13));
-    let id = owner(&edge).active(json!({}), data.clone()).await;
+    let id = owner(&edge).create_active(json!({}), data.clone()).await;
     assert!(owner(&edge).download(&id).await.body == data);
     let again = owner(&edge).download(&id).await;
     assert_eq!(

@@ -4,33 +4,33 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use glimpse_tests::{Fault, Line, Node, Setup, TestAuthority, eventually, random_bytes};
+use glimpse_tests::{Fault, FaultProxy, Node, Setup, TestAuthority, eventually, random_bytes};
 use parking_lot::Mutex;
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 
 use super::{
-    MIB, edge_of, is_offline,
-    mock_upstream::{Liar, answer, honest, range, record},
-    site::{sees, site_of},
-    start_of, status,
+    MIB, chunk_start_range, edge_setup,
+    mock_upstream::{MockUpstream, build_response, correct_response, range, record},
+    site::{site_of, wait_for_peers},
+    status, wait_for_offline_state,
 };
 
 /// The number of the one image for which the upstream ignores range requests.
 const WITHOUT_RANGES: usize = 99;
 
 /// A predicate that selects requests by their request line and headers.
-type Picks = fn(&str) -> bool;
+type RequestFilter = fn(&str) -> bool;
 
 /// A correct upstream that serves the same data for every image ID. Requests that match `waits` get no response.
-struct Upstream {
-    liar: Liar,
-    waits: Arc<Mutex<Picks>>,
+struct StallingUpstream {
+    liar: MockUpstream,
+    waits: Arc<Mutex<RequestFilter>>,
     waiting: Arc<Mutex<Vec<(String, TcpStream)>>>,
 }
 
-impl Upstream {
-    async fn start(data: &Bytes, waits: Picks) -> Self {
-        let (liar, mut requests) = Liar::by_hand().await;
+impl StallingUpstream {
+    async fn start(data: &Bytes, waits: RequestFilter) -> Self {
+        let (liar, mut requests) = MockUpstream::manual().await;
         let (waits, waiting) = (Arc::new(Mutex::new(waits)), Arc::<Mutex<Vec<_>>>::default());
         let (picks, picked) = (Arc::clone(&waits), Arc::clone(&waiting));
         let (record, data) = (record(data), data.clone());
@@ -40,8 +40,8 @@ impl Upstream {
                     picked.lock().push((head, stream));
                 } else {
                     let answer = match head.contains(&format!("{}/file", id(WITHOUT_RANGES))) {
-                        true => answer(200, "", &data),
-                        false => honest(&head, &record, &data),
+                        true => build_response(200, "", &data),
+                        false => correct_response(&head, &record, &data),
                     };
                     tokio::spawn(async move { stream.write_all(&answer).await });
                 }
@@ -62,14 +62,14 @@ impl Upstream {
 }
 
 /// Returns the configuration for an edge whose timeouts are too long to fire during a test.
-fn patient(upstream: &str) -> Setup {
+fn edge_with_long_timeouts(upstream: &str) -> Setup {
     let keys = [
         "edge.health_timeout",
         "edge.answer_timeout",
         "edge.link.patience",
     ];
     keys.iter()
-        .fold(edge_of(upstream), |edge, key| edge.set(key, "10m"))
+        .fold(edge_setup(upstream), |edge, key| edge.set(key, "10m"))
 }
 
 fn id(number: usize) -> String {
@@ -77,7 +77,7 @@ fn id(number: usize) -> String {
 }
 
 /// Returns the number of chunks in flight on the link and the number queued.
-async fn turns(edge: &Node) -> [usize; 2] {
+async fn link_queue_counts(edge: &Node) -> [usize; 2] {
     let link = status(edge).await["link"].take();
     ["in_flight", "waiting"].map(|key| link[key].as_u64().unwrap() as usize)
 }
@@ -85,16 +85,22 @@ async fn turns(edge: &Node) -> [usize; 2] {
 #[tokio::test]
 async fn a_boot_overtakes_a_prefetch_of_its_own_chunk_also_where_another_edge_owns_it() {
     let data = random_bytes(17 * MIB, 1);
-    let upstream = Upstream::start(&data, |head| head.contains("priority: u=7")).await;
+    let upstream = StallingUpstream::start(&data, |head| head.contains("priority: u=7")).await;
     let authority = TestAuthority::generate();
-    let edges = site_of(|| patient(&upstream.liar.url), &[&authority; 2]).await;
-    join_all(edges.iter().map(|edge| sees(edge, 1))).await;
+    let edges = site_of(
+        || edge_with_long_timeouts(&upstream.liar.url),
+        &[&authority; 2],
+    )
+    .await;
+    join_all(edges.iter().map(|edge| wait_for_peers(edge, 1))).await;
     let (client, id) = (edges[0].client(), id(0));
     let path = format!("/v2/images/{id}/glimpse/v1/prefetch");
     let _prefetch = client.call("POST", &path).open().await;
     let on_the_link = eventually("all chunks stand in a line", || async {
-        let ([ours, ours_behind], [theirs, theirs_behind]) =
-            (turns(&edges[0]).await, turns(&edges[1]).await);
+        let ([ours, ours_behind], [theirs, theirs_behind]) = (
+            link_queue_counts(&edges[0]).await,
+            link_queue_counts(&edges[1]).await,
+        );
         let is_all = ours + ours_behind + theirs + theirs_behind == 17;
         Some(upstream.ranges()).filter(|asked| is_all && asked.len() == ours + theirs)
     })
@@ -103,7 +109,10 @@ async fn a_boot_overtakes_a_prefetch_of_its_own_chunk_also_where_another_edge_ow
     *upstream.waits.lock() = |_| false;
     for chunk in (0..17).filter(|chunk| on_the_link.iter().all(|(first, _)| first / MIB != *chunk))
     {
-        let part = client.range(&id, &start_of(chunk)).await.expect(206);
+        let part = client
+            .range(&id, &chunk_start_range(chunk))
+            .await
+            .expect(206);
         assert_eq!(part.body, data[chunk * MIB..][..100]);
     }
 }
@@ -111,40 +120,43 @@ async fn a_boot_overtakes_a_prefetch_of_its_own_chunk_also_where_another_edge_ow
 #[tokio::test]
 async fn a_link_that_returns_meets_no_herd_of_transfers_or_questions() {
     let data = random_bytes(3 * MIB, 2);
-    let upstream = Upstream::start(&data, |head| {
+    let upstream = StallingUpstream::start(&data, |head| {
         range(head).is_some_and(|(first, _)| first > 0)
     })
     .await;
-    let line = Line::start(upstream.liar.url.replace("http://", ""), Fault::Cut, 0, 0).await;
-    let edge = patient(&line.url())
+    let line = FaultProxy::start(upstream.liar.url.replace("http://", ""), Fault::Cut, 0, 0).await;
+    let edge = edge_with_long_timeouts(&line.url())
         .set("edge.link.max_parallel", 2)
         .start()
         .await;
     let (client, mut downloads) = (edge.client(), Vec::new());
     for number in 0..10 {
-        client.range(&id(number), &start_of(0)).await.expect(206);
+        client
+            .range(&id(number), &chunk_start_range(0))
+            .await
+            .expect(206);
         let path = format!("/v2/images/{}/file", id(number));
         // Request less than the whole image, because a full download would also start fetches to verify it.
         let download = client.call("GET", &path).header("range", "bytes=1-");
         downloads.push(download.header("priority", "u=5").open().await.bytes());
     }
     let (downloads, ()) = tokio::join!(join_all(downloads), async {
-        let all_wait = async || (turns(&edge).await == [2, 18]).then_some(());
+        let all_wait = async || (link_queue_counts(&edge).await == [2, 18]).then_some(());
         eventually("all downloads wait", all_wait).await;
         line.fail_after(Fault::Cut, 0);
-        is_offline(&edge, true).await;
+        wait_for_offline_state(&edge, true).await;
         eventually("nothing is on its way", || async {
             upstream.waiting.lock().clear();
-            (turns(&edge).await == [0, 0]).then_some(())
+            (link_queue_counts(&edge).await == [0, 0]).then_some(())
         })
         .await;
         *upstream.waits.lock() = |_| true;
-        line.mend();
+        line.end_outage();
         eventually("two chunks are asked for, and four rights", || async {
             let asked = upstream.ranges();
             let rights = asked.iter().filter(|range| **range == (0, 0)).count();
             assert!(rights <= 4 && asked.len() - rights <= 2, "{asked:?}");
-            (turns(&edge).await == [2, 8] && asked.len() == 6).then_some(())
+            (link_queue_counts(&edge).await == [2, 8] && asked.len() == 6).then_some(())
         })
         .await;
         *upstream.waits.lock() = |_| false;
@@ -156,15 +168,16 @@ async fn a_link_that_returns_meets_no_herd_of_transfers_or_questions() {
 #[tokio::test]
 async fn a_download_without_ranges_stands_in_line_as_other_copies_do() {
     let data = random_bytes(2 * MIB, 3);
-    let upstream = Upstream::start(&data, |head| head.contains("priority: u=5")).await;
-    let edge = patient(&upstream.liar.url).start().await;
+    let upstream = StallingUpstream::start(&data, |head| head.contains("priority: u=5")).await;
+    let edge = edge_with_long_timeouts(&upstream.liar.url).start().await;
     let (client, ids) = (edge.client(), [id(0), id(WITHOUT_RANGES)]);
     let are = async |wanted: [usize; 2]| {
-        let is_so =
-            async || (turns(&edge).await == wanted && upstream.ranges().len() == 2).then_some(());
+        let is_so = async || {
+            (link_queue_counts(&edge).await == wanted && upstream.ranges().len() == 2).then_some(())
+        };
         eventually("the link's line", is_so).await;
     };
-    let first = client.with("priority", "u=5");
+    let first = client.with_header("priority", "u=5");
     let (part, whole, ()) = tokio::join!(
         first.range(&ids[0], "bytes=1-"),
         async {

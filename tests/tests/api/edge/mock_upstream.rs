@@ -14,13 +14,13 @@ use tokio::{
 };
 
 /// A mock upstream that handles one request per connection.
-pub(super) struct Liar {
+pub(super) struct MockUpstream {
     pub(super) url: String,
     seen: Arc<Mutex<Vec<String>>>,
     task: JoinHandle<()>,
 }
 
-async fn head_of(stream: &mut TcpStream) -> Option<String> {
+async fn read_request_head(stream: &mut TcpStream) -> Option<String> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await.ok()?);
@@ -28,10 +28,10 @@ async fn head_of(stream: &mut TcpStream) -> Option<String> {
     Some(String::from_utf8_lossy(&head).into_owned())
 }
 
-impl Liar {
+impl MockUpstream {
     /// Starts a mock that passes each connection and its request headers to `take`. The mock answers an edge's health
     /// checks and schema requests itself.
-    async fn taking(take: impl Fn(String, TcpStream) + Send + Sync + 'static) -> Self {
+    async fn with_handler(take: impl Fn(String, TcpStream) + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let (seen, take) = (Arc::<Mutex<Vec<_>>>::default(), Arc::new(take));
@@ -40,12 +40,12 @@ impl Liar {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let (all, take) = (Arc::clone(&all), Arc::clone(&take));
                 tokio::spawn(async move {
-                    let head = head_of(&mut stream).await?;
+                    let head = read_request_head(&mut stream).await?;
                     if head.contains("/ HTTP/1.1\r\nuser-agent: glimpse-edge") {
-                        return stream.write_all(&answer(200, "", b"")).await.ok();
+                        return stream.write_all(&build_response(200, "", b"")).await.ok();
                     }
                     if head.contains("/v2/schemas/") {
-                        return stream.write_all(&answer(404, "", b"")).await.ok();
+                        return stream.write_all(&build_response(404, "", b"")).await.ok();
                     }
                     all.lock().push(head.clone());
                     take(head, stream);
@@ -58,7 +58,7 @@ impl Liar {
 
     /// Starts a mock that responds with whatever `answer` returns for the request headers.
     pub(super) async fn start(answer: impl Fn(&str) -> Vec<u8> + Send + Sync + 'static) -> Self {
-        Self::taking(move |head, mut stream| {
+        Self::with_handler(move |head, mut stream| {
             let answer = answer(&head);
             tokio::spawn(async move {
                 stream.write_all(&answer).await?;
@@ -70,28 +70,28 @@ impl Liar {
     }
 
     /// Starts a mock that hands its connections to the test through a channel.
-    pub(super) async fn by_hand() -> (Self, mpsc::UnboundedReceiver<(String, TcpStream)>) {
+    pub(super) async fn manual() -> (Self, mpsc::UnboundedReceiver<(String, TcpStream)>) {
         let (give, take) = mpsc::unbounded_channel();
         (
-            Self::taking(move |head, stream| drop(give.send((head, stream)))).await,
+            Self::with_handler(move |head, stream| drop(give.send((head, stream)))).await,
             take,
         )
     }
 
     /// Returns the request line and headers of every request received.
-    pub(super) fn seen(&self) -> Vec<String> {
+    pub(super) fn requests(&self) -> Vec<String> {
         self.seen.lock().clone()
     }
 }
 
-impl Drop for Liar {
+impl Drop for MockUpstream {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
 /// Builds a well-formed response. Each header in `fields` must end with CRLF.
-pub(super) fn answer(status: u16, fields: &str, body: &[u8]) -> Vec<u8> {
+pub(super) fn build_response(status: u16, fields: &str, body: &[u8]) -> Vec<u8> {
     let length = body.len();
     let head = format!(
         "HTTP/1.1 {status} X\r\nconnection: close\r\n{fields}content-length: {length}\r\n\r\n"
@@ -122,13 +122,13 @@ pub(super) fn range(head: &str) -> Option<(usize, usize)> {
 }
 
 /// Builds the response that a correct Image API would give, whatever image ID is requested.
-pub(super) fn honest(head: &str, record: &Value, data: &Bytes) -> Vec<u8> {
+pub(super) fn correct_response(head: &str, record: &Value, data: &Bytes) -> Vec<u8> {
     match range(head) {
-        _ if !head.contains("/file ") => answer(200, "", record.to_string().as_bytes()),
+        _ if !head.contains("/file ") => build_response(200, "", record.to_string().as_bytes()),
         Some((first, last)) => {
             let field = format!("content-range: bytes {first}-{last}/{}\r\n", data.len());
-            answer(206, &field, &data[first..=last])
+            build_response(206, &field, &data[first..=last])
         }
-        None => answer(200, "", data),
+        None => build_response(200, "", data),
     }
 }

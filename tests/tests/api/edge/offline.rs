@@ -3,11 +3,13 @@
 use glimpse_tests::{Client, Fault, Persona, eventually};
 use serde_json::json;
 
-use super::{Centre, MIB, comes_to, is_offline, owner, start_of};
+use super::{
+    MIB, UpstreamNode, chunk_start_range, owner, wait_for_download_status, wait_for_offline_state,
+};
 
 /// When a caller's access is revoked, relative to the outage.
 #[derive(Clone, Copy, PartialEq)]
-enum When {
+enum RevocationTime {
     Never,
     Before,
     During,
@@ -20,7 +22,7 @@ enum When {
 struct Row {
     name: &'static str,
     who: Persona,
-    revoked: (&'static str, When),
+    revoked: (&'static str, RevocationTime),
     before: Option<u16>,
     statuses: [u16; 3],
 }
@@ -34,7 +36,7 @@ fn rows() -> Vec<Row> {
         before,
         statuses,
     };
-    let kept = ("", When::Never);
+    let kept = ("", RevocationTime::Never);
     vec![
         row("confirmed", member(), kept, Some(200), [200, 200, 200]),
         row(
@@ -61,42 +63,42 @@ fn rows() -> Vec<Row> {
         row(
             "deactivated before",
             member(),
-            ("deactivate", When::Before),
+            ("deactivate", RevocationTime::Before),
             Some(403),
             [503, 503, 403],
         ),
         row(
             "deleted before",
             member(),
-            ("delete", When::Before),
+            ("delete", RevocationTime::Before),
             Some(404),
             [503, 503, 404],
         ),
         row(
             "membership removed before",
             member(),
-            ("unshare", When::Before),
+            ("unshare", RevocationTime::Before),
             Some(404),
             [503, 503, 404],
         ),
         row(
             "deactivated during",
             member(),
-            ("deactivate", When::During),
+            ("deactivate", RevocationTime::During),
             Some(200),
             [200, 503, 403],
         ),
         row(
             "deleted during",
             member(),
-            ("delete", When::During),
+            ("delete", RevocationTime::During),
             Some(200),
             [200, 503, 404],
         ),
         row(
             "membership removed during",
             member(),
-            ("unshare", When::During),
+            ("unshare", RevocationTime::During),
             Some(200),
             [200, 503, 404],
         ),
@@ -105,7 +107,7 @@ fn rows() -> Vec<Row> {
 
 async fn revoke(admin: &Client, id: &str, how: &str) {
     let done = match how {
-        "deactivate" => admin.act(id, how).await,
+        "deactivate" => admin.post_action(id, how).await,
         "delete" => admin.remove(id).await,
         _ => {
             admin
@@ -116,7 +118,7 @@ async fn revoke(admin: &Client, id: &str, how: &str) {
     done.expect(204);
 }
 
-async fn the_table_holds(centre: Centre, right_ttl: &str) {
+async fn assert_table_holds(centre: UpstreamNode, right_ttl: &str) {
     let edge = centre.edge().set("edge.right_ttl", right_ttl).start().await;
     let (admin, mut cases) = (centre.admin(), Vec::new());
     for row in rows() {
@@ -126,12 +128,12 @@ async fn the_table_holds(centre: Centre, right_ttl: &str) {
         );
         admin.share(&id, "member").await.expect(200);
         owner(&edge).download(&id).await.expect(200);
-        if let (how, When::Before) = row.revoked {
+        if let (how, RevocationTime::Before) = row.revoked {
             client.download(&id).await.expect(200);
             revoke(&admin, &id, how).await;
         }
         if let Some(status) = row.before {
-            comes_to(&client, &id, status).await;
+            wait_for_download_status(&client, &id, status).await;
         }
         cases.push((row, id, client));
     }
@@ -155,35 +157,35 @@ async fn the_table_holds(centre: Centre, right_ttl: &str) {
             }
         }
     };
-    centre.cut(&edge).await;
+    centre.cut_link(&edge).await;
     for (row, id, _) in cases
         .iter()
-        .filter(|(row, ..)| row.revoked.1 == When::During)
+        .filter(|(row, ..)| row.revoked.1 == RevocationTime::During)
     {
         revoke(&admin, id, row.revoked.0).await;
     }
     column(0).await;
-    centre.mend(&edge).await;
+    centre.restore_link(&edge).await;
     // Seven authorizations remain: the caller whose access was confirmed, and the owners of images that are neither
     // deleted nor deactivated.
     eventually("the edge has asked again", || async {
         (edge.metric("edge_rights").await == 7.0).then_some(())
     })
     .await;
-    centre.cut(&edge).await;
+    centre.cut_link(&edge).await;
     column(1).await;
-    centre.mend(&edge).await;
+    centre.restore_link(&edge).await;
     column(2).await;
 }
 
 #[tokio::test]
 async fn the_table_holds_below_a_glimpse() {
-    the_table_holds(Centre::start().await, "10m").await;
+    assert_table_holds(UpstreamNode::start().await, "10m").await;
 }
 
 #[tokio::test]
 async fn the_table_holds_below_any_image_api() {
-    the_table_holds(Centre::stranger().await, "200ms").await;
+    assert_table_holds(UpstreamNode::without_chunk_api().await, "200ms").await;
 }
 
 #[test]
@@ -204,7 +206,7 @@ fn the_table_is_that_of_the_document() {
 
 #[tokio::test]
 async fn a_right_ends_with_its_grace() {
-    let centre = Centre::start().await;
+    let centre = UpstreamNode::start().await;
     let edge = centre
         .edge()
         .set("edge.right_ttl", "1ms")
@@ -213,13 +215,13 @@ async fn a_right_ends_with_its_grace() {
         .await;
     let (id, _) = centre.image(1000, 1).await;
     owner(&edge).download(&id).await.expect(200);
-    centre.cut(&edge).await;
-    comes_to(&owner(&edge), &id, 503).await;
+    centre.cut_link(&edge).await;
+    wait_for_download_status(&owner(&edge), &id, 503).await;
 }
 
 #[tokio::test]
 async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused_with_a_reason() {
-    let centre = Centre::start().await;
+    let centre = UpstreamNode::start().await;
     let setup = centre
         .edge()
         .set("edge.right_ttl", "1ms")
@@ -232,7 +234,7 @@ async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused
         .replace(&id, "name", json!("held one"))
         .await
         .expect(200);
-    client.range(&id, &start_of(1)).await.expect(206);
+    client.range(&id, &chunk_start_range(1)).await.expect(206);
     let (whole, _) = centre.image(9, 7).await;
     client.download(&whole).await.expect(200);
     client
@@ -242,11 +244,11 @@ async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused
         .expect(200);
     let schema = client.get("/v2/schemas/image").await.expect(200).body;
     // The link stalls silently, so the edge finds out only during the request.
-    centre.link.fail_after(Fault::Stand, 0);
-    let part = client.range(&id, &start_of(1)).await.expect(206);
+    centre.link.fail_after(Fault::Stall, 0);
+    let part = client.range(&id, &chunk_start_range(1)).await.expect(206);
     assert_eq!(part.body, data[MIB..][..100]);
     assert!(part.header("age").is_some() && part.header("glimpse-offline").is_some());
-    is_offline(&edge, true).await;
+    wait_for_offline_state(&edge, true).await;
     assert_eq!(client.show(&id).await.expect(200).field("name"), "held one");
     assert_eq!(client.get("/v2/schemas/image").await.body, schema);
     let list = client.list("name=held+one&limit=20").await.expect(200);
@@ -268,7 +270,7 @@ async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused
     );
     assert_eq!(client.list("name=another").await.ids("images"), [""; 0]);
     for refused in [
-        client.range(&id, &start_of(2)).await,
+        client.range(&id, &chunk_start_range(2)).await,
         client.download(&id).await,
         client.download(&other).await,
         client.create(json!({})).await,
@@ -280,13 +282,13 @@ async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused
         assert!(refused.header("retry-after").is_some() && refused.text().contains("cut off"));
     }
     edge.admin().get("/ready").await.expect(200);
-    centre.mend(&edge).await;
+    centre.restore_link(&edge).await;
     assert_eq!(client.list_all("").await.len(), 3);
 }
 
 #[tokio::test]
 async fn an_edge_that_starts_while_cut_off_serves_as_before_but_for_what_was_revoked() {
-    let centre = Centre::start().await;
+    let centre = UpstreamNode::start().await;
     let mut edge = centre.edge().start().await;
     let ((kept, data), (gone, _)) = (centre.image(2 * MIB, 4).await, centre.image(9, 5).await);
     for id in [&kept, &gone] {
@@ -300,10 +302,10 @@ async fn an_edge_that_starts_while_cut_off_serves_as_before_but_for_what_was_rev
         (!saved.contains(&gone)).then_some(())
     })
     .await;
-    centre.cut(&edge).await;
+    centre.cut_link(&edge).await;
     edge.kill();
     edge.restart().await;
-    is_offline(&edge, true).await;
+    wait_for_offline_state(&edge, true).await;
     assert!(owner(&edge).download(&kept).await.expect(200).body == data);
     owner(&edge).download(&gone).await.expect(503);
     edge.client_of(&Persona::member("other"))

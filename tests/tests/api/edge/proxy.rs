@@ -1,14 +1,14 @@
 //! Tests what an edge forwards and what it never forwards: request smuggling, hop-by-hop headers, paths, `Host`,
 //! redirects and loops.
 
-use glimpse_tests::{Node, Raw, Setup, eventually, exchange, free_port};
+use glimpse_tests::{Node, RawConnection, Setup, eventually, exchange, free_port};
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{
-    Centre, edge_of, is_offline,
-    mock_upstream::{Liar, answer},
-    owner, status, url,
+    UpstreamNode, edge_setup,
+    mock_upstream::{MockUpstream, build_response},
+    owner, status, url, wait_for_offline_state,
 };
 
 async fn get(edge: &Node, target: &str, fields: &str) -> (u16, String, Vec<u8>) {
@@ -19,10 +19,12 @@ async fn get(edge: &Node, target: &str, fields: &str) -> (u16, String, Vec<u8>) 
 
 #[tokio::test]
 async fn the_whole_api_passes_and_its_links_point_back_at_the_edge() {
-    let centre =
-        Centre::of(Setup::trusted().set("api.public_endpoint", "https://centre.test/image")).await;
+    let centre = UpstreamNode::from_setup(
+        Setup::trusted().set("api.public_endpoint", "https://centre.test/image"),
+    )
+    .await;
     let edge = centre.edge().start().await;
-    let client = owner(&edge).with("x-openstack-request-id", "req-mine");
+    let client = owner(&edge).with_header("x-openstack-request-id", "req-mine");
     let made = client.create(json!({"name": "one"})).await.expect(201);
     let id = made.field("id");
     assert_eq!(
@@ -51,7 +53,7 @@ async fn the_whole_api_passes_and_its_links_point_back_at_the_edge() {
 
 #[tokio::test]
 async fn one_clients_host_is_never_anothers_link() {
-    let centre = Centre::start().await;
+    let centre = UpstreamNode::start().await;
     let edge = centre.edge().start().await;
     let evil = "GET /versions HTTP/1.1\r\nHost: evil.test\r\nX-Forwarded-Host: evil.test\r\nConnection: close\r\n\r\n";
     assert_eq!(exchange(&edge.address(), evil).await.0, 200);
@@ -59,7 +61,7 @@ async fn one_clients_host_is_never_anothers_link() {
         edge.data().join("edge/DOCUMENTS").exists().then_some(())
     })
     .await;
-    centre.cut(&edge).await;
+    centre.cut_link(&edge).await;
     let body = String::from_utf8(get(&edge, "/versions", "").await.2).unwrap();
     assert!(
         body.contains("http://edge.test/v2/") && !body.contains("evil"),
@@ -70,8 +72,8 @@ async fn one_clients_host_is_never_anothers_link() {
 #[tokio::test]
 async fn fields_of_one_hop_and_claims_of_a_proxy_end_at_the_edge() {
     let fields = "connection: x-inner\r\nx-inner: 1\r\nkeep-alive: timeout=5\r\nproxy-authenticate: Basic\r\nx-outer: 1\r\n";
-    let liar = Liar::start(move |_| answer(200, fields, b"ok")).await;
-    let edge = edge_of(&format!("{}/image", liar.url))
+    let liar = MockUpstream::start(move |_| build_response(200, fields, b"ok")).await;
+    let edge = edge_setup(&format!("{}/image", liar.url))
         .set("auth.mode", "none")
         .start()
         .await;
@@ -109,7 +111,7 @@ async fn fields_of_one_hop_and_claims_of_a_proxy_end_at_the_edge() {
             && !head.contains("proxy-"),
         "{head}"
     );
-    let seen = &liar.seen()[0];
+    let seen = &liar.requests()[0];
     assert!(
         seen.starts_with("GET /image/v2/a%2Fb%0d%0aX:1?q=%20 HTTP/1.1\r\n")
             && !seen.contains("gone"),
@@ -129,8 +131,8 @@ async fn fields_of_one_hop_and_claims_of_a_proxy_end_at_the_edge() {
 
 #[tokio::test]
 async fn what_could_be_read_as_two_requests_or_another_path_never_reaches_the_upstream() {
-    let liar = Liar::start(|_| answer(200, "", b"")).await;
-    let edge = edge_of(&format!("{}/image", liar.url)).start().await;
+    let liar = MockUpstream::start(|_| build_response(200, "", b"")).await;
+    let edge = edge_setup(&format!("{}/image", liar.url)).start().await;
     let post = |fields: &str| {
         format!(
             "POST /v2/images HTTP/1.1\r\nHost: a\r\n{fields}\r\n\r\n0\r\n\r\nGET /hidden HTTP/1.1\r\nHost: a\r\n\r\n"
@@ -166,13 +168,13 @@ async fn what_could_be_read_as_two_requests_or_another_path_never_reaches_the_up
             "{request}"
         );
     }
-    assert_eq!(liar.seen(), [""; 0]);
+    assert_eq!(liar.requests(), [""; 0]);
 }
 
 #[tokio::test]
 async fn a_body_goes_on_with_one_framing_whatever_the_client_named() {
-    let (liar, mut connections) = Liar::by_hand().await;
-    let edge = edge_of(&liar.url).start().await;
+    let (liar, mut connections) = MockUpstream::manual().await;
+    let edge = edge_setup(&liar.url).start().await;
     let (sized, chunked) = ("content-length: 3\r\n", "transfer-encoding: chunked\r\n");
     let chunks = "3\r\nabc\r\n0\r\n\r\n";
     for (method, fields, body, framing, passed) in [
@@ -200,7 +202,7 @@ async fn a_body_goes_on_with_one_framing_whatever_the_client_named() {
             chunks,
         ),
     ] {
-        let mut client = Raw::connect(&edge.address()).await;
+        let mut client = RawConnection::connect(&edge.address()).await;
         client
             .send(format!(
                 "{method} /v2/x HTTP/1.1\r\nHost: a\r\n{fields}\r\n\r\n{body}"
@@ -228,20 +230,23 @@ async fn a_body_goes_on_with_one_framing_whatever_the_client_named() {
 
 #[tokio::test]
 async fn a_client_that_expects_100_gets_it_from_the_upstream_or_gets_the_refusal() {
-    let (liar, mut connections) = Liar::by_hand().await;
-    let edge = edge_of(&liar.url).start().await;
-    let mut client = Raw::connect(&edge.address()).await;
+    let (liar, mut connections) = MockUpstream::manual().await;
+    let edge = edge_setup(&liar.url).start().await;
+    let mut client = RawConnection::connect(&edge.address()).await;
     client
         .send("PUT /v2/x HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\nExpect: 100-continue\r\n\r\n")
         .await;
     let (_, mut upstream) = connections.recv().await.unwrap();
-    upstream.write_all(&answer(409, "", b"")).await.unwrap();
+    upstream
+        .write_all(&build_response(409, "", b""))
+        .await
+        .unwrap();
     assert!(client.head().await.unwrap().starts_with("HTTP/1.1 409"));
 
-    let centre = Centre::of(Setup::new()).await;
+    let centre = UpstreamNode::from_setup(Setup::new()).await;
     let edge = centre.edge().start().await;
-    let id = edge.client().created(json!({})).await;
-    let mut client = Raw::connect(&edge.address()).await;
+    let id = edge.client().create_queued(json!({})).await;
+    let mut client = RawConnection::connect(&edge.address()).await;
     let fields =
         "Content-Type: application/octet-stream\r\nContent-Length: 3\r\nExpect: 100-continue";
     let resumable = "Upload-Complete: ?1\r\nUpload-Draft-Interop-Version: 8";
@@ -264,11 +269,11 @@ async fn a_client_that_expects_100_gets_it_from_the_upstream_or_gets_the_refusal
 
 #[tokio::test]
 async fn who_leaves_in_the_middle_ends_it_for_the_other_side() {
-    let (liar, mut connections) = Liar::by_hand().await;
-    let edge = edge_of(&liar.url).start().await;
+    let (liar, mut connections) = MockUpstream::manual().await;
+    let edge = edge_setup(&liar.url).start().await;
     let begun = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nab\r\n";
     // If a client disconnects during an upload, the upstream must not see a properly terminated body.
-    let mut client = Raw::connect(&edge.address()).await;
+    let mut client = RawConnection::connect(&edge.address()).await;
     client
         .send("PUT /v2/x HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n")
         .await;
@@ -278,7 +283,7 @@ async fn who_leaves_in_the_middle_ends_it_for_the_other_side() {
     drop(upstream.read_to_end(&mut came).await);
     assert!(!came.ends_with(b"0\r\n\r\n"));
     for client_leaves in [true, false] {
-        let mut client = Raw::connect(&edge.address()).await;
+        let mut client = RawConnection::connect(&edge.address()).await;
         client.send("GET /v2/x HTTP/1.1\r\nHost: a\r\n\r\n").await;
         let (_, mut upstream) = connections.recv().await.unwrap();
         upstream.write_all(begun).await.unwrap();
@@ -290,23 +295,23 @@ async fn who_leaves_in_the_middle_ends_it_for_the_other_side() {
             assert!(ended.await.unwrap().is_err());
         } else {
             drop(upstream);
-            assert!(!client.rest().await.ends_with(b"0\r\n\r\n"));
+            assert!(!client.read_to_end().await.ends_with(b"0\r\n\r\n"));
         }
     }
 }
 
 #[tokio::test]
 async fn a_redirect_to_elsewhere_is_refused_unless_it_is_allowed() {
-    let liar = Liar::start(|head| {
+    let liar = MockUpstream::start(|head| {
         let to = head
             .split_once("x-to: ")
             .map_or("https://evil.test/x", |(_, rest)| {
                 rest.lines().next().unwrap()
             });
-        answer(302, &format!("location: {to}\r\n"), b"")
+        build_response(302, &format!("location: {to}\r\n"), b"")
     })
     .await;
-    let setup = edge_of(&liar.url).set("edge.allowed_redirects", vec!["https://cdn.test"]);
+    let setup = edge_setup(&liar.url).set("edge.allowed_redirects", vec!["https://cdn.test"]);
     let edge = setup.start().await;
     let file = "/v2/images/11111111-1111-1111-1111-111111111111/file";
     for (to, told) in [
@@ -329,7 +334,7 @@ async fn a_redirect_to_elsewhere_is_refused_unless_it_is_allowed() {
 
 #[tokio::test]
 async fn the_next_address_stands_in_and_the_first_is_used_again_when_it_is_back() {
-    let centre = Centre::start().await;
+    let centre = UpstreamNode::start().await;
     let nobody = format!("http://127.0.0.1:{}", free_port());
     let setup = centre
         .edge()
@@ -337,7 +342,7 @@ async fn the_next_address_stands_in_and_the_first_is_used_again_when_it_is_back(
     let edge = setup.start().await;
     for first_is_up in [false, true] {
         match first_is_up {
-            true => centre.link.mend(),
+            true => centre.link.end_outage(),
             false => centre.link.fail_after(glimpse_tests::Fault::Cut, 0),
         }
         owner(&edge).list("").await.expect(200);
@@ -346,27 +351,30 @@ async fn the_next_address_stands_in_and_the_first_is_used_again_when_it_is_back(
             ([0, 1, 2].map(|at| all[at]["up"] == true) == [first_is_up, false, true]).then_some(())
         })
         .await;
-        let before = centre.link.moved();
+        let before = centre.link.bytes_forwarded();
         owner(&edge)
             .create(json!({"large": "x".repeat(60_000)}))
             .await
             .expect(201);
-        assert_eq!(centre.link.moved() - before > 100_000, first_is_up);
+        assert_eq!(
+            centre.link.bytes_forwarded() - before > 100_000,
+            first_is_up
+        );
     }
 }
 
 #[tokio::test]
 async fn edges_that_are_each_others_upstream_refuse_the_loop() {
-    let mut one = edge_of("http://127.0.0.1:1").prepare();
-    let two = edge_of(&url(&one)).start().await;
+    let mut one = edge_setup("http://127.0.0.1:1").prepare();
+    let two = edge_setup(&url(&one)).start().await;
     one.configure("edge.upstream", url(&two));
     one.restart().await;
     let answered = owner(&one).list("").await;
     assert!([508, 503].contains(&answered.status), "{}", answered.status);
-    let mut own = edge_of("http://127.0.0.1:1").prepare();
+    let mut own = edge_setup("http://127.0.0.1:1").prepare();
     own.configure("edge.upstream", url(&own));
     own.restart().await;
-    is_offline(&own, true).await;
+    wait_for_offline_state(&own, true).await;
     assert!(
         status(&own).await["upstream"][0]["cause"]
             .as_str()

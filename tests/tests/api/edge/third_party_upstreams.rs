@@ -9,41 +9,44 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::{
-    MIB, edge_of,
-    mock_upstream::{Liar, answer, honest, range, record},
-    start_of,
+    MIB, chunk_start_range, edge_setup,
+    mock_upstream::{MockUpstream, build_response, correct_response, range, record},
 };
 
 const ID: &str = "11111111-1111-1111-1111-111111111111";
 
 /// Downloads the whole image. Returns `None` if the edge refused the request or aborted the transfer.
-async fn whole(client: &Client, id: &str) -> Option<Bytes> {
+async fn try_download(client: &Client, id: &str) -> Option<Bytes> {
     let answer = client
         .call("GET", &format!("/v2/images/{id}/file"))
-        .attempt()
+        .try_send()
         .await
         .ok()?;
     (answer.status == 200).then_some(answer.body)
 }
 
 /// Starts a mock upstream that serves `record` and `data`. Also returns a handle for replacing the data that it sends.
-async fn serving(record: Value, data: &Bytes) -> (Liar, Arc<Mutex<Bytes>>) {
+async fn start_serving(record: Value, data: &Bytes) -> (MockUpstream, Arc<Mutex<Bytes>>) {
     let sent = Arc::new(Mutex::new(data.clone()));
     let now = Arc::clone(&sent);
     (
-        Liar::start(move |head| honest(head, &record, &now.lock())).await,
+        MockUpstream::start(move |head| correct_response(head, &record, &now.lock())).await,
         sent,
     )
 }
 
-fn spoiled(data: &Bytes, at: usize) -> Bytes {
+fn corrupt_at(data: &Bytes, at: usize) -> Bytes {
     let mut data = data.to_vec();
     data[at] ^= 1;
     data.into()
 }
 
 async fn verified(edge: &Node, chunk: usize) -> String {
-    let answer = edge.client().range(ID, &start_of(chunk)).await.expect(206);
+    let answer = edge
+        .client()
+        .range(ID, &chunk_start_range(chunk))
+        .await
+        .expect(206);
     answer.header("glimpse-verified").unwrap().to_owned()
 }
 
@@ -53,8 +56,8 @@ async fn parts_are_marked_until_all_have_come_and_a_checksum_counts_as_weaker() 
     for (proof, without) in [("hash", "checksum"), ("checksum", "os_hash_value")] {
         let mut record = record(&data);
         record[without] = Value::Null;
-        let (liar, _) = serving(record, &data).await;
-        let mut edge = edge_of(&liar.url).start().await;
+        let (liar, _) = start_serving(record, &data).await;
+        let mut edge = edge_setup(&liar.url).start().await;
         assert_eq!(
             [verified(&edge, 2).await, verified(&edge, 0).await],
             ["no", "no"]
@@ -68,7 +71,7 @@ async fn parts_are_marked_until_all_have_come_and_a_checksum_counts_as_weaker() 
         })
         .await;
         let chunks = liar
-            .seen()
+            .requests()
             .into_iter()
             .filter_map(|head| range(&head))
             .filter(|(_, last)| *last > 0);
@@ -79,14 +82,18 @@ async fn parts_are_marked_until_all_have_come_and_a_checksum_counts_as_weaker() 
 #[tokio::test]
 async fn wrong_data_breaks_the_transfer_is_thrown_away_and_is_not_asked_for_again_at_once() {
     let data = random_bytes(3 * MIB, 2);
-    let (liar, sent) = serving(record(&data), &spoiled(&data, MIB)).await;
-    let mut edge = edge_of(&liar.url)
+    let (liar, sent) = start_serving(record(&data), &corrupt_at(&data, MIB)).await;
+    let mut edge = edge_setup(&liar.url)
         .set("edge.mismatch_pause", "1h")
         .start()
         .await;
-    assert_eq!(whole(&edge.client(), ID).await, None);
-    let asked = liar.seen().len();
-    let refused = edge.client().range(ID, &start_of(1)).await.expect(502);
+    assert_eq!(try_download(&edge.client(), ID).await, None);
+    let asked = liar.requests().len();
+    let refused = edge
+        .client()
+        .range(ID, &chunk_start_range(1))
+        .await
+        .expect(502);
     assert!(
         refused
             .header("retry-after")
@@ -97,7 +104,7 @@ async fn wrong_data_breaks_the_transfer_is_thrown_away_and_is_not_asked_for_agai
     );
     assert_eq!(
         (
-            liar.seen().len(),
+            liar.requests().len(),
             edge.metric("edge_mismatches_total").await
         ),
         (asked, 1.0)
@@ -109,34 +116,40 @@ async fn wrong_data_breaks_the_transfer_is_thrown_away_and_is_not_asked_for_agai
     edge.stop().await;
     edge.configure("edge.mismatch_pause", "1ms");
     edge.restart().await;
-    assert_eq!(whole(&edge.client(), ID).await, None);
+    assert_eq!(try_download(&edge.client(), ID).await, None);
     *sent.lock() = data.clone();
     let client = edge.client();
-    assert!(eventually("the right data", || whole(&client, ID)).await == data);
+    assert!(eventually("the right data", || try_download(&client, ID)).await == data);
 }
 
 #[tokio::test]
 async fn wrong_data_of_an_image_larger_than_the_cache_breaks_the_transfer_too() {
     let data = random_bytes(9 * MIB, 9);
-    let (liar, _) = serving(record(&data), &spoiled(&data, 5)).await;
-    let edge = edge_of(&liar.url).set("cache.size", "8MiB").start().await;
-    assert_eq!(whole(&edge.client(), ID).await, None);
+    let (liar, _) = start_serving(record(&data), &corrupt_at(&data, 5)).await;
+    let edge = edge_setup(&liar.url)
+        .set("cache.size", "8MiB")
+        .start()
+        .await;
+    assert_eq!(try_download(&edge.client(), ID).await, None);
     assert_eq!(edge.metric("edge_mismatches_total").await, 1.0);
 }
 
 #[tokio::test]
 async fn an_edge_that_holds_back_serves_no_byte_before_the_proof() {
     let data = random_bytes(3 * MIB, 3);
-    let (liar, sent) = serving(record(&data), &spoiled(&data, 3 * MIB - 1)).await;
-    let setup = edge_of(&liar.url)
+    let (liar, sent) = start_serving(record(&data), &corrupt_at(&data, 3 * MIB - 1)).await;
+    let setup = edge_setup(&liar.url)
         .set("edge.unverified", "hold")
         .set("edge.mismatch_pause", "1ms");
     let edge = setup.start().await;
-    edge.client().range(ID, &start_of(0)).await.expect(502);
+    edge.client()
+        .range(ID, &chunk_start_range(0))
+        .await
+        .expect(502);
     *sent.lock() = data;
     let client = edge.client();
     let first = eventually("an answer", || async {
-        Some(client.range(ID, &start_of(0)).await).filter(|one| one.status == 206)
+        Some(client.range(ID, &chunk_start_range(0)).await).filter(|one| one.status == 206)
     });
     assert_eq!(first.await.header("glimpse-verified"), Some("hash"));
 }
@@ -144,16 +157,22 @@ async fn an_edge_that_holds_back_serves_no_byte_before_the_proof() {
 #[tokio::test]
 async fn bytes_that_change_after_the_proof_are_never_served() {
     let data = random_bytes(2 * MIB, 4);
-    let (liar, sent) = serving(record(&data), &data).await;
-    let mut edge = edge_of(&liar.url).start().await;
-    assert!(whole(&edge.client(), ID).await.unwrap() == data);
-    *sent.lock() = spoiled(&data, MIB + 1);
-    assert!(whole(&edge.client(), ID).await.unwrap() == data);
+    let (liar, sent) = start_serving(record(&data), &data).await;
+    let mut edge = edge_setup(&liar.url).start().await;
+    assert!(try_download(&edge.client(), ID).await.unwrap() == data);
+    *sent.lock() = corrupt_at(&data, MIB + 1);
+    assert!(try_download(&edge.client(), ID).await.unwrap() == data);
     edge.stop().await;
     std::fs::remove_dir_all(edge.data().join("cache")).unwrap();
     edge.restart().await;
-    edge.client().range(ID, &start_of(0)).await.expect(206);
-    edge.client().range(ID, &start_of(1)).await.expect(502);
+    edge.client()
+        .range(ID, &chunk_start_range(0))
+        .await
+        .expect(206);
+    edge.client()
+        .range(ID, &chunk_start_range(1))
+        .await
+        .expect(502);
 }
 
 #[tokio::test]
@@ -161,20 +180,20 @@ async fn an_upstream_without_ranges_is_read_once_and_its_clients_get_ranges() {
     let data = random_bytes(5 * MIB + 3, 5);
     for refuses in [true, false] {
         let (record, sent) = (record(&data), data.clone());
-        let liar = Liar::start(move |head| match range(head) {
-            Some(_) if refuses => answer(400, "", b"no random access"),
-            Some(_) => answer(200, "", &sent),
-            None => honest(head, &record, &sent),
+        let liar = MockUpstream::start(move |head| match range(head) {
+            Some(_) if refuses => build_response(400, "", b"no random access"),
+            Some(_) => build_response(200, "", &sent),
+            None => correct_response(head, &record, &sent),
         })
         .await;
-        let edge = edge_of(&liar.url).start().await;
-        let (client, ranges) = (edge.client(), [4, 1, 3, 1].map(start_of));
+        let edge = edge_setup(&liar.url).start().await;
+        let (client, ranges) = (edge.client(), [4, 1, 3, 1].map(chunk_start_range));
         let parts = join_all(ranges.iter().map(|range| client.range(ID, range))).await;
         for (part, chunk) in parts.into_iter().zip([4, 1, 3, 1]) {
             assert_eq!(part.expect(206).body, data[chunk * MIB..][..100]);
         }
-        assert!(whole(&client, ID).await.unwrap() == data);
-        let seen = liar.seen();
+        assert!(try_download(&client, ID).await.unwrap() == data);
+        let seen = liar.requests();
         let passes = seen
             .iter()
             .filter(|head| head.contains("/file ") && !head.contains("glimpse-ticket"));
@@ -185,8 +204,8 @@ async fn an_upstream_without_ranges_is_read_once_and_its_clients_get_ranges() {
 #[tokio::test]
 async fn what_nothing_can_vouch_for_is_passed_through_and_never_held() {
     let data = random_bytes(1000, 6);
-    let (liar, _) = serving(serde_json::json!({"size": 1000}), &data).await;
-    let edge = edge_of(&liar.url).start().await;
+    let (liar, _) = start_serving(serde_json::json!({"size": 1000}), &data).await;
+    let edge = edge_setup(&liar.url).start().await;
     let answer = edge.client().download(ID).await.expect(200);
     assert_eq!(
         (answer.header("cache-status"), &answer.body),
@@ -198,8 +217,8 @@ async fn what_nothing_can_vouch_for_is_passed_through_and_never_held() {
 
 #[tokio::test]
 async fn an_edge_that_holds_back_passes_no_data_through_either() {
-    let (liar, _) = serving(serde_json::json!({"size": 1000}), &random_bytes(1000, 6)).await;
-    let edge = edge_of(&liar.url)
+    let (liar, _) = start_serving(serde_json::json!({"size": 1000}), &random_bytes(1000, 6)).await;
+    let edge = edge_setup(&liar.url)
         .set("edge.unverified", "hold")
         .start()
         .await;
@@ -208,7 +227,10 @@ async fn an_edge_that_holds_back_passes_no_data_through_either() {
         (edge.client(), file.clone()),
         (edge.client(), format!("{file}?any")),
         (edge.client(), format!("/v2//images/{ID}/%66ile")),
-        (edge.client().with("origin", "https://example.org"), file),
+        (
+            edge.client().with_header("origin", "https://example.org"),
+            file,
+        ),
     ] {
         assert!(
             client
@@ -226,17 +248,21 @@ async fn an_edge_that_holds_back_passes_no_data_through_either() {
 async fn one_stray_answer_to_a_range_does_not_count_for_ever() {
     let data = random_bytes(9 * MIB, 10);
     let (record, sent, strays) = (record(&data), data.clone(), Mutex::new(true));
-    let liar = Liar::start(move |head| match range(head) {
-        Some((MIB, _)) if std::mem::take(&mut *strays.lock()) => answer(400, "", b""),
-        Some(_) | None => honest(head, &record, &sent),
+    let liar = MockUpstream::start(move |head| match range(head) {
+        Some((MIB, _)) if std::mem::take(&mut *strays.lock()) => build_response(400, "", b""),
+        Some(_) | None => correct_response(head, &record, &sent),
     })
     .await;
-    let edge = edge_of(&liar.url)
+    let edge = edge_setup(&liar.url)
         .set("cache.size", "8MiB")
         .set("edge.right_ttl", "1ms");
     let edge = edge.start().await;
     let status = async || {
-        let part = edge.client().range(ID, &start_of(1)).await.expect(206);
+        let part = edge
+            .client()
+            .range(ID, &chunk_start_range(1))
+            .await
+            .expect(206);
         assert_eq!(part.body, data[MIB..][..100]);
         part.header("cache-status").unwrap().to_owned()
     };
@@ -308,8 +334,8 @@ async fn whatever_an_upstream_answers_no_wrong_byte_is_called_right_and_nothing_
     let data = random_bytes(MIB + 1000, 7);
     let random = Arc::new(Mutex::new(Some(Random::from_env("GLIMPSE_EDGE_SEED"))));
     let (lies, record, sent) = (Arc::clone(&random), record(&data), data.clone());
-    let liar = Liar::start(move |head| {
-        let answer = honest(head, &record, &sent);
+    let liar = MockUpstream::start(move |head| {
+        let answer = correct_response(head, &record, &sent);
         // Corrupt only responses to the edge's own requests. Proxied responses are passed through unchecked.
         match lies
             .lock()
@@ -327,7 +353,7 @@ async fn whatever_an_upstream_answers_no_wrong_byte_is_called_right_and_nothing_
         }
     })
     .await;
-    let setup = edge_of(&liar.url)
+    let setup = edge_setup(&liar.url)
         .set("edge.mismatch_pause", "1ms")
         .set("edge.right_ttl", "200ms");
     let edge = setup.set("edge.link.patience", "0s").start().await;
@@ -335,7 +361,7 @@ async fn whatever_an_upstream_answers_no_wrong_byte_is_called_right_and_nothing_
     let ids: Vec<_> = (0..120).map(|_| uuid::Uuid::new_v4().to_string()).collect();
     let mut served = 0;
     for some in ids.chunks(8) {
-        for got in join_all(some.iter().map(|id| whole(&client, id)))
+        for got in join_all(some.iter().map(|id| try_download(&client, id)))
             .await
             .into_iter()
             .flatten()
@@ -347,7 +373,13 @@ async fn whatever_an_upstream_answers_no_wrong_byte_is_called_right_and_nothing_
     assert!((20..ids.len()).contains(&served), "{served}");
     *random.lock() = None;
     for id in &ids {
-        assert!(eventually("an honest upstream is believed", || whole(&client, id)).await == data);
+        assert!(
+            eventually("an honest upstream is believed", || try_download(
+                &client, id
+            ))
+            .await
+                == data
+        );
     }
     assert!(!edge.log().contains("panicked"));
 }
@@ -363,18 +395,18 @@ async fn a_refusal_in_the_middle_breaks_the_transfer_and_a_failure_that_passes_d
         (503, 4),
     ] {
         let (record, sent, left) = (record(&data), data.clone(), Mutex::new(times));
-        let liar = Liar::start(move |head| {
+        let liar = MockUpstream::start(move |head| {
             let mut left = left.lock();
             if *left > 0 && range(head).is_some_and(|(first, _)| first == 2 * MIB) {
                 *left -= 1;
-                return answer(status, "", b"no");
+                return build_response(status, "", b"no");
             }
-            honest(head, &record, &sent)
+            correct_response(head, &record, &sent)
         })
         .await;
-        let edge = edge_of(&liar.url).start().await;
+        let edge = edge_setup(&liar.url).start().await;
         assert!(
-            whole(&edge.client(), ID).await == (status >= 500).then(|| data.clone()),
+            try_download(&edge.client(), ID).await == (status >= 500).then(|| data.clone()),
             "{status}"
         );
     }
@@ -382,8 +414,8 @@ async fn a_refusal_in_the_middle_breaks_the_transfer_and_a_failure_that_passes_d
 
 #[tokio::test]
 async fn an_upstream_that_is_there_and_does_not_answer_is_a_504_and_no_cut() {
-    let (liar, _unanswered) = Liar::by_hand().await;
-    let edge = edge_of(&liar.url)
+    let (liar, _unanswered) = MockUpstream::manual().await;
+    let edge = edge_setup(&liar.url)
         .set("edge.answer_timeout", "2s")
         .start()
         .await;
@@ -395,7 +427,7 @@ async fn an_upstream_that_is_there_and_does_not_answer_is_a_504_and_no_cut() {
 #[tokio::test]
 async fn whatever_becomes_of_manifests_frames_and_events_no_wrong_byte_is_served() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    let (node, (liar, mut connections)) = (Node::start().await, Liar::by_hand().await);
+    let (node, (liar, mut connections)) = (Node::start().await, MockUpstream::manual().await);
     let (address, mut random) = (node.address(), Random::from_env("GLIMPSE_EDGE_SEED"));
     let mut images = Vec::new();
     for seed in 0..40 {
@@ -403,14 +435,14 @@ async fn whatever_becomes_of_manifests_frames_and_events_no_wrong_byte_is_served
         let data = random_bytes(5000, seed).repeat(1 + seed as usize % 2 * 50);
         images.push((
             node.client()
-                .active(serde_json::json!({}), data.clone())
+                .create_active(serde_json::json!({}), data.clone())
                 .await,
             data,
         ));
     }
     let garbling = tokio::spawn(async move {
         while let Some((head, mut edge)) = connections.recv().await {
-            let mut said = answer(200, "", &random.bytes(300));
+            let mut said = build_response(200, "", &random.bytes(300));
             if !head.starts_with("POST") {
                 let mut real = tokio::net::TcpStream::connect(&address).await.unwrap();
                 let head = head.replacen("\r\n", "\r\nconnection: close\r\n", 1);
@@ -428,20 +460,22 @@ async fn whatever_becomes_of_manifests_frames_and_events_no_wrong_byte_is_served
             });
         }
     });
-    let edge = edge_of(&liar.url)
+    let edge = edge_setup(&liar.url)
         .set("edge.link.patience", "0s")
         .start()
         .await;
     let client = edge.client();
     for some in images.chunks(8) {
         join_all(some.iter().map(async |(id, data)| {
-            assert!(eventually("a try that gets through", || whole(&client, id)).await == data);
+            assert!(
+                eventually("a try that gets through", || try_download(&client, id)).await == data
+            );
         }))
         .await;
     }
     assert!(!garbling.is_finished() && !edge.log().contains("panicked"));
     assert!(
-        liar.seen()
+        liar.requests()
             .iter()
             .filter(|head| head.contains("/chunks?"))
             .count()

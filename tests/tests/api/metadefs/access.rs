@@ -4,7 +4,9 @@
 use glimpse_tests::{Client, Setup};
 use serde_json::{Value, json};
 
-use super::{NAMESPACES, cast, cast_of, create, names, of, whole};
+use super::{
+    NAMESPACES, create, full_namespace, names, namespace_path, start_clients, start_clients_with,
+};
 
 /// The path suffixes of all read routes within a namespace.
 const READS: [&str; 8] = [
@@ -44,7 +46,7 @@ fn writes(namespace: &str) -> Vec<(&'static str, String, Value)> {
         ("DELETE", "/resource_types/OS::X", Value::Null),
         ("DELETE", "", Value::Null),
     ]
-    .map(|(method, rest, body)| (method, of(namespace, rest), body))
+    .map(|(method, rest, body)| (method, namespace_path(namespace, rest), body))
     .into()
 }
 
@@ -60,9 +62,9 @@ async fn write(client: &Client, method: &str, path: &str, body: &Value) -> u16 {
 
 #[tokio::test]
 async fn projects_read_their_own_namespaces_and_public_ones() {
-    let cast = cast().await;
+    let cast = start_clients().await;
     for (name, visibility) in [("open", "public"), ("closed", "private")] {
-        let mut body = whole(name);
+        let mut body = full_namespace(name);
         body["owner"] = json!("alpha");
         body["visibility"] = json!(visibility);
         create(&cast.admin, body).await.expect(201);
@@ -76,7 +78,7 @@ async fn projects_read_their_own_namespaces_and_public_ones() {
     ] {
         for read in READS {
             for (name, status) in [("open", open), ("closed", closed)] {
-                let answer = client.get(&of(name, read)).await;
+                let answer = client.get(&namespace_path(name, read)).await;
                 assert_eq!(answer.status, status, "{who} {name}{read}");
             }
         }
@@ -99,9 +101,9 @@ async fn projects_read_their_own_namespaces_and_public_ones() {
 
 #[tokio::test]
 async fn only_admins_write_and_what_is_not_seen_is_not_found() {
-    let cast = cast().await;
+    let cast = start_clients().await;
     for name in ["open", "closed"] {
-        let mut body = whole(name);
+        let mut body = full_namespace(name);
         body["owner"] = json!("alpha");
         body["visibility"] = json!(if name == "open" { "public" } else { "private" });
         create(&cast.admin, body).await.expect(201);
@@ -121,20 +123,31 @@ async fn only_admins_write_and_what_is_not_seen_is_not_found() {
         }
     }
     // None of the rejected writes took effect, and an admin can perform them all.
-    let shown = cast.admin.get(&of("open", "")).await.expect(200).json();
+    let shown = cast
+        .admin
+        .get(&namespace_path("open", ""))
+        .await
+        .expect(200)
+        .json();
     assert_eq!(shown["tags"].as_array().unwrap().len(), 2);
     for (method, path, body) in writes("open") {
         let status = write(&cast.admin, method, &path, &body).await;
         assert!(status < 300, "{method} {path}: {status}");
     }
-    cast.admin.get(&of("open", "")).await.expect(404);
+    cast.admin
+        .get(&namespace_path("open", ""))
+        .await
+        .expect(404);
 }
 
 #[tokio::test]
 async fn every_route_is_404_in_a_namespace_that_does_not_exist() {
-    let cast = cast().await;
+    let cast = start_clients().await;
     for read in READS {
-        cast.admin.get(&of("none", read)).await.expect(404);
+        cast.admin
+            .get(&namespace_path("none", read))
+            .await
+            .expect(404);
     }
     for (method, path, body) in writes("none") {
         let status = write(&cast.admin, method, &path, &body).await;
@@ -157,25 +170,25 @@ async fn a_policy_file_decides_rule_by_rule() {
     ];
     std::fs::write(&file, rules.join("\n")).unwrap();
     let setup = Setup::trusted().set("auth.policy_file", file.to_str().unwrap());
-    let cast = cast_of(setup).await;
+    let cast = start_clients_with(setup).await;
     let body = json!({"namespace": "n", "visibility": "public", "tags": [{"name": "t"}]});
     create(&cast.member, body).await.expect(201);
     // The definitions inside a namespace have their own policy rules.
     let body = json!({"namespace": "m", "objects": [{"name": "o"}]});
     create(&cast.member, body).await.expect(403);
-    cast.member.get(&of("m", "")).await.expect(404);
-    let tag = of("n", "/tags/u");
+    cast.member.get(&namespace_path("m", "")).await.expect(404);
+    let tag = namespace_path("n", "/tags/u");
     cast.other.call("POST", &tag).send().await.expect(403);
     cast.member.call("POST", &tag).send().await.expect(201);
     cast.other
-        .put(&of("n", ""), json!({"namespace": "x"}))
+        .put(&namespace_path("n", ""), json!({"namespace": "x"}))
         .await
         .expect(403);
     cast.admin
-        .post(&of("n", "/objects"), json!({"name": "o"}))
+        .post(&namespace_path("n", "/objects"), json!({"name": "o"}))
         .await
         .expect(201);
-    let types = of("n", "/resource_types");
+    let types = namespace_path("n", "/resource_types");
     cast.admin
         .post(&types, json!({"name": "X"}))
         .await
@@ -183,16 +196,28 @@ async fn a_policy_file_decides_rule_by_rule() {
     // Lists omit items that the caller may not read individually.
     let list = cast
         .member
-        .get(&of("n", "/objects"))
+        .get(&namespace_path("n", "/objects"))
         .await
         .expect(200)
         .json();
     assert_eq!(list["objects"], json!([]));
     let list = cast.member.get(&types).await.expect(200).json();
     assert_eq!(list["resource_type_associations"], json!([]));
-    cast.member.get(&of("n", "/objects/o")).await.expect(403);
+    cast.member
+        .get(&namespace_path("n", "/objects/o"))
+        .await
+        .expect(403);
     // Deleting all tags requires both `delete_metadef_namespace` and `delete_metadef_tags`.
-    cast.member.delete(&of("n", "/tags")).await.expect(403);
-    cast.member.delete(&of("n", "/objects")).await.expect(204);
-    cast.member.delete(&of("n", "")).await.expect(204);
+    cast.member
+        .delete(&namespace_path("n", "/tags"))
+        .await
+        .expect(403);
+    cast.member
+        .delete(&namespace_path("n", "/objects"))
+        .await
+        .expect(204);
+    cast.member
+        .delete(&namespace_path("n", ""))
+        .await
+        .expect(204);
 }

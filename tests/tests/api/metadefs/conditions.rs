@@ -1,11 +1,17 @@
 //! Tests for the `ETag` that represents the version of a namespace or definition, and for preconditions that use it.
 
-use glimpse_tests::{Answer, Client};
+use glimpse_tests::{Client, TestResponse};
 use serde_json::{Value, json};
 
-use super::{cast, create, of, whole};
+use super::{create, full_namespace, namespace_path, start_clients};
 
-async fn call(client: &Client, method: &str, path: &str, tag: &str, body: Option<Value>) -> Answer {
+async fn call(
+    client: &Client,
+    method: &str,
+    path: &str,
+    tag: &str,
+    body: Option<Value>,
+) -> TestResponse {
     let call = client.call(method, path).header("if-match", tag);
     let call = match &body {
         Some(body) => call.json(body),
@@ -14,16 +20,16 @@ async fn call(client: &Client, method: &str, path: &str, tag: &str, body: Option
     call.send().await
 }
 
-fn tag(answer: &Answer) -> String {
+fn tag(answer: &TestResponse) -> String {
     answer.header("etag").expect("an ETag").to_owned()
 }
 
 #[tokio::test]
 async fn every_change_in_a_namespace_changes_its_tag() {
-    let cast = cast().await;
+    let cast = start_clients().await;
     let admin = &cast.admin;
-    let path = of("n", "");
-    let mut last = tag(&create(admin, whole("n")).await.expect(201));
+    let path = namespace_path("n", "");
+    let mut last = tag(&create(admin, full_namespace("n")).await.expect(201));
     let shown = admin.get(&path).await.expect(200);
     assert_eq!(tag(&shown), last);
     let unchanged = admin.call("GET", &path).header("if-none-match", &last);
@@ -37,7 +43,7 @@ async fn every_change_in_a_namespace_changes_its_tag() {
         ("POST", "/tags", Some(json!({"tags": [{"name": "z"}]}))),
         ("DELETE", "/resource_types/OS::X", None),
     ] {
-        let call = admin.call(method, &of("n", rest));
+        let call = admin.call(method, &namespace_path("n", rest));
         let call = match &body {
             Some(body) => call.json(body),
             None => call,
@@ -52,9 +58,9 @@ async fn every_change_in_a_namespace_changes_its_tag() {
 
 #[tokio::test]
 async fn a_change_to_what_has_changed_is_412() {
-    let cast = cast().await;
+    let cast = start_clients().await;
     let admin = &cast.admin;
-    create(admin, whole("n")).await.expect(201);
+    create(admin, full_namespace("n")).await.expect(201);
     for (rest, body) in [
         ("", json!({"namespace": "n"})),
         ("/objects/o1", json!({"name": "o1"})),
@@ -64,7 +70,7 @@ async fn a_change_to_what_has_changed_is_412() {
             json!({"name": "p1", "type": "string", "title": "t"}),
         ),
     ] {
-        let path = of("n", rest);
+        let path = namespace_path("n", rest);
         let old = tag(&admin.get(&path).await.expect(200));
         let new = call(admin, "PUT", &path, &old, Some(body.clone()))
             .await
@@ -81,7 +87,7 @@ async fn a_change_to_what_has_changed_is_412() {
         call(admin, "DELETE", &path, &new, None).await.expect(204);
         call(admin, "DELETE", &path, "*", None).await.expect(404);
     }
-    let path = of("n", "");
+    let path = namespace_path("n", "");
     let last = tag(&admin.get(&path).await.expect(200));
     call(admin, "DELETE", &path, &last, None).await.expect(204);
 }

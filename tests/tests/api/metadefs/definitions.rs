@@ -3,10 +3,13 @@
 use glimpse_tests::Client;
 use serde_json::{Value, json};
 
-use super::{Cast, cast, create, names, of, timeless, whole};
+use super::{
+    MetadefClients, create, full_namespace, names, namespace_path, start_clients,
+    without_timestamps,
+};
 
-async fn with_namespace() -> Cast {
-    let cast = cast().await;
+async fn with_namespace() -> MetadefClients {
+    let cast = start_clients().await;
     create(&cast.admin, json!({"namespace": "n"}))
         .await
         .expect(201);
@@ -14,7 +17,7 @@ async fn with_namespace() -> Cast {
 }
 
 async fn post(client: &Client, part: &str, body: Value) -> u16 {
-    client.post(&of("n", part), body).await.status
+    client.post(&namespace_path("n", part), body).await.status
 }
 
 #[tokio::test]
@@ -26,7 +29,7 @@ async fn objects_are_made_shown_replaced_and_removed() {
         "properties": {"k": {"type": "string", "title": "t"}},
     });
     let made = admin
-        .post(&of("n", "/objects"), body.clone())
+        .post(&namespace_path("n", "/objects"), body.clone())
         .await
         .expect(201)
         .json();
@@ -34,19 +37,26 @@ async fn objects_are_made_shown_replaced_and_removed() {
     let mut expected = body.clone();
     expected["self"] = json!("/v2/metadefs/namespaces/n/objects/o");
     expected["schema"] = json!("/v2/schemas/metadefs/object");
-    assert_eq!(timeless(made.clone()), expected);
+    assert_eq!(without_timestamps(made.clone()), expected);
     assert_eq!(
-        admin.get(&of("n", "/objects/o")).await.expect(200).json(),
+        admin
+            .get(&namespace_path("n", "/objects/o"))
+            .await
+            .expect(200)
+            .json(),
         made
     );
     assert_eq!(post(admin, "/objects", body).await, 409);
     assert_eq!(post(admin, "/objects", json!({"name": "p"})).await, 201);
-    let list = admin.get(&of("n", "/objects")).await.expect(200);
+    let list = admin
+        .get(&namespace_path("n", "/objects"))
+        .await
+        .expect(200);
     assert_eq!(names(&list, "objects", "name"), ["o", "p"]);
     assert_eq!(list.json()["schema"], "v2/schemas/metadefs/objects");
 
     let renamed = admin
-        .put(&of("n", "/objects/o"), json!({"name": "q"}))
+        .put(&namespace_path("n", "/objects/o"), json!({"name": "q"}))
         .await
         .expect(200)
         .json();
@@ -55,25 +65,41 @@ async fn objects_are_made_shown_replaced_and_removed() {
         "self": "/v2/metadefs/namespaces/n/objects/q",
         "schema": "/v2/schemas/metadefs/object",
     });
-    assert_eq!(timeless(renamed), expected);
-    let shown = admin.get(&of("n", "/objects/q")).await.expect(200).json();
+    assert_eq!(without_timestamps(renamed), expected);
+    let shown = admin
+        .get(&namespace_path("n", "/objects/q"))
+        .await
+        .expect(200)
+        .json();
     assert_eq!(shown["required"], json!([]));
     assert_eq!(shown["properties"], json!({}));
-    admin.get(&of("n", "/objects/o")).await.expect(404);
     admin
-        .put(&of("n", "/objects/q"), json!({"name": "p"}))
-        .await
-        .expect(409);
-    admin
-        .put(&of("n", "/objects/o"), json!({"name": "r"}))
+        .get(&namespace_path("n", "/objects/o"))
         .await
         .expect(404);
     admin
-        .put(&of("n", "/objects/q"), json!({"name": "q", "self": "x"}))
+        .put(&namespace_path("n", "/objects/q"), json!({"name": "p"}))
+        .await
+        .expect(409);
+    admin
+        .put(&namespace_path("n", "/objects/o"), json!({"name": "r"}))
+        .await
+        .expect(404);
+    admin
+        .put(
+            &namespace_path("n", "/objects/q"),
+            json!({"name": "q", "self": "x"}),
+        )
         .await
         .expect(403);
-    admin.delete(&of("n", "/objects/q")).await.expect(204);
-    admin.delete(&of("n", "/objects/q")).await.expect(404);
+    admin
+        .delete(&namespace_path("n", "/objects/q"))
+        .await
+        .expect(204);
+    admin
+        .delete(&namespace_path("n", "/objects/q"))
+        .await
+        .expect(404);
 }
 
 #[tokio::test]
@@ -86,44 +112,57 @@ async fn properties_are_made_shown_replaced_and_removed() {
         "maxItems": 2, "uniqueItems": true, "additionalItems": false, "required": ["x"],
     });
     let made = admin
-        .post(&of("n", "/properties"), body.clone())
+        .post(&namespace_path("n", "/properties"), body.clone())
         .await
         .expect(201);
     assert_eq!(made.json(), body);
     assert_eq!(
         admin
-            .get(&of("n", "/properties/p"))
+            .get(&namespace_path("n", "/properties/p"))
             .await
             .expect(200)
             .json(),
         body
     );
     assert_eq!(post(admin, "/properties", body.clone()).await, 409);
-    let list = admin.get(&of("n", "/properties")).await.expect(200).json();
+    let list = admin
+        .get(&namespace_path("n", "/properties"))
+        .await
+        .expect(200)
+        .json();
     assert_eq!(list, json!({"properties": {"p": body}}));
 
     let plain = json!({"name": "q", "type": "integer", "title": "t", "minimum": 0.5});
     let put = async |name: &str, body: &Value| {
-        let path = of("n", &format!("/properties/{name}"));
+        let path = namespace_path("n", &format!("/properties/{name}"));
         admin.put(&path, body.clone()).await
     };
     assert_eq!(put("p", &plain).await.expect(200).json(), plain);
-    admin.get(&of("n", "/properties/p")).await.expect(404);
+    admin
+        .get(&namespace_path("n", "/properties/p"))
+        .await
+        .expect(404);
     assert_eq!(post(admin, "/properties", body.clone()).await, 201);
     put("q", &body).await.expect(409);
     put("none", &plain).await.expect(404);
     put("q", &json!({"name": "q"})).await.expect(400);
-    admin.delete(&of("n", "/properties/q")).await.expect(204);
-    admin.delete(&of("n", "/properties/q")).await.expect(404);
+    admin
+        .delete(&namespace_path("n", "/properties/q"))
+        .await
+        .expect(204);
+    admin
+        .delete(&namespace_path("n", "/properties/q"))
+        .await
+        .expect(404);
 }
 
 #[tokio::test]
 async fn a_property_is_found_by_the_prefix_of_a_resource_type() {
-    let cast = cast().await;
-    create(&cast.admin, whole("n")).await.expect(201);
+    let cast = start_clients().await;
+    create(&cast.admin, full_namespace("n")).await.expect(201);
     let get = async |path: &str| {
         cast.other
-            .get(&of("n", &format!("/properties/{path}")))
+            .get(&namespace_path("n", &format!("/properties/{path}")))
             .await
     };
     let found = get("x:p1?resource_type=OS::X").await.expect(200).json();
@@ -206,10 +245,10 @@ async fn malformed_definitions_are_400_and_read_only_keys_403() {
         ),
         ("/resource_types", json!({"name": "x", "self": "x"})),
     ] {
-        let answer = admin.post(&of("n", part), body.clone()).await;
+        let answer = admin.post(&namespace_path("n", part), body.clone()).await;
         assert_eq!(answer.status, 400, "{part} {body}: {}", answer.text());
     }
-    let path = of("n", &format!("/tags/{long}"));
+    let path = namespace_path("n", &format!("/tags/{long}"));
     admin.call("POST", &path).send().await.expect(400);
     for (part, name) in [
         ("/objects", "self"),
@@ -222,7 +261,7 @@ async fn malformed_definitions_are_400_and_read_only_keys_403() {
         assert_eq!(post(admin, part, json!({name: "x"})).await, 403, "{part}");
     }
     for part in ["/objects", "/properties", "/tags", "/resource_types"] {
-        let path = of("n", part);
+        let path = namespace_path("n", part);
         admin.call("POST", &path).body("{").send().await.expect(400);
         admin.call("POST", &path).send().await.expect(400);
     }
@@ -232,20 +271,23 @@ async fn malformed_definitions_are_400_and_read_only_keys_403() {
 async fn tags_are_made_shown_renamed_and_removed_one_by_one() {
     let cast = with_namespace().await;
     let admin = &cast.admin;
-    let path = of("n", "/tags/t");
+    let path = namespace_path("n", "/tags/t");
     let made = admin.call("POST", &path).send().await.expect(201).json();
-    assert_eq!(timeless(made.clone()), json!({"name": "t"}));
+    assert_eq!(without_timestamps(made.clone()), json!({"name": "t"}));
     assert_eq!(made["created_at"], made["updated_at"]);
     assert_eq!(admin.get(&path).await.expect(200).json(), made);
     admin.call("POST", &path).send().await.expect(409);
     // Tag names are case-sensitive.
     admin
-        .call("POST", &of("n", "/tags/T"))
+        .call("POST", &namespace_path("n", "/tags/T"))
         .send()
         .await
         .expect(201);
-    let put =
-        async |name: &str, body: Value| admin.put(&of("n", &format!("/tags/{name}")), body).await;
+    let put = async |name: &str, body: Value| {
+        admin
+            .put(&namespace_path("n", &format!("/tags/{name}")), body)
+            .await
+    };
     assert_eq!(
         put("t", json!({"name": "u"}))
             .await
@@ -258,8 +300,14 @@ async fn tags_are_made_shown_renamed_and_removed_one_by_one() {
     put("t", json!({"name": "v"})).await.expect(404);
     put("u", json!({})).await.expect(400);
     admin.get(&path).await.expect(404);
-    admin.delete(&of("n", "/tags/u")).await.expect(204);
-    admin.delete(&of("n", "/tags/u")).await.expect(404);
+    admin
+        .delete(&namespace_path("n", "/tags/u"))
+        .await
+        .expect(204);
+    admin
+        .delete(&namespace_path("n", "/tags/u"))
+        .await
+        .expect(404);
 }
 
 #[tokio::test]
@@ -269,7 +317,7 @@ async fn a_list_of_tags_replaces_all_or_is_appended() {
         let tags: Value = names.iter().map(|name| json!({"name": name})).collect();
         json!({"tags": tags})
     };
-    let path = of("n", "/tags");
+    let path = namespace_path("n", "/tags");
     let append = async |client: &Client, value: &str, body: Value| {
         let call = client
             .call("POST", &path)
@@ -299,17 +347,27 @@ async fn a_list_of_tags_replaces_all_or_is_appended() {
 
 #[tokio::test]
 async fn all_definitions_of_a_kind_are_removed_at_once() {
-    let cast = cast().await;
-    create(&cast.admin, whole("n")).await.expect(201);
+    let cast = start_clients().await;
+    create(&cast.admin, full_namespace("n")).await.expect(201);
     for part in ["objects", "properties", "tags"] {
         for _ in 0..2 {
-            let path = of("n", &format!("/{part}"));
+            let path = namespace_path("n", &format!("/{part}"));
             cast.admin.delete(&path).await.expect(204);
         }
-        let shown = cast.admin.get(&of("n", "")).await.expect(200).json();
+        let shown = cast
+            .admin
+            .get(&namespace_path("n", ""))
+            .await
+            .expect(200)
+            .json();
         assert_eq!(shown[part], Value::Null);
     }
-    let shown = cast.admin.get(&of("n", "")).await.expect(200).json();
+    let shown = cast
+        .admin
+        .get(&namespace_path("n", ""))
+        .await
+        .expect(200)
+        .json();
     assert_eq!(
         shown["resource_type_associations"]
             .as_array()
@@ -318,16 +376,19 @@ async fn all_definitions_of_a_kind_are_removed_at_once() {
         2
     );
     cast.admin
-        .delete(&of("n", "/resource_types"))
+        .delete(&namespace_path("n", "/resource_types"))
         .await
         .expect(405);
-    cast.admin.delete(&of("none", "/tags")).await.expect(404);
+    cast.admin
+        .delete(&namespace_path("none", "/tags"))
+        .await
+        .expect(404);
 }
 
 #[tokio::test]
 async fn a_namespace_is_associated_with_types_of_resources() {
     let cast = with_namespace().await;
-    let path = of("n", "/resource_types");
+    let path = namespace_path("n", "/resource_types");
     let body = json!({"name": "OS::X", "prefix": "q", "properties_target": "image"});
     let made = cast
         .admin
@@ -336,7 +397,7 @@ async fn a_namespace_is_associated_with_types_of_resources() {
         .expect(201)
         .json();
     assert!(made["created_at"].is_string());
-    assert_eq!(timeless(made.clone()), body);
+    assert_eq!(without_timestamps(made.clone()), body);
     cast.admin.post(&path, body).await.expect(409);
     cast.admin
         .post(&path, json!({"name": "OS::W"}))
@@ -348,7 +409,7 @@ async fn a_namespace_is_associated_with_types_of_resources() {
         names(&list, "resource_type_associations", "name"),
         ["OS::X", "OS::W"]
     );
-    let item = of("n", "/resource_types/OS::X");
+    let item = namespace_path("n", "/resource_types/OS::X");
     cast.admin.get(&item).await.expect(405);
     cast.admin.delete(&item).await.expect(204);
     cast.admin.delete(&item).await.expect(404);

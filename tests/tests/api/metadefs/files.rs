@@ -6,24 +6,24 @@ use glimpse_tests::{Client, Node, Output, glimpse};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{NAMESPACES, create, names, of, timeless};
+use super::{NAMESPACES, create, names, namespace_path, without_timestamps};
 
-struct Desk {
+struct MetadefCli {
     node: Node,
     admin: Client,
     folder: TempDir,
 }
 
-async fn desk() -> Desk {
+async fn start_cli() -> MetadefCli {
     let node = Node::start().await;
-    Desk {
+    MetadefCli {
         admin: node.client(),
         node,
         folder: tempfile::tempdir().unwrap(),
     }
 }
 
-impl Desk {
+impl MetadefCli {
     fn write(&self, name: &str, body: &Value) {
         fs::write(self.folder.path().join(name), body.to_string()).unwrap();
     }
@@ -52,11 +52,17 @@ impl Desk {
     }
 
     async fn show(&self, name: &str) -> Value {
-        timeless(self.admin.get(&of(name, "")).await.expect(200).json())
+        without_timestamps(
+            self.admin
+                .get(&namespace_path(name, ""))
+                .await
+                .expect(200)
+                .json(),
+        )
     }
 }
 
-fn of_namespace(name: &str, result: &str) -> Vec<(String, String)> {
+fn namespace_result(name: &str, result: &str) -> Vec<(String, String)> {
     vec![(name.to_owned(), result.to_owned())]
 }
 
@@ -86,13 +92,13 @@ fn file() -> Value {
 
 #[tokio::test]
 async fn a_directory_of_files_becomes_namespaces_once() {
-    let desk = desk().await;
+    let desk = start_cli().await;
     desk.write("a.json", &file());
     desk.write("b.json", &json!({"namespace": "b", "owner": "beta"}));
     desk.write("c.txt", &json!({"namespace": "c"}));
     let all = |result: &str| {
-        let one = of_namespace("OS::Test::Quota", result);
-        [one, of_namespace("b", result)].concat()
+        let one = namespace_result("OS::Test::Quota", result);
+        [one, namespace_result("b", result)].concat()
     };
     assert_eq!(desk.load(&["."]).await, all("created"));
     let shown = desk.show("OS::Test::Quota").await;
@@ -115,7 +121,7 @@ async fn a_directory_of_files_becomes_namespaces_once() {
 
 #[tokio::test]
 async fn merging_adds_what_is_missing_and_prefers_the_new_where_it_is_told_to() {
-    let desk = desk().await;
+    let desk = start_cli().await;
     let name = "OS::Test::Quota";
     let known = json!({
         "namespace": name,
@@ -134,7 +140,7 @@ async fn merging_adds_what_is_missing_and_prefers_the_new_where_it_is_told_to() 
     desk.write("a.json", &file());
     assert_eq!(
         desk.load(&["a.json", "--merge"]).await,
-        of_namespace(name, "merged")
+        namespace_result(name, "merged")
     );
     let shown = desk.show(name).await;
     assert_eq!(shown["display_name"], "Mine");
@@ -148,7 +154,7 @@ async fn merging_adds_what_is_missing_and_prefers_the_new_where_it_is_told_to() 
     assert_eq!(shown["tags"].as_array().unwrap().len(), 3);
 
     let words = ["a.json", "--merge", "--prefer-new"];
-    assert_eq!(desk.load(&words).await, of_namespace(name, "merged"));
+    assert_eq!(desk.load(&words).await, namespace_result(name, "merged"));
     let shown = desk.show(name).await;
     assert_eq!(shown["display_name"], "Quota");
     assert_eq!(shown["owner"], "beta");
@@ -163,7 +169,7 @@ async fn merging_adds_what_is_missing_and_prefers_the_new_where_it_is_told_to() 
 
 #[tokio::test]
 async fn overwriting_replaces_a_namespace_and_loses_nothing_where_it_fails() {
-    let desk = desk().await;
+    let desk = start_cli().await;
     let name = "OS::Test::Quota";
     let known =
         json!({"namespace": name, "protected": true, "owner": "beta", "tags": [{"name": "mine"}]});
@@ -173,10 +179,10 @@ async fn overwriting_replaces_a_namespace_and_loses_nothing_where_it_fails() {
     bad["objects"] = json!([{"name": "o", "bogus": 1}]);
     desk.write("a.json", &bad);
     let words = ["a.json", "--overwrite"];
-    assert_eq!(desk.load(&words).await, of_namespace(name, "failed"));
+    assert_eq!(desk.load(&words).await, namespace_result(name, "failed"));
     assert_eq!(desk.show(name).await, before);
     desk.write("a.json", &file());
-    assert_eq!(desk.load(&words).await, of_namespace(name, "replaced"));
+    assert_eq!(desk.load(&words).await, namespace_result(name, "replaced"));
     let shown = desk.show(name).await;
     assert_eq!(shown["tags"], json!([{"name": "two"}, {"name": "one"}]));
     assert_eq!(shown["protected"], true);
@@ -187,7 +193,7 @@ async fn overwriting_replaces_a_namespace_and_loses_nothing_where_it_fails() {
 
 #[tokio::test]
 async fn what_was_exported_is_loaded_again_as_it_was() {
-    let desk = desk().await;
+    let desk = start_cli().await;
     create(&desk.admin, file()).await.expect(201);
     create(
         &desk.admin,
@@ -217,7 +223,7 @@ async fn what_was_exported_is_loaded_again_as_it_was() {
         }
     }
     assert_eq!(exported.get("self"), None);
-    let other = desk_with(&folder).await;
+    let other = start_cli_with(&folder).await;
     other.load(&["out"]).await;
     let after = [
         other.show("OS::Test::Quota").await,
@@ -227,8 +233,8 @@ async fn what_was_exported_is_loaded_again_as_it_was() {
 }
 
 /// Starts another node and copies `folder` into its working directory as `out`.
-async fn desk_with(folder: &Path) -> Desk {
-    let desk = desk().await;
+async fn start_cli_with(folder: &Path) -> MetadefCli {
+    let desk = start_cli().await;
     let copy = desk.folder.path().join("out");
     fs::create_dir(&copy).unwrap();
     for entry in fs::read_dir(folder).unwrap() {
@@ -240,7 +246,7 @@ async fn desk_with(folder: &Path) -> Desk {
 
 #[tokio::test]
 async fn what_cannot_be_loaded_is_said_and_keeps_no_other_waiting() {
-    let desk = desk().await;
+    let desk = start_cli().await;
     fs::write(desk.folder.path().join("a.json"), "{").unwrap();
     desk.write("b.json", &json!({"display_name": "without a name"}));
     desk.write("c.json", &json!({"namespace": "c", "bogus": 1}));
@@ -285,7 +291,7 @@ async fn what_cannot_be_loaded_is_said_and_keeps_no_other_waiting() {
 #[ignore = "needs the files of the reference: GLIMPSE_METADEFS=.../etc/glance/metadefs"]
 async fn the_files_of_the_reference_are_loaded() {
     let path = std::env::var("GLIMPSE_METADEFS").expect("GLIMPSE_METADEFS");
-    let desk = desk().await;
+    let desk = start_cli().await;
     let lines = desk.load(&[&path]).await;
     assert!(lines.len() > 20, "{lines:?}");
     for (namespace, result) in lines {

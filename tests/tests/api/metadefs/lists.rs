@@ -2,11 +2,11 @@
 
 use serde_json::json;
 
-use super::{NAMESPACES, cast, create, names, of};
+use super::{NAMESPACES, create, names, namespace_path, start_clients};
 
 #[tokio::test]
 async fn namespaces_are_listed_newest_first_with_their_associations() {
-    let cast = cast().await;
+    let cast = start_clients().await;
     let empty = cast.admin.get(NAMESPACES).await.expect(200).json();
     let expected = json!({
         "namespaces": [],
@@ -28,7 +28,7 @@ async fn namespaces_are_listed_newest_first_with_their_associations() {
 
 #[tokio::test]
 async fn pages_follow_each_other_by_the_name_of_the_last() {
-    let cast = cast().await;
+    let cast = start_clients().await;
     for name in ["b", "d é", "a", "c"] {
         create(&cast.admin, json!({"namespace": name}))
             .await
@@ -77,7 +77,7 @@ async fn a_page_is_no_longer_than_the_configured_limits() {
     let setup = glimpse_tests::Setup::trusted()
         .set("limits.api_limit_max", 2)
         .set("limits.limit_param_default", 1);
-    let cast = super::cast_of(setup).await;
+    let cast = super::start_clients_with(setup).await;
     for name in ["a", "b", "c"] {
         create(&cast.admin, json!({"namespace": name}))
             .await
@@ -100,7 +100,7 @@ async fn a_page_is_no_longer_than_the_configured_limits() {
 
 #[tokio::test]
 async fn namespaces_are_filtered_by_visibility_and_resource_types() {
-    let cast = cast().await;
+    let cast = start_clients().await;
     for (name, visibility, types) in [
         ("a", "public", vec!["X"]),
         ("b", "private", vec!["X", "Y"]),
@@ -134,7 +134,7 @@ async fn namespaces_are_filtered_by_visibility_and_resource_types() {
 
 #[tokio::test]
 async fn every_sort_key_orders_in_both_directions() {
-    let cast = cast().await;
+    let cast = start_clients().await;
     for (name, display, protected) in [("a", Some("z"), true), ("b", None, false)] {
         let mut body = json!({"namespace": name, "protected": protected, "description": name,
             "owner": name, "visibility": if protected { "public" } else { "private" }});
@@ -168,7 +168,7 @@ async fn every_sort_key_orders_in_both_directions() {
 
 #[tokio::test]
 async fn queries_that_make_no_sense_are_refused() {
-    let cast = cast().await;
+    let cast = start_clients().await;
     create(
         &cast.admin,
         json!({"namespace": "n", "tags": [{"name": "t"}]}),
@@ -195,13 +195,13 @@ async fn queries_that_make_no_sense_are_refused() {
         "visibility=x",
     ] {
         cast.admin
-            .get(&of("n", &format!("/tags?{query}")))
+            .get(&namespace_path("n", &format!("/tags?{query}")))
             .await
             .expect(400);
     }
     for query in ["limit=0", "limit=x", "sort_dir=up", "visibility=x"] {
         cast.admin
-            .get(&of("n", &format!("/objects?{query}")))
+            .get(&namespace_path("n", &format!("/objects?{query}")))
             .await
             .expect(400);
     }
@@ -210,7 +210,7 @@ async fn queries_that_make_no_sense_are_refused() {
         .await
         .expect(404);
     cast.admin
-        .get(&of("n", "/tags?marker=none"))
+        .get(&namespace_path("n", "/tags?marker=none"))
         .await
         .expect(404);
     // A marker that the caller may not see is treated like one that does not exist.
@@ -222,7 +222,7 @@ async fn queries_that_make_no_sense_are_refused() {
 
 #[tokio::test]
 async fn tags_are_listed_in_pages_and_orders() {
-    let cast = cast().await;
+    let cast = start_clients().await;
     let tags = json!([{"name": "b"}, {"name": "c"}, {"name": "a"}]);
     create(&cast.admin, json!({"namespace": "n", "tags": tags}))
         .await
@@ -240,7 +240,7 @@ async fn tags_are_listed_in_pages_and_orders() {
     ] {
         let page = cast
             .admin
-            .get(&of("n", &format!("/tags{query}")))
+            .get(&namespace_path("n", &format!("/tags{query}")))
             .await
             .expect(200);
         assert_eq!(names(&page, "tags", "name").concat(), expected, "{query}");

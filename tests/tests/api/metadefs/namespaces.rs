@@ -3,11 +3,14 @@
 use glimpse_tests::Setup;
 use serde_json::json;
 
-use super::{NAMESPACES, cast, cast_of, create, names, of, timeless, whole};
+use super::{
+    NAMESPACES, create, full_namespace, names, namespace_path, start_clients, start_clients_with,
+    without_timestamps,
+};
 
 #[tokio::test]
 async fn a_new_namespace_is_private_unprotected_and_its_makers() {
-    let cast = cast().await;
+    let cast = start_clients().await;
     let made = create(&cast.admin, json!({"namespace": "a"}))
         .await
         .expect(201);
@@ -28,8 +31,15 @@ async fn a_new_namespace_is_private_unprotected_and_its_makers() {
         "self": "/v2/metadefs/namespaces/a",
         "schema": "/v2/schemas/metadefs/namespace",
     });
-    assert_eq!(timeless(made.clone()), expected);
-    assert_eq!(cast.admin.get(&of("a", "")).await.expect(200).json(), made);
+    assert_eq!(without_timestamps(made.clone()), expected);
+    assert_eq!(
+        cast.admin
+            .get(&namespace_path("a", ""))
+            .await
+            .expect(200)
+            .json(),
+        made
+    );
     create(&cast.admin, json!({"namespace": "a"}))
         .await
         .expect(409);
@@ -37,8 +47,11 @@ async fn a_new_namespace_is_private_unprotected_and_its_makers() {
 
 #[tokio::test]
 async fn a_namespace_is_made_and_shown_with_everything_in_it() {
-    let cast = cast().await;
-    let made = create(&cast.admin, whole("n")).await.expect(201).json();
+    let cast = start_clients().await;
+    let made = create(&cast.admin, full_namespace("n"))
+        .await
+        .expect(201)
+        .json();
     // The response echoes the definitions as they were sent.
     for part in [
         "objects",
@@ -46,13 +59,18 @@ async fn a_namespace_is_made_and_shown_with_everything_in_it() {
         "tags",
         "resource_type_associations",
     ] {
-        assert_eq!(made[part], whole("n")[part], "{part}");
+        assert_eq!(made[part], full_namespace("n")[part], "{part}");
     }
-    let shown = cast.other.get(&of("n", "")).await.expect(200).json();
+    let shown = cast
+        .other
+        .get(&namespace_path("n", ""))
+        .await
+        .expect(200)
+        .json();
     assert!(shown["objects"][0]["created_at"].is_string());
     assert!(shown["resource_type_associations"][1]["updated_at"].is_string());
-    let properties = whole("n")["properties"].clone();
-    let object = &whole("n")["objects"][0];
+    let properties = full_namespace("n")["properties"].clone();
+    let object = &full_namespace("n")["objects"][0];
     let expected = json!({
         "namespace": "n",
         "display_name": "Display",
@@ -62,7 +80,7 @@ async fn a_namespace_is_made_and_shown_with_everything_in_it() {
         "owner": "operators",
         "self": "/v2/metadefs/namespaces/n",
         "schema": "/v2/schemas/metadefs/namespace",
-        "resource_type_associations": whole("n")["resource_type_associations"],
+        "resource_type_associations": full_namespace("n")["resource_type_associations"],
         "properties": properties,
         "objects": [
             {
@@ -79,15 +97,15 @@ async fn a_namespace_is_made_and_shown_with_everything_in_it() {
         ],
         "tags": [{"name": "t2"}, {"name": "t1"}],
     });
-    assert_eq!(timeless(shown), expected);
+    assert_eq!(without_timestamps(shown), expected);
 }
 
 #[tokio::test]
 async fn a_resource_type_puts_its_prefix_before_the_names_of_properties() {
-    let cast = cast().await;
-    create(&cast.admin, whole("n")).await.expect(201);
+    let cast = start_clients().await;
+    create(&cast.admin, full_namespace("n")).await.expect(201);
     let get = async |query: &str| {
-        let path = of("n", &format!("?resource_type={query}"));
+        let path = namespace_path("n", &format!("?resource_type={query}"));
         cast.other.get(&path).await.expect(200).json()
     };
     let prefixed = get("OS::X").await;
@@ -100,33 +118,49 @@ async fn a_resource_type_puts_its_prefix_before_the_names_of_properties() {
         assert_eq!(plain["properties"]["p1"]["title"], "One", "{other}");
         assert_eq!(plain["objects"][0]["required"], json!(["k"]), "{other}");
     }
-    cast.other.get(&of("n", "?visibility=x")).await.expect(400);
-    cast.other.get(&of("n", "?foo=bar")).await.expect(200);
+    cast.other
+        .get(&namespace_path("n", "?visibility=x"))
+        .await
+        .expect(400);
+    cast.other
+        .get(&namespace_path("n", "?foo=bar"))
+        .await
+        .expect(200);
 }
 
 #[tokio::test]
 async fn what_was_read_of_one_namespace_makes_another() {
-    let cast = cast().await;
-    create(&cast.admin, whole("n")).await.expect(201);
-    let mut copy = cast.admin.get(&of("n", "")).await.expect(200).json();
+    let cast = start_clients().await;
+    create(&cast.admin, full_namespace("n")).await.expect(201);
+    let mut copy = cast
+        .admin
+        .get(&namespace_path("n", ""))
+        .await
+        .expect(200)
+        .json();
     for name in ["self", "schema", "created_at", "updated_at"] {
         copy.as_object_mut().unwrap().remove(name);
     }
     copy["namespace"] = json!("m");
     create(&cast.admin, copy).await.expect(201);
-    let copy = cast.admin.get(&of("m", "")).await.expect(200).json();
+    let copy = cast
+        .admin
+        .get(&namespace_path("m", ""))
+        .await
+        .expect(200)
+        .json();
     assert_eq!(copy["objects"].as_array().unwrap().len(), 2);
-    assert_eq!(copy["properties"], whole("n")["properties"]);
+    assert_eq!(copy["properties"], full_namespace("n")["properties"]);
 }
 
 #[tokio::test]
 async fn a_namespace_of_which_a_part_is_refused_is_not_made() {
-    let cast = cast().await;
+    let cast = start_clients().await;
     let twice = json!([{"name": "x"}, {"name": "x"}]);
     for part in ["objects", "tags", "resource_type_associations"] {
         let body = json!({"namespace": "n", part: twice, "properties": {"p": {"type": "string", "title": "t"}}});
         create(&cast.admin, body).await.expect(409);
-        cast.admin.get(&of("n", "")).await.expect(404);
+        cast.admin.get(&namespace_path("n", "")).await.expect(404);
     }
     let types = cast
         .admin
@@ -138,7 +172,7 @@ async fn a_namespace_of_which_a_part_is_refused_is_not_made() {
 
 #[tokio::test]
 async fn what_does_not_match_the_schema_is_400_and_what_is_read_only_403() {
-    let cast = cast().await;
+    let cast = start_clients().await;
     let property = json!({"type": "string", "title": "t"});
     let long = "x".repeat(81);
     for body in [
@@ -182,17 +216,20 @@ async fn what_does_not_match_the_schema_is_400_and_what_is_read_only_403() {
     for name in ["self", "schema", "created_at", "updated_at"] {
         let body = json!({"namespace": "n", name: "x"});
         create(&cast.admin, body.clone()).await.expect(403);
-        cast.admin.put(&of("n", ""), body).await.expect(403);
+        cast.admin
+            .put(&namespace_path("n", ""), body)
+            .await
+            .expect(403);
     }
     let plain = cast.admin.call("POST", NAMESPACES).body("{").send().await;
     plain.expect(400);
     cast.admin.call("POST", NAMESPACES).send().await.expect(400);
-    cast.admin.get(&of("n", "")).await.expect(404);
+    cast.admin.get(&namespace_path("n", "")).await.expect(404);
 }
 
 #[tokio::test]
 async fn names_of_any_script_are_found_by_their_path() {
-    let cast = cast().await;
+    let cast = start_clients().await;
     let made = create(&cast.admin, json!({"namespace": "sp ace é"}))
         .await
         .expect(201);
@@ -201,7 +238,7 @@ async fn names_of_any_script_are_found_by_their_path() {
     assert_eq!(made.field("self"), "/v2/metadefs/namespaces/sp ace é");
     let shown = cast
         .admin
-        .get(&of("sp%20ace%20%C3%A9", ""))
+        .get(&namespace_path("sp%20ace%20%C3%A9", ""))
         .await
         .expect(200);
     assert_eq!(shown.field("namespace"), "sp ace é");
@@ -209,12 +246,12 @@ async fn names_of_any_script_are_found_by_their_path() {
 
 #[tokio::test]
 async fn an_update_replaces_the_attributes_and_leaves_what_is_in_it() {
-    let cast = cast().await;
-    create(&cast.admin, whole("n")).await.expect(201);
+    let cast = start_clients().await;
+    create(&cast.admin, full_namespace("n")).await.expect(201);
     create(&cast.admin, json!({"namespace": "taken"}))
         .await
         .expect(201);
-    let put = async |name: &str, body| cast.admin.put(&of(name, ""), body).await;
+    let put = async |name: &str, body| cast.admin.put(&namespace_path(name, ""), body).await;
     let body = json!({"namespace": "m", "display_name": "M", "tags": [{"name": "ignored"}]});
     let updated = put("n", body).await.expect(200).json();
     let expected = json!({
@@ -226,9 +263,13 @@ async fn an_update_replaces_the_attributes_and_leaves_what_is_in_it() {
         "self": "/v2/metadefs/namespaces/m",
         "schema": "/v2/schemas/metadefs/namespace",
     });
-    assert_eq!(timeless(updated), expected);
-    cast.admin.get(&of("n", "")).await.expect(404);
-    let tags = cast.admin.get(&of("m", "/tags")).await.expect(200);
+    assert_eq!(without_timestamps(updated), expected);
+    cast.admin.get(&namespace_path("n", "")).await.expect(404);
+    let tags = cast
+        .admin
+        .get(&namespace_path("m", "/tags"))
+        .await
+        .expect(200);
     assert_eq!(names(&tags, "tags", "name"), ["t2", "t1"]);
     let full =
         json!({"namespace": "m", "visibility": "public", "protected": true, "owner": "beta"});
@@ -246,8 +287,8 @@ async fn an_update_replaces_the_attributes_and_leaves_what_is_in_it() {
 
 #[tokio::test]
 async fn a_protected_namespace_keeps_everything_until_it_is_not() {
-    let cast = cast().await;
-    let mut body = whole("n");
+    let cast = start_clients().await;
+    let mut body = full_namespace("n");
     body["protected"] = json!(true);
     create(&cast.admin, body).await.expect(201);
     for part in [
@@ -260,7 +301,10 @@ async fn a_protected_namespace_keeps_everything_until_it_is_not() {
         "/tags/t1",
         "/resource_types/OS::X",
     ] {
-        cast.admin.delete(&of("n", part)).await.expect(403);
+        cast.admin
+            .delete(&namespace_path("n", part))
+            .await
+            .expect(403);
     }
     for part in [
         "/objects/x",
@@ -268,20 +312,29 @@ async fn a_protected_namespace_keeps_everything_until_it_is_not() {
         "/tags/x",
         "/resource_types/x",
     ] {
-        cast.admin.delete(&of("n", part)).await.expect(404);
+        cast.admin
+            .delete(&namespace_path("n", part))
+            .await
+            .expect(404);
     }
     cast.admin
-        .post(&of("n", "/tags/t3"), json!({}))
+        .post(&namespace_path("n", "/tags/t3"), json!({}))
         .await
         .expect(201);
     cast.admin
-        .put(&of("n", ""), json!({"namespace": "n"}))
+        .put(&namespace_path("n", ""), json!({"namespace": "n"}))
         .await
         .expect(200);
-    cast.admin.delete(&of("n", "")).await.expect(204);
-    cast.admin.delete(&of("n", "")).await.expect(404);
+    cast.admin
+        .delete(&namespace_path("n", ""))
+        .await
+        .expect(204);
+    cast.admin
+        .delete(&namespace_path("n", ""))
+        .await
+        .expect(404);
     for part in ["", "/objects", "/properties", "/tags", "/resource_types"] {
-        cast.admin.get(&of("n", part)).await.expect(404);
+        cast.admin.get(&namespace_path("n", part)).await.expect(404);
     }
     // Resource types outlive the namespace.
     let types = cast
@@ -290,7 +343,7 @@ async fn a_protected_namespace_keeps_everything_until_it_is_not() {
         .await
         .expect(200);
     assert_eq!(names(&types, "resource_types", "name"), ["OS::X", "OS::Y"]);
-    create(&cast.admin, whole("n")).await.expect(201);
+    create(&cast.admin, full_namespace("n")).await.expect(201);
 }
 
 #[tokio::test]
@@ -300,7 +353,7 @@ async fn namespaces_and_what_is_in_them_are_bounded() {
         .set("limits.metadef_definitions", 3)
         .set("limits.metadef_resource_types", 1)
         .set("limits.metadef_namespace_size", "1KiB");
-    let cast = cast_of(setup).await;
+    let cast = start_clients_with(setup).await;
     let tags = |names: &[&str]| -> serde_json::Value {
         names.iter().map(|name| json!({"name": name})).collect()
     };
@@ -309,25 +362,25 @@ async fn namespaces_and_what_is_in_them_are_bounded() {
     let body = json!({"namespace": "n", "tags": tags(&["a", "b"])});
     create(&cast.admin, body).await.expect(201);
     cast.admin
-        .post(&of("n", "/tags/c"), json!({}))
+        .post(&namespace_path("n", "/tags/c"), json!({}))
         .await
         .expect(201);
     cast.admin
-        .post(&of("n", "/tags/d"), json!({}))
+        .post(&namespace_path("n", "/tags/d"), json!({}))
         .await
         .expect(413);
     let replaced = json!({"tags": tags(&["d"])});
     cast.admin
-        .post(&of("n", "/tags"), replaced)
+        .post(&namespace_path("n", "/tags"), replaced)
         .await
         .expect(201);
     let long = json!({"name": "o", "description": "x".repeat(1024)});
     cast.admin
-        .post(&of("n", "/objects"), long)
+        .post(&namespace_path("n", "/objects"), long)
         .await
         .expect(413);
     let associate = async |name: &str| {
-        let path = of("n", "/resource_types");
+        let path = namespace_path("n", "/resource_types");
         cast.admin.post(&path, json!({"name": name})).await
     };
     associate("OS::X").await.expect(201);
@@ -338,7 +391,10 @@ async fn namespaces_and_what_is_in_them_are_bounded() {
     create(&cast.admin, json!({"namespace": "o"}))
         .await
         .expect(413);
-    cast.admin.delete(&of("m", "")).await.expect(204);
+    cast.admin
+        .delete(&namespace_path("m", ""))
+        .await
+        .expect(204);
     create(&cast.admin, json!({"namespace": "o"}))
         .await
         .expect(201);
@@ -346,15 +402,25 @@ async fn namespaces_and_what_is_in_them_are_bounded() {
 
 #[tokio::test]
 async fn definitions_outlive_a_crash() {
-    let mut cast = cast().await;
-    create(&cast.admin, whole("n")).await.expect(201);
+    let mut cast = start_clients().await;
+    create(&cast.admin, full_namespace("n")).await.expect(201);
     cast.admin
-        .put(&of("n", "/tags/t1"), json!({"name": "t3"}))
+        .put(&namespace_path("n", "/tags/t1"), json!({"name": "t3"}))
         .await
         .expect(200);
-    let before = cast.admin.get(&of("n", "")).await.expect(200).json();
+    let before = cast
+        .admin
+        .get(&namespace_path("n", ""))
+        .await
+        .expect(200)
+        .json();
     cast.node.kill();
     cast.node.restart().await;
-    let after = cast.admin.get(&of("n", "")).await.expect(200).json();
+    let after = cast
+        .admin
+        .get(&namespace_path("n", ""))
+        .await
+        .expect(200)
+        .json();
     assert_eq!(after, before);
 }

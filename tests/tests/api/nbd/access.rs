@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use glimpse_tests::{Fault, Line, Node, Setup, command, eventually, free_port, glimpse};
+use glimpse_tests::{Fault, FaultProxy, Node, Setup, command, eventually, free_port, glimpse};
 use serde_json::json;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
@@ -17,11 +17,11 @@ use tokio::{
 };
 use toml::toml;
 
-use super::{MIB, client::*, connect, data, edge_of, upstream, url};
-use crate::keystone::{head, token};
+use super::{MIB, client::*, connect, data, edge_setup, upstream, url};
+use crate::keystone::{read_request_head, token};
 
 /// Waits until reading the first bytes fails with `EPERM`.
-async fn is_denied(nbd: Nbd) -> Nbd {
+async fn wait_until_denied(nbd: NbdClient) -> NbdClient {
     let nbd = Mutex::new(nbd);
     eventually("reads are denied", async || {
         (nbd.lock().await.read(0, 9).await == Err(EPERM)).then_some(())
@@ -33,7 +33,7 @@ async fn is_denied(nbd: Nbd) -> Nbd {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_listener_of_one_image_offers_no_other_and_its_deletion_ends_the_reads() {
     let (origin, id) = upstream().await;
-    let other = origin.client().active(json!({}), data()).await;
+    let other = origin.client().create_active(json!({}), data()).await;
     let (listen, image) = (format!("127.0.0.1:{}", free_port()), id.as_str());
     let nbd = toml! { listen = listen image = image };
     let address = nbd["listen"].as_str().unwrap().to_owned();
@@ -42,21 +42,24 @@ async fn a_listener_of_one_image_offers_no_other_and_its_deletion_ends_the_reads
         .set("edge.right_ttl", "1s")
         .set("edge.nbd", vec![nbd]);
     let _edge = edge.start().await;
-    let mut asking = Nbd::tcp(&address).await.greeted(3).await;
+    let mut asking = NbdClient::tcp(&address).await.from_stream(3).await;
     assert_eq!(
         asking.option(LIST, &[]).await,
         [(2, string(&id)), (ACK, vec![])]
     );
-    assert_eq!(asking.verdict(GO, &export(&other)).await, UNKNOWN);
-    assert_eq!(asking.verdict(INFO, &export(&id)).await, ACK);
+    assert_eq!(asking.final_reply_type(GO, &export(&other)).await, UNKNOWN);
+    assert_eq!(asking.final_reply_type(INFO, &export(&id)).await, ACK);
 
-    let mut nbd = Nbd::tcp(&address).await.opened("").await;
+    let mut nbd = NbdClient::tcp(&address).await.open("").await;
     assert!(nbd.read(0, MIB).await.unwrap() == data()[..MIB]);
     origin.client().remove(&id).await.expect(204);
-    let mut nbd = is_denied(nbd).await;
+    let mut nbd = wait_until_denied(nbd).await;
     assert_eq!(nbd.read(MIB, 9).await, Err(EPERM), "not even its zeros");
-    assert_eq!(nbd.ask(STATUS, 0, 0, MIB).await, [Part::End(EPERM)]);
-    assert_eq!(asking.verdict(GO, &export(&id)).await, UNKNOWN);
+    assert_eq!(
+        nbd.send_command(STATUS, 0, 0, MIB).await,
+        [ReplyPart::End(EPERM)]
+    );
+    assert_eq!(asking.final_reply_type(GO, &export(&id)).await, UNKNOWN);
 }
 
 /// Starts a mock Keystone whose tokens are numbers. Tokens below the returned counter are invalid. Every token belongs
@@ -68,7 +71,10 @@ async fn keystone() -> (String, Arc<AtomicUsize>) {
     let least = Arc::clone(&valid_from);
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let (request, least) = (head(&mut stream).await, least.load(Ordering::SeqCst));
+            let (request, least) = (
+                read_request_head(&mut stream).await,
+                least.load(Ordering::SeqCst),
+            );
             let asked = request
                 .lines()
                 .find_map(|line| line.strip_prefix("x-subject-token: "));
@@ -102,9 +108,9 @@ async fn a_listener_reads_as_its_login_and_renews_the_token_under_a_connection()
         .set("auth.keystone.token_cache_time", "0s");
     let origin = origin.start().await;
     let private = async |token| {
-        let client = origin.client().with("x-auth-token", token);
+        let client = origin.client().with_header("x-auth-token", token);
         client
-            .active(json!({"visibility": "private"}), data.clone())
+            .create_active(json!({"visibility": "private"}), data.clone())
             .await
     };
     let (own, foreign) = (private("0").await, private("stranger").await);
@@ -116,16 +122,19 @@ async fn a_listener_reads_as_its_login_and_renews_the_token_under_a_connection()
     ))
     .unwrap();
     let keys = [("credentials", clouds.to_str().unwrap()), ("cloud", "host")];
-    let edge = edge_of(&url(&origin), &keys)
+    let edge = edge_setup(&url(&origin), &keys)
         .set("edge.right_ttl", "1s")
         .set("edge.nbd_limits.login_pause", "10ms");
     let edge = edge.start().await;
-    let stranger = edge.client().with("x-auth-token", "stranger");
+    let stranger = edge.client().with_header("x-auth-token", "stranger");
     stranger.download(&foreign).await.expect(200);
 
-    let mut asking = connect(&edge).await.greeted(3).await;
-    assert_eq!(asking.verdict(GO, &export(&foreign)).await, UNKNOWN);
-    let mut nbd = connect(&edge).await.opened(&own).await;
+    let mut asking = connect(&edge).await.from_stream(3).await;
+    assert_eq!(
+        asking.final_reply_type(GO, &export(&foreign)).await,
+        UNKNOWN
+    );
+    let mut nbd = connect(&edge).await.open(&own).await;
     assert!(nbd.read(4 * MIB, 9).await.unwrap() == data[4 * MIB..][..9]);
     valid_from.store(1, Ordering::SeqCst);
     assert!(nbd.read(0, 9).await.unwrap() == data[..9]);
@@ -133,7 +142,7 @@ async fn a_listener_reads_as_its_login_and_renews_the_token_under_a_connection()
     // The next login uses another project's token.
     login("token: stranger").unwrap();
     valid_from.store(2, Ordering::SeqCst);
-    is_denied(nbd).await;
+    wait_until_denied(nbd).await;
     assert!(!edge.log().contains("stranger"));
 }
 
@@ -165,7 +174,7 @@ async fn the_command_exports_an_image_by_its_name_until_it_is_told_to_stop() {
     let (origin, data) = (Node::start().await, data());
     let id = origin
         .client()
-        .active(json!({"name": "disk"}), data.clone())
+        .create_active(json!({"name": "disk"}), data.clone())
         .await;
     let edge = Setup::new().set("edge.upstream", url(&origin));
     let edge = edge.set("edge.right_ttl", "1s").start().await;
@@ -193,39 +202,39 @@ async fn the_command_exports_an_image_by_its_name_until_it_is_told_to_stop() {
     let uri = lines.next_line().await.unwrap().unwrap();
     assert_eq!(uri, format!("nbd+unix:///?socket={}", path.display()));
     assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-    let mut nbd = Nbd::unix(&path).await.opened("").await;
+    let mut nbd = NbdClient::unix(&path).await.open("").await;
     assert!(nbd.read(7, data.len() - 7).await.unwrap() == data[7..]);
-    let map = Part::Extents(vec![(1 << 20, 0), (2 << 20, 3), (1, 0)]);
-    assert_eq!(nbd.ask(STATUS, 0, 0, 3 * MIB + 1).await, [map]);
+    let map = ReplyPart::Extents(vec![(1 << 20, 0), (2 << 20, 3), (1, 0)]);
+    assert_eq!(nbd.send_command(STATUS, 0, 0, 3 * MIB + 1).await, [map]);
     origin.client().remove(&id).await.expect(204);
-    let nbd = is_denied(nbd).await;
+    let nbd = wait_until_denied(nbd).await;
 
     let pid = rustix::process::Pid::from_raw(export.id().unwrap() as i32).unwrap();
     rustix::process::kill_process(pid, glimpse_tests::Signal::TERM).unwrap();
-    assert_eq!(nbd.closes().await, 0);
+    assert_eq!(nbd.wait_for_close().await, 0);
     assert!(export.wait().await.unwrap().success() && !path.exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_waits_for_the_right_while_the_link_fails_also_of_an_upstream_without_chunks() {
     let (origin, data) = (Setup::new().set("api.chunks", false).start().await, data());
-    let id = origin.client().active(json!({}), data.clone()).await;
-    let line = Line::start(origin.address(), Fault::Cut, 0, 0).await;
-    let edge = edge_of(&line.url(), &[])
+    let id = origin.client().create_active(json!({}), data.clone()).await;
+    let line = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
+    let edge = edge_setup(&line.url(), &[])
         .set("edge.health_interval", "100ms")
         .set("edge.right_ttl", "1s")
         .set("edge.offline_grace", "0s");
     let edge = edge.start().await;
-    let mut nbd = connect(&edge).await.opened(&id).await;
+    let mut nbd = connect(&edge).await.open(&id).await;
     // A chunk that has not been fetched yet is not reported as zeros.
     assert_eq!(
-        nbd.ask(STATUS, 0, MIB, MIB).await,
-        [Part::Extents(vec![(1 << 20, 0)])]
+        nbd.send_command(STATUS, 0, MIB, MIB).await,
+        [ReplyPart::Extents(vec![(1 << 20, 0)])]
     );
     assert!(nbd.read(0, 2 * MIB).await.unwrap() == data[..2 * MIB]);
     assert_eq!(
-        nbd.ask(STATUS, 0, MIB, MIB).await,
-        [Part::Extents(vec![(1 << 20, 3)])]
+        nbd.send_command(STATUS, 0, MIB, MIB).await,
+        [ReplyPart::Extents(vec![(1 << 20, 3)])]
     );
 
     line.fail_after(Fault::Cut, 0);
@@ -235,22 +244,28 @@ async fn a_read_waits_for_the_right_while_the_link_fails_also_of_an_upstream_wit
     .await;
     nbd.send(&request(READ, 0, 5, 9)).await;
     // This invalid command needs no authorization, so it is answered before the pending read.
-    assert_eq!(nbd.ask(99, 0, 0, 0).await, [Part::End(EINVAL)]);
-    line.mend();
+    assert_eq!(
+        nbd.send_command(99, 0, 0, 0).await,
+        [ReplyPart::End(EINVAL)]
+    );
+    line.end_outage();
     assert_eq!(
         nbd.reply().await,
-        (5, vec![Part::Data(5, data[5..14].to_vec())])
+        (5, vec![ReplyPart::Data(5, data[5..14].to_vec())])
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_edge_that_holds_back_gives_no_block_before_all_are_proved() {
     let origin = Setup::new().set("api.chunks", false).start().await;
-    let (id, data) = (origin.client().active(json!({}), data()).await, data());
+    let (id, data) = (
+        origin.client().create_active(json!({}), data()).await,
+        data(),
+    );
     for (unverified, chunks) in [("serve", 1), ("hold", 4)] {
-        let edge = edge_of(&url(&origin), &[]).set("edge.unverified", unverified);
+        let edge = edge_setup(&url(&origin), &[]).set("edge.unverified", unverified);
         let edge = edge.start().await;
-        let mut nbd = connect(&edge).await.opened(&id).await;
+        let mut nbd = connect(&edge).await.open(&id).await;
         assert_eq!(nbd.read(5, 9).await.unwrap(), data[5..14]);
         let came = edge.metric("edge_link_bytes_total").await as usize;
         assert_eq!(came / MIB, chunks, "{unverified}");

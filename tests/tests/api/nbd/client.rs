@@ -36,16 +36,16 @@ pub const EPERM: u32 = 1;
 pub const EIO: u32 = 5;
 pub const EINVAL: u32 = 22;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
-pub struct Nbd(Box<dyn Stream>);
+pub struct NbdClient(Box<dyn Stream>);
 
 /// One part of a reply.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum ReplyPart {
     Data(u64, Vec<u8>),
     Hole(u64, u32),
     /// Block status extents, as pairs of length and flags.
@@ -83,7 +83,7 @@ pub fn request(command: u16, flags: u16, offset: usize, length: usize) -> Vec<u8
     bytes
 }
 
-impl Nbd {
+impl NbdClient {
     pub async fn unix(path: &Path) -> Self {
         Self(Box::new(UnixStream::connect(path).await.unwrap()))
     }
@@ -93,18 +93,18 @@ impl Nbd {
     }
 
     /// Reads the server's greeting and replies with the given client flags.
-    pub async fn greeted(mut self, flags: u32) -> Self {
+    pub async fn from_stream(mut self, flags: u32) -> Self {
         assert_eq!(self.take(18).await, b"NBDMAGICIHAVEOPT\0\x03");
         self.send(&flags.to_be_bytes()).await;
         self
     }
 
     /// Performs the handshake the way QEMU does.
-    pub async fn opened(self, name: &str) -> Self {
-        let mut nbd = self.greeted(3).await;
-        assert_eq!(nbd.verdict(STRUCTURED, &[]).await, ACK);
+    pub async fn open(self, name: &str) -> Self {
+        let mut nbd = self.from_stream(3).await;
+        assert_eq!(nbd.final_reply_type(STRUCTURED, &[]).await, ACK);
         let wanted = contexts(name, &["base:allocation"]);
-        assert_eq!(nbd.verdict(SET_CONTEXTS, &wanted).await, ACK);
+        assert_eq!(nbd.final_reply_type(SET_CONTEXTS, &wanted).await, ACK);
         let replies = nbd.option(GO, &export(name)).await;
         let (verdict, words) = replies.last().unwrap();
         assert_eq!(*verdict, ACK, "{}", String::from_utf8_lossy(words));
@@ -118,15 +118,15 @@ impl Nbd {
 
     pub async fn take(&mut self, count: usize) -> Vec<u8> {
         let mut bytes = vec![0; count];
-        let read = timeout(PATIENCE, self.0.read_exact(&mut bytes)).await;
+        let read = timeout(READ_TIMEOUT, self.0.read_exact(&mut bytes)).await;
         read.expect("an answer in time").expect("an answer");
         bytes
     }
 
     /// Waits until the server closes the connection and returns the number of bytes received before that.
-    pub async fn closes(mut self) -> usize {
+    pub async fn wait_for_close(mut self) -> usize {
         let mut rest = Vec::new();
-        let read = timeout(PATIENCE, self.0.read_to_end(&mut rest)).await;
+        let read = timeout(READ_TIMEOUT, self.0.read_to_end(&mut rest)).await;
         read.expect("the server closes").ok();
         rest.len()
     }
@@ -159,35 +159,35 @@ impl Nbd {
     }
 
     /// Sends an option and returns the type of the final reply.
-    pub async fn verdict(&mut self, option: u32, data: &[u8]) -> u32 {
+    pub async fn final_reply_type(&mut self, option: u32, data: &[u8]) -> u32 {
         self.option(option, data).await.last().unwrap().0
     }
 
     /// Reads the next reply and returns its cookie and parts. The data of a simple reply is left unread.
-    pub async fn reply(&mut self) -> (usize, Vec<Part>) {
+    pub async fn reply(&mut self) -> (usize, Vec<ReplyPart>) {
         let mut parts = Vec::new();
         loop {
             let head = self.take(16).await;
             let mut head = head.as_slice();
             let (magic, word, cookie) = (head.get_u32(), head.get_u32(), head.get_u64() as usize);
             if magic == 0x6744_6698 {
-                return (cookie, vec![Part::End(word)]);
+                return (cookie, vec![ReplyPart::End(word)]);
             }
             assert_eq!(magic, 0x668e_33ef);
             let length = self.take(4).await.as_slice().get_u32();
             let payload = self.take(length as usize).await;
             let mut payload = payload.as_slice();
             parts.push(match word & 0xffff {
-                1 => Part::Data(payload.get_u64(), payload.to_vec()),
-                2 => Part::Hole(payload.get_u64(), payload.get_u32()),
+                1 => ReplyPart::Data(payload.get_u64(), payload.to_vec()),
+                2 => ReplyPart::Hole(payload.get_u64(), payload.get_u32()),
                 5 => {
                     let extent = |mut pair: &[u8]| (pair.get_u32(), pair.get_u32());
-                    Part::Extents(payload[4..].chunks(8).map(extent).collect())
+                    ReplyPart::Extents(payload[4..].chunks(8).map(extent).collect())
                 }
                 0x8001 => {
                     let error = payload.get_u32();
                     assert_eq!(usize::from(payload.get_u16()), payload.len());
-                    Part::End(error)
+                    ReplyPart::End(error)
                 }
                 other => panic!("a reply of type {other}"),
             });
@@ -197,13 +197,13 @@ impl Nbd {
         }
     }
 
-    pub async fn ask(
+    pub async fn send_command(
         &mut self,
         command: u16,
         flags: u16,
         offset: usize,
         length: usize,
-    ) -> Vec<Part> {
+    ) -> Vec<ReplyPart> {
         self.send(&request(command, flags, offset, length)).await;
         let (cookie, parts) = self.reply().await;
         assert_eq!(cookie, offset);
@@ -212,19 +212,19 @@ impl Nbd {
 
     /// Performs a structured read and returns the bytes or the error code.
     pub async fn read(&mut self, offset: usize, length: usize) -> Result<Vec<u8>, u32> {
-        joined(offset, self.ask(READ, 0, offset, length).await)
+        assemble_read(offset, self.send_command(READ, 0, offset, length).await)
     }
 }
 
 /// Assembles the parts of a read that started at `offset` into its bytes or its error code.
-pub fn joined(offset: usize, parts: Vec<Part>) -> Result<Vec<u8>, u32> {
+pub fn assemble_read(offset: usize, parts: Vec<ReplyPart>) -> Result<Vec<u8>, u32> {
     let mut all = Vec::new();
     for part in parts {
         let (at, bytes) = match part {
-            Part::Data(at, bytes) => (at, bytes),
-            Part::Hole(at, length) => (at, vec![0; length as usize]),
-            Part::End(error) => return Err(error),
-            Part::Extents(_) => panic!("extents in a read"),
+            ReplyPart::Data(at, bytes) => (at, bytes),
+            ReplyPart::Hole(at, length) => (at, vec![0; length as usize]),
+            ReplyPart::End(error) => return Err(error),
+            ReplyPart::Extents(_) => panic!("extents in a read"),
         };
         assert_eq!(at as usize, offset + all.len());
         all.extend(bytes);

@@ -1,32 +1,38 @@
 //! Tests for the NBD wire protocol, with both conforming and misbehaving clients.
 
-use glimpse_tests::{Fault, Line, Random, eventually};
+use glimpse_tests::{Fault, FaultProxy, Random, eventually};
 
-use super::{MIB, client::*, connect, data, edge_of, upstream, url};
+use super::{MIB, client::*, connect, data, edge_setup, upstream, url};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn structured_reads_give_data_and_holes_and_the_map_agrees() {
     let ((origin, id), data) = (upstream().await, data());
-    let edge = edge_of(&url(&origin), &[]).start().await;
-    let mut nbd = connect(&edge).await.opened(&id).await;
+    let edge = edge_setup(&url(&origin), &[]).start().await;
+    let mut nbd = connect(&edge).await.open(&id).await;
 
     let (offset, length) = (MIB - 10, 2 * MIB + 30);
     let parts = [
-        Part::Data(offset as u64, data[offset..MIB].to_vec()),
-        Part::Hole(1 << 20, 1 << 20),
-        Part::Hole(2 << 20, 1 << 20),
-        Part::Data(3 << 20, data[3 * MIB..][..20].to_vec()),
+        ReplyPart::Data(offset as u64, data[offset..MIB].to_vec()),
+        ReplyPart::Hole(1 << 20, 1 << 20),
+        ReplyPart::Hole(2 << 20, 1 << 20),
+        ReplyPart::Data(3 << 20, data[3 * MIB..][..20].to_vec()),
     ];
-    assert!(nbd.ask(READ, 0, offset, length).await == parts);
-    let whole = Part::Data(offset as u64, data[offset..][..length].to_vec());
-    assert!(nbd.ask(READ, DONT_FRAGMENT, offset, length).await == [whole]);
-    assert_eq!(nbd.ask(CACHE, 0, 4 * MIB, 777).await, [Part::End(0)]);
+    assert!(nbd.send_command(READ, 0, offset, length).await == parts);
+    let whole = ReplyPart::Data(offset as u64, data[offset..][..length].to_vec());
+    assert!(nbd.send_command(READ, DONT_FRAGMENT, offset, length).await == [whole]);
+    assert_eq!(
+        nbd.send_command(CACHE, 0, 4 * MIB, 777).await,
+        [ReplyPart::End(0)]
+    );
     assert!(nbd.read(0, data.len()).await.unwrap() == data);
 
-    let map = Part::Extents(vec![((1 << 20) - 5, 0), (2 << 20, 3), ((1 << 20) + 777, 0)]);
-    assert_eq!(nbd.ask(STATUS, 0, 5, data.len() - 5).await, [map]);
-    let first = Part::Extents(vec![((2 << 20) - 5, 3)]);
-    assert_eq!(nbd.ask(STATUS, ONE_EXTENT, MIB + 5, 3 * MIB).await, [first]);
+    let map = ReplyPart::Extents(vec![((1 << 20) - 5, 0), (2 << 20, 3), ((1 << 20) + 777, 0)]);
+    assert_eq!(nbd.send_command(STATUS, 0, 5, data.len() - 5).await, [map]);
+    let first = ReplyPart::Extents(vec![((2 << 20) - 5, 3)]);
+    assert_eq!(
+        nbd.send_command(STATUS, ONE_EXTENT, MIB + 5, 3 * MIB).await,
+        [first]
+    );
 
     // Pipeline far more requests than the server handles at once, followed by a disconnect.
     let mut random = Random::new(7);
@@ -37,24 +43,25 @@ async fn structured_reads_give_data_and_holes_and_the_map_agrees() {
     while !offsets.is_empty() {
         let (offset, parts) = nbd.reply().await;
         offsets.swap_remove(offsets.iter().position(|at| *at == offset).unwrap());
-        assert!(joined(offset, parts).unwrap() == data[offset..][..5000]);
+        assert!(assemble_read(offset, parts).unwrap() == data[offset..][..5000]);
     }
-    assert_eq!(nbd.closes().await, 0);
+    assert_eq!(nbd.wait_for_close().await, 0);
     assert_eq!(edge.metric("nbd_requests_total").await, 506.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn options_describe_an_export_and_old_clients_get_simple_replies() {
     let ((origin, id), data) = (upstream().await, data());
-    let edge = edge_of(&url(&origin), &[]).start().await;
+    let edge = edge_setup(&url(&origin), &[]).start().await;
     let size = (data.len() as u64).to_be_bytes();
-    let mut nbd = connect(&edge).await.greeted(3).await;
+    let mut nbd = connect(&edge).await.from_stream(3).await;
     assert_eq!(nbd.option(LIST, &[]).await, [(ACK, vec![])]);
     assert_eq!(
-        nbd.verdict(LIST_CONTEXTS, &contexts(&id, &[])).await,
+        nbd.final_reply_type(LIST_CONTEXTS, &contexts(&id, &[]))
+            .await,
         INVALID
     );
-    assert_eq!(nbd.verdict(STRUCTURED, &[]).await, ACK);
+    assert_eq!(nbd.final_reply_type(STRUCTURED, &[]).await, ACK);
     // The transmission flags: read-only, "don't fragment" supported, multiple connections, and the cache command.
     let told = [&[0, 0], &size[..], &[0b101, 0b1000_0011]].concat();
     let sizes = vec![0, 3, 0, 0, 0, 1, 0, 0, 0x10, 0, 0, 0x40, 0, 0];
@@ -74,35 +81,41 @@ async fn options_describe_an_export_and_old_clients_get_simple_replies() {
         assert_eq!(replies.len(), found + 1, "{option} {queries:?}");
         assert_eq!(replies[found].0, ACK);
     }
-    assert_eq!(nbd.verdict(GO, &export(&id)).await, ACK);
+    assert_eq!(nbd.final_reply_type(GO, &export(&id)).await, ACK);
     // Only the last selection of contexts applies, and it was empty.
-    assert_eq!(nbd.ask(STATUS, 0, 0, 1).await, [Part::End(EINVAL)]);
+    assert_eq!(
+        nbd.send_command(STATUS, 0, 0, 1).await,
+        [ReplyPart::End(EINVAL)]
+    );
 
     for (flags, padding) in [(0, 124), (3, 0)] {
-        let mut old = connect(&edge).await.greeted(flags).await;
+        let mut old = connect(&edge).await.from_stream(flags).await;
         old.send_option(EXPORT_NAME, id.as_bytes()).await;
         let told = [&size[..], &[0b101, 0b11], &vec![0; padding]].concat();
         assert_eq!(old.take(told.len()).await, told);
         assert_eq!(
-            old.ask(READ, DONT_FRAGMENT, 0, 1).await,
-            [Part::End(EINVAL)]
+            old.send_command(READ, DONT_FRAGMENT, 0, 1).await,
+            [ReplyPart::End(EINVAL)]
         );
-        assert_eq!(old.ask(READ, 0, 9, 3 * MIB).await, [Part::End(0)]);
+        assert_eq!(
+            old.send_command(READ, 0, 9, 3 * MIB).await,
+            [ReplyPart::End(0)]
+        );
         assert!(old.take(3 * MIB).await == data[9..][..3 * MIB]);
     }
 
-    let mut leaving = connect(&edge).await.greeted(3).await;
-    assert_eq!(leaving.verdict(ABORT, &[]).await, ACK);
-    assert_eq!(leaving.closes().await, 0);
+    let mut leaving = connect(&edge).await.from_stream(3).await;
+    assert_eq!(leaving.final_reply_type(ABORT, &[]).await, ACK);
+    assert_eq!(leaving.wait_for_close().await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_wrong_gets_an_error_and_what_is_no_nbd_a_closed_connection() {
     let ((origin, id), data) = (upstream().await, data());
-    let edge = edge_of(&url(&origin), &[]).start().await;
-    let greeted = async || connect(&edge).await.greeted(3).await;
+    let edge = edge_setup(&url(&origin), &[]).start().await;
+    let greeted = async || connect(&edge).await.from_stream(3).await;
     let mut nbd = greeted().await;
-    assert_eq!(nbd.verdict(STRUCTURED, &[]).await, ACK);
+    assert_eq!(nbd.final_reply_type(STRUCTURED, &[]).await, ACK);
     let stranger = uuid::Uuid::new_v4().to_string();
     for (option, data, verdict) in [
         (5, vec![], UNSUPPORTED),
@@ -119,13 +132,13 @@ async fn what_is_wrong_gets_an_error_and_what_is_no_nbd_a_closed_connection() {
         (GO, export(&stranger), UNKNOWN),
     ] {
         assert_eq!(
-            nbd.verdict(option, &data).await,
+            nbd.final_reply_type(option, &data).await,
             verdict,
             "{option} {data:?}"
         );
     }
 
-    let mut nbd = connect(&edge).await.opened(&id).await;
+    let mut nbd = connect(&edge).await.open(&id).await;
     for (command, flags, offset, length, error) in [
         (READ, 0, data.len(), 1, EINVAL),
         (READ, 0, 1, data.len(), EINVAL),
@@ -140,32 +153,44 @@ async fn what_is_wrong_gets_an_error_and_what_is_no_nbd_a_closed_connection() {
         (4, 0, 0, 512, EPERM),
         (6, 0, 0, 512, EPERM),
     ] {
-        let parts = nbd.ask(command, flags, offset, length).await;
-        assert_eq!(parts, [Part::End(error)], "{command} {offset} {length}");
+        let parts = nbd.send_command(command, flags, offset, length).await;
+        assert_eq!(
+            parts,
+            [ReplyPart::End(error)],
+            "{command} {offset} {length}"
+        );
     }
     // The payload of a rejected write must not be parsed as further requests.
     let payload = request(DISCONNECT, 0, 0, 0).repeat(4000);
     nbd.send(&[request(WRITE, 0, 3, payload.len()), payload].concat())
         .await;
-    assert_eq!(nbd.reply().await, (3, vec![Part::End(EPERM)]));
+    assert_eq!(nbd.reply().await, (3, vec![ReplyPart::End(EPERM)]));
 
-    assert_eq!(connect(&edge).await.greeted(4).await.closes().await, 0);
+    assert_eq!(
+        connect(&edge)
+            .await
+            .from_stream(4)
+            .await
+            .wait_for_close()
+            .await,
+        0
+    );
     let huge = [&b"IHAVEOPT"[..], &[0, 0, 0, 7], &[0xff; 4]].concat();
     let unknown = [&b"IHAVEOPT"[..], &[0, 0, 0, 1], &string(&stranger)].concat();
     for bytes in [b"GET / HTTP/1.1\r\n\r\n".to_vec(), huge, unknown] {
         let mut hostile = greeted().await;
         hostile.send(&bytes).await;
-        assert_eq!(hostile.closes().await, 0);
+        assert_eq!(hostile.wait_for_close().await, 0);
     }
     let mut endless = greeted().await;
     endless
         .send(&b"IHAVEOPT\0\0\0\x03\0\0\0\0".repeat(100))
         .await;
-    assert!(endless.closes().await < 100 * 20);
+    assert!(endless.wait_for_close().await < 100 * 20);
     for bytes in [vec![7; 28], request(WRITE, 0, 0, u32::MAX as usize)] {
-        let mut hostile = connect(&edge).await.opened(&id).await;
+        let mut hostile = connect(&edge).await.open(&id).await;
         hostile.send(&bytes).await;
-        assert_eq!(hostile.closes().await, 0);
+        assert_eq!(hostile.wait_for_close().await, 0);
     }
     assert!(nbd.read(0, 100).await.unwrap() == data[..100]);
 }
@@ -173,40 +198,40 @@ async fn what_is_wrong_gets_an_error_and_what_is_no_nbd_a_closed_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_that_say_or_take_nothing_lose_their_places() {
     let (origin, id) = upstream().await;
-    let edge = edge_of(&url(&origin), &[])
+    let edge = edge_setup(&url(&origin), &[])
         .set("edge.nbd_limits.connections", 2)
         .set("edge.nbd_limits.handshake_timeout", "3s")
         .set("limits.slow_client_timeout", "1s");
     let edge = edge.start().await;
-    let mut deaf = connect(&edge).await.opened(&id).await;
-    let mute = connect(&edge).await.greeted(3).await;
-    assert_eq!(connect(&edge).await.closes().await, 0);
+    let mut deaf = connect(&edge).await.open(&id).await;
+    let mute = connect(&edge).await.from_stream(3).await;
+    assert_eq!(connect(&edge).await.wait_for_close().await, 0);
     deaf.send(&request(READ, 0, 0, MIB).repeat(1000)).await;
-    assert_eq!(mute.closes().await, 0);
+    assert_eq!(mute.wait_for_close().await, 0);
     eventually("both are gone", async || {
         (edge.metric("nbd_connections").await == 0.0).then_some(())
     })
     .await;
     assert!(edge.metric("nbd_requests_total").await < 100.0);
-    connect(&edge).await.opened(&id).await;
+    connect(&edge).await.open(&id).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_that_waits_for_the_link_keeps_no_other_waiting_and_fails_alone() {
     let ((origin, id), data) = (upstream().await, data());
-    let line = Line::start(origin.address(), Fault::Cut, 0, 0).await;
-    let edge = edge_of(&line.url(), &[])
+    let line = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
+    let edge = edge_setup(&line.url(), &[])
         .set("edge.health_interval", "100ms")
         .set("edge.health_timeout", "1s")
         .set("edge.link.patience", "1s");
     let edge = edge.start().await;
-    let mut nbd = connect(&edge).await.opened(&id).await;
+    let mut nbd = connect(&edge).await.open(&id).await;
     nbd.read(4 * MIB, 9).await.unwrap();
-    line.fail_after(Fault::Stand, 0);
+    line.fail_after(Fault::Stall, 0);
     nbd.send(&request(READ, 0, 0, 9)).await;
     assert!(nbd.read(4 * MIB, 9).await.unwrap() == data[4 * MIB..][..9]);
-    assert_eq!(nbd.reply().await, (0, vec![Part::End(EIO)]));
-    line.mend();
+    assert_eq!(nbd.reply().await, (0, vec![ReplyPart::End(EIO)]));
+    line.end_outage();
     for attempt in 0.. {
         match nbd.read(0, 9).await {
             Ok(bytes) => return assert!(bytes == data[..9]),
@@ -219,9 +244,9 @@ async fn a_read_that_waits_for_the_link_keeps_no_other_waiting_and_fails_alone()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_chunk_that_is_held_is_a_hit_also_where_it_is_verified_first() {
     let (origin, id) = upstream().await;
-    let setup = edge_of(&url(&origin), &[]).set("cache.audit_interval", "0s");
+    let setup = edge_setup(&url(&origin), &[]).set("cache.audit_interval", "0s");
     let edge = setup.start().await;
-    let mut nbd = connect(&edge).await.opened(&id).await;
+    let mut nbd = connect(&edge).await.open(&id).await;
 
     for length in [512, 4096] {
         nbd.read(0, length).await.unwrap();

@@ -8,9 +8,9 @@ use tokio::{
     net::UnixStream,
 };
 
-use super::{connect, data, edge_of, socket, upstream, url};
+use super::{connect, data, edge_setup, socket, upstream, url};
 
-async fn ask(path: &Path, id: &str) -> UnixStream {
+async fn request_download(path: &Path, id: &str) -> UnixStream {
     let mut stream = UnixStream::connect(path).await.unwrap();
     let request =
         format!("GET /v2/images/{id}/file HTTP/1.1\r\nhost: edge\r\nconnection: close\r\n\r\n");
@@ -18,22 +18,26 @@ async fn ask(path: &Path, id: &str) -> UnixStream {
     stream
 }
 
-async fn downloads(path: &Path, id: &str) -> bool {
+async fn can_download(path: &Path, id: &str) -> bool {
     let mut answer = Vec::new();
-    ask(path, id).await.read_to_end(&mut answer).await.unwrap();
+    request_download(path, id)
+        .await
+        .read_to_end(&mut answer)
+        .await
+        .unwrap();
     answer.starts_with(b"HTTP/1.1 200") && answer.ends_with(&data())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_api_is_served_at_a_socket_that_outlives_no_edge_and_takes_nobodys_place() {
     let (origin, id) = upstream().await;
-    let setup = edge_of(&url(&origin), &[]).set("edge.socket_mode", "0606");
+    let setup = edge_setup(&url(&origin), &[]).set("edge.socket_mode", "0606");
     let path = setup.folder().join("api");
     let mut edge = setup
         .set("edge.socket", path.to_str().unwrap())
         .start()
         .await;
-    assert!(downloads(&path, &id).await);
+    assert!(can_download(&path, &id).await);
     for path in [&path, &socket(&edge)] {
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o606);
     }
@@ -43,31 +47,31 @@ async fn the_api_is_served_at_a_socket_that_outlives_no_edge_and_takes_nobodys_p
         let second = Setup::new().set("edge.upstream", url(&origin));
         second
             .set("edge.socket", taken.to_str().unwrap())
-            .refused()
+            .start_expecting_failure()
             .await;
     }
-    assert!(downloads(&path, &id).await && file.is_file());
+    assert!(can_download(&path, &id).await && file.is_file());
 
     edge.kill();
     assert!(path.exists() && socket(&edge).exists());
     edge.restart().await;
-    assert!(downloads(&path, &id).await);
-    let guest = connect(&edge).await.opened(&id).await;
+    assert!(can_download(&path, &id).await);
+    let guest = connect(&edge).await.open(&id).await;
     assert!(edge.stop().await.success());
-    assert_eq!(guest.closes().await, 0);
+    assert_eq!(guest.wait_for_close().await, 0);
     assert!(!path.exists() && !socket(&edge).exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_of_the_socket_that_takes_nothing_is_cut() {
     let (origin, id) = upstream().await;
-    let setup = edge_of(&url(&origin), &[]).set("limits.slow_client_timeout", "1s");
+    let setup = edge_setup(&url(&origin), &[]).set("limits.slow_client_timeout", "1s");
     let path = setup.folder().join("api");
     let edge = setup
         .set("edge.socket", path.to_str().unwrap())
         .start()
         .await;
-    let mut deaf = ask(&path, &id).await;
+    let mut deaf = request_download(&path, &id).await;
     eventually("it is cut", async || {
         (edge.metric("http_failed_connections_total").await > 0.0).then_some(())
     })

@@ -10,10 +10,10 @@ use bytes::Bytes;
 use glimpse_tests::{Persona, md5_hex, random_bytes, samples};
 use serde_json::json;
 
-use super::{MIB, imported, nothing_staged, with};
+use super::{MIB, assert_nothing_staged, stage_and_import, with_plugins};
 
 /// Runs a program with `data` as its input and returns its output.
-fn filtered(program: &str, args: &[&str], data: &[u8]) -> Vec<u8> {
+fn pipe_through(program: &str, args: &[&str], data: &[u8]) -> Vec<u8> {
     let mut child = Command::new(program)
         .args(args)
         .stdin(Stdio::piped())
@@ -33,13 +33,13 @@ fn filtered(program: &str, args: &[&str], data: &[u8]) -> Vec<u8> {
 }
 
 fn gzip(data: &[u8]) -> Vec<u8> {
-    filtered("gzip", &["-c", "-1"], data)
+    pipe_through("gzip", &["-c", "-1"], data)
 }
 
 #[tokio::test]
 #[ignore = "needs zip: cargo xtask test --stage tools"]
 async fn gzip_and_zip_of_one_file_are_expanded_and_all_else_is_left() {
-    let node = with(&["image_decompression"]).start().await;
+    let node = with_plugins(&["image_decompression"]).start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let data = [random_bytes(MIB + 7, 1), Bytes::from(vec![0; 2 * MIB])].concat();
     let folder = node.folder().join("zips");
@@ -57,7 +57,7 @@ async fn gzip_and_zip_of_one_file_are_expanded_and_all_else_is_left() {
         assert!(made.unwrap().success());
         std::fs::read(folder.join(name)).unwrap()
     };
-    let streamed = filtered("zip", &["-q", "-", "-"], &data);
+    let streamed = pipe_through("zip", &["-q", "-", "-"], &data);
     for (name, packed) in [
         ("gzip", gzip(&data)),
         (
@@ -69,7 +69,7 @@ async fn gzip_and_zip_of_one_file_are_expanded_and_all_else_is_left() {
         ("streamed zip", streamed),
         ("plain", data.clone()),
     ] {
-        let (task, image) = imported(&client, json!({}), packed).await;
+        let (task, image) = stage_and_import(&client, json!({}), packed).await;
         assert_eq!(task["status"], "success", "{name}: {task}");
         assert_eq!(
             (&image["size"], &image["checksum"]),
@@ -79,7 +79,7 @@ async fn gzip_and_zip_of_one_file_are_expanded_and_all_else_is_left() {
     }
     // An image whose container format is `compressed` stays compressed.
     let packed = gzip(&data);
-    let (_, image) = imported(
+    let (_, image) = stage_and_import(
         &client,
         json!({"container_format": "compressed"}),
         packed.clone(),
@@ -95,20 +95,20 @@ async fn gzip_and_zip_of_one_file_are_expanded_and_all_else_is_left() {
         ("two files", zip(&["disk.img", "more.img"], &[])),
         ("no archive", b"PK\x03\x04 and nothing".to_vec()),
     ] {
-        let (task, image) = imported(&client, json!({}), bad).await;
+        let (task, image) = stage_and_import(&client, json!({}), bad).await;
         assert_eq!(
             (&task["status"], &image["status"]),
             (&json!("failure"), &json!("queued")),
             "{name}"
         );
     }
-    nothing_staged(&node).await;
+    assert_nothing_staged(&node).await;
 }
 
 #[tokio::test]
 #[ignore = "needs qemu-img: cargo xtask test --stage tools"]
 async fn images_are_converted_and_told_so() {
-    let node = with(&["image_conversion"]).start().await;
+    let node = with_plugins(&["image_conversion"]).start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let raw = [random_bytes(MIB, 1), Bytes::from(vec![0; MIB])].concat();
     let folder = node.folder().to_owned();
@@ -129,7 +129,7 @@ async fn images_are_converted_and_told_so() {
         ("vhd", to("vpc", &["-o", "force_size=on"])),
         ("raw", raw.clone()),
     ] {
-        let (task, image) = imported(&client, json!({"disk_format": format}), data).await;
+        let (task, image) = stage_and_import(&client, json!({"disk_format": format}), data).await;
         assert_eq!(task["status"], "success", "{format}: {task}");
         assert_eq!(
             (&image["disk_format"], &image["container_format"]),
@@ -141,18 +141,18 @@ async fn images_are_converted_and_told_so() {
         );
         assert_eq!(image["checksum"], json!(md5_hex(&raw)), "{format}");
     }
-    let (_, image) = imported(&client, json!({"disk_format": "iso"}), samples::iso()).await;
+    let (_, image) = stage_and_import(&client, json!({"disk_format": "iso"}), samples::iso()).await;
     assert_eq!(
         (&image["status"], &image["disk_format"]),
         (&json!("active"), &json!("iso"))
     );
-    nothing_staged(&node).await;
+    assert_nothing_staged(&node).await;
 }
 
 #[tokio::test]
 #[ignore = "needs qemu-img: cargo xtask test --stage tools"]
 async fn hostile_images_are_not_converted() {
-    let node = with(&["image_conversion"])
+    let node = with_plugins(&["image_conversion"])
         .set("limits.image_size_cap", "1GiB")
         .start()
         .await;
@@ -172,7 +172,7 @@ async fn hostile_images_are_not_converted() {
         ),
     ] {
         let began = std::time::Instant::now();
-        let (task, image) = imported(&client, json!({"disk_format": format}), data).await;
+        let (task, image) = stage_and_import(&client, json!({"disk_format": format}), data).await;
         if name == "garbage behind a header" && task["status"] == "success" {
             continue;
         }
@@ -182,14 +182,14 @@ async fn hostile_images_are_not_converted() {
             "{name}: {task}"
         );
         assert!(began.elapsed().as_secs() < 60, "{name}");
-        nothing_staged(&node).await;
+        assert_nothing_staged(&node).await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs xz, zstd, bzip2 and tar: cargo xtask test --stage tools"]
 async fn disks_are_expanded_as_distributions_publish_them() {
-    let node = with(&["image_decompression"]).start().await;
+    let node = with_plugins(&["image_decompression"]).start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let data = [random_bytes(MIB, 1), Bytes::from(vec![0; 2 * MIB])].concat();
     let folder = node.folder().join("published");
@@ -220,7 +220,7 @@ async fn disks_are_expanded_as_distributions_publish_them() {
             .output()
             .unwrap();
         assert!(made.status.success(), "{script}");
-        let (task, image) = imported(&client, json!({}), made.stdout).await;
+        let (task, image) = stage_and_import(&client, json!({}), made.stdout).await;
         assert_eq!(image["checksum"], json!(md5_hex(&data)), "{script}: {task}");
     }
 }

@@ -14,16 +14,16 @@ use tokio::{
     net::TcpListener,
 };
 
-use super::{download, nothing, open};
+use super::{allowing_loopback, download, wait_until_nothing_stored};
 use crate::plugins::gzip;
 
 /// A server that sends the next scripted response on each connection and records the requests.
-struct Server {
+struct ScriptedServer {
     port: u16,
     requests: Arc<Mutex<Vec<String>>>,
 }
 
-impl Server {
+impl ScriptedServer {
     /// Starts the server. `{port}` in a response's headers is replaced by the server's own port.
     async fn start(responses: Vec<(String, Vec<u8>)>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -64,21 +64,21 @@ fn response(status: u16, headers: &str, data: &[u8], sent: usize) -> (String, Ve
     (head, data[..sent.min(length)].to_vec())
 }
 
-fn whole(headers: &str, data: &[u8]) -> (String, Vec<u8>) {
+fn complete_response(headers: &str, data: &[u8]) -> (String, Vec<u8>) {
     response(200, headers, data, usize::MAX)
 }
 
 /// Imports an image from `url` and returns the finished task and the image's data.
-async fn fetched(client: &Client, attributes: Value, url: &str) -> (Value, Vec<u8>) {
-    let id = client.created(attributes).await;
+async fn import_from(client: &Client, attributes: Value, url: &str) -> (Value, Vec<u8>) {
+    let id = client.create_queued(attributes).await;
     client.import(&id, download(url)).await.expect(202);
-    let task = client.task_ends(&id).await;
+    let task = client.wait_for_task(&id).await;
     (task, client.download(&id).await.body.to_vec())
 }
 
 #[tokio::test]
 async fn a_content_coding_is_removed_unless_the_image_is_declared_compressed() {
-    let node = open().start().await;
+    let node = allowing_loopback().start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let disk = random_bytes(3 << 20, 1).to_vec();
     let packed = gzip(&disk);
@@ -90,9 +90,13 @@ async fn a_content_coding_is_removed_unless_the_image_is_declared_compressed() {
         ("docker", &packed),
         ("ova", &packed),
     ] {
-        let server = Server::start(vec![whole("Content-Encoding: GZIP\r\n", &packed)]).await;
+        let server = ScriptedServer::start(vec![complete_response(
+            "Content-Encoding: GZIP\r\n",
+            &packed,
+        )])
+        .await;
         let attributes = json!({"container_format": container});
-        let (task, data) = fetched(&client, attributes, &server.url()).await;
+        let (task, data) = import_from(&client, attributes, &server.url()).await;
         assert!(data == *expected, "{container}: {task}");
     }
 }
@@ -100,7 +104,7 @@ async fn a_content_coding_is_removed_unless_the_image_is_declared_compressed() {
 #[tokio::test]
 async fn the_ratio_limit_counts_the_bytes_that_were_received() {
     // The attempts to resume outlast the decoding.
-    let node = open()
+    let node = allowing_loopback()
         .set("import.decompression.max_ratio", 100)
         .set("outbound.resumes", 8)
         .start()
@@ -111,39 +115,39 @@ async fn the_ratio_limit_counts_the_bytes_that_were_received() {
     let announced = member.repeat(2000);
     let headers = "Content-Encoding: gzip\r\nETag: \"a\"\r\n";
     let cut = response(200, headers, &announced, 80 * member.len());
-    let server = Server::start(vec![cut]).await;
-    let (task, _) = fetched(&client, json!({}), &server.url()).await;
+    let server = ScriptedServer::start(vec![cut]).await;
+    let (task, _) = import_from(&client, json!({}), &server.url()).await;
     let message = task["message"].as_str().unwrap();
     assert!(message.contains("max_ratio"), "{task}");
 }
 
 #[tokio::test]
 async fn data_that_stays_compressed_fails_with_its_reason() {
-    let node = open().start().await;
+    let node = allowing_loopback().start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let packed = gzip(&random_bytes(100_000, 1));
     for (answer, reason) in [
-        (whole("", &packed), "import.plugins"),
+        (complete_response("", &packed), "import.plugins"),
         (
-            whole("Content-Encoding: br\r\n", b"data"),
+            complete_response("Content-Encoding: br\r\n", b"data"),
             "br is not supported",
         ),
         (
-            whole("Content-Encoding: gzip\r\n", &packed[..50_000]),
+            complete_response("Content-Encoding: gzip\r\n", &packed[..50_000]),
             "damaged",
         ),
     ] {
-        let server = Server::start(vec![answer]).await;
-        let (task, _) = fetched(&client, json!({}), &server.url()).await;
+        let server = ScriptedServer::start(vec![answer]).await;
+        let (task, _) = import_from(&client, json!({}), &server.url()).await;
         assert_eq!(task["status"], "failure", "{reason}");
         assert!(task["message"].as_str().unwrap().contains(reason), "{task}");
-        nothing(&node).await;
+        wait_until_nothing_stored(&node).await;
     }
 }
 
 #[tokio::test]
 async fn a_fetch_resumes_for_as_long_as_it_makes_progress() {
-    let node = open().set("outbound.resumes", 1).start().await;
+    let node = allowing_loopback().set("outbound.resumes", 1).start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let disk = random_bytes(500_000, 1).to_vec();
     let mut responses = vec![response(200, "ETag: \"a\"\r\n", &disk, 100_000)];
@@ -151,14 +155,14 @@ async fn a_fetch_resumes_for_as_long_as_it_makes_progress() {
         let headers = format!("ETag: \"a\"\r\nContent-Range: bytes {at}-499999/500000\r\n");
         responses.push(response(206, &headers, &disk[at..], 100_000));
     }
-    let server = Server::start(responses).await;
-    let (task, data) = fetched(&client, json!({}), &server.url()).await;
+    let server = ScriptedServer::start(responses).await;
+    let (task, data) = import_from(&client, json!({}), &server.url()).await;
     assert!(data == disk, "{task}");
 }
 
 #[tokio::test]
 async fn a_few_bytes_are_no_progress() {
-    let node = open().set("outbound.resumes", 2).start().await;
+    let node = allowing_loopback().set("outbound.resumes", 2).start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let disk = [1; 10];
     let mut responses = vec![response(200, "ETag: \"a\"\r\n", &disk, 1)];
@@ -166,8 +170,8 @@ async fn a_few_bytes_are_no_progress() {
         let headers = format!("ETag: \"a\"\r\nContent-Range: bytes {at}-9/10\r\n");
         responses.push(response(206, &headers, &disk[at..], 1));
     }
-    let server = Server::start(responses).await;
-    let (task, _) = fetched(&client, json!({}), &server.url()).await;
+    let server = ScriptedServer::start(responses).await;
+    let (task, _) = import_from(&client, json!({}), &server.url()).await;
     assert_eq!(task["status"], "failure", "{task}");
     assert_eq!(server.requests.lock().len(), 3);
 }
@@ -175,10 +179,10 @@ async fn a_few_bytes_are_no_progress() {
 #[tokio::test]
 async fn a_fetch_that_cannot_resume_starts_over() {
     let (old, new) = (random_bytes(300_000, 1), random_bytes(200_000, 2));
-    let mirror = whole("ETag: \"b\"\r\n", &new);
+    let mirror = complete_response("ETag: \"b\"\r\n", &new);
     // With a plugin, the data goes to staging first.
     for plugin in ["no_op", "image_decompression"] {
-        let node = open()
+        let node = allowing_loopback()
             .set("import.plugins", vec![plugin.to_owned()])
             .start()
             .await;
@@ -188,8 +192,8 @@ async fn a_fetch_that_cannot_resume_starts_over() {
             vec![cut("ETag: \"a\"\r\n"), mirror.clone(), mirror.clone()],
             vec![cut(""), mirror.clone()],
         ] {
-            let server = Server::start(responses).await;
-            let (task, data) = fetched(&client, json!({}), &server.url()).await;
+            let server = ScriptedServer::start(responses).await;
+            let (task, data) = import_from(&client, json!({}), &server.url()).await;
             assert!(data == new.to_vec(), "{plugin}: {task}");
         }
     }
@@ -197,7 +201,7 @@ async fn a_fetch_that_cannot_resume_starts_over() {
 
 #[tokio::test]
 async fn retry_after_is_waited_for_in_seconds_and_by_date() {
-    let node = open()
+    let node = allowing_loopback()
         .set("outbound.max_retry_after", "100ms")
         .start()
         .await;
@@ -207,46 +211,46 @@ async fn retry_after_is_waited_for_in_seconds_and_by_date() {
     let responses = vec![
         response(429, "Retry-After: 1\r\n", b"", 0),
         response(503, by_date, b"", 0),
-        whole("", b"disk"),
+        complete_response("", b"disk"),
     ];
-    let (server, began) = (Server::start(responses).await, Instant::now());
-    let (task, data) = fetched(&client, json!({}), &server.url()).await;
+    let (server, began) = (ScriptedServer::start(responses).await, Instant::now());
+    let (task, data) = import_from(&client, json!({}), &server.url()).await;
     assert_eq!(data, b"disk", "{task}");
     assert!(began.elapsed() >= Duration::from_secs(2));
 }
 
 #[tokio::test]
 async fn a_long_retry_after_is_cut_to_the_limit_for_imports() {
-    let node = open()
+    let node = allowing_loopback()
         .set("outbound.max_retry_after", "100ms")
         .set("import.max_retry_after", "1s")
         .start()
         .await;
     let client = node.client_of(&Persona::member("alpha"));
     let busy = response(429, "Retry-After: 3600\r\n", b"", 0);
-    let server = Server::start(vec![busy, whole("", b"disk")]).await;
+    let server = ScriptedServer::start(vec![busy, complete_response("", b"disk")]).await;
     let began = Instant::now();
-    let (task, data) = fetched(&client, json!({}), &server.url()).await;
+    let (task, data) = import_from(&client, json!({}), &server.url()).await;
     assert_eq!(data, b"disk", "{task}");
     assert!(began.elapsed() >= Duration::from_secs(1));
 }
 
 #[tokio::test]
 async fn credentials_follow_a_redirect_to_the_same_origin_only() {
-    let node = open().start().await;
+    let node = allowing_loopback().start().await;
     let client = node.client_of(&Persona::member("alpha"));
-    let other = Server::start(vec![whole("", b"disk")]).await;
+    let other = ScriptedServer::start(vec![complete_response("", b"disk")]).await;
     let redirect = |to: &str| response(302, &format!("Location: {to}\r\n"), b"", 0);
     let responses = vec![
         redirect("/relative"),
         redirect("http://127.0.0.1:{port}/absolute"),
         redirect(&other.url()),
     ];
-    let first = Server::start(responses).await;
+    let first = ScriptedServer::start(responses).await;
     let url = first.url().replace("//", "//user:secret@");
-    let (task, data) = fetched(&client, json!({}), &url).await;
+    let (task, data) = import_from(&client, json!({}), &url).await;
     assert_eq!(data, b"disk", "{task}");
-    let authorized = |server: &Server| {
+    let authorized = |server: &ScriptedServer| {
         let requests = server.requests.lock();
         requests
             .iter()

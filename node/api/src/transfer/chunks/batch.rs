@@ -14,40 +14,40 @@ use glimpse_data::{
         locations::Locations,
         open::{SMALL_PART, download_slot, unreadable},
     },
-    manifests::pass_progress::Names,
-    stores::read_limiter::{Class, Reader},
+    manifests::pass_progress::ChunkDigests,
+    stores::read_limiter::{ReadPriority, Reader},
 };
 use glimpse_http::{error::ApiError, serve::Client};
 use glimpse_protocol::{batch, chunk_use::ChunkUse};
 use http::{HeaderValue, header, request::Parts};
 use http_body_util::BodyExt as _;
 
-use super::{downloadable, edges::Edges};
+use super::{edges::EdgeApiState, find_downloadable};
 use crate::{common::responses, state::ApiState};
 
-const CHUNK: u64 = CHUNK_SIZE as u64;
+const CHUNK_LEN: u64 = CHUNK_SIZE as u64;
 
 pub(crate) async fn batch(
     app: &Arc<ApiState>,
-    edges: &Arc<Edges>,
+    edges: &Arc<EdgeApiState>,
     context: &Context,
     id: &str,
     request: &Parts,
 ) -> Result<Response, ApiError> {
-    let Some(image) = downloadable(app, context, id).await? else {
+    let Some(image) = find_downloadable(app, context, id).await? else {
         return Ok(responses::no_content());
     };
     let slot = download_slot(app, context)?;
     let known = app.data.manifests.of(&image, app).await?;
     let (count, length) = (known.manifest.chunk_count(), known.manifest.length());
     let indexes = batch::indexes(request.uri.query(), count).ok_or_else(|| {
-        let most = batch::MOST;
+        let most = batch::MAX_CHUNKS_PER_REQUEST;
         ApiError::bad_request(format!("at must be 1 to {most} indexes below {count}"))
     })?;
     let reader = Reader {
-        class: match indexes.len() as u64 * CHUNK <= SMALL_PART {
-            true => Class::Part,
-            false => Class::Whole,
+        class: match indexes.len() as u64 * CHUNK_LEN <= SMALL_PART {
+            true => ReadPriority::Part,
+            false => ReadPriority::Whole,
         },
         project: context.project_id.as_deref().map(Arc::from),
         client: request.extensions.get::<Client>().map(Client::address),
@@ -55,9 +55,9 @@ pub(crate) async fn batch(
     let locations = Arc::new(Locations::of(&image, &app.stores, &[]).wanted_by(reader));
     let used = request.extensions.get::<Arc<ChunkUse>>();
     let used = used.cloned().unwrap_or_default();
-    let mut runs = runs(&indexes, length);
+    let mut runs = byte_ranges(&indexes, length);
     let (etag, run) = (known.etag.clone(), runs.pop_front().unwrap_or_default());
-    let (ours, names) = (Arc::clone(&app.plane), Names::Known(known));
+    let (ours, names) = (Arc::clone(&app.plane), ChunkDigests::Known(known));
     let mut data = ChunkBody::from_plane(ours, names, locations, used, run.clone(), slot).of_part();
     let begun = data.first().await;
     begun.map_err(|error| unreadable(app, &error))?;
@@ -68,7 +68,7 @@ pub(crate) async fn batch(
         runs,
     };
     let frames = stream::try_unfold(frames, |mut frames| async move {
-        let frame = frames.next().await?;
+        let frame = frames.next_frame().await?;
         io::Result::Ok(frame.map(|parts| (stream::iter(parts.map(io::Result::Ok)), frames)))
     });
     let mut response = Response::new(Body::from_stream(frames.try_flatten()));
@@ -80,17 +80,17 @@ pub(crate) async fn batch(
 
 /// Converts chunk indexes to byte ranges. Consecutive chunks are merged into one range, so that read-ahead applies to
 /// them.
-fn runs(indexes: &[u32], length: u64) -> VecDeque<Range<u64>> {
+fn byte_ranges(indexes: &[u32], length: u64) -> VecDeque<Range<u64>> {
     let runs = indexes.chunk_by(|index, next| index + 1 == *next);
     let bytes = |run: &[u32]| {
-        let start = u64::from(*run.first()?) * CHUNK;
-        Some(start..length.min(start + run.len() as u64 * CHUNK))
+        let start = u64::from(*run.first()?) * CHUNK_LEN;
+        Some(start..length.min(start + run.len() as u64 * CHUNK_LEN))
     };
     runs.filter_map(bytes).collect()
 }
 
 struct Frames {
-    edges: Arc<Edges>,
+    edges: Arc<EdgeApiState>,
     data: ChunkBody,
     /// The part of the current range that has not yet been read from `data`.
     run: Range<u64>,
@@ -98,7 +98,7 @@ struct Frames {
 }
 
 impl Frames {
-    async fn next(&mut self) -> io::Result<Option<[Bytes; 2]>> {
+    async fn next_frame(&mut self) -> io::Result<Option<[Bytes; 2]>> {
         if self.run.is_empty() {
             let Some(run) = self.runs.pop_front() else {
                 return Ok(None);
@@ -106,18 +106,18 @@ impl Frames {
             self.data.go_to(run.clone());
             self.run = run;
         }
-        let index = (self.run.start / CHUNK) as u32;
-        let len = CHUNK.min(self.run.end - self.run.start);
+        let index = (self.run.start / CHUNK_LEN) as u32;
+        let len = CHUNK_LEN.min(self.run.end - self.run.start);
         self.run.start += len;
-        let mut chunk = self.piece().await?;
+        let mut chunk = self.read_piece().await?;
         while (chunk.len() as u64) < len {
-            chunk = [chunk, self.piece().await?].concat().into();
+            chunk = [chunk, self.read_piece().await?].concat().into();
         }
         Ok(Some(self.edges.encoder.frame(index, chunk).await?))
     }
 
     /// Reads the next piece of data. A piece never crosses a chunk boundary.
-    async fn piece(&mut self) -> io::Result<Bytes> {
+    async fn read_piece(&mut self) -> io::Result<Bytes> {
         let frame = self.data.frame().await.transpose();
         let piece = frame.map_err(io::Error::other)?;
         let piece = piece.and_then(|frame| frame.into_data().ok());

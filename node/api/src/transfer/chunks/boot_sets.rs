@@ -6,22 +6,22 @@ use std::sync::Arc;
 use axum::{body::Body, response::Response};
 use glimpse_auth::Context;
 use glimpse_cache::CHUNK_SIZE;
-use glimpse_data::stored_boots::KeptBoots;
+use glimpse_data::stored_boots::StoredBoots;
 use glimpse_http::error::ApiError;
-use glimpse_protocol::boot_set::MOST_CHUNKS;
+use glimpse_protocol::boot_set::MAX_BOOT_CHUNKS;
 use glimpse_registry::image::Image;
 use http::Request;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{downloadable, edges::Edges};
+use super::{edges::EdgeApiState, find_downloadable};
 use crate::{
     common::{body, concurrency, responses},
     state::ApiState,
 };
 
 #[derive(Deserialize)]
-struct Report {
+struct BootReport {
     chunks: Vec<u32>,
 }
 
@@ -30,42 +30,42 @@ pub(crate) async fn show(
     context: &Context,
     id: &str,
 ) -> Result<Response, ApiError> {
-    let Some(image) = downloadable(app, context, id).await? else {
-        return Ok(shown(&KeptBoots::default(), 0));
+    let Some(image) = find_downloadable(app, context, id).await? else {
+        return Ok(boot_set_response(&StoredBoots::default(), 0));
     };
-    let kept = KeptBoots::of(&app.registry.read_local(), image.id)?;
-    Ok(shown(&kept, chunk_count(&image)))
+    let kept = StoredBoots::load(&app.registry.read_local(), image.id)?;
+    Ok(boot_set_response(&kept, chunk_count(&image)))
 }
 
 pub(crate) async fn add(
     app: &Arc<ApiState>,
-    edges: &Edges,
+    edges: &EdgeApiState,
     context: &Context,
     id: &str,
     request: Request<Body>,
 ) -> Result<Response, ApiError> {
     let (report, _room) = body::json(request, app).await?;
-    let image = downloadable(app, context, id).await?;
+    let image = find_downloadable(app, context, id).await?;
     let image = image.ok_or_else(|| ApiError::conflict("the image has no data"))?;
     let count = chunk_count(&image);
     let no_boot = || {
         ApiError::bad_request(format!(
-            "chunks must be 1 to {MOST_CHUNKS} indexes below {count}"
+            "chunks must be 1 to {MAX_BOOT_CHUNKS} indexes below {count}"
         ))
     };
-    let Report { chunks } = serde_json::from_value(report).map_err(|_| no_boot())?;
+    let BootReport { chunks } = serde_json::from_value(report).map_err(|_| no_boot())?;
     // The lock is per node, so one of two concurrent reports to different nodes may be lost. That is acceptable for a
     // hint.
-    let _turn = concurrency::turn(app, edges.adding_boot.lock()).await?;
-    let before = KeptBoots::of(&app.registry.read_local(), image.id)?;
+    let _turn = concurrency::acquire_with_timeout(app, edges.boot_set_lock.lock()).await?;
+    let before = StoredBoots::load(&app.registry.read_local(), image.id)?;
     let mut kept = before.clone();
     if !kept.add(context.project_id.as_deref(), chunks, count) {
         return Err(no_boot());
     }
     if kept != before {
-        kept.keep(&app.registry, image.id).await?;
+        kept.save(&app.registry, image.id).await?;
     }
-    Ok(shown(&kept, count))
+    Ok(boot_set_response(&kept, count))
 }
 
 fn chunk_count(image: &Image) -> u32 {
@@ -73,6 +73,6 @@ fn chunk_count(image: &Image) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-fn shown(kept: &KeptBoots, count: u32) -> Response {
-    responses::json(json!(kept.set(count)).to_string())
+fn boot_set_response(kept: &StoredBoots, count: u32) -> Response {
+    responses::json(json!(kept.boot_set(count)).to_string())
 }

@@ -7,23 +7,23 @@ use glimpse_protocol::batch::Encoder;
 use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use super::events::LastLook;
+use super::events::SharedSnapshot;
 
 /// State shared by all requests from edges.
-pub(crate) struct Edges {
+pub(crate) struct EdgeApiState {
     pub(super) config: EventsConfig,
     /// Cancelled at shutdown to end the event streams.
     pub(crate) stopping: CancellationToken,
     pub(super) streams: Arc<Semaphore>,
     /// The event streams' shared snapshot. It keeps the registry's tables alive, so it is held weakly and freed with
     /// the last stream.
-    last_look: parking_lot::Mutex<Weak<LastLook>>,
+    snapshot: parking_lot::Mutex<Weak<SharedSnapshot>>,
     pub(super) encoder: Encoder,
-    pub(super) adding_boot: Mutex<()>,
-    pub(super) making_key: Mutex<()>,
+    pub(super) boot_set_lock: Mutex<()>,
+    pub(super) ticket_key_lock: Mutex<()>,
 }
 
-impl Edges {
+impl EdgeApiState {
     pub(crate) fn new(config: &EventsConfig) -> Self {
         Self {
             config: config.clone(),
@@ -31,15 +31,15 @@ impl Edges {
             streams: Arc::new(Semaphore::new(
                 config.max_streams.min(Semaphore::MAX_PERMITS),
             )),
-            last_look: parking_lot::Mutex::default(),
+            snapshot: parking_lot::Mutex::default(),
             encoder: Encoder::default(),
-            adding_boot: Mutex::default(),
-            making_key: Mutex::default(),
+            boot_set_lock: Mutex::default(),
+            ticket_key_lock: Mutex::default(),
         }
     }
 
-    pub(super) fn last_look(&self) -> Arc<LastLook> {
-        let mut shared = self.last_look.lock();
+    pub(super) fn shared_snapshot(&self) -> Arc<SharedSnapshot> {
+        let mut shared = self.snapshot.lock();
         let look = shared.upgrade().unwrap_or_default();
         *shared = Arc::downgrade(&look);
         look

@@ -19,7 +19,7 @@ use axum::{
 use blake3::Hash;
 use futures_util::{StreamExt as _, stream};
 use glimpse_http::error::ApiError;
-use glimpse_protocol::tickets::MOST_TICKETS;
+use glimpse_protocol::tickets::MAX_TICKETS;
 use glimpse_registry::image::ImageId;
 use http::{HeaderValue, StatusCode, header};
 use serde::Deserialize;
@@ -28,13 +28,13 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{edges::Edges, tickets::Issuer};
+use super::{edges::EdgeApiState, tickets::TicketIssuer};
 use crate::{
-    common::{concurrency, responses::closing},
+    common::{concurrency, responses::with_connection_close},
     state::ApiState,
 };
 
-const BODY_BYTES: usize = 256 << 10;
+const MAX_BODY_BYTES: usize = 256 << 10;
 
 /// An empty line is sent after this long without output.
 const HEARTBEAT: Duration = Duration::from_secs(5);
@@ -46,29 +46,29 @@ struct Subscription {
 
 /// The latest registry snapshot, shared by all streams so that the work scales with the number of images rather than
 /// edges. The mutex serializes the checks, which limits them to one CPU core.
-pub(super) type LastLook = Mutex<Option<Look>>;
+pub(super) type SharedSnapshot = Mutex<Option<TicketSnapshot>>;
 
-pub(super) struct Look {
-    began: Instant,
-    issuer: Issuer,
+pub(super) struct TicketSnapshot {
+    taken_at: Instant,
+    issuer: TicketIssuer,
     /// The current tickets of the images that any stream has checked against this snapshot.
-    known: HashMap<ImageId, Hash>,
+    tickets: HashMap<ImageId, Hash>,
 }
 
-impl Look {
+impl TicketSnapshot {
     async fn take(app: &ApiState) -> Result<Self, ApiError> {
         Ok(Self {
-            began: Instant::now(),
-            issuer: Issuer::new(app, app.registry.read().await?)?,
-            known: HashMap::new(),
+            taken_at: Instant::now(),
+            issuer: TicketIssuer::new(app, app.registry.read().await?)?,
+            tickets: HashMap::new(),
         })
     }
 
     /// Returns whether `ticket` is the image's current ticket. A registry read error counts as not current.
     fn is_current(&mut self, id: ImageId, ticket: Hash) -> bool {
-        let known = self.known.get(&id).copied();
+        let known = self.tickets.get(&id).copied();
         let current = known.or_else(|| self.issuer.ticket(id).ok()?);
-        self.known.extend(current.map(|current| (id, current)));
+        self.tickets.extend(current.map(|current| (id, current)));
         // `Hash` compares in constant time.
         current == Some(ticket)
     }
@@ -76,26 +76,26 @@ impl Look {
 
 pub(crate) async fn events(
     app: &Arc<ApiState>,
-    edges: &Arc<Edges>,
+    edges: &Arc<EdgeApiState>,
     body: Body,
 ) -> Result<Response, ApiError> {
     // Take the permit before reading the body, because this endpoint is unauthenticated.
     let place = Arc::clone(&edges.streams).try_acquire_owned();
-    let place = place.map_err(|_| closing(ApiError::busy("streams of events")))?;
-    let tickets = tickets_in(app, body).await?;
+    let place = place.map_err(|_| with_connection_close(ApiError::busy("streams of events")))?;
+    let tickets = parse_tickets(app, body).await?;
     app.metrics.http_event_streams.inc();
-    let mut watch = Watch {
+    let mut watch = EventStream {
         app: Arc::clone(app),
         edges: Arc::clone(edges),
-        last_look: edges.last_look(),
+        snapshot: edges.shared_snapshot(),
         tickets,
         seen: None,
-        _place: place,
+        _permit: place,
     };
-    let first = watch.outdated(Instant::now()).await?;
+    let first = watch.remove_outdated(Instant::now()).await?;
     let rest = stream::unfold(watch, |mut watch| async move {
         let stopping = watch.edges.stopping.clone();
-        let lines = stopping.run_until_cancelled(watch.next()).await??;
+        let lines = stopping.run_until_cancelled(watch.next_lines()).await??;
         Some((lines, watch))
     });
     let lines = stream::iter([first]).chain(rest).map(|lines| {
@@ -117,17 +117,22 @@ pub(crate) async fn events(
 }
 
 /// Parses the subscription body. A malformed ticket is treated as a wrong ticket, not as an error.
-async fn tickets_in(app: &ApiState, body: Body) -> Result<Vec<(ImageId, Hash)>, ApiError> {
+async fn parse_tickets(app: &ApiState, body: Body) -> Result<Vec<(ImageId, Hash)>, ApiError> {
     let malformed = || {
         ApiError::bad_request(format!(
-            "The body must be {{\"tickets\": {{ID: TICKET}}}}, with {MOST_TICKETS} images at most."
+            "The body must be {{\"tickets\": {{ID: TICKET}}}}, with {MAX_TICKETS} images at most."
         ))
     };
-    let body = timeout(app.config.limits.json_timeout, to_bytes(body, BODY_BYTES)).await;
-    let body = body.map_err(|_| closing(ApiError::new(StatusCode::REQUEST_TIMEOUT, "")))?;
-    let body = body.map_err(|_| closing(malformed()))?;
+    let body = timeout(
+        app.config.limits.json_timeout,
+        to_bytes(body, MAX_BODY_BYTES),
+    )
+    .await;
+    let body =
+        body.map_err(|_| with_connection_close(ApiError::new(StatusCode::REQUEST_TIMEOUT, "")))?;
+    let body = body.map_err(|_| with_connection_close(malformed()))?;
     let Subscription { tickets } = serde_json::from_slice(&body).map_err(|_| malformed())?;
-    if tickets.len() > MOST_TICKETS {
+    if tickets.len() > MAX_TICKETS {
         return Err(malformed());
     }
     let parsed = tickets.iter().map(|(id, ticket)| {
@@ -138,24 +143,24 @@ async fn tickets_in(app: &ApiState, body: Body) -> Result<Vec<(ImageId, Hash)>, 
 }
 
 /// The state of one event stream.
-struct Watch {
+struct EventStream {
     app: Arc<ApiState>,
-    edges: Arc<Edges>,
-    last_look: Arc<LastLook>,
+    edges: Arc<EdgeApiState>,
+    snapshot: Arc<SharedSnapshot>,
     /// The tickets that were still current at the last check.
     tickets: Vec<(ImageId, Hash)>,
     seen: Option<(u64, Hash)>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl Watch {
+impl EventStream {
     /// Waits for the next invalidation lines. Returns an empty string for a heartbeat, or `None` to end the stream.
-    async fn next(&mut self) -> Option<String> {
+    async fn next_lines(&mut self) -> Option<String> {
         let silent_since = Instant::now();
         while !self.tickets.is_empty() {
             let since = Instant::now();
             sleep(self.edges.config.interval).await;
-            let lines = self.outdated(since).await.ok()?;
+            let lines = self.remove_outdated(since).await.ok()?;
             if !lines.is_empty() || silent_since.elapsed() >= HEARTBEAT {
                 return Some(lines);
             }
@@ -165,25 +170,27 @@ impl Watch {
 
     /// Checks the tickets against a snapshot taken after `since`, removes the outdated ones, and returns a line for
     /// each.
-    async fn outdated(&mut self, since: Instant) -> Result<String, ApiError> {
+    async fn remove_outdated(&mut self, since: Instant) -> Result<String, ApiError> {
         let patience = self.edges.config.patience;
         let late = |_| ApiError::unavailable("This node cannot be sure what has changed.");
-        timeout(patience, self.look(since)).await.map_err(late)?
+        timeout(patience, self.check_tickets(since))
+            .await
+            .map_err(late)?
     }
 
-    async fn look(&mut self, since: Instant) -> Result<String, ApiError> {
-        let mut last = Arc::clone(&self.last_look).lock_owned().await;
-        let mut look = match last.take().filter(|look| look.began > since) {
+    async fn check_tickets(&mut self, since: Instant) -> Result<String, ApiError> {
+        let mut last = Arc::clone(&self.snapshot).lock_owned().await;
+        let mut look = match last.take().filter(|look| look.taken_at > since) {
             Some(look) => look,
-            None => Look::take(&self.app).await?,
+            None => TicketSnapshot::take(&self.app).await?,
         };
-        let moment = Some(look.issuer.moment());
+        let moment = Some(look.issuer.snapshot_id());
         if std::mem::replace(&mut self.seen, moment) == moment {
             *last = Some(look);
             return Ok(String::new());
         }
         let mut tickets = std::mem::take(&mut self.tickets);
-        let sorted = concurrency::blocking(move || {
+        let sorted = concurrency::run_blocking(move || {
             let old = tickets.extract_if(.., |(id, ticket)| !look.is_current(*id, *ticket));
             let lines: String = old.map(|(id, _)| format!("{id}\n")).collect();
             *last = Some(look);
@@ -195,7 +202,7 @@ impl Watch {
     }
 }
 
-impl Drop for Watch {
+impl Drop for EventStream {
     fn drop(&mut self) {
         self.app.metrics.http_event_streams.dec();
     }

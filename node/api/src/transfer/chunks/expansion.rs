@@ -10,21 +10,21 @@ use glimpse_auth::Context;
 use glimpse_cache::{CHUNK_SIZE, Cache, ChunkName, ChunkRef};
 use glimpse_data::{
     download::{ChunkBody, locations::Locations, open::download_slot},
-    manifests::{Known, pass_progress::Names},
+    manifests::{LoadedManifest, pass_progress::ChunkDigests},
     stores::{
-        projects::entrust_holders,
-        read_limiter::{Class, Reader},
+        projects::ensure_location_trusts,
+        read_limiter::{ReadPriority, Reader},
     },
     upload::drain,
 };
 use glimpse_http::error::ApiError;
-use glimpse_protocol::delta::{Entry, Holder};
+use glimpse_protocol::delta::{ChunkAddress, DeltaEntry};
 use glimpse_registry::image::{ImageId, Location};
 use http::HeaderMap;
 use http_body_util::BodyExt as _;
 use tokio::sync::oneshot;
 
-use super::downloadable;
+use super::find_downloadable;
 use crate::state::ApiState;
 
 pub(crate) struct Expansion {
@@ -35,17 +35,17 @@ pub(crate) struct Expansion {
     /// Bytes received from `entries` but not yet consumed.
     unread: Bytes,
     /// The byte range of the image that no entry has covered yet.
-    rest: Range<u64>,
-    sent: Option<Sent>,
+    remaining: Range<u64>,
+    inline: Option<InlineEntry>,
     /// The most recently referenced source image.
-    holder: Option<(ImageId, Arc<Known>, Arc<Locations>)>,
+    last_source: Option<(ImageId, Arc<LoadedManifest>, Arc<Locations>)>,
 }
 
 /// An entry whose inline data is still arriving. The data is forwarded as it arrives, so that a slow connection is not
 /// mistaken for a dead one.
-struct Sent {
+struct InlineEntry {
     /// The expected chunk digest and the running hash. `None` for raw bytes, which have no digest.
-    proof: Option<(ChunkName, blake3::Hasher)>,
+    verifier: Option<(ChunkName, blake3::Hasher)>,
     left: u64,
 }
 
@@ -64,9 +64,9 @@ impl Expansion {
             headers,
             entries,
             unread: Bytes::new(),
-            rest,
-            sent: None,
-            holder: None,
+            remaining: rest,
+            inline: None,
+            last_source: None,
         }
     }
 
@@ -74,7 +74,7 @@ impl Expansion {
     pub(crate) fn into_body(self) -> (Body, oneshot::Receiver<ApiError>) {
         let (tell, told) = oneshot::channel();
         let pieces = stream::try_unfold((self, tell), |(mut this, tell)| async move {
-            match this.next().await {
+            match this.next_piece().await {
                 Ok(piece) => Ok(piece.map(|piece| (piece, (this, tell)))),
                 Err(error) => {
                     let cause = std::io::Error::other(error.message.clone());
@@ -89,81 +89,105 @@ impl Expansion {
         (Body::from_stream(pieces), told)
     }
 
-    async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {
-        if let Some(sent) = self.sent.take() {
-            return self.more_of(sent).await.map(Some);
+    async fn next_piece(&mut self) -> Result<Option<Bytes>, ApiError> {
+        if let Some(sent) = self.inline.take() {
+            return self.read_inline(sent).await.map(Some);
         }
-        if self.rest.is_empty() {
+        if self.remaining.is_empty() {
             return match self.read(1).await? {
                 None => Ok(None),
                 Some(_) => Err(malformed("goes on behind the last chunk")),
             };
         }
-        let (entry, chunk) = (self.entry().await?, u64::from(CHUNK_SIZE));
-        let most = self.rest.end - self.rest.start;
+        let (entry, chunk) = (self.read_entry().await?, u64::from(CHUNK_SIZE));
+        let most = self.remaining.end - self.remaining.start;
         let left = match entry {
-            Entry::Bare(length) if (1..=most).contains(&length) => length,
-            Entry::Bare(_) => return Err(malformed("has bare bytes of a wrong length")),
-            Entry::Zeros | Entry::Sent(_) | Entry::Held(..) => {
-                if !self.rest.start.is_multiple_of(chunk) {
+            DeltaEntry::Raw(length) if (1..=most).contains(&length) => length,
+            DeltaEntry::Raw(_) => return Err(malformed("has bare bytes of a wrong length")),
+            DeltaEntry::Zeros | DeltaEntry::Inline(_) | DeltaEntry::Reference(..) => {
+                if !self.remaining.start.is_multiple_of(chunk) {
                     return Err(malformed("has a chunk that begins within another"));
                 }
                 most.min(chunk)
             }
         };
-        self.rest.start += left;
+        self.remaining.start += left;
         let piece = match entry {
-            Entry::Zeros => Cache::zeros(left as usize),
-            Entry::Held(name, holder) => self.held(name, holder, left as u32).await?,
-            Entry::Sent(name) => {
-                let proof = Some((name, blake3::Hasher::new()));
-                self.more_of(Sent { proof, left }).await?
+            DeltaEntry::Zeros => Cache::zeros(left as usize),
+            DeltaEntry::Reference(name, holder) => {
+                self.read_referenced(name, holder, left as u32).await?
             }
-            Entry::Bare(_) => self.more_of(Sent { proof: None, left }).await?,
+            DeltaEntry::Inline(name) => {
+                let proof = Some((name, blake3::Hasher::new()));
+                self.read_inline(InlineEntry {
+                    verifier: proof,
+                    left,
+                })
+                .await?
+            }
+            DeltaEntry::Raw(_) => {
+                self.read_inline(InlineEntry {
+                    verifier: None,
+                    left,
+                })
+                .await?
+            }
         };
         Ok(Some(piece))
     }
 
-    async fn entry(&mut self) -> Result<Entry, ApiError> {
+    async fn read_entry(&mut self) -> Result<DeltaEntry, ApiError> {
         let unknown = || malformed("has an entry of no known kind");
-        let first = *self.need(1).await?.first().ok_or_else(unknown)?;
-        let length = Entry::rest(first).ok_or_else(unknown)?;
+        let first = *self.read_required(1).await?.first().ok_or_else(unknown)?;
+        let length = DeltaEntry::remaining_len(first).ok_or_else(unknown)?;
         let mut rest = Vec::with_capacity(length);
         while rest.len() < length {
-            rest.extend(self.need(length - rest.len()).await?);
+            rest.extend(self.read_required(length - rest.len()).await?);
         }
-        Entry::decode(first, &rest).ok_or_else(unknown)
+        DeltaEntry::decode(first, &rest).ok_or_else(unknown)
     }
 
-    async fn more_of(&mut self, mut sent: Sent) -> Result<Bytes, ApiError> {
+    async fn read_inline(&mut self, mut sent: InlineEntry) -> Result<Bytes, ApiError> {
         let most = usize::try_from(sent.left).unwrap_or(usize::MAX);
-        let piece = self.need(most).await?;
+        let piece = self.read_required(most).await?;
         sent.left -= piece.len() as u64;
-        if let Some((name, hasher)) = &mut sent.proof {
+        if let Some((name, hasher)) = &mut sent.verifier {
             hasher.update(&piece);
             if sent.left == 0 && hasher.finalize() != name.0 {
                 return Err(malformed("has a chunk that is not what its name says"));
             }
         }
-        self.sent = Some(sent).filter(|sent| sent.left > 0);
+        self.inline = Some(sent).filter(|sent| sent.left > 0);
         Ok(piece)
     }
 
-    async fn held(&mut self, name: ChunkName, at: Holder, length: u32) -> Result<Bytes, ApiError> {
-        let Holder { image, index } = at;
+    async fn read_referenced(
+        &mut self,
+        name: ChunkName,
+        at: ChunkAddress,
+        length: u32,
+    ) -> Result<Bytes, ApiError> {
+        let ChunkAddress { image, index } = at;
         // Use the same error whether the image is missing, is forbidden to the caller, or has different content.
         let not_held = || ApiError::conflict(format!("image {image} has no such chunk {index}"));
-        if self.holder.as_ref().is_none_or(|(id, ..)| *id != image) {
-            self.holder = open(&self.app, &self.context, &self.headers, image).await?;
+        if self
+            .last_source
+            .as_ref()
+            .is_none_or(|(id, ..)| *id != image)
+        {
+            self.last_source = open_source(&self.app, &self.context, &self.headers, image).await?;
         }
-        let (_, known, locations) = self.holder.clone().ok_or_else(not_held)?;
+        let (_, known, locations) = self.last_source.clone().ok_or_else(not_held)?;
         let manifest = &known.manifest;
         if manifest.chunk_len(index) != length || manifest.chunk(index) != ChunkRef::Data(name) {
             return Err(not_held());
         }
         let start = u64::from(index) * u64::from(CHUNK_SIZE);
         let (app, range) = (Arc::clone(&self.app), start..start + u64::from(length));
-        let (names, slot) = (Names::Known(known), download_slot(&app, &self.context)?);
+        let (names, slot) = (
+            ChunkDigests::Known(known),
+            download_slot(&app, &self.context)?,
+        );
         let mut body = ChunkBody::from_plane(
             Arc::clone(&app.plane),
             names,
@@ -173,13 +197,13 @@ impl Expansion {
             slot,
         )
         .of_part();
-        let unreadable = |error| unreadable(image, error);
+        let unreadable = |error| unreadable_source_error(image, error);
         body.first().await.map_err(unreadable)?;
         Ok(body.collect().await.map_err(unreadable)?.to_bytes())
     }
 
     /// Reads between 1 and `most` bytes of the delta. Fails at the end of the body.
-    async fn need(&mut self, most: usize) -> Result<Bytes, ApiError> {
+    async fn read_required(&mut self, most: usize) -> Result<Bytes, ApiError> {
         let piece = self.read(most).await?;
         piece.ok_or_else(|| malformed("ends before the last chunk does"))
     }
@@ -198,13 +222,13 @@ impl Expansion {
 }
 
 /// Returns the manifest and locations of a source image, or `None` if this caller cannot use it as a source.
-async fn open(
+async fn open_source(
     app: &Arc<ApiState>,
     context: &Arc<Context>,
     headers: &HeaderMap,
     id: ImageId,
-) -> Result<Option<(ImageId, Arc<Known>, Arc<Locations>)>, ApiError> {
-    let image = match downloadable(app, context, &id.to_string()).await {
+) -> Result<Option<(ImageId, Arc<LoadedManifest>, Arc<Locations>)>, ApiError> {
+    let image = match find_downloadable(app, context, &id.to_string()).await {
         Ok(Some(image)) => image,
         Err(error) if error.status.is_server_error() => return Err(error),
         Ok(None) | Err(_) => return Ok(None),
@@ -219,13 +243,13 @@ async fn open(
     if !image.locations.iter().all(is_kept_here) {
         return Ok(None);
     }
-    if app.stores.has_projects() {
-        entrust_holders(app, context, headers, id).await;
+    if app.stores.has_multi_tenant() {
+        ensure_location_trusts(app, context, headers, id).await;
     }
     let known = app.data.manifests.of(&image, app).await;
-    let known = known.map_err(|error| unreadable(id, error))?;
+    let known = known.map_err(|error| unreadable_source_error(id, error))?;
     let reader = Reader {
-        class: Class::Whole,
+        class: ReadPriority::Whole,
         project: context.project_id.as_deref().map(Arc::from),
         client: None,
     };
@@ -234,7 +258,7 @@ async fn open(
 }
 
 /// Builds a 503 that names the unreadable source image, so that the client can retry without it.
-fn unreadable(image: ImageId, cause: impl std::fmt::Display) -> ApiError {
+fn unreadable_source_error(image: ImageId, cause: impl std::fmt::Display) -> ApiError {
     ApiError::unavailable(format!("image {image} cannot be read now: {cause}"))
 }
 

@@ -23,12 +23,12 @@ use http::{HeaderValue, Request, header};
 use crate::{
     common::responses,
     state::ApiState,
-    transfer::image_data::{self, Target},
+    transfer::image_data::{self, UploadTarget},
 };
 
 pub(crate) use self::{batch::batch, events::events, expansion::Expansion};
 
-const SIZE: &str = "x-openstack-image-size";
+const SIZE_HEADER: &str = "x-openstack-image-size";
 
 /// `GET .../manifest`: returns the encoded manifest. The `ETag` is the manifest's digest, which is also the `ETag` of
 /// the image data.
@@ -39,13 +39,14 @@ pub(crate) async fn manifest(
     query: Option<&str>,
 ) -> Result<Response, ApiError> {
     let waits = !query.is_some_and(|query| query.split('&').any(|pair| pair == "wait=false"));
-    let image = downloadable(app, context, id).await?;
+    let image = find_downloadable(app, context, id).await?;
     let Some(image) = image.filter(|image| waits || image.manifest.is_some()) else {
         return Ok(responses::no_content());
     };
     let _slot = download_slot(app, context)?;
     let known = app.data.manifests.of(&image, app).await?;
-    let mut response = responses::large(app.memory.room(), known.manifest.encode().1)?;
+    let mut response =
+        responses::budgeted_json(app.memory.reservation(), known.manifest.encode().1)?;
     let headers = response.headers_mut();
     let media = HeaderValue::from_static("application/octet-stream");
     headers.insert(header::CONTENT_TYPE, media);
@@ -63,31 +64,42 @@ pub(crate) async fn delta(
     let (parts, body) = request.into_parts();
     let headers = parts.headers;
     let expects_continue = headers.contains_key(header::EXPECT);
-    let size = image_data::byte_count(&headers, SIZE).and_then(|size| match size {
-        None => Err(ApiError::bad_request(format!("{SIZE} is needed"))),
+    let size = image_data::byte_count(&headers, SIZE_HEADER).and_then(|size| match size {
+        None => Err(ApiError::bad_request(format!("{SIZE_HEADER} is needed"))),
         size => Ok(size),
     });
-    let accepted = image_data::accept_upload(app, context, id, &headers, size, Target::Store);
+    let accepted = image_data::accept_upload(app, context, id, &headers, size, UploadTarget::Store);
     let accepted = match accepted.await {
         Ok(accepted) => accepted,
-        Err(error) => return Err(image_data::unread(app, error, body, expects_continue)),
+        Err(error) => {
+            return Err(image_data::reject_unread_body(
+                app,
+                error,
+                body,
+                expects_continue,
+            ));
+        }
     };
     let size = accepted.declared.unwrap_or_default();
     let expansion = Expansion::new(Arc::clone(app), Arc::clone(context), headers, body, 0..size);
     let (data, mut refusal) = expansion.into_body();
-    let taken = image_data::take(app, id, accepted, data, expects_continue).await;
+    let taken = image_data::store_upload(app, id, accepted, data, expects_continue).await;
     // The upload only knows that its body failed, so prefer the expansion's more specific error.
-    taken.map_err(|error| refusal.try_recv().map_or(error, responses::closing))
+    taken.map_err(|error| {
+        refusal
+            .try_recv()
+            .map_or(error, responses::with_connection_close)
+    })
 }
 
 /// Looks up an image and checks that the caller may download it. Returns `None` if it has no data.
-async fn downloadable(
+async fn find_downloadable(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
 ) -> Result<Option<Arc<Image>>, ApiError> {
     let image = image_data::find(app, context, id, &["download_image"]).await?;
-    image_data::check_not_withheld(context, &image)?;
-    let image = location_repair::heal(app, image).await;
+    image_data::check_not_deactivated(context, &image)?;
+    let image = location_repair::repair_and_save(app, image).await;
     Ok(Some(image).filter(|image| !image.locations.is_empty() && image.status != Status::Queued))
 }

@@ -10,23 +10,23 @@ use glimpse_protocol::tickets::HEADER;
 use glimpse_registry::{Registry, Result, View, image::ImageId};
 use http::{HeaderMap, HeaderValue};
 
-use super::edges::Edges;
+use super::edges::EdgeApiState;
 use crate::state::ApiState;
 
 const KEY_NOTE: &str = "tickets/key";
 
 /// Returns whether the client requested a ticket and the chunk API is enabled.
-pub(crate) fn is_asked(app: &ApiState, headers: &HeaderMap) -> bool {
+pub(crate) fn is_requested(app: &ApiState, headers: &HeaderMap) -> bool {
     headers.get(HEADER).is_some_and(|value| value == "?1") && app.config.api.chunks
 }
 
 /// Creates the ticket key if it does not exist. Until that succeeds, downloads are served without tickets.
-pub(crate) async fn prepare(registry: &Registry, edges: &Edges) {
+pub(crate) async fn ensure_key(registry: &Registry, edges: &EdgeApiState) {
     if registry.has_note(KEY_NOTE).unwrap_or(true) {
         return;
     }
     let make = async {
-        let _turn = edges.making_key.lock().await;
+        let _turn = edges.ticket_key_lock.lock().await;
         if registry.read().await?.note(KEY_NOTE)?.is_some() {
             return Ok(());
         }
@@ -41,13 +41,13 @@ pub(crate) async fn prepare(registry: &Registry, edges: &Edges) {
 }
 
 /// Computes tickets from one snapshot of the registry and the policy.
-pub(crate) struct Issuer {
+pub(crate) struct TicketIssuer {
     view: View,
     policy: Hash,
     key: Option<Hash>,
 }
 
-impl Issuer {
+impl TicketIssuer {
     /// Captures the current policy. Call this before authorizing, so that a ticket never reflects a newer policy than
     /// the one used for authorization.
     pub(crate) fn new(app: &ApiState, view: View) -> Result<Self> {
@@ -60,7 +60,7 @@ impl Issuer {
     }
 
     /// Identifies the snapshot. As long as this value is unchanged, so are all tickets.
-    pub(super) fn moment(&self) -> (u64, Hash) {
+    pub(super) fn snapshot_id(&self) -> (u64, Hash) {
         (self.view.applied_index(), self.policy)
     }
 

@@ -1,7 +1,7 @@
 use std::path::Path;
 
 use super::*;
-use crate::policy::{Reread, Sources, Target};
+use crate::policy::{ReloadOutcome, Sources, Target};
 
 fn allows(policy: &Policy, rule: &str, roles: &[&str]) -> bool {
     policy.allows(rule, &caller("p", roles), &Target::default())
@@ -183,7 +183,7 @@ fn chains_of_references_are_bounded() {
 fn files_are_loaded_and_unusable_ones_named() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("policy.yaml");
-    let load = || Policy::load(of_file(&path));
+    let load = || Policy::load(file_sources(&path));
     let missing = load().unwrap_err().to_string();
     assert!(missing.contains("policy.yaml"), "{missing}");
     std::fs::write(&path, "a: role:x\n").unwrap();
@@ -195,7 +195,7 @@ fn files_are_loaded_and_unusable_ones_named() {
     assert!(large.contains("larger than"), "{large}");
 }
 
-fn of_file(path: &Path) -> Sources {
+fn file_sources(path: &Path) -> Sources {
     Sources {
         file: Some(path.to_owned()),
         ..Sources::none()
@@ -214,7 +214,7 @@ fn files_of_directories_go_over_the_file_in_the_order_of_their_names() {
     write("policy.d/10.yaml~", "[");
     let sources = Sources {
         dirs: vec![dir.path().join("policy.d"), dir.path().join("nowhere")],
-        ..of_file(&dir.path().join("policy.yaml"))
+        ..file_sources(&dir.path().join("policy.yaml"))
     };
     let policy = Policy::load(sources).unwrap();
     for (rule, role) in [("a", "file"), ("b", "first"), ("c", "second")] {
@@ -231,12 +231,12 @@ fn files_of_directories_go_over_the_file_in_the_order_of_their_names() {
     assert!(place.ends_with("policy.d/20.yaml:1"), "{place}");
     // A reference to a rule in another file is valid, but a reference to a missing rule is not.
     write("policy.d/30.yaml", "d: rule:nowhere\n");
-    assert!(matches!(policy.reread(), Reread::Kept(cause) if cause.contains("30.yaml:1")));
+    assert!(matches!(policy.reread(), ReloadOutcome::Kept(cause) if cause.contains("30.yaml:1")));
     write("policy.d/30.yaml", "d: rule:a\n");
-    assert_eq!(policy.reread(), Reread::Replaced);
+    assert_eq!(policy.reread(), ReloadOutcome::Replaced);
     assert!(allows(&policy, "d", &["file"]));
     std::fs::remove_file(dir.path().join("policy.d/20.yaml")).unwrap();
-    assert_eq!(policy.reread(), Reread::Replaced);
+    assert_eq!(policy.reread(), ReloadOutcome::Replaced);
     assert!(allows(&policy, "c", &["first"]));
 }
 
@@ -245,37 +245,40 @@ fn a_changed_file_is_read_again_and_a_broken_one_leaves_the_rules_as_they_were()
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("policy.yaml");
     std::fs::write(&path, "a: role:x\n").unwrap();
-    let policy = Policy::load(of_file(&path)).unwrap();
+    let policy = Policy::load(file_sources(&path)).unwrap();
     let held = policy.rules();
-    assert_eq!(policy.reread(), Reread::Unchanged);
+    assert_eq!(policy.reread(), ReloadOutcome::Unchanged);
     std::fs::write(&path, "a: role:y\n").unwrap();
-    assert_eq!(policy.reread(), Reread::Replaced);
+    assert_eq!(policy.reread(), ReloadOutcome::Replaced);
     assert!(allows(&policy, "a", &["y"]) && !allows(&policy, "a", &["x"]));
     // A snapshot taken earlier keeps the old rules.
     assert!(held.allows("a", &caller("p", &["x"]), &Target::default(), None));
     assert!(!policy.is_stale());
     for broken in ["a: role:z role:z\n", "a: [\n"] {
         std::fs::write(&path, broken).unwrap();
-        assert!(matches!(policy.reread(), Reread::Kept(_)), "{broken}");
+        assert!(
+            matches!(policy.reread(), ReloadOutcome::Kept(_)),
+            "{broken}"
+        );
         // The failure is reported only once.
-        assert_eq!(policy.reread(), Reread::Unchanged);
+        assert_eq!(policy.reread(), ReloadOutcome::Unchanged);
         assert!(allows(&policy, "a", &["y"]));
         assert!(policy.is_stale());
         let warning = policy.warnings()[0].to_string();
         assert!(warning.contains("the rules of before hold"), "{warning}");
     }
     std::fs::remove_file(&path).unwrap();
-    assert!(matches!(policy.reread(), Reread::Kept(_)));
+    assert!(matches!(policy.reread(), ReloadOutcome::Kept(_)));
     // Replace the file by renaming another over it, as editors do.
     let other = dir.path().join("other");
     std::fs::write(&other, "a: role:w\n").unwrap();
     std::fs::rename(&other, &path).unwrap();
-    assert_eq!(policy.reread(), Reread::Replaced);
+    assert_eq!(policy.reread(), ReloadOutcome::Replaced);
     assert!(allows(&policy, "a", &["w"]));
     assert!(!policy.is_stale() && policy.warnings().len() == 1);
     // Switching to other sources takes effect only if they load.
     std::fs::write(&other, "a: 1:1:\nb: rule:c\n").unwrap();
-    assert!(policy.replace(of_file(&other)).is_err());
+    assert!(policy.replace(file_sources(&other)).is_err());
     assert!(allows(&policy, "a", &["w"]));
     assert!(policy.replace(Sources::none()).is_ok());
     assert!(!allows(&policy, "a", &["w"]));

@@ -198,7 +198,7 @@ fn a_list_shows_what_get_image_allows() {
     for (persona, context, is_member) in personas() {
         for visibility in VISIBILITIES {
             let image = image(Some("own"), visibility);
-            let shown = image::sees(&policy, &context, &image, is_member);
+            let shown = image::is_listed(&policy, &context, &image, is_member);
             let got = image::check(&policy, "get_image", &context, &image, is_member);
             assert_eq!(shown, got.is_ok(), "{persona} {visibility:?}");
         }

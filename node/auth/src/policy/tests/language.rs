@@ -20,15 +20,15 @@ fn outcomes(rule: &str) -> [bool; 8] {
     })
 }
 
-type Meaning = fn(bool, bool, bool) -> bool;
+type RolePredicate = fn(bool, bool, bool) -> bool;
 
-fn table(f: Meaning) -> [bool; 8] {
+fn truth_table(f: RolePredicate) -> [bool; 8] {
     std::array::from_fn(|n| f(n & 1 == 1, n & 2 == 2, n & 4 == 4))
 }
 
 #[test]
 fn not_binds_tighter_than_and_and_and_than_or() {
-    let cases: [(&str, Meaning); 13] = [
+    let cases: [(&str, RolePredicate); 13] = [
         ("role:a or role:b and role:c", |a, b, c| a || (b && c)),
         ("role:a and role:b or role:c", |a, b, c| (a && b) || c),
         ("(role:a or role:b) and role:c", |a, b, c| (a || b) && c),
@@ -47,7 +47,7 @@ fn not_binds_tighter_than_and_and_and_than_or() {
         ),
     ];
     for (rule, expected) in cases {
-        assert_eq!(outcomes(rule), table(expected), "{rule}");
+        assert_eq!(outcomes(rule), truth_table(expected), "{rule}");
     }
 }
 

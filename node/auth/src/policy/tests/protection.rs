@@ -1,10 +1,13 @@
 use glimpse_config::RuleFormat;
 
 use super::*;
-use crate::policy::{Reread, Sources, protection::Action};
+use crate::policy::{ReloadOutcome, Sources, protection::Action};
 
 /// Loads a policy with two custom rules and a protection file with the given text.
-fn protected(text: &str, format: RuleFormat) -> (tempfile::TempDir, Result<Policy, PolicyError>) {
+fn protected_policy(
+    text: &str,
+    format: RuleFormat,
+) -> (tempfile::TempDir, Result<Policy, PolicyError>) {
     let dir = tempfile::tempdir().unwrap();
     let (file, policy) = (dir.path().join("protections"), dir.path().join("policy"));
     std::fs::write(&file, text).unwrap();
@@ -31,7 +34,7 @@ fn the_first_section_found_in_the_name_decides_and_no_section_refuses() {
         all("service"),
         all("!")
     );
-    let (_dir, policy) = protected(&text, RuleFormat::Roles);
+    let (_dir, policy) = protected_policy(&text, RuleFormat::Roles);
     let policy = policy.unwrap();
     let may = |action, name: &str, role: &str| policy.may(action, name, &caller("p", &[role]));
     use Action::{Create, Delete, Read, Update};
@@ -72,7 +75,7 @@ fn rules_of_the_policy_decide_where_they_are_named() {
         "[DEFAULT]\ndelete = !\n[^a]\ncreate = mine\nread = @\nupdate = yours\n[.*]\n{}",
         all("mine")
     );
-    let (dir, policy) = protected(&text, RuleFormat::Policies);
+    let (dir, policy) = protected_policy(&text, RuleFormat::Policies);
     let policy = policy.unwrap();
     let may = |action, name: &str, role: &str| policy.may(action, name, &caller("p", &[role]));
     assert!(may(Action::Create, "a", "x") && !may(Action::Create, "a", "y"));
@@ -82,14 +85,14 @@ fn rules_of_the_policy_decide_where_they_are_named() {
     assert_eq!(policy.warnings(), []);
     // Rules and protections are replaced together, or neither is.
     std::fs::write(dir.path().join("policy"), "mine: role:y\n").unwrap();
-    assert!(matches!(policy.reread(), Reread::Kept(cause) if cause.contains("yours")));
+    assert!(matches!(policy.reread(), ReloadOutcome::Kept(cause) if cause.contains("yours")));
     assert!(may(Action::Create, "a", "x"));
     std::fs::write(
         dir.path().join("protections"),
         all("@").replace("c", "[.*]\nc"),
     )
     .unwrap();
-    assert_eq!(policy.reread(), Reread::Replaced);
+    assert_eq!(policy.reread(), ReloadOutcome::Replaced);
     assert!(may(Action::Create, "zzz", "nobody"));
 }
 
@@ -149,7 +152,7 @@ fn a_wrong_file_is_refused_with_its_line() {
             ":3: rule `a:read` refers to `rule:nowhere`",
         ),
     ] {
-        let (_dir, policy) = protected(text, format);
+        let (_dir, policy) = protected_policy(text, format);
         let error = policy.unwrap_err().to_string();
         assert!(error.contains(expected), "{text}: {error}");
     }

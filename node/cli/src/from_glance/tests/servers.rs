@@ -2,15 +2,15 @@
 
 use toml::{Table, Value, toml};
 
-use super::converted;
+use super::run_conversion;
 
 const ACCOUNT: &str = "swift_store_auth_address = keystone/v3\nswift_store_user = service:glance\n\
                        swift_store_key = hunter2\n";
 
 /// Converts the options of a single store. Returns the store without `name`, `type` and `default`, and the report lines
 /// without their reasons.
-fn single(kind: &str, options: &str) -> (Table, Vec<String>) {
-    let (table, said, _) = converted(&format!(
+fn convert_single_store(kind: &str, options: &str) -> (Table, Vec<String>) {
+    let (table, said, _) = run_conversion(&format!(
         "bind_host = 127.0.0.1\n[glance_store]\nstores = {kind}\ndefault_store = {kind}\n{options}"
     ));
     assert!(!said.concat().contains("hunter2"), "{said:?}");
@@ -22,11 +22,11 @@ fn single(kind: &str, options: &str) -> (Table, Vec<String>) {
 }
 
 /// Converts a single Swift store that uses a references file with the given content.
-fn referred(references: &str, options: &str) -> (Table, Vec<String>) {
+fn convert_with_references(references: &str, options: &str) -> (Table, Vec<String>) {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, references).unwrap();
     let path = file.path().display();
-    single(
+    convert_single_store(
         "swift",
         &format!("swift_store_config_file = {path}\n{options}"),
     )
@@ -42,12 +42,12 @@ fn every_option_of_rbd_is_carried() {
         thin_provisioning = true
         rbd = { pool = "p", user = "glance", ceph_conf = "/c.conf" }
     };
-    assert_eq!(single("rbd", options), (expected, vec![]));
+    assert_eq!(convert_single_store("rbd", options), (expected, vec![]));
 }
 
 #[test]
 fn the_options_of_s3_are_carried_or_dropped_by_name() {
-    let (store, said) = single(
+    let (store, said) = convert_single_store(
         "s3",
         "s3_store_host = rgw:7480\ns3_store_access_key = a\ns3_store_secret_key = hunter2\n\
          s3_store_bucket = b\ns3_store_create_bucket_on_put = true\ns3_store_bucket_url_format = path\n\
@@ -81,7 +81,7 @@ fn a_host_of_aws_says_the_region_unless_an_option_does() {
     ] {
         let options =
             format!("s3_store_bucket = b\ns3_store_host = {host}\ns3_store_region_name = {option}");
-        let (store, _) = single("s3", &options);
+        let (store, _) = convert_single_store("s3", &options);
         assert_eq!(store["s3"].get("region").and_then(Value::as_str), region);
     }
 }
@@ -117,12 +117,15 @@ fn the_options_of_swift_are_carried_but_for_the_size_of_segments() {
         region = "r"
     };
     let said = "dropped  [glance_store] swift_store_large_object_chunk_size";
-    assert_eq!(single("swift", &options), (expected, vec![said.into()]));
+    assert_eq!(
+        convert_single_store("swift", &options),
+        (expected, vec![said.into()])
+    );
 }
 
 #[test]
 fn a_file_of_references_is_read_in_its_own_dialect_and_goes_before_the_options() {
-    let (store, said) = referred(
+    let (store, said) = convert_with_references(
         "[DEFAULT]\nauth_address = http://k/v2.0\n[old]\nuser = o:o\n[Main]\nuser = p:u\n\
          key = \"$user$$%%\"\nuser_domain_id = d\nuser_domain_name = D\nproject_domain_name = P",
         "default_swift_reference = Main\nswift_store_key = hunter2\nswift_store_auth_version = 2.0",
@@ -152,7 +155,7 @@ fn an_application_credential_goes_before_a_user() {
     let options = format!(
         "{ACCOUNT}swift_store_application_credential_id = i\nswift_store_application_credential_secret = s"
     );
-    let swift = &single("swift", &options).0["swift"];
+    let swift = &convert_single_store("swift", &options).0["swift"];
     assert_eq!(swift["application_credential_id"].as_str(), Some("i"));
     assert_eq!(
         (swift["key"].as_str(), swift.get("user")),
@@ -164,12 +167,18 @@ fn an_application_credential_goes_before_a_user() {
 fn a_store_whose_place_is_not_known_is_left_out_and_gets_no_other() {
     let file = " swift_store_config_file";
     for ((store, said), option) in [
-        (single("rbd", "rbd_store_pool = a/b"), ""),
-        (single("s3", "s3_store_host = h"), ""),
-        (single("swift", "swift_store_config_file = absent"), file),
-        (referred("", ACCOUNT), file),
-        (referred("hunter2", ""), file),
-        (single("swift", "swift_store_multi_tenant = true"), ""),
+        (convert_single_store("rbd", "rbd_store_pool = a/b"), ""),
+        (convert_single_store("s3", "s3_store_host = h"), ""),
+        (
+            convert_single_store("swift", "swift_store_config_file = absent"),
+            file,
+        ),
+        (convert_with_references("", ACCOUNT), file),
+        (convert_with_references("hunter2", ""), file),
+        (
+            convert_single_store("swift", "swift_store_multi_tenant = true"),
+            "",
+        ),
     ] {
         assert_eq!(store, Table::new());
         let line = format!("lost     [glance_store]{option}");
@@ -179,7 +188,7 @@ fn a_store_whose_place_is_not_known_is_left_out_and_gets_no_other() {
 
 #[test]
 fn backends_take_from_their_defaults_what_they_do_not_say() {
-    let (table, said, _) = converted(
+    let (table, said, _) = run_conversion(
         "bind_host = 127.0.0.1\nenabled_backends = a:rbd, b:rbd\n[glance_store]\ndefault_backend = b\n\
          [backend_defaults]\nrbd_store_user = u\nrbd_store_pool = all\n[b]\nrbd_store_pool = own",
     );

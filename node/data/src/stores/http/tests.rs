@@ -10,8 +10,8 @@ use super::*;
 
 const MIB: usize = 1 << 20;
 const SIZE: usize = 100_000;
-const PATIENT: Duration = Duration::from_secs(60);
-const AWAY: &str = "Err(Unavailable";
+const LONG_TIMEOUT: Duration = Duration::from_secs(60);
+const UNREACHABLE: &str = "Err(Unavailable";
 
 /// Each row has a fault of `Origin::faulty`, the expected result of a full or range download, and the expected number
 /// of requests.
@@ -25,10 +25,10 @@ const FAULTS: &[(&str, &str, usize)] = &[
     ("once:429", "Ok", 2),
     ("once:500", "Ok", 2),
     ("once:503", "Ok", 2),
-    ("close", AWAY, 2),
-    ("cutchunk", AWAY, 2),
-    ("badchunk", AWAY, 2),
-    ("changing:60000", AWAY, 2),
+    ("close", UNREACHABLE, 2),
+    ("cutchunk", UNREACHABLE, 2),
+    ("badchunk", UNREACHABLE, 2),
+    ("changing:60000", UNREACHABLE, 2),
     ("expiring:60000", "Err(Denied", 2),
     ("longer", "Err(Damaged", 1),
     ("shorter", "Err(Damaged", 1),
@@ -36,10 +36,10 @@ const FAULTS: &[(&str, &str, usize)] = &[
     ("status:401", "Err(Denied", 1),
     ("status:403", "Err(Denied", 1),
     ("status:404", "Err(NotFound", 1),
-    ("status:409", AWAY, 3),
-    ("status:429", AWAY, 3),
-    ("status:500", AWAY, 3),
-    ("status:503", AWAY, 3),
+    ("status:409", UNREACHABLE, 3),
+    ("status:429", UNREACHABLE, 3),
+    ("status:500", UNREACHABLE, 3),
+    ("status:503", UNREACHABLE, 3),
 ];
 
 /// Returns a host name whose label is too long, so that resolution fails without a DNS query.
@@ -62,7 +62,7 @@ fn store(idle_timeout: Duration) -> Arc<dyn Store> {
 }
 
 /// Asserts that a full download and a range download both end with `end`, and that all bytes received are correct.
-async fn both_end(store: &dyn Store, url: &str, end: &str) {
+async fn assert_downloads_end(store: &dyn Store, url: &str, end: &str) {
     let data = sample(SIZE, 0);
     for range in [0..SIZE, 30_000..SIZE - 7] {
         let url = format!("{url}?key=hunter2&case={}", range.start);
@@ -87,13 +87,13 @@ async fn both_end(store: &dyn Store, url: &str, end: &str) {
 
 #[tokio::test]
 async fn every_wrong_answer_is_survived_or_is_the_right_error_after_few_requests() {
-    let (store, origin) = (store(PATIENT), Origin::start().await);
+    let (store, origin) = (store(LONG_TIMEOUT), Origin::start().await);
     origin.put("image", sample(SIZE, 0));
     let rows = FAULTS.iter().map(async |(fault, end, _)| {
-        both_end(&*store, &origin.faulty(fault, "image"), end).await;
+        assert_downloads_end(&*store, &origin.faulty(fault, "image"), end).await;
     });
     join_all(rows).await;
-    let seen = origin.seen();
+    let seen = origin.request_targets();
     for (fault, _, requests) in FAULTS {
         let its = seen
             .iter()
@@ -104,7 +104,7 @@ async fn every_wrong_answer_is_survived_or_is_the_right_error_after_few_requests
 
 #[tokio::test]
 async fn a_server_that_asks_for_a_pause_gets_it() {
-    let (store, origin) = (store(PATIENT), Origin::start().await);
+    let (store, origin) = (store(LONG_TIMEOUT), Origin::start().await);
     origin.put("image", "data");
     let (url, began) = (
         origin.faulty("once:503", "image"),
@@ -124,12 +124,16 @@ async fn a_server_that_stalls_resets_or_is_not_there_is_unavailable() {
         format!("http://127.0.0.1:{}/image", free_port()),
         format!("http://{}/image", unknown_host()),
     ];
-    join_all(urls.iter().map(|url| both_end(&*store, url, AWAY))).await;
+    join_all(
+        urls.iter()
+            .map(|url| assert_downloads_end(&*store, url, UNREACHABLE)),
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn it_conforms_at_every_size() {
-    let (store, origin) = (store(PATIENT), Origin::start().await);
+    let (store, origin) = (store(LONG_TIMEOUT), Origin::start().await);
     for size in [0, 1, MIB - 1, MIB, MIB + 1, 5 * MIB + 12_345] {
         let (name, data) = (size.to_string(), sample(size, 0));
         origin.put(&name, &data);

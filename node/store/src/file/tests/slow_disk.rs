@@ -17,7 +17,7 @@ use crate::{
 
 /// The kind of call that hangs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Slow {
+pub(super) enum HangingCall {
     FileSync,
     DirectorySync,
 }
@@ -29,13 +29,13 @@ pub(super) struct SlowDisk {
 }
 
 struct Gate {
-    slow: Slow,
+    slow: HangingCall,
     open: Mutex<bool>,
     opened: Condvar,
 }
 
 impl Gate {
-    fn pass(&self, at: Slow) {
+    fn pass(&self, at: HangingCall) {
         if at == self.slow {
             let open = self.open.lock().unwrap();
             drop(self.opened.wait_while(open, |open| !*open));
@@ -44,7 +44,7 @@ impl Gate {
 }
 
 impl SlowDisk {
-    pub(super) fn new(slow: Slow) -> Arc<Self> {
+    pub(super) fn new(slow: HangingCall) -> Arc<Self> {
         Arc::new(Self {
             inner: SimDisk::new(),
             renames: AtomicU32::new(0),
@@ -57,7 +57,7 @@ impl SlowDisk {
     }
 
     /// Releases all hanging calls, and lets later calls through.
-    pub(super) fn go_on(&self) {
+    pub(super) fn release(&self) {
         *self.gate.open.lock().unwrap() = true;
         self.gate.opened.notify_all();
     }
@@ -86,7 +86,7 @@ impl Disk for SlowDisk {
         self.inner.list()
     }
     fn sync(&self) -> io::Result<()> {
-        self.gate.pass(Slow::DirectorySync);
+        self.gate.pass(HangingCall::DirectorySync);
         self.inner.sync()
     }
 }
@@ -119,7 +119,7 @@ impl File for SlowFile {
         self.inner.try_lock()
     }
     fn sync(&self) -> io::Result<()> {
-        self.gate.pass(Slow::FileSync);
+        self.gate.pass(HangingCall::FileSync);
         self.inner.sync()
     }
 }

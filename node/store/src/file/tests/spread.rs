@@ -3,7 +3,7 @@
 use super::*;
 
 /// Creates a store over the directories `/0`, `/1`, ... with the given weights.
-fn spread(disks: &[(i64, &SimDisk)]) -> SpreadStore {
+fn spread_store(disks: &[(i64, &SimDisk)]) -> SpreadStore {
     let directories = disks.iter().enumerate().map(|(number, (weight, disk))| {
         let config = Config::new(format!("/{number}"));
         let files = FileStore::with_disk(config, Arc::new((*disk).clone()));
@@ -13,7 +13,7 @@ fn spread(disks: &[(i64, &SimDisk)]) -> SpreadStore {
 }
 
 /// Puts an object and returns the directory that it was stored in.
-async fn lands(store: &SpreadStore, key: &str, declared: Option<u64>) -> Result<String> {
+async fn put_and_locate(store: &SpreadStore, key: &str, declared: Option<u64>) -> Result<String> {
     let data = Bytes::from(vec![1; MIB]);
     let url = put(store, key, declared, &data, MIB).await?.url;
     assert!(store.urls(key)?.contains(&url));
@@ -25,13 +25,13 @@ async fn lands(store: &SpreadStore, key: &str, declared: Option<u64>) -> Result<
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn several_directories_conform_as_one_does() {
     let disks = [SimDisk::new(), SimDisk::new()];
-    conformance(&spread(&[(1, &disks[0]), (2, &disks[1])]), MIB).await;
+    conformance(&spread_store(&[(1, &disks[0]), (2, &disks[1])]), MIB).await;
 }
 
 #[tokio::test]
 async fn an_object_goes_where_the_weight_is_highest_that_has_room_for_it() {
     let [low, high, higher] = [SimDisk::new(), SimDisk::new(), SimDisk::new()];
-    let store = spread(&[(1, &low), (7, &high), (7, &higher)]);
+    let store = spread_store(&[(1, &low), (7, &high), (7, &higher)]);
     let mib = MIB as u64;
     for (rooms, declared, directory) in [
         // Among the highest weight, the directory with the most free space wins.
@@ -42,9 +42,9 @@ async fn an_object_goes_where_the_weight_is_highest_that_has_room_for_it() {
         ([0, 0, 0], Some(mib), None),
     ] {
         for (disk, room) in [&low, &high, &higher].into_iter().zip(rooms) {
-            disk.set_room(Some(room * mib));
+            disk.set_capacity(Some(room * mib));
         }
-        match (lands(&store, "a", declared).await, directory) {
+        match (put_and_locate(&store, "a", declared).await, directory) {
             (Ok(found), Some(expected)) => assert_eq!(found, expected, "{rooms:?}"),
             (Err(StoreError::Full), None) => {}
             other => panic!("{rooms:?}: {other:?}"),
@@ -58,10 +58,10 @@ async fn an_object_goes_where_the_weight_is_highest_that_has_room_for_it() {
 #[tokio::test]
 async fn a_key_is_taken_in_all_directories() {
     let disks = [SimDisk::new(), SimDisk::new()];
-    let store = spread(&[(2, &disks[0]), (1, &disks[1])]);
-    assert_eq!(lands(&store, "a", None).await.unwrap(), "0");
-    disks[0].set_room(Some(0));
-    let again = lands(&store, "a", None).await;
+    let store = spread_store(&[(2, &disks[0]), (1, &disks[1])]);
+    assert_eq!(put_and_locate(&store, "a", None).await.unwrap(), "0");
+    disks[0].set_capacity(Some(0));
+    let again = put_and_locate(&store, "a", None).await;
     assert!(matches!(again, Err(StoreError::Exists)), "{again:?}");
 }
 

@@ -5,30 +5,33 @@ use http::Method;
 use crate::{
     projects::Readers,
     remote::http_client::Request,
-    swift::{Config, location::is_project},
+    swift::{Config, location::is_project_id},
 };
 
 /// Maximum length of an ACL in bytes. Swift would reject a longer header and keep the previous ACL.
-const MOST: usize = 8000;
+const MAX_ACL_BYTES: usize = 8000;
 
 /// Builds the request that sets a container's read and write ACLs.
 pub(super) fn request(config: &Config, container: &str, readers: &Readers) -> Request {
     let read = match readers {
         Readers::All if config.public_acl => "*:*".to_owned(),
         Readers::All => String::new(),
-        Readers::Projects(projects) => list(container, projects),
+        Readers::Projects(projects) => format_acl(container, projects),
     };
     Request::new(Method::POST, [container])
         .header("x-container-read", read)
-        .header("x-container-write", list(container, &config.admin_tenants))
+        .header(
+            "x-container-write",
+            format_acl(container, &config.admin_tenants),
+        )
 }
 
 /// Formats projects as an ACL, skipping invalid project IDs. An image member can be any string, such as `*` or `.r`,
 /// which would grant access to everyone.
-fn list(container: &str, projects: &[String]) -> String {
+fn format_acl(container: &str, projects: &[String]) -> String {
     let mut list = String::new();
-    for project in projects.iter().filter(|project| is_project(project)) {
-        if list.len() + project.len() >= MOST {
+    for project in projects.iter().filter(|project| is_project_id(project)) {
+        if list.len() + project.len() >= MAX_ACL_BYTES {
             tracing::warn!(container, "an ACL has no room for all of its projects");
             break;
         }
@@ -45,7 +48,7 @@ mod tests {
     #[test]
     fn a_list_names_only_projects_and_fits_into_a_header() {
         let members = ["a", "*", ".r", "b:*,*", "", "c\n", "d"].map(str::to_owned);
-        assert_eq!(list("c", &members), "a:*,d:*");
-        assert!((7900..8100).contains(&list("c", &vec!["a".repeat(64); 200]).len()));
+        assert_eq!(format_acl("c", &members), "a:*,d:*");
+        assert!((7900..8100).contains(&format_acl("c", &vec!["a".repeat(64); 200]).len()));
     }
 }

@@ -11,7 +11,7 @@ use http::Method;
 use super::acl;
 use crate::{
     Pieces, Result, StoreError,
-    errors::Found as _,
+    errors::NotFoundExt as _,
     projects::Readers,
     remote::{
         http_client::{self, Request},
@@ -28,7 +28,7 @@ use crate::{
 
 /// Maximum number of bytes by which a segment's name may be longer than its object's name. The limit is needed because
 /// layouts are kept in memory.
-const MOST_SUFFIX: usize = 32;
+const MAX_SEGMENT_SUFFIX_BYTES: usize = 32;
 
 impl SwiftStore {
     pub(in crate::swift) async fn read_confined(
@@ -38,32 +38,36 @@ impl SwiftStore {
         etag: Option<&str>,
     ) -> Result<Pieces> {
         let url = object.url(&self.config);
-        if let Some(layout) = self.layouts.of(&url).layout.get() {
+        if let Some(layout) = self.layouts.get_or_default(&url).layout.get() {
             match self.read_segments(layout, &range, etag).await {
-                Err(StoreError::NotFound | StoreError::Damaged(_)) => self.layouts.forget(&url),
+                Err(StoreError::NotFound | StoreError::Damaged(_)) => self.layouts.remove(&url),
                 read => return read,
             }
         }
-        let (layout, known) = (self.layout(object).await?, self.layouts.of(&url));
+        let (layout, known) = (
+            self.layout(object).await?,
+            self.layouts.get_or_default(&url),
+        );
         let layout = known.layout.get_or_init(|| layout);
         self.read_segments(layout, &range, etag).await
     }
 
     /// Fetches an object's segment layout. A plain object is treated as its own single segment.
     async fn layout(&self, object: &Object) -> Result<Layout> {
-        let head = self.newest(object).await?;
+        let head = self.head_newest(object).await?;
         let etag = http_client::etag(&head)
-            .ok_or_else(http_client::unreadable)?
+            .ok_or_else(http_client::malformed_response)?
             .to_owned();
-        let Some(manifest) = Manifest::of(&head) else {
+        let Some(manifest) = Manifest::from_response(&head) else {
             let segments = vec![Segment {
                 object: object.clone(),
                 etag: etag.clone(),
-                range: 0..http_client::length(&head).ok_or_else(http_client::unreadable)?,
+                range: 0..http_client::content_length(&head)
+                    .ok_or_else(http_client::malformed_response)?,
             }];
             return Ok(Layout { etag, segments });
         };
-        Layout::of(etag, self.own_segments(object, &manifest).await?)
+        Layout::from_segments(etag, self.own_segments(object, &manifest).await?)
             .ok_or_else(|| StoreError::Damaged("it is not made of its own segments".to_owned()))
     }
 
@@ -76,7 +80,8 @@ impl SwiftStore {
         };
         segments.retain(|segment| {
             let suffix = segment.name.strip_prefix(&path);
-            suffix.is_some_and(|suffix| suffix.len() <= MOST_SUFFIX) && !segment.sub_slo
+            suffix.is_some_and(|suffix| suffix.len() <= MAX_SEGMENT_SUFFIX_BYTES)
+                && !segment.sub_slo
         });
         Ok(segments)
     }
@@ -92,14 +97,14 @@ impl SwiftStore {
         }
         let size = layout.segments.last().map_or(0, |last| last.range.end);
         if size < range.end {
-            return Err(StoreError::short(size, range.end));
+            return Err(StoreError::too_short(size, range.end));
         }
         let mut reads = Vec::new();
         for segment in &layout.segments {
             let Range { start, end } = segment.range;
             let within = range.start.clamp(start, end) - start..range.end.clamp(start, end) - start;
             if !within.is_empty() {
-                let request = range::ask(segment.object.request(Method::GET), &within);
+                let request = range::with_range(segment.object.request(Method::GET), &within);
                 let request = request.query("multipart-manifest", "get");
                 reads.push((request, within, segment.etag.clone()));
             }
@@ -112,7 +117,7 @@ impl SwiftStore {
                 // Check the ETag first, so that an odd response caused by a user's replacement is not taken for a
                 // server fault.
                 match http_client::etag(&answer) == Some(&etag) {
-                    true => range::pieces(answer, &within, None),
+                    true => range::stream_range(answer, &within, None),
                     false => Err(StoreError::changed()),
                 }
             }
@@ -126,15 +131,15 @@ impl SwiftStore {
     /// Removes an object, one listing's worth of objects named after it, and its container. If the object is missing,
     /// still removes the others and then returns `NotFound`.
     pub(in crate::swift) async fn remove_confined(&self, object: &Object) -> Result<()> {
-        self.layouts.forget(&object.url(&self.config));
-        let head = self.newest(object).await.found()?;
-        if let Some(manifest) = head.as_ref().and_then(Manifest::of) {
+        self.layouts.remove(&object.url(&self.config));
+        let head = self.head_newest(object).await.optional()?;
+        if let Some(manifest) = head.as_ref().and_then(Manifest::from_response) {
             // Use the manifest, because the listing may not show the segments yet.
             let segments = self.own_segments(object, &manifest).await?;
             self.remove_segments(segments).await?;
         }
         self.remove_one(object.clone()).await?;
-        let rest = self.beginning_with(object).await?;
+        let rest = self.list_prefix(object).await?;
         self.remove_segments(rest).await?;
         self.remove_container(object).await?;
         head.map(drop).ok_or(StoreError::NotFound)
@@ -143,7 +148,7 @@ impl SwiftStore {
     /// Removes an object's container, unless the object exists. A container that holds anything else is kept, but its
     /// readers are revoked.
     pub(in crate::swift) async fn remove_container(&self, object: &Object) -> Result<()> {
-        if self.newest(object).await.found()?.is_some() {
+        if self.head_newest(object).await.optional()?.is_some() {
             return Ok(());
         }
         let container = object.container.as_str();
@@ -151,6 +156,6 @@ impl SwiftStore {
             Some(_) => acl::request(&self.config, container, &Readers::Projects(Vec::new())),
             None => Request::new(Method::DELETE, [container]),
         };
-        self.account.send(&request).await.found().map(drop)
+        self.account.send(&request).await.optional().map(drop)
     }
 }

@@ -19,21 +19,21 @@ use crate::{
     swift::client::Client,
 };
 
-const TRUSTS: [&str; 2] = ["OS-TRUST", "trusts"];
+const TRUSTS_PATH: [&str; 2] = ["OS-TRUST", "trusts"];
 
 #[derive(Deserialize)]
-struct Listing {
-    trusts: Vec<Given>,
+struct TrustList {
+    trusts: Vec<TrustRecord>,
 }
 
 #[derive(Deserialize)]
-struct Made {
-    trust: Given,
+struct CreatedTrust {
+    trust: TrustRecord,
 }
 
 /// A trust, as Keystone returns it.
 #[derive(Default, Deserialize)]
-pub(super) struct Given {
+pub(super) struct TrustRecord {
     pub(super) id: String,
     pub(super) project_id: Option<String>,
     pub(super) trustor_user_id: String,
@@ -42,36 +42,41 @@ pub(super) struct Given {
     expires_at: Option<String>,
 }
 
-impl Given {
+impl TrustRecord {
     /// Returns true for a permanent trust to `trustee` without impersonation. Other trusts, such as those that Glance
     /// creates for a single transfer, are not meant for the store.
-    fn is_for(&self, trustee: &str) -> bool {
+    fn is_usable_by(&self, trustee: &str) -> bool {
         self.trustee_user_id == trustee && !self.impersonation && self.expires_at.is_none()
     }
 }
 
 /// Lists all trusts that have been granted to the store.
-pub(super) async fn all(own: &Client) -> Result<Vec<Given>> {
+pub(super) async fn list_trusts(own: &Client) -> Result<Vec<TrustRecord>> {
     let trustee = &own.login(None).await?.user;
-    let request = Request::new(Method::GET, TRUSTS).query("trustee_user_id", trustee);
-    let answer = own.send(Some(own.config.auth()), &request).await;
+    let request = Request::new(Method::GET, TRUSTS_PATH).query("trustee_user_id", trustee);
+    let answer = own.send(Some(own.config.auth_url()), &request).await;
     // Never return `NotFound` here, because callers would take it to mean that an object is missing.
     let unlisted = |error| StoreError::unavailable(format!("listing its trusts: {error}"));
-    let all = timeout(own.web.timeout, read(answer.map_err(unlisted)?)).await;
+    let all = timeout(
+        own.http_client.timeout,
+        parse_trusts(answer.map_err(unlisted)?),
+    )
+    .await;
     let mut all =
         all.map_err(|_| StoreError::unavailable("the list of its trusts does not end"))??;
-    all.retain(|given| given.is_for(trustee));
+    all.retain(|given| given.is_usable_by(trustee));
     Ok(all)
 }
 
 /// Returns the trust that `user` has granted to the store, creating it if there is none. Does not depend on the trusts
 /// of other users.
-pub(super) async fn of(own: &Client, user: &User<'_>) -> Result<Given> {
+pub(super) async fn find_or_create(own: &Client, user: &User<'_>) -> Result<TrustRecord> {
     let trustee = &own.login(None).await?.user;
-    let request = Request::new(Method::GET, TRUSTS).query("trustor_user_id", user.id);
-    let Listing { trusts } = own.json(send_as(own, user, request).await?).await?;
-    let fits =
-        |given: &Given| given.is_for(trustee) && given.project_id.as_deref() == Some(user.project);
+    let request = Request::new(Method::GET, TRUSTS_PATH).query("trustor_user_id", user.id);
+    let TrustList { trusts } = own.json(send_as(own, user, request).await?).await?;
+    let fits = |given: &TrustRecord| {
+        given.is_usable_by(trustee) && given.project_id.as_deref() == Some(user.project)
+    };
     if let Some(given) = trusts.into_iter().find(fits) {
         return Ok(given);
     }
@@ -83,26 +88,32 @@ pub(super) async fn of(own: &Client, user: &User<'_>) -> Result<Given> {
         "impersonation": false,
         "roles": Vec::from_iter(roles.map(|name| json!({"name": name}))),
     }});
-    let request = Request::new(Method::POST, TRUSTS)
+    let request = Request::new(Method::POST, TRUSTS_PATH)
         .header("content-type", "application/json")
         .body(vec![trust.to_string().into()]);
-    let Made { trust } = own.json(send_as(own, user, request).await?).await?;
+    let CreatedTrust { trust } = own.json(send_as(own, user, request).await?).await?;
     Ok(trust)
 }
 
 async fn send_as(own: &Client, user: &User<'_>, request: Request) -> Result<Response> {
     let request = request.header("x-auth-token", user.token.reveal());
-    let head = request.head(own.config.auth())?;
-    let answer = own.web.send(head, &request).await?;
+    let head = request.build_parts(own.config.auth_url())?;
+    let answer = own.http_client.send(head, &request).await?;
     match answer.status() {
         status if status.is_success() => Ok(answer),
-        status => Err(http_client::refusal(status, Some("to a new trust"))),
+        status => Err(http_client::error_for_status(
+            status,
+            Some("to a new trust"),
+        )),
     }
 }
 
-async fn read(mut answer: Response) -> Result<Vec<Given>> {
+async fn parse_trusts(mut answer: Response) -> Result<Vec<TrustRecord>> {
     let ((sender, rest), piece) = (mpsc::channel(1), Bytes::new());
-    let body = BufReader::new(Arriving { piece, rest });
+    let body = BufReader::new(BlockingBodyReader {
+        piece,
+        receiver: rest,
+    });
     let parsing = spawn_blocking(|| serde_json::from_reader(body));
     // An interrupted body is reported by the parser as invalid JSON.
     while let Ok(Some(piece)) = answer.chunk().await
@@ -110,20 +121,20 @@ async fn read(mut answer: Response) -> Result<Vec<Given>> {
     {}
     drop(sender);
     let parsed = parsing.await.map_err(StoreError::unavailable)?;
-    let Listing { trusts } = parsed.map_err(|_| http_client::unreadable())?;
+    let TrustList { trusts } = parsed.map_err(|_| http_client::malformed_response())?;
     Ok(trusts)
 }
 
 /// Adapts a streamed response body to `Read`, for use on a blocking thread.
-struct Arriving {
+struct BlockingBodyReader {
     piece: Bytes,
-    rest: mpsc::Receiver<Bytes>,
+    receiver: mpsc::Receiver<Bytes>,
 }
 
-impl Read for Arriving {
+impl Read for BlockingBodyReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         while self.piece.is_empty()
-            && let Some(next) = self.rest.blocking_recv()
+            && let Some(next) = self.receiver.blocking_recv()
         {
             self.piece = next;
         }
@@ -140,9 +151,11 @@ mod tests {
         let ids = r#""id": "a", "trustor_user_id": "b", "trustee_user_id": "c""#;
         let text = "x".repeat(17 << 20);
         let long = format!(r#"{{"trusts": [{{{ids}, "impersonation": false, "x": "{text}"}}]}}"#);
-        let all = read(http::Response::new(long).into()).await.unwrap();
-        assert!(all[0].is_for("c") && !all[0].is_for("b"));
+        let all = parse_trusts(http::Response::new(long).into())
+            .await
+            .unwrap();
+        assert!(all[0].is_usable_by("c") && !all[0].is_usable_by("b"));
         let cut = http::Response::new(r#"{"trusts": ["#);
-        assert!(read(cut.into()).await.is_err());
+        assert!(parse_trusts(cut.into()).await.is_err());
     }
 }

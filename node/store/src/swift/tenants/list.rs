@@ -10,16 +10,25 @@ use tokio::task::spawn_blocking;
 
 use super::TenantStore;
 use crate::{
-    Attempt, Listed, Result, Store as _, StoreError, errors::Found as _, key::is_key,
+    Attempt, Listed, Result, Store as _, StoreError, errors::NotFoundExt as _, key::is_key,
     swift::location::Object,
 };
 
 impl TenantStore {
     /// Turns an error in a project's account into an empty result, so that one account cannot block the scan of the
     /// others. Errors in the store's own account are returned.
-    pub(super) fn or_nothing<T: Default>(&self, project: &str, found: Result<T>) -> Result<T> {
+    pub(super) fn skip_account_on_error<T: Default>(
+        &self,
+        project: &str,
+        found: Result<T>,
+    ) -> Result<T> {
         match found {
-            Err(error) if self.site.get().is_some_and(|site| site.own != project) => {
+            Err(error)
+                if self
+                    .account_urls
+                    .get()
+                    .is_some_and(|site| site.service_project != project) =>
+            {
                 // These errors are normal for owners that have never used the store.
                 if !matches!(error, StoreError::Denied(_) | StoreError::BadLocation) {
                     tracing::warn!(project, %error, "an account is not searched");
@@ -31,9 +40,12 @@ impl TenantStore {
     }
 
     /// Returns the project and key of each container whose key is no longer in use.
-    pub(super) async fn vacant(&self) -> Result<Vec<(String, String)>> {
-        let (own, trusting) = (&self.site().await?.own, self.trusts.projects().await);
-        let mut found = self.vacant_in(own).await?;
+    pub(super) async fn unused_containers(&self) -> Result<Vec<(String, String)>> {
+        let (own, trusting) = (
+            &self.account_urls().await?.service_project,
+            self.trusts.projects().await,
+        );
+        let mut found = self.unused_containers_in(own).await?;
         let Some(owners) = self.owners.get().map(Arc::clone) else {
             return Ok(found);
         };
@@ -42,16 +54,21 @@ impl TenantStore {
         projects.extend(trusting);
         projects.remove(own);
         for project in projects {
-            found.extend(self.or_nothing(&project, self.vacant_in(&project).await)?);
+            found.extend(
+                self.skip_account_on_error(&project, self.unused_containers_in(&project).await)?,
+            );
         }
         Ok(found)
     }
 
-    async fn vacant_in(&self, project: &str) -> Result<Vec<(String, String)>> {
-        let prefix = format!("{}_", self.own.config.container);
-        let mut containers = self.within(project, false).await?.entries(None, &prefix);
+    async fn unused_containers_in(&self, project: &str) -> Result<Vec<(String, String)>> {
+        let prefix = format!("{}_", self.base_store.config.container);
+        let mut containers = self
+            .store_for_account(project, false)
+            .await?
+            .entries(None, &prefix);
         let mut found = Vec::new();
-        while found.len() < self.own.config.max_leftovers
+        while found.len() < self.base_store.config.max_leftovers
             && let Some(container) = containers.try_next().await?
         {
             let key = container.name.strip_prefix(&prefix).unwrap_or_default();
@@ -62,21 +79,25 @@ impl TenantStore {
         Ok(found)
     }
 
-    pub(super) async fn listed(&self, project: &str, key: String) -> Result<Option<Listed>> {
-        let url = self.of_project(project).await?.url(&key)?;
-        let size = self.stat(&url).await.found()?.map(|stat| stat.size);
+    pub(super) async fn listing_entry(&self, project: &str, key: String) -> Result<Option<Listed>> {
+        let url = self.store_for_project(project).await?.url(&key)?;
+        let size = self.stat(&url).await.optional()?.map(|stat| stat.size);
         Ok(size.map(|size| Listed { key, url, size }))
     }
 
-    pub(super) async fn unfinished(&self, project: &str, key: &str) -> Result<Vec<Attempt>> {
-        let store = self.of_project(project).await?;
-        if store.has_container(key).await.found()?.is_none() {
+    pub(super) async fn unfinished_uploads(
+        &self,
+        project: &str,
+        key: &str,
+    ) -> Result<Vec<Attempt>> {
+        let store = self.store_for_project(project).await?;
+        if store.require_container(key).await.optional()?.is_none() {
             return Ok(Vec::new());
         }
-        let attempts = store.unfinished(Some(key)).await?;
+        let attempts = store.unfinished_uploads(Some(key)).await?;
         let mut ids = Vec::from_iter(attempts.into_iter().map(|attempt| attempt.id));
-        let object = Object::of_key(&store.config, key);
-        if ids.is_empty() && store.newest(&object).await.found()?.is_none() {
+        let object = Object::from_key(&store.config, key);
+        if ids.is_empty() && store.head_newest(&object).await.optional()?.is_none() {
             ids.push(String::new());
         }
         let attempt = |id| Attempt {
@@ -89,7 +110,7 @@ impl TenantStore {
     pub(super) async fn remove_attempt(&self, Attempt { key, id }: &Attempt) -> Result<()> {
         let (project, id) = id.split_once('/').ok_or(StoreError::BadLocation)?;
         let (key, id) = (key.clone(), id.to_owned());
-        let store = self.of_project(project).await?;
+        let store = self.store_for_project(project).await?;
         store.discard(&Attempt { key, id }).await
     }
 }

@@ -25,7 +25,7 @@ pub(super) use self::trusts::Project;
 use self::trusts::Trusts;
 use super::{
     Config, SwiftStore,
-    location::{Object, is_project},
+    location::{Object, is_project_id},
 };
 use crate::{
     Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, StoreError, Write,
@@ -36,36 +36,36 @@ use crate::{
 
 /// Prefix of the placeholder URL that [`Store::urls`] returns before the first login, when only the key is known. No
 /// image ever gets such a location.
-const BY_KEY: &str = "swift+key:";
+const PLACEHOLDER_URL_PREFIX: &str = "swift+key:";
 
 /// A Swift store that keeps each object in its owner's account.
 pub struct TenantStore {
     /// The store that is cloned for each account, so that all share its state.
-    own: SwiftStore,
+    base_store: SwiftStore,
     trusts: Arc<Trusts>,
-    site: OnceLock<Site>,
+    account_urls: OnceLock<AccountUrls>,
     owners: OnceLock<Arc<dyn Owners>>,
 }
 
 /// The location of the accounts, learned from the store's login.
-struct Site {
+struct AccountUrls {
     /// URL prefix of all accounts. Appending a project ID gives that project's account.
-    accounts: String,
+    prefix: String,
     /// The project of the store's user, which holds the objects that have no owner.
-    own: String,
+    service_project: String,
 }
 
-impl Site {
+impl AccountUrls {
     fn url(&self, config: &Config, project: &str, key: &str) -> String {
-        let path = Object::of_key(config, key).path();
-        format!("swift+{}{project}{path}", self.accounts)
+        let path = Object::from_key(config, key).path();
+        format!("swift+{}{project}{path}", self.prefix)
     }
 
     /// Extracts the project and the key from a location.
     fn parse<'a>(&self, config: &Config, url: &'a str) -> Option<(&'a str, &'a str)> {
-        let path = url.strip_prefix("swift+")?.strip_prefix(&self.accounts)?;
+        let path = url.strip_prefix("swift+")?.strip_prefix(&self.prefix)?;
         let (project, key) = (path.split_once('/')?.0, path.rsplit_once('/')?.1);
-        let fits = is_project(project) && is_key(key) && self.url(config, project, key) == url;
+        let fits = is_project_id(project) && is_key(key) && self.url(config, project, key) == url;
         fits.then_some((project, key))
     }
 }
@@ -75,80 +75,87 @@ impl TenantStore {
     pub fn open(config: Config, settings: Settings) -> Result<Self> {
         let own = SwiftStore::open(config, settings)?;
         Ok(Self {
-            trusts: Arc::new(Trusts::new(Arc::clone(&own.account.own))),
-            own,
-            site: OnceLock::new(),
+            trusts: Arc::new(Trusts::new(Arc::clone(&own.account.service_client))),
+            base_store: own,
+            account_urls: OnceLock::new(),
             owners: OnceLock::new(),
         })
     }
 
-    async fn site(&self) -> Result<&Site> {
-        if let Some(site) = self.site.get() {
+    async fn account_urls(&self) -> Result<&AccountUrls> {
+        if let Some(site) = self.account_urls.get() {
             return Ok(site);
         }
-        let login = self.own.account.own.login(None).await?;
+        let login = self.base_store.account.service_client.login(None).await?;
         let accounts = login.account.strip_suffix(&login.project).ok_or_else(|| {
             StoreError::unavailable("the URL of its account does not end in the id of its project")
         })?;
         let (accounts, own) = (accounts.to_owned(), login.project.clone());
-        Ok(self.site.get_or_init(|| Site { accounts, own }))
+        Ok(self.account_urls.get_or_init(|| AccountUrls {
+            prefix: accounts,
+            service_project: own,
+        }))
     }
 
-    fn owner(&self, site: &Site, key: &str) -> Result<String> {
-        let key = key::check(key)?;
+    fn owner(&self, site: &AccountUrls, key: &str) -> Result<String> {
+        let key = key::validate_key(key)?;
         let owner = self.owners.get().map_or(Ok(None), |all| all.of(key))?;
-        let owner = owner.filter(|owner| is_project(owner));
-        Ok(owner.unwrap_or_else(|| site.own.clone()))
+        let owner = owner.filter(|owner| is_project_id(owner));
+        Ok(owner.unwrap_or_else(|| site.service_project.clone()))
     }
 
-    async fn of_project(&self, project: &str) -> Result<SwiftStore> {
-        self.within(project, true).await
+    async fn store_for_project(&self, project: &str) -> Result<SwiftStore> {
+        self.store_for_account(project, true).await
     }
 
-    async fn within(&self, project: &str, relists: bool) -> Result<SwiftStore> {
-        if !is_project(project) {
+    async fn store_for_account(&self, project: &str, relists: bool) -> Result<SwiftStore> {
+        if !is_project_id(project) {
             return Err(StoreError::BadLocation);
         }
-        let url = format!("{}{project}", self.site().await?.accounts);
-        let mut store = self.own.clone();
+        let url = format!("{}{project}", self.account_urls().await?.prefix);
+        let mut store = self.base_store.clone();
         Arc::make_mut(&mut store.config).endpoint.clone_from(&url);
         let (trusts, id) = (Arc::clone(&self.trusts), project.to_owned());
         store.account.project = Some(Arc::new(Project {
             trusts,
             id,
             url,
-            relists,
+            relists_on_denial: relists,
         }));
         Ok(store)
     }
 
-    async fn of_key(&self, key: &str) -> Result<SwiftStore> {
-        self.of_project(&self.owner(self.site().await?, key)?).await
+    async fn store_for_key(&self, key: &str) -> Result<SwiftStore> {
+        self.store_for_project(&self.owner(self.account_urls().await?, key)?)
+            .await
     }
 
     /// Returns the store for the account that a location refers to, and the URL to use with that store.
-    async fn at(&self, url: &str) -> Result<(SwiftStore, String)> {
-        if let Some(key) = url.strip_prefix(BY_KEY) {
-            let store = self.of_key(key).await?;
+    async fn store_for_url(&self, url: &str) -> Result<(SwiftStore, String)> {
+        if let Some(key) = url.strip_prefix(PLACEHOLDER_URL_PREFIX) {
+            let store = self.store_for_key(key).await?;
             return store.url(key).map(|url| (store, url));
         }
         let parsed = match url.starts_with("swift+http") {
-            true => self.site().await?.parse(&self.own.config, url),
+            true => self
+                .account_urls()
+                .await?
+                .parse(&self.base_store.config, url),
             false => None,
         };
         let (project, _) = parsed.ok_or(StoreError::BadLocation)?;
-        Ok((self.of_project(project).await?, url.to_owned()))
+        Ok((self.store_for_project(project).await?, url.to_owned()))
     }
 }
 
 #[async_trait]
 impl Store for TenantStore {
     fn kind(&self) -> &'static str {
-        self.own.kind()
+        self.base_store.kind()
     }
 
     fn capabilities(&self) -> Capabilities {
-        self.own.capabilities()
+        self.base_store.capabilities()
     }
 
     fn projects(&self) -> Option<&dyn Projects> {
@@ -156,58 +163,68 @@ impl Store for TenantStore {
     }
 
     fn urls(&self, key: &str) -> Result<Vec<String>> {
-        Ok(vec![match self.site.get() {
-            Some(site) => site.url(&self.own.config, &self.owner(site, key)?, key),
-            None => format!("{BY_KEY}{}", key::check(key)?),
+        Ok(vec![match self.account_urls.get() {
+            Some(site) => site.url(&self.base_store.config, &self.owner(site, key)?, key),
+            None => format!("{PLACEHOLDER_URL_PREFIX}{}", key::validate_key(key)?),
         }])
     }
 
     fn locate(&self, url: &str) -> Option<Located> {
-        let (_, key) = self.site.get()?.parse(&self.own.config, url)?;
+        let (_, key) = self
+            .account_urls
+            .get()?
+            .parse(&self.base_store.config, url)?;
         let (url, name) = (url.to_owned(), Some(key.to_owned()));
         Some(Located { url, name })
     }
 
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
-        self.of_key(key).await?.put(key, size).await
+        self.store_for_key(key).await?.put(key, size).await
     }
 
     async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
-        let (store, url) = self.at(url).await?;
+        let (store, url) = self.store_for_url(url).await?;
         store.get(&url, range).await
     }
 
     async fn get_part(&self, url: &str, range: Range<u64>, data: &str) -> Result<Pieces> {
-        let (store, url) = self.at(url).await?;
+        let (store, url) = self.store_for_url(url).await?;
         store.get_part(&url, range, data).await
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        let (store, url) = self.at(url).await?;
+        let (store, url) = self.store_for_url(url).await?;
         store.stat(&url).await
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
-        let (store, url) = self.at(url).await?;
+        let (store, url) = self.store_for_url(url).await?;
         store.delete(&url).await
     }
 
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
         let mut all = Vec::new();
-        for (project, key) in self.vacant().await? {
-            all.extend(self.or_nothing(&project, self.listed(&project, key).await)?);
+        for (project, key) in self.unused_containers().await? {
+            all.extend(
+                self.skip_account_on_error(&project, self.listing_entry(&project, key).await)?,
+            );
         }
         Ok(stream::iter(all).map(Ok).boxed())
     }
 
     async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
         if let Some(key) = key {
-            let project = self.owner(self.site().await?, key)?;
-            return self.unfinished(&project, key).await;
+            let project = self.owner(self.account_urls().await?, key)?;
+            return self.unfinished_uploads(&project, key).await;
         }
         let mut all = Vec::new();
-        for (project, key) in self.vacant().await? {
-            all.extend(self.or_nothing(&project, self.unfinished(&project, &key).await)?);
+        for (project, key) in self.unused_containers().await? {
+            all.extend(
+                self.skip_account_on_error(
+                    &project,
+                    self.unfinished_uploads(&project, &key).await,
+                )?,
+            );
         }
         Ok(all)
     }
@@ -224,12 +241,12 @@ impl Projects for TenantStore {
     }
 
     async fn entrust(&self, user: &User<'_>) -> Result<()> {
-        self.trusts.take(user).await
+        self.trusts.ensure_trust(user).await
     }
 
     async fn share(&self, url: &str, readers: &Readers) -> Result<()> {
-        let (store, url) = self.at(url).await?;
-        let container = Object::at(&store.config, &url)?.container;
+        let (store, url) = self.store_for_url(url).await?;
+        let container = Object::from_url(&store.config, &url)?.container;
         let request = acl::request(&store.config, &container, readers);
         store.account.send(&request).await.map(drop)
     }
@@ -242,7 +259,10 @@ mod tests {
     #[test]
     fn a_location_names_the_container_of_an_image_on_the_known_server_or_nothing() {
         let (accounts, own) = ("https://swift/v1/AUTH_".to_owned(), String::new());
-        let site = Site { accounts, own };
+        let site = AccountUrls {
+            prefix: accounts,
+            service_project: own,
+        };
         let config = Config {
             multi_tenant: true,
             ..Config::default()

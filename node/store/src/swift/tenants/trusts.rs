@@ -18,36 +18,36 @@ use parking_lot::Mutex;
 use reqwest::Response;
 use tokio::sync::{OnceCell, RwLock};
 
-use super::keystone::{self, Given};
+use super::keystone::{self, TrustRecord};
 use crate::{
     Result, StoreError,
     projects::User,
-    remote::{http_client::Request, ttl_cache::Recent},
+    remote::{http_client::Request, ttl_cache::TtlCache},
     swift::client::Client,
 };
 
 /// How long a result is reused before the same request is sent to Keystone again. Repeats are often futile: a token
 /// from an application credential can never create a trust, and a project may never have one.
-const ASKED_FOR: Duration = Duration::from_secs(10);
+const KEYSTONE_RESULT_TTL: Duration = Duration::from_secs(10);
 
-type Asked = Recent<OnceCell<Result<()>>>;
+type ResultCache = TtlCache<OnceCell<Result<()>>>;
 
 /// The known trusts, by project and trustor. At most one token is held for each, and none for a trust that no longer
 /// exists.
-type Known = BTreeMap<String, BTreeMap<String, Arc<Trust>>>;
+type TrustsByProject = BTreeMap<String, BTreeMap<String, Arc<Trust>>>;
 
 pub(super) struct Trusts {
-    own: Arc<Client>,
-    known: Mutex<Known>,
+    service_client: Arc<Client>,
+    known: Mutex<TrustsByProject>,
     /// The start time and result of the last listing. The lock is held during a listing.
-    listed: tokio::sync::Mutex<Option<(Instant, Result<()>)>>,
+    last_listing: tokio::sync::Mutex<Option<(Instant, Result<()>)>>,
     /// Recent attempts to create a trust, by user token.
-    making: Asked,
+    recent_creations: ResultCache,
     /// Recent listings triggered by a denial, by project.
-    missing: Asked,
+    recent_relists: ResultCache,
     /// One lock per project, read-locked while a trust is being created. Requests that need the trust wait by taking
     /// the write lock.
-    giving: Recent<RwLock<()>>,
+    creation_locks: TtlCache<RwLock<()>>,
 }
 
 struct Trust {
@@ -58,26 +58,30 @@ struct Trust {
 }
 
 /// Returns the recent result for `name` if there is one, and otherwise runs `ask` and caches its result.
-async fn once(asked: &Asked, name: &str, ask: impl Future<Output = Result<()>>) -> Result<()> {
+async fn cached_or_run(
+    asked: &ResultCache,
+    name: &str,
+    ask: impl Future<Output = Result<()>>,
+) -> Result<()> {
     let ask = || async {
         let outcome = ask.await;
         // Start the TTL when the request ends, or a hanging Keystone would use all of it up.
-        asked.forget(name);
-        let _ = asked.of(name).set(outcome.clone());
+        asked.remove(name);
+        let _ = asked.get_or_default(name).set(outcome.clone());
         outcome
     };
-    asked.of(name).get_or_init(ask).await.clone()
+    asked.get_or_default(name).get_or_init(ask).await.clone()
 }
 
 impl Trusts {
     pub(super) fn new(own: Arc<Client>) -> Self {
         Self {
-            own,
+            service_client: own,
             known: Mutex::default(),
-            listed: tokio::sync::Mutex::default(),
-            making: Recent::new(ASKED_FOR),
-            missing: Recent::new(ASKED_FOR),
-            giving: Recent::new(Duration::MAX),
+            last_listing: tokio::sync::Mutex::default(),
+            recent_creations: TtlCache::new(KEYSTONE_RESULT_TTL),
+            recent_relists: TtlCache::new(KEYSTONE_RESULT_TTL),
+            creation_locks: TtlCache::new(Duration::MAX),
         }
     }
 
@@ -90,16 +94,16 @@ impl Trusts {
         self.known.lock().keys().cloned().collect()
     }
 
-    fn of(&self, project: &str) -> BTreeMap<String, Arc<Trust>> {
+    fn for_project(&self, project: &str) -> BTreeMap<String, Arc<Trust>> {
         self.known.lock().get(project).cloned().unwrap_or_default()
     }
 
     /// Reloads the trusts from Keystone. One listing serves all callers that were waiting before it started.
     async fn refresh(&self) -> Result<()> {
         let asked = Instant::now();
-        let mut listed = self.listed.lock().await;
+        let mut listed = self.last_listing.lock().await;
         match &*listed {
-            _ if !self.own.config.use_trusts => Ok(()),
+            _ if !self.service_client.config.use_trusts => Ok(()),
             Some((began, outcome)) if *began > asked => outcome.clone(),
             _ => listed.insert((Instant::now(), self.list().await)).1.clone(),
         }
@@ -107,12 +111,12 @@ impl Trusts {
 
     async fn list(&self) -> Result<()> {
         let began = Instant::now();
-        self.replace(began, keystone::all(&self.own).await?);
+        self.replace(began, keystone::list_trusts(&self.service_client).await?);
         Ok(())
     }
 
     /// Updates the known trusts from a listing. Keeps those that were granted after the listing began.
-    fn replace(&self, began: Instant, all: Vec<Given>) {
+    fn replace(&self, began: Instant, all: Vec<TrustRecord>) {
         let ids = BTreeSet::from_iter(all.iter().map(|given| Some(&given.id)));
         self.known.lock().retain(|_, trusts| {
             trusts.retain(|_, trust| {
@@ -120,10 +124,10 @@ impl Trusts {
             });
             !trusts.is_empty()
         });
-        all.into_iter().for_each(|given| self.note(given));
+        all.into_iter().for_each(|given| self.insert(given));
     }
 
-    fn note(&self, given: Given) {
+    fn insert(&self, given: TrustRecord) {
         let Some(project) = given.project_id else {
             return;
         };
@@ -131,7 +135,7 @@ impl Trusts {
         let trusts = known.entry(project).or_default();
         trusts.entry(given.trustor_user_id).or_insert_with(|| {
             Arc::new(Trust {
-                client: self.own.by_trust(given.id),
+                client: self.service_client.with_trust(given.id),
                 known_since: Instant::now(),
                 was_denied: AtomicBool::new(false),
             })
@@ -139,22 +143,22 @@ impl Trusts {
     }
 
     /// Creates a trust from `user`, unless one exists or the user lacks the required roles.
-    pub(super) async fn take(&self, user: &User<'_>) -> Result<()> {
-        let config = &self.own.config;
+    pub(super) async fn ensure_trust(&self, user: &User<'_>) -> Result<()> {
+        let config = &self.service_client.config;
         let has = |role: &String| user.roles.contains(&role.to_lowercase());
-        let is_given = || self.of(user.project).contains_key(user.id);
+        let is_given = || self.for_project(user.project).contains_key(user.id);
         if !config.use_trusts || !config.trust_roles.iter().all(has) || is_given() {
             return Ok(());
         }
         let make = async {
-            let giving = self.giving.of(user.project);
+            let giving = self.creation_locks.get_or_default(user.project);
             let _giving = giving.read().await;
-            self.note(keystone::of(&self.own, user).await?);
+            self.insert(keystone::find_or_create(&self.service_client, user).await?);
             Ok(())
         };
         let token = user.token.reveal();
-        once(&self.making, token, make).await?;
-        self.making.forget(token);
+        cached_or_run(&self.recent_creations, token, make).await?;
+        self.recent_creations.remove(token);
         Ok(())
     }
 }
@@ -166,7 +170,7 @@ pub(in crate::swift) struct Project {
     pub(super) url: String,
     /// Whether a denial triggers a new listing of trusts. A scan of all accounts turns this off, because it has just
     /// listed them.
-    pub(super) relists: bool,
+    pub(super) relists_on_denial: bool,
 }
 
 impl Project {
@@ -176,25 +180,30 @@ impl Project {
         // Do not follow symlinks: users can link to other accounts, which the server would read with the store's
         // permissions.
         let request = &request.clone().query("symlink", "get");
-        if let Some(answer) = self.by_trust(request, false).await {
+        if let Some(answer) = self.send_with_trusts(request, false).await {
             return answer;
         }
-        let why = match self.trusts.own.send(Some(&self.url), request).await {
+        let why = match self
+            .trusts
+            .service_client
+            .send(Some(&self.url), request)
+            .await
+        {
             Err(StoreError::Denied(why)) => why,
             answer => return answer,
         };
         let trusts = &self.trusts;
-        drop(trusts.giving.of(&self.id).write().await);
-        if let Some(answer) = self.by_trust(request, false).await {
+        drop(trusts.creation_locks.get_or_default(&self.id).write().await);
+        if let Some(answer) = self.send_with_trusts(request, false).await {
             return answer;
         }
         // Another node may have obtained a trust, or a trustor may have rejoined the project.
-        let listed = match self.relists {
-            true => once(&trusts.missing, &self.id, trusts.refresh()).await,
+        let listed = match self.relists_on_denial {
+            true => cached_or_run(&trusts.recent_relists, &self.id, trusts.refresh()).await,
             false => Ok(()),
         };
         for was_denied in [false, true] {
-            if let Some(answer) = self.by_trust(request, was_denied).await {
+            if let Some(answer) = self.send_with_trusts(request, was_denied).await {
                 return answer;
             }
         }
@@ -206,8 +215,12 @@ impl Project {
 
     /// Tries the project's trusts whose last outcome matches `was_denied`, and returns the first result that is not a
     /// denial.
-    async fn by_trust(&self, request: &Request, was_denied: bool) -> Option<Result<Response>> {
-        for trust in self.trusts.of(&self.id).into_values() {
+    async fn send_with_trusts(
+        &self,
+        request: &Request,
+        was_denied: bool,
+    ) -> Option<Result<Response>> {
+        for trust in self.trusts.for_project(&self.id).into_values() {
             if trust.was_denied.load(Relaxed) == was_denied {
                 let answer = trust.client.send(Some(&self.url), request).await;
                 let is_denied = matches!(answer, Err(StoreError::Denied(_)));
@@ -228,26 +241,26 @@ mod tests {
 
     #[tokio::test]
     async fn a_failure_is_remembered_even_where_it_took_longer_than_that_lasts() {
-        let asked = Asked::new(Duration::MAX);
+        let asked = ResultCache::new(Duration::MAX);
         let outlasting = async {
-            asked.forget("a");
+            asked.remove("a");
             Err(StoreError::Full)
         };
-        assert!(once(&asked, "a", outlasting).await.is_err());
-        assert!(once(&asked, "a", async { Ok(()) }).await.is_err());
-        assert!(once(&asked, "b", async { Ok(()) }).await.is_ok());
+        assert!(cached_or_run(&asked, "a", outlasting).await.is_err());
+        assert!(cached_or_run(&asked, "a", async { Ok(()) }).await.is_err());
+        assert!(cached_or_run(&asked, "b", async { Ok(()) }).await.is_ok());
     }
 
     #[test]
     fn a_listing_ends_only_trusts_that_were_known_before_it_began() {
         let own = Client::new(Arc::default(), &Settings::default()).unwrap();
-        let (trusts, mut given) = (Trusts::new(Arc::new(own)), Given::default());
+        let (trusts, mut given) = (Trusts::new(Arc::new(own)), TrustRecord::default());
         given.project_id = Some("p".to_owned());
         let before = Instant::now();
-        trusts.note(given);
+        trusts.insert(given);
         trusts.replace(before, Vec::new());
-        assert_eq!(trusts.of("p").len(), 1);
-        trusts.replace(Instant::now() + ASKED_FOR, Vec::new());
+        assert_eq!(trusts.for_project("p").len(), 1);
+        trusts.replace(Instant::now() + KEYSTONE_RESULT_TTL, Vec::new());
         assert!(trusts.known.lock().is_empty());
     }
 }

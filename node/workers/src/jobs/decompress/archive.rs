@@ -11,8 +11,8 @@ use std::{
 use zip::{ZipReadOptions, read::Config, unstable::read::ZipIterable};
 
 use super::{
-    refusal,
-    selector::{DiskHandler, Selector, at_most_one, is_large, quoted},
+    selector::{DiskHandler, DiskSelector, at_most_one, is_large, quoted},
+    user_error,
 };
 
 const MAX_ENTRIES: usize = 1000;
@@ -33,7 +33,7 @@ pub(super) fn read_zip(file: &File, handle: DiskHandler<'_>) -> io::Result<()> {
             continue;
         }
         if entry.encrypted() {
-            return Err(refusal("The zip archive is encrypted."));
+            return Err(user_error("The zip archive is encrypted."));
         }
         if is_large(entry.size()) {
             large.push(quoted(entry.name_raw()));
@@ -42,7 +42,7 @@ pub(super) fn read_zip(file: &File, handle: DiskHandler<'_>) -> io::Result<()> {
     }
     // Fail before the first of several disks is expanded.
     at_most_one(&large)?;
-    let mut selector = Selector::new(handle);
+    let mut selector = DiskSelector::new(handle);
     for entry in entries {
         let (name, size) = (quoted(entry.name_raw()), entry.size());
         let mut reader = BufReader::new(file);
@@ -58,7 +58,7 @@ pub(super) fn read_tar(input: &mut dyn Read, handle: DiskHandler<'_>) -> io::Res
         inner: input,
         budget: &budget,
     });
-    let mut selector = Selector::new(handle);
+    let mut selector = DiskSelector::new(handle);
     for (index, entry) in archive.entries()?.enumerate() {
         if index >= MAX_ENTRIES {
             return Err(too_many_entries());
@@ -87,7 +87,7 @@ pub(super) fn read_tar(input: &mut dyn Read, handle: DiskHandler<'_>) -> io::Res
 }
 
 fn too_many_entries() -> io::Error {
-    refusal(format!("The archive has more than {MAX_ENTRIES} entries."))
+    user_error(format!("The archive has more than {MAX_ENTRIES} entries."))
 }
 
 /// A reader that fails when its budget of bytes is spent.
@@ -100,8 +100,9 @@ impl<R: Read> Read for Budgeted<'_, R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(into)?;
         let rest = self.budget.get().checked_sub(count as u64);
-        self.budget
-            .set(rest.ok_or_else(|| refusal("A header of the tar archive is larger than 1 MiB."))?);
+        self.budget.set(
+            rest.ok_or_else(|| user_error("A header of the tar archive is larger than 1 MiB."))?,
+        );
         Ok(count)
     }
 }
@@ -121,7 +122,7 @@ fn pax_sparse_size<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Option<
         }
     }
     if is_sparse && size.is_none() {
-        return Err(refusal(
+        return Err(user_error(
             "The tar archive uses a sparse format older than 1.0, which is not supported.",
         ));
     }

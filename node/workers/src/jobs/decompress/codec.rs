@@ -8,7 +8,7 @@ use flate2::bufread::{DeflateDecoder, GzDecoder, ZlibDecoder};
 use lzma_rust2::XzReader;
 use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode::ZSTD_error_frameParameter_windowTooLarge;
 
-use super::{read_at_most, refusal};
+use super::{read_at_most, user_error};
 
 /// Memory limit of an xz or lzma decoder. `xz -9` needs 65 MiB.
 pub(super) const MAX_XZ_MEMORY_KIB: u32 = 256 << 10;
@@ -169,7 +169,7 @@ fn explain_zstd_error(error: io::Error) -> io::Error {
     if !cause.is_some_and(|cause| cause.is(ZSTD_error_frameParameter_windowTooLarge)) {
         return error;
     }
-    refusal(format!(
+    user_error(format!(
         "The zstd window of the data is too large. Compress it with at most --long={MAX_ZSTD_WINDOW_LOG}."
     ))
 }

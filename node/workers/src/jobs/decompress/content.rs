@@ -9,7 +9,7 @@ use lzma_rust2::LzmaReader;
 use super::{
     Body,
     codec::{Codec, Decoder, MAX_XZ_MEMORY_KIB},
-    message, read_at_most,
+    read_at_most, user_message,
 };
 
 /// Every magic number lies within this many bytes.
@@ -70,7 +70,7 @@ impl Content {
     /// Classifies a file. A compressed kernel or ramdisk is a [`Self::BootFile`].
     pub(crate) async fn from_file(path: PathBuf) -> Result<Self, String> {
         let head = blocking(move || read_at_most(&mut File::open(path)?, COMPRESSED_HEAD_BYTES));
-        let head = head.await?.map_err(|error| message(&error))?;
+        let head = head.await?.map_err(|error| user_message(&error))?;
         blocking(move || Self::from_head(&head)).await
     }
 
@@ -99,7 +99,7 @@ impl Content {
     }
 
     /// Returns the reason why this content cannot be stored as a disk, or `None` if it can.
-    pub(crate) fn refusal(self) -> Option<String> {
+    pub(crate) fn rejection_reason(self) -> Option<String> {
         let name = match self {
             Self::Plain | Self::BootFile => return None,
             Self::Unsupported(name) => {

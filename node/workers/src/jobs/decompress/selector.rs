@@ -5,7 +5,7 @@
 
 use std::io::{self, Read};
 
-use super::{Content, read_at_most, refusal};
+use super::{Content, read_at_most, user_error};
 
 /// Maximum size of a file that may accompany a disk, such as a README or a signature.
 const MAX_SMALL_BYTES: u64 = 1 << 20;
@@ -31,7 +31,7 @@ const DISK_FORMATS: [(usize, &[u8]); 8] = [
 pub(super) type DiskHandler<'a> = &'a mut dyn FnMut(&mut dyn Read) -> io::Result<()>;
 
 /// Examines the files of an archive in one pass, and passes the disk to a handler.
-pub(super) struct Selector<'a> {
+pub(super) struct DiskSelector<'a> {
     handle: DiskHandler<'a>,
     /// The names of all files.
     files: Vec<String>,
@@ -44,7 +44,7 @@ pub(super) struct Selector<'a> {
     has_large_file: bool,
 }
 
-impl<'a> Selector<'a> {
+impl<'a> DiskSelector<'a> {
     pub(super) fn new(handle: DiskHandler<'a>) -> Self {
         Self {
             handle,
@@ -96,7 +96,7 @@ impl<'a> Selector<'a> {
         }
         at_most_one(&self.candidates)?;
         if self.candidates.is_empty() && self.files.len() != 1 {
-            return Err(refusal(format!(
+            return Err(user_error(format!(
                 "The archive holds no disk. Its files: {}.",
                 list(&self.files)
             )));
@@ -121,7 +121,7 @@ pub(super) fn at_most_one(disks: &[String]) -> io::Result<()> {
     if disks.len() <= 1 {
         return Ok(());
     }
-    Err(refusal(format!(
+    Err(user_error(format!(
         "The archive must hold exactly one disk, but several files could be one: {}.",
         list(disks)
     )))

@@ -16,12 +16,12 @@ use rand::{Rng as _, RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 use tokio::time::sleep;
 
 use super::{
-    saboteur::{Divergence, OWNERS, any_id},
-    sim_storage::{Disk, Estate, SERVER, Truth},
-    time_limits::{IMAGES, LARGEST},
+    saboteur::{Inconsistency, OWNERS, any_id},
+    sim_storage::{Disk, GroundTruth, SERVER, SimStorage},
+    time_limits::{MAX_IMAGE_BYTES, MAX_IMAGES},
 };
 use crate::{
-    copies::storage_context::Holdings,
+    copies::storage_context::StorageContext,
     simulation::{
         host::LEASE,
         world::{Shared, pause},
@@ -32,28 +32,33 @@ use crate::{
 #[derive(Clone)]
 pub(super) struct Clients {
     pub(super) shared: Arc<Shared>,
-    pub(super) estate: Estate,
-    pub(super) holdings: Arc<Holdings>,
+    pub(super) sim_storage: SimStorage,
+    pub(super) storage: Arc<StorageContext>,
 }
 
 impl Clients {
     fn registry(&self) -> &Registry {
-        &self.holdings.registry
+        &self.storage.registry
     }
 
     /// Creates images one at a time, and uploads or imports their data.
     pub(super) async fn run(self) {
-        let mut rng = self.estate.own_rng();
-        while self.shared.is_open() && self.estate.lock().truths.len() < IMAGES as usize {
+        let mut rng = self.sim_storage.fork_rng();
+        while self.shared.is_open()
+            && self.sim_storage.lock().ground_truth.len() < MAX_IMAGES as usize
+        {
             let (id, (owner, store)) = (any_id(&mut rng), *OWNERS.choose(&mut rng).unwrap());
             let attributes = Attributes {
                 owner: Some(owner.to_owned()),
                 ..attributes()
             };
             if self.registry().create_image(id, attributes).await.is_ok() {
-                self.estate.lock().truths.insert(id, any_truth(&mut rng));
+                self.sim_storage
+                    .lock()
+                    .ground_truth
+                    .insert(id, random_content(&mut rng));
                 match rng.random_bool(0.1) {
-                    true => self.order_import(id, store).await,
+                    true => self.request_import(id, store).await,
                     false => self.upload(id, store, &mut rng).await,
                 }
             }
@@ -70,22 +75,22 @@ impl Clients {
         }
         let mut was_discarded = false;
         if store == SERVER {
-            let attempt = self.estate.lock().attempt(id);
+            let attempt = self.sim_storage.lock().attempt(id);
             pause(rng, 100).await;
             for _ in 0..if rng.random_bool(0.25) { 5 } else { 0 } {
                 sleep(LEASE / 4).await;
                 drop(registry.extend_upload(id, upload, 0, None).await);
             }
-            let mut state = self.estate.lock();
+            let mut state = self.sim_storage.lock();
             if rng.random_bool(0.15) {
-                return state.diverges(Divergence::Unfinished, Some(id));
+                return state.record_inconsistency(Inconsistency::Unfinished, Some(id));
             }
             was_discarded = !state.attempts.remove(&attempt);
         }
         let uploaded = self.put(id, store);
         if rng.random_bool(0.05) {
-            let mut state = self.estate.lock();
-            return state.diverges(Divergence::HalfUploaded, Some(id));
+            let mut state = self.sim_storage.lock();
+            return state.record_inconsistency(Inconsistency::HalfUploaded, Some(id));
         }
         let finished = registry.finish_upload(id, upload, uploaded, None).await;
         assert!(
@@ -95,8 +100,11 @@ impl Clients {
     }
 
     fn put(&self, id: ImageId, store: &str) -> UploadedData {
-        let (disk, mut state) = (Disk::of(store, self.registry().node()), self.estate.lock());
-        let truth = &state.truths[&id];
+        let (disk, mut state) = (
+            Disk::for_store(store, self.registry().node()),
+            self.sim_storage.lock(),
+        );
+        let truth = &state.ground_truth[&id];
         let (data, name) = (truth.data.clone(), truth.manifest.encode().0.0);
         let (size, url) = (data.len() as u64, state.url(disk, &id.to_string()));
         if !state.objects.contains_key(&(id, disk)) {
@@ -113,11 +121,11 @@ impl Clients {
                 length: size,
                 chunk_size: CHUNK_SIZE,
             },
-            location: self.holdings.stores.get(store).unwrap().location(url),
+            location: self.storage.stores.get(store).unwrap().location(url),
         }
     }
 
-    async fn order_import(&self, id: ImageId, store: &str) {
+    async fn request_import(&self, id: ImageId, store: &str) {
         let task = NewTask {
             kind: TaskKind::ApiImageImport,
             owner: None,
@@ -139,13 +147,13 @@ impl Clients {
 
     /// Runs import tasks, including those that another process started.
     pub(super) async fn import(self) {
-        let mut rng = self.estate.own_rng();
+        let mut rng = self.sim_storage.fork_rng();
         loop {
             pause(&mut rng, 200).await;
             let open = self.registry().read_local().open_tasks();
             if let Some(task) = open.unwrap_or_default().choose(&mut rng)
                 && let Ok(task) = self.registry().claim_task(task.id).await
-                && let Err(Error::Rejected(_)) = self.carry_out(&task).await
+                && let Err(Error::Rejected(_)) = self.run_import(&task).await
             {
                 let end = self.registry().end_task(task.id, false, String::new());
                 drop(end.await);
@@ -154,7 +162,7 @@ impl Clients {
     }
 
     /// Runs one import, leaving its object unrecorded for longer than the orphan grace period.
-    async fn carry_out(&self, task: &Task) -> Result<(), Error> {
+    async fn run_import(&self, task: &Task) -> Result<(), Error> {
         let registry = self.registry();
         if task.run.done.is_empty() {
             let data = Box::new(self.put(task.image, &task.made.plan.stores[0]));
@@ -172,9 +180,9 @@ impl Clients {
     }
 }
 
-fn any_truth(rng: &mut StdRng) -> Truth {
+fn random_content(rng: &mut StdRng) -> GroundTruth {
     let size = match rng.random_bool(0.3) {
-        true => LARGEST,
+        true => MAX_IMAGE_BYTES,
         false => rng.random_range(2..2000),
     };
     let mut data = vec![0; size];
@@ -182,10 +190,10 @@ fn any_truth(rng: &mut StdRng) -> Truth {
     rng.fill_bytes(&mut data[size.saturating_sub(16)..]);
     let mut builder = ManifestBuilder::new();
     builder.update(&data);
-    Truth {
+    GroundTruth {
         data: Bytes::from(data),
         manifest: builder.finish(),
-        was_hit: false,
+        was_damaged: false,
         may_be_lost: false,
     }
 }

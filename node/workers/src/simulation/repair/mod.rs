@@ -25,68 +25,71 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_replication::testing::number_from;
+use glimpse_replication::testing::env_number;
 
-use self::saboteur::Divergence;
-pub(super) use self::{node::start, sim_storage::Estate};
+use self::saboteur::Inconsistency;
+pub(super) use self::{node::start, sim_storage::SimStorage};
 use super::{
-    Summary, final_checks, find_planted, on_paused_time, seeds, with_each,
-    world::{PATIENCE, World},
+    Summary, detect_injected_bugs, final_checks, on_paused_time, parallel_map, seeds,
+    world::{RECOVERY_TIMEOUT_MS, World},
 };
 
 /// How long the clients, the faults and the saboteur run, in milliseconds.
-const RUN: u64 = 6_000;
+const RUN_MS: u64 = 6_000;
 
 /// The statistics of one run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Healed {
+struct RepairSummary {
     summary: Summary,
-    divergences: BTreeMap<Divergence, u64>,
+    inconsistencies: BTreeMap<Inconsistency, u64>,
     /// The longest repair time, measured from the inconsistency or from the last fault, whichever is later.
     slowest: Duration,
 }
 
 /// Simulates one cluster. Panics if a guarantee is violated.
-fn simulate(seed: u64) -> Healed {
+fn simulate(seed: u64) -> RepairSummary {
     on_paused_time(async {
-        let estate = Estate::new(seed);
+        let estate = SimStorage::new(seed);
         let mut world = World::with(seed, Some(estate.clone()));
         // One run in four has no faults, so the time limit applies to each inconsistency from the moment it occurs.
         if seed.is_multiple_of(4) {
             world.faults.end();
-            estate.calm_down();
+            estate.stop_faults();
         }
         for _ in 0..4 {
             world
                 .clients
                 .spawn(saboteur::run(world.shared.clone(), estate.clone()));
         }
-        while world.now < RUN {
-            world.trouble();
+        while world.now < RUN_MS {
+            world.inject_faults();
             step(&mut world, &estate).await;
         }
         world.end_faults();
         estate.lock().is_faulty = false;
-        while !world.is_whole() || !is_on_time(&world) {
-            assert!(world.now < RUN + 3 * PATIENCE, "no cluster again");
+        while !world.is_cluster_healthy() || !is_on_time(&world) {
+            assert!(
+                world.now < RUN_MS + 3 * RECOVERY_TIMEOUT_MS,
+                "no cluster again"
+            );
             step(&mut world, &estate).await;
-            world.revive();
-            world.let_go();
+            world.restart_down_nodes();
+            world.remove_replaced_hosts();
         }
-        estate.calm_down();
+        estate.stop_faults();
         let end = tokio::time::Instant::now();
-        while !estate.is_all_right(&world, end) {
+        while !estate.is_fully_repaired(&world, end) {
             for _ in 0..50 {
                 step(&mut world, &estate).await;
             }
             estate.confirm_orphans();
         }
         world.settle().await;
-        let summary = final_checks::judge(&mut world);
+        let summary = final_checks::check_final_state(&mut world);
         let state = estate.lock();
-        Healed {
+        RepairSummary {
             summary,
-            divergences: state.divergences.clone(),
+            inconsistencies: state.inconsistencies.clone(),
             slowest: state.slowest,
         }
     })
@@ -94,29 +97,29 @@ fn simulate(seed: u64) -> Healed {
 
 /// Returns true if some node's clock has caught up with the log's time, which stands still after a clock is set back.
 fn is_on_time(world: &World) -> bool {
-    let doors = world.shared.doors.lock();
+    let doors = world.shared.registries.lock();
     doors
         .values()
         .any(|registry| registry.clock() >= registry.time())
 }
 
-async fn step(world: &mut World, estate: &Estate) {
-    estate.lock().cut.clone_from(&world.network.cut);
+async fn step(world: &mut World, estate: &SimStorage) {
+    estate.lock().cut_links.clone_from(&world.network.cut_links);
     world.step().await;
-    estate.lock().carry_out_late_deletes();
+    estate.lock().run_late_deletes();
     if world.now.is_multiple_of(20) {
         estate.inspect(&world.shared, world.now.is_multiple_of(200));
     }
 }
 
-fn keeps_its_promises(seed: u64) -> Option<Healed> {
+fn try_simulate(seed: u64) -> Option<RepairSummary> {
     catch_unwind(AssertUnwindSafe(|| simulate(seed))).ok()
 }
 
 #[test]
 fn every_divergence_is_healed_in_time_and_nothing_healthy_is_deleted() {
     let (seeds, began) = (seeds(2), Instant::now());
-    let runs = with_each(&seeds, |seed| (*seed, keeps_its_promises(*seed)));
+    let runs = parallel_map(&seeds, |seed| (*seed, try_simulate(*seed)));
     let (mut all, mut slowest, mut failed) = (BTreeMap::new(), Duration::ZERO, Vec::new());
     for (seed, run) in runs {
         let Some(run) = run else {
@@ -124,7 +127,7 @@ fn every_divergence_is_healed_in_time_and_nothing_healthy_is_deleted() {
             continue;
         };
         slowest = slowest.max(run.slowest);
-        for (kind, count) in run.divergences {
+        for (kind, count) in run.inconsistencies {
             *all.entry(kind).or_insert(0) += count;
         }
     }
@@ -133,23 +136,23 @@ fn every_divergence_is_healed_in_time_and_nothing_healthy_is_deleted() {
         "{} clusters in {:.0?}: {count} divergences, the slowest healed in {slowest:?} of {:?}\n{all:?}",
         seeds.len(),
         began.elapsed(),
-        time_limits::whole(),
+        time_limits::max_total_time(),
     );
     assert!(
         failed.is_empty(),
         "these seeds fail, and GLIMPSE_SEED repeats one: {failed:?}"
     );
-    let least = number_from("GLIMPSE_DIVERGENCES");
+    let least = env_number("GLIMPSE_DIVERGENCES");
     assert!(count >= least.unwrap_or(0), "too few divergences");
     assert!(
-        least.is_none() || all.len() == Divergence::ALL.len(),
+        least.is_none() || all.len() == Inconsistency::ALL.len(),
         "not every kind"
     );
 }
 
 #[test]
 fn the_same_seed_gives_the_same_healing() {
-    let seed = number_from("GLIMPSE_SEED").unwrap_or(7);
+    let seed = env_number("GLIMPSE_SEED").unwrap_or(7);
     assert_eq!(simulate(seed), simulate(seed));
 }
 
@@ -177,10 +180,10 @@ const BUGS: &[&str] = &[
 ];
 
 /// Seeds that are known to expose the rarest of the injected bugs.
-const LIKELY: &[u64] = &[154_817, 182_539, 408_741, 1_018_878, 915_371, 764_657];
+const LIKELY_SEEDS: &[u64] = &[154_817, 182_539, 408_741, 1_018_878, 915_371, 764_657];
 
 #[test]
 #[ignore = "takes minutes: cargo xtask test --stage simulation"]
 fn every_planted_bug_of_the_workers_is_found() {
-    find_planted(BUGS, LIKELY, |seed| keeps_its_promises(seed).is_some());
+    detect_injected_bugs(BUGS, LIKELY_SEEDS, |seed| try_simulate(seed).is_some());
 }

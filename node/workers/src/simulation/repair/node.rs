@@ -12,9 +12,9 @@ use futures_util::future::BoxFuture;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
 use glimpse_cluster::Peer;
 use glimpse_data::{
-    peers::peer_server::answer_for_store,
+    peers::peer_server::serve_store,
     stores::{
-        clustered::{self, Elsewhere, Peers},
+        clustered::{self, ClusteredFileStore, Peers},
         named::{NamedStore, Stores},
         objects,
     },
@@ -30,19 +30,19 @@ use tokio::{task::JoinSet, time::sleep};
 use super::{
     clients::Clients,
     saboteur::placement,
-    sim_storage::{Disk, Estate, LOCAL, MOUNTED, SERVER},
+    sim_storage::{Disk, LOCAL, MOUNTED, SERVER, SimStorage},
     store::SimStore,
     time_limits,
 };
 use crate::{
     Progress, StepError, Worker,
     copies::{
-        machine::name_of,
-        roster::Presence,
-        storage_context::{Holdings, Machine},
+        machine::chunk_digest,
+        roster::HeartbeatWorker,
+        storage_context::{Machine, StorageContext},
     },
-    reaper::{Collector, Part, Reaper},
-    registry_auditor::Suspects,
+    reaper::{Collector, Reaper, SweepScope},
+    registry_auditor::InconsistencyTracker,
     replicator::Replicator,
     simulation::{
         host::{LEASE, TIMEOUT},
@@ -56,40 +56,44 @@ use crate::{
 pub(crate) fn start(
     tasks: &mut JoinSet<()>,
     shared: &Arc<Shared>,
-    estate: &Estate,
+    estate: &SimStorage,
     registry: &Registry,
     name: &str,
 ) {
-    let node = Node {
+    let node = SimNode {
         shared: Arc::clone(shared),
-        estate: estate.clone(),
+        sim_storage: estate.clone(),
         registry: registry.clone(),
         name: name.to_owned(),
     };
-    let stores = [LOCAL, MOUNTED, SERVER].map(|store| (store.to_owned(), node.whole(store)));
-    let holdings = Arc::new(Holdings {
+    let stores =
+        [LOCAL, MOUNTED, SERVER].map(|store| (store.to_owned(), node.clustered_store(store)));
+    let holdings = Arc::new(StorageContext {
         registry: registry.clone(),
         stores: Stores {
             by_name: stores.into(),
             default: LOCAL.to_owned(),
         },
-        staging: node.part(STAGING, registry.node()),
+        staging: node.local_store(STAGING, registry.node()),
         node: Some(name.to_owned()),
         config: time_limits::config(),
         placement: placement(),
-        company: crate::framework::singleton_lease::Company::Cluster,
+        deployment: crate::framework::singleton_lease::DeploymentKind::Cluster,
         upload_lease: LEASE,
         counters: Default::default(),
         metrics: Arc::default(),
-        tidings: Arc::default(),
+        worker_state: Arc::default(),
         machine: Box::new(node),
     });
     estate
         .lock()
-        .tidings
-        .push(Arc::downgrade(&holdings.tidings));
+        .worker_states
+        .push(Arc::downgrade(&holdings.worker_state));
     let own = || Arc::clone(&holdings);
-    tasks.spawn(crate::spawn::simulate(Presence::new(own()).unwrap(), own()));
+    tasks.spawn(crate::spawn::simulate(
+        HeartbeatWorker::new(own()).unwrap(),
+        own(),
+    ));
     tasks.spawn(crate::spawn::simulate(StoreAuditor::new(own()), own()));
     tasks.spawn(crate::spawn::simulate(StoreScanner::new(own()), own()));
     tasks.spawn(crate::spawn::simulate(Replicator::new(own()), own()));
@@ -101,22 +105,22 @@ pub(crate) fn start(
     }
     let clients = Clients {
         shared: Arc::clone(shared),
-        estate: estate.clone(),
-        holdings,
+        sim_storage: estate.clone(),
+        storage: holdings,
     };
     tasks.spawn(clients.clone().import());
     tasks.spawn(clients.run());
 }
 
 /// Runs the registry auditor's checks without its threads.
-async fn audit_registry(holdings: Arc<Holdings>) {
-    let mut suspects = Suspects::new(&holdings.config);
+async fn audit_registry(holdings: Arc<StorageContext>) {
+    let mut suspects = InconsistencyTracker::new(&holdings.config);
     loop {
         sleep(holdings.config.first_backoff).await;
         if suspects.is_due() {
             drop(
                 suspects
-                    .look(&holdings.registry, &[LOCAL, MOUNTED, SERVER])
+                    .run_audit(&holdings.registry, &[LOCAL, MOUNTED, SERVER])
                     .await,
             );
         }
@@ -124,19 +128,19 @@ async fn audit_registry(holdings: Arc<Holdings>) {
 }
 
 /// Runs the importer's sweep of staged files.
-async fn sweep_staging(holdings: Arc<Holdings>) {
+async fn sweep_staging(holdings: Arc<StorageContext>) {
     let (registry, store) = (&holdings.registry, holdings.staging.store.as_ref());
     let mut suspects = Vec::new();
     loop {
         sleep(holdings.config.reaper.sweep_interval).await;
         if registry.read().await.is_ok() {
-            drop(staging::remove_unwanted(store, || registry.read_local(), &mut suspects).await);
+            drop(staging::remove_unneeded(store, || registry.read_local(), &mut suspects).await);
         }
     }
 }
 
 /// The reaper, without the parts that need a cache or a data directory.
-struct SimReaper(Collector, Arc<Holdings>, Arc<Shared>);
+struct SimReaper(Collector, Arc<StorageContext>, Arc<Shared>);
 
 impl Worker for SimReaper {
     const NAME: &'static str = Reaper::NAME;
@@ -144,8 +148,8 @@ impl Worker for SimReaper {
     async fn step(&mut self) -> Result<Progress, StepError> {
         let Self(collector, holdings, shared) = self;
         collector.end_step();
-        let own = collector.sweep(Part::Own).await;
-        if collector.duty.take(&holdings.registry).await? {
+        let own = collector.sweep(SweepScope::PerNode).await;
+        if collector.lease.acquire(&holdings.registry).await? {
             for dead in dead_uploads(&holdings.registry, shared) {
                 let named = holdings.stores.get(&dead.store).unwrap();
                 let remove = async {
@@ -153,17 +157,22 @@ impl Worker for SimReaper {
                         .await
                         .map(drop)
                 };
-                if collector.sees_to(&dead.store) {
+                if collector.handles_store(&dead.store) {
                     drop(
-                        dead_upload::end(&holdings.registry, &dead, collector.duty.until(), remove)
-                            .await,
+                        dead_upload::condemn_and_abort(
+                            &holdings.registry,
+                            &dead,
+                            collector.lease.deadline(),
+                            remove,
+                        )
+                        .await,
                     );
                 }
             }
             collector
-                .deletes()
+                .process_deletes()
                 .await
-                .and(collector.sweep(Part::All).await)?;
+                .and(collector.sweep(SweepScope::Shared).await)?;
         }
         own.map(|()| Progress::Idle)
     }
@@ -174,33 +183,33 @@ impl Worker for SimReaper {
 }
 
 #[derive(Clone)]
-struct Node {
+struct SimNode {
     shared: Arc<Shared>,
-    estate: Estate,
+    sim_storage: SimStorage,
     registry: Registry,
     name: String,
 }
 
-impl Node {
-    fn on(&self, disk: Disk) -> Arc<dyn Store> {
-        let (shared, estate) = (Arc::clone(&self.shared), self.estate.clone());
+impl SimNode {
+    fn store_on(&self, disk: Disk) -> Arc<dyn Store> {
+        let (shared, estate) = (Arc::clone(&self.shared), self.sim_storage.clone());
         Arc::new(SimStore {
             shared,
-            estate,
+            sim_storage: estate,
             disk,
         })
     }
 
     /// Returns the part of a store that `node` can access directly.
-    fn part(&self, store: &str, node: u64) -> NamedStore {
-        named_store(store, self.on(Disk::of(store, node)))
+    fn local_store(&self, store: &str, node: u64) -> NamedStore {
+        named_store(store, self.store_on(Disk::for_store(store, node)))
     }
 
     /// Returns the whole store, including the parts that are reached through other nodes.
-    fn whole(&self, store: &str) -> NamedStore {
-        let mut named = self.part(store, self.registry.node());
+    fn clustered_store(&self, store: &str) -> NamedStore {
+        let mut named = self.local_store(store, self.registry.node());
         if store != SERVER {
-            let all = Elsewhere::new(
+            let all = ClusteredFileStore::new(
                 store,
                 named.store,
                 Arc::new(self.clone()),
@@ -215,12 +224,12 @@ impl Node {
 }
 
 #[async_trait]
-impl Peers for Node {
+impl Peers for SimNode {
     fn name(&self) -> String {
         self.name.clone()
     }
 
-    fn others(&self, first: Option<&str>) -> Vec<Peer> {
+    fn peers(&self, first: Option<&str>) -> Vec<Peer> {
         let known = self.registry.read_local().cluster().unwrap_or_default();
         let others = known
             .live()
@@ -241,18 +250,21 @@ impl Peers for Node {
         others
     }
 
-    fn answers(&self, _: &Peer) -> bool {
+    fn is_reachable(&self, _: &Peer) -> bool {
         true
     }
 
     async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response> {
         sleep(Duration::from_millis(1)).await;
         let ways = [(self.registry.node(), node), (node, self.registry.node())];
-        if ways.iter().any(|way| self.estate.lock().cut.contains(way)) {
+        if ways
+            .iter()
+            .any(|way| self.sim_storage.lock().cut_links.contains(way))
+        {
             sleep(Duration::from_millis(100)).await;
             return Err(io::ErrorKind::TimedOut.into());
         }
-        if !self.shared.doors.lock().contains_key(&node) {
+        if !self.shared.registries.lock().contains_key(&node) {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
         let (asked, _) = request.into_parts();
@@ -263,36 +275,53 @@ impl Peers for Node {
                 .split('/')
                 .map(|part| percent_decode_str(part).decode_utf8_lossy()),
         );
-        let answer = answer_for_store(&self.part(&path[2], node), &path[1], &path[3], &asked).await;
-        Ok(answer.unwrap_or_else(|error| clustered::status(&error).into_response()))
+        let answer = serve_store(
+            &self.local_store(&path[2], node),
+            &path[1],
+            &path[3],
+            &asked,
+        )
+        .await;
+        Ok(answer.unwrap_or_else(|error| clustered::error_to_status(&error).into_response()))
     }
 }
 
 #[async_trait]
-impl Machine for Node {
-    fn name(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
-        Box::pin(ready(Ok(name_of(&chunk))))
+impl Machine for SimNode {
+    fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
+        Box::pin(ready(Ok(chunk_digest(&chunk))))
     }
 
     async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, String> {
-        Ok(self.estate.lock().truths[&image.id].manifest.clone())
+        Ok(self.sim_storage.lock().ground_truth[&image.id]
+            .manifest
+            .clone())
     }
 
-    async fn held_manifest(&self, _: &Image) -> Option<Manifest> {
+    async fn local_manifest(&self, _: &Image) -> Option<Manifest> {
         None
     }
 
-    async fn cached(&self, name: ChunkName, _: u32, _: &[u64]) -> Option<Vec<Bytes>> {
-        Some(vec![self.estate.lock().cached.get(&name.0)?.clone()])
+    async fn cached_chunk(&self, name: ChunkName, _: u32, _: &[u64]) -> Option<Vec<Bytes>> {
+        Some(vec![self.sim_storage.lock().cached.get(&name.0)?.clone()])
     }
 
     async fn disks(&self, store: &str) -> BTreeSet<String> {
-        [format!("{:?}", Disk::of(store, self.registry.node()))].into()
+        [format!(
+            "{:?}",
+            Disk::for_store(store, self.registry.node())
+        )]
+        .into()
     }
 
     async fn spool(&self, is_needed: bool) -> Result<Option<Arc<dyn Store>>, StoreError> {
         let disk = Disk::Spool(self.registry.node());
-        let is_used = self.estate.lock().objects.keys().any(|(_, at)| *at == disk);
-        Ok((is_needed || is_used).then(|| self.on(disk)))
+        let is_used = self
+            .sim_storage
+            .lock()
+            .objects
+            .keys()
+            .any(|(_, at)| *at == disk);
+        Ok((is_needed || is_used).then(|| self.store_on(disk)))
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::{
     saboteur::{OWNERS, placement},
-    sim_storage::{Disk, Estate, LOCAL, State},
+    sim_storage::{Disk, LOCAL, SimStorage, StorageState},
     time_limits,
 };
 use crate::{
@@ -21,14 +21,14 @@ use crate::{
 };
 
 /// The newest registry state on any running node, and the cluster's members according to it.
-pub(super) struct Known {
+pub(super) struct LatestState {
     pub(super) view: View,
     pub(super) roster: Roster,
 }
 
-impl Known {
-    pub(super) fn now(shared: &Shared) -> Option<Self> {
-        let views = Vec::from_iter(shared.doors.lock().values().map(Registry::read_local));
+impl LatestState {
+    pub(super) fn capture(shared: &Shared) -> Option<Self> {
+        let views = Vec::from_iter(shared.registries.lock().values().map(Registry::read_local));
         let view = views.into_iter().max_by_key(View::applied_index)?;
         let roster = Roster::read(&view, Some(""), &BTreeMap::new()).ok()?;
         Some(Self { view, roster })
@@ -38,12 +38,12 @@ impl Known {
     pub(super) fn disk_of(&self, copy: &Location) -> Option<Disk> {
         match copy.store == LOCAL {
             true => Some(Disk::Local(self.roster.member(copy.holder()?)?.raft_id)),
-            false => Some(Disk::of(&copy.store, 0)),
+            false => Some(Disk::for_store(&copy.store, 0)),
         }
     }
 
     /// Returns true if each owner's recorded usage matches its images.
-    fn is_counted_right(&self) -> bool {
+    fn is_usage_correct(&self) -> bool {
         let images = self.view.images_from(0, usize::MAX).unwrap();
         OWNERS.iter().all(|(owner, _)| {
             let own = images.iter().filter(|image| {
@@ -81,10 +81,10 @@ fn is_imported(image: &Image) -> bool {
     image.import.as_ref().is_some_and(|it| it.task.is_some())
 }
 
-impl State {
+impl StorageState {
     /// Returns true if the image has exactly the objects that its record lists, all are healthy, and no operation is in
     /// progress.
-    pub(super) fn is_settled(&self, known: &Known, image: &Image) -> bool {
+    pub(super) fn is_settled(&self, known: &LatestState, image: &Image) -> bool {
         let is_sound = |copy: Location| {
             let disk = known
                 .disk_of(&copy)
@@ -107,11 +107,11 @@ impl State {
             && (image.locations.is_empty() || known.is_placed(image))
     }
 
-    fn is_right(&self, known: &Known, id: ImageId) -> bool {
+    fn is_consistent(&self, known: &LatestState, id: ImageId) -> bool {
         match known.view.image(id) {
             // A soft-deleted image is only repaired once it is restored.
             Ok(Some(image)) if image.is_deleted() => true,
-            Ok(Some(image)) if image.is_lost() && self.truths[&id].may_be_lost => true,
+            Ok(Some(image)) if image.is_lost() && self.ground_truth[&id].may_be_lost => true,
             Ok(Some(image)) => self.is_settled(known, &image),
             // A replicator's probe object for telling two stores apart, keyed by its node's ID, may remain.
             Ok(None) => {
@@ -123,7 +123,7 @@ impl State {
 
     /// Checks that, unless a node was lost, a copy leaves a record only through the reaper and only if the placement
     /// rule can spare it.
-    fn follow_holders(&mut self, known: &Known, image: &Image) {
+    fn check_holder_changes(&mut self, known: &LatestState, image: &Image) {
         let (id, here) = (image.id, image.copies().filter(|copy| copy.store == LOCAL));
         let now = BTreeSet::from_iter(here.filter_map(|copy| known.disk_of(&copy)));
         let before = self.recorded.insert(id, now.clone()).unwrap_or_default();
@@ -133,7 +133,7 @@ impl State {
                 .iter()
                 .any(|copy| known.disk_of(copy) == Some(*disk));
             // A stale location is deleted under a different key.
-            let is_gone = self.deleted.contains(&(id, *disk)) || self.truths[&id].was_hit;
+            let is_gone = self.deleted.contains(&(id, *disk)) || self.ground_truth[&id].was_damaged;
             assert!(
                 is_queued || is_gone,
                 "the copy of {id} on {disk:?} is forgotten"
@@ -146,13 +146,13 @@ impl State {
     }
 
     /// Records how long an image has been inconsistent since faults stopped, and panics if that exceeds the time limit.
-    fn has_waited(&mut self, known: &Known, id: ImageId, since: Instant) {
-        let Some(calm) = self.calm_since else {
+    fn check_repair_time(&mut self, known: &LatestState, id: ImageId, since: Instant) {
+        let Some(calm) = self.fault_free_since else {
             return;
         };
         let waited = since.max(calm).elapsed();
         self.slowest = self.slowest.max(waited);
-        if waited > time_limits::whole() {
+        if waited > time_limits::max_total_time() {
             let copies = known.view.image(id).unwrap().map(|image| {
                 let told = |copy: Location| (copy.url, copy.metadata);
                 (
@@ -173,20 +173,20 @@ impl State {
     }
 }
 
-impl Estate {
+impl SimStorage {
     /// Panics if the object that is about to be deleted must be kept.
-    pub(super) fn allow_deletion(&self, shared: &Shared, id: ImageId, disk: Disk) {
-        let (known, mut state) = (Known::now(shared).unwrap(), self.lock());
+    pub(super) fn assert_deletable(&self, shared: &Shared, id: ImageId, disk: Disk) {
+        let (known, mut state) = (LatestState::capture(shared).unwrap(), self.lock());
         state.deleted.insert((id, disk));
         let Some(object) = state.objects.get(&(id, disk)) else {
             return;
         };
         assert!(
-            !state.precious.contains(&id),
+            !state.foreign_objects.contains(&id),
             "{id} of another cloud is deleted"
         );
         let is_early = object
-            .spared_until
+            .protected_until
             .is_some_and(|until| Instant::now() < until);
         assert!(!is_early, "{id} is deleted before its grace is over");
         let image = known.view.image(id).ok().flatten();
@@ -206,8 +206,8 @@ impl Estate {
     }
 
     /// Panics if the unfinished upload that is about to be discarded belongs to another cloud.
-    pub(super) fn allow_discard(&self, attempt: &Attempt) {
-        let is_precious = |id| self.lock().precious.contains(&id);
+    pub(super) fn assert_discardable(&self, attempt: &Attempt) {
+        let is_precious = |id| self.lock().foreign_objects.contains(&id);
         assert!(
             !attempt.key.parse().is_ok_and(is_precious),
             "parts of another cloud's upload are discarded"
@@ -217,7 +217,7 @@ impl Estate {
     /// Checks the records that have changed. If `at_open` is set, also checks the inconsistencies that are still
     /// unrepaired.
     pub(super) fn inspect(&self, shared: &Shared, at_open: bool) {
-        let (Some(known), mut state) = (Known::now(shared), self.lock()) else {
+        let (Some(known), mut state) = (LatestState::capture(shared), self.lock()) else {
             return;
         };
         for image in known
@@ -226,14 +226,14 @@ impl Estate {
             .unwrap_or_default()
         {
             state.inspected = image.updated_at;
-            state.follow_holders(&known, &image);
+            state.check_holder_changes(&known, &image);
             let is_marked = image.copies().any(|copy| copy.defect().is_some());
             // A node that is replaced may still record a copy on the disk that leaves with it.
             let may_be = state.was_replaced
                 || state
-                    .truths
+                    .ground_truth
                     .get(&image.id)
-                    .is_some_and(|truth| truth.was_hit);
+                    .is_some_and(|truth| truth.was_damaged);
             assert!(
                 !is_marked || may_be,
                 "a copy of {} is defective, and nothing was done to it: {:?} on {:?}",
@@ -243,42 +243,46 @@ impl Estate {
             );
         }
         if at_open && let Some(since) = state.miscounted.take() {
-            let is_right = known.is_counted_right();
-            let is_in_time = |calm: Instant| calm.max(since).elapsed() <= time_limits::whole();
+            let is_right = known.is_usage_correct();
+            let is_in_time =
+                |calm: Instant| calm.max(since).elapsed() <= time_limits::max_total_time();
             assert!(
-                is_right || state.calm_since.is_none_or(is_in_time),
+                is_right || state.fault_free_since.is_none_or(is_in_time),
                 "an owner's usage stays wrong"
             );
             state.miscounted = (!is_right).then_some(since);
         }
-        for (id, since) in state.open.clone().into_iter().filter(|_| at_open) {
-            match state.is_right(&known, id) {
-                true => drop(state.open.remove(&id)),
-                false => state.has_waited(&known, id, since),
+        for (id, since) in state.unrepaired.clone().into_iter().filter(|_| at_open) {
+            match state.is_consistent(&known, id) {
+                true => drop(state.unrepaired.remove(&id)),
+                false => state.check_repair_time(&known, id, since),
             }
         }
     }
 
     /// Returns true if nothing is left to repair. No inconsistency may have been introduced after `end`.
-    pub(super) fn is_all_right(&self, world: &World, end: Instant) -> bool {
-        let (Some(known), mut state) = (Known::now(&world.shared), self.lock()) else {
+    pub(super) fn is_fully_repaired(&self, world: &World, end: Instant) -> bool {
+        let (Some(known), mut state) = (LatestState::capture(&world.shared), self.lock()) else {
             return false;
         };
         let ids = BTreeSet::from_iter(
             state
-                .truths
+                .ground_truth
                 .keys()
                 .chain(state.objects.keys().map(|(id, _)| id))
                 .copied(),
         );
-        let wrong = Vec::from_iter(ids.into_iter().filter(|id| !state.is_right(&known, *id)));
+        let wrong = Vec::from_iter(
+            ids.into_iter()
+                .filter(|id| !state.is_consistent(&known, *id)),
+        );
         for id in &wrong {
-            state.has_waited(&known, *id, end);
+            state.check_repair_time(&known, *id, end);
         }
-        let is_counted_right = known.is_counted_right();
+        let is_counted_right = known.is_usage_correct();
         let is_in_time = state
-            .calm_since
-            .is_none_or(|calm| calm.max(end).elapsed() <= time_limits::whole());
+            .fault_free_since
+            .is_none_or(|calm| calm.max(end).elapsed() <= time_limits::max_total_time());
         assert!(
             is_counted_right || is_in_time,
             "an owner's usage stays wrong"
@@ -287,8 +291,8 @@ impl Estate {
     }
 
     /// Records that a node's disks are about to leave the cluster. If `are_gone` is set, also removes their objects.
-    pub(crate) fn lose(&self, shared: &Shared, node: u64, are_gone: bool) {
-        let (known, mut state) = (Known::now(shared), self.lock());
+    pub(crate) fn lose_disks(&self, shared: &Shared, node: u64, are_gone: bool) {
+        let (known, mut state) = (LatestState::capture(shared), self.lock());
         state.was_replaced = true;
         let is_its = |disk: &Disk| {
             [Disk::Local(node), Disk::Spool(node), Disk::Staging(node)].contains(disk)
@@ -306,7 +310,7 @@ impl Estate {
                 image.is_some_and(|image| state.is_settled(known, &image))
             });
             let survives = is_settled && state.disks_of(id).len() > 1;
-            if let Some(truth) = state.truths.get_mut(&id) {
+            if let Some(truth) = state.ground_truth.get_mut(&id) {
                 truth.may_be_lost |= !survives;
             }
             if are_gone {

@@ -21,11 +21,11 @@ use rand::{
 };
 use tokio::time::Instant;
 
-use self::Divergence::*;
+use self::Inconsistency::*;
 use super::{
-    oracle::Known,
-    sim_storage::{Disk, Estate, LOCAL, MOUNTED, Object, SERVER, State, flipped},
-    time_limits::{self, LARGEST},
+    oracle::LatestState,
+    sim_storage::{Disk, LOCAL, MOUNTED, SERVER, SimObject, SimStorage, StorageState, flipped},
+    time_limits::{self, MAX_IMAGE_BYTES},
 };
 use crate::{
     copies::roster,
@@ -34,15 +34,15 @@ use crate::{
 
 /// A kind of inconsistency that the simulation introduces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Divergence {
+pub(super) enum Inconsistency {
     /// One of several copies is missing.
     Lost,
     /// One of several copies is truncated.
     Truncated,
     /// One of several copies has a flipped bit.
-    Rotten,
+    Corrupt,
     /// Every copy has a flipped bit, but not all in the same chunk.
-    AllRotten,
+    AllCorrupt,
     /// Every copy has the same flipped bit, and a cache holds the intact chunk.
     OnlyCached,
     /// Every recorded copy has the same flipped bit, and a node that should not hold the image has an intact,
@@ -78,10 +78,10 @@ pub(super) enum Divergence {
     Drain,
 }
 
-impl Divergence {
+impl Inconsistency {
     #[rustfmt::skip]
     pub(super) const ALL: [Self; 20] = [
-        Lost, Truncated, Rotten, AllRotten, OnlyCached, OnlyStray, Gone, Stray, Excess, StaleLocation, Orphan, WrongMount,
+        Lost, Truncated, Corrupt, AllCorrupt, OnlyCached, OnlyStray, Gone, Stray, Excess, StaleLocation, Orphan, WrongMount,
         HalfUploaded, Unfinished, LateDelete, HalfDeleted, DeadLease, WrongUsage, Drain, ForgottenStaging,
     ];
 }
@@ -116,58 +116,66 @@ pub(super) fn any_id(rng: &mut StdRng) -> ImageId {
     image_id(rng.random_range(1 << 32..1 << 63))
 }
 
-impl State {
-    pub(super) fn diverges(&mut self, kind: Divergence, id: Option<ImageId>) {
+impl StorageState {
+    pub(super) fn record_inconsistency(&mut self, kind: Inconsistency, id: Option<ImageId>) {
         tracing::info!(?kind, image.id = ?id, "something diverges");
-        *self.divergences.entry(kind).or_default() += 1;
-        self.open.extend(id.map(|id| (id, Instant::now())));
+        *self.inconsistencies.entry(kind).or_default() += 1;
+        self.unrepaired.extend(id.map(|id| (id, Instant::now())));
     }
 }
 
 /// Runs one saboteur until the clients are stopped.
-pub(super) async fn run(shared: Arc<Shared>, estate: Estate) {
-    let mut rng = estate.own_rng();
+pub(super) async fn run(shared: Arc<Shared>, estate: SimStorage) {
+    let mut rng = estate.fork_rng();
     while shared.is_open() {
         pause(&mut rng, 200).await;
-        let Some(registry) = shared.any(&mut rng).filter(|_| shared.is_open()) else {
+        let Some(registry) = shared
+            .random_registry(&mut rng)
+            .filter(|_| shared.is_open())
+        else {
             continue;
         };
         let mut saboteur = Saboteur {
             shared: &shared,
-            estate: &estate,
+            sim_storage: &estate,
             registry,
             rng: &mut rng,
         };
-        let kind = *Divergence::ALL.choose(saboteur.rng).unwrap();
+        let kind = *Inconsistency::ALL.choose(saboteur.rng).unwrap();
         match kind {
             Orphan | WrongMount => saboteur.orphan(kind).await,
             Drain => saboteur.drain().await,
             WrongUsage => saboteur.miscount().await,
             // The uploading clients cause these two, so use their turns for other client operations.
-            HalfUploaded => saboteur.be_a_client().await,
+            HalfUploaded => saboteur.act_as_client().await,
             Unfinished => saboteur.delete_and_restore().await,
             // The server causes this when a defective object is removed from it.
-            LateDelete => saboteur.spoil(OnlyCached, Some(SERVER)).await,
-            _ => saboteur.spoil(kind, None).await,
+            LateDelete => saboteur.damage_image(OnlyCached, Some(SERVER)).await,
+            _ => saboteur.damage_image(kind, None).await,
         };
     }
 }
 
 struct Saboteur<'a> {
     shared: &'a Shared,
-    estate: &'a Estate,
+    sim_storage: &'a SimStorage,
     registry: Registry,
     rng: &'a mut StdRng,
 }
 
 /// These methods return `None` if the action is not possible at the moment.
 impl Saboteur<'_> {
-    fn is_first(&self, kind: Divergence) -> Option<()> {
-        (!self.estate.lock().divergences.contains_key(&kind)).then_some(())
+    fn is_first(&self, kind: Inconsistency) -> Option<()> {
+        (!self.sim_storage.lock().inconsistencies.contains_key(&kind)).then_some(())
     }
 
-    async fn be_a_client(&mut self) -> Option<()> {
-        let id = *self.estate.lock().truths.keys().choose(self.rng)?;
+    async fn act_as_client(&mut self) -> Option<()> {
+        let id = *self
+            .sim_storage
+            .lock()
+            .ground_truth
+            .keys()
+            .choose(self.rng)?;
         match self.rng.random_bool(0.3) {
             true => self.registry.delete_image(id, None).await.ok(),
             false => self
@@ -179,7 +187,12 @@ impl Saboteur<'_> {
     }
 
     async fn delete_and_restore(&mut self) -> Option<()> {
-        let id = *self.estate.lock().truths.keys().choose(self.rng)?;
+        let id = *self
+            .sim_storage
+            .lock()
+            .ground_truth
+            .keys()
+            .choose(self.rng)?;
         self.registry.delay_delete(id, None).await.ok()?;
         pause(self.rng, 1000).await;
         self.registry.restore_image(id).await.ok()
@@ -191,22 +204,22 @@ impl Saboteur<'_> {
             .upkeep(UpkeepCommand::Miscount { owner, bytes: 7 })
             .await
             .ok()?;
-        let mut state = self.estate.lock();
-        state.diverges(WrongUsage, None);
+        let mut state = self.sim_storage.lock();
+        state.record_inconsistency(WrongUsage, None);
         state.miscounted = Some(Instant::now());
         Some(())
     }
 
     async fn drain(&mut self) -> Option<()> {
-        let roster = Known::now(self.shared)?.roster;
+        let roster = LatestState::capture(self.shared)?.roster;
         let node = roster.members.choose(self.rng)?.raft_id;
         self.is_first(Drain)
             .filter(|()| roster.members.len() > 2 && self.rng.random_bool(0.2))?;
-        self.estate.lock().diverges(Drain, None);
+        self.sim_storage.lock().record_inconsistency(Drain, None);
         roster::set_draining(&self.registry, node, true).await.ok()
     }
 
-    async fn orphan(&mut self, kind: Divergence) -> Option<()> {
+    async fn orphan(&mut self, kind: Inconsistency) -> Option<()> {
         let reaper = time_limits::config().reaper;
         let (count, disk) = match kind {
             WrongMount if self.rng.random_bool(0.3) => (
@@ -215,7 +228,7 @@ impl Saboteur<'_> {
             ),
             _ => (
                 1,
-                Disk::of(
+                Disk::for_store(
                     [LOCAL, MOUNTED, SERVER].choose(self.rng)?,
                     self.registry.node(),
                 ),
@@ -228,8 +241,12 @@ impl Saboteur<'_> {
                 self.registry.delete_image(*id, None).await.ok()?;
             }
         }
-        let is_there = self.shared.doors.lock().contains_key(&self.registry.node());
-        let mut state = self.estate.lock();
+        let is_there = self
+            .shared
+            .registries
+            .lock()
+            .contains_key(&self.registry.node());
+        let mut state = self.sim_storage.lock();
         (is_there && self.shared.is_open()).then_some(())?;
         for (number, id) in ids.iter().enumerate() {
             // For a wrong mount, create too few unfinished uploads to stop the reaper on their own.
@@ -240,34 +257,32 @@ impl Saboteur<'_> {
             let spared_until = Some(Instant::now() + reaper.orphan_grace);
             state.objects.insert(
                 (*id, disk),
-                Object {
+                SimObject {
                     data: "left".into(),
-                    spared_until,
+                    protected_until: spared_until,
                 },
             );
         }
         if count > 1 {
-            state.precious.extend(ids);
-            state.diverges(WrongMount, None);
+            state.foreign_objects.extend(ids);
+            state.record_inconsistency(WrongMount, None);
         } else {
             // An orphan on the server may have to wait for the operator, along with those of a wrong mount.
             let waits = disk == Disk::Server;
-            state.diverges(Orphan, ids.first().copied().filter(|_| !waits));
+            state.record_inconsistency(Orphan, ids.first().copied().filter(|_| !waits));
         }
         Some(())
     }
 
     /// Damages a random healthy image. If `store` is given, picks an image that has a copy in that store.
-    async fn spoil(&mut self, kind: Divergence, store: Option<&str>) -> Option<()> {
-        let (image, command) = self.spoil_disks(kind, store)?;
+    async fn damage_image(&mut self, kind: Inconsistency, store: Option<&str>) -> Option<()> {
+        let (image, command) = self.damage_disks(kind, store)?;
         let registry = &self.registry;
         match command {
-            Afterwards::Nothing => Some(()),
-            Afterwards::Delete => registry.delete_image(image.id, None).await.ok(),
-            Afterwards::Record(locations) => {
-                registry.set_copies(&image, locations, None).await.ok()
-            }
-            Afterwards::Lease => {
+            FollowUp::Nothing => Some(()),
+            FollowUp::Delete => registry.delete_image(image.id, None).await.ok(),
+            FollowUp::Record(locations) => registry.set_copies(&image, locations, None).await.ok(),
+            FollowUp::Lease => {
                 let duty = Duty {
                     name: format!("replicator/{}", roster::share_of(image.id)),
                     node: 99,
@@ -287,20 +302,20 @@ impl Saboteur<'_> {
         }
     }
 
-    fn spoil_disks(
+    fn damage_disks(
         &mut self,
-        kind: Divergence,
+        kind: Inconsistency,
         store: Option<&str>,
-    ) -> Option<(Arc<Image>, Afterwards)> {
-        let (known, mut state) = (Known::now(self.shared)?, self.estate.lock());
+    ) -> Option<(Arc<Image>, FollowUp)> {
+        let (known, mut state) = (LatestState::capture(self.shared)?, self.sim_storage.lock());
         let fits = |image: &Arc<Image>| {
             let (copies, is_twice) = (
                 image.copies().count(),
                 image.attributes.owner.as_deref() == Some("twice"),
             );
             let fits = match kind {
-                Lost | Truncated | Rotten => copies > 1,
-                AllRotten => copies > 1 && image.size == Some(LARGEST as u64),
+                Lost | Truncated | Corrupt => copies > 1,
+                AllCorrupt => copies > 1 && image.size == Some(MAX_IMAGE_BYTES as u64),
                 OnlyStray | Stray | Excess => is_twice,
                 DeadLease => copies > 1 && image.is_in(SERVER),
                 HalfDeleted => copies > 1,
@@ -308,18 +323,21 @@ impl Saboteur<'_> {
             };
             fits && store.is_none_or(|store| image.is_in(store))
                 && image.is_at_rest()
-                && !state.open.contains_key(&image.id)
+                && !state.unrepaired.contains_key(&image.id)
                 && state.is_settled(&known, image)
         };
         let images = known.view.images_from(0, usize::MAX).ok()?;
         let image = images.into_iter().filter(fits).choose(self.rng)?;
         let (id, disks) = (image.id, Vec::from_iter(state.disks_of(image.id)));
-        let (one, data) = (*disks.choose(self.rng)?, state.truths[&id].data.clone());
-        let (last, mut afterwards) = (data.len() - 1, Afterwards::Nothing);
+        let (one, data) = (
+            *disks.choose(self.rng)?,
+            state.ground_truth[&id].data.clone(),
+        );
+        let (last, mut afterwards) = (data.len() - 1, FollowUp::Nothing);
         if matches!(kind, OnlyStray | Stray | Excess) {
             let is_free = |node: &&roster::Member| {
                 !disks.contains(&Disk::Local(node.raft_id))
-                    && self.shared.doors.lock().contains_key(&node.raft_id)
+                    && self.shared.registries.lock().contains_key(&node.raft_id)
             };
             let node = known
                 .roster
@@ -335,14 +353,14 @@ impl Saboteur<'_> {
                 metadata: [(HOLDER.to_owned(), node.name.clone())].into(),
             };
             if kind == Excess {
-                afterwards = Afterwards::Record(image.locations_with(None, Some(copy)));
+                afterwards = FollowUp::Record(image.locations_with(None, Some(copy)));
             }
         }
         match kind {
             Lost => drop(state.objects.remove(&(id, one))),
             Truncated => state.put(id, one, data.slice(..last)),
-            Rotten => state.put(id, one, flipped(&data, last)),
-            AllRotten => disks.iter().for_each(|disk| {
+            Corrupt => state.put(id, one, flipped(&data, last)),
+            AllCorrupt => disks.iter().for_each(|disk| {
                 state.put(
                     id,
                     *disk,
@@ -363,19 +381,19 @@ impl Saboteur<'_> {
                         .replace(&id.to_string(), &any_id(self.rng).to_string()),
                     ..copy.clone()
                 };
-                afterwards = Afterwards::Record(image.locations_with(Some(&copy), Some(stale)));
+                afterwards = FollowUp::Record(image.locations_with(Some(&copy), Some(stale)));
             }
             // If the deletion does not go through, this copy is simply lost.
             HalfDeleted if self.rng.random_bool(0.6) => {
                 state.objects.remove(&(id, one));
-                afterwards = Afterwards::Delete;
+                afterwards = FollowUp::Delete;
             }
             DeadLease => {
                 state.objects.remove(&(id, Disk::Server));
-                afterwards = Afterwards::Lease;
+                afterwards = FollowUp::Lease;
             }
             ForgottenStaging => {
-                let node = *self.shared.doors.lock().keys().choose(self.rng)?;
+                let node = *self.shared.registries.lock().keys().choose(self.rng)?;
                 state.put(id, Disk::Staging(node), data.clone());
             }
             Stray | Excess => {}
@@ -385,16 +403,16 @@ impl Saboteur<'_> {
         if kind == OnlyCached {
             state.cache(data.slice(last - last % CHUNK_SIZE as usize..));
         }
-        let truth = state.truths.get_mut(&id)?;
-        truth.was_hit |= !matches!(kind, Stray | Excess | ForgottenStaging);
+        let truth = state.ground_truth.get_mut(&id)?;
+        truth.was_damaged |= !matches!(kind, Stray | Excess | ForgottenStaging);
         truth.may_be_lost = kind == Gone;
-        state.diverges(kind, Some(id));
+        state.record_inconsistency(kind, Some(id));
         Some((image, afterwards))
     }
 }
 
 /// The registry change to make after the disks have been damaged.
-enum Afterwards {
+enum FollowUp {
     Nothing,
     Delete,
     Record(Vec<Location>),

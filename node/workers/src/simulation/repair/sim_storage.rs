@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Manifest};
-use glimpse_data::worker_state::Tidings;
+use glimpse_data::worker_state::SharedWorkerState;
 use glimpse_registry::{
     image::{ImageId, Timestamp},
     task::STAGING,
@@ -18,7 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::Instant;
 
-use super::saboteur::Divergence;
+use super::saboteur::Inconsistency;
 
 /// The name of a file store for which each node has its own directory.
 pub(super) const LOCAL: &str = "local";
@@ -39,7 +39,7 @@ pub(super) enum Disk {
 
 impl Disk {
     /// Returns the disk that `node` uses for `store`.
-    pub(super) fn of(store: &str, node: u64) -> Self {
+    pub(super) fn for_store(store: &str, node: u64) -> Self {
         match store {
             LOCAL => Self::Local(node),
             STAGING => Self::Staging(node),
@@ -51,31 +51,31 @@ impl Disk {
 
 /// A stored object.
 #[derive(Debug, Clone)]
-pub(super) struct Object {
+pub(super) struct SimObject {
     pub(super) data: Bytes,
     /// The object must not be deleted before this time.
-    pub(super) spared_until: Option<Instant>,
+    pub(super) protected_until: Option<Instant>,
 }
 
 /// The true content of an image, and what the simulation has done to it.
-pub(super) struct Truth {
+pub(super) struct GroundTruth {
     pub(super) data: Bytes,
     pub(super) manifest: Manifest,
     /// Whether a copy has been sabotaged, so that marking a copy as defective is legitimate.
-    pub(super) was_hit: bool,
+    pub(super) was_damaged: bool,
     /// Whether the injected faults may have destroyed every copy of some chunk.
     pub(super) may_be_lost: bool,
 }
 
 /// The contents of the simulated storage, and the bookkeeping that the oracle checks.
-pub(super) struct State {
+pub(super) struct StorageState {
     pub(super) rng: StdRng,
-    pub(super) objects: BTreeMap<(ImageId, Disk), Object>,
+    pub(super) objects: BTreeMap<(ImageId, Disk), SimObject>,
     /// Unfinished uploads to the server.
     pub(super) attempts: BTreeSet<Attempt>,
     /// Delayed deletions that the server will still perform, and when.
     pub(super) late_deletes: BTreeMap<ImageId, Instant>,
-    pub(super) truths: BTreeMap<ImageId, Truth>,
+    pub(super) ground_truth: BTreeMap<ImageId, GroundTruth>,
     /// The chunks in the nodes' caches, by digest.
     pub(super) cached: BTreeMap<[u8; 32], Bytes>,
     /// Whether all nodes use the same path for their local directory, so that their copies have identical URLs.
@@ -83,20 +83,20 @@ pub(super) struct State {
     /// Whether faults are injected into the stores.
     pub(super) is_faulty: bool,
     /// The time since which no faults of any kind have been injected.
-    pub(super) calm_since: Option<Instant>,
+    pub(super) fault_free_since: Option<Instant>,
     /// Objects about which a store has already given a wrong response. Each gets at most one, because a recheck cannot
     /// detect two wrong responses.
     pub(super) lied_about: BTreeSet<(ImageId, Disk)>,
     /// Pairs of nodes whose network link is cut.
-    pub(super) cut: BTreeSet<(u64, u64)>,
+    pub(super) cut_links: BTreeSet<(u64, u64)>,
     pub(super) was_replaced: bool,
     /// Objects that look orphaned but belong to another cloud, until the operator confirms the orphans.
-    pub(super) precious: BTreeSet<ImageId>,
+    pub(super) foreign_objects: BTreeSet<ImageId>,
     /// Images with an unrepaired inconsistency, and when it was introduced.
-    pub(super) open: BTreeMap<ImageId, Instant>,
+    pub(super) unrepaired: BTreeMap<ImageId, Instant>,
     /// When an owner's usage counter was last corrupted, or `None` if all counters have been found correct since.
     pub(super) miscounted: Option<Instant>,
-    pub(super) divergences: BTreeMap<Divergence, u64>,
+    pub(super) inconsistencies: BTreeMap<Inconsistency, u64>,
     pub(super) slowest: Duration,
     /// Record changes up to this time have been inspected.
     pub(super) inspected: Timestamp,
@@ -104,70 +104,70 @@ pub(super) struct State {
     /// deleted.
     pub(super) recorded: BTreeMap<ImageId, BTreeSet<Disk>>,
     pub(super) deleted: BTreeSet<(ImageId, Disk)>,
-    pub(super) tidings: Vec<Weak<Tidings>>,
+    pub(super) worker_states: Vec<Weak<SharedWorkerState>>,
 }
 
 /// A handle to the simulated storage, shared by all tasks.
 #[derive(Clone)]
-pub(crate) struct Estate(Arc<Mutex<State>>);
+pub(crate) struct SimStorage(Arc<Mutex<StorageState>>);
 
-impl Estate {
+impl SimStorage {
     pub(super) fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        Self(Arc::new(Mutex::new(State {
+        Self(Arc::new(Mutex::new(StorageState {
             has_one_path: rng.random_bool(0.5),
             rng,
             objects: BTreeMap::new(),
             attempts: BTreeSet::new(),
             late_deletes: BTreeMap::new(),
-            truths: BTreeMap::new(),
+            ground_truth: BTreeMap::new(),
             cached: BTreeMap::new(),
             is_faulty: true,
-            calm_since: None,
+            fault_free_since: None,
             lied_about: BTreeSet::new(),
-            cut: BTreeSet::new(),
+            cut_links: BTreeSet::new(),
             was_replaced: false,
-            precious: BTreeSet::new(),
-            open: BTreeMap::new(),
+            foreign_objects: BTreeSet::new(),
+            unrepaired: BTreeMap::new(),
             miscounted: None,
-            divergences: BTreeMap::new(),
+            inconsistencies: BTreeMap::new(),
             slowest: Duration::ZERO,
             inspected: Timestamp(0),
             recorded: BTreeMap::new(),
             deleted: BTreeSet::new(),
-            tidings: Vec::new(),
+            worker_states: Vec::new(),
         })))
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, StorageState> {
         self.0.lock()
     }
 
     /// Returns a separate, deterministically seeded random generator for one task.
-    pub(super) fn own_rng(&self) -> StdRng {
+    pub(super) fn fork_rng(&self) -> StdRng {
         StdRng::seed_from_u64(self.lock().rng.next_u64())
     }
 
     /// Stops the store faults and records the start of the fault-free period.
-    pub(super) fn calm_down(&self) {
+    pub(super) fn stop_faults(&self) {
         let mut state = self.lock();
         state.is_faulty = false;
         tracing::info!("nothing fails any more");
-        state.calm_since.get_or_insert_with(Instant::now);
+        state.fault_free_since.get_or_insert_with(Instant::now);
     }
 
     /// Simulates an operator who has checked the stores and confirms to every node that the suspected orphans may be
     /// deleted.
     pub(super) fn confirm_orphans(&self) {
         let mut state = self.lock();
-        state.precious.clear();
-        for tidings in state.tidings.iter().filter_map(Weak::upgrade) {
+        state.foreign_objects.clear();
+        for tidings in state.worker_states.iter().filter_map(Weak::upgrade) {
             tidings.confirm_orphans();
         }
     }
 }
 
-impl State {
+impl StorageState {
     pub(super) fn url(&self, disk: Disk, key: &str) -> String {
         match disk {
             Disk::Local(_) if self.has_one_path => format!("file:///images/{key}"),
@@ -186,14 +186,22 @@ impl State {
     }
 
     pub(super) fn is_healthy(&self, id: ImageId, disk: Disk) -> bool {
-        let both = self.objects.get(&(id, disk)).zip(self.truths.get(&id));
+        let both = self
+            .objects
+            .get(&(id, disk))
+            .zip(self.ground_truth.get(&id));
         both.is_some_and(|(object, truth)| object.data == truth.data)
     }
 
     pub(super) fn put(&mut self, id: ImageId, disk: Disk, data: Bytes) {
         let spared_until = None;
-        self.objects
-            .insert((id, disk), Object { data, spared_until });
+        self.objects.insert(
+            (id, disk),
+            SimObject {
+                data,
+                protected_until: spared_until,
+            },
+        );
     }
 
     /// Starts an upload attempt to the server.
@@ -209,14 +217,14 @@ impl State {
     /// Returns true if the image has unfinished upload attempts whose cleanup does not need an operator's confirmation.
     pub(super) fn has_attempts(&self, image: ImageId) -> bool {
         let key = image.to_string();
-        self.precious.is_empty() && self.attempts.iter().any(|attempt| attempt.key == key)
+        self.foreign_objects.is_empty() && self.attempts.iter().any(|attempt| attempt.key == key)
     }
 
-    pub(super) fn carry_out_late_deletes(&mut self) {
+    pub(super) fn run_late_deletes(&mut self) {
         let due = |_: &ImageId, at: &mut Instant| *at <= Instant::now();
         for (id, _) in Vec::from_iter(self.late_deletes.extract_if(.., due)) {
             if self.is_healthy(id, Disk::Server) {
-                self.diverges(Divergence::LateDelete, Some(id));
+                self.record_inconsistency(Inconsistency::LateDelete, Some(id));
             }
             self.objects.remove(&(id, Disk::Server));
         }
@@ -228,7 +236,7 @@ impl State {
 
     /// Evicts all chunks of the image from the caches.
     pub(super) fn evict(&mut self, id: ImageId) {
-        for chunk in self.truths[&id].data.chunks(CHUNK_SIZE as usize) {
+        for chunk in self.ground_truth[&id].data.chunks(CHUNK_SIZE as usize) {
             self.cached.remove(&ChunkName::of([chunk]).0);
         }
     }

@@ -17,7 +17,7 @@ use rand::RngExt as _;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    sim_storage::{Disk, Estate, flipped},
+    sim_storage::{Disk, SimStorage, flipped},
     time_limits,
 };
 use crate::simulation::world::Shared;
@@ -28,16 +28,16 @@ const LISTING: ImageId = ImageId([0; 16]);
 #[derive(Clone)]
 pub(super) struct SimStore {
     pub(super) shared: Arc<Shared>,
-    pub(super) estate: Estate,
+    pub(super) sim_storage: SimStorage,
     pub(super) disk: Disk,
 }
 
 impl SimStore {
     /// Simulates the latency and failures of a request on its way to the store. A request that is dropped during this
     /// call never arrives.
-    async fn reach(&self) -> Result<()> {
+    async fn simulate_request(&self) -> Result<()> {
         let (takes, fails) = {
-            let mut state = self.estate.lock();
+            let mut state = self.sim_storage.lock();
             let hangs = state.fails(0.003);
             let takes = if hangs {
                 400
@@ -54,8 +54,8 @@ impl SimStore {
     }
 
     /// Simulates the response to a call that has changed something. The response may be lost.
-    fn answer<T>(&self, answer: T) -> Result<T> {
-        match self.estate.lock().fails(0.05) {
+    fn simulate_response<T>(&self, answer: T) -> Result<T> {
+        match self.sim_storage.lock().fails(0.05) {
             true => Err(StoreError::unavailable("its answer is lost")),
             false => Ok(answer),
         }
@@ -64,8 +64,11 @@ impl SimStore {
     /// Decides whether a delete is delayed, and schedules it if so. The delay is the longest that the spool can
     /// compensate for.
     fn is_late(&self, id: ImageId) -> bool {
-        let mut state = self.estate.lock();
-        let is_defective = state.truths.get(&id).is_some_and(|truth| truth.was_hit);
+        let mut state = self.sim_storage.lock();
+        let is_defective = state
+            .ground_truth
+            .get(&id)
+            .is_some_and(|truth| truth.was_damaged);
         let is_first = !state.late_deletes.contains_key(&id);
         let is_late = self.disk == Disk::Server && is_defective && is_first && state.fails(0.7);
         if is_late {
@@ -76,15 +79,15 @@ impl SimStore {
     }
 
     fn id_at(&self, url: &str) -> Result<ImageId> {
-        let key = url.strip_prefix(&self.estate.lock().url(self.disk, ""));
+        let key = url.strip_prefix(&self.sim_storage.lock().url(self.disk, ""));
         key.and_then(|key| key.parse().ok())
             .ok_or(StoreError::BadLocation)
     }
 
     async fn object(&self, url: &str) -> Result<(ImageId, Bytes)> {
         let id = self.id_at(url)?;
-        self.reach().await?;
-        let state = self.estate.lock();
+        self.simulate_request().await?;
+        let state = self.sim_storage.lock();
         let object = state.objects.get(&(id, self.disk));
         Ok((id, object.ok_or(StoreError::NotFound)?.data.clone()))
     }
@@ -106,19 +109,19 @@ impl Store for SimStore {
     }
 
     fn urls(&self, key: &str) -> Result<Vec<String>> {
-        Ok(vec![self.estate.lock().url(self.disk, key)])
+        Ok(vec![self.sim_storage.lock().url(self.disk, key)])
     }
 
     async fn put(&self, key: &str, _size: Option<u64>) -> Result<Box<dyn Write>> {
-        self.reach().await?;
-        if self.estate.lock().fails(0.03) {
+        self.simulate_request().await?;
+        if self.sim_storage.lock().fails(0.03) {
             return Err(StoreError::Full);
         }
         let id = key.parse().map_err(|_| StoreError::BadLocation)?;
-        Ok(Box::new(Writing {
+        Ok(Box::new(SimWriter {
             store: self.clone(),
             id,
-            attempt: (self.disk == Disk::Server).then(|| self.estate.lock().attempt(id)),
+            attempt: (self.disk == Disk::Server).then(|| self.sim_storage.lock().attempt(id)),
             data: Vec::new(),
         }))
     }
@@ -129,7 +132,7 @@ impl Store for SimStore {
             return Err(StoreError::Damaged("it ends before".to_owned()));
         }
         let mut data = data.slice(range.start as usize..range.end as usize);
-        let mut state = self.estate.lock();
+        let mut state = self.sim_storage.lock();
         if !data.is_empty() && state.lies(id, self.disk) {
             // Flip a different bit than the saboteur does, so that the two errors cannot cancel out.
             data = [&[data[0] ^ 2], &data[1..]].concat().into();
@@ -145,7 +148,7 @@ impl Store for SimStore {
 
     async fn stat(&self, url: &str) -> Result<Stat> {
         let (id, data) = self.object(url).await?;
-        if self.estate.lock().lies(id, self.disk) {
+        if self.sim_storage.lock().lies(id, self.disk) {
             return Err(StoreError::NotFound);
         }
         Ok(Stat {
@@ -157,23 +160,26 @@ impl Store for SimStore {
 
     async fn delete(&self, url: &str) -> Result<()> {
         let id = self.id_at(url)?;
-        self.reach().await?;
+        self.simulate_request().await?;
         // Stall for longer than any lease.
-        if self.estate.lock().fails(0.2) {
+        if self.sim_storage.lock().fails(0.2) {
             sleep(Duration::from_millis(2000)).await;
         }
         tracing::info!(image.id = %id, disk = ?self.disk, "an object is deleted");
-        self.estate.allow_deletion(&self.shared, id, self.disk);
+        self.sim_storage
+            .assert_deletable(&self.shared, id, self.disk);
         if self.is_late(id) {
             return Err(StoreError::unavailable("it has timed out"));
         }
-        let removed = self.estate.lock().objects.remove(&(id, self.disk));
-        self.answer(removed)?.map(drop).ok_or(StoreError::NotFound)
+        let removed = self.sim_storage.lock().objects.remove(&(id, self.disk));
+        self.simulate_response(removed)?
+            .map(drop)
+            .ok_or(StoreError::NotFound)
     }
 
     async fn list(&self) -> Result<stream::BoxStream<'static, Result<Listed>>> {
-        self.reach().await?;
-        let mut state = self.estate.lock();
+        self.simulate_request().await?;
+        let mut state = self.sim_storage.lock();
         let here = state
             .objects
             .iter()
@@ -205,21 +211,21 @@ impl Store for SimStore {
         if self.disk != Disk::Server {
             return Ok(Vec::new());
         }
-        self.reach().await?;
-        let mut attempts = Vec::from_iter(self.estate.lock().attempts.clone());
+        self.simulate_request().await?;
+        let mut attempts = Vec::from_iter(self.sim_storage.lock().attempts.clone());
         attempts.retain(|attempt| key.is_none_or(|key| key == attempt.key));
         Ok(attempts)
     }
 
     async fn discard(&self, attempt: &Attempt) -> Result<()> {
-        self.reach().await?;
-        self.estate.allow_discard(attempt);
-        self.estate.lock().attempts.remove(attempt);
-        self.answer(())
+        self.simulate_request().await?;
+        self.sim_storage.assert_discardable(attempt);
+        self.sim_storage.lock().attempts.remove(attempt);
+        self.simulate_response(())
     }
 }
 
-struct Writing {
+struct SimWriter {
     store: SimStore,
     id: ImageId,
     attempt: Option<Attempt>,
@@ -227,9 +233,9 @@ struct Writing {
 }
 
 #[async_trait]
-impl Write for Writing {
+impl Write for SimWriter {
     async fn write(&mut self, data: Bytes) -> Result<()> {
-        self.store.reach().await?;
+        self.store.simulate_request().await?;
         self.data.extend_from_slice(&data);
         Ok(())
     }
@@ -241,10 +247,10 @@ impl Write for Writing {
             attempt,
             data,
         } = *self;
-        store.reach().await?;
+        store.simulate_request().await?;
         let (size, mut data) = (data.len() as u64, Bytes::from(data));
         let url = {
-            let mut state = store.estate.lock();
+            let mut state = store.sim_storage.lock();
             if attempt.is_some_and(|attempt| !state.attempts.remove(&attempt)) {
                 return Err(StoreError::unavailable("its parts are gone"));
             }
@@ -260,7 +266,7 @@ impl Write for Writing {
             }
             state.url(store.disk, &id.to_string())
         };
-        store.answer(Stored { url, size })
+        store.simulate_response(Stored { url, size })
     }
 
     async fn abort(self: Box<Self>) -> Result<()> {

@@ -8,8 +8,8 @@ use glimpse_config::WorkersConfig;
 use crate::simulation::host::LEASE;
 
 /// Maximum number of images in a cluster. The next constant is the size of the largest image in bytes.
-pub(super) const IMAGES: u32 = 40;
-pub(super) const LARGEST: usize = (1 << 20) + 64;
+pub(super) const MAX_IMAGES: u32 = 40;
+pub(super) const MAX_IMAGE_BYTES: usize = (1 << 20) + 64;
 
 pub(super) fn config() -> WorkersConfig {
     let ms = Duration::from_millis;
@@ -47,12 +47,12 @@ pub(super) fn config() -> WorkersConfig {
 
 /// Returns the time that one node needs to process one copy of every image at the given byte and copy rates.
 fn time_for_all(rate: u64, per_second: u32) -> Duration {
-    let by_bytes = Duration::from_secs_f64(LARGEST as f64 / rate as f64);
-    by_bytes.max(Duration::from_secs(1) / per_second) * IMAGES
+    let by_bytes = Duration::from_secs_f64(MAX_IMAGE_BYTES as f64 / rate as f64);
+    by_bytes.max(Duration::from_secs(1) / per_second) * MAX_IMAGES
 }
 
 /// Returns T, the maximum time until an inconsistency is detected.
-fn find() -> Duration {
+fn max_detection_time() -> Duration {
     let WorkersConfig {
         store_auditor: auditor,
         reaper,
@@ -67,7 +67,7 @@ fn find() -> Duration {
 }
 
 /// Returns U, the maximum time from detection until the inconsistency is repaired.
-fn heal() -> Duration {
+fn max_repair_time() -> Duration {
     let config = config();
     let replicator = &config.replicator;
     let work = 4 * time_for_all(replicator.rate, replicator.copies_per_second);
@@ -79,6 +79,6 @@ fn heal() -> Duration {
 }
 
 /// Returns T + U, the maximum time to detect and repair an inconsistency.
-pub(super) fn whole() -> Duration {
-    find() + heal()
+pub(super) fn max_total_time() -> Duration {
+    max_detection_time() + max_repair_time()
 }

@@ -13,7 +13,7 @@ use glimpse_registry::{
 };
 
 pub(super) use self::{record::record, store::Writer};
-use super::{Changed, Subjects, among};
+use super::{RecordChange, Subjects, id_in_clause};
 use crate::{
     cipher::Cipher,
     connection::Connection,
@@ -23,10 +23,10 @@ use crate::{
 };
 
 /// The property that locks an image during an import. Its value is the ID of the import task.
-const LOCK: &str = "os_glance_import_task";
+const LOCK_PROPERTY: &str = "os_glance_import_task";
 /// The properties that report an import's progress: the stores that are pending, and those that have failed.
-const IMPORTING: &str = "os_glance_importing_to_stores";
-const FAILED: &str = "os_glance_failed_import";
+const IMPORTING_PROPERTY: &str = "os_glance_importing_to_stores";
+const FAILED_PROPERTY: &str = "os_glance_failed_import";
 
 const PROPERTIES: &str = "image_properties";
 const TAGS: &str = "image_tags";
@@ -35,11 +35,11 @@ const LOCATIONS: &str = "image_locations";
 
 /// A row of `images` with all rows that refer to it, including soft-deleted ones. Child rows are sorted by ID.
 #[derive(Debug, Default)]
-pub(super) struct Rows {
+pub(super) struct ImageRows {
     /// The image ID as spelled in the row, with its original case.
     id: String,
     /// The ID of a newer row that differs from this row's ID only in case.
-    twin: Option<String>,
+    colliding_id: Option<String>,
     status: String,
     deleted: bool,
     created_at: Option<Timestamp>,
@@ -59,15 +59,15 @@ pub(super) struct Rows {
     checksum: Option<String>,
     os_hash_algo: Option<String>,
     os_hash_value: Option<String>,
-    properties: Vec<Child>,
-    tags: Vec<Child>,
-    members: Vec<Child>,
-    locations: Vec<Child>,
+    properties: Vec<ChildRow>,
+    tags: Vec<ChildRow>,
+    members: Vec<ChildRow>,
+    locations: Vec<ChildRow>,
 }
 
 /// A property, tag, member or location row of an image.
 #[derive(Debug)]
-struct Child {
+struct ChildRow {
     id: i64,
     deleted: bool,
     deleted_at: Option<Timestamp>,
@@ -89,14 +89,14 @@ const TIMES: &str = "CAST(created_at AS CHAR), CAST(updated_at AS CHAR)";
 ///
 /// In SQLite, clients of Glance can create one row for each case variant of another image's ID. Only the all-lower-case
 /// and all-upper-case variants can be looked up, so a mixed-case ID is its own key.
-pub(super) fn name(dialect: Dialect, id: &str) -> String {
+pub(super) fn lookup_key(dialect: Dialect, id: &str) -> String {
     match dialect == Dialect::MySql || id == id.to_ascii_uppercase() {
         true => id.to_ascii_lowercase(),
         false => id.to_owned(),
     }
 }
 
-/// Loads the rows of the images in `subjects`, keyed by [`name`].
+/// Loads the rows of the images in `subjects`, keyed by [`lookup_key`].
 ///
 /// The `images` row is read first, with the SQL suffix `lock`. Glance updates that row in every transaction that
 /// changes more than one of an image's tables, so no such transaction is seen half applied.
@@ -105,32 +105,37 @@ pub(super) async fn load(
     cipher: Option<&Cipher>,
     subjects: &Subjects,
     lock: &str,
-) -> Result<BTreeMap<String, Rows>> {
-    let mut all = BTreeMap::<_, Rows>::new();
+) -> Result<BTreeMap<String, ImageRows>> {
+    let mut all = BTreeMap::<_, ImageRows>::new();
     let (list, values) = match &*subjects.images {
         [] => return Ok(all),
         // A range works only on MySQL. In SQLite the upper-case variant of an ID sorts elsewhere.
-        [first, .., last] if subjects.are_neighbours && db.dialect() == Dialect::MySql => {
+        [first, .., last] if subjects.are_consecutive && db.dialect() == Dialect::MySql => {
             ("BETWEEN ? AND ?".to_owned(), cells![&**first, &**last])
         }
-        ids => among(db, ids),
+        ids => id_in_clause(db, ids),
     };
     let sql = format!(
         "SELECT id, status, {DELETED}, {TIMES}, name, visibility, protected, os_hidden, owner, disk_format, container_format, \
          min_disk, min_ram, size, virtual_size, checksum, os_hash_algo, os_hash_value FROM images{} WHERE id {list}{lock}",
-        db.by_key()
+        db.primary_key_hint()
     );
     let dialect = db.dialect();
-    let mut found = Vec::from_iter(db.query(&sql, &values).await?.into_iter().map(image));
+    let mut found = Vec::from_iter(
+        db.query(&sql, &values)
+            .await?
+            .into_iter()
+            .map(parse_image_row),
+    );
     // If two IDs differ only in case, the older row is the image.
     found.sort_by_key(|rows| rows.created_at);
     for rows in found {
-        match all.entry(name(dialect, &rows.id)) {
+        match all.entry(lookup_key(dialect, &rows.id)) {
             Entry::Vacant(place) => drop(place.insert(rows)),
-            Entry::Occupied(older) => older.into_mut().twin = Some(rows.id),
+            Entry::Occupied(older) => older.into_mut().colliding_id = Some(rows.id),
         }
     }
-    type Place = fn(&mut Rows) -> &mut Vec<Child>;
+    type Place = fn(&mut ImageRows) -> &mut Vec<ChildRow>;
     let children: [(&str, &str, Place); 4] = [
         (PROPERTIES, "name, value", |it| &mut it.properties),
         (TAGS, "value", |it| &mut it.tags),
@@ -145,32 +150,32 @@ pub(super) async fn load(
         let sql =
             format!("SELECT image_id, id, {DELETED}, {columns} FROM {table} WHERE image_id {list}");
         for mut row in db.query(&sql, &values).await? {
-            let id = row.word();
-            let is_its = |rows: &&mut Rows| dialect == Dialect::MySql || rows.id == id;
-            if let Some(rows) = all.get_mut(&name(dialect, &id)).filter(is_its) {
-                place(rows).push(child(row));
+            let id = row.text_or_empty();
+            let is_its = |rows: &&mut ImageRows| dialect == Dialect::MySql || rows.id == id;
+            if let Some(rows) = all.get_mut(&lookup_key(dialect, &id)).filter(is_its) {
+                place(rows).push(parse_child_row(row));
             }
         }
         // Sort here: with ORDER BY the server might scan the whole table.
         (all.values_mut()).for_each(|rows| place(rows).sort_by_key(|child| child.id));
     }
     for location in all.values_mut().flat_map(|rows| &mut rows.locations) {
-        let url = cipher.and_then(|cipher| cipher.open_url(&location.name));
+        let url = cipher.and_then(|cipher| cipher.decrypt_url(&location.name));
         location.name = url.unwrap_or_else(|| location.name.clone());
     }
     Ok(all)
 }
 
-fn image(mut row: Row) -> Rows {
-    Rows {
-        id: row.word(),
-        status: row.word(),
+fn parse_image_row(mut row: Row) -> ImageRows {
+    ImageRows {
+        id: row.text_or_empty(),
+        status: row.text_or_empty(),
         deleted: row.flag(),
         deleted_at: row.time(),
         created_at: row.time(),
         updated_at: row.time(),
         name: row.text(),
-        visibility: row.word(),
+        visibility: row.text_or_empty(),
         protected: row.flag(),
         os_hidden: row.flag(),
         owner: row.text(),
@@ -183,18 +188,18 @@ fn image(mut row: Row) -> Rows {
         checksum: row.text(),
         os_hash_algo: row.text(),
         os_hash_value: row.text(),
-        ..Rows::default()
+        ..ImageRows::default()
     }
 }
 
-fn child(mut row: Row) -> Child {
-    Child {
+fn parse_child_row(mut row: Row) -> ChildRow {
+    ChildRow {
         id: row.number(),
         deleted: row.flag(),
         deleted_at: row.time(),
-        name: row.word(),
+        name: row.text_or_empty(),
         value: row.text(),
-        status: row.word(),
+        status: row.text_or_empty(),
         created_at: row.time(),
         updated_at: row.time(),
     }
@@ -202,7 +207,7 @@ fn child(mut row: Row) -> Child {
 
 /// Returns true if the change affects Glance's rows. A change of only the upload state does not, because Glance does
 /// not store it.
-pub(super) fn concerns_rows(change: &Changed) -> bool {
+pub(super) fn affects_rows(change: &RecordChange) -> bool {
     let [before, after] = [&change.before, &change.after].map(|record| {
         let record = record.as_ref().and_then(Record::image);
         record.map(|it| (&it.image, &it.members, it.deleted_at))
@@ -218,7 +223,7 @@ fn is_staged(image: &Image) -> bool {
 
 /// Returns the metadata to store in a location's `meta_data` column. Internal keys are omitted, because Glance would
 /// show them to its clients.
-fn shown_metadata(location: &Location) -> BTreeMap<String, String> {
+fn public_metadata(location: &Location) -> BTreeMap<String, String> {
     let mut shown = location.metadata.clone();
     shown.retain(|key, _| !is_internal(key));
     if !location.store.is_empty() {

@@ -12,23 +12,24 @@ use glimpse_registry::{
 use serde_json::Value;
 
 use super::{
-    Child, FAILED, IMPORTING, LOCATIONS, LOCK, MEMBERS, PROPERTIES, Rows, is_staged, shown_metadata,
+    ChildRow, FAILED_PROPERTY, IMPORTING_PROPERTY, ImageRows, LOCATIONS, LOCK_PROPERTY, MEMBERS,
+    PROPERTIES, is_staged, public_metadata,
 };
 use crate::{
-    glance::{Flaws, object},
-    times::refined,
+    glance::{Inconsistencies, parse_json_object},
+    times::with_known_precision,
 };
 
 /// MySQL's column limits: characters in a name, and bytes in a value. SQLite accepts more.
-const NAME: usize = 255;
-const VALUE: usize = 65_535;
+const MAX_NAME_CHARS: usize = 255;
+const MAX_VALUE_BYTES: usize = 65_535;
 
 /// Builds an image's record from its rows, and adds any inconsistencies to `flaws`. `before` is the previous record for
 /// that ID. `rows` is `None` if the image was purged.
 pub(in crate::glance) fn record(
-    rows: Option<&Rows>,
+    rows: Option<&ImageRows>,
     before: Option<&ImageRecord>,
-    flaws: &mut Flaws,
+    flaws: &mut Inconsistencies,
 ) -> ImageRecord {
     // Keep the upload: Glimpse must clean it up regardless of what happened to the image.
     let upload = before.and_then(|before| before.upload.clone());
@@ -40,7 +41,7 @@ pub(in crate::glance) fn record(
         return record;
     };
     flaws.extend(
-        rows.twin
+        rows.colliding_id
             .iter()
             .map(|twin| format!("a younger row has the id {twin:?}, and is not served")),
     );
@@ -78,12 +79,12 @@ pub(in crate::glance) fn record(
     }
 }
 
-impl Rows {
+impl ImageRows {
     /// Returns the child rows that belong to the image. After a delayed delete, these include the rows that were
     /// soft-deleted together with the image.
-    fn living<'r>(&self, children: &'r [Child]) -> impl Iterator<Item = &'r Child> {
+    fn live_children<'r>(&self, children: &'r [ChildRow]) -> impl Iterator<Item = &'r ChildRow> {
         let since = self.deleted_at.filter(|_| self.deleted);
-        let went_with_it = move |child: &Child| since.is_some() && child.deleted_at >= since;
+        let went_with_it = move |child: &ChildRow| since.is_some() && child.deleted_at >= since;
         children
             .iter()
             .filter(move |it| !it.deleted || went_with_it(it))
@@ -93,9 +94,9 @@ impl Rows {
 fn image(
     id: ImageId,
     status: Status,
-    rows: &Rows,
+    rows: &ImageRows,
     known: Option<&Image>,
-    flaws: &mut Flaws,
+    flaws: &mut Inconsistencies,
 ) -> Image {
     let created_at = rows.created_at.unwrap_or_else(|| {
         flaws.push("its created_at is no time".to_owned());
@@ -114,8 +115,8 @@ fn image(
         checksum: rows.checksum.clone(),
         os_hash_algo: rows.os_hash_algo.clone(),
         os_hash_value: rows.os_hash_value.clone(),
-        created_at: refined(created_at, known.map(|known| known.created_at)),
-        updated_at: refined(
+        created_at: with_known_precision(created_at, known.map(|known| known.created_at)),
+        updated_at: with_known_precision(
             rows.updated_at.unwrap_or(created_at),
             known.map(|known| known.updated_at),
         ),
@@ -135,20 +136,31 @@ fn image(
     image
 }
 
-fn number<T: TryFrom<i64>>(column: &str, value: Option<i64>, flaws: &mut Flaws) -> Option<T> {
+fn number<T: TryFrom<i64>>(
+    column: &str,
+    value: Option<i64>,
+    flaws: &mut Inconsistencies,
+) -> Option<T> {
     let (value, number) = (value?, T::try_from(value?).ok());
     flaws.extend(number.is_none().then(|| format!("its {column} is {value}")));
     number
 }
 
-fn attributes(rows: &Rows, flaws: &mut Flaws) -> Attributes {
-    let is_long = |name: &str| name.chars().count() > NAME;
+fn attributes(rows: &ImageRows, flaws: &mut Inconsistencies) -> Attributes {
+    let is_long = |name: &str| name.chars().count() > MAX_NAME_CHARS;
     if rows.name.as_deref().is_some_and(is_long) {
-        flaws.push(format!("its name has more than {NAME} characters"));
+        flaws.push(format!(
+            "its name has more than {MAX_NAME_CHARS} characters"
+        ));
     }
     let mut properties = BTreeMap::new();
-    for row in rows.living(&rows.properties) {
-        if is_long(&row.name) || row.value.as_ref().is_some_and(|it| it.len() > VALUE) {
+    for row in rows.live_children(&rows.properties) {
+        if is_long(&row.name)
+            || row
+                .value
+                .as_ref()
+                .is_some_and(|it| it.len() > MAX_VALUE_BYTES)
+        {
             flaws.push(format!(
                 "{PROPERTIES}, id {}, is longer than MySQL takes",
                 row.id
@@ -172,7 +184,10 @@ fn attributes(rows: &Rows, flaws: &mut Flaws) -> Attributes {
         container_format: rows.container_format.clone(),
         min_disk: number("min_disk", rows.min_disk, flaws).unwrap_or(0),
         min_ram: number("min_ram", rows.min_ram, flaws).unwrap_or(0),
-        tags: rows.living(&rows.tags).map(|it| it.name.clone()).collect(),
+        tags: rows
+            .live_children(&rows.tags)
+            .map(|it| it.name.clone())
+            .collect(),
         properties,
     }
 }
@@ -184,12 +199,12 @@ fn import(
     known: Option<&Image>,
 ) -> Option<Box<Import>> {
     let task = properties
-        .get(LOCK)
+        .get(LOCK_PROPERTY)
         .and_then(|id| id.as_ref()?.parse().ok());
     if task.is_some() {
-        properties.remove(LOCK);
+        properties.remove(LOCK_PROPERTY);
     }
-    let [importing, failed] = [IMPORTING, FAILED].map(|name| {
+    let [importing, failed] = [IMPORTING_PROPERTY, FAILED_PROPERTY].map(|name| {
         let stores = properties.remove(name)?.unwrap_or_default();
         let stores = stores.split(',').filter(|store| !store.is_empty());
         Some(stores.map(str::to_owned).collect::<Vec<_>>())
@@ -209,9 +224,14 @@ fn import(
     (before.is_some() || import != Import::default()).then(|| Box::new(import))
 }
 
-fn members_of(id: ImageId, rows: &Rows, known: &[Member], flaws: &mut Flaws) -> Vec<Member> {
+fn members_of(
+    id: ImageId,
+    rows: &ImageRows,
+    known: &[Member],
+    flaws: &mut Inconsistencies,
+) -> Vec<Member> {
     let mut members = BTreeMap::new();
-    for row in rows.living(&rows.members) {
+    for row in rows.live_children(&rows.members) {
         let known = known.iter().find(|known| known.member_id == row.name);
         let created_at = row.created_at.unwrap_or_default();
         let updated_at = row.updated_at.unwrap_or(created_at);
@@ -225,8 +245,8 @@ fn members_of(id: ImageId, rows: &Rows, known: &[Member], flaws: &mut Flaws) -> 
                 ));
                 MemberStatus::Pending
             }),
-            created_at: refined(created_at, known.map(|known| known.created_at)),
-            updated_at: refined(updated_at, known.map(|known| known.updated_at)),
+            created_at: with_known_precision(created_at, known.map(|known| known.created_at)),
+            updated_at: with_known_precision(updated_at, known.map(|known| known.updated_at)),
         };
         members.entry(&row.name).or_insert(member);
     }
@@ -235,13 +255,17 @@ fn members_of(id: ImageId, rows: &Rows, known: &[Member], flaws: &mut Flaws) -> 
 
 /// Returns the image's locations. The placeholder rows that Glance creates during an import have other statuses and are
 /// skipped.
-fn locations(rows: &Rows, known: Option<&Image>, flaws: &mut Flaws) -> Vec<Location> {
-    let is_kept = |row: &&Child| match row.status.as_str() {
+fn locations(
+    rows: &ImageRows,
+    known: Option<&Image>,
+    flaws: &mut Inconsistencies,
+) -> Vec<Location> {
+    let is_kept = |row: &&ChildRow| match row.status.as_str() {
         "active" => !row.deleted,
         status => status == "pending_delete" && rows.status == status,
     };
     let mut known: Vec<&Location> = known.iter().flat_map(|it| &it.locations).collect();
-    let location = |row: &Child| {
+    let location = |row: &ChildRow| {
         let id = row.id;
         if !row.name.contains("://") {
             flaws.push(format!(
@@ -256,7 +280,7 @@ fn locations(rows: &Rows, known: Option<&Image>, flaws: &mut Flaws) -> Vec<Locat
         });
         if let Some(place) = known.iter().position(|known| known.url == row.name) {
             let known = known.remove(place);
-            if shown_metadata(known) == metadata {
+            if public_metadata(known) == metadata {
                 return known.clone();
             }
             let own = known.metadata.clone().into_iter();
@@ -277,11 +301,11 @@ fn locations(rows: &Rows, known: Option<&Image>, flaws: &mut Flaws) -> Vec<Locat
         .collect()
 }
 
-impl Child {
+impl ChildRow {
     /// Parses a location's `meta_data`, or returns `None` if it is malformed. Internal keys are dropped, because
     /// clients of Glance can set any key.
     pub(super) fn metadata(&self) -> Option<BTreeMap<String, String>> {
-        let members = object(self.value.as_deref().unwrap_or("null"))?.into_iter();
+        let members = parse_json_object(self.value.as_deref().unwrap_or("null"))?.into_iter();
         let text = |value: Value| {
             value
                 .as_str()

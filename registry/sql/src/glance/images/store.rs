@@ -10,14 +10,14 @@ use glimpse_registry::{
 };
 
 use super::{
-    Child, FAILED, IMPORTING, LOCATIONS, LOCK, MEMBERS, PROPERTIES, Rows, TAGS, is_staged,
-    shown_metadata,
+    ChildRow, FAILED_PROPERTY, IMPORTING_PROPERTY, ImageRows, LOCATIONS, LOCK_PROPERTY, MEMBERS,
+    PROPERTIES, TAGS, is_staged, public_metadata,
 };
 use crate::{
     Config,
     connection::Connection,
     error::{Error, Result},
-    glance::ascii,
+    glance::escape_non_ascii,
     value::{Cell, cells},
 };
 
@@ -25,7 +25,7 @@ use crate::{
 pub(in crate::glance) struct Writer<'c> {
     now: Cell,
     config: &'c Config,
-    /// The buffered rows: first those for `images`, then those for each table in [`NEW`].
+    /// The buffered rows: first those for `images`, then those for each table in [`CHILD_INSERT_COLUMNS`].
     new: [Vec<Vec<Cell>>; 5],
 }
 
@@ -70,7 +70,7 @@ fn values(image: &Image) -> Vec<Cell> {
 }
 
 /// The child tables, each with the columns of a new row that follow `image_id, deleted, created_at, updated_at`.
-const NEW: [(&str, &str); 4] = [
+const CHILD_INSERT_COLUMNS: [(&str, &str); 4] = [
     (PROPERTIES, "name, value"),
     (TAGS, "value"),
     (MEMBERS, "`member`, status, can_share"),
@@ -78,17 +78,21 @@ const NEW: [(&str, &str); 4] = [
 ];
 
 /// The assignments that restore a soft-deleted row.
-const REVIVED: &str = "deleted = 0, deleted_at = NULL, updated_at = ?";
+const UNDELETE_ASSIGNMENTS: &str = "deleted = 0, deleted_at = NULL, updated_at = ?";
 
 /// Returns the image's properties, including those that represent the lock and progress of an import.
 fn properties(image: &Image) -> BTreeMap<&str, Option<String>> {
     let own = image.attributes.properties.iter();
     let mut all: BTreeMap<_, _> = own.map(|(name, it)| (name.as_str(), it.clone())).collect();
     if let Some(import) = &image.import {
-        all.extend(import.task.map(|task| (LOCK, Some(task.to_string()))));
+        all.extend(
+            import
+                .task
+                .map(|task| (LOCK_PROPERTY, Some(task.to_string()))),
+        );
         if let Some(progress) = &import.progress {
-            all.insert(IMPORTING, Some(progress.importing.join(",")));
-            all.insert(FAILED, Some(progress.failed.join(",")));
+            all.insert(IMPORTING_PROPERTY, Some(progress.importing.join(",")));
+            all.insert(FAILED_PROPERTY, Some(progress.failed.join(",")));
         }
     }
     all
@@ -108,18 +112,18 @@ impl<'c> Writer<'c> {
         &mut self,
         db: &mut Connection,
         id: ImageId,
-        rows: Option<&Rows>,
+        rows: Option<&ImageRows>,
         before: Option<&ImageRecord>,
         after: Option<&ImageRecord>,
     ) -> Result<()> {
-        let fresh = Rows {
+        let fresh = ImageRows {
             id: id.to_string(),
-            ..Rows::default()
+            ..ImageRows::default()
         };
         let (is_new, rows) = (rows.is_none(), rows.unwrap_or(&fresh));
         let Some((after, image)) = after.and_then(|it| Some((it, it.image.as_ref()?))) else {
             return match after.and_then(|after| after.deleted_at) {
-                Some(at) if is_new => bury(db, &rows.id, at).await,
+                Some(at) if is_new => insert_tombstone(db, &rows.id, at).await,
                 Some(at) => self.delete(db, rows, Status::Deleted, at).await,
                 None => purge(db, &rows.id).await,
             };
@@ -129,22 +133,22 @@ impl<'c> Writer<'c> {
             // Workers repair and move the copies of an image that is pending deletion. Nothing else in its record
             // changes.
             if known.locations != image.locations {
-                self.locations(db, rows, &image.locations).await?;
+                self.store_locations(db, rows, &image.locations).await?;
                 self.flush(db).await?;
                 (self.delete(db, rows, Status::PendingDelete, image.updated_at)).await?;
             }
             return Ok(());
         }
-        self.image(db, rows, known.filter(|_| !is_new), image)
+        self.store_image(db, rows, known.filter(|_| !is_new), image)
             .await?;
         // If the image is being restored, all its child rows are soft-deleted, so treat them as absent.
         let living = known.filter(|known| !known.is_deleted());
         let members = before.filter(|_| living.is_some()).map(|it| &*it.members);
-        self.properties(db, rows, living, image).await?;
-        self.tags(db, rows, living, image).await?;
-        (self.members(db, rows, members.unwrap_or_default(), &after.members)).await?;
+        self.store_properties(db, rows, living, image).await?;
+        self.store_tags(db, rows, living, image).await?;
+        (self.store_members(db, rows, members.unwrap_or_default(), &after.members)).await?;
         if living.is_none_or(|living| living.locations != image.locations) {
-            self.locations(db, rows, &image.locations).await?;
+            self.store_locations(db, rows, &image.locations).await?;
         }
         if image.is_deleted() {
             self.flush(db).await?;
@@ -159,7 +163,7 @@ impl<'c> Writer<'c> {
         let columns = COLUMNS.join(", ");
         let head = format!("INSERT INTO images (id, deleted, created_at, updated_at, {columns})");
         db.insert(&head, images, "").await?;
-        for ((table, columns), rows) in NEW.into_iter().zip(children) {
+        for ((table, columns), rows) in CHILD_INSERT_COLUMNS.into_iter().zip(children) {
             let head = format!(
                 "INSERT INTO {table} (image_id, deleted, created_at, updated_at, {columns})"
             );
@@ -169,35 +173,37 @@ impl<'c> Writer<'c> {
     }
 
     /// Buffers a new row for `table`. `times` are its `created_at` and `updated_at`.
-    fn add(&mut self, table: &str, rows: &Rows, times: [Cell; 2], values: Vec<Cell>) {
-        let place = NEW.iter().position(|(name, _)| *name == table);
+    fn add(&mut self, table: &str, rows: &ImageRows, times: [Cell; 2], values: Vec<Cell>) {
+        let place = CHILD_INSERT_COLUMNS
+            .iter()
+            .position(|(name, _)| *name == table);
         let row = [cells![rows.id.as_str(), false], times.into(), values].concat();
         if let Some(new) = self.new.get_mut(place.map_or(0, |place| place + 1)) {
             new.push(row);
         }
     }
 
-    fn just_now(&self) -> [Cell; 2] {
+    fn current_times(&self) -> [Cell; 2] {
         [self.now.clone(), self.now.clone()]
     }
 
-    async fn image(
+    async fn store_image(
         &mut self,
         db: &mut Connection,
-        rows: &Rows,
+        rows: &ImageRows,
         before: Option<&Image>,
         after: &Image,
     ) -> Result<()> {
-        let updated_at = db.time(after.updated_at);
+        let updated_at = db.time_cell(after.updated_at);
         let Some(before) = before else {
-            let times = [db.time(after.created_at), updated_at];
+            let times = [db.time_cell(after.created_at), updated_at];
             self.add("images", rows, times, values(after));
             return Ok(());
         };
         if before == after {
             return Ok(());
         }
-        let (mut set, mut bound) = (REVIVED.to_owned(), vec![updated_at]);
+        let (mut set, mut bound) = (UNDELETE_ASSIGNMENTS.to_owned(), vec![updated_at]);
         let pairs = values(before).into_iter().zip(values(after));
         for (column, (old, new)) in COLUMNS.iter().zip(pairs) {
             if old != new {
@@ -214,11 +220,11 @@ impl<'c> Writer<'c> {
     }
 
     /// Soft-deletes the given child rows.
-    async fn strike<'r>(
+    async fn soft_delete_rows<'r>(
         &self,
         db: &mut Connection,
         table: &str,
-        children: impl Iterator<Item = &'r Child>,
+        children: impl Iterator<Item = &'r ChildRow>,
     ) -> Result<()> {
         let status = if table == LOCATIONS {
             ", status = 'deleted'"
@@ -229,7 +235,7 @@ impl<'c> Writer<'c> {
             "UPDATE {table} SET deleted = 1, updated_at = ?, deleted_at = ?{status} WHERE id = ?"
         );
         for child in children {
-            let values = [&self.just_now()[..], &[child.id.into()]].concat();
+            let values = [&self.current_times()[..], &[child.id.into()]].concat();
             db.execute(&sql, &values).await?;
         }
         Ok(())
@@ -237,10 +243,10 @@ impl<'c> Writer<'c> {
 
     /// Updates the property rows. An image keeps one row per property name forever, and reuses it after a soft delete.
     /// Only the row of the import lock is really deleted.
-    async fn properties(
+    async fn store_properties(
         &mut self,
         db: &mut Connection,
-        rows: &Rows,
+        rows: &ImageRows,
         before: Option<&Image>,
         after: &Image,
     ) -> Result<()> {
@@ -256,18 +262,22 @@ impl<'c> Writer<'c> {
         }
         let is_gone = |name: &str| before.contains_key(name) && !after.contains_key(name);
         let gone = rows.properties.iter().filter(|row| is_gone(&row.name));
-        let (lock, gone): (Vec<&Child>, Vec<_>) = gone.partition(|row| row.name == LOCK);
+        let (lock, gone): (Vec<&ChildRow>, Vec<_>) =
+            gone.partition(|row| row.name == LOCK_PROPERTY);
         for row in lock {
             (db.execute("DELETE FROM image_properties WHERE id = ?", &cells![row.id])).await?;
         }
         let has_deleted = !gone.is_empty() || rows.properties.iter().any(|row| row.deleted);
-        self.strike(db, PROPERTIES, gone.into_iter()).await?;
+        self.soft_delete_rows(db, PROPERTIES, gone.into_iter())
+            .await?;
         for (name, value) in after
             .iter()
             .filter(|(name, it)| before.get(*name) != Some(it))
         {
             let (now, value) = (self.now.clone(), Cell::from(value.clone()));
-            let set = format!("UPDATE {PROPERTIES} SET {REVIVED}, name = ?, value = ? WHERE");
+            let set = format!(
+                "UPDATE {PROPERTIES} SET {UNDELETE_ASSIGNMENTS}, name = ?, value = ? WHERE"
+            );
             let found = match rows.properties.iter().find(|row| row.name == *name) {
                 Some(row) => {
                     let values = cells![now, *name, value.clone(), row.id];
@@ -282,17 +292,17 @@ impl<'c> Writer<'c> {
                 None => 0,
             };
             if found == 0 {
-                self.add(PROPERTIES, rows, self.just_now(), cells![*name, value]);
+                self.add(PROPERTIES, rows, self.current_times(), cells![*name, value]);
             }
         }
         Ok(())
     }
 
     /// Updates the tag rows. A tag that is added again gets a new row.
-    async fn tags(
+    async fn store_tags(
         &mut self,
         db: &mut Connection,
-        rows: &Rows,
+        rows: &ImageRows,
         before: Option<&Image>,
         after: &Image,
     ) -> Result<()> {
@@ -300,41 +310,41 @@ impl<'c> Writer<'c> {
         let before = before.map_or(&none, |before| &before.attributes.tags);
         let living = || rows.tags.iter().filter(|row| !row.deleted);
         let gone = living().filter(|row| before.contains(&row.name) && !after.contains(&row.name));
-        self.strike(db, TAGS, gone).await?;
+        self.soft_delete_rows(db, TAGS, gone).await?;
         for tag in after.difference(before) {
             if living().all(|row| row.name != *tag) {
-                self.add(TAGS, rows, self.just_now(), cells![tag.as_str()]);
+                self.add(TAGS, rows, self.current_times(), cells![tag.as_str()]);
             }
         }
         Ok(())
     }
 
     /// Updates the member rows. A member that is added again reuses its old row.
-    async fn members(
+    async fn store_members(
         &mut self,
         db: &mut Connection,
-        rows: &Rows,
+        rows: &ImageRows,
         before: &[Member],
         after: &[Member],
     ) -> Result<()> {
-        let stays = |row: &Child| after.iter().any(|member| member.member_id == row.name);
+        let stays = |row: &ChildRow| after.iter().any(|member| member.member_id == row.name);
         let gone = rows
             .members
             .iter()
             .filter(|row| !row.deleted && !stays(row));
-        self.strike(db, MEMBERS, gone).await?;
+        self.soft_delete_rows(db, MEMBERS, gone).await?;
         for member in after.iter().filter(|member| !before.contains(member)) {
             let (name, status) = (member.member_id.as_str(), member.status.as_str());
             let [created_at, updated_at] =
-                [member.created_at, member.updated_at].map(|it| db.time(it));
+                [member.created_at, member.updated_at].map(|it| db.time_cell(it));
             if after.len() > 1 && before.iter().all(|known| known.member_id != name) {
-                self.refuse_twin(db, rows, name).await?;
+                self.reject_colliding_member(db, rows, name).await?;
             }
             let own = rows.members.iter().filter(|row| row.name == name);
             match own.min_by_key(|row| row.deleted) {
                 Some(row) => {
                     let sql = format!(
-                        "UPDATE {MEMBERS} SET {REVIVED}, created_at = ?, status = ? WHERE id = ?"
+                        "UPDATE {MEMBERS} SET {UNDELETE_ASSIGNMENTS}, created_at = ?, status = ? WHERE id = ?"
                     );
                     (db.execute(&sql, &cells![updated_at, created_at, status, row.id])).await?;
                 }
@@ -354,11 +364,19 @@ impl<'c> Writer<'c> {
     /// Fails if the image has another member whose ID equals `name` under the server's collation. MySQL would accept
     /// both and later refuse to delete the image, because both rows would get the same `deleted_at`, which is part of
     /// the unique key.
-    async fn refuse_twin(&mut self, db: &mut Connection, rows: &Rows, name: &str) -> Result<()> {
+    async fn reject_colliding_member(
+        &mut self,
+        db: &mut Connection,
+        rows: &ImageRows,
+        name: &str,
+    ) -> Result<()> {
         self.flush(db).await?;
         let sql = "SELECT `member` FROM image_members WHERE image_id = ? AND `member` = ? AND deleted = 0";
-        let twin = db.row(sql, &cells![rows.id.as_str(), name]).await?;
-        match twin.map(|mut twin| twin.word()).filter(|twin| twin != name) {
+        let twin = db.query_row(sql, &cells![rows.id.as_str(), name]).await?;
+        match twin
+            .map(|mut twin| twin.text_or_empty())
+            .filter(|twin| twin != name)
+        {
             Some(twin) => Err(Error::Duplicate(format!("members {name:?} and {twin:?}"))),
             None => Ok(()),
         }
@@ -366,20 +384,20 @@ impl<'c> Writer<'c> {
 
     /// Updates the location rows. Locations are ordered by row ID, so the first one that is out of order and all after
     /// it get new rows.
-    async fn locations(
+    async fn store_locations(
         &mut self,
         db: &mut Connection,
-        rows: &Rows,
+        rows: &ImageRows,
         after: &[Location],
     ) -> Result<()> {
-        let is_its = |row: &&Child| match row.status.as_str() {
+        let is_its = |row: &&ChildRow| match row.status.as_str() {
             "active" => !row.deleted,
             status => status == "pending_delete" && rows.status == status,
         };
         let (mut left, mut gone) = (rows.locations.iter().filter(is_its), Vec::new());
         for location in after {
-            let metadata = shown_metadata(location);
-            let json = ascii(&serde_json::json!(metadata).to_string());
+            let metadata = public_metadata(location);
+            let json = escape_non_ascii(&serde_json::json!(metadata).to_string());
             let found = left.find(|row| {
                 gone.extend((row.name != location.url).then_some(*row));
                 row.name == location.url
@@ -389,22 +407,22 @@ impl<'c> Writer<'c> {
                     .config
                     .cipher
                     .as_ref()
-                    .map(|cipher| cipher.seal_url(&location.url));
+                    .map(|cipher| cipher.encrypt_url(&location.url));
                 let values = cells![url.unwrap_or_else(|| location.url.clone()), json, "active"];
-                self.add(LOCATIONS, rows, self.just_now(), values);
+                self.add(LOCATIONS, rows, self.current_times(), values);
                 continue;
             };
             // Do not rewrite unchanged metadata, because that would turn non-string values into strings.
             let json = (row.metadata().unwrap_or_default() != metadata).then_some(json);
             if json.is_some() || row.deleted {
                 let sql = format!(
-                    "UPDATE {LOCATIONS} SET {REVIVED}, status = 'active', meta_data = COALESCE(?, meta_data) WHERE id = ?"
+                    "UPDATE {LOCATIONS} SET {UNDELETE_ASSIGNMENTS}, status = 'active', meta_data = COALESCE(?, meta_data) WHERE id = ?"
                 );
                 db.execute(&sql, &cells![self.now.clone(), json, row.id])
                     .await?;
             }
         }
-        self.strike(db, LOCATIONS, gone.into_iter().chain(left))
+        self.soft_delete_rows(db, LOCATIONS, gone.into_iter().chain(left))
             .await
     }
 
@@ -412,12 +430,12 @@ impl<'c> Writer<'c> {
     async fn delete(
         &self,
         db: &mut Connection,
-        rows: &Rows,
+        rows: &ImageRows,
         status: Status,
         at: Timestamp,
     ) -> Result<()> {
         const SET: &str = "deleted = 1, updated_at = ?, deleted_at = ?";
-        let (times, id) = (vec![db.time(at); 2], cells![rows.id.as_str()]);
+        let (times, id) = (vec![db.time_cell(at); 2], cells![rows.id.as_str()]);
         let with_status = [&times[..], &cells![status.as_str()], &id].concat();
         let image = format!("UPDATE images SET {SET}, status = ? WHERE id = ?");
         db.execute(&image, &with_status).await?;
@@ -436,16 +454,16 @@ impl<'c> Writer<'c> {
 
 /// Inserts a soft-deleted row for an image that was created and deleted within one transaction, so that its ID stays
 /// reserved.
-async fn bury(db: &mut Connection, id: &str, at: Timestamp) -> Result<()> {
+async fn insert_tombstone(db: &mut Connection, id: &str, at: Timestamp) -> Result<()> {
     let sql = "INSERT INTO images (id, created_at, updated_at, deleted_at, status, deleted, min_disk, min_ram) \
                VALUES (?, ?, ?, ?, 'deleted', 1, 0, 0)";
-    let values = [cells![id], vec![db.time(at); 3]].concat();
+    let values = [cells![id], vec![db.time_cell(at); 3]].concat();
     db.execute(sql, &values).await.map(drop)
 }
 
 /// Permanently deletes an image's rows, like `glance-manage db purge` and `purge_images_table`.
 async fn purge(db: &mut Connection, id: &str) -> Result<()> {
-    for (table, _) in NEW {
+    for (table, _) in CHILD_INSERT_COLUMNS {
         (db.execute(
             &format!("DELETE FROM {table} WHERE image_id = ?"),
             &cells![id],
