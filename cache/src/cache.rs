@@ -60,7 +60,7 @@ pub struct Config {
     /// most traffic is unencrypted.
     pub hot_on_disk: bool,
     /// Concurrency limit for writes from memory to disk and for chunks passed to [`Cache::keep`]. It also limits slot
-    /// verifications and fills for sources that have no permits of their own ([`Source::acquire_permit`]).
+    /// verifications and fills for sources that have no permits of their own ([`Source::permit`]).
     pub max_fills: usize,
     /// A read verifies a chunk again if its last verification is older than this. Zero verifies on every read.
     pub audit_interval: Duration,

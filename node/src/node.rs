@@ -87,7 +87,7 @@ impl Node {
         Self::start_unless(config, std::future::pending()).await
     }
 
-    /// Like [`Node::start`], but fails with [`StartError::HashThreadDied`] if `stop` resolves while the node waits for a quorum.
+    /// Like [`Node::start`], but fails with [`StartError::Stopped`] if `stop` resolves while the node waits for a quorum.
     async fn start_unless(
         config: Config,
         stop: impl Future<Output = ()>,

@@ -268,7 +268,7 @@ pub enum CopyCommand {
         /// The [`crate::image::PendingDelete::sequence`] of each completed delete.
         sequences: Vec<u64>,
     },
-    /// [`CopyCommand::LayeredBitmap`] for an image that is deleted but can still be restored. Its time of deletion does not change.
+    /// [`CopyCommand::Set`] for an image that is deleted but can still be restored. Its time of deletion does not change.
     SetKept {
         /// The image.
         id: ImageId,

@@ -181,7 +181,7 @@ impl Registry {
         Ok(self.all_nodes_support(LEVEL_KEPT_COPIES, &self.read_local().cluster()?))
     }
 
-    /// Replaces the locations of an image, if it is still at the version of `image`. See [`CopyCommand::LayeredBitmap`].
+    /// Replaces the locations of an image, if it is still at the version of `image`. See [`CopyCommand::Set`].
     pub async fn set_copies(
         &self,
         image: &Image,

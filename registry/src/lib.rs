@@ -3,7 +3,7 @@
 //!
 //! To write, a [`Registry`] method builds a [`command::Command`], and the replication layer orders it and makes it
 //! durable. Then [`machine`] decides its effect, [`store`] records the changes on top of the tables, and the caller
-//! receives an [`outcome::Outcome`]. To read, [`Registry::read_intact_rows`] returns a [`View`] that includes every write
+//! receives an [`outcome::Outcome`]. To read, [`Registry::read`] returns a [`View`] that includes every write
 //! acknowledged before the call.
 //!
 //! The replicated log is one metadata backend ([`home::Home`]). With the other, a database stores the [`record`]s, and

@@ -213,7 +213,7 @@ pub enum MetadefCommand {
 }
 
 impl MetadefCommand {
-    /// Returns true if the command uses more disk space. See [`crate::command::Command::uses_more_space`].
+    /// Returns true if the command uses more disk space. See [`crate::command::Command::grows`].
     pub(crate) const fn uses_more_space(&self) -> bool {
         match self {
             Self::CreateNamespace { .. }

@@ -17,7 +17,7 @@ pub(crate) const NAMES: tables::TableSpec = tables::TableSpec::new(10, "metadef_
 /// Namespace id → [`Namespace`].
 pub(crate) const NAMESPACES: tables::TableSpec =
     tables::TableSpec::new(11, "metadef_namespaces", READING);
-/// Namespace id, kind, name → [`TableSpec`].
+/// Namespace id, kind, name → [`Definition`].
 pub(crate) const DEFINITIONS: tables::TableSpec =
     tables::TableSpec::new(12, "metadef_definitions", READING);
 /// Resource type name → [`ResourceType`].

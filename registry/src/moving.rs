@@ -136,7 +136,7 @@ impl Registry {
         self.propose(Command::Cluster(note)).await.map(drop)
     }
 
-    /// Like [`Registry::read_intact_rows`], but also works when the registry is closed.
+    /// Like [`Registry::read`], but also works when the registry is closed.
     pub async fn read_last(&self) -> Result<View> {
         self.backend.read_index().await?;
         Ok(self.reader.view())

@@ -46,7 +46,7 @@ pub enum Remembered {
     Rejected(Rejection),
     /// The namespace of an [`Outcome::Namespace`].
     Namespace(NamespaceId),
-    /// The namespace, kind and name of an [`Outcome::TableSpec`].
+    /// The namespace, kind and name of an [`Outcome::Definition`].
     Definition(NamespaceId, Kind, String),
     /// The task of an [`Outcome::Task`].
     Task(TaskId),

@@ -174,7 +174,7 @@ pub struct ListQuery {
     pub marker: Option<ImageId>,
     /// Maximum number of images on the page. Zero gives an empty page.
     pub limit: usize,
-    /// The page ends once the total [`Image::memory_bytes`] reaches this many bytes, but not before its first image.
+    /// The page ends once the total [`Image::weight`] reaches this many bytes, but not before its first image.
     pub weight: usize,
 }
 

@@ -63,7 +63,7 @@ pub struct Core<M: StateMachine> {
     /// Ticks since startup.
     now: u64,
     checkpoint: Checkpoint,
-    /// Whether the disk is almost full. See [`Status::is_disk_low`].
+    /// Whether the disk is almost full. See [`Status::tight`].
     is_disk_low: bool,
     /// Whether a check of free disk space is due. Each tick sets this, and starting a new segment also causes a check.
     is_disk_check_due: bool,

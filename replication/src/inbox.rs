@@ -143,7 +143,7 @@ impl<O> Inbox<O> {
         }
     }
 
-    /// Requests a leadership transfer. See [`crate::core::Core::transfer_leadership`].
+    /// Requests a leadership transfer. See [`crate::core::Core::hand_over`].
     pub(crate) fn transfer_leadership(&self, to: Option<u64>) {
         self.state.lock().input.transfer_target = Some(to);
         self.not_empty.notify_one();

@@ -40,9 +40,18 @@ project_name = project
 PLAIN = ["a", "B7", "é", " ", "#", ";", "=", ":", ",", "%", "\\", '"', "'", "[", "}", "-", "\u00a0", "\u202e", "\x1b"]
 DOLLARS = ["$$", "\\$", "\\\\$ ", "$ ", "$1", "${", "${}", "${a b}", "$$username", "\\${username}"]
 REFERENCES = [
-    "${username}", "$project_name/", f"${{{TOKENS}.username}}", f"${TOKENS}.project_name/", "${password}",
-    "${image_tag_quota}", "${show_image_direct_url}", "${hashing_algorithm}", "${public_endpoint}",
-    "${task.task_time_to_live}", "${token_cache_time}", "${glance_store.default_store}",
+    "${username}",
+    "$project_name/",
+    f"${{{TOKENS}.username}}",
+    f"${TOKENS}.project_name/",
+    "${password}",
+    "${image_tag_quota}",
+    "${show_image_direct_url}",
+    "${hashing_algorithm}",
+    "${public_endpoint}",
+    "${task.task_time_to_live}",
+    "${token_cache_time}",
+    "${glance_store.default_store}",
 ]
 BAD_REFERENCES = ["$word", "${site}", "$username.org", "${DEFAULT.image_tag_quota}", "${task}", "${Username}"]
 
@@ -99,16 +108,42 @@ OPTIONS = [
     Option(TOKENS, "project_name", "auth.keystone.project_name", text, old=[(TOKENS, "tenant_name")]),
     Option("DEFAULT", "image_tag_quota", "limits.image_tag_quota", integer),
     Option("DEFAULT", "show_image_direct_url", "api.show_image_direct_url", boolean),
-    Option("task", "task_time_to_live", "import.task_time_to_live", integer, lambda hours: f"{hours}h",
-           [("DEFAULT", "task_time_to_live")]),
-    Option("inject_metadata_properties", "ignore_user_roles", "import.inject.ignore_user_roles", plain_list,
-           lambda items: [item for item in items if item]),
-    Option("inject_metadata_properties", "inject", "import.inject.properties", dictionary,
-           lambda pairs: [f"{key}={value}" for key, value in pairs.items()]),
-    Option("glance_download_properties", "extra_properties", "import.glance_download.extra_properties", bracketed_list,
-           lambda items: [item for item in items if item]),
-    Option("glance_store", "filesystem_store_datadirs", "stores.directories", directory,
-           lambda paths: [{"path": path.strip(), "weight": 0} for path in paths or []]),
+    Option(
+        "task",
+        "task_time_to_live",
+        "import.task_time_to_live",
+        integer,
+        lambda hours: f"{hours}h",
+        [("DEFAULT", "task_time_to_live")],
+    ),
+    Option(
+        "inject_metadata_properties",
+        "ignore_user_roles",
+        "import.inject.ignore_user_roles",
+        plain_list,
+        lambda items: [item for item in items if item],
+    ),
+    Option(
+        "inject_metadata_properties",
+        "inject",
+        "import.inject.properties",
+        dictionary,
+        lambda pairs: [f"{key}={value}" for key, value in pairs.items()],
+    ),
+    Option(
+        "glance_download_properties",
+        "extra_properties",
+        "import.glance_download.extra_properties",
+        bracketed_list,
+        lambda items: [item for item in items if item],
+    ),
+    Option(
+        "glance_store",
+        "filesystem_store_datadirs",
+        "stores.directories",
+        directory,
+        lambda paths: [{"path": path.strip(), "weight": 0} for path in paths or []],
+    ),
 ]
 
 
@@ -154,8 +189,13 @@ def lookup(table, key):
 
 
 def differences(folder, groups, variables, node, counts):
-    made = subprocess.run([node, "config", "from-glance", folder / "glance-api.conf"], env=variables,
-                          capture_output=True, encoding="utf-8", timeout=30)
+    made = subprocess.run(
+        [node, "config", "from-glance", folder / "glance-api.conf"],
+        env=variables,
+        capture_output=True,
+        encoding="utf-8",
+        timeout=30,
+    )
     try:
         conf = read_with_oslo(folder, groups)
     except cfg.ConfigFileParseError:
@@ -197,8 +237,11 @@ def main():
         files = {"glance-api.conf": BASE + generate_file(rng)}
         files |= {name: generate_file(rng) for name in rng.sample(MORE_FILES, rng.randrange(4))}
         # oslo.config splits a repeatable option's variable into characters, so the last option gets no variable.
-        variables = {f"OS_{option.group}__{option.name}".upper(): option.generate(rng)
-                     for option in OPTIONS[:-1] if rng.random() < 0.05}
+        variables = {
+            f"OS_{option.group}__{option.name}".upper(): option.generate(rng)
+            for option in OPTIONS[:-1]
+            if rng.random() < 0.05
+        }
         with tempfile.TemporaryDirectory() as name:
             for path, content in files.items():
                 Path(name, path).parent.mkdir(exist_ok=True)

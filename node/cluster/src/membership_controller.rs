@@ -73,7 +73,7 @@ pub(crate) async fn step(cluster: &Arc<Cluster>, registry: &Registry) -> Result<
 }
 
 /// Registers this node if its record is missing or outdated. On the leader, also takes one step towards making the Raft
-/// group match the registry. For `patience`, see [`plan::next_step`].
+/// group match the registry. For `patience`, see `plan::next_step`.
 pub async fn reconcile(
     registry: &Registry,
     known: &Known,

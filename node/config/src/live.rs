@@ -20,7 +20,7 @@ const MAX_VERSIONS: usize = 1024;
 type CopyKey = fn(&mut Config, &Config);
 
 /// The keys that can change at runtime, each with the function that copies it. A key qualifies if it is read on every
-/// request or if [`glimpse_node::reload`] propagates it.
+/// request or if `glimpse_node::reload` propagates it.
 const RELOADABLE_KEYS: &[(&str, CopyKey)] = {
     macro_rules! keys {
         ($($key:literal $($field:ident).+;)*) => {

@@ -5,7 +5,7 @@
 //! is kept in memory only.
 //!
 //! Any user can name any key in their own image, so a key is deleted only if it belongs to the image's project. The key
-//! manager does not reveal a key's project, only whether it is the caller's ([`delete_as`]), so the caller must be in
+//! manager does not reveal a key's project, only whether it is the caller's (`delete_as`), so the caller must be in
 //! the image's project. The service account is used only on behalf of a caller who could have deleted the key.
 
 use std::{collections::BTreeMap, sync::Arc};

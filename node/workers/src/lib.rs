@@ -4,7 +4,7 @@
 //! need: rate limits, retries with backoff, pausing, status and shutdown. A step is cancelled only if its worker allows
 //! that. Decisions that could lose data are made by pure functions (`decide.rs`).
 //!
-//! `framework` holds the [`DecompressThread`] trait, the runner and the helpers that any worker may use. `copies` holds what the
+//! `framework` holds the [`Worker`] trait, the runner and the helpers that any worker may use. `copies` holds what the
 //! workers that maintain stored copies share. [`spawn_all`] starts all workers, and [`jobs`] carries out imports.
 
 pub mod cache_auditor;

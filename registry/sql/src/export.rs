@@ -174,7 +174,7 @@ impl Export {
         })
     }
 
-    /// Lets Glance write to a database that is [`Readiness::RawConnection`]. This completes an export that was interrupted at
+    /// Lets Glance write to a database that is [`Readiness::Open`]. This completes an export that was interrupted at
     /// its last step.
     pub async fn conclude(config: &Config) -> Result<()> {
         let mut db = connect(config).await?;

@@ -1,7 +1,7 @@
 //! The local tables of a node whose metadata backend is a database. They are a fully indexed copy that can be rebuilt
 //! from the database.
 //!
-//! The backend applies changes to a [`CommandContext`], writes the changed records to the database, and publishes the draft once
+//! The backend applies changes to a [`Draft`], writes the changed records to the database, and publishes the draft once
 //! the database has committed them. Dropping a draft discards its changes.
 
 mod draft;
@@ -72,7 +72,7 @@ impl Mirror {
     /// Converts the mirror into the registry of a new Raft group whose only voter is `raft_id`. Blocks.
     ///
     /// `from` is the mirror's file, and the log is created next to it. `id` is the log's id and may be any random
-    /// number. An interrupted conversion can be repeated with the [`crate::TABLE_COUNT`] file.
+    /// number. An interrupted conversion can be repeated with the [`crate::TABLES`] file.
     pub fn stand_alone(mut self, from: &Path, raft_id: u64, id: u64) -> Result<(), OpenError> {
         let tables = |fault: Fault| OpenError::Tables(fault.to_string());
         let failed = |error| OpenError::Io {

@@ -31,7 +31,7 @@ impl Node {
             .concat()
     }
 
-    /// Lists the files of a store that was added with [`Setup::add_file_store`](crate::Setup::more_stores).
+    /// Lists the files of a store that was added with [`Setup::add_file_store`](crate::Setup::add_file_store).
     pub fn files_of(&self, store: &str) -> Vec<PathBuf> {
         files_below(&self.folder().join(store), false)
     }

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::Context;
 
-/// The values of [`Rule::origin`] for built-in rules.
+/// The values of [`Rule::place`] for built-in rules.
 const DEFAULTS: &str = "the default rules";
 const DEFAULTS_WITH_LEGACY: &str = "the default rules, old ones included";
 

@@ -83,7 +83,7 @@ pub enum AppendOutcome {
     TooMuch,
     /// The length conflicts with one declared earlier, or with the amount of data sent.
     Length,
-    /// The final part of an upload that [needs hashes](State::needs_hashes) did not supply any.
+    /// The final part of an upload that [`ResumableState::needs_hashes`] did not supply any.
     NoHashes,
     /// Nothing can be appended, because the upload is complete.
     Over,

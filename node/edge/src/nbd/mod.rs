@@ -45,7 +45,7 @@ pub trait Disk: Sized + Send + Sync + 'static {
     fn is_zero(&self, index: u32) -> bool;
 
     /// Reads a non-empty range that is within the image, if the image may still be read. Returns one buffer for each
-    /// item of [`spans`].
+    /// item of `spans`.
     fn read(&self, range: Range<u64>)
     -> impl Future<Output = Result<Vec<Bytes>, DiskError>> + Send;
 }

@@ -27,7 +27,7 @@ pub struct WorkerLabels {
     pub store: String,
 }
 
-/// Labels of [`Metrics::http_requests`].
+/// Labels of [`super::Metrics::http_requests`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct RequestLabels {
     /// The route template, never the actual path.
@@ -38,7 +38,7 @@ pub struct RequestLabels {
     pub status: &'static str,
 }
 
-/// Label of [`Metrics::http_request_duration`].
+/// Label of [`super::Metrics::http_request_duration`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct RouteLabel {
     /// The route template.
@@ -59,7 +59,7 @@ pub struct OutcomeLabel {
     pub outcome: &'static str,
 }
 
-/// Label of [`Metrics::node_build`].
+/// Label of [`super::Metrics::node_build`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct BuildLabel {
     /// The Glimpse version.

@@ -1,8 +1,8 @@
 //! The workers' view of the cluster: which nodes are up, which are draining, which have their own disks, and therefore
 //! which node is responsible for an image.
 //!
-//! Each node periodically writes a heartbeat to the registry ([`HeartbeatWorker`]). Another node counts as absent if it has
-//! written none while this node wrote [`HEARTBEATS_PER_TIMEOUT`] of its own. No clocks are compared, and a partitioned node never
+//! Each node periodically writes a heartbeat to the registry (`HeartbeatWorker`). Another node counts as absent if it has
+//! written none while this node wrote `HEARTBEATS_PER_TIMEOUT` of its own. No clocks are compared, and a partitioned node never
 //! considers the others absent.
 
 use std::{

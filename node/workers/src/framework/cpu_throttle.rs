@@ -41,7 +41,7 @@ impl StepUsage {
 }
 
 /// Returns how many bytes a step should read at once. This is a single chunk if the step has been paused for clients,
-/// because a read holds an [`Unbroken`] guard and cannot be paused.
+/// because a read holds an `NoPauseGuard` guard and cannot be paused.
 pub(crate) fn slice_bytes(configured: u64) -> u64 {
     match STEP.try_with(|step| step.has_waited.get()) {
         Ok(true) => CHUNK_SIZE.into(),

@@ -60,7 +60,7 @@ pub struct Report {
     /// Since when the oldest item in the backlog has been waiting.
     #[serde(serialize_with = "as_text")]
     pub backlog_since: Option<Timestamp>,
-    /// The number of items that fail repeatedly (see [`RetryTable::tell`](crate::Retries::tell)).
+    /// The number of items that fail repeatedly (see [`RetryTable::tell`](super::retries::RetryTable::tell)).
     pub quarantined: u64,
     /// The current problems and, in a dry run, the actions that would have been taken.
     pub findings: Vec<Finding>,

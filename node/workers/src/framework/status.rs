@@ -44,21 +44,21 @@ pub struct Status {
     pub done: Work,
     /// The recent rate of work, per second.
     pub per_second: Work,
-    /// The result of [`DecompressThread::report`] after the last step.
+    /// The result of [`Worker::report`] after the last step.
     pub report: Report,
 }
 
 /// A handle for observing and controlling one running worker.
 pub struct WorkerControl {
-    /// The value of [`DecompressThread::NAME`].
+    /// The value of [`Worker::NAME`].
     pub name: &'static str,
-    /// The result of [`DecompressThread::store`].
+    /// The result of [`Worker::store`].
     pub store: Option<String>,
-    /// The value of [`DecompressThread::CAN_PAUSE`].
+    /// The value of [`Worker::CAN_PAUSE`].
     pub can_pause: bool,
-    /// The value of [`DecompressThread::CAN_DRY_RUN`].
+    /// The value of [`Worker::CAN_DRY_RUN`].
     pub can_dry_run: bool,
-    /// The configured limits, from [`DecompressThread::rate_limit`].
+    /// The configured limits, from [`Worker::pace`].
     pub pace: RateLimit,
     /// Measures the rate of the worker's recent work.
     pub meter: Mutex<RateMeter>,

@@ -1,4 +1,4 @@
-//! The [`DecompressThread`] trait that every background worker implements, and the results of a worker's step.
+//! The [`Worker`] trait that every background worker implements, and the results of a worker's step.
 
 use std::future::Future;
 
@@ -9,9 +9,9 @@ use crate::{RateLimit, Report, Work};
 pub enum Progress {
     /// There is more to do now.
     Busy,
-    /// There is more to do now, and the work done counts against [`DecompressThread::pace`].
+    /// There is more to do now, and the work done counts against [`Worker::pace`].
     Did(Work),
-    /// Nothing to do until [`DecompressThread::wait`] returns.
+    /// Nothing to do until [`Worker::wait`] returns.
     Idle,
 }
 

@@ -42,7 +42,7 @@ async fn a_listener_of_one_image_offers_no_other_and_its_deletion_ends_the_reads
         .set("edge.right_ttl", "1s")
         .set("edge.nbd", vec![nbd]);
     let _edge = edge.start().await;
-    let mut asking = NbdClient::tcp(&address).await.from_stream(3).await;
+    let mut asking = NbdClient::tcp(&address).await.handshake(3).await;
     assert_eq!(
         asking.option(LIST, &[]).await,
         [(2, string(&id)), (ACK, vec![])]
@@ -129,7 +129,7 @@ async fn a_listener_reads_as_its_login_and_renews_the_token_under_a_connection()
     let stranger = edge.client().with_header("x-auth-token", "stranger");
     stranger.download(&foreign).await.expect(200);
 
-    let mut asking = connect(&edge).await.from_stream(3).await;
+    let mut asking = connect(&edge).await.handshake(3).await;
     assert_eq!(
         asking.final_reply_type(GO, &export(&foreign)).await,
         UNKNOWN

@@ -93,7 +93,7 @@ impl NbdClient {
     }
 
     /// Reads the server's greeting and replies with the given client flags.
-    pub async fn from_stream(mut self, flags: u32) -> Self {
+    pub async fn handshake(mut self, flags: u32) -> Self {
         assert_eq!(self.take(18).await, b"NBDMAGICIHAVEOPT\0\x03");
         self.send(&flags.to_be_bytes()).await;
         self
@@ -101,7 +101,7 @@ impl NbdClient {
 
     /// Performs the handshake the way QEMU does.
     pub async fn open(self, name: &str) -> Self {
-        let mut nbd = self.from_stream(3).await;
+        let mut nbd = self.handshake(3).await;
         assert_eq!(nbd.final_reply_type(STRUCTURED, &[]).await, ACK);
         let wanted = contexts(name, &["base:allocation"]);
         assert_eq!(nbd.final_reply_type(SET_CONTEXTS, &wanted).await, ACK);

@@ -54,7 +54,7 @@ async fn options_describe_an_export_and_old_clients_get_simple_replies() {
     let ((origin, id), data) = (upstream().await, data());
     let edge = edge_setup(&url(&origin), &[]).start().await;
     let size = (data.len() as u64).to_be_bytes();
-    let mut nbd = connect(&edge).await.from_stream(3).await;
+    let mut nbd = connect(&edge).await.handshake(3).await;
     assert_eq!(nbd.option(LIST, &[]).await, [(ACK, vec![])]);
     assert_eq!(
         nbd.final_reply_type(LIST_CONTEXTS, &contexts(&id, &[]))
@@ -89,7 +89,7 @@ async fn options_describe_an_export_and_old_clients_get_simple_replies() {
     );
 
     for (flags, padding) in [(0, 124), (3, 0)] {
-        let mut old = connect(&edge).await.from_stream(flags).await;
+        let mut old = connect(&edge).await.handshake(flags).await;
         old.send_option(EXPORT_NAME, id.as_bytes()).await;
         let told = [&size[..], &[0b101, 0b11], &vec![0; padding]].concat();
         assert_eq!(old.take(told.len()).await, told);
@@ -104,7 +104,7 @@ async fn options_describe_an_export_and_old_clients_get_simple_replies() {
         assert!(old.take(3 * MIB).await == data[9..][..3 * MIB]);
     }
 
-    let mut leaving = connect(&edge).await.from_stream(3).await;
+    let mut leaving = connect(&edge).await.handshake(3).await;
     assert_eq!(leaving.final_reply_type(ABORT, &[]).await, ACK);
     assert_eq!(leaving.wait_for_close().await, 0);
 }
@@ -113,7 +113,7 @@ async fn options_describe_an_export_and_old_clients_get_simple_replies() {
 async fn what_is_wrong_gets_an_error_and_what_is_no_nbd_a_closed_connection() {
     let ((origin, id), data) = (upstream().await, data());
     let edge = edge_setup(&url(&origin), &[]).start().await;
-    let greeted = async || connect(&edge).await.from_stream(3).await;
+    let greeted = async || connect(&edge).await.handshake(3).await;
     let mut nbd = greeted().await;
     assert_eq!(nbd.final_reply_type(STRUCTURED, &[]).await, ACK);
     let stranger = uuid::Uuid::new_v4().to_string();
@@ -169,7 +169,7 @@ async fn what_is_wrong_gets_an_error_and_what_is_no_nbd_a_closed_connection() {
     assert_eq!(
         connect(&edge)
             .await
-            .from_stream(4)
+            .handshake(4)
             .await
             .wait_for_close()
             .await,
@@ -204,7 +204,7 @@ async fn clients_that_say_or_take_nothing_lose_their_places() {
         .set("limits.slow_client_timeout", "1s");
     let edge = edge.start().await;
     let mut deaf = connect(&edge).await.open(&id).await;
-    let mute = connect(&edge).await.from_stream(3).await;
+    let mute = connect(&edge).await.handshake(3).await;
     assert_eq!(connect(&edge).await.wait_for_close().await, 0);
     deaf.send(&request(READ, 0, 0, MIB).repeat(1000)).await;
     assert_eq!(mute.wait_for_close().await, 0);
