@@ -2,7 +2,7 @@
 //!
 //! Names have the form `<part>_<noun>_<unit>`, and counters end in `_total`. Events are counted where they happen,
 //! through the public fields. Values that other components track themselves (the cache, the registry and the process)
-//! are copied in by [`Metrics::observe`] on each scrape. A test checks that `ops/METRICS.md` matches
+//! are copied in by [`Metrics::observe`] on each scrape. A test checks that `docs/reference/metrics.md` matches
 //! [`Metrics::document`].
 
 mod labels;
@@ -381,7 +381,7 @@ impl Metrics {
         &self.descriptions
     }
 
-    /// Generates the content of `ops/METRICS.md`.
+    /// Generates the content of `docs/reference/metrics.md`.
     pub fn document() -> String {
         let mut out = String::from(
             "# Metrics\n\n\

@@ -259,9 +259,9 @@ async fn the_admin_listener_tells_life_readiness_and_metrics() {
     assert!(!api.text().contains("# HELP"), "metrics on the API's port");
 }
 
-/// Returns the metric names that `ops/METRICS.md` documents.
+/// Returns the metric names that `docs/reference/metrics.md` documents.
 fn documented_metrics() -> BTreeSet<String> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/METRICS.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
     let text = std::fs::read_to_string(path).unwrap();
     let rows = text.lines().filter_map(|line| line.strip_prefix("| `"));
     rows.filter_map(|row| row.split('`').next().map(str::to_owned))

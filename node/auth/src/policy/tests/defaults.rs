@@ -125,7 +125,7 @@ fn a_rule_that_does_not_exist_allows_nothing() {
     }
 }
 
-/// Generates the expected content of `ops/POLICY.md`.
+/// Generates the expected content of `docs/reference/policy.md`.
 fn document() -> String {
     let mut text = "# Policy rules\n\n\
         Every rule of this service, its default, what it said before (which holds beside it where\n\
@@ -149,7 +149,7 @@ fn document() -> String {
 
 #[test]
 fn the_written_table_has_every_rule_as_it_is_in_code() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../ops/POLICY.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/policy.md");
     if std::env::var_os("UPDATE_POLICY_MD").is_some() {
         std::fs::write(path, document()).unwrap();
     }
