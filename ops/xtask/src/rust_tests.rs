@@ -12,7 +12,7 @@ use crate::{
 /// Name filters for the property tests, which feed random input to a parser or a format.
 const PROPERTIES: &[&str] = &[
     "conditional",
-    "no_text_breaks",
+    "_breaks_the_reader",
     "damage",
     "digest::tests",
     "tests::random::",

@@ -23,6 +23,7 @@ const MOVED: &[(&str, &str)] = &[
     ("glimpse_cli", "glimpse_node::cli"),
     ("glimpse_client", "glimpse_node::client"),
     ("glimpse_cluster", "glimpse_node::cluster"),
+    ("glimpse_cluster::handler", "glimpse_node::cluster::answering"),
     ("glimpse_cluster::listener", "glimpse_node::cluster::listening"),
     ("glimpse_cluster::membership_controller", "glimpse_node::cluster::steward"),
     ("glimpse_cluster::peer_client", "glimpse_node::cluster::calls"),
@@ -30,6 +31,7 @@ const MOVED: &[(&str, &str)] = &[
     ("glimpse_config", "glimpse_node::config"),
     ("glimpse_config::peer_tls", "glimpse_node::cluster::tls"),
     ("glimpse_data", "glimpse_node::data"),
+    ("glimpse_data::download::open", "glimpse_node::api::image_data"),
     ("glimpse_data::download::peer_manifests", "glimpse_node::data::borrow"),
     ("glimpse_data::download::source", "glimpse_node::data::source"),
     ("glimpse_data::download::trusted", "glimpse_node::data::straight"),
@@ -91,8 +93,11 @@ pub(super) fn with_moved_modules(filter: Targets) -> Targets {
             .max_by_key(|(target, _)| target.len())
             .map(|(_, level)| level);
         let level = level.or(filter.default_level()).unwrap_or(LevelFilter::OFF);
-        let names_new = |target: &str| new.starts_with(target) && !old.starts_with(target);
-        if !filter.iter().any(|(target, _)| names_new(target)) {
+        let is_named = |path: &str| {
+            let mut targets = filter.iter().map(|(target, _)| target);
+            targets.any(|target| path.starts_with(target) && !old.starts_with(target))
+        };
+        if !is_named(new) {
             translated = translated.with_target(new, level);
         }
         for (target, level) in &filter {
@@ -100,7 +105,10 @@ pub(super) fn with_moved_modules(filter: Targets) -> Targets {
                 .strip_prefix(old)
                 .filter(|rest| rest.starts_with("::"))
             {
-                translated = translated.with_target(format!("{new}{below}"), level);
+                let path = format!("{new}{below}");
+                if !is_named(&path) {
+                    translated = translated.with_target(path, level);
+                }
             }
         }
     }
@@ -164,6 +172,16 @@ mod tests {
             (
                 "info,glimpse_node::node=debug",
                 "glimpse_node::migration::import",
+                false,
+            ),
+            (
+                "glimpse_node::api=debug",
+                "glimpse_data::download::open",
+                true,
+            ),
+            (
+                "glimpse_node::workers::reaper=debug,glimpse_workers::reaper=off",
+                "glimpse_workers::reaper",
                 false,
             ),
         ] {
