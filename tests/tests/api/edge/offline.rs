@@ -1,4 +1,4 @@
-//! Checks every cell of the table in `SEMANTICS.md` that says which callers may read what at an edge.
+//! Checks every cell of the table in `docs/edge.md` that says which callers may read what at an edge.
 
 use glimpse_tests::{Client, Fault, Persona, eventually};
 use serde_json::json;
@@ -38,65 +38,65 @@ fn rows() -> Vec<Row> {
     };
     let kept = ("", RevocationTime::Never);
     vec![
-        row("confirmed", member(), kept, Some(200), [200, 200, 200]),
+        row("authorized", member(), kept, Some(200), [200, 200, 200]),
         row(
-            "entitled, but has not asked",
+            "has access, but made no earlier request",
             member(),
             kept,
             None,
             [503, 503, 200],
         ),
         row(
-            "another project",
+            "in another project",
             Persona::member("other"),
             kept,
             Some(404),
             [503, 503, 404],
         ),
         row(
-            "may see, but not download",
+            "may see the image, but not download it",
             Persona::reader("owner"),
             kept,
             Some(403),
             [503, 503, 403],
         ),
         row(
-            "deactivated before",
+            "image deactivated before the outage",
             member(),
             ("deactivate", RevocationTime::Before),
             Some(403),
             [503, 503, 403],
         ),
         row(
-            "deleted before",
+            "image deleted before the outage",
             member(),
             ("delete", RevocationTime::Before),
             Some(404),
             [503, 503, 404],
         ),
         row(
-            "membership removed before",
+            "membership removed before the outage",
             member(),
             ("unshare", RevocationTime::Before),
             Some(404),
             [503, 503, 404],
         ),
         row(
-            "deactivated during",
+            "image deactivated during the outage",
             member(),
             ("deactivate", RevocationTime::During),
             Some(200),
             [200, 503, 403],
         ),
         row(
-            "deleted during",
+            "image deleted during the outage",
             member(),
             ("delete", RevocationTime::During),
             Some(200),
             [200, 503, 404],
         ),
         row(
-            "membership removed during",
+            "membership removed during the outage",
             member(),
             ("unshare", RevocationTime::During),
             Some(200),
@@ -190,7 +190,7 @@ async fn the_table_holds_below_any_image_api() {
 
 #[test]
 fn the_table_is_that_of_the_document() {
-    let document = include_str!("../../../../SEMANTICS.md");
+    let document = include_str!("../../../../docs/edge.md");
     for Row {
         name,
         before,
