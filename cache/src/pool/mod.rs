@@ -1,6 +1,6 @@
 //! The disk tier (the pool): verified chunks in memory-mapped slots, under a hard size limit.
 //!
-//! The limit holds because the pool never creates more slots than it allows. `shelf` tracks which slot holds which
+//! The limit holds because the pool never creates more slots than it allows. `slot_table` tracks which slot holds which
 //! chunk, and `slot` decides when a slot's bytes can be served without verifying them again. The memory tier (`memory`)
 //! is built from the same parts.
 

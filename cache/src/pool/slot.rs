@@ -2,7 +2,7 @@
 //!
 //! The guarantee: bytes are served only if they have been verified against the chunk's digest since the process started
 //! (a fill counts). They must also have been verified against the digest, or against the checksum taken at that time
-//! (`sum`):
+//! (`checksum`):
 //!
 //! - within the audit interval, which limits how long corruption of resident pages can go undetected (another process
 //!   writing the file, a bad DIMM), and

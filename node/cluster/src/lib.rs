@@ -5,7 +5,7 @@
 //! joining nodes, answers `glimpse cluster`, and passes other nodes' requests for data to a [`handler`].
 //!
 //! The registry defines the intended membership ([`glimpse_registry::cluster`]). `members` persists the part that this
-//! node needs to find its peers at startup. The leader's membership controller (`steward`) changes the Raft group to
+//! node needs to find its peers at startup. The leader's membership controller (`membership_controller`) changes the Raft group to
 //! match the registry.
 
 mod admin;

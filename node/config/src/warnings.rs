@@ -175,7 +175,7 @@ impl Config {
             "placement",
             format!(
                 "images in store {names} have only one copy, which is lost with its node, unless all nodes mount the same \
-                 directory: add a [[placement]] rule for all images with copies = 2 (ops/COPIES.md)"
+                 directory: add a [[placement]] rule for all images with copies = 2 (docs/copies.md)"
             ),
         ))
     }

@@ -1,12 +1,12 @@
 //! Edge mode, in which Glimpse runs as a caching proxy in front of another Image API, called the upstream. An edge has
-//! a chunk cache but no registry. See `ops/EDGE.md`.
+//! a chunk cache but no registry. See `docs/edge.md`.
 //!
 //! | Module | Contents |
 //! | --- | --- |
 //! | `run`, `service`, `admin` | The listeners and request routing. |
 //! | `proxy` | Forwarding of every request that the edge does not answer itself. |
 //! | `upstream` | The upstream's addresses, their health, and the link to them. |
-//! | `caller`, `rights` | Client identities and cached authorizations from the upstream. |
+//! | `caller`, `authorization` | Client identities and cached authorizations from the upstream. |
 //! | `data` | Known images, their chunks, and verification of images without a manifest. |
 //! | `download`, `offline`, `prefetch` | The requests that the edge answers itself. |
 //! | [`nbd`] | An NBD server, which exports images as block devices. It also works without an edge. |
@@ -14,7 +14,7 @@
 //! | `documents` | Cached version and schema documents of the upstream. |
 //! | `site` | Cooperation with the other edges of the site. |
 //! | `boots` | The chunks that a machine reads while it boots from an image. |
-//! | `keeper` | State that is persisted across restarts. |
+//! | `persistence` | State that is persisted across restarts. |
 
 mod admin;
 mod authorization;

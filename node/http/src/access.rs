@@ -1,5 +1,5 @@
 //! Access logging. Each request produces one log line, written when the response completes, is interrupted, or is
-//! abandoned because the client disconnected. `ops/LOGS.md` lists the fields.
+//! abandoned because the client disconnected. `docs/monitoring.md` lists the fields.
 
 use std::{
     pin::Pin,

@@ -54,7 +54,7 @@ pub(crate) async fn run(
     let (cluster_id, copy) = node.snapshot(scratch)?;
     let source = copy.view();
     let why = format!(
-        "the registry has moved to {}: start this node on that (ops/DATABASE.md)",
+        "the registry has moved to {}: start this node on that (docs/migrate.md)",
         to.target
     );
     let closed = source.note(CLOSED)?;

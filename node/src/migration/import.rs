@@ -126,7 +126,7 @@ pub(crate) async fn run(
         import.introduce(myself).await?;
     }
     let why = format!(
-        "the registry has moved from the database to node {:?}: make this one replicated, and have it join that (ops/DATABASE.md)",
+        "the registry has moved from the database to node {:?}: make this one replicated, and have it join that (docs/migrate.md)",
         config.node.name
     );
     let begun = Instant::now();

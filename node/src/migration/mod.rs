@@ -1,4 +1,4 @@
-//! Migrates the registry into or out of a database while it is in use (see ops/DATABASE.md).
+//! Migrates the registry into or out of a database while it is in use (see docs/migrate.md).
 //!
 //! Both directions take the same steps: copy everything, compare, catch up with the changes made meanwhile, close the
 //! old backend, copy the last changes, and open the new backend. The two backends never serve requests at the same

@@ -33,7 +33,7 @@ pub enum Error {
     /// The database lacks commits that this node has seen.
     #[error(
         "the database lacks what it had committed: it is at change {has}, and has not this node's change {seen}. If it is \
-         a replica, let it catch up; else see ops/DATABASE.md, \"When the database goes back\""
+         a replica, let it catch up; else see docs/database.md, \"When the database goes back in time\""
     )]
     WentBack {
         /// The version that the database is at.

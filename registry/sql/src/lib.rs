@@ -12,7 +12,7 @@
 //!
 //! An up-to-date mirror is a complete registry. An import therefore follows the database as a node does, closes the
 //! database and keeps the mirror (`import`). An export stores another registry's records in a database that is closed
-//! in the meantime (`export`, `put`). Soft-deleted rows have no records and are transferred separately (`remains`).
+//! in the meantime (`export`, `put`). Soft-deleted rows have no records and are transferred separately (`soft_deleted`).
 //!
 //! [`Mirror`]: glimpse_registry::mirror::Mirror
 

@@ -151,7 +151,7 @@ impl Caller {
 }
 
 /// Returns whether a write took effect, or `None` if that is unknown. A 404 shows only that the image no longer exists
-/// (`SEMANTICS.md`, "Several nodes").
+/// (`docs/guarantees.md`, "Consistency in a cluster").
 fn took_effect(answer: &TestResponse, yes: u16, no: u16) -> Option<bool> {
     match answer.status {
         status if status == yes => Some(true),

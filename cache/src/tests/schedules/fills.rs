@@ -49,9 +49,9 @@ impl Work {
             .fills
             .join(short(0).0, turn, || self.held.lock().clone())
         {
-            Joined::Held(_) => return,
+            Joined::Cached(_) => return,
             Joined::Shared(waiting) => waiting,
-            Joined::Begun(waiting, fill) => {
+            Joined::Started(waiting, fill) => {
                 drop(spawn(Arc::clone(&self).fill(fill)));
                 waiting
             }
@@ -83,12 +83,12 @@ impl Work {
         assert!(!busy, "two fills of one chunk at once");
         yield_now().await;
         self.busy.store(false, Ordering::SeqCst);
-        if any(2) == 0 && fill.is_ahead() {
-            return fill.end(Err(Error::NoRoom));
+        if any(2) == 0 && fill.close_if_prefetch_only() {
+            return fill.finish(Err(Error::NoRoom));
         }
         let bytes = short(0).1;
         *self.held.lock() = Some(bytes.clone());
-        fill.end(Ok(Found {
+        fill.finish(Ok(Found {
             bytes,
             cause: Cause::Absent,
             pooled: true,
@@ -159,7 +159,7 @@ fn every_reader_of_a_missing_chunk_gets_it_or_is_told_why_not_whatever_others_ho
         let others = if any(2) == 0 { 10..15 } else { 10..10 };
         let others = others.map(|number| {
             let (name, data) = short(number);
-            block_on(cache.read(name, data.len() as u32, Held::new(data))).unwrap()
+            block_on(cache.read(name, data.len() as u32, CountingSource::new(data))).unwrap()
         });
         let others: Vec<_> = others.collect();
         let busy = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
@@ -203,7 +203,7 @@ fn every_reader_of_a_missing_chunk_gets_it_or_is_told_why_not_whatever_others_ho
 fn what_is_forgotten_while_it_is_written_behind_does_not_come_back() {
     explore(|| {
         let (_dir, cache) = cache(1);
-        let source = |number| Held::new(short(number).1);
+        let source = |number| CountingSource::new(short(number).1);
         let (name, data) = short(0);
         // The chunk may still be waiting to be written to disk.
         drop(block_on(cache.read(name, 10, source(0))).unwrap());

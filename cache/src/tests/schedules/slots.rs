@@ -3,12 +3,12 @@
 use shuttle::thread;
 
 use super::*;
-use crate::pool::{Checks, Memory};
+use crate::pool::{Memory, VerifyIntervals};
 
 const SLOTS: u8 = 2;
 
 fn memory() -> Arc<Memory> {
-    let checks = Checks::new(PATIENCE, PATIENCE);
+    let checks = VerifyIntervals::new(TIMEOUT, TIMEOUT);
     Arc::new(Memory::open(u64::from(SLOTS) * MIB as u64, checks))
 }
 
@@ -77,7 +77,7 @@ fn a_damaged_slot_is_dropped_once_whoever_finds_it_and_is_not_lost() {
         let memory = memory();
         drop(read(&memory, 0));
         let slot = memory.find(short(0).0).unwrap();
-        slot.spoil();
+        slot.corrupt();
         drop(slot);
         let finders = (0..3).map(|finder| {
             let memory = Arc::clone(&memory);

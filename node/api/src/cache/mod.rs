@@ -1,5 +1,5 @@
 //! The cache API: `/v2/cache` and the legacy `/v2/cached_images` and `/v2/queued_images`. It lists, queues, pins and
-//! evicts images in this node's cache, or in every node's cache (see `everywhere`).
+//! evicts images in this node's cache, or in every node's cache (see `fan_out`).
 //!
 //! The cache stores chunks, which images may share. An image is listed as cached when all its chunks are cached, or
 //! when all its data was verified on one of the node's disks. Partly cached images and failed fetches have their own

@@ -229,7 +229,7 @@ fn note_location_rule(options: &Options, sources: &Sources, draft: &mut Draft) {
     {
         let why = format!(
             "Glimpse applies {RULE} when it shows or lists images, and Glance 33 does not; remove the rule if Nova \
-             or Cinder must see the locations of other projects' images (SEMANTICS.md)"
+             or Cinder must see the locations of other projects' images (docs/auth.md)"
         );
         draft.report(Severity::Note, rule.place.to_string(), why);
     }

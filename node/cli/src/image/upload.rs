@@ -30,7 +30,7 @@ pub(super) struct Upload {
     /// The file; `-` is standard input
     file: PathBuf,
     /// Fill this image, which has no data yet, instead of making one; its name or id
-    #[arg(long, conflicts_with = "Record")]
+    #[arg(long, conflicts_with = "NewImageArgs")]
     image: Option<String>,
     #[command(flatten)]
     record: NewImageArgs,

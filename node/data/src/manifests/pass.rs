@@ -3,7 +3,7 @@
 //!
 //! The data is accepted only if it matches everything in the record: the length, the MD5, the configured hash and the
 //! manifest digest, which by itself verifies every chunk. Data that never had a manifest is also inspected for safety
-//! like an upload, and `learn` records the result.
+//! like an upload, and `external` records the result.
 
 use std::sync::Arc;
 

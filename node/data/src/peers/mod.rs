@@ -2,7 +2,7 @@
 //! that the store is read only once.
 //!
 //! Each chunk or image has an owner ([`Cluster::owners`](glimpse_cluster::Cluster::owners)). Other nodes ask the owner,
-//! then the next owner if it is unresponsive or slow (`line`), and finally the store. A node that receives a chunk
+//! then the next owner if it is unresponsive or slow (`hedge`), and finally the store. A node that receives a chunk
 //! request never forwards it to another owner, but it does look for a peer that already has the chunk. Data from peers
 //! is verified like any other data.
 

@@ -12,7 +12,7 @@
 //! never finds a leftover, and a crash in between leaves the upload row for the reaper. If the response to step 4 is
 //! lost, the command may still be applied, so nothing is removed until the registry has reported its outcome.
 //!
-//! A resumable upload (`resumable`) is collected in staging and then follows the same steps. `resolve` cleans up
+//! A resumable upload (`resumable`) is collected in staging and then follows the same steps. `dead_upload` cleans up
 //! uploads that will never finish.
 
 mod cleanup;

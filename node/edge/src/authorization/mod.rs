@@ -1,7 +1,7 @@
 //! Caches which clients may download which images. The upstream makes these decisions, and the edge remembers them for
 //! a limited time.
 //!
-//! The guarantees are in `SEMANTICS.md`, under "Who may read what at an edge".
+//! The guarantees are in `docs/edge.md`, under "Authorization" and "Offline operation".
 
 mod events;
 mod offline_auth;

@@ -2,7 +2,7 @@
 //!
 //! A Glimpse upstream provides a manifest with each image, so every chunk is verified on its own. With any other
 //! upstream, each chunk's digest is computed as it arrives, and the complete image is then verified against the hash in
-//! its record (see `proof`).
+//! its record (see `verification`).
 
 mod image;
 mod images;

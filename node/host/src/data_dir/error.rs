@@ -7,7 +7,7 @@ use std::{
 
 /// Advice for the operator in errors about a data directory that is damaged beyond repair.
 pub const RECOVERY_ADVICE: &str = "replace the node if it is one of a cluster (`glimpse cluster join --replace NAME@HOST:PORT`), and \
-     otherwise restore a backup. README.md, \"Damaged files\", has the steps, also for a node without a backup";
+     otherwise restore a backup. docs/backup.md, \"Damaged files\", has the steps, also for a node without a backup";
 
 /// Why a data directory cannot be used. A rejected directory is left unchanged.
 #[derive(Debug, thiserror::Error)]

@@ -4,7 +4,10 @@ use super::{recording::unix_seconds, *};
 
 #[test]
 fn the_document_lists_every_metric_as_it_is() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/reference/metrics.md"
+    );
     let wanted = Metrics::document();
     if std::env::var_os("UPDATE_METRICS_MD").is_some() {
         std::fs::write(path, &wanted).unwrap();

@@ -11,7 +11,7 @@
 //! - `plugins` transforms staged data.
 //! - `fill` writes data to one store.
 //! - `put` is the write path shared by all of them.
-//! - `undo` rolls a job back.
+//! - `rollback` rolls a job back.
 //! - `locate` adds a location without moving data.
 
 mod convert;

@@ -1,4 +1,4 @@
-//! The part of the reaper that finds and removes orphans. It first scans the whole store (`census`), then removes the
+//! The part of the reaper that finds and removes orphans. It first scans the whole store (`store_scan`), then removes the
 //! orphans that an earlier scan also found.
 
 use std::sync::Arc;

@@ -161,7 +161,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
         for image in page? {
             if image.is_lost() && !image.is_deleted() {
                 let remedy =
-                    "unless a cache has it: put an object back from a backup (ops/COPIES.md)";
+                    "unless a cache has it: put an object back from a backup (docs/copies.md)";
                 lost.push(Finding::new(
                     format!("image {}", image.id),
                     "no sound copy is left",

@@ -1,7 +1,7 @@
 //! `/v2/images/{id}/glimpse/v1/`: chunk-level access to image data, under the same policies as `/file`.
 //!
 //! Knowing a chunk's digest never grants access to it. No endpoint looks up a chunk by digest alone: the caller must
-//! name an image that it may download. Edges use this API to fetch chunks (`batch`), share boot sets (`boots`), and
+//! name an image that it may download. Edges use this API to fetch chunks (`batch`), share boot sets (`boot_sets`), and
 //! learn when a cached authorization may have become invalid (`tickets`, `events`).
 
 mod batch;

@@ -149,7 +149,10 @@ fn document() -> String {
 
 #[test]
 fn the_written_table_has_every_rule_as_it_is_in_code() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/policy.md");
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/reference/policy.md"
+    );
     if std::env::var_os("UPDATE_POLICY_MD").is_some() {
         std::fs::write(path, document()).unwrap();
     }

@@ -5,7 +5,7 @@
 //!
 //! - No healthy copy is deleted or marked as defective (`oracle`).
 //! - No image is lost if each of its chunks survived somewhere.
-//! - Every inconsistency is repaired within the time that SEMANTICS.md states (`bound`).
+//! - Every inconsistency is repaired within the time that docs/guarantees.md states (`time_limits`).
 
 mod clients;
 mod node;

@@ -1,4 +1,4 @@
-//! The workers' configuration in the simulation, and the repair time that SEMANTICS.md ("Time to heal") guarantees for
+//! The workers' configuration in the simulation, and the repair time that docs/guarantees.md ("Time to repair") guarantees for
 //! it.
 
 use std::time::Duration;
