@@ -75,7 +75,7 @@ enum Table {
 /// What a run is told.
 #[derive(clap::Args, Clone)]
 pub(crate) struct Options {
-    /// Smaller and shorter: for a look, not for a claim.
+    /// Use less data and shorter runs. The results are too rough to publish.
     #[arg(long)]
     quick: bool,
     /// Only this row (repeatable).

@@ -33,6 +33,21 @@ async fn wait_for_empty_staging(node: &Node) {
 }
 
 #[tokio::test]
+async fn a_lost_staged_file_fails_the_import_and_is_logged_as_a_warning() {
+    let node = Node::start().await;
+    let client = node.client();
+    let id = create_staged(&client, random_bytes(1000, 1)).await;
+    std::fs::remove_file(node.data().join("staging").join(&id)).unwrap();
+    client.import(&id, direct()).await.expect(202);
+    assert_eq!(client.wait_for_task(&id).await["status"], "failure");
+    let is_warning = |line: &str| line.contains("WARN") && line.contains(&id);
+    eventually("a warning that names the image", async || {
+        node.log().lines().any(is_warning).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn staged_data_becomes_the_image_with_hashes_and_progress() {
     let node = Node::start().await;
     let client = node.client();

@@ -317,7 +317,7 @@ const TABLE: &[OptionRow] = &[
     row("os_glance_staging_store", "filesystem_store_datadir", "/var/lib/glance/os_glance_staging_store", Combined),
     row("os_glance_staging_store", "*", "", Dropped("staged data has a directory and nothing else")),
     row("os_glance_tasks_store", "*", "", Dropped("tasks work in the staging directory")),
-    // Pipeline.
+    // The paste pipeline and the database.
     row("paste_deploy", "flavor", "", Combined),
     row("paste_deploy", "config_file", "", Combined),
     row("database", "connection", "", Combined),

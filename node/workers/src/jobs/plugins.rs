@@ -96,9 +96,13 @@ impl ImportJob {
         Ok((task, staged))
     }
 
+    /// Classifies the staged data. A file that cannot be read is a fault of this node, so the operator is warned too.
     async fn content(&self, staged: &Staged) -> Result<Content, JobFailure> {
         let content = Content::from_file(self.path(staged)).await;
-        content.map_err(JobFailure::Failed)
+        content.map_err(|cause| {
+            tracing::warn!(task.id = %self.id, image.id = %self.image, cause, "an import failed because its staged data is unreadable");
+            JobFailure::Failed(cause)
+        })
     }
 
     /// Returns a change that adds the configured properties, if the task's plan asks for them.

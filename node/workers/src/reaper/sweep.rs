@@ -193,7 +193,7 @@ impl Collector {
             return Ok(false);
         }
         // Another node may scan the same directory, and an image without data may receive some meanwhile. The reaper
-        // prevents both races by starting an upload of its own.
+        // prevents both races by starting an upload of its own, which locks the image because it can have only one.
         if view.image(id)?.is_some() {
             drop(view);
             // Any user can put an object with this key into their own account. It does not block the image, so leave
