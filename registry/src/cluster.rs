@@ -60,7 +60,7 @@ pub struct Duty {
     pub node: u64,
     /// Identifies the process that holds the lease.
     pub incarnation: u128,
-    /// When the lease expires, by the timestamps that commands carry through the log. Every renewal changes it.
+    /// When the lease expires, in state machine time: the latest time that any command has carried. Renewals change it.
     pub lease_until: Timestamp,
 }
 

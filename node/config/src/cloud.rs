@@ -512,6 +512,14 @@ clouds:
     }
 
     #[test]
+    fn with_a_ca_file_only_false_turns_verification_off() {
+        for (verify, is_off) in [("false", true), ("no", true), ("0", false), ("'no'", false)] {
+            let cloud = find_entry(&format!("{{verify: {verify}, cacert: /ca.pem}}"), &[]).unwrap();
+            assert_eq!(cloud.has_bool("verify", false), is_off, "{verify}");
+        }
+    }
+
+    #[test]
     fn booleans_may_be_numbers_or_words() {
         for (yes, no) in [("1", "0"), ("'yes'", "'no'"), ("'On'", "'OFF'")] {
             let cloud = find_entry(&format!("{{insecure: {yes}, verify: {no}}}"), &[]).unwrap();

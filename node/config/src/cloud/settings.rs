@@ -116,6 +116,13 @@ pub(super) fn resolve(
     if !region.is_empty() {
         cloud.set("region_name", &region);
     }
+    // With a CA file, openstacksdk verifies unless `verify` is `false`: it takes `0` and `'no'` as non-empty strings.
+    let is_false = cloud
+        .text(&["verify"])
+        .is_some_and(|text| text.eq_ignore_ascii_case("false"));
+    if !is_false && cloud.has_bool("verify", false) && cloud.text(&["cacert"]).is_some() {
+        cloud.set("verify", "true");
+    }
     // The Python `requests` library treats a `verify` that is not a boolean as the path of a CA file.
     let is_switch = cloud.has_bool("verify", true) || cloud.has_bool("verify", false);
     if !is_switch && let Some(path) = cloud.text(&["cacert", "verify"]).map(str::to_owned) {
