@@ -17,6 +17,7 @@ LOST = 3
 # The store that takes the uploads of each suite; every node has all of them.
 DEFAULT_STORE = {"tempest": "rbd", "tempest-lax": "swift", "tempest-formats": "s3"}
 
+# `stores` is ordered by weight, and Tempest expects it in alphabetical order, so the weights fall in that order.
 GLANCE = """
 [DEFAULT]
 bind_host = 127.0.0.1
@@ -38,7 +39,7 @@ connection = sqlite:///{folder}/glance.db
 default_backend = {default}
 [store1]
 filesystem_store_datadir = {folder}/store1
-weight = 100
+weight = 200
 [rbd]
 rbd_store_ceph_conf = {servers[RBD_STORE_CEPH_CONF]}
 rbd_store_user = {servers[RBD_STORE_USER]}
@@ -59,7 +60,7 @@ swift_store_user = {servers[SWIFT_USER]}
 swift_store_key = {servers[SWIFT_KEY]}
 swift_store_container = tempest
 swift_store_create_container_on_put = true
-weight = 200
+weight = 100
 [web]
 [os_glance_staging_store]
 filesystem_store_datadir = {folder}/staging-{number}
