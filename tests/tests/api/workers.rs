@@ -137,6 +137,15 @@ async fn a_pass_goes_on_after_a_kill_where_it_was() {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_node_audits_what_lies_on_its_own_disk() {
     let nodes = start_each(3, || with_long_election_timeout(setup())).await;
+    // The copies of a node that is not registered yet are assigned by hash, not to their holder. A founding node has
+    // a version once it is registered.
+    eventually("all nodes are registered", async || {
+        let output = nodes[0].command(&["cluster", "status", "-o", "json"]).await;
+        let status: Value = serde_json::from_str(&output.stdout).ok()?;
+        let listed = status["nodes"].as_array()?.iter();
+        (listed.filter(|node| node["version"] != "").count() == 3).then_some(())
+    })
+    .await;
     let mut ids = Vec::new();
     for node in &nodes {
         node.client().create_active(json!({}), "sound").await;
