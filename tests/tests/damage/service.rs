@@ -75,6 +75,27 @@ fn fields(record: &Value) -> Value {
     Value::from_iter(FIELDS.map(|name| (name, record[name].clone())))
 }
 
+/// Returns true if a full replicator pass on every node moves no copy. An image can have enough copies while one of
+/// them is still to be moved to another node, and that move would look like a deletion after the next start.
+async fn is_placement_settled(nodes: &[Node]) -> bool {
+    let files = || Vec::from_iter(nodes.iter().map(Node::stored_files));
+    let passes = |status: &Value| status["report"]["passes"].as_u64();
+    for node in nodes {
+        let has_announced = |status: &Value| status["report"]["details"]["announced"] == true;
+        node.worker("presence", has_announced).await;
+    }
+    let before = files();
+    // The first pass may have begun before the last upload.
+    for node in nodes.iter().chain(nodes) {
+        let done = passes(&node.worker("replicator", |_| true).await);
+        let run = node.admin().call("POST", "/workers/replicator/run");
+        run.send().await.expect(200);
+        let is_idle = |status: &Value| passes(status) > done && status["report"]["backlog"] == 0;
+        node.worker("replicator", is_idle).await;
+    }
+    files() == before
+}
+
 impl Service {
     /// Starts the nodes, writes through the first one, and stops or kills them. Half of the images are written before a
     /// restart, so that a killed node has records both in its tables and only in its log.
@@ -134,10 +155,12 @@ impl Service {
         let mut number = 4;
         loop {
             let has_copies = async || {
+                let is_settled = count == 1 || is_placement_settled(&nodes).await;
                 let found = nodes[0].admin().call("POST", "/doctor/copies").send().await;
                 let files: usize = nodes.iter().map(|node| node.stored_files().len()).sum();
-                (found.json()["well"] == true && files == number as usize * count.min(2))
-                    .then_some(())
+                let is_complete =
+                    found.json()["well"] == true && files == number as usize * count.min(2);
+                (is_settled && is_complete).then_some(())
             };
             eventually("all copies", has_copies).await;
             if !nodes[0].stored_files().is_empty() {
