@@ -1,6 +1,6 @@
 //! What the process needs from its host: the clock, the data directory, TLS certificates, logs, metrics and overload
 //! detection. The crate also has the parsers for sizes, durations, timestamps and YAML, and small shared utilities:
-//! single flight, log throttling, a minimum transfer rate and terminal escaping.
+//! single flight, a priority semaphore, log throttling, a minimum transfer rate and terminal escaping.
 
 pub mod clock;
 pub mod data_dir;
@@ -8,6 +8,7 @@ pub mod log_throttle;
 pub mod metrics;
 pub mod min_rate;
 pub mod overload;
+pub mod priority_semaphore;
 pub mod single_flight;
 pub mod telemetry;
 pub mod terminal;

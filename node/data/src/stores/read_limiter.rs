@@ -15,9 +15,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
+use glimpse_host::priority_semaphore::{Permit, PermitPolicy, PrioritySemaphore, Waiter};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::no_pause::NoPauseGuard;
 
@@ -89,14 +89,13 @@ impl Reader {
 /// A priority semaphore that limits concurrent reads of one store.
 #[derive(Debug)]
 pub struct ReadLimiter {
-    state: Mutex<LimiterState>,
+    permits: Arc<PrioritySemaphore<ReadPolicy>>,
     /// The prefetch permits handed out by [`ReadLimiter::room_ahead`].
     prefetch_permits: Arc<Semaphore>,
 }
 
 #[derive(Debug)]
-struct LimiterState {
-    in_use: usize,
+struct ReadPolicy {
     /// The waiters, indexed by priority class.
     waiting: [ProjectQueues; 3],
     /// Counts grants to waiters, to decide when a lower class gets its turn.
@@ -110,25 +109,25 @@ struct LimiterState {
 const SMOOTHING_DIVISOR: u32 = 8;
 
 type ProjectQueues = RoundRobin<Option<Arc<str>>, ClientQueues>;
-type ClientQueues = RoundRobin<Option<IpAddr>, Waiters>;
-type Waiters = VecDeque<oneshot::Sender<ReadPermit>>;
+type ClientQueues = RoundRobin<Option<IpAddr>, VecDeque<Waiter<ReadPolicy>>>;
 
 /// A read permit, released when dropped.
 #[derive(Debug, Default)]
-pub struct ReadPermit(Option<Arc<ReadLimiter>>, NoPauseGuard);
+pub struct ReadPermit {
+    _permit: Option<Permit<ReadPolicy>>,
+    _no_pause: NoPauseGuard,
+}
 
 impl ReadLimiter {
-    /// Creates a limiter with at most `most` permits.
-    pub fn new(most: usize) -> Arc<Self> {
-        let state = LimiterState {
-            in_use: 0,
-            waiting: Default::default(),
-            grants: 0,
-            limit: AdaptiveLimit::new(most),
-            average_latency: None,
-        };
+    /// Creates a limiter with at most `max_permits` permits.
+    pub fn new(max_permits: usize) -> Arc<Self> {
         Arc::new(Self {
-            state: Mutex::new(state),
+            permits: PrioritySemaphore::new(ReadPolicy {
+                waiting: Default::default(),
+                grants: 0,
+                limit: AdaptiveLimit::new(max_permits),
+                average_latency: None,
+            }),
             prefetch_permits: Arc::new(Semaphore::new(MAX_PREFETCHES)),
         })
     }
@@ -141,104 +140,67 @@ impl ReadLimiter {
 
     /// Waits for a permit.
     pub async fn take(self: &Arc<Self>, reader: &Reader) -> ReadPermit {
-        let unbroken = NoPauseGuard::new();
-        let place = {
-            let mut state = self.state.lock();
-            if state.in_use < state.limit.permits && state.is_idle() {
-                state.in_use += 1;
-                return ReadPermit(Some(Arc::clone(self)), unbroken);
-            }
-            let (sender, place) = oneshot::channel();
-            let projects = &mut state.waiting[reader.class as usize];
-            let clients = projects.queue_for(reader.project.clone());
-            clients.queue_for(reader.client).push_back(sender);
-            place
-        };
-        // The sender stays queued until it sends a permit, so this cannot fail.
-        let mut place = place.await.unwrap_or_default();
-        place.1 = unbroken;
-        place
+        // Create the guard first, because a paused worker could be granted a permit that it cannot use.
+        ReadPermit {
+            _no_pause: NoPauseGuard::new(),
+            _permit: Some(self.permits.acquire(reader).await),
+        }
     }
 
     /// Records how long a read took. `None` means that the store was unreachable or timed out.
     pub fn note(self: &Arc<Self>, took: Option<Duration>) {
-        let state = &mut *self.state.lock();
-        match took {
-            Some(took) => state.limit.record_read(took, state.in_use, Instant::now()),
-            None => state.limit.record_failure(),
-        }
+        self.permits.with_policy(|policy, in_use| match took {
+            Some(took) => policy.limit.record_read(took, in_use, Instant::now()),
+            None => policy.limit.record_failure(),
+        });
     }
 
     /// Returns the recent average time to get a chunk, including the wait for a permit.
     pub fn usual(&self) -> Option<Duration> {
-        self.state.lock().average_latency
+        self.permits.with_policy(|policy, _| policy.average_latency)
     }
 
     /// Adds a sample to the average time to get a chunk.
     pub fn note_usual(&self, waited: Duration) {
-        let mut state = self.state.lock();
-        let usual = state.average_latency.unwrap_or(waited);
-        state.average_latency =
-            Some(usual - usual / SMOOTHING_DIVISOR + waited / SMOOTHING_DIVISOR);
+        self.permits.with_policy(|policy, _| {
+            let average = policy.average_latency.get_or_insert(waited);
+            *average = *average - *average / SMOOTHING_DIVISOR + waited / SMOOTHING_DIVISOR;
+        });
     }
 
     /// Returns the current limit and the number of permits in use.
     pub fn usage(&self) -> (usize, usize) {
-        let state = self.state.lock();
-        (state.limit.permits, state.in_use)
+        self.permits
+            .with_policy(|policy, in_use| (policy.limit.permits, in_use))
     }
 
     /// Returns the number of waiters.
     #[cfg(any(test, feature = "testing"))]
     pub fn waiting(&self) -> usize {
-        let state = self.state.lock();
-        let projects = state.waiting.iter().flat_map(|class| &class.0);
-        let clients = projects.flat_map(|(_, clients)| &clients.0);
-        clients.map(|(_, waiting)| waiting.len()).sum()
-    }
-
-    /// Hands free permits to waiters.
-    fn grant_permits(self: &Arc<Self>) {
-        loop {
-            let next = {
-                let mut state = self.state.lock();
-                if state.in_use >= state.limit.permits {
-                    return;
-                }
-                let Some(next) = state.next_waiter() else {
-                    return;
-                };
-                state.in_use += 1;
-                next
-            };
-            if let Err(mut place) =
-                next.send(ReadPermit(Some(Arc::clone(self)), NoPauseGuard::default()))
-            {
-                // The waiter was cancelled. Release the permit by hand, since its `Drop` would call this function
-                // recursively.
-                place.0 = None;
-                self.state.lock().in_use -= 1;
-            }
-        }
+        self.permits.with_policy(|policy, _| {
+            let projects = policy.waiting.iter().flat_map(|class| &class.0);
+            let clients = projects.flat_map(|(_, clients)| &clients.0);
+            clients.map(|(_, waiting)| waiting.len()).sum()
+        })
     }
 }
 
-impl Drop for ReadPermit {
-    fn drop(&mut self) {
-        if let Some(places) = self.0.take() {
-            places.state.lock().in_use -= 1;
-            places.grant_permits();
+impl PermitPolicy for ReadPolicy {
+    type Request = Reader;
+
+    fn can_skip_queue(&self, in_use: usize) -> bool {
+        in_use < self.limit.permits && self.waiting.iter().all(|class| class.0.is_empty())
+    }
+
+    fn enqueue(&mut self, reader: &Reader, waiter: Waiter<Self>) {
+        let clients = self.waiting[reader.class as usize].queue_for(reader.project.clone());
+        clients.queue_for(reader.client).push_back(waiter);
+    }
+
+    fn dequeue(&mut self, in_use: usize) -> Option<Waiter<Self>> {
+        if in_use >= self.limit.permits {
+            return None;
         }
-    }
-}
-
-impl LimiterState {
-    fn is_idle(&self) -> bool {
-        self.waiting.iter().all(|class| class.0.is_empty())
-    }
-
-    /// Removes and returns the next waiter to serve.
-    fn next_waiter(&mut self) -> Option<oneshot::Sender<ReadPermit>> {
         self.grants = self.grants.wrapping_add(1);
         let classes = self.waiting.iter_mut();
         let mut classes: Vec<_> = classes.filter(|class| !class.0.is_empty()).collect();
@@ -267,10 +229,10 @@ impl<K, V> Default for RoundRobin<K, V> {
 
 impl<K: PartialEq, V: Default> RoundRobin<K, V> {
     /// Returns the queue for a key, creating it if necessary.
-    fn queue_for(&mut self, whom: K) -> &mut V {
-        let at = self.0.iter().position(|(other, _)| *other == whom);
+    fn queue_for(&mut self, key: K) -> &mut V {
+        let at = self.0.iter().position(|(other, _)| *other == key);
         let at = at.unwrap_or_else(|| {
-            self.0.push_back((whom, V::default()));
+            self.0.push_back((key, V::default()));
             self.0.len() - 1
         });
         &mut self.0[at].1
@@ -278,10 +240,10 @@ impl<K: PartialEq, V: Default> RoundRobin<K, V> {
 
     /// Serves the next queue. `take` returns one item from it, and whether the queue has more.
     fn serve_next<T>(&mut self, take: impl FnOnce(&mut V) -> (Option<T>, bool)) -> Option<T> {
-        let (whom, mut line) = self.0.pop_front()?;
-        let (taken, goes_on) = take(&mut line);
-        if goes_on {
-            self.0.push_back((whom, line));
+        let (key, mut queue) = self.0.pop_front()?;
+        let (taken, has_more) = take(&mut queue);
+        if has_more {
+            self.0.push_back((key, queue));
         }
         taken
     }
@@ -302,10 +264,10 @@ struct AdaptiveLimit {
 }
 
 impl AdaptiveLimit {
-    fn new(most: usize) -> Self {
+    fn new(max_permits: usize) -> Self {
         Self {
-            permits: most.max(1),
-            max_permits: most.max(1),
+            permits: max_permits.max(1),
+            max_permits: max_permits.max(1),
             min_latency: [Duration::MAX; 2],
             since: None,
             reads: (0, Duration::ZERO),
@@ -313,23 +275,23 @@ impl AdaptiveLimit {
         }
     }
 
-    fn record_read(&mut self, took: Duration, taken: usize, now: Instant) {
+    fn record_read(&mut self, took: Duration, in_use: usize, now: Instant) {
         let since = *self.since.get_or_insert(now);
         if now.duration_since(since) > MIN_LATENCY_WINDOW {
             self.min_latency = [Duration::MAX, self.min_latency[0]];
             self.since = Some(now);
         }
         self.min_latency[0] = self.min_latency[0].min(took);
-        self.was_full |= taken >= self.permits;
+        self.was_full |= in_use >= self.permits;
         self.reads.0 += 1;
         self.reads.1 += took;
         if self.reads.0 < self.permits {
             return;
         }
-        let usual = self.reads.1.as_secs_f64() / self.reads.0 as f64;
+        let average = self.reads.1.as_secs_f64() / self.reads.0 as f64;
         let shortest = self.min_latency[0].min(self.min_latency[1]).as_secs_f64();
         // Estimate how many reads were queued at the store, assuming that an unqueued read takes the minimum latency.
-        let queued = self.permits as f64 * (1.0 - shortest / usual.max(f64::MIN_POSITIVE));
+        let queued = self.permits as f64 * (1.0 - shortest / average.max(f64::MIN_POSITIVE));
         if queued > TARGET_QUEUE_DEPTH.1 {
             self.permits -= 1;
         } else if queued < TARGET_QUEUE_DEPTH.0 && self.was_full {
@@ -349,6 +311,7 @@ impl AdaptiveLimit {
 mod tests {
     use std::net::Ipv4Addr;
 
+    use parking_lot::Mutex;
     use tokio::task::JoinHandle;
 
     use super::*;
@@ -363,18 +326,18 @@ mod tests {
 
     /// Queues the readers one after another for a single permit, and returns the order in which they got it.
     async fn order(readers: &[(&'static str, Reader)]) -> Vec<&'static str> {
-        let places = ReadLimiter::new(1);
-        let first = places.take(&Reader::default()).await;
+        let limiter = ReadLimiter::new(1);
+        let first = limiter.take(&Reader::default()).await;
         let served = Arc::new(Mutex::new(Vec::new()));
         let mut tasks: Vec<JoinHandle<()>> = Vec::new();
         for (number, (name, reader)) in readers.iter().cloned().enumerate() {
             let served = Arc::clone(&served);
-            let taken = Arc::clone(&places);
+            let taken = Arc::clone(&limiter);
             tasks.push(tokio::spawn(async move {
-                let _place = taken.take(&reader).await;
+                let _permit = taken.take(&reader).await;
                 served.lock().push(name);
             }));
-            while places.waiting() <= number {
+            while limiter.waiting() <= number {
                 tokio::task::yield_now().await;
             }
         }
@@ -382,7 +345,7 @@ mod tests {
         for task in tasks {
             task.await.unwrap();
         }
-        assert_eq!(places.usage(), (1, 0));
+        assert_eq!(limiter.usage(), (1, 0));
         Arc::into_inner(served).unwrap().into_inner()
     }
 
@@ -433,31 +396,31 @@ mod tests {
 
     #[tokio::test]
     async fn who_waits_no_more_takes_no_place() {
-        let places = ReadLimiter::new(1);
-        let held = places.take(&Reader::default()).await;
+        let limiter = ReadLimiter::new(1);
+        let held = limiter.take(&Reader::default()).await;
         let whole = reader(ReadPriority::Whole, "a", 1);
         for _ in 0..10_000 {
-            let waiting = places.take(&whole);
+            let waiting = limiter.take(&whole);
             assert!(futures_util::FutureExt::now_or_never(waiting).is_none());
         }
         drop(held);
-        assert_eq!(places.usage(), (1, 0));
-        places.take(&whole).await;
+        assert_eq!(limiter.usage(), (1, 0));
+        limiter.take(&whole).await;
     }
 
     /// Simulates a store that serves up to `at_full_speed` concurrent reads without slowing, and returns the limit that
     /// results.
-    fn settled_limit(most: usize, at_full_speed: usize) -> usize {
-        let mut pace = AdaptiveLimit::new(most);
+    fn settled_limit(max_permits: usize, at_full_speed: usize) -> usize {
+        let mut limit = AdaptiveLimit::new(max_permits);
         let now = Instant::now();
         for number in 0..50_000_u32 {
             // Occasionally the load is light.
-            let taken = if number % 500 < 3 { 1 } else { pace.permits };
+            let taken = if number % 500 < 3 { 1 } else { limit.permits };
             let slower = taken.max(at_full_speed) as u32;
             let took = Duration::from_micros(100) * slower;
-            pace.record_read(took, taken, now + took * number / 100);
+            limit.record_read(took, taken, now + took * number / 100);
         }
-        pace.permits
+        limit.permits
     }
 
     #[test]
@@ -470,14 +433,14 @@ mod tests {
 
     #[test]
     fn failures_take_places_and_good_reads_bring_them_back() {
-        let mut pace = AdaptiveLimit::new(16);
+        let mut limit = AdaptiveLimit::new(16);
         for _ in 0..20 {
-            pace.record_failure();
+            limit.record_failure();
         }
-        assert_eq!(pace.permits, 1);
+        assert_eq!(limit.permits, 1);
         for _ in 0..1_000 {
-            pace.record_read(Duration::from_millis(1), pace.permits, Instant::now());
+            limit.record_read(Duration::from_millis(1), limit.permits, Instant::now());
         }
-        assert_eq!(pace.permits, 16);
+        assert_eq!(limit.permits, 16);
     }
 }

@@ -7,10 +7,12 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use glimpse_config::LinkConfig;
+use glimpse_host::priority_semaphore::{Permit, PermitPolicy, PrioritySemaphore, Waiter};
+use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use serde::Serialize;
-use tokio::{sync::oneshot, time::Instant};
+use tokio::time::Instant;
 
 /// Minimum concurrency. With less, the link would be idle between two chunks.
 const MIN_CONCURRENCY: f64 = 2.0;
@@ -38,18 +40,15 @@ impl Priority {
     const ALL: [Self; 4] = [Self::Boot, Self::Interactive, Self::Bulk, Self::Prefetch];
 
     /// Returns the value of the `Priority` header (RFC 9218) that passes this priority to another edge.
-    pub(crate) fn header_value(self) -> http::HeaderValue {
-        http::HeaderValue::from_static(["u=1", "u=3", "u=5", "u=7"][self as usize])
+    pub(crate) fn header_value(self) -> HeaderValue {
+        HeaderValue::from_static(["u=1", "u=3", "u=5", "u=7"][self as usize])
     }
 
     /// Returns this priority, or a lower one if the request's `Priority` header asks for that.
-    pub(crate) fn lowered(self, headers: &http::HeaderMap) -> Self {
-        let said = |one: &Self| headers.get("priority") == Some(&one.header_value());
-        Self::ALL
-            .into_iter()
-            .skip(self as usize)
-            .find(said)
-            .unwrap_or(self)
+    pub(crate) fn lowered(self, headers: &HeaderMap) -> Self {
+        let is_requested = |lower: &Self| headers.get("priority") == Some(&lower.header_value());
+        let mut candidates = Self::ALL.into_iter().skip(self as usize);
+        candidates.find(is_requested).unwrap_or(self)
     }
 }
 
@@ -57,16 +56,60 @@ impl Priority {
 pub(crate) struct Link {
     config: LinkConfig,
     bytes: Counter,
-    state: Mutex<LinkState>,
+    permits: Arc<PrioritySemaphore<LinkPolicy>>,
     /// The time at which the bytes received so far would have finished arriving at the rate limit.
     next_allowed: Mutex<Instant>,
 }
 
-struct LinkState {
+/// The link's concurrency limit, and the fetches that wait for a permit.
+pub(crate) struct LinkPolicy {
     concurrency: f64,
-    in_flight: usize,
+    max_concurrency: usize,
     fastest: Duration,
-    waiting: [VecDeque<oneshot::Sender<LinkPermit>>; Priority::ALL.len()],
+    waiting: [VecDeque<Waiter<Self>>; Priority::ALL.len()],
+}
+
+impl LinkPolicy {
+    fn limit(&self) -> usize {
+        self.max_concurrency.min(self.concurrency as usize)
+    }
+
+    fn record_fetch(&mut self, took: Duration, target_delay: Duration, in_use: usize) {
+        // Let the fastest time drift upwards slowly, because the link may have become permanently slower.
+        self.fastest = took.min(self.fastest.saturating_add(self.fastest / 64));
+        if took > self.fastest + target_delay {
+            self.concurrency = (self.concurrency - 0.5).max(MIN_CONCURRENCY);
+        } else if in_use >= self.concurrency as usize {
+            self.concurrency = (self.concurrency + 0.5).min(self.max_concurrency as f64);
+        }
+    }
+}
+
+impl PermitPolicy for LinkPolicy {
+    type Request = Priority;
+
+    fn can_skip_queue(&self, in_use: usize) -> bool {
+        in_use < self.limit() && self.waiting.iter().all(VecDeque::is_empty)
+    }
+
+    fn enqueue(&mut self, priority: &Priority, waiter: Waiter<Self>) {
+        let queue = &mut self.waiting[*priority as usize];
+        // Before the queue reallocates, remove cancelled waiters so that they do not pile up.
+        if queue.len() == queue.capacity() {
+            queue.retain(|waiter| !waiter.is_closed());
+        }
+        queue.push_back(waiter);
+    }
+
+    fn dequeue(&mut self, in_use: usize) -> Option<Waiter<Self>> {
+        if in_use < self.limit() {
+            self.waiting.iter_mut().find_map(VecDeque::pop_front)
+        } else if in_use < self.limit() + BOOT_RESERVED_PERMITS {
+            self.waiting[Priority::Boot as usize].pop_front()
+        } else {
+            None
+        }
+    }
 }
 
 /// The link's state as reported by `/status`.
@@ -80,16 +123,16 @@ pub(crate) struct LinkStatus {
 }
 
 /// A permit to fetch one chunk over the link. It is released when dropped.
-pub(crate) struct LinkPermit(Option<Arc<Link>>);
+pub(crate) type LinkPermit = Permit<LinkPolicy>;
 
 impl Link {
     pub(super) fn new(config: &LinkConfig, bytes: Counter) -> Arc<Self> {
         Arc::new(Self {
             config: config.clone(),
             bytes,
-            state: Mutex::new(LinkState {
+            permits: PrioritySemaphore::new(LinkPolicy {
                 concurrency: MIN_CONCURRENCY,
-                in_flight: 0,
+                max_concurrency: config.max_parallel,
                 fastest: Duration::MAX,
                 waiting: Default::default(),
             }),
@@ -98,59 +141,23 @@ impl Link {
     }
 
     /// Waits for a permit to fetch one chunk.
-    pub(crate) async fn acquire(self: &Arc<Self>, priority: Priority) -> LinkPermit {
-        let (give, take) = oneshot::channel();
-        self.update_and_grant(|state| {
-            let queue = &mut state.waiting[priority as usize];
-            // Before the queue reallocates, remove cancelled waiters so that they do not pile up.
-            if queue.len() == queue.capacity() {
-                queue.retain(|give| !give.is_closed());
-            }
-            queue.push_back(give);
-        });
-        take.await.unwrap_or(LinkPermit(None))
-    }
-
-    /// Applies `change` to the state, then hands out the free permits in order of priority.
-    fn update_and_grant(self: &Arc<Self>, change: impl FnOnce(&mut LinkState)) {
-        let mut state = self.state.lock();
-        change(&mut state);
-        let parallel = self.config.max_parallel.min(state.concurrency as usize);
-        for priority in Priority::ALL {
-            let places = parallel
-                + if priority == Priority::Boot {
-                    BOOT_RESERVED_PERMITS
-                } else {
-                    0
-                };
-            while state.in_flight < places
-                && let Some(give) = state.waiting[priority as usize].pop_front()
-            {
-                match give.send(LinkPermit(Some(Arc::clone(self)))) {
-                    Ok(()) => state.in_flight += 1,
-                    Err(mut unwanted) => unwanted.0 = None,
-                }
-            }
-        }
+    pub(crate) async fn acquire(&self, priority: Priority) -> LinkPermit {
+        self.permits.acquire(&priority).await
     }
 
     /// Records how long a chunk took to fetch, and adjusts the concurrency limit.
     pub(crate) fn record_fetch(&self, took: Duration) {
-        let mut state = self.state.lock();
-        // Let the fastest time drift upwards slowly, because the link may have become permanently slower.
-        state.fastest = took.min(state.fastest.saturating_add(state.fastest / 64));
-        if took > state.fastest + self.config.target_delay {
-            state.concurrency = (state.concurrency - 0.5).max(MIN_CONCURRENCY);
-        } else if state.in_flight >= state.concurrency as usize {
-            state.concurrency = (state.concurrency + 0.5).min(self.config.max_parallel as f64);
-        }
+        let target_delay = self.config.target_delay;
+        self.permits
+            .with_policy(|policy, in_use| policy.record_fetch(took, target_delay, in_use));
     }
 
     /// Resets the concurrency limit after an outage. The link's capacity is unknown then, and all edges of the site
     /// have work queued.
     pub(super) fn reset(&self) {
-        let mut state = self.state.lock();
-        (state.concurrency, state.fastest) = (MIN_CONCURRENCY, Duration::MAX);
+        self.permits.with_policy(|policy, _| {
+            (policy.concurrency, policy.fastest) = (MIN_CONCURRENCY, Duration::MAX);
+        });
     }
 
     /// Counts received bytes. If a rate limit applies, returns the time until which no more should be read.
@@ -158,41 +165,31 @@ impl Link {
         self.bytes.inc_by(bytes as u64);
         let rate = Some(self.rate()).filter(|rate| *rate > 0)?;
         let now = Instant::now();
-        let mut free = self.next_allowed.lock();
-        *free = (*free).max(now.checked_sub(BURST).unwrap_or(now));
-        *free += Duration::from_secs_f64(bytes as f64 / rate as f64);
-        Some(*free)
+        let mut next_allowed = self.next_allowed.lock();
+        *next_allowed = (*next_allowed).max(now.checked_sub(BURST).unwrap_or(now));
+        *next_allowed += Duration::from_secs_f64(bytes as f64 / rate as f64);
+        Some(*next_allowed)
     }
 
     /// Returns the rate limit that currently applies in bytes per second, or 0 if there is none.
     fn rate(&self) -> u64 {
-        let LinkConfig {
-            rate, rate_window, ..
-        } = &self.config;
-        match *rate > 0 && rate_window.is_open(crate::clock::now()) {
-            true => *rate,
+        match self.config.rate > 0 && self.config.rate_window.is_open(crate::clock::now()) {
+            true => self.config.rate,
             false => 0,
         }
     }
 
     pub(crate) fn status(&self) -> LinkStatus {
-        let state = self.state.lock();
-        let waiting = state.waiting.iter().flatten();
-        LinkStatus {
-            bytes: self.bytes.get(),
-            parallel: self.config.max_parallel.min(state.concurrency as usize),
-            in_flight: state.in_flight,
-            waiting: waiting.filter(|give| !give.is_closed()).count(),
-            rate: self.rate(),
-        }
-    }
-}
-
-impl Drop for LinkPermit {
-    fn drop(&mut self) {
-        if let Some(link) = self.0.take() {
-            link.update_and_grant(|state| state.in_flight -= 1);
-        }
+        self.permits.with_policy(|policy, in_flight| {
+            let waiting = policy.waiting.iter().flatten();
+            LinkStatus {
+                bytes: self.bytes.get(),
+                parallel: policy.limit(),
+                in_flight,
+                waiting: waiting.filter(|waiter| !waiter.is_closed()).count(),
+                rate: self.rate(),
+            }
+        })
     }
 }
 
@@ -208,9 +205,9 @@ mod tests {
 
     /// Returns a permit request that is already waiting in the queue.
     fn waiting(link: &Arc<Link>, priority: Priority) -> BoxFuture<'_, LinkPermit> {
-        let mut turn = link.acquire(priority).boxed();
-        assert!((&mut turn).now_or_never().is_none());
-        turn
+        let mut permit = link.acquire(priority).boxed();
+        assert!((&mut permit).now_or_never().is_none());
+        permit
     }
 
     #[tokio::test]
@@ -234,9 +231,13 @@ mod tests {
     #[test]
     fn a_long_link_is_filled_and_a_queue_in_it_is_not() {
         let link = link();
-        link.state.lock().in_flight = 100;
+
         let after = |millis, chunks| {
-            (0..chunks).for_each(|_| link.record_fetch(Duration::from_millis(millis)));
+            let (took, target_delay) = (Duration::from_millis(millis), link.config.target_delay);
+            for _ in 0..chunks {
+                link.permits
+                    .with_policy(|policy, _| policy.record_fetch(took, target_delay, 100));
+            }
             link.status().parallel
         };
         assert_eq!(after(900, 40), 16);
