@@ -1,8 +1,10 @@
-//! Chunk size and chunk digests. A chunk of all zeros has no digest and is never stored.
+//! Chunk size, the mapping of byte ranges to chunks, and chunk digests. A chunk of all zeros has no digest and is never
+//! stored.
 
 use std::{
     fmt,
     hash::{Hash, Hasher},
+    ops::Range,
 };
 
 use bytes::Bytes;
@@ -12,9 +14,32 @@ pub const CHUNK_SIZE: u32 = 1 << 20;
 
 /// Returns the length of the chunk at `index` in an image of `length` bytes, or 0 past the end.
 pub fn chunk_len(length: u64, index: u32) -> u32 {
-    let start = u64::from(index) * u64::from(CHUNK_SIZE);
-    let left = length.saturating_sub(start);
+    let left = length.saturating_sub(chunk_offset(index));
     u32::try_from(left).map_or(CHUNK_SIZE, |left| left.min(CHUNK_SIZE))
+}
+
+/// Returns the offset of the first byte of the chunk at `index`.
+pub fn chunk_offset(index: u32) -> u64 {
+    u64::from(index) * u64::from(CHUNK_SIZE)
+}
+
+/// Returns the index of the chunk that contains the byte at `offset`.
+pub fn chunk_index(offset: u64) -> u32 {
+    u32::try_from(offset / u64::from(CHUNK_SIZE)).unwrap_or(u32::MAX)
+}
+
+/// Returns the indexes of the chunks that overlap a byte range.
+pub fn overlapping_chunks(range: &Range<u64>) -> Range<u32> {
+    match range.is_empty() {
+        true => 0..0,
+        false => chunk_index(range.start)..chunk_index(range.end - 1).saturating_add(1),
+    }
+}
+
+/// Returns the part of the `len`-byte chunk at `index` that a byte range of the image covers.
+pub fn range_in_chunk(range: &Range<u64>, index: u32, len: usize) -> Range<usize> {
+    let clamp = |offset: u64| offset.saturating_sub(chunk_offset(index)).min(len as u64) as usize;
+    clamp(range.start)..clamp(range.end)
 }
 
 /// A shared chunk of zeros, used for serving and for comparisons.
@@ -79,4 +104,45 @@ pub(crate) fn is_zero(data: &[u8]) -> bool {
     // Slices are compared by memcmp, which is fast in every build.
     data.chunks(ZEROS.len())
         .all(|part| ZEROS.get(..part.len()) == Some(part))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn the_parts_of_the_chunks_make_up_the_range(
+            length in 1..(5 * u64::from(CHUNK_SIZE)),
+            a: u64,
+            b: u64,
+        ) {
+            let (a, b) = (a % length, b % length);
+            let wanted = a.min(b)..a.max(b) + 1;
+            let mut rest = wanted.clone();
+            while !rest.is_empty() {
+                let index = chunk_index(rest.start);
+                let begin = u64::from(index) * u64::from(CHUNK_SIZE);
+                let len = (length - begin).min(u64::from(CHUNK_SIZE));
+                let part = range_in_chunk(&rest, index, usize::try_from(len).unwrap());
+                prop_assert!(!part.is_empty());
+                prop_assert_eq!(begin + part.start as u64, rest.start);
+                prop_assert!(part.end as u64 <= len);
+                rest.start += part.len() as u64;
+                prop_assert!(rest.start <= wanted.end);
+            }
+            prop_assert_eq!(rest.start, wanted.end);
+        }
+    }
+
+    #[test]
+    fn a_short_chunk_gives_no_bytes_beyond_it() {
+        let size = u64::from(CHUNK_SIZE);
+        assert_eq!(range_in_chunk(&(10..20), 0, 15), 10..15);
+        assert!(range_in_chunk(&(10..20), 0, 10).is_empty());
+        assert!(range_in_chunk(&(10..20), 0, 3).is_empty());
+        assert_eq!(range_in_chunk(&(size + 1..size + 3), 1, 1 << 20), 1..3);
+    }
 }

@@ -34,7 +34,10 @@ pub use cache::{
     Cache, Cause, Config, Damage, Found, Keep, Permit, Reach, Source, Stats, Turn, Whereabouts,
     Work,
 };
-pub use chunk::{CHUNK_SIZE, ChunkName, ChunkRef, chunk_len};
+pub use chunk::{
+    CHUNK_SIZE, ChunkName, ChunkRef, chunk_index, chunk_len, chunk_offset, overlapping_chunks,
+    range_in_chunk,
+};
 pub use digest::ManifestBuilder;
 pub use errors::Error;
 pub use manifest::{MANIFEST_FORMAT, Manifest, ManifestName};

@@ -29,7 +29,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_cache::{CHUNK_SIZE, Cache, Cause, ChunkRef, Error, Found, Turn};
+use glimpse_cache::{
+    Cache, Cause, ChunkRef, Error, Found, Turn, chunk_index, chunk_offset, overlapping_chunks,
+    range_in_chunk,
+};
 use glimpse_http::slots::Slot;
 use glimpse_protocol::chunk_use::ChunkUse;
 use http_body::{Body, Frame, SizeHint};
@@ -262,7 +265,7 @@ impl ChunkBody {
             }
         }
         self.chunks.record_miss();
-        let offset = u64::from(index) * u64::from(CHUNK_SIZE);
+        let offset = chunk_offset(index);
         let (names, chunks) = (self.digests.clone(), Arc::clone(&self.chunks));
         let locations = Arc::clone(&self.locations);
         let (plane, trail) = (
@@ -332,7 +335,7 @@ impl ChunkBody {
             .take(4 * self.sequential_stream().window_size().saturating_sub(1))
             .take_while(is_to_read)
             .last()?;
-        Some(u64::from(last) * u64::from(CHUNK_SIZE) + u64::from(self.digests.chunk_len(last)))
+        Some(chunk_offset(last) + u64::from(self.digests.chunk_len(last)))
     }
 
     /// Removes the front chunk, which must be ready, and returns the part of it that is within the range.
@@ -340,9 +343,9 @@ impl ChunkBody {
         let Some(QueuedChunk::Ready(chunk)) = self.queue.pop_front() else {
             return Err(Error::BadManifest);
         };
-        let expected = self.digests.chunk_len(chunk_index(self.range.start));
-        let mut part = within_chunk(&self.range, chunk.len());
-        if chunk.len() as u64 != u64::from(expected) || part.is_empty() {
+        let index = chunk_index(self.range.start);
+        let mut part = range_in_chunk(&self.range, index, chunk.len());
+        if chunk.len() != self.digests.chunk_len(index) as usize || part.is_empty() {
             return Err(Error::Damaged);
         }
         if !self.has_sent_bytes && self.waited_for.is_some() && part.len() > FIRST_WRITE_BYTES {
@@ -429,27 +432,6 @@ fn zeros(len: u32) -> Bytes {
     Cache::zeros(usize::try_from(len).unwrap_or(usize::MAX))
 }
 
-/// Returns the indexes of the chunks that overlap a byte range.
-pub(crate) fn overlapping_chunks(range: &Range<u64>) -> Range<u32> {
-    match range.is_empty() {
-        true => 0..0,
-        false => chunk_index(range.start)..chunk_index(range.end - 1).saturating_add(1),
-    }
-}
-
-/// Returns the index of the chunk that contains the byte at `offset`.
-fn chunk_index(offset: u64) -> u32 {
-    u32::try_from(offset / u64::from(CHUNK_SIZE)).unwrap_or(u32::MAX)
-}
-
-/// Returns the part of a `len`-byte chunk that `range` covers. The range must start in that chunk.
-fn within_chunk(range: &Range<u64>, len: usize) -> Range<usize> {
-    let start = usize::try_from(range.start % u64::from(CHUNK_SIZE)).unwrap_or(usize::MAX);
-    let wanted = usize::try_from(range.end.saturating_sub(range.start)).unwrap_or(usize::MAX);
-    let end = start.saturating_add(wanted).min(len);
-    start.min(end)..end
-}
-
 impl Body for ChunkBody {
     type Data = Bytes;
     type Error = Error;
@@ -515,46 +497,5 @@ impl Drop for ChunkBody {
         let (manifest, hit) = (self.digests.manifest(), self.chunks.is_hit());
         let cached = &self.plane.data.cached;
         cached.note_read(image, manifest, hit, now);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    proptest! {
-        #[test]
-        fn the_parts_of_the_chunks_make_up_the_range(
-            length in 1..(5 * u64::from(CHUNK_SIZE)),
-            a: u64,
-            b: u64,
-        ) {
-            let (a, b) = (a % length, b % length);
-            let wanted = a.min(b)..a.max(b) + 1;
-            let mut rest = wanted.clone();
-            while !rest.is_empty() {
-                let index = chunk_index(rest.start);
-                let begin = u64::from(index) * u64::from(CHUNK_SIZE);
-                let len = (length - begin).min(u64::from(CHUNK_SIZE));
-                let part = within_chunk(&rest, usize::try_from(len).unwrap());
-                prop_assert!(!part.is_empty());
-                prop_assert_eq!(begin + part.start as u64, rest.start);
-                prop_assert!(part.end as u64 <= len);
-                rest.start += part.len() as u64;
-                prop_assert!(rest.start <= wanted.end);
-            }
-            prop_assert_eq!(rest.start, wanted.end);
-        }
-    }
-
-    #[test]
-    fn a_short_chunk_gives_no_bytes_beyond_it() {
-        let size = u64::from(CHUNK_SIZE);
-        assert_eq!(within_chunk(&(10..20), 15), 10..15);
-        assert!(within_chunk(&(10..20), 10).is_empty());
-        assert!(within_chunk(&(10..20), 3).is_empty());
-        assert_eq!(within_chunk(&(size + 1..size + 3), 1 << 20), 1..3);
     }
 }

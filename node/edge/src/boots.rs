@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use glimpse_cache::{CHUNK_SIZE, ChunkRef};
+use glimpse_cache::{CHUNK_SIZE, ChunkRef, overlapping_chunks};
 use glimpse_protocol::boot_set::{BootSet, MAX_BOOT_CHUNKS};
 use glimpse_registry::image::ImageId;
 use http::{HeaderValue, Method, header};
@@ -110,7 +110,7 @@ impl Reader {
             Entry::Vacant(_) => return,
         };
         if boot.order.len() <= MAX_BOOT_CHUNKS {
-            let indexes = Self::indexes(&bytes).take(MAX_BOOT_CHUNKS + 1);
+            let indexes = overlapping_chunks(&bytes).take(MAX_BOOT_CHUNKS + 1);
             boot.order
                 .extend(indexes.filter(|index| boot.seen.insert(*index)));
         }

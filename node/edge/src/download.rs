@@ -17,7 +17,7 @@ use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
-use glimpse_cache::CHUNK_SIZE;
+use glimpse_cache::{overlapping_chunks, range_in_chunk};
 use glimpse_http::{delivery::Delivery, range::RequestedRange, slots::Slot};
 use glimpse_protocol::{batch, tickets::HEADER as TICKET};
 use http::{HeaderName, HeaderValue, Method, header, request::Parts};
@@ -116,9 +116,7 @@ pub(crate) async fn file(
 
 /// Returns the bytes of the chunk at `index` that fall within the image byte range `part`.
 fn slice_chunk(chunk: &Bytes, index: u32, part: &Range<u64>) -> Bytes {
-    let start = u64::from(index) * u64::from(CHUNK_SIZE);
-    let place = |at: u64| at.saturating_sub(start).min(chunk.len() as u64) as usize;
-    chunk.slice(place(part.start)..place(part.end))
+    chunk.slice(range_in_chunk(part, index, chunk.len()))
 }
 
 /// Returns true for a full download of an unverified image, which must not complete before the image is verified.
@@ -129,7 +127,7 @@ fn awaits_verification(reader: &Reader, part: &Range<u64>) -> bool {
 /// Returns the requested bytes if they are within one chunk that is available without waiting. Most reads of a boot
 /// take this path.
 fn range_if_ready(reader: &Reader, part: &Range<u64>) -> Option<Bytes> {
-    let indexes = Reader::indexes(part);
+    let indexes = overlapping_chunks(part);
     if indexes.len() != 1 || awaits_verification(reader, part) {
         return None;
     }
@@ -167,7 +165,7 @@ async fn streaming_body(
     reader: Reader,
     part: Range<u64>,
 ) -> Result<(Body, &'static str), EdgeError> {
-    let (slot, indexes) = (reader.slot()?, Reader::indexes(&part));
+    let (slot, indexes) = (reader.slot()?, overlapping_chunks(&part));
     let status = match reader.count_cached(indexes.clone()) {
         all if all == indexes.len() => "edge; hit",
         _ if reader.edge.upstream.is_offline() && reader.edge.site.is_none() => {

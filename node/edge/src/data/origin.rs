@@ -3,7 +3,7 @@
 
 use axum::body::Body;
 use bytes::Bytes;
-use glimpse_cache::CHUNK_SIZE;
+use glimpse_cache::chunk_offset;
 use glimpse_http::range::content_range;
 use glimpse_protocol::batch;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
@@ -99,7 +99,7 @@ async fn fetch_by_range(
     index: u32,
     turn: &mut Option<LinkPermit>,
 ) -> Result<Option<Bytes>, EdgeError> {
-    let (image, start) = (&reader.image, u64::from(index) * u64::from(CHUNK_SIZE));
+    let (image, start) = (&reader.image, chunk_offset(index));
     let len = image.chunk_len(index);
     let part = start..start + u64::from(len);
     let path = format!("/v2/images/{}/file", image.id);

@@ -2,7 +2,6 @@
 //! Concurrent readers of a chunk share one fetch.
 
 use std::{
-    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -12,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use glimpse_cache::{CHUNK_SIZE, Cache, ChunkName, ChunkRef, Damage, Keep, Permit, Source, Work};
+use glimpse_cache::{Cache, ChunkName, ChunkRef, Damage, Keep, Permit, Source, Work};
 use glimpse_config::Unverified;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -74,12 +73,6 @@ impl Reader {
             Unverified::Hold if self.image.verified_by().is_none() => self.verify().await,
             Unverified::Hold | Unverified::Serve => Ok(()),
         }
-    }
-
-    /// Returns the indexes of the chunks that cover a byte range.
-    pub(crate) fn indexes(bytes: &Range<u64>) -> Range<u32> {
-        let size = u64::from(CHUNK_SIZE);
-        (bytes.start / size) as u32..bytes.end.div_ceil(size) as u32
     }
 
     /// Counts how many of these chunks are cached or all zeros, and so need no network access.

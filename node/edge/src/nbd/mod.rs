@@ -14,14 +14,11 @@ mod transmission;
 use std::{net::IpAddr, ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use glimpse_cache::CHUNK_SIZE;
+use glimpse_cache::{CHUNK_SIZE, overlapping_chunks, range_in_chunk};
 use glimpse_registry::image::ImageId;
 
 pub use listener::{Counters, Listener, Server};
 pub use remote::RemoteDisk;
-
-/// The chunk size as a `u64`, for offset arithmetic.
-const CHUNK: u64 = CHUNK_SIZE as u64;
 
 /// An image that an NBD client has opened.
 pub trait Disk: Sized + Send + Sync + 'static {
@@ -63,11 +60,8 @@ pub enum DiskError {
 
 /// Returns the index of each chunk that `range` overlaps, with the overlapping byte range within that chunk.
 pub(crate) fn spans(range: Range<u64>) -> impl Iterator<Item = (u32, Range<usize>)> {
-    (range.start / CHUNK..range.end.div_ceil(CHUNK)).map(move |index| {
-        let start = index * CHUNK;
-        let within = |at: u64| at.saturating_sub(start).min(CHUNK) as usize;
-        (index as u32, within(range.start)..within(range.end))
-    })
+    overlapping_chunks(&range)
+        .map(move |index| (index, range_in_chunk(&range, index, CHUNK_SIZE as usize)))
 }
 
 /// Makes a message fit for a protocol string by removing NULs and truncating it to 256 characters.

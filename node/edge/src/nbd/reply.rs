@@ -4,9 +4,10 @@
 use std::ops::Range;
 
 use bytes::{BufMut as _, Bytes};
+use glimpse_cache::{CHUNK_SIZE, chunk_index};
 
 use super::{
-    CHUNK, Disk, DiskError, protocol_string,
+    Disk, DiskError, protocol_string,
     requests::{Command, MAX_PAYLOAD, Request},
     spans,
 };
@@ -54,13 +55,11 @@ pub(super) enum NbdError {
 impl Request {
     /// Returns the number of chunks that stay in memory for this request's reply. It is at least 1.
     pub(super) fn weight(&self) -> usize {
-        match matches!(self.command, Command::Read | Command::Cache) {
-            true => {
-                let end = self.offset % CHUNK + u64::from(self.length.clamp(1, MAX_PAYLOAD));
-                end.div_ceil(CHUNK) as usize
-            }
-            false => 1,
+        if !matches!(self.command, Command::Read | Command::Cache) {
+            return 1;
         }
+        let start = (self.offset % u64::from(CHUNK_SIZE)) as u32;
+        (start + self.length.clamp(1, MAX_PAYLOAD)).div_ceil(CHUNK_SIZE) as usize
     }
 }
 
@@ -142,7 +141,7 @@ impl<D: Disk> Export<D> {
         for piece in pieces {
             let (start, length) = (at, piece.len());
             at += length as u64;
-            if self.disk.is_zero((start / CHUNK) as u32) {
+            if self.disk.is_zero(chunk_index(start)) {
                 let mut hole = structured_header(request, TYPE_HOLE, at == end, 12);
                 hole.put_u64(start);
                 hole.put_u32(length as u32);
