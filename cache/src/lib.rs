@@ -10,6 +10,7 @@
 //! | module | contents |
 //! | --- | --- |
 //! | `chunk`, `manifest`, `digest` | chunk digests, manifests, and computing both from a stream |
+//! | `chunk_buffer` | cutting a stream into chunks |
 //! | `manifests` | durable storage of manifests in files |
 //! | `pool` | mapped slots on disk and in memory: size limits, the index, the only `unsafe` code |
 //! | `eviction`, `replay` | the eviction policy, free of I/O, and trace replay |
@@ -18,6 +19,7 @@
 
 mod cache;
 mod chunk;
+mod chunk_buffer;
 mod digest;
 mod errors;
 mod eviction;
@@ -38,6 +40,7 @@ pub use chunk::{
     CHUNK_SIZE, ChunkName, ChunkRef, chunk_index, chunk_len, chunk_offset, overlapping_chunks,
     range_in_chunk,
 };
+pub use chunk_buffer::ChunkBuffer;
 pub use digest::ManifestBuilder;
 pub use errors::Error;
 pub use manifest::{MANIFEST_FORMAT, Manifest, ManifestName};

@@ -5,14 +5,14 @@
 //! manifest digest, which by itself verifies every chunk. Data that never had a manifest is also inspected for safety
 //! like an upload, and `external` records the result.
 
-use std::sync::Arc;
+use std::{mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{
     StreamExt as _,
     stream::{self, BoxStream, FuturesOrdered},
 };
-use glimpse_cache::{CHUNK_SIZE, ChunkRef, Keep, Manifest, ManifestName};
+use glimpse_cache::{CHUNK_SIZE, ChunkBuffer, ChunkRef, Keep, Manifest, ManifestName};
 use glimpse_format::{InspectionRules, Inspector};
 use glimpse_http::outbound::redact_url;
 use glimpse_protocol::hashes::{Algorithm, Digests, ImageHashers};
@@ -26,7 +26,6 @@ use tokio::time::Instant;
 use super::{LoadedManifest, ManifestError, external, pass_progress::PassProgress};
 use crate::{
     download::{
-        gather::ChunkBuffer,
         locations::{Locations, ReadLocation},
         peer_manifests, ranges,
     },
@@ -36,7 +35,7 @@ use crate::{
 };
 
 /// Interval between progress messages during a long pass.
-const PROGRESS_LOG_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Number of chunks that are hashed and written to the cache concurrently.
 const MAX_CONCURRENT_WRITES: usize = 4;
@@ -200,7 +199,7 @@ impl ManifestPass {
         let hashes = wanted.then(|| ImageHashers::start(algorithm)).transpose();
         let hashes = hashes.map_err(|e| e.to_string())?;
         let (mut found, mut kept) = (Manifest::default(), FuturesOrdered::new());
-        let (mut cut, mut ended) = (Chunker::default(), false);
+        let (mut buffer, mut ended) = (ChunkBuffer::default(), false);
         let mut said = Instant::now();
         loop {
             tokio::select! {
@@ -212,7 +211,9 @@ impl ManifestPass {
                 piece = stream.next(), if !ended && kept.len() < MAX_CONCURRENT_WRITES => {
                     let Some(piece) = piece else {
                         ended = true;
-                        kept.extend(cut.final_chunk().map(|chunk| self.cache_chunk(chunk, place.keep)));
+                        if !buffer.is_empty() {
+                            kept.push_back(self.cache_chunk(mem::take(&mut buffer), place.keep));
+                        }
                         continue;
                     };
                     let mut piece = piece.map_err(|e| e.to_string())?;
@@ -222,8 +223,8 @@ impl ManifestPass {
                     if let Some(hashes) = &hashes {
                         hashes.update(&piece).await.map_err(|e| e.to_string())?;
                     }
-                    while !piece.is_empty() {
-                        kept.extend(cut.fill(&mut piece).map(|chunk| self.cache_chunk(chunk, place.keep)));
+                    while buffer.fill_from(&mut piece, CHUNK_SIZE) {
+                        kept.push_back(self.cache_chunk(mem::take(&mut buffer), place.keep));
                     }
                     if said.elapsed() >= PROGRESS_LOG_INTERVAL {
                         self.log_progress(found.length())?;
@@ -251,10 +252,11 @@ impl ManifestPass {
     /// Starts adding a chunk to the cache immediately. The future yields its digest and length.
     fn cache_chunk(
         &self,
-        (pieces, len): (Vec<Bytes>, u32),
+        chunk: ChunkBuffer,
         keep: Keep,
     ) -> impl Future<Output = Result<(ChunkRef, u32), String>> + use<> {
-        let kept = self.plane.cache.keep(pieces, keep);
+        let len = chunk.len() as u32;
+        let kept = self.plane.cache.keep(chunk.into_pieces(), keep);
         async move { Ok((kept.await.map_err(|error| error.to_string())?, len)) }
     }
 
@@ -271,30 +273,6 @@ impl ManifestPass {
     fn is_needed(&self) -> bool {
         let now = self.plane.registry.read_local().image(self.image.id);
         !now.is_ok_and(|now| now.is_none_or(|now| now.status == Status::Queued))
-    }
-}
-
-/// Splits a byte stream into chunks.
-#[derive(Default)]
-struct Chunker(ChunkBuffer);
-
-impl Chunker {
-    /// Moves bytes from the front of `data` into the current chunk. Returns the chunk and its length once it is full.
-    fn fill(&mut self, data: &mut Bytes) -> Option<(Vec<Bytes>, u32)> {
-        let room = CHUNK_SIZE as usize - self.0.len();
-        self.0.push(data.split_to(room.min(data.len())));
-        (self.0.len() == CHUNK_SIZE as usize).then(|| self.take())
-    }
-
-    /// Returns the final, partial chunk, if any.
-    fn final_chunk(&mut self) -> Option<(Vec<Bytes>, u32)> {
-        (self.0.len() > 0).then(|| self.take())
-    }
-
-    fn take(&mut self) -> (Vec<Bytes>, u32) {
-        let gathered = std::mem::take(&mut self.0);
-        let len = u32::try_from(gathered.len()).unwrap_or(CHUNK_SIZE);
-        (gathered.into_pieces(), len)
     }
 }
 

@@ -1,7 +1,8 @@
 //! Splits a stream of arbitrarily sized buffers into chunks.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt as _};
+use glimpse_cache::ChunkBuffer;
 
 /// Reads chunks of a requested length from a stream of buffers.
 pub(super) struct ChunkSplitter<S> {
@@ -20,18 +21,12 @@ impl<E, S: Stream<Item = Result<Bytes, E>> + Unpin> ChunkSplitter<S> {
 
     /// Returns the next `len` bytes, or fewer if the stream ends first.
     pub(super) async fn next(&mut self, len: u32) -> Result<Bytes, E> {
-        let (mut chunk, len) = (BytesMut::new(), len as usize);
-        while chunk.len() < len {
-            if self.rest.is_empty() {
-                let Some(piece) = self.pieces.try_next().await? else {
-                    break;
-                };
-                self.rest = piece;
-            }
-            let missing = len - chunk.len();
-            chunk.reserve(missing);
-            chunk.extend_from_slice(&self.rest.split_to(self.rest.len().min(missing)));
+        let mut chunk = ChunkBuffer::default();
+        while !chunk.fill_from(&mut self.rest, len)
+            && let Some(piece) = self.pieces.try_next().await?
+        {
+            self.rest = piece;
         }
-        Ok(chunk.freeze())
+        Ok(chunk.into_pieces().concat().into())
     }
 }
