@@ -4,7 +4,6 @@
 //! and no other keys move.
 
 use std::{
-    cmp::Reverse,
     collections::HashMap,
     io,
     sync::Arc,
@@ -12,7 +11,7 @@ use std::{
 };
 
 use axum::body::Body;
-use glimpse_protocol::rendezvous::node_score;
+use glimpse_protocol::rendezvous;
 use http::Request;
 use parking_lot::Mutex;
 
@@ -84,15 +83,14 @@ impl UnresponsivePeers {
 }
 
 impl Cluster {
-    /// Returns the peers that rank above this node for the key `thing`, best first. An empty list means that this node
+    /// Returns the peers that rank above this node for `key`, best first. An empty list means that this node
     /// is the owner. Peers that are unresponsive or were recently slow are skipped.
-    pub fn owners(self: &Arc<Self>, thing: &[u8]) -> Vec<Peer> {
-        let own = node_score(thing, self.members.own_id);
-        let mut before = self.others(None);
-        before.retain(|peer| node_score(thing, peer.raft_id) > own);
-        before.sort_by_key(|peer| Reverse(node_score(thing, peer.raft_id)));
-        before.retain(|peer| self.is_peer_healthy(peer));
-        before
+    pub fn owners(self: &Arc<Self>, key: &[u8]) -> Vec<Peer> {
+        let mut peers = self.others(None);
+        let above = rendezvous::rank(key, self.members.own_id, &mut peers, |peer| peer.raft_id);
+        peers.truncate(above);
+        peers.retain(|peer| self.is_peer_healthy(peer));
+        peers
     }
 
     /// Returns true if a peer is responsive and was not recently slow.
@@ -154,10 +152,12 @@ impl Cluster {
 
 #[cfg(test)]
 mod tests {
+    use glimpse_protocol::rendezvous::node_score;
+
     use super::*;
 
-    fn owner(thing: u64, nodes: &[u64]) -> u64 {
-        let draw = |node: &&u64| node_score(&thing.to_le_bytes(), **node);
+    fn owner(key: u64, nodes: &[u64]) -> u64 {
+        let draw = |node: &&u64| node_score(&key.to_le_bytes(), **node);
         *nodes.iter().max_by_key(draw).unwrap()
     }
 
@@ -166,9 +166,9 @@ mod tests {
         let nodes = [3, 7, 1 << 40, 12, u64::MAX];
         let mut shares = HashMap::new();
         // Spread the keys over the whole range, like real hashes.
-        let things = (0..10_000_u64).map(|number| number.wrapping_mul(0xd134_2543_de82_ef95));
-        for thing in things {
-            let (before, after) = (owner(thing, &nodes[..4]), owner(thing, &nodes));
+        let keys = (0..10_000_u64).map(|number| number.wrapping_mul(0xd134_2543_de82_ef95));
+        for key in keys {
+            let (before, after) = (owner(key, &nodes[..4]), owner(key, &nodes));
             assert!(after == before || after == u64::MAX);
             *shares.entry(after).or_insert(0) += 1;
         }

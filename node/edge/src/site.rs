@@ -13,7 +13,7 @@
 //!
 //! `GET /` returns the edge's id for rendezvous hashing. `HEAD` with `only-if-cached` checks whether a chunk is cached.
 
-use std::{cmp::Reverse, collections::HashMap, net::SocketAddr, sync::Arc};
+use std::{collections::HashMap, net::SocketAddr, sync::Arc};
 
 use arc_swap::ArcSwap;
 use axum::{
@@ -24,7 +24,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use glimpse_cache::{Cache, ChunkName, ChunkRef, Source};
 use glimpse_http::serve::{Client, Service};
-use glimpse_protocol::rendezvous::node_score;
+use glimpse_protocol::rendezvous;
 use http::{HeaderValue, Method, Request, StatusCode, header};
 use rustls::ClientConfig;
 
@@ -70,10 +70,9 @@ impl Site {
             .collect()
     }
 
-    /// Returns the reachable edges that rank above this edge for a chunk, and those that rank below it, each in rank
-    /// order.
-    fn rank_peers(&self, image: &Image, index: u32) -> (Vec<Peer>, Vec<Peer>) {
-        let thing = match (image.fetch_method(), image.chunk_digest(index)) {
+    /// Returns the reachable edges in rank order for a chunk, and how many of them rank above this edge.
+    fn rank_peers(&self, image: &Image, index: u32) -> (Vec<Peer>, usize) {
+        let key = match (image.fetch_method(), image.chunk_digest(index)) {
             (FetchMethod::Whole, _) => image.tag,
             // Use the same key by which fills are shared. Otherwise two edges could each join a fill that waits for
             // the other edge.
@@ -82,28 +81,26 @@ impl Site {
                 blake3::keyed_hash(&image.tag, &index.to_le_bytes()).into()
             }
         };
-        let drawn = |peer: &Peer| node_score(&thing, peer.id.unwrap_or(0));
-        let mut line: Vec<_> = self
-            .others()
-            .into_iter()
-            .filter_map(|(peer, is_up)| is_up.then_some(peer))
-            .collect();
-        line.sort_by_key(|peer| Reverse(drawn(peer)));
-        line.into_iter()
-            .partition(|peer| drawn(peer) > node_score(&thing, self.id))
+        let others = self.others().into_iter();
+        let mut peers: Vec<_> = others.filter_map(|(peer, up)| up.then_some(peer)).collect();
+        let above = rendezvous::rank(&key, self.id, &mut peers, |peer| peer.id.unwrap_or(0));
+        (peers, above)
     }
 
     /// Returns true if this edge owns the chunk at `index`.
     pub(crate) fn owns_chunk(&self, image: &Image, index: u32) -> bool {
-        self.rank_peers(image, index).0.is_empty()
+        self.rank_peers(image, index).1 == 0
     }
 
     /// Fetches a chunk from another edge. Returns `None` if this edge has to fetch it over the link itself.
     pub(crate) async fn fetch(&self, reader: &Reader, index: u32) -> Option<Bytes> {
-        let (before, after) = self.rank_peers(&reader.image, index);
+        let (peers, above) = self.rank_peers(&reader.image, index);
         let (is_cut, mut came) = (reader.edge.upstream.is_offline(), None);
         // Fetches are only ever delegated to higher-ranked edges, so two edges never wait for each other.
-        for owner in before.iter().filter(|_| !(reader.for_peer || is_cut)) {
+        for owner in peers[..above]
+            .iter()
+            .filter(|_| !(reader.for_peer || is_cut))
+        {
             came = get(&owner.endpoint, reader, index, false).await;
             if came.is_some() {
                 break;
@@ -112,7 +109,7 @@ impl Site {
         // Any other edge may still have the chunk, if the image was uploaded through it or it fetched the chunk as a
         // former owner.
         if came.is_none()
-            && let Some(holder) = find_holder(before.iter().chain(&after), reader, index).await
+            && let Some(holder) = find_holder(&peers, reader, index).await
         {
             came = get(holder, reader, index, true).await;
         }
@@ -153,7 +150,7 @@ fn request(method: Method, reader: &Reader, index: u32, only_held: bool) -> Requ
 
 /// Returns the first of `peers` to report that it has the chunk cached, waiting at most `cache.peer_timeout`.
 async fn find_holder<'p>(
-    peers: impl Iterator<Item = &'p Peer>,
+    peers: &'p [Peer],
     reader: &Reader,
     index: u32,
 ) -> Option<&'p Arc<Endpoint>> {
