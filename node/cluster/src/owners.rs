@@ -13,6 +13,7 @@ use std::{
 use axum::body::Body;
 use glimpse_protocol::rendezvous;
 use http::Request;
+use moka::sync::Cache;
 use parking_lot::Mutex;
 
 use crate::{
@@ -28,24 +29,23 @@ pub(crate) struct UnresponsivePeers(Mutex<HashMap<u64, Instant>>);
 /// again.
 const SLOW_PEER_BACKOFF: Duration = Duration::from_secs(30);
 
-/// Peers that respond but were slower than others, and when that was first seen.
-#[derive(Default)]
-pub(crate) struct SlowPeers(Mutex<HashMap<u64, Instant>>);
+/// Peers that respond but were slower than others within the last [`SLOW_PEER_BACKOFF`].
+pub(crate) struct SlowPeers(Cache<u64, ()>);
+
+impl Default for SlowPeers {
+    fn default() -> Self {
+        Self(Cache::builder().time_to_live(SLOW_PEER_BACKOFF).build())
+    }
+}
 
 impl SlowPeers {
-    /// Records that a peer was slow. Returns true if it was not already marked as slow.
+    /// Marks a peer as slow. Returns false, and does not extend the backoff, if it was already marked.
     fn record(&self, node: u64) -> bool {
-        let mut late = self.0.lock();
-        late.retain(|_, since| since.elapsed() < SLOW_PEER_BACKOFF);
-        let is_news = !late.contains_key(&node);
-        late.entry(node).or_insert_with(Instant::now);
-        is_news
+        self.0.entry(node).or_insert(()).is_fresh()
     }
 
     fn contains(&self, node: u64) -> bool {
-        let late = self.0.lock();
-        late.get(&node)
-            .is_some_and(|since| since.elapsed() < SLOW_PEER_BACKOFF)
+        self.0.contains_key(&node)
     }
 }
 
@@ -60,20 +60,20 @@ enum PeerHealth {
 
 impl UnresponsivePeers {
     /// Records whether a peer responded. Returns true if its state changed.
-    fn record(&self, node: u64, answered: bool) -> bool {
-        let mut silent = self.0.lock();
-        match answered {
-            true => silent.remove(&node).is_some(),
-            false => silent.insert(node, Instant::now()).is_none(),
+    fn record(&self, node: u64, responded: bool) -> bool {
+        let mut unresponsive = self.0.lock();
+        match responded {
+            true => unresponsive.remove(&node).is_some(),
+            false => unresponsive.insert(node, Instant::now()).is_none(),
         }
     }
 
-    /// Returns whether a peer is believed to be responsive. For an unresponsive peer, one caller in each `pause` is
+    /// Returns whether a peer is believed to be responsive. For an unresponsive peer, one caller in each `interval` is
     /// told to probe it.
-    fn health(&self, node: u64, pause: Duration) -> PeerHealth {
+    fn health(&self, node: u64, interval: Duration) -> PeerHealth {
         match self.0.lock().get_mut(&node) {
             None => PeerHealth::Responsive,
-            Some(last) if last.elapsed() < pause => PeerHealth::Unresponsive,
+            Some(last) if last.elapsed() < interval => PeerHealth::Unresponsive,
             Some(last) => {
                 *last = Instant::now();
                 PeerHealth::ProbeDue
@@ -101,21 +101,21 @@ impl Cluster {
     /// Returns true if a peer is believed to be responsive. Probes an unresponsive peer in the background when a probe
     /// is due.
     pub fn is_responsive(self: &Arc<Self>, peer: &Peer) -> bool {
-        let answers = self.unresponsive.health(peer.raft_id, self.config.timeout);
-        if answers == PeerHealth::ProbeDue {
+        let health = self.unresponsive.health(peer.raft_id, self.config.timeout);
+        if health == PeerHealth::ProbeDue {
             let (cluster, peer) = (Arc::clone(self), peer.clone());
             // Probe in the background so that no download waits for it.
             tokio::spawn(async move {
                 let request = Request::head("/").body(Body::empty());
                 if let Ok(request) = request {
-                    let answer = cluster
+                    let response = cluster
                         .call(peer.raft_id, RequestPurpose::Chunk, request)
                         .await;
-                    cluster.record_response(&peer, answer.as_ref().err());
+                    cluster.record_response(&peer, response.as_ref().err());
                 }
             });
         }
-        answers == PeerHealth::Responsive
+        health == PeerHealth::Responsive
     }
 
     /// Records that a peer was slower than another node that was asked later.
@@ -180,21 +180,21 @@ mod tests {
 
     #[test]
     fn who_is_late_again_is_no_news() {
-        let late = SlowPeers::default();
-        assert!(!late.contains(1) && late.record(1) && late.contains(1));
-        assert!(!late.record(1) && !late.contains(2));
+        let slow = SlowPeers::default();
+        assert!(!slow.contains(1) && slow.record(1) && slow.contains(1));
+        assert!(!slow.record(1) && !slow.contains(2));
     }
 
     #[test]
     fn one_at_a_time_looks_whether_a_node_answers_again() {
-        let (silent, pause) = (UnresponsivePeers::default(), Duration::from_secs(600));
-        assert_eq!(silent.health(1, pause), PeerHealth::Responsive);
-        assert!(silent.record(1, false) && !silent.record(1, false));
-        assert_eq!(silent.health(1, pause), PeerHealth::Unresponsive);
-        assert_eq!(silent.health(2, pause), PeerHealth::Responsive);
-        assert_eq!(silent.health(1, Duration::ZERO), PeerHealth::ProbeDue);
-        assert_eq!(silent.health(1, pause), PeerHealth::Unresponsive);
-        assert!(silent.record(1, true) && !silent.record(1, true));
-        assert_eq!(silent.health(1, pause), PeerHealth::Responsive);
+        let (unresponsive, interval) = (UnresponsivePeers::default(), Duration::from_secs(600));
+        assert_eq!(unresponsive.health(1, interval), PeerHealth::Responsive);
+        assert!(unresponsive.record(1, false) && !unresponsive.record(1, false));
+        assert_eq!(unresponsive.health(1, interval), PeerHealth::Unresponsive);
+        assert_eq!(unresponsive.health(2, interval), PeerHealth::Responsive);
+        assert_eq!(unresponsive.health(1, Duration::ZERO), PeerHealth::ProbeDue);
+        assert_eq!(unresponsive.health(1, interval), PeerHealth::Unresponsive);
+        assert!(unresponsive.record(1, true) && !unresponsive.record(1, true));
+        assert_eq!(unresponsive.health(1, interval), PeerHealth::Responsive);
     }
 }
