@@ -152,17 +152,10 @@ async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Authorization, Byt
 /// Returns true if a record matches the filters in a list query. Limits and sort parameters are ignored, so the list is
 /// a single unsorted page.
 fn is_listed(record: &Value, query: Option<&str>, name_match: NameMatch) -> bool {
-    let pairs = query
-        .unwrap_or_default()
-        .split('&')
-        .filter_map(|pair| pair.split_once('='));
-    let decoded = |text: &str| {
-        percent_encoding::percent_decode_str(&text.replace('+', " "))
-            .decode_utf8_lossy()
-            .into_owned()
-    };
+    let pairs = query.unwrap_or_default().split('&');
     pairs
-        .map(|(key, value)| (decoded(key), decoded(value)))
+        .filter(|pair| pair.contains('='))
+        .flat_map(|pair| form_urlencoded::parse(pair.as_bytes()).into_owned())
         .map(|(key, value)| match key.as_str() {
             "status" | "visibility" | "disk_format" | "container_format" | "checksum"
             | "os_hash_algo" | "os_hash_value"

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use glimpse_cache::{Cache, ChunkName, ChunkRef, Damage, Keep, Permit, Source, Work};
@@ -27,8 +28,13 @@ use crate::{
 /// of another client's token.
 const MIN_ATTEMPTS: u32 = 3;
 
-/// The delay between attempts grows by this much after each attempt.
-const RETRY_DELAY_STEP: Duration = Duration::from_millis(50);
+/// The delays between attempts for a chunk. Jitter lengthens each delay by up to its own length.
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(40))
+    .with_factor(1.25)
+    .with_max_delay(Duration::from_secs(1))
+    .with_jitter()
+    .without_max_times();
 
 /// Reads one image on behalf of one authorized client. Cheap to clone.
 #[derive(Clone)]
@@ -101,7 +107,7 @@ impl Reader {
         index: u32,
         patience: Duration,
     ) -> Result<Bytes, EdgeError> {
-        let (mut deadline, mut tries) = (None, 0);
+        let (mut deadline, mut tries, mut delays) = (None, 0, BACKOFF.build());
         loop {
             let failure = match self.try_chunk(index).await {
                 Ok(bytes) => return Ok(bytes),
@@ -131,7 +137,7 @@ impl Reader {
                 }
                 return Err(failure);
             }
-            sleep((RETRY_DELAY_STEP * tries).mul_f64(rand::random_range(0.5..1.5))).await;
+            sleep(delays.next().unwrap_or_default()).await;
         }
     }
 
