@@ -41,13 +41,7 @@ use serde_json::{Map, Value};
 
 use crate::{
     authorize,
-    common::{
-        body,
-        concurrency::{RetryLocks, acquire_with_timeout, run_blocking},
-        precondition::{self, ReadOutcome},
-        responses::{budgeted_json, no_content},
-        staleness,
-    },
+    concurrency::{RetryLocks, acquire_with_timeout, run_blocking},
     create_rate::CreateRateLimiter,
     discovery::info,
     images::{
@@ -56,6 +50,12 @@ use crate::{
         patch::Change,
     },
     memory::MemoryReservation,
+    request::{
+        body,
+        precondition::{self, ReadOutcome},
+        staleness,
+    },
+    responses::{budgeted_json, no_content},
     service::Api,
     state::ApiState,
 };

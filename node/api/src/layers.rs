@@ -20,14 +20,14 @@ use http::{HeaderValue, Method, Request, StatusCode, header};
 use percent_encoding::percent_decode_str;
 
 use crate::{
-    common::{caller, gzip, responses},
     discovery::{
         healthcheck,
         versions::{self, Negotiated, OfferedVersions},
     },
-    openapi,
+    gzip, openapi,
+    request::caller,
     resource::Resource,
-    router,
+    responses, router,
     service::Api,
     transfer::resumable,
 };

@@ -7,16 +7,19 @@
 
 mod authorize;
 mod cache;
-pub(crate) mod common;
 mod compat;
+mod concurrency;
 pub mod create_rate;
 pub(crate) mod discovery;
+mod gzip;
 mod images;
 pub(crate) mod layers;
 pub mod memory;
 mod metadefs;
 mod openapi;
+mod request;
 mod resource;
+mod responses;
 mod router;
 mod schemas;
 mod service;
@@ -25,6 +28,11 @@ mod tasks;
 pub mod transfer;
 
 pub use service::Api as ImageApi;
+
+/// The former path of `responses`, which `transfer/chunks/batch.rs` still imports.
+mod common {
+    pub(crate) use crate::responses;
+}
 
 #[cfg(test)]
 mod operations;

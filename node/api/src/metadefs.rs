@@ -31,11 +31,9 @@ use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use serde_json::Value;
 
 use crate::{
-    common::{
-        precondition::{self, ReadOutcome},
-        responses,
-    },
+    request::precondition::{self, ReadOutcome},
     resource::Resource,
+    responses,
     service::Api,
     state::ApiState,
 };

@@ -11,11 +11,12 @@ use http::{Method, Request, StatusCode};
 
 use crate::{
     cache,
-    common::{body, responses},
     discovery::info,
     images::{self, actions, deleted, import, locations, members, tags},
     metadefs,
+    request::body,
     resource::Resource,
+    responses,
     service::Api,
     tasks,
     transfer::{chunks, image_data, resumable},

@@ -10,11 +10,9 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    common::{
-        concurrency::RetryLocks,
-        forwarded::{Forwarded, header_text},
-    },
+    concurrency::RetryLocks,
     openapi,
+    request::forwarded::{Forwarded, header_text},
     schemas::Schemas,
     state::ApiState,
     transfer::chunks::edges::EdgeApiState,

@@ -12,8 +12,9 @@ use serde_json::{Value, json};
 
 use crate::{
     authorize,
-    common::{body, responses},
     images::{self, import},
+    request::body,
+    responses,
     state::ApiState,
 };
 

@@ -130,12 +130,12 @@ async fn who_does_not_get_its_turn_is_told_to_come_back() {
     drop(page);
     assert_eq!(node.get("/v2/images?sort_key=name").await.status(), 200);
 
-    let turn = super::common::concurrency::acquire_with_timeout(
+    let turn = super::concurrency::acquire_with_timeout(
         &node.api.app,
         node.api.retry_locks.lock_for(id).lock(),
     );
     let first = turn.await.unwrap();
-    let turn = super::common::concurrency::acquire_with_timeout(
+    let turn = super::concurrency::acquire_with_timeout(
         &node.api.app,
         node.api.retry_locks.lock_for(id).lock(),
     );

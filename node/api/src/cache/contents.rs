@@ -12,7 +12,7 @@ use http::{Method, request::Parts};
 use serde::{Deserialize, Serialize};
 
 use super::fan_out::PeerResponses;
-use crate::{common::concurrency, state::ApiState};
+use crate::{concurrency, state::ApiState};
 
 /// The response body of `GET /v2/cache?detail=true`.
 #[derive(Default, Serialize, Deserialize)]

@@ -15,7 +15,7 @@ use http::{Method, request::Parts};
 use serde::{Deserialize, Serialize};
 
 use super::{check, contents::epoch_seconds, fan_out::PeerResponses};
-use crate::{authorize, common::concurrency, resource::Resource, state::ApiState};
+use crate::{authorize, concurrency, resource::Resource, state::ApiState};
 
 /// Maximum number of chunk runs reported for one image.
 const MAX_RUNS: usize = 10_000;

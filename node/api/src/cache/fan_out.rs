@@ -17,7 +17,7 @@ use http::{HeaderName, HeaderValue, Method, Request, StatusCode, header, request
 use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::{common::responses, state::ApiState};
+use crate::{responses, state::ApiState};
 
 /// The response header that lists the nodes that did not carry out the request, each with a reason.
 const MISSED_NODES_HEADER: HeaderName = HeaderName::from_static("x-glimpse-missed-nodes");

@@ -15,7 +15,7 @@ use super::{
     fan_out::PeerResponses,
     save,
 };
-use crate::{authorize, common::responses, state::ApiState};
+use crate::{authorize, responses, state::ApiState};
 
 const RULE: &str = "manage_image_cache";
 

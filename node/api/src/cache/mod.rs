@@ -28,13 +28,7 @@ use http::{HeaderMap, Method, StatusCode, request::Parts};
 use serde_json::json;
 
 use self::fan_out::PeerResponses;
-use crate::{
-    authorize,
-    common::{concurrency, responses},
-    resource::Resource,
-    service::Api,
-    state::ApiState,
-};
+use crate::{authorize, concurrency, resource::Resource, responses, service::Api, state::ApiState};
 
 /// The path requested from peers to build a cluster-wide listing.
 const LIST_PATH: &str = "/v2/cache?detail=true";

@@ -7,7 +7,7 @@ use glimpse_data::stores::named::NamedStore;
 use glimpse_http::error::ApiError;
 use serde_json::{Map, Value, json};
 
-use crate::{common::responses, state::ApiState};
+use crate::{responses, state::ApiState};
 
 /// The I/O size in bytes that `/v2/info/stores/detail` reports for `file` stores.
 const FILE_CHUNK_BYTES: u64 = 1 << 20;

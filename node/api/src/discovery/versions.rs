@@ -5,7 +5,7 @@ use axum::response::Response;
 use glimpse_config::Config;
 use http::{HeaderMap, StatusCode, header};
 
-use crate::common::responses;
+use crate::responses;
 
 /// The prefix of an `Accept` value that selects an API version.
 const MEDIA_TYPE: &str = "application/vnd.openstack.images-";

@@ -8,11 +8,7 @@ use glimpse_registry::{
 };
 use http::{HeaderMap, StatusCode};
 
-use crate::{
-    authorize,
-    common::{precondition, responses},
-    state::ApiState,
-};
+use crate::{authorize, request::precondition, responses, state::ApiState};
 
 /// Deactivates an image, so that only admins can download it. Also returns 204 if it is already deactivated.
 pub(crate) async fn deactivate(

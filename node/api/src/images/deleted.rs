@@ -9,7 +9,7 @@ use glimpse_protocol::list_query::{self, BadQuery};
 use glimpse_registry::image::{Image, Timestamp};
 use serde_json::{Value, json};
 
-use crate::{common::responses, state::ApiState};
+use crate::{responses, state::ApiState};
 
 /// Returns one page of restorable images. The marker is a row number, because an image ID could not be resolved once
 /// its image is purged.

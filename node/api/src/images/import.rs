@@ -22,8 +22,8 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     authorize,
-    common::{body, precondition},
     images::stage_host,
+    request::{body, precondition},
     state::ApiState,
 };
 

@@ -21,7 +21,6 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     authorize,
-    common::{body, precondition, responses},
     images::{
         self,
         image_view::{self, write_separated},
@@ -29,6 +28,8 @@ use crate::{
         location_access::LocationAuthorizer,
         location_patch::BadLocation,
     },
+    request::{body, precondition},
+    responses,
     state::ApiState,
 };
 

@@ -17,8 +17,9 @@ use serde_json::Value;
 
 use crate::{
     authorize,
-    common::{body, precondition, responses},
     images::image_view::{write_separated, write_string},
+    request::{body, precondition},
+    responses,
     state::ApiState,
 };
 

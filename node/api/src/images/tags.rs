@@ -7,11 +7,7 @@ use glimpse_protocol::attribute;
 use glimpse_registry::{Error as RegistryError, Registry, image::ImageId, outcome::Rejection};
 use http::HeaderMap;
 
-use crate::{
-    authorize,
-    common::{precondition, responses},
-    state::ApiState,
-};
+use crate::{authorize, request::precondition, responses, state::ApiState};
 
 /// `PUT`: adds the tag. Also returns 204 if the image already has it.
 pub(crate) async fn add(

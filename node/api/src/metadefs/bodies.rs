@@ -10,8 +10,8 @@ use http::Request;
 use serde_json::{Map, Value};
 
 use crate::{
-    common::body,
     memory::MemoryReservation,
+    request::body,
     schemas::{MetadefBodies, metadef_bodies, schema_check},
     state::ApiState,
 };

@@ -16,7 +16,7 @@ use super::{
     bodies, check, created, expected_version, find, json_response, list::Listing,
     map_registry_error, metadef_limits, parse_bool_header, record_response, render, with_etag,
 };
-use crate::{common::responses, state::ApiState};
+use crate::{responses, state::ApiState};
 
 /// The name used in error messages and the policy rules for one kind of definition.
 struct KindRules {

@@ -20,7 +20,7 @@ use super::{
     bodies, check, created, expected_version, find, json_response, list::Listing,
     map_registry_error, metadef_limits, no_namespace, record_response, render, with_etag,
 };
-use crate::{common::responses, state::ApiState};
+use crate::{responses, state::ApiState};
 
 /// `GET /v2/metadefs/namespaces`
 pub(super) async fn list(

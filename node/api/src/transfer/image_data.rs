@@ -35,7 +35,8 @@ use percent_encoding::percent_decode_str;
 
 use crate::{
     authorize,
-    common::{precondition, responses::with_connection_close, staleness},
+    request::{precondition, staleness},
+    responses::with_connection_close,
     state::ApiState,
     transfer::{
         cache_status,

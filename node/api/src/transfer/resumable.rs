@@ -29,10 +29,8 @@ use http::{
 use serde_json::json;
 
 use crate::{
-    common::{
-        body, precondition,
-        responses::{self, with_connection_close},
-    },
+    request::{body, precondition},
+    responses::{self, with_connection_close},
     state::ApiState,
     transfer::{
         chunks::Expansion,

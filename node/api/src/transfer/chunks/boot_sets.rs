@@ -15,10 +15,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{edges::EdgeApiState, find_downloadable};
-use crate::{
-    common::{body, concurrency, responses},
-    state::ApiState,
-};
+use crate::{concurrency, request::body, responses, state::ApiState};
 
 #[derive(Deserialize)]
 struct BootReport {

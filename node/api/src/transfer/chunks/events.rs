@@ -29,10 +29,7 @@ use tokio::{
 };
 
 use super::{edges::EdgeApiState, tickets::TicketIssuer};
-use crate::{
-    common::{concurrency, responses::with_connection_close},
-    state::ApiState,
-};
+use crate::{concurrency, responses::with_connection_close, state::ApiState};
 
 const MAX_BODY_BYTES: usize = 256 << 10;
 

@@ -21,7 +21,7 @@ use glimpse_registry::{image::Image, status::Status};
 use http::{HeaderValue, Request, header};
 
 use crate::{
-    common::responses,
+    responses,
     state::ApiState,
     transfer::image_data::{self, UploadTarget},
 };

@@ -15,7 +15,7 @@ use http::{HeaderMap, HeaderValue, StatusCode, header};
 use http_body::Body as _;
 
 use crate::{
-    common::concurrency,
+    concurrency,
     memory::{self, MemoryBudget},
 };
 
