@@ -4,7 +4,7 @@
 //! Each project has a token bucket, represented by the time at which it will be full again.
 
 use std::{
-    collections::HashMap,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -12,16 +12,24 @@ use glimpse_auth::Context;
 use glimpse_config::Limits;
 use glimpse_http::error::ApiError;
 use http::StatusCode;
+use moka::{policy::EvictionPolicy, sync::Cache};
 use parking_lot::Mutex;
 
 use crate::state::ApiState;
 
-/// Maximum number of partly drained buckets to track. Beyond this an arbitrary bucket is dropped, which refills it.
-const MAX_BUCKETS: usize = 16 << 10;
+/// Maximum number of buckets to track. Beyond this the least recently used bucket is dropped, which refills it.
+const MAX_BUCKETS: u64 = 16 << 10;
 
 /// The per-project token buckets that limit the image creation rate.
-#[derive(Debug, Default)]
-pub struct CreateRateLimiter(Mutex<HashMap<String, Instant>>);
+#[derive(Debug)]
+pub struct CreateRateLimiter(Cache<String, Arc<Mutex<Instant>>>);
+
+impl Default for CreateRateLimiter {
+    fn default() -> Self {
+        let buckets = Cache::builder().max_capacity(MAX_BUCKETS);
+        Self(buckets.eviction_policy(EvictionPolicy::lru()).build())
+    }
+}
 
 impl CreateRateLimiter {
     /// Takes a token from the bucket of the caller's project, or fails with 429. Admins and services are exempt,
@@ -53,21 +61,15 @@ impl CreateRateLimiter {
             return Ok(());
         };
         let empty = now + interval.saturating_mul(limits.create_burst);
-        let mut buckets = self.0.lock();
-        let known = buckets.get(project).copied();
+        let full_bucket = || Arc::new(Mutex::new(now));
+        let bucket = self.0.get_with_by_ref(project, full_bucket);
+        let mut stored = bucket.lock();
         // If a configuration reload shrank the bucket, treat it as empty rather than overdrawn.
-        let full_at = known.unwrap_or(now).clamp(now, empty) + interval;
+        let full_at = Instant::clamp(*stored, now, empty) + interval;
         if full_at > empty {
             return Err(full_at - empty);
         }
-        if known.is_none() && buckets.len() >= MAX_BUCKETS {
-            buckets.retain(|_, full_at| *full_at > now);
-            let any = buckets.keys().next().cloned();
-            if let Some(any) = any.filter(|_| buckets.len() >= MAX_BUCKETS) {
-                buckets.remove(&any);
-            }
-        }
-        buckets.insert(project.to_owned(), full_at);
+        *stored = full_at;
         Ok(())
     }
 }
@@ -118,6 +120,7 @@ mod tests {
         for number in 0..MAX_BUCKETS + 10 {
             assert_eq!(rate.take(&number.to_string(), &limits, now), Ok(()));
         }
-        assert_eq!(rate.0.lock().len(), MAX_BUCKETS);
+        rate.0.run_pending_tasks();
+        assert_eq!(rate.0.entry_count(), MAX_BUCKETS);
     }
 }

@@ -31,7 +31,6 @@ use glimpse_registry::{
     status::Status,
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
-use percent_encoding::percent_decode_str;
 
 use crate::{
     authorize,
@@ -417,19 +416,14 @@ pub(crate) fn byte_count(headers: &HeaderMap, name: &str) -> Result<Option<u64>,
 
 /// Returns the store names in the query parameter `prefer=a,b`.
 fn preferred_stores(query: &str) -> Vec<String> {
-    query
-        .split('&')
-        .filter_map(|pair| pair.strip_prefix("prefer="))
-        .flat_map(|value| {
-            let value = value.replace('+', " ");
-            let value = percent_decode_str(&value).decode_utf8_lossy().into_owned();
-            value
-                .split(',')
-                .map(|name| name.trim().to_owned())
-                .filter(|name| !name.is_empty())
-                .collect::<Vec<_>>()
-        })
-        .collect()
+    let mut names = Vec::new();
+    for (key, value) in form_urlencoded::parse(query.as_bytes()) {
+        if key == "prefer" {
+            let listed = value.split(',').map(str::trim);
+            names.extend(listed.filter(|name| !name.is_empty()).map(str::to_owned));
+        }
+    }
+    names
 }
 
 /// Rejects a request whose body has not been read. The body is drained unless the client is waiting for `100 Continue`.
