@@ -83,17 +83,10 @@ pub fn services(
     cache_bytes: u64,
 ) -> Services {
     let cache = glimpse_cache::Config {
-        dir: dir.join("cache"),
-        memory: config.cache.memory,
         size: cache_bytes,
         keep_free: 0,
-        sendfile: config.cache.sendfile,
-        hot_on_disk: true,
         max_fills: 4,
-        audit_interval: config.cache.audit_interval,
-        residency_interval: config.cache.residency_interval,
-        unpooled_size: config.cache.unpooled_memory,
-        unpooled_wait: config.cache.unpooled_wait,
+        ..config.cache.chunk_cache(dir.join("cache"))
     };
     let metrics = Arc::new(Metrics::default());
     Services {

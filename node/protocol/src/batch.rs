@@ -8,7 +8,8 @@
 use std::{sync::Arc, thread::available_parallelism};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use glimpse_cache::Cache;
+use foyer_memory::{CacheBuilder, S3FifoConfig};
+use glimpse_cache::{Cache, ChunkName};
 use tokio::{sync::Semaphore, task::JoinError};
 
 /// Maximum number of chunks in one request.
@@ -28,6 +29,9 @@ const LEVEL: i32 = 1;
 /// worthwhile.
 const SAMPLES: usize = 8;
 const SAMPLE_BYTES: usize = 2 << 10;
+
+/// Approximate size in bytes of a cache entry, excluding its compressed data.
+const ENTRY_OVERHEAD: usize = 256;
 
 /// The frame is malformed or does not contain the requested chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -49,46 +53,121 @@ pub fn indexes(query: Option<&str>, count: u32) -> Option<Vec<u32>> {
 
 /// Encodes frames on the blocking pool. At most one frame per CPU is encoded at a time, because disk I/O needs that
 /// pool too.
-pub struct Encoder(Arc<Semaphore>);
+pub struct Encoder {
+    permits: Arc<Semaphore>,
+    /// Recent payloads by chunk digest. Headers are not cached, because they contain the chunk's index in an image.
+    payloads: Option<foyer_memory::Cache<ChunkName, Payload>>,
+}
 
+/// Creates an encoder without a cache.
 impl Default for Encoder {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(
-            available_parallelism().map_or(1, usize::from),
-        )))
+        Self::new(0)
     }
 }
 
 impl Encoder {
+    /// Creates an encoder that caches up to `cache_bytes` of compressed chunks. 0 disables the cache.
+    pub fn new(cache_bytes: u64) -> Self {
+        let payloads = (cache_bytes > 0).then(|| {
+            // One shard is enough for one lookup per MiB sent.
+            CacheBuilder::new(usize::try_from(cache_bytes).unwrap_or(usize::MAX))
+                .with_shards(1)
+                .with_eviction_config(S3FifoConfig::default())
+                .with_weighter(|_: &ChunkName, payload: &Payload| match payload {
+                    Payload::Zstd(bytes) => ENTRY_OVERHEAD + bytes.len(),
+                    Payload::Plain | Payload::Zeros => ENTRY_OVERHEAD,
+                })
+                .build()
+        });
+        let cpus = available_parallelism().map_or(1, usize::from);
+        let permits = Arc::new(Semaphore::new(cpus));
+        Self { permits, payloads }
+    }
+
     /// Encodes a chunk and returns the header and payload of its frame.
     pub async fn frame(&self, index: u32, chunk: Bytes) -> Result<[Bytes; 2], JoinError> {
-        let place = Arc::clone(&self.0).acquire_owned().await;
+        self.run(move || Payload::from_chunk(&chunk).frame(index, chunk))
+            .await
+    }
+
+    /// Returns the same frame as [`Self::frame`], but reuses the cached payload of the chunk with this digest.
+    pub async fn cached_frame(
+        &self,
+        index: u32,
+        digest: ChunkName,
+        chunk: Bytes,
+    ) -> Result<[Bytes; 2], JoinError> {
+        let Some(payloads) = self.payloads.clone() else {
+            return self.frame(index, chunk).await;
+        };
+        if let Some(entry) = payloads.get(&digest) {
+            return Ok(entry.value().frame(index, chunk));
+        }
+        let encode = move || {
+            let payload = Payload::from_chunk(&chunk);
+            // The payload of a corrupt chunk must not be cached, or it would still be sent after the chunk's repair.
+            if matches!(payload, Payload::Plain) || ChunkName::of([&chunk]) == digest {
+                payloads.insert(digest, payload.clone());
+            }
+            payload.frame(index, chunk)
+        };
+        self.run(encode).await
+    }
+
+    async fn run(
+        &self,
+        encode: impl FnOnce() -> [Bytes; 2] + Send + 'static,
+    ) -> Result<[Bytes; 2], JoinError> {
+        let permit = Arc::clone(&self.permits).acquire_owned().await;
         let frame = tokio::task::spawn_blocking(move || {
-            let _place = place;
-            encode(index, chunk)
+            let _permit = permit;
+            encode()
         });
         frame.await
     }
 }
 
-/// Returns the header and payload of a chunk's frame, compressed if that saves a tenth of the size. Takes milliseconds.
-fn encode(index: u32, chunk: Bytes) -> [Bytes; 2] {
-    let (coding, bytes) = if chunk == Cache::zeros(chunk.len()) {
-        (ZEROS, Bytes::new())
-    } else {
-        compressed(&chunk).map_or((PLAIN, chunk), |less| (ZSTD, less.into()))
-    };
-    let mut head = BytesMut::with_capacity(HEADER_BYTES);
-    head.put_u32_le(index);
-    head.put_u8(coding);
-    head.put_u32_le(bytes.len() as u32);
-    [head.freeze(), bytes]
+/// How a chunk is sent.
+#[derive(Clone)]
+enum Payload {
+    /// The chunk is incompressible. Its bytes are not held here, because they would pin a slot of the chunk cache.
+    Plain,
+    Zstd(Bytes),
+    Zeros,
+}
+
+impl Payload {
+    /// Compresses a chunk if that saves a tenth of its size. Takes milliseconds.
+    fn from_chunk(chunk: &Bytes) -> Self {
+        if *chunk == Cache::zeros(chunk.len()) {
+            return Self::Zeros;
+        }
+        // Boxing frees the spare capacity, which the cache would not count.
+        compressed(chunk).map_or(Self::Plain, |bytes| {
+            Self::Zstd(bytes.into_boxed_slice().into())
+        })
+    }
+
+    /// Returns the header and payload of the frame for `chunk`.
+    fn frame(&self, index: u32, chunk: Bytes) -> [Bytes; 2] {
+        let (coding, bytes) = match self {
+            Self::Plain => (PLAIN, chunk),
+            Self::Zstd(bytes) => (ZSTD, bytes.clone()),
+            Self::Zeros => (ZEROS, Bytes::new()),
+        };
+        let mut head = BytesMut::with_capacity(HEADER_BYTES);
+        head.put_u32_le(index);
+        head.put_u8(coding);
+        head.put_u32_le(bytes.len() as u32);
+        [head.freeze(), bytes]
+    }
 }
 
 fn compressed(chunk: &[u8]) -> Option<Vec<u8>> {
     let shrunk = |bytes: &[u8]| {
-        let less = zstd::bulk::compress(bytes, LEVEL).ok()?;
-        (less.len() < bytes.len() / 10 * 9).then_some(less)
+        let output = zstd::bulk::compress(bytes, LEVEL).ok()?;
+        (output.len() < bytes.len() / 10 * 9).then_some(output)
     };
     let parts = chunk.chunks(chunk.len().div_ceil(SAMPLES).max(1));
     let samples: Vec<_> = parts
@@ -117,6 +196,56 @@ pub fn decode(frame: &Bytes, index: u32, len: u32) -> Result<Bytes, BadFrame> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn encode(index: u32, chunk: Bytes) -> [Bytes; 2] {
+        Payload::from_chunk(&chunk).frame(index, chunk)
+    }
+
+    async fn request(encoder: &Encoder, index: u32, chunk: &Bytes) -> [Bytes; 2] {
+        let frame = encoder.cached_frame(index, ChunkName::of([chunk]), chunk.clone());
+        frame.await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_second_request_is_not_compressed_again_unless_the_cache_is_disabled() {
+        let text = Bytes::from("an image ".repeat(10_000));
+        for (cache_bytes, is_reused) in [(1 << 20, true), (0, false)] {
+            let encoder = Encoder::new(cache_bytes);
+            let first = request(&encoder, 3, &text).await;
+            let second = request(&encoder, 4, &text).await;
+            assert_eq!(first, encode(3, text.clone()));
+            assert_eq!(second, encode(4, text.clone()));
+            assert_eq!(first[1], second[1]);
+            // Both payloads are alive, so compressing again would give another address.
+            assert_eq!(first[1].as_ptr() == second[1].as_ptr(), is_reused);
+        }
+    }
+
+    #[tokio::test]
+    async fn the_cache_holds_only_a_marker_for_an_incompressible_chunk() {
+        let encoder = Encoder::new(1 << 20);
+        let noise = Bytes::copy_from_slice(&glimpse_tests::random_bytes(100_000, 1));
+        for index in 0..2 {
+            assert_eq!(
+                request(&encoder, index, &noise).await,
+                encode(index, noise.clone())
+            );
+        }
+        assert_eq!(encoder.payloads.as_ref().unwrap().usage(), ENTRY_OVERHEAD);
+        assert!(noise.is_unique());
+    }
+
+    #[tokio::test]
+    async fn a_corrupt_chunk_is_not_sent_again_after_its_repair() {
+        let encoder = Encoder::new(1 << 20);
+        let (intact, corrupt) = (Bytes::from(vec![1; 100_000]), Bytes::from(vec![2; 100_000]));
+        let frame = encoder.cached_frame(0, ChunkName::of([&intact]), corrupt);
+        frame.await.unwrap();
+        assert_eq!(
+            request(&encoder, 0, &intact).await,
+            encode(0, intact.clone())
+        );
+    }
 
     #[test]
     fn a_chunk_is_compressed_where_that_pays_and_comes_back_as_it_was() {

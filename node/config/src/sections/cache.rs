@@ -1,6 +1,6 @@
 //! `[cache]`: the chunk cache and the manifests.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use glimpse_host::{data_dir::DataDir, values};
 use serde::{Deserialize, Serialize};
@@ -79,6 +79,9 @@ pub struct CacheConfig {
     /// How long a download waits for space in `unpooled_memory`.
     #[serde(with = "values::duration")]
     pub unpooled_wait: Duration,
+    /// Bytes of memory for chunks that were compressed for edges. 0 compresses them again for each request.
+    #[serde(with = "values::size")]
+    pub compressed_memory: u64,
     /// Bytes of memory for decoded manifests.
     #[serde(with = "values::size")]
     pub manifest_memory: u64,
@@ -98,6 +101,23 @@ impl CacheConfig {
     /// room for other images.
     pub fn most_pinned(&self) -> u64 {
         self.pinned_size.min(self.size / 4 * 3)
+    }
+
+    /// Returns the settings of a chunk cache in `dir`, for a listener without TLS.
+    pub fn chunk_cache(&self, dir: PathBuf) -> glimpse_cache::Config {
+        glimpse_cache::Config {
+            dir,
+            memory: self.memory,
+            size: self.size,
+            keep_free: self.keep_free,
+            sendfile: self.sendfile,
+            hot_on_disk: true,
+            max_fills: self.max_fills,
+            audit_interval: self.audit_interval,
+            residency_interval: self.residency_interval,
+            unpooled_size: self.unpooled_memory,
+            unpooled_wait: self.unpooled_wait,
+        }
     }
 }
 
@@ -129,6 +149,7 @@ impl Default for CacheConfig {
             read_ahead: 8,
             unpooled_memory: 64 << 20,
             unpooled_wait: Duration::from_secs(5),
+            compressed_memory: 64 << 20,
             manifest_memory: 64 << 20,
             manifest_rebuilds: 2,
             manifest_learns: 8,
@@ -141,16 +162,7 @@ impl Default for CacheConfig {
 /// Builds the settings of the chunk cache from the configuration and the data directory.
 pub fn cache_config(config: &Config, data_dir: &DataDir) -> glimpse_cache::Config {
     glimpse_cache::Config {
-        dir: data_dir.cache(),
-        memory: config.cache.memory,
-        size: config.cache.size,
-        keep_free: config.cache.keep_free,
-        sendfile: config.cache.sendfile,
         hot_on_disk: config.api.tls.files().is_none(),
-        max_fills: config.cache.max_fills,
-        audit_interval: config.cache.audit_interval,
-        residency_interval: config.cache.residency_interval,
-        unpooled_size: config.cache.unpooled_memory,
-        unpooled_wait: config.cache.unpooled_wait,
+        ..config.cache.chunk_cache(data_dir.cache())
     }
 }

@@ -1,5 +1,5 @@
-//! `GET .../chunks?at=3,4,9`: returns selected chunks of an image, one frame per chunk. `data/batch.rs` defines the
-//! format.
+//! `GET .../chunks?at=3,4,9`: returns selected chunks of an image, one frame per chunk. [`glimpse_protocol::batch`]
+//! defines the format.
 
 use std::{collections::VecDeque, io, ops::Range, sync::Arc};
 
@@ -7,14 +7,14 @@ use axum::{body::Body, response::Response};
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
 use glimpse_auth::Context;
-use glimpse_cache::CHUNK_SIZE;
+use glimpse_cache::{CHUNK_SIZE, ChunkRef};
 use glimpse_data::{
     download::{
         ChunkBody,
         locations::Locations,
         open::{SMALL_PART, download_slot, unreadable},
     },
-    manifests::pass_progress::ChunkDigests,
+    manifests::{LoadedManifest, pass_progress::ChunkDigests},
     stores::read_limiter::{ReadPriority, Reader},
 };
 use glimpse_http::{error::ApiError, serve::Client};
@@ -41,8 +41,8 @@ pub(crate) async fn batch(
     let known = app.data.manifests.of(&image, app).await?;
     let (count, length) = (known.manifest.chunk_count(), known.manifest.length());
     let indexes = batch::indexes(request.uri.query(), count).ok_or_else(|| {
-        let most = batch::MAX_CHUNKS_PER_REQUEST;
-        ApiError::bad_request(format!("at must be 1 to {most} indexes below {count}"))
+        let max = batch::MAX_CHUNKS_PER_REQUEST;
+        ApiError::bad_request(format!("at must be 1 to {max} indexes below {count}"))
     })?;
     let reader = Reader {
         class: match indexes.len() as u64 * CHUNK_LEN <= SMALL_PART {
@@ -57,12 +57,17 @@ pub(crate) async fn batch(
     let used = used.cloned().unwrap_or_default();
     let mut runs = byte_ranges(&indexes, length);
     let (etag, run) = (known.etag.clone(), runs.pop_front().unwrap_or_default());
-    let (ours, names) = (Arc::clone(&app.plane), ChunkDigests::Known(known));
-    let mut data = ChunkBody::from_plane(ours, names, locations, used, run.clone(), slot).of_part();
+    let (plane, names) = (
+        Arc::clone(&app.plane),
+        ChunkDigests::Known(Arc::clone(&known)),
+    );
+    let mut data =
+        ChunkBody::from_plane(plane, names, locations, used, run.clone(), slot).of_part();
     let begun = data.first().await;
     begun.map_err(|error| unreadable(app, &error))?;
     let frames = Frames {
         edges: Arc::clone(edges),
+        loaded: known,
         data,
         run,
         runs,
@@ -91,6 +96,7 @@ fn byte_ranges(indexes: &[u32], length: u64) -> VecDeque<Range<u64>> {
 
 struct Frames {
     edges: Arc<EdgeApiState>,
+    loaded: Arc<LoadedManifest>,
     data: ChunkBody,
     /// The part of the current range that has not yet been read from `data`.
     run: Range<u64>,
@@ -113,7 +119,11 @@ impl Frames {
         while (chunk.len() as u64) < len {
             chunk = [chunk, self.read_piece().await?].concat().into();
         }
-        Ok(Some(self.edges.encoder.frame(index, chunk).await?))
+        let encoder = &self.edges.encoder;
+        Ok(Some(match self.loaded.manifest.chunk(index) {
+            ChunkRef::Data(digest) => encoder.cached_frame(index, digest, chunk).await?,
+            ChunkRef::Zero => encoder.frame(index, chunk).await?,
+        }))
     }
 
     /// Reads the next piece of data. A piece never crosses a chunk boundary.

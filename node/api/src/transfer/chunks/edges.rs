@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use glimpse_config::EventsConfig;
+use glimpse_config::{Config, EventsConfig};
 use glimpse_protocol::batch::Encoder;
 use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -24,15 +24,14 @@ pub(crate) struct EdgeApiState {
 }
 
 impl EdgeApiState {
-    pub(crate) fn new(config: &EventsConfig) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
+        let max_streams = config.api.events.max_streams.min(Semaphore::MAX_PERMITS);
         Self {
-            config: config.clone(),
+            config: config.api.events.clone(),
             stopping: CancellationToken::new(),
-            streams: Arc::new(Semaphore::new(
-                config.max_streams.min(Semaphore::MAX_PERMITS),
-            )),
+            streams: Arc::new(Semaphore::new(max_streams)),
             snapshot: parking_lot::Mutex::default(),
-            encoder: Encoder::default(),
+            encoder: Encoder::new(config.cache.compressed_memory),
             boot_set_lock: Mutex::default(),
             ticket_key_lock: Mutex::default(),
         }
@@ -40,8 +39,8 @@ impl EdgeApiState {
 
     pub(super) fn shared_snapshot(&self) -> Arc<SharedSnapshot> {
         let mut shared = self.snapshot.lock();
-        let look = shared.upgrade().unwrap_or_default();
-        *shared = Arc::downgrade(&look);
-        look
+        let snapshot = shared.upgrade().unwrap_or_default();
+        *shared = Arc::downgrade(&snapshot);
+        snapshot
     }
 }
