@@ -1,43 +1,38 @@
 //! Throttles log messages about corrupt data to one a minute per image and event, so that a client that keeps
 //! requesting such an image cannot flood the log.
 
-use std::{
-    collections::HashMap,
-    time::{Duration, Instant},
-};
+use std::time::Duration;
 
 use glimpse_registry::image::ImageId;
-use parking_lot::Mutex;
+use moka::sync::Cache;
 
 /// Minimum interval between identical messages. It is not configurable, since a line a minute is neither noisy nor slow
 /// to appear.
 const MIN_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of entries. While all of them are recent, further messages are dropped; the metrics still count the
 /// events.
-const MAX_ENTRIES: usize = 1024;
+const MAX_ENTRIES: u64 = 1024;
 
-/// When each event was last logged for each image.
-#[derive(Debug, Default)]
-pub struct LogThrottle(Mutex<HashMap<(ImageId, &'static str), Instant>>);
+/// The events that were logged for each image within the last minute.
+#[derive(Debug)]
+pub struct LogThrottle(Cache<(ImageId, &'static str), ()>);
+
+impl Default for LogThrottle {
+    fn default() -> Self {
+        // `first` enforces the size limit, because an evicted event would be logged again too early.
+        Self(Cache::builder().time_to_live(MIN_INTERVAL).build())
+    }
+}
 
 impl LogThrottle {
     /// Returns whether to log this event for the image, which is true at most once a minute.
-    pub fn first(&self, image: ImageId, what: &'static str) -> bool {
-        let mut said = self.0.lock();
-        if said
-            .get(&(image, what))
-            .is_some_and(|at| at.elapsed() < MIN_INTERVAL)
-        {
+    pub fn first(&self, image: ImageId, event: &'static str) -> bool {
+        if self.0.contains_key(&(image, event)) {
             return false;
         }
-        if said.len() >= MAX_ENTRIES {
-            said.retain(|_, at| at.elapsed() < MIN_INTERVAL);
-        }
-        if said.len() >= MAX_ENTRIES {
-            return false;
-        }
-        said.insert((image, what), Instant::now());
-        true
+        // Bring the entry count up to date.
+        self.0.run_pending_tasks();
+        self.0.entry_count() < MAX_ENTRIES && self.0.entry((image, event)).or_default().is_fresh()
     }
 }
 
@@ -47,15 +42,15 @@ mod tests {
 
     #[test]
     fn the_same_is_said_once_and_no_more_than_fits_is_remembered() {
-        let said = LogThrottle::default();
-        let image = |number: usize| ImageId((number as u128).to_be_bytes());
-        assert!(said.first(image(1), "a"));
-        assert!(!said.first(image(1), "a"));
-        assert!(said.first(image(1), "b") && said.first(image(2), "a"));
+        let throttle = LogThrottle::default();
+        let image = |number: u64| ImageId(u128::from(number).to_be_bytes());
+        assert!(throttle.first(image(1), "a"));
+        assert!(!throttle.first(image(1), "a"));
+        assert!(throttle.first(image(1), "b") && throttle.first(image(2), "a"));
         for number in 3..2 * MAX_ENTRIES {
-            said.first(image(number), "a");
+            throttle.first(image(number), "a");
         }
-        assert_eq!(said.0.lock().len(), MAX_ENTRIES);
-        assert!(!said.first(image(2 * MAX_ENTRIES), "a"));
+        assert_eq!(throttle.0.entry_count(), MAX_ENTRIES);
+        assert!(!throttle.first(image(2 * MAX_ENTRIES), "a"));
     }
 }

@@ -1,4 +1,4 @@
-//! An in-memory LRU cache of decoded manifests, so that a range request does not have to load and verify its image's
+//! An in-memory cache of decoded manifests, so that a range request does not have to load and verify its image's
 //! manifest again. `[cache] manifest_memory` limits its size in bytes.
 
 pub mod backfill;
@@ -8,19 +8,22 @@ pub mod pass_progress;
 pub(crate) mod rebuild;
 mod rebuild_table;
 
-use std::{collections::HashMap, sync::Arc};
+use std::sync::Arc;
 
+use foyer_memory::{Cache, CacheBuilder, S3FifoConfig};
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Manifest, ManifestName, Manifests};
 use glimpse_config::CacheConfig;
 use glimpse_protocol::etag::etag;
 use glimpse_registry::image::ManifestRef;
 use http::HeaderValue;
-use parking_lot::Mutex;
 
 use crate::manifests::rebuild_table::Rebuilds;
 
 /// Approximate size in bytes of a manifest, excluding its chunk digests.
-const OVERHEAD: u64 = 512;
+const OVERHEAD: usize = 512;
+/// Number of shards. They are few because each gets an equal part of the size limit. A manifest that is larger than a
+/// shard evicts the shard's other entries and is still kept.
+const SHARDS: usize = 4;
 
 /// A decoded manifest, ready for serving requests.
 #[derive(Debug)]
@@ -31,6 +34,16 @@ pub struct LoadedManifest {
     pub manifest: Manifest,
     /// The strong ETag of the image's data, which is the manifest's digest.
     pub etag: HeaderValue,
+}
+
+impl LoadedManifest {
+    fn new(name: ManifestName, manifest: Manifest) -> Arc<Self> {
+        Arc::new(Self {
+            name,
+            manifest,
+            etag: etag(name),
+        })
+    }
 }
 
 /// Why a manifest is unavailable.
@@ -76,54 +89,45 @@ impl From<glimpse_cache::Error> for ManifestError {
 
 /// Caches decoded manifests in memory and tracks the rebuilds of missing ones.
 pub struct ManifestCache {
-    inner: Mutex<Inner>,
+    /// An entry is never invalidated, because its key is the digest of its content.
+    decoded: Cache<ManifestName, Arc<LoadedManifest>>,
     pub(crate) rebuilds: Rebuilds,
-}
-
-struct Inner {
-    entries: HashMap<[u8; 32], Entry>,
-    /// Approximate size limit in bytes. A single manifest that exceeds it is still kept.
-    max_bytes: u64,
-    bytes: u64,
-    clock: u64,
-}
-
-struct Entry {
-    manifest: Arc<LoadedManifest>,
-    last_used: u64,
 }
 
 impl ManifestCache {
     /// Creates an empty cache.
     pub fn new(config: &CacheConfig) -> Self {
-        let inner = Inner {
-            entries: HashMap::new(),
-            max_bytes: config.manifest_memory,
-            bytes: 0,
-            clock: 0,
-        };
-        Self {
-            inner: Mutex::new(inner),
-            rebuilds: Rebuilds::new(config),
-        }
+        let capacity = usize::try_from(config.manifest_memory).unwrap_or(usize::MAX);
+        // With S3-FIFO a hit takes only a read lock on its shard. LRU would take a write lock.
+        let decoded = CacheBuilder::new(capacity.max(SHARDS))
+            .with_shards(SHARDS)
+            .with_eviction_config(S3FifoConfig::default())
+            .with_weighter(|_: &ManifestName, loaded: &Arc<LoadedManifest>| {
+                OVERHEAD + loaded.manifest.chunk_count() as usize * size_of::<ChunkName>()
+            })
+            .build();
+        let rebuilds = Rebuilds::new(config);
+        Self { decoded, rebuilds }
     }
 
-    /// Returns a manifest from memory, or loads it from disk on the blocking pool.
+    /// Returns a manifest from memory, or loads it from disk. Concurrent misses share one load.
     pub async fn get(
         &self,
         reference: &ManifestRef,
         bodies: &Arc<Manifests>,
     ) -> Result<Arc<LoadedManifest>, ManifestError> {
-        if let Some(known) = self.in_memory(reference) {
-            return known;
+        if let Some(loaded) = self.in_memory(reference) {
+            return loaded;
         }
         let name = ManifestName(reference.name);
-        let bodies = Arc::clone(bodies);
-        let manifest = tokio::task::spawn_blocking(move || bodies.get(name))
-            .await
-            .map_err(|error| ManifestError::Task(error.to_string()))??
-            .ok_or(ManifestError::Missing)?;
-        check(self.insert(name, manifest), reference)
+        let loading = self
+            .decoded
+            .get_or_fetch(&name, || load(name, Arc::clone(bodies)));
+        let entry = loading.await.map_err(|error| {
+            let cause = error.downcast_ref::<ManifestError>().cloned();
+            cause.unwrap_or_else(|| ManifestError::Task(error.to_string()))
+        })?;
+        check(entry.value(), reference)
     }
 
     /// Returns a manifest if it is in memory.
@@ -131,83 +135,54 @@ impl ManifestCache {
         &self,
         reference: &ManifestRef,
     ) -> Option<Result<Arc<LoadedManifest>, ManifestError>> {
-        let known = self.inner.lock().get(&reference.name)?;
-        Some(check(known, reference))
+        let entry = self.decoded.get(&ManifestName(reference.name))?;
+        Some(check(entry.value(), reference))
     }
 
     /// Caches a manifest that was just computed or loaded.
     pub fn insert(&self, name: ManifestName, manifest: Manifest) -> Arc<LoadedManifest> {
-        let known = Arc::new(LoadedManifest {
-            name,
-            etag: etag(name),
-            manifest,
-        });
-        self.inner.lock().insert(name.0, Arc::clone(&known));
-        known
+        let loaded = LoadedManifest::new(name, manifest);
+        self.decoded.insert(name, Arc::clone(&loaded));
+        loaded
     }
+}
+
+/// Reads and verifies a stored manifest on the blocking pool.
+async fn load(
+    name: ManifestName,
+    bodies: Arc<Manifests>,
+) -> Result<Arc<LoadedManifest>, ManifestError> {
+    let manifest = tokio::task::spawn_blocking(move || bodies.get(name))
+        .await
+        .map_err(|error| ManifestError::Task(error.to_string()))??
+        .ok_or(ManifestError::Missing)?;
+    Ok(LoadedManifest::new(name, manifest))
 }
 
 /// Checks a manifest against the image record. Matching its own digest is not enough for it to be served.
 fn check(
-    known: Arc<LoadedManifest>,
+    loaded: &Arc<LoadedManifest>,
     reference: &ManifestRef,
 ) -> Result<Arc<LoadedManifest>, ManifestError> {
-    if known.manifest.length() == reference.length && reference.chunk_size == CHUNK_SIZE {
-        Ok(known)
+    if loaded.manifest.length() == reference.length && reference.chunk_size == CHUNK_SIZE {
+        Ok(Arc::clone(loaded))
     } else {
         Err(ManifestError::Mismatch)
     }
 }
 
-impl Inner {
-    fn get(&mut self, name: &[u8; 32]) -> Option<Arc<LoadedManifest>> {
-        let entry = self.entries.get_mut(name)?;
-        self.clock += 1;
-        entry.last_used = self.clock;
-        Some(Arc::clone(&entry.manifest))
-    }
-
-    fn insert(&mut self, name: [u8; 32], known: Arc<LoadedManifest>) {
-        let bytes = |known: &LoadedManifest| {
-            OVERHEAD + u64::from(known.manifest.chunk_count()) * size_of::<ChunkName>() as u64
-        };
-        self.clock += 1;
-        let entry = Entry {
-            last_used: self.clock,
-            manifest: known,
-        };
-        self.bytes += bytes(&entry.manifest);
-        if let Some(old) = self.entries.insert(name, entry) {
-            self.bytes -= bytes(&old.manifest);
-        }
-        if self.bytes <= self.max_bytes {
-            return;
-        }
-        // Evict the least recently used entries down to half the limit. Sorting is cheap enough, since this is rare
-        // and the map is bounded.
-        let mut by_use: Vec<_> = self
-            .entries
-            .iter()
-            .map(|(name, e)| (e.last_used, *name))
-            .collect();
-        by_use.sort_unstable();
-        let newest = by_use.len().saturating_sub(1);
-        for (_, name) in by_use.iter().take(newest) {
-            if self.bytes <= self.max_bytes / 2 {
-                break;
-            }
-            if let Some(old) = self.entries.remove(name) {
-                self.bytes -= bytes(&old.manifest);
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use futures_util::future::join_all;
     use glimpse_cache::ManifestBuilder;
 
     use super::*;
+
+    fn manifest(chunks: u32) -> Manifest {
+        let mut builder = ManifestBuilder::new();
+        builder.update(&vec![1; (chunks * CHUNK_SIZE) as usize]);
+        builder.finish()
+    }
 
     #[test]
     fn the_memory_for_manifests_is_bounded_and_the_latest_is_always_held() {
@@ -216,23 +191,45 @@ mod tests {
             ..CacheConfig::default()
         };
         let cache = ManifestCache::new(&config);
-        let manifest = |chunks: u32| {
-            let mut builder = ManifestBuilder::new();
-            builder.update(&vec![1; (chunks * CHUNK_SIZE) as usize]);
-            builder.finish()
-        };
         for number in 0..100 {
-            cache.insert(ManifestName([number; 32]), manifest(1));
-            let mut inner = cache.inner.lock();
-            assert!(inner.bytes <= 4000);
-            assert!(inner.get(&[number; 32]).is_some());
+            let name = ManifestName([number; 32]);
+            cache.insert(name, manifest(1));
+            assert!(cache.decoded.usage() <= 4000);
+            assert!(cache.decoded.get(&name).is_some());
         }
-        let held = cache.inner.lock().entries.len();
+        let held = cache.decoded.entries();
         assert!((3..=7).contains(&held), "{held}");
-        // A manifest larger than the limit evicts all others.
-        cache.insert(ManifestName([200; 32]), manifest(120));
-        let inner = cache.inner.lock();
-        let counted = OVERHEAD + 120 * 32;
-        assert_eq!((inner.entries.len(), inner.bytes), (1, counted));
+        // A manifest larger than the limit is kept, and evicts all others in its shard.
+        let name = ManifestName([200; 32]);
+        cache.insert(name, manifest(120));
+        let weight = OVERHEAD + 120 * 32;
+        assert_eq!(cache.decoded.get(&name).unwrap().weight(), weight);
+        assert_eq!(cache.decoded.usage(), weight + (held - 1) * (OVERHEAD + 32));
+    }
+
+    #[tokio::test]
+    async fn concurrent_misses_share_one_load_and_a_failure_is_not_cached() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let bodies = Arc::new(Manifests::open(dir.path().join("manifests")).unwrap());
+        let (cache, manifest) = (ManifestCache::new(&CacheConfig::default()), manifest(1));
+        let reference = ManifestRef {
+            name: manifest.encode().0.0,
+            length: manifest.length(),
+            chunk_size: CHUNK_SIZE,
+        };
+        let missing = cache.get(&reference, &bodies).await;
+        assert!(matches!(missing, Err(ManifestError::Missing)));
+
+        bodies.put(&manifest).unwrap();
+        let loads = join_all((0..8).map(|_| cache.get(&reference, &bodies))).await;
+        let loads: Vec<_> = loads.into_iter().map(Result::unwrap).collect();
+        assert!(loads.iter().all(|loaded| Arc::ptr_eq(loaded, &loads[0])));
+
+        let shorter = ManifestRef {
+            length: 1,
+            ..reference
+        };
+        let mismatch = cache.get(&shorter, &bodies).await;
+        assert!(matches!(mismatch, Err(ManifestError::Mismatch)));
     }
 }

@@ -4,21 +4,21 @@
 //! Meanwhile callers get the last error immediately. A short outage therefore costs little, and a long one does not
 //! cause a retry storm.
 
-use std::{
-    collections::HashMap,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use glimpse_cache::ChunkName;
 use glimpse_registry::image::Version;
 use glimpse_store::StoreError;
-use parking_lot::Mutex;
+use moka::{policy::EvictionPolicy, sync::Cache};
 
 /// Maximum number of failures remembered. A limit is needed because users can name any server.
-const MAX_OUTAGES: usize = 4096;
+const MAX_OUTAGES: u64 = 4096;
 
 /// An outage is over once no failure has been seen for this long plus the maximum backoff.
 const OUTAGE_EXPIRY: Duration = Duration::from_secs(60);
+
+/// Upper limit on the lifetime of an entry. moka panics if it exceeds 1,000 years.
+const MAX_TTL: Duration = Duration::from_hours(365 * 24);
 
 /// Identifies a read of one chunk from one location.
 #[derive(Clone, Copy)]
@@ -33,9 +33,8 @@ pub(crate) struct ChunkRead<'a> {
 
 /// The servers, objects and chunks whose last read failed.
 pub(crate) struct Outages {
-    /// The maximum backoff.
     max_backoff: Duration,
-    table: Mutex<HashMap<OutageKey, Outage>>,
+    table: Cache<OutageKey, Outage>,
 }
 
 /// Identifies what failed. URLs are hashed because they may contain passwords.
@@ -50,6 +49,7 @@ enum OutageScope {
     Chunk(Version, ChunkName),
 }
 
+#[derive(Clone)]
 struct Outage {
     began: Instant,
     last: Instant,
@@ -70,89 +70,62 @@ impl ChunkRead<'_> {
     }
 
     fn chunk_key(&self) -> OutageKey {
-        (
-            OutageScope::Chunk(self.version, self.chunk),
-            digest(self.url),
-        )
+        let scope = OutageScope::Chunk(self.version, self.chunk);
+        (scope, digest(self.url))
     }
 }
 
 impl Outages {
-    /// Creates an empty table with a maximum backoff of `most`.
-    pub(crate) fn new(most: Duration) -> Self {
-        Self {
-            max_backoff: most,
-            table: Mutex::default(),
-        }
+    /// Creates an empty table.
+    pub(crate) fn new(max_backoff: Duration) -> Self {
+        let table = Cache::builder()
+            .max_capacity(MAX_OUTAGES)
+            .eviction_policy(EvictionPolicy::lru())
+            .time_to_live(max_backoff.saturating_add(OUTAGE_EXPIRY).min(MAX_TTL))
+            .build();
+        Self { max_backoff, table }
     }
 
     /// Returns the last error if the server, object or chunk is in backoff, or `None` if the read may be tried.
-    pub(crate) fn backoff_reason(&self, asked: &ChunkRead) -> Option<String> {
-        let table = self.table.lock();
-        if table.is_empty() {
-            return None;
-        }
-        let keys = [asked.server_key(), asked.object_key(), asked.chunk_key()];
-        let outage = keys
-            .iter()
-            .find_map(|key| self.active_outage(&table, key))?;
+    pub(crate) fn backoff_reason(&self, read: &ChunkRead) -> Option<String> {
+        let keys = [read.server_key(), read.object_key(), read.chunk_key()];
+        let mut outages = keys.iter().filter_map(|key| self.table.get(key));
+        let outage = outages.find(|outage| {
+            let lasted = outage.last.duration_since(outage.began);
+            outage.last.elapsed() < (lasted / 2).min(self.max_backoff)
+        })?;
         Some(format!("{} (it is not asked again yet)", outage.cause))
     }
 
     /// Returns whether corruption was recently found in this copy, in which case other copies should be tried first.
-    pub(crate) fn is_suspect(&self, asked: &ChunkRead) -> bool {
-        let table = self.table.lock();
-        let damage = table.get(&asked.copy_key());
+    pub(crate) fn is_suspect(&self, read: &ChunkRead) -> bool {
+        let damage = self.table.get(&read.copy_key());
         damage.is_some_and(|damage| damage.last.elapsed() < self.max_backoff)
     }
 
     /// Records the result of a read. A success does not clear recorded corruption, because the data has not been
     /// verified yet.
-    pub(crate) fn record(&self, asked: &ChunkRead, failure: Option<&StoreError>) {
-        let mut table = self.table.lock();
-        if failure.is_none() && table.is_empty() {
-            return;
-        }
-        let mut failed = |key: OutageKey, error: &StoreError| self.add(&mut table, key, error);
+    pub(crate) fn record(&self, read: &ChunkRead, failure: Option<&StoreError>) {
         match failure {
-            Some(error @ StoreError::Unavailable(_)) => return failed(asked.server_key(), error),
+            Some(error @ StoreError::Unavailable(_)) => return self.add(read.server_key(), error),
             Some(error @ StoreError::Damaged(_)) => {
-                failed(asked.copy_key(), error);
-                failed(asked.chunk_key(), error);
+                self.add(read.copy_key(), error);
+                self.add(read.chunk_key(), error);
+                self.table.invalidate(&read.object_key());
             }
-            Some(error) => failed(asked.object_key(), error),
-            None => {}
+            Some(error) => self.add(read.object_key(), error),
+            None => self.table.invalidate(&read.object_key()),
         }
-        table.remove(&asked.server_key());
-        if matches!(failure, None | Some(StoreError::Damaged(_))) {
-            table.remove(&asked.object_key());
-        }
+        self.table.invalidate(&read.server_key());
     }
 
-    fn active_outage<'a>(
-        &self,
-        table: &'a HashMap<OutageKey, Outage>,
-        key: &OutageKey,
-    ) -> Option<&'a Outage> {
-        let outage = table.get(key)?;
-        let lasted = outage.last.duration_since(outage.began);
-        (outage.last.elapsed() < (lasted / 2).min(self.max_backoff)).then_some(outage)
-    }
-
-    fn add(&self, table: &mut HashMap<OutageKey, Outage>, key: OutageKey, error: &StoreError) {
-        if table.len() >= MAX_OUTAGES && !table.contains_key(&key) {
-            table.clear();
-        }
+    fn add(&self, key: OutageKey, error: &StoreError) {
         let now = Instant::now();
-        let outage = table.entry(key).or_insert_with(|| Outage {
-            began: now,
+        self.table.entry(key).and_upsert_with(|ongoing| Outage {
+            began: ongoing.map_or(now, |outage| outage.value().began),
             last: now,
-            cause: String::new(),
+            cause: error.to_string(),
         });
-        if now.duration_since(outage.last) > self.max_backoff + OUTAGE_EXPIRY {
-            outage.began = now;
-        }
-        (outage.last, outage.cause) = (now, error.to_string());
     }
 }
 
@@ -185,8 +158,9 @@ mod tests {
     fn fail(outages: &Outages, asked: &ChunkRead, error: &StoreError) {
         outages.record(asked, Some(error));
         assert_eq!(outages.backoff_reason(asked), None, "after one failure");
-        for outage in outages.table.lock().values_mut() {
+        for (key, mut outage) in Vec::from_iter(outages.table.iter()) {
             outage.last += Duration::from_secs(86_400);
+            outages.table.insert(*key, outage);
         }
     }
 
@@ -251,7 +225,8 @@ mod tests {
             let url = format!("http://{number}/");
             let away = StoreError::Unavailable(String::new());
             outages.record(&chunk_read(&url, 1), Some(&away));
-            assert!(outages.table.lock().len() <= MAX_OUTAGES);
+            outages.table.run_pending_tasks();
+            assert!(outages.table.entry_count() <= MAX_OUTAGES);
         }
     }
 }

@@ -25,7 +25,8 @@ const MAX_STREAMS_PER_READER: usize = 8;
 /// Number of shards. Every range request updates one, so sharding keeps clients from contending for a lock.
 const SHARDS: usize = 16;
 
-/// The sequential streams of recent readers.
+/// The sequential streams of recent readers. Every range request updates this table, so it is a plain sharded map: a moka
+/// cache would add a lock per reader and its own bookkeeping to each lookup.
 #[derive(Default)]
 pub struct SequentialReadDetector {
     shards: [Mutex<HashMap<ReaderKey, RecentReader>>; SHARDS],

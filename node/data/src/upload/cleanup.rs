@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use glimpse_registry::Error as RegistryError;
 use glimpse_store::StoreError;
 
@@ -11,32 +12,35 @@ use crate::stores::objects;
 // These limits are not configurable. Anything left undone falls to the reaper, whose schedule is configurable.
 
 /// Initial backoff between attempts to reach the registry or the store. It doubles after each attempt.
-pub(super) const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum backoff between attempts to reach the registry or the store.
 pub(super) const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Number of attempts to remove an object before responding to the client.
-const REMOVE_ATTEMPTS: u32 = 5;
+const REMOVE_ATTEMPTS: usize = 5;
 /// Number of attempts to abort an upload before leaving it to the reaper.
-const ABORT_ATTEMPTS: u32 = 20;
+const ABORT_ATTEMPTS: usize = 20;
+
+/// Returns the endless sequence of delays between attempts to reach the registry or the store.
+pub(super) fn retry_delays() -> impl Iterator<Item = Duration> {
+    ExponentialBuilder::new()
+        .with_min_delay(INITIAL_RETRY_DELAY)
+        .with_max_delay(MAX_RETRY_DELAY)
+        .without_max_times()
+        .build()
+}
 
 impl UploadTask {
     /// Removes the object that this upload wrote, by URL if known and otherwise by key.
     pub(super) async fn remove(&mut self, url: Option<&str>) {
-        let mut pause = INITIAL_RETRY_DELAY;
-        for _ in 0..REMOVE_ATTEMPTS {
+        for delay in retry_delays().take(REMOVE_ATTEMPTS) {
             let named = &self.job.store;
             let removed = match url {
                 Some(url) => objects::remove(named.store.as_ref(), url).await.map(drop),
                 None => self.remove_key().await,
             };
-            match removed {
-                Ok(()) => return,
-                Err(error) => {
-                    tracing::warn!(image.id = %self.lease.id, %error, "removing uploaded data failed");
-                }
-            }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(MAX_RETRY_DELAY);
+            let Err(error) = removed else { return };
+            tracing::warn!(image.id = %self.lease.id, %error, "removing uploaded data failed");
+            tokio::time::sleep(delay).await;
         }
         self.removal_failed = true;
     }
@@ -78,8 +82,7 @@ impl UploadTask {
         if self.removal_failed || self.job.in_parts {
             return;
         }
-        let mut pause = INITIAL_RETRY_DELAY;
-        for _ in 0..ABORT_ATTEMPTS {
+        for delay in retry_delays().take(ABORT_ATTEMPTS) {
             let (id, upload) = (self.lease.id, self.lease.upload);
             match self.plane.registry.abort_upload(id, upload).await {
                 Ok(()) | Err(RegistryError::Rejected(_)) => return,
@@ -89,8 +92,7 @@ impl UploadTask {
             if self.plane.registry.status().stopped.is_some() {
                 break;
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(MAX_RETRY_DELAY);
+            tokio::time::sleep(delay).await;
         }
         tracing::warn!(image.id = %self.lease.id, "giving an upload up failed; the reaper will");
     }

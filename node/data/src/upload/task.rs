@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 
 use super::{
     UploadError, UploadJob,
-    cleanup::{INITIAL_RETRY_DELAY, MAX_RETRY_DELAY},
+    cleanup::{MAX_RETRY_DELAY, retry_delays},
     commit_outcome::{CommitOutcome, classify_rejection},
     lease::UploadLease,
 };
@@ -260,7 +260,7 @@ impl UploadTask {
     async fn commit(&mut self, data: UploadedData, manifest: Manifest) -> Result<(), UploadError> {
         let (id, upload) = (self.lease.id, self.lease.upload);
         let since = tokio::time::Instant::now();
-        let mut pause = INITIAL_RETRY_DELAY;
+        let mut delays = retry_delays();
         let mut renewed = false;
         loop {
             let finished = self
@@ -304,8 +304,7 @@ impl UploadTask {
             if since.elapsed() > OUTCOME_TIMEOUT {
                 self.send_result(Err(UploadError::Unknown));
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(MAX_RETRY_DELAY);
+            tokio::time::sleep(delays.next().unwrap_or(MAX_RETRY_DELAY)).await;
         }
         let name = ManifestName(data.manifest.name);
         self.plane.data.manifests.insert(name, manifest);
