@@ -13,8 +13,18 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    cached, counters::Counters, download, imports::ImportJobs, log_throttle, manifests, peers,
-    stores, worker_state::SharedWorkerState,
+    cached::tracker::CachedImageTracker,
+    counters::Counters,
+    download::{
+        outages::Outages, recents::RecentDownloads, runs::MultiChunkReads,
+        sequential::SequentialReadDetector,
+    },
+    imports::ImportJobs,
+    log_throttle::LogThrottle,
+    manifests::ManifestCache,
+    peers::inventories::PeerInventories,
+    stores::read_limiter::ReadLimiter,
+    worker_state::SharedWorkerState,
 };
 
 /// Maximum number of leftover objects queued for the reaper.
@@ -23,25 +33,25 @@ const MAX_LEFTOVERS: usize = 1024;
 /// State shared by all uploads and downloads on this node.
 pub struct DataState {
     /// Decoded manifests.
-    pub manifests: manifests::ManifestCache,
+    pub manifests: ManifestCache,
     /// Access statistics, pins and the prefetch queue of the cache.
-    pub cached: cached::CachedImageTracker,
+    pub cached: CachedImageTracker,
     /// Limits concurrent verifications of cached chunks.
-    pub checks: Arc<stores::read_limiter::ReadLimiter>,
+    pub checks: Arc<ReadLimiter>,
     /// The most recent downloads.
-    pub recents: download::recents::RecentDownloads,
+    pub recents: RecentDownloads,
     /// Recent failures of external servers, for backoff.
-    pub(crate) outages: download::outages::Outages,
+    pub(crate) outages: Outages,
     /// Open store requests that span several chunks.
-    pub(crate) runs: download::runs::MultiChunkReads,
+    pub(crate) runs: MultiChunkReads,
     /// Read-ahead state of clients that read images range by range.
-    pub trails: download::sequential::SequentialReadDetector,
+    pub trails: SequentialReadDetector,
     /// Which chunks the peers have in their caches.
-    pub(crate) peer_inventories: peers::inventories::PeerInventories,
+    pub(crate) peer_inventories: PeerInventories,
     /// Counters exported as metrics.
     pub counters: Counters,
     /// Throttles log messages about corrupt data.
-    pub said: log_throttle::LogThrottle,
+    pub said: LogThrottle,
     /// Wakes the reapers after a deletion.
     pub reaper_wake: watch::Sender<()>,
     /// State shared between this node's workers.
@@ -63,16 +73,16 @@ impl DataState {
     /// Creates the state and loads the cache statistics from the data directory `dir`. Blocks.
     pub fn new(config: &CacheConfig, dir: &std::path::Path) -> Self {
         Self {
-            manifests: manifests::ManifestCache::new(config),
-            cached: cached::CachedImageTracker::open(dir, config),
-            checks: stores::read_limiter::ReadLimiter::new(config.max_fills),
-            recents: download::recents::RecentDownloads::new(config.explained_downloads),
-            outages: download::outages::Outages::new(config.outage_pause),
-            runs: download::runs::MultiChunkReads::default(),
-            trails: download::sequential::SequentialReadDetector::default(),
-            peer_inventories: peers::inventories::PeerInventories::default(),
+            manifests: ManifestCache::new(config),
+            cached: CachedImageTracker::open(dir, config),
+            checks: ReadLimiter::new(config.max_fills),
+            recents: RecentDownloads::new(config.explained_downloads),
+            outages: Outages::new(config.outage_pause),
+            runs: MultiChunkReads::default(),
+            trails: SequentialReadDetector::default(),
+            peer_inventories: PeerInventories::default(),
             counters: Counters::default(),
-            said: log_throttle::LogThrottle::default(),
+            said: LogThrottle::default(),
             reaper_wake: watch::Sender::default(),
             worker_state: Arc::default(),
             jobs: ImportJobs::default(),

@@ -5,16 +5,16 @@
 //! from this node (`cache.accounts`) are considered, even if another image shares their chunks. Nothing is verified
 //! here; the next read detects corruption.
 
-use std::collections::HashSet;
+use std::{collections::HashSet, sync::Arc};
 
 use glimpse_cache::{ChunkName, Manifest, ManifestName};
 use glimpse_registry::{
-    View,
+    Error, View,
     image::{Image, ImageId},
     status::Status,
 };
 
-use super::AccessStats;
+use super::tracker::AccessStats;
 use crate::plane::DataPlane;
 
 /// Maximum number of chunk lookups per survey, about one second of CPU time. The most recently read images go first,
@@ -26,7 +26,7 @@ pub struct CachedImage {
     /// The image's access statistics.
     pub account: AccessStats,
     /// The image's registry record.
-    pub image: std::sync::Arc<Image>,
+    pub image: Arc<Image>,
     /// Number of non-zero chunks. Consecutive identical chunks count once.
     pub chunks: usize,
     /// How many of the non-zero chunks are cached or are in a local store.
@@ -52,7 +52,7 @@ pub fn survey(
     plane: &DataPlane,
     view: &View,
     near: &HashSet<ImageId>,
-) -> Result<CacheSurvey, glimpse_registry::Error> {
+) -> Result<CacheSurvey, Error> {
     let mut found = CacheSurvey::default();
     let mut budget = MAX_LOOKUPS;
     let pins: HashSet<_> = plane.data.cached.pins().into_iter().collect();
@@ -91,7 +91,7 @@ pub fn survey(
 ///
 /// The caller must have read the registry first, so that the local copy is recent enough. Blocks for about a second per
 /// 4 TiB of other images.
-pub fn evict_images(plane: &DataPlane, images: &[ImageId]) -> Result<(), glimpse_registry::Error> {
+pub fn evict_images(plane: &DataPlane, images: &[ImageId]) -> Result<(), Error> {
     let cached = &plane.data.cached;
     let accounts = images.iter().map(|id| (*id, cached.forget(*id)));
     let accounts: Vec<_> = accounts.collect();
@@ -129,7 +129,7 @@ pub fn evict_images(plane: &DataPlane, images: &[ImageId]) -> Result<(), glimpse
 pub fn unreadable_images(
     view: &View,
     images: impl IntoIterator<Item = ImageId>,
-) -> Result<Vec<ImageId>, glimpse_registry::Error> {
+) -> Result<Vec<ImageId>, Error> {
     let mut gone = Vec::new();
     for id in images {
         if image_with_data(view, id)?.is_none() {
@@ -145,16 +145,13 @@ fn image_with_manifest(
     plane: &DataPlane,
     view: &View,
     id: ImageId,
-) -> Result<Option<(std::sync::Arc<Image>, Manifest)>, glimpse_registry::Error> {
+) -> Result<Option<(Arc<Image>, Manifest)>, Error> {
     let image = image_with_data(view, id)?;
     Ok(image.and_then(|image| local_manifest(plane, &image).map(|manifest| (image, manifest))))
 }
 
 /// Returns an image's record if it is active or deactivated, the two states in which it has readable data.
-pub fn image_with_data(
-    view: &View,
-    id: ImageId,
-) -> Result<Option<std::sync::Arc<Image>>, glimpse_registry::Error> {
+pub fn image_with_data(view: &View, id: ImageId) -> Result<Option<Arc<Image>>, Error> {
     let image = view.image(id)?;
     Ok(image.filter(|image| matches!(image.status, Status::Active | Status::Deactivated)))
 }

@@ -8,38 +8,8 @@ use std::collections::HashSet;
 use glimpse_cache::{CHUNK_SIZE, ChunkName};
 use glimpse_registry::{View, image::ImageId};
 
-use super::{
-    CachedImageTracker,
-    contents::{image_with_data, local_manifest},
-};
+use super::contents::{image_with_data, local_manifest};
 use crate::plane::DataPlane;
-
-impl CachedImageTracker {
-    /// Returns whether any image is pinned only because it matched one of the `pinned_sets`.
-    pub fn has_pins_of_sets(&self) -> bool {
-        !self.state.lock().pinned_by_sets.is_empty()
-    }
-
-    /// Replaces the pins that come from `pinned_sets` with `members`, keeping manual pins. Returns the newly pinned
-    /// images.
-    pub fn pin_sets(&self, members: &[ImageId]) -> Vec<ImageId> {
-        let mut state = self.state.lock();
-        let left = state
-            .pinned_by_sets
-            .iter()
-            .filter(|id| !members.contains(id));
-        for id in Vec::from_iter(left.copied()) {
-            state.unpin(id);
-        }
-        let room = self.limits.0.saturating_sub(state.pins.len());
-        let new = members.iter().filter(|id| !state.pins.contains(id));
-        let new = Vec::from_iter(new.take(room).copied());
-        state.pins.extend(&new);
-        state.pinned_by_sets.extend(&new);
-        state.changed |= !new.is_empty();
-        new
-    }
-}
 
 /// Tells the cache to pin exactly the chunks of the pinned images. Unpins images that are deleted or do not fit
 /// alongside those pinned earlier. Blocks.

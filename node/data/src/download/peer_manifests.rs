@@ -2,14 +2,11 @@
 
 use std::sync::Arc;
 
-use axum::body::{Body, to_bytes};
 use glimpse_cache::{Manifest, ManifestName};
-use glimpse_cluster::RequestPurpose;
-use glimpse_registry::image::{Image, ManifestRef};
-use http::Request;
+use glimpse_registry::image::{Image, Location, ManifestRef};
 use tokio::time::timeout;
 
-use crate::plane::DataPlane;
+use crate::{peers::requests::get_body, plane::DataPlane};
 
 /// Allowance in bytes for the part of an encoded manifest that is not chunk digests.
 const OVERHEAD: u64 = 64 << 10;
@@ -22,24 +19,14 @@ pub(crate) async fn fetch_from_peers(
     reference: ManifestRef,
 ) -> Option<Manifest> {
     let cluster = plane.cluster.as_ref()?;
-    let holder = image
-        .locations
-        .iter()
-        .find_map(|location| location.holder());
+    let holder = image.locations.iter().find_map(Location::holder);
     let chunks = reference
         .length
         .div_ceil(u64::from(reference.chunk_size.max(1)));
     let most = usize::try_from(OVERHEAD + chunks * 40).ok()?;
     for node in cluster.others(holder) {
         let uri = format!("/manifests/{}", hex::encode(reference.name));
-        let request = Request::get(uri).body(Body::empty()).ok()?;
-        let asked = async {
-            let response = cluster
-                .call(node.raft_id, RequestPurpose::Data, request)
-                .await
-                .ok()?;
-            to_bytes(response.into_body(), most).await.ok()
-        };
+        let asked = get_body(cluster, &node, &uri, most);
         let Ok(Some(body)) = timeout(cluster.request_timeout() * 2, asked).await else {
             continue;
         };

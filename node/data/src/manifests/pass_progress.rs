@@ -10,7 +10,7 @@ use glimpse_cache::{CHUNK_SIZE, ChunkRef, Manifest, ManifestName, chunk_len};
 use http::HeaderValue;
 use tokio::sync::watch;
 
-use super::{LoadedManifest, ManifestError};
+use super::loaded::{LoadedManifest, ManifestError};
 
 /// The shared progress and outcome of a pass over an image's data.
 pub struct PassProgress {

@@ -1,30 +1,28 @@
-//! Fetches a chunk through the node that owns it, and answers such requests from peers, so that the cluster reads the
-//! chunk from its store only once.
+//! Fetches a chunk through the node that owns it, so that the cluster reads the chunk from its store only once.
+//! `chunk_server` answers these requests.
 
-use std::{future::ready, io, pin::pin, sync::Arc};
+use std::{io, pin::pin, sync::Arc};
 
-use axum::{body::Body, response::Response};
 use bytes::Bytes;
 use futures_util::{
     StreamExt as _,
     future::{Either, select},
-    stream::{self, FuturesUnordered},
+    stream::FuturesUnordered,
 };
-use glimpse_cache::{CHUNK_SIZE, ChunkName, Error, Permit, Source, Turn, Work};
-use glimpse_cluster::{Cluster, MessageReader, Peer, RequestPurpose, messages};
-use glimpse_registry::image::{Image, ImageId};
-use http::{HeaderName, Request, StatusCode};
+use glimpse_cache::{CHUNK_SIZE, ChunkName, Permit, Source, Turn, Work};
+use glimpse_cluster::{Cluster, MessageReader, Peer, RequestPurpose};
+use glimpse_registry::image::ImageId;
+use http::{HeaderName, StatusCode};
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    download::{locations::Locations, source::ChunkSource},
-    peers::hedge::HedgeTimer,
+    peers::{hedge::HedgeTimer, requests},
     plane::DataPlane,
     stores::read_limiter::{ReadLimiter, ReadPriority, Reader},
 };
 
 /// Response header with the ID of the node to ask instead.
-const REDIRECT_HEADER: HeaderName = HeaderName::from_static("node");
+pub(super) const REDIRECT_HEADER: HeaderName = HeaderName::from_static("node");
 /// After `cache.peer_timeout` divided by this value, a hedged request goes to peers that may have the chunk cached.
 const HEDGE_DIVISOR: u32 = 4;
 /// Maximum number of peers asked for a cached copy of a chunk.
@@ -201,17 +199,10 @@ pub(crate) async fn fetch_from_holders(
     {
         nodes.extend(cluster.owners(&image.0).into_iter().next());
     }
-    let others = plane
-        .data
-        .peer_inventories
-        .peers_with(plane, wanted.name)
-        .await;
-    nodes.extend(
-        others
-            .into_iter()
-            .filter(|node| !nodes.contains(node))
-            .collect::<Vec<_>>(),
-    );
+    let inventories = &plane.data.peer_inventories;
+    let mut holders = inventories.peers_with(plane, wanted.name).await;
+    holders.retain(|node| !nodes.contains(node));
+    nodes.extend(holders);
     nodes.truncate(MAX_PEERS_ASKED);
     let held = wanted.with_effort(Effort::CachedOnly);
     for node in nodes {
@@ -240,17 +231,14 @@ pub async fn find_in_caches(
             ..Reader::default()
         },
     };
-    if let Ok(bytes) = find(plane, &wanted).await {
+    if let Ok(bytes) = find_cached(plane, &wanted).await {
         return Some(vec![bytes]);
     }
     let cluster = plane.cluster.as_ref()?;
     for node in cluster.others(None) {
+        let request = request_chunk(cluster, &node, &wanted);
         if nodes.contains(&node.raft_id)
-            && let Ok(Ok(Some(given))) = timeout(
-                cluster.request_timeout(),
-                request_chunk(cluster, &node, &wanted),
-            )
-            .await
+            && let Ok(Ok(Some(given))) = timeout(cluster.request_timeout(), request).await
         {
             return Some(given.pieces);
         }
@@ -285,9 +273,8 @@ async fn request_chunk(
         offset,
         insists: true,
     });
-    Ok(request_once(cluster, node, &insisted)
-        .await?
-        .into_chunk(node))
+    let told = request_once(cluster, node, &insisted).await?;
+    Ok(told.into_chunk(node))
 }
 
 /// A peer's response to a chunk request.
@@ -316,22 +303,14 @@ async fn request_once(
     wanted: &ChunkRequest,
 ) -> io::Result<ChunkResponse> {
     let asked = async {
-        let request = Request::get(wanted.uri()).body(Body::empty());
-        let request = request.map_err(io::Error::other)?;
-        let answer = cluster
-            .call(node.raft_id, RequestPurpose::Chunk, request)
-            .await?;
+        let answer = requests::get(cluster, node, RequestPurpose::Chunk, &wanted.uri()).await?;
         match answer.status() {
             StatusCode::OK => {}
             StatusCode::SEE_OTHER => {
-                let other = answer
-                    .headers()
-                    .get(REDIRECT_HEADER)
-                    .and_then(|id| id.to_str().ok());
-                let other = other.and_then(|id| id.parse().ok());
-                return Ok(ChunkResponse::Redirect(
-                    other.ok_or(io::ErrorKind::InvalidData)?,
-                ));
+                let header = answer.headers().get(REDIRECT_HEADER);
+                let other = header.and_then(|id| id.to_str().ok()?.parse().ok());
+                let other = other.ok_or(io::ErrorKind::InvalidData)?;
+                return Ok(ChunkResponse::Redirect(other));
             }
             _ => return Ok(ChunkResponse::Nothing),
         }
@@ -347,93 +326,29 @@ async fn request_once(
     told
 }
 
-/// Answers a chunk request from node `from` with the chunk, an empty response or a redirect.
-pub(crate) fn handle_request(plane: &Arc<DataPlane>, wanted: ChunkRequest, from: u64) -> Response {
-    if matches!(wanted.effort, Effort::ReadStore { insists: false, .. })
-        && let Some(other) = plane
-            .data
-            .peer_inventories
-            .redirect_target(wanted.name, from)
-        && plane.cache.has_or_gets(wanted.name)
-    {
-        let mut answer = Response::new(Body::empty());
-        *answer.status_mut() = StatusCode::SEE_OTHER;
-        answer.headers_mut().insert(REDIRECT_HEADER, other.into());
-        return answer;
-    }
-    Response::new(chunk_body(plane, wanted))
-}
-
-fn chunk_body(plane: &Arc<DataPlane>, wanted: ChunkRequest) -> Body {
-    let plane = Arc::clone(plane);
-    let chunk = async move {
-        let found = find(&plane, &wanted).await;
-        let found = found.inspect_err(|error| {
-            tracing::debug!(chunk = ?wanted.name, error, "another node does not get a chunk");
-        });
-        let bytes = found.ok()?;
-        plane.data.counters.bytes_to_nodes.add(bytes.len() as u64);
-        Some(bytes)
-    };
-    messages::body(stream::once(chunk).filter_map(ready))
-}
-
-async fn find(plane: &Arc<DataPlane>, wanted: &ChunkRequest) -> Result<Bytes, String> {
-    if let Some(bytes) = plane.cache.get(wanted.name) {
+/// Returns a chunk from this node's cache without fetching it. Unless the request is [`Effort::CachedOnly`], a fetch
+/// that is in progress counts too.
+pub(super) async fn find_cached(plane: &DataPlane, wanted: &ChunkRequest) -> Result<Bytes, String> {
+    let (cache, name) = (&plane.cache, wanted.name);
+    if let Some(bytes) = cache.get(name) {
         return Ok(bytes);
     }
-    let (name, length) = (wanted.name, wanted.length);
+    let is_available = match wanted.effort {
+        Effort::CachedOnly => cache.count_held(&[name]) > 0,
+        Effort::AwaitFetch | Effort::ReadStore { .. } => cache.has_or_gets(name),
+    };
+    if !is_available {
+        return Err("it is not held".to_owned());
+    }
+    let source = Arc::new(CacheOnlySource {
+        verify_limiter: Arc::clone(&plane.data.checks),
+        reader: wanted.reader.clone(),
+    });
+    let found = cache.chunk(name, wanted.length, source, Turn::Due);
     // Use a timeout: the disk may hang or the chunk may still be in flight, and the requester has other sources.
-    let here = async || {
-        let nowhere = CacheOnlySource {
-            verify_limiter: Arc::clone(&plane.data.checks),
-            reader: wanted.reader.clone(),
-        };
-        let held = plane
-            .cache
-            .chunk(name, length, Arc::new(nowhere), Turn::Due);
-        let held = timeout(plane.config.cache.peer_timeout, held).await;
-        held.map_err(|_| "it is not at hand yet".to_owned())
-    };
-    let read = async |image: Arc<Image>, offset| {
-        let locations = Locations::of(&image, &plane.stores, &[]);
-        let locations = Arc::new(locations.wanted_by(wanted.reader.clone()));
-        let source = ChunkSource::for_peer(Arc::clone(plane), locations, name, offset);
-        plane
-            .cache
-            .chunk(name, length, Arc::new(source), Turn::Due)
-            .await
-    };
-    let found = match wanted.effort {
-        Effort::CachedOnly if plane.cache.count_held(&[name]) > 0 => here().await?,
-        Effort::AwaitFetch if plane.cache.has_or_gets(name) => here().await?,
-        Effort::CachedOnly | Effort::AwaitFetch => return Err("it is not held".to_owned()),
-        Effort::ReadStore { image, offset, .. } => {
-            let known = plane.registry.read_local().image(image).ok().flatten();
-            let mut found = match &known {
-                Some(known) => read(Arc::clone(known), offset).await,
-                None => Err(Error::Source("there is no such image".to_owned())),
-            };
-            if found.is_err()
-                && let Some(now) = refreshed_image(plane, image, known.as_deref()).await
-            {
-                found = read(now, offset).await;
-            }
-            found
-        }
-    };
+    let found = timeout(plane.config.cache.peer_timeout, found).await;
+    let found = found.map_err(|_| "it is not at hand yet")?;
     Ok(found.map_err(|error| error.to_string())?.bytes)
-}
-
-/// Returns the current image record if this node's copy, `known`, was missing or had different locations.
-async fn refreshed_image(
-    plane: &DataPlane,
-    id: ImageId,
-    known: Option<&Image>,
-) -> Option<Arc<Image>> {
-    let now = plane.registry.read().await.ok()?.image(id).ok()??;
-    let is_news = known.is_none_or(|known| known.locations != now.locations);
-    is_news.then_some(now)
 }
 
 /// A chunk source that always fails, for requests that may be served only from the cache.

@@ -9,9 +9,9 @@ use futures_util::stream;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest, ManifestName, chunk_len};
 use glimpse_cluster::{Cluster, MessageReader, Peer, RequestPurpose, messages};
 use glimpse_registry::image::{Image, ImageId};
-use http::Request;
 use tokio::sync::mpsc;
 
+use super::requests;
 use crate::{
     manifests::{
         LoadedManifest,
@@ -98,10 +98,9 @@ async fn receive_digests(
     image: ImageId,
     reading: &PassProgress,
 ) -> io::Result<Option<(Manifest, ManifestName)>> {
-    let request = Request::get(format!("/readings/{image}")).body(Body::empty());
-    let request = request.map_err(io::Error::other)?;
-    let answer = cluster.call(node.raft_id, RequestPurpose::Reading, request);
-    let mut messages = MessageReader::new(answer.await?.into_body(), cluster.peer_timeout());
+    let path = format!("/readings/{image}");
+    let answer = requests::get(cluster, node, RequestPurpose::Reading, &path).await?;
+    let mut messages = MessageReader::new(answer.into_body(), cluster.peer_timeout());
     let mut found = Manifest::default();
     while let Some(message) = messages.next(MAX_MESSAGE_BYTES).await? {
         match DigestMessage::decode(&message.concat()).ok_or(io::ErrorKind::InvalidData)? {

@@ -2,15 +2,16 @@
 
 use std::{sync::Arc, time::Instant};
 
-use axum::body::{Body, to_bytes};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use glimpse_cache::ChunkName;
-use glimpse_cluster::{Peer, RequestPurpose};
-use http::Request;
+use glimpse_cluster::Peer;
 use tokio::{task::spawn_blocking, time::timeout};
 
-use super::inventories::{BloomFilter, PeerInventories};
+use super::{
+    inventories::{BloomFilter, PeerInventories},
+    requests::get_body,
+};
 use crate::plane::DataPlane;
 
 /// Maximum size of a peer's filter in bytes. No real node sends a larger one.
@@ -54,13 +55,7 @@ impl PeerInventories {
         };
         *self.refreshed_at.lock() = Some(Instant::now());
         let asked = cluster.others(None).into_iter().map(async |node| {
-            let request = Request::get("/holdings").body(Body::empty()).ok()?;
-            let answer = cluster.call(node.raft_id, RequestPurpose::Data, request);
-            let answer = async {
-                to_bytes(answer.await.ok()?.into_body(), MAX_FILTER_BYTES)
-                    .await
-                    .ok()
-            };
+            let answer = get_body(cluster, &node, "/holdings", MAX_FILTER_BYTES);
             let held = timeout(cluster.request_timeout(), answer).await.ok()??;
             Some((node.raft_id, BloomFilter(held)))
         });

@@ -6,10 +6,12 @@
 //! request never forwards it to another owner, but it does look for a peer that already has the chunk. Data from peers
 //! is verified like any other data.
 
+mod chunk_server;
 pub mod chunks;
 pub(crate) mod digest_stream;
 mod filter_exchange;
 pub(crate) mod hedge;
 pub(crate) mod inventories;
 pub mod peer_server;
+pub(crate) mod requests;
 pub mod sole_data;

@@ -11,8 +11,8 @@ use glimpse_store::StoreError;
 use http::{Method, header, request::Parts};
 use percent_encoding::percent_decode_str;
 
+use super::{chunk_server, chunks::ChunkRequest, digest_stream::serve_digests};
 use crate::{
-    peers,
     plane::DataPlane,
     stores::{
         clustered::{FOREIGN_HEADER, SIZE_HEADER, error_to_status},
@@ -33,23 +33,20 @@ async fn serve_data(
     };
     let kind = next().ok_or_else(unknown)?;
     if kind == "chunks" {
-        let wanted = peers::chunks::ChunkRequest::parse(std::iter::from_fn(next));
+        let wanted = ChunkRequest::parse(std::iter::from_fn(next));
         let wanted = wanted.ok_or_else(unknown)?;
-        return Ok(peers::chunks::handle_request(plane, wanted, from));
+        return Ok(chunk_server::handle_request(plane, wanted, from));
     }
     if kind == "holdings" {
-        return Ok(Response::new(
-            plane.data.peer_inventories.local_filter(plane).await.into(),
-        ));
+        let filter = plane.data.peer_inventories.local_filter(plane).await;
+        return Ok(Response::new(filter.into()));
     }
     let name = next().ok_or_else(unknown)?;
     match kind.as_str() {
         "manifests" => return serve_manifest(plane, &name).await,
         "readings" => {
             let image = name.parse().map_err(|_| unknown())?;
-            return Ok(Response::new(peers::digest_stream::serve_digests(
-                plane, image,
-            )));
+            return Ok(Response::new(serve_digests(plane, image)));
         }
         _ => {}
     }

@@ -6,10 +6,11 @@ use glimpse_cache::Keep;
 use glimpse_registry::{copies::HOLDER, image::Location};
 use glimpse_store::{Store, layers::Meter};
 
-use crate::stores::{
-    Health, Shares,
+use super::{
     clustered::ClusteredFileStore,
+    health::Health,
     read_limiter::{ReadLimiter, ReadPermit, ReadPriority, Reader},
+    shares::Shares,
 };
 
 /// A configured image store and its runtime state.

@@ -1,0 +1,444 @@
+//! Per-image state of this node's cache: access statistics, the prefetch queue, pins and failed prefetches.
+//!
+//! The state is bounded, lives in memory and is saved to one file in the data directory. A read updates only memory.
+//! The file is written periodically and at shutdown, so a crash loses about a minute of statistics. A change to the
+//! queue is saved before its request is answered. None of this is in the registry, because it concerns only this node's
+//! disk. An unreadable file is replaced by an empty state, since it holds no image data.
+
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet, VecDeque},
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use glimpse_cache::ManifestName;
+use glimpse_config::CacheConfig;
+use glimpse_host::data_dir::replace;
+use glimpse_registry::image::{ImageId, Timestamp};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, Semaphore};
+
+/// Name of the state file in the data directory.
+const STATE_FILE: &str = "CACHED-IMAGES";
+
+/// Maximum number of failed prefetches to remember.
+const MAX_FAILURES: usize = 64;
+
+/// The access statistics of one image.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AccessStats {
+    /// Number of downloads served without reading from a store.
+    pub hits: u64,
+    /// When the last download ended, in microseconds since the Unix epoch.
+    pub accessed: u64,
+    /// When a download or prefetch last added chunks of the image to the cache, in microseconds since the Unix epoch.
+    pub modified: u64,
+    /// Digest of the image's manifest, if known. It allows the chunks to be found after the image is deleted.
+    #[serde(default)]
+    pub manifest: Option<[u8; 32]>,
+    /// URL of a copy in a store on a local disk, if a prefetch has verified that copy in full.
+    #[serde(default)]
+    pub near: Option<String>,
+}
+
+/// A prefetch that was abandoned.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PrefetchFailure {
+    /// The image that could not be fetched.
+    pub image: ImageId,
+    /// The reason, shown to the cache's administrator.
+    pub cause: String,
+    /// When the prefetch was abandoned.
+    pub at: Timestamp,
+}
+
+/// Tracks the images that have been requested from this node's cache.
+pub struct CachedImageTracker {
+    dir: PathBuf,
+    /// Maximum number of tracked images.
+    max_images: usize,
+    max_queued: usize,
+    state: Mutex<TrackerState>,
+    /// Serializes writes of the state file.
+    write_lock: Mutex<()>,
+    /// Serializes updates of the set of pinned chunks.
+    pub(super) pin_lock: Mutex<()>,
+    /// Allows one cache survey at a time, because a survey is expensive.
+    pub survey_limiter: Arc<Semaphore>,
+    /// Wakes the prefetcher.
+    pub wake: Notify,
+}
+
+#[derive(Default)]
+struct TrackerState {
+    stats: HashMap<ImageId, AccessStats>,
+    queue: VecDeque<ImageId>,
+    /// Pinned images, in the order they were pinned.
+    pins: Vec<ImageId>,
+    /// The images that are pinned only because they match one of the `pinned_sets`.
+    pinned_by_sets: HashSet<ImageId>,
+    failures: VecDeque<PrefetchFailure>,
+    /// Whether there are changes that have not been saved.
+    changed: bool,
+    /// Time of the oldest read that has not been saved.
+    unsaved_since: Option<Timestamp>,
+}
+
+/// The format of the state file.
+#[derive(Default, Serialize, Deserialize)]
+struct StateFile {
+    images: BTreeMap<String, AccessStats>,
+    queue: Vec<String>,
+    #[serde(default)]
+    pinned: Vec<String>,
+    #[serde(default)]
+    of_sets: Vec<String>,
+}
+
+impl CachedImageTracker {
+    /// Loads the state file from `dir`, dropping entries beyond the configured limits. Blocks.
+    pub fn open(dir: &Path, config: &CacheConfig) -> Self {
+        let path = dir.join(STATE_FILE);
+        let saved = fs::read(&path)
+            .and_then(|text| serde_json::from_slice(&text).map_err(io::Error::other));
+        let saved: StateFile = saved.unwrap_or_else(|error| {
+if error.kind() != io::ErrorKind::NotFound {
+                tracing::warn!(path = %path.display(), %error, "hits and the queue of the cache begin anew");
+            }
+            StateFile::default() });
+        let pins: Vec<_> = parse_ids(&saved.pinned).take(config.accounts).collect();
+        let mut queue: VecDeque<_> = parse_ids(&saved.queue).take(config.queue).collect();
+        // Queue the pinned images again to restore any chunks lost meanwhile, for example because the cache was
+        // shrunk.
+        for id in &pins {
+            if queue.len() < config.queue && !queue.contains(id) {
+                queue.push_back(*id);
+            }
+        }
+        let images = saved.images.into_iter();
+        let stats = images.filter_map(|(id, stats)| Some((id.parse().ok()?, stats)));
+        let state = TrackerState {
+            stats: stats.take(config.accounts).collect(),
+            queue,
+            pins,
+            pinned_by_sets: parse_ids(&saved.of_sets).collect(),
+            ..TrackerState::default()
+        };
+        Self {
+            dir: dir.to_owned(),
+            max_images: config.accounts,
+            max_queued: config.queue,
+            state: Mutex::new(state),
+            write_lock: Mutex::default(),
+            pin_lock: Mutex::default(),
+            survey_limiter: Arc::new(Semaphore::new(1)),
+            wake: Notify::new(),
+        }
+    }
+
+    /// Records a finished download. `hit` means that none of it was read from a store.
+    pub fn note_read(
+        &self,
+        image: ImageId,
+        manifest: Option<ManifestName>,
+        hit: bool,
+        now: Timestamp,
+    ) {
+        let mut state = self.state.lock();
+        let account = state.stats_for(image, manifest, self.max_images, now);
+        account.accessed = now.0;
+        match hit {
+            true => account.hits = account.hits.saturating_add(1),
+            false => account.modified = now.0,
+        }
+        state.changed = true;
+        state.unsaved_since.get_or_insert(now);
+    }
+
+    /// Returns the time of the oldest read that has not been saved.
+    pub fn unsaved_since(&self) -> Option<Timestamp> {
+        self.state.lock().unsaved_since
+    }
+
+    /// Records that an image was prefetched, or verified at the local URL `near`, and removes it from the queue.
+    pub fn note_fetched(
+        &self,
+        image: ImageId,
+        manifest: ManifestName,
+        near: Option<String>,
+        now: Timestamp,
+    ) {
+        let mut state = self.state.lock();
+        let account = state.stats_for(image, Some(manifest), self.max_images, now);
+        account.modified = now.0;
+        account.near = near;
+        state.dequeue(image);
+        state.changed = true;
+    }
+
+    /// Records that a location of the image returned corrupt data, so its local copy no longer counts as verified.
+    pub fn note_damaged(&self, image: ImageId) {
+        let mut state = self.state.lock();
+        let account = state.stats.get_mut(&image);
+        let near = account.and_then(|account| account.near.take());
+        state.changed |= near.is_some();
+    }
+
+    /// Records why a prefetch was abandoned and removes the image from the queue.
+    pub fn note_failed(&self, image: ImageId, cause: String, at: Timestamp) {
+        let mut state = self.state.lock();
+        state.dequeue(image);
+        state.failures.retain(|failure| failure.image != image);
+        if state.failures.len() == MAX_FAILURES {
+            state.failures.pop_front();
+        }
+        state
+            .failures
+            .push_back(PrefetchFailure { image, cause, at });
+        state.changed = true;
+    }
+
+    /// Returns the statistics of all tracked images, most recently read first. Includes pinned images that were never
+    /// read.
+    pub fn accounts(&self) -> Vec<(ImageId, AccessStats)> {
+        let state = self.state.lock();
+        let mut all: Vec<_> = state.stats.iter().map(|(id, a)| (*id, a.clone())).collect();
+        let unread = state.pins.iter().filter(|id| !state.stats.contains_key(id));
+        all.extend(unread.map(|id| (*id, AccessStats::default())));
+        drop(state);
+        all.sort_unstable_by_key(|(id, account)| (std::cmp::Reverse(account.accessed), *id));
+        all
+    }
+
+    /// Returns whether the image is tracked, queued or pinned.
+    pub fn knows(&self, image: ImageId) -> bool {
+        let state = self.state.lock();
+        state.stats.contains_key(&image)
+            || state.queue.contains(&image)
+            || state.pins.contains(&image)
+    }
+
+    /// Returns all images that are tracked, are queued or have a failed prefetch.
+    pub fn known(&self) -> HashSet<ImageId> {
+        let state = self.state.lock();
+        let failed = state.failures.iter().map(|failure| &failure.image);
+        let all = state.stats.keys().chain(&state.queue).chain(failed);
+        all.copied().collect()
+    }
+
+    /// Returns the pinned images in the order they were pinned.
+    pub fn pins(&self) -> Vec<ImageId> {
+        self.state.lock().pins.clone()
+    }
+
+    /// Pins or unpins an image. Returns `false` if too many images are pinned. The change takes effect with
+    /// [`apply_pins`].
+    pub fn pin(&self, image: ImageId, stays: bool) -> bool {
+        let mut state = self.state.lock();
+        if !stays {
+            state.unpin(image);
+            return true;
+        }
+        state.changed |= state.pinned_by_sets.remove(&image);
+        let is_new = !state.pins.contains(&image);
+        let fits = !is_new || state.pins.len() < self.max_images;
+        if is_new && fits {
+            state.pins.push(image);
+            state.changed = true;
+        }
+        fits
+    }
+
+    /// Returns whether any image is pinned only because it matched one of the `pinned_sets`.
+    pub fn has_pins_of_sets(&self) -> bool {
+        !self.state.lock().pinned_by_sets.is_empty()
+    }
+
+    /// Replaces the pins that come from `pinned_sets` with `members`, keeping manual pins. Returns the newly pinned
+    /// images.
+    pub fn pin_sets(&self, members: &[ImageId]) -> Vec<ImageId> {
+        let mut state = self.state.lock();
+        let left = state
+            .pinned_by_sets
+            .iter()
+            .filter(|id| !members.contains(id));
+        for id in Vec::from_iter(left.copied()) {
+            state.unpin(id);
+        }
+        let room = self.max_images.saturating_sub(state.pins.len());
+        let new = members.iter().filter(|id| !state.pins.contains(id));
+        let new = Vec::from_iter(new.take(room).copied());
+        state.pins.extend(&new);
+        state.pinned_by_sets.extend(&new);
+        state.changed |= !new.is_empty();
+        new
+    }
+
+    /// Returns the prefetch queue in order.
+    pub fn queue(&self) -> Vec<ImageId> {
+        self.state.lock().queue.iter().copied().collect()
+    }
+
+    /// Returns the image at the front of the prefetch queue.
+    pub fn next(&self) -> Option<ImageId> {
+        self.state.lock().queue.front().copied()
+    }
+
+    /// Returns the abandoned prefetches, oldest first. They do not survive a restart.
+    pub fn failures(&self) -> Vec<PrefetchFailure> {
+        self.state.lock().failures.iter().cloned().collect()
+    }
+
+    /// Appends an image to the prefetch queue unless it is already there. Returns `false` if the queue is full.
+    pub fn enqueue(&self, image: ImageId) -> bool {
+        let mut state = self.state.lock();
+        if !state.queue.contains(&image) {
+            if state.queue.len() >= self.max_queued {
+                return false;
+            }
+            state.queue.push_back(image);
+            state.changed = true;
+        }
+        state.failures.retain(|failure| failure.image != image);
+        drop(state);
+        self.wake.notify_one();
+        true
+    }
+
+    /// Moves an image to the back of the queue after its prefetch failed.
+    pub fn requeue(&self, image: ImageId) {
+        let mut state = self.state.lock();
+        if state.dequeue(image) {
+            state.queue.push_back(image);
+        }
+    }
+
+    /// Removes an image from the queue and returns whether it was there.
+    pub fn dequeue(&self, image: ImageId) -> bool {
+        self.state.lock().dequeue(image)
+    }
+
+    /// Empties the queue and returns the number of images removed.
+    pub fn clear_queue(&self) -> usize {
+        let mut state = self.state.lock();
+        state.changed = true;
+        std::mem::take(&mut state.queue).len()
+    }
+
+    /// Removes an image's queue entry, pin, failure and statistics. Returns the statistics.
+    pub(super) fn forget(&self, image: ImageId) -> Option<AccessStats> {
+        let mut state = self.state.lock();
+        let account = state.stats.remove(&image);
+        state.changed |= account.is_some();
+        state.dequeue(image);
+        state.unpin(image);
+        state.failures.retain(|failure| failure.image != image);
+        account
+    }
+
+    /// Forgets all statistics, pins and failures. The queue is kept.
+    pub fn clear(&self) {
+        let mut state = self.state.lock();
+        state.changed = true;
+        state.stats.clear();
+        state.pins.clear();
+        state.pinned_by_sets.clear();
+        state.failures.clear();
+    }
+
+    /// Writes the state file durably if there are unsaved changes. Blocks.
+    pub fn save(&self) -> Result<(), String> {
+        let _one = self.write_lock.lock();
+        let kept = {
+            let mut state = self.state.lock();
+            if !std::mem::take(&mut state.changed) {
+                return Ok(());
+            }
+            let accounts = state.stats.iter();
+            StateFile {
+                images: accounts
+                    .map(|(id, a)| (id.to_string(), a.clone()))
+                    .collect(),
+                queue: state.queue.iter().map(ImageId::to_string).collect(),
+                pinned: state.pins.iter().map(ImageId::to_string).collect(),
+                of_sets: state
+                    .pinned_by_sets
+                    .iter()
+                    .map(ImageId::to_string)
+                    .collect(),
+            }
+        };
+        let written = serde_json::to_string(&kept)
+            .map_err(|error| error.to_string())
+            .and_then(|text| {
+                replace(&self.dir, STATE_FILE, &text).map_err(|error| error.to_string())
+            });
+        let mut state = self.state.lock();
+        state.changed |= written.is_err();
+        if written.is_ok() {
+            // Reads that arrived during the write go unreported until the next read sets this again.
+            state.unsaved_since = None;
+        }
+        written
+    }
+}
+
+fn parse_ids(ids: &[String]) -> impl Iterator<Item = ImageId> {
+    ids.iter().filter_map(|id| id.parse().ok())
+}
+
+impl TrackerState {
+    fn stats_for(
+        &mut self,
+        image: ImageId,
+        manifest: Option<ManifestName>,
+        most: usize,
+        now: Timestamp,
+    ) -> &mut AccessStats {
+        if self.stats.len() >= most && !self.stats.contains_key(&image) {
+            self.make_room(most);
+        }
+        let account = self.stats.entry(image).or_insert(AccessStats {
+            accessed: now.0,
+            modified: now.0,
+            ..AccessStats::default()
+        });
+        account.manifest = manifest.map(|name| name.0).or(account.manifest);
+        account
+    }
+
+    /// Drops the statistics of the least recently read images. It drops an eighth at a time because each call scans all
+    /// entries.
+    fn make_room(&mut self, most: usize) {
+        let mut times: Vec<_> = self.stats.values().map(|a| a.accessed).collect();
+        let count = (most / 8).max(1).min(times.len());
+        let (_, last, _) = times.select_nth_unstable(count - 1);
+        let last = *last;
+        let mut left = count;
+        self.stats.retain(|_, account| {
+            let goes = left > 0 && account.accessed <= last;
+            left -= usize::from(goes);
+            !goes
+        });
+    }
+
+    fn unpin(&mut self, image: ImageId) {
+        self.pinned_by_sets.remove(&image);
+        let before = self.pins.len();
+        self.pins.retain(|pinned| *pinned != image);
+        self.changed |= self.pins.len() < before;
+    }
+
+    fn dequeue(&mut self, image: ImageId) -> bool {
+        let before = self.queue.len();
+        self.queue.retain(|waiting| *waiting != image);
+        let waited = self.queue.len() < before;
+        self.changed |= waited;
+        waited
+    }
+}

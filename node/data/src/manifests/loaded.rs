@@ -1,0 +1,69 @@
+//! The outcome of loading or computing a manifest.
+
+use std::sync::Arc;
+
+use glimpse_cache::{Manifest, ManifestName};
+use glimpse_protocol::etag::etag;
+use http::HeaderValue;
+
+/// A decoded manifest, ready for serving requests.
+#[derive(Debug)]
+pub struct LoadedManifest {
+    /// The digest of the manifest.
+    pub name: ManifestName,
+    /// The digests of the image's chunks.
+    pub manifest: Manifest,
+    /// The strong ETag of the image's data, which is the manifest's digest.
+    pub etag: HeaderValue,
+}
+
+impl LoadedManifest {
+    pub(super) fn new(name: ManifestName, manifest: Manifest) -> Arc<Self> {
+        Arc::new(Self {
+            name,
+            manifest,
+            etag: etag(name),
+        })
+    }
+}
+
+/// Why a manifest is unavailable.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum ManifestError {
+    /// No manifest with this digest is stored on this node.
+    #[error("the manifest of the image is not held here")]
+    Missing,
+    /// The manifest does not match the image record.
+    #[error("the manifest does not describe the image")]
+    Mismatch,
+    /// The stored manifest does not match its digest or cannot be decoded.
+    #[error("the manifest of the image is damaged")]
+    Damaged,
+    /// The manifest cannot be rebuilt, because no store returns data that matches the record.
+    #[error("the manifest of the image is lost, and no store has the data that it is made from")]
+    Lost,
+    /// The store is unreachable, so the state of the data is unknown.
+    #[error("the data of the image cannot be reached now")]
+    Away,
+    /// Every location returned data, but none of it matches the record.
+    #[error("the data at the image's locations is not the image's")]
+    Differs,
+    /// Too many manifests are being rebuilt.
+    #[error("the manifest of the image is lost, and others are made anew first")]
+    Busy,
+    /// Reading the stored manifest failed.
+    #[error(transparent)]
+    Cache(glimpse_cache::Error),
+    /// The task that was loading or computing the manifest failed.
+    #[error("reading the manifest failed: {0}")]
+    Task(String),
+}
+
+impl From<glimpse_cache::Error> for ManifestError {
+    fn from(error: glimpse_cache::Error) -> Self {
+        if error == glimpse_cache::Error::BadManifest {
+            return Self::Damaged;
+        }
+        Self::Cache(error)
+    }
+}

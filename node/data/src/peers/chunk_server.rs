@@ -1,0 +1,84 @@
+//! Answers a peer's request for a chunk, from the cache or by reading the chunk from its store.
+
+use std::{future::ready, sync::Arc};
+
+use axum::{body::Body, response::Response};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use glimpse_cache::{Error, Turn};
+use glimpse_cluster::messages;
+use glimpse_registry::image::{Image, ImageId};
+use http::StatusCode;
+
+use super::chunks::{ChunkRequest, Effort, REDIRECT_HEADER, find_cached};
+use crate::{
+    download::{locations::Locations, source::ChunkSource},
+    plane::DataPlane,
+};
+
+/// Answers a chunk request from node `from` with the chunk, an empty response or a redirect.
+pub(super) fn handle_request(plane: &Arc<DataPlane>, wanted: ChunkRequest, from: u64) -> Response {
+    let inventories = &plane.data.peer_inventories;
+    if matches!(wanted.effort, Effort::ReadStore { insists: false, .. })
+        && let Some(other) = inventories.redirect_target(wanted.name, from)
+        && plane.cache.has_or_gets(wanted.name)
+    {
+        let mut answer = Response::new(Body::empty());
+        *answer.status_mut() = StatusCode::SEE_OTHER;
+        answer.headers_mut().insert(REDIRECT_HEADER, other.into());
+        return answer;
+    }
+    Response::new(chunk_body(plane, wanted))
+}
+
+fn chunk_body(plane: &Arc<DataPlane>, wanted: ChunkRequest) -> Body {
+    let plane = Arc::clone(plane);
+    let chunk = async move {
+        let found = find(&plane, &wanted).await;
+        let found = found.inspect_err(|error| {
+            tracing::debug!(chunk = ?wanted.name, error, "another node does not get a chunk");
+        });
+        let bytes = found.ok()?;
+        plane.data.counters.bytes_to_nodes.add(bytes.len() as u64);
+        Some(bytes)
+    };
+    messages::body(stream::once(chunk).filter_map(ready))
+}
+
+async fn find(plane: &Arc<DataPlane>, wanted: &ChunkRequest) -> Result<Bytes, String> {
+    let Effort::ReadStore { image, offset, .. } = wanted.effort else {
+        return find_cached(plane, wanted).await;
+    };
+    let (cache, name, length) = (&plane.cache, wanted.name, wanted.length);
+    if let Some(bytes) = cache.get(name) {
+        return Ok(bytes);
+    }
+    let read = async |image: Arc<Image>| {
+        let locations = Locations::of(&image, &plane.stores, &[]);
+        let locations = Arc::new(locations.wanted_by(wanted.reader.clone()));
+        let source = ChunkSource::for_peer(Arc::clone(plane), locations, name, offset);
+        cache.chunk(name, length, Arc::new(source), Turn::Due).await
+    };
+    let known = plane.registry.read_local().image(image).ok().flatten();
+    let mut found = match &known {
+        Some(known) => read(Arc::clone(known)).await,
+        None => Err(Error::Source("there is no such image".to_owned())),
+    };
+    if found.is_err()
+        && let Some(current) = refreshed_image(plane, image, known.as_deref()).await
+    {
+        found = read(current).await;
+    }
+    Ok(found.map_err(|error| error.to_string())?.bytes)
+}
+
+/// Returns the current image record if this node's copy, `known`, was missing or had different locations.
+async fn refreshed_image(
+    plane: &DataPlane,
+    id: ImageId,
+    known: Option<&Image>,
+) -> Option<Arc<Image>> {
+    let current = plane.registry.read().await.ok()?.image(id).ok()??;
+    let has_changed = known.is_none_or(|known| known.locations != current.locations);
+    has_changed.then_some(current)
+}
