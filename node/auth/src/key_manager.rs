@@ -17,6 +17,7 @@ use crate::{
     keystone::{
         self, AUTH_TOKEN, Keystone,
         transport::{BufferedResponse, Transport, TransportError, TransportSettings},
+        versioned_url,
     },
 };
 
@@ -81,8 +82,7 @@ impl KeyManager {
     /// Fetches the payload of a secret.
     pub async fn payload(&self, id: Uuid, token: Option<&HeaderValue>) -> Result<Bytes, Error> {
         let path = format!("/secrets/{id}/payload");
-        let answer = self.call(Method::GET, &path, BYTES, token).await?;
-        Ok(answer.body)
+        Ok(self.call(Method::GET, &path, BYTES, token).await?.body)
     }
 
     /// Deletes a secret.
@@ -104,8 +104,8 @@ impl KeyManager {
     /// Returns the ID of the user who created a secret.
     pub async fn creator(&self, id: Uuid, token: &HeaderValue) -> Result<Option<String>, Error> {
         let path = format!("/secrets/{id}");
-        let answer = self.call(Method::GET, &path, JSON, Some(token)).await?;
-        let secret: serde_json::Value = serde_json::from_slice(&answer.body)
+        let response = self.call(Method::GET, &path, JSON, Some(token)).await?;
+        let secret: serde_json::Value = serde_json::from_slice(&response.body)
             .map_err(|_| Error::Unavailable("it answers nonsense".to_owned()))?;
         Ok(secret["creator_id"].as_str().map(str::to_owned))
     }
@@ -127,10 +127,10 @@ impl KeyManager {
         accept: &str,
         token: Option<&HeaderValue>,
     ) -> Result<BufferedResponse, Error> {
-        let asked = async {
+        let exchange = async {
             let path = format!("{}{path}", self.endpoint(token).await?);
             let transport = self.transport()?;
-            let answer = transport.call(|| {
+            let response = transport.call(|| {
                 let request = transport
                     .request(method.clone(), &path)
                     .header(header::ACCEPT, accept);
@@ -139,14 +139,12 @@ impl KeyManager {
                     None => request,
                 }
             });
-            Ok::<_, Error>(answer.await?)
+            Ok::<_, Error>(response.await?)
         };
-        let answer = match tokio::time::timeout(self.config.timeout, asked).await {
-            Ok(answer) => answer?,
-            Err(_) => return Err(Error::Unavailable("no answer in time".to_owned())),
-        };
-        match answer.status {
-            status if status.is_success() => Ok(answer),
+        let result = tokio::time::timeout(self.config.timeout, exchange).await;
+        let response = result.map_err(|_| Error::Unavailable("no answer in time".to_owned()))??;
+        match response.status {
+            status if status.is_success() => Ok(response),
             StatusCode::NOT_FOUND | StatusCode::GONE => Err(Error::NotFound),
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Err(Error::Refused),
             status => Err(Error::Unavailable(format!("it answers {status}"))),
@@ -164,11 +162,7 @@ impl KeyManager {
             ("", ..) => return Err(Error::Nowhere),
             (endpoint, ..) => endpoint.to_owned(),
         };
-        let bare = base.trim_end_matches('/');
-        Ok(match bare.ends_with("/v1") {
-            true => bare.to_owned(),
-            false => format!("{bare}/v1"),
-        })
+        Ok(versioned_url(&base, "/v1"))
     }
 
     fn transport(&self) -> Result<&Transport, Error> {
@@ -176,7 +170,7 @@ impl KeyManager {
             return Ok(transport);
         }
         let config = &self.config;
-        let reach = TransportSettings {
+        let settings = TransportSettings {
             section: "key_manager",
             // No fixed base URL, because catalogs may name different endpoints.
             base: String::new(),
@@ -189,8 +183,8 @@ impl KeyManager {
             concurrent_calls: config.concurrent_calls,
             max_response_bytes: config.answer_size,
         };
-        let made = Transport::new(reach);
-        let made = made.map_err(|error| Error::Unavailable(error.to_string()))?;
-        Ok(self.transport.get_or_init(|| made))
+        let transport =
+            Transport::new(settings).map_err(|error| Error::Unavailable(error.to_string()))?;
+        Ok(self.transport.get_or_init(|| transport))
     }
 }

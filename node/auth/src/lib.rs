@@ -11,7 +11,7 @@ mod none;
 pub mod policy;
 pub mod quotas;
 mod request;
-pub(crate) mod responses;
+mod responses;
 pub mod signatures;
 pub mod tokens;
 mod trusted_headers;
@@ -71,7 +71,7 @@ impl Auth {
         policy: &Policy,
     ) -> Result<Arc<Context>, AuthError> {
         let caller = match &self.mode {
-            Mode::None => return Ok(none::context()),
+            Mode::None => return Ok(none::ADMIN.clone()),
             Mode::Keystone(tokens) => tokens.authenticate(call, policy).await,
             Mode::TrustedHeaders => trusted_headers::context(call.headers, policy)
                 .map(Arc::new)
@@ -108,6 +108,11 @@ static ANONYMOUS: LazyLock<Arc<Context>> = LazyLock::new(|| {
 /// Returns the request's user token, for calling other services on the user's behalf.
 pub fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
     tokens::user_token(headers).ok().flatten()
+}
+
+/// Percent-encodes text for a URL or a form.
+fn url_encode(text: &str) -> String {
+    percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
 
 #[cfg(test)]

@@ -5,7 +5,8 @@ use std::sync::{Arc, LazyLock};
 
 use crate::Context;
 
-static ADMIN: LazyLock<Arc<Context>> = LazyLock::new(|| {
+/// The context of every caller. It is shared so that requests need no allocation.
+pub(crate) static ADMIN: LazyLock<Arc<Context>> = LazyLock::new(|| {
     Arc::new(Context {
         user_id: Some("admin".into()),
         project_id: Some("default".into()),
@@ -14,8 +15,3 @@ static ADMIN: LazyLock<Arc<Context>> = LazyLock::new(|| {
         ..Context::default()
     })
 });
-
-/// Returns the admin context, which is shared so that requests need no allocation.
-pub(crate) fn context() -> Arc<Context> {
-    ADMIN.clone()
-}

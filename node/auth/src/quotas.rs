@@ -40,7 +40,7 @@ pub struct OwnerQuota {
 /// Looks up the quotas of owners, and caches unified limits.
 #[derive(Debug)]
 pub struct Quotas {
-    unified: Option<UnifiedLimits>,
+    unified: Option<Arc<UnifiedLimits>>,
 }
 
 /// The Keystone client and cache used when `limits.unified` is on.
@@ -48,7 +48,7 @@ pub struct Quotas {
 struct UnifiedLimits {
     keystone: Arc<Keystone>,
     /// Cached limits, by the hash of the project ID.
-    cache: Arc<TtlCache<Arc<Limits>>>,
+    cache: TtlCache<Arc<Limits>>,
     flights: SingleFlight<Result<Arc<Limits>, Error>>,
     ttl: Duration,
 }
@@ -56,14 +56,15 @@ struct UnifiedLimits {
 impl Quotas {
     /// Creates the quota lookup. `keystone` is the client that reads the limits if `limits.unified` is on.
     pub fn new(config: &Config, keystone: Option<&Arc<Keystone>>) -> Self {
-        let unified = keystone.filter(|_| config.limits.unified);
+        let keystone = keystone.filter(|_| config.limits.unified);
+        let unified = keystone.map(|keystone| UnifiedLimits {
+            keystone: Arc::clone(keystone),
+            cache: TtlCache::new(config.auth.keystone.cached_tokens),
+            flights: SingleFlight::new(config.auth.keystone.queued_validations),
+            ttl: config.limits.unified_cache_time,
+        });
         Self {
-            unified: unified.map(|keystone| UnifiedLimits {
-                keystone: Arc::clone(keystone),
-                cache: Arc::new(TtlCache::new(config.auth.keystone.cached_tokens)),
-                flights: SingleFlight::new(config.auth.keystone.queued_validations),
-                ttl: config.limits.unified_cache_time,
-            }),
+            unified: unified.map(Arc::new),
         }
     }
 
@@ -79,13 +80,14 @@ impl Quotas {
                 ..OwnerQuota::default()
             });
         };
-        let of = |name| limit(&limits, name);
-        let bytes = |name| of(name).map(|mib| mib.saturating_mul(MIB));
+        // An unregistered limit is 0, and a negative one means unlimited.
+        let limit = |name: &str| u64::try_from(limits.get(name).copied().unwrap_or(0)).ok();
+        let bytes = |name| limit(name).map(|mib| mib.saturating_mul(MIB));
         Ok(OwnerQuota {
             bytes: bytes(SIZE_TOTAL),
             bounds: Bounds {
-                images: of(COUNT_TOTAL),
-                transfers: of(COUNT_UPLOADING),
+                images: limit(COUNT_TOTAL),
+                transfers: limit(COUNT_UPLOADING),
                 staged: bytes(STAGE_TOTAL),
             },
         })
@@ -97,26 +99,20 @@ impl Quotas {
             return Ok(None);
         };
         let key = *blake3::hash(project.as_bytes()).as_bytes();
-        let remembered = || unified.cache.get(&key, Instant::now());
-        if let Some(known) = remembered() {
-            return Ok(Some(known));
+        let cached = || unified.cache.get(&key, Instant::now());
+        if let Some(limits) = cached() {
+            return Ok(Some(limits));
         }
-        let (keystone, known) = (Arc::clone(&unified.keystone), Arc::clone(&unified.cache));
-        let (project, keep) = (project.to_owned(), unified.ttl);
-        let ask = || async move {
+        let (state, project) = (Arc::clone(unified), project.to_owned());
+        let load = || async move {
             // The TTL starts when the request is sent, because the response may not reflect changes made in the
             // meantime.
-            let begun = Instant::now();
-            let limits = Arc::new(keystone.limits(&project).await?);
-            known.put(key, begun + keep, Arc::clone(&limits));
+            let expires_at = Instant::now() + state.ttl;
+            let limits = Arc::new(state.keystone.limits(&project).await?);
+            state.cache.put(key, expires_at, Arc::clone(&limits));
             Ok(limits)
         };
-        let answer = unified.flights.run(key, || remembered().map(Ok), ask).await;
-        Ok(Some(answer.unwrap_or_else(|none| Err(none.into()))?))
+        let result = unified.flights.run(key, || cached().map(Ok), load).await?;
+        result.map(Some)
     }
-}
-
-/// Looks up a limit. An unregistered limit is 0, and a negative one means unlimited (`None`).
-fn limit(limits: &Limits, name: &str) -> Option<u64> {
-    u64::try_from(limits.get(name).copied().unwrap_or(0)).ok()
 }

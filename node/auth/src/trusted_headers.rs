@@ -30,26 +30,23 @@ pub const NAMES: [&str; 12] = [
 
 /// Builds the caller's context from the identity headers. Empty values are treated as absent.
 pub(crate) fn context(headers: &HeaderMap, policy: &Policy) -> Result<Context, Unauthorized> {
-    let said = IdentityHeaders::read(headers)?;
-    if said.non_empty("x-identity-status") != Some("Confirmed") {
+    let identity = IdentityHeaders::read(headers)?;
+    let header = |name: &str| identity.non_empty(name);
+    if header("x-identity-status") != Some("Confirmed") {
         return Err(Unauthorized::NotConfirmed);
     }
-    let service_status = said.non_empty("x-service-identity-status");
+    let service_status = header("x-service-identity-status");
     let service_confirmed = service_status.is_none_or(|status| status == "Confirmed");
     let mut context = Context {
-        user_id: said.non_empty("x-user-id").map(String::from),
-        user_domain_id: said.non_empty("x-user-domain-id").map(String::from),
-        project_id: said.project()?.map(String::from),
-        project_domain_id: said.non_empty("x-project-domain-id").map(String::from),
-        roles: roles(said.non_empty("x-roles")),
-        service_roles: roles(
-            said.non_empty("x-service-roles")
-                .filter(|_| service_confirmed),
-        ),
-        foreign_scope: said.non_empty("openstack-system-scope").is_some()
-            || said.non_empty("x-domain-id").is_some(),
-        outside_admin_project: said
-            .non_empty("x-is-admin-project")
+        user_id: header("x-user-id").map(String::from),
+        user_domain_id: header("x-user-domain-id").map(String::from),
+        project_id: identity.project()?.map(String::from),
+        project_domain_id: header("x-project-domain-id").map(String::from),
+        roles: roles(header("x-roles")),
+        service_roles: roles(header("x-service-roles").filter(|_| service_confirmed)),
+        foreign_scope: header("openstack-system-scope").is_some()
+            || header("x-domain-id").is_some(),
+        outside_admin_project: header("x-is-admin-project")
             .is_some_and(|value| !value.eq_ignore_ascii_case("true")),
         ..Context::default()
     };
@@ -65,15 +62,15 @@ impl<'h> IdentityHeaders<'h> {
     /// Collects the identity headers. A repeated header is rejected: one of the values is not from the proxy, and there
     /// is no way to tell which.
     fn read(headers: &'h HeaderMap) -> Result<Self, Unauthorized> {
-        let mut said = Self::default();
+        let mut identity = Self::default();
         for (name, value) in headers {
-            let mut places = NAMES.iter().zip(&mut said.0);
-            if let Some((name, place)) = places.find(|(known, _)| name == **known) {
-                let text = value.to_str().ok().filter(|_| place.is_none());
-                *place = Some(text.ok_or(Unauthorized::Malformed(name))?.trim());
+            let mut slots = NAMES.iter().zip(&mut identity.0);
+            if let Some((name, slot)) = slots.find(|(known, _)| name == **known) {
+                let text = value.to_str().ok().filter(|_| slot.is_none());
+                *slot = Some(text.ok_or(Unauthorized::Malformed(name))?.trim());
             }
         }
-        Ok(said)
+        Ok(identity)
     }
 
     /// Returns a header's value, even if it is empty.
@@ -90,10 +87,8 @@ impl<'h> IdentityHeaders<'h> {
     /// `X-Project-Id` means no project. A conflicting `X-Tenant-Id` is rejected, because it must be a client's header
     /// that a proxy unaware of the legacy name let through.
     fn project(&self) -> Result<Option<&'h str>, Unauthorized> {
-        let (project, tenant) = (
-            self.non_empty("x-project-id"),
-            self.non_empty("x-tenant-id"),
-        );
+        let project = self.non_empty("x-project-id");
+        let tenant = self.non_empty("x-tenant-id");
         if self.raw("x-project-id").is_none() {
             return Ok(tenant);
         }

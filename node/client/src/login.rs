@@ -1,6 +1,10 @@
 //! Logs in to Keystone with a cloud's settings, and finds the Image API endpoint in the service catalog.
 
 use glimpse_config::cloud::{Cloud, credentials::Credentials};
+use glimpse_keystone::{
+    catalog::{EndpointFilter, Region},
+    token::TokenFields,
+};
 use http::{HeaderValue, StatusCode};
 use reqwest::Method;
 use serde_json::Value;
@@ -99,26 +103,26 @@ impl Keystone {
         } else if let Some(token) = &self.supplied_token {
             request = request.header("x-auth-token", token.clone());
         }
-        let answer = self.transport.send(request).await?;
-        let mut body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-        if !answer.status.is_success() {
-            let why = format_error_response(answer.status, &answer.body);
-            return Err(format!("{} refuses the login: {why}", self.url));
+        let response = self.transport.send(request).await?;
+        let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+        if !response.status.is_success() {
+            let reason = format_error_response(response.status, &response.body);
+            return Err(format!("{} refuses the login: {reason}", self.url));
         }
-        let made = answer.headers.get("x-subject-token").cloned();
-        let token = match (answer.status, made, &self.supplied_token) {
-            (StatusCode::CREATED, Some(mut made), _) => {
-                made.set_sensitive(true);
-                made
+        let issued = response.headers.get("x-subject-token").cloned();
+        let token = match (response.status, issued, &self.supplied_token) {
+            (StatusCode::CREATED, Some(mut issued), _) => {
+                issued.set_sensitive(true);
+                issued
             }
             (StatusCode::OK, _, Some(given)) => given.clone(),
             _ => return Err(format!("{} does not answer as Keystone does", self.url)),
         };
         let catalog = match &self.request {
-            Some(_) => body["token"]["catalog"].take(),
-            None => body["catalog"].take(),
+            Some(_) => TokenFields::new(&body).catalog,
+            None => &body["catalog"],
         };
-        Ok((token, catalog))
+        Ok((token, catalog.clone()))
     }
 
     /// Returns true if this login can obtain a new token.
@@ -128,27 +132,14 @@ impl Keystone {
 
     /// Finds the Image API endpoint in the service catalog.
     pub(crate) fn endpoint(&self, catalog: &Value) -> Result<String, String> {
-        let list = |of: &Value, key: &str| of[key].as_array().cloned().unwrap_or_default();
-        let services = catalog.as_array().into_iter().flatten();
-        let endpoints: Vec<Value> = services
-            .filter(|service| service["type"] == self.service.as_str())
-            .filter(
-                |service| match (self.service_name.as_deref(), service["name"].as_str()) {
-                    (Some(wanted), Some(name)) => name.is_empty() || name == wanted,
-                    _ => true,
-                },
-            )
-            .flat_map(|service| list(service, "endpoints"))
-            .collect();
         let region = self.region.as_deref();
+        let filter = EndpointFilter {
+            service_type: &self.service,
+            service_name: self.service_name.as_deref(),
+            region: Region::IdOrName(region.unwrap_or_default()),
+        };
         for interface in &self.interfaces {
-            let found = endpoints.iter().find(|endpoint| {
-                let its = endpoint["region_id"]
-                    .as_str()
-                    .or(endpoint["region"].as_str());
-                endpoint["interface"] == interface.as_str() && (region.is_none() || its == region)
-            });
-            if let Some(url) = found.and_then(|endpoint| endpoint["url"].as_str()) {
+            if let Some(url) = filter.first_url(catalog, interface) {
                 return Ok(url.to_owned());
             }
         }

@@ -33,10 +33,10 @@ pub struct SingleFlight<V> {
 
 impl<V: Clone + Send + Sync + 'static> SingleFlight<V> {
     /// Creates an empty set with the given limit on calls in flight.
-    pub fn new(most: usize) -> Self {
+    pub fn new(max_in_flight: usize) -> Self {
         Self {
             in_flight: Arc::default(),
-            max_in_flight: most,
+            max_in_flight,
         }
     }
 
@@ -45,27 +45,27 @@ impl<V: Clone + Send + Sync + 'static> SingleFlight<V> {
         self.in_flight.lock().contains_key(key)
     }
 
-    /// Joins the call in flight for `key`, or starts one with `ask`. Before starting, it checks `known` for the result
-    /// of a call that has just finished.
+    /// Joins the call in flight for `key`, or starts one with `call`. Before starting, it checks `cached` for the
+    /// result of a call that has just finished.
     pub async fn run<F>(
         &self,
         key: FlightKey,
-        known: impl FnOnce() -> Option<V>,
-        ask: impl FnOnce() -> F,
+        cached: impl FnOnce() -> Option<V>,
+        call: impl FnOnce() -> F,
     ) -> Result<V, FlightError>
     where
         F: Future<Output = V> + Send + 'static,
     {
         let flight = {
-            let mut open = self.in_flight.lock();
-            match open.get(&key) {
+            let mut in_flight = self.in_flight.lock();
+            match in_flight.get(&key) {
                 Some(flight) => flight.clone(),
-                None if open.len() >= self.max_in_flight => return Err(FlightError::Full),
-                None => match known() {
+                None if in_flight.len() >= self.max_in_flight => return Err(FlightError::Full),
+                None => match cached() {
                     Some(value) => return Ok(value),
                     None => {
-                        let flight = self.spawn_call(key, ask());
-                        open.insert(key, flight.clone());
+                        let flight = self.spawn_call(key, call());
+                        in_flight.insert(key, flight.clone());
                         flight
                     }
                 },
@@ -78,15 +78,15 @@ impl<V: Clone + Send + Sync + 'static> SingleFlight<V> {
     fn spawn_call(
         &self,
         key: FlightKey,
-        asking: impl Future<Output = V> + Send + 'static,
+        call: impl Future<Output = V> + Send + 'static,
     ) -> Flight<V> {
-        let open = Arc::clone(&self.in_flight);
+        let in_flight = Arc::clone(&self.in_flight);
         let task = tokio::spawn(async move {
             // Remove the entry however the task ends, so that the next request can start a new call.
-            let _landing = RemoveOnDrop(open, key);
-            asking.await
+            let _guard = RemoveOnDrop(in_flight, key);
+            call.await
         });
-        task.map(|done| done.map_err(|broken| FlightError::Aborted(broken.to_string())))
+        task.map(|result| result.map_err(|error| FlightError::Aborted(error.to_string())))
             .boxed()
             .shared()
     }

@@ -1,17 +1,19 @@
 //! Looks up the endpoints of other services in Keystone's service catalog.
 
+use glimpse_keystone::catalog::{EndpointFilter, Region};
 use http::{HeaderValue, StatusCode};
-use reqwest::Method;
-use serde::{Deserialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::json;
+use tokio::time::timeout;
 
-use super::{AUTH_TOKEN, Error, Keystone, transport::BufferedResponse};
+use super::{Error, Keystone, transport::BufferedResponse};
 
 #[derive(Deserialize)]
 pub(super) struct Catalog {
     pub(super) catalog: Vec<Service>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, Serialize)]
 pub(super) struct Service {
     pub(super) id: String,
     #[serde(rename = "type")]
@@ -20,18 +22,11 @@ pub(super) struct Service {
     endpoints: Vec<Endpoint>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, Serialize)]
 struct Endpoint {
     interface: String,
     region_id: Option<String>,
     url: String,
-}
-
-impl Endpoint {
-    fn is_in(&self, region: &str) -> bool {
-        let id = self.region_id.as_deref();
-        id.is_some_and(|id| id.eq_ignore_ascii_case(region))
-    }
 }
 
 impl Keystone {
@@ -44,37 +39,31 @@ impl Keystone {
         interface: &str,
         region: &str,
     ) -> Result<Option<String>, Error> {
-        let asked = self.transport.call(|| {
-            let request = self.transport.request(Method::GET, "/auth/catalog");
-            request.header(AUTH_TOKEN, token.clone())
-        });
-        let answer = match tokio::time::timeout(self.timeout, asked).await {
-            Ok(answer) => answer.map_err(Error::from),
-            Err(_) => Err(Error::Late),
-        };
-        let answer = self.track_health(answer)?;
-        if answer.status == StatusCode::UNAUTHORIZED {
+        let response = timeout(self.timeout, self.send_get(token, "/auth/catalog", &[])).await;
+        let response = self.track_health(response.unwrap_or(Err(Error::Late)))?;
+        if response.status == StatusCode::UNAUTHORIZED {
             return Ok(None);
         }
-        let Catalog { catalog } = parse_response(&answer, "/auth/catalog")?;
-        let services = catalog.into_iter().filter(|service| service.kind == kind);
-        let mut endpoints = services.flat_map(|service| service.endpoints);
-        let found = endpoints.find(|endpoint| {
-            let here = region.is_empty() || endpoint.is_in(region);
-            here && endpoint.interface == interface
-        });
-        Ok(found.map(|endpoint| endpoint.url))
+        // Parse the catalog strictly first, so that a malformed one is an error and not a missing service.
+        let Catalog { catalog } = parse_response(&response, "/auth/catalog")?;
+        let catalog = json!(catalog);
+        let filter = EndpointFilter {
+            service_type: kind,
+            service_name: None,
+            region: Region::IdIgnoringCase(region),
+        };
+        Ok(filter.first_url(&catalog, interface).map(str::to_owned))
     }
 }
 
 /// Parses the JSON body of a response, and fails unless the status is 200. `what` names the request in errors.
 pub(super) fn parse_response<T: DeserializeOwned>(
-    answer: &BufferedResponse,
+    response: &BufferedResponse,
     what: &str,
 ) -> Result<T, Error> {
-    if answer.status != StatusCode::OK {
-        return Err(Error::Answer(format!("{what} with {}", answer.status)));
+    if response.status != StatusCode::OK {
+        return Err(Error::Answer(format!("{what} with {}", response.status)));
     }
-    serde_json::from_slice(&answer.body)
+    serde_json::from_slice(&response.body)
         .map_err(|error| Error::Answer(format!("{what}: nonsense at byte {}", error.column())))
 }

@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 
 use glimpse_config::Config;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use reqwest::Method;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{
@@ -12,6 +10,7 @@ use super::{
     catalog::{Catalog, Service, parse_response},
     own_token::OwnToken,
 };
+use crate::url_encode;
 
 /// Limits by resource name, where -1 means unlimited. Unregistered resources are absent.
 pub type Limits = BTreeMap<String, i64>;
@@ -81,13 +80,12 @@ impl Keystone {
             }
             // Keystone returns no catalog at `/auth/catalog` for a system-scoped token.
             Some("") => {
-                let kind = utf8_percent_encode(kind, NON_ALPHANUMERIC);
-                let path = format!("/services?type={kind}");
+                let path = format!("/services?type={}", url_encode(kind));
                 let found: Services = self.read(&self.system_token, &path).await?;
                 found.services
             }
             Some(id) => {
-                let path = format!("/endpoints/{}", utf8_percent_encode(id, NON_ALPHANUMERIC));
+                let path = format!("/endpoints/{}", url_encode(id));
                 let EndpointBody { endpoint } = self.read(&self.system_token, &path).await?;
                 return Ok((endpoint.service_id, endpoint.region_id.unwrap_or_default()));
             }
@@ -102,22 +100,21 @@ impl Keystone {
 
     async fn project_limits(&self, project: &str) -> Result<Limits, Error> {
         let (service_id, own_region) = self.find_service().await?;
-        let service = utf8_percent_encode(&service_id, NON_ALPHANUMERIC);
-        let project = utf8_percent_encode(project, NON_ALPHANUMERIC);
+        let (service, project) = (url_encode(&service_id), url_encode(project));
         let registered = format!("/registered_limits?service_id={service}");
-        let own = format!("/limits?service_id={service}&project_id={project}");
+        let overrides = format!("/limits?service_id={service}&project_id={project}");
         let (RegisteredLimits { registered_limits }, ProjectLimits { limits }) = tokio::try_join!(
             self.read(&self.system_token, &registered),
-            self.read(&self.system_token, &own)
+            self.read(&self.system_token, &overrides)
         )?;
-        let here = |limit: &Limit| {
+        let is_in_region = |limit: &Limit| {
             let region = limit.region_id.as_deref();
             own_region.is_empty() || region.is_none_or(|region| region == own_region)
         };
-        let all = registered_limits.into_iter().chain(limits);
-        let of_here = all.filter(here);
         // The project's limits come last, so they override the registered defaults.
-        Ok(of_here
+        let all = registered_limits.into_iter().chain(limits);
+        Ok(all
+            .filter(is_in_region)
             .map(|limit| (limit.resource_name, limit.limit))
             .collect())
     }
@@ -125,7 +122,7 @@ impl Keystone {
     /// Fetches and parses a resource using `account`. The catalog needs a project-scoped token, and the limits of all
     /// projects need a system-scoped one.
     async fn read<T: DeserializeOwned>(&self, account: &OwnToken, path: &str) -> Result<T, Error> {
-        let answer = self.call(account, Method::GET, path, &[]).await?;
-        parse_response(&answer, path.split('?').next().unwrap_or_default())
+        let response = self.get(account, path, &[]).await?;
+        parse_response(&response, path.split('?').next().unwrap_or_default())
     }
 }

@@ -2,12 +2,11 @@
 //! renewed before it expires.
 //!
 //! Every response is validated: one that is late, too large or unexpected results in an [`Error`], never in a token.
-//! The `auth::keystone` module decides what a valid token permits.
+//! [`crate::tokens`] decides what a valid token permits.
 
 mod catalog;
 mod limits;
 mod own_token;
-mod token;
 pub mod transport;
 
 use std::{
@@ -16,14 +15,15 @@ use std::{
 };
 
 use glimpse_config::KeystoneConfig;
-use glimpse_host::single_flight::FlightError;
-use http::{HeaderName, HeaderValue, StatusCode};
+use glimpse_host::{single_flight::FlightError, timestamp};
+use glimpse_keystone::token::TokenFields;
+use http::{HeaderName, HeaderValue, Method, StatusCode};
 use own_token::OwnToken;
-use reqwest::Method;
+use tokio::time::timeout;
 use transport::{BufferedResponse, Transport, TransportSettings};
 
+pub use glimpse_keystone::token::{AccessRule, Project, Scope, Token, User};
 pub use limits::Limits;
-pub use token::{AccessRule, Project, Scope, Token, User};
 
 /// The header with the token that authenticates the request.
 pub(crate) const AUTH_TOKEN: HeaderName = HeaderName::from_static("x-auth-token");
@@ -54,8 +54,8 @@ pub enum Error {
 }
 
 impl From<FlightError> for Error {
-    fn from(none: FlightError) -> Self {
-        match none {
+    fn from(error: FlightError) -> Self {
+        match error {
             FlightError::Full => Self::Busy,
             FlightError::Aborted(cause) => Self::Unreachable(cause),
         }
@@ -99,14 +99,10 @@ impl Keystone {
     }
 
     fn from_section(section: &'static str, config: &KeystoneConfig) -> Result<Self, SetupError> {
-        let bare = config.auth_url.trim_end_matches('/');
-        let reach = TransportSettings {
+        let settings = TransportSettings {
             section,
-            base: match bare.ends_with("/v3") {
-                true => bare.to_owned(),
-                false => format!("{bare}/v3"),
-            },
-            plain: bare.starts_with("http://"),
+            base: versioned_url(&config.auth_url, "/v3"),
+            plain: config.auth_url.starts_with("http://"),
             cafile: config.cafile.as_ref(),
             identity: config.certfile.as_ref().zip(config.keyfile.as_ref()),
             insecure: config.insecure,
@@ -116,7 +112,7 @@ impl Keystone {
             max_response_bytes: config.answer_size,
         };
         Ok(Self {
-            transport: Transport::new(reach)?,
+            transport: Transport::new(settings)?,
             project_token: OwnToken::new(config),
             system_token: OwnToken::system_scoped(config),
             service_type: config.service_type.clone(),
@@ -133,24 +129,20 @@ impl Keystone {
     }
 
     /// Passes a result through, and logs when Keystone starts failing and when it recovers.
-    fn track_health<T>(&self, answer: Result<T, Error>) -> Result<T, Error> {
-        match &answer {
-            Ok(_) => {
-                if self.failing.swap(false, Ordering::Relaxed) {
-                    tracing::info!("the identity service answers again");
-                }
+    fn track_health<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+        let was_failing = self.failing.swap(result.is_err(), Ordering::Relaxed);
+        match &result {
+            Ok(_) if was_failing => tracing::info!("the identity service answers again"),
+            Err(cause) if !was_failing => {
+                let affected = match self.limits_endpoint {
+                    Some(_) => "that need a project's limits",
+                    None => "with new tokens",
+                };
+                tracing::error!(%cause, "the identity service cannot be asked: requests {affected} are 503");
             }
-            Err(cause) => {
-                if !self.failing.swap(true, Ordering::Relaxed) {
-                    let affected = match self.limits_endpoint {
-                        Some(_) => "that need a project's limits",
-                        None => "with new tokens",
-                    };
-                    tracing::error!(%cause, "the identity service cannot be asked: requests {affected} are 503");
-                }
-            }
+            Ok(_) | Err(_) => {}
         }
-        answer
+        result
     }
 
     /// Validates `token` with Keystone. Returns `None` if it is unknown or revoked, or if it has expired and
@@ -186,14 +178,14 @@ impl Keystone {
             (SUBJECT_TOKEN, token.clone()),
             (ACCESS_RULES, HeaderValue::from_static("1")),
         ];
-        let answer = self
-            .call(&self.project_token, Method::GET, path, &headers)
-            .await?;
-        match answer.status {
+        let response = self.get(&self.project_token, path, &headers).await?;
+        match response.status {
             StatusCode::OK => {
-                let token = Token::parse(&answer.body).map_err(Error::Answer)?;
-                let holds = allow_expired || token.expires_at > SystemTime::now();
-                Ok(holds.then(|| (token, self::token::is_admin_project(&answer.body))))
+                let token = parse_token(&response.body)?;
+                let is_valid = allow_expired || token.expires_at > SystemTime::now();
+                let body: serde_json::Value =
+                    serde_json::from_slice(&response.body).unwrap_or_default();
+                Ok(is_valid.then_some((token, TokenFields::new(&body).is_admin_project)))
             }
             StatusCode::NOT_FOUND => Ok(None),
             status => Err(Error::Answer(format!("a token's validation with {status}"))),
@@ -202,55 +194,63 @@ impl Keystone {
 
     /// Returns the node's own token, for calling another service.
     pub async fn own_token(&self) -> Result<HeaderValue, Error> {
-        let own =
-            tokio::time::timeout(self.timeout, self.project_token.get(&self.transport, None)).await;
-        Ok(own.map_err(|_| Error::Late)??.value.clone())
+        let token = timeout(self.timeout, self.project_token.get(&self.transport, None)).await;
+        Ok(token.map_err(|_| Error::Late)??.value.clone())
     }
 
-    /// Calls `path` under `/v3` with the node's own token, within the total timeout.
-    async fn call(
-        &self,
-        own: &OwnToken,
-        method: Method,
-        path: &str,
-        headers: &[(HeaderName, HeaderValue)],
-    ) -> Result<BufferedResponse, Error> {
-        let answer = self.send_authorized(own, method, path, headers);
-        match tokio::time::timeout(self.timeout, answer).await {
-            Ok(done) => done,
-            Err(_) => Err(Error::Late),
-        }
-    }
-
-    /// Sends a request with the node's own token. On a 401, renews the token and retries once.
-    async fn send_authorized(
+    /// Gets `path` under `/v3` with the token of `account`, within the total timeout. On a 401, renews the token and
+    /// retries once.
+    async fn get(
         &self,
         account: &OwnToken,
-        method: Method,
         path: &str,
         headers: &[(HeaderName, HeaderValue)],
     ) -> Result<BufferedResponse, Error> {
-        let mut refused = None;
-        loop {
-            let own = account.get(&self.transport, refused.as_ref()).await?;
-            let answer = self
-                .transport
-                .call(|| {
-                    let mut request = self.transport.request(method.clone(), path);
-                    request = request.header(AUTH_TOKEN, own.value.clone());
-                    for (name, value) in headers {
-                        request = request.header(name, value);
+        let attempts = async {
+            let mut refused = None;
+            loop {
+                let token = account.get(&self.transport, refused.as_ref()).await?;
+                let response = self.send_get(&token.value, path, headers).await?;
+                match response.status {
+                    StatusCode::UNAUTHORIZED if refused.is_none() => refused = Some(token),
+                    StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+                        return Err(Error::Refused(response.status));
                     }
-                    request
-                })
-                .await?;
-            match answer.status {
-                StatusCode::UNAUTHORIZED if refused.is_none() => refused = Some(own),
-                status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
-                    return Err(Error::Refused(status));
+                    _ => return Ok(response),
                 }
-                _ => return Ok(answer),
             }
-        }
+        };
+        let result = timeout(self.timeout, attempts).await;
+        result.unwrap_or(Err(Error::Late))
     }
+
+    /// Gets `path` under `/v3` with `token`. The caller must apply the total timeout.
+    async fn send_get(
+        &self,
+        token: &HeaderValue,
+        path: &str,
+        headers: &[(HeaderName, HeaderValue)],
+    ) -> Result<BufferedResponse, Error> {
+        let response = self.transport.call(|| {
+            let request = self.transport.request(Method::GET, path);
+            let request = request.header(AUTH_TOKEN, token.clone());
+            request.headers(headers.iter().cloned().collect())
+        });
+        Ok(response.await?)
+    }
+}
+
+/// Appends `version`, such as `/v3`, to a service's URL, unless the URL already ends with it.
+pub(crate) fn versioned_url(url: &str, version: &str) -> String {
+    let url = url.trim_end_matches('/');
+    format!("{}{version}", url.strip_suffix(version).unwrap_or(url))
+}
+
+/// Parses the response to a login or a validation.
+fn parse_token(body: &[u8]) -> Result<Token, Error> {
+    let parse_time = |text: &str| {
+        let micros = u64::try_from(timestamp::parse(text)?).ok()?;
+        SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(micros))
+    };
+    Token::parse(body, parse_time).map_err(Error::Answer)
 }

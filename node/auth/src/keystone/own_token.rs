@@ -7,13 +7,12 @@ use std::{
 };
 
 use glimpse_config::KeystoneConfig;
-use glimpse_host::values::Secret;
-use http::{HeaderValue, StatusCode};
+use glimpse_keystone::login::{Domain, Identity, LoginScope, Reference};
+use http::{HeaderValue, Method, StatusCode};
 use parking_lot::Mutex;
-use reqwest::Method;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::{Error, SUBJECT_TOKEN, Token, transport::Transport};
+use super::{Error, SUBJECT_TOKEN, parse_token, transport::Transport};
 
 /// A token is renewed when less than a fifth of its lifetime remains.
 const RENEWAL_DIVISOR: u32 = 5;
@@ -27,14 +26,6 @@ pub(super) struct IssuedToken {
     pub(super) value: HeaderValue,
     issued_at: SystemTime,
     expires: SystemTime,
-}
-
-impl fmt::Debug for IssuedToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Held")
-            .field("expires", &self.expires)
-            .finish_non_exhaustive()
-    }
 }
 
 impl IssuedToken {
@@ -61,66 +52,36 @@ impl IssuedToken {
 }
 
 /// Caches and renews the token of one service account.
-#[derive(Debug)]
 pub(super) struct OwnToken {
-    account: Account,
+    /// The body of the login request, which contains the account's secret.
+    login: Value,
     current: Mutex<Option<Arc<IssuedToken>>>,
     /// Held while a token is requested, so that concurrent callers share one request.
     renewal_lock: tokio::sync::Mutex<()>,
 }
 
-/// The credentials used to request a token.
-#[derive(Debug)]
-enum Account {
-    Password {
-        user: Value,
-        password: Secret,
-        scope: Value,
-    },
-    ApplicationCredential {
-        credential: Value,
-        secret: Secret,
-    },
-}
-
-impl Account {
-    fn request(&self) -> Value {
-        match self {
-            Self::Password {
-                user,
-                password,
-                scope,
-            } => {
-                let mut user = user.clone();
-                user["password"] = password.reveal().into();
-                json!({"auth": {
-                    "identity": {"methods": ["password"], "password": {"user": user}},
-                    "scope": scope,
-                }})
-            }
-            Self::ApplicationCredential { credential, secret } => {
-                let mut credential = credential.clone();
-                credential["secret"] = secret.reveal().into();
-                json!({"auth": {"identity": {
-                    "methods": ["application_credential"],
-                    "application_credential": credential,
-                }}})
-            }
-        }
+impl fmt::Debug for OwnToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OwnToken").finish_non_exhaustive()
     }
 }
 
-/// Builds a Keystone reference to a user or project: by ID if there is one, or else by name and domain. The domain is
-/// likewise given by ID or by name.
-fn id_or_name(id: &str, name: &str, domain_id: &str, domain_name: &str) -> Value {
+/// Refers to a user or project by ID if there is one, or else by name and domain. The domain's ID likewise overrides
+/// its name.
+fn id_or_name<'a>(
+    id: &'a str,
+    name: &'a str,
+    domain_id: &'a str,
+    domain_name: &'a str,
+) -> Reference<'a> {
     match (id, domain_id) {
-        ("", "") => json!({"name": name, "domain": {"name": domain_name}}),
-        ("", domain) => json!({"name": name, "domain": {"id": domain}}),
-        (id, _) => json!({"id": id}),
+        ("", "") => Reference::Name(name, Domain::Name(domain_name)),
+        ("", _) => Reference::Name(name, Domain::Id(domain_id)),
+        _ => Reference::Id(id),
     }
 }
 
-fn user(config: &KeystoneConfig) -> Value {
+fn user(config: &KeystoneConfig) -> Reference<'_> {
     id_or_name(
         &config.user_id,
         &config.username,
@@ -132,14 +93,13 @@ fn user(config: &KeystoneConfig) -> Value {
 impl OwnToken {
     pub(super) fn new(config: &KeystoneConfig) -> Self {
         if config.has_application_credential() {
-            let credential = match config.application_credential_id.as_str() {
-                "" => json!({"name": config.application_credential_name, "user": user(config)}),
-                id => json!({"id": id}),
+            let name = &config.application_credential_name;
+            let secret = config.application_credential_secret.reveal();
+            let identity = match config.application_credential_id.as_str() {
+                "" => Identity::NamedCredential(user(config), name, secret),
+                id => Identity::Credential(id, secret),
             };
-            return Self::from_account(Account::ApplicationCredential {
-                credential,
-                secret: config.application_credential_secret.clone(),
-            });
+            return Self::from_login(identity, None);
         }
         let project = id_or_name(
             &config.project_id,
@@ -147,26 +107,20 @@ impl OwnToken {
             &config.project_domain_id,
             &config.project_domain_name,
         );
-        Self::from_account(Account::Password {
-            user: user(config),
-            password: config.password.clone(),
-            scope: json!({"project": project}),
-        })
+        let identity = Identity::Password(user(config), config.password.reveal());
+        Self::from_login(identity, Some(LoginScope::Project(project)))
     }
 
     /// Creates a token cache with system scope instead of project scope, for data that a project-scoped token cannot
     /// read.
     pub(super) fn system_scoped(config: &KeystoneConfig) -> Self {
-        Self::from_account(Account::Password {
-            user: user(config),
-            password: config.password.clone(),
-            scope: json!({"system": {"all": true}}),
-        })
+        let identity = Identity::Password(user(config), config.password.reveal());
+        Self::from_login(identity, Some(LoginScope::System))
     }
 
-    fn from_account(account: Account) -> Self {
+    fn from_login(identity: Identity<'_>, scope: Option<LoginScope<'_>>) -> Self {
         Self {
-            account,
+            login: identity.request(scope),
             current: Mutex::new(None),
             renewal_lock: tokio::sync::Mutex::new(()),
         }
@@ -181,69 +135,63 @@ impl OwnToken {
     ) -> Result<Arc<IssuedToken>, Error> {
         let current = || {
             let now = SystemTime::now();
-            let held = self.current.lock().clone();
-            held.filter(|held| held.is_usable(now))
-                .filter(|held| refused.is_none_or(|refused| !Arc::ptr_eq(held, refused)))
+            let token = self.current.lock().clone();
+            token
+                .filter(|token| token.is_usable(now))
+                .filter(|token| refused.is_none_or(|refused| !Arc::ptr_eq(token, refused)))
         };
-        let _making = match current() {
-            Some(held) if !held.needs_renewal(SystemTime::now()) => return Ok(held),
-            Some(held) => match self.renewal_lock.try_lock() {
-                Ok(making) => making,
-                Err(_) => return Ok(held),
+        let _renewing = match current() {
+            Some(token) if !token.needs_renewal(SystemTime::now()) => return Ok(token),
+            Some(token) => match self.renewal_lock.try_lock() {
+                Ok(guard) => guard,
+                Err(_) => return Ok(token),
             },
             None => self.renewal_lock.lock().await,
         };
         // Another task may have renewed the token in the meantime.
         let old = current();
-        if let Some(held) = &old
-            && !held.needs_renewal(SystemTime::now())
+        if let Some(token) = &old
+            && !token.needs_renewal(SystemTime::now())
         {
-            return Ok(Arc::clone(held));
+            return Ok(Arc::clone(token));
         }
         match (self.request_token(transport).await, old) {
-            (Ok(held), _) => {
-                let held = Arc::new(held);
-                *self.current.lock() = Some(Arc::clone(&held));
-                Ok(held)
+            (Ok(token), _) => {
+                let token = Arc::new(token);
+                *self.current.lock() = Some(Arc::clone(&token));
+                Ok(token)
             }
-            (Err(cause), Some(held)) => {
+            (Err(cause), Some(token)) => {
                 tracing::warn!(%cause, "this node's token could not be renewed; the old one still holds");
-                Ok(held)
+                Ok(token)
             }
             (Err(cause), None) => Err(cause),
         }
     }
 
     async fn request_token(&self, transport: &Transport) -> Result<IssuedToken, Error> {
-        let made = SystemTime::now();
-        let request = self.account.request();
-        let answer = transport
-            .call(|| {
-                transport
-                    .request(Method::POST, "/auth/tokens?nocatalog")
-                    .json(&request)
-            })
-            .await?;
-        match answer.status {
-            StatusCode::CREATED => {}
-            status if status.is_client_error() => return Err(Error::Refused(status)),
-            status => {
-                return Err(Error::Answer(format!(
-                    "a request for a token with {status}"
-                )));
-            }
+        let issued_at = SystemTime::now();
+        let response = transport.call(|| {
+            let request = transport.request(Method::POST, "/auth/tokens?nocatalog");
+            request.json(&self.login)
+        });
+        let response = response.await?;
+        let status = response.status;
+        if status.is_client_error() {
+            return Err(Error::Refused(status));
         }
-        let token = Token::parse(&answer.body).map_err(Error::Answer)?;
-        let mut value = answer
-            .headers
-            .get(SUBJECT_TOKEN)
-            .cloned()
-            .ok_or_else(|| Error::Answer("without a token".to_owned()))?;
+        if status != StatusCode::CREATED {
+            let cause = format!("a request for a token with {status}");
+            return Err(Error::Answer(cause));
+        }
+        let expires = parse_token(&response.body)?.expires_at;
+        let value = response.headers.get(SUBJECT_TOKEN).cloned();
+        let mut value = value.ok_or_else(|| Error::Answer("without a token".to_owned()))?;
         value.set_sensitive(true);
         Ok(IssuedToken {
             value,
-            issued_at: made,
-            expires: token.expires_at,
+            issued_at,
+            expires,
         })
     }
 }

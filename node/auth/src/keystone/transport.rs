@@ -82,17 +82,17 @@ pub struct Transport {
 
 impl Transport {
     /// Creates the client from its connection settings. Makes no network calls.
-    pub fn new(reach: TransportSettings<'_>) -> Result<Self, SetupError> {
+    pub fn new(settings: TransportSettings<'_>) -> Result<Self, SetupError> {
         let failed = |key, cause| SetupError {
-            section: reach.section,
+            section: settings.section,
             key,
             cause,
         };
-        let trust = match reach.cafile {
-            None if reach.plain => Trust::Nothing,
-            cafile => Trust::new(cafile.map(PathBuf::as_path), reach.insecure),
+        let trust = match settings.cafile {
+            None if settings.plain => Trust::Nothing,
+            cafile => Trust::new(cafile.map(PathBuf::as_path), settings.insecure),
         };
-        let identity = reach
+        let identity = settings
             .identity
             .map(|(cert, key)| (cert.as_path(), key.as_path()));
         let tls = glimpse_tls::client_config(trust, identity).map_err(|error| match error {
@@ -105,15 +105,15 @@ impl Transport {
             // Following a redirect would send tokens to another server.
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
-            .connect_timeout(reach.connect_timeout)
+            .connect_timeout(settings.connect_timeout)
             .tls_backend_preconfigured(tls)
             .build();
         Ok(Self {
             http: http.map_err(|error| failed("cafile", error.to_string()))?,
-            permits: Semaphore::new(reach.concurrent_calls.min(Semaphore::MAX_PERMITS)),
-            retries: reach.retries,
-            max_response_bytes: reach.max_response_bytes,
-            base: reach.base,
+            permits: Semaphore::new(settings.concurrent_calls.min(Semaphore::MAX_PERMITS)),
+            retries: settings.retries,
+            max_response_bytes: settings.max_response_bytes,
+            base: settings.base,
         })
     }
 
@@ -122,36 +122,36 @@ impl Transport {
         self.http.request(method, format!("{}{path}", self.base))
     }
 
-    /// Sends the request that `make` builds, and retries with backoff after a transient failure.
+    /// Sends the request that `build` returns, and retries with backoff after a transient failure.
     ///
     /// Every request sent this way must be safe to repeat.
     pub async fn call(
         &self,
-        make: impl Fn() -> RequestBuilder,
+        build: impl Fn() -> RequestBuilder,
     ) -> Result<BufferedResponse, TransportError> {
-        let turn = self.permits.acquire().await;
-        let _turn = turn.map_err(|error| TransportError::Unreachable(error.to_string()))?;
-        let mut pause = INITIAL_BACKOFF;
+        let permit = self.permits.acquire().await;
+        let _permit = permit.map_err(|error| TransportError::Unreachable(error.to_string()))?;
+        let mut backoff = INITIAL_BACKOFF;
         for _ in 0..self.retries {
-            match self.attempt(make()).await {
+            match self.attempt(build()).await {
                 Err(TransportError::Unreachable(_)) => {}
-                Ok(answer) if is_transient(answer.status) => {}
-                done => return done,
+                Ok(response) if is_transient(response.status) => {}
+                result => return result,
             }
-            tokio::time::sleep(pause).await;
-            pause = pause.saturating_mul(2);
+            tokio::time::sleep(backoff).await;
+            backoff = backoff.saturating_mul(2);
         }
-        self.attempt(make()).await
+        self.attempt(build()).await
     }
 
     async fn attempt(&self, request: RequestBuilder) -> Result<BufferedResponse, TransportError> {
         let mut response = request.send().await.map_err(to_transport_error)?;
         let mut body = BytesMut::new();
-        while let Some(piece) = response.chunk().await.map_err(to_transport_error)? {
-            if body.len() + piece.len() > self.max_response_bytes {
+        while let Some(chunk) = response.chunk().await.map_err(to_transport_error)? {
+            if body.len() + chunk.len() > self.max_response_bytes {
                 return Err(TransportError::TooLong(self.max_response_bytes));
             }
-            body.extend_from_slice(&piece);
+            body.extend_from_slice(&chunk);
         }
         Ok(BufferedResponse {
             status: response.status(),

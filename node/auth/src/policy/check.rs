@@ -1,12 +1,12 @@
 //! Compiled policy rules and their evaluation. Local checks do not look up rules by name, and allocate only to format
 //! numbers and IDs.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, fmt};
 
 use glimpse_registry::image::Image;
 
-use super::{Target, remote::RemoteChecker, rules::Rules, url_encode};
-use crate::Context;
+use super::{Target, remote::RemoteChecker, rules::Rules};
+use crate::{Context, url_encode};
 
 /// A node in the expression tree of a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,6 +99,26 @@ impl CallerAttribute {
             "is_admin" => Some(Self::IsAdmin),
             "is_admin_project" => Some(Self::IsAdminProject),
             _ => None,
+        }
+    }
+
+    /// Returns true if this attribute of the caller equals the expanded template.
+    fn matches(self, context: &Context, template: &Template, target: &Target<'_>) -> bool {
+        let equals = |value: &str| template.expands_to(value, target, eq_exact);
+        // Unlike in oslo.policy, two nulls do not match: a caller without a project does not own the images without an
+        // owner.
+        let id_equals = |id: Option<&str>| id.map_or_else(|| template.is_none_literal(), equals);
+        match self {
+            Self::UserId => id_equals(context.user_id.as_deref()),
+            Self::UserDomainId => id_equals(context.user_domain_id.as_deref()),
+            Self::ProjectId => id_equals(context.project_id.as_deref()),
+            Self::ProjectDomainId => id_equals(context.project_domain_id.as_deref()),
+            Self::Roles => any_role(&context.roles, template, target),
+            Self::ServiceRoles => any_role(&context.service_roles, template, target),
+            Self::IsAdmin => equals(python_bool(context.is_admin)),
+            Self::IsAdminProject => equals(python_bool(!context.outside_admin_project)),
+            Self::Scope(_) => !context.foreign_scope && template.is_none_literal(),
+            Self::Service(_) => context.service_roles.is_empty() && template.is_none_literal(),
         }
     }
 
@@ -282,10 +302,10 @@ impl Template {
 
 /// Returns `Some(true)` if any check evaluates to `outcome`, `Some(false)` if all evaluate to the opposite, and `None`
 /// if that is undecided.
-fn any_evaluates_to(checks: &[Check], question: &EvalContext<'_>, outcome: bool) -> Option<bool> {
+fn any_evaluates_to(checks: &[Check], eval: &EvalContext<'_>, outcome: bool) -> Option<bool> {
     let mut found = Some(false);
     for check in checks {
-        match check.evaluate(question) {
+        match check.evaluate(eval) {
             Some(holds) if holds == outcome => return Some(true),
             Some(_) => {}
             None => found = None,
@@ -320,52 +340,24 @@ pub(super) struct EvalContext<'a> {
 impl Check {
     /// Evaluates the check. Returns `None` if the result depends on a remote server that was not asked or did not
     /// respond. The recursion terminates because [`Rules`] have no cycles.
-    pub(super) fn evaluate(&self, question: &EvalContext<'_>) -> Option<bool> {
-        let EvalContext {
-            rules,
-            context,
-            target,
-            ..
-        } = *question;
+    pub(super) fn evaluate(&self, eval: &EvalContext<'_>) -> Option<bool> {
+        let (context, target) = (eval.context, eval.target);
         Some(match self {
             Self::Always => true,
             Self::Never => false,
-            Self::Not(check) => !check.evaluate(question)?,
-            Self::And(all) => !any_evaluates_to(all, question, false)?,
-            Self::Or(any) => return any_evaluates_to(any, question, true),
-            Self::Rule(index) => return rules.rule(*index)?.check.evaluate(question),
+            Self::Not(check) => !check.evaluate(eval)?,
+            Self::And(all) => !any_evaluates_to(all, eval, false)?,
+            Self::Or(any) => return any_evaluates_to(any, eval, true),
+            Self::Rule(index) => return eval.rules.rule(*index)?.check.evaluate(eval),
             Self::Role(name) => any_role(&context.roles, name, target),
-            Self::Remote(url) => return question.remote?.evaluate(&url.url(target)?, question),
+            Self::Remote(url) => return eval.remote?.evaluate(&url.url(target)?, eval),
             Self::Equal(Subject::Literal(text), matched) => {
                 matched.expands_to(text, target, eq_exact)
                     || (&**text == "None" && matched.is_null(target))
             }
-            Self::Equal(Subject::Caller(attribute), matched) => match attribute {
-                CallerAttribute::UserId => matches_one(context.user_id.as_deref(), matched, target),
-                CallerAttribute::UserDomainId => {
-                    matches_one(context.user_domain_id.as_deref(), matched, target)
-                }
-                CallerAttribute::ProjectId => {
-                    matches_one(context.project_id.as_deref(), matched, target)
-                }
-                CallerAttribute::ProjectDomainId => {
-                    matches_one(context.project_domain_id.as_deref(), matched, target)
-                }
-                CallerAttribute::Scope(_) => !context.foreign_scope && matched.is_none_literal(),
-                CallerAttribute::Service(_) => {
-                    context.service_roles.is_empty() && matched.is_none_literal()
-                }
-                CallerAttribute::IsAdminProject => matched.expands_to(
-                    python_bool(!context.outside_admin_project),
-                    target,
-                    eq_exact,
-                ),
-                CallerAttribute::Roles => any_role(&context.roles, matched, target),
-                CallerAttribute::ServiceRoles => any_role(&context.service_roles, matched, target),
-                CallerAttribute::IsAdmin => {
-                    matched.expands_to(python_bool(context.is_admin), target, eq_exact)
-                }
-            },
+            Self::Equal(Subject::Caller(attribute), matched) => {
+                attribute.matches(context, matched, target)
+            }
         })
     }
 
@@ -379,27 +371,31 @@ impl Check {
             | Self::Rule(_)
             | Self::Role(_)
             | Self::Remote(_)
-            | Self::Equal(Subject::Literal(_) | Subject::Caller(_), _) => &[],
+            | Self::Equal(..) => &[],
         }
     }
 
-    /// Returns the target attributes that this check reads, excluding those of its operands.
-    pub(super) fn attributes(&self) -> impl Iterator<Item = &Attribute> {
-        let parts: &[Part] = match self {
-            Self::Role(Template(parts))
-            | Self::Remote(Template(parts))
-            | Self::Equal(_, Template(parts)) => parts,
-            Self::Always
-            | Self::Never
-            | Self::Not(_)
-            | Self::And(_)
-            | Self::Or(_)
-            | Self::Rule(_) => &[],
+    /// Returns this check and all checks nested in it, parents first. Does not follow `rule:` references.
+    pub(super) fn flatten(&self) -> Vec<&Check> {
+        let nested = self.children().iter().flat_map(Self::flatten);
+        std::iter::once(self).chain(nested).collect()
+    }
+
+    /// Returns the custom properties that this check reads, excluding those of its operands.
+    pub(super) fn custom_properties(&self) -> Vec<&str> {
+        let (Self::Role(template) | Self::Remote(template) | Self::Equal(_, template)) = self
+        else {
+            return Vec::new();
         };
-        parts.iter().filter_map(|part| match part {
-            Part::Attribute(attribute) => Some(attribute),
-            Part::Literal(_) => None,
-        })
+        let mut names = Vec::new();
+        for part in &template.0 {
+            if let Part::Attribute(Attribute::Image(name)) = part
+                && !Attribute::IMAGE_ATTRIBUTES.contains(&&**name)
+            {
+                names.push(&**name);
+            }
+        }
+        names
     }
 
     /// Returns a one-line label: the operator, or the check in policy syntax.
@@ -424,20 +420,12 @@ impl Check {
     }
 }
 
-impl std::fmt::Display for Template {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Display for Template {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|part| match part {
             Part::Literal(text) => f.write_str(&text.replace('%', "%%")),
             Part::Attribute(attribute) => write!(f, "%({})s", attribute.as_str()),
         })
-    }
-}
-
-/// Unlike in oslo.policy, two nulls do not match: a caller without a project does not own the images without an owner.
-fn matches_one(value: Option<&str>, matched: &Template, target: &Target<'_>) -> bool {
-    match value {
-        Some(value) => matched.expands_to(value, target, eq_exact),
-        None => matched.is_none_literal(),
     }
 }
 

@@ -3,15 +3,16 @@
 //! Once all rules are known, their references are validated: each must exist, there must be no cycle, and no chain may
 //! be too long.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, sync::OnceLock};
 
 use glimpse_config::nearest_name;
 
 use super::{
     PolicyError, Rule, Rules,
-    check::{Attribute, CallerAttribute, Check, Subject},
+    check::{CallerAttribute, Check, Subject},
     defaults,
-    language::{self, SyntaxError},
+    file::RuleText,
+    language,
 };
 
 /// The maximum length of a chain of rule references. It is limited because evaluation is recursive.
@@ -22,8 +23,9 @@ pub(super) const MAX_CHAIN: usize = 32;
 pub(super) const MAX_CHECKS: usize = 100_000;
 
 /// The rules that have been defined or referenced so far.
-#[derive(Default)]
 pub(super) struct RulesBuilder {
+    /// Whether `auth.enforce_new_defaults` is off, in which case some rules get an extra ownership check.
+    legacy_defaults: bool,
     by_name: HashMap<Box<str>, usize>,
     rules: Vec<PendingRule>,
 }
@@ -31,37 +33,30 @@ pub(super) struct RulesBuilder {
 struct PendingRule {
     name: Box<str>,
     /// The definition, or `None` if the rule has only been referenced so far.
-    definition: Option<RuleDefinition>,
-    extra_check: Option<Check>,
+    definition: Option<Rule>,
     /// The first rule that refers to this one.
     referrer: Option<usize>,
 }
 
-struct RuleDefinition {
-    /// Where the rule is defined, for error messages.
-    origin: String,
-    text: Box<str>,
-    check: Check,
-}
-
 impl RulesBuilder {
+    pub(super) fn new(legacy_defaults: bool) -> Self {
+        Self {
+            legacy_defaults,
+            by_name: HashMap::new(),
+            rules: Vec::new(),
+        }
+    }
+
+    /// Returns the index of a rule in `rules`, and adds the rule if its name is new.
     fn intern(&mut self, name: &str, referrer: Option<usize>) -> usize {
-        let index = match self.by_name.get(name) {
-            Some(index) => *index,
-            None => {
-                let index = self.rules.len();
-                self.by_name.insert(name.into(), index);
-                self.rules.push(PendingRule {
-                    name: name.into(),
-                    definition: None,
-                    extra_check: None,
-                    referrer: None,
-                });
-                index
-            }
-        };
-        if let Some(rule) = self.rules.get_mut(index) {
-            rule.referrer = rule.referrer.or(referrer);
+        let index = *self.by_name.entry(name.into()).or_insert(self.rules.len());
+        match self.rules.get_mut(index) {
+            Some(rule) => rule.referrer = rule.referrer.or(referrer),
+            None => self.rules.push(PendingRule {
+                name: name.into(),
+                definition: None,
+                referrer,
+            }),
         }
         index
     }
@@ -70,274 +65,173 @@ impl RulesBuilder {
     pub(super) fn define(
         &mut self,
         name: &str,
-        text: &str,
-        place: String,
-        parse: impl FnOnce(&mut language::Intern<'_>) -> Result<Check, SyntaxError>,
+        text: &RuleText,
+        place: &str,
     ) -> Result<usize, PolicyError> {
         let index = self.intern(name, None);
-        match parse(&mut |reference| self.intern(reference, Some(index))) {
-            Ok(check) => {
-                if let Some(rule) = self.rules.get_mut(index) {
-                    rule.definition = Some(RuleDefinition {
-                        origin: place,
-                        text: text.into(),
-                        check,
-                    });
-                }
-                Ok(index)
-            }
-            Err(source) => Err(PolicyError::Syntax {
-                place,
-                rule: name.into(),
-                source,
-            }),
-        }
-    }
-
-    /// Adds an extra condition that applies only when the rule is enforced directly. The condition must not refer to
-    /// other rules.
-    pub(super) fn require(&mut self, name: &str, text: &str) -> Result<(), PolicyError> {
-        let index = self.intern(name, None);
-        let parsed = language::parse(text, &mut |reference| self.intern(reference, Some(index)));
-        let besides = parsed.map_err(|source| PolicyError::Syntax {
-            place: "the default rules".to_owned(),
+        let extra_text = defaults::legacy_ownership_check(name).filter(|_| self.legacy_defaults);
+        let mut intern = |reference: &str| self.intern(reference, Some(index));
+        let check = match text {
+            RuleText::Text(text) => language::parse(text, &mut intern),
+            RuleText::List(list) => language::parse_list(list, &mut intern),
+        };
+        let extra_check = extra_text.map(|text| language::parse(text, &mut intern));
+        let syntax_error = |source| PolicyError::Syntax {
+            place: place.into(),
             rule: name.into(),
             source,
-        })?;
-        if let Some(rule) = self.rules.get_mut(index) {
-            rule.extra_check = Some(besides);
-        }
-        Ok(())
+        };
+        self.rules[index].definition = Some(Rule {
+            name: name.into(),
+            text: text.to_string().into(),
+            place: place.into(),
+            project_scoped: defaults::find(name).is_some_and(|rule| rule.project_scoped),
+            check: check.map_err(syntax_error)?,
+            extra_check: extra_check.transpose().map_err(syntax_error)?,
+        });
+        Ok(index)
     }
 
     /// Marks a rule as used by something other than a rule, so that it is not reported as unused.
     pub(super) fn mark_used(&mut self, index: usize) {
-        if let Some(rule) = self.rules.get_mut(index) {
-            rule.referrer = Some(index);
-        }
+        self.rules[index].referrer = Some(index);
     }
 
     /// Validates the references and builds the compiled rules.
     pub(super) fn compile(self) -> Result<Rules, PolicyError> {
         if let Some(missing) = self.rules.iter().find(|rule| rule.definition.is_none()) {
-            let referrer = missing.referrer.and_then(|index| self.rules.get(index));
+            let referrer = missing.referrer.map(|index| &self.rules[index]);
+            let referrer = referrer.and_then(|rule| rule.definition.as_ref());
             return Err(PolicyError::UnknownReference {
-                place: referrer.map(PendingRule::origin).unwrap_or_default(),
-                rule: referrer
-                    .map(|rule| rule.name.to_string())
-                    .unwrap_or_default(),
+                place: referrer.map_or("", |rule| &*rule.place).to_owned(),
+                rule: referrer.map_or("", |rule| &*rule.name).to_owned(),
                 reference: missing.name.to_string(),
             });
         }
-        let mut heights = vec![None; self.rules.len()];
-        for index in 0..self.rules.len() {
-            self.chain_length(index, &mut Vec::new(), &mut heights)?;
+        // Every rule is defined, so each keeps its index.
+        let (mut rules, mut warnings) = (Vec::new(), Vec::new());
+        for pending in self.rules {
+            if let Some(rule) = pending.definition {
+                warnings.extend(find_mistakes(&rule, pending.referrer.is_some()));
+                rules.push(rule);
+            }
         }
-        let mut counts = vec![None; self.rules.len()];
-        for (index, rule) in self.rules.iter().enumerate() {
-            if self.count_checks(&Check::Rule(index), &mut counts) > MAX_CHECKS {
+        let mut lengths = vec![None; rules.len()];
+        for index in 0..rules.len() {
+            chain_length(&rules, index, &mut Vec::new(), &mut lengths)?;
+        }
+        let mut counts = vec![None; rules.len()];
+        for (index, rule) in rules.iter().enumerate() {
+            if count_checks(&rules, &Check::Rule(index), &mut counts) > MAX_CHECKS {
                 return Err(PolicyError::TooManyChecks {
-                    place: rule.origin(),
+                    place: rule.place.to_string(),
                     rule: rule.name.to_string(),
                 });
             }
         }
-        let warnings = self.rules.iter().flat_map(PendingRule::warnings).collect();
-        let rules = self.rules.into_iter().filter_map(|rule| {
-            let RuleDefinition {
-                origin: place,
-                text,
-                check,
-            } = rule.definition?;
-            let project_scoped = defaults::find(&rule.name).is_some_and(|rule| rule.project_scoped);
-            Some(Rule {
-                name: rule.name,
-                text,
-                place: place.into(),
-                project_scoped,
-                check,
-                extra_check: rule.extra_check,
-            })
-        });
         Ok(Rules {
-            rules: rules.collect(),
+            rules,
             by_name: self.by_name,
             protections: None,
-            digest: std::sync::OnceLock::new(),
+            digest: OnceLock::new(),
             warnings,
         })
     }
-
-    /// Counts the checks in `check` with all references expanded. `counts` caches the result for each rule.
-    fn count_checks(&self, check: &Check, counts: &mut [Option<usize>]) -> usize {
-        let &Check::Rule(index) = check else {
-            let below = check
-                .children()
-                .iter()
-                .map(|child| self.count_checks(child, counts));
-            return below.fold(1, usize::saturating_add);
-        };
-        if let Some(count) = counts.get(index).copied().flatten() {
-            return count;
-        }
-        let defined = self
-            .rules
-            .get(index)
-            .and_then(|rule| rule.definition.as_ref());
-        let count = defined.map_or(0, |defined| self.count_checks(&defined.check, counts));
-        if let Some(slot) = counts.get_mut(index) {
-            *slot = Some(count);
-        }
-        count
-    }
-
-    /// Returns the length of the longest reference chain that starts at this rule. `path` is the chain that led to it,
-    /// for detecting cycles.
-    fn chain_length(
-        &self,
-        index: usize,
-        path: &mut Vec<usize>,
-        heights: &mut [Option<usize>],
-    ) -> Result<usize, PolicyError> {
-        if let Some(height) = heights.get(index).copied().flatten() {
-            return Ok(height);
-        }
-        let Some(rule) = self.rules.get(index) else {
-            return Ok(0);
-        };
-        if let Some(start) = path.iter().position(|above| *above == index) {
-            let names = path.iter().skip(start).chain([&index]);
-            let names = names.filter_map(|i| self.rules.get(*i)).map(|r| &*r.name);
-            return Err(PolicyError::Circle {
-                place: rule.origin(),
-                rule: rule.name.to_string(),
-                circle: names.collect::<Vec<_>>().join(" -> "),
-            });
-        }
-        path.push(index);
-        let mut below = Vec::new();
-        if let Some(defined) = &rule.definition {
-            collect_references(&defined.check, &mut below);
-        }
-        let mut height = 1;
-        for reference in below {
-            // This also limits the recursion of this function.
-            if path.len() < MAX_CHAIN {
-                height = height.max(1 + self.chain_length(reference, path, heights)?);
-            } else {
-                height = MAX_CHAIN + 1;
-            }
-        }
-        if height > MAX_CHAIN {
-            return Err(PolicyError::TooDeep {
-                place: rule.origin(),
-                rule: rule.name.to_string(),
-            });
-        }
-        path.pop();
-        if let Some(slot) = heights.get_mut(index) {
-            *slot = Some(height);
-        }
-        Ok(height)
-    }
 }
 
-impl PendingRule {
-    fn origin(&self) -> String {
-        self.definition
-            .as_ref()
-            .map(|defined| defined.origin.clone())
-            .unwrap_or_default()
+/// Counts the checks in `check` with all references expanded. `counts` caches the result for each rule.
+fn count_checks(rules: &[Rule], check: &Check, counts: &mut [Option<usize>]) -> usize {
+    let &Check::Rule(index) = check else {
+        let children = check.children().iter();
+        let nested = children.map(|child| count_checks(rules, child, counts));
+        return nested.fold(1, usize::saturating_add);
+    };
+    if let Some(count) = counts[index] {
+        return count;
     }
+    let count = count_checks(rules, &rules[index].check, counts);
+    counts[index] = Some(count);
+    count
+}
 
-    /// Returns warnings about likely mistakes in this rule.
-    fn warnings(&self) -> Vec<String> {
-        let mut names = Vec::new();
-        if let Some(defined) = &self.definition {
-            collect_properties(&defined.check, &mut names);
-        }
-        let property = names.into_iter().map(|name| {
-            format!(
-                "{}: rule `{}`: no image has an attribute `{name}`: `%({name})s` is the custom \
-                 property of that name",
-                self.origin(),
-                self.name
-            )
-        });
-        let service = self
-            .definition
-            .as_ref()
-            .and_then(|defined| find_service_id(&defined.check));
-        let service = service.map(|name| {
-            format!(
-                "{}: rule `{}`: `{name}` is not supported and matches no id; use `service_roles`",
-                self.origin(),
-                self.name
-            )
-        });
-        let quoted = self.definition.as_ref();
-        let quoted = quoted.filter(|defined| matches!(defined.check, Check::Never));
-        let quoted = quoted.and_then(|defined| language::find_quoted_check(&defined.text));
-        let quoted = quoted.map(|check| {
-            format!(
-                "{}: rule `{}` always denies, as in Glance: remove the quotes after the colon in `{check}`",
-                self.origin(),
-                self.name
-            )
-        });
-        self.unused_warning()
-            .into_iter()
-            .chain(property)
-            .chain(service)
-            .chain(quoted)
-            .collect()
+/// Returns the length of the longest reference chain that starts at the rule `index`. `path` is the chain that led to
+/// the rule, for detecting cycles, and `lengths` caches the result for each rule.
+fn chain_length(
+    rules: &[Rule],
+    index: usize,
+    path: &mut Vec<usize>,
+    lengths: &mut [Option<usize>],
+) -> Result<usize, PolicyError> {
+    if let Some(length) = lengths[index] {
+        return Ok(length);
     }
-
-    /// Returns a warning if nothing uses this rule.
-    fn unused_warning(&self) -> Option<String> {
-        if self.referrer.is_some() || defaults::find(&self.name).is_some() {
-            return None;
+    let rule = &rules[index];
+    if let Some(start) = path.iter().position(|ancestor| *ancestor == index) {
+        let cycle = path[start..].iter().chain([&index]);
+        let names: Vec<&str> = cycle.map(|index| &*rules[*index].name).collect();
+        return Err(PolicyError::Circle {
+            place: rule.place.to_string(),
+            rule: rule.name.to_string(),
+            circle: names.join(" -> "),
+        });
+    }
+    path.push(index);
+    let mut length: usize = 1;
+    for check in rule.check.flatten() {
+        if let Check::Rule(reference) = check {
+            // The limit on the path also limits the recursion of this function.
+            length = match path.len() < MAX_CHAIN {
+                true => length.max(1 + chain_length(rules, *reference, path, lengths)?),
+                false => MAX_CHAIN + 1,
+            };
         }
+    }
+    if length > MAX_CHAIN {
+        return Err(PolicyError::TooDeep {
+            place: rule.place.to_string(),
+            rule: rule.name.to_string(),
+        });
+    }
+    path.pop();
+    lengths[index] = Some(length);
+    Ok(length)
+}
+
+/// Returns warnings about likely mistakes in a rule.
+fn find_mistakes(rule: &Rule, is_referenced: bool) -> Vec<String> {
+    let subject = format!("{}: rule `{}`", rule.place, rule.name);
+    let mut warnings = Vec::new();
+    if !is_referenced && defaults::find(&rule.name).is_none() {
         let names = defaults::RULES.iter().map(|default| default.name);
-        let meant = nearest_name(names, &self.name)
+        let hint = nearest_name(names, &rule.name)
             .map(|name| format!("; did you mean `{name}`?"))
             .unwrap_or_default();
-        Some(format!(
-            "{}: rule `{}` has no effect: this service has none of that name, and no other rule \
-             refers to it{meant}",
-            self.origin(),
-            self.name
-        ))
+        warnings.push(format!(
+            "{subject} has no effect: this service has none of that name, and no other rule \
+             refers to it{hint}"
+        ));
     }
-}
-
-fn collect_references(check: &Check, found: &mut Vec<usize>) {
-    if let Check::Rule(index) = check {
-        found.push(*index);
+    let checks = rule.check.flatten();
+    for name in checks.iter().flat_map(|check| check.custom_properties()) {
+        warnings.push(format!(
+            "{subject}: no image has an attribute `{name}`: `%({name})s` is the custom property \
+             of that name"
+        ));
     }
-    for child in check.children() {
-        collect_references(child, found);
-    }
-}
-
-/// Returns the first ID attribute of a service token that the check compares.
-fn find_service_id(check: &Check) -> Option<&'static str> {
-    if let Check::Equal(Subject::Caller(CallerAttribute::Service(name)), _) = check {
-        return Some(*name);
-    }
-    check.children().iter().find_map(find_service_id)
-}
-
-/// Collects the `%(name)s` placeholders that refer to custom properties.
-fn collect_properties<'c>(check: &'c Check, found: &mut Vec<&'c str>) {
-    for attribute in check.attributes() {
-        if let Attribute::Image(name) = attribute
-            && !Attribute::IMAGE_ATTRIBUTES.contains(&&**name)
-        {
-            found.push(name);
+    for check in checks {
+        if let Check::Equal(Subject::Caller(CallerAttribute::Service(name)), _) = check {
+            warnings.push(format!(
+                "{subject}: `{name}` is not supported and matches no id; use `service_roles`"
+            ));
+            break;
         }
     }
-    for child in check.children() {
-        collect_properties(child, found);
+    if rule.check == Check::Never
+        && let Some(check) = language::find_quoted_check(&rule.text)
+    {
+        warnings.push(format!(
+            "{subject} always denies, as in Glance: remove the quotes after the colon in `{check}`"
+        ));
     }
+    warnings
 }

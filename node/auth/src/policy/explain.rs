@@ -34,7 +34,7 @@ impl Rules {
         target: &Target<'_>,
     ) -> Option<Explanation> {
         let found = self.named(rule)?;
-        let question = EvalContext {
+        let eval = EvalContext {
             rules: self,
             rule,
             context,
@@ -47,12 +47,12 @@ impl Rules {
             false => "",
         };
         let checks = found.extra_check.iter().chain([&found.check]);
-        let below: Vec<Explanation> = checks.map(|check| explain(check, &question)).collect();
-        let refused = foreign || below.iter().any(|check| check.holds == Some(false));
-        let asked = below.iter().any(|check| check.holds.is_none());
+        let below: Vec<Explanation> = checks.map(|check| explain(check, &eval)).collect();
+        let denied = foreign || below.iter().any(|check| check.holds == Some(false));
+        let undecided = below.iter().any(|check| check.holds.is_none());
         Some(Explanation {
             check: format!("{rule}{scope}"),
-            holds: match (refused, asked) {
+            holds: match (denied, undecided) {
                 (true, _) => Some(false),
                 (false, true) => None,
                 (false, false) => Some(true),
@@ -62,18 +62,18 @@ impl Rules {
     }
 }
 
-fn explain(check: &Check, question: &EvalContext<'_>) -> Explanation {
+fn explain(check: &Check, eval: &EvalContext<'_>) -> Explanation {
     let mut below: Vec<Explanation> = Vec::new();
     if let Check::Rule(index) = check
-        && let Some(rule) = question.rules.rule(*index)
+        && let Some(rule) = eval.rules.rule(*index)
     {
-        below.push(explain(&rule.check, question));
+        below.push(explain(&rule.check, eval));
     }
     let children = check.children().iter();
-    below.extend(children.map(|child| explain(child, question)));
+    below.extend(children.map(|child| explain(child, eval)));
     Explanation {
-        check: check.label(question.rules),
-        holds: check.evaluate(question),
+        check: check.label(eval.rules),
+        holds: check.evaluate(eval),
         below,
     }
 }
@@ -85,12 +85,10 @@ impl Explanation {
             Some(false) => "no ",
             None => "?  ",
         };
-        let (check, below) = (
-            glimpse_host::terminal::escape_inline(&self.check),
-            &self.below,
-        );
+        let check = glimpse_host::terminal::escape_inline(&self.check);
         writeln!(f, "{outcome} {:indent$}{check}", "", indent = depth * 2)?;
-        below.iter().try_for_each(|below| below.write(f, depth + 1))
+        let mut children = self.below.iter();
+        children.try_for_each(|child| child.write(f, depth + 1))
     }
 }
 

@@ -52,21 +52,13 @@ pub(super) fn read(text: &str) -> Result<Vec<FileEntry>, Error> {
 }
 
 fn read_entry(member: Member) -> Result<FileEntry, Error> {
-    let Member {
-        line,
-        key: name,
-        value,
-    } = member;
+    let (line, name, value) = (member.line, member.key, member.value);
     if name.is_empty() {
         return Err(Error::new(line, "a rule name is empty"));
     }
     let rule = if let Kind::List(items) = value.kind {
-        RuleText::List(
-            items
-                .into_iter()
-                .map(read_alternative)
-                .collect::<Result<_, _>>()?,
-        )
+        let alternatives = items.into_iter().map(read_alternative);
+        RuleText::List(alternatives.collect::<Result<_, _>>()?)
     } else {
         RuleText::Text(read_text(value, &format!("rule `{name}`"))?)
     };
@@ -76,10 +68,8 @@ fn read_entry(member: Member) -> Result<FileEntry, Error> {
 /// Reads one item of a rule in the list form: the checks that must all hold. oslo.policy skips an empty item.
 fn read_alternative(node: Node) -> Result<Vec<String>, Error> {
     if let Kind::List(items) = node.kind {
-        return items
-            .into_iter()
-            .map(|item| read_text(item, "a check"))
-            .collect();
+        let checks = items.into_iter().map(|item| read_text(item, "a check"));
+        return checks.collect();
     }
     let check = read_text(node, "a check")?;
     Ok(Vec::from_iter((!check.is_empty()).then_some(check)))

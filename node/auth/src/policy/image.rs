@@ -96,10 +96,8 @@ pub fn check_visibility(
     is_member: bool,
     wanted: Visibility,
 ) -> Result<(), Denied> {
-    match visibility_rule(wanted) {
-        Some(rule) => check(policy, rule, context, image, is_member),
-        None => require_visible(policy, context, image, is_member),
-    }
+    let rule = visibility_rule(wanted).unwrap_or(VISIBILITY_RULE);
+    check(policy, rule, context, image, is_member)
 }
 
 /// Enforces `add_image` and the rule for the requested visibility before an image is created. `owner` is the new
@@ -115,12 +113,8 @@ pub fn check_create(
         visibility: Some(visibility.as_str()),
         ..Target::default()
     };
-    let rules = [Some("add_image"), visibility_rule(visibility)];
-    let mut rules = rules.into_iter().flatten();
-    match rules.find(|rule| !policy.allows(rule, context, &target)) {
-        None => Ok(()),
-        Some(rule) => Err(Denied::by_rule(rule)),
-    }
+    enforce(policy, "add_image", context, &target)?;
+    visibility_rule(visibility).map_or(Ok(()), |rule| enforce(policy, rule, context, &target))
 }
 
 /// Enforces a rule that is not about a specific image, such as `get_images`, `stores_info_detail`, `tasks_api_access`
@@ -131,13 +125,10 @@ pub fn check_project(policy: &Policy, rule: &str, context: &Context) -> Result<(
         visibility: Some(Visibility::Private.as_str()),
         ..Target::default()
     };
-    match policy.allows(rule, context, &target) {
-        true => Ok(()),
-        false => Err(Denied::by_rule(rule)),
-    }
+    enforce(policy, rule, context, &target)
 }
 
-/// Enforces `get_member`, `modify_member` or `delete_member` on the member record of project `asked`. If `get_member`
+/// Enforces `get_member`, `modify_member` or `delete_member` on the member record of `member_id`. If `get_member`
 /// denies access, the result is 404, so a consumer sees only its own record.
 pub fn check_member(
     policy: &Policy,
@@ -145,33 +136,34 @@ pub fn check_member(
     context: &Context,
     image: &Image,
     is_member: bool,
-    asked: &str,
+    member_id: &str,
 ) -> Result<(), Denied> {
-    require_visible(policy, context, image, is_member)?;
+    check(policy, VISIBILITY_RULE, context, image, is_member)?;
     let target = Target {
-        member_id: Some(asked),
+        member_id: Some(member_id),
         ..target(context, image, is_member)
     };
     if !policy.allows("get_member", context, &target) {
         return Err(Denied::NotFound);
     }
-    match policy.allows(rule, context, &target) {
+    enforce(policy, rule, context, &target)
+}
+
+/// Fails with 403 unless the rule holds.
+fn enforce(
+    policy: &Policy,
+    rule: &str,
+    context: &Context,
+    target: &Target<'_>,
+) -> Result<(), Denied> {
+    match policy.allows(rule, context, target) {
         true => Ok(()),
         false => Err(Denied::by_rule(rule)),
     }
 }
 
-/// Fails unless the caller can see the image.
-fn require_visible(
-    policy: &Policy,
-    context: &Context,
-    image: &Image,
-    is_member: bool,
-) -> Result<(), Denied> {
-    check(policy, VISIBILITY_RULE, context, image, is_member)
-}
-
-fn require_project_scope(context: &Context) -> Result<(), Denied> {
+/// Fails with 403 if the token is scoped to the system or a domain.
+pub(super) fn require_project_scope(context: &Context) -> Result<(), Denied> {
     match context.foreign_scope {
         true => Err(Denied::Forbidden(
             "the token's scope is no project".to_owned(),

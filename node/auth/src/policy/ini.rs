@@ -31,7 +31,7 @@ impl Section {
 /// Parses the sections in file order.
 pub(super) fn read(text: &str) -> Result<Vec<Section>, IniError> {
     let mut sections: Vec<Section> = Vec::new();
-    let wrong = |line: usize, message: String| IniError { line, message };
+    let error = |line: usize, message: String| IniError { line, message };
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     for (index, raw) in text.lines().enumerate() {
         let line = index + 1;
@@ -49,12 +49,12 @@ pub(super) fn read(text: &str) -> Result<Vec<Section>, IniError> {
         // Split at the last bracket, because the name is a regular expression that may contain brackets.
         if let Some((name, _)) = content.strip_prefix('[').and_then(|s| s.rsplit_once(']')) {
             if name.is_empty() {
-                return Err(wrong(line, "a section has no name".to_owned()));
+                return Err(error(line, "a section has no name".to_owned()));
             }
             if let Some(first) = sections.iter().find(|section| section.name == name) {
                 let first = first.line;
                 let message = format!("section [{name}] is there twice, first in line {first}");
-                return Err(wrong(line, message));
+                return Err(error(line, message));
             }
             sections.push(Section {
                 line,
@@ -65,15 +65,15 @@ pub(super) fn read(text: &str) -> Result<Vec<Section>, IniError> {
         }
         let Some((key, value)) = content.split_once(['=', ':']) else {
             let message = format!("`{content:.64}` is neither `[section]` nor `key = value`");
-            return Err(wrong(line, message));
+            return Err(error(line, message));
         };
         let key = key.trim().to_ascii_lowercase();
         let Some(section) = sections.last_mut() else {
-            return Err(wrong(line, format!("`{key}` stands in no section")));
+            return Err(error(line, format!("`{key}` stands in no section")));
         };
         if section.get(&key).is_some() {
             let message = format!("[{}] has `{key}` twice", section.name);
-            return Err(wrong(line, message));
+            return Err(error(line, message));
         }
         section.keys.push((key, value.trim().to_owned(), line));
     }

@@ -11,6 +11,8 @@
 //! Glance logs an unparsable rule and then always denies it. Glimpse treats it as an error at load time, except for the
 //! mistake that [`find_quoted_check`] finds.
 
+use std::{fmt, iter::repeat_n};
+
 use super::check::{Attribute, CallerAttribute, Check, Part, Subject, Template};
 
 /// The maximum nesting depth of a rule. It is limited because parsing and evaluation are recursive.
@@ -111,12 +113,9 @@ pub(super) fn parse_list(
 
 /// Combines checks with the operator `node`. A single check is returned as is.
 fn join_checks(mut checks: Vec<Check>, node: fn(Vec<Check>) -> Check) -> Check {
-    match (checks.len(), checks.pop()) {
-        (1, Some(only)) => only,
-        (_, last) => {
-            checks.extend(last);
-            node(checks)
-        }
+    match checks.len() {
+        1 => checks.remove(0),
+        _ => node(checks),
     }
 }
 
@@ -130,8 +129,8 @@ enum RuleToken<'t> {
     Check(&'t str),
 }
 
-impl std::fmt::Display for RuleToken<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Display for RuleToken<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Open => "(",
             Self::Close => ")",
@@ -148,10 +147,7 @@ fn tokenize_rule(text: &str) -> Result<Vec<RuleToken<'_>>, SyntaxError> {
     let mut tokens = Vec::new();
     for word in text.split_whitespace() {
         let rest = word.trim_start_matches('(');
-        tokens.extend(std::iter::repeat_n(
-            RuleToken::Open,
-            word.len() - rest.len(),
-        ));
+        tokens.extend(repeat_n(RuleToken::Open, word.len() - rest.len()));
         // oslo.policy treats a word enclosed in quotes, such as `'admin'`, as a string and then rejects the whole
         // rule.
         if unquote(rest).is_some() {
@@ -165,10 +161,7 @@ fn tokenize_rule(text: &str) -> Result<Vec<RuleToken<'_>>, SyntaxError> {
             _ if check.eq_ignore_ascii_case("not") => tokens.push(RuleToken::Not),
             _ => tokens.push(RuleToken::Check(check)),
         }
-        tokens.extend(std::iter::repeat_n(
-            RuleToken::Close,
-            rest.len() - check.len(),
-        ));
+        tokens.extend(repeat_n(RuleToken::Close, rest.len() - check.len()));
     }
     Ok(tokens)
 }
@@ -215,13 +208,13 @@ impl Parser<'_, '_, '_> {
         }
         if self.take(RuleToken::Open) {
             let check = self.parse_or(depth + 1)?;
-            return match self.take(RuleToken::Close) {
-                true => Ok(check),
-                false => match self.peek() {
-                    None => Err(SyntaxError::Parentheses),
-                    Some(token) => Err(SyntaxError::MissingOperator(token.to_string())),
-                },
-            };
+            if self.take(RuleToken::Close) {
+                return Ok(check);
+            }
+            return Err(match self.peek() {
+                None => SyntaxError::Parentheses,
+                Some(token) => SyntaxError::MissingOperator(token.to_string()),
+            });
         }
         match self.tokens.get(self.next).copied() {
             Some(RuleToken::Check(text)) => {
@@ -236,21 +229,14 @@ impl Parser<'_, '_, '_> {
 
 /// Parses a single check.
 fn parse_check(text: &str, intern: &mut Intern<'_>) -> Result<Check, SyntaxError> {
-    match text {
-        "@" => return Ok(Check::Always),
-        "!" => return Ok(Check::Never),
-        _ => {}
-    }
-    let Some((kind, matched)) = text.split_once(':') else {
-        return Err(SyntaxError::NotACheck(text.into()));
-    };
-    match kind {
-        "" => Err(SyntaxError::NotACheck(text.into())),
-        "rule" if matched.is_empty() => Err(SyntaxError::NotACheck(text.into())),
-        "rule" => Ok(Check::Rule(intern(matched))),
-        "role" => Ok(Check::Role(parse_template(matched)?)),
-        "http" | "https" => parse_remote(text),
-        _ => Ok(Check::Equal(parse_subject(kind)?, parse_template(matched)?)),
+    match text.split_once(':') {
+        None if text == "@" => Ok(Check::Always),
+        None if text == "!" => Ok(Check::Never),
+        None | Some(("", _) | ("rule", "")) => Err(SyntaxError::NotACheck(text.into())),
+        Some(("rule", name)) => Ok(Check::Rule(intern(name))),
+        Some(("role", name)) => Ok(Check::Role(parse_template(name)?)),
+        Some(("http" | "https", _)) => parse_remote(text),
+        Some((kind, matched)) => Ok(Check::Equal(parse_subject(kind)?, parse_template(matched)?)),
     }
 }
 
@@ -258,9 +244,8 @@ fn parse_check(text: &str, intern: &mut Intern<'_>) -> Result<Check, SyntaxError
 fn parse_remote(text: &str) -> Result<Check, SyntaxError> {
     let bad = || SyntaxError::Remote(text.into());
     let url = parse_template(text)?;
-    let fixed = match url.0.first() {
-        Some(Part::Literal(fixed)) => fixed,
-        Some(Part::Attribute(_)) | None => return Err(bad()),
+    let Some(Part::Literal(fixed)) = url.0.first() else {
+        return Err(bad());
     };
     let parsed = reqwest::Url::parse(fixed).map_err(|_| bad())?;
     let (_, rest) = fixed.split_once("://").ok_or_else(bad)?;

@@ -4,7 +4,10 @@
 
 use glimpse_registry::metadef::Namespace;
 
-use super::{Policy, Target, image::Denied};
+use super::{
+    Policy, Target,
+    image::{self, Denied},
+};
 use crate::Context;
 
 /// Returns true if the namespace is visible to the caller, regardless of the policy. Admins see all namespaces,
@@ -30,11 +33,7 @@ pub fn check(
     context: &Context,
     namespace: &Namespace,
 ) -> Result<(), Denied> {
-    if context.foreign_scope {
-        return Err(Denied::Forbidden(
-            "the token's scope is no project".to_owned(),
-        ));
-    }
+    image::require_project_scope(context)?;
     if !is_visible(context, namespace) {
         return Err(Denied::NotFound);
     }
@@ -50,11 +49,11 @@ pub fn check(
 /// Enforces a rule that is not about a specific namespace, with the caller's own project as the target. As in Glance, a
 /// denied caller that may not read namespaces gets 404 instead of 403.
 pub fn check_project(policy: &Policy, rule: &str, context: &Context) -> Result<(), Denied> {
-    let refused = super::image::check_project(policy, rule, context);
-    let looks = || super::image::check_project(policy, "get_metadef_namespace", context).is_ok();
-    match refused {
-        Err(_) if !context.foreign_scope && !looks() => Err(Denied::NotFound),
-        refused => refused,
+    let result = image::check_project(policy, rule, context);
+    let may_read = || image::check_project(policy, "get_metadef_namespace", context).is_ok();
+    match result {
+        Err(_) if !context.foreign_scope && !may_read() => Err(Denied::NotFound),
+        result => result,
     }
 }
 

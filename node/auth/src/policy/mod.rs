@@ -71,6 +71,18 @@ struct WatchedFiles {
     load_error: Option<String>,
 }
 
+impl WatchedFiles {
+    fn load(sources: Sources) -> Result<(Rules, Self), PolicyError> {
+        // Take the stamps before reading, so that a concurrent change is detected next time.
+        let watched = Self {
+            stamps: sources.stamps(),
+            sources,
+            load_error: None,
+        };
+        Ok((Rules::load(&watched.sources)?, watched))
+    }
+}
+
 /// The result of [`Policy::reread`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReloadOutcome {
@@ -112,7 +124,8 @@ impl Policy {
         match exists {
             false => may(Action::Create),
             true if may(Action::Read) => may(Action::Update),
-            // The caller cannot see the property, so the write is a creation for the caller and an update for the image.
+            // The caller cannot see the property, so the write is a creation for the caller and an update for the
+            // image.
             true => may(Action::Create) && may(Action::Update),
         }
     }
@@ -131,22 +144,12 @@ impl Policy {
     /// # Errors
     /// See [`PolicyError`].
     pub fn load(sources: Sources) -> Result<Self, PolicyError> {
-        // Take the stamps before reading, so that a concurrent change is detected next time.
-        let stamps = sources.stamps();
-        let rules = Rules::load(&sources)?;
-        Ok(Self::from_rules(rules, sources, stamps))
-    }
-
-    fn from_rules(rules: Rules, sources: Sources, stamps: Vec<sources::FileStamp>) -> Self {
-        Self {
+        let (rules, watched) = WatchedFiles::load(sources)?;
+        Ok(Self {
             rules: ArcSwap::from_pointee(rules),
             remote: None,
-            watched: Mutex::new(WatchedFiles {
-                sources,
-                stamps,
-                load_error: None,
-            }),
-        }
+            watched: Mutex::new(watched),
+        })
     }
 
     /// Sets the client for remote checks.
@@ -162,7 +165,10 @@ impl Policy {
     pub(crate) fn parse(text: &str, path: &std::path::Path) -> Result<Self, PolicyError> {
         let sources = Sources::none();
         let rules = Rules::from_entries(&sources::parse(text, path, &mut Vec::new())?, &sources)?;
-        Ok(Self::from_rules(rules, sources, Vec::new()))
+        Ok(Self {
+            rules: ArcSwap::from_pointee(rules),
+            ..Self::defaults()
+        })
     }
 
     /// Returns a snapshot of the current rules, which later reloads do not affect.
@@ -178,7 +184,7 @@ impl Policy {
     }
 
     /// Checks a property protection; see [`Rules::may`].
-    pub fn may(&self, action: protection::Action, property: &str, context: &Context) -> bool {
+    pub fn may(&self, action: Action, property: &str, context: &Context) -> bool {
         let rules = self.rules.load();
         rules.may(action, property, context, self.remote.as_ref())
     }
@@ -189,10 +195,8 @@ impl Policy {
             format!("cannot be used as it is now, and the rules of before hold: {cause}")
         });
         let rules = self.rules.load();
-        let slips = rules.warnings().iter().cloned();
-        failed
-            .into_iter()
-            .chain(slips)
+        let messages = failed.into_iter().chain(rules.warnings().iter().cloned());
+        messages
             .map(|message| Problem::new("auth.policy_file", message))
             .collect()
     }
@@ -220,9 +224,9 @@ impl Policy {
             }
             Err(cause) => {
                 let cause = cause.to_string();
-                let told = !changed && watched.load_error.as_ref() == Some(&cause);
+                let already_reported = !changed && watched.load_error.as_ref() == Some(&cause);
                 watched.load_error = Some(cause.clone());
-                match told {
+                match already_reported {
                     true => ReloadOutcome::Unchanged,
                     false => ReloadOutcome::Kept(cause),
                 }
@@ -236,13 +240,8 @@ impl Policy {
     /// See [`PolicyError`]. On error, nothing has changed.
     pub fn replace(&self, sources: Sources) -> Result<(), PolicyError> {
         let mut watched = self.watched.lock();
-        let stamps = sources.stamps();
-        let rules = Rules::load(&sources)?;
-        *watched = WatchedFiles {
-            sources,
-            stamps,
-            load_error: None,
-        };
+        let (rules, files) = WatchedFiles::load(sources)?;
+        *watched = files;
         self.rules.store(Arc::new(rules));
         Ok(())
     }
@@ -255,11 +254,6 @@ pub(crate) fn is_admin(policy: &Policy, context: &Context) -> bool {
         ..Target::default()
     };
     policy.allows("context_is_admin", context, &own_project)
-}
-
-/// Percent-encodes text for a URL or a form.
-fn url_encode(text: &str) -> String {
-    percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
 
 #[cfg(test)]

@@ -2,16 +2,14 @@
 //!
 //! The first section whose pattern matches anywhere in the name decides. If no section matches, all access is denied.
 
-use std::path::Path;
-
 use glimpse_config::RuleFormat;
 use regex::{Regex, RegexBuilder};
 
 use super::{
     PolicyError, Target,
     draft::RulesBuilder,
-    ini::{self, IniError},
-    language,
+    file::RuleText,
+    ini,
     remote::RemoteChecker,
     rules::Rules,
     sources::{self, Sources},
@@ -66,7 +64,7 @@ impl Protections {
     /// a rule named `pattern:action`, so it is validated like any other.
     pub(super) fn load(
         sources: &Sources,
-        draft: &mut RulesBuilder,
+        builder: &mut RulesBuilder,
     ) -> Result<Option<Self>, PolicyError> {
         let Some((path, format)) = &sources.protection else {
             return Ok(None);
@@ -79,103 +77,70 @@ impl Protections {
                 cause.to_string()
             },
         })?;
-        Self::parse(&text, path, *format, draft).map(Some)
-    }
-
-    fn parse(
-        text: &str,
-        path: &Path,
-        format: RuleFormat,
-        draft: &mut RulesBuilder,
-    ) -> Result<Self, PolicyError> {
         let place = |line: usize| format!("{}:{line}", path.display());
-        let wrong = |IniError { line, message }| PolicyError::Protection {
+        let invalid = |line, message| PolicyError::Protection {
             place: place(line),
             message,
         };
         let mut sections = vec![ProtectionSection {
-            pattern: compile(RESERVED_PREFIX, 0).map_err(wrong)?,
+            pattern: compile(RESERVED_PREFIX).map_err(|message| invalid(0, message))?,
             permissions: std::array::from_fn(|_| Permission::Everybody),
         }];
-        for section in ini::read(text).map_err(wrong)? {
-            if section.name.starts_with(RESERVED_PREFIX) {
+        let parsed = ini::read(&text).map_err(|error| invalid(error.line, error.message))?;
+        for section in parsed {
+            let name = &section.name;
+            if name.starts_with(RESERVED_PREFIX) {
                 continue;
             }
-            if let Some((key, _, line)) =
-                (section.keys.iter()).find(|(key, ..)| !ACTIONS.contains(&&**key))
-            {
-                let message = format!("`{key}` is none of {}", ACTIONS.join(", "));
-                return Err(wrong(IniError {
-                    line: *line,
-                    message,
-                }));
+            for (key, _, line) in &section.keys {
+                if !ACTIONS.contains(&key.as_str()) {
+                    let message = format!("`{key}` is none of {}", ACTIONS.join(", "));
+                    return Err(invalid(*line, message));
+                }
             }
-            let mut permits: [Permission; 4] = std::array::from_fn(|_| Permission::Nobody);
-            for (permit, action) in permits.iter_mut().zip(ACTIONS) {
+            let mut permissions: [Permission; 4] = std::array::from_fn(|_| Permission::Nobody);
+            for (permission, action) in permissions.iter_mut().zip(ACTIONS) {
                 let Some((value, line)) = section.get(action) else {
-                    return Err(wrong(IniError {
-                        line: section.line,
-                        message: format!("[{}] has no `{action}`", section.name),
-                    }));
+                    return Err(invalid(section.line, format!("[{name}] has no `{action}`")));
                 };
-                *permit = match RawPermission::read(value, format) {
-                    Ok(RawPermission::Resolved(permit)) => permit,
-                    Ok(RawPermission::Rule(rule)) => {
-                        let name = format!("{}:{action}", section.name);
-                        let text = format!("rule:{rule}");
-                        let index = draft.define(&name, &text, place(line), |intern| {
-                            language::parse(&text, intern)
-                        })?;
-                        draft.mark_used(index);
+                let names = split_names(value, *format)
+                    .map_err(|message| invalid(line, format!("[{name}] {action}: {message}")))?;
+                *permission = match names.as_slice() {
+                    _ if names.is_empty() || names.contains(&"!") => Permission::Nobody,
+                    _ if names.contains(&"@") => Permission::Everybody,
+                    [rule] if *format == RuleFormat::Policies => {
+                        let text = RuleText::Text(format!("rule:{rule}"));
+                        let index =
+                            builder.define(&format!("{name}:{action}"), &text, &place(line))?;
+                        builder.mark_used(index);
                         Permission::Rule(index)
                     }
-                    Err(message) => {
-                        let message = format!("[{}] {action}: {message}", section.name);
-                        return Err(wrong(IniError { line, message }));
-                    }
+                    _ => Permission::Roles(names.iter().map(|role| role.to_lowercase()).collect()),
                 };
             }
             sections.push(ProtectionSection {
-                pattern: compile(&section.name, section.line).map_err(wrong)?,
-                permissions: permits,
+                pattern: compile(name).map_err(|message| invalid(section.line, message))?,
+                permissions,
             });
         }
-        Ok(Self(sections))
+        Ok(Some(Self(sections)))
     }
 }
 
-/// A parsed value from the file, before its rule name is resolved.
-enum RawPermission {
-    Resolved(Permission),
-    Rule(String),
-}
-
-impl RawPermission {
-    fn read(value: &str, format: RuleFormat) -> Result<Self, String> {
-        let names = value.split([',', '\n']).map(str::trim);
-        let names: Vec<&str> = names.filter(|name| !name.is_empty()).collect();
-        let has = |name: &str| names.contains(&name);
-        if has("@") && has("!") {
-            return Err("`@` and `!` exclude each other".to_owned());
-        }
-        if format == RuleFormat::Policies && names.len() > 1 {
-            let hint = "rules can be joined in the policy file";
-            return Err(format!("takes the name of one rule; {hint}"));
-        }
-        Ok(match names.as_slice() {
-            [] => Self::Resolved(Permission::Nobody),
-            _ if has("!") => Self::Resolved(Permission::Nobody),
-            _ if has("@") => Self::Resolved(Permission::Everybody),
-            [rule, ..] if format == RuleFormat::Policies => Self::Rule((*rule).to_owned()),
-            roles => {
-                let roles = roles.iter().map(|role| role.to_lowercase());
-                Self::Resolved(Permission::Roles(roles.collect()))
-            }
-        })
+/// Splits the value of an action into its role or rule names, which may include `@` (everybody) or `!` (nobody).
+fn split_names(value: &str, format: RuleFormat) -> Result<Vec<&str>, &'static str> {
+    let names = value.split([',', '\n']).map(str::trim);
+    let names: Vec<&str> = names.filter(|name| !name.is_empty()).collect();
+    if names.contains(&"@") && names.contains(&"!") {
+        return Err("`@` and `!` exclude each other");
     }
+    if format == RuleFormat::Policies && names.len() > 1 {
+        return Err("takes the name of one rule; rules can be joined in the policy file");
+    }
+    Ok(names)
 }
 
-fn compile(pattern: &str, line: usize) -> Result<Regex, IniError> {
+fn compile(pattern: &str) -> Result<Regex, String> {
     RegexBuilder::new(pattern)
         .size_limit(MAX_PATTERN_BYTES)
         .build()
@@ -184,8 +149,7 @@ fn compile(pattern: &str, line: usize) -> Result<Regex, IniError> {
             let cause = cause.to_string();
             let cause = cause.lines().last().unwrap_or_default();
             let cause = cause.trim_start_matches("error: ");
-            let message = format!("[{pattern}] is no pattern: {cause}");
-            IniError { line, message }
+            format!("[{pattern}] is no pattern: {cause}")
         })
 }
 
@@ -203,14 +167,14 @@ impl Rules {
             return true;
         };
         let section = sections.iter().find(|s| s.pattern.is_match(property));
-        let permit = section.and_then(|section| section.permissions.get(action as usize));
-        match permit {
+        let permission = section.and_then(|section| section.permissions.get(action as usize));
+        match permission {
             None | Some(Permission::Nobody) => false,
             Some(Permission::Everybody) => true,
             // The roles of a service token count too.
             Some(Permission::Roles(roles)) => {
-                let mut own = context.roles.iter().chain(&context.service_roles);
-                own.any(|role| roles.contains(role))
+                let mut caller_roles = context.roles.iter().chain(&context.service_roles);
+                caller_roles.any(|role| roles.contains(role))
             }
             Some(Permission::Rule(index)) => self.rule(*index).is_some_and(|rule| {
                 let target = Target::default();

@@ -4,14 +4,11 @@
 //! call blocks for at most `auth.remote.timeout`, on a thread whose other tasks have been handed off. A server that
 //! fails or times out leaves the check undecided, which denies access even under a `not`.
 
-use std::{
-    collections::HashMap,
-    time::{Duration, Instant},
-};
+use std::time::Duration;
 
 use glimpse_config::{RemoteConfig, RemoteContent};
 use glimpse_tls::Trust;
-use parking_lot::Mutex;
+use moka::{policy::EvictionPolicy, sync::Cache};
 use prometheus_client::metrics::counter::Counter;
 use reqwest::{Client, Url, header::CONTENT_TYPE};
 use serde_json::{Map, Value, json};
@@ -21,16 +18,14 @@ use tokio::{
     time::timeout,
 };
 
-use super::{
-    check::{Attribute, EvalContext, image_value},
-    url_encode,
-};
+use super::check::{Attribute, EvalContext, image_value};
+use crate::url_encode;
 
 /// How long a server is skipped after a timeout. A listing makes one call per image, and would otherwise wait for each.
 const TIMEOUT_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The maximum number of timed-out servers that are tracked.
-const MAX_TIMED_OUT_SERVERS: usize = 64;
+const MAX_TIMED_OUT_SERVERS: u64 = 64;
 
 /// Reading a response stops once it exceeds this many bytes; `True` needs only 4.
 const MAX_RESPONSE_BYTES: usize = 64;
@@ -41,7 +36,8 @@ pub struct RemoteChecker {
     client: Client,
     config: RemoteConfig,
     permits: Semaphore,
-    timed_out: Mutex<HashMap<String, Instant>>,
+    /// The servers that are in backoff after a timeout, as `host:port`.
+    timed_out: Cache<String, ()>,
     failures: Counter,
 }
 
@@ -56,96 +52,86 @@ impl RemoteChecker {
             client: build_client(config)?,
             permits: Semaphore::new(config.concurrency.min(Semaphore::MAX_PERMITS)),
             config: config.clone(),
-            timed_out: Mutex::default(),
+            timed_out: Cache::builder()
+                .max_capacity(MAX_TIMED_OUT_SERVERS)
+                .eviction_policy(EvictionPolicy::lru())
+                .time_to_live(TIMEOUT_BACKOFF)
+                .build(),
             failures,
         })
     }
 
     /// Returns whether the server responds with `True`, or `None` if the call fails or times out.
-    pub(super) fn evaluate(&self, url: &str, question: &EvalContext<'_>) -> Option<bool> {
-        let answer = self.attempt(url, question);
-        if let Err(cause) = &answer {
+    pub(super) fn evaluate(&self, url: &str, eval: &EvalContext<'_>) -> Option<bool> {
+        let result = self.attempt(url, eval);
+        if let Err(cause) = &result {
             self.failures.inc();
             tracing::warn!(
-                rule = question.rule,
+                rule = eval.rule,
                 %cause,
                 "a server that the policy asks gave no answer: refused"
             );
         }
-        answer.ok()
+        result.ok()
     }
 
-    fn attempt(&self, url: &str, question: &EvalContext<'_>) -> Result<bool, String> {
+    fn attempt(&self, url: &str, eval: &EvalContext<'_>) -> Result<bool, String> {
         let url = Url::parse(url).map_err(|cause| cause.to_string())?;
         let host = format!(
             "{}:{}",
             url.host_str().unwrap_or_default(),
             url.port_or_known_default().unwrap_or_default()
         );
-        let now = Instant::now();
-        if self
-            .timed_out
-            .lock()
-            .get(&host)
-            .is_some_and(|until| *until > now)
-        {
+        if self.timed_out.contains_key(&host) {
             return Err(format!("{host} was late a moment ago"));
         }
         let handle = Handle::try_current().map_err(|cause| cause.to_string())?;
         if handle.runtime_flavor() == RuntimeFlavor::CurrentThread {
             return Err("there is no thread to wait on".to_owned());
         }
-        let exchange = timeout(self.config.timeout, self.exchange(url, question));
+        let exchange = timeout(self.config.timeout, self.exchange(url, eval));
         match tokio::task::block_in_place(|| handle.block_on(exchange)) {
             Ok(Ok(text)) => Ok(text.trim_matches('"') == "True"),
             Ok(Err(cause)) => Err(cause),
             Err(_) => {
-                let mut late = self.timed_out.lock();
-                late.retain(|_, until| *until > now);
-                if late.len() < MAX_TIMED_OUT_SERVERS {
-                    late.insert(host.clone(), Instant::now() + TIMEOUT_BACKOFF);
-                }
+                self.timed_out.insert(host.clone(), ());
                 Err(format!("{host}: no answer in time (auth.remote.timeout)"))
             }
         }
     }
 
-    async fn exchange(&self, url: Url, question: &EvalContext<'_>) -> Result<String, String> {
+    async fn exchange(&self, url: Url, eval: &EvalContext<'_>) -> Result<String, String> {
         let text = |cause: reqwest::Error| cause.without_url().to_string();
         // The wait for a permit counts towards the timeout.
-        let turn = self.permits.acquire().await;
-        let _turn = turn.map_err(|cause| cause.to_string())?;
-        let (kind, body) = self.request_body(question);
+        let permit = self.permits.acquire().await;
+        let _permit = permit.map_err(|cause| cause.to_string())?;
+        let (kind, body) = self.request_body(eval);
         let request = self.client.post(url).header(CONTENT_TYPE, kind).body(body);
         let mut response = request.send().await.map_err(text)?;
         if !response.status().is_success() {
             return Err(format!("it answered {}", response.status()));
         }
-        let mut answer = Vec::new();
-        while let Some(piece) = response.chunk().await.map_err(text)? {
-            answer.extend_from_slice(&piece);
-            if answer.len() > MAX_RESPONSE_BYTES {
+        let mut received = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(text)? {
+            received.extend_from_slice(&chunk);
+            if received.len() > MAX_RESPONSE_BYTES {
                 // A response this long cannot be `True`.
                 break;
             }
         }
-        Ok(String::from_utf8_lossy(&answer).into_owned())
+        Ok(String::from_utf8_lossy(&received).into_owned())
     }
 
     /// Builds the content type and body of the request as Glance does: the rule, the target and the credentials, each
     /// as JSON, in a form or in a single object.
-    fn request_body(&self, question: &EvalContext<'_>) -> (&'static str, String) {
+    fn request_body(&self, eval: &EvalContext<'_>) -> (&'static str, String) {
         let parts = [
-            ("rule", Value::from(question.rule)),
-            ("target", target(question)),
-            ("credentials", credentials(question)),
+            ("rule", Value::from(eval.rule)),
+            ("target", target(eval)),
+            ("credentials", credentials(eval)),
         ];
         match self.config.content_type {
-            RemoteContent::Json => {
-                let parts = parts.map(|(name, value)| (name.to_owned(), value));
-                let object = Value::Object(Map::from_iter(parts));
-                ("application/json", object.to_string())
-            }
+            RemoteContent::Json => ("application/json", Value::from_iter(parts).to_string()),
             RemoteContent::Form => {
                 let pairs =
                     parts.map(|(name, value)| format!("{name}={}", url_encode(&value.to_string())));
@@ -155,8 +141,8 @@ impl RemoteChecker {
     }
 }
 
-fn credentials(question: &EvalContext<'_>) -> Value {
-    let context = question.context;
+fn credentials(eval: &EvalContext<'_>) -> Value {
+    let context = eval.context;
     json!({
         "user_id": context.user_id,
         "user_domain_id": context.user_domain_id,
@@ -169,8 +155,8 @@ fn credentials(question: &EvalContext<'_>) -> Value {
     })
 }
 
-fn target(question: &EvalContext<'_>) -> Value {
-    let target = question.target;
+fn target(eval: &EvalContext<'_>) -> Value {
+    let target = eval.target;
     let id = target.id.map(|id| id.to_string());
     let mut all = Map::from_iter([
         ("project_id".to_owned(), json!(target.owner)),

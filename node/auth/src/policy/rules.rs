@@ -5,7 +5,9 @@ use std::{collections::HashMap, sync::OnceLock};
 use super::{
     PolicyError, Target,
     check::{Check, EvalContext},
-    defaults, draft, file, language,
+    defaults,
+    draft::RulesBuilder,
+    file::RuleText,
     protection::Protections,
     remote::RemoteChecker,
     sources::{SourcedRule, Sources},
@@ -67,7 +69,7 @@ impl Rules {
         entries: &[SourcedRule],
         sources: &Sources,
     ) -> Result<Self, PolicyError> {
-        let mut draft = draft::RulesBuilder::default();
+        let mut builder = RulesBuilder::new(!sources.enforce_new_defaults);
         for default in &defaults::RULES {
             if entries.iter().any(|entry| entry.name == default.name) {
                 continue;
@@ -80,39 +82,14 @@ impl Rules {
                 }
                 _ => (default.check.to_owned(), DEFAULTS),
             };
-            draft.define(default.name, &text, place.to_owned(), |intern| {
-                language::parse(&text, intern)
-            })?;
+            builder.define(default.name, &RuleText::Text(text), place)?;
         }
-        for SourcedRule {
-            name,
-            rule,
-            origin: place,
-        } in entries
-        {
-            draft.define(
-                name,
-                &rule.to_string(),
-                place.clone(),
-                |intern| match rule {
-                    file::RuleText::Text(text) => language::parse(text, intern),
-                    file::RuleText::List(list) => language::parse_list(list, intern),
-                },
-            )?;
+        for entry in entries {
+            builder.define(&entry.name, &entry.rule, &entry.origin)?;
         }
-        for default in defaults::RULES
-            .iter()
-            .filter(|_| !sources.enforce_new_defaults)
-        {
-            if let Some(text) = defaults::legacy_ownership_check(default.name) {
-                draft.require(default.name, text)?;
-            }
-        }
-        let protections = Protections::load(sources, &mut draft)?;
-        let rules = draft.compile()?;
         Ok(Self {
-            protections,
-            ..rules
+            protections: Protections::load(sources, &mut builder)?,
+            ..builder.compile()?
         })
     }
 
@@ -120,9 +97,9 @@ impl Rules {
     /// same policy.
     pub fn digest(&self) -> blake3::Hash {
         *self.digest.get_or_init(|| {
-            let said =
+            let describe =
                 |rule: &Rule| format!("{:?}", (&rule.name, &rule.text, rule.extra_check.is_some()));
-            let mut all: Vec<String> = self.rules.iter().map(said).collect();
+            let mut all: Vec<String> = self.rules.iter().map(describe).collect();
             all.sort_unstable();
             blake3::hash(all.concat().as_bytes())
         })
@@ -158,16 +135,16 @@ impl Rules {
         target: &Target<'_>,
         remote: Option<&RemoteChecker>,
     ) -> bool {
-        let question = EvalContext {
+        let eval = EvalContext {
             rules: self,
             rule,
             context,
             target,
             remote: None,
         };
-        let decided = check.evaluate(&question);
-        let asked = || check.evaluate(&EvalContext { remote, ..question });
-        decided.or_else(asked).unwrap_or(false)
+        let decided = check.evaluate(&eval);
+        let with_remote = || check.evaluate(&EvalContext { remote, ..eval });
+        decided.or_else(with_remote).unwrap_or(false)
     }
 
     /// Iterates over all rules, starting with the defaults in their table order.

@@ -95,13 +95,8 @@ impl Sources {
         // Ignore errors here: an unreadable directory has a stamp of its own, and loading reports the error.
         let files = self.files().unwrap_or_default();
         let protection = self.protection.iter().map(|(path, _)| path);
-        let named = self
-            .file
-            .iter()
-            .chain(protection)
-            .chain(&self.dirs)
-            .cloned();
-        named.chain(files).map(stamp).collect()
+        let named = self.file.iter().chain(protection).chain(&self.dirs);
+        named.cloned().chain(files).map(stamp).collect()
     }
 }
 
@@ -160,26 +155,22 @@ pub(super) fn parse(
     path: &Path,
     warnings: &mut Vec<String>,
 ) -> Result<Vec<SourcedRule>, PolicyError> {
-    let found = file::read(text).map_err(|wrong| PolicyError::Malformed {
+    let found = file::read(text).map_err(|error| PolicyError::Malformed {
         file: path.to_owned(),
-        line: wrong.line,
-        message: wrong.message,
+        line: error.line,
+        message: error.message,
     })?;
     let (mut entries, mut lines) = (Vec::new(), HashMap::new());
     for file::FileEntry { line, name, rule } in found.into_iter().rev() {
-        let place = format!("{}:{line}", path.display());
+        let origin = format!("{}:{line}", path.display());
         if let Some(last) = lines.get(&name) {
             warnings.push(format!(
-                "{place}: rule `{name}` has no effect: line {last} defines it again"
+                "{origin}: rule `{name}` has no effect: line {last} defines it again"
             ));
             continue;
         }
         lines.insert(name.clone(), line);
-        entries.push(SourcedRule {
-            name,
-            rule,
-            origin: place,
-        });
+        entries.push(SourcedRule { name, rule, origin });
     }
     entries.reverse();
     Ok(entries)

@@ -3,7 +3,7 @@
 //!
 //! The certificate is fetched with the caller's token when the request starts. An unusable signature is therefore
 //! rejected before any data is read, and import records need no token. The hash is computed with the others as the data
-//! streams through (`data/hashes`), and `data/pipeline.rs` checks it.
+//! streams through the upload pipeline, which then checks it.
 
 mod key;
 #[cfg(test)]
@@ -160,13 +160,9 @@ pub async fn from_image(
     let certificate = Certificate::from_der(&signed.certificate);
     let certificate = certificate.map_err(|_| InvalidSignature::NotACertificate(id))?;
     let validity = certificate.tbs_certificate().validity();
-    let now = SystemTime::now();
+    let period = validity.not_before.to_system_time()..=validity.not_after.to_system_time();
     // Check the validity period only for new data. Existing data was signed when it arrived.
-    let new = image.locations.is_empty();
-    if new
-        && !(validity.not_before.to_system_time()..=validity.not_after.to_system_time())
-            .contains(&now)
-    {
+    if image.locations.is_empty() && !period.contains(&SystemTime::now()) {
         return Err(InvalidSignature::Dates.into());
     }
     let signature = Signature::new(&signed)?;
@@ -193,9 +189,8 @@ fn parse_hash_method(name: &str) -> Result<Algorithm, InvalidSignature> {
 /// Decodes a Base64 signature. Whitespace is ignored, because many tools wrap lines.
 fn decode_signature(text: &str) -> Result<Vec<u8>, InvalidSignature> {
     let plain: String = text.split_ascii_whitespace().collect();
-    let value = BASE64_STANDARD.decode(plain);
-    value
-        .ok()
-        .filter(|value| !value.is_empty())
-        .ok_or(InvalidSignature::Encoding)
+    match BASE64_STANDARD.decode(plain) {
+        Ok(value) if !value.is_empty() => Ok(value),
+        Ok(_) | Err(_) => Err(InvalidSignature::Encoding),
+    }
 }

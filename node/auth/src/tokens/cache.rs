@@ -1,94 +1,44 @@
 //! A bounded cache of recent Keystone responses, with an expiry time per entry.
 //!
-//! Tokens are identified by a keyed hash, so the cache does not reveal them and a client cannot choose which bucket its
-//! token lands in.
+//! The expiry time is stored with the value and compared on every read, so it does not depend on when moka evicts.
 
-use std::{
-    collections::HashMap,
-    hash::{BuildHasherDefault, Hasher},
-    time::Instant,
-};
+use std::time::Instant;
 
-use parking_lot::RwLock;
-
-/// Enough shards that lookups of different tokens rarely contend.
-const SHARDS: usize = 16;
+use moka::{policy::EvictionPolicy, sync::Cache};
 
 /// A cache key: the hash of the item that was looked up.
 pub(crate) type CacheKey = [u8; 32];
 
-/// A sharded map in which each entry has its own expiry time.
+/// An LRU cache in which each entry has its own expiry time.
 #[derive(Debug)]
-pub(crate) struct TtlCache<V> {
-    shards: [RwLock<Shard<V>>; SHARDS],
-    /// The maximum number of entries per shard.
-    max_per_shard: usize,
-}
+pub(crate) struct TtlCache<V: Clone + Send + Sync + 'static>(Cache<CacheKey, (Instant, V)>);
 
-type Shard<V> = HashMap<CacheKey, (Instant, V), BuildHasherDefault<PrefixHasher>>;
-
-impl<V: Clone> TtlCache<V> {
-    /// Creates a cache with approximately the given capacity.
-    pub(crate) fn new(most: usize) -> Self {
-        Self {
-            shards: std::array::from_fn(|_| RwLock::default()),
-            max_per_shard: most.div_ceil(SHARDS),
-        }
-    }
-
-    fn shard(&self, key: &CacheKey) -> &RwLock<Shard<V>> {
-        // Use the last byte, because the hash map uses the first ones.
-        &self.shards[usize::from(key[31]) % SHARDS]
+impl<V: Clone + Send + Sync + 'static> TtlCache<V> {
+    /// Creates a cache for approximately `capacity` entries.
+    pub(crate) fn new(capacity: usize) -> Self {
+        // moka's default policy may refuse a new key, which would then be looked up in Keystone again.
+        let builder = Cache::builder().eviction_policy(EvictionPolicy::lru());
+        Self(builder.max_capacity(capacity as u64).build())
     }
 
     /// Returns the value for a key, unless it has expired at `now`.
     pub(crate) fn get(&self, key: &CacheKey, now: Instant) -> Option<V> {
-        let shard = self.shard(key).read();
-        let (until, value) = shard.get(key)?;
-        (now < *until).then(|| value.clone())
+        let (expires_at, value) = self.0.get(key)?;
+        (now < expires_at).then_some(value)
     }
 
-    /// Inserts a value. If the shard is full, evicts its expired entries, or an arbitrary entry if none has expired.
-    pub(crate) fn put(&self, key: CacheKey, until: Instant, value: V) {
-        let now = Instant::now();
-        if until <= now {
-            return;
+    /// Inserts a value, unless it has already expired.
+    pub(crate) fn put(&self, key: CacheKey, expires_at: Instant, value: V) {
+        if Instant::now() < expires_at {
+            self.0.insert(key, (expires_at, value));
         }
-        let mut shard = self.shard(&key).write();
-        if shard.len() >= self.max_per_shard && !shard.contains_key(&key) {
-            shard.retain(|_, (until, _)| now < *until);
-            if shard.len() >= self.max_per_shard
-                && let Some(any) = shard.keys().next().copied()
-            {
-                shard.remove(&any);
-            }
-        }
-        shard.insert(key, (until, value));
     }
 
     /// Returns the number of entries, including expired ones.
     pub(crate) fn len(&self) -> usize {
-        self.shards.iter().map(|shard| shard.read().len()).sum()
+        self.0.run_pending_tasks();
+        self.0.entry_count() as usize
     }
-}
-
-/// A hasher that takes the first eight bytes of the key, which is already a hash.
-#[derive(Debug, Default)]
-struct PrefixHasher(u64);
-
-impl Hasher for PrefixHasher {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        if let Some(first) = bytes.first_chunk() {
-            self.0 = u64::from_le_bytes(*first);
-        }
-    }
-
-    // Ignore the array's length prefix, which is the same for all keys.
-    fn write_usize(&mut self, _: usize) {}
 }
 
 #[cfg(test)]
@@ -124,5 +74,20 @@ mod tests {
         }
         assert!(cache.len() <= 64, "{}", cache.len());
         assert!(cache.len() > 32, "{}", cache.len());
+    }
+
+    #[test]
+    fn a_full_cache_evicts_the_least_recently_used_entry() {
+        let cache = TtlCache::new(2);
+        let now = Instant::now();
+        let until = now + Duration::from_secs(60);
+        cache.put(key(1), until, 'a');
+        cache.put(key(2), until, 'b');
+        assert_eq!(cache.len(), 2);
+        assert_eq!(cache.get(&key(1), now), Some('a'));
+        cache.put(key(3), until, 'c');
+        assert_eq!(cache.len(), 2);
+        let values = [1, 2, 3].map(|number| cache.get(&key(number), now));
+        assert_eq!(values, [Some('a'), None, Some('c')]);
     }
 }

@@ -47,12 +47,12 @@ struct ValidatorState {
     keystone: Arc<Keystone>,
     config: KeystoneConfig,
     metrics: Arc<Metrics>,
-    /// The key of the hash that identifies tokens in the caches.
+    /// The key of the hash that identifies tokens in the caches, which therefore do not reveal them.
     secret: [u8; 32],
     valid: TtlCache<Arc<ValidatedToken>>,
     /// Invalid tokens have their own cache, so that a flood of made-up tokens cannot evict valid ones.
     invalid: TtlCache<()>,
-    flights: SingleFlight<Result<Option<Arc<ValidatedToken>>, Error>>,
+    flights: SingleFlight<ValidationResult>,
 }
 
 impl TokenValidator {
@@ -95,54 +95,45 @@ impl TokenValidator {
             Some(token) => self.get_or_validate(token, false).await?,
             None => None,
         };
-        let is_service = service
-            .as_ref()
-            .is_some_and(|service| service.has_service_role);
-        let known = self
-            .get_or_validate(user, is_service)
-            .await?
-            .ok_or(Unauthorized::InvalidToken)?;
+        let is_service = service.as_ref().is_some_and(|token| token.has_service_role);
+        let validated = self.get_or_validate(user, is_service).await?;
+        let validated = validated.ok_or(Unauthorized::InvalidToken)?;
         // Access rules do not apply when a service acts for the user, because the service makes other calls than the
         // user would.
-        if let Some(rules) = &known.access_rules
+        if let Some(rules) = &validated.access_rules
             && !is_service
             && !rules::allow(rules, &self.0.config.service_type, call.method, call.path)
         {
             return Err(Unauthorized::AccessRules.into());
         }
-        let counts = is_service || !self.0.config.service_token_roles_required;
-        let [plain, admin] = &known.contexts;
-        match service.filter(|_| counts) {
+        let accepts_service = is_service || !self.0.config.service_token_roles_required;
+        let [non_admin, admin] = &validated.contexts;
+        match service.filter(|_| accepts_service) {
             Some(service) => {
                 let mut context = Context {
                     service_roles: service.contexts[0].roles.clone(),
-                    ..Context::clone(plain)
+                    ..Context::clone(non_admin)
                 };
                 context.is_admin = is_admin(policy, &context);
                 Ok(Arc::new(context))
             }
-            None if is_admin(policy, plain) => Ok(Arc::clone(admin)),
-            None => Ok(Arc::clone(plain)),
+            None if is_admin(policy, non_admin) => Ok(Arc::clone(admin)),
+            None => Ok(Arc::clone(non_admin)),
         }
     }
 
     /// Returns a token's details from the cache, or validates the token with Keystone on a miss.
-    async fn get_or_validate(
-        &self,
-        token: &HeaderValue,
-        allow_expired: bool,
-    ) -> Result<Option<Arc<ValidatedToken>>, AuthError> {
+    async fn get_or_validate(&self, token: &HeaderValue, allow_expired: bool) -> ValidationResult {
         let key = self.key(token, allow_expired);
-        if let Some(verdict) = self.0.cached(&key, allow_expired) {
+        let cached = || self.0.cached(&key, allow_expired).map(Ok);
+        if let Some(result) = cached() {
             self.0.metrics.auth_cache_hits.inc();
-            return Ok(verdict);
+            return result;
         }
         self.0.metrics.auth_cache_misses.inc();
-        let (inner, token) = (Arc::clone(&self.0), token.clone());
-        let ask = || async move { inner.validate(key, &token, allow_expired).await };
-        let known = || self.0.cached(&key, allow_expired).map(Ok);
-        let answer = self.0.flights.run(key, known, ask).await;
-        Ok(answer.unwrap_or_else(|none| Err(none.into()))?)
+        let (state, token) = (Arc::clone(&self.0), token.clone());
+        let validate = || async move { state.validate(key, &token, allow_expired).await };
+        self.0.flights.run(key, cached, validate).await?
     }
 
     fn key(&self, token: &HeaderValue, allow_expired: bool) -> CacheKey {
@@ -156,10 +147,10 @@ impl TokenValidator {
 impl ValidatorState {
     fn cached(&self, key: &CacheKey, allow_expired: bool) -> Option<Option<Arc<ValidatedToken>>> {
         let now = Instant::now();
-        if let Some(known) = self.valid.get(key, now) {
+        if let Some(validated) = self.valid.get(key, now) {
             // Use the wall clock, because the monotonic clock stops while the machine is suspended.
-            let holds = allow_expired || SystemTime::now() < known.expires_at;
-            return holds.then_some(Some(known));
+            let is_valid = allow_expired || SystemTime::now() < validated.expires_at;
+            return is_valid.then_some(Some(validated));
         }
         self.invalid.get(key, now).map(|()| None)
     }
@@ -172,75 +163,62 @@ impl ValidatorState {
     ) -> ValidationResult {
         // The TTL starts when the request is sent, because the response may not reflect a revocation made in the
         // meantime.
-        let begun = Instant::now();
-        let said = self
-            .keystone
-            .validate_for_policy(token, allow_expired)
-            .await;
-        let took = begun.elapsed();
-        self.metrics
-            .auth_validation_duration
-            .observe(took.as_secs_f64());
-        let outcome = match &said {
+        let started = Instant::now();
+        let validation = self.keystone.validate_for_policy(token, allow_expired);
+        let result = validation.await;
+        let seconds = started.elapsed().as_secs_f64();
+        self.metrics.auth_validation_duration.observe(seconds);
+        let outcome = match &result {
             Ok(Some(_)) => "valid",
             Ok(None) => "invalid",
             Err(_) => "failed",
         };
         self.metrics.count_validation(outcome);
         let Some((token, is_admin_project)) =
-            said?.filter(|(token, _)| !self.config.enforce_token_bind.rejects(&token.binds))
+            result?.filter(|(token, _)| !self.config.enforce_token_bind.rejects(&token.binds))
         else {
-            self.invalid
-                .put(key, begun + self.config.invalid_token_cache_time, ());
+            let expires_at = started + self.config.invalid_token_cache_time;
+            self.invalid.put(key, expires_at, ());
             return Ok(None);
         };
-        let known = Arc::new(self.to_cache_entry(token, is_admin_project));
-        self.valid.put(
-            key,
-            begun + self.config.token_cache_time,
-            Arc::clone(&known),
-        );
-        Ok(Some(known))
+        let validated = Arc::new(self.to_cache_entry(token, is_admin_project));
+        let expires_at = started + self.config.token_cache_time;
+        self.valid.put(key, expires_at, Arc::clone(&validated));
+        Ok(Some(validated))
     }
 
     /// Converts a validated token into its cache entry.
     fn to_cache_entry(&self, token: Token, is_admin_project: bool) -> ValidatedToken {
         let roles: Vec<String> = token.roles.iter().map(|role| role.to_lowercase()).collect();
-        let is_service = |role: &String| {
-            let of_service = &self.config.service_token_roles;
-            of_service
-                .iter()
-                .any(|known| known.eq_ignore_ascii_case(role))
+        let mut service_roles = self.config.service_token_roles.iter();
+        let has_service_role =
+            service_roles.any(|name| roles.iter().any(|role| name.eq_ignore_ascii_case(role)));
+        let foreign_scope = token.scope == Scope::Foreign;
+        let (project_id, project_domain_id) = match token.scope {
+            Scope::Project(project) => (Some(project.id), project.domain_id),
+            Scope::Foreign | Scope::None => (None, None),
         };
-        let service = roles.iter().any(is_service);
-        let (project, foreign_scope) = match token.scope {
-            Scope::Project(project) => (Some(project), false),
-            Scope::Foreign => (None, true),
-            Scope::None => (None, false),
-        };
-        let plain = Context {
+        let non_admin = Context {
             user_id: Some(token.user.id),
             user_domain_id: token.user.domain_id,
             // Roles are assigned on a scope, so an unscoped token gets none, even if it lists some.
-            roles: match foreign_scope || project.is_some() {
+            roles: match foreign_scope || project_id.is_some() {
                 true => roles,
                 false => Vec::new(),
             },
-            project_domain_id: project
-                .as_ref()
-                .and_then(|project| project.domain_id.clone()),
-            project_id: project.map(|project| project.id),
+            project_domain_id,
+            project_id,
             foreign_scope,
             outside_admin_project: !is_admin_project,
             ..Context::default()
         };
         let admin = Context {
             is_admin: true,
-            ..plain.clone()
+            ..non_admin.clone()
         };
         ValidatedToken {
-            contexts: [Arc::new(plain), Arc::new(admin)],
-            has_service_role: service,
+            contexts: [Arc::new(non_admin), Arc::new(admin)],
+            has_service_role,
             access_rules: token.access_rules,
             expires_at: token.expires_at,
         }
@@ -264,9 +242,9 @@ fn single_token_header<'h>(
     let Some(value) = values.next().filter(|value| !value.is_empty()) else {
         return Ok(None);
     };
-    let plain = value.as_bytes().iter().all(u8::is_ascii_graphic);
+    let is_visible_ascii = value.as_bytes().iter().all(u8::is_ascii_graphic);
     match values.next() {
-        None if plain => Ok(Some(value)),
+        None if is_visible_ascii => Ok(Some(value)),
         _ => Err(Unauthorized::Malformed(name)),
     }
 }

@@ -46,23 +46,23 @@ fn split_element(template: &[u8]) -> Option<(TemplateElement, &[u8])> {
 fn matches(mut template: &[u8], path: &[u8]) -> bool {
     let mut ends = vec![false; path.len() + 1];
     ends[0] = true;
-    while let Some((piece, rest)) = split_element(template) {
+    while let Some((element, rest)) = split_element(template) {
         template = rest;
         let mut next = vec![false; ends.len()];
         let mut open = false;
-        for place in 0..ends.len() {
-            match piece {
+        for offset in 0..ends.len() {
+            match element {
                 TemplateElement::Byte(byte) => {
-                    next[place] = place > 0 && ends[place - 1] && path[place - 1] == byte;
+                    next[offset] = offset > 0 && ends[offset - 1] && path[offset - 1] == byte;
                 }
                 TemplateElement::Segment => {
-                    let of_segment = place > 0 && path[place - 1] != b'/';
-                    open = of_segment && (open || ends[place - 1]);
-                    next[place] = open;
+                    let in_segment = offset > 0 && path[offset - 1] != b'/';
+                    open = in_segment && (open || ends[offset - 1]);
+                    next[offset] = open;
                 }
                 TemplateElement::Rest => {
-                    open |= ends[place];
-                    next[place] = open;
+                    open |= ends[offset];
+                    next[offset] = open;
                 }
             }
         }

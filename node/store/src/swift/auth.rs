@@ -2,6 +2,11 @@
 
 use std::time::Duration;
 
+use glimpse_keystone::{
+    catalog::{EndpointFilter, Region},
+    login::{Domain, Identity, LoginScope, Reference},
+    token::TokenFields,
+};
 use http::{HeaderValue, Method};
 use jiff::Timestamp;
 use reqwest::Response;
@@ -30,7 +35,11 @@ pub(super) struct Login {
 }
 
 /// Logs in to the configured project, or to the project of `trust` if that is given.
-pub(super) async fn login(config: &Config, web: &HttpClient, trust: Option<&str>) -> Result<Login> {
+pub(super) async fn login(
+    config: &Config,
+    client: &HttpClient,
+    trust: Option<&str>,
+) -> Result<Login> {
     let key = match config.key_file.as_str() {
         "" => config.key.reveal().to_owned(),
         file => match read_text(file).await {
@@ -38,16 +47,16 @@ pub(super) async fn login(config: &Config, web: &HttpClient, trust: Option<&str>
             Err(_) => return Err(StoreError::Denied("its key_file cannot be read".to_owned())),
         },
     };
-    let asking = Authenticator {
+    let authenticator = Authenticator {
         config,
-        http_client: web,
+        http_client: client,
         key,
         trust,
     };
     match config.auth_version {
-        1 => asking.login_v1().await,
-        2 => asking.login_v2().await,
-        _ => asking.login_v3().await,
+        1 => authenticator.login_v1().await,
+        2 => authenticator.login_v2().await,
+        _ => authenticator.login_v3().await,
     }
 }
 
@@ -63,14 +72,14 @@ impl Authenticator<'_> {
         let request = Request::new(Method::GET, [])
             .header("x-auth-user", &self.config.user)
             .header("x-auth-key", &self.key);
-        let answer = self.send(request).await?;
-        let told = |name| http_client::header(&answer, name);
-        let lasts = told("x-auth-token-expires").and_then(|seconds| seconds.parse().ok());
+        let response = self.send(request).await?;
+        let header = |name| http_client::header(&response, name);
+        let lifetime = header("x-auth-token-expires").and_then(|seconds| seconds.parse().ok());
         let (project, _) = self.config.user.split_once(':').unwrap_or_default();
-        let lasts = lasts.map(Duration::from_secs);
+        let lifetime = lifetime.map(Duration::from_secs);
         Ok(Login {
             project: project.to_owned(),
-            ..self.login(told("x-auth-token"), lasts, told("x-storage-url"))?
+            ..self.login(header("x-auth-token"), lifetime, header("x-storage-url"))?
         })
     }
 
@@ -78,77 +87,61 @@ impl Authenticator<'_> {
         let (project, user) = self.config.user.split_once(':').unwrap_or_default();
         let credentials = json!({"username": user, "password": self.key});
         let auth = json!({"tenantName": project, "passwordCredentials": credentials});
-        let (_, told) = self.post(&["tokens"], &auth).await?;
-        let (token, catalog) = (&told["access"]["token"], &told["access"]["serviceCatalog"]);
+        let (_, body) = self.post(&["tokens"], &json!({"auth": auth})).await?;
+        let (token, catalog) = (&body["access"]["token"], &body["access"]["serviceCatalog"]);
         let field = format!("{}URL", self.config.interface);
-        let accounts = self
-            .endpoints(catalog)
-            .filter_map(|endpoint| endpoint[&field].as_str());
-        self.login(
-            token["id"].as_str(),
-            time_until(&token["expires"]),
-            accounts,
-        )
+        let endpoints = self.filter().endpoints(catalog);
+        let accounts = endpoints.filter_map(|endpoint| endpoint[&field].as_str());
+        let lifetime = token["expires"].as_str().and_then(time_until);
+        self.login(token["id"].as_str(), lifetime, accounts)
     }
 
     async fn login_v3(&self) -> Result<Login> {
         let config = self.config;
-        let domain = |id: &str, name: &str| match name {
-            "" => json!({"id": id}),
-            name => json!({"name": name}),
-        };
         let (project, user) = config.user.split_once(':').unwrap_or_default();
-        let mut auth = match config.application_credential_id.as_str() {
-            "" => json!({
-                "identity": {"methods": ["password"], "password": {"user": {
-                    "name": user,
-                    "password": self.key,
-                    "domain": domain(&config.user_domain_id, &config.user_domain_name),
-                }}},
-                "scope": {"project": {
-                    "name": project,
-                    "domain": domain(&config.project_domain_id, &config.project_domain_name),
-                }},
-            }),
-            id => json!({"identity": {
-                "methods": ["application_credential"],
-                "application_credential": {"id": id, "secret": self.key},
-            }}),
+        let user = in_domain(user, &config.user_domain_id, &config.user_domain_name);
+        let project = in_domain(
+            project,
+            &config.project_domain_id,
+            &config.project_domain_name,
+        );
+        let (identity, scope) = match config.application_credential_id.as_str() {
+            "" => (
+                Identity::Password(user, &self.key),
+                Some(LoginScope::Project(project)),
+            ),
+            id => (Identity::Credential(id, &self.key), None),
         };
-        if let Some(id) = self.trust {
-            auth["scope"] = json!({"OS-TRUST:trust": {"id": id}});
-        }
-        let (token, told) = self.post(&["auth", "tokens"], &auth).await?;
-        let accounts = (self.endpoints(&told["token"]["catalog"]))
+        let request = identity.request(self.trust.map(LoginScope::Trust).or(scope));
+        let (token, body) = self.post(&["auth", "tokens"], &request).await?;
+        let fields = TokenFields::new(&body);
+        let accounts = (self.filter().endpoints(fields.catalog))
             .filter(|endpoint| endpoint["interface"] == config.interface)
             .filter_map(|endpoint| endpoint["url"].as_str());
-        let lasts = time_until(&told["token"]["expires_at"]);
-        let id = |of: &str| told["token"][of]["id"].as_str().map(str::to_owned);
+        let lifetime = fields.expires_at.and_then(time_until);
+        let (Some(user), Some(project)) = (fields.user_id, fields.project_id) else {
+            return Err(http_client::malformed_response());
+        };
         Ok(Login {
-            user: id("user").ok_or_else(http_client::malformed_response)?,
-            project: id("project").ok_or_else(http_client::malformed_response)?,
-            ..self.login(token.as_deref(), lasts, accounts)?
+            user: user.to_owned(),
+            project: project.to_owned(),
+            ..self.login(token.as_deref(), lifetime, accounts)?
         })
     }
 
-    /// Returns the catalog's endpoints for the configured service type and region.
-    fn endpoints<'a>(&'a self, catalog: &'a Value) -> impl Iterator<Item = &'a Value> {
-        let all = |list: &'a Value| list.as_array().into_iter().flatten();
-        let Config {
-            service_type,
-            region,
-            ..
-        } = self.config;
-        all(catalog)
-            .filter(move |service| service["type"] == *service_type)
-            .flat_map(move |service| all(&service["endpoints"]))
-            .filter(move |endpoint| region.is_empty() || endpoint["region"] == *region)
+    /// Returns the catalog filter for the configured service type and region.
+    fn filter(&self) -> EndpointFilter<'_> {
+        EndpointFilter {
+            service_type: &self.config.service_type,
+            service_name: None,
+            region: Region::Name(&self.config.region),
+        }
     }
 
     fn login<'a>(
         &self,
         token: Option<&str>,
-        lasts: Option<Duration>,
+        lifetime: Option<Duration>,
         accounts: impl IntoIterator<Item = &'a str>,
     ) -> Result<Login> {
         let token = token.and_then(|token| HeaderValue::from_str(token).ok());
@@ -170,7 +163,7 @@ impl Authenticator<'_> {
         let account = account.trim_end_matches('/').to_owned();
         Ok(Login {
             token,
-            lifetime: lasts,
+            lifetime,
             account,
             user: String::new(),
             project: String::new(),
@@ -178,23 +171,23 @@ impl Authenticator<'_> {
     }
 
     /// Posts an authentication request to Keystone. Returns the token from the response headers, and the response body.
-    async fn post(&self, path: &[&str], auth: &Value) -> Result<(Option<String>, Value)> {
+    async fn post(&self, path: &[&str], login: &Value) -> Result<(Option<String>, Value)> {
         let request = Request::new(Method::POST, path.iter().copied())
             .header("content-type", "application/json")
-            .body(vec![json!({"auth": auth}).to_string().into()]);
-        let answer = self.send(request).await?;
-        let token = http_client::header(&answer, "x-subject-token").map(str::to_owned);
-        let body = serde_json::from_slice(&self.http_client.read_document(answer).await?);
+            .body(vec![login.to_string().into()]);
+        let response = self.send(request).await?;
+        let token = http_client::header(&response, "x-subject-token").map(str::to_owned);
+        let body = serde_json::from_slice(&self.http_client.read_document(response).await?);
         Ok((token, body.map_err(|_| http_client::malformed_response())?))
     }
 
     async fn send(&self, request: Request) -> Result<Response> {
         let head = request.build_parts(self.config.auth_url())?;
-        let answer = self.http_client.send(head, &request).await?;
-        let text = format!("its login is answered {}", answer.status());
+        let response = self.http_client.send(head, &request).await?;
+        let text = format!("its login is answered {}", response.status());
         // Never return `NotFound` here, because callers would take it to mean that an object is missing.
-        match answer.status().as_u16() {
-            200..300 => Ok(answer),
+        match response.status().as_u16() {
+            200..300 => Ok(response),
             401 | 403 => Err(StoreError::Denied(text)),
             404 if self.trust.is_some() => Err(StoreError::Denied(text)),
             _ => Err(StoreError::Unavailable(text)),
@@ -202,8 +195,16 @@ impl Authenticator<'_> {
     }
 }
 
+/// Refers to a user or project by name. The domain's name overrides its ID, because the ID has a default.
+fn in_domain<'a>(name: &'a str, domain_id: &'a str, domain_name: &'a str) -> Reference<'a> {
+    match domain_name {
+        "" => Reference::Name(name, Domain::Id(domain_id)),
+        _ => Reference::Name(name, Domain::Name(domain_name)),
+    }
+}
+
 /// Returns the time remaining until an RFC 3339 timestamp.
-fn time_until(time: &Value) -> Option<Duration> {
-    let time: Timestamp = time.as_str()?.parse().ok()?;
+fn time_until(time: &str) -> Option<Duration> {
+    let time: Timestamp = time.parse().ok()?;
     time.duration_since(Timestamp::now()).try_into().ok()
 }

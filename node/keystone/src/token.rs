@@ -1,9 +1,10 @@
-//! Parses the details of a token from a Keystone response. A response that lacks the user or the expiry time, or that
-//! contradicts itself, is rejected.
+//! Reads the details of a token from the response to a login or a validation.
+//!
+//! [`Token`] is for decisions about a caller, so it rejects a response that lacks the user or the expiry time, or that
+//! contradicts itself. [`TokenFields`] accepts any response.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use glimpse_host::timestamp;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -105,12 +106,12 @@ struct RawCredential {
 }
 
 impl Token {
-    /// Parses a response body. The error describes the problem without quoting the body.
-    pub(super) fn parse(body: &[u8]) -> Result<Self, String> {
+    /// Parses a response body, using `parse_time` for the expiry time. The error describes the problem without quoting
+    /// the body.
+    pub fn parse(body: &[u8], parse_time: fn(&str) -> Option<SystemTime>) -> Result<Self, String> {
         let TokenBody { token } = serde_json::from_slice(body)
             .map_err(|error| format!("not a token at byte {}", error.column()))?;
-        let expires_at =
-            parse_timestamp(&token.expires_at).ok_or("a time of expiry that is none")?;
+        let expires_at = parse_time(&token.expires_at).ok_or("a time of expiry that is none")?;
         if token.user.id.is_empty() {
             return Err("a user without id".to_owned());
         }
@@ -127,6 +128,7 @@ impl Token {
             None if foreign => Scope::Foreign,
             None => Scope::None,
         };
+        let credential = token.application_credential;
         Ok(Self {
             expires_at,
             user: User {
@@ -135,27 +137,95 @@ impl Token {
             },
             scope,
             roles: token.roles.into_iter().map(|role| role.name).collect(),
-            access_rules: token
-                .application_credential
-                .and_then(|used| used.access_rules),
+            access_rules: credential.and_then(|credential| credential.access_rules),
             binds: token.bind.into_iter().flatten().map(|(by, _)| by).collect(),
         })
     }
-}
-
-/// Returns the `is_admin_project` field of a token body. Keystone omits it if no admin project is configured, which
-/// counts as true.
-pub(super) fn is_admin_project(body: &[u8]) -> bool {
-    let body: Value = serde_json::from_slice(body).unwrap_or_default();
-    body["token"]["is_admin_project"].as_bool().unwrap_or(true)
 }
 
 fn domain(named: Option<RawId>) -> Option<String> {
     named?.id.filter(|id| !id.is_empty())
 }
 
-/// Parses a timestamp such as `2026-01-31T23:59:59.000000Z`.
-fn parse_timestamp(text: &str) -> Option<SystemTime> {
-    let micros = u64::try_from(timestamp::parse(text)?).ok()?;
-    SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(micros))
+/// Individual fields of a token response, without validation. A missing or mistyped field is `None`.
+#[derive(Debug, Clone, Copy)]
+pub struct TokenFields<'a> {
+    /// When the token expires, as Keystone wrote it.
+    pub expires_at: Option<&'a str>,
+    /// The ID of the token's user.
+    pub user_id: Option<&'a str>,
+    /// The ID of the token's project.
+    pub project_id: Option<&'a str>,
+    /// Keystone omits this field if no admin project is configured, which counts as true.
+    pub is_admin_project: bool,
+    /// The list of services, or null if the response has no catalog.
+    pub catalog: &'a Value,
+}
+
+impl<'a> TokenFields<'a> {
+    /// Reads the fields from a response body.
+    pub fn new(body: &'a Value) -> Self {
+        let token = &body["token"];
+        Self {
+            expires_at: token["expires_at"].as_str(),
+            user_id: token["user"]["id"].as_str(),
+            project_id: token["project"]["id"].as_str(),
+            is_admin_project: token["is_admin_project"].as_bool().unwrap_or(true),
+            catalog: &token["catalog"],
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Parses a minimal token in which the member `key` is set to `value`.
+    fn parse_with(key: &str, value: Value) -> Result<Token, String> {
+        let mut body = json!({"token": {
+            "expires_at": "epoch", "user": {"id": "u"}, "project": {"id": "p", "domain": {"id": ""}},
+        }});
+        body["token"][key] = value;
+        let parse_time = |text: &str| (text == "epoch").then_some(SystemTime::UNIX_EPOCH);
+        Token::parse(body.to_string().as_bytes(), parse_time)
+    }
+
+    #[test]
+    fn a_token_has_its_user_scope_and_roles() {
+        let token = parse_with("roles", json!([{"name": "Member"}])).unwrap();
+        let project = Project {
+            id: "p".to_owned(),
+            domain_id: None,
+        };
+        assert_eq!(token.user.id, "u");
+        assert_eq!(token.scope, Scope::Project(project));
+        assert_eq!(token.roles, ["Member"]);
+        let unscoped = parse_with("project", Value::Null).unwrap();
+        assert_eq!(unscoped.scope, Scope::None);
+    }
+
+    #[test]
+    fn an_incomplete_or_contradictory_token_is_rejected() {
+        for (key, value) in [
+            ("expires_at", json!("never")),
+            ("user", Value::Null),
+            ("user", json!({"id": ""})),
+            ("project", json!({"id": ""})),
+            ("system", json!({"all": true})),
+        ] {
+            assert!(parse_with(key, value).is_err(), "{key}");
+        }
+    }
+
+    #[test]
+    fn fields_are_read_from_an_incomplete_response() {
+        let body = json!({"token": {"user": {"id": "u"}, "project": 1}});
+        let fields = TokenFields::new(&body);
+        assert_eq!((fields.user_id, fields.project_id), (Some("u"), None));
+        assert!(fields.is_admin_project && fields.catalog.is_null());
+        let body = json!({"token": {"is_admin_project": false}});
+        assert!(!TokenFields::new(&body).is_admin_project);
+    }
 }
