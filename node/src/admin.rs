@@ -19,22 +19,21 @@ use std::{
 use axum::{
     Router,
     extract::State,
-    middleware,
-    response::{IntoResponse, Response},
+    response::Response,
     routing::{get, post},
 };
 use glimpse_cluster::membership_controller;
 use glimpse_config::Problem;
-use glimpse_host::data_dir::Identity;
-use glimpse_http::admin::{error_response, json, reject_browser_requests};
+use glimpse_host::data_dir::{Identity, read_store_roots};
+use glimpse_http::admin::{blocking, error_response, json, metrics_response};
 use glimpse_workers::WorkerControl;
-use http::{StatusCode, header::CONTENT_TYPE};
+use http::StatusCode;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     app::App,
-    backup,
+    backup::{self, BackupError},
     readiness::{Disks, Found},
 };
 
@@ -154,25 +153,21 @@ impl Admin {
         if self.stopping.is_cancelled() {
             reasons.push("the node is stopping".to_owned());
         }
-        let registry = self.app.registry.status();
+        let (registry, cluster) = (self.app.registry.status(), self.app.cluster.as_ref());
         if let Some(cause) = registry.stopped {
             reasons.push(format!("the registry has stopped: {cause}"));
         } else if let Some(cause) = registry.away {
             reasons.push(cause.to_string());
         } else if registry.leader == 0 {
-            let missed = self
-                .app
-                .cluster
-                .as_ref()
-                .and_then(|one| one.last_connect_error());
-            let missed = missed.map_or(String::new(), |cause| format!("; last, {cause}"));
-            reasons.push(format!("the registry has no leader{missed}"));
-        } else if self.app.cluster.is_some() {
+            let last_error = cluster.and_then(|cluster| cluster.last_connect_error());
+            let last_error = last_error.map_or(String::new(), |cause| format!("; last, {cause}"));
+            reasons.push(format!("the registry has no leader{last_error}"));
+        } else if cluster.is_some() {
             // A node that cannot keep up with its leader cannot serve reads.
-            let patience =
+            let max_age =
                 self.app.config.registry.timeout + membership_controller::FRESHNESS_INTERVAL * 2;
             let read = self.app.registry.last_read();
-            if read.is_none_or(|read| read.elapsed() > patience) {
+            if read.is_none_or(|read| read.elapsed() > max_age) {
                 reasons.push("the registry does not answer on this node".to_owned());
             }
         }
@@ -181,7 +176,6 @@ impl Admin {
         if !registry.members.is_empty() && members.all(|member| member.raft_id != own) {
             reasons.push("this node was removed from its cluster".to_owned());
         }
-        let cluster = self.app.cluster.as_ref();
         if cluster.is_some_and(|cluster| cluster.has_lost_data_dir()) {
             let text = "nodes of another cluster look for this one, which began without images: if its data directory \
                         was lost, remove what is there and join them again (`glimpse cluster join --replace`)";
@@ -252,19 +246,15 @@ impl Admin {
 
     /// Builds the router for the admin listener.
     pub fn router(self) -> Router {
-        Router::new()
-            .route("/metrics", get(metrics))
-            .route("/live", get(async || "alive\n"))
-            .route("/ready", get(ready))
-            .route("/status", get(status))
+        let routes = Router::new()
             .route("/reload", post(reload))
             .route("/snapshot", post(snapshot))
             .route("/doctor", get(doctor::list))
             .route("/doctor/{check}", post(doctor::run_check))
             .route("/workers", get(workers::list))
             .route("/workers/{name}", get(workers::show))
-            .route("/workers/{name}/{order}", post(workers::run_command))
-            .layer(middleware::from_fn(reject_browser_requests))
+            .route("/workers/{name}/{order}", post(workers::run_command));
+        glimpse_http::admin::router(routes, get(ready), get(metrics), get(status))
             .with_state(Arc::new(self))
     }
 }
@@ -276,19 +266,13 @@ async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
     let pool_lost = !admin.pool_problems(warnings).is_empty();
     admin.app.metrics.cache_pool_lost.set(pool_lost.into());
     // Collecting metrics reads the tables and /proc, so it must not run on the threads that serve requests.
-    let text = tokio::task::spawn_blocking(move || {
+    blocking(move || {
         let app = &admin.app;
         app.metrics.observe(app);
         scrape::observe_workers(&app.metrics, &admin.workers, &app.registry);
-        app.metrics.encode()
-    });
-    match text.await {
-        Ok(text) => {
-            let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-            ([(CONTENT_TYPE, kind)], text).into_response()
-        }
-        Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
-    }
+        metrics_response(&app.metrics)
+    })
+    .await
 }
 
 async fn ready(State(admin): State<Arc<Admin>>) -> Response {
@@ -309,64 +293,57 @@ async fn ready(State(admin): State<Arc<Admin>>) -> Response {
         StatusCode::SERVICE_UNAVAILABLE
     };
     let degraded = admin.app.stores.failing().collect();
-    json(
-        status,
-        &Ready {
-            ready,
-            reasons,
-            degraded,
-        },
-    )
+    let body = Ready {
+        ready,
+        reasons,
+        degraded,
+    };
+    json(status, &body)
 }
 
 async fn status(State(admin): State<Arc<Admin>>) -> Response {
     let Found { reasons, warnings } = admin.disks.look().await;
-    let (not_ready, warnings) = (
-        admin.not_ready_reasons(reasons),
-        admin.pool_problems(warnings),
-    );
-    match tokio::task::spawn_blocking(move || admin.status(not_ready, warnings)).await {
-        Ok(status) => json(StatusCode::OK, &status),
-        Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
-    }
+    let not_ready = admin.not_ready_reasons(reasons);
+    let warnings = admin.pool_problems(warnings);
+    blocking(move || json(StatusCode::OK, &admin.status(not_ready, warnings))).await
 }
 
 async fn reload(State(admin): State<Arc<Admin>>) -> Response {
-    match tokio::task::spawn_blocking(move || crate::reload::reload(&admin.app)).await {
-        Ok(Ok(done)) => json(StatusCode::OK, &done),
-        Ok(Err(cause)) => error_response(StatusCode::BAD_REQUEST, cause),
-        Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
-    }
+    blocking(move || match crate::reload::reload(&admin.app) {
+        Ok(done) => json(StatusCode::OK, &done),
+        Err(cause) => error_response(StatusCode::BAD_REQUEST, cause),
+    })
+    .await
 }
 
 /// Writes a backup of the registry to the data directory, readable only by the node's user. Only one backup is written
 /// at a time, and it replaces the previous one.
 async fn snapshot(State(admin): State<Arc<Admin>>) -> Response {
-    let refused = |error: String| error_response(StatusCode::SERVICE_UNAVAILABLE, error);
-    let Ok(_one) = admin.saving.try_lock() else {
-        return refused("another snapshot is being written".to_owned());
+    let Ok(_guard) = admin.saving.try_lock() else {
+        return unavailable("another snapshot is being written");
     };
     let view = match admin.app.registry.read_last().await {
         Ok(view) => view,
-        Err(error) => return refused(error.to_string()),
+        Err(error) => return unavailable(error),
     };
-    let path = admin.data_dir.join(backup::MADE);
-    let (about, to) = (Arc::clone(&admin), path.clone());
-    let written = tokio::task::spawn_blocking(move || {
-        drop(std::fs::remove_file(&to));
-        let name = about.app.config.node.name.clone();
-        let stores = glimpse_host::data_dir::read_store_roots(&about.data_dir)?;
-        backup::write(&to, &about.identity.cluster_id, &name, stores, &view)
-    });
-    match written.await {
-        Ok(Ok(bytes)) => {
-            let path = std::path::absolute(&path).unwrap_or(path);
-            json(
-                StatusCode::OK,
-                &serde_json::json!({ "path": path, "bytes": bytes }),
-            )
+    let admin = Arc::clone(&admin);
+    blocking(move || {
+        let path = admin.data_dir.join(backup::MADE);
+        drop(std::fs::remove_file(&path));
+        let (cluster_id, name) = (&admin.identity.cluster_id, &admin.app.config.node.name);
+        let stores = read_store_roots(&admin.data_dir).map_err(BackupError::from);
+        match stores.and_then(|stores| backup::write(&path, cluster_id, name, stores, &view)) {
+            Ok(bytes) => {
+                let path = std::path::absolute(&path).unwrap_or(path);
+                let body = serde_json::json!({ "path": path, "bytes": bytes });
+                json(StatusCode::OK, &body)
+            }
+            Err(error) => unavailable(error),
         }
-        Ok(Err(error)) => refused(error.to_string()),
-        Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
-    }
+    })
+    .await
+}
+
+fn unavailable(why: impl ToString) -> Response {
+    error_response(StatusCode::SERVICE_UNAVAILABLE, why)
 }

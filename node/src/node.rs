@@ -12,14 +12,12 @@ mod signals;
 pub(crate) mod store_tests;
 
 use std::{
-    future::Future,
     net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use glimpse_api::ImageApi;
-use glimpse_cache::Mappings;
 use glimpse_cluster::{Cluster, Listener, handler::HandlerSlot};
 use glimpse_config::{Config, Override};
 use glimpse_host::{
@@ -29,11 +27,10 @@ use glimpse_host::{
     overload,
     tls::Certificate,
 };
-use glimpse_http::serve::{self, Counters, DrainOutcome, Server, Settings, bind};
+use glimpse_http::serve::{RunningListener, bind_api};
 use glimpse_registry::Registry;
 use glimpse_replication::Clock as _;
 use glimpse_workers::WorkersHandle;
-use tokio::task::JoinHandle;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use self::{backend::MetadataBackend, components::build};
@@ -58,28 +55,6 @@ pub struct Node {
     data_dir: DataDir,
 }
 
-/// A running listener.
-struct RunningListener {
-    address: SocketAddr,
-    stop: CancellationToken,
-    task: JoinHandle<DrainOutcome>,
-}
-
-impl RunningListener {
-    fn start(
-        server: Server,
-        service: impl serve::Service,
-        mappings: Mappings,
-        stop: CancellationToken,
-    ) -> Self {
-        Self {
-            address: server.address(),
-            task: tokio::spawn(server.run(service, mappings, stop.clone())),
-            stop,
-        }
-    }
-}
-
 impl Node {
     /// Builds the components in order and starts serving. The configuration must have no [`Config::problems`]. At the
     /// first start of a cluster from `cluster.bootstrap`, this waits for a quorum.
@@ -94,12 +69,12 @@ impl Node {
     ) -> Result<Self, StartError> {
         let started = Instant::now();
         let clock = SystemClock::default();
-        let home = MetadataBackend::from_config(&config).await?;
+        let backend = MetadataBackend::from_config(&config).await?;
         // Take the lock first, so that a second instance reports which process holds the directory rather than a port
         // in use.
-        let founder = home.founder(&config)?;
+        let founder = backend.founder(&config)?;
         let mut data_dir = DataDir::open_as(&config.node.data_dir, clock.wall(), founder)?;
-        home.check_data_dir(&data_dir).await?;
+        backend.check_data_dir(&data_dir).await?;
         let cluster = Cluster::open(&config, &data_dir)?.map(Arc::new);
         // Bind the addresses before opening a potentially large registry. Connections queue in the kernel until the
         // node serves.
@@ -111,24 +86,11 @@ impl Node {
             Some((cert, key)) => Some(Arc::new(Certificate::open(cert, key)?)),
             None => None,
         };
-        let mut api = bind(
-            "api.listen",
-            &config.api.listen,
-            Settings::api(&config.limits),
-            Counters::api(&metrics),
-        )?;
+        let mut api = bind_api(&config, &metrics)?;
         if let Some(certificate) = &certificate {
             api = api.with_tls(Arc::clone(certificate), config.api.tls.handshake_timeout);
         }
-        let admin = match config.admin.listen.as_str() {
-            "" => None,
-            listen => Some(bind(
-                "admin.listen",
-                listen,
-                Settings::admin(&config.admin, &config.limits),
-                Counters::default(),
-            )?),
-        };
+        let admin = glimpse_http::admin::bind(&config)?;
         let mut listener = match config.cluster.listen.as_str() {
             "" => None,
             listen => {
@@ -140,17 +102,17 @@ impl Node {
                 })?)
             }
         };
-        let served = HandlerSlot::default();
-        let mut hear_peers = |registry: &Registry| {
+        let handler_slot = HandlerSlot::default();
+        let mut serve_peers = |registry: &Registry| {
             let (listener, cluster) = listener.take().zip(cluster.clone())?;
-            let runs = cluster.run(listener, registry.clone(), Arc::clone(&served));
+            let runs = cluster.run(listener, registry.clone(), Arc::clone(&handler_slot));
             Some(AbortOnDropHandle::new(tokio::spawn(runs)))
         };
         let (mut opened, mut peers) = (None, None);
         if let Some(cluster) = cluster.as_ref().filter(|_| data_dir.identity().is_founding) {
             // The registry is new, so this does not block for long.
-            let registry = home.open(&config, &data_dir, Some(cluster), clock)?;
-            peers = hear_peers(&registry);
+            let registry = backend.open(&config, &data_dir, Some(cluster), clock)?;
+            peers = serve_peers(&registry);
             let id = tokio::select! {
                 id = bootstrap::cluster_id(cluster, &registry, &api, admin.as_ref()) => id?,
                 () = stop => {
@@ -162,24 +124,23 @@ impl Node {
             cluster.set_cluster_id(&data_dir.identity().cluster_id);
             opened = Some(registry);
         }
-        let others = cluster.clone();
+        let members = cluster.clone();
         let (app, data_dir) = tokio::task::spawn_blocking(move || {
-            let others = others.as_ref();
-            build(
+            let (storage, members) = ((&backend, &data_dir), members.as_ref());
+            let app = build(
                 config,
                 metrics,
                 clock,
                 certificate,
-                (&home, &data_dir),
-                others,
+                storage,
+                members,
                 opened,
-            )
-            .map(|app| (app, data_dir))
+            );
+            app.map(|app| (app, data_dir))
         })
         .await??;
-        if let Some(cluster) = cluster
-            .as_ref()
-            .filter(|_| app.config.registry.is_database())
+        if let Some(cluster) = &cluster
+            && app.config.registry.is_database()
         {
             cluster.register_in_database(&app.registry).await;
         }
@@ -189,9 +150,9 @@ impl Node {
                 app: Arc::clone(&app),
                 api: Arc::clone(&service),
             };
-            cluster.serve(&served, Arc::new(handler), app.cache.mappings());
+            cluster.serve(&handler_slot, Arc::new(handler), app.cache.mappings());
         }
-        let peers = peers.or_else(|| hear_peers(&app.registry));
+        let peers = peers.or_else(|| serve_peers(&app.registry));
         let socket =
             migration::socket::serve(Arc::clone(&app), data_dir.identity().cluster_id.clone());
         let stopping = service.stopping();
@@ -209,12 +170,7 @@ impl Node {
                 examining: crate::admin::doctor::check_semaphore(),
                 workers: workers.controls(),
             };
-            RunningListener::start(
-                server,
-                routes.router(),
-                Mappings::default(),
-                CancellationToken::new(),
-            )
+            glimpse_http::admin::spawn(server, routes.router())
         });
         tokio::spawn(clock::watch(app.registry.clone(), stopping.clone()));
         tokio::spawn(watch_load(Arc::clone(&app), stopping.clone()));
@@ -223,7 +179,7 @@ impl Node {
             tokio::spawn(certificate.watch(interval, stopping.clone()));
         }
         let mappings = app.cache.mappings().clone();
-        let api = RunningListener::start(api, service, mappings, stopping.clone());
+        let api = api.spawn(service, mappings, stopping.clone());
 
         let node = Self {
             socket: AbortOnDropHandle::new(tokio::spawn(socket)),

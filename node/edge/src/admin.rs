@@ -8,6 +8,7 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::{get, post},
 };
+use glimpse_http::admin::{blocking, metrics_response};
 use http::{StatusCode, header::CONTENT_TYPE};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -20,22 +21,12 @@ struct Admin {
 }
 
 pub(crate) fn router(edge: Arc<Edge>, stopping: CancellationToken) -> Router {
-    Router::new()
-        .route("/live", get(async || "alive\n"))
-        .route("/ready", get(ready))
-        .route("/metrics", get(metrics))
-        .route(
-            "/status",
-            get(async |State(admin)| blocking_json_response(admin, Admin::status).await),
-        )
-        .route(
-            "/boot-sets",
-            get(async |State(admin)| blocking_json_response(admin, Admin::boot_sets).await),
-        )
-        .route("/boot-sets/learn", post(learn_boot_sets))
-        .layer(axum::middleware::from_fn(
-            glimpse_http::admin::reject_browser_requests,
-        ))
+    let status = get(async |State(admin)| blocking_json_response(admin, Admin::status).await);
+    let sets = get(async |State(admin)| blocking_json_response(admin, Admin::boot_sets).await);
+    let routes = Router::new()
+        .route("/boot-sets", sets)
+        .route("/boot-sets/learn", post(learn_boot_sets));
+    glimpse_http::admin::router(routes, get(ready), get(metrics), status)
         .with_state(Arc::new(Admin { edge, stopping }))
 }
 
@@ -48,7 +39,7 @@ async fn ready(State(admin): State<Arc<Admin>>) -> Response {
 }
 
 async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
-    let text = tokio::task::spawn_blocking(move || {
+    blocking(move || {
         let Edge {
             metrics,
             config,
@@ -79,10 +70,9 @@ async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
         metrics
             .edge_right_bound
             .set(bound.as_millis().div_ceil(1000) as i64);
-        metrics.encode()
-    });
-    let media = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    ([(CONTENT_TYPE, media)], text.await.unwrap_or_default()).into_response()
+        metrics_response(metrics)
+    })
+    .await
 }
 
 async fn learn_boot_sets(State(admin): State<Arc<Admin>>) -> Response {
@@ -94,12 +84,10 @@ async fn learn_boot_sets(State(admin): State<Arc<Admin>>) -> Response {
 /// serve requests.
 async fn blocking_json_response(
     admin: Arc<Admin>,
-    tell: impl FnOnce(&Admin) -> Value + Send + 'static,
+    describe: impl FnOnce(&Admin) -> Value + Send + 'static,
 ) -> Response {
-    let json = tokio::task::spawn_blocking(move || tell(&admin))
-        .await
-        .unwrap_or_default();
-    ([(CONTENT_TYPE, "application/json")], json.to_string()).into_response()
+    let headers = [(CONTENT_TYPE, "application/json")];
+    blocking(move || (headers, describe(&admin).to_string()).into_response()).await
 }
 
 impl Admin {
@@ -121,7 +109,7 @@ impl Admin {
         let addresses = upstream
             .endpoints
             .iter()
-            .map(|one| json!({"url": one.url, "up": one.is_up(), "cause": one.down_reason()}));
+            .map(|endpoint| json!({"url": endpoint.url, "up": endpoint.is_up(), "cause": endpoint.down_reason()}));
         let peers = self.edge.site.iter().flat_map(|site| site.others());
         let peers = peers.map(|(peer, up)| json!({"url": peer.endpoint.url, "up": up, "cause": peer.endpoint.down_reason()}));
         let (images, sets) = (self.edge.images.all(), boots::list(&self.edge));

@@ -7,7 +7,7 @@ use glimpse_auth::{
     Auth, keystone,
     policy::{self, Policy},
 };
-use glimpse_cache::{Cache, Mappings};
+use glimpse_cache::Cache;
 use glimpse_config::{AuthMode, Config};
 use glimpse_host::{
     clock::SystemClock,
@@ -17,7 +17,7 @@ use glimpse_host::{
     tls::{Certificate, TlsError},
 };
 use glimpse_http::{
-    serve::{Counters, DrainOutcome, ListenError, Settings, bind},
+    serve::{Counters, ListenError, RunningListener, Settings, bind, bind_api},
     slots::Slots,
 };
 use glimpse_protocol::batch::Encoder;
@@ -44,7 +44,8 @@ pub struct RunningEdge {
     state_saver: Arc<StateSaver>,
     stopping: CancellationToken,
     /// The HTTP listeners for clients and other edges, which are drained at shutdown.
-    listeners: JoinSet<DrainOutcome>,
+    listeners: Vec<RunningListener>,
+    admin: Option<RunningListener>,
     /// All other tasks, which are aborted after the listeners have drained.
     tasks: JoinSet<()>,
     _data_dir: DataDir,
@@ -64,13 +65,7 @@ impl RunningEdge {
         metrics
             .node_start
             .set((clock::now().0 / 1_000_000).cast_signed());
-        let (limits, tls) = (config.limits.clone(), config.api.tls.clone());
-        let mut api = bind(
-            "api.listen",
-            &config.api.listen,
-            Settings::api(&limits),
-            Counters::api(&metrics),
-        )?;
+        let mut api = bind_api(&config, &metrics)?;
         let site = &config.edge.site;
         let keys = (!site.listen.is_empty())
             .then(|| glimpse_config::peer_tls::read(&site.tls))
@@ -82,26 +77,14 @@ impl RunningEdge {
         let built = tokio::task::spawn_blocking(move || {
             build(config, metrics, site, &data_dir).map(|built| (built, data_dir))
         });
-        let ((edge, keeper), data_dir) = built.await??;
+        let ((edge, state_saver), data_dir) = built.await??;
         let (config, stopping) = (&edge.config, CancellationToken::new());
-        let (mut listeners, mut tasks) = (JoinSet::new(), JoinSet::new());
+        let (tls, mut tasks, mut site_server) = (&config.api.tls, JoinSet::new(), None);
         if let Some(keys) = keys {
-            let listen = &config.edge.site.listen;
-            let server = bind(
-                "edge.site.listen",
-                listen,
-                Settings::api(&limits),
-                Counters::default(),
-            )?;
-            let server = server.with_tls(
-                Arc::new(Certificate::fixed(keys.server)),
-                tls.handshake_timeout,
-            );
-            listeners.spawn(server.run(
-                PeerService(Arc::clone(&edge)),
-                edge.cache.mappings().clone(),
-                stopping.clone(),
-            ));
+            let (listen, settings) = (&config.edge.site.listen, Settings::api(&config.limits));
+            let server = bind("edge.site.listen", listen, settings, Counters::default())?;
+            let certificate = Arc::new(Certificate::fixed(keys.server));
+            site_server = Some(server.with_tls(certificate, tls.handshake_timeout));
         }
         if let Some((cert, key)) = tls.files() {
             let certificate = Arc::new(Certificate::open(cert, key)?);
@@ -127,23 +110,9 @@ impl RunningEdge {
                 cause,
             })?);
         }
-        let mut admin_address = None;
-        if !config.admin.listen.is_empty() {
-            let settings = Settings::admin(&config.admin, &limits);
-            let server = bind(
-                "admin.listen",
-                &config.admin.listen,
-                settings,
-                Counters::default(),
-            )?;
-            admin_address = Some(server.address());
-            let routes = admin::router(Arc::clone(&edge), stopping.clone());
-            tasks.spawn(async {
-                server
-                    .run(routes, Mappings::default(), CancellationToken::new())
-                    .await;
-            });
-        }
+        let admin = glimpse_http::admin::bind(config)?.map(|server| {
+            glimpse_http::admin::spawn(server, admin::router(Arc::clone(&edge), stopping.clone()))
+        });
         for endpoint in &edge.upstream.endpoints {
             tasks.spawn(watch(Arc::clone(&edge), Arc::clone(endpoint)));
         }
@@ -151,11 +120,11 @@ impl RunningEdge {
         tasks.spawn(authorization::revalidate_loop(Arc::clone(&edge)));
         tasks.spawn(authorization::listen(Arc::clone(&edge)));
         tasks.spawn(boots::watch(Arc::clone(&edge)));
-        tasks.spawn(Arc::clone(&keeper).run(Arc::clone(&edge)));
+        tasks.spawn(Arc::clone(&state_saver).run(Arc::clone(&edge)));
         tasks.spawn(watch_load(Arc::clone(&edge), stopping.clone()));
         tracing::info!(
             api = %api.address(),
-            admin = admin_address.map(tracing::field::display),
+            admin = admin.as_ref().map(|admin| tracing::field::display(admin.address)),
             upstream = config.edge.upstream,
             version = env!("CARGO_PKG_VERSION"),
             "serving"
@@ -163,16 +132,18 @@ impl RunningEdge {
         for warning in config.warnings() {
             tracing::warn!(key = warning.key, "{}", warning.message);
         }
-        listeners.spawn(api.run(
-            Api(Arc::clone(&edge)),
-            edge.cache.mappings().clone(),
-            stopping.clone(),
-        ));
+        let mappings = || edge.cache.mappings().clone();
+        let mut listeners = vec![api.spawn(Api(Arc::clone(&edge)), mappings(), stopping.clone())];
+        if let Some(server) = site_server {
+            let service = PeerService(Arc::clone(&edge));
+            listeners.push(server.spawn(service, mappings(), stopping.clone()));
+        }
         Ok(Self {
             edge,
-            state_saver: keeper,
+            state_saver,
             stopping,
             listeners,
+            admin,
             tasks,
             _data_dir: data_dir,
         })
@@ -183,15 +154,17 @@ impl RunningEdge {
         shutdown.await;
         tracing::info!("stopping: running transfers may end (limits.drain_timeout)");
         self.stopping.cancel();
-        while let Some(drained) = self.listeners.join_next().await {
-            if let Ok(DrainOutcome { cut: cut @ 1.. }) = drained {
-                tracing::warn!(cut, "connections were cut: limits.drain_timeout is over");
-            }
+        // A listener that has panicked must not keep the state from being saved.
+        for listener in self.listeners {
+            drop(listener.drain().await);
+        }
+        if let Some(admin) = self.admin {
+            drop(admin.stop().await);
         }
         self.tasks.shutdown().await;
-        let (edge, keeper) = (self.edge, self.state_saver);
+        let (edge, state_saver) = (self.edge, self.state_saver);
         let saved = tokio::task::spawn_blocking(move || {
-            keeper.save(&edge);
+            state_saver.save(&edge);
             edge.cache.checkpoint().map_err(|cause| cause.to_string())
         });
         let saved = saved.await.unwrap_or_else(|cause| Err(cause.to_string()));

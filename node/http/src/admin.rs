@@ -1,25 +1,95 @@
-//! Responses and middleware that the admin listeners of nodes and edges share.
+//! The parts of the admin listener that nodes and edges share: binding it, the monitoring routes, the middleware around
+//! every route, and the response formats.
+
+use std::any::Any;
 
 use axum::{
+    Router,
     extract::Request,
-    middleware::Next,
+    middleware::{self, Next},
     response::{IntoResponse as _, Response},
+    routing::{MethodRouter, get},
 };
+use glimpse_cache::Mappings;
+use glimpse_config::Config;
+use glimpse_host::metrics::Metrics;
 use http::{
     StatusCode,
     header::{CONTENT_TYPE, ORIGIN},
 };
 use serde::Serialize;
+use tokio_util::sync::CancellationToken;
+use tower_http::{
+    catch_panic::CatchPanicLayer, compression::CompressionLayer, limit::RequestBodyLimitLayer,
+};
+
+use crate::serve::{self, Counters, ListenError, RunningListener, Server, Settings};
+
+/// Maximum size of a request body. It is not configurable, because no admin route reads a body.
+const MAX_BODY_BYTES: usize = 64 << 10;
+
+/// Binds the admin listener, or returns `None` if `admin.listen` is empty.
+pub fn bind(config: &Config) -> Result<Option<Server>, ListenError> {
+    let settings = Settings::admin(&config.admin, &config.limits);
+    match config.admin.listen.as_str() {
+        "" => Ok(None),
+        listen => serve::bind("admin.listen", listen, settings, Counters::default()).map(Some),
+    }
+}
+
+/// Starts the admin listener with its own stop signal, so that it keeps responding while the API drains.
+pub fn spawn(server: Server, router: Router) -> RunningListener {
+    server.spawn(router, Mappings::default(), CancellationToken::new())
+}
+
+/// Adds `/live`, `/ready`, `/metrics` and `/status` to `routes`, and wraps all routes in the shared middleware.
+pub fn router<S: Clone + Send + Sync + 'static>(
+    routes: Router<S>,
+    ready: MethodRouter<S>,
+    metrics: MethodRouter<S>,
+    status: MethodRouter<S>,
+) -> Router<S> {
+    routes
+        .route("/live", get(async || "alive\n"))
+        .route("/ready", ready)
+        .route("/metrics", metrics.layer(CompressionLayer::new()))
+        .route("/status", status.layer(CompressionLayer::new()))
+        .layer(middleware::from_fn(reject_browser_requests))
+        .layer(RequestBodyLimitLayer::new(MAX_BODY_BYTES))
+        .layer(CatchPanicLayer::custom(panic_response))
+}
 
 /// Rejects state-changing requests that a browser sent on behalf of a web page, recognized by the `Origin` header.
-pub async fn reject_browser_requests(request: Request, next: Next) -> Response {
+async fn reject_browser_requests(request: Request, next: Next) -> Response {
     if !request.method().is_safe() && request.headers().contains_key(ORIGIN) {
-        return error_response(
-            StatusCode::FORBIDDEN,
-            "the admin listener accepts no changes from web pages",
-        );
+        let message = "the admin listener accepts no changes from web pages";
+        return error_response(StatusCode::FORBIDDEN, message);
     }
     next.run(request).await
+}
+
+fn panic_response(panic: Box<dyn Any + Send>) -> Response {
+    tracing::error!(panic = panic_message(&*panic), "a handler panicked");
+    StatusCode::INTERNAL_SERVER_ERROR.into_response()
+}
+
+/// Returns the message of a caught panic, or an empty string if its payload is not text.
+pub fn panic_message(panic: &(dyn Any + Send)) -> &str {
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    let literal = panic.downcast_ref::<&str>().copied();
+    formatted.or(literal).unwrap_or_default()
+}
+
+/// Builds a response on a blocking thread, so that slow work does not delay other requests. A panic becomes a 500.
+pub async fn blocking(respond: impl FnOnce() -> Response + Send + 'static) -> Response {
+    let response = tokio::task::spawn_blocking(respond).await;
+    response.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+}
+
+/// Builds the response of `/metrics`.
+pub fn metrics_response(metrics: &Metrics) -> Response {
+    let media_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    ([(CONTENT_TYPE, media_type)], metrics.encode()).into_response()
 }
 
 /// Builds an error response with the JSON body `{"error": why}`.
@@ -32,5 +102,36 @@ pub fn json(status: StatusCode, value: &impl Serialize) -> Response {
     match serde_json::to_string(value) {
         Ok(text) => (status, [(CONTENT_TYPE, "application/json")], text + "\n").into_response(),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::body::Body;
+
+    use super::*;
+    use crate::serve::Service as _;
+
+    #[tokio::test]
+    async fn a_panic_in_a_handler_is_a_500_and_other_routes_keep_working() {
+        fn fail() -> Response {
+            panic!("a bug")
+        }
+        let router: Router = router(
+            Router::new().route("/own", get(async || fail())),
+            get(async || fail()),
+            get(async || blocking(fail).await),
+            get(async || "fine"),
+        );
+        for (path, status) in [
+            ("/own", 500_u16),
+            ("/ready", 500),
+            ("/metrics", 500),
+            ("/status", 200),
+            ("/live", 200),
+        ] {
+            let request = http::Request::get(path).body(Body::empty()).unwrap();
+            assert_eq!(router.answer(request).await.status(), status, "{path}");
+        }
     }
 }

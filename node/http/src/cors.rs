@@ -1,6 +1,14 @@
 //! CORS, modelled on oslo.middleware's `cors`: decides which web origins may send requests and read the responses.
 //! Browsers send some POST requests without a preflight, so the node itself also rejects changes from origins that are
 //! not allowed.
+//!
+//! tower-http's `CorsLayer` cannot respond as Glance does:
+//! - It answers every `OPTIONS` request itself with an empty 200, even one without `Origin`. That would hide the limits
+//!   of resumable uploads.
+//! - It does not check the method and headers that a preflight asks for, whereas a rejected preflight here gets no CORS
+//!   headers at all.
+//! - It adds `Vary`, and the configured lists, even if the origin is missing or not allowed.
+//! - It cannot combine named origins with `*`, and it panics if `*` is combined with credentials.
 
 use glimpse_config::{ApiConfig, CorsConfig};
 use http::{
@@ -16,7 +24,7 @@ use http::{
 use crate::error::ApiError;
 
 /// Request headers that are always allowed.
-const SIMPLE: [&str; 8] = [
+const SAFELISTED_HEADERS: [&str; 8] = [
     "accept",
     "accept-language",
     "content-type",
@@ -106,9 +114,9 @@ fn preflight(
         names.extend(value.filter(|name| !name.is_empty()));
     }
     let allowed = config.allow_headers.iter().map(String::as_str);
-    let allowed: Vec<&str> = allowed.chain(SIMPLE).collect();
-    let may = |name: &&str| allowed.iter().any(|known| known.eq_ignore_ascii_case(name));
-    if !names.iter().all(may) {
+    let allowed: Vec<&str> = allowed.chain(SAFELISTED_HEADERS).collect();
+    let is_allowed = |name: &&str| allowed.iter().any(|known| known.eq_ignore_ascii_case(name));
+    if !names.iter().all(is_allowed) {
         return None;
     }
     let age = config.max_age.as_secs();

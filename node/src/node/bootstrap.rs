@@ -6,12 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use axum::{
-    Router,
-    body::Body,
-    response::Response,
-    routing::{any, get},
-};
+use axum::{Router, body::Body, response::Response, routing::any};
 use glimpse_cache::Mappings;
 use glimpse_cluster::Cluster;
 use glimpse_http::{
@@ -104,9 +99,7 @@ fn admin_routes(cluster: &Arc<Cluster>) -> Router {
         let version = env!("CARGO_PKG_VERSION");
         json!({"name": name, "version": version, "pid": std::process::id(), "not_ready": [reason]})
     });
-    Router::new()
-        .route("/live", get(async || "alive\n"))
-        .route("/ready", ready)
-        .route("/status", status)
-        .fallback_service(respond(unavailable, |_, reason| json!({"error": reason})))
+    let other = respond(unavailable, |_, reason| json!({"error": reason}));
+    let routes = Router::new().fallback_service(other.clone());
+    glimpse_http::admin::router(routes, ready, other, status)
 }

@@ -1,9 +1,10 @@
 //! Runs a node until it is told to stop, and then stops its components in the reverse order of their start.
 
-use std::{future::Future, sync::Arc};
+use std::sync::Arc;
 
-use glimpse_http::serve::DrainOutcome;
+use glimpse_cluster::membership_controller::FRESHNESS_INTERVAL;
 use glimpse_replication::Peer;
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Node, error::RunError};
@@ -24,10 +25,7 @@ impl Node {
             Some(cause) => tracing::error!(cause, "stopping: the registry has failed"),
         }
         let stopped = self.stop().await;
-        match fault {
-            Some(cause) => Err(RunError::Faulted(cause)),
-            None => stopped,
-        }
+        fault.map_or(stopped, |cause| Err(RunError::Faulted(cause)))
     }
 
     /// Transfers leadership to a reachable voter, if this node is the leader. This runs while requests are still being
@@ -36,12 +34,12 @@ impl Node {
         let registry = &self.app.registry;
         let election = registry.election();
         let status = registry.status();
-        let able = |peer: &Peer| {
+        let can_lead = |peer: &Peer| {
             let heard = peer.silent.is_some_and(|silent| silent <= election);
             peer.votes && heard && peer.raft_id != registry.node()
         };
         if status.leads
-            && status.members.iter().any(able)
+            && status.members.iter().any(can_lead)
             && !registry.hand_over(None, election).await
         {
             tracing::warn!("no other node took over: the others have to elect one");
@@ -54,25 +52,21 @@ impl Node {
     /// Transfers get `limits.drain_timeout` to finish. The remaining steps share a second period of the same length, of
     /// which the registry gets at least half.
     pub(super) async fn stop(self) -> Result<(), RunError> {
-        let patience = self.app.config.limits.drain_timeout;
+        let max_wait = self.app.config.limits.drain_timeout;
         self.stopping.cancel();
         // The socket task holds a reference to all components, which must be closed when this function returns.
         self.socket.abort();
         self.transfer_leadership().await;
         let leaderless = AbortOnDropHandle::new(tokio::spawn(stop_if_leaderless(self.app.clone())));
         let mut result = Ok(());
-        match self.api.task.await {
-            Ok(DrainOutcome { cut: 0 }) => {}
-            Ok(DrainOutcome { cut }) => {
-                tracing::warn!(cut, "connections were cut: limits.drain_timeout is over");
-            }
-            Err(cause) => record_error(&mut result, "the API listener", cause),
+        if let Err(cause) = self.api.drain().await {
+            record_error(&mut result, "the API listener", cause);
         }
-        let deadline = tokio::time::Instant::now() + patience;
-        let half = patience / 2;
+        let deadline = Instant::now() + max_wait;
+        let half = max_wait / 2;
         let (settled, workers) = tokio::join!(
             self.app.data.settle(half),
-            tokio::time::timeout(half, self.workers.stopped())
+            timeout(half, self.workers.stopped())
         );
         if !settled {
             tracing::warn!("uploads are still being given up; the reaper resolves them");
@@ -83,35 +77,31 @@ impl Node {
         let registry = self.app.registry.status();
         if self.app.config.is_alone() || registry.leader == 0 || registry.away.is_some() {
             // Nothing to release: the node runs alone, or the registry cannot take its leases back.
-        } else if let Err(late) =
-            tokio::time::timeout(half, glimpse_workers::release_leases(&self.app)).await
-        {
+        } else if let Err(late) = timeout(half, glimpse_workers::release_leases(&self.app)).await {
             tracing::debug!(%late, "the duties of this node end with their leases");
         }
         drop(leaderless);
-        match tokio::time::timeout_at(deadline, self.app.registry.stop()).await {
+        match timeout_at(deadline, self.app.registry.stop()).await {
             Ok(Ok(())) => {}
             Ok(Err(cause)) => record_error(&mut result, "the registry", cause),
             Err(late) => record_error(&mut result, "the registry", late),
         }
-        let cache = Arc::clone(&self.app.cache);
         let app = Arc::clone(&self.app);
         let checkpoint = tokio::task::spawn_blocking(move || {
             let saved = app.data.cached.save();
             saved.unwrap_or_else(|cause| tracing::warn!(cause, "hits of cached images are lost"));
-            cache.checkpoint()
+            app.cache.checkpoint()
         });
-        match tokio::time::timeout_at(deadline, checkpoint).await {
+        match timeout_at(deadline, checkpoint).await {
             Ok(Ok(Ok(()))) => {}
             Ok(Ok(Err(cause))) => record_error(&mut result, "the cache", cause),
             Ok(Err(cause)) => record_error(&mut result, "the cache", cause),
             Err(late) => record_error(&mut result, "the cache", late),
         }
-        if let Some(admin) = self.admin {
-            admin.stop.cancel();
-            if let Err(cause) = admin.task.await {
-                record_error(&mut result, "the admin listener", cause);
-            }
+        if let Some(admin) = self.admin
+            && let Err(cause) = admin.stop().await
+        {
+            record_error(&mut result, "the admin listener", cause);
         }
         drop(self.socket.await);
         tracing::info!("stopped");
@@ -123,21 +113,17 @@ impl Node {
 /// upload might still finish. Otherwise requests and workers would wait for a leader and time out one after another.
 async fn stop_if_leaderless(app: Arc<App>) {
     let config = &app.config;
-    let patience = || match app.data.is_busy() {
+    let max_wait = || match app.data.is_busy() {
         true => config.limits.drain_timeout / 2,
-        false => {
-            app.registry.election() * 2 + glimpse_cluster::membership_controller::FRESHNESS_INTERVAL
-        }
+        false => app.registry.election() * 2 + FRESHNESS_INTERVAL,
     };
-    let mut heard = tokio::time::Instant::now();
-    while heard.elapsed() < patience() {
-        heard = match app.registry.status().leads {
-            true => tokio::time::Instant::now(),
-            false => app
-                .registry
-                .last_read()
-                .map_or(heard, |read| heard.max(read)),
-        };
+    let mut heard = Instant::now();
+    while heard.elapsed() < max_wait() {
+        if app.registry.status().leads {
+            heard = Instant::now();
+        } else if let Some(read) = app.registry.last_read() {
+            heard = heard.max(read);
+        }
         tokio::time::sleep(config.registry.tick).await;
     }
     tracing::info!("no leader is heard: what waits for the registry is broken off");

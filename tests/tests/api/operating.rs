@@ -1,6 +1,6 @@
 //! Tests for what an operator sees: startup, startup failures, the admin listener, logs and shutdown.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, io::Read as _};
 
 use glimpse_tests::{Node, Persona, RawConnection, Setup, eventually, random_bytes};
 use serde_json::json;
@@ -257,6 +257,46 @@ async fn the_admin_listener_tells_life_readiness_and_metrics() {
     admin.get("/v2/images").await.expect(404);
     let api = node.client().get("/metrics").await;
     assert!(!api.text().contains("# HELP"), "metrics on the API's port");
+}
+
+#[tokio::test]
+async fn metrics_and_status_are_compressed_only_for_clients_that_accept_gzip() {
+    let node = Node::start().await;
+    let gzip_client = node.admin().with_header("accept-encoding", "gzip");
+    for (path, ending) in [("/metrics", "# EOF\n"), ("/status", "}\n")] {
+        let plain = node.admin().get(path).await.expect(200);
+        assert_eq!(plain.header("content-encoding"), None, "{path}");
+        assert!(plain.header("content-length").is_some(), "{path}");
+        assert!(plain.text().ends_with(ending), "{path}");
+
+        let compressed = gzip_client.get(path).await.expect(200);
+        assert_eq!(
+            compressed.header("content-encoding"),
+            Some("gzip"),
+            "{path}"
+        );
+        assert_eq!(
+            compressed.header("content-type"),
+            plain.header("content-type")
+        );
+        let mut text = String::new();
+        let mut decoder = flate2::read::GzDecoder::new(&compressed.body[..]);
+        decoder.read_to_string(&mut text).unwrap();
+        assert!(text.ends_with(ending), "{path}: {text}");
+    }
+    let doctor = gzip_client.get("/doctor").await.expect(200);
+    assert_eq!(doctor.header("content-encoding"), None);
+}
+
+#[tokio::test]
+async fn the_admin_listener_rejects_a_request_body_above_64_kib() {
+    let node = Node::start().await;
+    for (length, status) in [("65536", 200), ("65537", 413)] {
+        // The body is only announced. Closing a socket with unread data would reset it, and could lose the response.
+        let request = node.admin().call("POST", "/reload");
+        let response = request.header("content-length", length).send().await;
+        response.expect(status);
+    }
 }
 
 /// Returns the metric names that `docs/reference/metrics.md` documents.

@@ -14,13 +14,17 @@ use std::{
     time::Duration,
 };
 
-use axum::body::Body;
+use axum::{body::Body, response::Response};
 use glimpse_cache::Mappings;
-use http::{HeaderValue, header};
-use hyper::{body::Incoming, server::conn::http1, service::service_fn};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use http::{HeaderName, HeaderValue, Request, header};
+use hyper::{body::Incoming, server::conn::http1};
+use hyper_util::{
+    rt::{TokioIo, TokioTimer},
+    service::TowerToHyperService,
+};
 use tokio::{net::TcpStream, sync::Notify, time::sleep};
 use tokio_rustls::TlsAcceptor;
+use tower_http::sensitive_headers::SetSensitiveRequestHeaders;
 
 use super::{
     Client, Counters, LOCAL, Service, Settings, Tls,
@@ -31,6 +35,14 @@ use super::{
 /// has filled it, and only `limits.connections` limits that memory. Uploads gain nothing from a larger buffer (hyper's
 /// default is 408 KiB).
 const READ_BUFFER: usize = 128 << 10;
+
+/// The request headers that carry credentials. Every listener marks them sensitive, which hides them in `Debug` output.
+const CREDENTIAL_HEADERS: [HeaderName; 4] = [
+    HeaderName::from_static("x-auth-token"),
+    HeaderName::from_static("x-service-token"),
+    HeaderName::from_static("x-storage-token"),
+    header::AUTHORIZATION,
+];
 
 /// A connection that ended with an error.
 pub(super) struct ConnectionError {
@@ -123,28 +135,24 @@ impl<S: Service> ListenerState<S> {
     ) -> Result<(), ConnectionError> {
         let client = Client::new(peer, Arc::clone(&self.aborted));
         let address = client.address();
+        let failed = |cause| ConnectionError {
+            client: address,
+            cause,
+        };
         let stream = match self.tls.as_ref().filter(|_| peer != LOCAL) {
             None => Stream::Plain(stream),
             Some(tls) => match self.handshake(tls, stream).await {
                 Ok(Some(stream)) => stream,
                 Ok(None) => return Ok(()),
-                Err(cause) => {
-                    return Err(ConnectionError {
-                        client: address,
-                        cause: FailureCause::Handshake(cause),
-                    });
-                }
+                Err(cause) => return Err(failed(FailureCause::Handshake(cause))),
             },
         };
-        let service = service_fn(async |mut request: http::Request<Incoming>| {
-            request.extensions_mut().insert(client.clone());
-            let mut response = self.service.answer(request.map(Body::new)).await;
-            if self.draining.load(Ordering::Relaxed) {
-                let close = HeaderValue::from_static("close");
-                response.headers_mut().insert(header::CONNECTION, close);
-            }
-            Ok::<_, Infallible>(response)
-        });
+        // The service is cloned for each request. It holds only references and this connection's own list of names, so
+        // the clone allocates nothing and does not contend with other connections.
+        let service =
+            tower::service_fn(|request: Request<Incoming>| self.respond(client.clone(), request));
+        let service = SetSensitiveRequestHeaders::new(service, CREDENTIAL_HEADERS);
+        let service = TowerToHyperService::new(service);
         let socket = TokioIo::new(CountedStream::new(
             stream,
             &self.counters,
@@ -182,10 +190,21 @@ impl<S: Service> ListenerState<S> {
             ended
         })
         .await
-        .map_err(|cause| ConnectionError {
-            client: address,
-            cause: FailureCause::Http(cause),
-        })
+        .map_err(|cause| failed(FailureCause::Http(cause)))
+    }
+
+    async fn respond(
+        &self,
+        client: Client,
+        mut request: Request<Incoming>,
+    ) -> Result<Response, Infallible> {
+        request.extensions_mut().insert(client);
+        let mut response = self.service.answer(request.map(Body::new)).await;
+        if self.draining.load(Ordering::Relaxed) {
+            let close = HeaderValue::from_static("close");
+            response.headers_mut().insert(header::CONNECTION, close);
+        }
+        Ok(response)
     }
 
     /// Performs the TLS handshake. Returns `None` if the listener is draining.

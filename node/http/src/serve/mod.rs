@@ -14,6 +14,7 @@ mod file_reads;
 pub mod open_files;
 mod peers;
 mod reject;
+mod running;
 mod send;
 mod service;
 mod socket;
@@ -32,7 +33,7 @@ use std::{
 };
 
 use glimpse_cache::Mappings;
-use glimpse_config::{AdminConfig, Limits};
+use glimpse_config::{AdminConfig, Config, Limits};
 use glimpse_host::{log_throttle::LogThrottle, metrics::Metrics, tls::Certificate};
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tokio::{
@@ -44,9 +45,9 @@ use tokio_util::sync::CancellationToken;
 pub use client::Client;
 #[cfg(test)]
 pub(crate) use client::client;
-pub use service::Service;
-
 pub use file_reads::FileReads;
+pub use running::RunningListener;
+pub use service::Service;
 pub use socket::CountedStream;
 pub use socket_file::{LOCAL, SocketFile};
 
@@ -260,31 +261,31 @@ impl Server {
             tls,
         ));
         let mut connections = JoinSet::new();
-        let mut refusals = reject::ConnectionRejector::default();
-        let mut unreadable = LogThrottle::new(BAD_REQUEST_LOG_INTERVAL);
+        let mut rejector = reject::ConnectionRejector::default();
+        let mut bad_request_log = LogThrottle::new(BAD_REQUEST_LOG_INTERVAL);
         let peers = peers::PeerLimiter::new(settings.connections_per_peer);
-        let (mut closing, mut last, mut in_a_row) = (false, 0, 0);
+        let (mut closing, mut accepted_while_closing, mut since_yield) = (false, 0, 0);
         loop {
-            in_a_row += 1;
-            if in_a_row == BACKLOG {
-                in_a_row = 0;
+            since_yield += 1;
+            if since_yield == BACKLOG {
+                since_yield = 0;
                 yield_now().await;
             }
             tokio::select! {
                 biased;
                 () = stop.cancelled(), if !closing => closing = true,
                 Some(ended) = connections.join_next() => {
-                    record_connection_end(&counters, &mut unreadable, ended);
+                    record_connection_end(&counters, &mut bad_request_log, ended);
                 }
-                accepted = accept(&listener, socket.as_ref(), closing), if last < BACKLOG => match accepted {
+                accepted = accept(&listener, socket.as_ref(), closing), if accepted_while_closing < BACKLOG => match accepted {
                     Ok((stream, peer)) => {
-                        last += u32::from(closing);
-                        let place = (connections.len() < settings.connections)
+                        accepted_while_closing += u32::from(closing);
+                        let permit = (connections.len() < settings.connections)
                             .then(|| peers.try_acquire(peer.ip()))
                             .flatten();
-                        let Some(place) = place else {
+                        let Some(permit) = permit else {
                             counters.refused.inc();
-                            if let Some(count) = refusals.record(Instant::now()) {
+                            if let Some(count) = rejector.record(Instant::now()) {
                                 tracing::warn!(
                                     count,
                                     listener = %address,
@@ -295,7 +296,7 @@ impl Server {
                             }
                             // With TLS, a response would require a handshake, so just close the connection.
                             if !speaks_tls || peer == LOCAL {
-                                refusals.reject(stream);
+                                rejector.reject(stream);
                             }
                             continue;
                         };
@@ -307,7 +308,7 @@ impl Server {
                         counters.open.inc();
                         let serving = Arc::clone(&serving);
                         connections.spawn(async move {
-                            let _place = place;
+                            let _permit = permit;
                             serving.run(stream, peer).await
                         });
                     }
@@ -333,7 +334,7 @@ impl Server {
             }
             match tokio::time::timeout(left.min(DRAIN_LOG_INTERVAL), connections.join_next()).await
             {
-                Ok(Some(ended)) => record_connection_end(&counters, &mut unreadable, ended),
+                Ok(Some(ended)) => record_connection_end(&counters, &mut bad_request_log, ended),
                 Ok(None) => break,
                 Err(_) => tracing::info!(
                     open = connections.len(),
@@ -346,7 +347,7 @@ impl Server {
         serving.mark_aborted();
         connections.abort_all();
         while let Some(ended) = connections.join_next().await {
-            record_connection_end(&counters, &mut unreadable, ended);
+            record_connection_end(&counters, &mut bad_request_log, ended);
         }
         DrainOutcome { cut }
     }
@@ -376,7 +377,7 @@ async fn accept(
 
 fn record_connection_end(
     counters: &Counters,
-    unreadable: &mut LogThrottle,
+    bad_request_log: &mut LogThrottle,
     ended: Result<Result<(), connection::ConnectionError>, tokio::task::JoinError>,
 ) {
     counters.open.dec();
@@ -386,7 +387,7 @@ fn record_connection_end(
             counters.failed.inc();
             // Log it here, because such a request never reaches the API and has no access log line.
             if cause.is_wrong_protocol()
-                && let Some(count) = unreadable.record(Instant::now())
+                && let Some(count) = bad_request_log.record(Instant::now())
             {
                 tracing::info!(
                     client.address = %client,
@@ -429,7 +430,13 @@ pub struct ListenError {
     /// The address or socket path.
     pub address: String,
     /// The error from the operating system.
-    pub cause: std::io::Error,
+    pub cause: io::Error,
+}
+
+/// Opens the API listener, without TLS.
+pub fn bind_api(config: &Config, metrics: &Metrics) -> Result<Server, ListenError> {
+    let (settings, counters) = (Settings::api(&config.limits), Counters::api(metrics));
+    bind("api.listen", &config.api.listen, settings, counters)
 }
 
 /// Opens a listener on the address that the configuration gives under `key`.
@@ -446,6 +453,6 @@ pub fn bind(
     };
     let address = listen
         .parse()
-        .map_err(|_| failed(std::io::ErrorKind::InvalidInput.into()))?;
+        .map_err(|_| failed(io::ErrorKind::InvalidInput.into()))?;
     Server::bind(address, settings, counters).map_err(failed)
 }

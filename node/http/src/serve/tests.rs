@@ -536,3 +536,18 @@ async fn mapped_bytes_and_others(memory: u64) {
     assert!(running.counters.sent.get() >= 2 * expected.len() as u64);
     running.stopped().await;
 }
+
+#[tokio::test]
+async fn token_headers_reach_the_handler_marked_sensitive() {
+    let show = async |headers: http::HeaderMap| format!("{headers:?}");
+    let running = start(settings(), Router::new().route("/", get(show)));
+    let mut stream = running.connect().await;
+    let request = "GET / HTTP/1.1\r\nhost: visible\r\nx-auth-token: secret\r\nx-service-token: secret\r\n\
+                   x-storage-token: secret\r\nauthorization: secret\r\nconnection: close\r\n\r\n";
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    let read = tokio::time::timeout(DEADLINE, stream.read_to_string(&mut response));
+    read.await.unwrap().unwrap();
+    assert!(response.contains("visible"), "{response}");
+    assert!(!response.contains("secret"), "{response}");
+}
